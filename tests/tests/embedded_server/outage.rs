@@ -647,7 +647,7 @@ async fn operations_follow_the_clients_retry_policy_and_the_callers_timeout() {
         (
             client.with_retry(RetryOneTime::new(SECOND)),
             FOREVER,
-            CONNECTION_TIMEOUT * 2 + SECOND,
+            CONNECTION_TIMEOUT + SECOND * 2,
         ),
         (
             client.with_retry(forever.clone().deadline(SECOND * 4)),

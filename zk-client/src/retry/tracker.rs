@@ -12,6 +12,8 @@ use crate::session::SessionState;
 
 /// How long [`RetryTracker::into_error`] waits for a stalled session task.
 const SESSION_TASK_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long an attempt lasts once the connection timeout has passed without a connection.
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Decides when a caller should stop waiting for a multi-step operation. Created by
 /// [`Client::retry_tracker`].
@@ -70,10 +72,11 @@ impl Client {
 impl RetryTracker {
     /// Waits until the retry policy gives up or its deadline passes.
     ///
-    /// Each lost connection counts as a failed attempt, as does each [connection
-    /// timeout](crate::ClientBuilder::connection_timeout) without a read-write connection. The
-    /// count restarts once a connection has lasted that long. A closed client is not counted,
-    /// because the operation's own requests fail.
+    /// Each lost connection counts as a failed attempt, as does the [connection
+    /// timeout](crate::ClientBuilder::connection_timeout) passing without a read-write connection.
+    /// As in Curator, later attempts in the same outage fail sooner, after a second each. The count
+    /// restarts once a connection has lasted for the connection timeout. A closed client is not
+    /// counted, because the operation's own requests fail.
     ///
     /// # Cancellation
     ///
@@ -90,7 +93,7 @@ impl RetryTracker {
         let mut budget = self.client.retry_budget_since(Some(self.started_at));
         let mut changes = self.client.state_changes();
         let mut is_connected = changes.next().await.as_ref().is_some_and(is_writable);
-        let mut connected_at = self.started_at;
+        let (mut connected_at, mut attempt_timeout) = (self.started_at, connection_timeout);
         loop {
             let kind = if is_connected {
                 let state = changes.wait_for(|state| !is_writable(state)).await;
@@ -104,13 +107,17 @@ impl RetryTracker {
                 ErrorKind::ConnectionLost
             } else {
                 let connected = changes.wait_for(|state| is_writable(state) || is_terminal(state));
-                match tokio::time::timeout(connection_timeout, connected).await {
+                match tokio::time::timeout(attempt_timeout, connected).await {
                     Ok(Some(state)) if is_writable(&state) => {
                         (is_connected, connected_at) = (true, Instant::now());
+                        attempt_timeout = connection_timeout;
                         continue;
                     }
                     Ok(_) => break,
-                    Err(_) => ErrorKind::Unreachable("no server is reachable".into()),
+                    Err(_) => {
+                        attempt_timeout = attempt_timeout.min(RECONNECT_INTERVAL);
+                        ErrorKind::Unreachable("no server is reachable".into())
+                    }
                 }
             };
             let connection_lost = matches!(kind, ErrorKind::ConnectionLost);
