@@ -75,9 +75,10 @@ impl Candidate {
             }
             if self.rng.bool() {
                 // `close` reports lost leadership if the latch was the leader when its session
-                // expired.
-                let closed = latch.close().await;
-                assert!(closed.is_ok() || closed.is_err_and(|error| error.is_lost()));
+                // expired. In an outage, it stops waiting and finishes in the background.
+                if let Err(error) = latch.close().await {
+                    assert!(error.is_lost() || error.is_unreachable(), "{error}");
+                }
             }
             tokio::time::sleep(random_millis(&mut self.rng, 2_000)).await;
         }
