@@ -158,7 +158,7 @@ pub(super) async fn watch<F: Future>(
     wait.await
 }
 
-/// Like [`watch`], for acquiring the only lease of the semaphore at `path`.
+/// Like [`watch()`], for acquiring the only lease of the semaphore at `path`.
 pub(super) async fn watch_lease(
     client: &Client,
     path: ZPath<'_>,
