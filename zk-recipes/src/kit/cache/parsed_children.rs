@@ -71,6 +71,7 @@ impl<T> ParsedChildren<T> {
         }
     }
 
+    #[cfg(feature = "discovery")]
     pub(crate) fn cache(&self) -> &TreeCache {
         &self.cache
     }
