@@ -90,6 +90,8 @@ async fn leadership_is_held_until_latch_is_closed_and_guards_are_released() {
         Some(LeaderState::Leading(term.fencing_token()))
     );
     first.close().await.unwrap();
+    let lost = changes.next().await;
+    assert!(matches!(lost, Some(LeaderState::Lost { .. })), "{lost:?}");
     assert_eq!(changes.next().await, Some(LeaderState::Closed));
     assert_eq!(changes.next().await, None);
     // Closing cancels the work under the remaining guard, but the successor waits for that guard.
