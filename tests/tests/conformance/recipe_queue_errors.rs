@@ -50,6 +50,25 @@ async fn fs_r15_consume_and_peek_fail_if_child_list_is_too_large() {
     assert_eq!(drain(&mut queue.consume(), 100).await, items[200..]);
 }
 
+/// A stale listing would look like contention, and make a sole consumer reorder items.
+#[tokio::test]
+async fn consumer_syncs_before_listing_the_queue() {
+    use zk_client::OpCode;
+
+    let fixture = fixture("sync-first").await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
+    with_timeout(queue.put("1")).await.unwrap();
+    let sent = proxy.requests().len();
+    assert_eq!(drain(&mut queue.consume(), 1).await, ["1"]);
+    let relevant = [OpCode::SYNC, OpCode::GET_CHILDREN, OpCode::GET_CHILDREN2];
+    let mut requests = proxy.requests().into_iter().skip(sent);
+    assert_eq!(
+        requests.find(|op| relevant.contains(op)),
+        Some(OpCode::SYNC)
+    );
+}
+
 #[tokio::test]
 async fn consumer_continues_after_no_auth_error_on_unreadable_item() {
     let fixture = fixture("forbidden").await;

@@ -653,9 +653,19 @@ async fn release_all(
 /// the item first. A failed cleanup is harmless, and is retried by the next listing.
 async fn list_and_clean_up(store: &ItemStore) -> Result<Listing, zk_client::Error> {
     let log = |error: &_| tracing::debug!(%error, "failed to clean up a queue's lock path");
-    // List the lock path first, so that an item that is missing afterward is gone for good.
-    let (locks, listing) =
-        tokio::join!(biased; list_children(&store.client, &store.lock_path), store.list());
+    // Sync, because a lagging server lists items that are gone. Failing to claim those looks like
+    // contention, which would make a sole consumer take items out of order. List the lock path
+    // before the queue, so that an item that is missing afterward is gone for good.
+    let (synced, locks, listing) = tokio::join!(
+        biased;
+        store.client.sync(store.path()),
+        list_children(&store.client, &store.lock_path),
+        store.list(),
+    );
+    if let Err(error) = synced {
+        // A read-only server rejects the sync, but nothing can be claimed there either.
+        tracing::debug!(%error, "failed to sync before listing a queue");
+    }
     let (locks, listing) = (locks.inspect_err(log).unwrap_or_default(), listing?);
     for (owner, item) in abandoned_owners(&locks) {
         if store
