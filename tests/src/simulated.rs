@@ -49,7 +49,7 @@ struct State {
 }
 
 impl SimulatedServer {
-    /// Starts a server with the given `tickTime` and no limits on session timeouts.
+    /// Starts a server with the given `tickTime`, TTL nodes and no limits on session timeouts.
     ///
     /// # Panics
     /// If called outside a tokio runtime.
@@ -60,6 +60,7 @@ impl SimulatedServer {
             min_session_timeout: 1,
             max_session_timeout: i32::MAX,
             secret: Some([3; 32].into()),
+            extended_types: true,
             ..EngineConfig::default()
         })
     }

@@ -261,6 +261,9 @@ impl ManagedNode {
             desired: desired_rx,
             status,
             pending_writes: Arc::new(Mutex::new(VecDeque::new())),
+            // The cleanup of the other kinds would delete another client's node if the handle were
+            // dropped before this create has failed.
+            create_first: matches!(kind, NodeKind::Ephemeral | NodeKind::Ttl(_)),
             czxid: None,
             ownership: Ownership::default(),
             written: None,
@@ -445,6 +448,8 @@ struct NodeTask {
     status: watch::Sender<TaskStatus>,
     /// The `set_data` calls awaiting a result, oldest first.
     pending_writes: Arc<Mutex<VecDeque<PendingWrite>>>,
+    /// Whether the next pass starts with a create, which saves a read if the path is free.
+    create_first: bool,
     /// The czxid of our node; `None` if it does not exist or its create is still in flight.
     czxid: Option<Zxid>,
     ownership: Ownership,
@@ -457,7 +462,7 @@ struct NodeTask {
     interrupted_generation: u64,
     /// The most recent data generation that the server rejected.
     refused_generation: u64,
-    /// The time of the last write to the `touch` child, which keeps a TTL node from expiring.
+    /// When a TTL node was created or its `touch` child last written; `None` if that is unknown.
     last_touch: Option<Instant>,
     backoff: Backoff,
 }
@@ -558,12 +563,21 @@ impl NodeTask {
 
     async fn reconcile(&mut self, session: SessionId) -> Result<(), AttemptError> {
         let client = self.client.with_session(session);
+        if std::mem::take(&mut self.create_first) {
+            match self.create(&client, session).await {
+                // An existing node may make the create unnecessary, whatever the error was.
+                Err(AttemptError::Request(error)) if error.outcome() == Outcome::NotDone => {}
+                result => result?,
+            }
+        }
         let (found, changed) = client.exists(&self.path).watch().send().await?;
         let action = self.ownership.decide(self.kind, session, found.as_ref());
         match (action, found) {
             (Action::Keep, Some(stat)) => {
                 self.ownership.confirm(session);
-                self.czxid = Some(stat.czxid);
+                if self.czxid.replace(stat.czxid) != Some(stat.czxid) {
+                    self.last_touch = None;
+                }
                 self.backoff.reset();
                 self.publish(TaskStatus::Present(session, stat.czxid));
                 self.maintain(&client, &stat, changed).await
@@ -610,7 +624,10 @@ impl NodeTask {
             NodeKind::Persistent | NodeKind::Permanent => create,
             NodeKind::Ttl(ttl) => create.mode(CreateMode::PersistentWithTtl).ttl(ttl),
         };
+        let sent_at = Instant::now();
         let created = create.with_container_parents().send().await?;
+        // Creating a TTL node starts its first period.
+        self.last_touch = Some(sent_at);
         self.on_created(session, created.stat.czxid, desired);
         Ok(())
     }
@@ -663,7 +680,6 @@ impl NodeTask {
         self.ownership.confirm(session);
         self.written = Some((czxid, desired.generation));
         self.last_data = desired.data;
-        self.last_touch = None;
         self.czxid = Some(czxid);
         self.complete_writes(desired.generation, &Ok(()));
     }
