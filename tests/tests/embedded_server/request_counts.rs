@@ -1,4 +1,4 @@
-//! The cost of locks and barriers, in requests and round trips.
+//! The cost of locks, barriers and other recipes, in requests and round trips.
 //!
 //! Each participant has its own session. The limits per participant do not depend on the number of
 //! participants, so a herd effect exceeds them.
@@ -13,7 +13,8 @@ use tokio::time::{Instant, sleep};
 use zk_client::{Client, OpCode};
 use zk_recipes::{
     CyclicBarrier, DistributedBarrier, DistributedDoubleBarrier, Error, Guard, InterProcessMutex,
-    InterProcessReadWriteLock, InterProcessSemaphoreV2, LossReason,
+    InterProcessReadWriteLock, InterProcessSemaphoreV2, LossReason, PersistentNode,
+    PersistentTtlNode, SimpleDistributedQueue,
 };
 
 const PATH: &str = "/recipe";
@@ -102,6 +103,47 @@ async fn create_parents(client: &Client, index: u32, children: &[&str]) -> Resul
 async fn hold(guard: Guard) -> Result<(), Error> {
     sleep(LATENCY * 100).await;
     guard.release().await
+}
+
+#[tokio::test(start_paused = true)]
+async fn persistent_nodes_are_created_with_two_requests() {
+    let costs = measure(async |client, index, _| {
+        create_parents(&client, index, &[""]).await?;
+        let node = PersistentNode::start(&client, format!("{PATH}/node-{index}"), "")?;
+        let ttl_node =
+            PersistentTtlNode::start(&client, format!("{PATH}/ttl-{index}"), "", LONG_WAIT)?;
+        node.wait_created().await?;
+        ttl_node.wait_created().await?;
+        Ok((node, ttl_node))
+    });
+    for cost in costs.await {
+        cost.assert_at_most(4);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn simple_queue_takers_do_not_retry_in_lockstep() {
+    let costs = measure(async |client, index, takers| {
+        let queue = SimpleDistributedQueue::new(&client, PATH)?;
+        if index == 0 {
+            queue
+                .put_all((0..takers).map(|item| item.to_string()))
+                .await?;
+        } else {
+            sleep(LATENCY * 40).await;
+        }
+        queue.take().await?;
+        Ok(queue)
+    });
+    for cost in costs.await {
+        // In lockstep, the average taker would attempt to delete half of the items.
+        println!("{cost:?}");
+        let attempts = cost.count(OpCode::MULTI);
+        assert!(
+            attempts <= cost.participants * (4 + cost.participants / 8),
+            "{cost:?}"
+        );
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -382,7 +382,7 @@ pub(super) async fn take_item(
             return Err(error.into());
         }
         // `NoNode` means that either the item or the parent node of the commit markers is missing.
-        if store.client.exists(item_path).send().await?.is_none() {
+        if error.path() == Some(item_path) {
             return Ok(TakeResult::Gone);
         }
         store.create_marker_parent().await?;

@@ -29,6 +29,8 @@ use crate::telemetry;
 
 /// How many cached keys to check in one request after another client has taken the first.
 const CHECK_BATCH_KEYS: usize = 128;
+/// The number of retries over which the backoff after a lost race grows to a full [`herd_pause`].
+const BACKOFF_STEPS: u32 = 4;
 
 /// A queue with at-most-once delivery.
 ///
@@ -336,6 +338,7 @@ impl SimpleDistributedQueue {
         let store = &self.shared.store;
         let not_taken = |error| store.request_error(error).with_outcome(Outcome::NotDone);
         coop::consume_budget().await;
+        let mut lost_races = 0_u32;
         loop {
             // Register for the notification before checking for canceled calls. Otherwise we could
             // miss a call that is canceled right after the check.
@@ -351,10 +354,11 @@ impl SimpleDistributedQueue {
                     biased;
                     () = abandoned => continue,
                     found = self.wait_for_items(deadline) => match found? {
-                        true => continue,
+                        true => lost_races = 0,
                         false => return Ok(None),
                     },
                 }
+                continue;
             };
             let item_path = store.item_path(&key);
             let mut restore = RestoreKeyGuard(self, Some(key));
@@ -388,7 +392,14 @@ impl SimpleDistributedQueue {
             }
             restore.1 = None;
             self.cache.lock().has_won = false;
+            // Only one client can take the first item. The first miss is usually a stale cache, but
+            // further misses indicate a herd.
+            if lost_races > 0 && !self.cache.lock().keys.is_empty() {
+                let pause = herd_pause(fastrand::usize(..));
+                tokio::time::sleep(pause * lost_races.min(BACKOFF_STEPS) / BACKOFF_STEPS).await;
+            }
             self.forget_taken_keys().await.map_err(not_taken)?;
+            lost_races = lost_races.saturating_add(1);
         }
     }
 

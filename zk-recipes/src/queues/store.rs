@@ -315,8 +315,7 @@ impl ItemStore {
                 });
                 match commit.await {
                     Err(error) if error.is_no_node() => {
-                        let stat = self.client.exists(&item_path).send().await;
-                        if stat.map_err(|error| failed(error, removed))?.is_none() {
+                        if error.path() == Some(&item_path) {
                             break false;
                         }
                         let created = create_path(&self.client, &self.lock_path).await;
