@@ -1,5 +1,6 @@
 //! Request counts of change streams and of contended optimistic updates.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use testkit::proxy::Proxy;
@@ -9,8 +10,8 @@ use tests::simulated::SimulatedServer;
 use tokio::task::JoinSet;
 use zk_proto::OpCode;
 use zk_recipes::{
-    DistributedAtomicLong, DistributedBarrier, Node, SharedCount, SharedValue,
-    TransactionCoordinator, TransactionParticipant, TransactionTask,
+    Configuration, DistributedAtomicLong, DistributedBarrier, ErrorKind, Node, SharedCount,
+    SharedValue, TransactionCoordinator, TransactionParticipant, TransactionTask,
 };
 
 const TICK: Duration = Duration::from_secs(2);
@@ -108,4 +109,37 @@ async fn simultaneous_votes_do_not_retry_in_lockstep() {
     assert!(transaction.decision().await.unwrap().is_committed());
     let attempts = count(&proxy, OpCode::MULTI);
     assert!(attempts < MAX_ATTEMPTS, "{attempts} attempts");
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_configuration_loads_off_the_executor_and_rejects_oversized_update() {
+    const KEYS: usize = 2_500;
+    let server = SimulatedServer::start(TICK);
+    let client = server.proxy().client(LONG_SESSION).await;
+    client.create("/config", "").await.unwrap();
+    for key in 0..KEYS {
+        client
+            .create(format!("/config/{key:0400}"), "1")
+            .await
+            .unwrap();
+    }
+    let executor = std::thread::current().id();
+    let config = Configuration::builder(&client, "/config")
+        .validator(
+            move |_: &BTreeMap<String, u8>| match std::thread::current().id() == executor {
+                true => Err("ran on the executor"),
+                false => Ok(()),
+            },
+        )
+        .start()
+        .unwrap();
+    assert_eq!(config.fetch_latest().await.unwrap().len(), KEYS);
+
+    let config = Configuration::<BTreeMap<String, u8>>::start(&client, "/config").unwrap();
+    let update = config.update(|keys| _ = keys.insert("new".into(), 1));
+    let error = update.await.unwrap_err();
+    assert!(
+        matches!(error.kind(), ErrorKind::TooLarge { .. }),
+        "{error}"
+    );
 }

@@ -37,6 +37,9 @@ const MAX_DEPTH: usize = 127;
 /// If rereading the nodes does not change the operations, the cause of the conflict is not visible
 /// to this client, and further retries will not help.
 const MAX_IDENTICAL_CONFLICTS: u32 = 3;
+/// The size above which a tree is deserialized on a blocking thread. Deserializing this many nodes
+/// takes about a millisecond.
+const MAX_INLINE_NODES: usize = 2_000;
 
 /// A shared service configuration, stored as a subtree and exposed as a single value of type `T`.
 ///
@@ -389,7 +392,8 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
     ///   configuration was deleted.
     /// * [`BadName`](ErrorKind::BadName) or [`BadPath`](ErrorKind::BadPath) if a key is not a valid
     ///   node name.
-    /// * [`TooLarge`](ErrorKind::TooLarge) if the changes do not fit into one multi.
+    /// * [`TooLarge`](ErrorKind::TooLarge) if the update does not fit into one multi. The multi
+    ///   names every key, which limits a configuration that is updated to about 10,000 nodes.
     /// * [`NodeKindConflict`](ErrorKind::NodeKindConflict) if a new key has the same name as an
     ///   ephemeral node.
     /// * [`VersionWrapped`](crate::ValueError::VersionWrapped) if a node's version has wrapped to
@@ -506,7 +510,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
         conflicts: &mut ConflictCounter,
     ) -> Result<bool, Error> {
         let (path, client) = (self.path(), &self.inner.client);
-        let (bytes, limit) = (ops.iter().map(Op::data_len).sum(), MAX_DATA_BYTES);
+        let (bytes, limit) = (ops.iter().map(Op::len).sum(), MAX_DATA_BYTES);
         if bytes > limit {
             let kind = ErrorKind::TooLarge { bytes, limit };
             return Err(Error::new(path.as_str(), kind));
@@ -596,6 +600,10 @@ fn closed_error(path: ZPath<'_>) -> Error {
 /// Returns `true` if two snapshots contain the same nodes and none of those nodes was modified
 /// between the snapshots. Ephemeral nodes are ignored.
 fn has_same_keys(a: &Tree, b: &Tree) -> bool {
+    // Avoid a diff of the whole tree after the initial load.
+    if has_content(a) != has_content(b) {
+        return false;
+    }
     let TreeDiff {
         deleted,
         upserted: set,
@@ -624,7 +632,7 @@ async fn consistent_snapshot(
 }
 
 /// Deserializes and publishes each consistent snapshot until the client is closed.
-async fn run_publisher<T: DeserializeOwned>(
+async fn run_publisher<T: DeserializeOwned + Send + Sync + 'static>(
     tree_cache: TreeCache,
     loader: Loader<T>,
     publisher: watch::Sender<Published<T>>,
@@ -637,7 +645,15 @@ async fn run_publisher<T: DeserializeOwned>(
             Ok(tree) => {
                 let is_new = |last_tree: &Tree| !has_same_keys(last_tree, &tree);
                 if last_tree.as_ref().is_none_or(is_new) {
-                    publish_tree(&publisher, &loader, &tree);
+                    let (publisher, loader, copy) =
+                        (publisher.clone(), loader.clone(), tree.clone());
+                    let publish = move || publish_tree(&publisher, &loader, &copy);
+                    if tree.len() <= MAX_INLINE_NODES {
+                        publish();
+                    } else if tokio::task::spawn_blocking(publish).await.is_err() {
+                        // A validator panicked, or the runtime is shutting down.
+                        return;
+                    }
                 }
                 last_tree = Some(tree);
             }
@@ -689,11 +705,14 @@ fn publish_tree<T: DeserializeOwned>(
     if had_content && let Err(error) = &loaded {
         log_load_error(error);
     }
+    // Drop the old value after releasing the channel's lock, which `get` also takes.
+    let mut replaced = None;
     publisher.send_modify(|published| {
         published.had_content = had_content;
         match loaded {
             Ok(value) => {
-                (published.last_good, published.last_error) = (Some(Arc::new(value)), None)
+                replaced = published.last_good.replace(Arc::new(value));
+                published.last_error = None;
             }
             Err(error) => published.last_error = Some(error),
         }

@@ -47,11 +47,11 @@ impl Op {
         !matches!(self.kind, OpKind::Check(_))
     }
 
-    /// Returns the number of data bytes that the operation writes.
-    pub(super) fn data_len(&self) -> usize {
+    /// Returns the number of path and data bytes in the operation.
+    pub(super) fn len(&self) -> usize {
         match &self.kind {
-            OpKind::Create(data) | OpKind::Set(_, data) => data.len(),
-            OpKind::Check(_) | OpKind::Delete(_) => 0,
+            OpKind::Create(data) | OpKind::Set(_, data) => self.path.len() + data.len(),
+            OpKind::Check(_) | OpKind::Delete(_) => self.path.len(),
         }
     }
 
