@@ -420,4 +420,10 @@ async fn values_and_participants_round_trip_through_serde() {
     let _guard = mutex.acquire().await.unwrap();
     let explanation = mutex.explain().await.unwrap();
     assert_eq!(round_trip(&explanation), explanation);
+
+    let cache = zk_recipes::CuratorCache::start(&client, shared.path()).unwrap();
+    cache.wait_live().await.unwrap();
+    let node = serde_json::to_value(cache.get(shared.path().as_str()).unwrap()).unwrap();
+    assert_eq!(node["path"], shared.path().as_str());
+    assert_eq!(node["data"], serde_json::json!(b"seed"));
 }

@@ -192,7 +192,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
 ///
 /// Each item describes what has changed since the previous one. The first item reports all
 /// instances as added.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 #[non_exhaustive]
 pub struct ServiceChange<T = Value> {
     /// The newly registered instances.

@@ -366,6 +366,7 @@ impl CacheSnapshot {
 /// When several changes are pending, a stream reports the deletions first, with children before
 /// their parents. Creations and updates follow in the order in which they happened.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub enum CacheChange {
     /// A node was created, or recreated after a deletion.
     #[doc(alias("NODE_CREATED", "NODE_ADDED", "CHILD_ADDED"))]

@@ -64,6 +64,20 @@ impl PartialEq for CachedNode {
 
 impl Eq for CachedNode {}
 
+/// Serializes the fields `path`, `data` and `stat`.
+#[cfg(feature = "serde")]
+impl serde::Serialize for CachedNode {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        use serde::ser::SerializeStruct as _;
+
+        let mut node = serializer.serialize_struct("CachedNode", 3)?;
+        node.serialize_field("path", &self.path())?;
+        node.serialize_field("data", self.data())?;
+        node.serialize_field("stat", &self.stat())?;
+        node.end()
+    }
+}
+
 impl fmt::Debug for CachedNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("CachedNode")
