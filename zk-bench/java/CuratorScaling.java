@@ -41,11 +41,16 @@ import org.apache.curator.framework.recipes.locks.InterProcessSemaphoreV2;
 import org.apache.curator.framework.recipes.locks.Lease;
 import org.apache.curator.framework.recipes.nodes.GroupMember;
 import org.apache.curator.framework.recipes.nodes.PersistentNode;
+import org.apache.curator.framework.recipes.nodes.PersistentTtlNode;
+import org.apache.curator.framework.recipes.queue.DistributedQueue;
 import org.apache.curator.framework.recipes.queue.QueueBuilder;
 import org.apache.curator.framework.recipes.queue.QueueConsumer;
 import org.apache.curator.framework.recipes.queue.QueueSerializer;
+import org.apache.curator.framework.recipes.queue.QueueSharder;
+import org.apache.curator.framework.recipes.queue.QueueSharderPolicies;
 import org.apache.curator.framework.recipes.queue.SimpleDistributedQueue;
 import org.apache.curator.framework.recipes.shared.SharedCount;
+import org.apache.curator.framework.recipes.watch.PersistentWatcher;
 import org.apache.curator.framework.state.ConnectionState;
 import org.apache.curator.retry.ExponentialBackoffRetry;
 import org.apache.curator.retry.RetryOneTime;
@@ -128,6 +133,9 @@ public final class CuratorScaling {
             case "cache" -> cache();
             case "group" -> group();
             case "persistent-node" -> persistentNode();
+            case "ttl-node" -> ttlNode();
+            case "watcher" -> watcher();
+            case "sharder" -> sharder();
             case "discovery" -> discovery();
             case "queue-put" -> queuePut();
             case "backlog" -> backlog(kind);
@@ -305,6 +313,62 @@ public final class CuratorScaling {
         }
     }
 
+    private void ttlNode() throws Exception {
+        measureEach((client, i) -> {
+            PersistentTtlNode node =
+                    open(new PersistentTtlNode(client, path + "/" + i, TimeUnit.HOURS.toMillis(1), payload(0)));
+            node.start();
+            node.waitForInitialCreate(1, TimeUnit.HOURS);
+            node.setData(payload(1));
+            return null;
+        });
+        for (int i = 0; i < participants; i++) {
+            byte[] stored = clients.get(0).getData().forPath(path + "/" + i);
+            check(Arrays.equals(stored, payload(1)), "a node has the wrong data");
+        }
+    }
+
+    private void watcher() throws Exception {
+        start();
+        List<AtomicInteger> counts = each((client, i) -> {
+            PersistentWatcher watcher = open(new PersistentWatcher(client, path, false));
+            CountDownLatch registered = new CountDownLatch(1);
+            AtomicInteger events = new AtomicInteger();
+            watcher.getResetListenable().addListener(registered::countDown);
+            watcher.getListenable().addListener(event -> events.incrementAndGet());
+            watcher.start();
+            registered.await();
+            return events;
+        });
+        for (int round = 1; round <= ROUNDS; round++) {
+            int expected = round;
+            clients.get(0).setData().forPath(path, payload(round));
+            awaitAll(counts, events -> events.get() >= expected);
+        }
+        stop();
+    }
+
+    private void sharder() throws Exception {
+        measureEach((client, i) -> {
+            QueueSharder<byte[], DistributedQueue<byte[]>> sharder = open(new QueueSharder<>(
+                    client,
+                    (owner, shard) -> queueBuilder(owner, null, shard).buildQueue(),
+                    path,
+                    path + "-leader",
+                    QueueSharderPolicies.builder().build()));
+            sharder.start();
+            for (int round = 0; round < ROUNDS; round++) {
+                sharder.getQueue().put(payload(round));
+            }
+            return null;
+        });
+        int total = 0;
+        for (String shard : clients.get(0).getChildren().forPath(path)) {
+            total += clients.get(0).getChildren().forPath(path + "/" + shard).size();
+        }
+        check(total == ROUNDS * participants, "items are missing");
+    }
+
     private ServiceDiscovery<Void> startDiscovery(CuratorFramework client) throws Exception {
         ServiceDiscovery<Void> discovery =
                 open(ServiceDiscoveryBuilder.builder(Void.class).client(client).basePath(root).build());
@@ -363,9 +427,7 @@ public final class CuratorScaling {
     }
 
     private void startConsumers(String kind) throws InterruptedException {
-        for (Future<Void> consumer : spawnEach((client, i) -> consume(kind, client))) {
-            recipes.add(() -> consumer.cancel(true));
-        }
+        spawnEach((client, i) -> consume(kind, client));
     }
 
     /** Takes up to TAKEN_ITEMS items. */
@@ -399,9 +461,8 @@ public final class CuratorScaling {
         check(delivered.add(new String(item, StandardCharsets.UTF_8)), "an item was delivered twice");
     }
 
-    /** Starts a queue that, like ours, locks items while they are consumed and confirms each put. */
-    private Producer startQueue(String kind, CuratorFramework client, QueueConsumer<byte[]> consumer)
-            throws Exception {
+    /** Describes a queue that, like ours, locks items while they are consumed and confirms each put. */
+    private QueueBuilder<byte[]> queueBuilder(CuratorFramework client, QueueConsumer<byte[]> consumer, String queue) {
         QueueSerializer<byte[]> identity = new QueueSerializer<>() {
             @Override
             public byte[] serialize(byte[] item) {
@@ -413,9 +474,14 @@ public final class CuratorScaling {
                 return bytes;
             }
         };
-        QueueBuilder<byte[]> builder = QueueBuilder.builder(client, consumer, identity, path)
-                .lockPath(path + "-locks")
+        return QueueBuilder.builder(client, consumer, identity, queue)
+                .lockPath(path + "-locks" + queue.substring(path.length()))
                 .putInBackground(false);
+    }
+
+    private Producer startQueue(String kind, CuratorFramework client, QueueConsumer<byte[]> consumer)
+            throws Exception {
+        QueueBuilder<byte[]> builder = queueBuilder(client, consumer, path);
         switch (kind) {
             case "queue-" -> {
                 var queue = open(builder.buildQueue());
@@ -447,7 +513,7 @@ public final class CuratorScaling {
         return Integer.toString(number).getBytes(StandardCharsets.UTF_8);
     }
 
-    /** Registers a recipe to be closed after the run. */
+    /** Keeps a recipe reachable until the process exits. */
     private <T extends Closeable> T open(T recipe) {
         recipes.add(recipe);
         return recipe;
@@ -478,8 +544,7 @@ public final class CuratorScaling {
                 try {
                     return work.run(clients.get(index), index);
                 } catch (Exception e) {
-                    // Closing interrupts the consumers that are still waiting.
-                    check(stopped.getCount() == 0, e.toString());
+                    check(false, e.toString());
                     throw e;
                 }
             }));
@@ -544,32 +609,15 @@ public final class CuratorScaling {
         }
     }
 
-    /** Closes in parallel, because closing one client takes 100 ms. */
-    private static void closeAll(Iterable<? extends Closeable> resources) throws Exception {
-        List<Future<Void>> futures = new ArrayList<>();
-        for (Closeable resource : resources) {
-            futures.add(THREADS.submit(() -> {
-                resource.close();
-                return null;
-            }));
-        }
-        join(futures);
-    }
-
     public static void main(String[] args) {
         // The default of 1 MB cannot hold the names of 100,000 children.
         System.setProperty("jute.maxbuffer", Integer.toString(16 << 20));
         System.setProperty("zookeeper.sasl.client", "false");
         try {
-            for (String line = STDIN.readLine(); line != null; line = STDIN.readLine()) {
-                String[] fields = line.split(" ");
-                CuratorScaling run = new CuratorScaling(
-                        fields[0], fields[1], Integer.parseInt(fields[3]), Integer.parseInt(fields[4]));
-                run.run(fields[2]);
-                closeAll(run.recipes);
-                closeAll(run.clients);
-                System.out.println("{}");
-            }
+            String[] fields = STDIN.readLine().split(" ");
+            new CuratorScaling(fields[0], fields[1], Integer.parseInt(fields[3]), Integer.parseInt(fields[4]))
+                    .run(fields[2]);
+            System.out.println("{}");
         } catch (Exception e) {
             check(false, e.toString());
         }

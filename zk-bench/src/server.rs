@@ -1,8 +1,9 @@
 //! The server processes under test: `zk-server`, Apache ZooKeeper (from Debian's jars) and the
 //! built-in null server.
 //!
-//! Each one runs as a [`testkit::process::Server`] with default settings and `maxClientCnxns=0`. A
-//! server is considered ready once a client can open a session and complete a read.
+//! Each one runs as a [`testkit::process::Server`] with default settings, no connection limit and
+//! TTL nodes enabled. A server is considered ready once a client can open a session and complete a
+//! read.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -187,6 +188,7 @@ pub(crate) fn prepare_ensemble(
 fn options(fsync: Fsync) -> Options {
     let options = Options::empty().set("tickTime", 2000);
     let options = options.set("maxClientCnxns", 0);
+    let options = options.set("extendedTypesEnabled", true);
     match fsync {
         Fsync::On => options,
         Fsync::Off => options.set("forceSync", "no"),

@@ -223,7 +223,9 @@ fn locks_command_suggests_installing_jdk_when_java_is_missing() {
 /// Runs `scaling` against an embedded server, and returns its table and its JSON rows.
 fn scaling(args: &str) -> (String, Vec<serde_json::Value>) {
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let server = runtime.block_on(ZkServer::builder().start()).unwrap();
+    let server = runtime
+        .block_on(ZkServer::builder().ttl_nodes(true).start())
+        .unwrap();
     let addr = server.addr().unwrap().to_string();
     let dir = tempfile::tempdir().unwrap();
     let json_path = dir.path().join("scaling.json");

@@ -1,8 +1,9 @@
 //! The `scaling` subcommand, which measures how the cost of each recipe grows with the number of
 //! participants and items, next to Apache Curator 5.4.
 //!
-//! Each library runs the [`scenarios`] in a long-lived [`worker`] process. Its sessions connect
-//! through a [`relay`] that counts their traffic.
+//! Each library runs each of the [`scenarios`] in a new [`worker`] process, whose sessions connect
+//! through a [`relay`] that counts their traffic. A JVM cannot be reused, because it closes only
+//! ten ZooKeeper clients per second.
 
 mod relay;
 pub(crate) mod scenarios;
@@ -121,7 +122,8 @@ impl Plan {
             };
             let fixed = scenario.items.as_ref().map(|items| items.fixed_count);
             let participants = self.participants.iter().filter(|count| **count > 0);
-            cases.extend(participants.map(|count| case(*count, fixed.unwrap_or(0))));
+            let participants = participants.map(|count| scenario.max_participants.min(*count));
+            cases.extend(participants.map(|count| case(count, fixed.unwrap_or(0))));
             let items = self.items.iter().filter(|n| **n > 0 && fixed.is_some());
             cases.extend(items.map(|count| case(1, *count)));
         }
@@ -133,10 +135,9 @@ impl Plan {
 pub(crate) fn run(plan: &Plan, dir: &Path, bar: &ProgressBar) -> BenchResult<Vec<Row>> {
     // The relay needs two descriptors per participant. The workers inherit the limit.
     rlimit::increase_nofile_limit(u64::MAX).with_context(|| "raise the open file limit".into())?;
-    let mut workers = Vec::new();
+    let mut commands = Vec::new();
     for library in &plan.libraries {
-        let mut command = library.command(dir)?;
-        workers.push((*library, LoadProcess::start(&mut command)?, command));
+        commands.push((*library, library.command(dir)?));
     }
     let runtime = Runtime::new().with_context(|| "build a Tokio runtime".into())?;
     let setup_failed = |error| BenchError::Setup(format!("failed to manage test nodes: {error}"));
@@ -147,7 +148,7 @@ pub(crate) fn run(plan: &Plan, dir: &Path, bar: &ProgressBar) -> BenchResult<Vec
     let mut rows = Vec::new();
     for case in cases {
         let mut results = Vec::new();
-        for (library, worker, command) in &mut workers {
+        for (library, command) in &mut commands {
             if *library == Library::Curator && !case.scenario.has_curator {
                 continue;
             }
@@ -155,11 +156,7 @@ pub(crate) fn run(plan: &Plan, dir: &Path, bar: &ProgressBar) -> BenchResult<Vec
             let root = format!("/zk-bench-{:08x}", fastrand::u32(..));
             let created = runtime.block_on(create_nodes(&admin, &root, case));
             created.map_err(setup_failed)?;
-            let result = measure(plan, &runtime, worker, &root, case);
-            if result.is_err() {
-                // Replacing the process is the only sure way to stop its participants.
-                *worker = LoadProcess::start(command)?;
-            }
+            let result = measure(plan, &runtime, LoadProcess::start(command)?, &root, case);
             let deleted = runtime.block_on(admin.delete(root).with_children().into_future());
             deleted.map_err(setup_failed)?;
             results.push((*library, result));
@@ -195,7 +192,7 @@ async fn create_nodes(client: &Client, root: &str, case: Case) -> Result<(), zk_
 fn measure(
     plan: &Plan,
     runtime: &Runtime,
-    worker: &mut LoadProcess,
+    mut worker: LoadProcess,
     root: &str,
     case: Case,
 ) -> BenchResult<Cost> {
@@ -323,13 +320,13 @@ pub(crate) fn json(plan: &Plan, rows: &[Row]) -> Value {
                 Ok(cost) => json!({
                     "status": status(result),
                     "requests": cost.traffic.total_requests(),
-                "requests_by_type": cost.traffic.requests,
+                    "requests_by_type": cost.traffic.requests,
                     "heartbeats": cost.traffic.heartbeats,
                     "events": cost.traffic.events,
                     "sent_bytes": cost.traffic.sent_bytes,
                     "received_bytes": cost.traffic.received_bytes,
                     "elapsed_ms": cost.elapsed.as_secs_f64() * 1e3,
-                "cpu_ms": cost.cpu.as_secs_f64() * 1e3,
+                    "cpu_ms": cost.cpu.as_secs_f64() * 1e3,
                     "stall_ms": cost.stall_ms,
                 }),
                 Err(error) => json!({ "status": status(result), "error": error.to_string() }),

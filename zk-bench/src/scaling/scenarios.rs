@@ -15,8 +15,9 @@ use zk_recipes::{
     DistributedDelayQueue, DistributedDoubleBarrier, DistributedIdQueue, DistributedPriorityQueue,
     DistributedQueue, GroupMember, InterProcessMultiLock, InterProcessMutex,
     InterProcessReadWriteLock, InterProcessSemaphoreV2, LeaderLatch, LeaderSelector,
-    PersistentNode, QueueConsumer, ServiceDiscovery, ServiceInstance, SharedCount,
-    SimpleDistributedQueue, TransactionCoordinator, TransactionParticipant, TransactionTask,
+    PersistentNode, PersistentTtlNode, PersistentWatcher, QueueConsumer, QueueSharder,
+    ServiceDiscovery, ServiceInstance, SharedCount, SimpleDistributedQueue, TransactionCoordinator,
+    TransactionParticipant, TransactionTask,
 };
 
 use super::RECIPE_NODE;
@@ -28,6 +29,8 @@ const ROUNDS: usize = 10;
 /// The number of items taken from a backlog.
 const TAKEN_ITEMS: usize = 100;
 const SCARCE_LEASES: u32 = 3;
+/// The most keys that `Configuration::update` is used for. Its multi names every key.
+const MAX_UPDATED_KEYS: usize = 10_000;
 const QUEUE_PARENTS: &[&str] = &["", "-locks"];
 /// A timeout that is never reached.
 const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -37,6 +40,8 @@ pub(crate) struct Scenario {
     pub(super) name: &'static str,
     pub(super) run: fn(Arc<Run>) -> BoxFuture<'static, RunResult>,
     pub(super) has_curator: bool,
+    /// The recipe's limit, which replaces any larger number of participants.
+    pub(super) max_participants: usize,
     /// The nodes that exist beforehand, as suffixes of the recipe's path. Otherwise, the race to
     /// create them would add a random number of requests.
     pub(super) parents: &'static [&'static str],
@@ -58,6 +63,7 @@ impl Scenario {
             name,
             run,
             has_curator: true,
+            max_participants: usize::MAX,
             parents: &[""],
             items: None,
         }
@@ -65,6 +71,11 @@ impl Scenario {
 
     const fn without_curator(mut self) -> Self {
         self.has_curator = false;
+        self
+    }
+
+    const fn max_participants(mut self, limit: usize) -> Self {
+        self.max_participants = limit;
         self
     }
 
@@ -103,6 +114,8 @@ pub(crate) static ALL: &[Scenario] = &[
     scenario!("cache", cache).items(10, plain_node),
     scenario!("group", group).items(10, plain_node),
     scenario!("persistent-node", persistent_node),
+    scenario!("ttl-node", ttl_node),
+    scenario!("watcher", watcher),
     scenario!("discovery", discovery).items(10, instance_node),
     scenario!("queue-put", queue_put).parents(QUEUE_PARENTS),
     scenario!("queue-backlog", backlog, Kind::Fifo)
@@ -125,7 +138,18 @@ pub(crate) static ALL: &[Scenario] = &[
         .parents(QUEUE_PARENTS)
         .items(TAKEN_ITEMS, |i| (format!("qn-{i:010}"), payload(i))),
     scenario!("simple-queue-idle", idle, Kind::Simple).parents(QUEUE_PARENTS),
-    scenario!("two-phase-commit", two_phase_commit).without_curator(),
+    scenario!("sharder", sharder).parents(&[
+        "",
+        "/queue-0",
+        "/queue-1",
+        "-leader",
+        "-locks",
+        "-locks/queue-0",
+        "-locks/queue-1",
+    ]),
+    scenario!("two-phase-commit", two_phase_commit)
+        .max_participants(250)
+        .without_curator(),
     scenario!("configuration", configuration)
         .items(10, plain_node)
         .without_curator(),
@@ -429,6 +453,38 @@ async fn persistent_node(run: Arc<Run>) -> RunResult {
     Ok(())
 }
 
+async fn ttl_node(run: Arc<Run>) -> RunResult {
+    run.start().await?;
+    let nodes = run.each(|p| async move {
+        let path = format!("{}/{}", p.path, p.index);
+        let node = PersistentTtlNode::start(&p.client, path, "0", LONG_TIMEOUT)?;
+        node.wait_created().await?;
+        node.set_data("1").await?;
+        Ok(node)
+    });
+    let nodes = nodes.await?;
+    run.stop().await?;
+    for node in &nodes {
+        let stored = run.clients[0].get_data(node.path()).await?;
+        check(stored.data == "1", "a node has the wrong data")?;
+    }
+    Ok(())
+}
+
+async fn watcher(run: Arc<Run>) -> RunResult {
+    run.start().await?;
+    let watchers =
+        run.each(|p| async move { Ok(PersistentWatcher::start(&p.client, &p.path).await?) });
+    let mut watchers = watchers.await?;
+    for round in 1..=ROUNDS {
+        run.clients[0].set_data(&run.path, payload(round)).await?;
+        for watcher in &mut watchers {
+            next!(watcher);
+        }
+    }
+    run.stop().await
+}
+
 async fn discovery(run: Arc<Run>) -> RunResult {
     run.start().await?;
     let caches = run.each(|p| async move {
@@ -461,6 +517,24 @@ async fn queue_put(run: Arc<Run>) -> RunResult {
     let queues = queues.await?;
     run.stop().await?;
     let len = queues[0].len().await? as usize;
+    check(len == ROUNDS * run.participants(), "items are missing")
+}
+
+async fn sharder(run: Arc<Run>) -> RunResult {
+    run.start().await?;
+    let sharders = run.each(|p| async move {
+        let sharder = QueueSharder::<DistributedQueue>::builder(&p.client, &p.path).start()?;
+        for round in 0..ROUNDS {
+            sharder.queue().await?.put(payload(round)).await?;
+        }
+        Ok(sharder)
+    });
+    let sharders = sharders.await?;
+    run.stop().await?;
+    let mut len = 0;
+    for shard in sharders[0].queues() {
+        len += shard.len().await? as usize;
+    }
     check(len == ROUNDS * run.participants(), "items are missing")
 }
 
@@ -597,7 +671,12 @@ async fn configuration(run: Arc<Run>) -> RunResult {
     let mut observers = observers.await?;
     for round in 1..=ROUNDS {
         let change = |settings: &mut Settings| _ = settings.insert("node-0".into(), round);
-        observers[0].1.update(change).await?;
+        if run.items <= MAX_UPDATED_KEYS {
+            observers[0].1.update(change).await?;
+        } else {
+            let key = format!("{}/node-0", run.path);
+            run.clients[0].set_data(key, payload(round)).await?;
+        }
         for (changes, _) in &mut observers {
             while next!(changes)["node-0"] != round {}
         }

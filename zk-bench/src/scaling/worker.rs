@@ -1,4 +1,4 @@
-//! The process that runs the `zk-recipes` scenarios, and the helpers that they share.
+//! The process that runs a `zk-recipes` scenario, and the helpers that the scenarios share.
 //!
 //! It reads `<host:port> <root path> <scenario> <participants> <items>` from stdin, and writes one
 //! JSON value per line. `"start"` and `"stop"` enclose the measurement, and `"settle"` waits for a
@@ -154,19 +154,18 @@ fn read_line() -> io::Result<Option<String>> {
     io::stdin().lines().next().transpose()
 }
 
-/// Runs the scenarios that the parent process requests, until stdin is closed.
+/// Runs the scenario that the parent process requests.
 pub(crate) fn run_from_stdin() -> BenchResult<()> {
-    while let Some(line) = read_line().with_context(|| "read a scenario from stdin".into())? {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .with_context(|| "build a Tokio runtime".into())?;
-        let result = match runtime.block_on(run_scenario(&line)) {
-            Ok(stall) => json!({ "stall_ms": stall.as_secs_f64() * 1e3 }),
-            Err(error) => json!({ "error": error.to_string() }),
-        };
-        println!("{result}");
-    }
+    let line = read_line().with_context(|| "read a scenario from stdin".into())?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .with_context(|| "build a Tokio runtime".into())?;
+    let result = match runtime.block_on(run_scenario(&line.unwrap_or_default())) {
+        Ok(stall) => json!({ "stall_ms": stall.as_secs_f64() * 1e3 }),
+        Err(error) => json!({ "error": error.to_string() }),
+    };
+    println!("{result}");
     Ok(())
 }
 
@@ -202,8 +201,6 @@ async fn run_scenario(line: &str) -> RunResult<Duration> {
         let mut longest = run.longest_stall.lock();
         *longest = start.elapsed().saturating_sub(TICK).max(*longest);
     }
-    let closed = run.each(|p| async move { Ok(p.client.close().await?) });
-    closed.await?;
     let stall = *run.measured_stall.lock();
     Ok(stall.ok_or("the scenario did not stop its measurement")?)
 }
