@@ -191,7 +191,7 @@ impl Error {
         }
     }
 
-    /// Replaces the outcome, including that of the client error.
+    /// Replaces the outcome, here and in the underlying client error.
     pub(crate) fn with_outcome(mut self, outcome: Outcome) -> Self {
         if let ErrorKind::Request(error) = self.kind {
             self.kind = ErrorKind::Request(error.with_outcome(outcome));

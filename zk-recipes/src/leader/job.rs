@@ -72,7 +72,7 @@ pub struct LeaderTerm {
 }
 
 impl LeaderTerm {
-    /// Returns the term's fencing token, which is greater than that of any earlier term.
+    /// Returns the term's fencing token, which is greater than any earlier term's token.
     pub fn fencing_token(&self) -> FencingToken {
         self.watcher.fencing_token()
     }

@@ -66,7 +66,7 @@ static QUEUE_PATHS: PathLabels = PathLabels::new(|| {
     );
 });
 
-/// The paths that one recipe family uses as labels.
+/// The paths used as labels by a recipe family.
 struct PathLabels {
     paths: Mutex<BTreeSet<Arc<str>>>,
     /// Describes the family's metrics. This is too slow to repeat for every value.

@@ -148,7 +148,7 @@ impl fmt::Display for LossReason {
             Self::NodeDeleted => "its node was deleted",
             Self::ClientClosed => "the client was closed",
             Self::RuntimeShutdown => "the runtime that acquired it was shut down",
-            Self::HandedOver => "the leadership was handed over",
+            Self::HandedOver => "this process resigned or handed over the leadership",
         })
     }
 }
@@ -261,7 +261,7 @@ mod tests {
         );
         assert_eq!(
             LossReason::HandedOver.to_string(),
-            "the leadership was handed over"
+            "this process resigned or handed over the leadership"
         );
     }
 }
