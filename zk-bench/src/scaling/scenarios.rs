@@ -436,39 +436,41 @@ async fn group(run: Arc<Run>) -> RunResult {
     run.stop().await
 }
 
-async fn persistent_node(run: Arc<Run>) -> RunResult {
+/// Measures `start`, which creates a node at the given path and sets its data to "1".
+async fn managed_nodes<T, F>(run: Arc<Run>, start: impl Fn(Client, String) -> F) -> RunResult
+where
+    T: Send + 'static,
+    F: Future<Output = RunResult<T>> + Send + 'static,
+{
+    let path = |index| format!("{}/{index}", run.path);
     run.start().await?;
-    let nodes = run.each(|p| async move {
-        let node = PersistentNode::start(&p.client, format!("{}/{}", p.path, p.index), "0")?;
-        node.wait_created().await?;
-        node.set_data("1").await?;
-        Ok(node)
-    });
-    let nodes = nodes.await?;
+    let _nodes = run.each(|p| start(p.client, path(p.index))).await?;
     run.stop().await?;
-    for node in &nodes {
-        let stored = run.clients[0].get_data(node.path()).await?;
+    for index in 0..run.participants() {
+        let stored = run.clients[0].get_data(path(index)).await?;
         check(stored.data == "1", "a node has the wrong data")?;
     }
     Ok(())
 }
 
-async fn ttl_node(run: Arc<Run>) -> RunResult {
-    run.start().await?;
-    let nodes = run.each(|p| async move {
-        let path = format!("{}/{}", p.path, p.index);
-        let node = PersistentTtlNode::start(&p.client, path, "0", LONG_TIMEOUT)?;
+async fn persistent_node(run: Arc<Run>) -> RunResult {
+    managed_nodes(run, |client, path| async move {
+        let node = PersistentNode::start(&client, path, "0")?;
         node.wait_created().await?;
         node.set_data("1").await?;
         Ok(node)
-    });
-    let nodes = nodes.await?;
-    run.stop().await?;
-    for node in &nodes {
-        let stored = run.clients[0].get_data(node.path()).await?;
-        check(stored.data == "1", "a node has the wrong data")?;
-    }
-    Ok(())
+    })
+    .await
+}
+
+async fn ttl_node(run: Arc<Run>) -> RunResult {
+    managed_nodes(run, |client, path| async move {
+        let node = PersistentTtlNode::start(&client, path, "0", LONG_TIMEOUT)?;
+        node.wait_created().await?;
+        node.set_data("1").await?;
+        Ok(node)
+    })
+    .await
 }
 
 async fn watcher(run: Arc<Run>) -> RunResult {
