@@ -124,13 +124,15 @@ async fn persistent_nodes_are_created_with_two_requests() {
 #[tokio::test(start_paused = true)]
 async fn simple_queue_takers_do_not_retry_in_lockstep() {
     let costs = measure(async |client, index, takers| {
+        // A taker recognizes a lost race by the error's path, which must not include the namespace.
+        let client = client.with_namespace("/app")?;
         let queue = SimpleDistributedQueue::new(&client, PATH)?;
         if index == 0 {
             queue
                 .put_all((0..takers).map(|item| item.to_string()))
                 .await?;
         } else {
-            sleep(LATENCY * 40).await;
+            sleep(LATENCY * 60).await;
         }
         queue.take().await?;
         Ok(queue)
