@@ -6,7 +6,7 @@ use std::time::Duration;
 use testkit::cancel::{drop_at, drop_points};
 use testkit::proxy::{Direction, RequestFate};
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
-use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
+use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, stable_request_count};
 use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, JoinSet};
 use zk_client::{Client, OpCode};
@@ -142,7 +142,10 @@ async fn waiting_member_sends_three_requests_per_generation() {
     let (client, (counted, proxy)) = (fixture.client().await, fixture.proxied(LONG_SESSION).await);
     let barrier = barrier(&fixture, &client, 2);
     let mut last = join(&barrier).await;
+    // A join that reads from a lagging server has to queue, and cleans up in the background.
+    counted.sync("/").await.unwrap();
     let mut first = join(&self::barrier(&fixture, &counted, 2)).await;
+    stable_request_count(&counted, &proxy).await;
     for _ in 0..3 {
         let before = proxy.requests().len();
         let waiting = spawn_wait(first);
