@@ -179,6 +179,7 @@ impl Member {
                 last_disk_progress: now,
                 grace_until: Duration::ZERO,
                 next_probe: now,
+                quorum_wait: timeouts.silence(),
                 log_start: recovered.log_start,
                 last_applied: history.last_zxid(),
                 history,
@@ -775,6 +776,7 @@ impl Member {
         match self.role() {
             Role::Leading(epoch) | Role::Following { epoch, .. } => {
                 self.election.on_epoch_established(epoch);
+                self.core.quorum_wait = self.core.timeouts.silence();
             }
             Role::Looking => {}
         }

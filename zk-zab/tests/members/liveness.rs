@@ -217,6 +217,23 @@ fn p11_leader_steps_down_if_no_quorum_connects() {
 }
 
 #[test]
+fn p11_leader_doubles_its_wait_for_a_quorum_after_each_failure() {
+    let mut harness = Harness::looking(recovered(1..4));
+    let mut waits_ms = Vec::new();
+    for _ in 0..5 {
+        harness.elect(2);
+        while harness.end_reason.is_none() {
+            harness.run_ms(100);
+        }
+        match harness.end_reason.take() {
+            Some(EndReason::NoQuorumConnected { timeout }) => waits_ms.push(timeout.as_millis()),
+            other => panic!("unexpected reason {other:?}"),
+        }
+    }
+    assert_eq!(waits_ms, [1200, 2400, 4800, 9600, 19_200]);
+}
+
+#[test]
 fn p11_learner_waits_for_leaderinfo_only_while_leader_replies_to_probes() {
     for (state, expected) in [(PeerState::Leading, 20), (PeerState::Looking, 1)] {
         let mut harness = Harness::follower(recovered(1..4));

@@ -92,7 +92,7 @@ impl Leader {
     /// Steps down if the new epoch has stopped making progress.
     pub(super) fn check_epoch_progress(
         &mut self,
-        core: &Core,
+        core: &mut Core,
         now: Duration,
     ) -> Result<(), EndReason> {
         let accepted = core.disk.durable().accepted_epoch;
@@ -102,9 +102,11 @@ impl Leader {
         if self.has_quorum(core, |_| true) {
             self.last_quorum = now;
         }
-        // P11: learners connect right after the election, so a longer wait would not help.
-        let timeout = core.timeouts.silence();
+        // P11: learners normally connect right after the election. Back off in case they cannot,
+        // for example because DNS is slow, or no election would ever succeed.
+        let timeout = core.quorum_wait;
         if core.has_timed_out(now, self.last_quorum, timeout) {
+            core.quorum_wait = timeout.saturating_mul(2).min(core.timeouts.init());
             return Err(EndReason::NoQuorumConnected { timeout });
         }
         // P10: `initLimit` bounds the time without progress.
