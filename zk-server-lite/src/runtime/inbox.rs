@@ -9,6 +9,7 @@ use tokio::sync::Notify;
 use zk_proto::Zxid;
 use zk_zab::QuorumConnId;
 
+use super::shutdown::Failure;
 use super::transport::AcceptId;
 use crate::engine::PeerEvent;
 use crate::sync::Mutex;
@@ -40,8 +41,8 @@ pub(crate) enum Incoming {
     /// The command is deferred until the previous batch of transactions has been sent to the
     /// learner.
     ReadLog(QuorumConnId, Zxid, bool),
-    /// The transport has given up binding its ports, for this reason.
-    ListenFailed(String),
+    /// The transport cannot continue, so the server must stop.
+    Failed(Failure),
 }
 
 /// A queue of incoming events for a member's peer thread.

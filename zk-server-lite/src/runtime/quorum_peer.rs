@@ -15,7 +15,7 @@ use zk_zab::{Member, QuorumConfig, QuorumConnId, RecoveredState, Role, Timeouts}
 use super::clock::wall_ms;
 use super::inbox::{Inbox, Incoming};
 use super::shared::Shared;
-use super::shutdown::{Failure, ShuttingDown};
+use super::shutdown::ShuttingDown;
 use super::transport::PeerTransport;
 use crate::engine::{Budget, Command, PeerEvent, SnapshotDecoder};
 use crate::secret::Secret;
@@ -264,8 +264,8 @@ fn dispatch_incoming(
                             .push([Job::ReadLog(conn_id, last_zxid, allow_snapshot)]);
                         continue;
                     }
-                    Incoming::ListenFailed(reason) => {
-                        shared.shutdown.fail(Failure::Listen(reason));
+                    Incoming::Failed(failure) => {
+                        shared.shutdown.fail(failure);
                         continue;
                     }
                     Incoming::SnapshotChunk(..) => continue,

@@ -43,6 +43,7 @@ use crate::engine::{Command, PeerEvent};
 use crate::net::descriptors::FdLimit;
 use crate::runtime::inbox::{Inbox, Incoming};
 use crate::runtime::log_rate_limiter::LogRateLimiter;
+use crate::runtime::shutdown::Failure;
 use crate::runtime::transport::{AcceptId, PeerTransport};
 use crate::sync::Mutex;
 use crate::types::Time;
@@ -124,7 +125,14 @@ impl PeerTransport for TcpTransport {
     fn join(&self, runtime: &Runtime) -> Arc<Inbox> {
         let inbox = Arc::new(Inbox::default());
         let (request_tx, request_rx) = mpsc::unbounded_channel();
-        runtime.spawn(EventLoop::new(&self.config, Arc::clone(&inbox)).run(request_rx));
+        let task = runtime.spawn(EventLoop::new(&self.config, Arc::clone(&inbox)).run(request_rx));
+        let supervisor_inbox = Arc::clone(&inbox);
+        // Without its transport, the member would stay up but never rejoin the ensemble.
+        runtime.spawn(async move {
+            if task.await.is_err_and(|error| error.is_panic()) {
+                supervisor_inbox.push(Incoming::Failed(Failure::Panic("peer transport")));
+            }
+        });
         *self.request_tx.lock() = Some(request_tx);
         inbox
     }
@@ -302,7 +310,9 @@ impl EventLoop {
                 // The only voter of an ensemble may be leading already.
                 self.report.set_has_leader(self.report.next_at.is_none());
             }
-            TaskEvent::Bound(Err(message)) => self.inbox.push(Incoming::ListenFailed(message)),
+            TaskEvent::Bound(Err(message)) => {
+                self.inbox.push(Incoming::Failed(Failure::Listen(message)))
+            }
             TaskEvent::ElectionConnectFinished(to, stream) => {
                 // The attempt may have been canceled in the meantime.
                 if self.election_connect_tasks.remove(&to).is_none() {
