@@ -22,8 +22,8 @@ const PARTITION_FAILOVER: Duration = Duration::from_secs(5);
 /// The time allowed to replace a leader whose disk hangs: `syncLimit` and one election.
 const HUNG_DISK_FAILOVER: Duration = Duration::from_millis(3500);
 const SLOW_FSYNC: Duration = Duration::from_millis(1500);
-/// The time allowed to replace a dead leader at `SLOW_FSYNC`, which is what Apache ZooKeeper needs.
-const SLOW_FSYNC_FAILOVER: Duration = Duration::from_secs(6);
+/// The time allowed to replace a dead leader, apart from its fsyncs.
+const ELECTION_TIME: Duration = Duration::from_millis(500);
 /// 4 Mbit/s.
 const SLOW_LINK_BYTES_PER_SECOND: u32 = 500_000;
 const LARGE_WRITE_BYTES: usize = 900_000;
@@ -78,6 +78,15 @@ fn serving_epoch(world: &World, member: usize) -> Option<Epoch> {
         Role::Leading(epoch) | Role::Following { epoch, .. } => Some(epoch),
         Role::Looking => None,
     }
+}
+
+/// Returns the number of consecutive fsyncs that establish the epoch after `epoch`.
+///
+/// Each of the two epoch files takes one. A file that grows by a digit is replaced instead of
+/// overwritten, which also fsyncs its directory.
+fn failover_fsyncs(epoch: Epoch) -> u32 {
+    let grows = epoch.0.checked_ilog10() != (epoch.0 + 1).checked_ilog10();
+    if grows { 4 } else { 2 }
 }
 
 /// Returns the leader if every member is serving in its epoch.
@@ -135,9 +144,10 @@ impl Scenario {
                 self.wait_for("idle disks", RECOVERY_TIMEOUT * 2, |world| {
                     world.are_disks_idle().then_some(())
                 })?;
+                let epoch = serving_epoch(&self.world, leader).unwrap_or_default();
                 self.world.crash(leader, CrashMode::KeepAll);
-                self.wait_for("a new leader", SLOW_FSYNC_FAILOVER, new_leader)
-                    .map(drop)
+                let timeout = ELECTION_TIME + SLOW_FSYNC * failover_fsyncs(epoch);
+                self.wait_for("a new leader", timeout, new_leader).map(drop)
             }
             LivenessFault::HungLeaderDisk => {
                 self.world.hang_disk(leader);

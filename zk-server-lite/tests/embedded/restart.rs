@@ -253,7 +253,9 @@ fn snapshot_of_large_tree_is_delayed_until_log_reaches_snapshot_size(mode: Mode)
     assert_eq!(client.create("/small", b"", 0), ErrorCode::OK);
     wait_until("a snapshot contains all the large nodes", || {
         assert_eq!(client.set("/small", b""), ErrorCode::OK);
-        dir.files("snapshot.").last().unwrap().0 > mode.zxid(5).0
+        // The last large node is transaction 5. A snapshot is named after the last applied
+        // transaction, which may trail the log.
+        dir.files("snapshot.").last().unwrap().0 >= mode.zxid(5).0
     });
     drop(server);
 
