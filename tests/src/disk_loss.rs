@@ -98,7 +98,7 @@ pub async fn foreign_volume() -> Vec<(String, Vec<u8>)> {
 pub async fn foreign_volume_stays_out(apache: Option<&Distribution>, kinds: &[Kind]) {
     let volume = foreign_volume().await;
     let leader = kinds.len() - 1;
-    // The ensemble's first leader must be one of ours, so that it assigns an id.
+    // The ensemble's first leader must run `zk-server`, so that it assigns an id.
     let mut ensemble = MixedEnsemble::prepare("", apache, kinds.len(), 0);
     for member in (0..=leader).rev() {
         ensemble.start_member(member, kinds[member]).await;

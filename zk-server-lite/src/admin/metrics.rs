@@ -54,8 +54,8 @@ pub(super) fn mntr(shared: &Shared) -> Result<String, ShuttingDown> {
         line("learners", &learners.learners);
         line("synced_followers", &learners.synced_followers);
         line("synced_observers", &learners.synced_observers);
-        // Apache ZooKeeper does not have this metric. Its name must not start with that of
-        // another, because collectd matches keys by prefix.
+        // Apache ZooKeeper does not have this metric. Its name must not start with another
+        // metric's name, because collectd matches keys by prefix.
         line("slowest_follower_lag", &learners.max_follower_lag);
     }
     line("ephemerals_count", &status.ephemerals);

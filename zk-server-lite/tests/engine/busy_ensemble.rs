@@ -373,7 +373,7 @@ fn session_that_lost_some_ephemerals_is_closed_after_restart() {
 }
 
 #[test]
-fn follower_answers_ping_ahead_of_its_backlog_of_commits() {
+fn follower_replies_to_ping_ahead_of_its_backlog_of_commits() {
     let work_limit = Work { items: 1, bytes: 1 };
     let mut ensemble = Ensemble::start(
         &EngineConfig {

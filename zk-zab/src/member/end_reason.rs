@@ -198,9 +198,7 @@ pub enum EndReason {
         zxid: Zxid,
     },
     /// This learner's replica has diverged from the leader's.
-    #[error(
-        "data tree digest does not match that of leader {leader}; reconnecting to request a SNAP"
-    )]
+    #[error("data tree digest mismatch with leader {leader}; reconnecting to request a SNAP")]
     LearnerDigestMismatch {
         /// The leader's server id.
         leader: ServerId,

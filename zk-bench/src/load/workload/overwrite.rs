@@ -11,7 +11,7 @@ use crate::load::wire::{self, Cursor};
 use crate::sample::Sample;
 
 const ROOT: &str = "/zk-bench-tree";
-/// Not zeros, so that log entries can be told from the preallocated part of a log file.
+/// Not zeros, so that log entries differ from the preallocated part of a log file.
 const DATA: [u8; DATA_LEN] = [b'z'; DATA_LEN];
 const CONNS_PER_SERVER: usize = 4;
 const WINDOW: usize = 64;

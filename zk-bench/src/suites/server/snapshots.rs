@@ -171,7 +171,7 @@ fn overwrite(
 struct FileStats {
     /// The duration of each completed snapshot.
     snapshots: Vec<Duration>,
-    /// The most that one server had to replay at the latest poll.
+    /// The largest amount of log that any server had to replay at the latest poll.
     replay_bytes: u64,
     max_replay_bytes: u64,
     max_disk_bytes: u64,
