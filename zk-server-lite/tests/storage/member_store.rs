@@ -10,9 +10,11 @@ use bytes::Bytes;
 use testkit::wait::wait_until;
 use zk_proto::Zxid;
 use zk_server_lite::ServerConfig;
+use zk_server_lite::engine::{Engine, EngineConfig, Work};
 use zk_server_lite::storage::memory::{CrashMode, MemoryDisk};
 use zk_server_lite::storage::{Disk, StorageError, log_bytes_after};
 use zk_server_lite::store::{Job, Store};
+use zk_server_lite::types::Time;
 use zk_zab::{Epoch, RecoveredState, Txn, Write};
 
 use crate::support::create;
@@ -172,6 +174,41 @@ fn store_accepts_writes_after_rebuild() {
     store.close().unwrap();
     let (_, (_, _, last, _)) = open(&disk).unwrap();
     assert_eq!(last, Zxid::new(1, 2));
+}
+
+/// The engine cannot stop a snapshot whose last chunk it has already encoded, so the store must.
+/// Otherwise recovery would restore the truncated transactions from that snapshot.
+#[test]
+fn truncation_cancels_snapshot_whose_last_chunk_is_not_written_yet() {
+    let limit = Work {
+        items: 1000,
+        bytes: 1 << 20,
+    };
+    // The sessions, the ACLs and the nodes take one chunk each.
+    let (last_chunk, kept) = (2, Zxid::new(1, 1));
+    for is_truncated in [false, true] {
+        let disk = MemoryDisk::new();
+        let (mut store, _) = open(&disk).unwrap();
+        let first_epoch = writes().into_iter().take(6).map(|(write, _)| write);
+        store.write(first_epoch).unwrap();
+        let database = store.rebuild().unwrap();
+        let engine = Engine::new(EngineConfig::default(), database, Time::default());
+
+        let mut job = store.start_snapshot().unwrap().unwrap();
+        for chunk in 0..=last_chunk {
+            assert!(job.encode(&engine, limit));
+            if is_truncated && chunk == last_chunk {
+                store.write([Write::Truncate(kept)]).unwrap();
+            }
+            assert_eq!(job.write(), chunk < last_chunk);
+        }
+        drop((job, store));
+
+        let snapshot = disk.content(Path::new("/version-2/snapshot.100000002"));
+        assert_eq!(snapshot.is_some(), !is_truncated);
+        let (_, (_, _, last, _)) = open(&disk).unwrap();
+        assert_eq!(last == kept, is_truncated);
+    }
 }
 
 /// The leader should send a snapshot if that is smaller than the log. Otherwise, a learner with no
