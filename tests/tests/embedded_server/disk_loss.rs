@@ -97,7 +97,8 @@ async fn lone_survivor_leads_when_all_voters_are_present() {
 async fn strict_bootstrap_waits_for_initialize_file_after_majority_is_lost() {
     let mut ensemble = lone_survivor(STRICT).await;
     start(&mut ensemble, &[0, 1, 2]).await;
-    assert_no_quorum(&ensemble).await;
+    wait_for_log(&ensemble, 1, "strictBootstrap is enabled").await;
+    assert_eq!(ensemble.mode(0).await, None);
     kill(&mut ensemble, &[1]).await;
     std::fs::write(ensemble.data_dir(1).join("initialize"), "").unwrap();
     start(&mut ensemble, &[1]).await;

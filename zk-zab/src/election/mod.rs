@@ -38,8 +38,8 @@ const MIN_REPEAT_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a quorum of empty members waits for a member with a history before it starts a new
 /// ensemble. This allows for several attempts to connect (C7).
 const BOOTSTRAP_WAIT: Duration = Duration::from_secs(5);
-/// The minimum interval between log messages about conflicting histories.
-const CONFLICT_LOG_INTERVAL: Duration = Duration::from_secs(30);
+/// The minimum interval between log messages about conflicting or lost histories.
+const HISTORY_LOG_INTERVAL: Duration = Duration::from_secs(30);
 /// The upper bound on election round numbers. Larger values are invalid and could overflow the
 /// round counter.
 const MAX_ROUND: i64 = 1 << 48;
@@ -73,6 +73,11 @@ pub struct Candidate {
 }
 
 impl Candidate {
+    /// Returns whether the member has neither transactions nor an ensemble id.
+    fn is_new(&self) -> bool {
+        (self.last_zxid, self.origin) == (Zxid(0), Origin::Unknown)
+    }
+
     fn vote(&self, id: ServerId) -> Vote {
         Vote {
             leader: id,
@@ -148,6 +153,8 @@ struct LookingState {
     finalize_at: Option<Duration>,
     /// When to consider the suspects again.
     trust_at: Option<Duration>,
+    /// When to log that this member is still abstaining.
+    abstention_log_at: Duration,
     /// When to rebroadcast the current vote.
     resend_at: Duration,
     resend_interval: Duration,
@@ -196,6 +203,7 @@ impl Election {
         }
         self.looking = LookingState {
             trust_at: (!self.suspects.is_empty()).then(|| now.saturating_add(self.suspicion_time)),
+            abstention_log_at: now.saturating_add(BOOTSTRAP_WAIT),
             resend_interval: MIN_NOTIFICATION_INTERVAL,
             resend_at: now.saturating_add(MIN_NOTIFICATION_INTERVAL),
             ..LookingState::default()
@@ -513,21 +521,10 @@ impl Election {
         }
         let vote = self.choose_initial_vote(now);
         if std::mem::replace(&mut self.looking.initial_vote, vote) == vote {
-            return;
+            return self.log_abstention(now);
         }
-        match vote.filter(|_| self.candidate.may_have_lost_log) {
-            Some(vote) if vote.zxid != Zxid(0) => tracing::warn!(
-                sid = self.my_id.0,
-                leader_sid = vote.leader.0,
-                zxid = %vote.zxid,
-                "too few voters kept their data to form a quorum; voting for the newest surviving \
-                 history. Writes that reached only the lost disks are lost"
-            ),
-            Some(_) => tracing::info!(
-                sid = self.my_id.0,
-                "no reachable voter has any transactions; voting to start a new ensemble"
-            ),
-            None => {}
+        if let Some(vote) = vote.filter(|_| self.candidate.may_have_lost_log) {
+            self.log_vote_without_log(vote);
         }
         self.round = self.round.max(self.reports.max_round()) + 1;
         self.looking.votes = Votes::default();
@@ -558,9 +555,56 @@ impl Election {
             && notification.vote.peer_epoch < self.candidate.epoch.into()
     }
 
+    /// Logs why a member that may have lost its log has started to vote (L2, L3).
+    fn log_vote_without_log(&self, vote: Vote) {
+        let sid = self.my_id.0;
+        let absent = self.reports.absent_voters(&self.quorum, self.my_id);
+        if vote.zxid != Zxid(0) || !self.candidate.is_new() {
+            tracing::warn!(
+                sid,
+                leader_sid = vote.leader.0,
+                zxid = %vote.zxid,
+                "too few voters have their data to form a quorum; voting for the newest surviving \
+                 history. If disks were lost, so are the writes that reached only those disks"
+            );
+        } else if absent.is_empty() {
+            tracing::info!(sid, "all voters are empty; voting to start a new ensemble");
+        } else {
+            tracing::warn!(
+                sid,
+                "voting to start a new, empty ensemble without the voters {absent:?}; if they have \
+                 data, they will keep it and refuse to join"
+            );
+        }
+    }
+
+    /// Logs periodically what a voter that may have lost its log is waiting for.
+    fn log_abstention(&mut self, now: Duration) {
+        let is_waiting = self.candidate.may_have_lost_log
+            && self.quorum.is_voter(self.my_id)
+            && self.looking.initial_vote.is_none()
+            && self.looking.bootstrap_at.is_none();
+        if !is_waiting || now < self.looking.abstention_log_at {
+            return;
+        }
+        self.looking.abstention_log_at = now.saturating_add(HISTORY_LOG_INTERVAL);
+        let absent = self.reports.absent_voters(&self.quorum, self.my_id);
+        let remedy = match (absent.is_empty(), self.quorum.has_strict_bootstrap()) {
+            (false, _) => format!("start the voters {absent:?}. If they cannot return"),
+            (true, true) => "zkServerLite.strictBootstrap is enabled. If the data is gone".into(),
+            (true, false) => "the other voters must elect a leader. If they cannot".into(),
+        };
+        tracing::warn!(
+            sid = self.my_id.0,
+            "not voting, because this server is new or has lost data; {remedy}, create a file named \
+             `initialize` in dataDir on just enough such servers to complete a quorum, and restart \
+             them"
+        );
+    }
+
     fn log_conflict(&mut self, now: Duration, peer: ServerId, theirs: Origin) {
         if now >= self.next_conflict_log {
-            self.next_conflict_log = now.saturating_add(CONFLICT_LOG_INTERVAL);
+            self.next_conflict_log = now.saturating_add(HISTORY_LOG_INTERVAL);
             tracing::error!(
                 sid = self.my_id.0,
                 peer_sid = peer.0,

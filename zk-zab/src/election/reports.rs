@@ -107,10 +107,21 @@ impl Reports {
         let has_intact_txns = |it: &Report| !it.may_have_lost_log && it.history.zxid != Zxid(0);
         let is_related = |it: &Report| !own.origin.conflicts_with(it.origin);
         let present = self.present().filter(|(_, report)| is_related(report));
-        // L4: in strict mode, only the operator can give up on a lost majority.
-        present.count() + 1 == quorum.voters().count()
-            && (!self.0.values().any(has_intact_txns)
-                || !quorum.has_strict_bootstrap() && !quorum.is_quorum(is_intact))
+        if present.count() + 1 != quorum.voters().count() {
+            return false;
+        }
+        if quorum.has_strict_bootstrap() {
+            // L4: only the operator can give up on lost data, so the ensemble must be new.
+            let is_new = |it: &Report| (it.history.zxid, it.origin) == (Zxid(0), Origin::Unknown);
+            return own.is_new() && self.0.values().all(is_new);
+        }
+        !self.0.values().any(has_intact_txns) || !quorum.is_quorum(is_intact)
+    }
+
+    /// Returns the voters other than `my_id` that are not known to be LOOKING now.
+    pub(super) fn absent_voters(&self, quorum: &QuorumConfig, my_id: ServerId) -> Vec<i64> {
+        let is_absent = |id: &ServerId| *id != my_id && self.present().all(|(it, _)| it != *id);
+        quorum.voters().filter(is_absent).map(|id| id.0).collect()
     }
 
     /// Returns whether a quorum is present and nothing suggests that the ensemble already exists
@@ -129,7 +140,7 @@ impl Reports {
                 && report.history.zxid == Zxid(0)
                 && report.history.peer_epoch <= own.accepted_epoch.into()
         };
-        (own.last_zxid, own.origin) == (Zxid(0), Origin::Unknown)
+        own.is_new()
             && self.0.values().all(is_empty)
             && quorum.is_quorum(|id| id == my_id || self.present().any(|(voter, _)| voter == id))
     }

@@ -152,9 +152,34 @@ fn l2_ensemble_recovers_if_every_member_may_have_lost_its_log() {
             world.servers[index].disk.may_have_lost_log = true;
         }
         world.start_each(&[0, 1, 2]);
+        if strict_bootstrap {
+            world.run_for(LONG);
+            assert_eq!(world.serving(), NONE);
+            for index in [0, 2] {
+                world.crash(index);
+                world.servers[index].disk.may_have_lost_log = false;
+                world.start(index);
+            }
+        }
         world.run_until(|world| (world.serving().len() == 3).then_some(()));
         assert!(world.servers.iter().all(|it| it.replica.len() == 2));
     }
+}
+
+/// This happens if all members get the same wrong `dataLogDir`.
+#[test]
+fn l4_strict_bootstrap_does_not_mistake_members_without_logs_for_a_new_ensemble() {
+    let mut world = World::with_history(3);
+    world.strict_bootstrap = true;
+    for index in 0..3 {
+        world.crash(index);
+        let disk = &mut world.servers[index].disk;
+        disk.log.clear();
+        disk.may_have_lost_log = true;
+    }
+    world.start_each(&[0, 1, 2]);
+    world.run_for(LONG);
+    assert_eq!(world.serving(), NONE);
 }
 
 #[test]
