@@ -149,6 +149,38 @@ fn wrong_peer_addresses_are_logged() {
 }
 
 #[test]
+fn unreachable_quorum_port_of_the_leader_is_logged() {
+    let (mut cluster, _directory) = cluster(2);
+    let election = cluster.peer_addrs(1)[1];
+    let wrong_line = format!("127.0.0.1:1:{}", election.port());
+    cluster.members[0].options.put("server.2", wrong_line);
+    cluster.members.iter_mut().for_each(spawn);
+    wait_for_log(&cluster.members[0], "elected leader at 127.0.0.1:1,");
+}
+
+#[test]
+fn check_finds_port_clashes_foreign_addresses_and_missing_logs() {
+    let (mut cluster, _directory) = cluster(2);
+    let server = &mut cluster.members[0];
+    let snap_dir = server.data_dir().join("version-2");
+    fs::create_dir(&snap_dir).unwrap();
+    fs::write(snap_dir.join("txnLogState"), "7 4294967297 0").unwrap();
+    server.options.put("clientPortAddress", "192.0.2.1");
+    server.options.put("server.1", "127.0.0.1:2888:3888");
+    let (status, output) = check(server);
+    assert_eq!(status, 0, "{output}");
+    for text in ["logs are missing", "does not belong to this host"] {
+        assert!(output.contains(text), "{output}");
+    }
+    for port in [2888, server.addr().port()] {
+        let line = format!("127.0.0.1:2888:{port}");
+        server.options.put("server.1", line);
+        let (status, output) = check(server);
+        assert!(status == 2 && output.contains("reuses a port"), "{output}");
+    }
+}
+
+#[test]
 fn duplicate_myid_is_logged() {
     let (mut cluster, _directory) = cluster(3);
     let [quorum, election] = cluster.peer_addrs(1);

@@ -174,10 +174,17 @@ pub(super) fn find_local_member(
         let problem = format!("contains {my_id:?}, which matches no server.N line");
         return Err(myid_error(problem));
     };
-    Ok((
-        member.config.id,
-        reconcile_client_address(member, configured)?,
-    ))
+    let client = reconcile_client_address(member, configured)?;
+    let (quorum_port, election_port) = (member.config.quorum_port, member.config.election_port);
+    let is_client_port = |port| port != 0 && client.is_some_and(|client| client.port() == port);
+    if quorum_port == election_port || is_client_port(quorum_port) || is_client_port(election_port)
+    {
+        return Err(ConfigError::Invalid(format!(
+            "line {}: {} reuses a port; the quorum, election and client ports must all differ",
+            member.line, member.key
+        )));
+    }
+    Ok((member.config.id, client))
 }
 
 /// Returns the first line of a `myid` file, or `None` if the file does not exist.

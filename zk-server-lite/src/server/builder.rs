@@ -198,6 +198,11 @@ impl ZkServerBuilder {
             tcp_peer(&self.config, ensemble)?;
             check_addresses(ensemble);
         }
+        if let Some(address) = self.config.client_address
+            && let Err(error) = std::net::UdpSocket::bind((address.ip(), 0))
+        {
+            tracing::warn!(%error, "the client address {address} does not belong to this host");
+        }
         let Some(dir) = &self.config.data_dir else {
             return Ok(());
         };

@@ -51,9 +51,8 @@ pub(super) fn tcp_peer(
     if config.session_secret.is_none() {
         tracing::warn!(
             "zkServerLite.sessionSecret is not set, so any client can derive a session's password \
-             from its id and hijack the session. Once all members have been migrated from Apache \
-             ZooKeeper, set the same secret (at least 16 characters) on every member. Setting the \
-             secret invalidates existing sessions"
+             from its id and hijack the session. Unless a member runs Apache ZooKeeper, set the same \
+             secret (at least 16 characters) on every member. Doing so ends existing sessions"
         );
     }
     let transport_config = TransportConfig {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use super::disk::Disk;
 use super::error::StorageError;
 use super::lock::DataDirLock;
+use super::log_state::LogState;
 use super::names::{self, VERSION_DIR};
 
 /// A server's data directories, which stay locked until this value is dropped.
@@ -70,14 +71,15 @@ impl DataDir {
         &self.log_dir
     }
 
-    /// Checks the directories for misplaced files as [`open`](Self::open) does, but creates and
-    /// locks nothing.
+    /// Checks the directories for misplaced and missing files, but creates and locks nothing.
     pub(crate) fn check(
         disk: &dyn Disk,
         data_dir: &Path,
         data_log_dir: Option<&Path>,
     ) -> Result<(), StorageError> {
         let data_log_dir = data_log_dir.unwrap_or(data_dir);
+        let [snap_dir, log_dir] = [data_dir, data_log_dir].map(|dir| dir.join(VERSION_DIR));
+        LogState::warn_if_log_is_missing(disk, &snap_dir, &log_dir);
         // A directory that does not exist yet has no files to compare.
         let is_same = is_same_dir(data_dir, data_log_dir).unwrap_or(false);
         check_no_misplaced_files(disk, data_dir, data_log_dir, is_same)

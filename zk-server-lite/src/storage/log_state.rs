@@ -56,7 +56,8 @@ impl LogState {
             tracing::error!(
                 path = %log_dir.display(),
                 "transaction logs are missing or do not belong to the snapshots; check dataDir and \
-                 dataLogDir. Unrelated logs are kept as unrelated-*. This server will resync"
+                 dataLogDir. Unrelated logs are kept as unrelated-*. This server now counts as one \
+                 that has lost its data"
             );
         }
         // Every server writes `snapshot.0` at its first start, so that file alone is no history.
@@ -76,6 +77,20 @@ impl LogState {
         Ok(state)
     }
 
+    /// Logs a warning if [`open`](Self::open) would find the log missing. Changes no file.
+    pub(super) fn warn_if_log_is_missing(disk: &dyn Disk, snap_dir: &Path, log_dir: &Path) {
+        // Startup reports unreadable files.
+        let stored = read_value::<Self>(disk, &snap_dir.join(STATE_FILE), "three numbers");
+        let logs = list_logs(disk, log_dir).unwrap_or_default();
+        let newest_log = logs.last().map_or(Zxid(0), |(zxid, _)| *zxid);
+        if matches!(stored, Ok(Some(state)) if newest_log < state.newest_log) {
+            tracing::warn!(
+                path = %log_dir.display(),
+                "transaction logs are missing; check dataDir and dataLogDir"
+            );
+        }
+    }
+
     /// Consumes the `initialize` file, with which the operator lets the member vote with the data
     /// that it has (disk-formats, 8.3).
     pub(crate) fn apply_initialize_file(
@@ -92,6 +107,7 @@ impl LogState {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 opened => opened.map_err(StorageError::io("open", &path))?,
             };
+            tracing::info!(path = %path.display(), "this server may vote with the data that it has");
             self.is_lost = false;
             self.store(disk, dir)?;
             let removed = disk.remove(&path).and_then(|()| disk.sync_dir(parent));

@@ -39,6 +39,17 @@ impl Store {
         config: &ServerConfig,
     ) -> Result<(Self, Database, Secret), StorageError> {
         let mut store = Self::lock(disk, data_dir, config)?;
+        if (store
+            .disk()
+            .open(&store.snap_dir().join(ENSEMBLE_ID_FILE), false))
+        .is_ok()
+        {
+            tracing::warn!(
+                path = %store.snap_dir().display(),
+                "running standalone on the data of an ensemble member; if the server.N lines are \
+                 missing by mistake, stop now, because the ensemble will not keep these writes"
+            );
+        }
         let secret = open_session_secret(store.disk(), store.snap_dir())?;
         let (mut database, report) = store.recover()?;
         let was_repaired = database.finish_standalone_recovery();

@@ -25,6 +25,8 @@ const SETTINGS_PREFIX: &str = "#zk-server ";
 pub(super) struct PeerReport {
     /// Why each disconnected peer is unreachable.
     pub(super) problems: BTreeMap<ServerId, String>,
+    /// Why the last attempt to connect to a leader's quorum port failed, if it did.
+    pub(super) leader_problem: Option<String>,
     pub(super) next_at: Option<Instant>,
 }
 
@@ -44,6 +46,7 @@ impl PeerReport {
             let state = problem.map_or("connected", String::as_str);
             format!("server.{} at {}: {state}", peer.id, peer.election_address())
         });
+        let peers = peers.chain(self.leader_problem.take());
         tracing::warn!(
             sid = config.my_id,
             "not serving clients until a quorum of voters has elected a leader and this server has \

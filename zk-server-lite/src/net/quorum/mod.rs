@@ -35,6 +35,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
+use tracing::field::display;
 use zk_proto::quorum::{InitialMessage, ServerId};
 use zk_zab::{ConnectionAction, ElectionConnId, ElectionConnections, QuorumConnId, Role};
 
@@ -97,9 +98,8 @@ enum TaskEvent {
     /// An inbound election connection completed its handshake.
     ElectionAccepted(InitialMessage, TcpStream),
     ElectionClosed(ElectionConnId),
-    /// An attempt to connect to a quorum port has finished. The stream is `None` if the attempt
-    /// failed.
-    QuorumConnectFinished(QuorumConnId, Option<TcpStream>),
+    /// An attempt to connect to a quorum port has finished, successfully or not.
+    QuorumConnectFinished(QuorumConnId, Result<TcpStream, String>),
     QuorumClosed(QuorumConnId),
 }
 
@@ -329,8 +329,10 @@ impl EventLoop {
                         if self.report.problems.get(&to) != Some(&problem)
                             && self.should_log("peer connect failure")
                         {
+                            let peer = self.config.ensemble.member(to);
                             tracing::warn!(
                                 peer_sid = to.0,
+                                address = peer.map(|peer| display(peer.election_address())),
                                 %error,
                                 "failed to connect to peer; retrying"
                             );
@@ -344,12 +346,12 @@ impl EventLoop {
                 self.election.on_connect_result(now, to, conn_id);
             }
             TaskEvent::ElectionAccepted(handshake, stream) => {
-                let (from, address) = (handshake.sid, stream.peer_addr().ok());
+                let (from, address) = (handshake.sid, stream.peer_addr().ok().map(display));
                 // Almost any eight bytes decode as the handshake of a release before 3.5.
                 if handshake.addresses.is_empty() && self.config.ensemble.member(from).is_none() {
                     if self.should_log("foreign protocol") {
                         tracing::warn!(
-                            ?address,
+                            address,
                             "received another protocol on the election port; check that no client \
                              uses this port, and that no server.N line has its ports swapped"
                         );
@@ -360,7 +362,7 @@ impl EventLoop {
                     diagnostics::check_handshake(&self.config.ensemble, &handshake)
                     && self.should_log("peer misconfiguration")
                 {
-                    tracing::warn!(peer_sid = from.0, ?address, "{problem}");
+                    tracing::warn!(peer_sid = from.0, address, "{problem}");
                 }
                 if let Some(address) = election_conn::announced_address(&handshake) {
                     // An unknown server is dialed at once or never, so only this one is kept.
@@ -378,9 +380,11 @@ impl EventLoop {
             TaskEvent::QuorumConnectFinished(conn_id, stream) => {
                 // The attempt may have been canceled in the meantime.
                 if self.quorum_connect_tasks.remove(&conn_id).is_some() {
+                    // A failure is normal until the leader listens, so only the report shows it.
+                    self.report.leader_problem = stream.as_ref().err().cloned();
                     match stream {
-                        Some(stream) => self.start_quorum_conn(conn_id, stream, None),
-                        None => self
+                        Ok(stream) => self.start_quorum_conn(conn_id, stream, None),
+                        Err(_) => self
                             .inbox
                             .push(Incoming::Event(PeerEvent::QuorumDisconnected(conn_id))),
                     }
@@ -539,17 +543,19 @@ impl EventLoop {
         let task = self.spawn(async move {
             let timeout = config.ensemble.connect_timeout;
             let stream = match config.ensemble.member(to) {
-                Some(leader) => connect(&leader.host, leader.quorum_port, timeout).await,
-                None => Err(io::Error::other("the leader has no server.N line")),
+                Some(leader) => {
+                    let stream = connect(&leader.host, leader.quorum_port, timeout).await;
+                    stream.map_err(|error| {
+                        format!(
+                            "failed to connect to the elected leader at {}, the first port in \
+                             server.{to}: {error}",
+                            leader.quorum_address()
+                        )
+                    })
+                }
+                None => Err(format!("the elected leader {to} has no server.N line")),
             };
-            if let Err(error) = &stream {
-                tracing::debug!(
-                    peer_sid = to.0,
-                    %error,
-                    "failed to connect to the leader's quorum port"
-                );
-            }
-            TaskEvent::QuorumConnectFinished(conn_id, stream.ok())
+            TaskEvent::QuorumConnectFinished(conn_id, stream)
         });
         self.quorum_connect_tasks.insert(conn_id, task);
     }

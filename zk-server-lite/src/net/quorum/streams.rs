@@ -41,8 +41,8 @@ pub(super) async fn listen_with_retry(config: &EnsembleConfig) -> Result<Listene
         };
         let message = format!(
             "failed to listen on server.{sid}={}:{}: {error}; check that myid names this host's \
-             server.N line and that both ports are free, or set quorumListenOnAllIPs=true if the \
-             address belongs to a proxy or NAT",
+             server.N line, that the host name resolves and that both ports are free, or set \
+             quorumListenOnAllIPs=true if the address belongs to a proxy or NAT",
             own.quorum_address(),
             own.election_port
         );
