@@ -152,6 +152,32 @@ async fn restored_backup_replaces_the_data_and_locks_out_old_volumes() {
 }
 
 #[tokio::test]
+async fn backup_of_running_member_is_restored_in_strict_mode() {
+    let mut ensemble = MixedEnsemble::prepare(STRICT, None, 3, 0);
+    ensemble.separate_log_dirs();
+    let dirs = |member| [".", "logs"].map(|name| ensemble.data_dir(member).join(name));
+    let dirs: Vec<_> = (0..3).map(dirs).collect();
+    start(&mut ensemble, &[0, 1, 2]).await;
+    ensemble.wait_all_serving().await;
+    // With one member stopped, member 0 must log the write before it commits.
+    kill(&mut ensemble, &[1]).await;
+    ensemble.wait_all_serving().await;
+    create(&ensemble, 0, "/a").await;
+    let mut backup = dirs[0].each_ref().map(|dir| data_files(dir));
+    create(&ensemble, 0, "/after-backup").await;
+
+    kill(&mut ensemble, &[0, 2]).await;
+    dirs.iter().flatten().for_each(|dir| restore(dir, &[]));
+    backup[0].retain(|(name, _)| name != "ensembleId");
+    for (dir, files) in dirs[0].iter().zip(&backup) {
+        restore(dir, files);
+    }
+    std::fs::write(ensemble.data_dir(1).join("initialize"), "").unwrap();
+    start(&mut ensemble, &[0, 1, 2]).await;
+    assert_all_serve(&ensemble, &["a"]).await;
+}
+
+#[tokio::test]
 async fn in_process_ensemble_recovers_from_wiped_majority() {
     let mut ensemble = ZkEnsemble::start(3).await.unwrap();
     // With one member stopped, the survivor must log the write before it commits.
