@@ -142,7 +142,9 @@ impl Scenario {
                 // time.
                 self.pause_clients();
                 self.wait_for("idle disks", RECOVERY_TIMEOUT * 2, |world| {
-                    world.are_disks_idle().then_some(())
+                    (0..members)
+                        .all(|member| world.is_disk_idle(member))
+                        .then_some(())
                 })?;
                 let epoch = serving_epoch(&self.world, leader).unwrap_or_default();
                 self.world.crash(leader, CrashMode::KeepAll);
@@ -151,6 +153,10 @@ impl Scenario {
             }
             LivenessFault::HungLeaderDisk => {
                 self.world.hang_disk(leader);
+                // The leader cannot notice until it has something to write.
+                self.wait_for("a write to hang", RECOVERY_TIMEOUT, |world| {
+                    (world.has_queued_jobs(leader)).then_some(())
+                })?;
                 let leader = self.wait_for("a new leader", HUNG_DISK_FAILOVER, new_leader)?;
                 self.without_election(leader, |scenario| scenario.run_for(HUNG_DISK_FAILOVER))
             }

@@ -48,11 +48,18 @@ impl World {
         self.hosts[member].is_disk_hung
     }
 
-    /// Returns whether no member has disk work queued or in progress.
+    /// Returns whether `member` has disk jobs but is not running any.
     #[must_use]
-    pub fn are_disks_idle(&self) -> bool {
-        let mut members = self.hosts.iter().flat_map(|host| &host.running);
-        members.all(|running| !running.is_writing && running.jobs.is_empty())
+    pub fn has_queued_jobs(&self, member: usize) -> bool {
+        let running = self.hosts[member].running.as_ref();
+        running.is_some_and(|running| !running.jobs.is_empty() && !running.is_writing)
+    }
+
+    /// Returns whether `member` has no disk work queued or in progress.
+    #[must_use]
+    pub fn is_disk_idle(&self, member: usize) -> bool {
+        let running = self.hosts[member].running.as_ref();
+        running.is_none_or(|running| !running.is_writing && running.jobs.is_empty())
     }
 
     /// Lets the next `after` fsyncs succeed and makes the following one fail. The failure crashes
