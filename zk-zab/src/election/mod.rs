@@ -255,17 +255,24 @@ impl Election {
 
     /// Requests the current state of `peer` with round 0, which no member counts as a vote (P11).
     pub(crate) fn probe(&mut self, peer: ServerId) {
-        let mut vote = self.candidate.vote(self.my_id);
-        if self.state == PeerState::Looking {
-            vote.zxid = ABSTAIN_ZXID;
+        let mut probe = self.abstention();
+        if self.state != PeerState::Looking {
+            probe.vote.zxid = self.candidate.last_zxid;
         }
-        let probe = Notification {
+        self.actions.push_back(Action::Send(peer, probe));
+    }
+
+    /// Returns a notification that reports this member's history, but is not a vote.
+    pub(crate) fn abstention(&self) -> Notification {
+        Notification {
             state: PeerState::Looking,
-            vote,
+            vote: Vote {
+                zxid: ABSTAIN_ZXID,
+                ..self.candidate.vote(self.my_id)
+            },
             round: 0,
             ..self.notification()
-        };
-        self.actions.push_back(Action::Send(peer, probe));
+        }
     }
 
     /// Returns whether `voter` has joined a later round or another candidate since the election.

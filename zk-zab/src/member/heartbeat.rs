@@ -10,6 +10,8 @@ use std::time::Duration;
 use zk_proto::Zxid;
 use zk_proto::quorum::{PacketKind, QuorumMessage, QuorumPacket};
 
+use super::Timeouts;
+
 /// The packet type, far from Apache ZooKeeper's. Apache members never receive it.
 const HEARTBEAT: PacketKind = PacketKind(0x7a6b);
 
@@ -38,6 +40,8 @@ pub(super) struct Activity {
     pub(super) last_recv: Duration,
     /// When the peer last did more than show that it is alive.
     pub(super) last_progress: Duration,
+    /// How often part of a packet has been reported since the last complete one.
+    partial_reports: u32,
 }
 
 impl Activity {
@@ -45,11 +49,28 @@ impl Activity {
         Self {
             last_recv: now,
             last_progress: now,
+            partial_reports: 0,
+        }
+    }
+
+    pub(super) fn on_partial_packet(&mut self, now: Duration) {
+        (self.last_recv, self.last_progress) = (now, now);
+        self.partial_reports = self.partial_reports.saturating_add(1);
+    }
+
+    /// Returns how long the peer may stay silent.
+    ///
+    /// A packet that arrives in several parts indicates a saturated link. Such a link drops
+    /// segments, and TCP's retransmission backoff can then exceed the peer timeout.
+    pub(super) fn silence_timeout(&self, timeouts: &Timeouts) -> Duration {
+        match self.partial_reports {
+            0 | 1 => timeouts.silence(),
+            _ => timeouts.sync(),
         }
     }
 
     pub(super) fn on_message(&mut self, now: Duration, message: &QuorumMessage) {
-        self.last_recv = now;
+        (self.last_recv, self.partial_reports) = (now, 0);
         if reported_progress(message) != Some(false) {
             self.last_progress = now;
         }

@@ -153,7 +153,8 @@ impl Learner {
         // An Apache leader sends no heartbeats, but it replies to probes (P11).
         if self.leader_has_extensions || self.is_before_leader_info() {
             let last_recv = self.leader_activity.last_recv;
-            return deadline.min(core.deadline(last_recv, core.timeouts.silence()));
+            let timeout = self.leader_activity.silence_timeout(&core.timeouts);
+            return deadline.min(core.deadline(last_recv, timeout));
         }
         deadline
     }
@@ -187,6 +188,11 @@ impl Learner {
             self.leader_activity.last_recv = now;
         }
         Ok(())
+    }
+
+    pub(super) fn on_partial_packet(&mut self, core: &Core, now: Duration) {
+        self.leader_activity.on_partial_packet(now);
+        self.has_progress |= core.disk.is_idle();
     }
 
     /// Handles the arrival of data from the leader, other than a PING or a heartbeat.

@@ -102,6 +102,7 @@ use crate::disk::{DiskState, DiskTracker, Ticket};
 use crate::election::{Action, Election, RECONFIG_UNSUPPORTED};
 use crate::epoch::Epoch;
 use crate::history::{History, Txn};
+use crate::origin::Extension;
 use crate::quorum_config::QuorumConfig;
 use core::{Core, MIN_PROBE_INTERVAL};
 pub use end_reason::EndReason;
@@ -277,6 +278,9 @@ impl Member {
     /// Handles a notification received on the election port.
     pub fn on_notification(&mut self, now: Duration, from: ServerId, notification: &Notification) {
         self.election.on_notification(now, from, notification);
+        if matches!(self.phase, Phase::Draining) {
+            self.report_history(now, notification);
+        }
         let (core, election) = (&self.core, &self.election);
         let result = match &mut self.phase {
             Phase::Leading(leader) => {
@@ -358,7 +362,7 @@ impl Member {
         match &mut self.phase {
             Phase::Leading(leader) => leader.on_partial_packet(&self.core, now, conn_id),
             Phase::Learning(learner) if learner.is_connected(conn_id) => {
-                learner.on_data(&self.core, now);
+                learner.on_partial_packet(&self.core, now);
             }
             _ => {}
         }
@@ -781,6 +785,21 @@ impl Member {
             Role::Looking => {}
         }
         self.check_invariants();
+    }
+
+    /// Lets empty peers know that a history exists while this member waits for its disk. They would
+    /// otherwise start a new ensemble (L3).
+    fn report_history(&mut self, now: Duration, received: &Notification) {
+        let extension = Extension::decode(&received.extension).unwrap_or_default();
+        if extension.may_have_lost_log && self.core.take_probe_turn(now) {
+            let others = self
+                .core
+                .quorum
+                .voters()
+                .filter(|id| *id != self.core.my_id);
+            let outputs = others.map(|to| Output::SendNotification(to, self.election.abstention()));
+            self.core.outputs.extend(outputs);
+        }
     }
 
     fn on_elected(&mut self, now: Duration, vote: Vote) {

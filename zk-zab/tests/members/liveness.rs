@@ -70,6 +70,47 @@ fn b7_partial_packet_keeps_connection_open() {
 }
 
 #[test]
+fn b7_packet_that_arrives_slowly_may_stall_for_sync_limit() {
+    for (parts, is_complete, expected) in [(1, false, 2), (2, false, 10), (2, true, 2)] {
+        let mut harness = follower(ZK_ZAB_EXTENSION);
+        for _ in 0..parts {
+            let conn_id = harness.conn_id;
+            harness.member.on_partial_packet(harness.now, conn_id);
+        }
+        if is_complete {
+            harness.recv(heartbeat(true));
+        }
+        assert_eq!(seconds_until_close(&mut harness, |_| {}), Some(expected));
+    }
+}
+
+#[test]
+fn l3_member_with_hung_disk_reports_its_history_to_empty_peers() {
+    let mut harness = follower(ZK_ZAB_EXTENSION);
+    harness.disk_is_slow = true;
+    harness.recv(proposal(2, 1));
+    harness.member.on_disconnect(harness.now, harness.conn_id);
+    harness.run_ms(1000);
+    harness.notifications.clear();
+    let from_empty_peer = zk_proto::quorum::Notification {
+        state: PeerState::Looking,
+        round: 1,
+        extension: Bytes::from_static(b"zk-zab 1 epoch=0 zxid=0 lost"),
+        ..Default::default()
+    };
+    // The peers reply to the report, which must not start an endless exchange.
+    for _ in 0..3 {
+        (harness.member).on_notification(harness.now, ServerId(1), &from_empty_peer);
+    }
+    harness.drain_outputs();
+    assert_eq!(harness.notifications.len(), 2);
+    for report in &harness.notifications {
+        assert_eq!((report.round, report.vote.zxid.0), (0, -1));
+        assert!(report.extension.ends_with(b"zxid=100000003"));
+    }
+}
+
+#[test]
 fn b7_heartbeats_without_progress_keep_connection_open_only_for_sync_limit() {
     let mut harness = follower(ZK_ZAB_EXTENSION);
     let closed = seconds_until_close(&mut harness, |harness| drop(harness.recv(heartbeat(false))));

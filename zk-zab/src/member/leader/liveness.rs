@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use super::super::heartbeat::{Activity, heartbeat};
+use super::super::heartbeat::heartbeat;
 use super::super::{Core, EndReason, Output, QuorumConnId};
 use super::{DropReason, Leader, LearnerHandler, LearnerState, Stage};
 use crate::election::Election;
@@ -19,7 +19,7 @@ impl Leader {
         conn_id: QuorumConnId,
     ) {
         if let Some(learner) = self.learners.get_mut(&conn_id) {
-            learner.activity = Activity::at(now);
+            learner.activity.on_partial_packet(now);
         }
         self.on_learner_progress(core, now, conn_id);
     }
@@ -184,7 +184,10 @@ impl LearnerHandler {
         // time.
         if self.has_extensions
             && (is_synced || !is_broadcasting)
-            && let Some(timeout) = expired(self.activity.last_recv, timeouts.silence())
+            && let Some(timeout) = expired(
+                self.activity.last_recv,
+                self.activity.silence_timeout(timeouts),
+            )
         {
             return Some(DropReason::Silent { timeout });
         }
