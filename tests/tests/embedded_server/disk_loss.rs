@@ -125,6 +125,32 @@ async fn member_that_lost_one_directory_does_not_form_quorum_with_lagging_member
     }
 }
 
+/// Zxids do not show such a gap, because any transaction can be the last of its epoch.
+#[tokio::test]
+async fn member_that_lost_the_end_of_an_epoch_does_not_lead() {
+    let mut ensemble = MixedEnsemble::prepare("", None, 3, 0);
+    start(&mut ensemble, &[0, 1, 2]).await;
+    ensemble.wait_all_serving().await;
+    kill(&mut ensemble, &[0]).await;
+    // Each restart begins a new epoch and a new log file.
+    for path in ["/a", "/b", "/c"] {
+        kill(&mut ensemble, &[1, 2]).await;
+        start(&mut ensemble, &[1, 2]).await;
+        ensemble.wait_all_serving().await;
+        create(&ensemble, 2, path).await;
+    }
+    kill(&mut ensemble, &[1, 2]).await;
+    let mut files = data_files(&ensemble.data_dir(2));
+    let has_b = |bytes: &[u8]| bytes.windows(6).any(|path| path == b"\0\0\0\x02/b");
+    files.retain(|(_, bytes)| !has_b(bytes));
+    restore(&ensemble.data_dir(2), &files);
+    start(&mut ensemble, &[0, 2]).await;
+    wait_for_log(&ensemble, 2, "digest mismatch while replaying").await;
+    assert_no_quorum(&ensemble).await;
+    start(&mut ensemble, &[1]).await;
+    assert_all_serve(&ensemble, &["a", "b", "c"]).await;
+}
+
 #[tokio::test]
 async fn member_with_foreign_volume_stays_out() {
     disk_loss::foreign_volume_stays_out(None, &[Kind::Process; 3]).await;

@@ -111,6 +111,10 @@ impl Database {
             self.verify_digests_from = Some(zxid);
         }
         self.tree.on_snapshot_loaded(zxid);
+        // `snapshot.0` has no digest, but a tree without any changes cannot be fuzzy.
+        if zxid == Zxid(0) && self.tree.digest() == DataTree::new(self.extended_types).digest() {
+            self.verify_digests_from = Some(zxid);
+        }
         // Ignore a digest older than the snapshot's zxid. It is stale and does not describe this
         // tree.
         if let Some((digest_zxid, digest)) = digest.filter(|(digest_zxid, _)| *digest_zxid >= zxid)

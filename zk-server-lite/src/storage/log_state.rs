@@ -117,8 +117,9 @@ impl LogState {
     }
 
     pub(crate) fn store(self, disk: &dyn Disk, dir: &DataDir) -> Result<(), StorageError> {
+        // A constant length lets the file be overwritten in place.
         let text = format!(
-            "{} {} {}",
+            "{} {:019} {}",
             self.token,
             self.newest_log.0,
             u8::from(self.is_lost)

@@ -106,6 +106,12 @@ impl Store {
         }
         let last_zxid = database.tree.last_zxid();
         let epochs = EpochFiles::open(Arc::clone(&disk), store.snap_dir(), last_zxid)?;
+        // Only the digest reveals a gap that ends with an epoch. Such a member must not lead, or
+        // the others would replace their trees with its own.
+        if database.digest_mismatch().is_some() {
+            log_state.is_lost = true;
+            log_state.store(&*disk, &store.files.dir)?;
+        }
         log_state.apply_initialize_file(&*disk, &store.files.dir)?;
         let state = RecoveredState {
             accepted_epoch: Epoch(epochs.accepted()),
