@@ -21,6 +21,7 @@ mod mutex;
 mod mutex_chaos;
 mod outage;
 mod paused_time;
+mod peak_memory;
 mod process_ensemble;
 mod queue_cost;
 mod queue_delivery;

@@ -123,6 +123,8 @@ struct HeldOutput {
 #[derive(Debug, Default)]
 struct OutputState {
     queued: BytesMut,
+    /// The number of sent bytes that still occupy the allocation of `queued`.
+    sent_prefix: usize,
     /// Output delayed by an injected fault. It is sent after `queued`. Always `None` outside of
     /// tests.
     held: Option<Box<HeldOutput>>,
@@ -268,6 +270,7 @@ impl ConnHandle {
         let mut spare_buffer = None;
         while !out.queued.is_empty() {
             let mut bytes = std::mem::take(&mut out.queued);
+            let end = std::mem::take(&mut out.sent_prefix) + bytes.len();
             out.is_writing = true;
             drop(out);
             let result = self.write_all(&mut bytes);
@@ -276,6 +279,12 @@ impl ConnHandle {
             match result {
                 Ok(true) => spare_buffer = Some(bytes),
                 Ok(false) => {
+                    // The budget for unsent output counts only the rest, so it must not keep a much
+                    // larger buffer alive.
+                    match end - bytes.len() {
+                        sent if sent > bytes.len() => bytes = BytesMut::from(&bytes[..]),
+                        sent => out.sent_prefix = sent,
+                    }
                     bytes.extend_from_slice(&out.queued);
                     out.queued = bytes;
                     self.unsent_bytes.store(out.queued.len(), Ordering::Release);
@@ -327,6 +336,10 @@ impl ConnHandle {
 
     /// Closes the connection, discarding unsent output. Returns `true` if it was still open.
     pub(crate) fn abort(&self) -> bool {
+        // Free the memory now, because a busy poller may take long to remove the connection.
+        if self.is_blocked() {
+            self.out.lock().queued = BytesMut::new();
+        }
         self.advance_close_state(ABORTED)
     }
 

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use zk_proto::frame::{FrameDecoder, FrameError};
 
+use crate::runtime::clock::wall_ms;
 use crate::runtime::conn_handle::ConnHandle;
 use crate::runtime::disconnect_reason::DisconnectReason;
 use crate::runtime::shared::{Scratch, Shared};
@@ -272,6 +273,12 @@ impl Connection {
             self.stage = Stage::Serving;
             shared.process_frames(&self.handle, scratch)?;
             shared.flush_all(scratch);
+            // Enforce the budget for unsent replies now. By this connection's next turn, every
+            // other connection could have added its own.
+            if self.handle.is_blocked() {
+                shared.pull_output(&self.handle)?;
+                shared.with_engine(|engine, now| engine.run_pending(now, wall_ms()))?;
+            }
         }
         if !scratch.frames.is_empty() {
             self.pending_mut().frames = std::mem::take(&mut scratch.frames);
