@@ -302,7 +302,7 @@ fn members_are_read_from_dynamic_config_file() {
 #[test]
 fn failure_detection_settings_are_parsed() {
     let parse = |lines| {
-        let lines = format!("clientPort=1\nserver.1=a:1:2\nserver.2=b:1:2\n{lines}");
+        let lines = format!("clientPort=2181\nserver.1=a:1:2\nserver.2=b:1:2\n{lines}");
         let config = parse_as_member("1", &lines).config;
         let ensemble = config.ok()?.ensemble?;
         let max_epoch_wait = ensemble.max_epoch_wait.map(|wait| wait.as_millis());
@@ -319,7 +319,7 @@ fn failure_detection_settings_are_parsed() {
 
 #[test]
 fn ensemble_settings_take_effect_only_on_ensemble_members() {
-    let lines = "cnxTimeout=5000\nleaderServes=no\nreconfigEnabled=true\npeerType=observer\nsyncEnabled=false\nclientPort=1\nzkServerLite.leaderWait=5000";
+    let lines = "cnxTimeout=5000\nleaderServes=no\nreconfigEnabled=true\npeerType=observer\nsyncEnabled=false\nclientPort=2181\nzkServerLite.leaderWait=5000";
     let warning_texts = |parsed: ParsedConfig| {
         let warnings = parsed.warnings.iter().map(ToString::to_string);
         warnings.collect::<Vec<_>>()
