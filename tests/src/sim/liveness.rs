@@ -17,8 +17,12 @@ use zk_zab::{Epoch, Role};
 use super::World;
 use super::scenario::{RECOVERY_TIMEOUT, Scenario, catch_panic};
 
-/// The time allowed to replace a leader after any partition. Apache ZooKeeper needs 10 seconds.
+/// The time allowed to replace a leader that is cut off. Apache ZooKeeper needs 10 seconds.
 const PARTITION_FAILOVER: Duration = Duration::from_secs(5);
+/// The time allowed when any links among five voters may fail. A voter can then help to elect a
+/// candidate that it cannot follow. Each of the five may win in vain, which costs one peer timeout,
+/// and remain a suspect for two more (E18).
+const PARTIAL_PARTITION_FAILOVER: Duration = Duration::from_millis(5 * 3 * 1200);
 /// The time allowed to replace a leader whose disk hangs: `syncLimit` and one election.
 const HUNG_DISK_FAILOVER: Duration = Duration::from_millis(3500);
 const SLOW_FSYNC: Duration = Duration::from_millis(1500);
@@ -181,8 +185,11 @@ impl Scenario {
                         self.world.partition(from, to);
                     }
                 }
-                self.wait_for("a new leader", PARTITION_FAILOVER, new_leader)
-                    .map(drop)
+                let timeout = match voters {
+                    3 => PARTITION_FAILOVER,
+                    _ => PARTIAL_PARTITION_FAILOVER,
+                };
+                self.wait_for("a new leader", timeout, new_leader).map(drop)
             }
             LivenessFault::SimultaneousStart => self.restart_all(rng),
         }

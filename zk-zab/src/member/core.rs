@@ -36,8 +36,8 @@ pub(super) struct Core {
     pub(super) grace_until: Duration,
     /// The earliest time for the next probes on the election port (P11).
     pub(super) next_probe: Duration,
-    /// How long this member waits for a quorum to connect when it next wins an election (P11).
-    pub(super) quorum_wait: Duration,
+    /// How many elections this member has won in vain since it last had a leader (P11).
+    pub(super) quorum_failures: u32,
     pub(super) history: History,
     /// The zxid at which the on-disk log starts. The log contains every later transaction, and a
     /// snapshot covers everything up to this zxid.

@@ -180,7 +180,7 @@ impl Member {
                 last_disk_progress: now,
                 grace_until: Duration::ZERO,
                 next_probe: now,
-                quorum_wait: timeouts.silence(),
+                quorum_failures: 0,
                 log_start: recovered.log_start,
                 last_applied: history.last_zxid(),
                 history,
@@ -780,7 +780,7 @@ impl Member {
         match self.role() {
             Role::Leading(epoch) | Role::Following { epoch, .. } => {
                 self.election.on_epoch_established(epoch);
-                self.core.quorum_wait = self.core.timeouts.silence();
+                self.core.quorum_failures = 0;
             }
             Role::Looking => {}
         }

@@ -55,6 +55,17 @@ impl Timeouts {
         self.init().max(self.sync())
     }
 
+    /// Returns how long a new leader waits for a quorum after `failures` failed attempts (P11).
+    ///
+    /// Learners normally connect at once, and a partial partition can spoil a few elections, so the
+    /// first four waits are short. Later ones back off, or learners that are slow to connect
+    /// (because of DNS, for example) would never get a leader.
+    pub(super) fn quorum_wait(&self, failures: u32) -> Duration {
+        let factor = 2u32.saturating_pow(failures.saturating_sub(3));
+        let wait = self.silence().saturating_mul(factor);
+        wait.min(self.init()).max(self.silence())
+    }
+
     /// Returns how long an election avoids a candidate that failed to lead (E18). It outlasts that
     /// candidate's wait for a quorum, which may hold up some voters.
     pub(super) fn suspicion(&self) -> Duration {

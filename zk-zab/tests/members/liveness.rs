@@ -258,10 +258,10 @@ fn p11_leader_steps_down_if_no_quorum_connects() {
 }
 
 #[test]
-fn p11_leader_doubles_its_wait_for_a_quorum_after_each_failure() {
+fn p11_leader_backs_off_when_it_repeatedly_gathers_no_quorum() {
     let mut harness = Harness::looking(recovered(1..4));
     let mut waits_ms = Vec::new();
-    for _ in 0..5 {
+    for _ in 0..6 {
         harness.elect(2);
         while harness.end_reason.is_none() {
             harness.run_ms(100);
@@ -271,7 +271,7 @@ fn p11_leader_doubles_its_wait_for_a_quorum_after_each_failure() {
             other => panic!("unexpected reason {other:?}"),
         }
     }
-    assert_eq!(waits_ms, [1200, 2400, 4800, 9600, 19_200]);
+    assert_eq!(waits_ms, [1200, 1200, 1200, 1200, 2400, 4800]);
 }
 
 #[test]

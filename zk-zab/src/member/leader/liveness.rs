@@ -102,11 +102,9 @@ impl Leader {
         if self.has_quorum(core, |_| true) {
             self.last_quorum = now;
         }
-        // P11: learners normally connect right after the election. Back off in case they cannot,
-        // for example because DNS is slow, or no election would ever succeed.
-        let timeout = core.quorum_wait;
+        let timeout = core.timeouts.quorum_wait(core.quorum_failures);
         if core.has_timed_out(now, self.last_quorum, timeout) {
-            core.quorum_wait = timeout.saturating_mul(2).min(core.timeouts.init());
+            core.quorum_failures = core.quorum_failures.saturating_add(1);
             return Err(EndReason::NoQuorumConnected { timeout });
         }
         // P10: `initLimit` bounds the time without progress.
