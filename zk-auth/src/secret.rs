@@ -1,4 +1,4 @@
-//! Wrapper type that protects the server's secrets from accidental disclosure.
+//! Wrapper type that protects secrets from accidental disclosure.
 
 use std::fmt;
 
@@ -11,7 +11,7 @@ use secrecy::{ExposeSecret as _, SecretSlice};
 /// `Display`. Values of equal length are compared in constant time.
 ///
 /// ```
-/// use zk_server_lite::Secret;
+/// use zk_auth::Secret;
 ///
 /// let secret = Secret::from("correct horse battery staple");
 /// assert_eq!(format!("{secret:?}"), "<hidden>");
@@ -20,12 +20,15 @@ use secrecy::{ExposeSecret as _, SecretSlice};
 pub struct Secret(SecretSlice<u8>);
 
 impl Secret {
-    pub(crate) fn expose(&self) -> &[u8] {
+    /// Returns the secret. Do not log it.
+    #[must_use]
+    pub fn expose(&self) -> &[u8] {
         self.0.expose_secret()
     }
 
     /// Compares the secret with `other` in constant time.
-    pub(crate) fn matches(&self, other: &[u8]) -> bool {
+    #[must_use]
+    pub fn matches(&self, other: &[u8]) -> bool {
         self.expose().ct_eq(other).to_bool()
     }
 }
@@ -33,6 +36,12 @@ impl Secret {
 impl From<String> for Secret {
     fn from(text: String) -> Self {
         Self(text.into_bytes().into())
+    }
+}
+
+impl From<Vec<u8>> for Secret {
+    fn from(bytes: Vec<u8>) -> Self {
+        Self(bytes.into())
     }
 }
 

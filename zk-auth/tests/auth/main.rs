@@ -1,0 +1,13 @@
+//! Integration tests of `zk-auth`. The ignored tests need `openssl`, `keytool` or `java`.
+
+#![allow(clippy::unwrap_used, reason = "a failed helper fails the test")]
+
+mod certificates;
+mod corpus;
+mod entry_points;
+mod handshake;
+mod jaas;
+mod sasl;
+mod stores;
+mod subject;
+mod support;

@@ -1,0 +1,10 @@
+//! A safe wrapper around `gss_acquire_cred_from`, which `libgssapi` does not expose.
+//!
+//! Without it, a keytab can be selected only through process-wide environment variables.
+#![cfg_attr(not(feature = "system"), doc = "Empty without the `system` feature.")]
+
+#[cfg(feature = "system")]
+mod acquire;
+
+#[cfg(feature = "system")]
+pub use {acquire::acquire_from, libgssapi};
