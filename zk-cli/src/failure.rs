@@ -212,6 +212,19 @@ impl From<zk_client::Error> for Failure {
             let end = reason.rfind(" (byte ").unwrap_or(reason.len());
             return Self::new(&reason[..end]);
         }
+        if let ErrorKind::AuthFailed = error.kind() {
+            return Self::new(
+                match error
+                    .reason()
+                    .filter(|reason| !reason.contains("auth scheme"))
+                {
+                    Some(reason) => format!("authentication failed (AuthFailed): {reason}"),
+                    None => "the server rejected the credentials (AuthFailed); pass them as \
+                    digest:user:password in --auth or ZK_AUTH"
+                        .to_owned(),
+                },
+            );
+        }
         match cli_message(&error) {
             Some(message) => {
                 let prefix = error.path().filter(|path| !path.is_empty());
@@ -254,12 +267,6 @@ fn cli_message(error: &zk_client::Error) -> Option<&'static str> {
         error.op(),
         OpCode::CREATE | OpCode::CREATE2 | OpCode::CREATE_CONTAINER | OpCode::CREATE_TTL
     );
-    if let ErrorKind::AuthFailed = error.kind() {
-        return Some(
-            "the server rejected the credentials (AuthFailed); pass them as digest:user:password \
-             in --auth or ZK_AUTH",
-        );
-    }
     if let ErrorKind::RequestTooLarge { .. } = error.kind() {
         return Some(
             "the request exceeds the server's size limit (jute.maxbuffer); write less data at a \

@@ -22,7 +22,7 @@ pub(crate) struct Session {
     /// Credentials added with `addauth`.
     added_auth: RefCell<Vec<Credentials>>,
     client: OnceCell<Client>,
-    /// Cached, so that the TLS files are read only once.
+    /// Cached, so that the TLS and JAAS files are read only once.
     builder: OnceCell<ClientBuilder>,
     /// A second session with the same servers but no chroot.
     root_session: OnceCell<Box<Self>>,

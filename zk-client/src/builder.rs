@@ -18,11 +18,13 @@ use zk_proto::{OpCode, ZPath};
 
 use crate::background::ErrorListeners;
 use crate::client::{Client, Shared, WeakClient};
+use crate::config::{ConfigError, SaslConfig};
 use crate::core::{Config, SessionCore, Time, check_credentials};
 use crate::driver::dedicated_thread::DedicatedThread;
 use crate::driver::mailbox::EventSinks;
 use crate::driver::publisher::Publisher;
 use crate::driver::request_queue::request_channel;
+use crate::driver::sasl::Sasl;
 #[cfg(feature = "rustls-no-provider")]
 use crate::driver::tls::Tls;
 use crate::driver::transport::{Connector, Transport, time_is_paused};
@@ -125,6 +127,7 @@ pub struct ClientBuilder {
     reconnect_jitter: Duration,
     seed: Option<u64>,
     connector: Connector,
+    sasl: Option<Result<Sasl, ConfigError>>,
     retries: RetryMode,
     without_containers: bool,
     dedicated_thread: bool,
@@ -142,6 +145,7 @@ impl fmt::Debug for ClientBuilder {
             .field("expiry", &self.expiry)
             .field("credentials", &self.credentials)
             .field("connector", &self.connector)
+            .field("sasl", &self.sasl)
             .finish_non_exhaustive()
     }
 }
@@ -207,6 +211,7 @@ impl ClientBuilder {
             reconnect_jitter: DEFAULT_RECONNECT_JITTER,
             seed: None,
             connector: Connector::Tcp,
+            sasl: None,
             retries: RetryMode::default(),
             without_containers: false,
             dedicated_thread: false,
@@ -316,6 +321,44 @@ impl ClientBuilder {
     pub fn auth(mut self, scheme: impl Into<String>, auth: impl Into<Bytes>) -> Self {
         self.credentials.push((scheme.into(), auth.into().into()));
         self
+    }
+
+    /// Logs in with SASL on every connection. Requires the `sasl` or `kerberos` feature.
+    ///
+    /// The client sends nothing else and is not connected until both sides are authenticated. ACLs
+    /// then refer to it as `sasl:NAME`. It never continues anonymously:
+    ///
+    /// * If a server or the KDC rejects the credentials, the client terminates with
+    ///   [`AuthFailed`](ErrorKind::AuthFailed).
+    /// * If the KDC is unreachable, the ticket cache has expired, or a server has no SASL or fails
+    ///   to prove its identity, that connection attempt fails and the client keeps trying.
+    ///
+    /// This method reads the JAAS file and keytab with blocking I/O. [`start`](Self::start) returns
+    /// any error.
+    ///
+    /// ```
+    /// # #[cfg(not(feature = "sasl"))] fn main() {}
+    /// # #[cfg(feature = "sasl")]
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = zk_server_lite::ZkServer::builder().sasl_user("app", "secret").start().await?;
+    /// # let hosts = server.connect_string();
+    /// use zk_client::{Client, SaslConfig};
+    ///
+    /// let sasl = SaslConfig::digest_md5("app", "secret");
+    /// let client = Client::builder(hosts)?.sasl(sasl).connect().await?;
+    /// # client.close().await?;
+    /// # Ok(()) }
+    /// ```
+    #[doc(alias("with_sasl", "sasl_options", "kerberos", "jaas"))]
+    pub fn sasl(mut self, config: SaslConfig) -> Self {
+        self.sasl = Some(Sasl::new(&config));
+        self
+    }
+
+    pub(crate) fn try_sasl(mut self, config: &SaslConfig) -> Result<Self, ConfigError> {
+        self.sasl = Some(Ok(Sasl::new(config)?));
+        Ok(self)
     }
 
     /// Sets the maximum request size in bytes. Defaults to 1,048,575, the servers' default limit.
@@ -581,7 +624,9 @@ impl ClientBuilder {
             return Err(client.shared().monitor.add_io_cause(error));
         };
         match state {
-            Some(SessionState::AuthFailed) => Err(failed(ErrorKind::AuthFailed)),
+            Some(SessionState::AuthFailed) => {
+                Err(client.terminated_error(OpCode::CREATE_SESSION, None))
+            }
             Some(SessionState::Closed) | None => Err(failed(ErrorKind::Closed)),
             Some(_) => Ok(client),
         }
@@ -594,7 +639,8 @@ impl ClientBuilder {
     /// # Errors
     ///
     /// Fails if the session timeout is out of range, if the credentials exceed the request size
-    /// limit, or if the [dedicated thread](Self::dedicated_thread) cannot be started.
+    /// limit, if the [SASL settings](Self::sasl) are invalid, or if the [dedicated
+    /// thread](Self::dedicated_thread) cannot be started.
     ///
     /// # Panics
     ///
@@ -609,6 +655,7 @@ impl ClientBuilder {
                     "session timeout must be between 1 ms and 24 days, got {timeout:?}"
                 ))
             })?;
+        let sasl = self.sasl.transpose()?;
         let dedicated_thread = if self.dedicated_thread {
             if time_is_paused() {
                 return Err(invalid_config(
@@ -622,6 +669,9 @@ impl ClientBuilder {
         };
         let max_request_bytes = self.max_request_bytes.min(MAX_FRAME_BYTES);
         let error_context = ErrorContext::default();
+        if sasl.is_some() {
+            error_context.add_identity("sasl", &Secret::default());
+        }
         for (scheme, auth) in &self.credentials {
             check_credentials(scheme, auth, max_request_bytes)
                 .map_err(|kind| Error::new(OpCode::AUTH, None, kind, Outcome::NotDone))?;
@@ -706,7 +756,7 @@ impl ClientBuilder {
             guards,
         };
         let core = SessionCore::new(Time(0), config);
-        let driver = Driver::new(core, hosts, self.connector, origin, channels);
+        let driver = Driver::new(core, hosts, self.connector, sasl, origin, channels);
         let (done_sender, done) = oneshot::channel::<()>();
         let session = async move {
             driver.run().await;

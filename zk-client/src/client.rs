@@ -505,7 +505,12 @@ impl Client {
     /// Builds the error for a request submitted after the session task has terminated.
     pub(crate) fn terminated_error(&self, op: OpCode, path: Option<String>) -> Error {
         let kind = match self.shared.states.borrow().latest() {
-            SessionState::AuthFailed => ErrorKind::AuthFailed,
+            SessionState::AuthFailed => {
+                let error = Error::new(op, path, ErrorKind::AuthFailed, Outcome::NotDone);
+                return error
+                    .with_reason(self.shared.monitor.last_disconnect())
+                    .permanent();
+            }
             SessionState::Lost { .. } => ErrorKind::SessionExpired,
             _ => return self.closed_error(op, path, Outcome::NotDone),
         };

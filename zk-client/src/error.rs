@@ -66,7 +66,8 @@ pub enum ErrorKind {
     /// The session expired before the reply arrived.
     #[doc(alias("SessionExpiredException", "SessionExpiredError"))]
     SessionExpired,
-    /// A server rejected the client's credentials. The client can no longer be used.
+    /// A server or the KDC rejected the client's credentials, or a server requires credentials and
+    /// the client has none. The client can no longer be used.
     #[doc(alias("AuthFailedException", "AuthFailedError"))]
     AuthFailed,
     /// The client is closed.
@@ -281,6 +282,12 @@ impl Error {
             ),
             _ => false,
         }
+    }
+
+    /// Returns why the connection, session or login failed, if known. `Display` includes this text.
+    #[must_use]
+    pub fn reason(&self) -> Option<&str> {
+        self.0.reason.as_deref()
     }
 
     /// Returns whether the operation took effect, as far as the client knows.

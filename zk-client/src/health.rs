@@ -144,6 +144,10 @@ impl SessionMonitor {
         self.history.lock().io_error = Some(Arc::new(error));
     }
 
+    pub(crate) fn last_disconnect(&self) -> Option<Arc<str>> {
+        self.history.lock().last_disconnect.clone()
+    }
+
     /// Sets the source of an error that the connection caused.
     pub(crate) fn add_io_cause(&self, error: Error) -> Error {
         match error.kind() {
@@ -207,7 +211,9 @@ impl History {
                 self.reconnects += u64::from(matches!(previous, Connection::Down { .. }));
                 self.io_error = None;
             }
-            SessionState::Suspended { .. } => self.last_disconnect = reason.cloned(),
+            SessionState::Suspended { .. } | SessionState::AuthFailed => {
+                self.last_disconnect = reason.cloned()
+            }
             SessionState::Lost { session } if self.last_lost_session != Some(session) => {
                 self.last_lost_session = Some(session);
                 self.sessions_lost += 1;

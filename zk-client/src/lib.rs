@@ -39,6 +39,7 @@
 //! * Choose ACLs by path: [`Client::with_acl_by_path`].
 //! * Validate requests before they are sent: [`SchemaSet`].
 //! * Connect over TLS: [`TlsConfig`].
+//! * Log in with a password or Kerberos: [`SaslConfig`].
 //! * Compress data in a Curator-compatible format: `Client::with_gzip`.
 //! * Track ensemble membership changes: [`ClientBuilder::follow_ensemble`] and
 //!   [`Client::update_hosts`].
@@ -64,6 +65,9 @@
 //!
 //! * `rustls` enables TLS, with `ring` as the crypto provider unless the application installs
 //!   another. `rustls-no-provider` enables TLS without compiling `ring`.
+//! * `pkcs12` adds PKCS12 stores and encrypted PEM keys to TLS.
+//! * `sasl` enables SASL with DIGEST-MD5, and JAAS files. `kerberos` adds GSSAPI, and needs the
+//!   system's Kerberos headers and libclang to build.
 //! * `serde` implements `Serialize` and `Deserialize` for [`ClientConfig`], [`Health`] and other
 //!   plain data.
 //! * `metrics` records request latency, reconnects and session losses through the
@@ -74,7 +78,7 @@
 //!
 //! # Scope
 //!
-//! Locks and other recipes are in the `zk-recipes` crate. SASL authentication is not supported.
+//! Locks and other recipes are in the `zk-recipes` crate.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -112,7 +116,9 @@ pub mod watch;
 pub use background::{BackgroundError, BackgroundErrors};
 pub use builder::{ClientBuilder, ExpiryPolicy};
 pub use client::Client;
-pub use config::{ClientConfig, ConfigError, Credentials, TlsConfig, TlsVersion};
+pub use config::{
+    ClientConfig, ConfigError, Credentials, Password, SaslConfig, TlsConfig, TlsVersion,
+};
 #[cfg(feature = "digest")]
 pub use digest::digest_id;
 pub use driver::shutdown::SessionGuard;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::de::{self, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::{ClientConfig, Credentials, Host};
+use crate::{ClientConfig, Credentials, Host, Password};
 
 /// An optional duration with a unit, such as `"1m 30s"`.
 pub(crate) mod duration {
@@ -96,6 +96,16 @@ impl<'de> Deserialize<'de> for Credentials {
         String::deserialize(deserializer)?
             .parse()
             .map_err(D::Error::custom)
+    }
+}
+
+impl<'de> Deserialize<'de> for Password {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        // Replace serde's error, which quotes the unexpected value.
+        let invalid = |_| D::Error::custom("expected the password as a quoted string");
+        String::deserialize(deserializer)
+            .map(Self::from)
+            .map_err(invalid)
     }
 }
 

@@ -87,9 +87,16 @@ struct Arguments {
     /// Fall back to a read-only server if no quorum is reachable
     #[arg(long, global = true, help_heading = GLOBAL_OPTIONS_HEADING)]
     read_only: bool,
-    /// Java properties file for TLS [default: $ZK_CLIENT_CONFIGURATION]
+    /// Java properties file for TLS and SASL [default: $ZK_CLIENT_CONFIGURATION]
     #[arg(long, global = true, help_heading = GLOBAL_OPTIONS_HEADING, value_name = "FILE")]
     client_configuration: Option<PathBuf>,
+
+    /// JAAS file with SASL credentials in its Client section [default: $ZK_SASL_JAAS_FILE]
+    ///
+    /// Without a file, set ZK_SASL_USER and ZK_SASL_PASSWORD for a password, ZK_SASL_KEYTAB for a
+    /// Kerberos keytab, or ZK_SASL_KERBEROS=true for the tickets from kinit.
+    #[arg(long, global = true, help_heading = GLOBAL_OPTIONS_HEADING, value_name = "FILE")]
+    jaas: Option<PathBuf>,
     #[command(subcommand)]
     command: Command,
 }
@@ -175,6 +182,12 @@ fn session_settings(arguments: &Arguments, matches: &ArgMatches) -> Result<Clien
     let is_replaced = |name: &str| match name {
         "ZK_AUTH" => !arguments.auth.is_empty(),
         "ZK_SESSION_TIMEOUT" => arguments.session_timeout.is_some(),
+        "ZK_SASL_USER"
+        | "ZK_SASL_PASSWORD"
+        | "ZK_SASL_KERBEROS"
+        | "ZK_SASL_PRINCIPAL"
+        | "ZK_SASL_KEYTAB"
+        | "ZK_SASL_TICKET_CACHE" => arguments.jaas.is_some(),
         _ => name.starts_with("ZK_TLS") && arguments.client_configuration.is_some(),
     };
     let vars = std::env::vars_os().filter(|(name, _)| !name.to_str().is_some_and(is_replaced));
@@ -193,15 +206,18 @@ fn session_settings(arguments: &Arguments, matches: &ArgMatches) -> Result<Clien
     if let Some(file) = &arguments.client_configuration {
         config.client_configuration = Some(file.clone());
     }
+    if let Some(file) = &arguments.jaas {
+        config.sasl.get_or_insert_default().jaas_file = Some(file.clone());
+    }
     Ok(config)
 }
 
 /// Builds a session from the connection options of an incomplete command line, for tab completion.
 pub(crate) fn session_from_partial_args(args: &[OsString]) -> Result<Session, Failure> {
-    const CLIENT_CONFIG_FLAG: &str = "--client-configuration";
+    const FILE_FLAGS: [&str; 2] = ["--client-configuration", "--jaas"];
     let args = args.iter().skip(1).cloned().collect();
     let mut args = zkcli::translate_command_line(args).into_iter().peekable();
-    let (mut servers, mut configuration) = (None, None);
+    let (mut servers, mut files) = (None, Vec::new());
     while let Some(arg) = args.next() {
         let text = arg.to_string_lossy();
         // Commands such as `ls` and `get` have their own `-s` flag. If a path follows `-s`, it is
@@ -211,17 +227,19 @@ pub(crate) fn session_from_partial_args(args: &[OsString]) -> Result<Session, Fa
             servers = args.next().or(servers);
         } else if let Some(value) = text.strip_prefix("--servers=") {
             servers = Some(value.into());
-        } else if text == CLIENT_CONFIG_FLAG {
-            configuration = args.next();
-        } else if let Some(value) = text.strip_prefix(CLIENT_CONFIG_FLAG) {
-            configuration = value.strip_prefix('=').map(OsString::from);
+        } else if FILE_FLAGS.contains(&&*text) {
+            files.extend(args.next().map(|file| (arg.clone(), file)));
+        } else if let Some((flag, file)) = text.split_once('=')
+            && FILE_FLAGS.contains(&flag)
+        {
+            files.push((flag.into(), file.into()));
         }
     }
     let mut session_args = vec![OsString::from("zk")];
     if let Some(servers) = servers {
         session_args.extend(["--servers".into(), servers]);
     }
-    if let Some(file) = configuration {
+    for (flag, file) in files {
         // Shells request completions before they expand `~`.
         let file = match (
             file.to_str().and_then(|file| file.strip_prefix("~/")),
@@ -230,7 +248,7 @@ pub(crate) fn session_from_partial_args(args: &[OsString]) -> Result<Session, Fa
             (Some(relative), Some(home)) => home.join(relative).into(),
             _ => file,
         };
-        session_args.extend([CLIENT_CONFIG_FLAG.into(), file]);
+        session_args.extend([flag, file]);
     }
     session_args.push("version".into());
     parse(session_args).map(|invocation| invocation.session)

@@ -11,6 +11,7 @@ mod edit;
 mod elections;
 mod failures;
 mod groups;
+mod guide;
 mod lock_status;
 mod locks;
 mod nodes;

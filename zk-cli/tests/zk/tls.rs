@@ -148,7 +148,7 @@ async fn handshake_fails_without_valid_certificates() {
             &untrusted,
             no_host_check,
             ["get", "/a"],
-            "invalid peer certificate",
+            "no trusted CA has signed it",
         ),
         // The server requires a client certificate.
         (&certificates, &anonymous, ["get", "/a"], cert_rejected),
@@ -229,16 +229,15 @@ async fn cve_2026_59969_fips_mode_does_not_disable_host_name_verification() {
     let (certificates, fixture) = (Certificates::generate(), Fixture::start());
     let server_certificate = certificates.server_wrong_host();
     let proxy = TlsProxy::start(&certificates, &server_certificate, fixture.addr).await;
-    for value in [true, false] {
+    for (value, status, expected) in [
+        (true, 2, "zookeeper.fips-mode"),
+        (false, 1, "subjectAltName"),
+    ] {
         let line = format!("zookeeper.fips-mode={value}\n");
         let (_dir, file) = write_config(&certificates, &line);
         let output = run(proxy.addr(), &file, &["4lw", "srvr"]);
-        assert_eq!(output.status, 2, "{}", output.stderr);
-        assert!(
-            output.stderr.contains("zookeeper.fips-mode"),
-            "{}",
-            output.stderr
-        );
+        assert_eq!(output.status, status, "{}", output.stderr);
+        assert!(output.stderr.contains(expected), "{}", output.stderr);
     }
 }
 
@@ -249,15 +248,11 @@ fn invalid_or_ineffective_properties_are_rejected() {
     let directory = TempDir::new().unwrap();
     let file = directory.path().join("client.properties");
     let trust = certificates.ca();
-    let no_key = format!(
-        "no usable private key in {}; if the key is encrypted,",
-        trust.display()
-    );
+    let no_key = format!("{}: no private key found", trust.display());
     let trust = format!("zookeeper.ssl.trustStore.location={}", trust.display());
-    // The CA file contains no private key, so it causes the same error as an encrypted key store.
-    let encrypted = trust.replace("trustStore", "keyStore");
-    let encrypted = format!(
-        "zookeeper.client.secure=true\n{trust}\n{encrypted}\nzookeeper.ssl.keyStore.password=secret"
+    let keyless = trust.replace("trustStore", "keyStore");
+    let keyless = format!(
+        "zookeeper.client.secure=true\n{trust}\n{keyless}\nzookeeper.ssl.keyStore.password=secret"
     );
     for (lines, expected) in [
         (
@@ -266,7 +261,7 @@ fn invalid_or_ineffective_properties_are_rejected() {
         ),
         (
             "zookeeper.client.secure=true",
-            "no trust store configured; set zookeeper.ssl.trustStore.location to a PEM file",
+            "no trust store configured; set zookeeper.ssl.trustStore.location",
         ),
         (
             &trust,
@@ -281,15 +276,18 @@ fn invalid_or_ineffective_properties_are_rejected() {
             "zookeeper.ssl.protocol=TLSv1.1",
             "unsupported protocol; expected TLS, TLSv1.2 or TLSv1.3",
         ),
-        ("zookeeper.sasl.client=true", "SASL is not supported"),
+        (
+            "zookeeper.sasl.client=true",
+            "SASL needs exactly one kind of credentials",
+        ),
         (
             "zookeeper.ssl.keyStore.password=secret",
             "add zookeeper.client.secure=true",
         ),
-        (&encrypted, no_key.as_str()),
+        (&keyless, no_key.as_str()),
         (
-            "zookeeper.client.secure=true\nzookeeper.ssl.trustStore.location=trust.jks",
-            "trust.jks is a Java keystore (JKS), but only PEM files can be read; to export",
+            "zookeeper.client.secure=true\nzookeeper.ssl.trustStore.type=BCFKS",
+            "unsupported store type; expected JKS, PKCS12 or PEM",
         ),
         (
             "zookeeper.client.secure=true\nzookeeper.ssl.trustStore.location=/missing.pem",
@@ -364,7 +362,7 @@ async fn client_authenticates_with_keys_generated_by_keytool() {
         "RSA -keysize 2048",
     ] {
         let directory = TempDir::new().unwrap();
-        // Convert the Java keystore as `zk` suggests, and have the test CA sign the certificate.
+        // Convert the Java keystore to PEM, and have the test CA sign the certificate.
         let script = format!(
             "store='-keystore client.p12 -storepass secret -alias client'
              keytool -genkeypair $store -keyalg {algorithm} -dname CN=client
@@ -396,5 +394,65 @@ async fn client_authenticates_with_keys_generated_by_keytool() {
         );
         let output = get("mismatched.pem");
         assert_eq!(output.status, 2, "{algorithm}: {}", output.stderr);
+    }
+}
+
+/// The shell runs `lock` in a child process, which must log in too.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sasl_credentials_come_from_variables_a_jaas_file_or_properties() {
+    let server = zk_server_lite::ZkServer::builder().sasl_user("app", "hunter2");
+    let (server, directory) = (server.start().await.unwrap(), TempDir::new().unwrap());
+    let (jaas, properties) = (
+        directory.path().join("jaas.conf"),
+        directory.path().join("properties"),
+    );
+    let module = "org.apache.zookeeper.server.auth.DigestLoginModule required username=app";
+    let sections =
+        format!("Client {{ {module} password=hunter2; }};\nOld {{ {module} password=hunter1; }};");
+    std::fs::write(&jaas, sections).unwrap();
+    std::fs::write(
+        &properties,
+        format!("java.security.auth.login.config={}", jaas.display()),
+    )
+    .unwrap();
+    let (jaas, properties) = (jaas.to_str().unwrap(), properties.to_str().unwrap());
+    let password = [("ZK_SASL_USER", "app"), ("ZK_SASL_PASSWORD", "hunter2")];
+    let run = |args: &[&str], vars: &[(&str, &str)]| {
+        let mut command = zk(server.addr().unwrap(), &[args, &["shell"]].concat());
+        command.envs(vars.iter().copied());
+        let mut shell = Process::spawn(command);
+        shell.write_stdin(b"whoami\nlock /a --timeout 10s -- echo locked\n");
+        shell.close_stdin();
+        shell.finish()
+    };
+    for output in [
+        run(&[], &password),
+        run(&["--jaas", jaas], &[]),
+        run(&["--jaas", jaas], &[("ZK_SASL_USER", "replaced")]),
+        run(&["--client-configuration", properties], &[]),
+    ] {
+        assert!(
+            output.stdout_text().ends_with("sasl:app\nlocked\n"),
+            "{}",
+            output.stderr
+        );
+    }
+    for (output, expected) in [
+        (run(&[], &[]), "the server requires authentication"),
+        (run(&[], &password[..1]), "exactly one kind of credentials"),
+        (
+            run(&["--jaas", jaas], &[("ZK_SASL_JAAS_SECTION", "Old")]),
+            "rejected the SASL login",
+        ),
+        (
+            run(&["--jaas", jaas], &[("ZK_SASL_JAAS_SECTION", "None")]),
+            "no section \"None\"",
+        ),
+    ] {
+        assert!(
+            output.stderr.contains(expected) && !output.stderr.contains("hunter"),
+            "{}",
+            output.stderr
+        );
     }
 }

@@ -4,20 +4,24 @@ use std::ffi::{OsStr, OsString};
 use std::fmt::Display;
 use std::path::PathBuf;
 
-use super::{ClientConfig, ConfigError, Credentials, TlsConfig, parse_bool};
+use super::{
+    ClientConfig, ConfigError, Credentials, TlsConfig, TlsVersion, parse_bool, parse_list,
+};
 
 impl ClientConfig {
     /// Reads the configuration from the environment, as the `zk` command does.
     ///
     /// A field's variable is its name in upper case with the prefix `ZK_`, such as `ZK_SERVERS` or
-    /// `ZK_SESSION_TIMEOUT`. `ZK_AUTH` contains one entry per line. The variables for
-    /// [`tls`](Self::tls) are `ZK_TLS_CA_FILE`, `ZK_TLS_CERT_FILE`, `ZK_TLS_KEY_FILE` and
-    /// `ZK_TLS_VERIFY_HOSTNAME`. An empty variable counts as unset.
+    /// `ZK_SESSION_TIMEOUT`. `ZK_AUTH` contains one entry per line. The fields of
+    /// [`tls`](Self::tls) and [`sasl`](Self::sasl) have the prefixes `ZK_TLS_` and `ZK_SASL_`, as
+    /// in `ZK_TLS_CA_FILE` and `ZK_SASL_USER`; lists are separated by commas. An empty variable
+    /// counts as unset.
     ///
     /// # Errors
     ///
     /// Fails if a value is invalid. Also fails if any variable starts with `ZK_TLS` but no trusted
-    /// certificates are configured, so that a misspelled name cannot disable TLS.
+    /// certificates are configured, so that a misspelled name cannot disable TLS. Likewise,
+    /// any variable that starts with `ZK_SASL` enables SASL.
     pub fn from_env() -> Result<Self, ConfigError> {
         Self::default().with_env()
     }
@@ -75,6 +79,7 @@ impl ClientConfig {
             "ZK_MAX_IN_FLIGHT" => self.max_in_flight = number()?,
             "ZK_CLIENT_CONFIGURATION" => self.client_configuration = Some(value.into()),
             _ if name.starts_with("ZK_TLS") => self.set_tls_var(name, value)?,
+            _ if name.starts_with("ZK_SASL") => self.set_sasl_var(name, value)?,
             // Other programs use the prefix too.
             _ => {}
         }
@@ -83,11 +88,12 @@ impl ClientConfig {
 
     fn set_tls_var(&mut self, name: &str, value: &OsStr) -> Result<(), String> {
         let file = PathBuf::from(value);
+        let text = || parse(value, str::parse::<String>);
         match (name, &mut self.tls) {
             ("ZK_TLS_CA_FILE", None) => self.tls = Some(TlsConfig::new(file)),
             (_, None) => {
                 return Err(
-                    "this variable has no effect without ZK_TLS_CA_FILE; set that to a PEM file \
+                    "this variable has no effect without ZK_TLS_CA_FILE; set that to a file \
                      with the trusted certificates, or unset this variable"
                         .to_owned(),
                 );
@@ -95,11 +101,38 @@ impl ClientConfig {
             ("ZK_TLS_CA_FILE", Some(tls)) => tls.ca_file = file,
             ("ZK_TLS_CERT_FILE", Some(tls)) => tls.cert_file = Some(file),
             ("ZK_TLS_KEY_FILE", Some(tls)) => tls.key_file = Some(file),
+            ("ZK_TLS_CA_PASSWORD", Some(tls)) => tls.ca_password = Some(text()?.into()),
+            ("ZK_TLS_CA_PASSWORD_FILE", Some(tls)) => tls.ca_password_file = Some(file),
+            ("ZK_TLS_KEY_PASSWORD", Some(tls)) => tls.key_password = Some(text()?.into()),
+            ("ZK_TLS_KEY_PASSWORD_FILE", Some(tls)) => tls.key_password_file = Some(file),
+            ("ZK_TLS_VERSIONS", Some(tls)) => tls.versions = parse(value, TlsVersion::parse_list)?,
+            ("ZK_TLS_CIPHER_SUITES", Some(tls)) => tls.cipher_suites = parse_list(&text()?),
+            ("ZK_TLS_RELOAD", Some(tls)) => tls.reload = parse(value, parse_bool)?,
             ("ZK_TLS_VERIFY_HOSTNAME", Some(tls)) => {
                 tls.verify_hostname = parse(value, parse_bool)?
             }
             // TLS is enabled, and Kubernetes sets such variables for a service named `zk-tls`.
             (_, Some(_)) => {}
+        }
+        Ok(())
+    }
+
+    fn set_sasl_var(&mut self, name: &str, value: &OsStr) -> Result<(), String> {
+        let sasl = self.sasl.get_or_insert_default();
+        let text = || parse(value, str::parse::<String>).map(Some);
+        match name {
+            "ZK_SASL_USER" => sasl.user = text()?,
+            "ZK_SASL_PASSWORD" => sasl.password = text()?.map(Into::into),
+            "ZK_SASL_KERBEROS" => sasl.kerberos = parse(value, parse_bool)?,
+            "ZK_SASL_PRINCIPAL" => sasl.principal = text()?,
+            "ZK_SASL_KEYTAB" => sasl.keytab = Some(value.into()),
+            "ZK_SASL_TICKET_CACHE" => sasl.ticket_cache = text()?,
+            "ZK_SASL_JAAS_FILE" => sasl.jaas_file = Some(value.into()),
+            "ZK_SASL_JAAS_SECTION" => sasl.jaas_section = text()?,
+            "ZK_SASL_SERVICE" => sasl.service = text()?,
+            "ZK_SASL_SERVER_PRINCIPAL" => sasl.server_principal = text()?,
+            // SASL is now enabled, so the client will not start without credentials.
+            _ => {}
         }
         Ok(())
     }

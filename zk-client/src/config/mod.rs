@@ -2,8 +2,9 @@
 
 mod env;
 #[cfg(feature = "rustls-no-provider")]
-mod pem;
+mod load_tls;
 mod properties;
+mod sasl;
 mod tls;
 
 use std::error::Error as StdError;
@@ -14,6 +15,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use sasl::SaslConfig;
 pub use tls::{TlsConfig, TlsVersion};
 
 use crate::builder::{ClientBuilder, invalid_config};
@@ -47,7 +49,7 @@ use crate::error::{Error, ErrorKind};
 /// ```toml
 /// servers = "zk1:2281,zk2:2281,zk3:2281/app"
 /// session_timeout = "30s"
-/// auth = ["digest:app:secret"]
+/// sasl = { user = "app", password = "secret" }
 /// tls = { ca_file = "ca.pem", cert_file = "client.pem", key_file = "client.key" }
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -97,10 +99,14 @@ pub struct ClientConfig {
     /// The TLS settings. Without these or a `client_configuration`, connections use plaintext.
     #[cfg_attr(feature = "serde", serde(skip_serializing_if = "Option::is_none"))]
     pub tls: Option<TlsConfig>,
-    /// A Java client properties file with TLS settings, as an alternative to [`tls`](Self::tls).
+    /// The SASL credentials. See [`ClientBuilder::sasl`].
+    #[cfg_attr(feature = "serde", serde(skip_serializing_if = "Option::is_none"))]
+    pub sasl: Option<SaslConfig>,
+    /// A Java client properties file, as an alternative to [`tls`](Self::tls). Its SASL properties
+    /// fill in what [`sasl`](Self::sasl) leaves unset.
     ///
-    /// This is the file that `zkCli.sh -client-configuration` reads. Its key store and trust store
-    /// must be PEM files, and unsupported properties are rejected.
+    /// This is the file that `zkCli.sh -client-configuration` reads. Unsupported properties are
+    /// rejected.
     #[cfg_attr(feature = "serde", serde(skip_serializing_if = "Option::is_none"))]
     pub client_configuration: Option<PathBuf>,
     /// See [`ClientBuilder::allow_read_only`].
@@ -139,13 +145,13 @@ impl ClientConfig {
         }
     }
 
-    /// Returns a builder with these settings. Reads any TLS files, with blocking I/O.
+    /// Returns a builder with these settings. Reads the files that they name, with blocking I/O.
     ///
     /// # Errors
     ///
-    /// Fails if the connect string is missing or malformed, or if the TLS settings are invalid.
-    /// Requesting TLS without the `rustls` feature is an error; the client never falls back to
-    /// plaintext.
+    /// Fails if the connect string is missing or malformed, or if the TLS or SASL settings are
+    /// invalid. Requesting either without its cargo feature is an error; the client never falls
+    /// back to a plaintext or anonymous connection.
     pub fn builder(&self) -> Result<ClientBuilder, ConfigError> {
         // Destructure, so that a field that is not applied causes a warning.
         let Self {
@@ -155,6 +161,7 @@ impl ClientConfig {
             reconnect_jitter,
             auth,
             tls,
+            sasl,
             client_configuration,
             allow_read_only,
             follow_ensemble,
@@ -194,17 +201,22 @@ impl ClientConfig {
         for Credentials { scheme, secret } in auth {
             builder = builder.auth(scheme, secret.clone());
         }
-        match (tls, client_configuration) {
-            (None, None) => Ok(builder),
-            (Some(tls), None) => with_tls(builder, tls),
-            (None, Some(file)) => match properties::read(file)? {
-                Some(tls) => with_tls(builder, &tls),
-                None => Ok(builder),
-            },
-            (Some(_), Some(_)) => Err(ConfigError::new(
-                "TLS is configured twice; set either `tls` (ZK_TLS_CA_FILE) or \
-                 `client_configuration` (ZK_CLIENT_CONFIGURATION)",
-            )),
+        let (mut tls, mut sasl) = (tls.clone(), sasl.clone());
+        if let Some(file) = client_configuration {
+            if tls.is_some() {
+                return Err(ConfigError::new(
+                    "TLS is configured twice; set either `tls` (ZK_TLS_CA_FILE) or \
+                     `client_configuration` (ZK_CLIENT_CONFIGURATION)",
+                ));
+            }
+            (tls, sasl) = properties::read(file, sasl)?;
+        }
+        if let Some(sasl) = sasl {
+            builder = builder.try_sasl(&sasl)?;
+        }
+        match tls {
+            Some(tls) => with_tls(builder, &tls),
+            None => Ok(builder),
         }
     }
 
@@ -256,6 +268,14 @@ fn with_tls(_: ClientBuilder, _: &TlsConfig) -> Result<ClientBuilder, ConfigErro
         "TLS is configured, but this program was built without it; enable the `rustls` feature of \
          zk-client",
     ))
+}
+
+fn parse_list(text: &str) -> Vec<String> {
+    let items = text
+        .split(',')
+        .map(str::trim)
+        .filter(|item| !item.is_empty());
+    items.map(str::to_owned).collect()
 }
 
 fn parse_bool(text: &str) -> Result<bool, &'static str> {
@@ -328,6 +348,41 @@ impl fmt::Debug for Credentials {
     }
 }
 
+/// A password. `Debug` hides it, and the type cannot be serialized.
+///
+/// ```
+/// let password = zk_client::Password::from("hunter2");
+/// assert_eq!(format!("{password:?}"), "<hidden>");
+/// ```
+#[derive(Clone, PartialEq, Eq)]
+pub struct Password(String);
+
+impl Password {
+    /// Returns the password. Do not log it.
+    #[must_use]
+    pub fn expose_secret(&self) -> &str {
+        &self.0
+    }
+}
+
+impl From<String> for Password {
+    fn from(password: String) -> Self {
+        Self(password)
+    }
+}
+
+impl From<&str> for Password {
+    fn from(password: &str) -> Self {
+        Self(password.to_owned())
+    }
+}
+
+impl fmt::Debug for Password {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("<hidden>")
+    }
+}
+
 /// An invalid setting, or a file that could not be read.
 ///
 /// The message never contains credentials. If reading a file failed, the source is the
@@ -339,14 +394,14 @@ pub struct ConfigError {
 }
 
 impl ConfigError {
-    fn new(message: impl Into<String>) -> Self {
+    pub(crate) fn new(message: impl Into<String>) -> Self {
         Self {
             message: message.into(),
             io_cause: None,
         }
     }
 
-    fn in_file(file: &Path, reason: impl fmt::Display) -> Self {
+    pub(crate) fn in_file(file: &Path, reason: impl fmt::Display) -> Self {
         Self::new(format!("{}: {reason}", file.display()))
     }
 

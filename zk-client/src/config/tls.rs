@@ -2,7 +2,12 @@
 
 use std::path::PathBuf;
 
-/// The PEM files and options for connecting over TLS.
+use super::Password;
+
+/// The files and options for connecting over TLS.
+///
+/// Each file may be PEM, JKS or PKCS12; the format is detected from its contents. PKCS12 and
+/// encrypted PEM keys need the `pkcs12` feature.
 ///
 /// Set it as [`ClientConfig::tls`](super::ClientConfig::tls), or pass the result of its `load`
 /// method to `ClientBuilder::tls`. Connecting requires the `rustls` feature.
@@ -25,17 +30,29 @@ pub struct TlsConfig {
     /// The trusted certificates. The system's certificates are not trusted unless this is their
     /// bundle.
     ///
-    /// As in a Java trust store, the file may contain a server's own certificate, which is then
-    /// trusted even after it expires. A certificate that is not a CA authenticates only itself.
+    /// As in a Java trust store, the file may contain a server's own certificate. A certificate
+    /// that is not a CA authenticates only itself.
     pub ca_file: PathBuf,
+    /// The password of a JKS or PKCS12 `ca_file`. It is never serialized.
+    #[cfg_attr(feature = "serde", serde(skip_serializing))]
+    pub ca_password: Option<Password>,
+    /// A file whose first line overrides `ca_password`.
+    #[cfg_attr(feature = "serde", serde(skip_serializing_if = "Option::is_none"))]
+    pub ca_password_file: Option<PathBuf>,
     /// The client's certificate chain, which servers require unless they set `ssl.clientAuth=none`.
     #[cfg_attr(feature = "serde", serde(skip_serializing_if = "Option::is_none"))]
     pub cert_file: Option<PathBuf>,
-    /// The client's unencrypted private key. Defaults to [`cert_file`](Self::cert_file).
+    /// The client's private key. Defaults to [`cert_file`](Self::cert_file).
     #[cfg_attr(feature = "serde", serde(skip_serializing_if = "Option::is_none"))]
     pub key_file: Option<PathBuf>,
+    /// The password of the key store or encrypted key. It is never serialized.
+    #[cfg_attr(feature = "serde", serde(skip_serializing))]
+    pub key_password: Option<Password>,
+    /// A file whose first line overrides `key_password`.
+    #[cfg_attr(feature = "serde", serde(skip_serializing_if = "Option::is_none"))]
+    pub key_password_file: Option<PathBuf>,
     /// Whether the server's certificate must list the host from the connect string in its
-    /// `subjectAltName`. Defaults to true.
+    /// `subjectAltName`, or in its CN if it has no `subjectAltName`. Defaults to true.
     ///
     /// If this is false, the owner of any certificate from a trusted CA can impersonate a server.
     #[cfg_attr(feature = "serde", serde(default = "enabled"))]
@@ -43,6 +60,17 @@ pub struct TlsConfig {
     /// The protocol versions to allow. Defaults to TLS 1.2 and 1.3.
     #[cfg_attr(feature = "serde", serde(default = "TlsVersion::all"))]
     pub versions: Vec<TlsVersion>,
+    /// The IANA names of the cipher suites to allow, or empty for all that rustls supports.
+    #[cfg_attr(
+        feature = "serde",
+        serde(default, skip_serializing_if = "Vec::is_empty")
+    )]
+    pub cipher_suites: Vec<String>,
+    /// Whether each new connection uses the current contents of the files. Defaults to true.
+    ///
+    /// If the files have become invalid, the client logs a warning and keeps the old contents.
+    #[cfg_attr(feature = "serde", serde(default = "enabled"))]
+    pub reload: bool,
 }
 
 #[cfg(feature = "serde")]
@@ -56,10 +84,16 @@ impl TlsConfig {
     pub fn new(ca_file: impl Into<PathBuf>) -> Self {
         Self {
             ca_file: ca_file.into(),
+            ca_password: None,
+            ca_password_file: None,
             cert_file: None,
             key_file: None,
+            key_password: None,
+            key_password_file: None,
             verify_hostname: true,
             versions: TlsVersion::all(),
+            cipher_suites: Vec::new(),
+            reload: true,
         }
     }
 
@@ -67,6 +101,14 @@ impl TlsConfig {
     #[must_use]
     pub fn identity(mut self, cert_file: impl Into<PathBuf>, key_file: impl Into<PathBuf>) -> Self {
         (self.cert_file, self.key_file) = (Some(cert_file.into()), Some(key_file.into()));
+        self
+    }
+
+    /// Sets a JKS or PKCS12 key store with the client's certificate chain and private key.
+    #[must_use]
+    pub fn key_store(mut self, file: impl Into<PathBuf>, password: impl Into<Password>) -> Self {
+        (self.cert_file, self.key_file) = (Some(file.into()), None);
+        self.key_password = Some(password.into());
         self
     }
 }
@@ -87,5 +129,23 @@ pub enum TlsVersion {
 impl TlsVersion {
     pub(super) fn all() -> Vec<Self> {
         vec![Self::Tls13, Self::Tls12]
+    }
+
+    /// Parses Java's comma-separated names. Obsolete versions are skipped if another one is listed.
+    pub(super) fn parse_list(names: &str) -> Result<Vec<Self>, &'static str> {
+        let unsupported = "unsupported protocol; expected TLS, TLSv1.2 or TLSv1.3";
+        let mut versions = Vec::new();
+        for name in names.split(',') {
+            match name.trim() {
+                "TLS" => versions.extend(Self::all()),
+                "TLSv1.2" => versions.push(Self::Tls12),
+                "TLSv1.3" => versions.push(Self::Tls13),
+                "TLSv1" | "TLSv1.1" => {}
+                _ => return Err(unsupported),
+            }
+        }
+        Some(versions)
+            .filter(|versions| !versions.is_empty())
+            .ok_or(unsupported)
     }
 }

@@ -16,6 +16,9 @@ impl<S: ReplyTo> SessionCore<S> {
     /// whether the handshake had completed.
     pub(super) fn disconnect_hint(&self) -> Option<String> {
         match self.phase {
+            Phase::Handshaking { .. } if self.is_logging_in() => {
+                Some("the SASL login was in progress; check the server's log".to_owned())
+            }
             Phase::Handshaking { .. } => {
                 let reasons = "the server may not be serving yet, may require TLS or a client \
                     certificate, or may have too many connections from this address \

@@ -11,6 +11,7 @@ use bytes::{Bytes, BytesMut};
 use zk_proto::session::{EventType, KeeperState, Secret};
 use zk_proto::{ErrorCode, OpCode, SessionId, Xid, Zxid};
 
+use super::sasl::{LoginError, SaslLogin};
 use crate::error::Error;
 use crate::session::SessionState;
 
@@ -141,6 +142,10 @@ pub(crate) enum Input<'a, S> {
     Unwatch(Watcher),
     /// The transport requested by [`Output::Connect`] is open.
     Opened,
+    /// Like `Opened`, with a SASL login that must complete on this connection.
+    OpenedWithLogin(SaslLogin),
+    /// The login for [`Output::Connect`] could not be started.
+    LoginFailed(LoginError),
     /// Data was received from the server. The core consumes complete frames from the front of the
     /// buffer.
     Received(&'a mut BytesMut),

@@ -12,7 +12,7 @@ use super::event::{Output, ReplyTo, ServerReply, Time, WatchKind};
 use super::handshake::{self, HandshakeResult, read_response};
 use super::inflight::{Purpose, SentRequest};
 use super::quorum::proves_commit;
-use super::{EndReason, Phase, SessionCore, frame_limits};
+use super::{EndReason, LoginError, Phase, SessionCore, frame_limits, sasl};
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::server_version::ServerVersion;
 use crate::session::SessionState;
@@ -51,6 +51,13 @@ impl<S: ReplyTo> SessionCore<S> {
         }
         loop {
             let result = match self.phase {
+                Phase::Handshaking { .. } if self.is_logging_in() => {
+                    match sasl::FRAME_DECODER.decode(bytes) {
+                        Ok(Some(frame)) => self.on_sasl_reply(now, &frame),
+                        Ok(None) => break,
+                        Err(_) => Err("received an oversized SASL reply"),
+                    }
+                }
                 Phase::Handshaking { .. } => match handshake::FRAME_DECODER.decode(bytes) {
                     Ok(Some(frame)) => self.on_connect_response(now, &frame),
                     Ok(None) => break,
@@ -87,17 +94,17 @@ impl<S: ReplyTo> SessionCore<S> {
 
     fn on_connect_response(&mut self, now: Time, frame: &Bytes) -> Result<(), ProtocolViolation> {
         match read_response(frame).map_err(|_| "received a malformed connect response")? {
-            HandshakeResult::Attached {
-                session,
-                timeout_ms,
-                read_only,
-            } => {
+            HandshakeResult::Attached(attached) => {
+                let (session, read_only) = (&attached.session, attached.read_only);
                 if session.id.0 == 0 {
                     return Err("the server returned session id 0");
                 }
                 let requested = self.session.as_ref().filter(|_| self.seen_writable);
                 if requested.is_none_or(|requested| requested.id == session.id) {
-                    self.on_attached(now, session, timeout_ms, read_only);
+                    match &mut self.login {
+                        Some(login) => login.begin(attached, &mut self.out),
+                        None => self.on_attached(now, attached),
+                    }
                 } else if read_only {
                     return Err("the server is read-only and does not recognize the session");
                 } else {
@@ -158,6 +165,10 @@ impl<S: ReplyTo> SessionCore<S> {
         header: ReplyHeader,
         body: Body,
     ) -> Result<(), ProtocolViolation> {
+        if header.err == ErrorCode::SESSION_CLOSED_REQUIRE_SASL_AUTH {
+            self.on_authentication_required(now);
+            return Ok(());
+        }
         match header.xid {
             Xid::PING => {
                 if let Some(sent) = self.keepalive.oldest_ping().filter(|_| self.is_writable()) {
@@ -186,6 +197,13 @@ impl<S: ReplyTo> SessionCore<S> {
                 self.on_reply(now, ReplyHeader { zxid, ..header }, body, sent)
             }
         }
+    }
+
+    /// Terminates the client, because the server serves nothing on this connection, not even a ping.
+    fn on_authentication_required(&mut self, now: Time) {
+        let reason = "the server requires authentication (SessionClosedRequireSaslAuth); configure \
+            SASL, or the scheme in the server's enforce.auth.schemes";
+        self.on_login_failed(now, LoginError::Rejected(reason.to_owned()));
     }
 
     fn on_watch_event(

@@ -15,15 +15,19 @@ pub(crate) struct Session {
     pub(crate) password: Password,
 }
 
+/// The contents of a successful connect response.
+#[derive(Debug)]
+pub(crate) struct Attached {
+    pub(crate) session: Session,
+    pub(crate) timeout_ms: u64,
+    pub(crate) read_only: bool,
+}
+
 /// The server's response to a connect request.
 #[derive(Debug)]
 pub(crate) enum HandshakeResult {
     /// The server accepted the handshake, and the session is established on this connection.
-    Attached {
-        session: Session,
-        timeout_ms: u64,
-        read_only: bool,
-    },
+    Attached(Attached),
     /// The requested session has expired, was closed or never existed. The response does not
     /// distinguish these cases.
     Expired { read_only: bool },
@@ -41,7 +45,8 @@ pub(crate) fn describe_foreign_protocol(bytes: &[u8]) -> &'static str {
     match bytes {
         // A TLS alert, sent in response to the plaintext connect request.
         [0x15, 0x03, ..] => {
-            "expected a ZooKeeper handshake but received a TLS alert; this port requires TLS"
+            "expected a ZooKeeper handshake but received a TLS alert; this port requires TLS, so \
+             configure a trust store (ZK_TLS_CA_FILE)"
         }
         [b'H', b'T', b'T', b'P', ..] => {
             "expected a ZooKeeper handshake but received an HTTP response"
@@ -82,12 +87,12 @@ pub(crate) fn read_response(frame: &Bytes) -> Result<HandshakeResult, DecodeErro
     };
     // Copy the password so that the session does not keep the receive buffer alive.
     let password = Bytes::copy_from_slice(response.passwd.as_bytes());
-    Ok(HandshakeResult::Attached {
+    Ok(HandshakeResult::Attached(Attached {
         session: Session {
             id: response.session_id,
             password: password.into(),
         },
         timeout_ms,
         read_only,
-    })
+    }))
 }

@@ -20,6 +20,7 @@
 //! | `rebalance` | moving to another server after the server list changes |
 //! | `attempts` | the last connection failure per host, for diagnostics |
 //! | `auth` | credentials to replay on each connection |
+//! | `sasl` | the SASL login, which is part of the handshake |
 //! | `frames` | handling incoming frames |
 //! | `sending` | sending or queuing requests |
 //! | `capabilities` | operations that the server is too old for |
@@ -57,6 +58,7 @@ mod poison;
 mod quorum;
 mod rebalance;
 mod reconnect;
+mod sasl;
 mod sending;
 mod stall;
 mod teardown;
@@ -82,13 +84,16 @@ pub(crate) use event::{
     WatcherId,
 };
 pub(crate) use frame_limits::check_credentials;
-use handshake::Session;
+use handshake::{Attached, Session};
 use inflight::InFlight;
 use keepalive::Keepalive;
 use poison::PoisonDetector;
 use quorum::Evidence;
 use rebalance::PendingMove;
 use reconnect::HostRotation;
+#[cfg(feature = "sasl")]
+pub(crate) use sasl::Exchange;
+pub(crate) use sasl::{LoginError, SaslLogin};
 pub(crate) use stall::stall_reason;
 use teardown::EndReason;
 use watches::{Delivery, WatchRegistry};
@@ -134,7 +139,7 @@ enum Phase {
     Backoff { until: Time },
     /// The driver is opening a transport.
     Connecting { host: usize, deadline: Time },
-    /// Waiting for the connect response.
+    /// Waiting for the connect response, or for the SASL login to complete.
     Handshaking { host: usize, deadline: Time },
     /// The session is established on `host`. `probing` is set if the server is read-only.
     Connected {
@@ -193,6 +198,8 @@ pub(crate) struct SessionCore<S> {
     poison: PoisonDetector,
     watches: WatchRegistry,
     credentials: Credentials<S>,
+    /// The SASL login of the current handshake.
+    login: Option<SaslLogin>,
     decoder: FrameDecoder,
     /// The number of bytes of an oversized reply that still have to be discarded.
     bytes_to_skip: usize,
@@ -239,6 +246,7 @@ impl<S: ReplyTo> SessionCore<S> {
             poison: PoisonDetector::default(),
             watches: WatchRegistry::default(),
             credentials,
+            login: None,
             decoder: FrameDecoder::new(config.max_reply_bytes),
             bytes_to_skip: 0,
             mid_frame: false,
@@ -268,7 +276,9 @@ impl<S: ReplyTo> SessionCore<S> {
                 self.watches.drop_watcher(&watcher);
                 self.remove_stale_watches(now, &watcher.path);
             }
-            Input::Opened => self.on_opened(now),
+            Input::Opened => self.on_opened(now, None),
+            Input::OpenedWithLogin(login) => self.on_opened(now, Some(login)),
+            Input::LoginFailed(error) => self.on_login_failed(now, error),
             Input::Received(bytes) => self.on_received(now, bytes),
             Input::Disconnected(reason) => {
                 let reason = match self.disconnect_hint() {
@@ -493,11 +503,11 @@ impl<S: ReplyTo> SessionCore<S> {
         self.outputs.push_back(Output::Connect { host, timeout_ms });
     }
 
-    fn on_opened(&mut self, now: Time) {
+    fn on_opened(&mut self, now: Time, login: Option<SaslLogin>) {
         let Phase::Connecting { host, deadline } = self.phase else {
             return;
         };
-        (self.bytes_to_skip, self.mid_frame) = (0, false);
+        (self.bytes_to_skip, self.mid_frame, self.login) = (0, false, login);
         // Don't resume a session issued by a read-only server; other servers do not know it.
         let session = self.session.as_ref().filter(|_| self.seen_writable);
         handshake::write_request(
@@ -515,7 +525,12 @@ impl<S: ReplyTo> SessionCore<S> {
     ///
     /// Sends the credentials, restores the watches, and then sends the queued requests
     /// (client-protocol, 15.4).
-    fn on_attached(&mut self, now: Time, session: Session, timeout_ms: u64, read_only: bool) {
+    fn on_attached(&mut self, now: Time, attached: Attached) {
+        let Attached {
+            session,
+            timeout_ms,
+            read_only,
+        } = attached;
         let Phase::Handshaking { host, .. } = self.phase else {
             return;
         };

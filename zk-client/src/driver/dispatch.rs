@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::core::{Output, ServerReply};
 
 use super::mailbox::{RawReply, Registration};
-use super::{Connection, Driver};
+use super::{ConnectError, Connection, Driver};
 
 impl Driver {
     /// Handles all of the core's pending outputs in order.
@@ -54,7 +54,18 @@ impl Driver {
                     let name = self.hosts[host].clone();
                     tracing::debug!(host = %name, "connecting to server");
                     self.publisher.monitor.on_connecting(&name);
-                    let connecting = self.connector.open(name, timeout, self.attempts);
+                    let login = self.sasl.clone().map(|sasl| (sasl, name.name.clone()));
+                    let opening = self.connector.open(name, timeout, self.attempts);
+                    // Get the ticket first, so that no session is created while the KDC is down.
+                    let connecting = Box::pin(async move {
+                        let login = match login {
+                            Some((sasl, host)) => {
+                                Some(sasl.start(&host).await.map_err(ConnectError::Login)?)
+                            }
+                            None => None,
+                        };
+                        Ok((opening.await.map_err(ConnectError::Io)?, login))
+                    });
                     self.attempts = self.attempts.wrapping_add(1);
                     self.connection = Connection::Connecting(connecting);
                 }

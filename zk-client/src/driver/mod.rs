@@ -16,6 +16,8 @@ mod dispatch;
 pub(crate) mod mailbox;
 pub(crate) mod publisher;
 pub(crate) mod request_queue;
+#[cfg_attr(not(feature = "sasl"), path = "sasl_disabled.rs")]
+pub(crate) mod sasl;
 pub(crate) mod shutdown;
 #[cfg(feature = "rustls-no-provider")]
 pub(crate) mod tls;
@@ -33,13 +35,14 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, Sleep};
 
-use crate::core::{Input, SessionCore, Submission, Time};
+use crate::core::{Input, LoginError, SaslLogin, SessionCore, Submission, Time};
 use crate::error::Error;
 use crate::hosts::Host;
 use crate::liveness::Liveness;
 use mailbox::{Control, RawReply};
 use publisher::Publisher;
 use request_queue::{Command, ReplySlot, Request, RequestReceiver};
+use sasl::Sasl;
 use shutdown::{FinalWrite, GuardRegistry};
 use transport::{Connector, Stream};
 
@@ -58,14 +61,20 @@ type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 enum Connection {
     None,
-    Connecting(BoxFuture<std::io::Result<Stream>>),
+    Connecting(BoxFuture<Result<(Stream, Option<SaslLogin>), ConnectError>>),
     Open(Stream),
+}
+
+enum ConnectError {
+    Io(std::io::Error),
+    Login(LoginError),
 }
 
 pub(crate) struct Driver {
     core: SessionCore<ReplySlot>,
     hosts: Arc<[Host]>,
     connector: Connector,
+    sasl: Option<Sasl>,
     origin: Instant,
     connection: Connection,
     probe: Option<BoxFuture<(usize, bool)>>,
@@ -111,6 +120,7 @@ impl Driver {
         core: SessionCore<ReplySlot>,
         hosts: Arc<[Host]>,
         connector: Connector,
+        sasl: Option<Sasl>,
         origin: Instant,
         channels: DriverChannels,
     ) -> Self {
@@ -118,6 +128,7 @@ impl Driver {
             core,
             hosts,
             connector,
+            sasl,
             origin,
             connection: Connection::None,
             probe: None,
@@ -364,12 +375,16 @@ impl Driver {
             return false;
         };
         match result {
-            Ok(transport) => {
+            Ok((transport, login)) => {
                 self.connection = Connection::Open(transport);
                 self.unflushed = false;
-                self.handle(Input::Opened);
+                self.handle(login.map_or(Input::Opened, Input::OpenedWithLogin));
             }
-            Err(error) => {
+            Err(ConnectError::Login(error)) => {
+                self.connection = Connection::None;
+                self.handle(Input::LoginFailed(error));
+            }
+            Err(ConnectError::Io(error)) => {
                 self.connection = Connection::None;
                 let input = Input::Disconnected(error.to_string());
                 self.publisher.monitor.on_io_error(error);

@@ -9,10 +9,9 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
+use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
-use tokio_rustls::rustls::{
-    AlertDescription, CertificateError, ClientConfig, Error, InvalidMessage,
-};
+use zk_auth::tls::{Side, explain};
 
 use super::transport::{Stream, connect_tcp};
 use crate::hosts::Host;
@@ -92,41 +91,16 @@ impl AsyncWrite for TlsTransport {
 /// driver that the cause is already known, so it does not add a hint. Other I/O errors are returned
 /// unchanged.
 fn explain_tls_error(error: io::Error) -> io::Error {
-    use AlertDescription as Alert;
-    let denied = |text: String| io::Error::new(io::ErrorKind::PermissionDenied, text);
-    let no_tls = "the server does not accept TLS on this port";
-    let other_causes = "is not serving requests yet, or has too many connections from this address \
-        (maxClientCnxns)";
-    match error.get_ref().and_then(|error| error.downcast_ref()) {
-        Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
-            denied(no_tls.to_owned())
-        }
-        Some(Error::AlertReceived(
-            alert @ (Alert::BadCertificate
-            | Alert::CertificateRequired
-            | Alert::CertificateExpired
-            | Alert::CertificateRevoked
-            | Alert::CertificateUnknown
-            | Alert::UnsupportedCertificate
-            | Alert::UnknownCA
-            | Alert::AccessDenied),
-        )) => denied(format!(
-            "the server rejected the client certificate, or requires one and none was sent \
-             ({alert:?})"
-        )),
-        Some(Error::InvalidCertificate(
-            reason @ (CertificateError::NotValidForName
-            | CertificateError::NotValidForNameContext { .. }),
-        )) => denied(format!(
-            "the server certificate does not match the host name: {reason}; the host in the \
-             connect string must be listed in the certificate's subjectAltName"
-        )),
-        Some(reason) => denied(format!("TLS error: {reason}")),
+    let reason = match error.get_ref().and_then(|error| error.downcast_ref()) {
+        Some(error) => explain(error, Side::Client),
         // A server without TLS misreads the start of the ClientHello as an oversized frame length
         // and disconnects.
         None if error.kind() == io::ErrorKind::UnexpectedEof => {
-            denied(format!("{no_tls}, {other_causes}"))
+            "the server does not accept TLS on this port, is not serving requests yet, or has too \
+             many connections from this address (maxClientCnxns)"
+                .to_owned()
         }
-        None => error,
-    }
+        None => return error,
+    };
+    io::Error::new(io::ErrorKind::PermissionDenied, reason)
 }

@@ -193,7 +193,7 @@ fn fmt_server_error(f: &mut fmt::Formatter<'_>, error: &Error, code: ErrorCode) 
              localSessionsUpgradingEnabled=true in zoo.cfg on the servers"
         }
         (ErrorCode::SESSION_CLOSED_REQUIRE_SASL_AUTH, _) => {
-            "the server requires SASL authentication, which this client does not support \
+            "the server requires SASL authentication; see ClientBuilder::sasl \
              (SessionClosedRequireSaslAuth)"
         }
         (ErrorCode::AUTH_FAILED, _) => "the server rejected the client's credentials (AuthFailed)",
@@ -264,8 +264,8 @@ impl fmt::Display for Error {
             ErrorKind::Unreachable(reason) => write!(f, ": {reason}"),
             ErrorKind::SessionExpired => f.write_str(": session expired"),
             ErrorKind::AuthFailed => f.write_str(
-                ": the server rejected the client's credentials (AuthFailed) and the client is no \
-                 longer usable; create a new client with valid credentials",
+                ": authentication failed (AuthFailed) and the client is no longer usable; create a \
+                 new client with valid credentials",
             ),
             ErrorKind::Closed => f.write_str(": the client is closed"),
             ErrorKind::DeadlineExceeded => f.write_str(": deadline exceeded"),
@@ -472,8 +472,8 @@ mod tests {
             (
                 OpCode::GET_DATA,
                 E::SESSION_CLOSED_REQUIRE_SASL_AUTH,
-                "get_data \"/a/b\": the server requires SASL authentication, which this client \
-                 does not support (SessionClosedRequireSaslAuth)",
+                "get_data \"/a/b\": the server requires SASL authentication; see \
+                 ClientBuilder::sasl (SessionClosedRequireSaslAuth)",
             ),
             (
                 OpCode::GET_DATA,

@@ -128,7 +128,7 @@ async fn unusable_settings_fail_before_connecting() {
 
     config.client_configuration = None;
     let expected = match cfg!(feature = "rustls-no-provider") {
-        true => "/missing.pem: failed to read the trusted certificates",
+        true => "/missing.pem: failed to read the trust store",
         false => "enable the `rustls` feature",
     };
     let error = config.builder().unwrap_err();

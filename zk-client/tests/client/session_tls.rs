@@ -70,7 +70,7 @@ async fn pem_files_reject_untrusted_servers() {
         (
             other.ca(),
             certificates.server(),
-            "invalid peer certificate",
+            "no trusted CA has signed it",
         ),
         (wrong_host, certificates.server_forged(), "UnknownIssuer"),
     ] {
@@ -94,5 +94,10 @@ fn incomplete_or_mismatched_identity_is_rejected() {
             .contains("has no certificate")
     );
     tls.cert_file = Some(certificates.client());
-    assert!(tls.load().unwrap_err().to_string().contains("KeyMismatch"));
+    assert!(
+        tls.load()
+            .unwrap_err()
+            .to_string()
+            .contains("does not match")
+    );
 }

@@ -62,7 +62,7 @@ pub(super) fn translate_command_line(args: Vec<OsString>) -> Vec<OsString> {
 }
 
 /// Native global options that take their value from the next argument.
-const GLOBAL_FLAGS_WITH_VALUE: [&str; 7] = [
+const GLOBAL_FLAGS_WITH_VALUE: [&str; 8] = [
     "-s",
     "--servers",
     "-o",
@@ -70,6 +70,7 @@ const GLOBAL_FLAGS_WITH_VALUE: [&str; 7] = [
     "--session-timeout",
     "--auth",
     "--client-configuration",
+    "--jaas",
 ];
 
 /// Translates a command and its arguments into native syntax.

@@ -452,6 +452,10 @@ impl Repl {
                 process.arg("--client-configuration").arg(file);
             }
         }
+        if let Some(file) = settings.sasl.and_then(|sasl| sasl.jaas_file) {
+            process.env("ZK_SASL_JAAS_FILE", &file);
+            process.arg("--jaas").arg(file);
+        }
         if let Some(timeout) = settings.session_timeout {
             process.arg(format!("--session-timeout={}ms", timeout.as_millis()));
         }

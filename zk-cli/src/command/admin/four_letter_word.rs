@@ -57,6 +57,10 @@ impl FourLetterWord {
                     reply: &reply,
                     show_server: hosts.len() > 1,
                 })?,
+                // A TLS error already includes its remedy.
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                    last_error = Some(format!("no response from {host}: {error}"));
+                }
                 Err(error) => {
                     last_error = Some(format!(
                         "no response from {host}: {error}; check that the server is running"
