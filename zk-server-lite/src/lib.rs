@@ -29,6 +29,7 @@
 //! | Restart with the same data and port | [`ZkServer::stop`], then [`StoppedServer::restart`] |
 //! | Start from a `zoo.cfg` | [`zoo_cfg::read`], then [`ZkServerBuilder::from_config`] |
 //! | Connect without a port, or while tokio's time is paused | [`ZkServer::connector`] |
+//! | Require TLS or a SASL login | `ZkServerBuilder::tls`, [`ZkServerBuilder::sasl_user`] |
 //! | Start an ensemble | [`ZkEnsemble::start`] |
 //!
 //! # Fault injection
@@ -60,6 +61,9 @@
 //!
 //! * `bin` (default) builds the `zk-server` binary and pulls in its dependencies. To embed the
 //!   server, depend on this crate with `default-features = false`.
+//! * `tls`, `pkcs12` and `sasl` (default) enable TLS, PKCS12 stores and DIGEST-MD5.
+//! * `kerberos` enables GSSAPI, and needs the system's Kerberos headers and libclang to build.
+//! * `test-certs` enables `ZkServerBuilder::tls`, which generates certificates.
 //! * `unstable-internals` exposes the server's internal modules to this repository's tests.
 //!   **Unstable:** these modules may change or be removed in any release.
 
@@ -106,21 +110,26 @@ mod admin;
 mod config;
 mod net;
 mod runtime;
-mod secret;
 mod server;
 mod summary;
 mod sync;
 mod testing;
 
 pub use config::{
-    EnsembleConfig, MemberConfig, ServerConfig, SnapshotCompression, Whitelist, zoo_cfg,
+    AccessPolicy, EnsembleConfig, MemberConfig, QuorumSecurity, SecurityConfig, ServerConfig,
+    SnapshotCompression, TlsMode, Whitelist, zoo_cfg,
 };
+pub use engine::AUDIT_TARGET;
 pub use runtime::faults::{AfterDrop, Fault, Operation, RequestFilter};
 pub use runtime::shutdown::Failure;
-pub use secret::Secret;
+#[cfg(feature = "test-certs")]
+pub use server::TestCertificates;
 pub use server::{InProcessStream, StartError, StoppedServer, ZkServer, ZkServerBuilder};
 pub use storage::{Corruption, RestoreError, StorageError};
 pub use testing::{Connecting, Network, NetworkStream, ZkEnsemble, ZkEnsembleBuilder};
 
+pub use zk_auth::Secret;
+#[doc(no_inline)]
+pub use zk_auth::{sasl, tls};
 #[doc(no_inline)]
 pub use zk_proto::{SessionId, Zxid};

@@ -4,7 +4,7 @@ use std::fmt::Write;
 use std::path::Path;
 
 use super::VERSION;
-use crate::config::{EnsembleConfig, ServerConfig};
+use crate::config::{EnsembleConfig, ServerConfig, TlsMode};
 use crate::runtime::shared::Shared;
 
 pub(super) fn conf(shared: &Shared) -> String {
@@ -17,8 +17,12 @@ pub(super) fn conf(shared: &Shared) -> String {
         .as_ref()
         .map(ensemble_conf)
         .unwrap_or_default();
+    let (port, secure_port) = match (config.security.client_tls, config.security.secure_address) {
+        (TlsMode::Required, _) => (-1, port),
+        (_, address) => (port, address.map_or(-1, |address| address.port().into())),
+    };
     format!(
-        "clientPort={port}\nsecureClientPort=-1\ndataDir={}\ndataDirSize={}\ndataLogDir={}\ndataLogSize={}\ntickTime={}\n\
+        "clientPort={port}\nsecureClientPort={secure_port}\ndataDir={}\ndataDirSize={}\ndataLogDir={}\ndataLogSize={}\ntickTime={}\n\
          maxClientCnxns={}\nminSessionTimeout={}\nmaxSessionTimeout={}\nclientPortListenBacklog={}\nserverId={my_id}\n{ensemble_lines}",
         data.as_deref()
             .map(Path::to_string_lossy)

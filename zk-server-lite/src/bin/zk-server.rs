@@ -6,6 +6,7 @@
 
 use std::io::Write;
 use std::net::IpAddr;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -15,7 +16,7 @@ use nix::unistd::{AccessFlags, access};
 use rlimit::Resource;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
-use zk_server_lite::{ServerConfig, ZkServerBuilder, zoo_cfg};
+use zk_server_lite::{AUDIT_TARGET, ServerConfig, StartError, ZkServerBuilder, zoo_cfg};
 
 const EXIT_INVALID_CONFIG: u8 = 2;
 
@@ -27,9 +28,9 @@ const EXIT_INVALID_CONFIG: u8 = 2;
 ///
 /// Pass a zoo.cfg file to run the server in the foreground, like `zkServer.sh start-foreground`. If
 /// the file has multiple server.N lines, the server joins an ensemble. To set one of Apache
-/// ZooKeeper's `zookeeper.X` JVM properties, add the key `X` to the file. Keys for unsupported
-/// features (TLS, SASL, the admin server) produce a warning. If such a key restricts access, the
-/// server refuses to start instead.
+/// ZooKeeper's `zookeeper.X` JVM properties, add the key `X` to the file or pass it with -D. Keys
+/// for unsupported features, such as the admin server, produce a warning. If such a key restricts
+/// access, the server refuses to start instead.
 ///
 /// SIGTERM and SIGINT shut the server down cleanly. Acknowledged writes survive SIGKILL unless
 /// forceSync=no is set.
@@ -44,8 +45,13 @@ struct Arguments {
     #[arg(value_name = "zoo.cfg", conflicts_with_all = ["data_dir", "port", "bind"])]
     config: Option<PathBuf>,
 
-    /// Validate the configuration, myid, directories and host names, then exit with status 0 or 2.
-    /// Starts nothing and changes no file.
+    /// Add a setting as a JVM flag would, such as -Djava.security.auth.login.config=jaas.conf.
+    /// Other users can see the command line, so keep passwords in files.
+    #[arg(short = 'D', value_name = "KEY=VALUE", requires = "config")]
+    flags: Vec<String>,
+
+    /// Validate the configuration, myid, directories, stores and host names, then exit with status
+    /// 0 or 2. Starts nothing and changes no file.
     #[arg(long)]
     check: bool,
 
@@ -74,25 +80,31 @@ struct Arguments {
 
 impl Arguments {
     /// Builds the server configuration, and logs its warnings and errors.
-    fn server_config(self) -> Option<ServerConfig> {
-        if let Some(dir) = self.data_dir {
+    fn server_config(&self) -> Option<ServerConfig> {
+        if let Some(dir) = self.data_dir.clone() {
             let mut config = ServerConfig::default();
             config.data_dir = Some(dir);
             config.client_address = Some((self.bind, self.port).into());
             return Some(config);
         }
-        let Some(path) = self.config else {
+        let Some(path) = &self.config else {
             let message = "no data directory or configuration file given; run `zk-server \
                 --data-dir zk-data` or `zk-server zoo.cfg`";
             let missing = clap::error::ErrorKind::MissingRequiredArgument;
             Self::command().error(missing, message).exit();
         };
-        let file = path.display();
-        let parsed = zoo_cfg::read(&path)
-            .inspect_err(|error| tracing::error!("{file}: {error}"))
+        let flags = self.flags.iter().map(|flag| {
+            let (key, value) = flag.split_once('=').unwrap_or((flag, ""));
+            (key.to_owned(), value.to_owned())
+        });
+        let parsed = zoo_cfg::read_with(path, &flags.collect::<Vec<_>>())
+            .inspect_err(|error| tracing::error!("{}", self.locate(error)))
             .ok()?;
+        if let Ok(config) = &parsed.config {
+            use_krb5_conf(config);
+        }
         for warning in parsed.warnings {
-            tracing::warn!("{file}: {warning}");
+            tracing::warn!("{}", self.locate(warning));
         }
         for error in parsed
             .config
@@ -100,49 +112,88 @@ impl Arguments {
             .err()
             .map_or(&[][..], |errors| errors.errors())
         {
-            tracing::error!("{file}: {error}");
+            tracing::error!("{}", self.locate(error));
         }
         parsed.config.ok()
+    }
+
+    /// Prefixes a message about the configuration with its file, and refers to flags as such.
+    fn locate(&self, message: impl ToString) -> String {
+        let lines = (zoo_cfg::FIRST_FLAG_LINE..).take(self.flags.len());
+        let message = lines.fold(message.to_string(), |message, line| {
+            message.replace(&format!("line {line}"), "option -D")
+        });
+        match &self.config {
+            Some(file) => format!("{}: {message}", file.display()),
+            None => message,
+        }
+    }
+
+    fn describe(&self, error: &StartError) -> String {
+        match error {
+            StartError::Security(message) => self.locate(message),
+            _ => error.to_string(),
+        }
+    }
+}
+
+/// Restarts the process with `KRB5_CONFIG` set, the only way to tell the library about the file.
+fn use_krb5_conf(config: &ServerConfig) {
+    if let Some(file) = &config.security.krb5_conf
+        && std::env::var_os("KRB5_CONFIG").is_none_or(|var| var != *file)
+    {
+        let error = std::env::current_exe().map(|program| {
+            let mut command = std::process::Command::new(program);
+            command
+                .args(std::env::args_os().skip(1))
+                .env("KRB5_CONFIG", file)
+                .exec()
+        });
+        // Startup then fails, because the variable does not match.
+        let (Ok(error) | Err(error)) = error;
+        tracing::error!(%error, "failed to restart with KRB5_CONFIG set");
     }
 }
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
+    // RUST_LOG must not turn the audit log off.
+    let audit = format!("{AUDIT_TARGET}=info").parse();
+    let filter = filter.add_directive(audit.expect("the directive is valid"));
     tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
         .with_ansi(false)
         .init();
-    let is_check = arguments.check;
     let Some(config) = arguments.server_config() else {
         return EXIT_INVALID_CONFIG.into();
     };
-    if is_check {
-        return check(config);
+    if arguments.check {
+        return check(&arguments, config);
     }
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
     let result = runtime
         .map_err(|error| format!("failed to create the tokio runtime: {error}"))
-        .and_then(|runtime| runtime.block_on(serve(config)));
+        .and_then(|runtime| runtime.block_on(serve(&arguments, config)));
     result.map_or_else(
         |error| {
             tracing::error!("{error}");
             ExitCode::FAILURE
         },
-        |()| ExitCode::SUCCESS,
+        |status| status,
     )
 }
 
-fn check(config: ServerConfig) -> ExitCode {
+fn check(arguments: &Arguments, config: ServerConfig) -> ExitCode {
     let dirs = config.data_dir.iter().chain(&config.data_log_dir);
     let dirs = dirs.flat_map(|dir| [dir.clone(), dir.join("version-2")]);
     let mut errors: Vec<_> = dirs.filter_map(|dir| check_writable(&dir).err()).collect();
     errors.dedup();
     let checked = ZkServerBuilder::from_config(config).check();
-    errors.extend(checked.err().map(|error| error.to_string()));
+    errors.extend(checked.err().map(|error| arguments.describe(&error)));
     for error in &errors {
         tracing::error!("{error}");
     }
@@ -193,7 +244,7 @@ fn warn_if_file_size_is_limited() {
     }
 }
 
-async fn serve(config: ServerConfig) -> Result<(), String> {
+async fn serve(arguments: &Arguments, config: ServerConfig) -> Result<ExitCode, String> {
     raise_descriptor_limit();
     warn_if_file_size_is_limited();
     // Install the handlers first, so that a signal during recovery does not kill the process.
@@ -207,10 +258,18 @@ async fn serve(config: ServerConfig) -> Result<(), String> {
     // the process. The handler stays installed after the stream is dropped.
     drop(handle(libc::SIGXFSZ)?);
 
-    let server = ZkServerBuilder::from_config(config).start().await;
-    let server = server.map_err(|error| error.to_string())?;
+    let server = match ZkServerBuilder::from_config(config).start().await {
+        Err(error @ StartError::Security(_)) => {
+            tracing::error!("{}", arguments.describe(&error));
+            return Ok(EXIT_INVALID_CONFIG.into());
+        }
+        started => started.map_err(|error| error.to_string())?,
+    };
     let address = server.connect_string();
     tracing::info!(%address, "listening on the client port");
+    if let Some(address) = server.secure_addr() {
+        tracing::info!(%address, "listening on the secure client port");
+    }
     let announce_and_wait = async {
         server.wait_serving().await;
         tracing::info!(%address, "ready to serve clients");
@@ -231,6 +290,6 @@ async fn serve(config: ServerConfig) -> Result<(), String> {
     }
     match server.stop().await.failure() {
         Some(failure) => Err(format!("exiting after a fatal server error: {failure}")),
-        None => signal.map(drop).map_err(str::to_owned),
+        None => signal.map(|_| ExitCode::SUCCESS).map_err(str::to_owned),
     }
 }

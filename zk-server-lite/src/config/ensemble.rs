@@ -249,8 +249,7 @@ impl EnsembleSettings {
             "electionAlg" => {
                 return Err(value.invalid("3 (the only election algorithm since ZooKeeper 3.6)"));
             }
-            "portUnification" | "multiAddress.enabled" if !value.boolean()? => return Ok(true),
-            "portUnification" => self.reject_unsupported(property, "TLS between members"),
+            "multiAddress.enabled" if !value.boolean()? => return Ok(true),
             "multiAddress.enabled" => {
                 self.reject_unsupported(property, "multiple addresses per member")
             }

@@ -7,6 +7,8 @@ mod ensemble;
 mod members;
 mod no_effect;
 mod restrictions;
+mod security;
+mod security_keys;
 pub(crate) mod suspicious;
 mod value;
 pub mod zoo_cfg;
@@ -19,6 +21,8 @@ use zk_proto::frame::DEFAULT_MAX_FRAME_BYTES;
 
 pub(crate) use ensemble::DEFAULT_LEADER_WAIT;
 pub use ensemble::{EnsembleConfig, MemberConfig};
+pub(crate) use security::JAAS_KEY;
+pub use security::{AccessPolicy, QuorumSecurity, SecurityConfig, TlsMode};
 
 use crate::Secret;
 
@@ -80,6 +84,8 @@ pub struct ServerConfig {
     pub client_address: Option<SocketAddr>,
     /// The ensemble that this server belongs to, or `None` for a standalone server.
     pub ensemble: Option<EnsembleConfig>,
+    /// The TLS, SASL and audit settings.
+    pub security: SecurityConfig,
     /// The listen backlog (`clientPortListenBacklog`), or `None` for the system default.
     pub backlog: Option<u32>,
     /// The length of a tick in milliseconds (`tickTime`).
@@ -178,6 +184,7 @@ impl Default for ServerConfig {
             data_log_dir: None,
             client_address: None,
             ensemble: None,
+            security: SecurityConfig::default(),
             backlog: None,
             tick_ms: 3000,
             min_session_timeout: None,

@@ -1,115 +1,121 @@
-//! Detection of access restrictions that this server cannot enforce.
+//! Detection of access restrictions that would not take effect as written.
 //!
 //! The server refuses to start if the configuration contains such a restriction. Ignoring it would
-//! make the server less secure than the operator intended. This module does not handle supported
-//! restrictions.
-
-use std::fs::File;
+//! make the server less secure than the operator intended.
 
 use zk_proto::properties::Property;
 
 use super::diagnostics::ConfigError;
+use super::security::JAAS_KEY;
 use super::value::Value;
 use super::zoo_cfg::{strip_byte_order_mark, strip_jvm_prefix};
 
-/// The Java package of Apache ZooKeeper's built-in authentication providers.
-const PROVIDER_PACKAGE: &str = "org.apache.zookeeper.server.auth.";
+const DIGEST_ALGORITHM: &str = "DigestAuthenticationProvider.digestAlg";
 
-/// Authentication providers that identify clients but do not restrict access.
-///
-/// These providers are safe to ignore. If a provider is missing, clients cannot authenticate with
-/// its scheme, so ACLs that require that scheme deny access.
-const GRANTING_PROVIDERS: [&str; 4] = [
-    "SASLAuthenticationProvider",
-    "X509AuthenticationProvider",
-    "DigestAuthenticationProvider",
-    "IPAuthenticationProvider",
+/// The keys whose absence would weaken security.
+const RESTRICTING_KEYS: [&str; 13] = [
+    "sessionRequireClientSASLAuth",
+    "enforce.auth.enabled",
+    "enforce.auth.schemes",
+    "quorum.auth.enableSasl",
+    "quorum.auth.learnerRequireSasl",
+    "quorum.auth.serverRequireSasl",
+    "sslQuorum",
+    "audit.enable",
+    "secureClientPort",
+    "secureClientPortAddress",
+    "authProvider.",
+    JAAS_KEY,
+    DIGEST_ALGORITHM,
 ];
 
-/// Returns an error for each setting that cannot be enforced.
+/// The same for the keys under `ssl.` and `ssl.quorum.`.
+const RESTRICTING_TLS_KEYS: [&str; 7] = [
+    "crl",
+    "ocsp",
+    "ciphersuites",
+    "protocol",
+    "enabledProtocols",
+    "clientAuth",
+    "clientHostnameVerification",
+];
+
+/// Returns an error for each such setting.
 pub(super) fn check(properties: &[Property]) -> Vec<ConfigError> {
-    // A later line overrides this one only if the keys are identical. Apache ZooKeeper treats
-    // `zookeeper.X` and `X` as different keys.
-    let is_overridden = |property: &Property| {
+    let is_effective = |property: &&Property| {
         let mut later = properties.iter().filter(|other| other.line > property.line);
-        later.any(|other| other.key == property.key)
+        !later.any(|other| other.key == property.key)
     };
-    let enforcement_is_disabled = properties.iter().any(|property| {
-        strip_jvm_prefix(&property.key) == "enforce.auth.enabled"
-            && Value::new(property).boolean() == Ok(false)
-    });
-    let effective = properties
+    let effective: Vec<_> = properties.iter().filter(is_effective).collect();
+    let errors = effective
         .iter()
-        .filter(|property| !is_overridden(property));
-    effective
-        .filter_map(|property| check_property(property, enforcement_is_disabled).err())
-        .collect()
+        .map(|property| check_property(property, &effective).err());
+    errors.flatten().collect()
 }
 
-fn check_property(property: &Property, enforcement_is_disabled: bool) -> Result<(), ConfigError> {
-    let raw_key = strip_byte_order_mark(&property.key).unwrap_or(&property.key);
-    if raw_key.starts_with("-D") {
-        return Err(ConfigError::Invalid(format!(
-            "line {}: JVM flags have no effect in zoo.cfg; replace -Dzookeeper.KEY=VALUE with \
-             KEY=VALUE",
+/// Returns the correct spelling of `key` if it is a restricting key, ignoring case.
+fn correct_spelling(key: &str) -> Option<String> {
+    let tls_keys = ["ssl.", "ssl.quorum."].into_iter();
+    let tls_keys =
+        tls_keys.flat_map(|prefix| RESTRICTING_TLS_KEYS.map(|key| [prefix, key].concat()));
+    let known = RESTRICTING_KEYS
+        .map(str::to_owned)
+        .into_iter()
+        .chain(tls_keys);
+    let mut completed = known.map(|known| match key.get(known.len()..) {
+        Some(suffix) if known.ends_with('.') => known + suffix,
+        _ => known,
+    });
+    completed.find(|known| known.eq_ignore_ascii_case(key))
+}
+
+fn check_property(property: &Property, all: &[&Property]) -> Result<(), ConfigError> {
+    let invalid = |problem: String| {
+        Err(ConfigError::Invalid(format!(
+            "line {}: {problem}",
             property.line
-        )));
-    }
-    // Ignore case. Even if the key is capitalized incorrectly, the operator meant to restrict
-    // access.
-    let key = strip_jvm_prefix(raw_key).to_ascii_lowercase();
-    let key = key.as_str();
-    let text = property.value.trim();
-    let is_true = || Value::new(property).boolean();
-    let tls_key = key.strip_prefix("ssl.");
-    let tls_key = tls_key.map(|rest| rest.strip_prefix("quorum.").unwrap_or(rest));
-    let feature = match (key, tls_key) {
-        ("sessionrequireclientsaslauth", _) if is_true()? => "SASL",
-        ("enforce.auth.enabled", _) if is_true()? => "support for mandatory authentication",
-        // Reject this key even if the file does not set `enforce.auth.enabled`, because the
-        // operator may have passed that setting as a JVM flag.
-        ("enforce.auth.schemes", _) if !text.is_empty() && !enforcement_is_disabled => {
-            "support for mandatory authentication"
-        }
-        (
-            "quorum.auth.enablesasl"
-            | "quorum.auth.learnerrequiresasl"
-            | "quorum.auth.serverrequiresasl",
-            _,
-        ) if is_true()? => "SASL between members",
-        ("sslquorum", _) if is_true()? => "TLS between members",
-        ("audit.enable", _) if is_true()? => "audit log",
-        ("digestauthenticationprovider.digestalg", _)
-            if !["SHA1", "SHA-1"].contains(&&*text.to_ascii_uppercase()) =>
-        {
-            "support for digest algorithms other than SHA1"
-        }
-        (_, Some("crl" | "ocsp")) if is_true()? => "TLS",
-        (_, Some("ciphersuites")) if !text.is_empty() => "TLS",
-        ("java.security.auth.login.config", _)
-        | (_, Some("keystore.location" | "truststore.location"))
-            if !text.is_empty() =>
-        {
-            return File::open(text).map(drop).map_err(|error| {
-                let line = property.line;
-                ConfigError::Invalid(format!(
-                    "line {line}: {raw_key}: failed to read the file: {error}"
-                ))
-            });
-        }
-        _ if key.starts_with("authprovider.") && !is_granting_provider(text) => {
-            "support for this authentication provider"
-        }
-        _ => return Ok(()),
+        )))
     };
-    Err(ConfigError::Unenforceable {
-        line: property.line,
-        key: raw_key.to_owned(),
-        feature,
-    })
-}
-
-fn is_granting_provider(class: &str) -> bool {
-    let name = class.strip_prefix(PROVIDER_PACKAGE);
-    name.is_some_and(|name| GRANTING_PROVIDERS.contains(&name))
+    let without_mark = strip_byte_order_mark(&property.key);
+    let raw_key = without_mark.unwrap_or(&property.key);
+    if raw_key.starts_with("-D") {
+        return invalid(
+            "JVM flags have no effect in zoo.cfg; replace -Dzookeeper.KEY=VALUE with KEY=VALUE"
+                .to_owned(),
+        );
+    }
+    let (key, text) = (strip_jvm_prefix(raw_key), property.value.trim());
+    // A store is checked even if no port uses it, because the port's key may be what is missing.
+    let is_store = key.starts_with("ssl.") && key.ends_with("Store.location") && !text.is_empty();
+    if is_store && let Err(error) = std::fs::File::open(text) {
+        return invalid(format!(
+            "{raw_key}: failed to read {text}: {error}; check the path and its permissions"
+        ));
+    }
+    let Some(correct) = correct_spelling(key) else {
+        return Ok(());
+    };
+    // Apache ZooKeeper treats `zookeeper.X` and `X` as different keys, so neither overrides the
+    // other.
+    let conflict = all.iter().find(|other| {
+        other.line > property.line
+            && strip_jvm_prefix(&other.key) == key
+            && other.value.trim() != text
+    });
+    if let Some(other) = conflict {
+        invalid(format!(
+            "{raw_key} conflicts with line {}; remove one of them",
+            other.line
+        ))
+    } else if without_mark.is_some() {
+        invalid(format!(
+            "{raw_key} follows a byte order mark; save the file without one"
+        ))
+    } else if correct != key {
+        invalid(format!("{raw_key} is not a known key; spell it {correct}"))
+    } else if key == DIGEST_ALGORITHM && !["SHA1", "SHA-1"].contains(&&*text.to_ascii_uppercase()) {
+        Err(Value::new(property).unenforceable("support for digest algorithms other than SHA1"))
+    } else {
+        Ok(())
+    }
 }

@@ -30,6 +30,12 @@ impl<'a> Value<'a> {
         }
     }
 
+    /// Returns the error for a restriction that needs a `feature` that this server lacks.
+    pub(super) fn unenforceable(&self, feature: &'static str) -> ConfigError {
+        let (line, key) = (self.0.line, self.0.key.clone());
+        ConfigError::Unenforceable { line, key, feature }
+    }
+
     /// Parses a decimal or hexadecimal number, ignoring surrounding whitespace.
     pub(super) fn number<T: FromStr>(&self, expected: &'static str) -> Result<T, ConfigError> {
         let text = self.0.value.trim();

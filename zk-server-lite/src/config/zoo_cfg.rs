@@ -17,12 +17,16 @@ use std::time::Duration;
 use super::ensemble::EnsembleSettings;
 use super::members::{self, ServerLine, is_ensemble, standalone_address};
 use super::no_effect::feature_of;
+use super::security_keys::SecurityKeys;
 use super::value::{Value, kibibytes, resolve, unknown_words, whitelist};
 use super::{ServerConfig, SnapshotCompression, restrictions, suspicious};
 use zk_proto::properties::{self, Property};
 
 pub use super::diagnostics::{ConfigError, ConfigErrors, ConfigWarning};
 pub use zk_proto::properties::MalformedEscape;
+
+/// The line number of the first flag passed to [`read_with`].
+pub const FIRST_FLAG_LINE: usize = 1_000_000;
 
 /// The result of parsing a `zoo.cfg`.
 ///
@@ -45,6 +49,17 @@ pub struct ParsedConfig {
 ///
 /// Returns an error if the file cannot be read.
 pub fn read(file: &Path) -> io::Result<ParsedConfig> {
+    read_with(file, &[])
+}
+
+/// Like [`read`], with `(key, value)` settings that Apache ZooKeeper would receive as JVM flags.
+///
+/// Errors and warnings number them as lines from [`FIRST_FLAG_LINE`] on.
+///
+/// # Errors
+///
+/// Returns an error if the file cannot be read.
+pub fn read_with(file: &Path, flags: &[(String, String)]) -> io::Result<ParsedConfig> {
     let bytes = std::fs::read(file)?;
     if bytes.starts_with(&[0xff, 0xfe]) || bytes.starts_with(&[0xfe, 0xff]) {
         return Ok(ParsedConfig {
@@ -53,7 +68,7 @@ pub fn read(file: &Path) -> io::Result<ParsedConfig> {
         });
     }
     let text: String = bytes.iter().copied().map(char::from).collect();
-    Ok(parse_text(&text, true))
+    Ok(parse_text(&text, true, flags))
 }
 
 /// Parses the contents of a `zoo.cfg`.
@@ -71,23 +86,26 @@ pub fn read(file: &Path) -> io::Result<ParsedConfig> {
 /// # Ok::<(), zk_server_lite::zoo_cfg::ConfigErrors>(())
 /// ```
 pub fn parse(text: &str) -> ParsedConfig {
-    parse_text(text, false)
+    parse_text(text, false, &[])
 }
 
 /// Parses the contents of a `zoo.cfg` file. Set `latin1` if `text` was decoded as ISO-8859-1.
-fn parse_text(text: &str, latin1: bool) -> ParsedConfig {
+fn parse_text(text: &str, latin1: bool, flags: &[(String, String)]) -> ParsedConfig {
     let mut warnings = Vec::new();
-    let config = build_config(text, latin1, &mut warnings);
+    let config = build_config(text, latin1, flags, &mut warnings);
     ParsedConfig { config, warnings }
 }
 
 fn build_config(
     text: &str,
     latin1: bool,
+    flags: &[(String, String)],
     warnings: &mut Vec<ConfigWarning>,
 ) -> Result<ServerConfig, ConfigErrors> {
     let lines: Vec<_> = text.lines().collect();
-    let properties = properties::parse(text).map_err(ConfigError::from)?;
+    let mut properties = properties::parse(text).map_err(ConfigError::from)?;
+    let flags = (FIRST_FLAG_LINE..).zip(flags.iter().cloned());
+    properties.extend(flags.map(|(line, (key, value))| Property { line, key, value }));
     let mut builder = ConfigBuilder::default();
     let mut errors = restrictions::check(&properties);
     for (index, property) in properties.iter().enumerate() {
@@ -157,7 +175,7 @@ struct ConfigBuilder {
     config: ServerConfig,
     port: Option<u16>,
     address: Option<IpAddr>,
-    secure_port_line: Option<usize>,
+    security: SecurityKeys,
     members: Vec<ServerLine>,
     standalone_disabled: bool,
     ensemble_settings: EnsembleSettings,
@@ -172,9 +190,6 @@ impl ConfigBuilder {
     ) -> Result<(), ConfigError> {
         let value = Value::new(property);
         let config = &mut self.config;
-        if key == "secureClientPort" {
-            self.secure_port_line = Some(property.line);
-        }
         match key {
             "dataDir" => config.data_dir = Some(value.path()?),
             "dataLogDir" => config.data_log_dir = Some(value.path()?),
@@ -248,7 +263,7 @@ impl ConfigBuilder {
                 property.line,
                 "requireClientAuthScheme is ignored by both this server and Apache ZooKeeper, so \
                  anonymous clients can still connect; the correct key is \
-                 sessionRequireClientSASLAuth, which this server cannot enforce",
+                 sessionRequireClientSASLAuth",
             )),
             "globalOutstandingLimit" => config.global_outstanding_limit = value.non_negative()?,
             "zkServerLite.maxUnsentBytes" => {
@@ -273,6 +288,7 @@ impl ConfigBuilder {
                 let member = ServerLine::parse(property, &key["server.".len()..])?;
                 members::add(&mut self.members, member)?;
             }
+            _ if self.security.apply(property, key)? => {}
             _ if self.ensemble_settings.apply(property, key)? => {}
             _ => warnings.push(match feature_of(key) {
                 Some(feature) => {
@@ -340,7 +356,10 @@ impl ConfigBuilder {
         let configured = self
             .port
             .map(|port| SocketAddr::new(self.address.unwrap_or(wildcard), port));
-        let has_port_error = has_invalid_value(errors, &["clientPort", "clientPortAddress"]);
+        let has_port_error = has_invalid_value(
+            errors,
+            &["clientPort", "clientPortAddress", "secureClientPort"],
+        );
         if configured.is_none() && self.address.is_some() && !has_port_error {
             errors.push(ConfigError::Invalid(
                 "clientPortAddress is set but clientPort is not".to_owned(),
@@ -380,31 +399,23 @@ impl ConfigBuilder {
         } else if !is_member {
             warnings.extend(self.ensemble_settings.into_standalone_warnings());
         }
-        warnings.sort_by_key(ConfigWarning::line);
         if config.data_dir.is_none() && !has_invalid_value(errors, &["dataDir"]) {
             errors.push(ConfigError::Missing("dataDir"));
         }
         match local_address {
-            // TLS is unsupported, so the plaintext port is the only client port.
             Ok(address) => config.client_address = address.or(configured),
             Err(error) => {
                 errors.push(error);
                 config.client_address = configured;
             }
         }
+        self.security.build(config, errors, warnings);
+        warnings.sort_by_key(ConfigWarning::line);
         let already_reported = has_port_error
             || self.address.is_some()
             || errors.iter().any(ConfigError::is_server_line_error);
         if config.client_address.is_none() && !already_reported {
-            errors.push(match self.secure_port_line {
-                // With only `secureClientPort` set, the operator intends to allow only TLS clients.
-                Some(line) => ConfigError::Unenforceable {
-                    line,
-                    key: "secureClientPort".to_owned(),
-                    feature: "TLS",
-                },
-                None => ConfigError::Missing("clientPort"),
-            });
+            errors.push(ConfigError::Missing("clientPort"));
         }
         let (min, max) = (config.min_timeout_ms(), config.max_timeout_ms());
         let timeout_keys = ["tickTime", "minSessionTimeout", "maxSessionTimeout"];

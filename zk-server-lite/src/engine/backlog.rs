@@ -172,7 +172,7 @@ Mode::Quorum(_) => false,
     /// The server is not reading from the connection, so it cannot see the client's pings.
     fn keep_alive(&mut self, conn: ConnId, now: Time) {
         if let Some(state) = self.replica.clients.conns.get(&conn)
-            && let Some(session) = state.session()
+            && let Some(session) = state.session_to_renew()
         {
             self.mode.touch(session, state.timeout_ms, now);
         }

@@ -11,6 +11,7 @@ use super::quorum::Quorum;
 use super::replica::conn::{CloseReason, QueueItem};
 use super::{ConnId, Engine, Mode};
 use crate::session::password;
+use crate::types::Time;
 
 impl Engine {
     pub(super) fn handle_connect_request(&mut self, conn: ConnId, frame: &Bytes, at: Timestamp) {
@@ -63,11 +64,31 @@ impl Engine {
         if !password::verify(config.secret.as_ref(), session, request.passwd.as_bytes()) {
             return clients.reject_handshake(conn);
         }
+        state.last_zxid_seen = request.last_zxid_seen;
+        // Any password yields a digest identity, so waiting for one would protect nothing.
+        if !state.needs_auth || config.access.requires("digest") {
+            return self.reattach(conn, session, at.now);
+        }
+        state.set_session(session);
+        state.is_attach_deferred = true;
+        match &mut self.mode {
+            Mode::Standalone(standalone) if standalone.prep.tracker.is_alive(session) => {
+                clients.send_connect_response(conn, Some(session));
+            }
+            Mode::Standalone(_) => clients.reject_handshake(conn),
+            Mode::Quorum(quorum) => quorum.look_up_session(conn, state, at.now),
+        }
+    }
+
+    /// Moves `session`, whose password the client has presented, to `conn`.
+    pub(super) fn reattach(&mut self, conn: ConnId, session: SessionId, now: Time) {
         match &mut self.mode {
             Mode::Standalone(standalone) => {
-                standalone.reattach(&mut self.replica, conn, session, timeout_ms, at.now)
+                standalone.reattach(&mut self.replica, conn, session, now)
             }
-            Mode::Quorum(quorum) => quorum.revalidate(clients, conn, &request, at.now),
+            Mode::Quorum(quorum) => {
+                quorum.revalidate(&mut self.replica.clients, conn, session, now)
+            }
         }
     }
 }

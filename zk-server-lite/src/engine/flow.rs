@@ -75,6 +75,9 @@ impl FlowLimits {
         if output >= self.window_bytes || self.is_congested && state.unsent_bytes > 0 {
             return Some(PauseReason::OutputFull);
         }
+        if state.sasl_request.is_some() {
+            return Some(PauseReason::QueueFull);
+        }
         let queue = &state.queue;
         if queue.is_empty() {
             return None;
@@ -142,7 +145,7 @@ impl Engine {
         let before = std::mem::replace(&mut state.unsent_bytes, bytes);
         if bytes < before
             && self.replica.clients.paused_by_output.contains(&conn)
-            && let Some(session) = state.session()
+            && let Some(session) = state.session_to_renew()
         {
             self.mode.touch(session, state.timeout_ms, now);
         }

@@ -37,6 +37,8 @@
 //! * No request can cause an engine call to fail.
 
 mod admin;
+mod audit;
+mod auth;
 mod backlog;
 mod connect;
 mod database;
@@ -51,6 +53,7 @@ mod standalone;
 
 pub use crate::types::{Budget, ConnId, Work};
 pub use admin::{ConnectionInfo, ConnectionStats, Counters, Sizes};
+pub use audit::AUDIT_TARGET;
 pub use database::Database;
 pub use quorum::{Command, PeerEvent};
 pub use replica::conn::CloseReason;
@@ -65,7 +68,7 @@ use bytes::BytesMut;
 use zk_proto::SessionId;
 
 use crate::Secret;
-use crate::config::{DEFAULT_LEADER_WAIT, ServerConfig};
+use crate::config::{AccessPolicy, DEFAULT_LEADER_WAIT, ServerConfig};
 use crate::session::ids::SessionIdGenerator;
 use crate::tree::DataTree;
 use crate::types::Time;
@@ -107,6 +110,10 @@ pub struct EngineConfig {
     pub super_digest: Option<Secret>,
     /// Whether digest authentication is enabled (`DigestAuthenticationProvider.enabled`).
     pub digest_auth: bool,
+    /// Whether the driver evaluates SASL tokens. See [`Engine::take_sasl_token`].
+    pub has_sasl: bool,
+    /// What authenticated and anonymous clients may do.
+    pub access: AccessPolicy,
     /// The maximum number of outstanding requests (`globalOutstandingLimit`).
     ///
     /// When the limit is exceeded, the server stops reading from connections that already have a
@@ -158,6 +165,8 @@ impl EngineConfig {
             skip_acl: config.skip_acl,
             super_digest: config.super_digest.clone(),
             digest_auth: config.digest_auth,
+            has_sasl: config.security.sasl_users.is_some(),
+            access: config.security.access.clone(),
             global_outstanding_limit: config.global_outstanding_limit,
             max_unsent_bytes: config.max_unsent_bytes,
             max_total_unsent_bytes: config.max_total_unsent_bytes,
@@ -269,6 +278,31 @@ impl Engine {
         let mut database = Database::for_restore(self.config.extended_types);
         self.replica.swap_state(&mut database);
         Some((database, self.config.secret.clone()?))
+    }
+
+    /// Writes the audit record for the start of the server.
+    pub fn audit_start(&self) {
+        if self.config.access.audit {
+            audit::log(
+                SessionId(0),
+                &[],
+                &audit::Operation::named("serverStart"),
+                "success",
+            );
+        }
+    }
+
+    /// Writes the audit records for the unfinished writes and the end of the server.
+    pub fn audit_stop(&mut self) {
+        if let Some(audit) = &mut self.replica.clients.audit {
+            audit.abandon_all();
+            audit::log(
+                SessionId(0),
+                &[],
+                &audit::Operation::named("serverStop"),
+                "invoked",
+            );
+        }
     }
 
     /// Registers a newly accepted connection.

@@ -1,10 +1,12 @@
 //! Request dispatch. Each request is served immediately, queued, or submitted as a write.
 
 use bytes::Bytes;
+use zk_proto::OpCode;
 use zk_proto::jute::{Decode, Reader};
 use zk_proto::session::RequestHeader;
-use zk_proto::{ErrorCode, OpCode, Zxid};
 
+use super::audit::{AuditedWrite, TxnId};
+use super::auth::auth_required;
 use super::flow::estimate_write_reply_len;
 use super::prep::outstanding::ReplyTo;
 use super::prep::{Requester, Timestamp};
@@ -48,7 +50,7 @@ impl Engine {
         if state.close_reason.is_some() || state.is_closing {
             return true;
         }
-        state.is_pipelined |= state.is_reattaching();
+        state.is_pipelined |= state.is_reattaching() || state.sasl_request.is_some();
         if let Some(reason) = limits.pause_reason(state) {
             replica.clients.set_pause_reason(conn, Some(reason));
             return false;
@@ -72,40 +74,56 @@ impl Engine {
             // id while it is being created.
             return true;
         };
-        self.mode.touch(session, timeout_ms, at.now);
-        let reply = |err| ImmediateReply::new(header.xid, err);
+        if !state.needs_auth {
+            self.mode.touch(session, timeout_ms, at.now);
+        }
         match (header.op, &mut self.mode) {
             // Add credentials on arrival, ahead of queued requests, because subsequent writes need
             // them.
             (OpCode::AUTH, _) => replica.handle_auth(conn, header.xid, &mut reader),
-            // No SASL mechanism is configured, so reply with a null token.
-            (OpCode::SASL, _) => {
-                let mut reply = reply(ErrorCode::OK);
-                (reply.zxid, reply.body) = (Some(Zxid(0)), &[0xff; 4]);
-                replica.reply_in_order(conn, reply);
-            }
-            (op, Mode::Quorum(quorum)) if is_write(op) || op == OpCode::SYNC => {
-                if let Err(reply) =
-                    quorum.submit(conn, state, session, header, &reader.rest(), at.now)
-                {
-                    replica.reply_in_order(conn, reply);
-                }
-            }
-            (op, Mode::Standalone(standalone)) if is_write(op) => {
-                let requester = Requester {
-                    session,
-                    ids: &state.ids,
-                    reply_to: ReplyTo::Request { conn, op },
-                };
-                let prep = &mut standalone.prep;
-                match prep.prepare_request(&replica.tree, requester, header, &mut reader, at) {
-                    Ok(zxid) => {
-                        let item = zxid.map_or(QueueItem::CloseSession, QueueItem::Write);
-                        state
-                            .queue
-                            .push_back(item, estimate_write_reply_len(header, frame.len()));
+            (OpCode::SASL, _) => self.handle_sasl(conn, header.xid, &mut reader, at.now),
+            _ if state.needs_auth => replica.reply_in_order(conn, auth_required(header.xid)),
+            (op, mode) if is_write(op) || op == OpCode::SYNC && matches!(mode, Mode::Quorum(_)) => {
+                let audited = self
+                    .config
+                    .access
+                    .audit
+                    .then(|| AuditedWrite::new(session, &state.ids, frame));
+                let submitted = match mode {
+                    Mode::Quorum(quorum) => {
+                        let id = Some(TxnId::Forwarded(quorum.next_cxid()));
+                        let body = reader.rest();
+                        quorum
+                            .submit(conn, state, session, header, &body, at.now)
+                            .map(|()| id)
                     }
-                    Err(err) => replica.reply_in_order(conn, reply(err)),
+                    Mode::Standalone(standalone) => {
+                        let requester = Requester {
+                            session,
+                            ids: &state.ids,
+                            reply_to: ReplyTo::Request { conn, op },
+                        };
+                        let prep = &mut standalone.prep;
+                        let prepared =
+                            prep.prepare_request(&replica.tree, requester, header, &mut reader, at);
+                        let prepared = prepared.map_err(|err| ImmediateReply::new(header.xid, err));
+                        prepared.map(|zxid| {
+                            let item = zxid.map_or(QueueItem::CloseSession, QueueItem::Write);
+                            state
+                                .queue
+                                .push_back(item, estimate_write_reply_len(header, frame.len()));
+                            zxid.map(TxnId::Prepared)
+                        })
+                    }
+                };
+                if let (Some(Some(write)), Some(audit)) = (audited, &mut replica.clients.audit) {
+                    match submitted {
+                        Ok(Some(id)) => audit.on_submitted(id, write),
+                        _ => write.log_rejection(),
+                    }
+                }
+                if let Err(reply) = submitted {
+                    replica.reply_in_order(conn, reply);
                 }
             }
             (_, mode) if state.queue.is_empty() => {

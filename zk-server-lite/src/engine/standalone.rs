@@ -71,10 +71,12 @@ impl Standalone {
         replica: &mut Replica,
         conn: ConnId,
         session: SessionId,
-        timeout_ms: i32,
         now: Time,
     ) {
         let clients = &mut replica.clients;
+        let Some(timeout_ms) = clients.conns.get(&conn).map(|state| state.timeout_ms) else {
+            return;
+        };
         if self.prep.tracker.touch(session, timeout_ms, now) != TouchOutcome::Alive {
             return clients.reject_handshake(conn);
         }

@@ -8,11 +8,11 @@
 //! then waits for the connection to become writable. In the meantime, new output is buffered in the
 //! engine, and the engine limits the size of that buffer.
 
-use std::io::{self, Read, Write};
+use std::io::{self, IoSlice, Read, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr};
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Wake, Waker};
 
 use bytes::{Buf, BytesMut};
@@ -20,6 +20,7 @@ use mio::net::TcpStream;
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 
 use super::poll_waker::{PollWaker, PollerIndex};
+use super::tls::TlsSession;
 use crate::engine::ConnId;
 use crate::sync::Mutex;
 
@@ -85,14 +86,16 @@ impl Transport {
             }
         }
     }
+}
 
+impl Write for &Transport {
     /// Writes without blocking.
     ///
     /// After [`io::ErrorKind::WouldBlock`], the poller is woken when the stream becomes writable.
-    fn write(&self, bytes: &[u8]) -> io::Result<usize> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
-            Self::Tcp(stream) => (&*stream).write(bytes),
-            Self::Pipe(pipe) => {
+            Transport::Tcp(stream) => (&*stream).write(bytes),
+            Transport::Pipe(pipe) => {
                 let mut cx = Context::from_waker(&pipe.waker);
                 match Pin::new(&mut *pipe.stream.lock()).poll_write(&mut cx, bytes) {
                     Poll::Ready(result) => result,
@@ -100,6 +103,18 @@ impl Transport {
                 }
             }
         }
+    }
+
+    /// Writes several TLS records with one system call.
+    fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        match self {
+            Transport::Tcp(stream) => (&*stream).write_vectored(slices),
+            Transport::Pipe(_) => self.write(slices.first().map_or(&[], |slice| slice)),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 
@@ -162,6 +177,8 @@ pub(crate) struct ConnHandle {
     port: u16,
     index: PollerIndex,
     transport: Transport,
+    /// Set once a TLS handshake has completed. Output is encrypted from then on.
+    tls: OnceLock<Box<Mutex<TlsSession>>>,
     out: Mutex<OutputState>,
     blocked: AtomicBool,
     /// The number of bytes still queued when the connection became blocked.
@@ -192,6 +209,7 @@ impl ConnHandle {
             port: peer.port(),
             index,
             transport,
+            tls: OnceLock::new(),
             out: Mutex::default(),
             blocked: AtomicBool::new(false),
             unsent_bytes: AtomicUsize::new(0),
@@ -222,7 +240,33 @@ impl ConnHandle {
         self.transport.read(buf)
     }
 
-    /// Queues output. Must be called with the engine lock held.
+    /// Switches to TLS, and sends the last flight of the handshake.
+    pub(crate) fn start_tls(&self, session: TlsSession) {
+        let tls = self.tls.get_or_init(|| Box::new(Mutex::new(session)));
+        // What is left after an error goes out with the first reply, or fails again then.
+        let _ = tls.lock().write(&[], &mut &self.transport);
+    }
+
+    /// Appends the plaintext of `input`, which was just read, to `plaintext`.
+    pub(crate) fn decode(&self, input: &[u8], plaintext: &mut BytesMut) -> Result<(), String> {
+        match self.tls.get() {
+            Some(tls) => return tls.lock().decrypt(input, plaintext),
+            None => plaintext.extend_from_slice(input),
+        }
+        Ok(())
+    }
+
+    /// Ends a TLS stream whose output has been flushed.
+    pub(crate) fn finish_tls(&self) {
+        if let Some(tls) = self.tls.get() {
+            let mut tls = tls.lock();
+            tls.close();
+            // The client may be gone already.
+            let _ = tls.write(&[], &mut &self.transport);
+        }
+    }
+
+    /// Queues output. Must be called with the engine lock held, once the engine produces any.
     pub(crate) fn push(&self, bytes: BytesMut) {
         if self.muted.load(Ordering::Acquire) {
             return;
@@ -448,7 +492,12 @@ impl ConnHandle {
     fn write_all(&self, bytes: &mut BytesMut) -> io::Result<bool> {
         let mut offset = 0;
         while offset < bytes.len() {
-            match self.transport.write(&bytes[offset..]) {
+            let (rest, mut transport) = (&bytes[offset..], &self.transport);
+            let written = match self.tls.get() {
+                Some(tls) => tls.lock().write(rest, &mut transport),
+                None => transport.write(rest),
+            };
+            match written {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(n) => offset += n,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}

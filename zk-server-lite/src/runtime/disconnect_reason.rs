@@ -14,7 +14,7 @@ use super::shared::Shared;
 use crate::engine::CloseReason;
 
 /// The reason the server closed a client connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum DisconnectReason {
     /// The engine asked for the connection to be closed.
     Engine(CloseReason),
@@ -22,6 +22,14 @@ pub(crate) enum DisconnectReason {
     InvalidFrame(FrameError),
     /// The client did not establish a session in time.
     HandshakeTimeout,
+    /// The client did not authenticate in time, or sent a large frame first.
+    LoginLimit,
+    /// The client started a TLS handshake on a plaintext port.
+    UnexpectedTls,
+    /// The client sent plaintext to a TLS port.
+    UnexpectedPlaintext,
+    /// The TLS handshake failed or a record was invalid, for this reason.
+    TlsFailed(String),
     /// The client did not read its remaining replies in time while the connection was closing.
     LingerTimeout,
     /// A connection limit was reached. `key` is the name of the setting that defines the limit.
@@ -29,7 +37,7 @@ pub(crate) enum DisconnectReason {
 }
 
 impl DisconnectReason {
-    fn is_routine(self) -> bool {
+    fn is_routine(&self) -> bool {
         matches!(
             self,
             Self::Engine(
@@ -42,7 +50,7 @@ impl DisconnectReason {
 
     /// Returns the log message without its variable fields. The message is also used as the key for
     /// rate limiting.
-    fn message(self) -> &'static str {
+    fn message(&self) -> &'static str {
         match self {
             Self::Engine(CloseReason::BadHandshake) => {
                 "first frame was not a connect request; the client is not using the plaintext \
@@ -63,6 +71,10 @@ impl DisconnectReason {
             Self::Engine(CloseReason::BadFrame) => "frame is too short for a request header",
             Self::Engine(CloseReason::UnknownOperation) => "client requested an unknown operation",
             Self::Engine(CloseReason::AuthFailed) => "authentication failed",
+            Self::Engine(CloseReason::AuthRequired) => {
+                "client sent a request without the authentication that this server enforces; give \
+                 the client SASL credentials or a certificate"
+            }
             Self::Engine(CloseReason::SlowClient) => {
                 "client is not reading; unsent watch events exceed zkServerLite.maxUnsentBytes"
             }
@@ -98,6 +110,19 @@ impl DisconnectReason {
             Self::HandshakeTimeout => {
                 "no session was established within nio.sessionlessCnxnTimeout"
             }
+            Self::LoginLimit => {
+                "client did not authenticate within nio.sessionlessCnxnTimeout, or sent a large \
+                 request first; give the client SASL credentials or a certificate"
+            }
+            Self::UnexpectedTls => {
+                "client started a TLS handshake on a plaintext port; connect to secureClientPort, \
+                 or set client.portUnification=true"
+            }
+            Self::UnexpectedPlaintext => {
+                "client sent plaintext to a TLS port; enable TLS in the client, or connect to \
+                 clientPort"
+            }
+            Self::TlsFailed(_) => "TLS failed",
             Self::LingerTimeout => "timed out waiting for the client to read its final replies",
             Self::TooManyConnections { .. } => "too many connections",
         }
@@ -114,6 +139,7 @@ impl fmt::Display for DisconnectReason {
                 write!(f, " ({} bytes, {max} allowed)", length.cast_unsigned())
             }
             Self::TooManyConnections { key, limit } => write!(f, " ({key}={limit})"),
+            Self::TlsFailed(reason) => write!(f, ": {reason}"),
             _ => Ok(()),
         }
     }

@@ -17,6 +17,7 @@ pub(crate) mod clock;
 pub(crate) mod conn_handle;
 pub(crate) mod disconnect_reason;
 pub(crate) mod faults;
+pub(crate) mod handshake;
 pub(crate) mod inbox;
 pub(crate) mod log_rate_limiter;
 pub(crate) mod log_writer;
@@ -29,4 +30,6 @@ pub(crate) mod rows;
 pub(crate) mod shared;
 pub(crate) mod shutdown;
 pub(crate) mod ticker;
+#[cfg_attr(not(feature = "tls"), path = "tls_disabled.rs")]
+pub(crate) mod tls;
 pub(crate) mod transport;

@@ -17,8 +17,8 @@ use super::inbox::{Inbox, Incoming};
 use super::shared::Shared;
 use super::shutdown::ShuttingDown;
 use super::transport::PeerTransport;
+use crate::Secret;
 use crate::engine::{Budget, Command, PeerEvent, SnapshotDecoder};
-use crate::secret::Secret;
 use crate::store::Job;
 use crate::types::Time;
 

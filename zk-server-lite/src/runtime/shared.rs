@@ -109,6 +109,8 @@ pub(crate) struct Shared {
 pub(crate) struct Scratch {
     pub(crate) bytes: BytesMut,
     pub(crate) frames: VecDeque<Bytes>,
+    /// The token of a SASL request among the frames that the engine has just accepted.
+    pub(crate) sasl_token: Option<Bytes>,
     to_flush: Vec<Arc<ConnHandle>>,
 }
 
@@ -169,6 +171,7 @@ impl Shared {
                     engine.on_peer_event(event, now, wall_ms());
                 }
                 engine.drain_committed(now);
+                engine.audit_stop();
             });
         }
     }
@@ -297,6 +300,9 @@ impl Shared {
         {
             self.faults.on_request(&locked.engine, conn.id, frame);
             scratch.frames.pop_front();
+        }
+        if self.config.security.sasl_users.is_some() {
+            scratch.sasl_token = locked.engine.take_sasl_token(conn.id);
         }
         self.drain_engine(locked, now, &mut scratch.to_flush)?;
         let spare = locked

@@ -7,10 +7,12 @@ use std::time::Duration;
 
 use super::launch::Launch;
 use super::member::{check_addresses, tcp_peer};
+use super::test_security::TestSecurity;
 use super::{StartError, ZkServer};
 use crate::Secret;
 use crate::config::{ServerConfig, Whitelist};
 use crate::net::client::accept::BoundPort;
+use crate::net::client::auth::Authenticator;
 use crate::runtime::quorum_peer::QuorumPeer;
 use crate::storage::{DataDir, Disk, RealDisk};
 
@@ -41,6 +43,7 @@ use crate::storage::{DataDir, Disk, RealDisk};
 pub struct ZkServerBuilder {
     config: ServerConfig,
     disk: Arc<dyn Disk>,
+    pub(super) test_security: TestSecurity,
 }
 
 impl Default for ZkServerBuilder {
@@ -145,6 +148,7 @@ impl ZkServerBuilder {
         Self {
             config,
             disk: Arc::new(RealDisk),
+            test_security: TestSecurity::default(),
         }
     }
 
@@ -174,6 +178,30 @@ impl ZkServerBuilder {
             .map_err(|reason| StartError::Listen { address, reason })
     }
 
+    /// Generates the certificates that [`start`](Self::start) would, so that clones share them.
+    pub(crate) fn prepare_security(&mut self) -> Result<TestSecurity, StartError> {
+        self.test_security.prepare(&mut self.config)?;
+        Ok(self.test_security.clone())
+    }
+
+    /// Refuses to start with a Kerberos configuration other than the one that the settings name.
+    fn check_krb5_conf(&self) -> Result<(), StartError> {
+        let security = &self.config.security;
+        let Some(file) = &security.krb5_conf else {
+            return Ok(());
+        };
+        let problem = match std::fs::File::open(file) {
+            Err(error) => format!("failed to read {}: {error}", file.display()),
+            Ok(_) if std::env::var_os("KRB5_CONFIG").is_some_and(|var| var == *file) => {
+                return Ok(());
+            }
+            Ok(_) => "set the environment variable KRB5_CONFIG to the same file".to_owned(),
+        };
+        Err(StartError::Security(
+            security.blame("java.security.krb5.conf", problem),
+        ))
+    }
+
     /// Starts an ensemble member that stores its files on `disk`.
     pub(crate) async fn start_member(
         self,
@@ -182,7 +210,13 @@ impl ZkServerBuilder {
         port: Option<BoundPort>,
     ) -> Result<ZkServer, StartError> {
         let launch = Launch::new(self.config, disk, Some(peer));
-        Launch { port, ..launch }.start().await
+        Launch {
+            port,
+            test_security: self.test_security,
+            ..launch
+        }
+        .start()
+        .await
     }
 
     /// Validates the configuration without starting the server or changing any file.
@@ -191,9 +225,13 @@ impl ZkServerBuilder {
     ///
     /// # Errors
     ///
-    /// Fails if the ensemble settings are invalid, or if a data directory is unreadable or has
-    /// misplaced files.
+    /// Fails if the ensemble or security settings are invalid, or if a data directory is unreadable
+    /// or has misplaced files.
     pub fn check(&self) -> Result<(), StartError> {
+        self.check_krb5_conf()?;
+        let mut builder = self.clone();
+        let _certificates = builder.prepare_security()?;
+        Authenticator::load(&builder.config.security).map_err(StartError::Security)?;
         if let Some(ensemble) = &self.config.ensemble {
             tcp_peer(&self.config, ensemble)?;
             check_addresses(ensemble);
@@ -217,12 +255,15 @@ impl ZkServerBuilder {
     ///
     /// # Errors
     ///
-    /// Fails if the address cannot be bound or the data directory cannot be used.
+    /// Fails if the address cannot be bound, or if the data directory, a store or a keytab cannot
+    /// be used.
     ///
     /// # Cancellation
     ///
     /// Cancel safe. If the future is dropped, the server stops as soon as it has finished starting.
-    pub async fn start(self) -> Result<ZkServer, StartError> {
+    pub async fn start(mut self) -> Result<ZkServer, StartError> {
+        self.check_krb5_conf()?;
+        let test_security = self.prepare_security()?;
         let mut peer = None;
         if let Some(ensemble) = self.config.ensemble.clone() {
             peer = Some(tcp_peer(&self.config, &ensemble)?);
@@ -231,6 +272,12 @@ impl ZkServerBuilder {
             let thread = thread.spawn(move || check_addresses(&ensemble));
             thread.map_err(StartError::system("spawn a server thread"))?;
         }
-        Launch::new(self.config, self.disk, peer).start().await
+        let launch = Launch::new(self.config, self.disk, peer);
+        Launch {
+            test_security,
+            ..launch
+        }
+        .start()
+        .await
     }
 }

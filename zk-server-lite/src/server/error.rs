@@ -24,6 +24,10 @@ pub enum StartError {
     /// The data directory is locked by another server, is corrupt, or cannot be read or written.
     #[error("cannot use the data directory: {}", .0.chain())]
     Storage(crate::storage::StorageError),
+    /// A key store, trust store or keytab is unusable, or a configured security feature is compiled
+    /// out. The message names the setting.
+    #[error("{0}")]
+    Security(String),
     /// Another startup step failed, such as spawning a thread or getting random numbers.
     #[error("cannot {action}: {reason}")]
     System {

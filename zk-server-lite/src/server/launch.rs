@@ -10,12 +10,15 @@ use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 
 use super::in_process::CurrentServer;
-use super::{StartError, ZkServer};
+use super::{StartError, TestSecurity, ZkServer};
+use crate::Secret;
 use crate::admin;
-use crate::config::ServerConfig;
 use crate::config::suspicious::absolute;
+use crate::config::{ServerConfig, TlsMode};
 use crate::engine::{Database, Engine, EngineConfig};
 use crate::net::client::accept::BoundPort;
+use crate::net::client::auth::{AuthWorker, Authenticator};
+use crate::net::client::connection::Handlers;
 use crate::net::client::poller::PreparedPoller;
 use crate::runtime::clock::Clock;
 use crate::runtime::log_writer::{
@@ -26,7 +29,6 @@ use crate::runtime::quorum_peer::{QuorumPeer, run_peer_thread};
 use crate::runtime::shared::Shared;
 use crate::runtime::shutdown::ShuttingDown;
 use crate::runtime::{backlog, purge, ticker};
-use crate::secret::Secret;
 use crate::storage::{Disk, random_session_secret};
 use crate::store::{Files, SnapshotJob, Store};
 use crate::sync::Mutex;
@@ -46,6 +48,7 @@ pub(super) struct Launch {
     pub(super) peer: Option<Box<QuorumPeer>>,
     /// The handle that connectors use, which is updated to refer to the new server.
     pub(super) current: CurrentServer,
+    pub(super) test_security: TestSecurity,
 }
 
 /// A server that has loaded its data but is not serving yet.
@@ -55,6 +58,7 @@ struct Prepared {
     shared: Arc<Shared>,
     address: Option<SocketAddr>,
     poller: PreparedPoller,
+    auth: (Authenticator, Option<AuthWorker>),
     files: Option<Arc<Files>>,
     log_worker: Option<Worker>,
     snapshots: Option<Receiver<SnapshotJob>>,
@@ -69,6 +73,7 @@ impl Launch {
             memory_state: None,
             peer: peer.map(Box::new),
             current: CurrentServer::default(),
+            test_security: TestSecurity::default(),
         }
     }
 
@@ -79,6 +84,7 @@ impl Launch {
             self.peer.clone(),
             self.current.clone(),
         );
+        let test_security = self.test_security.clone();
         let (ready_tx, ready_rx) = oneshot::channel();
         let (exit_tx, exit_rx) = oneshot::channel::<()>();
         let run = move || {
@@ -107,6 +113,7 @@ impl Launch {
             exit_rx: Some(exit_rx),
             peer,
             current,
+            test_security,
         })
     }
 
@@ -115,27 +122,35 @@ impl Launch {
             .enable_time()
             .build();
         let runtime = runtime.map_err(StartError::system("create the tokio runtime"))?;
-        // Bind the port first, so that a second server on the same port fails before it touches the
-        // data directory.
-        let listener = (self.config.client_address)
-            .map(|address| {
-                (self
-                    .port
-                    .take()
-                    .map_or_else(|| BoundPort::bind(address), Ok))
-                .and_then(|port| port.listen(self.config.backlog))
+        let security = &mut self.config.security;
+        let auth = Authenticator::load(security).map_err(StartError::Security)?;
+        // Bind the ports first, so that a second server on the same port fails before it touches
+        // the data directory.
+        let mut listeners = Vec::new();
+        let mut listen = |address, port: Option<BoundPort>, tls_mode| {
+            let port = port.map_or_else(|| BoundPort::bind(address), Ok);
+            let listener = port.and_then(|port| port.listen(self.config.backlog));
+            let bound = listener.and_then(|listener| {
+                let address = listener.local_addr()?;
+                listeners.push((listener, tls_mode));
+                Ok(address)
+            });
+            bound
                 .map_err(Arc::new)
                 .map_err(|reason| StartError::Listen { address, reason })
-            })
+        };
+        let address = (self.config.client_address)
+            .map(|address| listen(address, self.port.take(), security.client_tls))
             .transpose()?;
-        let address = listener
-            .as_ref()
-            .and_then(|listener| listener.local_addr().ok());
-        let (poller, poll_waker) = PreparedPoller::new(listener)
+        security.secure_address = (security.secure_address)
+            .map(|address| listen(address, None, TlsMode::Required))
+            .transpose()?;
+        let (poller, poll_waker) = PreparedPoller::new(listeners)
             .map_err(StartError::system("create the socket poller"))?;
 
         let clock = Clock::new();
         let (engine, store) = self.load(&clock)?;
+        engine.audit_start();
         let mut shared = Shared::new(engine, poll_waker, clock, self.config);
         shared.faults.attach_runtime(runtime.handle().clone());
         if let Some(address) = address {
@@ -164,6 +179,7 @@ impl Launch {
             shared: Arc::new(shared),
             address,
             poller,
+            auth,
             files,
             log_worker,
             snapshots,
@@ -230,6 +246,7 @@ impl Prepared {
             shared,
             address,
             poller,
+            auth,
             files,
             log_worker,
             snapshots,
@@ -251,8 +268,16 @@ impl Prepared {
                     run_peer_thread(shared, runtime)
                 })?);
             }
+            let (auth, worker) = auth;
+            if let Some(worker) = worker {
+                threads.push(spawn(&shared, "zk-auth", |_| {
+                    worker.run();
+                    Ok(())
+                })?);
+            }
             let on_word = admin::start(&shared, &runtime);
-            spawn(&shared, "zk-net", |shared| poller.run(shared, on_word))
+            let handlers = Handlers { on_word, auth };
+            spawn(&shared, "zk-net", |shared| poller.run(shared, handlers))
         };
         let poller_thread = spawn_all();
         runtime.block_on(async {

@@ -5,12 +5,13 @@ use std::net::{IpAddr, ToSocketAddrs as _};
 use std::sync::Arc;
 use std::time::Duration;
 
+use zk_auth::tls::ClientAuth;
 use zk_proto::quorum::ServerId;
 use zk_zab::Timeouts;
 
 use super::StartError;
-use crate::config::{EnsembleConfig, ServerConfig};
-use crate::net::quorum::{TcpTransport, TransportConfig, shared_settings};
+use crate::config::{EnsembleConfig, ServerConfig, TlsMode};
+use crate::net::quorum::{PeerAuth, TcpTransport, TransportConfig, shared_settings};
 use crate::runtime::quorum_peer::QuorumPeer;
 
 /// Transactions from the leader are always accepted up to this size, even if the local
@@ -55,8 +56,22 @@ pub(super) fn tcp_peer(
              secret (at least 16 characters) on every member. Doing so ends existing sessions"
         );
     }
+    let peers = &server.security.quorum;
+    let requires_certificate =
+        peers.accept_tls == TlsMode::Required && peers.tls.client_auth == ClientAuth::Need;
+    if !requires_certificate
+        && !peers.require_sasl
+        && (peers.accept_tls != TlsMode::Off || peers.sasl_users.is_some())
+    {
+        tracing::warn!(
+            "the election and quorum ports still admit unauthenticated peers; finish the upgrade \
+             with portUnification=false and ssl.quorum.clientAuth=need, or with \
+             quorum.auth.serverRequireSasl=true"
+        );
+    }
     let transport_config = TransportConfig {
         ensemble: config.clone(),
+        auth: Arc::new(PeerAuth::load(&server.security).map_err(StartError::Security)?),
         settings: shared_settings(server, config),
         // Allow transactions above the local limit, because other members may be configured with a
         // higher one.

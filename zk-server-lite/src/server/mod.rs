@@ -8,11 +8,17 @@ mod in_process;
 mod launch;
 mod member;
 mod stopped;
+#[cfg(feature = "test-certs")]
+mod test_certificates;
+mod test_security;
 
 pub use builder::ZkServerBuilder;
 pub use error::StartError;
 pub use in_process::InProcessStream;
 pub use stopped::StoppedServer;
+#[cfg(feature = "test-certs")]
+pub use test_certificates::TestCertificates;
+pub(crate) use test_security::TestSecurity;
 
 use std::fmt;
 use std::future::{Ready, ready};
@@ -59,6 +65,7 @@ pub struct ZkServer {
     /// This server's configuration as an ensemble member, or `None` for a standalone server.
     peer: Option<Box<QuorumPeer>>,
     current: CurrentServer,
+    test_security: TestSecurity,
 }
 
 /// The `Debug` output omits the data tree and connection buffers, because they contain credentials
@@ -94,6 +101,12 @@ impl ZkServer {
     #[must_use]
     pub fn addr(&self) -> Option<SocketAddr> {
         self.address
+    }
+
+    /// Returns the address of `secureClientPort`, if the server has it in addition to `clientPort`.
+    #[must_use]
+    pub fn secure_addr(&self) -> Option<SocketAddr> {
+        self.shared().config.security.secure_address
     }
 
     /// Returns the `host:port` connect string for clients, or an empty string if the client port is
@@ -252,6 +265,7 @@ impl ZkServer {
             memory_state,
             peer: self.peer.clone(),
             current: self.current.clone(),
+            test_security: self.test_security.clone(),
         };
         StoppedServer { launch, failure }
     }

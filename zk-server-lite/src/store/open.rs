@@ -11,9 +11,9 @@ use zk_zab::{Epoch, RecoveredState};
 
 use super::snapshot_policy::{LogSize, SnapshotPolicy};
 use super::{CHUNK_LIMIT, ENSEMBLE_ID_FILE, Files, Store, entry_to_txn};
+use crate::Secret;
 use crate::config::ServerConfig;
 use crate::engine::{Database, SnapshotEncoder};
-use crate::secret::Secret;
 use crate::storage::{
     DataDir, Disk, EpochFiles, LogChunkReader, LogOptions, LogState, RecoverOptions,
     RecoveryReport, StorageError, open_session_secret, read_log_tail, read_value, recover,

@@ -12,7 +12,9 @@ use super::ZkEnsembleBuilder;
 use super::ensemble_builder::MemberStorage;
 use super::memory_transport::MemoryTransport;
 use crate::runtime::paused_time::inhibit_auto_advance;
-use crate::server::{CurrentServer, InProcessStream, StartError, StoppedServer, ZkServer};
+use crate::server::{
+    CurrentServer, InProcessStream, StartError, StoppedServer, TestSecurity, ZkServer,
+};
 use crate::storage::Disk;
 
 /// An in-process ensemble for tests. Its members can be killed, paused or partitioned.
@@ -43,6 +45,7 @@ use crate::storage::Disk;
 pub struct ZkEnsemble {
     pub(super) transport: Arc<MemoryTransport>,
     pub(super) members: Vec<MemberSlot>,
+    pub(super) test_security: TestSecurity,
 }
 
 /// A running or stopped member of the ensemble.
@@ -106,6 +109,19 @@ impl ZkEnsemble {
         let addresses = self.members.iter().filter_map(|member| member.address);
         let texts: Vec<String> = addresses.map(|address| address.to_string()).collect();
         texts.join(",")
+    }
+
+    /// Returns the variables with which a client connects. See [`ZkServer::client_env`].
+    #[must_use]
+    pub fn client_env(&self) -> Vec<(&'static str, std::ffi::OsString)> {
+        self.test_security.client_env(self.connect_string())
+    }
+
+    /// Returns the certificates that [`ZkEnsembleBuilder::tls`] generated.
+    #[cfg(feature = "test-certs")]
+    #[must_use]
+    pub fn certificates(&self) -> Option<&crate::TestCertificates> {
+        self.test_security.certificates.as_deref()
     }
 
     /// Returns a connector for in-process connections that do not use sockets.

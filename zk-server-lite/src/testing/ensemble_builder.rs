@@ -79,6 +79,25 @@ impl ZkEnsembleBuilder {
         self
     }
 
+    /// Requires mutual TLS on every member's client port. See [`ZkServerBuilder::tls`].
+    ///
+    /// [`ZkEnsemble::client_env`] returns the matching client settings.
+    #[cfg(feature = "test-certs")]
+    pub fn tls(mut self) -> Self {
+        self.server = self.server.tls();
+        self
+    }
+
+    /// Adds a DIGEST-MD5 user and requires SASL. See [`ZkServerBuilder::sasl_user`].
+    pub fn sasl_user(
+        mut self,
+        user: impl Into<String>,
+        password: impl Into<crate::Secret>,
+    ) -> Self {
+        self.server = self.server.sasl_user(user, password);
+        self
+    }
+
     /// Modifies the [`ServerConfig`] used by all members.
     ///
     /// Do not set the data directories here, since each member needs a separate one. Use
@@ -115,7 +134,7 @@ impl ZkEnsembleBuilder {
         );
         let ids: Vec<_> = (1..).map(ServerId).take(total).collect();
         let mut sets_directory = false;
-        let server = self.server.configure(|config| {
+        let mut server = self.server.configure(|config| {
             sets_directory = config.data_dir.is_some() || config.data_log_dir.is_some();
         });
         if sets_directory {
@@ -154,6 +173,7 @@ impl ZkEnsembleBuilder {
         let mut ensemble = ZkEnsemble {
             transport: Arc::clone(&transport),
             members: Vec::new(),
+            test_security: server.prepare_security()?,
         };
         for ((index, id), port) in ids.iter().enumerate().zip(ports) {
             let storage = MemberStorage {

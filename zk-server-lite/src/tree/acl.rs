@@ -11,7 +11,10 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use sha1::{Digest, Sha1};
+use zk_auth::sasl::Principal;
 use zk_proto::{Acl, Id, Perms};
+
+use crate::config::AccessPolicy;
 
 /// The id of an ACL in the [`AclTable`].
 ///
@@ -119,9 +122,9 @@ impl AclTable {
     ///
     /// This does not clone the ACL.
     #[must_use]
-    pub fn allows(&self, id: AclId, needed: Perms, ids: &[Id]) -> bool {
+    pub fn allows(&self, id: AclId, needed: Perms, ids: &[Id], policy: &AccessPolicy) -> bool {
         match self.lists.get(&id.0) {
-            Some((list, _)) => allows(list, needed, ids),
+            Some((list, _)) => allows(list, needed, ids, policy),
             None => true,
         }
     }
@@ -165,19 +168,21 @@ pub fn open() -> Arc<[Acl]> {
 ///
 /// An empty ACL allows everything, and the `super` identity bypasses all checks.
 #[must_use]
-pub fn allows(list: &[Acl], needed: Perms, ids: &[Id]) -> bool {
+pub fn allows(list: &[Acl], needed: Perms, ids: &[Id], policy: &AccessPolicy) -> bool {
     list.is_empty()
         || ids.iter().any(|id| id.scheme == "super")
         || list.iter().any(|acl| {
             acl.perms.intersects(needed)
-                && (acl.id == Id::anyone() || ids.iter().any(|id| matches(id, &acl.id)))
+                && (acl.id == Id::anyone() || ids.iter().any(|id| matches(id, &acl.id, policy)))
         })
 }
 
-fn matches(client_id: &Id, acl_id: &Id) -> bool {
+fn matches(client_id: &Id, acl_id: &Id, policy: &AccessPolicy) -> bool {
     client_id.scheme == acl_id.scheme
         && match &*acl_id.scheme {
             "ip" => ip_matches(&client_id.id, &acl_id.id),
+            "sasl" if client_id.id == "super" => true,
+            "sasl" if policy.any_sasl_user.as_deref() == Some(&acl_id.id) => true,
             _ => client_id.id == acl_id.id,
         }
 }
@@ -222,12 +227,33 @@ fn is_digest_id(id: &str) -> bool {
     !parts.is_empty() && parts.split(':').count() == 2
 }
 
+/// Returns `true` if a `sasl` id is a user name or a well-formed Kerberos principal.
+fn is_sasl_id(id: &str) -> bool {
+    !id.contains('@') || Principal::parse(id).is_some()
+}
+
+/// Returns `true` if an `x509` id starts like a distinguished name. The empty name is valid.
+fn is_x509_id(id: &str) -> bool {
+    let is_type = |name: &str| {
+        !name.is_empty() && (name.chars()).all(|char| char.is_ascii_alphanumeric() || char == '.')
+    };
+    id.is_empty()
+        || id
+            .split_once('=')
+            .is_some_and(|(name, _)| is_type(name.trim()))
+}
+
 /// Validates a client-supplied ACL and returns the ACL to store, or `None` if it is invalid.
 ///
 /// Duplicate entries are removed, and `auth` entries are replaced with the connection's
 /// authenticated identities.
 #[must_use]
-pub fn fix_up(list: Option<&[Acl]>, ids: &[Id], digest_enabled: bool) -> Option<Vec<Acl>> {
+pub fn fix_up(
+    list: Option<&[Acl]>,
+    ids: &[Id],
+    digest_enabled: bool,
+    policy: &AccessPolicy,
+) -> Option<Vec<Acl>> {
     let list = list.filter(|list| !list.is_empty())?;
     let mut fixed = Vec::with_capacity(list.len());
     // Use a set so that deduplication takes linear time, even for ACLs with thousands of entries.
@@ -242,9 +268,10 @@ pub fn fix_up(list: Option<&[Acl]>, ids: &[Id], digest_enabled: bool) -> Option<
             "world" if acl.id.id == "anyone" => fixed.push(acl.clone()),
             "auth" => {
                 let before = fixed.len();
-                let authenticated = ids
-                    .iter()
-                    .filter(|id| matches!(&*id.scheme, "digest" | "sasl" | "x509"));
+                let authenticated = ids.iter().filter(|id| match &*id.scheme {
+                    "sasl" => policy.sasl_scheme,
+                    scheme => matches!(scheme, "digest" | "x509"),
+                });
                 for id in authenticated {
                     remaining_bytes =
                         remaining_bytes.checked_sub(id.scheme.len() + id.id.len() + 12)?;
@@ -258,6 +285,8 @@ pub fn fix_up(list: Option<&[Acl]>, ids: &[Id], digest_enabled: bool) -> Option<
                 }
             }
             "ip" if parse_ip_pattern(&acl.id.id).is_some() => fixed.push(acl.clone()),
+            "sasl" if policy.sasl_scheme && is_sasl_id(&acl.id.id) => fixed.push(acl.clone()),
+            "x509" if policy.x509_scheme && is_x509_id(&acl.id.id) => fixed.push(acl.clone()),
             "digest" if digest_enabled && is_digest_id(&acl.id.id) => {
                 fixed.push(acl.clone());
             }
@@ -343,7 +372,13 @@ mod tests {
             acl(31, "auth", ""),
             acl(31, "digest", "x:y"),
         ];
-        let fixed = fix_up(Some(&list), std::slice::from_ref(&bob), true).unwrap();
+        let fixed = fix_up(
+            Some(&list),
+            std::slice::from_ref(&bob),
+            true,
+            &AccessPolicy::default(),
+        )
+        .unwrap();
         assert_eq!(
             fixed,
             [
@@ -356,7 +391,12 @@ mod tests {
             ]
         );
         assert_eq!(
-            fix_up(Some(&list), &[Id::new("ip", "127.0.0.1")], true),
+            fix_up(
+                Some(&list),
+                &[Id::new("ip", "127.0.0.1")],
+                true,
+                &AccessPolicy::default()
+            ),
             None
         );
         for bad in [
@@ -365,9 +405,12 @@ mod tests {
             acl(1, "world", "x"),
             acl(1, "no", "x"),
         ] {
-            assert_eq!(fix_up(Some(&[bad]), &[], true), None);
+            assert_eq!(
+                fix_up(Some(&[bad]), &[], true, &AccessPolicy::default()),
+                None
+            );
         }
-        assert_eq!(fix_up(Some(&[]), &[], true), None);
-        assert_eq!(fix_up(None, &[], true), None);
+        assert_eq!(fix_up(Some(&[]), &[], true, &AccessPolicy::default()), None);
+        assert_eq!(fix_up(None, &[], true, &AccessPolicy::default()), None);
     }
 }

@@ -205,7 +205,12 @@ mod tests {
             tree.restore_node(&node(path, acl_id)).unwrap();
         }
         let is_allowed = |path, needed, ids: &[Id]| {
-            acl::allows(&tree.acl(tree.find(path).unwrap()), needed, ids)
+            acl::allows(
+                &tree.acl(tree.find(path).unwrap()),
+                needed,
+                ids,
+                &Default::default(),
+            )
         };
         assert!(is_allowed("/open", Perms::WRITE, &[]));
         assert!(

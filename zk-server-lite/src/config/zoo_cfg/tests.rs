@@ -68,11 +68,11 @@ fn jvm_properties_are_accepted_with_or_without_prefix() {
 
 #[test]
 fn unsupported_and_unknown_keys_produce_warnings() {
-    let (_, warnings) = parse_with_base("secureClientPort=2281\nssl.keyStore.type=PEM\nauthProvider.1=org.apache.zookeeper.server.auth.SASLAuthenticationProvider\nadmin.enableServer=false\nfoo=1\n").unwrap();
+    let (_, warnings) =
+        parse_with_base("fips-mode=true\nadmin.enableServer=false\nfoo=1\n").unwrap();
     let texts: Vec<_> = warnings.iter().map(ToString::to_string).collect();
-    assert!(texts[0].ends_with("no TLS") && texts[1].ends_with("no TLS"));
-    assert!(texts[2].contains("SASL") && texts[3].contains("admin server"));
-    assert_eq!(texts[4], "line 8: foo is not a known key");
+    assert!(texts[0].ends_with("no FIPS mode") && texts[1].contains("admin server"));
+    assert_eq!(texts[2], "line 6: foo is not a known key");
 }
 
 #[test]
@@ -252,7 +252,6 @@ fn invalid_ensemble_config_is_rejected_with_reason() {
         ("", "", "contains \"\", which matches no server.N line"),
         ("3", "", "contains \"3\", which matches no server.N line"),
         ("1", "clientPort=7", "sets client address 0.0.0.0:5"),
-        ("1", "sslQuorum=true", "no TLS between members"),
         ("1", "oraclePath=/x", "does not support a quorum oracle"),
         ("1", "electionAlg=0", "3 (the only election algorithm"),
         (
@@ -516,7 +515,7 @@ fn unknown_four_letter_words_in_whitelist_produce_warnings() {
 /// Asserts that `line` prevents both a standalone server and an ensemble member from starting.
 #[track_caller]
 fn assert_rejected(line: &str) {
-    let key = line.split('=').next().unwrap();
+    let key = strip_jvm_prefix(line.split('=').next().unwrap());
     let members = "server.1=a:1:2;5\nserver.2=b:1:2;5";
     let as_member = parse_as_member("1", &format!("{line}\n{members}")).config;
     for result in [parse_with_base(line).map(drop), as_member.map(drop)] {
@@ -537,14 +536,20 @@ fn unenforceable_restrictions_prevent_startup() {
         "sessionRequireClientSASLAuth=true\nzookeeper.sessionRequireClientSASLAuth=false",
         "enforce.auth.enabled=true",
         "enforce.auth.schemes=sasl",
-        "sslQuorum=true",
-        "audit.enable=true",
+        "enforce.auth.schemes=x509\nenforce.auth.enabled=true",
+        "enforce.auth.schemes=other\nenforce.auth.enabled=true",
+        "sslquorum=true",
+        "Audit.enable=true",
+        "secureClientPortAddress=127.0.0.1",
         "ssl.crl=true",
         "ssl.ocsp=true",
         "ssl.quorum.crl=true",
         "ssl.quorum.ocsp=true",
-        "ssl.ciphersuites=TLS_AES_256_GCM_SHA384",
-        "ssl.quorum.ciphersuites=TLS_AES_256_GCM_SHA384",
+        "ssl.cipherSuites=TLS_AES_256_GCM_SHA384",
+        "ssl.quorum.protocol=TLSv1.1",
+        "ssl.clientAuth=maybe",
+        "ssl.keyStore.type=BCFKS",
+        "ssl.context.supplier.class=com.example.Supplier",
         "ssl.keyStore.location=/no/such/file",
         "ssl.quorum.trustStore.location=/no/such/file",
         "java.security.auth.login.config=/no/such/file",
@@ -559,15 +564,36 @@ fn unenforceable_restrictions_prevent_startup() {
     let with_bom = [b"\xef\xbb\xbfenforce.auth.enabled=true\n", BASE.as_bytes()].concat();
     let error = read_bytes(&with_bom).0.unwrap_err().to_string();
     assert!(error.starts_with("line 1: enforce.auth.enabled"), "{error}");
-    let error = parse("dataDir=/d\nsecureClientPort=2281").config;
-    let error = error.unwrap_err().to_string();
-    assert!(error.starts_with("line 2: secureClientPort"), "{error}");
 }
 
-/// Quorum authentication is not supported. A member that is configured to require it must refuse to
-/// start. Otherwise its quorum and election ports would accept unauthenticated connections.
 #[test]
-fn cve_2018_8012_quorum_auth_settings_prevent_startup() {
+fn secure_client_port_is_the_client_address_only_without_a_plaintext_port() {
+    use crate::TlsMode;
+    for (lines, port, mode, secure_port) in [
+        ("", 2281, TlsMode::Required, None),
+        ("client.portUnification=true", 2281, TlsMode::Required, None),
+        ("clientPort=2181", 2181, TlsMode::Off, Some(2281)),
+        (
+            "clientPort=2181\nclient.portUnification=true",
+            2181,
+            TlsMode::Optional,
+            Some(2281),
+        ),
+    ] {
+        let config = parse(&format!("dataDir=/d\nsecureClientPort=2281\n{lines}"))
+            .config
+            .unwrap();
+        assert_eq!(config.client_address.unwrap().port(), port, "{lines}");
+        assert_eq!(config.security.client_tls, mode, "{lines}");
+        assert_eq!(
+            config.security.secure_address.map(|address| address.port()),
+            secure_port
+        );
+    }
+}
+
+#[test]
+fn cve_2018_8012_incomplete_quorum_auth_settings_prevent_startup() {
     for key in ["enableSasl", "learnerRequireSasl", "serverRequireSasl"] {
         assert_rejected(&format!("quorum.auth.{key}=true"));
     }
@@ -586,17 +612,13 @@ fn quorum_tls_or_required_sasl_in_dynamic_config_file_is_rejected() {
 }
 
 #[test]
-fn non_restrictive_security_settings_only_produce_warnings() {
+fn unused_security_settings_only_produce_warnings() {
     let readable = tempfile::NamedTempFile::new().unwrap();
     for lines in [
-        "secureClientPort=2281",
-        "authProvider.1=org.apache.zookeeper.server.auth.SASLAuthenticationProvider",
-        "sessionRequireClientSASLAuth=false",
-        "sessionRequireClientSASLAuth=true\nsessionRequireClientSASLAuth=false",
-        "enforce.auth.schemes=sasl\nenforce.auth.enabled=false",
+        "superUser=admin",
+        "enforce.auth.schemes=digest\nenforce.auth.enabled=true",
         "quorum.auth.enableSasl=false",
         "sslQuorum=false",
-        "audit.enable=false",
         "DigestAuthenticationProvider.digestAlg=SHA1",
         &format!("ssl.keyStore.location={}", readable.path().display()),
     ] {

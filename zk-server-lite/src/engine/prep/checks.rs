@@ -121,7 +121,7 @@ impl Prep {
             return Ok(());
         };
         self.work.add_acl_check(acl_list.len(), ids.len());
-        if acl::allows(acl_list, needed, ids) {
+        if acl::allows(acl_list, needed, ids, &self.config.access) {
             Ok(())
         } else {
             Err(ErrorCode::NO_AUTH)
@@ -141,8 +141,13 @@ impl Prep {
             // Fast path. Almost every create uses the open ACL, which needs no normalization.
             Some(acl_list) if acl::is_open(&acl_list) => Ok((acl_list, None)),
             acl_list => {
-                let acl_list = acl::fix_up(acl_list.as_deref(), ctx.ids, self.config.digest_auth)
-                    .ok_or(ErrorCode::INVALID_ACL)?;
+                let acl_list = acl::fix_up(
+                    acl_list.as_deref(),
+                    ctx.ids,
+                    self.config.digest_auth,
+                    &self.config.access,
+                )
+                .ok_or(ErrorCode::INVALID_ACL)?;
                 let shared =
                     (!acl::is_open(&acl_list)).then(|| ctx.tree.acls().get_shared(&acl_list));
                 Ok((acl_list, shared))

@@ -125,6 +125,11 @@ impl Quorum {
         Ok(())
     }
 
+    /// Returns the cxid that the next forwarded request will have.
+    pub(in crate::engine) fn next_cxid(&self) -> Xid {
+        Xid(self.request_ids.next_cxid)
+    }
+
     /// Requests a new session from the leader.
     pub(in crate::engine) fn create_session(
         &mut self,

@@ -19,7 +19,6 @@
 //!   write pipelined with the handshake may be stale. It is rejected unless the handshake is known
 //!   to be the session's most recent one (see `replica::moves`).
 
-use zk_proto::session::ConnectRequest;
 use zk_proto::{OpCode, SessionId, Xid};
 use zk_zab::Epoch;
 
@@ -35,20 +34,29 @@ impl Quorum {
         &mut self,
         clients: &mut Clients,
         conn: ConnId,
-        request: &ConnectRequest,
+        session: SessionId,
         now: Time,
     ) {
         // Close the session's old connection first. The leader cannot distinguish between this
         // member's client connections, so it must not receive any request from the old connection
         // after the REVALIDATE.
-        clients.fence(request.session_id);
+        clients.fence(session);
         if let Some(state) = clients.conns.get_mut(&conn) {
-            state.set_session(request.session_id);
-            state.last_zxid_seen = request.last_zxid_seen;
+            state.set_session(session);
             let item = self.leader_request(LeaderRequestKind::Revalidate, Xid(0), now);
             state.queue.push_back(item, 0);
             self.flush(conn, state, now);
         }
+    }
+
+    /// Sends a connect response that depends only on whether the session exists, and neither moves
+    /// nor renews it. The sync ensures that this member has applied the session's creation.
+    pub(in crate::engine) fn look_up_session(&mut self, conn: ConnId, state: &mut Conn, now: Time) {
+        let kind = LeaderRequestKind::RevalidateSync(self.request_ids.next_sync_id());
+        state
+            .queue
+            .push_back(self.leader_request(kind, Xid(0), now), 0);
+        self.flush(conn, state, now);
     }
 
     /// Closes client connections if their sessions may have moved to another member during an
@@ -145,6 +153,8 @@ pub(super) fn finish_handshake(replica: &mut Replica, conn: ConnId) {
     state.may_be_stale =
         state.is_pipelined && state.last_zxid_seen < replica.moves.min_zxid_seen(session);
     replica.clients.send_connect_response(conn, Some(session));
+    // The last reply of a SASL login may be waiting.
+    replica.clients.schedule_queued_requests(conn);
 }
 
 /// Returns whether a connection is waiting for its createSession to commit.

@@ -38,6 +38,7 @@ impl Replica {
             cost += prep.ancestor_lookup_cost(&pending);
         }
         self.work.add(cost, pending.payload.len());
+        self.audit(&pending.payload);
         let body = match prep.prepared_txn(&pending) {
             Some(prepared) => TxnBody::Prepared(prepared),
             None => TxnBody::Decoded(decode_txn(&pending.payload).expect("encoded locally").1),
@@ -61,6 +62,7 @@ impl Replica {
             Txn::CloseSession { paths: Some(paths) } => paths.len(),
             _ => 0,
         };
+        self.audit(payload);
         self.apply(&header, &TxnBody::Decoded(txn), ReplyTo::Member, now, now);
         self.work.add(nodes, payload.len());
         // An error transaction carries no digest and does not change the tree.
@@ -68,6 +70,12 @@ impl Replica {
             // Other ZooKeeper versions may omit the digest or use a different digest version.
             let digest = digest.filter(|digest| digest.version == TxnDigest::VERSION);
             self.leader_digest = digest.map(|digest| digest.tree_digest.cast_unsigned());
+        }
+    }
+
+    fn audit(&mut self, payload: &Bytes) {
+        if let Some(audit) = &mut self.clients.audit {
+            audit.on_committed(payload, &self.tree);
         }
     }
 

@@ -9,6 +9,7 @@ use zk_proto::{Id, SessionId, Zxid};
 use super::conn::{CloseReason, Conn, IpIdentityCache, QueueItem};
 use super::events::Notifications;
 use super::unsent::UnsentOutput;
+use crate::engine::audit::{self, AuditLog, Operation};
 use crate::engine::flow::PauseReason;
 use crate::engine::{ConnId, Counters, EngineConfig, Work};
 use crate::tree::watches::{EventReceiver, WatchManager};
@@ -17,6 +18,11 @@ use crate::types::Time;
 /// The maximum total size of a connection's outstanding replies. Once it is reached, the server
 /// stops accepting the connection's requests.
 const MAX_WINDOW_BYTES: usize = 4 << 20;
+
+/// The maximum number of auth identities per connection.
+const MAX_IDENTITIES: usize = 128;
+/// The maximum total size of a connection's auth identities.
+const MAX_IDENTITY_BYTES: usize = 64 << 10;
 
 /// The client connections, with their watches and undelivered events.
 #[derive(Debug, Default)]
@@ -54,6 +60,8 @@ pub(crate) struct Clients {
     /// Connections that are paused because the client is not reading its replies fast enough.
     pub(crate) paused_by_output: BTreeSet<ConnId>,
     pub(crate) unsent: UnsentOutput,
+    /// `None` unless the audit log is enabled.
+    pub(crate) audit: Option<AuditLog>,
     pub(crate) counters: Counters,
     pub(crate) work: Work,
     pub(super) receivers_buf: Vec<EventReceiver>,
@@ -62,6 +70,7 @@ pub(crate) struct Clients {
 impl Clients {
     pub(super) fn new(config: Arc<EngineConfig>) -> Self {
         Self {
+            audit: config.access.audit.then(AuditLog::default),
             config,
             ..Self::default()
         }
@@ -70,7 +79,47 @@ impl Clients {
     /// Registers a newly accepted connection.
     pub(crate) fn attach(&mut self, conn: ConnId, peer: IpAddr, now: Time) {
         let ids = self.ip_identities.identities(peer);
-        self.conns.insert(conn, Box::new(Conn::new(ids, now)));
+        let (mut state, access) = (Conn::new(ids, now), &self.config.access);
+        state.needs_auth = !access.required_schemes.is_empty() && !access.requires("ip");
+        self.conns.insert(conn, Box::new(state));
+    }
+
+    /// Adds an identity to a connection, and the `super` identity too if `is_super` is set.
+    ///
+    /// Returns `false` and changes nothing if that would exceed the count or size limit.
+    pub(crate) fn add_identity(&mut self, conn: ConnId, id: Id, is_super: bool) -> bool {
+        let Some(state) = self.conns.get_mut(&conn) else {
+            return false;
+        };
+        let is_sufficient = self.config.access.requires(&id.scheme);
+        let new = is_super
+            .then(|| Id::new("super", ""))
+            .into_iter()
+            .chain([id]);
+        let new: Vec<_> = new.filter(|id| !state.ids.contains(id)).collect();
+        if new.is_empty() {
+            return true;
+        }
+        let all = [&state.ids[..], &new].concat();
+        let bytes: usize = all.iter().map(|id| id.scheme.len() + id.id.len()).sum();
+        let within_limits = all.len() <= MAX_IDENTITIES && bytes <= MAX_IDENTITY_BYTES;
+        if within_limits {
+            state.ids = all.into();
+            state.needs_auth &= !is_sufficient;
+        }
+        within_limits
+    }
+
+    pub(crate) fn record_failed_login(&mut self, conn: ConnId) {
+        self.counters.auth_failed += 1;
+        if self.audit.is_some() {
+            audit::log(
+                self.session_of(conn),
+                self.ids(conn),
+                &Operation::named("login"),
+                "failure",
+            );
+        }
     }
 
     /// Removes a closed connection and its watches. Its session stays alive.
@@ -149,6 +198,9 @@ impl Clients {
             return;
         };
         let queue = std::mem::take(&mut state.queue);
+        if let (Some(audit), Some(session)) = (&mut self.audit, state.session()) {
+            audit.on_abandoned(session, queue.unsent_cxids().collect());
+        }
         if let Some(session) = state.session()
             && self.session_conns.get(&session) == Some(&conn)
         {

@@ -10,6 +10,7 @@ use zk_proto::{ErrorCode, Id, OpCode, SessionId, Xid, Zxid};
 
 use super::watch_ops::PendingSetWatches;
 use crate::engine::ConnectionStats;
+use crate::engine::auth::PendingSasl;
 use crate::engine::quorum::InFlightGuard;
 use crate::tree::acl::ip_identity;
 use crate::types::Time;
@@ -36,6 +37,8 @@ pub enum CloseReason {
     UnknownOperation,
     /// Authentication failed.
     AuthFailed,
+    /// The client sent a request without the authentication that the server requires.
+    AuthRequired,
     /// The client did not read its watch events fast enough.
     SlowClient,
     /// Clients have too much unread output in total, and this one has not read for longest.
@@ -148,7 +151,7 @@ pub(crate) struct ImmediateReply {
     /// is sent.
     pub(crate) zxid: Option<Zxid>,
     pub(crate) err: ErrorCode,
-    pub(crate) body: &'static [u8],
+    pub(crate) body: Box<[u8]>,
     /// If set, the connection is closed after this reply.
     pub(crate) close: Option<CloseReason>,
 }
@@ -160,7 +163,7 @@ impl ImmediateReply {
             xid,
             zxid: None,
             err,
-            body: &[],
+            body: Box::default(),
             close: None,
         }
     }
@@ -291,6 +294,19 @@ impl RequestQueue {
         })
     }
 
+    /// Returns the cxids of the writes that have not been sent to the current leader.
+    pub(crate) fn unsent_cxids(&self) -> impl Iterator<Item = Xid> {
+        let items = self.0.iter().flat_map(|inner| &inner.items);
+        items.filter_map(|item| match item.0.as_leader_request()? {
+            LeaderRequest {
+                kind: LeaderRequestKind::Forward(request),
+                is_sent: false,
+                ..
+            } => Some(request.cxid),
+            _ => None,
+        })
+    }
+
     /// Offers the unsent requests to `send` in order, up to and including the first barrier.
     ///
     /// Offers nothing while a previously sent barrier is outstanding. `send` returns whether it
@@ -354,6 +370,12 @@ pub(crate) struct Conn {
     /// The client's IP identity and any identities that it added with auth packets. Connections
     /// from the same address share one list until they add an identity.
     pub(crate) ids: Arc<[Id]>,
+    /// Whether authentication is mandatory and the client has no identity that satisfies it.
+    pub(crate) needs_auth: bool,
+    /// Whether the session moves to this connection only once the client has logged in.
+    pub(crate) is_attach_deferred: bool,
+    pub(crate) has_connect_response: bool,
+    pub(crate) sasl_request: Option<Box<PendingSasl>>,
     pub(crate) queue: RequestQueue,
     /// Whether a queued reply will close the connection. If so, later requests are ignored.
     pub(crate) is_closing: bool,
@@ -390,6 +412,11 @@ impl Conn {
 
     pub(crate) fn session(&self) -> Option<SessionId> {
         (self.session != SessionId(0)).then_some(self.session)
+    }
+
+    /// Returns the session, unless this connection may not keep it alive yet.
+    pub(crate) fn session_to_renew(&self) -> Option<SessionId> {
+        self.session().filter(|_| !self.needs_auth)
     }
 
     /// Returns whether the client is reconnecting to an existing session and is waiting for the

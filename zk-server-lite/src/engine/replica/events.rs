@@ -246,7 +246,7 @@ impl Clients {
         };
         if let Some(list) = event.acl.filter(|_| !self.config.skip_acl) {
             self.work.add_acl_check(list.len(), state.ids.len());
-            if !acl::allows(list, Perms::READ, &state.ids) {
+            if !acl::allows(list, Perms::READ, &state.ids, &self.config.access) {
                 return;
             }
         }

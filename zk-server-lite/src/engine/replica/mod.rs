@@ -26,6 +26,7 @@ use crate::tree::{Change, DataTree};
 pub(crate) use clients::Clients;
 use conn::CloseReason;
 use moves::SessionMoves;
+pub(crate) use write_reply::created_path;
 
 /// One server's copy of the replicated state, and the clients that it serves from that state.
 #[derive(Debug)]
@@ -74,6 +75,9 @@ impl Replica {
         // new state includes, which watch events they missed, or which sessions have moved.
         self.clients.close_all(CloseReason::StateReplaced);
         self.clients.pending_closes.clear();
+        if let Some(audit) = &mut self.clients.audit {
+            audit.abandon_all();
+        }
         self.moves.reset(database.tree.last_zxid());
         self.leader_digest = None;
         swap(&mut self.tree, &mut database.tree);

@@ -230,7 +230,7 @@ impl Replica {
         let ids = self.clients.ids(conn);
         let acls = self.tree.acls();
         self.work.add_acl_check(acls.entry_count(acl), ids.len());
-        if acls.allows(acl, needed, ids) {
+        if acls.allows(acl, needed, ids, &self.config.access) {
             Ok(())
         } else {
             Err(ErrorCode::NO_AUTH)

@@ -1,13 +1,12 @@
 //! Encodes replies and connect responses, updates reply statistics, and handles auth packets.
 
 use std::convert::Infallible;
-use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use zk_proto::frame::{begin_frame, end_frame};
 use zk_proto::jute::{Decode, Encode, Reader};
 use zk_proto::session::{AuthPacket, ConnectResponse, Password, ReplyHeader};
-use zk_proto::{ErrorCode, Id, OpCode, SessionId, Xid, Zxid};
+use zk_proto::{ErrorCode, OpCode, SessionId, Xid, Zxid};
 
 use super::conn::{CloseReason, ImmediateReply, QueueItem};
 use super::{Clients, Replica};
@@ -15,11 +14,6 @@ use crate::engine::ConnId;
 use crate::session::password;
 use crate::tree::acl;
 use crate::types::Time;
-
-/// The maximum number of auth identities per connection.
-const MAX_IDENTITIES: usize = 128;
-/// The maximum total size of a connection's auth identities.
-const MAX_IDENTITY_BYTES: usize = 64 << 10;
 
 impl Replica {
     /// Sends a reply, or queues it if earlier requests on the connection are still pending.
@@ -43,7 +37,7 @@ impl Replica {
             err: reply.err,
         };
         self.clients
-            .write_reply(conn, header, |out| out.extend_from_slice(reply.body));
+            .write_reply(conn, header, |out| out.extend_from_slice(&reply.body));
         if let Some(reason) = reply.close {
             self.clients.close(conn, reason);
         }
@@ -54,9 +48,6 @@ impl Replica {
     /// The identity takes effect immediately. The reply is sent in request order, so it never
     /// precedes the connect response.
     pub(crate) fn handle_auth(&mut self, conn: ConnId, xid: Xid, reader: &mut Reader<'_>) {
-        let Some(state) = self.clients.conns.get_mut(&conn) else {
-            return;
-        };
         let mut reply = ImmediateReply::new(xid, ErrorCode::OK);
         reply.zxid = Some(Zxid(0));
         match AuthPacket::decode(reader) {
@@ -68,15 +59,15 @@ impl Replica {
                         let digest = self.config.super_digest.as_ref();
                         let is_super =
                             digest.is_some_and(|digest| digest.matches(id.id.as_bytes()));
-                        let super_id = is_super.then(|| Id::new("super", ""));
-                        add_identities(&mut state.ids, super_id.into_iter().chain([id]))
+                        self.clients.add_identity(conn, id, is_super)
                     }
                     // Every connection already has its IP identity, so this is a no-op.
                     "ip" => true,
+                    "x509" => self.clients.ids(conn).iter().any(|id| id.scheme == "x509"),
                     _ => false,
                 };
                 if !accepted {
-                    self.clients.counters.auth_failed += 1;
+                    self.clients.record_failed_login(conn);
                     reply.err = ErrorCode::AUTH_FAILED;
                     reply.close = Some(CloseReason::AuthFailed);
                 }
@@ -157,10 +148,15 @@ impl Clients {
     }
 
     /// Sends the connect response. If `session` is `None`, the response rejects the handshake.
+    ///
+    /// Does nothing if a provisional response was sent before a mandatory login.
     pub(crate) fn send_connect_response(&mut self, conn: ConnId, session: Option<SessionId>) {
         let Some(state) = self.conns.get_mut(&conn) else {
             return;
         };
+        if std::mem::replace(&mut state.has_connect_response, true) {
+            return;
+        }
         let read_only = state.wants_read_only.then_some(false);
         let response = match session {
             Some(session_id) => ConnectResponse {
@@ -189,21 +185,4 @@ impl Clients {
         self.counters.sent_bytes += (state.out.len() - start) as u64;
         self.mark_dirty(conn);
     }
-}
-
-/// Adds identities to a connection's identity list.
-///
-/// Returns `false` and leaves the list unchanged if it would exceed the count or size limit.
-fn add_identities(ids: &mut Arc<[Id]>, additional: impl Iterator<Item = Id>) -> bool {
-    let new: Vec<Id> = additional.filter(|id| !ids.contains(id)).collect();
-    if new.is_empty() {
-        return true;
-    }
-    let all = [&ids[..], &new].concat();
-    let bytes: usize = all.iter().map(|id| id.scheme.len() + id.id.len()).sum();
-    let within_limits = all.len() <= MAX_IDENTITIES && bytes <= MAX_IDENTITY_BYTES;
-    if within_limits {
-        *ids = all.into();
-    }
-    within_limits
 }

@@ -140,7 +140,7 @@ fn put_multi_reply_from_txns(
 }
 
 /// Returns the path of the node that a transaction creates, if any.
-fn created_path<'a>(txn: &Txn<'a>) -> Option<Ustring<'a>> {
+pub(crate) fn created_path<'a>(txn: &Txn<'a>) -> Option<Ustring<'a>> {
     match txn {
         Txn::Create(create) | Txn::Create2(create) => Some(create.path.clone()),
         Txn::CreateContainer(create) => Some(create.path.clone()),

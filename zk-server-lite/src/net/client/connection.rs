@@ -12,8 +12,12 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use zk_proto::SessionId;
 use zk_proto::frame::{FrameDecoder, FrameError};
 
+use super::auth::{AuthProgress, AuthState, Authenticator};
+use crate::config::TlsMode;
+use crate::net::{TLS_ALERT, TLS_HANDSHAKE_RECORD};
 use crate::runtime::clock::wall_ms;
 use crate::runtime::conn_handle::ConnHandle;
 use crate::runtime::disconnect_reason::DisconnectReason;
@@ -42,6 +46,18 @@ const SHORT_READ_DRAINS_SOCKET: bool = cfg!(any(
 
 /// The maximum capacity of a receive buffer that is kept for reuse. Larger buffers are freed.
 const MAX_RETAINED_BUFFER_BYTES: usize = 1 << 20;
+
+/// The maximum size of a read that may be part of a TLS handshake.
+const MAX_HANDSHAKE_READ_BYTES: usize = 16 << 10;
+/// The maximum size of an incomplete frame from a client that has no session yet or must still
+/// authenticate. It allows for the largest SASL token.
+const MAX_UNTRUSTED_FRAME_BYTES: usize = zk_auth::sasl::MAX_TOKEN_BYTES + 1024;
+
+/// What the poller calls on a connection's behalf.
+pub(crate) struct Handlers {
+    pub(crate) on_word: WordHandler,
+    pub(crate) auth: Authenticator,
+}
 
 /// The lifecycle stage of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,6 +101,10 @@ struct PendingInput {
 pub(super) struct Connection {
     pub(super) handle: Arc<ConnHandle>,
     pending: Option<Box<PendingInput>>,
+    /// Whether the port accepts TLS. `None` once the first byte has arrived.
+    tls_mode: Option<TlsMode>,
+    /// `None` unless a TLS handshake or a SASL login is in progress.
+    pub(super) auth: Option<Box<AuthState>>,
     pub(super) stage: Stage,
     /// Whether the socket may have data to read.
     pub(super) readable: bool,
@@ -104,10 +124,12 @@ pub(super) struct Buffers {
 }
 
 impl Connection {
-    pub(super) fn new(handle: Arc<ConnHandle>) -> Self {
+    pub(super) fn new(handle: Arc<ConnHandle>, tls_mode: TlsMode) -> Self {
         Self {
             handle,
             pending: None,
+            tls_mode: Some(tls_mode),
+            auth: None,
             stage: Stage::Handshake,
             readable: false,
             read_closed: false,
@@ -122,7 +144,7 @@ impl Connection {
         &mut self,
         shared: &Shared,
         buffers: &mut Buffers,
-        on_word: &WordHandler,
+        handlers: &Handlers,
     ) -> Result<NextStep, ShuttingDown> {
         self.handle.clear_wake_pending();
         if self.handle.is_pipe() {
@@ -150,6 +172,18 @@ impl Connection {
             Stage::FourLetterWord => return Ok(NextStep::Wait),
             Stage::Handshake | Stage::Serving => {}
         }
+        if let Some(auth) = &mut self.auth {
+            let progress = auth.advance(shared, &handlers.auth, &self.handle)?;
+            self.auth.take_if(|auth| auth.is_idle());
+            match progress {
+                AuthProgress::Ready => {}
+                AuthProgress::Busy => return Ok(NextStep::Wait),
+                AuthProgress::Failed => return Ok(NextStep::Remove),
+                AuthProgress::Established(bytes) => {
+                    return self.on_input(shared, buffers, handlers, bytes);
+                }
+            }
+        }
         if !self.handle.can_read() {
             return Ok(NextStep::Wait);
         }
@@ -157,12 +191,17 @@ impl Connection {
             && !pending.frames.is_empty()
         {
             buffers.scratch.frames = std::mem::take(&mut pending.frames);
-            return self.submit_frames(shared, buffers);
+            return self.submit_frames(shared, buffers, handlers);
         }
         if !self.readable {
             return Ok(NextStep::Wait);
         }
-        let bytes_read = match self.handle.read(&mut buffers.read_buf) {
+        let may_be_tls_handshake = self.tls_mode.is_some() || self.is_in_tls_handshake();
+        let max_bytes = match may_be_tls_handshake {
+            true => MAX_HANDSHAKE_READ_BYTES,
+            false => buffers.read_buf.len(),
+        };
+        let bytes_read = match self.handle.read(&mut buffers.read_buf[..max_bytes]) {
             Ok(0) => return Ok(NextStep::Remove),
             Ok(bytes_read) => bytes_read,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -185,14 +224,53 @@ impl Connection {
         // An in-memory pipe registers its waker only when a read finds no data, so keep reading
         // from it even after a short read.
         let short_read_drains = SHORT_READ_DRAINS_SOCKET && !self.handle.is_pipe();
-        if short_read_drains && bytes_read < buffers.read_buf.len() && !self.read_closed {
+        if short_read_drains && bytes_read < max_bytes && !self.read_closed {
             self.readable = false;
         }
-        self.on_read(shared, buffers, on_word, bytes_read)
+        if may_be_tls_handshake
+            && let Some(next) = self.on_handshake_input(shared, &buffers.read_buf[..bytes_read])
+        {
+            return Ok(next);
+        }
+        self.on_read(shared, buffers, handlers, bytes_read)
+    }
+
+    pub(super) fn is_in_tls_handshake(&self) -> bool {
+        self.auth
+            .as_ref()
+            .is_some_and(|auth| auth.is_in_tls_handshake())
+    }
+
+    /// Handles the first bytes of a connection, or more of its TLS handshake. Returns `None` if the
+    /// connection is plaintext.
+    fn on_handshake_input(&mut self, shared: &Shared, input: &[u8]) -> Option<NextStep> {
+        let reason = match (self.tls_mode.take(), input[0] == TLS_HANDSHAKE_RECORD) {
+            (Some(TlsMode::Off | TlsMode::Optional), false) => return None,
+            (Some(TlsMode::Off), true) => DisconnectReason::UnexpectedTls,
+            (Some(TlsMode::Required), false) => {
+                self.handle.push(TLS_ALERT[..].into());
+                self.handle.flush();
+                DisconnectReason::UnexpectedPlaintext
+            }
+            _ => {
+                self.auth.get_or_insert_default().on_tls_input(input);
+                // The poller applies its limit on handshakes before this one's next turn.
+                return Some(NextStep::Requeue);
+            }
+        };
+        shared.log_disconnect(self.handle.peer(), SessionId(0), reason);
+        Some(NextStep::Remove)
+    }
+
+    fn reject(&self, shared: &Shared, reason: DisconnectReason) -> Result<NextStep, ShuttingDown> {
+        let session = shared.lock()?.engine.session_of(self.handle.id);
+        shared.log_disconnect(self.handle.peer(), session, reason);
+        Ok(NextStep::Remove)
     }
 
     fn finish_closing(&self) -> NextStep {
         if self.handle.is_flushed() {
+            self.handle.finish_tls();
             NextStep::Remove
         } else {
             NextStep::Wait
@@ -204,7 +282,7 @@ impl Connection {
         &mut self,
         shared: &Shared,
         buffers: &mut Buffers,
-        on_word: &WordHandler,
+        handlers: &Handlers,
         bytes_read: usize,
     ) -> Result<NextStep, ShuttingDown> {
         let partial = self.pending.take().map(|pending| pending.partial);
@@ -216,7 +294,23 @@ impl Connection {
                 bytes
             }
         };
-        bytes.extend_from_slice(&buffers.read_buf[..bytes_read]);
+        match self
+            .handle
+            .decode(&buffers.read_buf[..bytes_read], &mut bytes)
+        {
+            Ok(()) => self.on_input(shared, buffers, handlers, bytes),
+            Err(reason) => self.reject(shared, DisconnectReason::TlsFailed(reason)),
+        }
+    }
+
+    /// Processes `bytes`, which is all the plaintext that has not been decoded yet.
+    fn on_input(
+        &mut self,
+        shared: &Shared,
+        buffers: &mut Buffers,
+        handlers: &Handlers,
+        mut bytes: BytesMut,
+    ) -> Result<NextStep, ShuttingDown> {
         if self.stage == Stage::Handshake {
             match parse_preamble(&bytes) {
                 Preamble::Frame => {}
@@ -225,7 +319,7 @@ impl Connection {
                     return Ok(self.next_step());
                 }
                 Preamble::Word(word, argument) => {
-                    on_word(shared, &self.handle, word, argument)?;
+                    (handlers.on_word)(shared, &self.handle, word, argument)?;
                     self.stage = Stage::FourLetterWord;
                     return Ok(NextStep::Requeue);
                 }
@@ -258,7 +352,7 @@ impl Connection {
         if bytes.capacity() <= MAX_RETAINED_BUFFER_BYTES {
             buffers.scratch.bytes = bytes;
         }
-        self.submit_frames(shared, buffers)
+        self.submit_frames(shared, buffers, handlers)
     }
 
     /// Passes buffered requests to the engine until none are left or the engine stops accepting
@@ -267,12 +361,17 @@ impl Connection {
         &mut self,
         shared: &Shared,
         buffers: &mut Buffers,
+        handlers: &Handlers,
     ) -> Result<NextStep, ShuttingDown> {
         let scratch = &mut buffers.scratch;
         if !scratch.frames.is_empty() {
             self.stage = Stage::Serving;
             shared.process_frames(&self.handle, scratch)?;
             shared.flush_all(scratch);
+            if let Some(token) = scratch.sasl_token.take() {
+                let auth = self.auth.get_or_insert_default();
+                auth.on_sasl_token(shared, &handlers.auth, &self.handle, token)?;
+            }
             // Enforce the budget for unsent replies now. By this connection's next turn, every
             // other connection could have added its own.
             if self.handle.is_blocked() {
@@ -289,6 +388,9 @@ impl Connection {
             .as_ref()
             .and_then(|pending| pending.frame_error)
         else {
+            if self.is_buffering_untrusted_frame(shared)? {
+                return self.reject(shared, DisconnectReason::LoginLimit);
+            }
             // Free the allocation, so that an idle connection holds no buffers.
             self.pending.take_if(|pending| pending.partial.is_empty());
             return Ok(self.next_step());
@@ -306,6 +408,17 @@ impl Connection {
             // Requests before the invalid frame are still valid, so flush their output first.
             Stage::Serving | Stage::FourLetterWord | Stage::Closing => NextStep::Requeue,
         })
+    }
+
+    fn is_buffering_untrusted_frame(&self, shared: &Shared) -> Result<bool, ShuttingDown> {
+        let partial_bytes = self
+            .pending
+            .as_ref()
+            .map_or(0, |pending| pending.partial.len());
+        let is_enforced = !shared.config.security.access.required_schemes.is_empty();
+        Ok(partial_bytes > MAX_UNTRUSTED_FRAME_BYTES
+            && (self.stage == Stage::Handshake
+                || is_enforced && shared.lock()?.engine.needs_auth(self.handle.id)))
     }
 
     /// Returns `Requeue` if there is more input to process right away, and `Wait` otherwise.

@@ -4,8 +4,10 @@
 //! to the engine.
 
 pub(crate) mod accept;
+pub(crate) mod auth;
 pub(crate) mod connection;
 mod deadlines;
 pub(crate) mod poller;
+mod principals;
 
 pub(crate) use connection::WordHandler;

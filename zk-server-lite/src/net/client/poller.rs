@@ -17,8 +17,10 @@ use tokio::io::DuplexStream;
 use zk_proto::SessionId;
 
 use super::accept::{Listener, is_connection_error};
-use super::connection::{Buffers, Connection, NextStep, Stage, WordHandler};
+use super::connection::{Buffers, Connection, Handlers, NextStep, Stage};
 use super::deadlines::DeadlineQueue;
+use crate::config::TlsMode;
+use crate::engine::ConnId;
 use crate::net::descriptors;
 use crate::runtime::conn_handle::Transport;
 use crate::runtime::disconnect_reason::DisconnectReason;
@@ -47,34 +49,30 @@ const WAKER: Token = Token(usize::MAX - 1);
 #[derive(Debug)]
 pub(crate) struct PreparedPoller {
     poll: Poll,
-    listener: Option<Listener>,
+    listeners: Vec<(Listener, TlsMode)>,
 }
 
 impl PreparedPoller {
     /// Creates a poller and the waker that other threads use to wake it.
     ///
-    /// The poller accepts TCP connections only if a `listener` is given.
-    pub(crate) fn new(mut listener: Option<Listener>) -> io::Result<(Self, PollWaker)> {
+    /// The poller accepts TCP connections on each of the `listeners`.
+    pub(crate) fn new(mut listeners: Vec<(Listener, TlsMode)>) -> io::Result<(Self, PollWaker)> {
         let poll = Poll::new()?;
         let poll_waker = PollWaker::new(Waker::new(poll.registry(), WAKER)?);
-        if let Some(listener) = &mut listener {
+        for (listener, _) in &mut listeners {
             poll.registry()
                 .register(&mut listener.0, LISTENER, Interest::READABLE)?;
         }
-        Ok((Self { poll, listener }, poll_waker))
+        Ok((Self { poll, listeners }, poll_waker))
     }
 
     /// Runs the event loop until the server shuts down.
-    pub(crate) fn run(
-        self,
-        shared: &Arc<Shared>,
-        on_word: WordHandler,
-    ) -> Result<(), ShuttingDown> {
+    pub(crate) fn run(self, shared: &Arc<Shared>, handlers: Handlers) -> Result<(), ShuttingDown> {
         let mut poller = Poller {
             shared,
-            on_word,
+            handlers,
             poll: self.poll,
-            listener: self.listener,
+            listeners: self.listeners,
             accept_ready: true,
             accept_retry_at: None,
             connections: Vec::new(),
@@ -85,6 +83,7 @@ impl PreparedPoller {
             woken: Vec::new(),
             pipes: Vec::new(),
             handshake_deadlines: DeadlineQueue::new(shared.config.sessionless_timeout),
+            tls_handshakes: Vec::new(),
             linger_deadlines: DeadlineQueue::new(LINGER_TIMEOUT),
             buffers: Buffers {
                 read_buf: vec![0; READ_BUFFER_BYTES].into(),
@@ -98,10 +97,10 @@ impl PreparedPoller {
 
 struct Poller<'a> {
     shared: &'a Arc<Shared>,
-    on_word: WordHandler,
+    handlers: Handlers,
     poll: Poll,
-    listener: Option<Listener>,
-    /// Whether the listener may have a pending connection.
+    listeners: Vec<(Listener, TlsMode)>,
+    /// Whether a listener may have a pending connection.
     accept_ready: bool,
     /// When to retry `accept` after a failure. The poller retries sooner if a connection closes.
     accept_retry_at: Option<Instant>,
@@ -116,6 +115,8 @@ struct Poller<'a> {
     woken: Vec<PollerIndex>,
     pipes: Vec<DuplexStream>,
     handshake_deadlines: DeadlineQueue,
+    /// The connections that have started a TLS handshake, oldest first. Pruned at the limit.
+    tls_handshakes: Vec<(PollerIndex, ConnId)>,
     linger_deadlines: DeadlineQueue,
     buffers: Buffers,
 }
@@ -158,10 +159,19 @@ impl Poller<'_> {
             return Some(Duration::ZERO);
         }
         let connections = &self.connections;
+        // If authentication is mandatory, the handshake deadline covers the login too.
+        let is_enforced = !self
+            .shared
+            .config
+            .security
+            .access
+            .required_schemes
+            .is_empty();
         let is_in_stage = |stage| {
             move |index: PollerIndex, id| {
                 get_connection(connections, index).is_some_and(|connection| {
-                    connection.handle.id == id && connection.stage == stage
+                    connection.handle.id == id
+                        && (connection.stage == stage || stage == Stage::Handshake && is_enforced)
                 })
             }
         };
@@ -215,8 +225,9 @@ impl Poller<'_> {
             };
             park_while_paused(self.shared)?;
             connection.queued = false;
-            let stage = connection.stage;
-            match connection.process(self.shared, &mut self.buffers, &self.on_word)? {
+            let (stage, was_in_tls_handshake) =
+                (connection.stage, connection.is_in_tls_handshake());
+            match connection.process(self.shared, &mut self.buffers, &self.handlers)? {
                 NextStep::Wait => {}
                 NextStep::Requeue => enqueue(&mut self.ready, connection, index),
                 NextStep::Remove => {
@@ -224,11 +235,55 @@ impl Poller<'_> {
                     continue;
                 }
             }
+            if connection.is_in_tls_handshake() && !was_in_tls_handshake {
+                self.tls_handshakes.push((index, connection.handle.id));
+            }
             if connection.stage == Stage::Closing && stage != Stage::Closing {
                 self.linger_deadlines.add(index, connection.handle.id);
             }
         }
         while let Some(index) = self.finished.pop() {
+            self.remove(index)?;
+        }
+        self.limit_tls_handshakes()
+    }
+
+    /// Closes TLS handshakes until they are within the limit.
+    ///
+    /// Stalled handshakes go first, so that they cannot lock clients out. Otherwise the newest go,
+    /// so that in a reconnect storm the work already done is not wasted.
+    fn limit_tls_handshakes(&mut self) -> Result<(), ShuttingDown> {
+        let limit = self.shared.config.security.max_tls_handshakes;
+        if self.tls_handshakes.len() <= limit {
+            return Ok(());
+        }
+        let (mut stalled, mut active, now) = (Vec::new(), Vec::new(), Instant::now());
+        for (index, id) in std::mem::take(&mut self.tls_handshakes) {
+            if let Some(connection) = get_connection(&self.connections, index)
+                && connection.handle.id == id
+                && let Some(auth) = connection
+                    .auth
+                    .as_ref()
+                    .filter(|auth| auth.is_in_tls_handshake())
+            {
+                match auth.is_stalled(now) {
+                    true => stalled.push((index, id)),
+                    false => active.push((index, id)),
+                }
+            }
+        }
+        let excess = (stalled.len() + active.len()).saturating_sub(limit);
+        let mut evicted: Vec<_> = stalled.drain(..excess.min(stalled.len())).collect();
+        evicted.extend(active.drain(limit.min(active.len())..));
+        self.tls_handshakes = [stalled, active].concat();
+        for (index, _) in evicted {
+            if let Some(connection) = get_connection(&self.connections, index) {
+                let key = "netty.server.outstandingHandshake.limit";
+                let reason = DisconnectReason::TooManyConnections { key, limit };
+                self.shared.metrics.record_rejected_connection();
+                self.shared
+                    .log_disconnect(connection.handle.peer(), SessionId(0), reason);
+            }
             self.remove(index)?;
         }
         Ok(())
@@ -255,16 +310,22 @@ impl Poller<'_> {
     fn close_timed_out(&mut self) -> Result<(), ShuttingDown> {
         let now = Instant::now();
         while let Some((index, id)) = self.handshake_deadlines.pop_expired(now) {
-            let timed_out = get_connection(&self.connections, index).filter(|connection| {
-                connection.handle.id == id && connection.stage == Stage::Handshake
-            });
-            if let Some(connection) = timed_out {
-                self.shared.metrics.record_handshake_timeout();
-                let peer = connection.handle.peer();
-                self.shared
-                    .log_disconnect(peer, SessionId(0), DisconnectReason::HandshakeTimeout);
-                self.remove(index)?;
-            }
+            let connection = get_connection(&self.connections, index);
+            let Some(connection) = connection.filter(|connection| connection.handle.id == id)
+            else {
+                continue;
+            };
+            let reason = match connection.stage {
+                Stage::Handshake => DisconnectReason::HandshakeTimeout,
+                Stage::Serving if self.shared.lock()?.engine.needs_auth(id) => {
+                    DisconnectReason::LoginLimit
+                }
+                _ => continue,
+            };
+            self.shared.metrics.record_handshake_timeout();
+            self.shared
+                .log_disconnect(connection.handle.peer(), SessionId(0), reason);
+            self.remove(index)?;
         }
         while let Some((index, id)) = self.linger_deadlines.pop_expired(now) {
             let timed_out = get_connection(&self.connections, index)
@@ -291,12 +352,14 @@ impl Poller<'_> {
         if !self.accept_ready {
             return Ok(());
         }
+        self.accept_ready = false;
+        (0..self.listeners.len()).try_for_each(|number| self.accept_from(number))
+    }
+
+    fn accept_from(&mut self, number: usize) -> Result<(), ShuttingDown> {
         let fd_limit = descriptors::FdLimit::current();
         for _ in 0..MAX_ACCEPTS_PER_POLL {
-            let Some(listener) = &self.listener else {
-                self.accept_ready = false;
-                return Ok(());
-            };
+            let (listener, tls_mode) = (&self.listeners[number].0, self.listeners[number].1);
             if !fd_limit.has_free_fd(&listener.0) {
                 self.accept_later();
                 if self.should_log("file descriptor shortage") {
@@ -314,12 +377,9 @@ impl Poller<'_> {
                 Ok((stream, mut peer)) => {
                     // A dual-stack socket reports IPv4 peers as IPv4-mapped IPv6 addresses.
                     peer.set_ip(peer.ip().to_canonical());
-                    self.admit_socket(stream, peer)?;
+                    self.admit_socket(stream, peer, tls_mode)?;
                 }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    self.accept_ready = false;
-                    return Ok(());
-                }
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
                 Err(error) if is_connection_error(&error) => {}
                 Err(error) => {
                     self.accept_later();
@@ -330,6 +390,7 @@ impl Poller<'_> {
                 }
             }
         }
+        self.accept_ready = true;
         Ok(())
     }
 
@@ -349,6 +410,7 @@ impl Poller<'_> {
         &mut self,
         mut stream: TcpStream,
         peer: SocketAddr,
+        tls_mode: TlsMode,
     ) -> Result<(), ShuttingDown> {
         if self.shared.faults.should_refuse_connection() {
             tracing::debug!(%peer, "refusing client connection because of an injected fault");
@@ -372,14 +434,14 @@ impl Poller<'_> {
             self.free_indices.push(index);
             return Ok(());
         }
-        self.admit(peer, index, Transport::Tcp(stream))
+        self.admit(peer, index, Transport::Tcp(stream), tls_mode)
     }
 
     fn admit_pipe(&mut self, pipe: DuplexStream) -> Result<(), ShuttingDown> {
         let index = self.allocate_index();
         let peer = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
         let transport = Transport::pipe(pipe, Arc::clone(&self.shared.poll_waker), index);
-        self.admit(peer, index, transport)?;
+        self.admit(peer, index, transport, TlsMode::Off)?;
         // The pipe registers its waker on the first read, so queue the connection to be read.
         if let Some(Some(connection)) = self.connections.get_mut(index.0 as usize) {
             enqueue(&mut self.ready, connection, index);
@@ -392,12 +454,13 @@ impl Poller<'_> {
         peer: SocketAddr,
         index: PollerIndex,
         transport: Transport,
+        tls_mode: TlsMode,
     ) -> Result<(), ShuttingDown> {
         match self.shared.add_connection(peer, index, transport)? {
             Ok(handle) => {
                 self.handshake_deadlines.add(index, handle.id);
                 if let Some(slot) = self.connections.get_mut(index.0 as usize) {
-                    *slot = Some(Connection::new(handle));
+                    *slot = Some(Connection::new(handle, tls_mode));
                 }
             }
             // Close without a response, as Apache ZooKeeper does.

@@ -6,8 +6,6 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use zk_proto::frame::{FrameDecoder, begin_frame, end_frame};
@@ -16,8 +14,9 @@ use zk_proto::quorum::{
 };
 
 use super::TransportConfig;
+use super::auth::{explain_invalid_frame, rejection_reason};
 use super::diagnostics::check_settings;
-use super::streams::connect;
+use super::streams::{PeerStream, ReadHalf, WriteHalf, connect};
 use crate::engine::PeerEvent;
 use crate::runtime::inbox::{Inbox, Incoming};
 
@@ -30,23 +29,29 @@ pub(super) struct ElectionConn {
 }
 
 impl ElectionConn {
-    /// Spawns the connection's task. Calls `on_closed` if the peer disconnects or an error occurs.
+    /// Spawns the connection's task. Calls `on_closed` if the peer disconnects or an error occurs,
+    /// with the reason if that was a TLS or SASL problem.
     pub(super) fn start(
         peer_id: ServerId,
-        stream: TcpStream,
+        stream: PeerStream,
         settings: Bytes,
         inbox: Arc<Inbox>,
-        on_closed: impl FnOnce() + Send + 'static,
+        on_closed: impl FnOnce(Option<String>) + Send + 'static,
     ) -> Self {
         let (outgoing_tx, outgoing_rx) = watch::channel(None);
-        let (read_half, write_half) = stream.into_split();
+        let is_outbound = stream.is_outbound;
+        let (buffer, read_half, write_half) = stream.split();
         let task = tokio::spawn(async move {
             let result = tokio::select! {
-                result = read_loop(peer_id, read_half, &settings, &inbox) => result,
+                result = read_loop(peer_id, read_half, buffer, &settings, &inbox) => result,
                 result = write_loop(write_half, &settings, outgoing_rx) => result,
             };
             tracing::debug!(peer_sid = peer_id.0, ?result, "election connection closed");
-            on_closed();
+            on_closed(
+                result
+                    .err()
+                    .and_then(|error| rejection_reason(&error, is_outbound)),
+            );
         });
         Self {
             outgoing_tx,
@@ -67,14 +72,17 @@ impl Drop for ElectionConn {
 
 async fn read_loop(
     peer_id: ServerId,
-    mut read_half: OwnedReadHalf,
+    mut read_half: ReadHalf,
+    mut buffer: BytesMut,
     settings: &[u8],
     inbox: &Inbox,
 ) -> io::Result<()> {
     let decoder = FrameDecoder::new(MAX_NOTIFICATION_BYTES);
-    let (mut buffer, mut is_first) = (BytesMut::new(), true);
+    let mut is_first = true;
     loop {
-        while let Some(frame) = decoder.decode(&mut buffer).map_err(io::Error::other)? {
+        while let Some(frame) = decoder.decode(&mut buffer).map_err(|error| {
+            explain_invalid_frame(&buffer).unwrap_or_else(|| io::Error::other(error))
+        })? {
             match Notification::decode(&frame) {
                 Ok(mut notification) => {
                     if let Some(config) = notification.config.as_mut().filter(|_| is_first) {
@@ -102,7 +110,7 @@ async fn read_loop(
 }
 
 async fn write_loop(
-    mut write_half: OwnedWriteHalf,
+    mut write_half: WriteHalf,
     settings: &[u8],
     mut outgoing_rx: watch::Receiver<Option<Notification>>,
 ) -> io::Result<()> {
@@ -118,6 +126,7 @@ async fn write_loop(
             notification.encode(&mut out);
             end_frame(&mut out, mark);
             write_half.write_all(&out).await?;
+            write_half.flush().await?;
         }
     }
     // The `ElectionConn` was dropped, so this task is about to be aborted.
@@ -132,8 +141,13 @@ pub(super) async fn connect_and_handshake(
     config: &TransportConfig,
     to: ServerId,
     announced: Option<(String, u16)>,
-) -> io::Result<TcpStream> {
+) -> io::Result<PeerStream> {
     let (ensemble, timeout) = (&config.ensemble, config.ensemble.connect_timeout);
+    // The peer must prove the configured host name, wherever it claims to have moved.
+    let configured_host = ensemble.member(to).map(|peer| &peer.host);
+    let host = configured_host
+        .or(announced.as_ref().map(|(host, _)| host))
+        .cloned();
     let mut stream = match ensemble.member(to) {
         Some(peer) => connect(&peer.host, peer.election_port, timeout).await,
         None => Err(io::Error::other("the peer has no server.N line")),
@@ -141,7 +155,6 @@ pub(super) async fn connect_and_handshake(
     if let (Err(_), Some((host, port))) = (&stream, announced) {
         stream = connect(&host, port, timeout).await.or(stream);
     }
-    let mut stream = stream?;
     let sid = ServerId(ensemble.my_id);
     let handshake = InitialMessage {
         version: ProtocolVersion::V1,
@@ -154,21 +167,20 @@ pub(super) async fn connect_and_handshake(
     };
     let mut out = BytesMut::new();
     handshake.encode(&mut out);
-    stream.write_all(&out).await?;
-    Ok(stream)
+    config
+        .initiate(stream?, host.unwrap_or_default(), out)
+        .await
 }
 
-/// Reads the handshake of an inbound connection. Returns it together with the stream.
-pub(super) async fn read_handshake(
-    mut stream: TcpStream,
-) -> io::Result<(InitialMessage, TcpStream)> {
+/// Reads the handshake of an inbound connection.
+pub(super) async fn read_handshake(stream: &mut PeerStream) -> io::Result<InitialMessage> {
     // Read one byte at a time to avoid consuming a notification that follows the handshake.
     let mut buffer = BytesMut::new();
     loop {
         if let Some(handshake) = InitialMessage::decode(&mut buffer).map_err(io::Error::other)? {
-            return Ok((handshake, stream));
+            return Ok(handshake);
         }
-        buffer.extend_from_slice(&[stream.read_u8().await?]);
+        buffer.extend_from_slice(&[stream.io().read_u8().await?]);
     }
 }
 

@@ -7,6 +7,7 @@
 //!
 //! This module accepts connections and routes commands to them. The rest is in submodules:
 //!
+//! * `auth` and `tls` authenticate peers.
 //! * `diagnostics` explains misconfigurations and missing quorums in the log.
 //! * `election_conn` handles connections on the election port.
 //! * `quorum_conn` handles connections on the quorum port.
@@ -17,11 +18,14 @@
 //! prevents unidentified clients from locking out real peers. If the member falls behind, the
 //! transport stops reading to apply backpressure to the sender.
 
+mod auth;
 mod diagnostics;
 mod election_conn;
 mod pending_handshakes;
 mod quorum_conn;
 mod streams;
+#[cfg_attr(not(feature = "tls"), path = "tls_disabled.rs")]
+mod tls;
 
 use std::collections::HashMap;
 use std::io;
@@ -29,7 +33,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use tokio::net::TcpStream;
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
@@ -48,12 +52,15 @@ use crate::runtime::shutdown::Failure;
 use crate::runtime::transport::{AcceptId, PeerTransport};
 use crate::sync::Mutex;
 use crate::types::Time;
+pub(crate) use auth::PeerAuth;
 use diagnostics::PeerReport;
 pub(crate) use diagnostics::shared_settings;
 use election_conn::ElectionConn;
 use pending_handshakes::{HandshakeSlot, PendingHandshakes};
 use quorum_conn::{Handshake, QuorumConn};
-use streams::{Listeners, accept, configure_stream, connect, listen_with_retry};
+use streams::{
+    Listeners, PeerStream, Socket, accept, configure_stream, connect, listen_with_retry,
+};
 
 /// Delay before retrying a failed accept. If the process is out of file descriptors, an immediate
 /// retry would fail too.
@@ -69,6 +76,28 @@ pub(crate) struct TransportConfig {
     pub(crate) settings: Bytes,
     /// The maximum size of a transaction.
     pub(crate) max_txn_bytes: usize,
+    pub(crate) auth: Arc<PeerAuth>,
+}
+
+impl TransportConfig {
+    /// Authenticates an outbound connection within the connect timeout.
+    async fn initiate(
+        &self,
+        stream: TcpStream,
+        host: String,
+        greeting: BytesMut,
+    ) -> io::Result<PeerStream> {
+        let handshake = self
+            .auth
+            .offload(Arc::clone(&self.auth).initiate(stream, host, greeting));
+        let handshake = tokio::time::timeout(self.ensemble.connect_timeout, handshake).await;
+        handshake.map_err(|_| {
+            io::Error::new(
+                io::ErrorKind::TimedOut,
+                "the TLS or SASL handshake timed out",
+            )
+        })?
+    }
 }
 
 /// A [`PeerTransport`] over TCP. See the [module documentation](self).
@@ -94,12 +123,17 @@ enum TaskEvent {
     Bound(Result<Listeners, String>),
     /// An attempt to connect to an election port and send the handshake has finished, successfully
     /// or not.
-    ElectionConnectFinished(ServerId, io::Result<TcpStream>),
+    ElectionConnectFinished(ServerId, io::Result<PeerStream>),
     /// An inbound election connection completed its handshake.
-    ElectionAccepted(InitialMessage, TcpStream),
-    ElectionClosed(ElectionConnId),
+    ElectionAccepted(InitialMessage, PeerStream),
+    /// An election connection closed, with the reason if that was a TLS or SASL problem.
+    ElectionClosed(ElectionConnId, ServerId, Option<String>),
+    /// An inbound quorum connection was authenticated.
+    QuorumAccepted(PeerStream, HandshakeSlot),
+    /// An inbound connection failed to authenticate.
+    Rejected(SocketAddr, String),
     /// An attempt to connect to a quorum port has finished, successfully or not.
-    QuorumConnectFinished(QuorumConnId, Result<TcpStream, String>),
+    QuorumConnectFinished(QuorumConnId, Result<PeerStream, String>),
     QuorumClosed(QuorumConnId),
 }
 
@@ -175,7 +209,7 @@ struct EventLoop {
     /// The tasks that are currently connecting to a peer's election port, keyed by server id.
     election_connect_tasks: HashMap<ServerId, AbortHandle>,
     /// Inbound quorum connections that the member has not accepted yet.
-    pending_accepts: HashMap<AcceptId, (TcpStream, HandshakeSlot)>,
+    pending_accepts: HashMap<AcceptId, (PeerStream, HandshakeSlot)>,
     last_accept_id: u64,
     quorum_conns: HashMap<QuorumConnId, QuorumConn>,
     quorum_connect_tasks: HashMap<QuorumConnId, AbortHandle>,
@@ -346,7 +380,7 @@ impl EventLoop {
                 self.election.on_connect_result(now, to, conn_id);
             }
             TaskEvent::ElectionAccepted(handshake, stream) => {
-                let (from, address) = (handshake.sid, stream.peer_addr().ok().map(display));
+                let (from, address) = (handshake.sid, display(stream.address));
                 // Almost any eight bytes decode as the handshake of a release before 3.5.
                 if handshake.addresses.is_empty() && self.config.ensemble.member(from).is_none() {
                     if self.should_log("foreign protocol") {
@@ -373,9 +407,26 @@ impl EventLoop {
                 let conn_id = self.start_election_conn(from, stream);
                 self.election.on_initial_message(now, from, conn_id);
             }
-            TaskEvent::ElectionClosed(conn_id) => {
+            TaskEvent::ElectionClosed(conn_id, peer, reason) => {
                 self.election_conns.remove(&conn_id);
                 self.election.on_disconnect(now, conn_id);
+                if let Some(reason) = reason {
+                    if self.should_log("peer authentication failure") {
+                        tracing::warn!(
+                            peer_sid = peer.0,
+                            "lost the connection to a peer: {reason}"
+                        );
+                    }
+                    // The generic problem that the disconnect records must not replace this one.
+                    self.run_election_actions();
+                    self.set_problem(peer, &reason);
+                }
+            }
+            TaskEvent::QuorumAccepted(stream, slot) => self.offer_quorum_conn(stream, slot),
+            TaskEvent::Rejected(address, reason) => {
+                if self.should_log("peer authentication failure") {
+                    tracing::warn!(%address, "rejected a peer connection: {reason}");
+                }
             }
             TaskEvent::QuorumConnectFinished(conn_id, stream) => {
                 // The attempt may have been canceled in the meantime.
@@ -453,55 +504,100 @@ impl EventLoop {
     }
 
     /// Starts exchanging election notifications with `peer_id` over `stream`.
-    fn start_election_conn(&mut self, peer_id: ServerId, stream: TcpStream) -> ElectionConnId {
+    fn start_election_conn(&mut self, peer_id: ServerId, stream: PeerStream) -> ElectionConnId {
         self.last_election_conn_id += 1;
         let conn_id = ElectionConnId(self.last_election_conn_id);
         let (inbox, event_tx) = (Arc::clone(&self.inbox), self.event_tx.clone());
-        let on_closed = move || drop(event_tx.send(TaskEvent::ElectionClosed(conn_id)));
+        let on_closed =
+            move |reason| drop(event_tx.send(TaskEvent::ElectionClosed(conn_id, peer_id, reason)));
         let settings = self.config.settings.clone();
         let conn = ElectionConn::start(peer_id, stream, settings, inbox, on_closed);
         self.election_conns.insert(conn_id, conn);
         conn_id
     }
 
-    /// Spawns a task that reads the handshake of an inbound election connection.
+    /// Spawns a task that authenticates an inbound election connection and reads its handshake.
     fn on_election_accept(&mut self, accepted: io::Result<(TcpStream, SocketAddr)>) {
-        let Some((stream, mut slot)) = self.admit(accepted) else {
+        let Some((stream, from, slot)) = self.admit(accepted) else {
             return;
         };
-        let (timeout, event_tx) = (self.config.ensemble.connect_timeout, self.event_tx.clone());
+        let config = Arc::clone(&self.config);
+        let handshake = async move {
+            let mut stream = config.auth.accept_tls(stream, &config.ensemble).await?;
+            let greeting = election_conn::read_handshake(&mut stream).await?;
+            config
+                .auth
+                .accept_login(&mut stream, &config.ensemble)
+                .await?;
+            Ok((greeting, stream))
+        };
+        self.spawn_handshake(from, slot, handshake, |(greeting, stream), _| {
+            TaskEvent::ElectionAccepted(greeting, stream)
+        });
+    }
+
+    fn on_quorum_accept(&mut self, accepted: io::Result<(TcpStream, SocketAddr)>) {
+        let Some((stream, from, slot)) = self.admit(accepted) else {
+            return;
+        };
+        if !self.config.auth.is_enabled() {
+            return self
+                .offer_quorum_conn(PeerStream::new(Socket::Plain(stream), from, false), slot);
+        }
+        let config = Arc::clone(&self.config);
+        let handshake = async move {
+            let mut stream = config.auth.accept_tls(stream, &config.ensemble).await?;
+            config
+                .auth
+                .accept_login(&mut stream, &config.ensemble)
+                .await?;
+            Ok(stream)
+        };
+        self.spawn_handshake(from, slot, handshake, TaskEvent::QuorumAccepted);
+    }
+
+    /// Runs an inbound handshake until it finishes, times out or is evicted.
+    fn spawn_handshake<T: Send + 'static>(
+        &self,
+        from: SocketAddr,
+        mut slot: HandshakeSlot,
+        handshake: impl Future<Output = io::Result<T>> + Send + 'static,
+        on_success: fn(T, HandshakeSlot) -> TaskEvent,
+    ) {
+        let (config, event_tx) = (Arc::clone(&self.config), self.event_tx.clone());
         tokio::spawn(async move {
-            let handshake = tokio::select! {
+            let result = tokio::select! {
                 biased;
-                handshake = election_conn::read_handshake(stream) => handshake,
-                () = tokio::time::sleep(timeout) => Err(io::ErrorKind::TimedOut.into()),
+                result = config.auth.offload(handshake) => result,
+                () = tokio::time::sleep(config.ensemble.connect_timeout) => Err(io::ErrorKind::TimedOut.into()),
                 () = slot.evicted() => Err(io::Error::other("handshake aborted to make room for a \
                     newer connection")),
             };
-            match handshake {
-                Ok((from, stream)) => {
-                    drop(event_tx.send(TaskEvent::ElectionAccepted(from, stream)))
-                }
-                Err(error) => tracing::debug!(%error, "inbound election port handshake failed"),
-            }
+            let event = match result {
+                Ok(accepted) => on_success(accepted, slot),
+                Err(error) => match auth::rejection_reason(&error, false) {
+                    Some(reason) => TaskEvent::Rejected(from, reason),
+                    None => return tracing::debug!(%from, %error, "inbound peer handshake failed"),
+                },
+            };
+            // Ignore send errors, since the event loop may have exited.
+            drop(event_tx.send(event));
         });
     }
 
     /// Stores an inbound quorum connection as pending and notifies the member, which decides
     /// whether to accept it.
-    fn on_quorum_accept(&mut self, accepted: io::Result<(TcpStream, SocketAddr)>) {
-        if let Some(pending) = self.admit(accepted) {
-            self.last_accept_id += 1;
-            let accept_id = AcceptId(self.last_accept_id);
-            self.pending_accepts.insert(accept_id, pending);
-            self.inbox.push(Incoming::ConnectRequest(accept_id));
-        }
+    fn offer_quorum_conn(&mut self, stream: PeerStream, slot: HandshakeSlot) {
+        self.last_accept_id += 1;
+        let accept_id = AcceptId(self.last_accept_id);
+        self.pending_accepts.insert(accept_id, (stream, slot));
+        self.inbox.push(Incoming::ConnectRequest(accept_id));
     }
 
     fn admit(
         &mut self,
         accepted: io::Result<(TcpStream, SocketAddr)>,
-    ) -> Option<(TcpStream, HandshakeSlot)> {
+    ) -> Option<(TcpStream, SocketAddr, HandshakeSlot)> {
         let (stream, from) = accepted
             .inspect_err(|error| {
                 tracing::warn!(%error, "failed to accept a peer connection; retrying");
@@ -524,7 +620,7 @@ impl EventLoop {
                 );
             }
         }
-        Some((stream, slot))
+        Some((stream, from, slot))
     }
 
     /// Returns whether the rate limit allows another log message of this kind.
@@ -544,7 +640,14 @@ impl EventLoop {
             let timeout = config.ensemble.connect_timeout;
             let stream = match config.ensemble.member(to) {
                 Some(leader) => {
-                    let stream = connect(&leader.host, leader.quorum_port, timeout).await;
+                    let stream = match connect(&leader.host, leader.quorum_port, timeout).await {
+                        Ok(stream) => {
+                            config
+                                .initiate(stream, leader.host.clone(), BytesMut::new())
+                                .await
+                        }
+                        Err(error) => Err(error),
+                    };
                     stream.map_err(|error| {
                         format!(
                             "failed to connect to the elected leader at {}, the first port in \
@@ -564,7 +667,7 @@ impl EventLoop {
     fn start_quorum_conn(
         &mut self,
         conn_id: QuorumConnId,
-        stream: TcpStream,
+        stream: PeerStream,
         handshake: Option<Handshake>,
     ) {
         self.inbox

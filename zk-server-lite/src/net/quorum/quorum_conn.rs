@@ -7,8 +7,6 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -20,6 +18,7 @@ use zk_proto::quorum::{
 use zk_zab::QuorumConnId;
 
 use super::pending_handshakes::HandshakeSlot;
+use super::streams::{PeerStream, ReadHalf, WriteHalf};
 use crate::engine::PeerEvent;
 use crate::runtime::inbox::{Inbox, Incoming};
 
@@ -91,13 +90,13 @@ impl QuorumConn {
     /// Calls `on_closed` if the peer disconnects or violates the protocol.
     pub(super) fn start(
         conn_id: QuorumConnId,
-        stream: TcpStream,
+        stream: PeerStream,
         handshake: Option<Handshake>,
         max_txn_bytes: usize,
         inbox: Arc<Inbox>,
         on_closed: impl Fn() + Clone + Send + 'static,
     ) -> Self {
-        let (read_half, write_half) = stream.into_split();
+        let (buffer, read_half, write_half) = stream.split();
         let (outgoing_tx, outgoing_rx) = mpsc::unbounded_channel();
         let (chunk_ack_tx, chunk_ack_rx) = mpsc::unbounded_channel();
         let (reader_inbox, on_reader_closed) = (Arc::clone(&inbox), on_closed.clone());
@@ -105,6 +104,7 @@ impl QuorumConn {
             let result = read_loop(
                 conn_id,
                 read_half,
+                buffer,
                 handshake,
                 max_txn_bytes,
                 &reader_inbox,
@@ -188,7 +188,8 @@ impl QuorumConn {
 
 async fn read_loop(
     conn_id: QuorumConnId,
-    mut read_half: OwnedReadHalf,
+    mut read_half: ReadHalf,
+    mut buffer: BytesMut,
     mut handshake: Option<Handshake>,
     max_txn_bytes: usize,
     inbox: &Inbox,
@@ -204,7 +205,6 @@ async fn read_loop(
     let timeout = handshake.as_ref().map(|handshake| handshake.timeout);
     let deadline = Instant::now() + timeout.unwrap_or_default();
     let mut snapshot: Option<SnapshotDecoder> = None;
-    let mut buffer = BytesMut::new();
     let report_partial = || inbox.push(Incoming::Event(PeerEvent::PartialMessage(conn_id)));
     let mut last_report = Instant::now();
     loop {
@@ -279,7 +279,7 @@ async fn read_loop(
 
 async fn write_loop(
     conn_id: QuorumConnId,
-    mut write_half: OwnedWriteHalf,
+    mut write_half: WriteHalf,
     mut outgoing_rx: mpsc::UnboundedReceiver<Outgoing>,
     unsent_bytes: &AtomicUsize,
     inbox: &Inbox,
@@ -303,6 +303,7 @@ async fn write_loop(
                 Outgoing::ReadLog(last_zxid, allow_snapshot) => {
                     write_half.write_all(&buffer).await?;
                     buffer.clear();
+                    write_half.flush().await?;
                     inbox.push(Incoming::ReadLog(conn_id, last_zxid, allow_snapshot));
                 }
                 Outgoing::SnapshotChunk(chunk) => {
@@ -315,6 +316,7 @@ async fn write_loop(
             }
         }
         write_half.write_all(&buffer).await?;
+        write_half.flush().await?;
         buffer.clear();
         unsent_bytes.fetch_sub(std::mem::take(&mut batch_bytes), Ordering::Relaxed);
     }

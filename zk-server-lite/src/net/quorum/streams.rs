@@ -4,7 +4,9 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
+use bytes::BytesMut;
 use socket2::{SockRef, TcpKeepalive};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
 use zk_proto::quorum::ServerId;
@@ -17,6 +19,80 @@ const KEEPALIVE_IDLE_TIME: Duration = Duration::from_secs(30);
 const BIND_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The default of `electionPortBindRetry` in Apache ZooKeeper.
 const DEFAULT_BIND_ATTEMPTS: u32 = 3;
+
+pub(super) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
+
+pub(super) type ReadHalf = Box<dyn AsyncRead + Send + Unpin>;
+/// Must be flushed, because TLS buffers its output.
+pub(super) type WriteHalf = Box<dyn AsyncWrite + Send + Unpin>;
+
+pub(super) enum Socket {
+    Plain(TcpStream),
+    Tls(Box<dyn Duplex>),
+}
+
+/// A connection to a peer.
+pub(super) struct PeerStream {
+    socket: Socket,
+    /// The bytes that were read while looking for a SASL login, and belong to the protocol.
+    unread: BytesMut,
+    pub(super) address: SocketAddr,
+    pub(super) is_outbound: bool,
+}
+
+impl std::fmt::Debug for PeerStream {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("PeerStream").field(&self.address).finish()
+    }
+}
+
+impl PeerStream {
+    pub(super) fn new(socket: Socket, address: SocketAddr, is_outbound: bool) -> Self {
+        Self {
+            socket,
+            unread: BytesMut::new(),
+            address,
+            is_outbound,
+        }
+    }
+
+    pub(super) fn io(&mut self) -> &mut dyn Duplex {
+        match &mut self.socket {
+            Socket::Plain(stream) => stream,
+            Socket::Tls(stream) => stream,
+        }
+    }
+
+    /// Consumes `prefix` if the stream starts with it. Otherwise no input is lost, even if the
+    /// future is dropped.
+    pub(super) async fn skip_prefix(&mut self, prefix: &[u8]) -> io::Result<bool> {
+        while self.unread != prefix {
+            if !prefix.starts_with(&self.unread) {
+                return Ok(false);
+            }
+            let byte = self.io().read_u8().await?;
+            self.unread.extend_from_slice(&[byte]);
+        }
+        self.unread.clear();
+        Ok(true)
+    }
+
+    /// Returns the input that has already been read, and the two halves.
+    pub(super) fn split(self) -> (BytesMut, ReadHalf, WriteHalf) {
+        match self.socket {
+            Socket::Plain(stream) => {
+                let (read_half, write_half) = stream.into_split();
+                (self.unread, Box::new(read_half), Box::new(write_half))
+            }
+            Socket::Tls(stream) => {
+                let (read_half, write_half) = tokio::io::split(stream);
+                (self.unread, Box::new(read_half), Box::new(write_half))
+            }
+        }
+    }
+}
 
 /// The listeners for the election port and the quorum port.
 pub(super) type Listeners = [TcpListener; 2];
@@ -127,7 +203,7 @@ pub(super) fn configure_stream(stream: TcpStream) -> io::Result<TcpStream> {
 }
 
 /// Looks `host` up on a blocking thread. Nothing is cached, so a member that moves is found again.
-async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+pub(super) async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     let resolved = tokio::net::lookup_host((host, port)).await;
     let resolved = resolved.map_err(|error| io::Error::new(io::ErrorKind::NotFound, error))?;
     Ok(sort_ipv4_first(resolved.collect()))

@@ -24,6 +24,11 @@ async fn socket_pair() -> (TcpStream, TcpStream) {
     (outbound.unwrap(), accepted.unwrap().0)
 }
 
+fn plain(stream: TcpStream) -> PeerStream {
+    let address = stream.peer_addr().unwrap();
+    PeerStream::new(Socket::Plain(stream), address, true)
+}
+
 /// Encodes a SNAP payload that contains `nodes` nodes.
 fn encode_snapshot(nodes: i32) -> BytesMut {
     let mut snapshot = BytesMut::new();
@@ -49,7 +54,7 @@ async fn snapshot_chunks_contain_multiple_nodes() {
     let on_closed = move || closed_tx.send(()).unwrap_or_default();
     let conn = QuorumConn::start(
         CONN_ID,
-        learner,
+        plain(learner),
         None,
         MAX_TXN_BYTES,
         Arc::clone(&inbox),
@@ -101,7 +106,7 @@ async fn inbound_connection_is_closed_if_peer_sends_snapshot() {
     };
     let conn = QuorumConn::start(
         CONN_ID,
-        accepted,
+        plain(accepted),
         Some(handshake),
         MAX_TXN_BYTES,
         Arc::clone(&inbox),
@@ -133,7 +138,7 @@ async fn inbound_connection_is_closed_if_first_packet_is_too_large() {
     };
     let conn = QuorumConn::start(
         CONN_ID,
-        accepted,
+        plain(accepted),
         Some(handshake),
         MAX_TXN_BYTES,
         inbox,
@@ -158,7 +163,7 @@ async fn send_queue_is_bounded_when_peer_stops_reading() {
     let inbox = Arc::new(Inbox::default());
     let conn = QuorumConn::start(
         CONN_ID,
-        accepted,
+        plain(accepted),
         None,
         MAX_TXN_BYTES,
         Arc::clone(&inbox),
@@ -192,7 +197,7 @@ async fn slow_follower_disk_applies_backpressure_to_leader() {
     inbox.on_write_queued(300 << 20);
     let conn = QuorumConn::start(
         CONN_ID,
-        learner,
+        plain(learner),
         None,
         MAX_TXN_BYTES,
         Arc::clone(&inbox),

@@ -1,0 +1,362 @@
+//! Parsing of the security keys in `zoo.cfg`, and of the JAAS file.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+
+use zk_auth::Secret;
+use zk_auth::jaas::{JaasError, JaasFile};
+use zk_auth::sasl::Users;
+use zk_auth::tls::{ClientAuth, Store, TlsSettings, Version};
+use zk_proto::properties::Property;
+
+use super::ServerConfig;
+use super::diagnostics::{ConfigError, ConfigWarning};
+use super::security::{JAAS_KEY, SecurityConfig, TlsMode};
+use super::value::{Value, resolve};
+
+const PROVIDER_PACKAGE: &str = "org.apache.zookeeper.server.auth.";
+const ENABLE_SASL: &str = "quorum.auth.enableSasl";
+const LEARNER_REQUIRE_SASL: &str = "quorum.auth.learnerRequireSasl";
+const SERVER_REQUIRE_SASL: &str = "quorum.auth.serverRequireSasl";
+
+/// The security settings accumulated while parsing a file.
+#[derive(Debug, Default)]
+pub(super) struct SecurityKeys {
+    config: SecurityConfig,
+    secure_port: Option<u16>,
+    secure_ip: Option<IpAddr>,
+    client_tls: TlsKeys,
+    quorum_tls: TlsKeys,
+    quorum_unification: bool,
+    enforce: Option<bool>,
+    enforced_schemes: Vec<String>,
+    require_client_sasl: bool,
+    jaas_file: Option<PathBuf>,
+    super_password: Option<Secret>,
+    /// The JAAS sections for clients, for accepting peers and for connecting to peers.
+    sections: [Option<String>; 3],
+    quorum_sasl: bool,
+    learner_sasl: bool,
+}
+
+/// The keys under `ssl.` or `ssl.quorum.`.
+#[derive(Debug, Default)]
+struct TlsKeys {
+    settings: TlsSettings,
+    enabled_protocols: Option<Vec<Version>>,
+    verify_client_address: Option<bool>,
+}
+
+impl SecurityKeys {
+    /// Applies `property` if it is a security setting. Returns `false` for any other setting.
+    pub(super) fn apply(&mut self, property: &Property, key: &str) -> Result<bool, ConfigError> {
+        let (value, text) = (Value::new(property), property.value.trim());
+        let optional = || Some(text.to_owned()).filter(|text| !text.is_empty());
+        let config = &mut self.config;
+        let (access, quorum) = (&mut config.access, &mut config.quorum);
+        match key {
+            "secureClientPort" => self.secure_port = Some(value.number("a port from 0 to 65535")?),
+            "secureClientPortAddress" => self.secure_ip = Some(resolve(&value)?),
+            "client.portUnification" if value.boolean()? => config.client_tls = TlsMode::Optional,
+            "client.portUnification" => {}
+            "client.certReload" => self.client_tls.settings.reload = value.boolean()?,
+            "netty.server.outstandingHandshake.limit" => {
+                // Apache ZooKeeper's "no limit" keeps the default, so that memory stays bounded.
+                let limit = Some(value.non_negative()?).filter(|limit| *limit > 0);
+                config.max_tls_handshakes = limit.unwrap_or(config.max_tls_handshakes);
+            }
+            "X509AuthenticationProvider.superUser" => access.x509_super_user = optional(),
+            JAAS_KEY => self.jaas_file = optional().map(PathBuf::from),
+            "java.security.krb5.conf" => config.krb5_conf = optional().map(PathBuf::from),
+            "sasl.serverconfig" => self.sections[0] = optional(),
+            "SASLAuthenticationProvider.superPassword" => {
+                self.super_password = optional().map(Secret::from);
+            }
+            "enforce.auth.enabled" => self.enforce = Some(value.boolean()?),
+            "enforce.auth.schemes" => self.enforced_schemes = list(text),
+            "sessionRequireClientSASLAuth" => self.require_client_sasl = value.boolean()?,
+            "allowSaslFailedClients" => access.allow_failed_sasl = value.boolean()?,
+            "letAnySaslUserDoX" => access.any_sasl_user = optional(),
+            "kerberos.removeHostFromPrincipal" => config.remove_principal_host = value.boolean()?,
+            "kerberos.removeRealmFromPrincipal" => {
+                config.remove_principal_realm = value.boolean()?
+            }
+            "security.auth_to_local" => config.auth_to_local = text.to_owned(),
+            "audit.enable" => access.audit = value.boolean()?,
+            "sslQuorum" => quorum.connect_with_tls = value.boolean()?,
+            "portUnification" => self.quorum_unification = value.boolean()?,
+            "sslQuorumReloadCertFiles" => self.quorum_tls.settings.reload = value.boolean()?,
+            ENABLE_SASL => self.quorum_sasl = value.boolean()?,
+            LEARNER_REQUIRE_SASL => self.learner_sasl = value.boolean()?,
+            SERVER_REQUIRE_SASL => quorum.require_sasl = value.boolean()?,
+            "quorum.auth.server.saslLoginContext" => self.sections[1] = optional(),
+            "quorum.auth.learner.saslLoginContext" => self.sections[2] = optional(),
+            "quorum.auth.kerberos.servicePrincipal" => quorum.service_principal = text.to_owned(),
+            _ if key == "superUser" || key.starts_with("superUser.") => {
+                access.sasl_super_users.extend(optional());
+            }
+            _ if key.starts_with("authProvider.") => match text.strip_prefix(PROVIDER_PACKAGE) {
+                Some("SASLAuthenticationProvider") => access.sasl_scheme = true,
+                Some("X509AuthenticationProvider") => access.x509_scheme = true,
+                Some("DigestAuthenticationProvider" | "IPAuthenticationProvider") => {}
+                _ => return Err(value.unenforceable("support for this authentication provider")),
+            },
+            _ => {
+                let is_known = match (key.strip_prefix("ssl.quorum."), key.strip_prefix("ssl.")) {
+                    (Some(suffix), _) => self.quorum_tls.apply(&value, suffix, text)?,
+                    (_, Some(suffix)) => self.client_tls.apply(&value, suffix, text)?,
+                    _ => false,
+                };
+                if !is_known {
+                    return Ok(false);
+                }
+            }
+        }
+        config.lines.insert(key.to_owned(), property.line);
+        Ok(true)
+    }
+
+    /// Checks the settings against each other and stores them in `server`.
+    pub(super) fn build(
+        mut self,
+        server: &mut ServerConfig,
+        errors: &mut Vec<ConfigError>,
+        warnings: &mut Vec<ConfigWarning>,
+    ) {
+        let ip = self.secure_ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+        let secure_address = self.secure_port.map(|port| SocketAddr::new(ip, port));
+        let config = &mut self.config;
+        match server.client_address {
+            None if secure_address.is_some() => {
+                (server.client_address, config.client_tls) = (secure_address, TlsMode::Required);
+            }
+            _ => config.secure_address = secure_address,
+        }
+        config.access.x509_scheme |= config.has_client_tls();
+        config.quorum.accept_tls = match (self.quorum_unification, config.quorum.connect_with_tls) {
+            (true, _) => TlsMode::Optional,
+            (false, true) => TlsMode::Required,
+            (false, false) => TlsMode::Off,
+        };
+        (config.tls, config.verify_client_address) = self.client_tls.resolve(false);
+        (config.quorum.tls, config.quorum.verify_client_address) = self.quorum_tls.resolve(true);
+
+        let is_member = server.ensemble.is_some();
+        let results = [
+            (self.secure_ip.is_some() && self.secure_port.is_none()).then(|| {
+                self.config
+                    .blame("secureClientPortAddress", "secureClientPort is not set")
+            }),
+            self.check_quorum_switches().err(),
+            (self
+                .read_jaas(is_member)
+                .and_then(|()| self.enforce(server.digest_auth)))
+            .err(),
+        ];
+        errors.extend(results.into_iter().flatten().map(ConfigError::Invalid));
+        self.warn_about_unused_keys(is_member, warnings);
+        server.security = self.config;
+    }
+
+    fn check_quorum_switches(&self) -> Result<(), String> {
+        let (key, missing) = match (self.quorum_sasl, self.learner_sasl) {
+            (false, true) => (LEARNER_REQUIRE_SASL, ENABLE_SASL),
+            (_, false) if self.config.quorum.require_sasl => {
+                (SERVER_REQUIRE_SASL, LEARNER_REQUIRE_SASL)
+            }
+            _ => return Ok(()),
+        };
+        Err(self.config.blame(key, format!("requires {missing}=true")))
+    }
+
+    fn read_jaas(&mut self, is_member: bool) -> Result<(), String> {
+        let Some(path) = &self.jaas_file else {
+            return match self.quorum_sasl {
+                true => Err(self.config.blame(ENABLE_SASL, needs_jaas("QuorumServer"))),
+                false => Ok(()),
+            };
+        };
+        let [clients, acceptor, learner] = self.sections.each_ref().map(Option::as_deref);
+        let config = &mut self.config;
+        let result = JaasFile::read(path).and_then(|jaas| {
+            // A file without the default section may be meant for the members only.
+            if clients.is_some() || jaas.has_section("Server") {
+                config.sasl_users = Some(jaas.users(clients.unwrap_or("Server"))?);
+            }
+            if is_member && self.quorum_sasl {
+                config.quorum.sasl_users = Some(jaas.users(acceptor.unwrap_or("QuorumServer"))?);
+            }
+            if is_member && self.learner_sasl {
+                config.quorum.sasl_login = Some(jaas.login(learner.unwrap_or("QuorumLearner"))?);
+            }
+            Ok::<_, JaasError>(())
+        });
+        if let (Some(Users::DigestMd5(users)), Some(password)) =
+            (&mut config.sasl_users, self.super_password.take())
+        {
+            users.insert("super".to_owned(), password);
+        }
+        result.map_err(|error| config.blame(JAAS_KEY, format!("{}: {error}", path.display())))
+    }
+
+    /// Sets the required schemes, provided that a client could satisfy each of them.
+    fn enforce(&mut self, digest_auth: bool) -> Result<(), String> {
+        let config = &self.config;
+        let (key, schemes) = match (self.enforce, &self.enforced_schemes[..]) {
+            _ if self.require_client_sasl => ("sessionRequireClientSASLAuth", vec!["sasl".into()]),
+            (Some(false), _) | (None, []) => return Ok(()),
+            (Some(true), []) => {
+                return Err(config.blame("enforce.auth.enabled", "set enforce.auth.schemes too"));
+            }
+            (Some(true), schemes) => ("enforce.auth.schemes", schemes.to_vec()),
+            // Apache ZooKeeper may have received the switch as a JVM flag.
+            (None, _) => {
+                let problem = "set enforce.auth.enabled to true or false";
+                return Err(config.blame("enforce.auth.schemes", problem));
+            }
+        };
+        for scheme in &schemes {
+            let problem = match scheme.as_str() {
+                "sasl" if !config.access.sasl_scheme => {
+                    format!("add authProvider.1={PROVIDER_PACKAGE}SASLAuthenticationProvider")
+                }
+                "sasl" if config.sasl_users.is_none() => needs_jaas("Server"),
+                "x509" if !config.has_client_tls() => "x509 needs secureClientPort".to_owned(),
+                "digest" if !digest_auth => "digest authentication is disabled".to_owned(),
+                "sasl" | "x509" | "digest" | "ip" => continue,
+                _ => format!("unknown scheme {scheme:?}; expected sasl, x509, digest or ip"),
+            };
+            return Err(config.blame(key, problem));
+        }
+        self.config.access.required_schemes = schemes;
+        Ok(())
+    }
+
+    fn warn_about_unused_keys(&self, is_member: bool, warnings: &mut Vec<ConfigWarning>) {
+        let config = &self.config;
+        for (key, line) in &config.lines {
+            let is_quorum_tls = key.starts_with("ssl.quorum.");
+            let is_quorum = ["sslQuorum", "quorum.auth.", "portUnification"];
+            let is_quorum = is_quorum_tls || is_quorum.iter().any(|start| key.starts_with(start));
+            let reason = match key.as_str() {
+                _ if is_quorum && !is_member => "this server is not part of an ensemble",
+                "ssl.quorum.keyStore.location" if config.quorum.accept_tls == TlsMode::Off => {
+                    "set sslQuorum=true to use TLS between members"
+                }
+                "ssl.keyStore.location" if !config.has_client_tls() => {
+                    "set secureClientPort to accept TLS"
+                }
+                "enforce.auth.schemes" if config.access.requires("digest") => {
+                    "any password yields a digest identity, so only ACLs keep clients out"
+                }
+                _ if key.starts_with("superUser") && config.sasl_users.is_none() => {
+                    "no JAAS file with a Server section is configured"
+                }
+                _ => continue,
+            };
+            warnings.push(ConfigWarning::new(
+                *line,
+                format!("{key} has no effect: {reason}"),
+            ));
+        }
+    }
+}
+
+fn needs_jaas(section: &str) -> String {
+    format!("needs a JAAS file with a {section} section; set {JAAS_KEY}=FILE in zoo.cfg or with -D")
+}
+
+fn list(text: &str) -> Vec<String> {
+    let items = text
+        .split(',')
+        .map(str::trim)
+        .filter(|item| !item.is_empty());
+    items.map(str::to_owned).collect()
+}
+
+impl TlsKeys {
+    fn apply(&mut self, value: &Value<'_>, suffix: &str, text: &str) -> Result<bool, ConfigError> {
+        let settings = &mut self.settings;
+        match suffix {
+            "protocol" => settings.versions = versions(value, text)?,
+            "enabledProtocols" => self.enabled_protocols = Some(versions(value, text)?),
+            "ciphersuites" => settings.cipher_suites = list(text),
+            "hostnameVerification" => settings.verify_hostname = value.boolean()?,
+            "clientHostnameVerification" => self.verify_client_address = Some(value.boolean()?),
+            "clientAuth" => {
+                settings.client_auth = match &*text.to_ascii_lowercase() {
+                    "need" | "" => ClientAuth::Need,
+                    "want" => ClientAuth::Want,
+                    "none" => ClientAuth::None,
+                    _ => return Err(value.invalid("need, want or none")),
+                }
+            }
+            "crl" | "ocsp" if value.boolean()? => {
+                return Err(value.unenforceable("certificate revocation checks"));
+            }
+            "crl" | "ocsp" => {}
+            "authProvider" if text == "x509" => {}
+            "authProvider" | "context.supplier.class" => {
+                return Err(value.unenforceable("support for Java classes"));
+            }
+            _ => {
+                return match suffix.split_once('.') {
+                    Some(("keyStore", field)) => {
+                        set_store(&mut settings.key_store, field, value, text)
+                    }
+                    Some(("trustStore", field)) => {
+                        set_store(&mut settings.trust_store, field, value, text)
+                    }
+                    _ => Ok(false),
+                };
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns the settings, and whether to check the address of a connecting peer.
+    fn resolve(&self, verifies_by_default: bool) -> (TlsSettings, bool) {
+        let mut settings = self.settings.clone();
+        settings.versions = self.enabled_protocols.clone().unwrap_or(settings.versions);
+        // As in Apache ZooKeeper, `hostnameVerification=false` disables both directions.
+        let default = verifies_by_default && settings.verify_hostname;
+        (settings, self.verify_client_address.unwrap_or(default))
+    }
+}
+
+fn set_store(
+    store: &mut Store,
+    field: &str,
+    value: &Value<'_>,
+    text: &str,
+) -> Result<bool, ConfigError> {
+    let optional = Some(text).filter(|text| !text.is_empty());
+    match field {
+        "location" => store.location = optional.map(PathBuf::from),
+        "password" => store.password = optional.map(Secret::from),
+        "passwordPath" => store.password_file = optional.map(PathBuf::from),
+        // The format is detected from the contents.
+        "type" if ["", "JKS", "PKCS12", "PEM"].contains(&&*text.to_ascii_uppercase()) => {}
+        "type" => return Err(value.invalid("JKS, PKCS12 or PEM")),
+        _ => return Ok(false),
+    }
+    Ok(true)
+}
+
+/// Parses Java's protocol names. Obsolete versions are skipped if another one is listed.
+fn versions(value: &Value<'_>, text: &str) -> Result<Vec<Version>, ConfigError> {
+    let invalid = || value.invalid("TLSv1.2 or TLSv1.3");
+    let mut versions = Vec::new();
+    for name in list(text) {
+        match &*name {
+            "TLS" => versions.extend([Version::Tls13, Version::Tls12]),
+            "TLSv1.2" => versions.push(Version::Tls12),
+            "TLSv1.3" => versions.push(Version::Tls13),
+            "TLSv1" | "TLSv1.1" => {}
+            _ => return Err(invalid()),
+        }
+    }
+    Some(versions)
+        .filter(|versions| !versions.is_empty())
+        .ok_or_else(invalid)
+}

@@ -1,0 +1,46 @@
+//! The replacement for `tls` without the feature, in which configuring TLS is an error.
+
+use std::io::{self, Write};
+use std::net::IpAddr;
+
+use bytes::BytesMut;
+
+use super::handshake::HandshakeStep;
+use crate::config::SecurityConfig;
+
+pub(crate) const COMPILED_OUT: &str =
+    "this program was built without TLS; enable the `tls` feature of zk-server-lite";
+
+#[derive(Debug, Clone)]
+pub(crate) enum TlsAcceptor {}
+
+impl TlsAcceptor {
+    pub(crate) fn load(security: &SecurityConfig) -> Result<Self, String> {
+        let key = match security.lines.contains_key("secureClientPort") {
+            true => "secureClientPort",
+            false => "client.portUnification",
+        };
+        Err(security.blame(key, COMPILED_OUT))
+    }
+
+    pub(crate) fn advance(&self, _: Option<TlsSession>, _: &[u8], _: IpAddr) -> HandshakeStep {
+        match *self {}
+    }
+}
+
+#[derive(Debug)]
+pub(crate) enum TlsSession {}
+
+impl TlsSession {
+    pub(crate) fn decrypt(&mut self, _: &[u8], _: &mut BytesMut) -> Result<(), String> {
+        match *self {}
+    }
+
+    pub(crate) fn write(&mut self, _: &[u8], _: &mut dyn Write) -> io::Result<usize> {
+        match *self {}
+    }
+
+    pub(crate) fn close(&mut self) {
+        match *self {}
+    }
+}
