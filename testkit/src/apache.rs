@@ -25,9 +25,15 @@ impl Distribution {
     /// If Java or a jar is missing. The message names the package to install.
     pub fn debian() -> Result<Self, String> {
         let java = java::runtime()?;
-        // The manifest of `zookeeper.jar` lists all its dependencies except `netty-codec` and an
+        // The manifest of `zookeeper.jar` lists all its dependencies except parts of Netty and an
         // SLF4J backend.
-        let jars = ["zookeeper.jar", "netty-codec.jar", "slf4j-simple.jar"];
+        let jars = [
+            "zookeeper.jar",
+            "netty-codec.jar",
+            "netty-resolver.jar",
+            "netty-transport-native-unix-common.jar",
+            "slf4j-simple.jar",
+        ];
         let jars = java::debian_jars(&jars, "zookeeper")?;
         Ok(Self {
             class_path: java::class_path(&jars),

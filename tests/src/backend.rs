@@ -109,11 +109,16 @@ impl Backend {
     /// Returns a builder for a client that connects directly to the server.
     ///
     /// # Panics
-    /// Does not panic in practice, because a socket address is always a valid connect string.
+    /// If the server's certificates cannot be read.
     pub fn builder(&self, session_timeout: Duration) -> ClientBuilder {
         match self {
             Self::Simulated(server) => server.proxy().builder(session_timeout),
-            Self::Real { .. } => tcp_builder(self.addr(), session_timeout),
+            Self::Real { target, .. } => {
+                let builder = target.client_config(self.addr()).builder();
+                builder
+                    .expect("the settings are valid")
+                    .session_timeout(session_timeout)
+            }
         }
     }
 

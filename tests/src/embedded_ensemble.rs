@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 
 use testkit::options::Options;
 use tokio::sync::Mutex;
-use zk_server_lite::{StartError, ZkEnsemble};
+use zk_client::ClientConfig;
+use zk_server_lite::{StartError, ZkEnsemble, ZkEnsembleBuilder};
 
 use crate::embedded::{block_on, parse_config};
 
@@ -51,6 +52,8 @@ pub struct EmbeddedEnsemble {
     /// Round-robin index into `addrs`.
     next_addr: AtomicUsize,
     killer: Option<LeaderKiller>,
+    #[cfg(feature = "secure")]
+    gateways: Vec<crate::gateway::Gateway>,
 }
 
 #[derive(Debug)]
@@ -69,7 +72,7 @@ impl EmbeddedEnsemble {
     /// # Errors
     /// If an option causes an error or a warning, or a member fails to start.
     pub fn start(options: &Options, disks: Disks<'_>) -> Result<Self, String> {
-        Self::start_with(options, disks, 0)
+        Self::start_with(options, disks, 0, |builder| builder)
     }
 
     /// Starts three voters and two observers, plus a background thread that kills each leader after
@@ -81,12 +84,49 @@ impl EmbeddedEnsemble {
     /// # Errors
     /// Same as [`start`](Self::start).
     pub fn start_with_leader_churn(options: &Options, disks: Disks<'_>) -> Result<Self, String> {
-        let mut members = Self::start_with(options, disks, OBSERVERS)?;
+        let mut members = Self::start_with(options, disks, OBSERVERS, |builder| builder)?;
         members.killer = Some(LeaderKiller::start(Arc::clone(&members.ensemble))?);
         Ok(members)
     }
 
-    fn start_with(options: &Options, disks: Disks<'_>, observers: usize) -> Result<Self, String> {
+    /// Starts three voters that require TLS and SASL. [`addrs`](Self::addrs) returns the addresses
+    /// of their [gateways](crate::gateway).
+    ///
+    /// # Errors
+    /// Same as [`start`](Self::start).
+    #[cfg(feature = "secure")]
+    pub fn start_secure(options: &Options, disks: Disks<'_>) -> Result<Self, String> {
+        let secure = |builder: ZkEnsembleBuilder| builder.tls().sasl_user("app", "secret");
+        let mut members = Self::start_with(options, disks, 0, secure)?;
+        let vars = block_on(async { members.ensemble.lock().await.members.client_env() })?;
+        let config = ClientConfig::default().with_vars(vars);
+        let mut config = config.map_err(|error| error.to_string())?;
+        for addr in &mut members.addrs {
+            config.servers = Some(addr.to_string());
+            let gateway = crate::gateway::Gateway::start(config.clone());
+            let gateway = gateway.map_err(|error| error.to_string())?;
+            *addr = gateway.addr;
+            members.gateways.push(gateway);
+        }
+        Ok(members)
+    }
+
+    /// Returns the settings for a client of the member at `addr`, which bypass any gateway.
+    #[must_use]
+    pub fn client_config(&self, addr: SocketAddr) -> ClientConfig {
+        #[cfg(feature = "secure")]
+        if let Some(gateway) = self.gateways.iter().find(|gateway| gateway.addr == addr) {
+            return gateway.config.clone();
+        }
+        ClientConfig::new(addr.to_string())
+    }
+
+    fn start_with(
+        options: &Options,
+        disks: Disks<'_>,
+        observers: usize,
+        customize: fn(ZkEnsembleBuilder) -> ZkEnsembleBuilder,
+    ) -> Result<Self, String> {
         let mut builder = ZkEnsemble::builder();
         let mut data = PathBuf::from("/in-memory");
         if let Disks::Directory(directory) = disks {
@@ -100,7 +140,7 @@ impl EmbeddedEnsemble {
             .members(VOTERS)
             .observers(observers)
             .configure(|settings| *settings = config);
-        let members = block_on(builder.start())?.map_err(|error| error.to_string())?;
+        let members = block_on(customize(builder).start())?.map_err(|error| error.to_string())?;
         let for_clients = if observers == 0 { 0 } else { VOTERS }..members.len();
         let addrs = for_clients.filter_map(|member| members.member(member)?.addr());
         Ok(Self {
@@ -113,6 +153,8 @@ impl EmbeddedEnsemble {
                 last_kill: Instant::now(),
             })),
             killer: None,
+            #[cfg(feature = "secure")]
+            gateways: Vec::new(),
         })
     }
 

@@ -33,6 +33,8 @@ pub mod disk_loss;
 pub mod embedded;
 pub mod embedded_ensemble;
 pub mod fencing;
+#[cfg(feature = "secure")]
+pub mod gateway;
 pub mod guarantees;
 pub mod mixed;
 pub mod partitions;

@@ -7,6 +7,7 @@
 //! | `ensemble` | Three in-process `zk-server-lite` members |
 //! | `leader`, `follower` | Like `ensemble`, but all clients connect to a member in that role |
 //! | `leader-churn` | Like `ensemble`, but the leader is killed repeatedly |
+//! | `secure` | Like `ensemble`, but the members require TLS and SASL |
 //! | `apache` | Apache ZooKeeper 3.8.0, from Debian's package |
 //! | `apache-3.6`, `apache-3.9` | That release of Apache ZooKeeper, from `ZK_TEST_JARS` |
 //!
@@ -20,6 +21,7 @@ use tempfile::TempDir;
 use testkit::apache::Distribution;
 use testkit::options::Options;
 use testkit::process::{self, Program};
+use zk_client::ClientConfig;
 
 use crate::differential::execute::Restartable;
 use crate::embedded;
@@ -47,6 +49,8 @@ pub enum Kind {
     Follower,
     /// An ensemble whose leader is killed every few transactions. Clients connect to observers.
     LeaderChurn,
+    /// An ensemble that requires TLS and SASL.
+    Secure,
     /// Apache ZooKeeper 3.8.0, from Debian's package.
     Apache,
     /// Apache ZooKeeper 3.6, from the jars under `ZK_TEST_JARS`.
@@ -74,12 +78,13 @@ impl Kind {
             Ok("leader") => Self::Leader,
             Ok("follower") => Self::Follower,
             Ok("leader-churn") => Self::LeaderChurn,
+            Ok("secure") => Self::Secure,
             Ok("apache") => Self::Apache,
             Ok("apache-3.6") => Self::Apache36,
             Ok("apache-3.9") => Self::Apache39,
             Ok(other) => panic!(
                 "invalid {SERVER_VAR}={other}: expected embedded, ensemble, leader, follower, \
-                 leader-churn, apache, apache-3.6 or apache-3.9"
+                 leader-churn, secure, apache, apache-3.6 or apache-3.9"
             ),
         }
     }
@@ -168,6 +173,13 @@ impl Target {
                 let members = EmbeddedEnsemble::start_with_leader_churn(&options, disks)?;
                 return Ok(Self::new(kind, Server::Ensemble(members)));
             }
+            #[cfg(feature = "secure")]
+            Kind::Secure => {
+                let members = EmbeddedEnsemble::start_secure(&options, disks)?;
+                return Ok(Self::new(kind, Server::Ensemble(members)));
+            }
+            #[cfg(not(feature = "secure"))]
+            Kind::Secure => return Err("enable the `secure` feature of `tests`".to_owned()),
             Kind::Apache => Distribution::debian(),
             Kind::Apache36 => Distribution::release("3.6"),
             Kind::Apache39 => Distribution::release("3.9"),
@@ -199,6 +211,15 @@ impl Target {
             Server::Embedded(server) => server.addr(),
             Server::Ensemble(members) => members.addr(),
             Server::Apache(server, _) => server.addr(),
+        }
+    }
+
+    /// Returns the settings for a client of the server at `addr`, with TLS and SASL if required.
+    #[must_use]
+    pub fn client_config(&self, addr: SocketAddr) -> ClientConfig {
+        match &self.server {
+            Server::Ensemble(members) => members.client_config(addr),
+            _ => ClientConfig::new(addr.to_string()),
         }
     }
 

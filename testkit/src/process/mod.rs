@@ -43,7 +43,9 @@ const LOG_TAIL_BYTES: usize = 10_000;
 
 /// Settings that Apache ZooKeeper reads only as system properties. `zk-server` reads them from
 /// `zoo.cfg`.
-const SYSTEM_PROPERTIES: [&str; 5] = [
+const SYSTEM_PROPERTIES: [&str; 7] = [
+    "java.security.auth.login.config",
+    "java.security.krb5.conf",
     "znode.container.checkIntervalMs",
     "znode.container.maxPerMinute",
     "znode.container.maxNeverUsedIntervalMs",

@@ -349,7 +349,12 @@ fn add_watch_with_null_path_is_rejected_only_by_zk_server() {
     match fixture.target.kind() {
         // Upstream 3.8.0 rejects the request. Debian's 3.8.0 stores the null path, as 3.9 does.
         Kind::Apache | Kind::Apache36 | Kind::Apache39 => assert_eq!(err, ErrorCode::OK),
-        Kind::Embedded | Kind::Ensemble | Kind::Leader | Kind::Follower | Kind::LeaderChurn => {
+        Kind::Embedded
+        | Kind::Ensemble
+        | Kind::Leader
+        | Kind::Follower
+        | Kind::LeaderChurn
+        | Kind::Secure => {
             assert!(
                 [ErrorCode::MARSHALLING_ERROR, ErrorCode::BAD_ARGUMENTS].contains(&err),
                 "{err:?}"

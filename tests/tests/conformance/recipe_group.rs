@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, wait_state};
-use zk_client::{Acl, Client, CreateMode, ErrorCode, OpCode};
+use zk_client::{Acl, Client, CreateMode, ErrorCode, OpCode, Perms, digest_id};
 use zk_recipes::{ErrorKind, Group, GroupChange, GroupChanges, GroupMember, Member, NodeState};
 
 async fn fixture(test: &str) -> RecipeFixture {
@@ -315,7 +315,10 @@ async fn unreadable_member_does_not_hide_other_members() {
     let node = |id| format!("{}/{id}", fixture.path);
     owner
         .create(node("hidden"), "")
-        .acl(vec![Acl::creator_all()])
+        .acl(vec![Acl {
+            perms: Perms::ALL,
+            id: digest_id("bob", "secret"),
+        }])
         .await
         .unwrap();
     owner

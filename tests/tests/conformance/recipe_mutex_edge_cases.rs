@@ -636,7 +636,9 @@ async fn creator_only_acl_does_not_block_waiters_with_different_identity() {
     let mut locks = Vec::new();
     for user in ["ann", "ann", "bob"] {
         let client = authenticated_client(&fixture, user).await;
-        locks.push(fixture.mutex(&client.with_acl(vec![Acl::creator_all()])));
+        // Not `Acl::creator_all`, which would include the SASL user that all clients may share.
+        let (perms, id) = (zk_proto::Perms::ALL, zk_client::digest_id(user, "secret"));
+        locks.push(fixture.mutex(&client.with_acl(vec![Acl { perms, id }])));
     }
     let guard = with_timeout(locks[0].acquire()).await.unwrap();
     guard.verify().await.unwrap();

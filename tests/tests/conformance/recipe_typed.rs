@@ -10,7 +10,7 @@ use testkit::cancel::{drop_at, drop_points};
 use testkit::proxy::RequestFate;
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat};
-use zk_client::{Acl, Client, CreateMode, ErrorCode, OpCode, Outcome};
+use zk_client::{Acl, Client, CreateMode, ErrorCode, OpCode, Outcome, Perms, digest_id};
 use zk_recipes::{Configuration, ConfigurationChanges, ConfigurationError, Error, ErrorKind, Node};
 
 async fn fixture(test: &str) -> RecipeFixture {
@@ -436,7 +436,8 @@ async fn configuration_reports_no_auth_until_acl_allows_reads() {
 
 async fn create_unreadable(client: &Client, path: &str) {
     client.sync(path).await.unwrap();
-    let create = client.create(path, "{}").acl(vec![Acl::creator_all()]);
+    let (perms, id) = (Perms::ALL, digest_id("bob", "secret"));
+    let create = client.create(path, "{}").acl(vec![Acl { perms, id }]);
     create.await.unwrap();
 }
 

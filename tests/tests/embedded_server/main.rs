@@ -29,6 +29,8 @@ mod queues;
 mod request_counts;
 mod rollouts;
 mod safety_deadline;
+mod security;
+mod security_process;
 mod semaphore;
 mod startup;
 mod transactions;

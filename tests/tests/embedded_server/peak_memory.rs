@@ -5,7 +5,7 @@ use testkit::process::{Program, Server};
 use testkit::raw::{self, RawConnection};
 use zk_proto::{ErrorCode, OpCode, Xid};
 
-fn peak_resident_mib(server: &Server) -> u64 {
+pub(crate) fn peak_resident_mib(server: &Server) -> u64 {
     let path = format!("/proc/{}/status", server.pid().unwrap());
     let status = std::fs::read_to_string(path).unwrap();
     let kib = status.split_once("VmHWM:").unwrap().1.split_whitespace();

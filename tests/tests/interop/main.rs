@@ -9,6 +9,8 @@
     reason = "tests should panic at the point of failure"
 )]
 
+mod client_security;
+mod credentials;
 mod curator;
 mod curator_caches;
 mod curator_contention;
@@ -21,6 +23,7 @@ mod curator_recipes;
 mod curator_values;
 mod disk;
 mod four_letter_words;
+mod member_security;
 mod members;
 mod migration_guides;
 mod rollouts;

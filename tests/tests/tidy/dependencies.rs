@@ -44,11 +44,19 @@ const BANNED_VERSIONS: [(&str, VersionPredicate, &str); 3] = [
 
 /// The allowed dependencies between workspace crates, as `(crate, dependencies)`. These limits also
 /// apply to dev-dependencies.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 5] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 7] = [
     ("zk-proto", &[]),
+    ("zk-gssapi", &[]),
+    ("zk-auth", &["zk-gssapi"]),
     ("zk-zab", &["zk-proto"]),
-    ("zk-client", &["zk-proto", "testkit", "zk-server-lite"]),
-    ("zk-server-lite", &["zk-proto", "zk-zab", "testkit"]),
+    (
+        "zk-client",
+        &["zk-proto", "zk-auth", "testkit", "zk-server-lite"],
+    ),
+    (
+        "zk-server-lite",
+        &["zk-proto", "zk-zab", "zk-auth", "testkit"],
+    ),
     // Any dependency added here would leak into the tests of both the client and the server.
     ("testkit", &["zk-proto"]),
 ];
@@ -56,12 +64,15 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 5] = [
 /// The maximum size of the dependency tree for each crate and feature set. The size is the number
 /// of third-party crates that a user compiles, including build dependencies. Raise a limit only
 /// with good reason.
-const TREE_LIMITS: [(&str, &[&str], usize); 6] = [
+const TREE_LIMITS: [(&str, &[&str], usize); 8] = [
     ("zk-proto", &[], 7),
     ("zk-client", &[], 24),
+    ("zk-client", &["--features", "sasl"], 34),
+    ("zk-client", &["--features", "rustls"], 50),
     ("zk-recipes", &[], 29),
     ("zk-recipes", &["--features", "discovery"], 36),
-    ("zk-server-lite", &[], 64),
+    // Half of these read PKCS12 stores.
+    ("zk-server-lite", &[], 128),
     ("zk-server-lite", &["--no-default-features"], 48),
 ];
 
@@ -123,7 +134,12 @@ fn declared_dependencies_are_used() {
             .map(|path| read(&path))
             .collect();
         for name in parse_dependencies(&read(&format!("{member}/Cargo.toml"))).into_keys() {
-            let name = name.replace('-', "_");
+            let name = match &*name {
+                "md-5" => "md5".to_owned(),
+                "rustls-webpki" => "webpki".to_owned(),
+                _ if name == member => continue,
+                _ => name.replace('-', "_"),
+            };
             let used = |line: &str| {
                 let code = line.trim_start();
                 // Doc comments count, because doctests are compiled.
@@ -153,7 +169,8 @@ fn members_inherit_workspace_versions_and_lints() {
                 violations.push(format!("{member}: {name} = {value}"));
             }
         }
-        if !manifest.contains("[lints]\nworkspace = true") {
+        // The workspace lints forbid `unsafe`, which only `zk-gssapi` may use.
+        if member != "zk-gssapi" && !manifest.contains("[lints]\nworkspace = true") {
             violations.push(format!("{member}: does not inherit the workspace lints"));
         }
     }
@@ -219,7 +236,7 @@ fn lockfile_has_no_banned_crates() {
             }
         }
         // Two packages may depend on `lazy_static`: `sharded-slab`, which `tracing-subscriber`
-        // needs, and `x509-parser`, which is optional and never built.
+        // needs, and `x509-parser`, which `p12-keystore` needs.
         if dependencies
             .iter()
             .any(|dependency| dependency == "lazy_static")

@@ -28,7 +28,7 @@ fn every_source_file_is_in_module_tree() {
         let all_code: String = sources.iter().map(|path| read(path)).collect();
         let path_attributes: Vec<_> = all_code
             .lines()
-            .filter(|line| line.contains("#[path = "))
+            .filter(|line| line.contains("#[") && line.contains("path = "))
             .collect();
         for path in &sources {
             let relative_path = path.strip_prefix(&format!("{member}/")).unwrap();
