@@ -71,6 +71,9 @@ pub(super) enum Command {
         /// Also measure this earlier zk-server build, to show the effect of a change.
         #[arg(long, value_name = "PATH", conflicts_with = "without_ours")]
         baseline: Option<PathBuf>,
+        /// Send the measured requests over mutual TLS (get, set, mixed, create and multi workloads).
+        #[arg(long, conflicts_with = "members")]
+        tls: bool,
         /// Compare ensembles of N members instead of standalone servers.
         ///
         /// Measures startup time, create throughput, how long writes are unavailable after the

@@ -89,16 +89,22 @@ pub(crate) fn run() -> BenchResult<()> {
             rounds,
             members: None,
             workload,
+            tls,
             baseline,
             peers,
             span,
             ..
         } => {
             let (programs, mut kinds) = common.with_baseline(baseline.as_deref(), peers)?;
-            kinds.push(ServerKind::Null);
+            kinds.extend((!tls).then_some(ServerKind::Null));
+            let mut workloads = select_workloads(workload)?;
+            if *tls && workload.is_empty() {
+                workloads.retain(|workload| workload.supports_tls());
+            }
             let plan = Plan {
                 rounds: *rounds,
-                workloads: select_workloads(workload)?,
+                tls: *tls,
+                workloads,
                 kinds,
                 span: span.span()?,
             };

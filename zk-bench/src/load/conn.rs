@@ -13,6 +13,7 @@ use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Token};
 
 use crate::error::{BenchError, BenchResult, Context, ensure};
+use crate::load::tls::{TlsEndpoint, TlsSession};
 use crate::load::wire;
 
 /// Initial read buffer size for a high-traffic connection. It has room for about 256 replies of 1
@@ -30,6 +31,7 @@ const CONNECT_BATCH_SIZE: usize = 32;
 /// A nonblocking connection with its read and write buffers.
 pub(crate) struct Conn {
     stream: TcpStream,
+    tls: Option<Box<TlsSession>>,
     read_buf: Vec<u8>,
     /// Offset of the first unconsumed byte in `read_buf`.
     start: usize,
@@ -51,6 +53,7 @@ impl Conn {
             .with_context(|| "make a socket nonblocking".into())?;
         Ok(Self {
             stream: TcpStream::from_std(stream),
+            tls: None,
             read_buf: vec![0; read_size],
             start: 0,
             end: 0,
@@ -70,6 +73,15 @@ impl Conn {
             self.read_buf.copy_within(self.start..self.end, 0);
             self.end -= self.start;
             self.start = 0;
+        }
+        if let Some(tls) = &mut self.tls {
+            let is_open = tls.read(&mut self.stream, |plaintext| {
+                self.read_buf.truncate(self.end);
+                self.read_buf.extend_from_slice(plaintext);
+                self.end = self.read_buf.len();
+            });
+            self.closed = !is_open.with_context(|| "read from the server".into())?;
+            return Ok(());
         }
         loop {
             if self.end == self.read_buf.len() {
@@ -123,6 +135,11 @@ impl Conn {
 
     /// Writes queued requests until all are sent or the socket would block.
     pub(crate) fn flush(&mut self) -> BenchResult<()> {
+        if let Some(tls) = &mut self.tls {
+            let written = tls.write(&mut self.stream, &self.out);
+            self.out.clear();
+            return written.with_context(|| "write to the server".into());
+        }
         while self.sent < self.out.len() {
             match self.stream.write(&self.out[self.sent..]) {
                 Ok(len) => self.sent += len,
@@ -156,6 +173,8 @@ pub(crate) struct ConnPool {
     events: Events,
     conns: Vec<Option<Conn>>,
     opened: u32,
+    /// If set, connections go to this TLS port instead of the given address.
+    pub(crate) tls: Option<TlsEndpoint>,
 }
 
 impl ConnPool {
@@ -165,6 +184,7 @@ impl ConnPool {
             events: Events::with_capacity(1024),
             conns: Vec::new(),
             opened: 0,
+            tls: None,
         })
     }
 
@@ -223,7 +243,15 @@ impl ConnPool {
     ) -> BenchResult<()> {
         let source = self.opened / CONNS_PER_SOURCE_ADDR;
         self.opened += 1;
+        let addr = self.tls.as_ref().map_or(addr, |tls| tls.addr);
         let mut conn = Conn::new(connect_socket(addr, source)?, buffer.bytes())?;
+        let tls = self
+            .tls
+            .as_ref()
+            .map(|tls| TlsSession::new(tls, buffer.bytes()).map(Box::new));
+        conn.tls = tls
+            .transpose()
+            .with_context(|| "start a TLS handshake".into())?;
         conn.out
             .extend_from_slice(&wire::connect(SESSION_TIMEOUT_MS));
         self.poll

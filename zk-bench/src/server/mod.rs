@@ -13,10 +13,13 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use testkit::options::Options;
+use testkit::ports::reserve_loopback_port;
 use testkit::process::{self, Cluster, Program};
+use testkit::tls::Certificates;
 
 use crate::error::{BenchError, BenchResult, Context, ensure};
 use crate::load::conn::BlockingConn;
+use crate::load::tls::TlsEndpoint;
 use crate::load::wire;
 use crate::load::workload::Target;
 
@@ -40,8 +43,14 @@ const JAR_DIR: &str = "/usr/share/java";
 pub(crate) const VERSION_DIR: &str = "version-2";
 
 /// The jars on Apache ZooKeeper's class path. The manifest of `zookeeper.jar` pulls in its
-/// dependencies, and `slf4j-nop.jar` disables logging.
-const APACHE_JARS: [&str; 2] = ["zookeeper.jar", "slf4j-nop.jar"];
+/// dependencies except the parts of Netty that TLS needs, and `slf4j-nop.jar` disables logging.
+const APACHE_JARS: [&str; 5] = [
+    "zookeeper.jar",
+    "slf4j-nop.jar",
+    "netty-codec.jar",
+    "netty-resolver.jar",
+    "netty-transport-native-unix-common.jar",
+];
 
 /// A server implementation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -226,6 +235,24 @@ impl Server {
     /// Changes a `zoo.cfg` setting for the next [`launch`](Self::launch).
     pub(crate) fn configure(&mut self, key: &str, value: &impl fmt::Display) {
         self.process.options = self.process.options.clone().set(key, value);
+    }
+
+    /// Adds a port with mutual TLS for the next [`launch`](Self::launch).
+    pub(crate) fn enable_tls(&mut self, certificates: &Certificates) -> BenchResult<TlsEndpoint> {
+        let addr = reserve_loopback_port().with_context(|| "reserve a port".into())?;
+        self.configure("secureClientPort", &addr.port());
+        self.configure(
+            "serverCnxnFactory",
+            &"org.apache.zookeeper.server.NettyServerCnxnFactory",
+        );
+        self.configure("ssl.keyStore.location", &certificates.server().display());
+        self.configure("ssl.trustStore.location", &certificates.ca().display());
+        // Give both servers the same protocol and cipher.
+        self.configure("ssl.enabledProtocols", &"TLSv1.3");
+        self.configure("ssl.protocol", &"TLSv1.3");
+        self.configure("ssl.ciphersuites", &"TLS_AES_128_GCM_SHA256");
+        let config = certificates.client_config().into();
+        Ok(TlsEndpoint { addr, config })
     }
 
     /// Spawns the server process without waiting for it to start serving.

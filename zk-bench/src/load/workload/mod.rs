@@ -23,6 +23,7 @@ pub(crate) use self::requests::{DATA_LEN, MULTI_LEN};
 use self::requests::{CreateRequests, DataRequests};
 use crate::error::{BenchError, BenchResult, ensure};
 use crate::load::conn::{BlockingConn, BufferSize, ConnEvent, ConnPool};
+use crate::load::tls::TlsEndpoint;
 use crate::load::wire;
 use crate::sample::Sample;
 
@@ -227,6 +228,26 @@ impl Workload {
 
     /// Sets up the required nodes and runs the workload, verifying every reply.
     pub(crate) fn run(self, target: Target, span: Span) -> BenchResult<Run> {
+        self.run_over(None, target, span)
+    }
+
+    pub(crate) fn supports_tls(self) -> bool {
+        matches!(self, Self::Data { .. } | Self::Create { .. })
+    }
+
+    /// Like [`run`](Self::run), but sends the measured requests to a TLS port if one is given.
+    pub(crate) fn run_over(
+        self,
+        tls: Option<&TlsEndpoint>,
+        target: Target,
+        span: Span,
+    ) -> BenchResult<Run> {
+        if tls.is_some() && !self.supports_tls() {
+            return Err(BenchError::Setup(format!(
+                "{} cannot run over TLS",
+                self.name()
+            )));
+        }
         let root = format!("/zk-bench-{:016x}", fastrand::u64(..));
         if target.has_data_tree {
             let mut conn = BlockingConn::open(target.addr)?;
@@ -257,7 +278,14 @@ impl Workload {
                         target.has_data_tree,
                     )
                 });
-                pipelined::drive(addr, pid, &mut sources.collect::<Vec<_>>(), window, span)?
+                pipelined::drive(
+                    addr,
+                    tls,
+                    pid,
+                    &mut sources.collect::<Vec<_>>(),
+                    window,
+                    span,
+                )?
             }
             Self::Create {
                 per_request,
@@ -279,7 +307,7 @@ impl Workload {
                     .iter()
                     .map(|parent| CreateRequests::new(parent, per_request))
                     .collect();
-                pipelined::drive(addr, pid, &mut sources, window, span)?
+                pipelined::drive(addr, tls, pid, &mut sources, window, span)?
             }
             Self::Sessions { concurrency } => sessions::run(addr, pid, concurrency, span)?,
             Self::Fanout { watchers } => fanout::run(addr, pid, &root, watchers, span)?,

@@ -82,7 +82,7 @@ impl LargeTree {
             stop,
         };
         let mut sources: Vec<_> = (0..CONNS_PER_SERVER).map(source).collect();
-        let sample = pipelined::drive(addr, None, &mut sources, WINDOW, span)?;
+        let sample = pipelined::drive(addr, None, None, &mut sources, WINDOW, span)?;
         let last_writes = sources.iter().map(|source| {
             let last = source.acked - 1;
             (source.path(last), source.version(last))

@@ -13,6 +13,7 @@ use hdrhistogram::Histogram;
 
 use crate::error::{BenchError, BenchResult, ensure};
 use crate::load::conn::{BufferSize, ConnEvent, ConnPool, REPLY_TIMEOUT};
+use crate::load::tls::TlsEndpoint;
 use crate::load::wire::Cursor;
 use crate::machine::procfs;
 use crate::sample::{Latency, Sample};
@@ -59,12 +60,14 @@ struct InFlight {
 /// in flight on each.
 pub(super) fn drive<S: RequestSource>(
     addr: SocketAddr,
+    tls: Option<&TlsEndpoint>,
     pid: Option<u32>,
     sources: &mut [S],
     window: usize,
     span: Span,
 ) -> BenchResult<Sample> {
     let mut pool = ConnPool::new()?;
+    pool.tls = tls.cloned();
     pool.open_sessions(addr, sources.len(), BufferSize::Large)?;
     let start = Instant::now();
     let mut in_flight: Vec<InFlight> = Vec::new();

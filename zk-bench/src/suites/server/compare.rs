@@ -10,10 +10,11 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
+use testkit::tls::Certificates;
 
 use crate::error::{BenchResult, Context};
 use crate::load::workload::{Span, Workload};
@@ -30,6 +31,8 @@ pub(crate) struct Plan {
     pub(crate) workloads: Vec<Workload>,
     pub(crate) kinds: Vec<ServerKind>,
     pub(crate) span: Span,
+    /// Whether the measured requests use mutual TLS.
+    pub(crate) tls: bool,
 }
 
 /// Per-round samples, keyed by workload index, fsync mode and server.
@@ -72,16 +75,23 @@ pub(crate) fn run(
         let limits = Limits::measure(&dir.join("limits"), Duration::from_millis(500))?;
         results.limits.push(limits);
     }
+    let certificates = plan.tls.then(Certificates::generate);
     for fsync in [Fsync::On, Fsync::Off] {
         let scratch = tempfile::Builder::new().prefix("servers-").tempdir_in(dir);
         let scratch =
             scratch.with_context(|| format!("create a directory in {}", dir.display()))?;
-        let mut servers = Vec::new();
+        let (mut servers, mut endpoints) = (Vec::new(), BTreeMap::new());
         for (index, kind) in plan.kinds.iter().enumerate() {
             let data_dir = scratch.path().join(index.to_string());
-            let (server, start) = Server::start(*kind, programs, &data_dir, fsync)?;
+            let mut server = Server::prepare(*kind, &data_dir, fsync)?;
+            if let Some(certificates) = &certificates {
+                endpoints.insert(*kind, server.enable_tls(certificates)?);
+            }
+            let start = Instant::now();
+            server.launch(programs)?;
+            server.wait_until_serving("/")?;
             let starts = results.startup_ms.entry(*kind).or_default();
-            starts.push(start.as_secs_f64() * 1e3);
+            starts.push(start.elapsed().as_secs_f64() * 1e3);
             servers.push(server);
         }
         for (index, workload) in plan.workloads.iter().enumerate() {
@@ -89,7 +99,7 @@ pub(crate) fn run(
             let is_included = |server: &&Server| should_run(server.kind, fsync, *workload);
             let mut order: Vec<_> = servers.iter().filter(is_included).collect();
             let measure = |server: &Server, span| -> BenchResult<Sample> {
-                let run = workload.run(server.target(), span)?;
+                let run = workload.run_over(endpoints.get(&server.kind), server.target(), span)?;
                 // Delete the nodes that this run created. Otherwise, the faster server would start
                 // the next run with a larger data tree.
                 run.clean_up()?;
@@ -268,7 +278,11 @@ impl Results {
         }
         out.push_str(&starts.text());
         out.push('\n');
-        out.push_str(&self.goals_table(plan).text());
+        if plan.tls {
+            out.push_str("The measured requests used TLS 1.3 with AES-128-GCM.\n");
+        } else {
+            out.push_str(&self.goals_table(plan).text());
+        }
         if plan.kinds.contains(&ServerKind::Baseline) {
             out.push('\n');
             out.push_str(&self.baseline_table(plan).text());
@@ -343,7 +357,8 @@ impl Results {
                 "rounds": samples.iter().map(Sample::json).collect::<Vec<_>>(),
             })
         });
-        let goals = GOALS.iter().filter_map(|goal| {
+        // The goals apply to plaintext.
+        let goals = GOALS.iter().filter(|_| !plan.tls).filter_map(|goal| {
             let value = self.goal_value(plan, goal)?;
             let verdict =
                 Verdict::evaluate(value, goal.metric.higher_is_better(), goal.must, goal.aim);
@@ -366,6 +381,7 @@ impl Results {
             "load": procfs::load_average(),
             "limits": self.limits.iter().map(Limits::json).collect::<Vec<_>>(),
             "results": entries.collect::<Vec<_>>(),
+            "tls": plan.tls,
             "starts": starts.collect::<Vec<_>>(),
             "goals": goals.collect::<Vec<_>>(),
         })
