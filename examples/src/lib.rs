@@ -22,6 +22,8 @@ mod guide {
     mod kazoo {}
     #[doc = include_str!("../../docs/migration/rust-clients.md")]
     mod rust_clients {}
+    #[doc = include_str!("../../docs/operations/security.md")]
+    mod security {}
     #[doc = include_str!("../../docs/recipes/barriers.md")]
     mod barriers {}
     #[doc = include_str!("../../docs/recipes/caches.md")]
