@@ -67,8 +67,11 @@ impl JaasFile {
     ///
     /// Fails if the file cannot be read or is malformed. The message does not include `path`.
     pub fn read(path: &Path) -> Result<Self, JaasError> {
-        let bytes = std::fs::read(path)
-            .map_err(|error| JaasError(format!("failed to read the JAAS file: {error}")))?;
+        let bytes = std::fs::read(path).map_err(|error| {
+            JaasError(format!(
+                "failed to read the JAAS file: {error}; check the path and its permissions"
+            ))
+        })?;
         Self::parse(&String::from_utf8_lossy(&bytes))
     }
 

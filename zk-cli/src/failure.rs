@@ -31,7 +31,7 @@ const SERVERS_SOURCE: &str = "-s or ZK_SERVERS";
 const NO_NODE_MESSAGE: &str =
     "the node does not exist (NoNode); use `ls` to list the existing nodes";
 const NO_AUTH_MESSAGE: &str =
-    "permission denied (NoAuth); use --auth SCHEME:CREDENTIALS to authenticate";
+    "permission denied (NoAuth); see `getAcl` and `whoami`, or use --auth SCHEME:CREDENTIALS";
 /// Substitutions that make a message refer to the `--to` ensemble instead of `--servers`.
 ///
 /// Keep each pattern in sync with the message that it matches. Some of those messages are in

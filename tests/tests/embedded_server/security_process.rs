@@ -89,7 +89,7 @@ async fn failed_connections_are_explained_on_both_sides() {
         ),
         (
             client(secure, &ours, None),
-            "requires one and none was sent",
+            "requires a client certificate",
             "sent no certificate; give",
         ),
         (
@@ -293,6 +293,50 @@ async fn cve_2026_84439_audit_log_records_each_write_once_with_escaped_fields() 
     assert_writes_are_audited(&cluster.members[0]).await;
     for other in &cluster.members[1..] {
         assert!(!other.log().contains("operation=create"), "{}", other.log());
+    }
+}
+
+#[tokio::test]
+async fn claimed_digest_name_neither_inflates_records_nor_appears_in_failed_logins() {
+    let (directory, certificates) = (tempfile::tempdir().unwrap(), Certificates::generate());
+    let options = options(
+        directory.path(),
+        &certificates,
+        reserve_loopback_port().unwrap(),
+    );
+    let server = Server::start(&Program::built().unwrap(), &options, directory.path()).unwrap();
+    let client = Client::connect(server.addr().to_string()).await.unwrap();
+    let credentials = "admin\u{1}".repeat(10_000) + ":x";
+    client.add_auth("digest", credentials).await.unwrap();
+    client.create("/a", "").await.unwrap();
+    client.add_auth("unknown", "").await.unwrap_err();
+    wait_until("the record", || server.log().contains("operation=login"));
+    let records = audit_records(&server);
+    let [.., create, login] = &records[..] else {
+        panic!("{records:?}");
+    };
+    assert!(
+        create.len() < 400 && create.contains("...,127.0.0.1"),
+        "{create}"
+    );
+    assert!(login.starts_with("user=127.0.0.1 |"), "{login}");
+}
+
+#[tokio::test]
+async fn close_notify_ends_the_connection() {
+    let (directory, certificates) = (tempfile::tempdir().unwrap(), Certificates::generate());
+    let secure = reserve_loopback_port().unwrap();
+    let options = options(directory.path(), &certificates, secure);
+    let options = options.set("nio.sessionlessCnxnTimeout", 3_600_000);
+    let _server = Server::start(&Program::built().unwrap(), &options, directory.path()).unwrap();
+    let config = certificates.client_config().into();
+    let mut tls = zk_client::rustls::ClientConnection::new(config, secure.ip().into()).unwrap();
+    let mut socket = TcpStream::connect(secure).unwrap();
+    socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    tls.complete_io(&mut socket).unwrap();
+    tls.send_close_notify();
+    while !tls.process_new_packets().unwrap().peer_has_closed() {
+        assert_ne!(tls.complete_io(&mut socket).unwrap(), (0, 0));
     }
 }
 

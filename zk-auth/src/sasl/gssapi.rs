@@ -135,6 +135,11 @@ impl Client {
     }
 
     fn explain(&self, target: &str, error: &Error) -> SaslError {
+        // GSSAPI's `service@host` is the principal `service/host`.
+        let target = match self.service {
+            Service::HostBased(_) => target.replacen('@', "/", 1),
+            Service::Principal(_) => target.to_owned(),
+        };
         let failure = |cause: &str, remedy: &str| {
             format!("failed to get a Kerberos ticket for {target}: {cause}; {remedy}")
         };

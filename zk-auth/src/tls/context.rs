@@ -12,13 +12,13 @@ use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::version::{TLS12, TLS13};
 use rustls::{
-    ClientConfig, ConfigBuilder, ConfigSide, DigitallySignedStruct, DistinguishedName, Error,
-    ServerConfig, SignatureScheme, WantsVerifier, WantsVersions,
+    CertificateError, ClientConfig, ConfigBuilder, ConfigSide, DigitallySignedStruct,
+    DistinguishedName, Error, ServerConfig, SignatureScheme, WantsVerifier, WantsVersions,
 };
 use webpki::KeyUsage;
 
 use super::explain::explain_certificate;
-use super::store::{StoreContents, certified_key};
+use super::store::{StoreContents, WRONG_PASSWORD, certified_key};
 use super::verify::{Trust, check_validity, parse_certificate, verify_tls12, verify_tls13};
 use super::{ClientAuth, Setting, Store, TlsError, TlsSettings, Version};
 use crate::Secret;
@@ -26,8 +26,9 @@ use crate::Secret;
 /// The loaded stores of one [`TlsSettings`]. Cheap to clone.
 ///
 /// With [`reload`](TlsSettings::reload), each handshake reads the files and parses them if their
-/// contents have changed. If that fails, the previous stores stay in use and a warning is logged.
-/// Sessions are never resumed, so every connection is verified against the current trust store.
+/// contents have changed. If that fails or the new certificate has expired, the previous stores
+/// stay in use and a warning is logged. Sessions are never resumed, so every connection is verified
+/// against the current trust store.
 ///
 /// ```no_run
 /// use zk_auth::tls::{Store, TlsContext, TlsSettings};
@@ -76,6 +77,14 @@ struct File {
 struct Loaded {
     key: Option<Arc<CertifiedKey>>,
     trust: Trust,
+}
+
+impl Loaded {
+    fn has_expired(&self) -> bool {
+        let leaf = (self.key.as_ref()).and_then(|key| parse_certificate(&key.cert[0]).ok());
+        let validity = leaf.map(|leaf| check_validity(&leaf, UnixTime::now()));
+        matches!(validity, Some(Err(CertificateError::ExpiredContext { .. })))
+    }
 }
 
 impl TlsContext {
@@ -154,6 +163,25 @@ impl TlsContext {
         let name = ServerName::try_from(host).map_err(|_| Error::UnsupportedNameType)?;
         let (trust, usage) = (&self.0.current().trust, KeyUsage::client_auth());
         Ok(trust.verify(leaf, issuers, usage, Some(&name), UnixTime::now())?)
+    }
+
+    /// Checks that a peer with the same settings would accept this side's certificate, whichever of
+    /// the two connects.
+    ///
+    /// # Errors
+    ///
+    /// Returns the cause and remedy if it would not.
+    pub fn verify_own_certificate(&self) -> Result<(), String> {
+        let Loaded { key, trust } = &*self.0.current();
+        let chain = key.as_ref().and_then(|key| key.cert.split_first());
+        let (leaf, issuers) = chain.ok_or("no key store configured")?;
+        let is_mutual = self.0.settings.client_auth != ClientAuth::None;
+        let mut usages = [KeyUsage::server_auth()]
+            .into_iter()
+            .chain(is_mutual.then(KeyUsage::client_auth));
+        usages
+            .try_for_each(|usage| trust.verify(leaf, issuers, usage, None, UnixTime::now()))
+            .map_err(|reason| explain_certificate(&reason))
     }
 
     fn require_trust_store(&self) -> Result<(), TlsError> {
@@ -324,7 +352,12 @@ impl File {
 
     fn parse(&self) -> Result<StoreContents, TlsError> {
         let password = String::from_utf8_lossy(self.password.expose());
-        StoreContents::parse(self.contents.expose(), &password).map_err(|error| self.error(&error))
+        StoreContents::parse(self.contents.expose(), &password).map_err(|error| {
+            self.error(match error == WRONG_PASSWORD && password.is_empty() {
+                true => "the file is encrypted, but no password is set for it",
+                false => &error,
+            })
+        })
     }
 
     fn error(&self, reason: &str) -> TlsError {
@@ -352,6 +385,9 @@ impl Stores {
             let files = read.as_ref().map_err(String::clone);
             match files.and_then(|files| files.parse(&self.provider).map_err(|error| error.message))
             {
+                Ok(loaded) if loaded.has_expired() && !state.loaded.has_expired() => {
+                    tracing::warn!("the new TLS certificate has expired; keeping the old stores");
+                }
                 Ok(loaded) => {
                     tracing::info!("reloaded the TLS key store and trust store");
                     state.loaded = Arc::new(loaded);

@@ -38,9 +38,14 @@ pub fn explain(error: &Error, side: Side) -> String {
             "the {peer} rejected the {own} certificate as expired or not valid yet; renew it, and \
              check both clocks"
         ),
+        Error::AlertReceived(Alert::CertificateRequired) if side == Side::Client => {
+            "the server requires a client certificate, but none was sent; set a key store \
+             (ZK_TLS_CERT_FILE)"
+                .to_owned()
+        }
+        // Before TLS 1.3, a missing certificate has no dedicated alert.
         Error::AlertReceived(
             alert @ (Alert::BadCertificate
-            | Alert::CertificateRequired
             | Alert::CertificateRevoked
             | Alert::CertificateUnknown
             | Alert::UnsupportedCertificate
@@ -49,8 +54,8 @@ pub fn explain(error: &Error, side: Side) -> String {
             | Alert::AccessDenied),
         ) => match side {
             Side::Client => format!(
-                "the server rejected the client certificate, or requires one and none was sent \
-                 ({alert:?}); check that it is current and that the server trusts its CA"
+                "the server rejected the client certificate ({alert:?}); check that one is \
+                 configured, that it is current and that the server trusts its CA"
             ),
             Side::Server => format!(
                 "the client rejected the server certificate ({alert:?}); check that it is current, \
@@ -94,11 +99,10 @@ pub(super) fn explain_certificate(reason: &CertificateError) -> String {
             "it is not valid for {:?}, only for [{}]; the host name must be listed in the \
              certificate's subjectAltName",
             expected.to_str(),
-            (presented[..presented.len().min(8)]
+            (presented.iter().take(8).map(|name| bare_name(name)))
+                .collect::<Vec<_>>()
                 .join(", ")
                 .escape_debug()
-                .to_string())
-            .replace("\\\"", "\"")
         ),
         E::InvalidPurpose => {
             "its extendedKeyUsage does not allow this use; add serverAuth or clientAuth".to_owned()
@@ -106,4 +110,10 @@ pub(super) fn explain_certificate(reason: &CertificateError) -> String {
         E::Other(reason) => reason.to_string(),
         _ => format!("{reason}; check it with `openssl x509 -text`"),
     }
+}
+
+/// Strips the type from webpki's `DnsName("name")` or `IpAddress(address)`.
+fn bare_name(name: &str) -> &str {
+    let inner = (name.strip_prefix("DnsName(")).or_else(|| name.strip_prefix("IpAddress("));
+    inner.map_or(name, |inner| inner.trim_matches(['"', ')']))
 }

@@ -15,7 +15,7 @@ use super::pbe::{decrypt_pem_key, parse_pkcs12};
 use super::verify::parse_certificate;
 
 pub(super) const WRONG_PASSWORD: &str =
-    "the password is wrong or missing, or the file is corrupt; set the store's password";
+    "the password is wrong, or the file is corrupt; check the store's password";
 pub(super) const ENCRYPTED_KEY_LABEL: &str = "ENCRYPTED PRIVATE KEY";
 const DER_SEQUENCE: u8 = 0x30;
 const JCEKS_MAGIC: [u8; 4] = [0xce; 4];
@@ -59,10 +59,11 @@ impl StoreContents {
 fn parse_pem(pem: &str, password: &str) -> Result<StoreContents, String> {
     // Omit the parser's error, which may quote part of a key.
     let certificates = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
-    let certificates: Vec<_> = Result::map_err(certificates, |_| {
-        "the PEM file is malformed; if its key has a Proc-Type header, convert it with `openssl \
-         pkcs8 -topk8`"
-    })?;
+    let certificates: Vec<_> =
+        Result::map_err(certificates, |_| match pem.contains("Proc-Type:") {
+            true => "the key has a Proc-Type header; convert it with `openssl pkcs8 -topk8`",
+            false => "the PEM file is malformed or truncated; copy it again",
+        })?;
     let key = match pem.contains(ENCRYPTED_KEY_LABEL) {
         true => Some(decrypt_pem_key(pem, password)?),
         false => PrivateKeyDer::from_pem_slice(pem.as_bytes()).ok(),

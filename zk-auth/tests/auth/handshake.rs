@@ -36,7 +36,7 @@ fn failed_handshake_is_explained_with_cause_and_remedy_on_both_sides() {
             ["server certificate as expired", "renew"]),
         ("expired p256 localhost", ["client certificate as expired", "renew"],
             ["client certificate: it expired on 20", "renew"]),
-        ("p256 p256 zk1", ["for \"zk1\", only for [DnsName(\"localhost", "subjectAltName"],
+        ("p256 p256 zk1", ["for \"zk1\", only for [localhost", "subjectAltName"],
             ["rejected the server certificate", "lists the host name"]),
         ("p256 localhost zk1", ["not valid for \"zk1\", only for [CN=localhost]", "subjectAltName"],
             ["rejected the server certificate", "lists the host name"]),
@@ -44,7 +44,7 @@ fn failed_handshake_is_explained_with_cause_and_remedy_on_both_sides() {
             ["UnknownCA", "client trusts its CA"]),
         ("stranger p256 localhost", ["UnknownCA", "server trusts its CA"],
             ["no trusted CA", "add its CA to the trust store"]),
-        ("none p256 localhost", ["none was sent", "check that"],
+        ("none p256 localhost", ["none was sent", "set a key store"],
             ["sent no certificate", "give it a key store"]),
     ];
     for (case, client_parts, server_parts) in cases {
@@ -257,6 +257,7 @@ fn changed_key_store_is_used_only_if_it_is_valid_and_reloading_is_enabled() {
         (Some("localhost.pem"), "CN=localhost"),
         (Some("README.md"), "CN=localhost"),
         (Some("ca.pem"), "CN=localhost"),
+        (Some("expired.pem"), "CN=localhost"),
         (None, "CN=localhost"),
         (Some("rsa.pem"), "CN=rsa"),
     ] {
@@ -267,6 +268,17 @@ fn changed_key_store_is_used_only_if_it_is_valid_and_reloading_is_enabled() {
         assert_eq!(presented(&reloading), expected, "{replacement:?}");
         assert_eq!(presented(&fixed), "CN=p256");
     }
+}
+
+#[test]
+fn own_certificate_is_checked_against_own_trust_store() {
+    let verify = |name| load(&settings(name)).verify_own_certificate();
+    assert_eq!(verify("p256.pem"), Ok(()));
+    assert!(
+        verify("stranger.pem")
+            .unwrap_err()
+            .contains("no trusted CA")
+    );
 }
 
 #[cfg(unix)]

@@ -87,6 +87,8 @@ fn wrong_password_is_reported_without_disclosing_it() {
         let error = TlsContext::load(&settings).unwrap_err();
         assert_contains(&error, &[name, "password is wrong"]);
         assert!(!format!("{error:?} {settings:?}").contains("hunter2"));
+        let error = TlsContext::load(&with_password(name, "")).unwrap_err();
+        assert_contains(&error, &[name, "no password is set"]);
     }
 }
 

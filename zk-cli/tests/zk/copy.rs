@@ -162,7 +162,7 @@ async fn cp_overwrite_replaces_both_data_and_acl_or_neither() {
         create.await.unwrap();
         let rejected = copy(path);
         let expected = format!(
-            "zk: {path}: permission denied (NoAuth); use --auth SCHEME:CREDENTIALS to authenticate; nothing was written\n"
+            "zk: {path}: permission denied (NoAuth); see `getAcl` and `whoami`, or use --auth SCHEME:CREDENTIALS; nothing was written\n"
         );
         assert_eq!((rejected.status, rejected.stderr), (1, expected));
         client.sync("/").await.unwrap();
@@ -215,7 +215,7 @@ fn failed_cp_reports_number_of_nodes_written() {
     fixture.zk_ok(&["setAcl", "/app/b", "world:anyone:cdwa"]);
     let rejected = fixture.zk(&["cp", "-r", "/app", "/other"]);
     assert_eq!(rejected.status, 1);
-    let expected = "/app/b: permission denied (NoAuth); use --auth SCHEME:CREDENTIALS to authenticate; 1 node was written\n";
+    let expected = "/app/b: permission denied (NoAuth); see `getAcl` and `whoami`, or use --auth SCHEME:CREDENTIALS; 1 node was written\n";
     assert!(rejected.stderr.ends_with(expected), "{}", rejected.stderr);
 }
 

@@ -136,7 +136,7 @@ fn recursive_listing_reports_and_skips_unreadable_nodes() {
         (&["tree", "/app/b"], ""),
     ] {
         let output = fixture.zk(command);
-        let expected_stderr = "zk: /app/b: permission denied (NoAuth); use --auth SCHEME:CREDENTIALS to authenticate\n";
+        let expected_stderr = "zk: /app/b: permission denied (NoAuth); see `getAcl` and `whoami`, or use --auth SCHEME:CREDENTIALS\n";
         assert_eq!(
             (
                 output.status,

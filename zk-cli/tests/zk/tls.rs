@@ -124,6 +124,15 @@ fn tls_connection_to_plaintext_port_fails_with_hint() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn plaintext_four_letter_word_to_tls_port_fails() {
+    let (certificates, fixture) = (Certificates::generate(), Fixture::start());
+    let proxy = TlsProxy::start(&certificates, &certificates.server(), fixture.addr).await;
+    let output = Process::spawn(zk(proxy.addr(), &["4lw", "ruok"])).finish();
+    assert_eq!(output.status, 1);
+    assert!(output.stderr.contains("requires TLS"), "{}", output.stderr);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: waits for real timeouts"]
 async fn handshake_fails_without_valid_certificates() {
     let (certificates, untrusted) = (Certificates::generate(), Certificates::generate());
@@ -133,8 +142,7 @@ async fn handshake_fails_without_valid_certificates() {
     let proxy = TlsProxy::start(&certificates, &wrong_host, fixture.addr).await;
     let no_host_check = "zookeeper.ssl.hostnameVerification=false\n";
     let anonymous = format!("{no_host_check}zookeeper.ssl.keyStore.location=\n");
-    let cert_rejected =
-        "the server rejected the client certificate, or requires one and none was sent";
+    let cert_rejected = "the server requires a client certificate, but none was sent";
     let mut attempts = Vec::new();
     for (client_certificates, extra, args, expected) in [
         (

@@ -202,7 +202,7 @@ impl<S: ReplyTo> SessionCore<S> {
     /// Terminates the client, because the server serves nothing on this connection, not even a ping.
     fn on_authentication_required(&mut self, now: Time) {
         let reason = "the server requires authentication (SessionClosedRequireSaslAuth); configure \
-            SASL, or the scheme in the server's enforce.auth.schemes";
+            SASL (ZK_SASL_USER or ZK_SASL_KEYTAB), or a scheme in the server's enforce.auth.schemes";
         self.on_login_failed(now, LoginError::Rejected(reason.to_owned()));
     }
 

@@ -30,7 +30,9 @@ const RESTRICTING_KEYS: [&str; 13] = [
 ];
 
 /// The same for the keys under `ssl.` and `ssl.quorum.`.
-const RESTRICTING_TLS_KEYS: [&str; 7] = [
+const RESTRICTING_TLS_KEYS: [&str; 9] = [
+    "keyStore.location",
+    "trustStore.location",
     "crl",
     "ocsp",
     "ciphersuites",
@@ -46,27 +48,49 @@ pub(super) fn check(properties: &[Property]) -> Vec<ConfigError> {
         let mut later = properties.iter().filter(|other| other.line > property.line);
         !later.any(|other| other.key == property.key)
     };
-    let effective: Vec<_> = properties.iter().filter(is_effective).collect();
+    let is_checked = |property: &&Property| is_effective(property) || contains_setting(property);
+    let effective: Vec<_> = properties.iter().filter(is_checked).collect();
     let errors = effective
         .iter()
         .map(|property| check_property(property, &effective).err());
     errors.flatten().collect()
 }
 
-/// Returns the correct spelling of `key` if it is a restricting key, ignoring case.
-fn correct_spelling(key: &str) -> Option<String> {
+fn restricting_keys() -> impl Iterator<Item = String> {
     let tls_keys = ["ssl.", "ssl.quorum."].into_iter();
     let tls_keys =
         tls_keys.flat_map(|prefix| RESTRICTING_TLS_KEYS.map(|key| [prefix, key].concat()));
-    let known = RESTRICTING_KEYS
+    RESTRICTING_KEYS
         .map(str::to_owned)
         .into_iter()
-        .chain(tls_keys);
-    let mut completed = known.map(|known| match key.get(known.len()..) {
+        .chain(tls_keys)
+}
+
+/// Returns the correct spelling of `key` if it is a restricting key, ignoring case, surrounding
+/// non-ASCII characters, and one missing or extra letter at the end.
+fn correct_spelling(key: &str) -> Option<String> {
+    let key = key.trim_matches(|char: char| !char.is_ascii());
+    let lowercase = key.to_ascii_lowercase();
+    let lowercase = strip_jvm_prefix(&lowercase);
+    let key = &key[key.len() - lowercase.len()..];
+    let mut completed = restricting_keys().map(|known| match key.get(known.len()..) {
         Some(suffix) if known.ends_with('.') => known + suffix,
         _ => known,
     });
-    completed.find(|known| known.eq_ignore_ascii_case(key))
+    completed.find(|known| {
+        let known = known.to_ascii_lowercase();
+        let rest = (known.strip_prefix(lowercase)).or_else(|| lowercase.strip_prefix(&known));
+        rest.is_some_and(|rest| rest.len() <= 1)
+    })
+}
+
+/// Returns whether a value has swallowed a restriction or a secret, and so must not be printed.
+///
+/// A trailing backslash joins two lines, and a quoted `"$JVMFLAGS"` joins several flags.
+pub(super) fn contains_setting(property: &Property) -> bool {
+    let value = property.value.to_ascii_lowercase();
+    let mut keys = restricting_keys().chain(["password", "secret"].map(str::to_owned));
+    value.contains('=') && keys.any(|key| value.contains(&(key.to_ascii_lowercase() + "=")))
 }
 
 fn check_property(property: &Property, all: &[&Property]) -> Result<(), ConfigError> {
@@ -83,6 +107,12 @@ fn check_property(property: &Property, all: &[&Property]) -> Result<(), ConfigEr
             "JVM flags have no effect in zoo.cfg; replace -Dzookeeper.KEY=VALUE with KEY=VALUE"
                 .to_owned(),
         );
+    }
+    if contains_setting(property) {
+        return invalid(format!(
+            "the value of {raw_key} contains another setting; put each on a separate line without \
+             a trailing backslash, or in a separate -D argument"
+        ));
     }
     let (key, text) = (strip_jvm_prefix(raw_key), property.value.trim());
     // A store is checked even if no port uses it, because the port's key may be what is missing.

@@ -31,6 +31,7 @@ pub(super) struct SecurityKeys {
     enforce: Option<bool>,
     enforced_schemes: Vec<String>,
     require_client_sasl: bool,
+    sasl_provider_key: Option<String>,
     jaas_file: Option<PathBuf>,
     super_password: Option<Secret>,
     /// The JAAS sections for clients, for accepting peers and for connecting to peers.
@@ -96,7 +97,10 @@ impl SecurityKeys {
                 access.sasl_super_users.extend(optional());
             }
             _ if key.starts_with("authProvider.") => match text.strip_prefix(PROVIDER_PACKAGE) {
-                Some("SASLAuthenticationProvider") => access.sasl_scheme = true,
+                Some("SASLAuthenticationProvider") => {
+                    access.sasl_scheme = true;
+                    self.sasl_provider_key = Some(key.to_owned());
+                }
                 Some("X509AuthenticationProvider") => access.x509_scheme = true,
                 Some("DigestAuthenticationProvider" | "IPAuthenticationProvider") => {}
                 _ => return Err(value.unenforceable("support for this authentication provider")),
@@ -238,6 +242,8 @@ impl SecurityKeys {
             let is_quorum_tls = key.starts_with("ssl.quorum.");
             let is_quorum = ["sslQuorum", "quorum.auth.", "portUnification"];
             let is_quorum = is_quorum_tls || is_quorum.iter().any(|start| key.starts_with(start));
+            let needs_logins =
+                key.starts_with("superUser") || self.sasl_provider_key.as_ref() == Some(key);
             let reason = match key.as_str() {
                 _ if is_quorum && !is_member => "this server is not part of an ensemble",
                 "ssl.quorum.keyStore.location" if config.quorum.accept_tls == TlsMode::Off => {
@@ -249,7 +255,7 @@ impl SecurityKeys {
                 "enforce.auth.schemes" if config.access.requires("digest") => {
                     "any password yields a digest identity, so only ACLs keep clients out"
                 }
-                _ if key.starts_with("superUser") && config.sasl_users.is_none() => {
+                _ if needs_logins && config.sasl_users.is_none() => {
                     "no JAAS file with a Server section is configured"
                 }
                 _ => continue,

@@ -119,6 +119,9 @@ fn build_config(
             }
             continue;
         }
+        if restrictions::contains_setting(property) {
+            continue;
+        }
         let key = strip_jvm_prefix(&property.key);
         // As in Java, only the last value of a key is used, so earlier ones are not validated.
         let mut later = properties[index + 1..].iter();
@@ -295,7 +298,7 @@ impl ConfigBuilder {
                     ConfigWarning::no_effect(property, &format!("this server has no {feature}"))
                 }
                 // Omit the key, which may be a password that belongs on the previous line.
-                None if property.value.is_empty() => {
+                None if property.value.trim_matches('=').is_empty() => {
                     ConfigWarning::new(property.line, "ignored: expected KEY=VALUE")
                 }
                 None => ConfigWarning::new(

@@ -20,6 +20,8 @@ use crate::tree::{DataTree, acl};
 
 /// The `tracing` target of audit records.
 pub const AUDIT_TARGET: &str = "audit";
+/// The total size of the `digest` user names in a record, after escaping.
+const MAX_DIGEST_NAMES_BYTES: usize = 256;
 
 /// How a request's transaction is recognized.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -275,14 +277,37 @@ fn format_acl(list: &[Acl]) -> String {
     entries.collect::<Vec<_>>().join(",")
 }
 
+/// Lists the users of `ids`, newest first.
+///
+/// A client can claim any `digest` user name, and every record repeats it. Those names are therefore
+/// truncated, which cannot hide a verified identity.
+fn format_users(ids: &[Id]) -> String {
+    let (mut users, mut budget) = (Vec::new(), MAX_DIGEST_NAMES_BYTES);
+    for id in ids.iter().rev() {
+        match &*id.scheme {
+            "super" => {}
+            "digest" if budget == 0 => {}
+            "digest" => {
+                let mut name = String::new();
+                for char in id.id.chars().take_while(|char| *char != ':') {
+                    budget = budget.saturating_sub(char.escape_default().len());
+                    if budget == 0 {
+                        name.push_str("...");
+                        break;
+                    }
+                    name.push(char);
+                }
+                users.push(name);
+            }
+            _ => users.push(id.id.to_string()),
+        }
+    }
+    users.join(",")
+}
+
 /// Logs one record. Fields that do not apply are omitted.
 pub(crate) fn log(session: SessionId, ids: &[Id], operation: &Operation, result: &str) {
-    let users = ids.iter().rev().filter_map(|id| match &*id.scheme {
-        "super" => None,
-        "digest" => id.id.split(':').next(),
-        _ => Some(&*id.id),
-    });
-    let users = Some(users.collect::<Vec<_>>().join(",")).filter(|users| !users.is_empty());
+    let users = Some(format_users(ids)).filter(|users| !users.is_empty());
     let session = (session != SessionId(0)).then(|| session.to_string());
     let ip = ids.iter().find(|id| id.scheme == "ip");
     let fields = [

@@ -247,13 +247,18 @@ impl ConnHandle {
         let _ = tls.lock().write(&[], &mut &self.transport);
     }
 
-    /// Appends the plaintext of `input`, which was just read, to `plaintext`.
-    pub(crate) fn decode(&self, input: &[u8], plaintext: &mut BytesMut) -> Result<(), String> {
+    pub(crate) fn is_tls(&self) -> bool {
+        self.tls.get().is_some()
+    }
+
+    /// Appends the plaintext of `input`, which was just read, to `plaintext`. Returns whether the
+    /// client has ended its TLS stream.
+    pub(crate) fn decode(&self, input: &[u8], plaintext: &mut BytesMut) -> Result<bool, String> {
         match self.tls.get() {
             Some(tls) => return tls.lock().decrypt(input, plaintext),
             None => plaintext.extend_from_slice(input),
         }
-        Ok(())
+        Ok(false)
     }
 
     /// Ends a TLS stream whose output has been flushed.

@@ -30,6 +30,9 @@ pub(crate) enum DisconnectReason {
     UnexpectedPlaintext,
     /// The TLS handshake failed or a record was invalid, for this reason.
     TlsFailed(String),
+    /// The client sent no certificate or an invalid one. Unlike other TLS failures, each cause has a
+    /// separate rate limit, so that one retrying client cannot hide the problems of others.
+    CertificateRejected { kind: &'static str, reason: String },
     /// The client did not read its remaining replies in time while the connection was closing.
     LingerTimeout,
     /// A connection limit was reached. `key` is the name of the setting that defines the limit.
@@ -73,7 +76,7 @@ impl DisconnectReason {
             Self::Engine(CloseReason::AuthFailed) => "authentication failed",
             Self::Engine(CloseReason::AuthRequired) => {
                 "client sent a request without the authentication that this server enforces; give \
-                 the client SASL credentials or a certificate"
+                 the client credentials for an enforced scheme"
             }
             Self::Engine(CloseReason::SlowClient) => {
                 "client is not reading; unsent watch events exceed zkServerLite.maxUnsentBytes"
@@ -112,7 +115,7 @@ impl DisconnectReason {
             }
             Self::LoginLimit => {
                 "client did not authenticate within nio.sessionlessCnxnTimeout, or sent a large \
-                 request first; give the client SASL credentials or a certificate"
+                 request first; give the client credentials for an enforced scheme"
             }
             Self::UnexpectedTls => {
                 "client started a TLS handshake on a plaintext port; connect to secureClientPort, \
@@ -122,7 +125,7 @@ impl DisconnectReason {
                 "client sent plaintext to a TLS port; enable TLS in the client, or connect to \
                  clientPort"
             }
-            Self::TlsFailed(_) => "TLS failed",
+            Self::TlsFailed(_) | Self::CertificateRejected { .. } => "TLS failed",
             Self::LingerTimeout => "timed out waiting for the client to read its final replies",
             Self::TooManyConnections { .. } => "too many connections",
         }
@@ -139,7 +142,9 @@ impl fmt::Display for DisconnectReason {
                 write!(f, " ({} bytes, {max} allowed)", length.cast_unsigned())
             }
             Self::TooManyConnections { key, limit } => write!(f, " ({key}={limit})"),
-            Self::TlsFailed(reason) => write!(f, ": {reason}"),
+            Self::TlsFailed(reason) | Self::CertificateRejected { reason, .. } => {
+                write!(f, ": {reason}")
+            }
             _ => Ok(()),
         }
     }
@@ -153,12 +158,13 @@ impl Shared {
         session: SessionId,
         reason: DisconnectReason,
     ) {
+        let kind = match reason {
+            DisconnectReason::CertificateRejected { kind, .. } => kind,
+            _ => reason.message(),
+        };
         if reason.is_routine() {
             tracing::debug!(%peer, session_id = %session, %reason, "closed client connection");
-        } else if self
-            .log_limiter
-            .should_log(reason.message(), self.clock.now())
-        {
+        } else if self.log_limiter.should_log(kind, self.clock.now()) {
             tracing::info!(%peer, session_id = %session, %reason, "closed client connection");
         }
     }

@@ -23,6 +23,8 @@ pub(crate) enum Progress {
         subject: Option<String>,
         /// The data that arrived with the client's last flight.
         plaintext: BytesMut,
+        /// Whether `close_notify` followed that data.
+        is_eof: bool,
     },
 }
 
@@ -30,6 +32,6 @@ pub(crate) struct HandshakeFailure {
     pub(crate) reason: String,
     /// The alert to send before closing the connection.
     pub(crate) alert: BytesMut,
-    /// Whether the client's certificate was missing or invalid.
-    pub(crate) is_failed_login: bool,
+    /// What was wrong with the client's certificate, if that was the cause.
+    pub(crate) certificate_problem: Option<&'static str>,
 }

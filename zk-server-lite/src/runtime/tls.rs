@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::BytesMut;
-use zk_auth::tls::rustls::{Error, ServerConfig, ServerConnection};
+use zk_auth::tls::rustls::{CertificateError, Error, ServerConfig, ServerConnection};
 use zk_auth::tls::{Setting, Side, TlsContext, TlsError, explain, subject};
 
 use super::handshake::{HandshakeFailure, HandshakeStep, Progress};
@@ -55,9 +55,8 @@ impl TlsAcceptor {
             .map_or_else(new, Ok)
             .map_err(|error| failure(&error, None))?;
         let mut plaintext = BytesMut::new();
-        if let Err(error) = session.process(input, &mut plaintext) {
-            return Err(failure(&error, Some(&mut session)));
-        }
+        let is_eof = (session.process(input, &mut plaintext))
+            .map_err(|error| failure(&error, Some(&mut session)))?;
         if session.connection.is_handshaking() {
             let flight = session.take_output();
             return Ok(Progress::Continue { session, flight });
@@ -71,6 +70,7 @@ impl TlsAcceptor {
             subject: chain.first().and_then(|leaf| subject(leaf)),
             session,
             plaintext,
+            is_eof,
         })
     }
 }
@@ -79,10 +79,14 @@ fn failure(error: &Error, session: Option<&mut TlsSession>) -> HandshakeFailure 
     HandshakeFailure {
         reason: explain(error, Side::Server),
         alert: session.map(TlsSession::take_output).unwrap_or_default(),
-        is_failed_login: matches!(
-            error,
-            Error::InvalidCertificate(_) | Error::NoCertificatesPresented
-        ),
+        certificate_problem: match error {
+            Error::NoCertificatesPresented => Some("missing client certificate"),
+            Error::InvalidCertificate(CertificateError::ExpiredContext { .. }) => {
+                Some("expired client certificate")
+            }
+            Error::InvalidCertificate(_) => Some("invalid client certificate"),
+            _ => None,
+        },
     }
 }
 
@@ -103,16 +107,22 @@ impl TlsSession {
         }
     }
 
-    /// Appends the plaintext of every record that `input` completes to `plaintext`.
-    pub(crate) fn decrypt(&mut self, input: &[u8], plaintext: &mut BytesMut) -> Result<(), String> {
+    /// Appends the plaintext of every record that `input` completes to `plaintext`. Returns whether
+    /// the client has sent `close_notify`.
+    pub(crate) fn decrypt(
+        &mut self,
+        input: &[u8],
+        plaintext: &mut BytesMut,
+    ) -> Result<bool, String> {
         (self.process(input, plaintext)).map_err(|error| explain(&error, Side::Server))
     }
 
-    fn process(&mut self, mut input: &[u8], plaintext: &mut BytesMut) -> Result<(), Error> {
+    fn process(&mut self, mut input: &[u8], plaintext: &mut BytesMut) -> Result<bool, Error> {
+        let mut is_eof = false;
         let too_large = |error: io::Error| Error::General(error.to_string());
         // After `close_notify`, rustls reads nothing more.
         while !input.is_empty() && self.connection.read_tls(&mut input).map_err(too_large)? > 0 {
-            self.connection.process_new_packets()?;
+            is_eof = self.connection.process_new_packets()?.peer_has_closed();
             let mut reader = self.connection.reader();
             while let Ok(chunk @ [_, ..]) = reader.fill_buf() {
                 plaintext.extend_from_slice(chunk);
@@ -120,7 +130,7 @@ impl TlsSession {
                 reader.consume(len);
             }
         }
-        Ok(())
+        Ok(is_eof)
     }
 
     fn take_output(&mut self) -> BytesMut {

@@ -32,7 +32,7 @@ impl TlsAcceptor {
 pub(crate) enum TlsSession {}
 
 impl TlsSession {
-    pub(crate) fn decrypt(&mut self, _: &[u8], _: &mut BytesMut) -> Result<(), String> {
+    pub(crate) fn decrypt(&mut self, _: &[u8], _: &mut BytesMut) -> Result<bool, String> {
         match *self {}
     }
 

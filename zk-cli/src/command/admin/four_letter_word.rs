@@ -17,6 +17,8 @@ use crate::session::Session;
 pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The error text that a server sends if a four-letter word is not whitelisted.
 const NOT_WHITELISTED_MESSAGE: &[u8] = b"is not executed because it is not in the whitelist";
+/// The record type and major version of a TLS alert.
+const TLS_ALERT_PREFIX: [u8; 2] = [0x15, 0x03];
 
 /// Send a four-letter word (srvr, ruok, mntr, ...) to every server
 ///
@@ -86,7 +88,12 @@ pub(super) async fn send_four_letter_word(
     stream.write_all(word.as_bytes()).await?;
     stream.flush().await?;
     let mut reply = Vec::new();
-    stream.read_to_end(&mut reply).await?;
+    let read = stream.read_to_end(&mut reply).await;
+    if reply.starts_with(&TLS_ALERT_PREFIX) {
+        let message = "this port requires TLS, so configure a trust store (ZK_TLS_CA_FILE)";
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
+    }
+    read?;
     let is_refused = reply
         .windows(NOT_WHITELISTED_MESSAGE.len())
         .any(|window| window == NOT_WHITELISTED_MESSAGE);

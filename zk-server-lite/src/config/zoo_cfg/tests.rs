@@ -540,6 +540,11 @@ fn unenforceable_restrictions_prevent_startup() {
         "enforce.auth.schemes=other\nenforce.auth.enabled=true",
         "sslquorum=true",
         "Audit.enable=true",
+        "audit.enabled=true",
+        "enforce.auth.enable=true",
+        "Zookeeper.sslQuorum=true",
+        "sslQuorum\u{a0}=true",
+        "SERVER_JVMFLAGS=-Dzookeeper.sessionRequireClientSASLAuth=true",
         "secureClientPortAddress=127.0.0.1",
         "ssl.crl=true",
         "ssl.ocsp=true",
@@ -564,6 +569,22 @@ fn unenforceable_restrictions_prevent_startup() {
     let with_bom = [b"\xef\xbb\xbfenforce.auth.enabled=true\n", BASE.as_bytes()].concat();
     let error = read_bytes(&with_bom).0.unwrap_err().to_string();
     assert!(error.starts_with("line 1: enforce.auth.enabled"), "{error}");
+}
+
+#[test]
+fn misplaced_password_is_not_printed() {
+    for lines in [
+        "ssl.keyStore.location=C:\\certs\\\nssl.keyStore.password=hunter2",
+        "audit.enable=true -Dzookeeper.ssl.keyStore.password=hunter2",
+        "ssl.keyStore.password=hunter2\\\nsessionRequireClientSASLAuth=true",
+    ] {
+        let parsed = parse(&format!("{BASE}\n{lines}\nhunter2+abc=="));
+        let text = format!("{} {:?}", parsed.config.unwrap_err(), parsed.warnings);
+        assert!(
+            text.contains("contains another setting") && !text.contains("hunter2"),
+            "{text}"
+        );
+    }
 }
 
 #[test]
@@ -616,6 +637,7 @@ fn unused_security_settings_only_produce_warnings() {
     let readable = tempfile::NamedTempFile::new().unwrap();
     for lines in [
         "superUser=admin",
+        "authProvider.1=org.apache.zookeeper.server.auth.SASLAuthenticationProvider",
         "enforce.auth.schemes=digest\nenforce.auth.enabled=true",
         "quorum.auth.enableSasl=false",
         "sslQuorum=false",

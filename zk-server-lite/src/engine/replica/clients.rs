@@ -112,13 +112,14 @@ impl Clients {
 
     pub(crate) fn record_failed_login(&mut self, conn: ConnId) {
         self.counters.auth_failed += 1;
-        if self.audit.is_some() {
-            audit::log(
-                self.session_of(conn),
-                self.ids(conn),
-                &Operation::named("login"),
-                "failure",
-            );
+        if self.audit.is_some()
+            && let Some(state) = self.conns.get_mut(&conn)
+            && !std::mem::replace(&mut state.has_failed_login, true)
+        {
+            // With `digest` identities, a stranger could blame the failure on any user.
+            let verified = state.ids.iter().filter(|id| id.scheme != "digest");
+            let (ids, login) = (Vec::from_iter(verified.cloned()), Operation::named("login"));
+            audit::log(self.session_of(conn), &ids, &login, "failure");
         }
     }
 

@@ -372,6 +372,8 @@ pub(crate) struct Conn {
     pub(crate) ids: Arc<[Id]>,
     /// Whether authentication is mandatory and the client has no identity that satisfies it.
     pub(crate) needs_auth: bool,
+    /// Whether a failed login has been audited. Further ones are not, so they cannot fill the disk.
+    pub(crate) has_failed_login: bool,
     /// Whether the session moves to this connection only once the client has logged in.
     pub(crate) is_attach_deferred: bool,
     pub(crate) has_connect_response: bool,

@@ -99,6 +99,7 @@ pub(super) struct AuthState {
 struct TlsHandshake {
     started_at: Instant,
     session: Option<TlsSession>,
+    has_hello: bool,
     /// The bytes that have not been passed to the worker yet.
     input: Vec<u8>,
 }
@@ -117,7 +118,7 @@ pub(super) enum AuthProgress {
     /// Continue reading and submitting requests.
     Ready,
     /// Process the data that arrived with the end of the TLS handshake.
-    Established(BytesMut),
+    Established { plaintext: BytesMut, is_eof: bool },
     /// Remove the connection.
     Failed,
 }
@@ -131,10 +132,14 @@ impl AuthState {
         self.tls.is_some()
     }
 
-    /// Returns whether a TLS handshake is old and waiting for the client rather than the worker.
+    /// Returns whether a TLS handshake is waiting for the client rather than the worker, and is
+    /// either old or still lacks a complete `ClientHello`.
     pub(super) fn is_stalled(&self, now: Instant) -> bool {
-        let age = self.tls.as_ref().map(|tls| now - tls.started_at);
-        self.running.is_none() && age.is_some_and(|age| age >= STALLED_HANDSHAKE_AGE)
+        let is_stalled = |tls: &TlsHandshake| {
+            now - tls.started_at >= STALLED_HANDSHAKE_AGE
+                || (!tls.has_hello && tls.input.is_empty())
+        };
+        self.running.is_none() && self.tls.as_ref().is_some_and(is_stalled)
     }
 
     /// Stores bytes of the TLS handshake for the next call to [`advance`](Self::advance).
@@ -142,6 +147,7 @@ impl AuthState {
         let handshake = self.tls.get_or_insert_with(|| TlsHandshake {
             started_at: Instant::now(),
             session: None,
+            has_hello: false,
             input: Vec::new(),
         });
         handshake.input.extend_from_slice(input);
@@ -204,6 +210,7 @@ impl AuthState {
             Step::Tls(Ok(Progress::Continue { session, flight })) => {
                 if let Some(tls) = &mut self.tls {
                     tls.session = Some(session);
+                    tls.has_hello |= !flight.is_empty();
                 }
                 handle.push(flight);
                 handle.flush();
@@ -212,6 +219,7 @@ impl AuthState {
                 session,
                 subject,
                 plaintext,
+                is_eof,
             })) => {
                 self.tls = None;
                 handle.start_tls(session);
@@ -220,12 +228,15 @@ impl AuthState {
                         engine.on_client_certificate(handle.id, subject)
                     })?;
                 }
-                return Ok(AuthProgress::Established(plaintext));
+                return Ok(AuthProgress::Established { plaintext, is_eof });
             }
             Step::Tls(Err(failure)) => {
-                let reason = DisconnectReason::TlsFailed(failure.reason);
+                let reason = match (failure.certificate_problem, failure.reason) {
+                    (Some(kind), reason) => DisconnectReason::CertificateRejected { kind, reason },
+                    (None, reason) => DisconnectReason::TlsFailed(reason),
+                };
                 shared.log_disconnect(handle.peer(), Default::default(), reason);
-                if failure.is_failed_login {
+                if failure.certificate_problem.is_some() {
                     shared.lock()?.engine.on_login_failed(handle.id);
                 }
                 handle.push(failure.alert);

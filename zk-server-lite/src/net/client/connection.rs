@@ -47,8 +47,9 @@ const SHORT_READ_DRAINS_SOCKET: bool = cfg!(any(
 /// The maximum capacity of a receive buffer that is kept for reuse. Larger buffers are freed.
 const MAX_RETAINED_BUFFER_BYTES: usize = 1 << 20;
 
-/// The maximum size of a read that may be part of a TLS handshake.
-const MAX_HANDSHAKE_READ_BYTES: usize = 16 << 10;
+/// The maximum size of a read that may contain TLS. Per byte, key updates and tiny records cost
+/// several times as much as requests, so a full read buffer would be an unfairly long turn.
+const MAX_TLS_READ_BYTES: usize = 16 << 10;
 /// The maximum size of an incomplete frame from a client that has no session yet or must still
 /// authenticate. It allows for the largest SASL token.
 const MAX_UNTRUSTED_FRAME_BYTES: usize = zk_auth::sasl::MAX_TOKEN_BYTES + 1024;
@@ -110,6 +111,8 @@ pub(super) struct Connection {
     pub(super) readable: bool,
     /// Whether the client has shut down its write side. If so, the poller keeps reading until EOF.
     pub(super) read_closed: bool,
+    /// Whether the client has sent `close_notify`, which the next read treats as EOF.
+    has_tls_eof: bool,
     /// Whether the connection is in the poller's ready queue.
     pub(super) queued: bool,
 }
@@ -133,6 +136,7 @@ impl Connection {
             stage: Stage::Handshake,
             readable: false,
             read_closed: false,
+            has_tls_eof: false,
             queued: false,
         }
     }
@@ -179,8 +183,9 @@ impl Connection {
                 AuthProgress::Ready => {}
                 AuthProgress::Busy => return Ok(NextStep::Wait),
                 AuthProgress::Failed => return Ok(NextStep::Remove),
-                AuthProgress::Established(bytes) => {
-                    return self.on_input(shared, buffers, handlers, bytes);
+                AuthProgress::Established { plaintext, is_eof } => {
+                    self.set_tls_eof(is_eof);
+                    return self.on_input(shared, buffers, handlers, plaintext);
                 }
             }
         }
@@ -196,9 +201,13 @@ impl Connection {
         if !self.readable {
             return Ok(NextStep::Wait);
         }
+        if self.has_tls_eof {
+            self.finish_closing();
+            return Ok(NextStep::Remove);
+        }
         let may_be_tls_handshake = self.tls_mode.is_some() || self.is_in_tls_handshake();
-        let max_bytes = match may_be_tls_handshake {
-            true => MAX_HANDSHAKE_READ_BYTES,
+        let max_bytes = match may_be_tls_handshake || self.handle.is_tls() {
+            true => MAX_TLS_READ_BYTES,
             false => buffers.read_buf.len(),
         };
         let bytes_read = match self.handle.read(&mut buffers.read_buf[..max_bytes]) {
@@ -233,6 +242,11 @@ impl Connection {
             return Ok(next);
         }
         self.on_read(shared, buffers, handlers, bytes_read)
+    }
+
+    fn set_tls_eof(&mut self, is_eof: bool) {
+        self.has_tls_eof = is_eof;
+        self.readable |= is_eof;
     }
 
     pub(super) fn is_in_tls_handshake(&self) -> bool {
@@ -298,7 +312,10 @@ impl Connection {
             .handle
             .decode(&buffers.read_buf[..bytes_read], &mut bytes)
         {
-            Ok(()) => self.on_input(shared, buffers, handlers, bytes),
+            Ok(is_eof) => {
+                self.set_tls_eof(is_eof);
+                self.on_input(shared, buffers, handlers, bytes)
+            }
             Err(reason) => self.reject(shared, DisconnectReason::TlsFailed(reason)),
         }
     }

@@ -6,6 +6,7 @@
 //! A connection is just a table entry with no task or timer, so idle sessions use little memory.
 //! For fairness, each connection is read at most once per iteration.
 
+use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -250,14 +251,15 @@ impl Poller<'_> {
 
     /// Closes TLS handshakes until they are within the limit.
     ///
-    /// Stalled handshakes go first, so that they cannot lock clients out. Otherwise the newest go,
-    /// so that in a reconnect storm the work already done is not wasted.
+    /// Stalled handshakes go first, so that they cannot lock clients out. Then those of the busiest
+    /// addresses go, newest first, so that in a reconnect storm the work already done is not wasted.
     fn limit_tls_handshakes(&mut self) -> Result<(), ShuttingDown> {
         let limit = self.shared.config.security.max_tls_handshakes;
         if self.tls_handshakes.len() <= limit {
             return Ok(());
         }
         let (mut stalled, mut active, now) = (Vec::new(), Vec::new(), Instant::now());
+        let mut counts = HashMap::new();
         for (index, id) in std::mem::take(&mut self.tls_handshakes) {
             if let Some(connection) = get_connection(&self.connections, index)
                 && connection.handle.id == id
@@ -268,10 +270,16 @@ impl Poller<'_> {
             {
                 match auth.is_stalled(now) {
                     true => stalled.push((index, id)),
-                    false => active.push((index, id)),
+                    false => {
+                        let count = counts.entry(connection.handle.peer().ip()).or_insert(0);
+                        *count += 1;
+                        active.push((*count, (index, id)));
+                    }
                 }
             }
         }
+        active.sort_by_key(|(rank, _)| *rank);
+        let mut active: Vec<_> = active.into_iter().map(|(_, entry)| entry).collect();
         let excess = (stalled.len() + active.len()).saturating_sub(limit);
         let mut evicted: Vec<_> = stalled.drain(..excess.min(stalled.len())).collect();
         evicted.extend(active.drain(limit.min(active.len())..));

@@ -62,6 +62,15 @@ impl PeerAuth {
         if config.require_sasl && acceptor.is_none() {
             return Err(security.blame("quorum.auth.serverRequireSasl", "no users are configured"));
         }
+        if has_tls || acceptor.is_some() {
+            tracing::info!(
+                connect_with_tls = config.connect_with_tls,
+                accept_tls = ?config.accept_tls,
+                log_in_with_sasl = initiator.is_some(),
+                require_sasl = config.require_sasl,
+                "securing the connections between members"
+            );
+        }
         let worker = (has_tls || acceptor.is_some() || initiator.is_some()).then(spawn_worker);
         let worker = worker.transpose();
         Ok(Self {

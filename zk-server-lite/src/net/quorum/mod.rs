@@ -608,7 +608,7 @@ impl EventLoop {
             .inspect_err(|error| tracing::debug!(%from, %error, "failed to set socket options"))
             .ok()?;
         let has_free_fds = FdLimit::current().has_free_fd(&stream);
-        let (slot, evicted) = self.pending_handshakes.admit(has_free_fds);
+        let (slot, evicted) = self.pending_handshakes.admit(from.ip(), has_free_fds);
         if evicted {
             self.pending_accepts
                 .retain(|_, (_, slot)| !slot.is_evicted());
@@ -616,7 +616,7 @@ impl EventLoop {
                 tracing::warn!(
                     %from,
                     "too many pending handshakes on the election and quorum ports; closing the \
-                     oldest pending connection"
+                     oldest one from the busiest address"
                 );
             }
         }

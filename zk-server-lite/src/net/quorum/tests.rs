@@ -102,7 +102,7 @@ async fn inbound_connection_is_closed_if_peer_sends_snapshot() {
     let mut pending = PendingHandshakes::default();
     let handshake = Handshake {
         timeout: TIMEOUT,
-        slot: pending.admit(true).0,
+        slot: pending.admit([127, 0, 0, 1].into(), true).0,
     };
     let conn = QuorumConn::start(
         CONN_ID,
@@ -134,7 +134,7 @@ async fn inbound_connection_is_closed_if_first_packet_is_too_large() {
     let mut pending = PendingHandshakes::default();
     let handshake = Handshake {
         timeout: TIMEOUT,
-        slot: pending.admit(true).0,
+        slot: pending.admit([127, 0, 0, 1].into(), true).0,
     };
     let conn = QuorumConn::start(
         CONN_ID,

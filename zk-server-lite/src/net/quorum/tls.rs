@@ -25,9 +25,18 @@ impl PeerTls {
     pub(super) fn load(security: &SecurityConfig) -> Result<Self, String> {
         let blame = |error| blame(security, "ssl.quorum.", &error);
         let context = TlsContext::load(&security.quorum.tls).map_err(blame)?;
+        let acceptor = Arc::new(context.server_config().map_err(blame)?).into();
+        let connector = Arc::new(context.client_config().map_err(blame)?).into();
+        // Not an error, because the peers may have a different trust store.
+        if let Err(reason) = context.verify_own_certificate() {
+            tracing::warn!(
+                "peers with the same ssl.quorum.trustStore will reject this member's certificate: \
+                 {reason}"
+            );
+        }
         Ok(Self {
-            acceptor: Arc::new(context.server_config().map_err(blame)?).into(),
-            connector: Arc::new(context.client_config().map_err(blame)?).into(),
+            acceptor,
+            connector,
             context,
             verify_client_address: security.quorum.verify_client_address,
         })
