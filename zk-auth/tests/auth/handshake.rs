@@ -15,7 +15,7 @@ use crate::support::{
 fn valid_certificate_without_its_key_fails_the_handshake() {
     let bad_signature = Err(CertificateError::BadSignature.into());
     for owner in ["localhost.pem", "p256.pem"] {
-        for (signer, expected) in [(owner, &Ok(())), ("stranger.pem", &bad_signature)] {
+        for (signer, expected) in [(owner, &Ok(())), ("foreign.pem", &bad_signature)] {
             let key = CertifiedKey::new(chain(&data(owner)), signing_key(&data(signer)));
             for side in [Side::Client, Side::Server] {
                 for version in VERSIONS {
@@ -40,9 +40,9 @@ fn failed_handshake_is_explained_with_cause_and_remedy_on_both_sides() {
             ["rejected the server certificate", "lists the host name"]),
         ("p256 localhost zk1", ["not valid for \"zk1\", only for [CN=localhost]", "subjectAltName"],
             ["rejected the server certificate", "lists the host name"]),
-        ("p256 stranger localhost", ["no trusted CA", "add its CA to the trust store"],
+        ("p256 foreign localhost", ["no trusted CA", "add its CA to the trust store"],
             ["UnknownCA", "client trusts its CA"]),
-        ("stranger p256 localhost", ["UnknownCA", "server trusts its CA"],
+        ("foreign p256 localhost", ["UnknownCA", "server trusts its CA"],
             ["no trusted CA", "add its CA to the trust store"]),
         ("none p256 localhost", ["none was sent", "set a key store"],
             ["sent no certificate", "give it a key store"]),
@@ -77,7 +77,7 @@ fn disabled_hostname_verification_still_checks_the_chain() {
     client.verify_hostname = false;
     for (server, is_ok) in [
         ("p256.pem", true),
-        ("stranger.pem", false),
+        ("foreign.pem", false),
         ("expired.pem", false),
     ] {
         let ends = Handshake::between(&load(&client), &load(&settings(server)), "zk1");
@@ -93,7 +93,7 @@ fn client_auth_mode_decides_which_clients_are_admitted_and_identified() {
         (ClientAuth::Want, [known, rejected, unknown]),
         (ClientAuth::None, [unknown; 3]),
     ] {
-        let clients = [settings("p256.pem"), settings("stranger.pem"), anonymous()];
+        let clients = [settings("p256.pem"), settings("foreign.pem"), anonymous()];
         for (client, expected) in clients.iter().zip(outcomes) {
             for version in VERSIONS {
                 let mut server = settings("localhost.pem");
@@ -221,7 +221,7 @@ fn cve_2026_24281_certificate_for_localhost_is_not_valid_for_the_loopback_addres
         ("p384.pem", "127.0.0.1", true),
         ("p384.pem", "::1", false),
         ("p384.pem", "", false),
-        ("stranger.pem", "localhost", false),
+        ("foreign.pem", "localhost", false),
     ] {
         let result = tls.verify_client_host(&chain(&data(certificate)), host);
         assert_eq!(result.is_ok(), is_ok, "{certificate} {host}");
@@ -274,11 +274,7 @@ fn changed_key_store_is_used_only_if_it_is_valid_and_reloading_is_enabled() {
 fn own_certificate_is_checked_against_own_trust_store() {
     let verify = |name| load(&settings(name)).verify_own_certificate();
     assert_eq!(verify("p256.pem"), Ok(()));
-    assert!(
-        verify("stranger.pem")
-            .unwrap_err()
-            .contains("no trusted CA")
-    );
+    assert!(verify("foreign.pem").unwrap_err().contains("no trusted CA"));
 }
 
 #[cfg(unix)]
@@ -310,7 +306,7 @@ fn changed_trust_store_applies_to_existing_configurations_on_both_sides() {
         )
     };
     let (client, server) = configs(&own);
-    let peers = [settings("p256.pem"), settings("stranger.pem")];
+    let peers = [settings("p256.pem"), settings("foreign.pem")];
     let peers = peers.each_ref().map(configs);
     for (replacement, expected) in [
         ("ca.pem", [true, false]),

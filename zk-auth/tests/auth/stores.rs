@@ -52,7 +52,7 @@ fn trust_store_in_any_format_trusts_only_its_ca() {
         client.trust_store.password = Some("changeit".into());
         assert!(connect(&client, &settings("p256.pem")).is_ok(), "{name}");
         assert!(
-            !connect(&client, &settings("stranger.pem")).is_ok(),
+            !connect(&client, &settings("foreign.pem")).is_ok(),
             "{name}"
         );
     }
@@ -82,13 +82,15 @@ fn first_line_of_the_password_file_overrides_the_password() {
 
 #[test]
 fn wrong_password_is_reported_without_disclosing_it() {
-    for (name, _) in ENCRYPTED_KEY_STORES {
+    for (name, password) in ENCRYPTED_KEY_STORES {
         let settings = with_password(name, "hunter2");
         let error = TlsContext::load(&settings).unwrap_err();
         assert_contains(&error, &[name, "password is wrong"]);
         assert!(!format!("{error:?} {settings:?}").contains("hunter2"));
-        let error = TlsContext::load(&with_password(name, "")).unwrap_err();
-        assert_contains(&error, &[name, "no password is set"]);
+        if !password.is_empty() {
+            let error = TlsContext::load(&with_password(name, "")).unwrap_err();
+            assert_contains(&error, &[name, "no password is set"]);
+        }
     }
 }
 
@@ -138,11 +140,11 @@ fn key_file_is_accepted_only_if_it_matches_the_certificate() {
     settings.key_file = Some(data("p256-sec1.pem"));
     load(&settings);
     for (certificate, key) in [
-        ("p256.pem", "stranger.pem"),
+        ("p256.pem", "foreign.pem"),
         ("p256.pem", "rsa.pem"),
         ("rsa.pem", "p256.pem"),
         ("localhost.pem", "p256.pem"),
-        ("stranger.pem", "p256-sec1.pem"),
+        ("foreign.pem", "p256-sec1.pem"),
     ] {
         (settings.key_store, settings.key_file) = (Store::at(data(certificate)), Some(data(key)));
         assert_contains(

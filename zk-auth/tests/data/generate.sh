@@ -26,7 +26,7 @@ leaf p384 ca 36500 DNS:localhost,IP:127.0.0.1 ec -pkeyopt ec_paramgen_curve:P-38
 leaf rsa ca 36500 DNS:localhost rsa:2048
 leaf localhost ca 36500 "" "${p256[@]}"
 leaf expired ca -1 DNS:localhost "${p256[@]}"
-leaf stranger other-ca 36500 DNS:localhost "${p256[@]}"
+leaf foreign other-ca 36500 DNS:localhost "${p256[@]}"
 
 pem() { { openssl "${@:3}" -in "$tmp/$1.key"; cat "$tmp/$1.crt"; } >"$1-$2.pem"; }
 pem p256 pbes2 pkcs8 -topk8 -v2 aes256 -iter 2 -passout pass:pässwörd€

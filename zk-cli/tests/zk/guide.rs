@@ -18,13 +18,22 @@ const PRELUDE: &str = "trap '[ ! -f pids ] || { cat zk?.log; kill -9 $(cat pids)
 
 /// Returns the `sh` blocks of the walkthrough as one script that uses reserved ports.
 fn walkthrough() -> String {
-    let (_, section) = GUIDE.split_once("\n## Securing an ensemble\n").unwrap();
-    let (section, _) = section.split_once("\n## ").unwrap();
+    let (_, section) = GUIDE
+        .split_once("\n## Securing an ensemble\n")
+        .expect("the guide has this section");
+    let (section, _) = section
+        .split_once("\n## ")
+        .expect("the guide has this section");
     let blocks = section.split("```sh\n").skip(1);
     let script: String = blocks
-        .map(|block| block.split_once("```").unwrap().0)
+        .map(|block| block.split_once("```").expect("the code block is closed").0)
         .collect();
-    let ports = PORTS.map(|port| (port.to_string(), reserve_loopback_port().unwrap().port()));
+    let ports = PORTS.map(|port| {
+        (
+            port.to_string(),
+            reserve_loopback_port().expect("a port is free").port(),
+        )
+    });
     // Replace whole numbers in one pass, because a reserved port may contain a documented one.
     let pieces = script.split_inclusive(|char: char| !char.is_ascii_digit());
     let pieces = pieces.map(|piece| {

@@ -178,13 +178,10 @@ fn main() -> ExitCode {
     let result = runtime
         .map_err(|error| format!("failed to create the tokio runtime: {error}"))
         .and_then(|runtime| runtime.block_on(serve(&arguments, config)));
-    result.map_or_else(
-        |error| {
-            tracing::error!("{error}");
-            ExitCode::FAILURE
-        },
-        |status| status,
-    )
+    result.unwrap_or_else(|error| {
+        tracing::error!("{error}");
+        ExitCode::FAILURE
+    })
 }
 
 fn check(arguments: &Arguments, config: ServerConfig) -> ExitCode {

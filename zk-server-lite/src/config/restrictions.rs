@@ -110,7 +110,7 @@ fn check_property(property: &Property, all: &[&Property]) -> Result<(), ConfigEr
     }
     if contains_setting(property) {
         return invalid(format!(
-            "the value of {raw_key} contains another setting; put each on a separate line without \
+            "{raw_key}: the value contains another setting; put each on a separate line without \
              a trailing backslash, or in a separate -D argument"
         ));
     }

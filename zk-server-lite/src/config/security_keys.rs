@@ -127,7 +127,7 @@ impl SecurityKeys {
         errors: &mut Vec<ConfigError>,
         warnings: &mut Vec<ConfigWarning>,
     ) {
-        let ip = self.secure_ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+        let ip = self.secure_ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
         let secure_address = self.secure_port.map(|port| SocketAddr::new(ip, port));
         let config = &mut self.config;
         match server.client_address {

@@ -31,7 +31,7 @@ pub(crate) enum DisconnectReason {
     /// The TLS handshake failed or a record was invalid, for this reason.
     TlsFailed(String),
     /// The client sent no certificate or an invalid one. Unlike other TLS failures, each cause has a
-    /// separate rate limit, so that one retrying client cannot hide the problems of others.
+    /// separate rate limit, so that a retrying client cannot hide the problems of others.
     CertificateRejected { kind: &'static str, reason: String },
     /// The client did not read its remaining replies in time while the connection was closing.
     LingerTimeout,

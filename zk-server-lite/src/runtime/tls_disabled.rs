@@ -1,5 +1,6 @@
 //! The replacement for `tls` without the feature, in which configuring TLS is an error.
 
+use std::convert::Infallible;
 use std::io::{self, Write};
 use std::net::IpAddr;
 
@@ -11,8 +12,9 @@ use crate::config::SecurityConfig;
 pub(crate) const COMPILED_OUT: &str =
     "this program was built without TLS; enable the `tls` feature of zk-server-lite";
 
+/// Cannot exist. The private field hides that, or the compiler would flag its users as dead code.
 #[derive(Debug, Clone)]
-pub(crate) enum TlsAcceptor {}
+pub(crate) struct TlsAcceptor(Infallible);
 
 impl TlsAcceptor {
     pub(crate) fn load(security: &SecurityConfig) -> Result<Self, String> {
@@ -24,7 +26,7 @@ impl TlsAcceptor {
     }
 
     pub(crate) fn advance(&self, _: Option<TlsSession>, _: &[u8], _: IpAddr) -> HandshakeStep {
-        match *self {}
+        match self.0 {}
     }
 }
 

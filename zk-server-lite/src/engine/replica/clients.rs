@@ -116,7 +116,7 @@ impl Clients {
             && let Some(state) = self.conns.get_mut(&conn)
             && !std::mem::replace(&mut state.has_failed_login, true)
         {
-            // With `digest` identities, a stranger could blame the failure on any user.
+            // With `digest` identities, any client could blame the failure on any user.
             let verified = state.ids.iter().filter(|id| id.scheme != "digest");
             let (ids, login) = (Vec::from_iter(verified.cloned()), Operation::named("login"));
             audit::log(self.session_of(conn), &ids, &login, "failure");

@@ -146,7 +146,7 @@ pub(super) async fn connect_and_handshake(
     // The peer must prove the configured host name, wherever it claims to have moved.
     let configured_host = ensemble.member(to).map(|peer| &peer.host);
     let host = configured_host
-        .or(announced.as_ref().map(|(host, _)| host))
+        .or_else(|| announced.as_ref().map(|(host, _)| host))
         .cloned();
     let mut stream = match ensemble.member(to) {
         Some(peer) => connect(&peer.host, peer.election_port, timeout).await,
