@@ -42,6 +42,7 @@ pub mod procedures;
 pub mod queue_workload;
 pub mod recipe;
 pub mod recipe_fixture;
+pub mod reconfig;
 pub mod session_fixture;
 pub mod sim;
 pub mod simulated;

@@ -116,7 +116,7 @@ mod sync;
 mod testing;
 
 pub use config::{
-    AccessPolicy, EnsembleConfig, MemberConfig, QuorumSecurity, SecurityConfig, ServerConfig,
+    AccessPolicy, EnsembleConfig, QuorumSecurity, SecurityConfig, ServerConfig,
     SnapshotCompression, TlsMode, Whitelist, zoo_cfg,
 };
 pub use engine::AUDIT_TARGET;
@@ -126,10 +126,13 @@ pub use runtime::shutdown::Failure;
 pub use server::TestCertificates;
 pub use server::{InProcessStream, StartError, StoppedServer, ZkServer, ZkServerBuilder};
 pub use storage::{Corruption, RestoreError, StorageError};
-pub use testing::{Connecting, Network, NetworkStream, ZkEnsemble, ZkEnsembleBuilder};
+pub use testing::{
+    Connecting, MembershipError, Network, NetworkStream, ZkEnsemble, ZkEnsembleBuilder,
+};
 
 pub use zk_auth::Secret;
 #[doc(no_inline)]
 pub use zk_auth::{sasl, tls};
 #[doc(no_inline)]
 pub use zk_proto::{SessionId, Zxid};
+pub use zk_zab::{MemberConfig, Membership, QuorumConfig, ReconfigError};

@@ -6,12 +6,14 @@
 //! earlier writes are there too.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use zk_proto::Zxid;
 
 use crate::epoch::Epoch;
 use crate::history::Txn;
 use crate::origin::EnsembleId;
+use crate::quorum_config::QuorumConfig;
 
 /// The sequence number of a disk write. Later writes have higher numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -46,6 +48,11 @@ pub enum Write {
     MayHaveLostLog(bool),
     /// Store the id of the member's ensemble (O1). A member that has an id never writes another.
     EnsembleId(EnsembleId),
+    /// Atomically store or remove the [pending](crate::Membership::pending) configuration.
+    PendingConfig(Option<Arc<QuorumConfig>>),
+    /// Atomically store the [committed](crate::Membership::committed) configuration. This
+    /// supersedes a stored pending configuration, unless that has a later version.
+    CommittedConfig(Arc<QuorumConfig>),
 }
 
 /// The epochs and last zxid stored on disk.
@@ -67,7 +74,10 @@ impl DiskState {
                 self.last_zxid = *last_zxid;
                 self.current_epoch = self.current_epoch.max(Epoch::of(*last_zxid));
             }
-            Write::MayHaveLostLog(_) | Write::EnsembleId(_) => {}
+            Write::MayHaveLostLog(_)
+            | Write::EnsembleId(_)
+            | Write::PendingConfig(_)
+            | Write::CommittedConfig(_) => {}
         }
         self
     }

@@ -68,20 +68,34 @@ impl ElectionConnections {
     /// is scheduled for `now`.
     #[must_use]
     pub fn new(now: Duration, my_id: ServerId, peers: impl IntoIterator<Item = ServerId>) -> Self {
-        let new_peer = |id| {
-            let peer = Peer {
-                next_attempt: now,
-                backoff: INITIAL_BACKOFF,
-                ..Peer::default()
-            };
-            (id, peer)
-        };
-        let peers = peers.into_iter().filter(|id| *id != my_id);
-        Self {
+        let mut connections = Self {
             my_id,
-            peers: peers.map(new_peer).collect(),
+            peers: BTreeMap::new(),
             unknown: VecDeque::new(),
             actions: VecDeque::new(),
+        };
+        connections.set_peers(now, peers);
+        connections
+    }
+
+    /// Replaces the set of peers to stay connected to, after a membership change.
+    ///
+    /// Existing connections stay open. A removed peer is forgotten once it disconnects.
+    pub fn set_peers(&mut self, now: Duration, peers: impl IntoIterator<Item = ServerId>) {
+        let peers: Vec<_> = peers.into_iter().filter(|id| *id != self.my_id).collect();
+        self.unknown.retain(|id| !peers.contains(id));
+        for id in &peers {
+            // Its address may have changed, so retry at once.
+            let peer = self.peers.entry(*id).or_default();
+            (peer.next_attempt, peer.backoff) = (now, INITIAL_BACKOFF);
+        }
+        for id in self.peers.keys().copied().collect::<Vec<_>>() {
+            if !peers.contains(&id) && !self.unknown.contains(&id) {
+                self.unknown.push_back(id);
+                if self.peers[&id].conn_id.is_none() || self.unknown.len() > MAX_UNKNOWN_SERVERS {
+                    self.forget_if_unknown(id);
+                }
+            }
         }
     }
 

@@ -5,7 +5,10 @@
 use std::collections::{VecDeque, vec_deque};
 
 use bytes::Bytes;
-use zk_proto::Zxid;
+use zk_proto::txn::{self, decode_txn};
+use zk_proto::{OpCode, Zxid};
+
+use crate::quorum_config::{QuorumConfig, decode_config};
 
 /// The maximum number of transactions to keep in memory. The leader uses them to sync learners that
 /// reconnect.
@@ -21,6 +24,22 @@ pub struct Txn {
     pub zxid: Zxid,
     /// The encoded header, record and digest.
     pub bytes: Bytes,
+}
+
+impl Txn {
+    /// Returns whether this is a reconfig, without decoding it.
+    pub(crate) fn is_reconfig(&self) -> bool {
+        // The opcode is the last field of the 32-byte header.
+        self.bytes.get(28..32) == Some(&OpCode::RECONFIG.0.to_be_bytes())
+    }
+
+    /// Returns the configuration that a well-formed reconfig proposes.
+    pub(crate) fn config(&self) -> Option<QuorumConfig> {
+        let (_, txn::Txn::Reconfig(set), _) = decode_txn(&self.bytes).ok()? else {
+            return None;
+        };
+        decode_config(set.data.as_deref()?).filter(|config| config.version() == self.zxid)
+    }
 }
 
 /// Returns whether `next` directly follows `last` or is the first zxid of a later epoch.

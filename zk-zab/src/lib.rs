@@ -3,9 +3,9 @@
 //! The state machines perform no I/O, read no clock and use no randomness. The messages they
 //! exchange are defined in [`zk_proto::quorum`].
 //!
-//! [`Member`] implements the whole protocol for one server: leader election, synchronization and
-//! broadcast. It also forwards client requests to the leader. This example drives a single-member
-//! ensemble:
+//! [`Member`] implements the whole protocol for one server: leader election, synchronization,
+//! broadcast and reconfiguration. It also forwards client requests to the leader. This example
+//! drives a single-member ensemble:
 //!
 //! ```
 //! use std::time::Duration;
@@ -20,8 +20,7 @@
 //! let timeouts = Timeouts::new(Duration::from_secs(2), 10, 5);
 //! let quorum = QuorumConfig::majority([ServerId(1)]);
 //! let recovered = RecoveredState::default();
-//! let mut member =
-//!     Member::start(now, ServerId(1), quorum, "version=0".into(), timeouts, recovered);
+//! let mut member = Member::start(now, ServerId(1), quorum.into(), timeouts, recovered);
 //!
 //! let mut tree = Vec::new();
 //! while let Some(output) = member.poll_output() {
@@ -71,7 +70,7 @@
 //!
 //! let ids = [1, 2, 3].map(ServerId);
 //! let quorum = QuorumConfig::majority(ids);
-//! let mut members = ids.map(|id| Election::new(id, quorum.clone(), "version=0".into()));
+//! let mut members = ids.map(|id| Election::new(id, quorum.clone().into()));
 //! let now = Duration::ZERO;
 //! for member in &mut members {
 //!     member.look_for_leader(now, Candidate::default());
@@ -104,6 +103,8 @@ mod election_connections;
 mod epoch;
 mod history;
 mod member;
+mod member_config;
+mod membership;
 mod origin;
 mod quorum_config;
 
@@ -116,5 +117,7 @@ pub use member::{
     Counters, EndReason, LearnerStats, Member, Output, QuorumConnId, RecoveredState, Role,
     SyncStage, Timeouts,
 };
+pub use member_config::MemberConfig;
+pub use membership::{Membership, ReconfigError};
 pub use origin::{EnsembleId, Origin};
-pub use quorum_config::{InvalidGroups, QuorumConfig};
+pub use quorum_config::{InvalidConfig, QuorumConfig};

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use zk_proto::Zxid;
 
 use crate::epoch::Epoch;
+use crate::quorum_config::QuorumConfig;
 
 /// The remedy that is logged when two members hold unrelated histories.
 pub(crate) const FOREIGN_HISTORY_REMEDY: &str = "no data was changed. Stop the member that has the \
@@ -133,6 +134,25 @@ impl Extension {
             text.push_str(" lost");
         }
         text.into()
+    }
+
+    /// Like `encode`, with the configurations that a leader announces during a sync (R6).
+    pub(crate) fn encode_with_configs(
+        self,
+        committed: &QuorumConfig,
+        pending: Option<&QuorumConfig>,
+    ) -> Bytes {
+        let pending = pending.map(|config| format!(" pending={config}"));
+        let configs = format!(" committed={committed}{}", pending.unwrap_or_default());
+        [&self.encode(), configs.as_bytes()].concat().into()
+    }
+
+    /// Returns the committed and pending configuration texts from `encode_with_configs`.
+    pub(crate) fn decode_configs(bytes: &[u8]) -> [Option<&[u8]>; 2] {
+        ["committed=", "pending="].map(|key| {
+            let mut fields = bytes.split(|byte| *byte == b' ');
+            fields.find_map(|field| field.strip_prefix(key.as_bytes()))
+        })
     }
 
     /// Returns `None` if the sender does not run `zk-zab`. Any version number is accepted.

@@ -1,21 +1,39 @@
-//! Voter sets and quorum rules.
+//! Versioned configurations and their quorum rules.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
+use std::str::FromStr;
 
 use zk_proto::quorum::ServerId;
+use zk_proto::{Zxid, properties};
+
+use crate::member_config::MemberConfig;
 
 /// The number of servers outside the configuration that may be connected to each port (D1).
 pub(crate) const MAX_UNKNOWN_SERVERS: usize = 8;
 
-/// The quorum configuration of an ensemble. It lists the voters and defines which sets of voters
-/// form a quorum.
+/// One version of an ensemble's configuration: its members, and which sets of them form a quorum.
+///
+/// It parses from and displays as the text of `/zookeeper/config`.
+///
+/// ```
+/// use zk_zab::QuorumConfig;
+///
+/// let config: QuorumConfig = "server.1=a:2888:3888\nserver.2=b:2888:3888\nversion=1a".parse()?;
+/// assert_eq!(config.version().0, 0x1a);
+/// assert!(!config.is_quorum(|id| id.0 == 1));
+/// # Ok::<(), zk_zab::InvalidConfig>(())
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QuorumConfig {
+    version: Zxid,
+    /// Sorted by id.
+    members: Vec<MemberConfig>,
+    groups: BTreeMap<i64, Vec<i64>>,
+    weights: BTreeMap<i64, u64>,
     /// Each voter's group and weight. In a simple majority configuration, all voters belong to the
     /// same group.
     voters: BTreeMap<ServerId, Voter>,
-    has_strict_bootstrap: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,87 +42,114 @@ struct Voter {
     weight: u64,
 }
 
-/// The error returned when a voter does not belong to exactly one group, or when a group contains a
-/// non-voter.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct InvalidGroups(pub ServerId);
-
-impl fmt::Display for InvalidGroups {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "server.{} must be a participant and belong to exactly one group",
-            self.0
-        )
-    }
+/// The reason why a [`QuorumConfig`] is invalid.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum InvalidConfig {
+    /// The line with this number, counting from 1, has an unknown key or a malformed value.
+    #[error("line {0} is not a valid server.N, group.N, weight.N or version line")]
+    Malformed(usize),
+    /// This server is a voter outside all groups, is in several groups, or is a non-voter in one.
+    #[error("server.{0} must be a participant and belong to exactly one group")]
+    Groups(ServerId),
+    /// There is no participant with a nonzero weight.
+    #[error("no member is a participant with a nonzero weight, so no leader can be elected")]
+    NoCandidate,
 }
 
-impl std::error::Error for InvalidGroups {}
-
 impl QuorumConfig {
-    /// Creates a configuration in which more than half of the voters form a quorum (E14).
+    /// Creates a configuration with version 0.
+    ///
+    /// Without `groups`, more than half of the voters form a quorum (E14), and `weights` is
+    /// ignored. Otherwise a quorum needs a weighted majority in more than half of the groups (E15).
+    /// Groups with a total weight of 0 are ignored. Weights default to 1. A voter with weight 0
+    /// never becomes leader. Of several members with the same id, the last one is kept.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the groups do not partition the voters, or if no member can lead.
+    pub fn new(
+        members: impl IntoIterator<Item = MemberConfig>,
+        groups: BTreeMap<i64, Vec<i64>>,
+        weights: &BTreeMap<i64, u64>,
+    ) -> Result<Self, InvalidConfig> {
+        let mut config = Self::from_members(members);
+        if !groups.is_empty() {
+            let mut ungrouped = std::mem::take(&mut config.voters);
+            for (&group, ids) in &groups {
+                for &id in ids {
+                    let (sid, weight) = (ServerId(id), weights.get(&id).copied().unwrap_or(1));
+                    ungrouped.remove(&sid).ok_or(InvalidConfig::Groups(sid))?;
+                    config.voters.insert(sid, Voter { group, weight });
+                    config.weights.insert(id, weight);
+                }
+            }
+            if let Some((id, _)) = ungrouped.pop_first() {
+                return Err(InvalidConfig::Groups(id));
+            }
+            config.groups = groups;
+            config
+                .groups
+                .values_mut()
+                .for_each(|ids| ids.sort_unstable());
+        }
+        if !config.voters().any(|id| config.can_lead(id)) {
+            return Err(InvalidConfig::NoCandidate);
+        }
+        Ok(config)
+    }
+
+    /// Creates a simple majority configuration whose voters have no ports, for transports that
+    /// address peers by id.
     pub fn majority(voters: impl IntoIterator<Item = ServerId>) -> Self {
+        Self::from_members(voters.into_iter().map(MemberConfig::without_ports))
+    }
+
+    fn from_members(members: impl IntoIterator<Item = MemberConfig>) -> Self {
+        let members: BTreeMap<_, _> = members.into_iter().map(|it| (it.id, it)).collect();
         let voter = Voter {
             group: 0,
             weight: 1,
         };
-        let voters = voters.into_iter().map(|id| (id, voter));
+        let voters = members.values().filter(|member| !member.is_observer);
         Self {
-            voters: voters.collect(),
-            has_strict_bootstrap: false,
+            version: Zxid(0),
+            voters: voters.map(|member| (member.id, voter)).collect(),
+            members: members.into_values().collect(),
+            groups: BTreeMap::new(),
+            weights: BTreeMap::new(),
         }
     }
 
-    /// Creates a hierarchical quorum configuration (E15).
-    ///
-    /// A set of voters forms a quorum if it has a weighted majority in more than half of the
-    /// groups. Groups with a total weight of 0 are ignored. Weights default to 1. A voter with
-    /// weight 0 does not count toward a quorum and never becomes leader.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if a voter does not belong to exactly one group, or if a group contains a
-    /// non-voter.
-    pub fn hierarchical(
-        voters: impl IntoIterator<Item = ServerId>,
-        groups: &BTreeMap<i64, Vec<ServerId>>,
-        weights: &BTreeMap<ServerId, u64>,
-    ) -> Result<Self, InvalidGroups> {
-        let mut grouped = BTreeMap::new();
-        for (group, members) in groups {
-            for id in members {
-                let voter = Voter {
-                    group: *group,
-                    weight: weights.get(id).copied().unwrap_or(1),
-                };
-                if grouped.insert(*id, voter).is_some() {
-                    return Err(InvalidGroups(*id));
-                }
-            }
-        }
-        let voters: BTreeSet<_> = voters.into_iter().collect();
-        let is_mismatched = |id: &&ServerId| voters.contains(id) != grouped.contains_key(id);
-        match voters.iter().chain(grouped.keys()).find(is_mismatched) {
-            Some(id) => Err(InvalidGroups(*id)),
-            None => Ok(Self {
-                voters: grouped,
-                has_strict_bootstrap: false,
-            }),
-        }
-    }
-
-    /// Enables or disables strict bootstrap, which is disabled by default (L4).
-    ///
-    /// If it is enabled, a member that may have lost its log votes only if every other voter is
-    /// present and either has no transactions or may have lost its log too.
+    /// Sets the version.
     #[must_use]
-    pub fn with_strict_bootstrap(mut self, is_enabled: bool) -> Self {
-        self.has_strict_bootstrap = is_enabled;
+    pub fn with_version(mut self, version: Zxid) -> Self {
+        self.version = version;
         self
     }
 
-    pub(crate) fn has_strict_bootstrap(&self) -> bool {
-        self.has_strict_bootstrap
+    /// Returns the zxid that created this configuration, or 0 if an operator wrote it.
+    #[must_use]
+    pub fn version(&self) -> Zxid {
+        self.version
+    }
+
+    /// Returns the voters and observers, ordered by id.
+    #[must_use]
+    pub fn members(&self) -> &[MemberConfig] {
+        &self.members
+    }
+
+    /// Returns the member with this id.
+    #[must_use]
+    pub fn member(&self, id: ServerId) -> Option<&MemberConfig> {
+        self.members.iter().find(|member| member.id == id)
+    }
+
+    /// Returns whether the configuration has `group.N` lines.
+    #[must_use]
+    pub fn is_hierarchical(&self) -> bool {
+        !self.groups.is_empty()
     }
 
     /// Returns the ids of all voters.
@@ -135,8 +180,8 @@ impl QuorumConfig {
             last = Some(group);
             let (mut set_weight, mut total_weight) = (0, 0);
             for (id, voter) in self.voters.iter().filter(|(_, v)| v.group == group) {
-                total_weight += voter.weight;
-                set_weight += u64::from(is_in_set(*id)) * voter.weight;
+                total_weight += u128::from(voter.weight);
+                set_weight += u128::from(u64::from(is_in_set(*id)) * voter.weight);
             }
             weighted_groups += usize::from(total_weight > 0);
             majority_groups += usize::from(set_weight > total_weight / 2);
@@ -152,18 +197,72 @@ impl QuorumConfig {
     }
 }
 
-/// Returns the id in each `server.N` line of a configuration text, and whether it is a voter.
-pub(crate) fn listed_servers(text: &[u8]) -> impl Iterator<Item = (ServerId, bool)> {
-    let lines = std::str::from_utf8(text).unwrap_or_default().lines();
-    lines.filter_map(|line| {
-        let (id, addresses) = line.strip_prefix("server.")?.split_once('=')?;
-        let is_observer = addresses.split(';').next()?.ends_with(":observer");
-        Some((ServerId(id.parse().ok()?), !is_observer))
-    })
+impl FromStr for QuorumConfig {
+    type Err = InvalidConfig;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (mut members, mut version) = (Vec::new(), 0);
+        let (mut groups, mut weights) = (BTreeMap::new(), BTreeMap::new());
+        let lines = properties::parse(text).map_err(|it| InvalidConfig::Malformed(it.line))?;
+        for line in lines {
+            let value = line.value.trim();
+            let mut parse = || {
+                if line.key == "version" {
+                    version = i64::from_str_radix(value, 16).ok().filter(|it| *it >= 0)?;
+                    return Some(());
+                }
+                let (kind, id) = line.key.split_once('.')?;
+                let id = id.parse().ok()?;
+                match kind {
+                    "server" => members.push(MemberConfig::parse(id, value)?),
+                    "group" => {
+                        let ids = value.split(':').map(|id| id.trim().parse().ok());
+                        groups.insert(id, ids.collect::<Option<_>>()?);
+                    }
+                    "weight" => drop(weights.insert(id, value.parse().ok()?)),
+                    _ => return None,
+                }
+                Some(())
+            };
+            parse().ok_or(InvalidConfig::Malformed(line.line))?;
+        }
+        Ok(Self::new(members, groups, &weights)?.with_version(Zxid(version)))
+    }
+}
+
+impl fmt::Display for QuorumConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for member in &self.members {
+            writeln!(f, "server.{}={member}", member.id)?;
+        }
+        for (group, ids) in &self.groups {
+            let ids: Vec<_> = ids.iter().map(i64::to_string).collect();
+            writeln!(f, "group.{group}={}", ids.join(":"))?;
+        }
+        for (id, weight) in &self.weights {
+            writeln!(f, "weight.{id}={weight}")?;
+        }
+        write!(f, "version={:x}", self.version.0)
+    }
+}
+
+/// Parses a configuration from a packet.
+pub(crate) fn decode_config(text: &[u8]) -> Option<QuorumConfig> {
+    std::str::from_utf8(text).ok()?.parse().ok()
+}
+
+/// Returns the version in a configuration text without parsing the rest, or 0 if it has none.
+pub(crate) fn peek_version(text: &[u8]) -> Zxid {
+    let mut lines = std::str::from_utf8(text).unwrap_or_default().lines();
+    let version = lines.find_map(|line| line.strip_prefix("version="));
+    let version = version.and_then(|hex| i64::from_str_radix(hex.trim(), 16).ok());
+    Zxid(version.unwrap_or(0))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
 
     fn ids(ids: &[i64]) -> BTreeSet<ServerId> {
@@ -186,13 +285,12 @@ mod tests {
 
     #[test]
     fn e15_hierarchical_quorum_requires_weighted_majority_in_majority_of_groups() {
-        let groups = [(1, vec![1, 2, 3]), (2, vec![4, 5, 6]), (3, vec![7])];
-        let groups =
-            groups.map(|(group, members)| (group, members.into_iter().map(ServerId).collect()));
-        let weights = [(3, 0), (4, 3), (7, 0)].map(|(id, weight)| (ServerId(id), weight));
-        let (groups, weights) = (groups.into(), weights.into());
-        let all = ids(&[1, 2, 3, 4, 5, 6, 7]);
-        let quorum = QuorumConfig::hierarchical(all.clone(), &groups, &weights).unwrap();
+        let parse = |servers: i64, rest: &str| {
+            let lines = (1..=servers).map(|id| format!("server.{id}=zk{id}:1:2\n"));
+            (lines.collect::<String>() + rest).parse::<QuorumConfig>()
+        };
+        let groups = "group.1=1:2:3\ngroup.2=4:5:6\ngroup.3=7\nweight.3=0\nweight.4=3\nweight.7=0";
+        let quorum = parse(7, groups).unwrap();
         // The third group has weight 0, so a quorum needs a majority in each of the other two
         // groups.
         assert!(quorum.is_quorum(|id| [1, 2, 4].contains(&id.0)));
@@ -206,11 +304,14 @@ mod tests {
         );
         assert!(quorum.can_lead(ServerId(4)) && !quorum.can_lead(ServerId(3)));
         assert!(!quorum.can_lead(ServerId(8)));
-        for mismatched in [&[1, 2, 3, 4, 5, 6][..], &[1, 2, 3, 4, 5, 6, 7, 8]] {
-            assert!(QuorumConfig::hierarchical(ids(mismatched), &groups, &weights).is_err());
-        }
-        let twice = [(1, vec![ServerId(1)]), (2, vec![ServerId(1)])].into();
-        let result = QuorumConfig::hierarchical(ids(&[1]), &twice, &weights);
-        assert_eq!(result, Err(InvalidGroups(ServerId(1))));
+        assert_eq!(quorum.to_string().parse(), Ok(quorum));
+        let invalid = |id| Err(InvalidConfig::Groups(ServerId(id)));
+        assert_eq!(parse(6, groups), invalid(7));
+        assert_eq!(parse(8, groups), invalid(8));
+        assert_eq!(parse(1, "group.1=1\ngroup.2=1"), invalid(1));
+        assert_eq!(
+            parse(1, "group.1=1\nweight.1=0"),
+            Err(InvalidConfig::NoCandidate)
+        );
     }
 }

@@ -81,6 +81,17 @@ impl Cluster {
         self.peer_addrs[member]
     }
 
+    /// Returns the `server.N` line of `member` for a reconfiguration.
+    #[must_use]
+    pub fn server_line(&self, member: usize, role: &str) -> String {
+        let ([quorum, election], clients) = (self.peer_addrs[member], self.members[member].addr());
+        format!(
+            "server.{}={quorum}:{}:{role};{clients}",
+            member + 1,
+            election.port()
+        )
+    }
+
     /// Routes all connections between members through proxies. Running members must be restarted to
     /// pick up the change.
     ///

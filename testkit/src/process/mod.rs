@@ -96,7 +96,7 @@ impl Program {
 #[derive(Debug)]
 pub struct Server {
     /// The settings to write to `zoo.cfg` before each start. They are written after the `dataDir`
-    /// and client port settings.
+    /// and client port settings, unless a reconfiguration has rewritten the file.
     pub options: Options,
     directory: PathBuf,
     addr: SocketAddr,
@@ -150,7 +150,17 @@ impl Server {
     /// # Errors
     /// If the file cannot be written.
     pub fn write_config(&self) -> Result<PathBuf, String> {
-        write_config(&self.directory, self.addr, self.options.iter())
+        match self.reconfigured_file() {
+            Some(path) => Ok(path),
+            None => write_config(&self.directory, self.addr, self.options.iter()),
+        }
+    }
+
+    /// Returns the path of `zoo.cfg` if the server has rewritten it, in which case it must be kept.
+    fn reconfigured_file(&self) -> Option<PathBuf> {
+        let path = self.directory.join("zoo.cfg");
+        let text = fs::read_to_string(&path).ok()?;
+        text.contains("zoo.cfg.dynamic.").then_some(path)
     }
 
     /// Writes `zoo.cfg` and returns a command that runs `program` with that configuration.
@@ -169,7 +179,10 @@ impl Server {
             Program::Apache { java, options } => {
                 let logs = self.data_dir().join("version-2");
                 remove_empty_logs(&logs).map_err(error_context("remove empty logs from", &logs))?;
-                let config = write_apache_config(&self.directory, self.addr, &self.options)?;
+                let config = match self.reconfigured_file() {
+                    Some(path) => path,
+                    None => write_apache_config(&self.directory, self.addr, &self.options)?,
+                };
                 let mut command = Command::new(java);
                 command
                     .args(options)

@@ -44,8 +44,9 @@ struct Args {
     ///
     /// Repeats each test case many times and injects a failure at a different point each time. The
     /// member either crashes after a disk operation, or loses its connection or its leader after a
-    /// message. The cases cover ensemble startup, epoch changes and every way of syncing a learner.
-    /// If TEXT is given, only the cases whose name contains TEXT are run.
+    /// message. The cases cover ensemble startup, epoch changes, reconfigurations and every way of
+    /// syncing a learner. If TEXT is given,
+    /// only the cases whose name contains TEXT are run.
     #[arg(long, value_name = "TEXT", num_args = 0..=1, default_missing_value = "", conflicts_with_all = ["seeds", "minutes"])]
     crash_points: Option<String>,
     /// Inject one class of fault into a healthy ensemble, and check that it stays available
@@ -113,8 +114,12 @@ fn main() -> ExitCode {
                         write_transcript(file, &run_traced(first_seed, None));
                     }
                     println!(
-                        "{} runs: {} replies, {} faults, {} leader changes",
-                        summary.runs, summary.replies, summary.faults, summary.leader_changes
+                        "{} runs: {} replies, {} faults, {} leader changes, {} configurations",
+                        summary.runs,
+                        summary.replies,
+                        summary.faults,
+                        summary.leader_changes,
+                        summary.configs
                     );
                     ExitCode::SUCCESS
                 }

@@ -38,11 +38,19 @@ pub enum Bug {
     /// A leader's in-memory committed log has a gap. The transactions that the member received
     /// while it was syncing as a learner are missing (ZOOKEEPER-4925).
     CommittedLogGap,
+    /// A reconfig commits with a quorum of only the old configuration.
+    CommitWithOldQuorum,
+    /// A reconfig commits with a quorum of only the new configuration.
+    CommitWithNewQuorum,
+    /// A member forgets its pending configuration when it restarts.
+    PendingConfigForgotten,
+    /// Notifications carry the pending configuration, which their recipients take as committed.
+    PendingConfigGossiped,
 }
 
 impl Bug {
     /// All bugs, each paired with its name for `sim --bug`.
-    pub const ALL: [(&str, Self); 12] = [
+    pub const ALL: [(&str, Self); 16] = [
         ("epoch-before-history", Self::EpochBeforeHistory),
         ("epoch-after-history", Self::EpochAfterHistory),
         ("ack-before-fsync", Self::AckBeforeFsync),
@@ -55,5 +63,21 @@ impl Bug {
         ("write-error-ignored", Self::WriteErrorIgnored),
         ("commit-skipped", Self::CommitSkipped),
         ("committed-log-gap", Self::CommittedLogGap),
+        ("commit-with-old-quorum", Self::CommitWithOldQuorum),
+        ("commit-with-new-quorum", Self::CommitWithNewQuorum),
+        ("pending-config-forgotten", Self::PendingConfigForgotten),
+        ("pending-config-gossiped", Self::PendingConfigGossiped),
     ];
+
+    /// Returns whether only a reconfiguration can trigger this bug.
+    #[must_use]
+    pub fn needs_reconfig(self) -> bool {
+        matches!(
+            self,
+            Self::CommitWithOldQuorum
+                | Self::CommitWithNewQuorum
+                | Self::PendingConfigForgotten
+                | Self::PendingConfigGossiped
+        )
+    }
 }

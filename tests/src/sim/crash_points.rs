@@ -1,10 +1,12 @@
-//! Exhaustive crash-point testing of startup, epoch changes and learner synchronization.
+//! Exhaustive crash-point testing of startup, epoch changes, learner syncs and reconfigurations.
 //!
 //! Each case covers a cold start, an epoch change, or a DIFF, TRUNC or SNAP sync. The case runs
 //! repeatedly, and each run crashes a member one disk operation later than the previous run. The
 //! member restarts from the data that survived, and another member is stopped so that the quorum
 //! immediately depends on the restarted one. Further runs drop the member's connection, or crash
 //! its leader, after each message in turn.
+//!
+//! A reconfiguration case does the same to a running member, while the change is in progress.
 //!
 //! Faults are enumerated rather than random: the seed is fixed, and every step is tried with every
 //! crash mode.
@@ -13,10 +15,13 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use zk_server_lite::storage::memory::CrashMode;
+use zk_zab::Role;
 
 use super::Interruption;
 use super::bugs::Bug;
+use super::rollout::wait_all_serving;
 use super::scenario::{Scenario, catch_panic};
+use super::world::{Layout, server_line};
 
 /// The ensemble size. All members are voters.
 const MEMBERS: usize = 3;
@@ -44,7 +49,21 @@ const FAILURES: [Failure; 6] = [
 const ELECTION_TIME: Duration = Duration::from_millis(1500);
 
 /// Prepares the ensemble for a case and returns the member under test, which is left stopped.
-type Setup = fn(&mut Scenario) -> Result<usize, String>;
+type Prepare = fn(&mut Scenario) -> Result<usize, String>;
+
+#[derive(Debug, Clone, Copy)]
+enum Setup {
+    Start(Prepare),
+    /// A change to an ensemble that member 2 leads, where members 3 to 5 are joiners.
+    Reconfig {
+        /// The member under test.
+        member: usize,
+        joining: &'static [(usize, &'static str)],
+        leaving: &'static [usize],
+    },
+}
+
+const NEW_VOTERS: &[(usize, &str)] = &[(3, "participant"), (4, "participant"), (5, "participant")];
 
 /// A crash-point test case. Each case covers a state transition that takes several disk operations
 /// to persist.
@@ -59,56 +78,110 @@ pub struct CrashCase {
 }
 
 /// Every crash-point case.
-pub const CRASH_CASES: [CrashCase; 10] = [
+pub const CRASH_CASES: [CrashCase; 16] = [
     CrashCase {
         name: "a follower joins a new ensemble",
-        setup: |scenario| lose_disk(scenario, 0),
+        setup: Setup::Start(|scenario| lose_disk(scenario, 0)),
         expected_trace: "member 0 follows 2 in epoch 1",
     },
     CrashCase {
         name: "a leader starts a new ensemble",
-        setup: |scenario| lose_disk(scenario, 2),
+        setup: Setup::Start(|scenario| lose_disk(scenario, 2)),
         expected_trace: "member 2 leads epoch 1",
     },
     CrashCase {
         name: "a follower enters the next epoch",
-        setup: |scenario| lose_leader(scenario, 0),
+        setup: Setup::Start(|scenario| lose_leader(scenario, 0)),
         expected_trace: "member 0 follows 1 in epoch 2",
     },
     CrashCase {
         name: "a leader establishes the next epoch",
-        setup: |scenario| lose_leader(scenario, 1),
+        setup: Setup::Start(|scenario| lose_leader(scenario, 1)),
         expected_trace: "member 1 leads epoch 2",
     },
     CrashCase {
         name: "a learner syncs by DIFF within one epoch",
-        setup: |scenario| fall_behind(scenario, false),
+        setup: Setup::Start(|scenario| fall_behind(scenario, false)),
         expected_trace: "-> 0  DIFF",
     },
     CrashCase {
         name: "a learner syncs by DIFF across several epochs",
-        setup: |scenario| fall_behind(scenario, true),
+        setup: Setup::Start(|scenario| fall_behind(scenario, true)),
         expected_trace: "-> 0  DIFF",
     },
     CrashCase {
         name: "a learner syncs by TRUNC",
-        setup: |scenario| leave_uncommitted_tail(scenario, false, false),
+        setup: Setup::Start(|scenario| leave_uncommitted_tail(scenario, false, false)),
         expected_trace: "-> 2  TRUNC",
     },
     CrashCase {
         name: "a learner with uncommitted transactions from an earlier epoch syncs by SNAP",
-        setup: |scenario| leave_uncommitted_tail(scenario, false, true),
+        setup: Setup::Start(|scenario| leave_uncommitted_tail(scenario, false, true)),
         expected_trace: "-> 2  SNAP",
     },
     CrashCase {
         name: "a learner with uncommitted transactions in its snapshot syncs by SNAP",
-        setup: |scenario| leave_uncommitted_tail(scenario, true, false),
+        setup: Setup::Start(|scenario| leave_uncommitted_tail(scenario, true, false)),
         expected_trace: "-> 2  SNAP",
     },
     CrashCase {
         name: "a learner with a wiped disk syncs by SNAP",
-        setup: lose_disk_after_snap_sync,
+        setup: Setup::Start(lose_disk_after_snap_sync),
         expected_trace: "-> 0  SNAP",
+    },
+    CrashCase {
+        name: "a leader adds voters by reconfig",
+        setup: Setup::Reconfig {
+            member: 2,
+            joining: NEW_VOTERS,
+            leaving: &[],
+        },
+        expected_trace: "with voters [0, 1, 2, 3, 4, 5]",
+    },
+    CrashCase {
+        name: "a follower is removed by reconfig",
+        setup: Setup::Reconfig {
+            member: 0,
+            joining: &[],
+            leaving: &[0],
+        },
+        expected_trace: "with voters [1, 2]",
+    },
+    CrashCase {
+        name: "a follower becomes an observer by reconfig",
+        setup: Setup::Reconfig {
+            member: 1,
+            joining: &[(1, "observer"), (3, "participant")],
+            leaving: &[],
+        },
+        expected_trace: "with voters [0, 2, 3]",
+    },
+    CrashCase {
+        name: "a leader hands over to all-new voters by reconfig",
+        setup: Setup::Reconfig {
+            member: 2,
+            joining: NEW_VOTERS,
+            leaving: &[0, 1, 2],
+        },
+        expected_trace: "leads epoch 2",
+    },
+    CrashCase {
+        name: "a follower is replaced with all voters by reconfig",
+        setup: Setup::Reconfig {
+            member: 1,
+            joining: NEW_VOTERS,
+            leaving: &[0, 1, 2],
+        },
+        expected_trace: "leads epoch 2",
+    },
+    CrashCase {
+        name: "a joiner becomes the only voter by reconfig",
+        setup: Setup::Reconfig {
+            member: 5,
+            joining: &[(5, "participant")],
+            leaving: &[0, 1, 2],
+        },
+        expected_trace: "member 5 leads epoch 2",
     },
 ];
 
@@ -125,10 +198,27 @@ pub fn run_all_crash_points(case: &CrashCase, seed: u64, bug: Option<Bug>) -> Re
     let mut steps = 0;
     for failure in FAILURES {
         for step in 0.. {
-            let mut scenario = Scenario::new(&mut Rng::with_seed(seed), MEMBERS, 0);
+            let layout = Layout {
+                voters: MEMBERS,
+                observers: 0,
+            };
+            let reconfigures = matches!(case.setup, Setup::Reconfig { .. });
+            let mut scenario =
+                Scenario::with_layout(&mut Rng::with_seed(seed), layout, reconfigures);
             scenario.world.bug = bug;
             scenario.world.recorder.enable_trace();
-            let result = catch_panic(|| run_crash_point(&mut scenario, case.setup, step, failure));
+            let result = catch_panic(|| match case.setup {
+                Setup::Start(prepare) => run_crash_point(&mut scenario, prepare, step, failure),
+                Setup::Reconfig {
+                    member,
+                    joining,
+                    leaving,
+                } => {
+                    let joining = joining.iter().map(|(it, role)| server_line(*it, role, 0));
+                    let joining: Vec<_> = joining.collect();
+                    interrupt_reconfig(&mut scenario, member, (&joining, leaving), step, failure)
+                }
+            });
             if result == Ok(true) {
                 steps += 1;
                 continue;
@@ -154,11 +244,11 @@ pub fn run_all_crash_points(case: &CrashCase, seed: u64, bug: Option<Bug>) -> Re
 /// serving before the failure occurred.
 fn run_crash_point(
     scenario: &mut Scenario,
-    setup: Setup,
+    prepare: Prepare,
     step: u32,
     failure: Failure,
 ) -> Result<bool, String> {
-    let member = setup(scenario)?;
+    let member = prepare(scenario)?;
     match failure {
         Failure::Disk(crash) => scenario
             .world
@@ -215,6 +305,75 @@ fn run_crash_point(
     }
     scenario.start_all_except(Some(victim));
     scenario.run_for(ELECTION_TIME)?;
+    scenario.finish()?;
+    Ok(true)
+}
+
+/// Runs a reconfiguration, injecting `failure` at `step`. Returns `false` if it completed first.
+///
+/// Connection and leader failures are counted in simulation events, which include every message.
+fn interrupt_reconfig(
+    scenario: &mut Scenario,
+    member: usize,
+    (joining, leaving): (&[String], &[usize]),
+    step: u32,
+    failure: Failure,
+) -> Result<bool, String> {
+    scenario.start_joiners(MEMBERS)?;
+    wait_all_serving(scenario)?;
+    // Keep the number of steps small.
+    scenario.set_clients_busy(false);
+    scenario.run_for(Duration::from_millis(100))?;
+    let leader = scenario.world.leader().ok_or("no leader was elected")?;
+    if let Failure::Disk(crash) = failure {
+        scenario
+            .world
+            .crash_after_disk_steps(member, step.into(), crash);
+    }
+    if !scenario.reconfigure(joining, leaving) {
+        return Err("the leader rejected the reconfiguration".to_owned());
+    }
+    let world = &mut scenario.world;
+    let (initial, deadline) = (
+        world.recorder.logs.config_count(),
+        world.now() + ELECTION_TIME,
+    );
+    for event in 0.. {
+        let is_idle = |it| {
+            world.is_disk_idle(it)
+                && world.role(it) != Some(Role::Looking)
+                && world.membership(it).is_some_and(|it| it.pending.is_none())
+        };
+        match failure {
+            Failure::Disk(_) if world.engine(member).is_none() => break,
+            _ if world.recorder.logs.config_count() > initial
+                && (0..world.members()).all(is_idle) =>
+            {
+                return Ok(false);
+            }
+            _ if world.now() > deadline => {
+                return Err("the reconfiguration did not finish".to_owned());
+            }
+            Failure::Connection if event == step => {
+                world.close_quorum_conns(member);
+                break;
+            }
+            Failure::Leader if event == step => {
+                world.crash(leader, CrashMode::LoseAll);
+                break;
+            }
+            _ => assert!(world.step(), "members always have a timer"),
+        }
+    }
+    // Restart from what is on disk, with the old voters and the joiners apart. At most one side may
+    // commit.
+    if matches!(failure, Failure::Disk(_)) {
+        (0..world.members()).for_each(|it| world.crash(it, CrashMode::LoseAll));
+    }
+    world.isolate(&[0, 1, 2]);
+    scenario.set_clients_busy(true);
+    scenario.start_all_except(None);
+    scenario.run_for(ELECTION_TIME / 2)?;
     scenario.finish()?;
     Ok(true)
 }

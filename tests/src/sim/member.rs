@@ -12,10 +12,10 @@ use zk_server_lite::engine::{Budget, ConnId, Database, Engine, EngineConfig, Wor
 use zk_server_lite::storage::{Disk, StorageError};
 use zk_server_lite::store::{Job, SnapshotJob, Store};
 use zk_server_lite::types::Time;
-use zk_zab::{Member, RecoveredState, Ticket, Timeouts};
+use zk_zab::{Member, Membership, RecoveredState, Ticket, Timeouts};
 
 use super::checks::DiskState;
-use super::world::{BugState, Membership};
+use super::world::BugState;
 
 /// The data directory on each member's disk.
 pub(super) const DATA_DIR: &str = "/data";
@@ -85,26 +85,25 @@ impl RunningMember {
     pub(super) fn start(
         id: ServerId,
         membership: Membership,
-        strict_bootstrap: bool,
         disk: Arc<dyn Disk>,
         now: Time,
         session_id_seed: u64,
     ) -> Result<Self, StorageError> {
-        let (store, database, mut recovered) = Self::open(disk)?;
+        let (mut store, database, mut recovered) = Self::open(disk)?;
+        let membership = store.open_config(Path::new(DATA_DIR).join("zoo.cfg"), id, membership)?;
         recovered.ensemble_id_seed = session_id_seed;
         let initial_state = DiskState {
             accepted_epoch: recovered.accepted_epoch,
             current_epoch: recovered.current_epoch,
             last_zxid: database.tree.last_zxid(),
+            committed_config: membership.committed.version(),
+            latest_config: membership.latest().version(),
         };
         let timeouts = Timeouts::new(TICK, 10, 5);
         let zab = Member::start(
             now.since(Time::default()),
             id,
-            membership
-                .quorum_config()
-                .with_strict_bootstrap(strict_bootstrap),
-            membership.text(),
+            membership,
             timeouts,
             recovered,
         );
@@ -115,6 +114,7 @@ impl RunningMember {
             server_id: u8::try_from(id.0).expect("simulated server ids fit in a u8"),
             session_id_seed,
             extended_types: true,
+            standalone_enabled: false,
             secret: Some([7; 32].into()),
             // Keep the limit small, so that a SNAP sync needs several chunks.
             work_limit: Work {

@@ -10,7 +10,7 @@ use fastrand::Rng;
 
 use super::run::random_crash;
 use super::scenario::Scenario;
-use super::world::Membership;
+use super::world::Layout;
 
 /// The time allowed for all members to serve again after one step of an orderly rollout.
 const STEP_TIMEOUT: Duration = Duration::from_secs(8);
@@ -37,15 +37,15 @@ pub const fn rollout_seed(index: u64) -> u64 {
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Rollout {
-    pub(super) old: Membership,
-    new: Membership,
+    pub(super) old: Layout,
+    new: Layout,
 }
 
 impl Rollout {
     /// Returns the rollout that the run with this seed performs, if any.
     pub(super) fn for_seed(seed: u64) -> Option<Self> {
         let [old, new] = CHANGES[(seed / 10) as usize % CHANGES.len()]
-            .map(|(voters, observers)| Membership { voters, observers });
+            .map(|(voters, observers)| Layout { voters, observers });
         (seed % 10 == rollout_seed(0)).then_some(Self { old, new })
     }
 
@@ -97,7 +97,7 @@ impl Rollout {
 fn restart(
     scenario: &mut Scenario,
     member: usize,
-    config: Option<Membership>,
+    config: Option<Layout>,
     rng: &mut Rng,
 ) -> Result<(), String> {
     scenario.world.crash(member, random_crash(rng));
@@ -109,7 +109,7 @@ fn restart(
     Ok(())
 }
 
-fn wait_all_serving(scenario: &mut Scenario) -> Result<(), String> {
+pub(super) fn wait_all_serving(scenario: &mut Scenario) -> Result<(), String> {
     let deadline = scenario.world.now() + STEP_TIMEOUT;
     loop {
         // Let the members notice the last step first.
@@ -126,7 +126,7 @@ fn wait_all_serving(scenario: &mut Scenario) -> Result<(), String> {
         }
         if world.now() > deadline {
             return Err(format!(
-                "I11: members {waiting:?} are not serving during a rollout"
+                "I11: members {waiting:?} are not serving during a membership change"
             ));
         }
     }

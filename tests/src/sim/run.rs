@@ -13,9 +13,10 @@ use super::Interruption;
 use super::bugs::Bug;
 use super::disk_loss::{DiskLoss, disk_loss_seed};
 use super::liveness::LivenessFault;
+use super::reconfig::is_reconfig_seed;
 use super::rollout::Rollout;
 use super::scenario::{Scenario, catch_panic};
-use super::world::Loss;
+use super::world::{Layout, Loss};
 
 /// Seeds that exposed bugs in the past.
 ///
@@ -42,6 +43,8 @@ pub struct Summary {
     pub replies: u64,
     /// The number of injected faults, such as crashes and partitions.
     pub faults: u64,
+    /// The number of configurations that were committed.
+    pub configs: u64,
     /// The number of leader changes.
     pub leader_changes: u64,
     /// The number of runs in which the injected bug was triggered.
@@ -54,6 +57,7 @@ impl Summary {
         self.runs += other.runs;
         self.replies += other.replies;
         self.faults += other.faults;
+        self.configs += other.configs;
         self.leader_changes += other.leader_changes;
         self.bug_triggers += other.bug_triggers;
     }
@@ -99,8 +103,9 @@ fn run_seed(
     let (voters, observers) = rollout.map_or((voters, observers), |rollout| {
         (rollout.old.voters, rollout.old.observers)
     });
+    let reconfigures = bug.map_or(is_reconfig_seed(seed), Bug::needs_reconfig);
     let mut run = Run {
-        scenario: Scenario::new(&mut rng, voters, observers),
+        scenario: Scenario::with_layout(&mut rng, Layout { voters, observers }, reconfigures),
         summary: Summary::default(),
         voters,
         wiped: false,
@@ -121,6 +126,7 @@ fn run_seed(
     }
     let world = &run.scenario.world;
     let (elapsed_ms, steps) = (world.now().as_millis(), world.steps());
+    run.summary.configs = world.recorder.logs.config_count() as u64;
     run.summary.bug_triggers = u64::from(world.bug_triggers > 0);
     run.summary.replies = run.scenario.replies();
     run.summary.leader_changes = run.scenario.leader_changes;
@@ -132,19 +138,37 @@ fn run_seed(
 
 impl Run {
     fn execute(&mut self, rng: &mut Rng) -> Result<(), String> {
+        let reconfigures = self.scenario.world.reconfig_enabled;
+        if reconfigures {
+            self.scenario.start_joiners(self.voters)?;
+            // Random faults may stop up to two of the hosts.
+            self.voters = 5;
+        }
         self.scenario
             .run_for(Duration::from_millis(rng.u64(100..1500)))?;
         for _ in 0..rng.usize(4..9) {
+            if reconfigures {
+                // Otherwise there would rarely be a leader to accept the change.
+                if rng.bool() {
+                    self.scenario.recover();
+                    self.scenario
+                        .run_for(Duration::from_millis(rng.u64(0..800)))?;
+                }
+                self.scenario.reconfigure_randomly(rng)?;
+            }
             if rng.u8(0..5) < 3 && !self.has_unrecovered_wipe() {
                 self.change_majority(rng)?;
             } else {
                 self.inject_fault(rng);
+                if reconfigures && rng.bool() {
+                    self.scenario.reconfigure_randomly(rng)?;
+                }
                 self.scenario
                     .run_for(Duration::from_millis(rng.u64(1..1000)))?;
             }
         }
         // An injected bug must be caught by the safety checks.
-        if self.scenario.world.bug.is_none() && rng.u8(0..4) == 0 {
+        if self.scenario.world.bug.is_none() && !reconfigures && rng.u8(0..4) == 0 {
             let faults = LivenessFault::value_variants();
             let fault = faults[rng.usize(0..faults.len())];
             self.summary.faults += 1;
@@ -173,7 +197,7 @@ impl Run {
                 self.scenario.world.crash(member, random_crash(rng));
             }
             // Wipe a disk only when no other member is still recovering lost data.
-            5 if self.scenario.is_healthy() => {
+            5 if self.scenario.is_healthy() && self.scenario.tolerates_disk_loss() => {
                 self.scenario.world.lose(member, Loss::random(rng));
                 self.scenario.world.start(member);
                 self.wiped = true;
@@ -235,7 +259,11 @@ impl Run {
             self.scenario.world.leader(),
             self.scenario.world.interrupted(),
         );
-        let mut quorum: Vec<_> = (0..self.voters).collect();
+        let reconfigures = self.scenario.world.reconfig_enabled;
+        let mut quorum: Vec<_> = match reconfigures {
+            true => self.scenario.random_voters(rng),
+            false => (0..self.voters).collect(),
+        };
         rng.shuffle(&mut quorum);
         let exclude_leader = rng.bool();
         quorum.sort_by_key(|member| {
@@ -243,7 +271,11 @@ impl Run {
             let is_excluded = exclude_leader && leader == Some(*member);
             (interrupted != Some(*member), was_running, is_excluded)
         });
-        let minority = quorum.split_off(self.voters / 2 + 1);
+        let mut minority = quorum.split_off(quorum.len() / 2 + 1);
+        if reconfigures {
+            minority = (0..self.scenario.world.members()).collect();
+            minority.retain(|member| !quorum.contains(member));
+        }
         let slow_member = quorum[rng.usize(0..quorum.len())];
         let late = (rng.u8(0..3) == 0).then(|| minority[rng.usize(0..minority.len())]);
         self.scenario.recover_disks();

@@ -11,6 +11,7 @@ use fastrand::Rng;
 use super::World;
 use super::checks::Checks;
 use super::clients::{Client, SharedState};
+use super::world::Layout;
 
 /// The time allowed for the ensemble to resume serving.
 ///
@@ -42,8 +43,12 @@ pub(super) struct Scenario {
 impl Scenario {
     /// Starts a new ensemble with three clients.
     pub(super) fn new(rng: &mut Rng, voters: usize, observers: usize) -> Self {
+        Self::with_layout(rng, Layout { voters, observers }, false)
+    }
+
+    pub(super) fn with_layout(rng: &mut Rng, layout: Layout, reconfig_enabled: bool) -> Self {
         Self {
-            world: World::new(rng.u64(..), voters, observers),
+            world: World::with_layout(rng.u64(..), layout, reconfig_enabled),
             clients: (0..3).map(|id| Client::new(id, rng.u64(..))).collect(),
             clients_paused: false,
             shared: SharedState::default(),

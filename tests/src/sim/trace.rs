@@ -23,6 +23,7 @@ pub(super) fn disk_state(state: DiskState) -> String {
         accepted_epoch: accepted,
         current_epoch: current,
         last_zxid: last,
+        ..
     } = state;
     format!(
         "last zxid {}, currentEpoch {current}, acceptedEpoch {accepted}",
@@ -155,6 +156,9 @@ fn write(write: &Write) -> String {
         Write::Append(txn) => format_zxid(txn.zxid),
         Write::Truncate(last) => format!("a truncation to {}", format_zxid(*last)),
         Write::InstallSnapshot(last) => format!("the snapshot at {}", format_zxid(*last)),
+        Write::PendingConfig(None) => "no pending configuration".to_owned(),
+        Write::PendingConfig(Some(config)) => format!("pending {}", configuration(config)),
+        Write::CommittedConfig(config) => format!("committed {}", configuration(config)),
         Write::EnsembleId(id) => format!("ensembleId {id}"),
         Write::MayHaveLostLog(true) => "may_have_lost_log = true".to_owned(),
         Write::MayHaveLostLog(false) => "may_have_lost_log = false".to_owned(),
@@ -194,7 +198,7 @@ pub(super) fn command(from: usize, to: Option<usize>, command: &Command) -> Opti
                 format_zxid(*zxid)
             )
         }
-        Command::Discard(_) => return None,
+        Command::Discard(_) | Command::SetMembership(_) => return None,
         Command::LogReason(reason, _) => format!("member {from}: {reason}"),
     })
 }
@@ -323,4 +327,12 @@ mod tests {
         let expected = "Looking, round 3: member 1, zxid 0x100000005, epoch 1";
         assert_eq!(vote(&notification), expected);
     }
+}
+
+fn configuration(config: &zk_zab::QuorumConfig) -> String {
+    let voters: Vec<_> = config.voters().map(|id| id.0 - 1).collect();
+    format!(
+        "configuration {} with voters {voters:?}",
+        format_zxid(config.version())
+    )
 }

@@ -26,6 +26,7 @@ mod process_ensemble;
 mod queue_cost;
 mod queue_delivery;
 mod queues;
+mod reconfig;
 mod request_counts;
 mod rollouts;
 mod safety_deadline;

@@ -26,4 +26,5 @@ mod four_letter_words;
 mod member_security;
 mod members;
 mod migration_guides;
+mod reconfig;
 mod rollouts;

@@ -165,11 +165,11 @@ async fn leadership_rotates_through_mixed_ensemble() {
     }
 }
 
-/// Our server does not support dynamic reconfiguration. If the Apache members have it enabled, our
-/// member must not join, and the others must keep running without it.
+/// A member that cannot adopt a new configuration must not join, and the others must keep running
+/// without it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
-async fn our_member_does_not_join_ensemble_with_reconfig_enabled() {
+async fn our_static_member_does_not_join_ensemble_with_reconfig_enabled() {
     let apache = Distribution::from_env().unwrap();
     let mut ensemble = MixedEnsemble::prepare("reconfigEnabled=true", Some(&apache), 3, 0);
     for member in [0, 1] {
@@ -178,6 +178,7 @@ async fn our_member_does_not_join_ensemble_with_reconfig_enabled() {
     ensemble.wait_all_serving().await;
     let client = Client::connect(ensemble.addr(0)).await.unwrap();
     client.create("/a", "").await.unwrap();
+    (ensemble.cluster().members[2].options).put("reconfigEnabled", false);
     // This member has the highest server id, so it would otherwise win the election.
     ensemble.start_member(2, Kind::Process).await;
     eventually(

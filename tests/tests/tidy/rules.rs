@@ -21,7 +21,7 @@ fn quorum_protocol_rules_are_implemented_and_tested() {
     let rows = page.lines().filter_map(|line| line.strip_prefix("| "));
     let rows = rows.filter_map(|row| row.split(" |").next());
     let rules: BTreeSet<_> = rows
-        .flat_map(|first| rule_tags(first, "EPHWBQDLO"))
+        .flat_map(|first| rule_tags(first, "EPHWBQDLOR"))
         .collect();
     assert!(
         rules.len() > 50,
@@ -34,7 +34,7 @@ fn quorum_protocol_rules_are_implemented_and_tested() {
         let code = source.split("#[cfg(test)]").next().unwrap();
         if path.starts_with("zk-zab/src") && !path.ends_with("tests.rs") {
             let comments = code.lines().filter_map(|line| line.split_once("//"));
-            implemented.extend(comments.flat_map(|(_, comment)| rule_tags(comment, "EPHWBQDLO")));
+            implemented.extend(comments.flat_map(|(_, comment)| rule_tags(comment, "EPHWBQDLOR")));
         }
         let tests = source.split("#[test]").skip(1);
         let names = tests.filter_map(|test| test.split("fn ").nth(1)?.split('(').next());

@@ -12,11 +12,11 @@ pub(super) fn conf(shared: &Shared) -> String {
     let (data, log) = directories(config);
     let port = shared.metrics.port().map_or(-1, i32::from);
     let my_id = shared.quorum.as_ref().map_or(0, |peers| peers.id().0);
-    let ensemble_lines = config
-        .ensemble
-        .as_ref()
-        .map(ensemble_conf)
-        .unwrap_or_default();
+    let ensemble = config.ensemble.clone().zip(shared.quorum.as_ref());
+    let ensemble_lines = ensemble.map_or_else(String::new, |(mut ensemble, quorum)| {
+        ensemble.set_membership(quorum.membership.lock().clone());
+        ensemble_conf(&ensemble)
+    });
     let (port, secure_port) = match (config.security.client_tls, config.security.secure_address) {
         (TlsMode::Required, _) => (-1, port),
         (_, address) => (port, address.map_or(-1, |address| address.port().into())),
@@ -42,20 +42,15 @@ pub(super) fn conf(shared: &Shared) -> String {
 
 /// Returns the extra lines that `conf` prints on an ensemble member.
 fn ensemble_conf(ensemble: &EnsembleConfig) -> String {
-    let mut members = ensemble.members.iter();
-    let own = members
-        .find(|member| member.id == ensemble.my_id)
-        .map(|own| {
-            let peer_type = u8::from(own.is_observer);
-            let (election, quorum) = (own.election_port, own.quorum_port);
-            format!("electionPort={election}\nquorumPort={quorum}\npeerType={peer_type}\n")
-        });
     format!(
-        "initLimit={}\nsyncLimit={}\nelectionAlg=3\n{}membership: \n{}",
+        "initLimit={}\nsyncLimit={}\nelectionAlg=3\nelectionPort={}\nquorumPort={}\npeerType={}\n\
+         membership: \n{}",
         ensemble.init_limit,
         ensemble.sync_limit,
-        own.unwrap_or_default(),
-        ensemble.to_config_string()
+        ensemble.local.election_port,
+        ensemble.local.quorum_port,
+        u8::from(ensemble.membership.is_observer(ensemble.local.id)),
+        ensemble.membership.committed
     )
 }
 

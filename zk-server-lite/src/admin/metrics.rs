@@ -53,6 +53,10 @@ pub(super) fn mntr(shared: &Shared) -> Result<String, ShuttingDown> {
     if let Some(learners) = status.learners {
         line("learners", &learners.learners);
         line("synced_followers", &learners.synced_followers);
+        line(
+            "synced_non_voting_followers",
+            &learners.synced_non_voting_followers,
+        );
         line("synced_observers", &learners.synced_observers);
         // Apache ZooKeeper does not have this metric. Its name must not start with another
         // metric's name, because collectd matches keys by prefix.

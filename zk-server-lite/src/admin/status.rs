@@ -48,7 +48,7 @@ impl Status {
             nodes: tree.node_count() + 1,
             ephemerals: tree.ephemeral_count(),
             data_bytes: tree.data_size() + 1,
-            member: zab.map(|zab| (zab.voter_count(), zab.counters())),
+            member: zab.map(|zab| (zab.membership().committed.voters().count(), zab.counters())),
             learners: engine.learner_stats(),
         })
     }

@@ -1,7 +1,6 @@
 //! The ensemble settings in `zoo.cfg`.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::num::NonZeroU64;
 use std::time::Duration;
 
@@ -9,9 +8,10 @@ use super::diagnostics::{ConfigError, ConfigWarning};
 use super::no_effect::is_ignored_ensemble_key;
 use super::value::Value;
 use crate::Secret;
+use zk_proto::Zxid;
 use zk_proto::properties::Property;
 use zk_proto::quorum::ServerId;
-use zk_zab::{InvalidGroups, QuorumConfig};
+use zk_zab::{MemberConfig, Membership, QuorumConfig};
 
 /// The minimum length of the session secret. Shorter secrets are too easy to guess.
 const MIN_SECRET_LEN: usize = 16;
@@ -23,15 +23,11 @@ pub(crate) const DEFAULT_LEADER_WAIT: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct EnsembleConfig {
-    /// This server's id, read from the `myid` file.
-    pub my_id: i64,
-    /// The ensemble's members, one per `server.N` line.
-    pub members: Vec<MemberConfig>,
-    /// The server ids in each hierarchical quorum group (`group.N`). Empty if no groups are
-    /// defined.
-    pub groups: BTreeMap<i64, Vec<i64>>,
-    /// The voting weights by server id (`weight.N`).
-    pub weights: BTreeMap<i64, u64>,
+    /// This server's own `server.N` line, as selected by the `myid` file.
+    pub local: MemberConfig,
+    /// The ensemble's members and quorum rules (`server.N`, `group.N` and `weight.N`), and the
+    /// settings `reconfigEnabled` and `zkServerLite.strictBootstrap`.
+    pub membership: Membership,
     /// The number of ticks allowed for learners to connect and sync with the leader (`initLimit`).
     pub init_limit: u32,
     /// How long a leader or learner waits for a message from its peer before disconnecting
@@ -63,9 +59,6 @@ pub struct EnsembleConfig {
     /// server. An election typically takes a few hundred milliseconds, or longer on slow disks.
     /// Apache ZooKeeper has no such setting.
     pub leader_wait: Duration,
-    /// Whether members without data wait for the operator instead of forming a quorum with only
-    /// some of the voters, or with a lone survivor (`zkServerLite.strictBootstrap`).
-    pub strict_bootstrap: bool,
     /// The shared secret that all members use to derive session passwords
     /// (`zkServerLite.sessionSecret`).
     ///
@@ -75,93 +68,17 @@ pub struct EnsembleConfig {
     pub session_secret: Option<Secret>,
 }
 
-/// The configuration of one ensemble member, from its `server.N` line.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct MemberConfig {
-    /// The member's server id.
-    pub id: i64,
-    /// The member's host name or IP address. IPv6 addresses are stored without brackets.
-    pub host: String,
-    /// The port that learners connect to when this member is the leader.
-    pub quorum_port: u16,
-    /// The port used for leader election.
-    pub election_port: u16,
-    /// Whether the member is a non-voting observer.
-    pub is_observer: bool,
-    /// The member's client address, which follows the `;` in its `server.N` line.
-    pub client_address: Option<String>,
-}
-
-impl MemberConfig {
-    pub(crate) fn quorum_address(&self) -> String {
-        self.address(self.quorum_port)
-    }
-
-    pub(crate) fn election_address(&self) -> String {
-        self.address(self.election_port)
-    }
-
-    fn address(&self, port: u16) -> String {
-        match self.host.contains(':') {
-            true => format!("[{}]:{port}", self.host),
-            false => format!("{}:{port}", self.host),
-        }
-    }
-}
-
 impl EnsembleConfig {
     pub(crate) fn member(&self, id: ServerId) -> Option<&MemberConfig> {
-        self.members.iter().find(|member| member.id == id.0)
+        self.membership.member(id)
     }
 
-    pub(crate) fn quorum_config(&self) -> Result<QuorumConfig, InvalidGroups> {
-        let voters = self.members.iter().filter(|member| !member.is_observer);
-        let voters = voters.map(|member| ServerId(member.id));
-        if self.groups.is_empty() {
-            return Ok(QuorumConfig::majority(voters));
+    /// Applies a membership change. A server that is not listed keeps its last addresses.
+    pub(crate) fn set_membership(&mut self, membership: Membership) {
+        if let Some(local) = membership.member(self.local.id) {
+            self.local = local.clone();
         }
-        let groups = self.groups.iter();
-        let groups =
-            groups.map(|(group, ids)| (*group, ids.iter().copied().map(ServerId).collect()));
-        let weights = self
-            .weights
-            .iter()
-            .map(|(id, weight)| (ServerId(*id), *weight));
-        QuorumConfig::hierarchical(voters, &groups.collect(), &weights.collect())
-    }
-
-    /// Formats the configuration as it appears in `/zookeeper/config`.
-    pub(crate) fn to_config_string(&self) -> String {
-        let mut text = String::new();
-        for member in &self.members {
-            let role = match member.is_observer {
-                true => "observer",
-                false => "participant",
-            };
-            let (id, quorum, election) = (member.id, member.quorum_address(), member.election_port);
-            // Writing to a `String` cannot fail.
-            let _ = write!(text, "server.{id}={quorum}:{election}:{role}");
-            if let Some(client_address) = &member.client_address {
-                // If the client address is only a port, use the wildcard address as the host.
-                let wildcard_host = if client_address.contains(':') {
-                    ""
-                } else {
-                    "0.0.0.0:"
-                };
-                let _ = write!(text, ";{wildcard_host}{client_address}");
-            }
-            text.push('\n');
-        }
-        for (group, members) in &self.groups {
-            let members: Vec<_> = members.iter().map(i64::to_string).collect();
-            let _ = writeln!(text, "group.{group}={}", members.join(":"));
-        }
-        for (id, weight) in &self.weights {
-            let _ = writeln!(text, "weight.{id}={weight}");
-        }
-        text.push_str("version=0");
-        text
+        self.membership = membership;
     }
 }
 
@@ -183,6 +100,8 @@ pub(super) struct EnsembleSettings {
     session_secret: Option<Secret>,
     groups: BTreeMap<i64, Vec<i64>>,
     weights: BTreeMap<i64, u64>,
+    /// The version in the name of the `dynamicConfigFile`.
+    pub(super) version: Zxid,
     /// Each ensemble setting in the file, without its value, which may be a secret.
     seen: Vec<Property>,
     ignored: Vec<ConfigWarning>,
@@ -298,8 +217,9 @@ impl EnsembleSettings {
 
     pub(super) fn build(
         self,
-        my_id: i64,
+        local: MemberConfig,
         members: Vec<MemberConfig>,
+        reconfig_enabled: bool,
         errors: &mut Vec<ConfigError>,
         warnings: &mut Vec<ConfigWarning>,
     ) -> EnsembleConfig {
@@ -312,15 +232,15 @@ impl EnsembleSettings {
                 .filter(|property| property.key.contains(key));
             warnings.extend(matching.map(|property| ConfigWarning::no_effect(property, reason)));
         };
-        let is_observer = members
-            .iter()
-            .any(|member| member.id == my_id && member.is_observer);
-        if self.is_observer == Some(!is_observer) {
+        if self.is_observer == Some(!local.is_observer) {
             // As in Apache ZooKeeper, the `server.N` line overrides `peerType`, because the other
             // members determine this server's role from that line.
             warn_about(
                 "peerType",
-                &format!("it conflicts with server.{my_id}, which takes precedence"),
+                &format!(
+                    "it conflicts with server.{}, which takes precedence",
+                    local.id
+                ),
             );
         }
         if self.groups.is_empty() {
@@ -328,25 +248,31 @@ impl EnsembleSettings {
                 "weight.",
                 "this server has no group.N setting, so all votes have equal weight",
             );
-        } else {
-            let weight = |id: &i64| self.weights.get(id).copied().unwrap_or(1);
-            if self.groups.values().flatten().all(|id| weight(id) == 0) {
-                errors.push(ConfigError::Invalid(
-                    "all members have weight 0, so no leader can be elected".to_owned(),
-                ));
-            }
         }
+        if reconfig_enabled && let Some(member) = members.iter().find(|it| it.has_wildcard_host()) {
+            errors.push(ConfigError::Invalid(format!(
+                "server.{} has a wildcard host, which reconfigEnabled=true would send to the other \
+                 members; use the real host name and set quorumListenOnAllIPs=true",
+                member.id
+            )));
+        }
+        let quorum =
+            QuorumConfig::new(members, self.groups, &self.weights).unwrap_or_else(|error| {
+                errors.push(ConfigError::Invalid(error.to_string()));
+                QuorumConfig::majority([])
+            });
+        let mut membership = Membership::from(quorum.with_version(self.version));
+        membership.reconfig_enabled = reconfig_enabled;
+        membership.strict_bootstrap = self.strict_bootstrap;
         let mut required = |limit: Option<u32>, key| {
             if limit.is_none() {
                 errors.push(ConfigError::Missing(key));
             }
             limit.unwrap_or(1)
         };
-        let config = EnsembleConfig {
-            my_id,
-            members,
-            groups: self.groups,
-            weights: self.weights,
+        EnsembleConfig {
+            local,
+            membership,
             init_limit: required(self.init_limit, "initLimit"),
             sync_limit: required(self.sync_limit, "syncLimit"),
             peer_timeout: self
@@ -359,11 +285,7 @@ impl EnsembleSettings {
             bind_attempts: self.bind_attempts,
             leader_serves: !self.leader_serves_disabled,
             leader_wait: self.leader_wait.unwrap_or(DEFAULT_LEADER_WAIT),
-            strict_bootstrap: self.strict_bootstrap,
             session_secret: self.session_secret,
-        };
-        let invalid_groups = config.quorum_config().err();
-        errors.extend(invalid_groups.map(|error| ConfigError::Invalid(error.to_string())));
-        config
+        }
     }
 }

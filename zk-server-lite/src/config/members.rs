@@ -12,12 +12,21 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::{fs, io};
 
-use super::MemberConfig;
 use super::diagnostics::ConfigError;
 use super::value::{Value, resolve_host};
+use zk_proto::Zxid;
 use zk_proto::properties::Property;
+use zk_zab::MemberConfig;
 
-const EXPECTED_FORMAT: &str = "host:port:port[:participant|observer][;[host:]port]";
+/// The key prefix of this server's own `server.N` line while the configuration does not list it.
+pub(crate) const UNLISTED_KEY: &str = "zkServerLite.unlisted.server.";
+
+/// Returns the version in the suffix of a dynamic configuration file's name, or 0 if it has none.
+pub(crate) fn version_of(file: &Path) -> Zxid {
+    let suffix = file.extension().and_then(|suffix| suffix.to_str());
+    let version = suffix.and_then(|hex| i64::from_str_radix(hex, 16).ok());
+    Zxid(version.unwrap_or(0).max(0))
+}
 
 /// A parsed `server.N` line.
 #[derive(Debug)]
@@ -30,47 +39,9 @@ pub(super) struct ServerLine {
 impl ServerLine {
     /// Parses a `server.N` property, where `id` is the `N` from the key.
     pub(super) fn parse(property: &Property, id: &str) -> Result<Self, ConfigError> {
-        let value = Value::new(property);
-        let invalid = || value.invalid(EXPECTED_FORMAT);
-        let id = id.trim().parse().map_err(|_| invalid())?;
-        let mut sections = property.value.trim().split(';');
-        let (addresses, client) = (sections.next().unwrap_or_default(), sections.next());
-        if sections.next().is_some() {
-            return Err(invalid());
-        }
-        let (mut is_observer, mut first_address) = (false, None);
-        // A server can have multiple addresses, separated by `|`.
-        for address in addresses.split('|') {
-            let (host, rest) = split_host(address).ok_or_else(invalid)?;
-            let parts: Vec<_> = rest.split(':').collect();
-            let [quorum_port, election_port, role @ ..] = &parts[..] else {
-                return Err(invalid());
-            };
-            let port = |text: &str| text.parse::<u16>().map_err(|_| invalid());
-            first_address.get_or_insert((
-                host.to_owned(),
-                port(quorum_port)?,
-                port(election_port)?,
-            ));
-            is_observer = match role {
-                [] => false,
-                [role] if role.eq_ignore_ascii_case("participant") => false,
-                [role] if role.eq_ignore_ascii_case("observer") => true,
-                _ => return Err(invalid()),
-            };
-        }
-        let (host, quorum_port, election_port) = first_address.ok_or_else(invalid)?;
-        let config = MemberConfig {
-            id,
-            host,
-            quorum_port,
-            election_port,
-            is_observer,
-            client_address: client.map(|client| client.trim().to_owned()),
-        };
-        if client.is_some_and(|client| parse_client_address(client).is_none()) {
-            return Err(invalid());
-        }
+        let config = (id.trim().parse().ok())
+            .and_then(|id| MemberConfig::parse(id, property.value.trim()))
+            .ok_or_else(|| Value::new(property).invalid(MemberConfig::FORMAT))?;
         Ok(Self {
             line: property.line,
             key: property.key.clone(),
@@ -83,15 +54,13 @@ impl ServerLine {
     /// Only the local member's address is resolved. It is not an error if another member's host
     /// name cannot be resolved.
     fn client_address(&self) -> Result<Option<SocketAddr>, ConfigError> {
-        let Some(client) = &self.config.client_address else {
+        let Some((host, port)) = &self.config.client_address else {
             return Ok(None);
         };
-        let address =
-            parse_client_address(client).and_then(|(host, port)| Some((resolve_host(host)?, port)));
-        let address = address.ok_or_else(|| {
+        let address = resolve_host(host).map(|ip| (ip, *port)).ok_or_else(|| {
             ConfigError::Invalid(format!(
-                "line {}: {}: failed to resolve client address {client}; specify a local address \
-                 or only the port",
+                "line {}: {}: failed to resolve client address {host}:{port}; specify a local \
+                 address or only the port",
                 self.line, self.key
             ))
         });
@@ -126,20 +95,6 @@ pub(super) fn add(members: &mut Vec<ServerLine>, member: ServerLine) -> Result<(
     Ok(())
 }
 
-/// Parses a client address in `[host:]port` format. The host defaults to the wildcard address.
-fn parse_client_address(text: &str) -> Option<(&str, u16)> {
-    let (host, port) = split_host(text).unwrap_or(("0.0.0.0", text));
-    Some((host, port.trim().parse().ok()?))
-}
-
-/// Splits `text` into the host and the rest of the address. The host may be enclosed in brackets.
-fn split_host(text: &str) -> Option<(&str, &str)> {
-    match text.trim().strip_prefix('[') {
-        Some(rest) => rest.split_once("]:"),
-        None => text.trim().split_once(':'),
-    }
-}
-
 /// Returns whether the lines define an ensemble rather than a standalone server.
 pub(super) fn is_ensemble(members: &[ServerLine], standalone_disabled: bool) -> bool {
     match members {
@@ -149,14 +104,15 @@ pub(super) fn is_ensemble(members: &[ServerLine], standalone_disabled: bool) -> 
     }
 }
 
-/// Reads `myid` and returns the local member's server id and client address.
+/// Reads `myid` and returns the local member and its client address.
 ///
 /// `configured` is the address set by `clientPort` and `clientPortAddress`.
 pub(super) fn find_local_member(
     members: &[ServerLine],
+    unlisted: Option<&ServerLine>,
     data_dir: &Path,
     configured: Option<SocketAddr>,
-) -> Result<(i64, Option<SocketAddr>), ConfigError> {
+) -> Result<(MemberConfig, Option<SocketAddr>), ConfigError> {
     let file = data_dir.join("myid");
     let myid_error = |problem: String| {
         let text = format!(
@@ -169,7 +125,8 @@ pub(super) fn find_local_member(
     let my_id = my_id.ok_or_else(|| myid_error("does not exist".to_owned()))?;
     let Some(member) = members
         .iter()
-        .find(|member| Ok(member.config.id) == my_id.parse::<i64>())
+        .chain(unlisted)
+        .find(|member| Ok(member.config.id.0) == my_id.parse::<i64>())
     else {
         let problem = format!("contains {my_id:?}, which matches no server.N line");
         return Err(myid_error(problem));
@@ -184,7 +141,7 @@ pub(super) fn find_local_member(
             member.line, member.key
         )));
     }
-    Ok((member.config.id, client))
+    Ok((member.config.clone(), client))
 }
 
 /// Returns the first line of a `myid` file, or `None` if the file does not exist.
@@ -246,7 +203,7 @@ pub(super) fn standalone_address(
     let problem = match read_my_id(&file).map_err(myid_error)? {
         None => "does not exist".to_owned(),
         Some(text) => match text.parse::<i64>() {
-            Ok(id) if id == member.config.id => {
+            Ok(id) if id == member.config.id.0 => {
                 return reconcile_client_address(member, configured);
             }
             Ok(id) => format!("contains {id}"),

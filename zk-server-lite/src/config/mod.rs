@@ -20,9 +20,11 @@ use std::time::Duration;
 use zk_proto::frame::DEFAULT_MAX_FRAME_BYTES;
 
 pub(crate) use ensemble::DEFAULT_LEADER_WAIT;
-pub use ensemble::{EnsembleConfig, MemberConfig};
+pub use ensemble::EnsembleConfig;
+pub(crate) use members::{UNLISTED_KEY, version_of};
 pub(crate) use security::JAAS_KEY;
 pub use security::{AccessPolicy, QuorumSecurity, SecurityConfig, TlsMode};
+pub(crate) use value::resolve_host;
 
 use crate::Secret;
 
@@ -144,6 +146,14 @@ pub struct ServerConfig {
     pub enforce_quota: bool,
     /// Whether to skip all ACL checks (`skipACL`).
     pub skip_acl: bool,
+    /// Whether clients may change the ensemble's membership (`reconfigEnabled`).
+    pub reconfig_enabled: bool,
+    /// Whether a single voter is a standalone server (`standaloneEnabled`). If so, an ensemble
+    /// cannot be reconfigured to fewer than two voters.
+    pub standalone_enabled: bool,
+    /// The `zoo.cfg` file that a reconfiguration rewrites. The default is `zoo.cfg` in the data
+    /// directory.
+    pub config_file: Option<PathBuf>,
     /// The superuser's digest as `user:hash` (`DigestAuthenticationProvider.superDigest`).
     pub super_digest: Option<Secret>,
     /// Whether digest authentication is enabled (`DigestAuthenticationProvider.enabled`).
@@ -209,6 +219,9 @@ impl Default for ServerConfig {
             extended_types: false,
             enforce_quota: false,
             skip_acl: false,
+            reconfig_enabled: false,
+            standalone_enabled: true,
+            config_file: None,
             super_digest: None,
             digest_auth: true,
             global_outstanding_limit: 1000,

@@ -5,7 +5,6 @@ const IGNORED_KEYS_BY_FEATURE: &[(&str, &[&str])] = &[
     ("FIPS mode", &["fips-mode"]),
     ("pluggable authentication", &["ensembleAuthName"]),
     ("admin server", &["admin."]),
-    ("support for dynamic reconfiguration", &["reconfigEnabled"]),
     (
         "local sessions",
         &["localSessionsEnabled", "localSessionsUpgradingEnabled"],

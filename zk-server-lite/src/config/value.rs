@@ -154,7 +154,7 @@ pub(super) fn resolve(value: &Value<'_>) -> Result<IpAddr, ConfigError> {
 }
 
 /// Resolves a host like [`resolve`], but returns `None` on failure.
-pub(super) fn resolve_host(host: &str) -> Option<IpAddr> {
+pub(crate) fn resolve_host(host: &str) -> Option<IpAddr> {
     let host = host.trim().trim_start_matches('[').trim_end_matches(']');
     let mut addresses = (host, 0).to_socket_addrs().ok()?;
     addresses.next().map(|address| address.ip())

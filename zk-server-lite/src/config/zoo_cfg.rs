@@ -15,7 +15,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::ensemble::EnsembleSettings;
-use super::members::{self, ServerLine, is_ensemble, standalone_address};
+use super::members::{self, ServerLine, UNLISTED_KEY, is_ensemble, standalone_address};
 use super::no_effect::feature_of;
 use super::security_keys::SecurityKeys;
 use super::value::{Value, kibibytes, resolve, unknown_words, whitelist};
@@ -68,7 +68,11 @@ pub fn read_with(file: &Path, flags: &[(String, String)]) -> io::Result<ParsedCo
         });
     }
     let text: String = bytes.iter().copied().map(char::from).collect();
-    Ok(parse_text(&text, true, flags))
+    let mut parsed = parse_text(&text, true, flags);
+    if let Ok(config) = &mut parsed.config {
+        config.config_file = Some(std::path::absolute(file)?);
+    }
+    Ok(parsed)
 }
 
 /// Parses the contents of a `zoo.cfg`.
@@ -180,7 +184,7 @@ struct ConfigBuilder {
     address: Option<IpAddr>,
     security: SecurityKeys,
     members: Vec<ServerLine>,
-    standalone_disabled: bool,
+    unlisted: Option<ServerLine>,
     ensemble_settings: EnsembleSettings,
 }
 
@@ -286,7 +290,11 @@ impl ConfigBuilder {
                 config.container_max_never_used = value.millis()?
             }
             "dynamicConfigFile" => self.read_dynamic_config(property)?,
-            "standaloneEnabled" => self.standalone_disabled = !value.boolean()?,
+            "standaloneEnabled" => config.standalone_enabled = value.boolean()?,
+            "reconfigEnabled" => config.reconfig_enabled = value.boolean()?,
+            _ if key.starts_with(UNLISTED_KEY) => {
+                self.unlisted = Some(ServerLine::parse(property, &key[UNLISTED_KEY.len()..])?);
+            }
             _ if key.starts_with("server.") => {
                 let member = ServerLine::parse(property, &key["server.".len()..])?;
                 members::add(&mut self.members, member)?;
@@ -322,6 +330,7 @@ impl ConfigBuilder {
         if let Some(error) = restrictions::check(&properties).first() {
             return Err(file_error(error.to_string()));
         }
+        self.ensemble_settings.version = members::version_of(&file);
         for property in &properties {
             let result = match property.key.strip_prefix("server.") {
                 Some(id) => ServerLine::parse(property, id)
@@ -368,26 +377,30 @@ impl ConfigBuilder {
                 "clientPortAddress is set but clientPort is not".to_owned(),
             ));
         }
-        let mut my_id = None;
+        let mut local = None;
         // If a `server.N` line is malformed, do not look for the local member, because the
         // malformed line might be the one that describes it.
         let has_server_line_error = errors.iter().any(ConfigError::is_server_line_error);
-        let is_member =
-            has_server_line_error || is_ensemble(&self.members, self.standalone_disabled);
+        // A versioned configuration comes from an ensemble, even if it has shrunk to one member.
+        let must_be_member = !config.standalone_enabled || self.ensemble_settings.version.0 > 0;
+        let is_member = has_server_line_error || is_ensemble(&self.members, must_be_member);
         let local_address = match &config.data_dir {
             Some(_) if has_port_error || has_server_line_error => Ok(None),
-            Some(data_dir) if is_member => {
-                members::find_local_member(&self.members, data_dir, configured).map(
-                    |(id, address)| {
-                        my_id = Some(id);
-                        address
-                    },
-                )
-            }
+            Some(data_dir) if is_member => members::find_local_member(
+                &self.members,
+                self.unlisted.as_ref(),
+                data_dir,
+                configured,
+            )
+            .map(|(member, address)| {
+                local = Some(member);
+                address
+            }),
             Some(data_dir) => standalone_address(&self.members, data_dir, configured),
             None => Ok(None),
         };
-        if let Some(my_id) = my_id {
+        if let Some(local) = local {
+            let my_id = local.id.0;
             if config.extended_types && my_id >= 255 {
                 errors.push(ConfigError::Invalid(format!(
                     "extendedTypesEnabled requires a myid below 255, but myid is {my_id}; \
@@ -395,9 +408,13 @@ impl ConfigBuilder {
                 )));
             }
             let members = self.members.into_iter().map(|line| line.config).collect();
-            let ensemble = self
-                .ensemble_settings
-                .build(my_id, members, errors, warnings);
+            let ensemble = self.ensemble_settings.build(
+                local,
+                members,
+                config.reconfig_enabled,
+                errors,
+                warnings,
+            );
             config.ensemble = Some(ensemble);
         } else if !is_member {
             warnings.extend(self.ensemble_settings.into_standalone_warnings());

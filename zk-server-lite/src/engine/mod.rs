@@ -106,6 +106,11 @@ pub struct EngineConfig {
     pub enforce_quota: bool,
     /// Whether to skip ACL checks (`skipACL`).
     pub skip_acl: bool,
+    /// Whether a standalone server rejects reconfig as unimplemented instead of disabled
+    /// (`reconfigEnabled`). A member takes this setting from its [`zk_zab::Membership`].
+    pub reconfig_enabled: bool,
+    /// Whether a reconfig must leave at least two voters (`standaloneEnabled`).
+    pub standalone_enabled: bool,
     /// The superuser's digest, as `user:hash` (`DigestAuthenticationProvider.superDigest`).
     pub super_digest: Option<Secret>,
     /// Whether digest authentication is enabled (`DigestAuthenticationProvider.enabled`).
@@ -163,6 +168,8 @@ impl EngineConfig {
             extended_types: config.extended_types,
             enforce_quota: config.enforce_quota,
             skip_acl: config.skip_acl,
+            reconfig_enabled: config.reconfig_enabled,
+            standalone_enabled: config.standalone_enabled,
             super_digest: config.super_digest.clone(),
             digest_auth: config.digest_auth,
             has_sasl: config.security.sasl_users.is_some(),

@@ -102,6 +102,7 @@ impl Engine {
                             session,
                             ids: &state.ids,
                             reply_to: ReplyTo::Request { conn, op },
+                            zab: None,
                         };
                         let prep = &mut standalone.prep;
                         let prepared =

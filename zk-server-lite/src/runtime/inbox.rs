@@ -30,6 +30,8 @@ const MAX_UNWRITTEN_BYTES: usize = 256 << 20;
 /// An item in a member's inbox.
 #[derive(Debug)]
 pub(crate) enum Incoming {
+    /// A reconfiguration has given this server a different client address.
+    ClientAddress(std::net::SocketAddr),
     /// An event to pass to the engine.
     Event(PeerEvent),
     /// A chunk of snapshot data. The leader sends these chunks after a SNAP packet.

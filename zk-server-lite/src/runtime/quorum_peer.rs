@@ -1,6 +1,7 @@
 //! The peer thread of an ensemble member, and the dispatch of the engine's network commands.
 
 use std::collections::VecDeque;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use zk_proto::quorum::{QuorumMessage, ServerId};
-use zk_zab::{Member, QuorumConfig, QuorumConnId, RecoveredState, Role, Timeouts};
+use zk_zab::{Member, Membership, QuorumConnId, RecoveredState, Role, Timeouts};
 
 use super::clock::wall_ms;
 use super::inbox::{Inbox, Incoming};
@@ -18,8 +19,10 @@ use super::shared::Shared;
 use super::shutdown::ShuttingDown;
 use super::transport::PeerTransport;
 use crate::Secret;
+use crate::config::resolve_host;
 use crate::engine::{Budget, Command, PeerEvent, SnapshotDecoder};
 use crate::store::Job;
+use crate::sync::Mutex;
 use crate::types::Time;
 
 /// The maximum number of events to deliver before releasing the engine lock.
@@ -33,9 +36,8 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct QuorumPeer {
     pub(crate) transport: Arc<dyn PeerTransport>,
     pub(crate) id: ServerId,
-    pub(crate) quorum_config: QuorumConfig,
-    /// The ensemble configuration, as it appears in `/zookeeper/config`.
-    pub(crate) config_text: Bytes,
+    /// The configured membership. Stored reconfigurations take precedence.
+    pub(crate) membership: Membership,
     pub(crate) timeouts: Timeouts,
     /// The session secret, shared by all members so that sessions can move between them.
     ///
@@ -49,16 +51,21 @@ pub(crate) struct QuorumIo {
     pub(crate) peer: QuorumPeer,
     pub(super) inbox: Arc<Inbox>,
     pub(crate) is_serving: watch::Sender<bool>,
+    pub(crate) membership: Mutex<Membership>,
 }
 
 impl QuorumPeer {
     /// Starts the member's ZAB state machine.
-    pub(crate) fn start_zab(&self, recovered: RecoveredState, now: Time) -> Member {
+    pub(crate) fn start_zab(
+        &self,
+        membership: Membership,
+        recovered: RecoveredState,
+        now: Time,
+    ) -> Member {
         Member::start(
             now.since(Time::default()),
             self.id,
-            self.quorum_config.clone(),
-            self.config_text.clone(),
+            membership,
             self.timeouts,
             recovered,
         )
@@ -80,6 +87,7 @@ impl QuorumPeer {
             inbox: self.transport.join(&runtime),
             peer: self.clone(),
             is_serving: watch::Sender::new(false),
+            membership: Mutex::new(self.membership.clone()),
         };
         Ok((io, runtime))
     }
@@ -116,6 +124,7 @@ impl QuorumIo {
                     );
                 }
                 Command::RoleChanged(role) => self.log_role(*role),
+                Command::SetMembership(membership) => self.set_membership(membership),
                 _ => {}
             }
         }
@@ -124,6 +133,28 @@ impl QuorumIo {
         }
         if let Some(deadline) = deadline {
             self.inbox.wake_at(deadline);
+        }
+    }
+
+    /// Records a membership change, and moves the client port if this server's line requires it.
+    fn set_membership(&self, membership: &Membership) {
+        let client_address = |it: &Membership| it.member(self.peer.id)?.client_address.clone();
+        let previous = std::mem::replace(&mut *self.membership.lock(), membership.clone());
+        let Some((host, port)) =
+            client_address(membership).filter(|it| Some(it) != client_address(&previous).as_ref())
+        else {
+            return;
+        };
+        let inbox = Arc::clone(&self.inbox);
+        // The lookup can block, and the caller holds the engine lock.
+        let lookup = std::thread::Builder::new().spawn(move || match resolve_host(&host) {
+            Some(ip) => inbox.push(Incoming::ClientAddress(SocketAddr::new(ip, port))),
+            None => tracing::error!(
+                "the new client address {host}:{port} does not resolve; keeping the old one"
+            ),
+        });
+        if let Err(error) = lookup {
+            tracing::error!(%error, "failed to resolve the new client address; restart this server");
         }
     }
 
@@ -149,8 +180,12 @@ impl QuorumIo {
                 );
             }
             Role::Following { epoch, leader } => {
-                let is_voter = self.peer.quorum_config.is_voter(self.peer.id);
-                let state = if is_voter { "FOLLOWING" } else { "OBSERVING" };
+                let is_observer = self.membership.lock().is_observer(self.peer.id);
+                let state = if is_observer {
+                    "OBSERVING"
+                } else {
+                    "FOLLOWING"
+                };
                 tracing::info!(
                     sid,
                     epoch = epoch.0,
@@ -262,6 +297,11 @@ fn dispatch_incoming(
                         shared
                             .log
                             .push([Job::ReadLog(conn_id, last_zxid, allow_snapshot)]);
+                        continue;
+                    }
+                    Incoming::ClientAddress(address) => {
+                        *shared.next_client_address.lock() = Some(address);
+                        shared.poll_waker.wake();
                         continue;
                     }
                     Incoming::Failed(failure) => {

@@ -92,6 +92,8 @@ pub(crate) struct Shared {
     buffer_pool: Mutex<Vec<BytesMut>>,
     scratch_pool: Mutex<Vec<Scratch>>,
     pub(crate) poll_waker: Arc<PollWaker>,
+    /// The address that the poller must move the client port to.
+    pub(crate) next_client_address: Mutex<Option<SocketAddr>>,
     pub(crate) log: LogWriter,
     pub(crate) clock: Clock,
     pub(crate) config: ServerConfig,
@@ -127,6 +129,7 @@ impl Shared {
             backlog_ready: Notify::new(),
             deferred_ticket: AtomicU64::new(0),
             poll_waker: Arc::new(poll_waker),
+            next_client_address: Mutex::default(),
             buffer_pool: Mutex::default(),
             scratch_pool: Mutex::default(),
             clock,

@@ -218,13 +218,17 @@ impl Launch {
                 Store::open_standalone(disk, dir, config).map_err(StartError::Storage)?;
             return Ok((standalone(database, secret, clock.now()), Some(store)));
         };
-        let (store, database, recovered) =
+        let (mut store, database, recovered) =
             Store::open_member(disk, dir, config).map_err(StartError::Storage)?;
+        let path = (config.config_file.clone()).unwrap_or_else(|| dir.join("zoo.cfg"));
+        let membership = store
+            .open_config(path, peer.id, peer.membership.clone())
+            .map_err(StartError::Storage)?;
         let config = EngineConfig {
             server_id: peer.server_id(),
             ..EngineConfig::new(config, peer.secret.clone(), seed)
         };
-        let zab = peer.start_zab(recovered, clock.now());
+        let zab = peer.start_zab(membership, recovered, clock.now());
         Ok((
             Engine::join_quorum(config, database, zab, clock.now()),
             Some(store),

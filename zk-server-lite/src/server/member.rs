@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use zk_auth::tls::ClientAuth;
-use zk_proto::quorum::ServerId;
 use zk_zab::Timeouts;
 
 use super::StartError;
@@ -32,11 +31,8 @@ pub(super) fn tcp_peer(
             set dataDir";
         return Err(invalid(reason.to_owned()));
     }
-    let quorum_config = config
-        .quorum_config()
-        .map_err(|error| invalid(error.to_string()))?;
-    let voters = quorum_config.voters().count();
-    if voters % 2 == 0 && config.groups.is_empty() {
+    let voters = config.membership.committed.voters().count();
+    if voters % 2 == 0 && !config.membership.committed.is_hierarchical() {
         tracing::warn!(
             "{voters} voters tolerate no more failures than one voter fewer; use an odd number"
         );
@@ -79,9 +75,8 @@ pub(super) fn tcp_peer(
     };
     Ok(QuorumPeer {
         transport: Arc::new(TcpTransport::new(transport_config)),
-        id: ServerId(config.my_id),
-        quorum_config: quorum_config.with_strict_bootstrap(config.strict_bootstrap),
-        config_text: config.to_config_string().into(),
+        id: config.local.id,
+        membership: config.membership.clone(),
         timeouts: Timeouts {
             tick_time: Duration::from_millis(server.tick_ms.into()),
             init_limit: config.init_limit,
@@ -97,7 +92,7 @@ pub(super) fn tcp_peer(
 /// long.
 pub(super) fn check_addresses(config: &EnsembleConfig) {
     let (mut own_loopback, mut has_remote_peer) = (None, false);
-    for member in &config.members {
+    for member in config.membership.members() {
         let (id, host) = (member.id, &*member.host);
         let ips: Vec<IpAddr> = match (host, 0).to_socket_addrs() {
             Ok(addresses) => addresses.map(|address| address.ip()).collect(),
@@ -106,7 +101,7 @@ pub(super) fn check_addresses(config: &EnsembleConfig) {
                 continue;
             }
         };
-        match (id == config.my_id, ips.iter().any(IpAddr::is_loopback)) {
+        match (id == config.local.id, ips.iter().any(IpAddr::is_loopback)) {
             (true, true) => own_loopback = Some(host),
             (false, false) => has_remote_peer = true,
             _ => {}

@@ -54,6 +54,14 @@ impl StoppedServer {
         self.launch.disk = disk;
     }
 
+    /// Sets the configuration that a member restarts with, unless its disk has a later one.
+    pub(crate) fn replace_membership(&mut self, mut membership: zk_zab::Membership) {
+        membership.pending = None;
+        if let Some(peer) = &mut self.launch.peer {
+            peer.membership = membership;
+        }
+    }
+
     /// Restarts the server on the same port with the same data.
     ///
     /// Existing sessions are preserved, and their expiry timers are reset.

@@ -67,6 +67,15 @@ pub trait Disk: Debug + Send + Sync {
     /// Returns an error if the file cannot be removed.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
+    /// Gives the file `to` the permissions of `from`, if `from` exists and the disk has any.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the permissions cannot be read or set.
+    fn copy_permissions(&self, _from: &Path, _to: &Path) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Fsyncs a directory, making changes to its entries durable.
     ///
     /// # Errors
@@ -120,6 +129,13 @@ pub trait DiskFile: Debug + Send + Sync {
 pub struct RealDisk;
 
 impl Disk for RealDisk {
+    fn copy_permissions(&self, from: &Path, to: &Path) -> io::Result<()> {
+        match std::fs::metadata(from) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            metadata => std::fs::set_permissions(to, metadata?.permissions()),
+        }
+    }
+
     fn is_shared(&self) -> bool {
         true
     }

@@ -3,6 +3,7 @@
 //! All operations use blocking I/O. The log thread and
 //! the simulator both drive a [`Store`] through [`Store::run_next`] and [`SnapshotJob`].
 
+mod config_files;
 mod jobs;
 mod open;
 mod restore;
@@ -30,6 +31,7 @@ use crate::storage::{
 };
 use crate::summary::Summary;
 use crate::sync::Mutex;
+use config_files::ConfigFiles;
 use snapshot_policy::SnapshotPolicy;
 
 /// The file in the snapshot directory that holds a member's ensemble id.
@@ -123,6 +125,8 @@ pub struct Store {
     epochs: Option<EpochFiles>,
     /// `None` on a standalone server.
     log_state: Option<LogState>,
+    /// `None` until [`open_config`](Self::open_config) is called.
+    config_files: Option<ConfigFiles>,
     /// The snapshot most recently received from a leader, awaiting installation.
     staged_snapshot: Vec<Bytes>,
     pending_appends: Vec<Txn>,
@@ -141,7 +145,8 @@ impl Store {
     ///
     /// # Panics
     ///
-    /// Panics if a standalone server's store is given an epoch or a snapshot.
+    /// Panics if a standalone server's store is given an epoch or a snapshot, or if a configuration
+    /// is written before [`open_config`](Self::open_config) is called.
     pub fn write(&mut self, writes: impl IntoIterator<Item = Write>) -> Result<(), StorageError> {
         for write in writes {
             if !matches!(write, Write::Append(_)) {
@@ -158,6 +163,8 @@ impl Store {
                 Write::MayHaveLostLog(is_lost) => {
                     self.update_log_state(|state| state.is_lost = is_lost)?;
                 }
+                Write::PendingConfig(config) => self.config_files().set_pending(config)?,
+                Write::CommittedConfig(config) => self.config_files().set_committed(&config)?,
                 Write::EnsembleId(id) => {
                     write_value(self.disk(), &self.snap_dir().join(ENSEMBLE_ID_FILE), id)?;
                 }
@@ -351,6 +358,12 @@ impl Store {
 
     fn epochs(&mut self) -> &mut EpochFiles {
         self.epochs.as_mut().expect("only a member writes epochs")
+    }
+
+    fn config_files(&mut self) -> &mut ConfigFiles {
+        self.config_files
+            .as_mut()
+            .expect("the configuration is open")
     }
 
     fn disk(&self) -> &dyn Disk {

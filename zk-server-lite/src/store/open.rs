@@ -1,16 +1,17 @@
 //! Locking and recovery of the data directory at startup.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use bytes::BytesMut;
 use zk_proto::Zxid;
-use zk_zab::{Epoch, RecoveredState};
+use zk_proto::quorum::ServerId;
+use zk_zab::{Epoch, Membership, RecoveredState};
 
 use super::snapshot_policy::{LogSize, SnapshotPolicy};
-use super::{CHUNK_LIMIT, ENSEMBLE_ID_FILE, Files, Store, entry_to_txn};
+use super::{CHUNK_LIMIT, ConfigFiles, ENSEMBLE_ID_FILE, Files, Store, entry_to_txn};
 use crate::Secret;
 use crate::config::ServerConfig;
 use crate::engine::{Database, SnapshotEncoder};
@@ -129,6 +130,25 @@ impl Store {
         Ok((store, database, state))
     }
 
+    /// Returns a member's current membership, given the one that it was first configured with.
+    ///
+    /// Reconfigurations are stored in and beside the `zoo.cfg` at `path`, which need not exist.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a stored configuration is invalid, or if reconfiguration is enabled and
+    /// the directory is not writable.
+    pub fn open_config(
+        &mut self,
+        path: PathBuf,
+        my_id: ServerId,
+        mut membership: Membership,
+    ) -> Result<Membership, StorageError> {
+        let disk = Arc::clone(&self.files.disk);
+        self.config_files = Some(ConfigFiles::open(disk, path, my_id, &mut membership)?);
+        Ok(membership)
+    }
+
     fn lock(
         disk: Arc<dyn Disk>,
         data_dir: &Path,
@@ -147,6 +167,7 @@ impl Store {
             policy: SnapshotPolicy::new(config),
             epochs: None,
             log_state: None,
+            config_files: None,
             log: None,
             staged_snapshot: Vec::new(),
             pending_appends: Vec::new(),

@@ -9,15 +9,17 @@ use std::sync::Arc;
 use zk_zab::Role;
 
 use super::ZkEnsembleBuilder;
-use super::ensemble_builder::MemberStorage;
+use super::ensemble_builder::{MemberStorage, MemberTemplate};
 use super::memory_transport::MemoryTransport;
 use crate::runtime::paused_time::inhibit_auto_advance;
 use crate::server::{
     CurrentServer, InProcessStream, StartError, StoppedServer, TestSecurity, ZkServer,
 };
 use crate::storage::Disk;
+use crate::sync::Mutex;
 
-/// An in-process ensemble for tests. Its members can be killed, paused or partitioned.
+/// An in-process ensemble for tests. Its members can be killed, paused, partitioned, added and
+/// removed.
 ///
 /// Each member is a full [`ZkServer`] with its own port, data and injected faults.
 ///
@@ -45,14 +47,17 @@ use crate::storage::Disk;
 pub struct ZkEnsemble {
     pub(super) transport: Arc<MemoryTransport>,
     pub(super) members: Vec<MemberSlot>,
+    /// Each member's client address and server, shared with the connectors.
+    pub(super) servers: Arc<Mutex<Vec<(String, CurrentServer)>>>,
     pub(super) test_security: TestSecurity,
+    pub(super) template: MemberTemplate,
 }
 
 /// A running or stopped member of the ensemble.
 #[derive(Debug)]
 pub(super) struct MemberSlot {
+    /// `None` if the member has no client port or has been removed.
     pub(super) address: Option<SocketAddr>,
-    pub(super) current: CurrentServer,
     pub(super) state: MemberState,
     /// Where the member's data is stored. Needed to wipe the data.
     pub(super) storage: MemberStorage,
@@ -102,7 +107,7 @@ impl ZkEnsemble {
 
     /// Returns the connect string, a comma-separated list of every member's `host:port`.
     ///
-    /// Stopped members are included, since they may be restarted.
+    /// Stopped members are included, since they may be restarted. Removed members are not.
     #[must_use]
     #[doc(alias = "getConnectString")]
     pub fn connect_string(&self) -> String {
@@ -132,14 +137,10 @@ impl ZkEnsemble {
     pub fn connector<H: Display + 'static>(
         &self,
     ) -> impl Fn(H) -> Ready<io::Result<InProcessStream>> + Clone + Send + Sync + use<H> {
-        let members = self.members.iter().filter_map(|member| {
-            let address = member.address?.to_string();
-            Some((address, member.current.clone()))
-        });
-        let members: Arc<[_]> = members.collect();
+        let servers = Arc::clone(&self.servers);
         move |host| {
-            let host = host.to_string();
-            let member = members.iter().find(|(address, _)| *address == host);
+            let (host, servers) = (host.to_string(), servers.lock());
+            let member = servers.iter().rfind(|(address, _)| *address == host);
             ready(match member {
                 Some((_, current)) => current.connect(),
                 None => Err(io::ErrorKind::AddrNotAvailable.into()),
@@ -147,7 +148,7 @@ impl ZkEnsemble {
         }
     }
 
-    /// Returns the number of members, including stopped ones.
+    /// Returns the number of members, including stopped and removed ones.
     #[must_use]
     pub fn len(&self) -> usize {
         self.members.len()
@@ -316,6 +317,10 @@ impl ZkEnsemble {
         let disk: Arc<dyn Disk> = slot.storage.wipe()?;
         if let MemberState::Stopped(stopped) = &mut slot.state {
             stopped.replace_disk(disk);
+            // Like a real server's, the member's configuration outlives its data.
+            if let Some(membership) = self.transport.membership(member) {
+                stopped.replace_membership(membership);
+            }
         }
         Ok(())
     }
@@ -379,7 +384,7 @@ impl ZkEnsemble {
     ///
     /// This catches tests that mistakenly use 1-based indices. Without the check, they would
     /// silently test the wrong scenario.
-    fn assert_member_exists(&self, member: usize) {
+    pub(super) fn assert_member_exists(&self, member: usize) {
         let members = self.members.len();
         assert!(
             member < members,
@@ -389,7 +394,7 @@ impl ZkEnsemble {
     }
 }
 
-fn find_leader(roles: &[Role]) -> Option<usize> {
+pub(super) fn find_leader(roles: &[Role]) -> Option<usize> {
     let leading = roles
         .iter()
         .enumerate()

@@ -1,16 +1,16 @@
 //! Configuration and startup of an in-process ensemble.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use zk_proto::quorum::ServerId;
-use zk_zab::{QuorumConfig, Timeouts};
+use zk_zab::{MemberConfig, Membership, QuorumConfig, Timeouts};
 
 use super::ensemble::{MemberSlot, MemberState, ZkEnsemble};
-use super::memory_transport::{MemberTransport, MemoryTransport};
+use super::memory_transport::{MemberTransport, MemoryTransport, server_id};
+use crate::Secret;
 use crate::config::ServerConfig;
 use crate::net::client::accept::BoundPort;
 use crate::runtime::quorum_peer::QuorumPeer;
@@ -73,6 +73,16 @@ impl ZkEnsembleBuilder {
         self
     }
 
+    /// Allows membership changes (`reconfigEnabled`), down to a single voter.
+    ///
+    /// Use [`ZkEnsemble::add_member`] and [`ZkEnsemble::remove_member`]. As on a real ensemble, a
+    /// client that sends `reconfig` itself needs write access to `/zookeeper/config`.
+    pub fn reconfig_enabled(self) -> Self {
+        self.configure(|config| {
+            (config.reconfig_enabled, config.standalone_enabled) = (true, false)
+        })
+    }
+
     /// Sets the tick length (`tickTime`) for all members.
     pub fn tick_time(mut self, tick: Duration) -> Self {
         self.server = self.server.tick_time(tick);
@@ -89,11 +99,7 @@ impl ZkEnsembleBuilder {
     }
 
     /// Adds a DIGEST-MD5 user and requires SASL. See [`ZkServerBuilder::sasl_user`].
-    pub fn sasl_user(
-        mut self,
-        user: impl Into<String>,
-        password: impl Into<crate::Secret>,
-    ) -> Self {
+    pub fn sasl_user(mut self, user: impl Into<String>, password: impl Into<Secret>) -> Self {
         self.server = self.server.sasl_user(user, password);
         self
     }
@@ -132,10 +138,10 @@ impl ZkEnsembleBuilder {
             "an ensemble is limited to 255 members because session ids store the server id in one \
              byte"
         );
-        let ids: Vec<_> = (1..).map(ServerId).take(total).collect();
-        let mut sets_directory = false;
+        let (mut sets_directory, mut reconfig_enabled) = (false, false);
         let mut server = self.server.configure(|config| {
             sets_directory = config.data_dir.is_some() || config.data_log_dir.is_some();
+            reconfig_enabled = config.reconfig_enabled;
         });
         if sets_directory {
             let reason = "all members would share the same directory; use \
@@ -145,71 +151,99 @@ impl ZkEnsembleBuilder {
                 reason,
             ));
         }
-        let transport = Arc::new(MemoryTransport::new(ids.iter().copied()));
         let secret =
             random_session_secret().map_err(StartError::system("generate the session secret"))?;
+        let mut ensemble = ZkEnsemble {
+            transport: Arc::new(MemoryTransport::new()),
+            members: Vec::new(),
+            servers: Arc::default(),
+            test_security: server.prepare_security()?,
+            template: MemberTemplate {
+                server,
+                dir: self.dir,
+                secret,
+                reconfig_enabled,
+            },
+        };
         // Bind every port before starting any member, because each member's configuration lists all
         // client addresses.
-        let mut ports = Vec::new();
-        let mut config = String::new();
-        for (index, id) in ids.iter().enumerate() {
-            let port = server.bind_port()?;
-            let address = port.as_ref().map(BoundPort::address).transpose();
-            let address = address.map_err(StartError::system("get a member's client address"))?;
-            let role = match index < self.voters {
-                true => "participant",
-                false => "observer",
-            };
-            // In-process members have no quorum or election ports.
-            config += &format!("server.{}=127.0.0.1:0:0:{role}", id.0);
-            if let Some(address) = address.flatten() {
-                config += &format!(";{address}");
-            }
-            config += "\n";
-            ports.push(port);
-        }
-        config += "version=0";
-        let config = Bytes::from(config);
-        let mut ensemble = ZkEnsemble {
-            transport: Arc::clone(&transport),
-            members: Vec::new(),
-            test_security: server.prepare_security()?,
-        };
-        for ((index, id), port) in ids.iter().enumerate().zip(ports) {
-            let storage = MemberStorage {
-                dir: self.dir.as_ref().map(|dir| dir.join(id.0.to_string())),
-            };
-            let peer = QuorumPeer {
-                transport: Arc::new(MemberTransport {
-                    transport: Arc::clone(&transport),
-                    index,
-                }),
-                id: *id,
-                quorum_config: QuorumConfig::majority(ids[..self.voters].iter().copied()),
-                config_text: config.clone(),
-                timeouts: Timeouts::new(server.tick(), 10, 5),
-                secret: Some(secret.clone()),
-            };
-            let dir = storage
-                .dir
-                .clone()
-                .unwrap_or_else(|| MEMORY_DATA_DIR.into());
-            let builder = server.clone().data_dir(dir).configure(|config| {
-                if self.dir.is_none() {
-                    // Preallocation has no benefit on an in-memory disk.
-                    config.pre_alloc_kb = 0;
-                }
-            });
-            let server = builder.start_member(peer, storage.new_disk(), port).await?;
-            ensemble.members.push(MemberSlot {
-                address: server.addr(),
-                current: server.current(),
-                state: MemberState::Running(server),
-                storage,
-            });
+        let reserved = (0..total).map(|index| ensemble.reserve(index, index >= self.voters));
+        let (lines, ports): (Vec<_>, Vec<_>) = reserved.collect::<Result<_, _>>()?;
+        let config = QuorumConfig::new(lines, BTreeMap::new(), &BTreeMap::new());
+        let mut membership = Membership::from(config.expect("there is a voter"));
+        membership.reconfig_enabled = reconfig_enabled;
+        for port in ports {
+            ensemble.start_next(membership.clone(), port).await?;
         }
         ensemble.wait_until_serving().await;
         Ok(ensemble)
+    }
+}
+
+/// The settings from which every member is started.
+#[derive(Debug)]
+pub(super) struct MemberTemplate {
+    server: ZkServerBuilder,
+    dir: Option<PathBuf>,
+    secret: Secret,
+    pub(super) reconfig_enabled: bool,
+}
+
+impl ZkEnsemble {
+    /// Binds the client port of the member at `index`, and returns it with the member's line.
+    pub(super) fn reserve(
+        &self,
+        index: usize,
+        is_observer: bool,
+    ) -> Result<(MemberConfig, Option<BoundPort>), StartError> {
+        let port = self.template.server.bind_port()?;
+        let address = port.as_ref().map(BoundPort::address).transpose();
+        let address = address.map_err(StartError::system("get a member's client address"))?;
+        // In-process members have no quorum or election ports.
+        let mut line = MemberConfig::without_ports(server_id(index));
+        line.is_observer = is_observer;
+        line.client_address = address.flatten().map(|it| (it.ip().to_string(), it.port()));
+        Ok((line, port))
+    }
+
+    /// Starts the member with the next index.
+    pub(super) async fn start_next(
+        &mut self,
+        membership: Membership,
+        port: Option<BoundPort>,
+    ) -> Result<(), StartError> {
+        let (index, template) = (self.members.len(), &self.template);
+        let id = server_id(index);
+        self.transport.add_member(index);
+        let storage = MemberStorage {
+            dir: template.dir.as_ref().map(|dir| dir.join(id.to_string())),
+        };
+        (storage.remove_config()).map_err(StartError::system("remove an earlier configuration"))?;
+        let peer = QuorumPeer {
+            transport: Arc::new(MemberTransport {
+                transport: Arc::clone(&self.transport),
+                index,
+            }),
+            id,
+            membership,
+            timeouts: Timeouts::new(template.server.tick(), 10, 5),
+            secret: Some(template.secret.clone()),
+        };
+        let dir = (storage.dir.clone()).unwrap_or_else(|| MEMORY_DATA_DIR.into());
+        let builder = template.server.clone().data_dir(dir).configure(|config| {
+            if storage.dir.is_none() {
+                // Preallocation has no benefit on an in-memory disk.
+                config.pre_alloc_kb = 0;
+            }
+        });
+        let server = builder.start_member(peer, storage.new_disk(), port).await?;
+        (self.servers.lock()).extend(server.addr().map(|it| (it.to_string(), server.current())));
+        self.members.push(MemberSlot {
+            address: server.addr(),
+            state: MemberState::Running(server),
+            storage,
+        });
+        Ok(())
     }
 }
 
@@ -225,6 +259,17 @@ impl MemberStorage {
             Some(_) => Arc::new(RealDisk),
             None => Arc::new(MemoryDisk::new()),
         }
+    }
+
+    /// Deletes the configuration of an earlier ensemble, which lists other client ports.
+    fn remove_config(&self) -> io::Result<()> {
+        let files = self
+            .dir
+            .iter()
+            .flat_map(|dir| ["zoo.cfg", "zoo.cfg.dynamic.next"].map(|it| dir.join(it)));
+        files
+            .filter(|file| file.exists())
+            .try_for_each(std::fs::remove_file)
     }
 
     /// Deletes the member's data and returns the [`Disk`] to use when the member restarts.

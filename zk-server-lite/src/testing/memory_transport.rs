@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tokio::runtime::Runtime;
 use tokio::sync::Notify;
 use zk_proto::quorum::ServerId;
-use zk_zab::{QuorumConnId, Role};
+use zk_zab::{Membership, QuorumConnId, Role};
 
 use crate::engine::{Command, PeerEvent};
 use crate::runtime::inbox::{Inbox, Incoming};
@@ -31,7 +31,7 @@ struct Endpoint {
 #[derive(Debug)]
 pub(crate) struct MemoryTransport {
     state: Mutex<NetworkState>,
-    /// Notified when a member's role changes.
+    /// Notified when a member's role or membership changes.
     role_changed: Notify,
 }
 
@@ -56,19 +56,23 @@ struct MemberSlot {
     incarnation: u64,
     inbox: Option<Arc<Inbox>>,
     role: Role,
+    membership: Option<Membership>,
+}
+
+/// Returns the server id of the member at `index`.
+pub(super) fn server_id(index: usize) -> ServerId {
+    ServerId(
+        u8::try_from(index + 1)
+            .expect("an ensemble is limited to 255 members")
+            .into(),
+    )
 }
 
 impl MemoryTransport {
-    pub(crate) fn new(members: impl IntoIterator<Item = ServerId>) -> Self {
-        let slots = members.into_iter().map(|id| MemberSlot {
-            id,
-            incarnation: 0,
-            inbox: None,
-            role: Role::Looking,
-        });
+    pub(crate) fn new() -> Self {
         Self {
             state: Mutex::new(NetworkState {
-                members: slots.collect(),
+                members: Vec::new(),
                 conns: Vec::new(),
                 pending_accepts: BTreeMap::new(),
                 last_accept_id: 0,
@@ -78,6 +82,25 @@ impl MemoryTransport {
         }
     }
 
+    /// Makes room for the member at `index`, unless an earlier attempt to start it has done so.
+    pub(crate) fn add_member(&self, index: usize) {
+        let mut network = self.state.lock();
+        if index == network.members.len() {
+            network.members.push(MemberSlot {
+                id: server_id(index),
+                incarnation: 0,
+                inbox: None,
+                role: Role::Looking,
+                membership: None,
+            });
+        }
+    }
+
+    /// Returns the membership that a member has reported last.
+    pub(crate) fn membership(&self, index: usize) -> Option<Membership> {
+        self.state.lock().members[index].membership.clone()
+    }
+
     /// Returns the current role of each member.
     pub(crate) fn roles(&self) -> Vec<Role> {
         let network = self.state.lock();
@@ -85,7 +108,7 @@ impl MemoryTransport {
     }
 
     /// Waits until `condition` returns `Some`, and returns the value. The condition is checked
-    /// immediately and after every role change.
+    /// immediately and after every role or membership change.
     pub(crate) async fn wait_for<T>(&self, condition: impl Fn(&[Role]) -> Option<T>) -> T {
         loop {
             let role_changed = self.role_changed.notified();
@@ -153,7 +176,8 @@ impl MemoryTransport {
         let mut network = self.state.lock();
         let mut any_role_change = false;
         for command in commands {
-            any_role_change |= matches!(command, Command::RoleChanged(_));
+            any_role_change |=
+                matches!(command, Command::RoleChanged(_) | Command::SetMembership(_));
             network.execute(index, command);
         }
         drop(network);
@@ -273,6 +297,7 @@ impl NetworkState {
                 }
             }
             Command::RoleChanged(role) => self.members[index].role = role,
+            Command::SetMembership(membership) => self.members[index].membership = Some(membership),
             // These commands are handled locally and never involve the network.
             Command::Write(..)
             | Command::Rebuild

@@ -3,9 +3,11 @@
 mod ensemble;
 mod ensemble_builder;
 mod faults;
-pub(crate) mod memory_transport;
+pub(crate) mod membership;
+mod memory_transport;
 mod network;
 
 pub use ensemble::ZkEnsemble;
 pub use ensemble_builder::ZkEnsembleBuilder;
+pub use membership::MembershipError;
 pub use network::{Connecting, Network, NetworkStream};

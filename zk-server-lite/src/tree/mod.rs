@@ -34,6 +34,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use zk_proto::{Acl, EphemeralOwner, SessionId, Stat, Zxid};
+use zk_zab::QuorumConfig;
 
 use acl::{AclId, AclTable};
 use digest::replace_in_sum;
@@ -95,6 +96,9 @@ fn spread(hash: u32) -> u64 {
     u64::from(hash).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
+/// The node that holds the ensemble configuration.
+pub(crate) const CONFIG_PATH: &str = "/zookeeper/config";
+
 /// The id of the root node.
 pub(crate) const ROOT: NodeId = NodeId::ROOT;
 
@@ -148,17 +152,29 @@ impl DataTree {
         }
     }
 
-    /// Publishes the ensemble configuration in `/zookeeper/config`.
+    /// Publishes `config` in `/zookeeper/config`, unless the node already holds it.
     ///
-    /// This is not a transaction. Each server sets the data locally at startup, and the node's
-    /// version is always -1.
-    pub(crate) fn set_config_node(&mut self, config: &[u8]) {
-        if let Some(id) = self.find("/zookeeper/config") {
-            self.data_size = self
-                .data_size
-                .wrapping_add_signed(self.slab.set_data(id, Some(config)));
-            self.slab.get_mut(id).stat.version = -1;
-            self.refresh_digest(id, "/zookeeper/config");
+    /// This is not a transaction. It covers the configurations that a member gets from its files or
+    /// its peers instead of from a reconfig.
+    pub(crate) fn set_config_node(
+        &mut self,
+        config: &QuorumConfig,
+        changes: Option<&mut Vec<Change>>,
+    ) {
+        let Some(id) = self.find(CONFIG_PATH) else {
+            return;
+        };
+        let text = str::from_utf8(self.node(id).data().unwrap_or_default());
+        if text.ok().and_then(|text| text.parse().ok()).as_ref() != Some(config) {
+            let (text, time) = (config.to_string(), self.stat(id).mtime);
+            self.set_data(
+                config.version(),
+                time,
+                CONFIG_PATH,
+                Some(text.as_bytes()),
+                -1,
+                changes,
+            );
         }
     }
 

@@ -159,8 +159,7 @@ impl Harness {
         let member = Member::start(
             std::time::Duration::ZERO,
             id,
-            QuorumConfig::majority(voters.iter().copied()),
-            Bytes::from_static(b"version=0"),
+            QuorumConfig::majority(voters.iter().copied()).into(),
             timeouts,
             RecoveredState {
                 accepted_epoch: Epoch::of(last_zxid),

@@ -21,8 +21,9 @@ use zk_proto::Zxid;
 use zk_proto::quorum::{Notification, PeerState, ServerId, Vote};
 
 use crate::epoch::Epoch;
+use crate::membership::Membership;
 use crate::origin::{EnsembleId, Extension, FOREIGN_HISTORY_REMEDY, Origin};
-use crate::quorum_config::QuorumConfig;
+use crate::quorum_config::peek_version;
 use peer_configs::PeerConfigs;
 use reports::Reports;
 use votes::Votes;
@@ -94,8 +95,8 @@ pub enum Action {
     Send(ServerId, Notification),
     /// A leader has been elected. It may be this member.
     Elected(Vote),
-    /// This peer has dynamic reconfiguration enabled, so its votes are ignored. The caller only
-    /// needs to log this.
+    /// This peer has a later configuration, which this member cannot adopt because reconfiguration
+    /// is disabled. Its votes are ignored. The caller only needs to log this.
     PeerReconfigEnabled(ServerId),
 }
 
@@ -103,18 +104,17 @@ pub enum Action {
 #[derive(Debug)]
 pub struct Election {
     my_id: ServerId,
-    quorum: QuorumConfig,
-    /// The membership configuration text sent with every notification.
+    membership: Membership,
+    /// The text of the committed configuration, which is sent with every notification.
     config: Bytes,
     state: PeerState,
     round: i64,
     vote: Vote,
-    /// The voters that are currently connected.
+    /// The peers that are currently connected.
     connected: BTreeSet<ServerId>,
     /// The voters that have sent a notification on their current connection.
     received_from: BTreeSet<ServerId>,
-    /// The voters that have dynamic reconfiguration enabled, according to their latest
-    /// notification.
+    /// The voters that have a configuration which this member cannot adopt (E16).
     reconfig_peers: BTreeSet<ServerId>,
     peer_configs: PeerConfigs,
     /// The last reply to each connected non-voter: when, to which round, and what was sent.
@@ -162,14 +162,12 @@ struct LookingState {
 
 impl Election {
     /// Creates the election state for member `my_id`.
-    ///
-    /// `config` is the membership configuration text, which is sent with every notification.
     #[must_use]
-    pub fn new(my_id: ServerId, quorum: QuorumConfig, config: Bytes) -> Self {
+    pub fn new(my_id: ServerId, membership: Membership) -> Self {
         Self {
             my_id,
-            quorum,
-            config,
+            config: membership.committed.to_string().into(),
+            membership,
             state: PeerState::Looking,
             round: 0,
             vote: Vote::default(),
@@ -214,6 +212,38 @@ impl Election {
         self.try_finalize(now);
     }
 
+    /// Updates the membership. A change cancels a running election, until the next call to
+    /// [`look_for_leader`](Self::look_for_leader).
+    pub(crate) fn set_membership(&mut self, membership: &Membership) {
+        let versions = |it: &Membership| (it.committed.version(), it.latest().version());
+        if versions(membership) == versions(&self.membership) {
+            return;
+        }
+        self.config = membership.committed.to_string().into();
+        self.membership = membership.clone();
+        self.peer_configs = PeerConfigs::default();
+        self.reports.retain_voters(&membership.committed);
+        self.looking = LookingState::default();
+        if self.state != PeerState::Leading {
+            self.state = self.learner_state();
+        }
+    }
+
+    fn learner_state(&self) -> PeerState {
+        match self.membership.is_observer(self.my_id) {
+            true => PeerState::Observing,
+            false => PeerState::Following,
+        }
+    }
+
+    /// Accepts a leader without an election.
+    pub(crate) fn designate(&mut self, leader: ServerId) {
+        match leader == self.vote.leader {
+            true => self.elect(self.vote),
+            false => self.elect(self.candidate.vote(leader)),
+        }
+    }
+
     /// Records the epoch that the elected leader has established.
     pub fn on_epoch_established(&mut self, epoch: Epoch) {
         // E9: our replies to LOOKING peers must carry the epoch that the leader established.
@@ -249,7 +279,8 @@ impl Election {
     fn needs_suspects(&self) -> bool {
         let is_trusted = |id| self.connected.contains(&id) && !self.suspects.contains(&id);
         !self
-            .quorum
+            .membership
+            .committed
             .is_quorum(|id| id == self.my_id || is_trusted(id))
     }
 
@@ -304,7 +335,7 @@ impl Election {
     pub fn on_peer_connectivity(&mut self, now: Duration, peer: ServerId, is_up: bool) {
         self.non_voter_replies.remove(&peer);
         self.peer_configs.remove(peer);
-        if !self.quorum.is_voter(peer) || peer == self.my_id {
+        if peer == self.my_id {
             return;
         }
         self.received_from.remove(&peer);
@@ -317,7 +348,8 @@ impl Election {
             }
         } else if self.connected.insert(peer) {
             self.suspects.remove(&peer);
-            if self.state == PeerState::Looking {
+            let is_recipient = self.membership.is_voter(peer) || self.membership.reconfig_enabled;
+            if self.state == PeerState::Looking && is_recipient {
                 self.send_notification(peer);
             }
         }
@@ -327,7 +359,9 @@ impl Election {
 
     /// Handles a notification received from a peer.
     pub fn on_notification(&mut self, now: Duration, from: ServerId, notification: &Notification) {
-        if from == self.my_id || !(0..MAX_ROUND).contains(&notification.round) {
+        // Apache members report round -1 for a leader that was designated instead of elected.
+        let min_round = -i64::from(notification.state != PeerState::Looking);
+        if from == self.my_id || !(min_round..MAX_ROUND).contains(&notification.round) {
             return;
         }
         let extension = Extension::decode(&notification.extension).unwrap_or_default();
@@ -335,26 +369,31 @@ impl Election {
         if is_foreign {
             self.log_conflict(now, from, extension.origin);
         }
-        if !self.quorum.is_voter(from) {
+        let is_dynamic = self.membership.reconfig_enabled;
+        if !self.membership.is_voter(from) {
             // E10: reply to a non-voter, but do not count its vote.
-            self.reply_to_non_voter(now, from, notification.round);
+            if !is_dynamic || notification.state == PeerState::Looking {
+                self.reply_to_non_voter(now, from, notification.round);
+            }
             return;
         }
-        let is_reconfig_enabled =
-            has_config_version(notification.config.as_deref().unwrap_or_default());
-        self.set_peer_reconfig_enabled(from, is_reconfig_enabled);
-        if is_reconfig_enabled {
+        let text = notification.config.as_deref().unwrap_or_default();
+        let (own_version, version) = (self.membership.committed.version(), peek_version(text));
+        self.set_peer_reconfig_enabled(from, !is_dynamic && version > own_version);
+        if self.reconfig_peers.contains(&from) {
             self.update_initial_vote(now);
             return;
         }
-        self.track_peer_config(from, notification);
+        if !is_dynamic || own_version.max(version) == Zxid(0) {
+            self.track_peer_config(from, text);
+        }
         let is_first = self.received_from.insert(from);
         // A peer that has already accepted our vote has no newer history to report.
         let has_accepted_vote = notification.state != PeerState::Looking
             && self.looking.initial_vote == Some(notification.vote)
             && self.round == notification.round
             && !is_foreign;
-        if !has_accepted_vote {
+        if !has_accepted_vote && self.membership.committed.is_voter(from) {
             self.reports.insert(from, notification, !is_first);
         }
         if self.state != PeerState::Looking {
@@ -457,9 +496,9 @@ impl Election {
 
     /// Returns the vote with which this member starts a round, or `None` if it must abstain.
     fn choose_initial_vote(&mut self, now: Duration) -> Option<Vote> {
-        let (quorum, reports, own) = (&self.quorum, &self.reports, &self.candidate);
+        let (quorum, reports, own) = (&self.membership.committed, &self.reports, &self.candidate);
         let may_bootstrap = own.may_have_lost_log
-            && !quorum.has_strict_bootstrap()
+            && !self.membership.strict_bootstrap
             && reports.is_new_ensemble(quorum, self.my_id, own);
         let bootstrap_at = self.looking.bootstrap_at;
         let bootstrap_at = bootstrap_at.unwrap_or_else(|| now.saturating_add(BOOTSTRAP_WAIT));
@@ -481,7 +520,7 @@ impl Election {
         }
         // E13: abstain, except under L2 and L3. Starting from the newest history ensures that this
         // member never helps to elect an older one.
-        (has_waited || reports.is_vote_needed(quorum, own))
+        (has_waited || reports.is_vote_needed(&self.membership, own))
             .then(|| reports.newest_history(quorum, own.vote(self.my_id)))?
     }
 
@@ -499,11 +538,13 @@ impl Election {
         }
     }
 
-    fn track_peer_config(&mut self, from: ServerId, notification: &Notification) {
-        let text = notification.config.as_deref().unwrap_or_default();
-        if let Some(voters) = self.peer_configs.update(&self.quorum, from, text) {
+    fn track_peer_config(&mut self, from: ServerId, text: &[u8]) {
+        if let Some(voters) = self
+            .peer_configs
+            .update(&self.membership.committed, from, text)
+        {
             let peer_voters: Vec<_> = voters.iter().map(|id| id.0).collect();
-            let voters: Vec<_> = self.quorum.voters().map(|id| id.0).collect();
+            let voters: Vec<_> = self.membership.committed.voters().map(|id| id.0).collect();
             tracing::warn!(
                 sid = self.my_id.0,
                 "server {from} lists the voters {peer_voters:?}, but this server lists {voters:?}; \
@@ -517,7 +558,7 @@ impl Election {
     /// `supporters` (D5).
     fn could_elect_rival(&self, supporters: &BTreeSet<ServerId>) -> bool {
         self.peer_configs
-            .has_quorum_without(&self.quorum, supporters)
+            .has_quorum_without(&self.membership.committed, supporters)
     }
 
     /// Starts a new round if this member has to start or stop abstaining. The new round discards
@@ -541,7 +582,9 @@ impl Election {
     /// Returns the vote with which this member starts a round, or `NO_VOTE` if it has no candidate.
     fn initial_vote(&self) -> Vote {
         // D4: a peer that does not list this member as a voter could not follow it.
-        let is_listed = self.peer_configs.all_list_voter(&self.quorum, self.my_id);
+        let is_listed = self
+            .peer_configs
+            .all_list_voter(&self.membership.committed, self.my_id);
         let vote = self.looking.initial_vote;
         vote.filter(|vote| is_listed || vote.leader != self.my_id)
             .unwrap_or(NO_VOTE)
@@ -565,7 +608,9 @@ impl Election {
     /// Logs why a member that may have lost its log has started to vote (L2, L3).
     fn log_vote_without_log(&self, vote: Vote) {
         let sid = self.my_id.0;
-        let absent = self.reports.absent_voters(&self.quorum, self.my_id);
+        let absent = self
+            .reports
+            .absent_voters(&self.membership.committed, self.my_id);
         if vote.zxid != Zxid(0) || !self.candidate.is_new() {
             tracing::warn!(
                 sid,
@@ -588,15 +633,17 @@ impl Election {
     /// Logs periodically what a voter that may have lost its log is waiting for.
     fn log_abstention(&mut self, now: Duration) {
         let is_waiting = self.candidate.may_have_lost_log
-            && self.quorum.is_voter(self.my_id)
+            && self.membership.committed.is_voter(self.my_id)
             && self.looking.initial_vote.is_none()
             && self.looking.bootstrap_at.is_none();
         if !is_waiting || now < self.looking.abstention_log_at {
             return;
         }
         self.looking.abstention_log_at = now.saturating_add(HISTORY_LOG_INTERVAL);
-        let absent = self.reports.absent_voters(&self.quorum, self.my_id);
-        let remedy = match (absent.is_empty(), self.quorum.has_strict_bootstrap()) {
+        let absent = self
+            .reports
+            .absent_voters(&self.membership.committed, self.my_id);
+        let remedy = match (absent.is_empty(), self.membership.strict_bootstrap) {
             (false, _) => format!("start the voters {absent:?}. If they cannot return"),
             (true, true) => "zkServerLite.strictBootstrap is enabled. If the data is gone".into(),
             (true, false) => "the other voters must elect a leader. If they cannot".into(),
@@ -642,7 +689,9 @@ impl Election {
         // D4: a voter that is not a candidate still rejects a history older than its own.
         let is_behind = (self.looking.initial_vote)
             .is_some_and(|own| (candidate.peer_epoch, candidate.zxid) < (own.peer_epoch, own.zxid));
-        self.quorum.can_lead(candidate.leader) && order(candidate) > order(other) && !is_behind
+        self.membership.committed.can_lead(candidate.leader)
+            && order(candidate) > order(other)
+            && !is_behind
     }
 
     fn on_looking_vote(&mut self, from: ServerId, notification: &Notification) {
@@ -652,8 +701,10 @@ impl Election {
             }
             return;
         }
-        if !self.quorum.is_voter(notification.vote.leader) {
-            // E10: ignore votes for a non-voter.
+        // E10: ignore votes for a non-voter. A joiner has no candidate until it receives our vote
+        // in its own round, so its notification still counts for the round.
+        let is_voter = |id| self.membership.committed.is_voter(id);
+        if !is_voter(notification.vote.leader) && is_voter(from) {
             return;
         }
         if notification.round < self.round {
@@ -705,7 +756,7 @@ impl Election {
         }
         self.looking.out_of_election.insert(from, notification);
         if self.has_confirmed_leader(&self.looking.out_of_election, notification) {
-            self.round = notification.round;
+            self.round = notification.round.max(1);
             self.elect(notification.vote);
         }
     }
@@ -721,19 +772,32 @@ impl Election {
         };
         let supporters = votes.supporters_of(notification);
         let is_supporter = |id| supporters.contains(&id);
-        let has_quorum = match self.peer_configs.get(&self.quorum, leader) {
-            None => self.quorum.is_quorum(is_supporter),
+        let has_quorum = match self.peer_configs.get(&self.membership.committed, leader) {
+            None => self.is_quorum_for(leader, &supporters),
             // D3: the leader needs only a quorum of its own configuration. That may consist of
             // servers unknown to this member, so it also counts itself if its log is intact.
             Some(config) => {
                 let is_intact = !self.candidate.may_have_lost_log;
                 config.is_quorum(is_supporter)
                     || self
-                        .quorum
+                        .membership
+                        .committed
                         .is_quorum(|id| is_supporter(id) || is_intact && id == self.my_id)
             }
         };
         is_leader_confirmed && has_quorum
+    }
+
+    /// Returns whether `supporters` suffice to elect `leader`.
+    ///
+    /// R7: only the candidate's own pending configuration matters. Another member's may be stale,
+    /// and must not keep that member from following.
+    fn is_quorum_for(&self, leader: ServerId, supporters: &BTreeSet<ServerId>) -> bool {
+        let is_supporter = |id| supporters.contains(&id);
+        match leader == self.my_id {
+            true => self.membership.is_quorum(is_supporter),
+            false => self.membership.committed.is_quorum(is_supporter),
+        }
     }
 
     /// Returns `false` if `vote` is for this member, but this member must not lead. Its peers may
@@ -762,7 +826,7 @@ impl Election {
             ..Notification::default()
         };
         let supporters = self.looking.votes.supporters_of(&own);
-        if !self.quorum.is_quorum(|id| supporters.contains(&id))
+        if !self.is_quorum_for(self.vote.leader, &supporters)
             || self.could_elect_rival(&supporters)
             || !self.may_accept(self.vote)
         {
@@ -774,24 +838,26 @@ impl Election {
             .finalize_at
             .unwrap_or_else(|| now.saturating_add(FINALIZE_WAIT));
         self.looking.finalize_at = Some(finalize_at);
-        let is_sole_voter = self.quorum.voters().eq([self.my_id]);
+        let is_sole_voter = self.membership.committed.voters().eq([self.my_id]);
+        let connected = || {
+            self.membership
+                .committed
+                .voters()
+                .filter(|id| self.connected.contains(id))
+        };
         let all_connected_voted = !self.was_premature
-            && self
-                .connected
-                .iter()
-                .all(|peer| self.looking.votes.contains(*peer) || self.is_foreign(*peer));
-        if now >= finalize_at || is_sole_voter || all_connected_voted && !self.connected.is_empty()
-        {
+            && connected().next().is_some()
+            && connected().all(|peer| self.looking.votes.contains(peer) || self.is_foreign(peer));
+        if now >= finalize_at || is_sole_voter || all_connected_voted {
             self.elect(self.vote);
         }
     }
 
     fn elect(&mut self, vote: Vote) {
         self.vote = vote;
-        self.state = match vote.leader {
-            leader if leader == self.my_id => PeerState::Leading,
-            _ if self.quorum.is_voter(self.my_id) => PeerState::Following,
-            _ => PeerState::Observing,
+        self.state = match vote.leader == self.my_id {
+            true => PeerState::Leading,
+            false => self.learner_state(),
         };
         self.supporters = self.looking.votes.voters_for(vote.leader);
         self.moved_on.clear();
@@ -801,7 +867,11 @@ impl Election {
 
     fn notification(&self) -> Notification {
         let is_abstaining = self.state == PeerState::Looking && self.looking.initial_vote.is_none();
-        let vote = if is_abstaining && self.quorum.is_voter(self.my_id) {
+        // R7: a non-voter repeats the best vote it has seen, which counts in a pending
+        // configuration. It must not do so if it may have lost its log.
+        let may_count = self.membership.committed.is_voter(self.my_id)
+            || self.membership.reconfig_enabled && self.candidate.may_have_lost_log;
+        let vote = if is_abstaining && may_count {
             Vote {
                 leader: self.my_id,
                 zxid: ABSTAIN_ZXID,
@@ -830,24 +900,16 @@ impl Election {
     }
 
     fn broadcast(&mut self) {
-        let my_id = self.my_id;
-        let others = self.quorum.voters().filter(|voter| *voter != my_id);
-        for voter in others.collect::<Vec<_>>() {
-            self.send_notification(voter);
+        let mut peers = self.membership.voters();
+        if self.membership.reconfig_enabled {
+            // R8: every voter that this member knows may have been replaced.
+            peers.extend(&self.connected);
+        }
+        peers.remove(&self.my_id);
+        for peer in peers {
+            self.send_notification(peer);
         }
     }
-}
-
-/// The reason logged when a member refuses to join an ensemble that uses dynamic reconfiguration.
-pub(crate) const RECONFIG_UNSUPPORTED: &str = "a peer has reconfigEnabled=true, but this server \
-    does not support dynamic reconfiguration; disable it on all peers";
-
-/// Returns whether `config` has a nonzero version. A nonzero version means that dynamic
-/// reconfiguration is enabled.
-pub(crate) fn has_config_version(config: &[u8]) -> bool {
-    let mut lines = config.split(|byte| *byte == b'\n');
-    let version = lines.find_map(|line| line.strip_prefix(b"version="));
-    version.is_some_and(|version| version.trim_ascii() != b"0")
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use zk_proto::quorum::ServerId;
 
-use crate::quorum_config::{QuorumConfig, listed_servers};
+use crate::quorum_config::{QuorumConfig, decode_config};
 
 /// The differing configurations of the connected voters.
 #[derive(Debug, Default)]
@@ -19,8 +19,7 @@ impl PeerConfigs {
         peer: ServerId,
         text: &[u8],
     ) -> Option<Vec<ServerId>> {
-        let voters = listed_servers(text).filter_map(|(id, is_voter)| is_voter.then_some(id));
-        let theirs = QuorumConfig::majority(voters);
+        let theirs = QuorumConfig::majority(decode_config(text).iter().flat_map(|it| it.voters()));
         if !theirs.is_voter(peer) || theirs.voters().eq(own.voters()) {
             self.remove(peer);
             return None;
@@ -63,7 +62,7 @@ impl PeerConfigs {
 ///
 /// Groups and weights are not compared, so this is `false` for a hierarchical quorum.
 fn is_related(own: &QuorumConfig, other: &QuorumConfig) -> bool {
-    *own == QuorumConfig::majority(own.voters())
+    !own.is_hierarchical()
         && own.is_quorum(|id| other.is_voter(id))
         && other.is_quorum(|id| own.is_voter(id))
 }

@@ -7,6 +7,7 @@ use zk_proto::Zxid;
 use zk_proto::quorum::{Notification, PeerState, ServerId, Vote};
 
 use super::{ABSTAIN_ZXID, Candidate};
+use crate::membership::Membership;
 use crate::origin::{Extension, Origin};
 use crate::quorum_config::QuorumConfig;
 
@@ -65,6 +66,11 @@ impl Reports {
         }
     }
 
+    /// Forgets the servers that are no longer voters.
+    pub(super) fn retain_voters(&mut self, quorum: &QuorumConfig) {
+        self.0.retain(|id, _| quorum.is_voter(*id));
+    }
+
     pub(super) fn on_new_election(&mut self) {
         for report in self.0.values_mut() {
             report.is_current = false;
@@ -102,7 +108,8 @@ impl Reports {
 
     /// Returns whether the voters that kept their logs cannot elect a leader, so that this member
     /// must vote although it may have lost its log (L2).
-    pub(super) fn is_vote_needed(&self, quorum: &QuorumConfig, own: &Candidate) -> bool {
+    pub(super) fn is_vote_needed(&self, membership: &Membership, own: &Candidate) -> bool {
+        let quorum = &membership.committed;
         let is_intact = |id| self.0.get(&id).is_some_and(|it| !it.may_have_lost_log);
         let has_intact_txns = |it: &Report| !it.may_have_lost_log && it.history.zxid != Zxid(0);
         let is_related = |it: &Report| !own.origin.conflicts_with(it.origin);
@@ -110,7 +117,7 @@ impl Reports {
         if present.count() + 1 != quorum.voters().count() {
             return false;
         }
-        if quorum.has_strict_bootstrap() {
+        if membership.strict_bootstrap {
             // L4: only the operator can give up on lost data, so the ensemble must be new.
             let is_new = |it: &Report| (it.history.zxid, it.origin) == (Zxid(0), Origin::Unknown);
             return own.is_new() && self.0.values().all(is_new);

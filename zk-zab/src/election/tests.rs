@@ -5,6 +5,7 @@ use proptest::prelude::*;
 use zk_proto::quorum::Notification;
 
 use super::*;
+use crate::QuorumConfig;
 
 const fn id(id: i64) -> ServerId {
     ServerId(id)
@@ -48,7 +49,7 @@ fn looking(vote: Vote, round: i64) -> Notification {
 /// enters LOOKING at time 0.
 fn member(voters: i64, own: Candidate) -> Election {
     let quorum = QuorumConfig::majority((1..=voters).map(ServerId));
-    let mut election = Election::new(id(2), quorum, Bytes::new());
+    let mut election = Election::new(id(2), quorum.into());
     election.look_for_leader(ms(0), own);
     election
 }
@@ -82,10 +83,9 @@ fn e1_new_election_starts_a_round_and_notifies_all_voters() {
 
 #[test]
 fn e2_candidates_are_ordered_by_epoch_zxid_and_sid() {
-    let groups = [(1, vec![id(1), id(2), id(3)])].into();
-    let weights = [(id(3), 0)].into();
-    let quorum = QuorumConfig::hierarchical([1, 2, 3].map(id), &groups, &weights);
-    let election = Election::new(id(2), quorum.unwrap(), Bytes::new());
+    let text = "server.1=a:1:2\nserver.2=b:1:2\nserver.3=c:1:2\ngroup.1=1:2:3\nweight.3=0";
+    let quorum = text.parse::<QuorumConfig>();
+    let election = Election::new(id(2), quorum.unwrap().into());
     let ordered = [
         vote(2, candidate(1, 7)),
         vote(1, candidate(1, 8)),
@@ -191,7 +191,7 @@ fn e6_election_does_not_wait_for_disconnected_peers() {
     assert_eq!(election.state(), PeerState::Leading);
 
     let sole_voter = QuorumConfig::majority([id(2)]);
-    let mut sole_voter = Election::new(id(2), sole_voter, Bytes::new());
+    let mut sole_voter = Election::new(id(2), sole_voter.into());
     sole_voter.look_for_leader(ms(0), own);
     sole_voter.tick(ms(0));
     assert_eq!(sole_voter.state(), PeerState::Leading);
@@ -289,7 +289,7 @@ fn e11_notifications_are_resent_with_backoff() {
 #[test]
 fn e12_observer_finds_leader_without_voting() {
     let quorum = QuorumConfig::majority([1, 2, 3].map(id));
-    let mut observer = Election::new(id(7), quorum, Bytes::new());
+    let mut observer = Election::new(id(7), quorum.into());
     observer.look_for_leader(ms(0), candidate(9, 9));
     assert_eq!(take_sent(&mut observer)[0], (1, NO_VOTE, 1));
     let leader = vote(3, candidate(1, 5));
@@ -302,7 +302,7 @@ fn e12_observer_finds_leader_without_voting() {
 #[test]
 fn e13_sole_voter_becomes_leader_even_if_its_log_was_lost() {
     let sole_voter = QuorumConfig::majority([ServerId(2)]);
-    let mut election = Election::new(id(2), sole_voter, Bytes::new());
+    let mut election = Election::new(id(2), sole_voter.into());
     let lost_log = Candidate {
         may_have_lost_log: true,
         ..Candidate::default()
@@ -492,7 +492,7 @@ impl Network {
         let count = candidates.len();
         let ids = || (1..).map(ServerId).take(count);
         let quorum = QuorumConfig::majority(ids());
-        let members = ids().map(|id| Election::new(id, quorum.clone(), Bytes::new()));
+        let members = ids().map(|id| Election::new(id, quorum.clone().into()));
         let mut network = Self {
             members: members.collect(),
             in_flight: vec![vec![None; count]; count],

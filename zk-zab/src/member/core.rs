@@ -1,9 +1,9 @@
 //! Member state that is shared by the election, leader and learner phases.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use zk_proto::quorum::{QuorumMessage, ServerId, TouchedSession};
 use zk_proto::{SessionId, Zxid};
 
@@ -13,6 +13,7 @@ use crate::disk::{DiskTracker, Ticket, Write};
 use crate::election::Candidate;
 use crate::epoch::Epoch;
 use crate::history::{History, Txn};
+use crate::membership::Membership;
 use crate::origin::{EnsembleId, Origin};
 use crate::quorum_config::QuorumConfig;
 
@@ -26,9 +27,8 @@ const DIGEST_STEP_DOWN_COOLDOWN: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(super) struct Core {
     pub(super) my_id: ServerId,
-    pub(super) quorum: QuorumConfig,
+    pub(super) membership: Membership,
     pub(super) timeouts: Timeouts,
-    pub(super) config: Bytes,
     pub(super) disk: DiskTracker,
     /// When the disk last completed a write or was idle.
     pub(super) last_disk_progress: Duration,
@@ -57,8 +57,8 @@ pub(super) struct Core {
     pub(super) last_digest_step_down: Option<Duration>,
     /// The epoch in which this member last received a snapshot.
     pub(super) last_snap_epoch: Epoch,
-    /// If set, the member skips the next election and reconnects to this leader to request a SNAP.
-    pub(super) resync_leader: Option<ServerId>,
+    /// If set, the member skips the next election and accepts this leader (H10, R5).
+    pub(super) next_leader: Option<ServerId>,
     pub(super) last_conn_id: u64,
     pub(super) counters: Counters,
     /// The recently active sessions of local clients, with their timeouts in milliseconds.
@@ -146,6 +146,56 @@ impl Core {
         self.write(Write::Append(txn));
     }
 
+    /// Replaces the pending configuration. One that is not later than the committed configuration
+    /// counts as `None`.
+    pub(super) fn set_pending_config(&mut self, config: Option<QuorumConfig>) {
+        let committed = self.membership.committed.version();
+        let config = config.filter(|it| it.version() > committed).map(Arc::new);
+        if self.membership.pending != config {
+            self.membership.pending.clone_from(&config);
+            self.write(Write::PendingConfig(config));
+            self.publish_membership();
+        }
+    }
+
+    /// Activates a committed configuration, unless this member already has it or a later one.
+    pub(super) fn commit_config(&mut self, config: Arc<QuorumConfig>) {
+        let version = config.version();
+        if version <= self.membership.committed.version() {
+            return;
+        }
+        tracing::info!(
+            sid = self.my_id.0,
+            config = config.to_string().replace('\n', " "),
+            "activating a new configuration"
+        );
+        self.membership
+            .pending
+            .take_if(|it| it.version() <= version);
+        self.membership.committed = Arc::clone(&config);
+        self.write(Write::CommittedConfig(config));
+        self.publish_membership();
+    }
+
+    /// Activates the pending configuration, if any.
+    pub(super) fn commit_pending_config(&mut self) {
+        if let Some(config) = self.membership.pending.clone() {
+            self.commit_config(config);
+        }
+    }
+
+    pub(super) fn publish_membership(&mut self) {
+        self.outputs
+            .push_back(Output::Membership(self.membership.clone()));
+    }
+
+    /// Returns the reason for ending a role that the committed configuration does not allow.
+    pub(super) fn reconfigured(&self) -> EndReason {
+        EndReason::Reconfigured {
+            version: self.membership.committed.version(),
+        }
+    }
+
     /// Requests a rebuild of the replica from the whole log, including uncommitted transactions.
     pub(super) fn rebuild(&mut self) {
         self.outputs.push_back(Output::Rebuild);
@@ -181,7 +231,7 @@ impl Core {
     }
 
     pub(super) fn is_voter(&self, id: Option<ServerId>) -> bool {
-        id.is_some_and(|id| self.quorum.is_voter(id))
+        id.is_some_and(|id| self.membership.is_voter(id))
     }
 
     /// Returns when a timeout that started at `since` expires.

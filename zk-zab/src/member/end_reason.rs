@@ -66,14 +66,28 @@ pub enum EndReason {
         /// The leader's server id.
         leader: ServerId,
     },
-    /// NEWLEADER carried a versioned configuration.
+    /// The leader has a later configuration, which this member must not adopt.
     #[error(
-        "leader {leader} has reconfigEnabled=true, but this server does not support dynamic \
-         reconfiguration; disable it on all peers"
+        "leader {leader} has reconfigEnabled=true and a later configuration, but this server has \
+         reconfigEnabled=false; give all members the same value"
     )]
-    ReconfigEnabled {
+    ReconfigDisabled {
         /// The leader's server id.
         leader: ServerId,
+    },
+    /// The leader sent a configuration that cannot be parsed.
+    #[error("received an invalid or unsupported configuration in {packet} from leader {leader}")]
+    MalformedConfig {
+        /// The type of the packet.
+        packet: PacketKind,
+        /// The leader's server id.
+        leader: ServerId,
+    },
+    /// A new configuration changes the leader or this member's role.
+    #[error("configuration {version} changes the leader or this server's role")]
+    Reconfigured {
+        /// The version of the new configuration.
+        version: Zxid,
     },
     /// The leader's history is unrelated to this member's.
     #[error(

@@ -24,8 +24,13 @@ impl Member {
             core.last_applied
         );
         assert!(
-            core.resync_leader.is_none() || matches!(self.phase, Phase::Draining),
-            "a reconnect for a SNAP is scheduled, but the role has not ended"
+            core.next_leader.is_none() || matches!(self.phase, Phase::Draining),
+            "the next leader is known, but the role has not ended"
+        );
+        let membership = &core.membership;
+        assert!(
+            (membership.pending.iter()).all(|it| it.version() > membership.committed.version()),
+            "the pending configuration is not later than the committed one"
         );
         if self.role() == Role::Looking {
             assert!(

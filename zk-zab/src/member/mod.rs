@@ -29,6 +29,9 @@
 //! * Request processing on the leader: respond to [`Output::Prepare`] with [`Member::propose`] and
 //!   to [`Output::Revalidate`] with [`Member::reply_to_revalidation`]. Extend the sessions listed
 //!   in [`Output::Touched`].
+//! * Reconfiguration: turn a client's request into a configuration with
+//!   [`Member::prepare_reconfig`], and propose it like any other transaction. Update the transport
+//!   on each [`Output::Membership`].
 //!
 //! The leader submits requests from its local clients through the same calls as any other member.
 //!
@@ -92,18 +95,19 @@ mod timeouts;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use bytes::Bytes;
 use zk_proto::quorum::{
     ForwardedRequest, Notification, PeerState, QuorumMessage, ServerId, TouchedSession, Vote,
 };
+use zk_proto::session::ReconfigRequest;
 use zk_proto::{OpCode, SessionId, Zxid};
 
 use crate::disk::{DiskState, DiskTracker, Ticket};
-use crate::election::{Action, Election, RECONFIG_UNSUPPORTED};
+use crate::election::{Action, Election};
 use crate::epoch::Epoch;
 use crate::history::{History, Txn};
+use crate::membership::{Membership, ReconfigError};
 use crate::origin::Extension;
-use crate::quorum_config::QuorumConfig;
+use crate::quorum_config::{QuorumConfig, decode_config, peek_version};
 use core::{Core, MIN_PROBE_INTERVAL};
 pub use end_reason::EndReason;
 use leader::Leader;
@@ -143,13 +147,13 @@ enum ClientOp {
 impl Member {
     /// Creates a member from its recovered state and starts leader election.
     ///
-    /// `config` is the ensemble's membership configuration text.
+    /// `membership` must reflect every durable [`Write::PendingConfig`](crate::Write::PendingConfig)
+    /// and [`Write::CommittedConfig`](crate::Write::CommittedConfig).
     #[must_use]
     pub fn start(
         now: Duration,
         my_id: ServerId,
-        quorum: QuorumConfig,
-        config: Bytes,
+        membership: Membership,
         timeouts: Timeouts,
         recovered: RecoveredState,
     ) -> Self {
@@ -170,12 +174,11 @@ impl Member {
             );
         }
         let mut member = Self {
-            election: Election::new(my_id, quorum.clone(), config.clone()),
+            election: Election::new(my_id, membership.clone()),
             core: Core {
                 my_id,
-                quorum,
+                membership,
                 timeouts,
-                config,
                 disk: DiskTracker::new(durable),
                 last_disk_progress: now,
                 grace_until: Duration::ZERO,
@@ -191,7 +194,7 @@ impl Member {
                 needs_snapshot: recovered.has_digest_mismatch || has_partial_history,
                 last_digest_step_down: None,
                 last_snap_epoch: Epoch(0),
-                resync_leader: None,
+                next_leader: None,
                 last_conn_id: 0,
                 counters: Counters::default(),
                 touched_sessions: BTreeMap::new(),
@@ -200,6 +203,7 @@ impl Member {
             phase: Phase::Draining,
             pending_learners: PendingLearners::default(),
         };
+        member.core.publish_membership();
         member.advance(now);
         member
     }
@@ -250,22 +254,16 @@ impl Member {
         self.core.counters = Counters::default();
     }
 
-    /// Returns the membership configuration text that the member was started with.
+    /// Returns the member's committed and pending configurations.
     #[must_use]
-    pub fn config(&self) -> &Bytes {
-        &self.core.config
+    pub fn membership(&self) -> &Membership {
+        &self.core.membership
     }
 
-    /// Returns the number of voters in the ensemble.
+    /// Returns whether this member is an observer.
     #[must_use]
-    pub fn voter_count(&self) -> usize {
-        self.core.quorum.voters().count()
-    }
-
-    /// Returns whether this member is a voter rather than an observer.
-    #[must_use]
-    pub fn is_voter(&self) -> bool {
-        self.core.is_voter(Some(self.core.my_id))
+    pub fn is_observer(&self) -> bool {
+        self.core.membership.is_observer(self.core.my_id)
     }
 
     /// Handles a change in the state of the election port connection to `peer`. `is_up` is `true`
@@ -277,6 +275,9 @@ impl Member {
 
     /// Handles a notification received on the election port.
     pub fn on_notification(&mut self, now: Duration, from: ServerId, notification: &Notification) {
+        if self.adopt_config(notification) {
+            return self.advance(now);
+        }
         self.election.on_notification(now, from, notification);
         if matches!(self.phase, Phase::Draining) {
             self.report_history(now, notification);
@@ -300,6 +301,41 @@ impl Member {
         self.advance_or_end_role(now, result);
     }
 
+    /// Adopts a later committed configuration from a notification and restarts the election (R8).
+    ///
+    /// A member that has a leader, or is an established one, learns of changes on the quorum port.
+    fn adopt_config(&mut self, notification: &Notification) -> bool {
+        let text = notification.config.as_deref().unwrap_or_default();
+        let core = &mut self.core;
+        let has_leader = match &self.phase {
+            Phase::Leading(leader) => leader.role() != Role::Looking,
+            Phase::Learning(_) => true,
+            Phase::Draining | Phase::Looking => false,
+        };
+        let origin = Extension::decode(&notification.extension)
+            .unwrap_or_default()
+            .origin;
+        if has_leader
+            || !core.membership.reconfig_enabled
+            || peek_version(text) <= core.membership.committed.version()
+            || core.origin().conflicts_with(origin)
+        {
+            return false;
+        }
+        let is_later = |it: &QuorumConfig| it.version() > core.membership.committed.version();
+        let Some(config) = decode_config(text).filter(is_later) else {
+            return false;
+        };
+        core.commit_config(config.into());
+        core.next_leader = None;
+        if matches!(self.phase, Phase::Leading(_)) {
+            core.outputs
+                .push_back(Output::RoleEnded(core.reconfigured()));
+        }
+        self.end_role();
+        true
+    }
+
     /// Handles a newly established quorum port connection.
     ///
     /// The connection is either outbound, requested by [`Output::Connect`], or inbound from a
@@ -313,6 +349,10 @@ impl Member {
             // P10: keep the connection open briefly, in case this member is about to win the
             // election.
             Phase::Draining | Phase::Looking if self.pending_learners.on_connect(now, conn_id) => {}
+            // R5: or is about to be designated.
+            Phase::Learning(_)
+                if self.core.membership.pending.is_some()
+                    && self.pending_learners.on_connect(now, conn_id) => {}
             _ => self.core.close(conn_id),
         }
         self.advance(now);
@@ -325,13 +365,11 @@ impl Member {
 
     /// Handles a closed quorum port connection or a failed connection attempt.
     pub fn on_disconnect(&mut self, now: Duration, conn_id: QuorumConnId) {
+        self.pending_learners.on_disconnect(conn_id);
         let result = match &mut self.phase {
             Phase::Leading(leader) => leader.on_disconnect(&mut self.core, conn_id),
             Phase::Learning(learner) => learner.on_disconnect(now, conn_id),
-            _ => {
-                self.pending_learners.on_disconnect(conn_id);
-                Ok(())
-            }
+            _ => Ok(()),
         };
         self.advance_or_end_role(now, result);
     }
@@ -343,13 +381,12 @@ impl Member {
             Phase::Learning(learner) if learner.is_connected(conn_id) => {
                 learner.on_message(&mut self.core, now, message)
             }
-            Phase::Draining | Phase::Looking => {
+            _ => {
                 if !self.pending_learners.on_message(conn_id, message) {
                     self.core.close(conn_id);
                 }
                 Ok(())
             }
-            _ => Ok(()),
         };
         self.advance_or_end_role(now, result);
     }
@@ -569,8 +606,8 @@ impl Member {
 
     /// Returns the zxid for the next proposal.
     ///
-    /// Returns `None` if this member is not the leader or if the zxid counter for this epoch is
-    /// exhausted. A leader steps down shortly after it exhausts the counter.
+    /// Returns `None` if this member is not the leader or is about to step down, because it has
+    /// exhausted the zxid counter or has proposed a configuration that needs another leader.
     #[must_use]
     pub fn next_zxid(&self) -> Option<Zxid> {
         match &self.phase {
@@ -579,7 +616,38 @@ impl Member {
         }
     }
 
+    /// Validates a reconfig request, and returns the configuration to propose (R1).
+    ///
+    /// The caller must set its version to the zxid of the transaction, and must have proposed all
+    /// earlier transactions. `allow_single_voter` is the opposite of `standaloneEnabled`.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the request is invalid or cannot be committed now.
+    pub fn prepare_reconfig(
+        &self,
+        request: &ReconfigRequest<'_>,
+        allow_single_voter: bool,
+    ) -> Result<QuorumConfig, ReconfigError> {
+        if !self.core.membership.reconfig_enabled {
+            return Err(ReconfigError::Disabled);
+        }
+        let config = self.core.membership.apply(request)?;
+        if config.voters().count() == 1 && !allow_single_voter {
+            return Err(ReconfigError::TooFewVoters);
+        }
+        match &self.phase {
+            Phase::Leading(leader) if leader.is_quorum_synced(&self.core, &config) => Ok(config),
+            _ => Err(ReconfigError::NoQuorum),
+        }
+    }
+
     /// Proposes a transaction. Returns `false` if its zxid is not [`next_zxid`](Self::next_zxid).
+    ///
+    /// # Panics
+    ///
+    /// Panics if the transaction is a reconfig that did not come from
+    /// [`prepare_reconfig`](Self::prepare_reconfig).
     pub fn propose(&mut self, txn: Txn) -> bool {
         if self.next_zxid() != Some(txn.zxid) {
             return false;
@@ -743,9 +811,10 @@ impl Member {
             self.core.last_disk_progress = now;
         }
         let is_drained = matches!(self.phase, Phase::Draining) && self.core.disk.is_idle();
-        if is_drained && let Some(leader) = self.core.resync_leader.take() {
-            // H10: reconnect to the same leader for a SNAP, without an election.
-            self.phase = Phase::Learning(Learner::new(&mut self.core, now, leader));
+        self.election.set_membership(&self.core.membership);
+        if is_drained && let Some(leader) = self.core.next_leader.take() {
+            // H10, R5: reconnect to the same leader, or to its successor, without an election.
+            self.election.designate(leader);
         } else if is_drained {
             // W5: start the election only after all writes are durable, and base our vote on the
             // state on disk.
@@ -766,7 +835,8 @@ impl Member {
                     tracing::warn!(
                         sid = self.core.my_id.0,
                         peer_sid = peer.0,
-                        "{RECONFIG_UNSUPPORTED}"
+                        "a peer has reconfigEnabled=true and a later configuration, but this server \
+                         has reconfigEnabled=false; give all members the same value"
                     );
                 }
             }
@@ -776,6 +846,10 @@ impl Member {
             Phase::Learning(learner) => learner.flush_acks(&mut self.core),
             _ => {}
         }
+        if matches!(&self.phase, Phase::Leading(leader) if leader.has_handed_off()) {
+            return self.advance_or_end_role(now, Err(self.core.reconfigured()));
+        }
+        self.election.set_membership(&self.core.membership);
         self.election.update_candidate(self.core.candidate());
         match self.role() {
             Role::Leading(epoch) | Role::Following { epoch, .. } => {
@@ -792,11 +866,8 @@ impl Member {
     fn report_history(&mut self, now: Duration, received: &Notification) {
         let extension = Extension::decode(&received.extension).unwrap_or_default();
         if extension.may_have_lost_log && self.core.take_probe_turn(now) {
-            let others = self
-                .core
-                .quorum
-                .voters()
-                .filter(|id| *id != self.core.my_id);
+            let voters = self.core.membership.committed.voters();
+            let others = voters.filter(|id| *id != self.core.my_id);
             let outputs = others.map(|to| Output::SendNotification(to, self.election.abstention()));
             self.core.outputs.extend(outputs);
         }

@@ -7,6 +7,7 @@ use super::EndReason;
 use crate::disk::{Ticket, Write};
 use crate::epoch::Epoch;
 use crate::history::Txn;
+use crate::membership::Membership;
 use crate::origin::EnsembleId;
 
 /// The id of a quorum port connection. Ids are never reused.
@@ -95,6 +96,12 @@ pub enum Output {
     ///
     /// If the member was serving clients, a [`Role`](Output::Role) output follows.
     RoleEnded(EndReason),
+    /// The committed or pending configuration has changed, and with it the set of peers and their
+    /// addresses. This is also the first output after startup.
+    ///
+    /// A configuration can be committed without a [`Deliver`](Output::Deliver), so the replica must
+    /// publish the committed one whenever the member starts serving.
+    Membership(Membership),
     /// The member's role has changed.
     Role(Role),
     /// Turn this request into a transaction and [propose](super::Member::propose) it (leader only).
@@ -147,8 +154,10 @@ pub struct Counters {
 pub struct LearnerStats {
     /// The number of connected learners, including those still syncing.
     pub learners: usize,
-    /// The number of followers that are serving clients.
+    /// The number of voting followers that are serving clients.
     pub synced_followers: usize,
+    /// The number of followers that are serving clients but have no vote, such as joiners.
+    pub synced_non_voting_followers: usize,
     /// The number of observers that are serving clients.
     pub synced_observers: usize,
     /// The number of transactions that the slowest synced follower has not acknowledged.

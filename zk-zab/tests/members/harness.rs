@@ -68,14 +68,15 @@ impl Harness {
 
     pub(crate) fn looking_with(state: RecoveredState, timeouts: Timeouts) -> Self {
         let config = QuorumConfig::majority([1, 2, 3].map(ServerId));
-        let member = Member::start(
-            Duration::ZERO,
-            ServerId(2),
-            config,
-            Bytes::new(),
-            timeouts,
-            state,
-        );
+        Self::looking_in(config.into(), state, timeouts)
+    }
+
+    pub(crate) fn looking_in(
+        membership: zk_zab::Membership,
+        state: RecoveredState,
+        timeouts: Timeouts,
+    ) -> Self {
+        let member = Member::start(Duration::ZERO, ServerId(2), membership, timeouts, state);
         Self {
             member,
             now: Duration::ZERO,

@@ -93,7 +93,7 @@ proptest! {
         let txns = (first_in_memory..4).map(|counter| Txn { zxid: Zxid::new(1, counter), bytes: Bytes::new() });
         let recovered = RecoveredState { accepted_epoch: Epoch(1), current_epoch: Epoch(1), base_zxid: Zxid::new(1, first_in_memory - 1), txns: txns.collect(), ..RecoveredState::default() };
         let mut now = Duration::ZERO;
-        let mut member = Member::start(now, ServerId(1), config, Bytes::new(), TIMEOUTS, recovered);
+        let mut member = Member::start(now, ServerId(1), config.into(), TIMEOUTS, recovered);
         let states = [PeerState::Looking, PeerState::Following, PeerState::Leading, PeerState::Observing];
         for (leader, zxid, round, state) in votes {
             let vote = Vote { leader: ServerId(leader), zxid: Zxid(zxid), peer_epoch: leader };

@@ -15,6 +15,7 @@ mod hostile;
 mod leader_rules;
 mod learner_rules;
 mod liveness;
+mod reconfig;
 mod requests;
 mod rollout;
 mod trace;

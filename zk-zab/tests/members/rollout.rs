@@ -16,7 +16,7 @@ const NOW: Duration = Duration::ZERO;
 /// Starts an election on server `id` of `voters`, whose log ends at 1:5.
 fn looking(id: i64, voters: i64) -> Election {
     let quorum = QuorumConfig::majority((1..=voters).map(ServerId));
-    let mut election = Election::new(ServerId(id), quorum, Bytes::new());
+    let mut election = Election::new(ServerId(id), quorum.into());
     restart(&mut election);
     election
 }

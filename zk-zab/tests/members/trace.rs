@@ -82,6 +82,9 @@ pub(crate) fn message(message: &QuorumMessage) -> String {
         QuorumMessage::Revalidated(session, is_valid) => {
             format!("REVALIDATE {session} valid={is_valid}")
         }
+        QuorumMessage::CommitAndActivate(last, leader) => {
+            format!("COMMITANDACTIVATE {} leader={leader}", zxid(*last))
+        }
         other => format!("{other:?}"),
     }
 }
@@ -93,7 +96,10 @@ pub(crate) fn message(message: &QuorumMessage) -> String {
 /// start with a lowercase letter.
 pub(crate) fn output(output: &Output) -> Option<String> {
     Some(match output {
-        Output::SendNotification(..) | Output::Heartbeat(..) | Output::Touched(_) => return None,
+        Output::SendNotification(..)
+        | Output::Heartbeat(..)
+        | Output::Touched(_)
+        | Output::Membership(_) => return None,
         Output::Send(_, packet) => message(packet),
         Output::SendSnapshot(_) => "snapshot data".to_owned(),
         Output::Connect(_, leader) => format!("connects to {}", leader.0),
@@ -108,6 +114,13 @@ pub(crate) fn output(output: &Output) -> Option<String> {
         Output::Write(_, Write::MayHaveLostLog(true)) => "sets lost-log marker".to_owned(),
         Output::Write(_, Write::MayHaveLostLog(false)) => "clears lost-log marker".to_owned(),
         Output::Write(_, Write::EnsembleId(id)) => format!("writes ensembleId {id}"),
+        Output::Write(_, Write::PendingConfig(None)) => "drops pending config".to_owned(),
+        Output::Write(_, Write::PendingConfig(Some(config))) => {
+            format!("stores pending config {}", zxid(config.version()))
+        }
+        Output::Write(_, Write::CommittedConfig(config)) => {
+            format!("stores committed config {}", zxid(config.version()))
+        }
         Output::Deliver(txn) => format!("applies {}", zxid(txn.zxid)),
         Output::Rebuild => "rebuilds tree from disk".to_owned(),
         Output::InstallSnapshot => "installs snapshot".to_owned(),

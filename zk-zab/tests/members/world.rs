@@ -45,6 +45,7 @@ impl Disk {
             Write::CurrentEpoch(epoch) => self.current_epoch = epoch,
             Write::MayHaveLostLog(may_have_lost_log) => self.may_have_lost_log = may_have_lost_log,
             Write::EnsembleId(id) => assert_eq!(self.ensemble_id.replace(id), None),
+            Write::PendingConfig(_) | Write::CommittedConfig(_) => panic!("the ensemble is static"),
             Write::Append(txn) => self.log.push(txn),
             Write::Truncate(Zxid(0)) => {
                 self.snapshot = Default::default();
@@ -313,7 +314,8 @@ impl World {
 
     pub(crate) fn start(&mut self, index: usize) {
         let config = QuorumConfig::majority((1..).map(ServerId).take(self.voters));
-        let config = config.with_strict_bootstrap(self.strict_bootstrap);
+        let mut config = zk_zab::Membership::from(config);
+        config.strict_bootstrap = self.strict_bootstrap;
         let server = &mut self.servers[index];
         let disk = &mut server.disk;
         // If random faults are enabled, sometimes compact the log, and load only the tail of the
@@ -340,14 +342,7 @@ impl World {
         };
         server.replica = disk.replica();
         server.reads.clear();
-        let mut member = Member::start(
-            self.now,
-            server.id,
-            config,
-            Bytes::new(),
-            self.timeouts,
-            recovered,
-        );
+        let mut member = Member::start(self.now, server.id, config, self.timeouts, recovered);
         member.set_max_zxid_counter(self.max_zxid_counter);
         server.member = Some(member);
         self.record(format!("{} starts", index + 1));
@@ -479,7 +474,7 @@ impl World {
                 Output::InstallSnapshot => {
                     self.servers[index].replica = self.servers[index].received_snapshot.clone()
                 }
-                Output::RoleEnded(_) => {}
+                Output::RoleEnded(_) | Output::Membership(_) => {}
                 Output::Role(role) => {
                     self.servers[index].clients.reset();
                     if role != Role::Looking {

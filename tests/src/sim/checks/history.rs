@@ -256,6 +256,8 @@ impl History {
                     .iter()
                     .try_for_each(|path| self.delete(zxid, path))
             }
+            // `LogChecker` follows the configurations.
+            Txn::Reconfig(_) => Ok(()),
             Txn::Create(create) | Txn::Create2(create) => self.create(zxid, session, create),
             Txn::Delete(delete) | Txn::DeleteContainer(delete) => {
                 let path = delete.path.or_empty();

@@ -1,4 +1,4 @@
-//! Validation of the members' disk writes against ZAB's safety properties (I1 to I6).
+//! Validation of the members' disk writes against ZAB's safety properties (I1 to I6, and I18).
 //!
 //! All members share a single, append-only history. Each committed transaction was proposed by the
 //! leader of its epoch and is durable on a majority. Epochs never decrease, and acknowledged writes
@@ -7,10 +7,14 @@
 //! The checker sees only the writes that members issue, not the protocol that leads to them.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use zk_proto::Zxid;
-use zk_zab::{Epoch, Role, Ticket, Write};
+use zk_proto::quorum::ServerId;
+use zk_zab::{Epoch, QuorumConfig, Role, Ticket, Write};
+
+use crate::sim::world::index_of;
 
 /// A summary of a member's persistent state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -21,6 +25,10 @@ pub struct DiskState {
     pub current_epoch: Epoch,
     /// The zxid of the last logged transaction.
     pub last_zxid: Zxid,
+    /// The version of the committed configuration.
+    pub committed_config: Zxid,
+    /// The version of the pending configuration, or else of the committed one.
+    pub latest_config: Zxid,
 }
 
 impl DiskState {
@@ -33,6 +41,15 @@ impl DiskState {
             Write::InstallSnapshot(last) => {
                 self.last_zxid = *last;
                 self.current_epoch = self.current_epoch.max(Epoch::of(*last));
+            }
+            Write::PendingConfig(config) => {
+                self.latest_config = config
+                    .as_ref()
+                    .map_or(self.committed_config, |it| it.version());
+            }
+            Write::CommittedConfig(config) => {
+                self.committed_config = config.version();
+                self.latest_config = self.latest_config.max(config.version());
             }
             Write::MayHaveLostLog(_) | Write::EnsembleId(_) => {}
         }
@@ -66,6 +83,10 @@ impl Member {
     }
 }
 
+fn majority(voters: usize) -> QuorumConfig {
+    QuorumConfig::majority((1..).map(ServerId).take(voters))
+}
+
 /// A logged transaction and the zxid of its predecessor.
 #[derive(Debug)]
 struct Entry {
@@ -77,8 +98,10 @@ struct Entry {
 #[derive(Debug)]
 pub struct LogChecker {
     members: Vec<Member>,
-    /// The number of voters in each configuration that is in use. Voters have the lowest indices.
-    voter_counts: Vec<usize>,
+    /// The configurations that an operator has put in use. Voters have the lowest indices.
+    static_configs: Vec<QuorumConfig>,
+    /// The configurations that have been committed, by version.
+    configs: BTreeMap<Zxid, Arc<QuorumConfig>>,
     entries: BTreeMap<Zxid, Entry>,
     /// The leader of each epoch, and the last zxid before that epoch.
     leaders: BTreeMap<Epoch, (usize, Zxid)>,
@@ -93,7 +116,8 @@ impl LogChecker {
     pub fn new(members: usize, voters: usize) -> Self {
         Self {
             members: (0..members).map(|_| Member::default()).collect(),
-            voter_counts: vec![voters],
+            static_configs: vec![majority(voters)],
+            configs: BTreeMap::new(),
             entries: BTreeMap::new(),
             leaders: BTreeMap::new(),
             committed: Vec::new(),
@@ -107,7 +131,53 @@ impl LogChecker {
 
     /// Sets the number of voters in each configuration. A majority of any of them can commit.
     pub fn set_voter_counts(&mut self, counts: &[usize]) {
-        self.voter_counts = counts.to_vec();
+        self.static_configs = counts.iter().copied().map(majority).collect();
+    }
+
+    /// Returns the latest configuration that any member has committed.
+    #[must_use]
+    pub fn latest_config(&self) -> &QuorumConfig {
+        self.configs
+            .values()
+            .last()
+            .map_or(&self.static_configs[0], |config| config)
+    }
+
+    /// Returns the number of committed configurations.
+    #[must_use]
+    pub fn config_count(&self) -> usize {
+        self.configs.len()
+    }
+
+    fn is_quorum(&self, config: &QuorumConfig, predicate: impl Fn(&Member) -> bool) -> bool {
+        config.is_quorum(|id| predicate(&self.members[index_of(id)]))
+    }
+
+    /// Checks that the committed configurations form a single chain, in which each one was durable
+    /// on a quorum of itself and of its predecessor.
+    fn on_config_committed(
+        &mut self,
+        index: usize,
+        config: &Arc<QuorumConfig>,
+    ) -> Result<(), String> {
+        let (version, previous) = (config.version(), self.latest_config());
+        let is_durable = |member: &Member| member.durable.latest_config >= version;
+        let problem = match self.configs.get(&version) {
+            Some(known) if known == config => return Ok(()),
+            Some(_) => "another member committed with different content",
+            None if version < previous.version() => {
+                "is not in the chain of committed configurations"
+            }
+            None if !self.is_quorum(previous, is_durable) => "is not durable on an old quorum",
+            None if !self.is_quorum(config, is_durable) => "is not durable on a new quorum",
+            None => {
+                self.configs.insert(version, Arc::clone(config));
+                return Ok(());
+            }
+        };
+        Err(format!(
+            "I18: member {index} committed configuration {version}, which {problem}"
+        ))
     }
 
     /// Records that a member lost its disk.
@@ -229,6 +299,9 @@ impl LogChecker {
                 "I4: currentEpoch exceeds acceptedEpoch on member {index}: {after:?}"
             ));
         }
+        if let Write::CommittedConfig(config) = write {
+            return self.on_config_committed(index, config).map(|()| false);
+        }
         let Write::Append(txn) = write else {
             return Ok(false);
         };
@@ -326,18 +399,23 @@ impl LogChecker {
             ));
         }
         // A log that contains `last` also contains every earlier transaction.
-        let is_durable_on = |member: &&Member| {
+        let is_durable_on = |member: &Member| {
             let mut ends = [member.durable.last_zxid, member.wiped_zxid].into_iter();
             ends.any(|end| self.log_contains(end, last))
         };
-        let copies = |voters: usize| self.members[..voters].iter().filter(is_durable_on).count();
-        if self
-            .voter_counts
+        let configs = match self.configs.range(..=last).next_back() {
+            Some((_, config)) => std::slice::from_ref(&**config),
+            None => &self.static_configs,
+        };
+        if !configs
             .iter()
-            .all(|voters| copies(*voters) <= voters / 2)
+            .any(|config| self.is_quorum(config, is_durable_on))
         {
-            let voters = self.voter_counts[0];
-            let copies = copies(voters);
+            let voters = || configs[0].voters().map(|id| &self.members[index_of(id)]);
+            let (copies, voters) = (
+                voters().filter(|it| is_durable_on(it)).count(),
+                voters().count(),
+            );
             return Err(format!(
                 "I6: member {index} made {last} visible to clients, but it is durable on only \
                  {copies} of {voters} voters"

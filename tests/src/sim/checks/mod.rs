@@ -24,6 +24,8 @@
 //! * I16: a connected quorum with working disks gets a leader in bounded time
 //!   ([`liveness`](super::liveness)).
 //! * I17: there is no election while a quorum makes progress ([`liveness`](super::liveness)).
+//! * I18: committed configurations form one chain, each durable on an old and a new quorum
+//!   ([`LogChecker`]), and every member publishes the latest one ([`Checks`]).
 //!
 //! Each checker depends only on the events that it receives, so it can be tested with a short,
 //! scripted sequence of events.
@@ -133,6 +135,16 @@ impl Checks {
                 return Err(format!(
                     "I11: member {member} is at {}, but the committed history ends at {last}",
                     engine.tree().last_zxid()
+                ));
+            }
+            let (tree, config) = (engine.tree(), world.recorder.logs.latest_config());
+            let published = tree
+                .find("/zookeeper/config")
+                .and_then(|id| tree.node(id).data());
+            if world.reconfig_enabled && published != Some(config.to_string().as_bytes()) {
+                return Err(format!(
+                    "I18: member {member} does not publish configuration {}",
+                    config.version()
                 ));
             }
             let acl_digest = self.check_tree(engine).map_err(|reason| {

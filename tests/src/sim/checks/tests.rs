@@ -94,14 +94,7 @@ fn tickets(count: usize) -> Vec<Ticket> {
     let timeouts = Timeouts::new(Duration::from_secs(2), 10, 5);
     let quorum = zk_zab::QuorumConfig::majority([ServerId(1)]);
     let (now, recovered) = (Duration::ZERO, RecoveredState::default());
-    let mut member = Member::start(
-        now,
-        ServerId(1),
-        quorum,
-        "version=0".into(),
-        timeouts,
-        recovered,
-    );
+    let mut member = Member::start(now, ServerId(1), quorum.into(), timeouts, recovered);
     let mut tickets = Vec::new();
     while tickets.len() < count {
         if let Some(Output::Write(ticket, _)) = member.poll_output() {

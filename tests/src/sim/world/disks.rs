@@ -15,8 +15,14 @@ impl World {
     /// Crashes `member` and replaces its disk with an empty one.
     pub fn wipe(&mut self, member: usize) {
         self.crash(member, CrashMode::KeepAll);
-        self.hosts[member].disk = MemoryDisk::new();
+        let host = &mut self.hosts[member];
+        host.disk = MemoryDisk::new();
         self.recorder.on_wipe(self.now, member);
+        if let Some(membership) = host.membership.as_ref().filter(|_| self.reconfig_enabled) {
+            // The configuration files are on another volume.
+            host.config = Some((*membership.committed).clone().into());
+            self.recorder.logs.on_partial_loss(member);
+        }
     }
 
     /// Makes each fsync of `member` take a random time of up to `max`.

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use zk_proto::Zxid;
-use zk_proto::quorum::QuorumMessage;
+use zk_proto::quorum::{Notification, QuorumMessage};
 use zk_server_lite::engine::{Database, PeerEvent};
 use zk_server_lite::storage::memory::{CrashMode, MemoryDisk};
 use zk_server_lite::storage::{Disk, DiskFile, StorageError, VERSION_DIR};
@@ -44,6 +44,58 @@ impl World {
 
     fn has_bug(&self, bug: Bug) -> bool {
         self.bug == Some(bug)
+    }
+
+    /// Makes the leader commit a reconfig with only one quorum, by forging the other's ACKs.
+    pub(super) fn on_proposal_with_bug(
+        &mut self,
+        leader: MemberIndex,
+        conn_id: QuorumConnId,
+        zxid: Zxid,
+    ) {
+        let Some(membership) = self
+            .membership(leader)
+            .filter(|it| it.latest().version() == zxid)
+        else {
+            return;
+        };
+        let counted = match self.bug {
+            Some(Bug::CommitWithOldQuorum) => &membership.committed,
+            Some(Bug::CommitWithNewQuorum) => membership.latest(),
+            _ => return,
+        };
+        if let Some((learner, ..)) = self.other_end(leader, conn_id)
+            && !counted.is_voter(self.hosts[learner].id)
+        {
+            let ack = PeerEvent::Message(conn_id, QuorumMessage::Ack(zxid));
+            self.schedule(
+                Duration::ZERO,
+                Event::Peer(leader, self.hosts[leader].incarnation, ack),
+            );
+            self.count_bug_trigger();
+        }
+    }
+
+    pub(super) fn on_start_with_bug(&mut self, member: MemberIndex) {
+        let pending = Path::new(DATA_DIR).join("zoo.cfg.dynamic.next");
+        if self.has_bug(Bug::PendingConfigForgotten)
+            && self.hosts[member].disk.remove(&pending).is_ok()
+        {
+            self.count_bug_trigger();
+        }
+    }
+
+    pub(super) fn on_send_vote_with_bug(
+        &mut self,
+        member: MemberIndex,
+        notification: &mut Notification,
+    ) {
+        if self.has_bug(Bug::PendingConfigGossiped)
+            && let Some(pending) = self.membership(member).and_then(|it| it.pending.as_ref())
+        {
+            notification.config = Some(pending.to_string().into());
+            self.count_bug_trigger();
+        }
     }
 
     /// Queues a write, applying the effects of `bug`.

@@ -23,7 +23,7 @@ use zk_server_lite::engine::{Command, Engine, PeerEvent};
 use zk_server_lite::storage::memory::{CrashMode, MemoryDisk};
 use zk_server_lite::store::Job;
 use zk_server_lite::types::Time;
-use zk_zab::{EndReason, QuorumConnId, Role};
+use zk_zab::{EndReason, Membership, QuorumConnId, Role};
 
 use super::Recorder;
 use super::bugs::Bug;
@@ -34,7 +34,7 @@ use client_conns::ClientConns;
 pub(super) use injected_bugs::BugState;
 pub use interruption::Interruption;
 use interruption::Interruptions;
-pub(super) use membership::Membership;
+pub(super) use membership::{Layout, index_of, server_line};
 use network::Network;
 pub(super) use volumes::Loss;
 
@@ -63,6 +63,7 @@ fn is_expected_step_down(reason: EndReason) -> bool {
             | EndReason::LearnerHasLaterEpoch { .. }
             | EndReason::NoEpochQuorum { .. }
             | EndReason::QuorumLost { .. }
+            | EndReason::Reconfigured { .. }
             | EndReason::ZxidExhausted { .. }
     )
 }
@@ -103,6 +104,8 @@ struct Host {
     id: ServerId,
     /// `None` if the member has not been added yet, or has been removed.
     config: Option<Membership>,
+    /// The membership that the member has reported last.
+    membership: Option<Membership>,
     disk: MemoryDisk,
     fsync_time: RangeInclusive<Duration>,
     /// Whether the disk completes no I/O.
@@ -123,6 +126,7 @@ impl Host {
         Self {
             id: ServerId(i64::try_from(index + 1).expect("the member count fits in an i64")),
             config,
+            membership: None,
             disk: MemoryDisk::new(),
             fsync_time: DEFAULT_FSYNC_TIME,
             is_disk_hung: false,
@@ -148,6 +152,7 @@ pub struct World {
     pub recorder: Recorder,
     /// Whether members that start from now on use strict bootstrap.
     pub(super) strict_bootstrap: bool,
+    pub(super) reconfig_enabled: bool,
     now: Time,
     /// The total time that members have been paused.
     paused: Duration,
@@ -167,15 +172,19 @@ impl World {
     /// observers.
     #[must_use]
     pub fn new(seed: u64, voters: usize, observers: usize) -> Self {
-        let members = voters + observers;
-        let config = Membership { voters, observers };
-        let hosts = (0..members).map(|index| Host::new(index, Some(config)));
+        Self::with_layout(seed, Layout { voters, observers }, false)
+    }
+
+    pub(super) fn with_layout(seed: u64, layout: Layout, reconfig_enabled: bool) -> Self {
+        let (members, config) = (layout.len(), layout.quorum_config());
+        let hosts = (0..members).map(|index| Host::new(index, Some(config.clone().into())));
         let mut world = Self {
             bug: None,
             bug_triggers: 0,
             tampered: None,
             strict_bootstrap: false,
-            recorder: Recorder::new(members, voters),
+            reconfig_enabled,
+            recorder: Recorder::new(members, layout.voters),
             now: Time::from_millis(1000),
             paused: Duration::ZERO,
             rng: Rng::with_seed(seed),
@@ -263,9 +272,12 @@ impl World {
     /// The member may crash during startup if
     /// [`crash_after_disk_steps`](Self::crash_after_disk_steps) is in effect.
     pub fn start(&mut self, member: usize) {
-        let Some(config) = self.hosts[member].config else {
+        let Some(mut config) = self.hosts[member].config.clone() else {
             return;
         };
+        config.strict_bootstrap = self.strict_bootstrap;
+        config.reconfig_enabled = self.reconfig_enabled;
+        self.on_start_with_bug(member);
         let session_id_seed = self.rng.u64(..);
         let (disk, fsync_enabled) = self.startup_disk(member);
         let host = &mut self.hosts[member];
@@ -273,14 +285,7 @@ impl World {
         host.incarnation += 1;
         self.interruptions.on_start(member);
         host.paused_until = Time::default();
-        let running = match RunningMember::start(
-            host.id,
-            config,
-            self.strict_bootstrap,
-            disk,
-            self.now,
-            session_id_seed,
-        ) {
+        let running = match RunningMember::start(host.id, config, disk, self.now, session_id_seed) {
             Ok(running) => running,
             Err(error) => {
                 let crash = host.pending_crash.take();
@@ -578,6 +583,7 @@ impl World {
                     self.unexpected_step_down.get_or_insert(message);
                 }
             }
+            Command::SetMembership(membership) => self.on_membership(member, membership),
             Command::RoleChanged(_) | Command::DigestMismatch(_) | Command::Discard(_) => {}
         }
     }

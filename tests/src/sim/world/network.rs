@@ -13,7 +13,7 @@ use zk_server_lite::store::Job;
 use zk_server_lite::types::Time;
 use zk_zab::QuorumConnId;
 
-use super::{Event, MemberIndex, World};
+use super::{Event, MemberIndex, World, index_of};
 use crate::sim::bugs::Bug;
 use crate::sim::member::SyncPhase;
 use crate::sim::tamper::Tamper;
@@ -135,7 +135,11 @@ impl World {
     /// Opens the election connection between two members if both are running and not partitioned.
     pub(super) fn connect_election(&mut self, one: MemberIndex, other: MemberIndex) {
         let is_running = |member: MemberIndex| self.hosts[member].running.is_some();
-        if one == other || !is_running(one) || !is_running(other) || !self.is_connected(one, other)
+        if one == other
+            || !is_running(one)
+            || !is_running(other)
+            || !self.is_connected(one, other)
+            || !self.are_peers(one, other)
         {
             return;
         }
@@ -171,7 +175,7 @@ impl World {
         }
     }
 
-    pub(super) fn close_quorum_conns(&mut self, member: MemberIndex) {
+    pub(in crate::sim) fn close_quorum_conns(&mut self, member: MemberIndex) {
         self.close_where(|conn| conn.ends.iter().any(|(end, ..)| *end == member));
     }
 
@@ -264,7 +268,7 @@ impl World {
         conn_id: QuorumConnId,
         to: ServerId,
     ) {
-        let (incarnation, to) = (self.hosts[from].incarnation, self.index_of(to));
+        let (incarnation, to) = (self.hosts[from].incarnation, index_of(to));
         self.send(from, to, Event::Connect(from, incarnation, conn_id, to));
     }
 
@@ -303,9 +307,10 @@ impl World {
         &mut self,
         member: MemberIndex,
         to: ServerId,
-        notification: zk_proto::quorum::Notification,
+        mut notification: zk_proto::quorum::Notification,
     ) {
-        let to = self.index_of(to);
+        self.on_send_vote_with_bug(member, &mut notification);
+        let to = index_of(to);
         if !self.is_partitioned(member, to) && self.hosts[to].running.is_some() {
             let event = PeerEvent::Vote(self.hosts[member].id, notification);
             self.send_event(member, to, event);
@@ -343,7 +348,11 @@ impl World {
                     return;
                 }
             }
+            QuorumMessage::CommitAndActivate(..) if self.rng.bool() => {}
             _ => self.flush_up_to_date(member, |delayed| delayed == conn_id),
+        }
+        if let QuorumMessage::Proposal(zxid, _) = message {
+            self.on_proposal_with_bug(member, conn_id, zxid);
         }
         if self.bug.is_none() || self.should_send_with_bug(member, conn_id, &message) {
             self.forward(member, conn_id, message);
@@ -458,13 +467,6 @@ impl World {
             running.sync_phase = phase;
         }
         self.on_peer_event(member, incarnation, PeerEvent::Message(conn_id, message));
-    }
-
-    fn index_of(&self, id: ServerId) -> MemberIndex {
-        let mut hosts = self.hosts.iter();
-        hosts
-            .position(|host| host.id == id)
-            .expect("every server id belongs to a member")
     }
 
     /// Returns the peer's end of a connection, or `None` if the connection is closed or

@@ -226,23 +226,28 @@ fn server_is_ensemble_member_if_config_has_multiple_server_lines() {
     assert_eq!(config.client_address.unwrap().port(), 2182);
     let ensemble = config.ensemble.unwrap();
     assert_eq!(
-        (ensemble.my_id, ensemble.init_limit, ensemble.sync_limit),
+        (
+            ensemble.local.id.0,
+            ensemble.init_limit,
+            ensemble.sync_limit
+        ),
         (2, 10, 5)
     );
     assert_eq!(ensemble.leader_wait, Duration::from_secs(1));
     assert_eq!(
-        ensemble.to_config_string(),
+        ensemble.membership.committed.to_string(),
         "server.1=a:2888:3888:participant;0.0.0.0:2181\nserver.2=b:2888:3888:participant\n\
          server.3=[::1]:1:2:observer;c:3\nversion=0"
     );
-    // A single server forms an ensemble if it is an observer or standalone mode is disabled.
-    for single_server in [
-        "server.2=a:2888:3888:observer;5",
-        "server.2=a:2888:3888;5\nstandaloneEnabled=false",
-    ] {
-        let config = parse_as_member("2", single_server).config.unwrap();
-        assert!(config.ensemble.is_some(), "{single_server}");
-    }
+    let single_server = parse_as_member("2", "server.2=a:2888:3888;5\nstandaloneEnabled=false");
+    assert!(single_server.config.unwrap().ensemble.is_some());
+    let no_voter = parse_as_member("2", "server.2=a:2888:3888:observer;5").config;
+    assert!(
+        no_voter
+            .unwrap_err()
+            .to_string()
+            .contains("no leader can be elected")
+    );
 }
 
 #[test]
@@ -263,6 +268,11 @@ fn invalid_ensemble_config_is_rejected_with_reason() {
             "1",
             "group.1=1",
             "server.2 must be a participant and belong",
+        ),
+        (
+            "1",
+            "reconfigEnabled=true\nserver.3=0.0.0.0:1:2",
+            "server.3 has a wildcard host",
         ),
         ("1", "group.1=1:x", "numeric server and group ids"),
         ("1", "zkServerLite.sessionSecret=short", "16 characters"),
@@ -295,7 +305,7 @@ fn members_are_read_from_dynamic_config_file() {
     let config = parse_as_member("2", &format!("dynamicConfigFile={}", file.display()));
     let config = config.config.unwrap();
     assert_eq!(config.client_address.unwrap().port(), 6);
-    assert_eq!(config.ensemble.unwrap().members.len(), 2);
+    assert_eq!(config.ensemble.unwrap().membership.members().count(), 2);
 }
 
 #[test]
@@ -328,8 +338,6 @@ fn ensemble_settings_take_effect_only_on_ensemble_members() {
         "line 3: syncLimit has no effect: this server is not part of an ensemble",
         "line 4: cnxTimeout has no effect: this server is not part of an ensemble",
         "line 5: leaderServes has no effect: this server is not part of an ensemble",
-        "line 6: reconfigEnabled has no effect: this server has no support for dynamic \
-         reconfiguration",
         "line 7: peerType has no effect: this server is not part of an ensemble",
         "line 8: syncEnabled has no effect: this server is not part of an ensemble",
         "line 10: zkServerLite.leaderWait has no effect: this server is not part of an ensemble",
@@ -339,8 +347,6 @@ fn ensemble_settings_take_effect_only_on_ensemble_members() {
         standalone_warnings
     );
     let ensemble_warnings = [
-        "line 6: reconfigEnabled has no effect: this server has no support for dynamic \
-         reconfiguration",
         "line 7: peerType has no effect: it conflicts with server.1, which takes precedence",
         "line 8: syncEnabled has no effect: this server has no equivalent setting",
     ];

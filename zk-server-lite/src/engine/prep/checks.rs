@@ -24,6 +24,7 @@ pub(crate) struct PrepContext<'a> {
     /// Whether the session may still write. `false` once the session is closing.
     pub(crate) is_session_alive: bool,
     pub(crate) ids: &'a [Id],
+    pub(crate) zab: Option<&'a zk_zab::Member>,
     pub(crate) zxid: Zxid,
     /// The value of the work counter before this request, used to measure the request's cost.
     pub(crate) work_at_start: Work,
@@ -70,7 +71,7 @@ impl Prep {
             Request::Delete(delete) => self.prepare_delete(ctx, delete, undo),
             Request::SetData(set) => self.prepare_set_data(ctx, set, undo),
             Request::SetAcl(set) => self.prepare_set_acl(ctx, set, undo),
-            Request::Reconfig(_) => Err(ErrorCode::RECONFIG_DISABLED),
+            Request::Reconfig(request) => self.prepare_reconfig(ctx, &request, undo),
             // Only servers may issue deleteContainer. Apache ZooKeeper 3.9 executes it for any
             // client, while 3.8 rejects it with this code.
             Request::Path(_) => Err(ErrorCode::BAD_ARGUMENTS),

@@ -19,6 +19,7 @@ mod delete;
 mod multi;
 pub(crate) mod outstanding;
 mod pending_digest;
+mod reconfig;
 mod set;
 pub(crate) mod sweep;
 
@@ -69,6 +70,8 @@ pub(crate) struct Requester<'a> {
     pub(crate) session: SessionId,
     pub(crate) ids: &'a [Id],
     pub(crate) reply_to: ReplyTo,
+    /// The leader, which validates a reconfig. `None` on a standalone server.
+    pub(crate) zab: Option<&'a zk_zab::Member>,
 }
 
 /// The decoded form of a transaction that was prepared on this server.
@@ -195,6 +198,7 @@ impl Prep {
             session,
             ids,
             reply_to,
+            zab,
         } = requester;
         let op = header.op;
         if op == OpCode::CLOSE_SESSION && self.tracker.mark_closing(session) {
@@ -208,7 +212,9 @@ impl Prep {
         let ctx = PrepContext {
             tree,
             session,
-            is_session_alive: self.tracker.is_alive(session),
+            // A server-initiated request has no session.
+            is_session_alive: self.tracker.is_alive(session) || matches!(reply_to, ReplyTo::None),
+            zab,
             ids,
             zxid,
             work_at_start: self.work,

@@ -200,7 +200,11 @@ impl Leader {
         request: &ForwardedRequest,
         at: Timestamp,
     ) {
-        // The zxid counter is exhausted, so the epoch is about to end.
+        if request.op == OpCode::RECONFIG {
+            // ZAB validates the request against the reconfigs that it has seen.
+            self.propose(zab);
+        }
+        // The epoch is about to end.
         if zab.next_zxid().is_none() {
             return;
         }
@@ -243,6 +247,7 @@ impl Leader {
                     session,
                     ids: authinfo.as_deref().unwrap_or_default(),
                     reply_to: ReplyTo::Member,
+                    zab: Some(zab),
                 };
                 let header = RequestHeader { xid: cxid, op };
                 let mut reader = Reader::new(body, "Request");
@@ -305,8 +310,7 @@ impl Leader {
         to: QuorumConnId,
         at: Timestamp,
     ) {
-        // The zxid counter is exhausted, so the epoch is about to end. The member will revalidate
-        // the session again in the next epoch.
+        // The epoch is about to end. The member will revalidate the session in the next one.
         if zab.next_zxid().is_none() {
             return;
         }

@@ -18,6 +18,7 @@
 
 mod in_flight;
 mod leader;
+mod reconfig;
 mod requests;
 mod sessions;
 #[cfg(test)]
@@ -33,7 +34,10 @@ use bytes::{Bytes, BytesMut};
 use zk_proto::quorum::{Notification, QuorumMessage, ServerId};
 use zk_proto::txn::{SnapshotDigest, decode_txn};
 use zk_proto::{OpCode, SessionId, Zxid};
-use zk_zab::{EndReason, LearnerStats, Member, Output, QuorumConnId, Ticket, Txn, Write};
+use zk_zab::{
+    EndReason, LearnerStats, Member, Membership, Output, QuorumConfig, QuorumConnId, Ticket, Txn,
+    Write,
+};
 
 use super::admin::range_after;
 use super::prep::outstanding::Load;
@@ -106,6 +110,8 @@ pub enum Command {
     Write(Ticket, Write),
     /// Reload the state from disk after all earlier writes have completed.
     Rebuild,
+    /// Use these peers and addresses from now on.
+    SetMembership(Membership),
     /// Report that the member has entered a new role.
     RoleChanged(zk_zab::Role),
     /// Log the reason for starting a leader election, together with the last applied zxid.
@@ -176,6 +182,8 @@ impl Role {
 pub(crate) struct Quorum {
     pub(super) zab: Member,
     role: Role,
+    /// The committed configuration as of the last processed output.
+    config: Arc<QuorumConfig>,
     /// The time at which this member started waiting for a leader.
     not_serving_since: Time,
     /// The ZAB outputs that must be processed in order with the transactions to apply.
@@ -219,8 +227,11 @@ impl Engine {
         now: Time,
     ) -> Self {
         database.finish_quorum_recovery();
-        database.tree.set_config_node(zab.config());
+        database
+            .tree
+            .set_config_node(&zab.membership().committed, None);
         let mut quorum = Box::new(Quorum {
+            config: Arc::clone(&zab.membership().committed),
             zab,
             role: Role::Looking,
             not_serving_since: now,
@@ -268,8 +279,8 @@ impl Engine {
         match self.quorum().map(|quorum| &quorum.zab) {
             None => "standalone",
             Some(zab) if matches!(zab.role(), zk_zab::Role::Leading(_)) => "leader",
-            Some(zab) if zab.is_voter() => "follower",
-            Some(_) => "observer",
+            Some(zab) if zab.is_observer() => "observer",
+            Some(_) => "follower",
         }
     }
 
@@ -513,6 +524,11 @@ impl Quorum {
                     self.blocked_outputs.push_back(output);
                     continue;
                 }
+                Output::Membership(membership) => {
+                    self.pending_outputs
+                        .push_back(Output::Membership(membership.clone()));
+                    Command::SetMembership(membership)
+                }
                 Output::SendNotification(to, vote) => Command::SendVote(to, vote),
                 Output::Connect(peer_conn, to) => Command::Connect(peer_conn, to),
                 Output::Send(peer_conn, message) => Command::Send(peer_conn, message),
@@ -594,6 +610,7 @@ impl Quorum {
                 }
                 self.send_snapshot_chunk(replica, peer_conn, at.now);
             }
+            Output::Membership(membership) => self.config = membership.committed,
             Output::Rebuild => self.commands.push(Command::Rebuild),
             Output::InstallSnapshot => {
                 let database = self.received_snapshots.pop_front();
@@ -677,7 +694,7 @@ impl Quorum {
     fn replace_state(&mut self, replica: &mut Replica, mut database: Box<Database>) {
         self.is_replacing_state = false;
         database.finish_quorum_recovery();
-        database.tree.set_config_node(self.zab.config());
+        database.tree.set_config_node(&self.config, None);
         self.has_digest_mismatch = false;
         self.is_fuzzy = true;
         self.state_generation += 1;
@@ -701,6 +718,13 @@ impl Quorum {
             }
             return;
         };
+        let mut changes = Vec::new();
+        replica
+            .tree
+            .set_config_node(&self.config, Some(&mut changes));
+        replica
+            .clients
+            .trigger_watches(&changes, replica.tree.last_zxid());
         let sync_id = self.request_ids.next_sync_id();
         self.zab.sync(zab_time(now), sync_id);
         // Every transaction that a fuzzy snapshot may have partly included has now been replayed.
@@ -844,7 +868,9 @@ impl Quorum {
 /// not match the message's zxid.
 fn is_well_formed(message: &QuorumMessage) -> bool {
     match message {
-        QuorumMessage::Proposal(zxid, bytes) | QuorumMessage::Inform(zxid, bytes) => {
+        QuorumMessage::Proposal(zxid, bytes)
+        | QuorumMessage::Inform(zxid, bytes)
+        | QuorumMessage::InformAndActivate(zxid, _, bytes) => {
             decode_txn(bytes).is_ok_and(|(header, ..)| header.zxid == *zxid)
         }
         _ => true,

@@ -44,13 +44,12 @@ impl IsolatedMember {
             Store::open_member(disk, "/data".as_ref(), &store_config)
                 .expect("opening an empty store should succeed");
         let timeouts = Timeouts::new(Duration::from_secs(2), 10, 5);
-        let (id, config_text) = (ServerId(1), Bytes::from_static(b"version=0"));
+        let id = ServerId(1);
         let quorum_config = QuorumConfig::majority((1..=ensemble_size).map(ServerId));
         let zab = Member::start(
             Duration::ZERO,
             id,
-            quorum_config,
-            config_text,
+            quorum_config.into(),
             timeouts,
             recovered,
         );

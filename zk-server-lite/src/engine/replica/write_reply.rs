@@ -6,7 +6,8 @@
 use bytes::{Bytes, BytesMut};
 use zk_proto::jute::{Encode, Reader, Ustring};
 use zk_proto::session::{
-    CreateResponse, MultiOp, MultiResult, PathResponse, ReplyHeader, StatResponse, put_multi_end,
+    CreateResponse, GetDataResponse, MultiOp, MultiResult, PathResponse, ReplyHeader, StatResponse,
+    put_multi_end,
 };
 use zk_proto::txn::{Txn, TxnHeader};
 use zk_proto::{ErrorCode, OpCode, Stat};
@@ -72,6 +73,12 @@ impl Clients {
                         CreateResponse { path, stat }.encode(out);
                     }
                 }
+                Some(PreparedOp::SetData { data, .. }) if op == OpCode::RECONFIG => {
+                    let data = data
+                        .clone()
+                        .map(|it| Bytes::copy_from_slice(&prepared.payload[it]));
+                    GetDataResponse { data, stat }.encode(out);
+                }
                 Some(PreparedOp::SetData { .. } | PreparedOp::SetAcl { .. }) => {
                     StatResponse { stat }.encode(out);
                 }
@@ -95,7 +102,11 @@ fn put_reply_from_txn(
     let stat = stats.first().copied().flatten().unwrap_or_default();
     match txn {
         Txn::Multi(txns) => put_multi_reply_from_txns(txns, request_body, stats, out),
-        Txn::SetData(_) | Txn::SetAcl(_) | Txn::Reconfig(_) => StatResponse { stat }.encode(out),
+        Txn::Reconfig(set) => {
+            let data = set.data.as_deref().map(Bytes::copy_from_slice);
+            GetDataResponse { data, stat }.encode(out);
+        }
+        Txn::SetData(_) | Txn::SetAcl(_) => StatResponse { stat }.encode(out),
         _ => match created_path(txn) {
             Some(path) if op == OpCode::CREATE => PathResponse { path }.encode(out),
             Some(path) => CreateResponse { path, stat }.encode(out),

@@ -17,7 +17,7 @@ use mio::{Events, Interest, Poll, Token, Waker};
 use tokio::io::DuplexStream;
 use zk_proto::SessionId;
 
-use super::accept::{Listener, is_connection_error};
+use super::accept::{BoundPort, Listener, is_connection_error};
 use super::connection::{Buffers, Connection, Handlers, NextStep, Stage};
 use super::deadlines::DeadlineQueue;
 use crate::config::TlsMode;
@@ -144,6 +144,9 @@ impl Poller<'_> {
             if self.shared.shutdown.token().is_cancelled() {
                 return Err(ShuttingDown);
             }
+            if events.iter().any(|event| event.token() == WAKER) {
+                self.move_client_port();
+            }
             self.enqueue_ready(&events);
             self.process_ready()?;
             for pipe in std::mem::take(&mut self.pipes) {
@@ -152,6 +155,45 @@ impl Poller<'_> {
             self.accept()?;
             self.close_timed_out()?;
         }
+    }
+
+    /// Listens on the client address of a new configuration. Open connections are not affected.
+    fn move_client_port(&mut self) {
+        let Some(address) = self.shared.next_client_address.lock().take() else {
+            return;
+        };
+        let mut listeners = self.listeners.iter();
+        let Some(index) = listeners.position(|(_, mode)| *mode != TlsMode::Required) else {
+            return tracing::warn!(%address, "not opening a plaintext client port until the next restart");
+        };
+        let Ok(old) = self.listeners[index].0.local_addr() else {
+            return;
+        };
+        let is_same_ip =
+            old.ip() == address.ip() || old.ip().is_unspecified() && address.ip().is_unspecified();
+        if is_same_ip && old.port() == address.port() {
+            return;
+        }
+        // Close the old socket first, because only the host may have changed.
+        let (_, tls_mode) = self.listeners.remove(index);
+        for address in [address, old] {
+            let listener = BoundPort::bind(address).and_then(|port| {
+                let mut listener = port.listen(self.shared.config.backlog)?;
+                (self.poll.registry()).register(&mut listener.0, LISTENER, Interest::READABLE)?;
+                Ok(listener)
+            });
+            match listener {
+                Ok(listener) => {
+                    tracing::info!(%address, "listening for clients after a reconfiguration");
+                    self.shared.metrics.set_port(address.port());
+                    return self.listeners.insert(index, (listener, tls_mode));
+                }
+                Err(error) => tracing::error!(%address, %error, "failed to listen for clients"),
+            }
+        }
+        self.shared
+            .shutdown
+            .fail(Failure::Listen(format!("cannot bind {address} or {old}")));
     }
 
     /// Returns how long the next poll may block, or `None` for no limit.

@@ -294,7 +294,7 @@ fn authorize(config: &QuorumSecurity, name: &str, ensemble: &EnsembleConfig) -> 
         .find_map(|own| own.realm.map(str::to_owned))
         .or_else(default_realm);
     let is_member = |host: &str| {
-        let mut members = ensemble.members.iter();
+        let mut members = ensemble.membership.members();
         members.any(|member| member.host.eq_ignore_ascii_case(host))
     };
     let problem = match Principal::parse(name) {

@@ -40,15 +40,18 @@ impl PeerReport {
             return;
         }
         self.next_at = Some(Instant::now() + REPORT_INTERVAL);
-        let peers = config.members.iter().filter(|peer| peer.id != config.my_id);
+        let peers = config
+            .membership
+            .members()
+            .filter(|peer| peer.id != config.local.id);
         let peers = peers.map(|peer| {
-            let problem = self.problems.get(&ServerId(peer.id));
+            let problem = self.problems.get(&peer.id);
             let state = problem.map_or("connected", String::as_str);
             format!("server.{} at {}: {state}", peer.id, peer.election_address())
         });
         let peers = peers.chain(self.leader_problem.take());
         tracing::warn!(
-            sid = config.my_id,
+            sid = config.local.id.0,
             "not serving clients until a quorum of voters has elected a leader and this server has \
              synced with it; {}",
             peers.collect::<Vec<_>>().join("; ")
@@ -62,20 +65,24 @@ pub(super) fn check_handshake(
     handshake: &InitialMessage,
 ) -> Option<String> {
     let sid = handshake.sid;
-    if sid.0 == config.my_id {
+    if sid == config.local.id {
         return Some(format!(
             "a server with this server's id {sid} connected; check that each host has a different \
              myid, and that no other server.N line points to this server"
         ));
     }
     let Some(peer) = config.member(sid) else {
-        return Some(format!(
+        // With reconfiguration, every joiner connects before it is added.
+        return (!config.membership.reconfig_enabled).then(|| format!(
             "server {sid} has no server.N line here, so it cannot vote; if it is a new member, add \
              the line and restart this server"
         ));
     };
     let (host, port) = announced_address(handshake)?;
-    let mut others = config.members.iter().filter(|other| other.id != peer.id);
+    let mut others = config
+        .membership
+        .members()
+        .filter(|other| other.id != peer.id);
     let problem = match others.find(|other| other.host == host && other.election_port == port) {
         Some(other) => format!("that is the address of server.{}", other.id),
         None if port == peer.election_port => return None,

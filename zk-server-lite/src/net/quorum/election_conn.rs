@@ -155,15 +155,10 @@ pub(super) async fn connect_and_handshake(
     if let (Err(_), Some((host, port))) = (&stream, announced) {
         stream = connect(&host, port, timeout).await.or(stream);
     }
-    let sid = ServerId(ensemble.my_id);
     let handshake = InitialMessage {
         version: ProtocolVersion::V1,
-        sid,
-        addresses: ensemble
-            .member(sid)
-            .iter()
-            .map(|own| own.election_address())
-            .collect(),
+        sid: ensemble.local.id,
+        addresses: vec![ensemble.local.election_address()],
     };
     let mut out = BytesMut::new();
     handshake.encode(&mut out);

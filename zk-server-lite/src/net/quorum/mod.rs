@@ -41,7 +41,10 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 use tracing::field::display;
 use zk_proto::quorum::{InitialMessage, ServerId};
-use zk_zab::{ConnectionAction, ElectionConnId, ElectionConnections, QuorumConnId, Role};
+use zk_zab::{
+    ConnectionAction, ElectionConnId, ElectionConnections, MemberConfig, Membership, QuorumConnId,
+    Role,
+};
 
 use crate::config::EnsembleConfig;
 use crate::engine::{Command, PeerEvent};
@@ -120,7 +123,7 @@ enum TransportRequest {
 #[derive(Debug)]
 enum TaskEvent {
     /// Both ports are bound, or the last attempt has failed.
-    Bound(Result<Listeners, String>),
+    Bound(MemberConfig, Result<Listeners, String>),
     /// An attempt to connect to an election port and send the handshake has finished, successfully
     /// or not.
     ElectionConnectFinished(ServerId, io::Result<PeerStream>),
@@ -195,6 +198,7 @@ struct EventLoop {
     /// `None` until both ports are bound. Until then, the member contacts no peer: it could win an
     /// election, but no learner could reach it.
     listeners: Option<Listeners>,
+    bind_task: Option<AbortHandle>,
     report: PeerReport,
     /// The address in each peer's last handshake, until it is used to connect back.
     announced: HashMap<ServerId, (String, u16)>,
@@ -219,11 +223,12 @@ struct EventLoop {
 
 impl EventLoop {
     fn new(config: &Arc<TransportConfig>, inbox: Arc<Inbox>) -> Self {
-        let (members, my_id) = (&config.ensemble.members, ServerId(config.ensemble.my_id));
-        let ids = members.iter().map(|member| ServerId(member.id));
+        let my_id = config.ensemble.local.id;
+        let ids = config.ensemble.membership.members().map(|member| member.id);
         let (event_tx, event_rx) = mpsc::unbounded_channel();
         Self {
             listeners: None,
+            bind_task: None,
             report: PeerReport::default(),
             announced: HashMap::new(),
             election: ElectionConnections::new(Duration::ZERO, my_id, ids),
@@ -255,8 +260,7 @@ impl EventLoop {
     async fn run(mut self, mut request_rx: mpsc::UnboundedReceiver<TransportRequest>) {
         let mut requests = Vec::new();
         self.report.set_has_leader(false);
-        let config = Arc::clone(&self.config);
-        self.spawn(async move { TaskEvent::Bound(listen_with_retry(&config.ensemble).await) });
+        self.bind();
         loop {
             let mut deadline = None;
             if self.listeners.is_some() {
@@ -280,6 +284,39 @@ impl EventLoop {
                 accepted = accept(listener(1), self.next_accept_at) => self.on_quorum_accept(accepted),
                 () = timer, if deadline.is_some() => {}
             }
+        }
+    }
+
+    /// Closes any listeners, and starts to bind this server's current addresses.
+    fn bind(&mut self) {
+        self.listeners = None;
+        let config = Arc::clone(&self.config);
+        let task = self.spawn(async move {
+            let listeners = listen_with_retry(&config.ensemble).await;
+            TaskEvent::Bound(config.ensemble.local.clone(), listeners)
+        });
+        if let Some(previous) = self.bind_task.replace(task) {
+            previous.abort();
+        }
+    }
+
+    /// Returns whether `other` has this server's current quorum and election addresses.
+    fn is_local(&self, other: &MemberConfig) -> bool {
+        let addresses = |it: &MemberConfig| (it.quorum_address(), it.election_port);
+        addresses(other) == addresses(&self.config.ensemble.local)
+    }
+
+    /// Applies a membership change to new connections. Open connections are not affected.
+    fn set_membership(&mut self, membership: Membership) {
+        let ids = membership.members().map(|member| member.id);
+        self.election.set_peers(self.started_at.elapsed(), ids);
+        (self.report.problems).retain(|id, _| membership.member(*id).is_some());
+        let previous = self.config.ensemble.local.clone();
+        Arc::make_mut(&mut self.config)
+            .ensemble
+            .set_membership(membership);
+        if !self.is_local(&previous) {
+            self.bind();
         }
     }
 
@@ -320,6 +357,9 @@ impl EventLoop {
             TransportRequest::Command(Command::RoleChanged(role)) => {
                 self.report.set_has_leader(role != Role::Looking)
             }
+            TransportRequest::Command(Command::SetMembership(membership)) => {
+                self.set_membership(membership)
+            }
             // The remaining commands do not involve the network.
             TransportRequest::Command(_) => {}
             TransportRequest::Accept(conn_id, accept_id) => {
@@ -339,12 +379,13 @@ impl EventLoop {
     fn on_task_event(&mut self, event: TaskEvent) {
         let now = self.started_at.elapsed();
         match event {
-            TaskEvent::Bound(Ok(listeners)) => {
+            TaskEvent::Bound(local, _) if !self.is_local(&local) => {}
+            TaskEvent::Bound(_, Ok(listeners)) => {
                 self.listeners = Some(listeners);
                 // The only voter of an ensemble may be leading already.
                 self.report.set_has_leader(self.report.next_at.is_none());
             }
-            TaskEvent::Bound(Err(message)) => {
+            TaskEvent::Bound(_, Err(message)) => {
                 self.inbox.push(Incoming::Failed(Failure::Listen(message)))
             }
             TaskEvent::ElectionConnectFinished(to, stream) => {
@@ -566,10 +607,11 @@ impl EventLoop {
     ) {
         let (config, event_tx) = (Arc::clone(&self.config), self.event_tx.clone());
         tokio::spawn(async move {
+            let timeout = tokio::time::sleep(config.ensemble.connect_timeout);
             let result = tokio::select! {
                 biased;
                 result = config.auth.offload(handshake) => result,
-                () = tokio::time::sleep(config.ensemble.connect_timeout) => Err(io::ErrorKind::TimedOut.into()),
+                () = timeout => Err(io::ErrorKind::TimedOut.into()),
                 () = slot.evicted() => Err(io::Error::other("handshake aborted to make room for a \
                     newer connection")),
             };

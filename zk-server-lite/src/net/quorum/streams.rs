@@ -9,7 +9,6 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
-use zk_proto::quorum::ServerId;
 
 use crate::config::EnsembleConfig;
 
@@ -99,9 +98,7 @@ pub(super) type Listeners = [TcpListener; 2];
 
 /// Binds the local member's ports, retrying as [`EnsembleConfig::bind_attempts`] describes.
 pub(super) async fn listen_with_retry(config: &EnsembleConfig) -> Result<Listeners, String> {
-    let sid = config.my_id;
-    let own = config.member(ServerId(sid));
-    let own = own.ok_or_else(|| format!("the configuration has no server.{sid}"))?;
+    let (own, sid) = (&config.local, config.local.id.0);
     let host = (!config.listen_on_all_ips).then_some(&*own.host);
     let (mut attempts, mut last_message) = (0, String::new());
     loop {

@@ -93,7 +93,7 @@ impl PeerTls {
         if is_valid_for(&ip.to_string()) {
             return true;
         }
-        for member in &ensemble.members {
+        for member in ensemble.membership.members().collect::<Vec<_>>() {
             if is_valid_for(&member.host)
                 && let Ok(addresses) = resolve(&member.host, 0).await
                 && addresses.iter().any(|address| address.ip() == ip)

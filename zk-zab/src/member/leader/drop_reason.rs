@@ -17,10 +17,10 @@ pub(super) enum DropReason {
     #[error("replaced by a new connection from the same learner")]
     Replaced,
     #[error(
-        "the learner uses dynamic reconfiguration (configuration version {version:#x}), which this \
-         server does not support; disable it on all peers"
+        "the learner has a later configuration (version {version:#x}) than this server; check that \
+         all members have the same reconfigEnabled"
     )]
-    ReconfigEnabled { version: i64 },
+    LaterConfig { version: i64 },
     #[error("the learner has this server's id; check the myid files")]
     DuplicateId,
     #[error(

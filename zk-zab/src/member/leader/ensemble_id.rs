@@ -49,7 +49,7 @@ impl Leader {
                 it.has_extensions && it.state >= LearnerState::Synced
             })
         };
-        if !(core.quorum.voters()).all(|id| id == core.my_id || is_synced(id)) {
+        if !(core.membership.voters().into_iter()).all(|id| id == core.my_id || is_synced(id)) {
             return None;
         }
         let mut ids = self.learners.values().filter_map(|it| it.ensemble_id);

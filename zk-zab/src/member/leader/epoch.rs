@@ -9,7 +9,7 @@ use super::learner_handler::{LearnerHandler, LearnerState};
 use super::{DropReason, Leader, Stage};
 use crate::epoch::Epoch;
 use crate::origin::{Extension, Origin};
-use crate::quorum_config::{MAX_UNKNOWN_SERVERS, listed_servers};
+use crate::quorum_config::MAX_UNKNOWN_SERVERS;
 
 impl Leader {
     pub(super) fn on_learner_info(
@@ -30,10 +30,7 @@ impl Leader {
         if let Some(other) = other.map(|(other, _)| *other) {
             self.disconnect(core, other, DropReason::Replaced);
         }
-        let is_unknown = |id: &ServerId| {
-            !core.quorum.is_voter(*id)
-                && listed_servers(&core.config).all(|(listed, _)| listed != *id)
-        };
+        let is_unknown = |id: &ServerId| core.membership.member(*id).is_none();
         let ids = self.learners.values().filter_map(|learner| learner.id);
         let is_over_limit =
             is_unknown(&info.id) && ids.filter(is_unknown).count() >= MAX_UNKNOWN_SERVERS;
@@ -42,9 +39,12 @@ impl Leader {
             .get_mut(&conn_id)
             .expect("`on_message` found the learner");
         learner.id = Some(info.id);
-        let rejection = match info.config_version {
-            // P4: reject learners whose configuration version is greater than 0.
-            Some(version @ 1..) => Some(DropReason::ReconfigEnabled { version }),
+        learner.config_version = Zxid(info.config_version.unwrap_or(0));
+        let rejection = match learner.config_version {
+            // P4: this leader may not be using the right quorums.
+            Zxid(version) if version > core.membership.committed.version().0 => {
+                Some(DropReason::LaterConfig { version })
+            }
             _ if info.id == core.my_id => Some(DropReason::DuplicateId),
             // D1: each learner costs a send queue, and possibly a snapshot.
             _ if is_over_limit => Some(DropReason::TooManyUnknown),
@@ -103,7 +103,13 @@ impl Leader {
     ) -> Result<(), EndReason> {
         // P3: until the epoch is established, reject learners with a more recent history than ours.
         let learner_summary = epoch.map(|epoch| (Epoch(epoch.cast_unsigned()), last_zxid));
+        // R7: a joiner cannot be a candidate, so it is exempt. P4 has rejected it if it could hold
+        // a transaction that was committed without the old quorum.
+        let membership = &core.membership;
+        let is_joiner = (self.learners[&conn_id].id)
+            .is_some_and(|id| membership.is_voter(id) && !membership.committed.is_voter(id));
         if self.stage == Stage::AwaitAckEpoch
+            && !is_joiner
             && let Some((current, _)) =
                 learner_summary.filter(|summary| *summary > self.state_summary)
         {

@@ -22,6 +22,8 @@ pub(super) struct LearnerHandler {
     pub(super) has_extensions: bool,
     /// The ensemble id that the learner has reported or has been sent.
     pub(super) ensemble_id: Option<EnsembleId>,
+    /// The version of the latest committed configuration that the learner has or has been sent.
+    pub(super) config_version: Zxid,
     /// Whether the learner requested a SNAP because its local state is unusable.
     pub(super) wants_snapshot: bool,
     /// Whether the learner was sent a SNAP on this connection.
@@ -84,6 +86,7 @@ impl LearnerHandler {
             is_follower: false,
             has_extensions: false,
             ensemble_id: None,
+            config_version: Zxid(0),
             wants_snapshot: false,
             is_snap_synced: false,
             sync_after_commit: None,

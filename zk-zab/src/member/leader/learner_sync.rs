@@ -7,7 +7,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use zk_proto::Zxid;
 use zk_proto::quorum::QuorumMessage;
 
@@ -106,6 +105,7 @@ impl Leader {
         {
             return false;
         }
+        self.announce_configs(core, conn_id, false);
         match mode {
             SyncMode::Diff => {
                 let last = self.last_committed(core);
@@ -160,6 +160,8 @@ impl Leader {
             None if self.stage == Stage::Broadcasting => core.last_applied.max(self.epoch.zxid(0)),
             None => core.last_applied,
         };
+        // Until the epoch is established, the tree may include the pending reconfig.
+        self.announce_configs(core, conn_id, self.stage != Stage::Broadcasting);
         self.log_sync(core, conn_id, "SNAP", last);
         core.send(conn_id, QuorumMessage::Snap(last));
         core.outputs.push_back(Output::SendSnapshot(conn_id));
@@ -249,6 +251,7 @@ impl Leader {
                 if !sync_started && !self.start_sync(core, conn_id, mode) {
                     return;
                 }
+                self.announce_configs(core, conn_id, false);
                 for txn in txns {
                     send_committed_txn(core, conn_id, txn);
                 }
@@ -270,6 +273,7 @@ impl Leader {
     ///
     /// From this point on, the learner is included in the leader's broadcasts.
     fn finish_sync(&mut self, core: &mut Core, conn_id: QuorumConnId, after: Zxid) {
+        self.announce_configs(core, conn_id, false);
         let committed = self.last_committed(core);
         let learner = self
             .learners
@@ -277,20 +281,30 @@ impl Leader {
             .expect("only connected learners are synced");
         learner.state = LearnerState::AwaitNewLeaderAck;
         learner.outbox = Outbox::new(committed, learner.has_extensions);
-        let is_follower = learner.is_follower;
+        // R9: an Apache learner activates the configuration in NEWLEADER when UPTODATE arrives, so
+        // an outstanding reconfig must follow that packet.
+        let config = match self.stage {
+            Stage::Broadcasting => &core.membership.committed,
+            _ => core.membership.latest(),
+        };
+        let new_leader = QuorumMessage::NewLeader(self.epoch.zxid(0), config.to_string().into());
+        let mut new_leader = Some(new_leader);
         let txns: Vec<_> = core.history.after(after).cloned().collect();
         for txn in txns {
             // H2: send the committed transactions first. Then send the outstanding proposals,
             // unless the learner is an observer.
             if txn.zxid <= committed {
                 send_committed_txn(core, conn_id, txn);
-            } else if is_follower {
-                core.send(conn_id, QuorumMessage::Proposal(txn.zxid, txn.bytes));
+            } else if learner.is_follower {
+                let first = new_leader.take_if(|_| txn.is_reconfig());
+                for message in first.into_iter().chain(learner.outbox.propose(txn)) {
+                    core.send(conn_id, message);
+                }
             }
         }
-        let epoch = self.epoch.zxid(0);
-        let config: Bytes = core.config.clone();
-        core.send(conn_id, QuorumMessage::NewLeader(epoch, config));
+        if let Some(message) = new_leader {
+            core.send(conn_id, message);
+        }
     }
 
     /// Sends UPTODATE to a synced learner. Does nothing if the leader has not started broadcasting.

@@ -65,7 +65,7 @@ impl Leader {
         election: &Election,
     ) -> Result<(), EndReason> {
         let may_join = |id| !election.has_moved_on(id) || self.learner_matches(id, |_| true);
-        match self.stage == Stage::Broadcasting || core.quorum.is_quorum(may_join) {
+        match self.stage == Stage::Broadcasting || core.membership.is_quorum(may_join) {
             true => Ok(()),
             false => Err(EndReason::VotersMovedOn),
         }
@@ -82,7 +82,7 @@ impl Leader {
         if self.has_quorum(core, |_| true) || !core.take_probe_turn(now) {
             return;
         }
-        for id in core.quorum.voters() {
+        for id in core.membership.voters() {
             if id != core.my_id && !self.learner_matches(id, |_| true) {
                 election.probe(id);
             }
@@ -123,7 +123,7 @@ impl Leader {
             Stage::Broadcasting => learner.last_acked > core.disk.durable().last_zxid,
         };
         if !core
-            .quorum
+            .membership
             .is_quorum(|id| self.learner_matches(id, is_ahead))
         {
             self.last_caught_up = now;

@@ -11,6 +11,7 @@ mod learner_handler;
 mod learner_sync;
 mod liveness;
 mod outbox;
+mod reconfig;
 mod requests;
 mod resync;
 
@@ -62,6 +63,9 @@ pub(super) struct Leader {
     confirmed_round: u64,
     /// The PING round that the most recent sync is waiting for.
     required_round: u64,
+    /// Set once a configuration has displaced this leader: the member that takes over, or this
+    /// member's own id if an election has to decide.
+    successor: Option<ServerId>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -95,6 +99,7 @@ impl Leader {
             ping_round: 0,
             confirmed_round: 0,
             required_round: 0,
+            successor: None,
         }
     }
 
@@ -110,6 +115,7 @@ impl Leader {
     }
 
     pub(super) fn close(self, core: &mut Core) {
+        core.next_leader = self.successor.filter(|id| *id != core.my_id);
         for conn_id in self.learners.into_keys() {
             core.close(conn_id);
         }
@@ -180,12 +186,14 @@ impl Leader {
             .learners
             .values()
             .filter(|learner| learner.state == LearnerState::Serving);
-        let (voters, observers): (Vec<_>, Vec<_>) =
-            serving.partition(|learner| learner.is_follower && core.is_voter(learner.id));
+        let (followers, observers): (Vec<_>, Vec<_>) = serving.partition(|it| it.is_follower);
+        let (voters, non_voters): (Vec<_>, Vec<_>) =
+            followers.into_iter().partition(|it| core.is_voter(it.id));
         let lag = |learner: &&LearnerHandler| core.history.after(learner.last_acked).len() as u64;
         LearnerStats {
             learners: self.learners.len(),
             synced_followers: voters.len(),
+            synced_non_voting_followers: non_voters.len(),
             synced_observers: observers.len(),
             max_follower_lag: voters.iter().map(lag).max().unwrap_or_default(),
         }
@@ -196,7 +204,7 @@ impl Leader {
     ///
     /// Observers never count toward a quorum (P5).
     fn has_quorum(&self, core: &Core, predicate: impl Fn(&LearnerHandler) -> bool) -> bool {
-        core.quorum
+        core.membership
             .is_quorum(|id| id == core.my_id || self.learner_matches(id, &predicate))
     }
 
@@ -306,7 +314,13 @@ impl Leader {
                     // quorum has accepted.
                     let accepted_epochs =
                         self.learners.values().map(|learner| learner.accepted_epoch);
-                    let max_accepted = accepted_epochs.chain([durable.accepted_epoch]).max();
+                    // R10: versions are zxids, and must increase even if all data was lost.
+                    let config_epoch = Epoch::of(core.membership.latest().version());
+                    let own = [
+                        durable.accepted_epoch,
+                        config_epoch.min(Epoch(Epoch::MAX.0 - 1)),
+                    ];
+                    let max_accepted = accepted_epochs.chain(own).max();
                     self.epoch = max_accepted.unwrap_or_default().next();
                     core.write(Write::AcceptedEpoch(self.epoch));
                     self.stage = Stage::AwaitAckEpoch;
@@ -321,6 +335,7 @@ impl Leader {
                     if durable.accepted_epoch == self.epoch
                         && self.has_quorum(core, |learner| learner.counts_for_epoch) =>
                 {
+                    self.propose_initial_version(core);
                     core.write(Write::CurrentEpoch(self.epoch));
                     core.mark_log_complete();
                     self.stage = Stage::AwaitNewLeaderAck;
@@ -331,6 +346,9 @@ impl Leader {
                         && self
                             .has_quorum(core, |learner| learner.state >= LearnerState::Synced) =>
                 {
+                    if !self.commit_initial_config(core) {
+                        return;
+                    }
                     // H1: a quorum now has the leader's entire log, so every transaction in the log
                     // is committed.
                     core.deliver(core.history.last_zxid());
@@ -343,7 +361,7 @@ impl Leader {
                     }
                 }
                 Stage::Broadcasting => {
-                    self.commit(core);
+                    while self.commit(core) {}
                     self.sync_waiting_learners(core);
                     self.flush_commits_and_syncs(core);
                     return;
@@ -363,7 +381,7 @@ impl Leader {
             .chain([own_durable])
             .filter(|last| *last > core.last_applied);
         let has_quorum = |last: &Zxid| {
-            core.quorum.is_quorum(|id| {
+            core.membership.is_quorum(|id| {
                 let is_durable = id == core.my_id && own_durable >= *last;
                 is_durable || self.learner_matches(id, |learner| learner.last_acked >= *last)
             })
@@ -371,31 +389,47 @@ impl Leader {
         newer.filter(has_quorum).max().unwrap_or(core.last_applied)
     }
 
-    fn commit(&mut self, core: &mut Core) {
-        let commit_zxid = self.quorum_acked_zxid(core);
+    /// Commits the acknowledged proposals. Returns `true` if it stopped after a reconfig, because
+    /// the remaining proposals need a different quorum.
+    fn commit(&mut self, core: &mut Core) -> bool {
+        let reconfig = core.membership.pending.as_ref().map(|it| it.version());
+        let acked = self.quorum_acked_zxid(core);
+        let commit_zxid = reconfig.map_or(acked, |reconfig| reconfig.min(acked));
+        let next_leader = (reconfig == Some(commit_zxid)).then(|| self.designate_leader(core));
         let committed = core.history.after(core.last_applied);
         let mut last = core.last_applied;
         for Txn { zxid, bytes } in committed.take_while(|txn| txn.zxid <= commit_zxid) {
             last = *zxid;
             for learner in self.learners.values_mut() {
                 // B4: followers get COMMIT; observers get the whole transaction in INFORM.
-                let message = if learner.is_follower {
-                    QuorumMessage::Commit(*zxid)
-                } else {
-                    QuorumMessage::Inform(*zxid, bytes.clone())
+                let message = match (
+                    learner.is_follower,
+                    next_leader.filter(|_| last == commit_zxid),
+                ) {
+                    (true, None) => QuorumMessage::Commit(last),
+                    (false, None) => QuorumMessage::Inform(last, bytes.clone()),
+                    (true, Some(next)) => QuorumMessage::CommitAndActivate(last, next),
+                    (false, Some(next)) => {
+                        QuorumMessage::InformAndActivate(last, next, bytes.clone())
+                    }
                 };
                 if learner.state >= LearnerState::AwaitNewLeaderAck {
-                    learner.outbox.push_commit(*zxid, message);
+                    learner.outbox.push_commit(last, message);
                 }
             }
         }
         core.deliver(last);
+        if let Some(next_leader) = next_leader {
+            self.successor = Some(next_leader).filter(|id| *id != core.my_id);
+            core.commit_pending_config();
+        }
+        next_leader.is_some()
     }
 
-    /// Returns the next zxid, or `None` if the leader is not broadcasting yet or the zxid counter
-    /// is exhausted.
+    /// Returns the next zxid, or `None` if the leader is not broadcasting yet or is about to step
+    /// down.
     pub(super) fn next_zxid(&self, core: &Core) -> Option<Zxid> {
-        if self.stage != Stage::Broadcasting {
+        if self.stage != Stage::Broadcasting || self.is_leaving(core) {
             return None;
         }
         let last = core.history.last_zxid().max(self.epoch.zxid(0));
@@ -405,11 +439,19 @@ impl Leader {
     }
 
     pub(super) fn propose(&mut self, core: &mut Core, txn: Txn) {
+        if txn.is_reconfig() {
+            // R3: store the configuration as pending before the transaction is logged.
+            let config = txn.config().filter(|_| core.membership.pending.is_none());
+            assert!(config.is_some(), "reconfig {} was not prepared", txn.zxid);
+            core.set_pending_config(config);
+        }
         // B2: send the proposal to every follower that has been sent NEWLEADER, and log it locally.
-        for (conn_id, learner) in &self.learners {
-            if learner.state >= LearnerState::AwaitNewLeaderAck && learner.is_follower {
-                let Txn { zxid, bytes } = txn.clone();
-                core.send(*conn_id, QuorumMessage::Proposal(zxid, bytes));
+        for (conn_id, learner) in &mut self.learners {
+            if learner.state >= LearnerState::AwaitNewLeaderAck
+                && learner.is_follower
+                && let Some(message) = learner.outbox.propose(txn.clone())
+            {
+                core.send(*conn_id, message);
             }
         }
         let bytes = txn.bytes.clone();
@@ -428,6 +470,9 @@ impl Leader {
         }
         self.next_ping = now.saturating_add(core.timeouts.ping_interval());
         core.check_disk(now)?;
+        if self.successor.is_some() {
+            return Err(core.reconfigured());
+        }
         self.check_own_disk(core, now)?;
         self.disconnect_unresponsive_learners(core, now);
         self.send_heartbeats(core);

@@ -9,6 +9,8 @@ use std::collections::VecDeque;
 use zk_proto::Zxid;
 use zk_proto::quorum::QuorumMessage;
 
+use crate::history::Txn;
+
 /// A client's sync request that is waiting for earlier proposals to commit and for a quorum to
 /// reply to a PING.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,6 +30,10 @@ pub(super) struct Outbox {
     has_extensions: bool,
     commits: VecDeque<(Zxid, QuorumMessage)>,
     syncs: VecDeque<PendingSync>,
+    /// The zxid of the last reconfig that was proposed to the learner.
+    last_reconfig: Zxid,
+    /// The proposals that wait for that reconfig's activation to be sent.
+    held_proposals: VecDeque<Txn>,
 }
 
 impl Outbox {
@@ -48,6 +54,29 @@ impl Outbox {
         self.commits.push_back((zxid, message));
     }
 
+    /// Returns the PROPOSAL for `txn`, or holds it back behind a reconfig.
+    ///
+    /// R4: a learner must have stored a configuration as committed before it acknowledges a
+    /// transaction that can commit without the previous configuration.
+    pub(super) fn propose(&mut self, txn: Txn) -> Option<QuorumMessage> {
+        if self.last_reconfig > self.last_sent_commit || !self.held_proposals.is_empty() {
+            self.held_proposals.push_back(txn);
+            return None;
+        }
+        Some(self.proposal(txn))
+    }
+
+    fn proposal(&mut self, txn: Txn) -> QuorumMessage {
+        if txn.is_reconfig() {
+            self.last_reconfig = txn.zxid;
+        }
+        QuorumMessage::Proposal(txn.zxid, txn.bytes)
+    }
+
+    pub(super) fn has_unsent_commits(&self) -> bool {
+        !self.commits.is_empty()
+    }
+
     pub(super) fn push_sync(&mut self, sync: PendingSync) {
         self.syncs.push_back(sync);
     }
@@ -56,6 +85,11 @@ impl Outbox {
     ///
     /// `confirmed_round` is the latest PING round that a quorum has replied to.
     pub(super) fn poll_message(&mut self, confirmed_round: u64) -> Option<QuorumMessage> {
+        if self.last_reconfig <= self.last_sent_commit
+            && let Some(txn) = self.held_proposals.pop_front()
+        {
+            return Some(self.proposal(txn));
+        }
         // Q2: a SYNC reply is sent after all earlier commits. It blocks later commits until a
         // quorum has replied to its PING round.
         if let Some(sync) = self.syncs.front()
@@ -69,10 +103,11 @@ impl Outbox {
         }
         let (mut zxid, mut message) = self.commits.pop_front()?;
         // B9: for a `zk-zab` learner, merge consecutive COMMITs into one, stopping at the next
-        // sync.
+        // sync or activation.
         while self.has_extensions
             && matches!(message, QuorumMessage::Commit(_))
             && self.syncs.front().is_none_or(|sync| sync.after > zxid)
+            && matches!(self.commits.front(), Some((_, QuorumMessage::Commit(_))))
             && let Some(next) = self.commits.pop_front()
         {
             (zxid, message) = next;

@@ -74,7 +74,7 @@ impl Leader {
         };
         let others: Vec<_> = self.learners.iter().filter_map(caught_up_sid).collect();
         let is_caught_up = |id| id == core.my_id || others.contains(&id);
-        self.stage == Stage::Broadcasting && core.quorum.is_quorum(is_caught_up)
+        self.stage == Stage::Broadcasting && core.membership.is_quorum(is_caught_up)
     }
 
     /// Disconnects each learner that needs a resync, unless the leader needs that learner to keep

@@ -3,6 +3,8 @@
 //! A learner first syncs with the leader and then applies the transactions that the leader
 //! broadcasts. Rule tags such as H9 refer to `docs/reference/quorum-protocol.md`.
 
+mod reconfig;
+
 use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
@@ -17,7 +19,7 @@ use zk_proto::{OpCode, SessionId, Xid, Zxid};
 use super::heartbeat::{Activity, heartbeat, reported_progress};
 use super::{ClientOp, Core, EndReason, Output, QuorumConnId, Role};
 use crate::disk::{Ticket, Write};
-use crate::election::{Election, has_config_version};
+use crate::election::Election;
 use crate::epoch::Epoch;
 use crate::history::{Txn, is_successor};
 use crate::origin::{EnsembleId, Extension};
@@ -44,6 +46,10 @@ pub(super) struct Learner {
     pub(super) leader_has_extensions: bool,
     /// The ensemble id in LEADERINFO, if any.
     leader_ensemble_id: Option<EnsembleId>,
+    /// Whether this learner sent OBSERVERINFO.
+    is_observer: bool,
+    /// Whether the pending configuration is committed as soon as the leader is established.
+    has_initial_config: bool,
     /// Whether this learner sent zxid 0 in its ACKEPOCH to force a SNAP.
     reported_empty_log: bool,
     /// The zxid of the snapshot received on this connection, or 0 if there was none.
@@ -108,6 +114,8 @@ impl Learner {
             connect_attempts: 1,
             leader_has_extensions: false,
             leader_ensemble_id: None,
+            is_observer: core.membership.is_observer(core.my_id),
+            has_initial_config: false,
             reported_empty_log: false,
             snapshot_zxid: Zxid(0),
             leader_activity: Activity::at(now),
@@ -222,14 +230,13 @@ impl Learner {
         let info = LearnerInfo {
             id: core.my_id,
             protocol: LearnerInfo::PROTOCOL,
-            config_version: Some(0),
+            config_version: Some(core.membership.committed.version().0),
             // P9: advertise our protocol extensions.
             extension: Extension::with_origin(core.origin()).encode(),
         };
-        let message = if core.quorum.is_voter(core.my_id) {
-            QuorumMessage::FollowerInfo(accepted, info)
-        } else {
-            QuorumMessage::ObserverInfo(accepted, info)
+        let message = match self.is_observer {
+            true => QuorumMessage::ObserverInfo(accepted, info),
+            false => QuorumMessage::FollowerInfo(accepted, info),
         };
         core.send(self.conn_id, message);
     }
@@ -366,28 +373,25 @@ impl Learner {
                 Ok(())
             }
             (
+                QuorumMessage::LeaderInfo(.., extension),
+                SyncStage::AwaitSyncMode | SyncStage::AwaitNewLeader,
+            ) if self.leader_has_extensions => self.on_announced_configs(core, &extension),
+            (
                 message @ (QuorumMessage::Diff(_)
                 | QuorumMessage::Trunc(_)
                 | QuorumMessage::Snap(_)),
                 SyncStage::AwaitSyncMode,
             ) => self.start_sync(core, message),
-            // E16: NEWLEADER may be the first sign that dynamic reconfiguration is enabled, because
-            // a configuration has no version until a leader is established.
-            (QuorumMessage::NewLeader(_, config), SyncStage::AwaitNewLeader)
-                if has_config_version(&config) =>
-            {
-                Err(EndReason::ReconfigEnabled {
-                    leader: self.leader,
-                })
-            }
-            (QuorumMessage::NewLeader(epoch, _), SyncStage::AwaitNewLeader) => {
-                self.on_new_leader(core, epoch)
+            (QuorumMessage::NewLeader(epoch, config), SyncStage::AwaitNewLeader) => {
+                self.on_new_leader(core, epoch, &config)
             }
             // H9: an Apache leader may resend transactions that the snapshot already contains.
             (
                 QuorumMessage::Proposal(zxid, _)
                 | QuorumMessage::Commit(zxid)
-                | QuorumMessage::Inform(zxid, _),
+                | QuorumMessage::Inform(zxid, _)
+                | QuorumMessage::CommitAndActivate(zxid, _)
+                | QuorumMessage::InformAndActivate(zxid, ..),
                 SyncStage::AwaitNewLeader,
             ) if zxid <= self.snapshot_zxid => Ok(()),
             (QuorumMessage::Proposal(zxid, bytes), stage) if stage >= SyncStage::AwaitNewLeader => {
@@ -405,7 +409,20 @@ impl Learner {
                 self.append(core, PacketKind::INFORM, Txn { zxid, bytes })?;
                 self.commit(core, zxid)
             }
+            (QuorumMessage::CommitAndActivate(zxid, leader), stage)
+                if stage >= SyncStage::AwaitNewLeader =>
+            {
+                self.commit_and_activate(core, zxid, leader)
+            }
+            (QuorumMessage::InformAndActivate(zxid, leader, bytes), stage)
+                if stage >= SyncStage::AwaitNewLeader =>
+            {
+                self.append(core, PacketKind::INFORMANDACTIVATE, Txn { zxid, bytes })?;
+                self.commit_and_activate(core, zxid, leader)
+            }
             (QuorumMessage::UpToDate, SyncStage::AwaitUpToDate) => {
+                self.commit_initial_config(core)?;
+                self.check_role(core, self.leader)?;
                 self.queue_ack(core, QuorumMessage::Ack(self.epoch.zxid(0)));
                 self.stage = SyncStage::Following;
                 // H13: a quorum has the leader's history, so apply the committed transactions and
@@ -596,7 +613,7 @@ impl Learner {
     }
 
     /// Logs the transaction from a PROPOSAL or INFORM packet.
-    fn append(&self, core: &mut Core, packet: PacketKind, txn: Txn) -> Result<(), EndReason> {
+    fn append(&mut self, core: &mut Core, packet: PacketKind, txn: Txn) -> Result<(), EndReason> {
         let (zxid, last_zxid) = (txn.zxid, core.history.last_zxid());
         if !is_successor(last_zxid, zxid) {
             let reason = EndReason::OutOfOrderTxn {
@@ -609,6 +626,12 @@ impl Learner {
         }
         self.check_epoch_accepted(core, packet, zxid)
             .map_err(|reason| self.schedule_snap_sync(core, reason))?;
+        if Epoch::of(zxid) == self.epoch {
+            self.commit_initial_config(core)?;
+        }
+        if txn.is_reconfig() {
+            self.on_reconfig(core, packet, &txn)?;
+        }
         core.append(txn);
         Ok(())
     }
@@ -639,7 +662,7 @@ impl Learner {
     fn schedule_snap_sync(&self, core: &mut Core, reason: EndReason) -> EndReason {
         if core.last_snap_epoch != self.epoch {
             core.needs_snapshot = true;
-            core.resync_leader = Some(self.leader);
+            core.next_leader = Some(self.leader);
         }
         reason
     }
@@ -659,7 +682,12 @@ impl Learner {
     ///
     /// The learner persists the leader's history and then the new epoch. It sends the ACK once both
     /// writes are durable (H12).
-    fn on_new_leader(&mut self, core: &mut Core, epoch: Zxid) -> Result<(), EndReason> {
+    fn on_new_leader(
+        &mut self,
+        core: &mut Core,
+        epoch: Zxid,
+        config: &[u8],
+    ) -> Result<(), EndReason> {
         if epoch != self.epoch.zxid(0) {
             return Err(EndReason::NewLeaderMismatch {
                 zxid: epoch,
@@ -667,6 +695,7 @@ impl Learner {
                 epoch: self.epoch,
             });
         }
+        self.on_leader_config(core, config)?;
         if core.disk.planned().current_epoch < self.epoch {
             core.write(Write::CurrentEpoch(self.epoch));
         }

@@ -1,0 +1,162 @@
+//! Tests of dynamic reconfiguration with server processes, the test kit and the simulator.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+
+use testkit::ports::reserve_loopback_port;
+use testkit::scaled;
+use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
+use tests::mixed::Kind::Process;
+use tests::reconfig::DynamicEnsemble;
+use tests::sim::reconfig::reconfig_seed;
+use tests::sim::run::run;
+use zk_client::Client;
+use zk_recipes::InterProcessMutex;
+use zk_server_lite::{MembershipError, ReconfigError, ZkEnsemble};
+
+#[tokio::test]
+async fn ensemble_grows_shrinks_and_changes_roles_and_ports() {
+    let mut ensemble = DynamicEnsemble::grow_shrink_and_restart("", None, [Process; 5]).await;
+    ensemble.change_roles_and_ports().await;
+}
+
+#[tokio::test]
+async fn failed_member_is_replaced_by_joiner_that_restarted_before_it_was_added() {
+    let mut dynamic = DynamicEnsemble::start("", None, &[Process; 4], 3).await;
+    dynamic.change(&[], "participant", &[]).await;
+    dynamic.start_joiners(&[3]).await;
+    dynamic.restart_all().await;
+    dynamic.stop(1).await;
+    dynamic.change(&[3], "participant", &[1]).await;
+    dynamic.stop(0).await;
+    dynamic.restart_all().await;
+}
+
+#[tokio::test]
+async fn client_port_moves_and_zoo_cfg_keeps_its_comments_and_mode() {
+    let mut dynamic = DynamicEnsemble::start("", None, &[Process], 1).await;
+    let file = dynamic.ensemble.data_dir(0).with_file_name("zoo.cfg");
+    let original = fs::read_to_string(file.with_extension("cfg.bak")).unwrap();
+    assert!(original.contains("server.1="), "{original}");
+    let text = fs::read_to_string(&file).unwrap();
+    fs::write(
+        &file,
+        format!("# caf\u{e9}\npeerType=\\\n  participant\n{text}"),
+    )
+    .unwrap();
+    fs::set_permissions(&file, fs::Permissions::from_mode(0o640)).unwrap();
+
+    let (_, watch) = dynamic
+        .client
+        .get_data("/zookeeper/config")
+        .watch()
+        .await
+        .unwrap();
+    let (old, new) = (
+        dynamic.ensemble.addr(0),
+        reserve_loopback_port().unwrap().to_string(),
+    );
+    let line = dynamic
+        .ensemble
+        .cluster()
+        .server_line(0, "participant")
+        .replace(&old, &new);
+    dynamic.client.reconfig().joining(line).await.unwrap();
+    with_timeout(watch).await;
+    // A write is logged after the files, so they are complete once it commits.
+    let client = Client::connect(&new).await.unwrap();
+    assert!(tokio::net::TcpStream::connect(&old).await.is_err());
+    let version = client.get_config().await.unwrap().stat.mzxid.0;
+    let text = fs::read_to_string(&file).unwrap();
+    assert!(
+        text.starts_with("# caf\u{e9}\n") && !text.contains("participant"),
+        "{text}"
+    );
+    assert!(
+        text.ends_with(&format!("zoo.cfg.dynamic.{version:x}\n")),
+        "{text}"
+    );
+    assert_eq!(
+        fs::metadata(&file).unwrap().permissions().mode() & 0o777,
+        0o640
+    );
+    assert!(!file.with_extension("cfg.dynamic.next").exists());
+}
+
+#[tokio::test]
+async fn client_follows_configuration_and_keeps_its_lock_while_every_member_is_replaced() {
+    let mut ensemble = ZkEnsemble::builder()
+        .reconfig_enabled()
+        .start()
+        .await
+        .unwrap();
+    let builder = Client::builder(ensemble.connect_string()).unwrap();
+    let client = builder.follow_ensemble(true).connect().await.unwrap();
+    let mutex = InterProcessMutex::new(&client, "/lock").unwrap();
+    let guard = mutex.acquire().await.unwrap();
+    for old in 0..3 {
+        assert_eq!(with_timeout(ensemble.add_member()).await.unwrap(), old + 3);
+        with_timeout(ensemble.remove_member(old)).await.unwrap();
+        with_timeout(guard.verify().into_future()).await.unwrap();
+    }
+    assert_eq!(ensemble.connect_string().split(',').count(), 3);
+    let rival = Client::connect(ensemble.connect_string()).await.unwrap();
+    let rival = InterProcessMutex::new(&rival, "/lock").unwrap();
+    assert!(rival.try_acquire().await.unwrap().is_none());
+
+    // The new members restart from their own configurations.
+    for member in 3..6 {
+        ensemble.kill(member).await;
+    }
+    for member in 3..5 {
+        ensemble.restart(member).await.unwrap();
+    }
+    with_timeout(guard.verify().into_future()).await.unwrap();
+}
+
+#[tokio::test]
+async fn test_ensemble_adds_observer_and_rejects_invalid_changes() {
+    let mut fixed = ZkEnsemble::start(1).await.unwrap();
+    assert!(matches!(
+        fixed.add_member().await,
+        Err(MembershipError::Disabled)
+    ));
+
+    let mut ensemble = ZkEnsemble::builder()
+        .reconfig_enabled()
+        .start()
+        .await
+        .unwrap();
+    let observer = with_timeout(ensemble.add_observer()).await.unwrap();
+    let client = Client::connect(ensemble.member(observer).unwrap().connect_string())
+        .await
+        .unwrap();
+    eventually("the observer is listed", WAIT_TIMEOUT, async || {
+        let config = client.get_config().await.ok()?;
+        String::from_utf8_lossy(&config.data)
+            .contains(":observer;")
+            .then_some(())
+    })
+    .await;
+    let leader = ensemble.wait_for_leader().await;
+    ensemble.kill((leader + 1) % 3).await;
+    // The leader has noticed the loss by the time it commits a later write.
+    client.set_data("/", "").await.unwrap();
+    let result = with_timeout(ensemble.remove_member((leader + 2) % 3)).await;
+    assert!(
+        matches!(
+            result,
+            Err(MembershipError::Rejected(ReconfigError::NoQuorum))
+        ),
+        "{result:?}"
+    );
+}
+
+#[test]
+fn simulated_reconfigurations_are_safe_under_faults() {
+    for index in 0..scaled(2, 12) {
+        let (summary, result) = run(reconfig_seed(index), None);
+        assert_eq!(result, Ok(()));
+        assert!(summary.configs > 0);
+    }
+}

@@ -1,0 +1,89 @@
+//! Dynamic reconfiguration, compared with and mixed with Apache ZooKeeper.
+
+use testkit::apache::Distribution;
+use tests::mixed::Kind::{self, Apache, Process};
+use tests::reconfig::DynamicEnsemble;
+use zk_client::{Client, ErrorCode};
+
+use crate::credentials::Credentials;
+
+#[tokio::test]
+#[ignore = "needs Apache ZooKeeper"]
+async fn apache_leader_reconfigures_our_members() {
+    let apache = Distribution::from_env().unwrap();
+    let kinds = [Apache, Process, Process, Apache, Process];
+    let mut ensemble = DynamicEnsemble::grow_shrink_and_restart("", Some(&apache), kinds).await;
+    ensemble.change_roles_and_ports().await;
+}
+
+#[tokio::test]
+#[ignore = "needs Apache ZooKeeper"]
+async fn our_leader_reconfigures_apache_members_over_tls() {
+    let (apache, files) = (Distribution::from_env().unwrap(), Credentials::new());
+    files.issue(
+        "member",
+        "ca",
+        "/CN=member",
+        "DNS:localhost,IP:127.0.0.1",
+        2,
+    );
+    let settings = format!(
+        "sslQuorum=true\nssl.quorum.trustStore.location={}\nssl.quorum.keyStore.location={}",
+        files.path("ca.pem"),
+        files.path("member.pem")
+    );
+    let kinds = [Process, Process, Apache, Process, Apache];
+    DynamicEnsemble::grow_shrink_and_restart(&settings, Some(&apache), kinds).await;
+}
+
+async fn check_rejections(kind: Kind) {
+    use ErrorCode as E;
+    let apache = Distribution::from_env().unwrap();
+    let mut ensemble = DynamicEnsemble::start("", Some(&apache), &[kind; 2], 1).await;
+    let absent = ensemble.ensemble.cluster().server_line(1, "participant");
+    let admin = &ensemble.client;
+    let before = admin.get_config().await.unwrap();
+    let anonymous = Client::connect(ensemble.ensemble.addr(0)).await.unwrap();
+    let duplicate = "server.2=192.0.2.1:1:2:observer;3,server.3=192.0.2.1:2:4:observer;5";
+    let requests = [
+        (anonymous.reconfig().leaving("9"), E::NO_AUTH),
+        (admin.reconfig().leaving("9").from_config(7), E::BAD_VERSION),
+        (admin.reconfig().joining(&absent), E::NEW_CONFIG_NO_QUORUM),
+        (admin.reconfig().members(&absent), E::NEW_CONFIG_NO_QUORUM),
+        (admin.reconfig().leaving("1"), E::BAD_ARGUMENTS),
+        (admin.reconfig().leaving("one"), E::MARSHALLING_ERROR),
+        (
+            admin.reconfig().joining("server.x=127.0.0.1:1:2;3"),
+            E::MARSHALLING_ERROR,
+        ),
+        (admin.reconfig().joining("nonsense"), E::BAD_ARGUMENTS),
+        (
+            admin.reconfig().joining("server.2=127.0.0.1:1:2"),
+            E::BAD_ARGUMENTS,
+        ),
+        (
+            admin.reconfig().joining("server.2=127.0.0.1:1:1;3"),
+            E::BAD_ARGUMENTS,
+        ),
+        (
+            admin.reconfig().joining("server.2=127.0.0.1:1:2:chief;3"),
+            E::BAD_ARGUMENTS,
+        ),
+        (admin.reconfig().joining(duplicate), E::BAD_ARGUMENTS),
+        (admin.reconfig().members("tickTime=1"), E::BAD_ARGUMENTS),
+    ];
+    for (index, (request, code)) in requests.into_iter().enumerate() {
+        assert_eq!(
+            request.await.unwrap_err().code(),
+            Some(code),
+            "request {index}"
+        );
+    }
+    assert_eq!(admin.get_config().await.unwrap(), before);
+}
+
+#[tokio::test]
+#[ignore = "needs Apache ZooKeeper"]
+async fn invalid_reconfig_gets_the_same_error_from_both_servers() {
+    tokio::join!(check_rejections(Apache), check_rejections(Process));
+}

@@ -1,0 +1,54 @@
+//! Prepares reconfig requests.
+
+use zk_proto::session::ReconfigRequest;
+use zk_proto::txn::{SetDataTxn, Txn};
+use zk_proto::{ErrorCode, Perms};
+
+use super::Prep;
+use super::checks::PrepContext;
+use super::outstanding::{PreparedOp, UndoLog};
+use crate::tree::CONFIG_PATH;
+
+impl Prep {
+    /// Runs Apache ZooKeeper's checks in its order, except that the ACL check precedes parsing.
+    pub(crate) fn prepare_reconfig(
+        &mut self,
+        ctx: &PrepContext<'_>,
+        request: &ReconfigRequest<'_>,
+        undo: &mut UndoLog,
+    ) -> Result<PreparedOp, ErrorCode> {
+        let membership = ctx.zab.map(zk_zab::Member::membership);
+        if !membership.map_or(self.config.reconfig_enabled, |it| it.reconfig_enabled) {
+            return Err(ErrorCode::RECONFIG_DISABLED);
+        }
+        ctx.check_session()?;
+        let zab = ctx.zab.ok_or(ErrorCode::UNIMPLEMENTED)?;
+        (zab.membership().check_version(request.cur_config_id)).map_err(|error| error.code())?;
+        let (entry, node) = self.lookup(ctx.tree, CONFIG_PATH);
+        let mut node = node.ok_or(ErrorCode::NO_NODE)?;
+        self.check_acl(&node, Perms::WRITE, ctx.ids)?;
+        let config = zab
+            .prepare_reconfig(request, !self.config.standalone_enabled)
+            .map_err(|error| {
+                // The client receives only the code.
+                tracing::warn!(session_id = %ctx.session, %error, "rejected a reconfig request");
+                error.code()
+            })?;
+        let text = config.with_version(ctx.zxid).to_string();
+        node.version = -1;
+        node.data_length = text.len() as i64;
+        let slot = self
+            .changes
+            .set(entry, CONFIG_PATH, ctx.zxid, Some(node), undo);
+        let data = self.encode_op(&Txn::Reconfig(SetDataTxn {
+            path: CONFIG_PATH.into(),
+            data: Some(text.into()),
+            version: -1,
+        }));
+        Ok(PreparedOp::SetData {
+            slot,
+            data,
+            version: -1,
+        })
+    }
+}

@@ -1,0 +1,105 @@
+//! The leader's part in reconfiguration, other than proposing and committing the transaction.
+
+use zk_proto::Zxid;
+use zk_proto::quorum::{LearnerInfo, QuorumMessage, ServerId};
+
+use super::super::{Core, QuorumConnId};
+use super::{Leader, LearnerState};
+use crate::origin::Extension;
+use crate::quorum_config::QuorumConfig;
+
+impl Leader {
+    /// Returns whether the leader and its synced followers are a quorum of `config`.
+    pub(in super::super) fn is_quorum_synced(&self, core: &Core, config: &QuorumConfig) -> bool {
+        config.is_quorum(|id| {
+            id == core.my_id || self.learner_matches(id, |it| it.state == LearnerState::Serving)
+        })
+    }
+
+    /// Gives an operator's configuration a version, so that it supersedes those of joiners (R10).
+    pub(super) fn propose_initial_version(&self, core: &mut Core) {
+        let membership = &core.membership;
+        if membership.reconfig_enabled && membership.latest().version() == Zxid(0) {
+            let config = QuorumConfig::clone(&membership.committed);
+            core.set_pending_config(Some(config.with_version(self.epoch.zxid(0))));
+        }
+    }
+
+    /// Activates the configuration in NEWLEADER, which both quorums have acknowledged (R9).
+    ///
+    /// Returns `false` if this member cannot lead it. The next election spreads the configuration.
+    pub(super) fn commit_initial_config(&mut self, core: &mut Core) -> bool {
+        core.commit_pending_config();
+        if !core.membership.committed.can_lead(core.my_id) {
+            self.successor = Some(core.my_id);
+        }
+        self.successor.is_none()
+    }
+
+    /// Returns whether the leader has proposed or activated a configuration that displaces it.
+    ///
+    /// R5: it then proposes nothing more, so every follower that has the reconfig has the whole
+    /// history.
+    pub(super) fn is_leaving(&self, core: &Core) -> bool {
+        let has_other_candidate = || {
+            let next = core.membership.latest();
+            next.voters()
+                .any(|id| id != core.my_id && next.can_lead(id))
+        };
+        self.successor.is_some()
+            || core.membership.pending_displaces(core.my_id) && has_other_candidate()
+    }
+
+    /// Returns the leader of the pending configuration, whose quorum has acknowledged it (R5).
+    pub(super) fn designate_leader(&self, core: &Core) -> ServerId {
+        if !self.is_leaving(core) {
+            return core.my_id;
+        }
+        let next = core.membership.latest();
+        let preference = |id: &ServerId| {
+            let has_history = self.learner_matches(*id, |it| it.last_acked >= next.version());
+            // A member whose address changes must first bind its new port.
+            let is_ready = !core.membership.pending_displaces(*id)
+                || core.membership.committed.member(*id).is_none();
+            (has_history, is_ready, *id)
+        };
+        let candidates = next
+            .voters()
+            .filter(|id| *id != core.my_id && next.can_lead(*id));
+        candidates.max_by_key(preference).unwrap_or(core.my_id)
+    }
+
+    /// Returns whether a displaced leader has sent the activation to its serving learners.
+    pub(in super::super) fn has_handed_off(&self) -> bool {
+        self.successor.is_some()
+            && (self.learners.values())
+                .all(|it| it.state != LearnerState::Serving || !it.outbox.has_unsent_commits())
+    }
+
+    /// Sends a `zk-zab` learner the configurations that it needs for the history that follows.
+    ///
+    /// R6: a learner that crashes during its sync must not pair a recent history with an outdated
+    /// configuration, or it could win an election among servers that have been removed.
+    pub(super) fn announce_configs(
+        &mut self,
+        core: &mut Core,
+        conn_id: QuorumConnId,
+        with_pending: bool,
+    ) {
+        let committed = &core.membership.committed;
+        let pending = core.membership.pending.as_deref().filter(|_| with_pending);
+        if let Some(learner) = self.learners.get_mut(&conn_id)
+            && learner.has_extensions
+            && core.membership.reconfig_enabled
+            && (learner.config_version < committed.version() || pending.is_some())
+        {
+            learner.config_version = committed.version();
+            let text =
+                Extension::with_origin(core.origin()).encode_with_configs(committed, pending);
+            core.send(
+                conn_id,
+                QuorumMessage::LeaderInfo(self.epoch.zxid(0), LearnerInfo::PROTOCOL, text),
+            );
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! The `server.N` line of a configuration.
+
+use std::fmt;
+
+use zk_proto::quorum::ServerId;
+
+/// The longest valid DNS name.
+const MAX_HOST_BYTES: usize = 253;
+
+/// The addresses and role of one ensemble member, from its `server.N` line.
+///
+/// It displays as the value of that line.
+///
+/// ```
+/// # use zk_zab::MemberConfig;
+/// let member = MemberConfig::parse(4, "zk4:2888:3888;2181").expect("the line is valid");
+/// assert_eq!(member.to_string(), "zk4:2888:3888:participant;0.0.0.0:2181");
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MemberConfig {
+    /// The member's server id.
+    pub id: ServerId,
+    /// The member's host name or IP address. IPv6 addresses are stored without brackets.
+    pub host: String,
+    /// The port that learners connect to when this member is the leader.
+    pub quorum_port: u16,
+    /// The port used for leader election.
+    pub election_port: u16,
+    /// Whether the member is a non-voting observer.
+    pub is_observer: bool,
+    /// The host and port for clients, which follow the `;`. The host defaults to `0.0.0.0`.
+    pub client_address: Option<(String, u16)>,
+}
+
+impl MemberConfig {
+    /// The syntax that [`parse`](Self::parse) accepts.
+    pub const FORMAT: &str = "host:port:port[:participant|observer][;[host:]port]";
+
+    /// Parses the value of the line `server.{id}`, or returns `None` if it is malformed.
+    ///
+    /// Of several addresses separated by `|`, only the first is kept.
+    #[must_use]
+    pub fn parse(id: i64, value: &str) -> Option<Self> {
+        let (addresses, client_address) = match value.split_once(';') {
+            Some((addresses, client)) => {
+                let (host, port) = split_host(client).unwrap_or(("0.0.0.0", client));
+                let address = (check_host(host)?, port.trim().parse().ok()?);
+                (addresses, Some(address))
+            }
+            None => (value, None),
+        };
+        let mut member = None;
+        for address in addresses.split('|') {
+            let (host, rest) = split_host(address)?;
+            let parts: Vec<_> = rest.split(':').collect();
+            let [quorum_port, election_port, role @ ..] = &parts[..] else {
+                return None;
+            };
+            let parsed = Self {
+                id: ServerId(id),
+                host: check_host(host)?,
+                quorum_port: quorum_port.parse().ok()?,
+                election_port: election_port.parse().ok()?,
+                is_observer: match role {
+                    [] => false,
+                    [role] if role.eq_ignore_ascii_case("participant") => false,
+                    [role] if role.eq_ignore_ascii_case("observer") => true,
+                    _ => return None,
+                },
+                client_address: client_address.clone(),
+            };
+            let is_observer = parsed.is_observer;
+            member.get_or_insert(parsed).is_observer = is_observer;
+        }
+        member
+    }
+
+    /// Creates a voter on the loopback address without ports, for transports that need none.
+    #[must_use]
+    pub fn without_ports(id: ServerId) -> Self {
+        Self {
+            id,
+            host: "127.0.0.1".to_owned(),
+            quorum_port: 0,
+            election_port: 0,
+            is_observer: false,
+            client_address: None,
+        }
+    }
+
+    /// Returns the `host:port` of the quorum port.
+    #[must_use]
+    pub fn quorum_address(&self) -> String {
+        join_host(&self.host, self.quorum_port)
+    }
+
+    /// Returns the `host:port` of the election port.
+    #[must_use]
+    pub fn election_address(&self) -> String {
+        join_host(&self.host, self.election_port)
+    }
+
+    /// Returns whether the host is a wildcard address, which peers cannot connect to.
+    #[must_use]
+    pub fn has_wildcard_host(&self) -> bool {
+        is_wildcard(&self.host)
+    }
+
+    /// Returns the addresses that this member binds, other than port 0.
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = (&str, u16)> {
+        let client = self.client_address.iter().map(|(host, port)| {
+            let host = if is_wildcard(host) { &self.host } else { host };
+            (&**host, *port)
+        });
+        let peers = [self.quorum_port, self.election_port].map(|port| (&*self.host, port));
+        client.chain(peers).filter(|(_, port)| *port != 0)
+    }
+}
+
+impl fmt::Display for MemberConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let role = match self.is_observer {
+            true => "observer",
+            false => "participant",
+        };
+        write!(f, "{}:{}:{role}", self.quorum_address(), self.election_port)?;
+        match &self.client_address {
+            Some((host, port)) => write!(f, ";{}", join_host(host, *port)),
+            None => Ok(()),
+        }
+    }
+}
+
+fn is_wildcard(host: &str) -> bool {
+    host.chars().all(|ch| matches!(ch, '0' | '.' | ':'))
+}
+
+/// Rejects a host that could change the meaning of the files and packets that it is written to.
+fn check_host(host: &str) -> Option<String> {
+    let is_valid = |ch: char| ch.is_ascii_alphanumeric() || ".-_:%".contains(ch);
+    (host.len() <= MAX_HOST_BYTES && host.chars().all(is_valid)).then(|| host.to_owned())
+}
+
+/// Splits `text` into the host and the rest of the address. The host may be enclosed in brackets.
+fn split_host(text: &str) -> Option<(&str, &str)> {
+    match text.trim().strip_prefix('[') {
+        Some(rest) => rest.split_once("]:"),
+        None => text.trim().split_once(':'),
+    }
+}
+
+fn join_host(host: &str, port: u16) -> String {
+    match host.contains(':') {
+        true => format!("[{host}]:{port}"),
+        false => format!("{host}:{port}"),
+    }
+}

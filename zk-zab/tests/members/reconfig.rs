@@ -1,0 +1,288 @@
+//! Tests of the reconfiguration rules. The member under test is server 2.
+
+use bytes::{Bytes, BytesMut};
+use zk_proto::quorum::{LearnerInfo, Notification, PeerState, QuorumMessage, ServerId, Vote};
+use zk_proto::session::ReconfigRequest;
+use zk_proto::txn::{self, SetDataTxn, TxnHeader, encode_txn};
+use zk_proto::{ErrorCode, OpCode, SessionId, Xid, Zxid};
+use zk_zab::{Membership, QuorumConfig, QuorumConnId, Timeouts, Txn};
+
+use crate::harness::{Harness, proposal, recovered, txn, zxid};
+
+fn config(voters: &[i64], version: Zxid) -> QuorumConfig {
+    QuorumConfig::majority(voters.iter().copied().map(ServerId)).with_version(version)
+}
+
+fn reconfig(voters: &[i64], zxid: Zxid) -> Txn {
+    let header = TxnHeader {
+        client_id: SessionId(0),
+        cxid: Xid(0),
+        zxid,
+        time: 0,
+        op: OpCode::RECONFIG,
+    };
+    let body = txn::Txn::Reconfig(SetDataTxn {
+        path: "/zookeeper/config".into(),
+        data: Some(config(voters, zxid).to_string().into()),
+        version: -1,
+    });
+    let mut bytes = BytesMut::new();
+    encode_txn(&header, &body, None, &mut bytes);
+    Txn {
+        zxid,
+        bytes: bytes.freeze(),
+    }
+}
+
+/// Starts a member whose log ends at 1:3, in a committed configuration of servers 1 to 3.
+fn looking(version: Zxid, pending: Option<QuorumConfig>) -> Harness {
+    let mut membership = Membership::from(config(&[1, 2, 3], version));
+    membership.reconfig_enabled = true;
+    membership.pending = pending.map(Into::into);
+    let timeouts = Timeouts::new(std::time::Duration::from_secs(2), 10, 5);
+    Harness::looking_in(membership, recovered(1..4), timeouts)
+}
+
+/// Syncs an Apache follower, and returns its connection and the leader's outputs.
+fn join(harness: &mut Harness, sid: i64) -> (QuorumConnId, Vec<String>) {
+    let (conn_id, mut outputs) = harness.connect_learner(sid, 1, b"");
+    outputs.extend(harness.recv_on(conn_id, QuorumMessage::AckEpoch(zxid(1, 3), Some(1))));
+    outputs.extend(harness.recv_on(conn_id, QuorumMessage::Ack(zxid(2, 0))));
+    (conn_id, outputs)
+}
+
+/// Returns a leader of epoch 2 and the connections of its followers 1, 3 and 4.
+fn leader() -> (Harness, [QuorumConnId; 3]) {
+    let mut harness = looking(zxid(1, 0), None);
+    harness.elect(2);
+    let conns = [1, 3, 4].map(|sid| join(&mut harness, sid).0);
+    (harness, conns)
+}
+
+/// Returns a follower of server 3 that expects NEWLEADER for epoch 2.
+fn syncing_follower(pending: Option<QuorumConfig>) -> Harness {
+    let mut harness = looking(zxid(1, 0), pending);
+    harness.elect(3);
+    harness.recv(QuorumMessage::LeaderInfo(
+        zxid(2, 0),
+        LearnerInfo::PROTOCOL,
+        Bytes::new(),
+    ));
+    harness.recv(QuorumMessage::Diff(zxid(1, 3)));
+    harness
+}
+
+fn new_leader(config: &QuorumConfig) -> QuorumMessage {
+    QuorumMessage::NewLeader(zxid(2, 0), config.to_string().into())
+}
+
+fn propose(harness: &mut Harness, txn: Txn) -> Vec<String> {
+    assert!(harness.member.propose(txn));
+    harness.drain_outputs()
+}
+
+#[test]
+fn r1_leader_rejects_invalid_requests() {
+    let (mut harness, _) = leader();
+    let prepare = |harness: &Harness, joining: &str, leaving: &str, cur_config_id| {
+        let request = ReconfigRequest {
+            joining_servers: joining.into(),
+            leaving_servers: leaving.into(),
+            cur_config_id,
+            ..ReconfigRequest::default()
+        };
+        let config = harness.member.prepare_reconfig(&request, false);
+        config
+            .map(|it| it.voters().map(|id| id.0).collect::<Vec<_>>())
+            .map_err(|it| it.code())
+    };
+    assert_eq!(
+        prepare(&harness, "4=d:1:2;3", "1, 9", 1 << 32),
+        Ok(vec![2, 3, 4])
+    );
+    assert_eq!(prepare(&harness, "", "1", 0), Err(ErrorCode::BAD_VERSION));
+    assert_eq!(
+        prepare(&harness, "5=e:1:2;3", "1,3", -1),
+        Err(ErrorCode::NEW_CONFIG_NO_QUORUM)
+    );
+    for (joining, leaving) in [
+        ("", "1,3"),
+        ("4=d:1:2", ""),
+        ("4=d:1:2;2", ""),
+        ("4=0.0.0.0:1:2;3", ""),
+        ("4=d\nskipACL yes:1:2;3", ""),
+        ("4=d:1:2|e:1:2;3", ""),
+        ("4=d:1:2;3,5=d:2:4;5", ""),
+    ] {
+        let result = prepare(&harness, joining, leaving, -1);
+        assert_eq!(result, Err(ErrorCode::BAD_ARGUMENTS), "{joining}");
+    }
+    propose(&mut harness, reconfig(&[2, 3], zxid(2, 1)));
+    assert_eq!(
+        prepare(&harness, "", "1", -1),
+        Err(ErrorCode::RECONFIG_IN_PROGRESS)
+    );
+}
+
+#[test]
+fn r2_r3_r4_reconfig_needs_both_quorums_and_holds_back_later_proposals() {
+    let (mut harness, [one, three, four]) = leader();
+    harness.member.on_disconnect(harness.now, three);
+    let outputs = propose(&mut harness, reconfig(&[2, 4], zxid(2, 1)));
+    assert_eq!(
+        outputs,
+        [
+            "stores pending config 2:1",
+            "PROPOSAL 2:1",
+            "PROPOSAL 2:1",
+            "logs 2:1"
+        ]
+    );
+    assert_eq!(propose(&mut harness, txn(2, 2)), ["logs 2:2"]);
+    assert!(
+        harness
+            .recv_on(one, QuorumMessage::Ack(zxid(2, 1)))
+            .is_empty()
+    );
+    let outputs = harness.recv_on(four, QuorumMessage::Ack(zxid(2, 1)));
+    assert_eq!(
+        outputs[..4],
+        [
+            "applies 2:1",
+            "stores committed config 2:1",
+            "COMMITANDACTIVATE 2:1 leader=2",
+            "PROPOSAL 2:2"
+        ]
+    );
+    assert!(
+        harness
+            .recv_on(one, QuorumMessage::Ack(zxid(2, 2)))
+            .is_empty()
+    );
+    assert_eq!(
+        harness.recv_on(four, QuorumMessage::Ack(zxid(2, 2)))[0],
+        "applies 2:2"
+    );
+}
+
+#[test]
+fn r5_removed_leader_stops_proposing_and_follows_its_successor() {
+    let (mut harness, [one, three, _]) = leader();
+    propose(&mut harness, reconfig(&[1, 3, 4], zxid(2, 1)));
+    assert_eq!(harness.member.next_zxid(), None);
+    harness.recv_on(one, QuorumMessage::Ack(zxid(2, 1)));
+    let outputs = harness.recv_on(three, QuorumMessage::Ack(zxid(2, 1)));
+    // Server 4 has not acknowledged the reconfig, so it may lack part of the history.
+    assert_eq!(outputs[2], "COMMITANDACTIVATE 2:1 leader=3");
+    assert!(outputs.contains(&"connects to 3".to_owned()), "{outputs:?}");
+}
+
+#[test]
+fn r6_leader_announces_its_configuration_before_the_history() {
+    let (mut harness, _) = leader();
+    let (conn_id, _) = harness.connect_learner(5, 1, b"zk-zab 1");
+    let outputs = harness.recv_on(conn_id, QuorumMessage::AckEpoch(zxid(1, 3), Some(1)));
+    assert!(outputs[0].ends_with("version=100000000"), "{outputs:?}");
+    assert_eq!(outputs[1..], ["DIFF 1:3", "NEWLEADER 2:0"]);
+}
+
+#[test]
+fn r7_pending_configuration_binds_only_its_holder_as_candidate() {
+    let pending = || Some(config(&[2, 4, 5], zxid(1, 3)));
+    let mut candidate = looking(zxid(1, 0), pending());
+    candidate.elect(2);
+    assert_eq!(
+        candidate.notifications.last().unwrap().state,
+        PeerState::Looking
+    );
+    candidate.notify(4, PeerState::Looking, 2, 0);
+    candidate.notify(1, PeerState::Looking, 2, -1);
+    assert_eq!(
+        candidate.notifications.last().unwrap().state,
+        PeerState::Leading
+    );
+    assert_eq!(looking(zxid(1, 0), pending()).elect(3)[0], "connects to 3");
+}
+
+#[test]
+fn r8_looking_member_adopts_later_configuration_from_any_peer() {
+    let mut harness = looking(zxid(1, 0), Some(config(&[2, 4], zxid(1, 3))));
+    for (version, expected) in [
+        (zxid(5, 1), &["stores committed config 5:1"][..]),
+        (zxid(4, 1), &[]),
+    ] {
+        // An Apache member that was designated reports round -1.
+        let notification = Notification {
+            state: PeerState::Leading,
+            vote: Vote {
+                leader: ServerId(7),
+                zxid: version,
+                peer_epoch: 6,
+            },
+            round: -1,
+            config: Some(config(&[2, 7, 8], version).to_string().into()),
+            ..Notification::default()
+        };
+        harness
+            .member
+            .on_notification(harness.now, ServerId(7), &notification);
+        assert_eq!(harness.drain_outputs(), expected);
+    }
+    assert_eq!(harness.member.membership().pending, None);
+    harness.notify(8, PeerState::Following, 7, -1);
+    assert_eq!(
+        harness.notify(7, PeerState::Leading, 7, -1)[0],
+        "connects to 7"
+    );
+}
+
+#[test]
+fn r9_newleader_replaces_pending_configuration_which_activates_once_leader_is_established() {
+    let mut harness = syncing_follower(Some(config(&[2, 4], zxid(1, 4))));
+    let outputs = harness.recv(new_leader(&config(&[1, 2, 3], zxid(1, 0))));
+    assert_eq!(
+        outputs[..2],
+        ["drops pending config", "writes currentEpoch 2"]
+    );
+
+    let mut harness = syncing_follower(None);
+    assert_eq!(
+        harness.recv(new_leader(&config(&[2, 3], zxid(1, 3))))[0],
+        "stores pending config 1:3"
+    );
+    assert_eq!(
+        harness.recv(proposal(2, 1))[..2],
+        ["stores committed config 1:3", "logs 2:1"]
+    );
+
+    // An Apache leader also sends the configuration of an outstanding reconfig.
+    let mut harness = syncing_follower(None);
+    harness.recv(QuorumMessage::Proposal(
+        zxid(2, 1),
+        reconfig(&[2, 3], zxid(2, 1)).bytes,
+    ));
+    harness.recv(new_leader(&config(&[2, 3], zxid(2, 1))));
+    harness.recv(QuorumMessage::UpToDate);
+    assert_eq!(harness.member.membership().committed.version(), zxid(1, 0));
+    let outputs = harness.recv(QuorumMessage::CommitAndActivate(zxid(2, 1), ServerId(3)));
+    assert_eq!(outputs, ["applies 2:1", "stores committed config 2:1"]);
+}
+
+#[test]
+fn r10_first_leader_assigns_a_version_and_epochs_exceed_the_version() {
+    let mut harness = looking(Zxid(0), None);
+    harness.elect(2);
+    let (_, mut outputs) = join(&mut harness, 1);
+    outputs.retain(|line| line.contains("config"));
+    assert_eq!(
+        outputs,
+        ["stores pending config 2:0", "stores committed config 2:0"]
+    );
+
+    let mut harness = looking(zxid(7, 1), None);
+    harness.elect(2);
+    assert_eq!(
+        harness.connect_learner(1, 1, b"").1[0],
+        "writes acceptedEpoch 8"
+    );
+}
