@@ -315,8 +315,13 @@ impl MixedEnsemble {
             let mut leader = None;
             for (member, server) in self.cluster.members.iter().enumerate() {
                 let is_running = server.pid().is_some() || self.embedded[member].is_some();
-                if is_running && self.mode(member).await? == "leader" {
-                    leader = Some(member);
+                if !is_running {
+                    continue;
+                }
+                match &*self.mode(member).await? {
+                    "leader" => leader = Some(member),
+                    "read-only" => return None,
+                    _ => {}
                 }
             }
             leader

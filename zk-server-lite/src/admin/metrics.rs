@@ -37,11 +37,11 @@ pub(super) fn mntr(shared: &Shared) -> Result<String, ShuttingDown> {
     line("version", &VERSION);
     line("server_state", &status.mode);
     if let Some((voters, quorum)) = status.member {
-        // A member responds to `mntr` only while it is serving clients, so it must be in the ZAB
-        // broadcast phase.
+        // A member responds to `mntr` only in the ZAB broadcast phase or in read-only mode.
         let peer_state = match status.mode {
             "leader" => "leading - broadcast",
             "follower" => "following - broadcast",
+            "read-only" => "looking - election",
             _ => "observing - broadcast",
         };
         line("peer_state", &peer_state);
@@ -66,6 +66,7 @@ pub(super) fn mntr(shared: &Shared) -> Result<String, ShuttingDown> {
     line("outstanding_requests", &status.outstanding);
     line("znode_count", &status.nodes);
     line("global_sessions", &status.sessions);
+    line("local_sessions", &status.local_sessions);
     line("packets_sent", &counters.sent);
     line("packets_received", &counters.received);
     line("watch_count", &status.watches);

@@ -93,7 +93,9 @@ const VERSION: &str = concat!(
 
 /// Executes a command and returns its complete response.
 fn execute(shared: &Shared, word: Word, argument: Option<i64>) -> Result<String, ShuttingDown> {
-    if !shared.config.four_letter_words.allows(word.name()) {
+    // Read-only clients use `isro` to find a read-write server.
+    let is_implied = matches!(word, Word::Isro) && shared.config.read_only_mode;
+    if !is_implied && !shared.config.four_letter_words.allows(word.name()) {
         return Ok(format!(
             "{} is not executed because it is not in the whitelist.\n",
             word.name()
@@ -103,13 +105,14 @@ fn execute(shared: &Shared, word: Word, argument: Option<i64>) -> Result<String,
         word,
         Word::Ruok | Word::Envi | Word::Gtmk | Word::Stmk | Word::Isro
     );
-    if !works_without_quorum && !shared.lock()?.engine.is_serving() {
+    if !works_without_quorum && !shared.lock()?.engine.accepts_requests() {
         return Ok("This ZooKeeper instance is not currently serving requests\n".to_owned());
     }
     let start = Instant::now();
     let text = match word {
         Word::Ruok => "imok".to_owned(),
         Word::Isro if shared.lock()?.engine.is_serving() => "rw".to_owned(),
+        Word::Isro if shared.lock()?.engine.is_read_only() => "ro".to_owned(),
         Word::Isro => "null".to_owned(),
         Word::Srvr => stats::srvr(shared)?,
         Word::Stat => stats::stat(shared)?,

@@ -14,17 +14,26 @@ use crate::runtime::shared::Shared;
 use crate::runtime::shutdown::ShuttingDown;
 
 pub(super) fn srvr(shared: &Shared) -> Result<String, ShuttingDown> {
-    let totals = totals(&Status::read(shared)?);
-    Ok(format!("Zookeeper version: {VERSION}\n{totals}"))
+    let status = Status::read(shared)?;
+    Ok(heading(&status) + &totals(&status))
 }
 
 pub(super) fn stat(shared: &Shared) -> Result<String, ShuttingDown> {
-    let mut text = format!("Zookeeper version: {VERSION}\nClients:\n");
+    let status = Status::read(shared)?;
+    let mut text = heading(&status) + "Clients:\n";
     for (info, conn) in connections(shared)? {
         write_connection_prefix(conn.as_deref(), &info, &mut text);
         text.push_str(")\n");
     }
-    Ok(text + "\n" + &totals(&Status::read(shared)?))
+    Ok(text + "\n" + &totals(&status))
+}
+
+fn heading(status: &Status) -> String {
+    let notice = match status.is_read_only {
+        true => "READ-ONLY mode; serving only read-only clients\n",
+        false => "",
+    };
+    format!("Zookeeper version: {VERSION}\n{notice}")
 }
 
 fn totals(status: &Status) -> String {

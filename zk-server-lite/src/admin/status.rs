@@ -10,12 +10,14 @@ use crate::runtime::shutdown::ShuttingDown;
 /// A copy of the server's statistics, which can be rendered without the engine lock.
 pub(super) struct Status {
     pub(super) mode: &'static str,
+    pub(super) is_read_only: bool,
     pub(super) zxid: Zxid,
     pub(super) counters: Counters,
     pub(super) connections: usize,
     pub(super) local_connections: usize,
     pub(super) outstanding: usize,
     pub(super) sessions: usize,
+    pub(super) local_sessions: usize,
     pub(super) watches: usize,
     pub(super) nodes: usize,
     pub(super) ephemerals: usize,
@@ -37,12 +39,14 @@ impl Status {
         };
         Ok(Self {
             mode: engine.mode(),
+            is_read_only: engine.is_read_only(),
             zxid: tree.last_zxid().max(epoch_start),
             counters: *engine.counters(),
             connections: locked.connection_count(),
             local_connections: locked.local_connection_count(),
             outstanding: engine.pending_requests(),
             sessions: engine.session_count(),
+            local_sessions: engine.local_session_count(),
             watches: engine.watch_count(),
             // Apache ZooKeeper counts the root twice, as both `/` and the empty path.
             nodes: tree.node_count() + 1,

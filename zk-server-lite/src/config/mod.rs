@@ -138,6 +138,31 @@ pub struct ServerConfig {
     pub snap_retain_count: usize,
     /// The interval between purges in hours (`autopurge.purgeInterval`), or 0 to disable purging.
     pub purge_interval_hours: u64,
+    /// Whether an ensemble member without a leader serves reads to clients that accept stale data
+    /// (`readonlymode.enabled`).
+    ///
+    /// The mode starts after two seconds or one tick, whichever is longer.
+    pub read_only_mode: bool,
+    /// Whether an ensemble member keeps new sessions to itself (`localSessionsEnabled`).
+    ///
+    /// Opening and closing a local session needs no transaction. The session cannot move to another
+    /// member or own ephemeral nodes, unless it is [upgraded](Self::local_sessions_upgrading).
+    ///
+    /// ```
+    /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+    /// let builder = zk_server_lite::ZkEnsemble::builder().configure(|config| {
+    ///     config.local_sessions = true;
+    ///     config.local_sessions_upgrading = true;
+    /// });
+    /// let ensemble = builder.start().await?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// # })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub local_sessions: bool,
+    /// Whether a local session becomes global when it creates an ephemeral node
+    /// (`localSessionsUpgradingEnabled`). Otherwise the create fails.
+    pub local_sessions_upgrading: bool,
     /// Whether TTL nodes are enabled (`extendedTypesEnabled`).
     pub extended_types: bool,
     /// Whether to reject writes that exceed a hard quota (`enforceQuota`).
@@ -206,6 +231,9 @@ impl Default for ServerConfig {
             snapshot_compression: SnapshotCompression::None,
             snap_retain_count: 3,
             purge_interval_hours: 0,
+            read_only_mode: false,
+            local_sessions: false,
+            local_sessions_upgrading: false,
             extended_types: false,
             enforce_quota: false,
             skip_acl: false,

@@ -6,11 +6,6 @@ const IGNORED_KEYS_BY_FEATURE: &[(&str, &[&str])] = &[
     ("pluggable authentication", &["ensembleAuthName"]),
     ("admin server", &["admin."]),
     ("support for dynamic reconfiguration", &["reconfigEnabled"]),
-    (
-        "local sessions",
-        &["localSessionsEnabled", "localSessionsUpgradingEnabled"],
-    ),
-    ("read-only mode", &["readonlymode.enabled"]),
     ("metrics provider", &["metricsProvider."]),
     (
         "equivalent setting",

@@ -172,6 +172,8 @@ const JVM_PROPERTY_PREFIX: &str = "zookeeper.";
 /// ISO-8859-1.
 const BYTE_ORDER_MARKS: [&str; 2] = ["\u{feff}", "\u{ef}\u{bb}\u{bf}"];
 
+const UPGRADING_KEY: &str = "localSessionsUpgradingEnabled";
+
 /// The settings accumulated while parsing a file.
 #[derive(Debug, Default)]
 struct ConfigBuilder {
@@ -179,6 +181,8 @@ struct ConfigBuilder {
     port: Option<u16>,
     address: Option<IpAddr>,
     security: SecurityKeys,
+    /// The lines that enable read-only mode or local sessions.
+    member_features: Vec<Property>,
     members: Vec<ServerLine>,
     standalone_disabled: bool,
     ensemble_settings: EnsembleSettings,
@@ -247,6 +251,16 @@ impl ConfigBuilder {
                     value.non_negative_with_hint("a number of hours, or 0 to disable purging")?
             }
             "extendedTypesEnabled" => config.extended_types = value.boolean()?,
+            "readonlymode.enabled" | "localSessionsEnabled" | UPGRADING_KEY => {
+                let is_enabled = value.boolean()?;
+                *match key {
+                    "readonlymode.enabled" => &mut config.read_only_mode,
+                    "localSessionsEnabled" => &mut config.local_sessions,
+                    _ => &mut config.local_sessions_upgrading,
+                } = is_enabled;
+                self.member_features
+                    .extend(is_enabled.then(|| property.clone()));
+            }
             "enforceQuota" => config.enforce_quota = value.boolean()?,
             // As in Apache ZooKeeper, "true" leaves the checks enabled. It causes a warning.
             "skipACL" => config.skip_acl = value.boolean()? && property.value.trim() == "yes",
@@ -401,6 +415,16 @@ impl ConfigBuilder {
             config.ensemble = Some(ensemble);
         } else if !is_member {
             warnings.extend(self.ensemble_settings.into_standalone_warnings());
+        }
+        for property in &self.member_features {
+            let reason = if !is_member {
+                "this server is not part of an ensemble"
+            } else if strip_jvm_prefix(&property.key) == UPGRADING_KEY && !config.local_sessions {
+                "localSessionsEnabled is not set"
+            } else {
+                continue;
+            };
+            warnings.push(ConfigWarning::no_effect(property, reason));
         }
         if config.data_dir.is_none() && !has_invalid_value(errors, &["dataDir"]) {
             errors.push(ConfigError::Missing("dataDir"));

@@ -48,7 +48,7 @@ pub struct Counters {
     pub connection_requests: u64,
     /// The number of attempts to reattach to an existing session.
     pub revalidations: u64,
-    /// The number of sessions created.
+    /// The number of global sessions created.
     pub sessions_created: u64,
     /// The number of sessions that have expired.
     pub expired_sessions: u64,
@@ -206,7 +206,13 @@ impl Engine {
         prep.flat_map(move |prep| prep.tracker.deadlines(range_after(last)))
     }
 
-    /// Returns the number of sessions.
+    /// Returns the number of local sessions, including those of read-only clients.
+    #[must_use]
+    pub fn local_session_count(&self) -> usize {
+        self.replica.clients.local_sessions.len()
+    }
+
+    /// Returns the number of global sessions.
     #[must_use]
     pub fn session_count(&self) -> usize {
         self.replica.sessions.len()

@@ -78,6 +78,11 @@ impl AuditLog {
         }
     }
 
+    /// Logs the pending requests of a session that has ended.
+    pub(crate) fn abandon_session(&mut self, session: SessionId) {
+        self.abandon(session, |_| true);
+    }
+
     fn abandon(&mut self, session: SessionId, is_abandoned: impl Fn(TxnId) -> bool) {
         if let Some(writes) = self.pending.get_mut(&session) {
             writes.retain(|(id, write)| {
@@ -105,7 +110,7 @@ impl AuditLog {
         match &txn {
             Txn::CloseSession { .. } => {
                 tree.ephemerals(session).for_each(log_deletion);
-                self.abandon(session, |_| true);
+                self.abandon_session(session);
             }
             Txn::Multi(deletes) if is_delete_batch(&header) => {
                 for delete in deletes {

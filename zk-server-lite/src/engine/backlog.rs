@@ -56,6 +56,7 @@ impl Engine {
             || self.can_unpause()
             || replica.clients.next_eviction().is_some()
             || replica.clients.watches.has_stale()
+            || replica.clients.local_sessions.has_expired()
             || match &self.mode {
                 Mode::Standalone(standalone) => standalone.next_committed(replica).is_some(),
                 Mode::Quorum(quorum) => quorum.has_pending(),
@@ -161,6 +162,10 @@ Mode::Quorum(_) => false,
                 if let Some(prep) = self.mode.prep_mut() {
                     prep.tracker.scan(started_at);
                 }
+                // A member cannot see its clients' pings during an election.
+                if self.accepts_requests() {
+                    self.replica.clients.local_sessions.scan(started_at);
+                }
                 self.expiry_scan = None;
             }
         }
@@ -171,15 +176,17 @@ Mode::Quorum(_) => false,
     ///
     /// The server is not reading from the connection, so it cannot see the client's pings.
     fn keep_alive(&mut self, conn: ConnId, now: Time) {
-        if let Some(state) = self.replica.clients.conns.get(&conn)
-            && let Some(session) = state.session_to_renew()
-        {
-            self.mode.touch(session, state.timeout_ms, now);
+        let clients = &mut self.replica.clients;
+        if let Some(state) = clients.conns.get(&conn) {
+            self.mode.touch(&mut clients.local_sessions, state, now);
         }
     }
 
     /// Expires the next session whose deadline has passed.
     fn expire_next_session(&mut self, at: Timestamp) -> bool {
+        if self.replica.clients.expire_next_local_session(at.now) {
+            return true;
+        }
         let prep = self.mode.prep_mut();
         let Some(prep) = prep.filter(|prep| prep.has_internal_capacity()) else {
             return false;

@@ -22,11 +22,15 @@ impl Engine {
                 .close(conn, CloseReason::LeaderOverloaded);
         }
         let max_zxid = self.max_visible_zxid();
-        let (config, clients) = (&self.config, &mut self.replica.clients);
         let Ok(request) = ConnectRequest::decode(&mut Reader::new(frame, "ConnectRequest")) else {
-            return clients.close(conn, CloseReason::BadHandshake);
+            return self.replica.clients.close(conn, CloseReason::BadHandshake);
         };
+        let (is_read_only, refusal) = (self.is_read_only(), self.read_only_refusal(&request));
+        let (config, clients) = (&self.config, &mut self.replica.clients);
         clients.counters.connection_requests += 1;
+        if let Some(reason) = refusal {
+            return clients.close(conn, reason);
+        }
         if request.last_zxid_seen > max_zxid {
             return clients.close(conn, CloseReason::ClientAhead);
         }
@@ -39,6 +43,7 @@ impl Engine {
             .max(config.min_session_timeout);
         state.timeout_ms = timeout_ms;
         state.wants_read_only = request.read_only.is_some();
+        state.is_read_only = is_read_only;
         let mut session = request.session_id;
         if session == SessionId(0) {
             session = self.session_ids.next_id();
@@ -52,6 +57,9 @@ impl Engine {
                             .prep
                             .create_session(session, Xid(0), timeout_ms, reply_to, at);
                     state.queue.push_back(QueueItem::Write(zxid), 0);
+                }
+                Mode::Quorum(_) if is_read_only || config.local_sessions => {
+                    clients.open_local_session(conn, session, at.now)
                 }
                 Mode::Quorum(quorum) => quorum.create_session(conn, state, session, at.now),
             }
@@ -76,6 +84,10 @@ impl Engine {
                 clients.send_connect_response(conn, Some(session));
             }
             Mode::Standalone(_) => clients.reject_handshake(conn),
+            Mode::Quorum(_) if clients.local_sessions.is_alive(session) => {
+                clients.send_connect_response(conn, Some(session));
+            }
+            Mode::Quorum(_) if is_read_only => clients.reject_handshake(conn),
             Mode::Quorum(quorum) => quorum.look_up_session(conn, state, at.now),
         }
     }

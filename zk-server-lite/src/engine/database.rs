@@ -206,6 +206,14 @@ impl Database {
         self.first_mismatch
     }
 
+    /// Returns whether replay has reached the end of the fuzzy snapshot, and all digests matched.
+    pub(super) fn is_consistent(&self) -> bool {
+        let last_zxid = self.tree.last_zxid();
+        self.first_mismatch.is_none()
+            && self.expected_digest.is_none_or(|(end, _)| end <= last_zxid)
+            && !self.tree.is_ahead_of_log()
+    }
+
     fn verify_digest(&mut self, zxid: Zxid, digest: u64) {
         if digest != self.tree.digest() {
             self.first_mismatch.get_or_insert(zxid);

@@ -62,13 +62,13 @@ pub(super) struct FlowLimits {
     is_overloaded: bool,
     /// Whether the server has so much unsent output that connections with a full socket are paused.
     is_congested: bool,
-    /// Whether the server is serving clients. `false` on an ensemble member that has no leader.
-    is_serving: bool,
+    /// `false` on an ensemble member that has no leader and is not in read-only mode.
+    accepts_requests: bool,
 }
 
 impl FlowLimits {
     pub(super) fn pause_reason(self, state: &Conn) -> Option<PauseReason> {
-        if !self.is_serving {
+        if !self.accepts_requests {
             return Some(PauseReason::NoLeader);
         }
         let output = state.unsent_bytes + state.out.len();
@@ -106,7 +106,7 @@ impl Engine {
             max_requests: self.config.global_outstanding_limit,
             is_overloaded: self.is_overloaded(),
             is_congested: self.replica.clients.is_congested(),
-            is_serving: self.is_serving(),
+            accepts_requests: self.accepts_requests(),
         }
     }
 
@@ -139,15 +139,13 @@ impl Engine {
     /// The driver calls this after every write attempt. If the number decreases, the client must
     /// still be reading, so its session is extended.
     pub fn set_unsent_bytes(&mut self, conn: ConnId, bytes: usize, now: Time) {
-        let Some(state) = self.replica.clients.conns.get_mut(&conn) else {
+        let clients = &mut self.replica.clients;
+        let Some(state) = clients.conns.get_mut(&conn) else {
             return;
         };
         let before = std::mem::replace(&mut state.unsent_bytes, bytes);
-        if bytes < before
-            && self.replica.clients.paused_by_output.contains(&conn)
-            && let Some(session) = state.session_to_renew()
-        {
-            self.mode.touch(session, state.timeout_ms, now);
+        if bytes < before && clients.paused_by_output.contains(&conn) {
+            self.mode.touch(&mut clients.local_sessions, state, now);
         }
     }
 

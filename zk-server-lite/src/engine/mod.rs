@@ -70,11 +70,13 @@ use zk_proto::SessionId;
 use crate::Secret;
 use crate::config::{AccessPolicy, DEFAULT_LEADER_WAIT, ServerConfig};
 use crate::session::ids::SessionIdGenerator;
+use crate::session::tracker::SessionTracker;
 use crate::tree::DataTree;
 use crate::types::Time;
 use prep::{Prep, Timestamp};
 use quorum::Quorum;
 use replica::Replica;
+use replica::conn::{Conn, SessionScope};
 use standalone::Standalone;
 
 /// Configuration for an [`Engine`].
@@ -95,6 +97,12 @@ pub struct EngineConfig {
     /// How long a member keeps client connections open while there is no leader
     /// (`zkServerLite.leaderWait`).
     pub leader_wait: Duration,
+    /// Whether a member without a leader serves read-only clients (`readonlymode.enabled`).
+    pub read_only_mode: bool,
+    /// Whether a member's new sessions are local (`localSessionsEnabled`).
+    pub local_sessions: bool,
+    /// Whether an ephemeral create makes a local session global (`localSessionsUpgradingEnabled`).
+    pub local_sessions_upgrading: bool,
     /// The initial value for generated session ids. The top byte is replaced with the server id.
     ///
     /// Choose a new random value each time the server starts. Otherwise session ids could be
@@ -159,6 +167,9 @@ impl EngineConfig {
             leader_serves: ensemble.is_none_or(|ensemble| ensemble.leader_serves),
             // Members of an in-process ensemble have no `EnsembleConfig`.
             leader_wait: ensemble.map_or(DEFAULT_LEADER_WAIT, |ensemble| ensemble.leader_wait),
+            read_only_mode: config.read_only_mode,
+            local_sessions: config.local_sessions,
+            local_sessions_upgrading: config.local_sessions_upgrading,
             session_id_seed,
             extended_types: config.extended_types,
             enforce_quota: config.enforce_quota,
@@ -230,8 +241,18 @@ impl Mode {
         }
     }
 
-    /// Extends a session's expiry deadline in response to client activity.
-    fn touch(&mut self, session: SessionId, timeout_ms: i32, now: Time) {
+    /// Extends the expiry deadline of a connection's session in response to client activity.
+    fn touch(&mut self, local_sessions: &mut SessionTracker, state: &Conn, now: Time) {
+        let (Some(session), timeout_ms) = (state.session_to_renew(), state.timeout_ms) else {
+            return;
+        };
+        // During an upgrade, the session is both local and global.
+        if !local_sessions.is_empty() {
+            local_sessions.touch(session, timeout_ms, now);
+        }
+        if state.scope != SessionScope::Global {
+            return;
+        }
         if let Some(prep) = self.prep_mut() {
             prep.tracker.touch(session, timeout_ms, now);
         } else if let Self::Quorum(quorum) = self {
@@ -355,7 +376,7 @@ impl Engine {
     pub fn tick(&mut self, now: Time, wall_ms: i64) {
         // Followers and observers also run the scan, because it keeps the sessions of paused
         // connections alive. Otherwise the leader would expire those sessions.
-        if self.tracks_sessions() || self.is_serving() {
+        if self.tracks_sessions() || self.accepts_requests() {
             self.expiry_scan.get_or_insert((now, None));
         }
         if let Some(prep) = self.mode.prep_mut() {
@@ -367,20 +388,23 @@ impl Engine {
     /// Returns the time at which [`tick`](Self::tick) should next be called.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Time> {
-        let prep = self.mode.prep()?;
-        let sweep = prep.sweep.next_deadline();
-        Some(
-            prep.tracker
-                .next_deadline()
-                .map_or(sweep, |sessions| sessions.min(sweep)),
-        )
+        let prep = self.mode.prep();
+        let local = self.replica.clients.local_sessions.next_deadline();
+        let deadlines = [
+            prep.map(|prep| prep.sweep.next_deadline()),
+            prep.and_then(|prep| prep.tracker.next_deadline()),
+            local.filter(|_| self.accepts_requests()),
+        ];
+        deadlines.into_iter().flatten().min()
     }
 
     /// Forces a session to expire. Returns `false` if the session does not exist.
     pub fn expire_session(&mut self, session: SessionId, wall_ms: i64, now: Time) -> bool {
         let at = Timestamp { now, wall_ms };
         let mut exists = false;
-        if let Some(prep) = self.mode.prep_mut() {
+        if self.replica.clients.expire_local_session(session) {
+            exists = true;
+        } else if let Some(prep) = self.mode.prep_mut() {
             exists = prep.tracker.mark_closing(session);
             if exists {
                 backlog::close_expired_session(prep, &mut self.replica, session, at);
@@ -450,7 +474,7 @@ impl Engine {
         &self.replica.sessions
     }
 
-    /// Returns all sessions and their timeouts in milliseconds, ordered by id.
+    /// Returns all global sessions and their timeouts in milliseconds, ordered by id.
     pub fn sessions(&self) -> impl Iterator<Item = (SessionId, i32)> {
         self.sessions_after(None)
     }

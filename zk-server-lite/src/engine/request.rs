@@ -69,14 +69,13 @@ impl Engine {
             replica.clients.close(conn, CloseReason::BadFrame);
             return true;
         };
-        let (timeout_ms, Some(session)) = (state.timeout_ms, state.session()) else {
+        let Some(session) = state.session() else {
             // If there is no session id, the handshake was rejected. A new session already has an
             // id while it is being created.
             return true;
         };
-        if !state.needs_auth {
-            self.mode.touch(session, timeout_ms, at.now);
-        }
+        self.mode
+            .touch(&mut replica.clients.local_sessions, state, at.now);
         match (header.op, &mut self.mode) {
             // Add credentials on arrival, ahead of queued requests, because subsequent writes need
             // them.
@@ -91,15 +90,20 @@ impl Engine {
                     .then(|| AuditedWrite::new(session, &state.ids, frame));
                 let submitted = match mode {
                     Mode::Quorum(quorum) => {
-                        let id = Some(TxnId::Forwarded(quorum.next_cxid()));
                         let body = reader.rest();
-                        quorum
-                            .submit(conn, state, session, header, &body, at.now)
+                        let admitted =
+                            quorum.admit(&self.config, conn, state, header, &body, at.now);
+                        let id = Some(TxnId::Forwarded(quorum.next_cxid(state.scope)));
+                        admitted
+                            .and_then(|()| {
+                                quorum.submit(conn, state, session, header, &body, at.now)
+                            })
                             .map(|()| id)
                     }
                     Mode::Standalone(standalone) => {
                         let requester = Requester {
                             session,
+                            is_local: false,
                             ids: &state.ids,
                             reply_to: ReplyTo::Request { conn, op },
                         };

@@ -106,6 +106,17 @@ impl DisconnectReason {
                 "client sent requests before its handshake completed, and the session may have \
                  moved to a newer connection since they were sent"
             }
+            Self::Engine(CloseReason::NotReadOnlyClient) => {
+                "this server is in read-only mode, which the client does not allow; the client \
+                 should try another server"
+            }
+            Self::Engine(CloseReason::GlobalSessionInReadOnlyMode) => {
+                "this server is in read-only mode and cannot resume a global session; the client \
+                 should try another server"
+            }
+            Self::Engine(CloseReason::ReadOnlyModeEnded) => {
+                "this server has left read-only mode; the client must open a new session"
+            }
             Self::InvalidFrame(_) => {
                 "frame length exceeds jute.maxbuffer; the request is too large, or the client is \
                  not using the plaintext ZooKeeper protocol"

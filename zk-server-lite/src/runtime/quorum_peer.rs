@@ -49,6 +49,7 @@ pub(crate) struct QuorumIo {
     pub(crate) peer: QuorumPeer,
     pub(super) inbox: Arc<Inbox>,
     pub(crate) is_serving: watch::Sender<bool>,
+    pub(crate) is_read_only: watch::Sender<bool>,
 }
 
 impl QuorumPeer {
@@ -80,6 +81,7 @@ impl QuorumPeer {
             inbox: self.transport.join(&runtime),
             peer: self.clone(),
             is_serving: watch::Sender::new(false),
+            is_read_only: watch::Sender::new(false),
         };
         Ok((io, runtime))
     }
@@ -133,6 +135,15 @@ impl QuorumIo {
             let change = if is_serving { "started" } else { "stopped" };
             tracing::info!(sid = self.peer.id.0, "{change} serving clients");
             self.is_serving.send_replace(is_serving);
+        }
+    }
+
+    /// Publishes whether the member is in read-only mode, and logs each change.
+    pub(super) fn set_read_only(&self, is_read_only: bool) {
+        if *self.is_read_only.borrow() != is_read_only {
+            let change = if is_read_only { "entering" } else { "leaving" };
+            tracing::info!(sid = self.peer.id.0, "{change} read-only mode");
+            self.is_read_only.send_replace(is_read_only);
         }
     }
 

@@ -441,6 +441,7 @@ impl Shared {
         }
         if let Some(quorum) = &self.quorum {
             quorum.submit(&mut locked.commands, locked.engine.quorum_deadline());
+            quorum.set_read_only(locked.engine.is_read_only());
             quorum.set_serving(locked.engine.is_serving());
         }
         locked.engine.take_dirty(&mut locked.dirty);

@@ -150,6 +150,8 @@ impl ZkServer {
     }
 
     /// Returns the ids of all live sessions in ascending order.
+    ///
+    /// [Local sessions](ServerConfig::local_sessions) are not included.
     #[must_use]
     pub fn sessions(&self) -> Vec<SessionId> {
         let shared = self.shared();
@@ -173,7 +175,7 @@ impl ZkServer {
     /// Waits until the server serves clients.
     ///
     /// A standalone server does so from the start. An ensemble member must first lead a quorum or
-    /// sync with a leader.
+    /// sync with a leader; read-only mode does not count.
     ///
     /// # Cancellation
     ///

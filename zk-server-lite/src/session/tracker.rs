@@ -71,6 +71,13 @@ pub enum TouchOutcome {
     Unknown,
 }
 
+impl Default for SessionTracker {
+    /// Creates an empty tracker with the shortest tick.
+    fn default() -> Self {
+        Self::new(Duration::ZERO)
+    }
+}
+
 impl SessionTracker {
     /// Creates an empty tracker whose deadlines are multiples of `tick`.
     #[must_use]

@@ -5,6 +5,7 @@ mod ensemble_builder;
 mod faults;
 pub(crate) mod memory_transport;
 mod network;
+mod read_only;
 
 pub use ensemble::ZkEnsemble;
 pub use ensemble_builder::ZkEnsembleBuilder;

@@ -115,6 +115,11 @@ impl DataTree {
         }
     }
 
+    /// Returns whether a restored node has changes from a transaction that has not been applied.
+    pub(crate) fn is_ahead_of_log(&self) -> bool {
+        self.max_restored_zxid > self.last_zxid
+    }
+
     /// Records that the snapshot taken at `zxid` has been fully loaded.
     pub fn on_snapshot_loaded(&mut self, zxid: Zxid) {
         self.last_zxid = zxid;
@@ -176,7 +181,7 @@ impl DataTree {
     /// Only a standalone server may call it, as explained in
     /// [`Database::finish_standalone_recovery`](crate::engine::Database::finish_standalone_recovery).
     pub(crate) fn advance_to_max_restored_zxid(&mut self) -> bool {
-        let was_ahead = self.max_restored_zxid > self.last_zxid;
+        let was_ahead = self.is_ahead_of_log();
         self.advance_last_zxid(self.max_restored_zxid);
         was_ahead
     }

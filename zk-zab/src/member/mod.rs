@@ -555,6 +555,13 @@ impl Member {
         }
     }
 
+    /// Returns whether this member [may have lost](RecoveredState::may_have_lost_log) transactions
+    /// and has not synced with a leader since.
+    #[must_use]
+    pub fn may_have_lost_log(&self) -> bool {
+        self.core.may_have_lost_log
+    }
+
     /// Returns the uncommitted transactions in the log, including those that are still being
     /// written.
     ///

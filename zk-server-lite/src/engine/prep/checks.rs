@@ -23,6 +23,7 @@ pub(crate) struct PrepContext<'a> {
     pub(crate) session: SessionId,
     /// Whether the session may still write. `false` once the session is closing.
     pub(crate) is_session_alive: bool,
+    pub(crate) is_session_local: bool,
     pub(crate) ids: &'a [Id],
     pub(crate) zxid: Zxid,
     /// The value of the work counter before this request, used to measure the request's cost.

@@ -59,6 +59,13 @@ impl Prep {
             return Err(ErrorCode::BAD_ARGUMENTS);
         }
         ctx.check_session()?;
+        // The opcode, not the mode, determines whether the node is a container. Only create and
+        // create2 requests can create ephemeral nodes.
+        let ephemeral = mode.is_ephemeral() && op != OpCode::CREATE_CONTAINER;
+        // No closeSession transaction would ever delete the node.
+        if ephemeral && ctx.is_session_local {
+            return Err(ErrorCode::EPHEMERAL_ON_LOCAL_SESSION);
+        }
         let requested_path = path.as_str().ok_or(ErrorCode::MARSHALLING_ERROR)?;
         // A valid path stays valid when a sequence number is appended, so only an invalid one needs
         // to be checked again below.
@@ -71,9 +78,6 @@ impl Prep {
         let (parent_entry, parent) = self.lookup_parent(ctx.tree, parent_path);
         let mut parent = parent.ok_or(ErrorCode::NO_NODE)?;
         self.check_acl(&parent, Perms::CREATE, ctx.ids)?;
-        // The opcode, not the mode, determines whether the node is a container. Only create and
-        // create2 requests can create ephemeral nodes.
-        let ephemeral = mode.is_ephemeral() && op != OpCode::CREATE_CONTAINER;
         let sequential_path = mode
             .is_sequential()
             .then(|| format!("{requested_path}{:010}", parent.cversion));

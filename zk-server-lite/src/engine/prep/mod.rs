@@ -67,6 +67,8 @@ pub(crate) struct Timestamp {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Requester<'a> {
     pub(crate) session: SessionId,
+    /// Whether the session is local to a member, which is responsible for expiring it.
+    pub(crate) is_local: bool,
     pub(crate) ids: &'a [Id],
     pub(crate) reply_to: ReplyTo,
 }
@@ -193,6 +195,7 @@ impl Prep {
     ) -> Result<Option<Zxid>, ErrorCode> {
         let Requester {
             session,
+            is_local,
             ids,
             reply_to,
         } = requester;
@@ -208,7 +211,8 @@ impl Prep {
         let ctx = PrepContext {
             tree,
             session,
-            is_session_alive: self.tracker.is_alive(session),
+            is_session_alive: is_local || self.tracker.is_alive(session),
+            is_session_local: is_local,
             ids,
             zxid,
             work_at_start: self.work,

@@ -13,6 +13,7 @@ use zk_proto::session::RequestHeader;
 use zk_proto::{ErrorCode, OpCode, SessionId};
 use zk_zab::{Epoch, Member, QuorumConnId, Ticket};
 
+use super::local_sessions::is_local_cxid;
 use super::requests::RequestIds;
 use super::zab_time;
 use crate::engine::prep::outstanding::ReplyTo;
@@ -73,7 +74,9 @@ pub(super) struct Leader {
     /// A session that is being closed in batches for an Apache learner. Such a learner relies on
     /// the order of its requests (Q1), so the queue waits for the closeSession transaction.
     blocking_close: Option<SessionId>,
-    /// The member that owns each session.
+    /// The top byte of the session ids that this member creates, if local sessions are enabled.
+    local_session_prefix: Option<u8>,
+    /// The member that owns each global session.
     session_owners: BTreeMap<SessionId, QuorumConnId>,
     /// The members that tried to revalidate a session while it was closing. Their requests are
     /// rejected once the closeSession commits.
@@ -110,6 +113,7 @@ impl Leader {
             unpersisted: VecDeque::new(),
             unpersisted_bytes: 0,
             blocking_close: None,
+            local_session_prefix: config.local_sessions.then_some(config.server_id),
             session_owners: BTreeMap::new(),
             close_waiters: BTreeMap::new(),
             pending_moves: BTreeMap::new(),
@@ -211,6 +215,8 @@ impl Leader {
             ref body,
             ref authinfo,
         } = *request;
+        let is_known = self.prep.tracker.contains(session);
+        let is_local = !is_known && self.is_from_local_session(zab, from, request);
         let owner = self.session_owners.get(&session);
         // Normally only the member that owns a session may submit its requests. There are two
         // exceptions: any member may expire a session, and any Apache learner may close one. The
@@ -219,6 +225,10 @@ impl Leader {
         let needs_owner =
             op != OpCode::CLOSE_SESSION || authinfo.is_some() && zab.learner_has_extensions(from);
         let rejection = match op {
+            // An Apache learner can upgrade a session twice, which must not cancel its expiry.
+            OpCode::CREATE_SESSION if is_known && !self.prep.tracker.is_alive(session) => {
+                Some(ErrorCode::SESSION_EXPIRED)
+            }
             OpCode::CREATE_SESSION => {
                 self.session_owners.insert(session, from);
                 let timeout = Reader::new(body, "CreateSession").int("timeout");
@@ -232,7 +242,8 @@ impl Leader {
                 Some(ErrorCode::SESSION_MOVED)
             }
             _ => {
-                if owner.is_none() {
+                // Only a closeSession transaction removes the entry.
+                if owner.is_none() && is_known {
                     self.session_owners.insert(session, from);
                 }
                 // Renew the session. A client that holds a lock treats a committed write as proof
@@ -241,6 +252,7 @@ impl Leader {
                 self.prep.tracker.renew(session, at.now);
                 let requester = Requester {
                     session,
+                    is_local,
                     ids: authinfo.as_deref().unwrap_or_default(),
                     reply_to: ReplyTo::Member,
                 };
@@ -260,6 +272,21 @@ impl Leader {
         if let Some(code) = rejection {
             self.prep.propose_error(session, cxid, code, at);
         }
+    }
+
+    /// Returns whether the unknown session of `request` is a local one rather than an expired one.
+    fn is_from_local_session(
+        &self,
+        zab: &Member,
+        from: QuorumConnId,
+        request: &ForwardedRequest,
+    ) -> bool {
+        if zab.learner_has_extensions(from) {
+            return is_local_cxid(request.cxid);
+        }
+        // An Apache learner does not mark its requests, so use an Apache leader's rule.
+        let prefix = request.session.0.to_be_bytes()[0];
+        self.local_session_prefix.is_some_and(|own| own != prefix)
     }
 
     /// Handles a REVALIDATE message.

@@ -14,10 +14,12 @@
 //! is a leader, the member closes the connections whose session may have moved (see `sessions`).
 //! For the remaining connections, it forwards any uncommitted requests again. If no leader is
 //! elected within [`leader_wait`](EngineConfig::leader_wait), the member closes all connections so
-//! that its clients try other members.
+//! that its clients try other members. It may later enter [`read_only`] mode.
 
 mod in_flight;
 mod leader;
+mod local_sessions;
+mod read_only;
 mod requests;
 mod sessions;
 #[cfg(test)]
@@ -43,6 +45,7 @@ use super::replica::conn::CloseReason;
 use super::{Budget, ConnId, Database, Engine, EngineConfig, Mode, SnapshotEncoder, Work};
 use crate::types::Time;
 use leader::{Leader, Request};
+use read_only::ReadOnly;
 
 /// A network or disk event that the driver reports to an ensemble member.
 #[derive(Debug)]
@@ -178,6 +181,7 @@ pub(crate) struct Quorum {
     role: Role,
     /// The time at which this member started waiting for a leader.
     not_serving_since: Time,
+    read_only: ReadOnly,
     /// The ZAB outputs that must be processed in order with the transactions to apply.
     pending_outputs: VecDeque<Output>,
     pub(super) commands: Vec<Command>,
@@ -220,10 +224,15 @@ impl Engine {
     ) -> Self {
         database.finish_quorum_recovery();
         database.tree.set_config_node(zab.config());
+        let read_only = match database.is_consistent() && !zab.may_have_lost_log() {
+            true => ReadOnly::scheduled(&config, now),
+            false => ReadOnly::Off,
+        };
         let mut quorum = Box::new(Quorum {
             zab,
             role: Role::Looking,
             not_serving_since: now,
+            read_only,
             pending_outputs: VecDeque::new(),
             commands: Vec::new(),
             is_replacing_state: false,
@@ -267,6 +276,7 @@ impl Engine {
     pub fn mode(&self) -> &'static str {
         match self.quorum().map(|quorum| &quorum.zab) {
             None => "standalone",
+            Some(_) if self.is_read_only() => "read-only",
             Some(zab) if matches!(zab.role(), zk_zab::Role::Leading(_)) => "leader",
             Some(zab) if zab.is_voter() => "follower",
             Some(_) => "observer",
@@ -333,10 +343,11 @@ impl Engine {
     #[must_use]
     pub fn quorum_deadline(&self) -> Option<Time> {
         let quorum = self.quorum()?;
-        let client_deadline = (!quorum.is_serving() && !self.replica.clients.conns.is_empty())
+        let client_deadline = (!self.accepts_requests() && !self.replica.clients.conns.is_empty())
             .then(|| quorum.client_close_deadline(&self.config).0);
         let zab_deadline = quorum.zab.next_deadline().map(Time::from_duration);
-        zab_deadline.into_iter().chain(client_deadline).min()
+        let deadlines = [zab_deadline, client_deadline, quorum.read_only.deadline()];
+        deadlines.into_iter().flatten().min()
     }
 
     /// Advances the ensemble member's timers.
@@ -346,8 +357,9 @@ impl Engine {
     pub fn tick_quorum(&mut self, now: Time, wall_ms: i64) {
         if let Mode::Quorum(quorum) = &mut self.mode {
             quorum.zab.tick(zab_time(now));
+            quorum.tick_read_only(&mut self.replica, now);
             let (deadline, reason) = quorum.client_close_deadline(&self.config);
-            if !quorum.is_serving() && now >= deadline {
+            if !quorum.is_serving() && !quorum.is_read_only() && now >= deadline {
                 // Restart the timer, so that clients that connect later also get time to wait for
                 // a leader.
                 quorum.not_serving_since = now;
@@ -586,6 +598,12 @@ impl Quorum {
     }
 
     fn on_output(&mut self, replica: &mut Replica, output: Output, at: Timestamp) {
+        if matches!(
+            output,
+            Output::Deliver(_) | Output::Rebuild | Output::InstallSnapshot | Output::Role(_)
+        ) {
+            self.end_read_only(replica);
+        }
         match output {
             Output::Deliver(txn) => self.apply_committed(replica, &txn, at.now),
             Output::SendSnapshot(peer_conn) => {
@@ -699,6 +717,9 @@ impl Quorum {
             for state in replica.clients.conns.values_mut() {
                 state.queue.mark_all_unsent();
             }
+            if !self.has_digest_mismatch {
+                self.read_only = ReadOnly::scheduled(&replica.config, now);
+            }
             return;
         };
         let sync_id = self.request_ids.next_sync_id();
@@ -735,6 +756,7 @@ impl Quorum {
                     true => Service::Dedicated,
                     false => Service::Serving(Serving::default()),
                 };
+                replica.clients.renew_local_sessions(at.now);
                 // The previous leader may have failed before committing these closeSession
                 // requests.
                 let pending_closes = &mut replica.clients.pending_closes;

@@ -12,13 +12,14 @@ use zk_proto::quorum::ForwardedRequest;
 use zk_proto::session::{MultiOp, PathRequest, PathResponse, ReplyHeader, Request, RequestHeader};
 use zk_proto::{ErrorCode, Id, OpCode, SessionId, Xid};
 
+use super::local_sessions::to_local_cxid;
 use super::sessions::finish_handshake;
 use super::{Quorum, zab_time};
 use crate::engine::ConnId;
 use crate::engine::flow::estimate_write_reply_len;
 use crate::engine::replica::Replica;
 use crate::engine::replica::conn::{
-    CloseReason, Conn, ImmediateReply, LeaderRequest, LeaderRequestKind, QueueItem,
+    CloseReason, Conn, ImmediateReply, LeaderRequest, LeaderRequestKind, QueueItem, SessionScope,
 };
 use crate::types::Time;
 
@@ -51,16 +52,25 @@ impl RequestIds {
         }
     }
 
+    fn next_cxid(&self, scope: SessionScope) -> Xid {
+        match scope {
+            SessionScope::Global => Xid(self.next_cxid),
+            SessionScope::Local | SessionScope::LocalClosing => to_local_cxid(Xid(self.next_cxid)),
+        }
+    }
+
     /// Creates a request with the next cxid.
     fn request(
         &mut self,
         session: SessionId,
+        scope: SessionScope,
         op: OpCode,
         body: Bytes,
         authinfo: Option<Arc<[Id]>>,
     ) -> ForwardedRequest {
-        let cxid = Xid(self.next_cxid);
-        self.next_cxid = MIN_FORWARDED_CXID | cxid.0.wrapping_add(1) & (MIN_FORWARDED_CXID - 1);
+        let cxid = self.next_cxid(scope);
+        self.next_cxid =
+            MIN_FORWARDED_CXID | self.next_cxid.wrapping_add(1) & (MIN_FORWARDED_CXID - 1);
         ForwardedRequest {
             session,
             cxid,
@@ -113,6 +123,7 @@ impl Quorum {
             OpCode::SYNC => LeaderRequestKind::Sync(ids.next_sync_id(), body),
             _ => LeaderRequestKind::Forward(ids.request(
                 session,
+                state.scope,
                 op,
                 body,
                 Some(Arc::clone(&state.ids)),
@@ -126,11 +137,11 @@ impl Quorum {
     }
 
     /// Returns the cxid that the next forwarded request will have.
-    pub(in crate::engine) fn next_cxid(&self) -> Xid {
-        Xid(self.request_ids.next_cxid)
+    pub(in crate::engine) fn next_cxid(&self, scope: SessionScope) -> Xid {
+        self.request_ids.next_cxid(scope)
     }
 
-    /// Requests a new session from the leader.
+    /// Requests a new global session from the leader, or the upgrade of a local one.
     pub(in crate::engine) fn create_session(
         &mut self,
         conn: ConnId,
@@ -139,9 +150,13 @@ impl Quorum {
         now: Time,
     ) {
         let body = Bytes::copy_from_slice(&state.timeout_ms.to_be_bytes());
-        let request = self
-            .request_ids
-            .request(session, OpCode::CREATE_SESSION, body, None);
+        let request = self.request_ids.request(
+            session,
+            SessionScope::Global,
+            OpCode::CREATE_SESSION,
+            body,
+            None,
+        );
         let item = self.leader_request(LeaderRequestKind::Forward(request), Xid(0), now);
         state.queue.push_back(item, 0);
         self.flush(conn, state, now);
@@ -167,9 +182,13 @@ impl Quorum {
         session: SessionId,
         authinfo: Option<Arc<[Id]>>,
     ) -> bool {
-        let request =
-            self.request_ids
-                .request(session, OpCode::CLOSE_SESSION, Bytes::new(), authinfo);
+        let request = self.request_ids.request(
+            session,
+            SessionScope::Global,
+            OpCode::CLOSE_SESSION,
+            Bytes::new(),
+            authinfo,
+        );
         let is_sent = self.is_serving()
             && replica.sessions.contains_key(&session)
             && self.zab.forward(request);
@@ -203,12 +222,17 @@ impl Quorum {
     /// committed when the sync was requested.
     pub(super) fn on_client_synced(&mut self, replica: &mut Replica, conn: ConnId, now: Time) {
         let clients = &mut replica.clients;
-        let state = clients.conns.get_mut(&conn);
-        let Some(request) = state.and_then(|state| state.queue.pop_barrier()) else {
+        let Some(state) = clients.conns.get_mut(&conn) else {
+            return;
+        };
+        let Some(request) = state.queue.pop_barrier() else {
             return;
         };
         let LeaderRequestKind::Sync(_, body) = &request.kind else {
-            return finish_handshake(replica, conn);
+            return match state.scope {
+                SessionScope::Global => finish_handshake(replica, conn),
+                _ => self.finish_local_handshake(clients, conn, request, now),
+            };
         };
         clients.record_latency(conn, OpCode::SYNC, request.received_at, now);
         clients.flush_notifications(conn);

@@ -41,6 +41,12 @@ impl Quorum {
         // member's client connections, so it must not receive any request from the old connection
         // after the REVALIDATE.
         clients.fence(session);
+        if clients.attach_local_session(conn, session, now) {
+            return self.resume_local_session(clients, conn, now);
+        }
+        if self.is_read_only() {
+            return clients.reject_handshake(conn);
+        }
         if let Some(state) = clients.conns.get_mut(&conn) {
             state.set_session(session);
             let item = self.leader_request(LeaderRequestKind::Revalidate, Xid(0), now);
@@ -160,5 +166,7 @@ pub(super) fn finish_handshake(replica: &mut Replica, conn: ConnId) {
 /// Returns whether a connection is waiting for its createSession to commit.
 fn is_awaiting_new_session(state: &Conn) -> bool {
     let head = state.queue.front_leader_request().map(|head| &head.kind);
-    matches!(head, Some(LeaderRequestKind::Forward(request)) if request.op == OpCode::CREATE_SESSION)
+    // The client of a session that is being upgraded already knows its id.
+    !state.has_connect_response
+        && matches!(head, Some(LeaderRequestKind::Forward(request)) if request.op == OpCode::CREATE_SESSION)
 }

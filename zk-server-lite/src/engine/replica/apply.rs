@@ -143,6 +143,8 @@ impl Replica {
             TxnBody::Decoded(txn) => {
                 if let Txn::CreateSession { timeout } = txn {
                     self.sessions.insert(session, *timeout);
+                    // This completes the upgrade if the session was local.
+                    self.clients.local_sessions.remove(session);
                 }
                 self.tree.apply(header, txn, watched, &mut stats);
                 if is_delete_batch(header) {

@@ -6,12 +6,13 @@ use std::sync::Arc;
 
 use zk_proto::{Id, SessionId, Zxid};
 
-use super::conn::{CloseReason, Conn, IpIdentityCache, QueueItem};
+use super::conn::{CloseReason, Conn, IpIdentityCache, QueueItem, SessionScope};
 use super::events::Notifications;
 use super::unsent::UnsentOutput;
 use crate::engine::audit::{self, AuditLog, Operation};
 use crate::engine::flow::PauseReason;
 use crate::engine::{ConnId, Counters, EngineConfig, Work};
+use crate::session::tracker::SessionTracker;
 use crate::tree::watches::{EventReceiver, WatchManager};
 use crate::types::Time;
 
@@ -35,6 +36,8 @@ pub(crate) struct Clients {
     ip_identities: IpIdentityCache,
     /// The connection that each session is attached to.
     pub(crate) session_conns: BTreeMap<SessionId, ConnId>,
+    /// The sessions that only this server knows.
+    pub(crate) local_sessions: SessionTracker,
     /// The zxid of each disconnected session's last write, if that write has not been applied yet.
     pub(crate) detached_writes: BTreeMap<SessionId, Zxid>,
     /// Sessions whose client sent closeSession and then disconnected. Only used in an ensemble.
@@ -71,6 +74,7 @@ impl Clients {
     pub(super) fn new(config: Arc<EngineConfig>) -> Self {
         Self {
             audit: config.access.audit.then(AuditLog::default),
+            local_sessions: SessionTracker::new(config.tick),
             config,
             ..Self::default()
         }
@@ -208,6 +212,9 @@ impl Clients {
             self.session_conns.remove(&session);
             self.detached_writes
                 .extend(queue.last_write().map(|zxid| (session, zxid)));
+            if state.scope == SessionScope::LocalClosing {
+                self.remove_local_session(session);
+            }
         }
         self.pending_closes
             .extend(queue.pending_close_session().map(|(session, _)| session));

@@ -56,6 +56,24 @@ pub enum CloseReason {
     /// The client may have reconnected since it sent this handshake, so the requests pipelined with
     /// the handshake may be stale.
     StaleHandshake,
+    /// This member is in read-only mode, and the client did not set `readOnly`.
+    NotReadOnlyClient,
+    /// This member is in read-only mode, so it cannot check whether the session is alive.
+    GlobalSessionInReadOnlyMode,
+    /// This member has left read-only mode, because it has found a leader.
+    ReadOnlyModeEnded,
+}
+
+/// Which servers know a connection's session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) enum SessionScope {
+    /// The session's createSession has committed, or precedes the connection's other requests.
+    #[default]
+    Global,
+    /// Only this server knows the session.
+    Local,
+    /// The client has sent closeSession for a local session, which ends with the connection.
+    LocalClosing,
 }
 
 /// An entry in a connection's FIFO queue of requests that are awaiting a reply.
@@ -353,6 +371,7 @@ impl RequestQueue {
 pub(crate) struct Conn {
     /// The session id. As in the wire protocol, 0 means that there is no session.
     session: SessionId,
+    pub(crate) scope: SessionScope,
     /// The negotiated session timeout. Only meaningful once there is a session.
     pub(crate) timeout_ms: i32,
     pub(crate) connect_received: bool,
@@ -367,6 +386,8 @@ pub(crate) struct Conn {
     /// Whether the connect request included the `readOnly` byte, in which case the response
     /// includes it too.
     pub(crate) wants_read_only: bool,
+    /// Whether the handshake arrived in read-only mode. The connection closes when the mode ends.
+    pub(crate) is_read_only: bool,
     /// The client's IP identity and any identities that it added with auth packets. Connections
     /// from the same address share one list until they add an identity.
     pub(crate) ids: Arc<[Id]>,

@@ -8,6 +8,7 @@ mod apply;
 mod clients;
 pub(crate) mod conn;
 mod events;
+mod local_sessions;
 pub(crate) mod moves;
 mod read;
 pub(crate) mod reply;
@@ -73,7 +74,7 @@ impl Replica {
     pub(crate) fn swap_state(&mut self, database: &mut Database) {
         // Force all clients to reconnect. There is no way to determine which of their writes the
         // new state includes, which watch events they missed, or which sessions have moved.
-        self.clients.close_all(CloseReason::StateReplaced);
+        self.clients.reset(CloseReason::StateReplaced);
         self.clients.pending_closes.clear();
         if let Some(audit) = &mut self.clients.audit {
             audit.abandon_all();

@@ -63,7 +63,9 @@ impl Replica {
         let session = self.clients.session_of(conn);
         self.clients.record_latency(conn, header.op, received, now);
         self.clients.flush_notifications(conn);
-        let outcome = if prep.is_none_or(|prep| prep.tracker.is_alive(session)) {
+        let is_alive = prep.is_none_or(|prep| prep.tracker.is_alive(session))
+            || self.clients.local_sessions.contains(session);
+        let outcome = if is_alive {
             self.execute_read(conn, session, header, &mut reader)
         } else {
             Err(ErrorCode::SESSION_EXPIRED)

@@ -157,7 +157,7 @@ impl Clients {
         if std::mem::replace(&mut state.has_connect_response, true) {
             return;
         }
-        let read_only = state.wants_read_only.then_some(false);
+        let read_only = state.wants_read_only.then_some(state.is_read_only);
         let response = match session {
             Some(session_id) => ConnectResponse {
                 protocol_version: 0,

@@ -1,0 +1,158 @@
+//! The requests of local sessions, and their upgrade to global sessions (client-protocol, 9.4).
+//!
+//! * **Writes** are forwarded like any others, but with a cxid that marks them as local. The leader
+//!   can therefore tell them from the late writes of an expired global session, which it rejects.
+//! * **An upgrade** is a createSession with the same id, queued before the first ephemeral create.
+//!   The connection's later requests are global. The session stays in the local table until the
+//!   transaction is applied, because the request is lost if both the connection and the leader are.
+//! * **A reconnect** syncs with the leader first. The client then sees the outcome of its earlier
+//!   writes, and the member knows whether an earlier upgrade has committed.
+//! * **Elections** do not end local sessions, but replacing the tree does. The new state may hide
+//!   an upgrade and a later expiry, and the client must not resume a session that has lost its
+//!   ephemeral nodes.
+
+use std::cmp::Ordering;
+
+use bytes::{Bytes, BytesMut};
+use zk_proto::jute::{Decode, Encode, Reader};
+use zk_proto::session::{CreateRequest, MultiOp, MultiResult, RequestHeader, put_multi_end};
+use zk_proto::{CreateMode, ErrorCode, OpCode, Xid};
+
+use super::Quorum;
+use crate::engine::replica::Clients;
+use crate::engine::replica::conn::{
+    Conn, ImmediateReply, LeaderRequest, LeaderRequestKind, QueueItem, SessionScope,
+};
+use crate::engine::{ConnId, EngineConfig};
+use crate::types::Time;
+
+impl Quorum {
+    /// Returns the reply to a write or sync that must not be forwarded, and upgrades the session if
+    /// the request needs that.
+    pub(in crate::engine) fn admit(
+        &mut self,
+        config: &EngineConfig,
+        conn: ConnId,
+        state: &mut Conn,
+        header: RequestHeader,
+        body: &Bytes,
+        now: Time,
+    ) -> Result<(), ImmediateReply> {
+        let (SessionScope::Local, Some(session)) = (state.scope, state.session()) else {
+            return Ok(());
+        };
+        if header.op == OpCode::CLOSE_SESSION {
+            return Err(state.close_local_session(header.xid));
+        }
+        if state.is_read_only {
+            return Err(ImmediateReply::new(header.xid, ErrorCode::NOT_READ_ONLY));
+        }
+        let Some((index, count)) = find_ephemeral_create(header.op, body) else {
+            return Ok(());
+        };
+        if !config.local_sessions_upgrading {
+            return Err(reject_ephemeral_create(header, index, count));
+        }
+        state.scope = SessionScope::Global;
+        self.create_session(conn, state, session, now);
+        Ok(())
+    }
+
+    /// Continues the handshake of a client that has just been attached to its local session.
+    pub(super) fn resume_local_session(&mut self, clients: &mut Clients, conn: ConnId, now: Time) {
+        let Some(state) = clients.conns.get_mut(&conn) else {
+            return;
+        };
+        if state.is_read_only {
+            let session = state.session();
+            clients.send_connect_response(conn, session);
+        } else {
+            self.look_up_session(conn, state, now);
+        }
+    }
+
+    /// Completes the reconnect of a local session after its sync, `request`.
+    pub(super) fn finish_local_handshake(
+        &mut self,
+        clients: &mut Clients,
+        conn: ConnId,
+        mut request: Box<LeaderRequest>,
+        now: Time,
+    ) {
+        let session = clients.session_of(conn);
+        if clients.local_sessions.contains(session) {
+            clients.send_connect_response(conn, Some(session));
+            return clients.schedule_queued_requests(conn);
+        }
+        // An upgrade has committed, so the session may have moved or expired since.
+        clients.session_conns.remove(&session);
+        if let Some(state) = clients.conns.get_mut(&conn) {
+            state.scope = SessionScope::Global;
+            request.kind = LeaderRequestKind::Revalidate;
+            request.is_sent = false;
+            state.queue.push_front(QueueItem::Leader(request), 0);
+            self.flush(conn, state, now);
+        }
+    }
+}
+
+/// Converts a forwarded request's cxid, whose top bits are `01`, to one with the top bits `10`.
+///
+/// Clients use only positive xids and a few negative ones near zero.
+pub(super) fn to_local_cxid(cxid: Xid) -> Xid {
+    Xid(cxid.0 ^ (0b11 << 30))
+}
+
+/// Returns whether a member that runs this server forwarded the request for a local session.
+pub(super) fn is_local_cxid(cxid: Xid) -> bool {
+    cxid.0.cast_unsigned() >> 30 == 0b10
+}
+
+/// Returns the index of the request's first ephemeral create, and its number of operations.
+///
+/// Returns `None` if there is no such operation or the request is malformed.
+fn find_ephemeral_create(op: OpCode, body: &Bytes) -> Option<(usize, usize)> {
+    let is_ephemeral = |create: &CreateRequest<'_>| {
+        CreateMode::from_flags(create.flags).is_some_and(|mode| mode.is_ephemeral())
+    };
+    let mut reader = Reader::new(body, "Request");
+    match op {
+        OpCode::CREATE | OpCode::CREATE2 => {
+            is_ephemeral(&CreateRequest::decode(&mut reader).ok()?).then_some((0, 1))
+        }
+        OpCode::MULTI => {
+            let (mut first, mut count) = (None, 0);
+            while let Some(op) = MultiOp::decode_next(&mut reader).ok()? {
+                if matches!(&op, MultiOp::Create(create) | MultiOp::Create2(create) if is_ephemeral(create))
+                {
+                    first.get_or_insert(count);
+                }
+                count += 1;
+            }
+            Some((first?, count))
+        }
+        _ => None,
+    }
+}
+
+/// Returns the `EphemeralOnLocalSession` reply to a request that fails at operation `index`.
+fn reject_ephemeral_create(header: RequestHeader, index: usize, count: usize) -> ImmediateReply {
+    let code = ErrorCode::EPHEMERAL_ON_LOCAL_SESSION;
+    if header.op != OpCode::MULTI {
+        return ImmediateReply::new(header.xid, code);
+    }
+    let mut body = BytesMut::new();
+    for position in 0..count {
+        let code = match position.cmp(&index) {
+            Ordering::Less => ErrorCode::OK,
+            Ordering::Equal => code,
+            Ordering::Greater => ErrorCode::RUNTIME_INCONSISTENCY,
+        };
+        MultiResult::Error(code).encode(&mut body);
+    }
+    put_multi_end(&mut body);
+    ImmediateReply {
+        body: body[..].into(),
+        ..ImmediateReply::new(header.xid, ErrorCode::OK)
+    }
+}
