@@ -34,6 +34,8 @@ const TESTED_ELSEWHERE: &[&str] = &[
     "slowest_follower_lag",
     "diff_count",
     "snap_count",
+    // Covered by `lock_fails_with_clear_error_without_upgrading`.
+    "local_sessions",
     // Covered by `looking_count_increases_after_leader_loss`.
     "server_state",
     "peer_state",

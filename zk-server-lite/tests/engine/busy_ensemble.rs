@@ -14,20 +14,20 @@ use zk_zab::{QuorumConnId, Ticket};
 
 use crate::support::{Client, Harness, Raw, Received, config, create};
 
-const FOLLOWER: usize = 0;
+pub(crate) const FOLLOWER: usize = 0;
 /// The highest server id wins the first election.
-const LEADER: usize = 2;
+pub(crate) const LEADER: usize = 2;
 const EPHEMERALS: usize = 6000;
 const MIB: usize = 1 << 20;
 
 /// Three voters whose indexes are their server ids.
-struct Ensemble {
-    members: [Harness; 3],
+pub(crate) struct Ensemble {
+    pub(crate) members: [Harness; 3],
     /// The other end of each end of a quorum connection.
     links: BTreeMap<(usize, QuorumConnId), (usize, QuorumConnId)>,
     /// The last write of each member that has not been reported as persisted.
     unpersisted: [Option<Ticket>; 3],
-    stalled_disks: Vec<usize>,
+    pub(crate) stalled_disks: Vec<usize>,
     stopped: Option<usize>,
     /// The member that does not advertise the protocol extensions, like an Apache learner.
     apache: Option<usize>,
@@ -35,7 +35,7 @@ struct Ensemble {
 }
 
 impl Ensemble {
-    fn start(config: &EngineConfig, apache: Option<usize>) -> Self {
+    pub(crate) fn start(config: &EngineConfig, apache: Option<usize>) -> Self {
         let ids = [0, 1, 2].map(ServerId);
         let members = ids.map(|id| {
             let config = EngineConfig {
@@ -63,12 +63,12 @@ impl Ensemble {
         ensemble
     }
 
-    fn running(&self) -> impl Iterator<Item = usize> + use<> {
+    pub(crate) fn running(&self) -> impl Iterator<Item = usize> + use<> {
         let stopped = self.stopped;
         (0..3).filter(move |index| stopped != Some(*index))
     }
 
-    fn wait_for_leader(&mut self) {
+    pub(crate) fn wait_for_leader(&mut self) {
         for _ in 0..1000 {
             self.step();
             if self
@@ -86,7 +86,7 @@ impl Ensemble {
         panic!("no leader was elected");
     }
 
-    fn stop(&mut self, index: usize) {
+    pub(crate) fn stop(&mut self, index: usize) {
         self.stopped = Some(index);
         for (&(from, _), &(to, conn_id)) in &self.links {
             if from == index {
@@ -124,7 +124,7 @@ impl Ensemble {
         is_busy
     }
 
-    fn settle(&mut self) {
+    pub(crate) fn settle(&mut self) {
         while self.step() {}
     }
 
@@ -169,7 +169,7 @@ impl Ensemble {
     }
 
     /// Sends a handshake that resumes the session of `resume`, or else creates a session.
-    fn send_handshake(&mut self, index: usize, resume: Option<&Client>) -> Client {
+    pub(crate) fn send_handshake(&mut self, index: usize, resume: Option<&Client>) -> Client {
         let client = self.members[index].attach();
         let session = resume.unwrap_or(&client);
         let request = ConnectRequest {
@@ -184,7 +184,7 @@ impl Ensemble {
         client
     }
 
-    fn connect(&mut self, index: usize) -> Client {
+    pub(crate) fn connect(&mut self, index: usize) -> Client {
         let mut client = self.send_handshake(index, None);
         self.settle();
         let frame = self.members[index].next_frame(&mut client).unwrap();
@@ -211,7 +211,7 @@ impl Ensemble {
         owner
     }
 
-    fn replies(&mut self, index: usize, client: &mut Client) -> Vec<ErrorCode> {
+    pub(crate) fn replies(&mut self, index: usize, client: &mut Client) -> Vec<ErrorCode> {
         let received = self.members[index].received(client).into_iter();
         let code = |message| match message {
             Received::Reply(header, _) => header.err,
@@ -220,7 +220,7 @@ impl Ensemble {
         received.map(code).collect()
     }
 
-    fn ephemerals(&self, index: usize) -> usize {
+    pub(crate) fn ephemerals(&self, index: usize) -> usize {
         self.members[index].engine.tree().ephemeral_count()
     }
 

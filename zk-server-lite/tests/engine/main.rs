@@ -14,9 +14,11 @@ mod digests;
 mod flow;
 mod hostile;
 mod learners;
+mod local_sessions;
 #[path = "../common/modes.rs"]
 mod modes;
 mod multi;
+mod read_only;
 mod recovery;
 mod replay;
 mod snap_sync;

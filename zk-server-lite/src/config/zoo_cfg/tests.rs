@@ -24,6 +24,29 @@ fn read_bytes(bytes: &[u8]) -> (Result<ServerConfig, ConfigErrors>, Vec<String>)
 }
 
 #[test]
+fn read_only_mode_and_local_sessions_warn_only_where_they_have_no_effect() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("myid"), "1").unwrap();
+    let member = format!(
+        "dataDir={}\ninitLimit=10\nsyncLimit=5\nserver.1=a:1:2\nserver.2=b:1:2\nserver.3=c:1:2\n",
+        dir.path().display()
+    );
+    let upgrading = "localSessionsUpgradingEnabled=true\n";
+    let all = format!("readonlymode.enabled=true\nlocalSessionsEnabled=true\n{upgrading}");
+
+    let (config, warnings) = parse_with_base(&format!("{member}{all}")).unwrap();
+    assert!(config.read_only_mode && config.local_sessions && config.local_sessions_upgrading);
+    assert!(warnings.is_empty(), "{warnings:?}");
+    let (_, warnings) = parse_with_base(&format!("{member}{upgrading}")).unwrap();
+    assert!(
+        warnings[0]
+            .to_string()
+            .ends_with("localSessionsEnabled is not set")
+    );
+    assert_eq!(parse_with_base(&all).unwrap().1.len(), 3);
+}
+
+#[test]
 fn debian_default_config_only_warns_about_ensemble_keys() {
     let (config, warnings) = parse_with_base(
         "initLimit=10\nsyncLimit=5\nmaxClientCnxns=60\nautopurge.snapRetainCount=1\n",

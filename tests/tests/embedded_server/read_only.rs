@@ -1,0 +1,111 @@
+//! Tests for `zk-client` and the recipes with a member in read-only mode.
+
+use std::time::Duration;
+
+use testkit::raw::four_letter;
+use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
+use zk_client::{Client, ErrorCode, SessionState};
+use zk_recipes::{InterProcessMutex, LeaderLatch};
+use zk_server_lite::{ZkEnsemble, ZkServer};
+
+const SESSION_TIMEOUT: Duration = Duration::from_secs(3);
+
+async fn connect(hosts: String) -> Client {
+    let builder = Client::builder(hosts).unwrap().allow_read_only(true);
+    let builder = builder.session_timeout(SESSION_TIMEOUT);
+    builder.connect().await.unwrap()
+}
+
+fn is_connected(client: &Client, read_only: bool) -> bool {
+    matches!(client.state(), SessionState::Connected { read_only: actual, .. } if actual == read_only)
+}
+
+async fn wait_connected(client: &Client, read_only: bool) {
+    let condition = async || is_connected(client, read_only).then_some(());
+    eventually("the client is connected", WAIT_TIMEOUT, condition).await;
+}
+
+async fn word(member: &ZkServer, word: &'static str) -> String {
+    let addr = member.addr().unwrap();
+    blocking(move || four_letter(addr, word).unwrap()).await
+}
+
+#[tokio::test]
+async fn client_reads_from_isolated_leader_until_it_finds_a_writable_member() {
+    let builder = ZkEnsemble::builder().read_only_mode();
+    let ensemble = builder.start().await.unwrap();
+    let leader = ensemble.wait_for_leader().await;
+    let others = [(leader + 1) % 3, (leader + 2) % 3];
+    let [isolated, other] = [leader, others[0]].map(|index| ensemble.member(index).unwrap());
+    let writer = connect(other.connect_string()).await;
+    writer.create("/a", "old").await.unwrap();
+
+    ensemble.partition(&[&[leader], &others]);
+    with_timeout(isolated.wait_read_only()).await;
+    assert_eq!(word(isolated, "isro").await, "ro");
+    assert!(word(isolated, "srvr").await.contains("Mode: read-only\n"));
+    wait_connected(&writer, false).await;
+    writer.set_data("/a", "new").await.unwrap();
+
+    let refusal = other.refuse_connections();
+    let client = connect(format!(
+        "{},{}",
+        isolated.connect_string(),
+        other.connect_string()
+    ))
+    .await;
+    assert!(is_connected(&client, true));
+    assert_eq!(client.get_data("/a").await.unwrap().data, "old");
+    let error = client.set_data("/a", "").await.unwrap_err();
+    assert_eq!(error.code(), Some(ErrorCode::NOT_READ_ONLY));
+
+    refusal.clear();
+    wait_connected(&client, false).await;
+    assert_eq!(client.get_data("/a").await.unwrap().data, "new");
+}
+
+#[tokio::test]
+async fn read_only_connection_keeps_no_guard_valid_while_majority_expires_its_session() {
+    let builder = ZkEnsemble::builder().read_only_mode();
+    let ensemble = builder.start().await.unwrap();
+    let leader = ensemble.wait_for_leader().await;
+    let minority = (leader + 1) % 3;
+    let hosts = |index| ensemble.member(index).unwrap().connect_string();
+    let (holder, rival) = (connect(hosts(minority)).await, connect(hosts(leader)).await);
+    let mutex = InterProcessMutex::new(&holder, "/lock").unwrap();
+    let latch = LeaderLatch::builder(&holder, "/leader").start().unwrap();
+    let (lock, term) = (
+        mutex.acquire().await.unwrap(),
+        latch.leadership().await.unwrap(),
+    );
+    let assert_not_held = || {
+        assert!(!lock.is_held() && !term.is_held());
+        let safe_for = [lock.safe_for(), term.safe_for(), holder.safe_for()];
+        assert_eq!(safe_for, [Duration::ZERO; 3]);
+    };
+
+    ensemble.partition(&[&[minority], &[leader, (leader + 2) % 3]]);
+    let rival_mutex = InterProcessMutex::new(&rival, "/lock").unwrap();
+    let rival_lock = with_timeout(async { rival_mutex.acquire().await })
+        .await
+        .unwrap();
+    assert_not_held();
+
+    // The member's stale tree still has the holder's nodes.
+    wait_connected(&holder, true).await;
+    assert!(holder.exists(lock.path()).await.unwrap().is_some());
+    assert_not_held();
+    assert_eq!(holder.healthy_for(), Duration::ZERO);
+    assert!(with_timeout(async { lock.verify().await }).await.is_err());
+
+    // An acquisition that starts in read-only mode waits for a writable server.
+    let next = InterProcessMutex::new(&holder, "/lock").unwrap();
+    let recover = async {
+        ensemble.heal();
+        wait_connected(&holder, false).await;
+        assert!(!lock.is_held() && !term.is_held());
+        rival_lock.release().await.unwrap();
+    };
+    let both = async { tokio::join!(biased; async { next.acquire().await }, recover) };
+    assert!(with_timeout(both).await.0.unwrap().is_held());
+}
