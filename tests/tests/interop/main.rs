@@ -23,6 +23,7 @@ mod curator_recipes;
 mod curator_values;
 mod disk;
 mod four_letter_words;
+mod local_sessions;
 mod member_security;
 mod members;
 mod migration_guides;
