@@ -17,7 +17,8 @@ async fn connect(hosts: String) -> Client {
 }
 
 fn is_connected(client: &Client, read_only: bool) -> bool {
-    matches!(client.state(), SessionState::Connected { read_only: actual, .. } if actual == read_only)
+    let session = client.session_id();
+    client.state() == SessionState::Connected { session, read_only }
 }
 
 async fn wait_connected(client: &Client, read_only: bool) {

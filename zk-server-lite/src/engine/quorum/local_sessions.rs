@@ -123,7 +123,8 @@ fn find_ephemeral_create(op: OpCode, body: &Bytes) -> Option<(usize, usize)> {
         OpCode::MULTI => {
             let (mut first, mut count) = (None, 0);
             while let Some(op) = MultiOp::decode_next(&mut reader).ok()? {
-                if matches!(&op, MultiOp::Create(create) | MultiOp::Create2(create) if is_ephemeral(create))
+                if let MultiOp::Create(create) | MultiOp::Create2(create) = &op
+                    && is_ephemeral(create)
                 {
                     first.get_or_insert(count);
                 }

@@ -166,7 +166,9 @@ pub(super) fn finish_handshake(replica: &mut Replica, conn: ConnId) {
 /// Returns whether a connection is waiting for its createSession to commit.
 fn is_awaiting_new_session(state: &Conn) -> bool {
     let head = state.queue.front_leader_request().map(|head| &head.kind);
+    let Some(LeaderRequestKind::Forward(request)) = head else {
+        return false;
+    };
     // The client of a session that is being upgraded already knows its id.
-    !state.has_connect_response
-        && matches!(head, Some(LeaderRequestKind::Forward(request)) if request.op == OpCode::CREATE_SESSION)
+    request.op == OpCode::CREATE_SESSION && !state.has_connect_response
 }
