@@ -102,7 +102,7 @@ async fn client_follows_configuration_and_keeps_its_lock_while_every_member_is_r
     assert_eq!(ensemble.connect_string().split(',').count(), 3);
     let rival = Client::connect(ensemble.connect_string()).await.unwrap();
     let rival = InterProcessMutex::new(&rival, "/lock").unwrap();
-    assert!(rival.try_acquire().await.unwrap().is_none());
+    assert!(rival.try_acquire().await.is_err());
 
     // The new members restart from their own configurations.
     for member in 3..6 {

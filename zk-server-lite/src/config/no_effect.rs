@@ -5,11 +5,6 @@ const IGNORED_KEYS_BY_FEATURE: &[(&str, &[&str])] = &[
     ("FIPS mode", &["fips-mode"]),
     ("pluggable authentication", &["ensembleAuthName"]),
     ("admin server", &["admin."]),
-    (
-        "local sessions",
-        &["localSessionsEnabled", "localSessionsUpgradingEnabled"],
-    ),
-    ("read-only mode", &["readonlymode.enabled"]),
     ("metrics provider", &["metricsProvider."]),
     (
         "equivalent setting",

@@ -6,6 +6,7 @@ mod faults;
 pub(crate) mod membership;
 mod memory_transport;
 mod network;
+mod read_only;
 
 pub use ensemble::ZkEnsemble;
 pub use ensemble_builder::ZkEnsembleBuilder;

@@ -23,6 +23,7 @@ pub(crate) struct PrepContext<'a> {
     pub(crate) session: SessionId,
     /// Whether the session may still write. `false` once the session is closing.
     pub(crate) is_session_alive: bool,
+    pub(crate) is_session_local: bool,
     pub(crate) ids: &'a [Id],
     pub(crate) zab: Option<&'a zk_zab::Member>,
     pub(crate) zxid: Zxid,

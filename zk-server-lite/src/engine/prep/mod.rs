@@ -68,6 +68,8 @@ pub(crate) struct Timestamp {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Requester<'a> {
     pub(crate) session: SessionId,
+    /// Whether the session is local to a member, which is responsible for expiring it.
+    pub(crate) is_local: bool,
     pub(crate) ids: &'a [Id],
     pub(crate) reply_to: ReplyTo,
     /// The leader, which validates a reconfig. `None` on a standalone server.
@@ -196,6 +198,7 @@ impl Prep {
     ) -> Result<Option<Zxid>, ErrorCode> {
         let Requester {
             session,
+            is_local,
             ids,
             reply_to,
             zab,
@@ -212,9 +215,9 @@ impl Prep {
         let ctx = PrepContext {
             tree,
             session,
-            // A server-initiated request has no session.
-            is_session_alive: self.tracker.is_alive(session) || matches!(reply_to, ReplyTo::None),
             zab,
+            is_session_alive: is_local || self.tracker.is_alive(session),
+            is_session_local: is_local,
             ids,
             zxid,
             work_at_start: self.work,

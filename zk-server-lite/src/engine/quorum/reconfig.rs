@@ -37,7 +37,9 @@ impl Engine {
             .zab
             .prepare_reconfig(request, !self.config.standalone_enabled)?;
         let requester = Requester {
+            // Like a local session, this one is unknown to the tracker.
             session: SessionId(0),
+            is_local: true,
             ids: &[Id::new("super", "")],
             reply_to: ReplyTo::None,
             zab: Some(&quorum.zab),
