@@ -76,8 +76,8 @@ pub(super) enum Command {
         tls: bool,
         /// Compare ensembles of N members instead of standalone servers.
         ///
-        /// Measures startup time, create throughput, how long writes are unavailable after the
-        /// leader is killed, and how long a new member takes to join.
+        /// Measures startup time, create throughput, how long writes are unavailable during a
+        /// reconfiguration and after the leader is killed, and how long a new member takes to join.
         #[arg(long, value_name = "N", conflicts_with = "workload", value_parser = clap::value_parser!(u8).range(3..=9))]
         members: Option<u8>,
         /// Number of znodes in the data tree when a new member joins; 0 skips the join benchmark.

@@ -14,6 +14,11 @@ fn config(voters: &[i64], version: Zxid) -> QuorumConfig {
 }
 
 fn reconfig(voters: &[i64], zxid: Zxid) -> Txn {
+    reconfig_to(&config(voters, zxid))
+}
+
+fn reconfig_to(config: &QuorumConfig) -> Txn {
+    let zxid = config.version();
     let header = TxnHeader {
         client_id: SessionId(0),
         cxid: Xid(0),
@@ -23,7 +28,7 @@ fn reconfig(voters: &[i64], zxid: Zxid) -> Txn {
     };
     let body = txn::Txn::Reconfig(SetDataTxn {
         path: "/zookeeper/config".into(),
-        data: Some(config(voters, zxid).to_string().into()),
+        data: Some(config.to_string().into()),
         version: -1,
     });
     let mut bytes = BytesMut::new();
@@ -122,6 +127,21 @@ fn r1_leader_rejects_invalid_requests() {
         prepare(&harness, "", "1", -1),
         Err(ErrorCode::RECONFIG_IN_PROGRESS)
     );
+}
+
+#[test]
+fn r1_follower_that_was_just_demoted_does_not_count_as_synced() {
+    let (mut harness, conns) = leader();
+    let text = "server.1=a:1:2\nserver.2=127.0.0.1:0:0\nserver.3=c:1:2:observer\nversion=200000001";
+    propose(&mut harness, reconfig_to(&text.parse().unwrap()));
+    harness.recv_on(conns[0], QuorumMessage::Ack(zxid(2, 1)));
+    let request = ReconfigRequest {
+        new_members: "server.3=c:1:2".into(),
+        cur_config_id: -1,
+        ..ReconfigRequest::default()
+    };
+    let result = harness.member.prepare_reconfig(&request, true);
+    assert_eq!(result, Err(zk_zab::ReconfigError::NoQuorum));
 }
 
 #[test]

@@ -1,9 +1,9 @@
 //! The `compare --members N` benchmark, which compares multi-process ensembles of `zk-server` and
 //! Apache ZooKeeper.
 //!
-//! It measures startup time, create throughput, single-write latency and failover time after the
-//! leader is killed. It also measures how long a new member takes to
-//! [join](crate::suites::server::member_join).
+//! It measures startup time, create throughput, single-write latency, the write pause during a
+//! [reconfiguration](reconfig), failover time after the leader is killed, and how long a new member
+//! takes to [join](crate::suites::server::member_join).
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use testkit::dump::SUPER_DIGEST;
 use zk_client::Client;
 use zk_client::retry::RetryForever;
 
@@ -25,6 +26,7 @@ use crate::report::table::{self, Table};
 use crate::sample::Spread;
 use crate::server::{Fsync, Programs, Server, ServerKind, prepare_ensemble};
 use crate::suites::server::member_join::{Dataset, JoinResult};
+use crate::suites::server::reconfig::{self, Pauses};
 use crate::suites::warm_up;
 
 /// Benchmark parameters.
@@ -56,6 +58,7 @@ struct Round {
     parallel_fsync: ParallelFsync,
     /// Time from killing the leader until the next write is acknowledged.
     failover_ms: f64,
+    pauses: Pauses,
     joined: Option<JoinResult>,
 }
 
@@ -76,7 +79,7 @@ enum Goal {
     None,
 }
 
-const METRICS: [Metric; 12] = [
+const METRICS: [Metric; 15] = [
     Metric {
         label: "startup (until all members serve reads), ms",
         value: |round| Some(round.start_ms),
@@ -126,6 +129,21 @@ const METRICS: [Metric; 12] = [
         label: "failover (from killing the leader to the next write), ms",
         value: |round| Some(round.failover_ms),
         goal: Goal::AtMost(100.0),
+    },
+    Metric {
+        label: "longest write without a reconfig, ms",
+        value: |round| Some(round.pauses.idle_ms),
+        goal: Goal::None,
+    },
+    Metric {
+        label: "longest write while a follower is removed and added, ms",
+        value: |round| Some(round.pauses.follower_ms),
+        goal: Goal::RatioAtMost(0.5),
+    },
+    Metric {
+        label: "longest write while the leader is removed and added, ms",
+        value: |round| Some(round.pauses.leader_ms),
+        goal: Goal::RatioAtMost(0.5),
     },
     Metric {
         label: "time for a new member to join and sync, ms",
@@ -198,6 +216,8 @@ fn measure_round(
     let mut members = prepare_ensemble(kind, scratch.path(), Fsync::On, plan.members)?;
     let start = Instant::now();
     for member in &mut members {
+        member.configure("reconfigEnabled", &true);
+        member.configure("DigestAuthenticationProvider.superDigest", &SUPER_DIGEST);
         member.launch(programs)?;
     }
     for member in &mut members {
@@ -230,6 +250,10 @@ fn measure_round(
         .ok_or_else(|| BenchError::Setup("no create completed during the measurement".into()))?;
 
     let runtime = tokio::runtime::Runtime::new().with_context(|| "build a Tokio runtime".into())?;
+    let pauses = runtime.block_on(reconfig::measure(&members));
+    let pauses = pauses
+        .map_err(|error| BenchError::Setup(format!("reconfig measurement failed: {error}")))?;
+    let leader = find_leader(&members)?;
     let failover = runtime.block_on(measure_failover(members, leader));
     let failover_ms = failover
         .map_err(|error| BenchError::Setup(format!("failover measurement failed: {error}")))?;
@@ -241,6 +265,7 @@ fn measure_round(
         lone_fsync_us,
         parallel_fsync,
         failover_ms,
+        pauses,
         joined,
     })
 }
@@ -270,7 +295,7 @@ fn create_on_all(members: &[Server], span: Span) -> BenchResult<(f64, Duration)>
 }
 
 /// Returns the index of the leader in `members`.
-fn find_leader(members: &[Server]) -> BenchResult<usize> {
+pub(super) fn find_leader(members: &[Server]) -> BenchResult<usize> {
     for (index, member) in members.iter().enumerate() {
         let addr = member.target().addr;
         let mut reply = String::new();
@@ -286,7 +311,7 @@ fn find_leader(members: &[Server]) -> BenchResult<usize> {
     Err(BenchError::Validation("the ensemble has no leader".into()))
 }
 
-type BoxError = Box<dyn std::error::Error + Send + Sync>;
+pub(super) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 async fn measure_failover(mut members: Vec<Server>, leader: usize) -> Result<f64, BoxError> {
     let hosts: Vec<_> = members

@@ -2,8 +2,8 @@
 //!
 //! * [`compare`], [`lifecycle`]: the throughput, latency, startup time, memory use and recovery
 //!   time of a standalone server.
-//! * [`ensemble`], [`members`], [`member_join`]: in-process and multi-process ensembles, including
-//!   how long a new member takes to join.
+//! * [`ensemble`], [`members`], [`member_join`], [`reconfig`]: in-process and multi-process
+//!   ensembles, including how long a new member takes to join and a change pauses writes.
 //! * [`snapshots`], [`data_files`]: snapshots and log growth under sustained writes.
 
 pub(crate) mod compare;
@@ -12,4 +12,5 @@ pub(crate) mod ensemble;
 pub(crate) mod lifecycle;
 pub(crate) mod member_join;
 pub(crate) mod members;
+mod reconfig;
 pub(crate) mod snapshots;

@@ -13,9 +13,6 @@ use crate::session::Session;
 /// Prints the new configuration. Specify each server as in the configuration file, without the
 /// "server." prefix: 4=zk4:2888:3888;2181. Requires reconfigEnabled=true on the servers and write
 /// permission on /zookeeper/config.
-///
-/// zk-server-lite does not support reconfig. Update the member list in its configuration files and
-/// restart the servers one at a time instead.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,

@@ -11,9 +11,12 @@ use crate::quorum_config::QuorumConfig;
 impl Leader {
     /// Returns whether the leader and its synced followers are a quorum of `config`.
     pub(in super::super) fn is_quorum_synced(&self, core: &Core, config: &QuorumConfig) -> bool {
-        config.is_quorum(|id| {
-            id == core.my_id || self.learner_matches(id, |it| it.state == LearnerState::Serving)
-        })
+        // A follower that has just been demoted is about to reconnect as an observer.
+        let is_synced = |id| {
+            !core.membership.is_observer(id)
+                && self.learner_matches(id, |it| it.state == LearnerState::Serving)
+        };
+        config.is_quorum(|id| id == core.my_id || is_synced(id))
     }
 
     /// Gives an operator's configuration a version, so that it supersedes those of joiners (R10).
