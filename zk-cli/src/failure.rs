@@ -276,6 +276,17 @@ fn cli_message(error: &zk_client::Error) -> Option<&'static str> {
     let path = error.path().unwrap_or_default();
     let root_is_parent = path.rfind('/') == Some(0);
     Some(match error.code()? {
+        ErrorCode::BAD_VERSION if error.op() == OpCode::RECONFIG => {
+            "the configuration has another version (BadVersion); use `config` to see it"
+        }
+        ErrorCode::NO_AUTH if error.op() == OpCode::RECONFIG => {
+            "reconfig requires write permission on /zookeeper/config (NoAuth); by default, only \
+             the superuser has it, so use --auth digest:super:PASSWORD"
+        }
+        ErrorCode::RECONFIG_IN_PROGRESS => {
+            "another reconfiguration is in progress (ReconfigInProgress); retry once `config` \
+             shows its result"
+        }
         // The root always exists, so the missing node must be the chroot.
         ErrorCode::NO_NODE if path == "/" || is_create && root_is_parent => NO_CHROOT_MESSAGE,
         ErrorCode::NO_NODE if is_create => {

@@ -56,7 +56,7 @@ pub struct ElectionConnections {
 struct Peer {
     conn_id: Option<ElectionConnId>,
     is_connecting: bool,
-    /// When to reconnect if the peer is disconnected.
+    /// When to reconnect if the peer is disconnected, or else when it connected.
     next_attempt: Duration,
     backoff: Duration,
     /// The latest notification for this peer, whether or not it has been sent.
@@ -200,6 +200,10 @@ impl ElectionConnections {
         let mut peers = self.peers.iter_mut();
         if let Some((&id, peer)) = peers.find(|(_, peer)| peer.conn_id == Some(conn_id)) {
             peer.conn_id = None;
+            // A peer that rejects this server closes each connection at once, so keep backing off.
+            if now.saturating_sub(peer.next_attempt) >= MAX_BACKOFF {
+                peer.backoff = INITIAL_BACKOFF;
+            }
             peer.schedule_retry(now);
             self.actions
                 .push_back(ConnectionAction::ConnectivityChanged(id, false));
@@ -230,7 +234,6 @@ impl ElectionConnections {
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
         };
-        peer.backoff = INITIAL_BACKOFF;
         peer.next_attempt = now;
         if std::mem::take(&mut peer.is_connecting) {
             self.actions.push_back(ConnectionAction::CancelConnect(id));
@@ -321,6 +324,32 @@ mod tests {
             fixture.take_actions(),
             [ConnectionAction::Send(ElectionConnId(1), notification(2))]
         );
+    }
+
+    #[test]
+    fn backoff_resets_only_after_a_lasting_connection() {
+        let (mut connections, mut now) = (Fixture::new().0, NOW);
+        for (conn_id, (lifetime_ms, delay_ms)) in
+            (1..).zip([(1, 50), (1, 100), (1, 200), (1000, 50)])
+        {
+            connections.on_connect_result(now, ServerId(1), Some(ElectionConnId(conn_id)));
+            now += Duration::from_millis(lifetime_ms);
+            connections.on_disconnect(now, ElectionConnId(conn_id));
+            now += Duration::from_millis(delay_ms);
+            assert_eq!(connections.next_deadline(), Some(now));
+        }
+    }
+
+    #[test]
+    fn set_peers_connects_to_new_peers_and_forgets_removed_ones() {
+        let mut fixture = Fixture::new();
+        fixture.0.set_peers(NOW, [1, 2, 4].map(ServerId));
+        fixture.0.tick(NOW);
+        let expected = [
+            ConnectionAction::CancelConnect(ServerId(3)),
+            ConnectionAction::Connect(ServerId(4)),
+        ];
+        assert_eq!(fixture.take_actions(), expected);
     }
 
     #[test]

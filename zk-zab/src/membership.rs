@@ -153,8 +153,11 @@ impl Membership {
         let mut owners = BTreeMap::new();
         for member in config.members() {
             let is_changed = |id| config.member(id) != current.member(id);
-            if is_changed(member.id) && (member.id.0 < 0 || member.has_wildcard_host()) {
+            if is_changed(member.id) && member.id.0 < 0 {
                 return Err(ReconfigError::BadMember);
+            }
+            if is_changed(member.id) && member.has_wildcard_host() {
+                return Err(ReconfigError::WildcardHost(member.id));
             }
             for address in member.addresses() {
                 if let Some(other) = owners.insert(address, member.id)
@@ -203,9 +206,12 @@ pub enum ReconfigError {
     /// A server id is not a number.
     #[error("a server id is not a number")]
     BadId,
-    /// A member's line is malformed, incomplete or has an address that peers cannot connect to.
+    /// A member's line is malformed or incomplete.
     #[error("each member must have the form server.N=host:port:port[:role];[host:]port")]
     BadMember,
+    /// This member's peers could not connect to it.
+    #[error("server.{0} has a wildcard host; use its real host and quorumListenOnAllIPs=true")]
+    WildcardHost(ServerId),
     /// Two ports of these members, which may be the same, have the same address.
     #[error("a port of server.{0} has the same address as a port of server.{1}")]
     DuplicateAddress(ServerId, ServerId),
@@ -222,7 +228,7 @@ pub enum ReconfigError {
     #[error(transparent)]
     Invalid(#[from] InvalidConfig),
     /// Too few voters of the new configuration are synced followers.
-    #[error("the new configuration has no quorum of synced followers; start its voters first")]
+    #[error("the new configuration has no quorum of synced followers; observers do not count")]
     NoQuorum,
 }
 

@@ -45,8 +45,7 @@ struct Args {
     /// Repeats each test case many times and injects a failure at a different point each time. The
     /// member either crashes after a disk operation, or loses its connection or its leader after a
     /// message. The cases cover ensemble startup, epoch changes, reconfigurations and every way of
-    /// syncing a learner. If TEXT is given,
-    /// only the cases whose name contains TEXT are run.
+    /// syncing a learner. If TEXT is given, only the cases whose name contains TEXT are run.
     #[arg(long, value_name = "TEXT", num_args = 0..=1, default_missing_value = "", conflicts_with_all = ["seeds", "minutes"])]
     crash_points: Option<String>,
     /// Inject one class of fault into a healthy ensemble, and check that it stays available

@@ -103,7 +103,7 @@ fn run_seed(
     let (voters, observers) = rollout.map_or((voters, observers), |rollout| {
         (rollout.old.voters, rollout.old.observers)
     });
-    let reconfigures = bug.map_or(is_reconfig_seed(seed), Bug::needs_reconfig);
+    let reconfigures = bug.map_or_else(|| is_reconfig_seed(seed), Bug::needs_reconfig);
     let mut run = Run {
         scenario: Scenario::with_layout(&mut rng, Layout { voters, observers }, reconfigures),
         summary: Summary::default(),

@@ -300,6 +300,14 @@ pub(super) fn observation(observation: &Observation) -> String {
     }
 }
 
+fn configuration(config: &zk_zab::QuorumConfig) -> String {
+    let voters: Vec<_> = config.voters().map(|id| id.0 - 1).collect();
+    format!(
+        "configuration {} with voters {voters:?}",
+        format_zxid(config.version())
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use zk_proto::quorum::{PeerState, Vote};
@@ -327,12 +335,4 @@ mod tests {
         let expected = "Looking, round 3: member 1, zxid 0x100000005, epoch 1";
         assert_eq!(vote(&notification), expected);
     }
-}
-
-fn configuration(config: &zk_zab::QuorumConfig) -> String {
-    let voters: Vec<_> = config.voters().map(|id| id.0 - 1).collect();
-    format!(
-        "configuration {} with voters {voters:?}",
-        format_zxid(config.version())
-    )
 }

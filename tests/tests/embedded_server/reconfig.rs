@@ -33,6 +33,32 @@ async fn failed_member_is_replaced_by_joiner_that_restarted_before_it_was_added(
 }
 
 #[tokio::test]
+async fn member_survives_unavailable_port_until_it_is_corrected() {
+    let mut dynamic =
+        DynamicEnsemble::start("electionPortBindRetry=1", None, &[Process; 3], 3).await;
+    let member = (dynamic.ensemble.wait_all_serving().await + 1) % 3;
+    dynamic.ensemble.cluster().change_ports(member).unwrap();
+    let _taken = std::net::TcpListener::bind(dynamic.ensemble.peer_addrs(member)[0]).unwrap();
+    dynamic.change(&[member], "participant", &[]).await;
+    let has_failed = async || {
+        dynamic
+            .ensemble
+            .log(member)
+            .contains("failed to listen")
+            .then_some(())
+    };
+    eventually(
+        "the member fails to bind the port",
+        WAIT_TIMEOUT,
+        has_failed,
+    )
+    .await;
+    dynamic.ensemble.cluster().change_ports(member).unwrap();
+    dynamic.change(&[member], "participant", &[]).await;
+    dynamic.restart_all().await;
+}
+
+#[tokio::test]
 async fn client_port_moves_and_zoo_cfg_keeps_its_comments_and_mode() {
     let mut dynamic = DynamicEnsemble::start("", None, &[Process], 1).await;
     let file = dynamic.ensemble.data_dir(0).with_file_name("zoo.cfg");

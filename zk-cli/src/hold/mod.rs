@@ -156,8 +156,16 @@ impl HoldArguments {
     }
 
     /// Returns the error to report when another client holds the resource.
-    pub(crate) fn not_acquired_failure(&self, path: &str) -> Failure {
-        let cause = if self.at_once {
+    pub(crate) fn not_acquired_failure(&self, client: &Client, path: &str) -> Failure {
+        let cause = if matches!(
+            client.state(),
+            zk_client::SessionState::Connected {
+                read_only: true,
+                ..
+            }
+        ) {
+            "the server is read-only because it has no quorum; check the ensemble"
+        } else if self.at_once {
             "held by another client; use `explain` to see the holder"
         } else {
             "timed out waiting for another client to release it; use `explain` to see the holder"
@@ -209,7 +217,7 @@ where
     let path = &paths.join(" ");
     let acquisition = acquire_interruptibly(arguments, client, path, &mut signals, acquire);
     let guard = wait_progress::report_while_acquiring(client, paths, output, acquisition).await?;
-    let guard = guard.ok_or_else(|| arguments.not_acquired_failure(path))?;
+    let guard = guard.ok_or_else(|| arguments.not_acquired_failure(client, path))?;
     let token = guard.fencing_token();
     let announcement = view::Acquired { path, token };
     let held = GuardHold::new(guard, paths);

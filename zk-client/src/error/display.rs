@@ -152,11 +152,11 @@ fn fmt_server_error(f: &mut fmt::Formatter<'_>, error: &Error, code: ErrorCode) 
         }
         (ErrorCode::NEW_CONFIG_NO_QUORUM, _) => {
             "too few servers in the new configuration are in sync to form a quorum \
-             (NewConfigNoQuorum); start them and retry once they have joined"
+             (NewConfigNoQuorum); start them as followers, not observers, and retry"
         }
         (ErrorCode::BAD_ARGUMENTS, OpCode::RECONFIG) => {
-            "the new membership is invalid (BadArguments); specify each member in the form \
-             server.4=host:2888:3888;2181"
+            "the new membership is invalid (BadArguments); each member needs unique addresses in \
+             the form server.4=host:2888:3888;2181, and enough voters must remain"
         }
         (ErrorCode::BAD_ARGUMENTS, _) => {
             "the server rejected an argument of the request (BadArguments); check the server log \
@@ -507,12 +507,12 @@ mod tests {
             (
                 E::NEW_CONFIG_NO_QUORUM,
                 "reconfig: too few servers in the new configuration are in sync to form a quorum \
-                 (NewConfigNoQuorum); start them and retry once they have joined",
+                 (NewConfigNoQuorum); start them as followers, not observers, and retry",
             ),
             (
                 E::BAD_ARGUMENTS,
-                "reconfig: the new membership is invalid (BadArguments); specify each member in \
-                 the form server.4=host:2888:3888;2181",
+                "reconfig: the new membership is invalid (BadArguments); each member needs unique \
+                 addresses in the form server.4=host:2888:3888;2181, and enough voters must remain",
             ),
         ] {
             assert_eq!(reconfig(code), text);

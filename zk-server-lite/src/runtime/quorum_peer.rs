@@ -151,9 +151,7 @@ impl QuorumIo {
         // The lookup can block, and the caller holds the engine lock.
         let lookup = std::thread::Builder::new().spawn(move || match resolve_host(&host) {
             Some(ip) => inbox.push(Incoming::ClientAddress(SocketAddr::new(ip, port))),
-            None => tracing::error!(
-                "the new client address {host}:{port} does not resolve; keeping the old one"
-            ),
+            None => tracing::error!(host, "the new client host does not resolve"),
         });
         if let Err(error) = lookup {
             tracing::error!(%error, "failed to resolve the new client address; restart this server");
@@ -203,6 +201,9 @@ impl QuorumIo {
                     leader_sid = leader.0,
                     "entering {state}; received UPTODATE"
                 );
+                if self.membership.lock().member(self.peer.id).is_none() {
+                    tracing::info!(sid, "this server has no vote until a reconfig adds it");
+                }
             }
         }
     }

@@ -223,7 +223,16 @@ impl Launch {
         let path = (config.config_file.clone()).unwrap_or_else(|| dir.join("zoo.cfg"));
         let membership = store
             .open_config(path, peer.id, peer.membership.clone())
-            .map_err(StartError::Storage)?;
+            .map_err(|error| {
+                StartError::system("use the dynamic configuration")(io::Error::other(error.chain()))
+            })?;
+        let logged = database.tree.config_node().map(|config| config.version());
+        if membership.reconfig_enabled && logged > Some(membership.latest().version()) {
+            tracing::warn!(
+                "the data has a later configuration than zoo.cfg; unless you are overriding it on \
+                 purpose, stop replacing zoo.cfg, because outdated members can form a second quorum"
+            );
+        }
         let config = EngineConfig {
             server_id: peer.server_id(),
             ..EngineConfig::new(config, peer.secret.clone(), seed)

@@ -31,8 +31,11 @@ pub(super) fn tcp_peer(
             set dataDir";
         return Err(invalid(reason.to_owned()));
     }
-    let voters = config.membership.committed.voters().count();
-    if voters % 2 == 0 && !config.membership.committed.is_hierarchical() {
+    let quorum = &config.membership.committed;
+    let voters = quorum.voters().count();
+    // A joiner lists one voter more than the ensemble has.
+    let may_be_joiner = config.membership.reconfig_enabled && quorum.version().0 == 0;
+    if voters.is_multiple_of(2) && !quorum.is_hierarchical() && !may_be_joiner {
         tracing::warn!(
             "{voters} voters tolerate no more failures than one voter fewer; use an odd number"
         );

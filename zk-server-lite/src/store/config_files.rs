@@ -49,7 +49,7 @@ impl ConfigFiles {
             return Ok(files);
         }
         files.check_writable().map_err(StorageError::io(
-            "write the files that reconfigEnabled=true requires beside",
+            "create a file in the directory of",
             &files.path,
         ))?;
         let (_, properties) = files.read_static()?;
@@ -154,7 +154,7 @@ impl ConfigFiles {
 
     fn sync_dir(&self) -> io::Result<()> {
         let dir = self.path.parent().filter(|dir| *dir != Path::new(""));
-        self.disk.sync_dir(dir.unwrap_or(Path::new(".")))
+        self.disk.sync_dir(dir.unwrap_or_else(|| Path::new(".")))
     }
 
     /// Reads a file as ISO-8859-1, which preserves any other encoding when it is written back.

@@ -50,7 +50,7 @@ pub struct ZkEnsemble {
     /// Each member's client address and server, shared with the connectors.
     pub(super) servers: Arc<Mutex<Vec<(String, CurrentServer)>>>,
     pub(super) test_security: TestSecurity,
-    pub(super) template: MemberTemplate,
+    pub(super) template: Box<MemberTemplate>,
 }
 
 /// A running or stopped member of the ensemble.

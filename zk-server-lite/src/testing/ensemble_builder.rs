@@ -158,12 +158,12 @@ impl ZkEnsembleBuilder {
             members: Vec::new(),
             servers: Arc::default(),
             test_security: server.prepare_security()?,
-            template: MemberTemplate {
+            template: Box::new(MemberTemplate {
                 server,
                 dir: self.dir,
                 secret,
                 reconfig_enabled,
-            },
+            }),
         };
         // Bind every port before starting any member, because each member's configuration lists all
         // client addresses.

@@ -152,6 +152,12 @@ impl DataTree {
         }
     }
 
+    /// Returns the configuration in `/zookeeper/config`, if that node holds one.
+    pub(crate) fn config_node(&self) -> Option<QuorumConfig> {
+        let data = self.node(self.find(CONFIG_PATH)?).data()?;
+        str::from_utf8(data).ok()?.parse().ok()
+    }
+
     /// Publishes `config` in `/zookeeper/config`, unless the node already holds it.
     ///
     /// This is not a transaction. It covers the configurations that a member gets from its files or
@@ -161,11 +167,9 @@ impl DataTree {
         config: &QuorumConfig,
         changes: Option<&mut Vec<Change>>,
     ) {
-        let Some(id) = self.find(CONFIG_PATH) else {
-            return;
-        };
-        let text = str::from_utf8(self.node(id).data().unwrap_or_default());
-        if text.ok().and_then(|text| text.parse().ok()).as_ref() != Some(config) {
+        if let Some(id) = self.find(CONFIG_PATH)
+            && self.config_node().as_ref() != Some(config)
+        {
             let (text, time) = (config.to_string(), self.stat(id).mtime);
             self.set_data(
                 config.version(),

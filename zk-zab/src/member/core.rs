@@ -169,6 +169,9 @@ impl Core {
             config = config.to_string().replace('\n', " "),
             "activating a new configuration"
         );
+        if config.voters().count().is_multiple_of(2) && !config.is_hierarchical() {
+            tracing::warn!("an even number of voters tolerates no more failures than one fewer");
+        }
         self.membership
             .pending
             .take_if(|it| it.version() <= version);

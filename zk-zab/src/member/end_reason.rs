@@ -84,7 +84,7 @@ pub enum EndReason {
         leader: ServerId,
     },
     /// A new configuration changes the leader or this member's role.
-    #[error("configuration {version} changes the leader or this server's role")]
+    #[error("configuration {:x} changes the leader or this server's role", version.0)]
     Reconfigured {
         /// The version of the new configuration.
         version: Zxid,

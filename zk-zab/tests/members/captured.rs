@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::{Bytes, BytesMut};
 use serde_json::Value;
 use zk_proto::Zxid;
-use zk_proto::quorum::{PacketDecoder, QuorumMessage};
-use zk_zab::{Epoch, RecoveredState, Role, Txn};
+use zk_proto::quorum::{PacketDecoder, QuorumMessage, ServerId};
+use zk_zab::{Epoch, Membership, QuorumConfig, RecoveredState, Role, Txn};
 
-use crate::harness::Harness;
+use crate::harness::{Harness, TIMEOUTS};
 use crate::trace;
 
 const FRAMES: &str = include_str!("../../../zk-proto/tests/data/golden-quorum.jsonl");
@@ -86,12 +86,16 @@ fn learner_state(frames: &[Frame]) -> (Epoch, Epoch, Zxid) {
 fn learner_accepts_traffic_captured_from_apache_leaders() {
     for (name, conversation) in conversations() {
         let (accepted_epoch, current_epoch, base_zxid) = learner_state(&conversation);
-        let mut harness = Harness::follower(RecoveredState {
+        let mut membership = Membership::from(QuorumConfig::majority([1, 2, 3].map(ServerId)));
+        membership.reconfig_enabled = true;
+        let state = RecoveredState {
             accepted_epoch,
             current_epoch,
             base_zxid,
             ..RecoveredState::default()
-        });
+        };
+        let mut harness = Harness::looking_in(membership, state, TIMEOUTS);
+        harness.elect(3);
         let (mut outputs, mut last, mut proposed) = (Vec::new(), base_zxid, VecDeque::new());
         for frame in &conversation {
             let outputs_of_frame = match frame {
@@ -102,7 +106,7 @@ fn learner_accepts_traffic_captured_from_apache_leaders() {
                         .on_snapshot_received(harness.now, harness.conn_id);
                     harness.drain_outputs()
                 }
-                // These packets activate a new configuration, which is not supported.
+                // These packets activate a new configuration, which depends on the captured ids.
                 Frame::Leader(
                     QuorumMessage::CommitAndActivate(..) | QuorumMessage::InformAndActivate(..),
                 ) => break,
@@ -126,9 +130,7 @@ fn learner_accepts_traffic_captured_from_apache_leaders() {
                         _ => {}
                     }
                     let message = match message {
-                        // Some captured ensembles have dynamic reconfiguration enabled, and a
-                        // member refuses to join those (E16). The protocol is otherwise the same,
-                        // so reset the config version.
+                        // The captured members have other ids than the harness, so keep its own.
                         QuorumMessage::NewLeader(epoch, _) => {
                             QuorumMessage::NewLeader(*epoch, "version=0".into())
                         }

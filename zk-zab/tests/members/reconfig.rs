@@ -5,9 +5,9 @@ use zk_proto::quorum::{LearnerInfo, Notification, PeerState, QuorumMessage, Serv
 use zk_proto::session::ReconfigRequest;
 use zk_proto::txn::{self, SetDataTxn, TxnHeader, encode_txn};
 use zk_proto::{ErrorCode, OpCode, SessionId, Xid, Zxid};
-use zk_zab::{Membership, QuorumConfig, QuorumConnId, Timeouts, Txn};
+use zk_zab::{Membership, QuorumConfig, QuorumConnId, Txn};
 
-use crate::harness::{Harness, proposal, recovered, txn, zxid};
+use crate::harness::{Harness, TIMEOUTS, proposal, recovered, txn, zxid};
 
 fn config(voters: &[i64], version: Zxid) -> QuorumConfig {
     QuorumConfig::majority(voters.iter().copied().map(ServerId)).with_version(version)
@@ -44,8 +44,7 @@ fn looking(version: Zxid, pending: Option<QuorumConfig>) -> Harness {
     let mut membership = Membership::from(config(&[1, 2, 3], version));
     membership.reconfig_enabled = true;
     membership.pending = pending.map(Into::into);
-    let timeouts = Timeouts::new(std::time::Duration::from_secs(2), 10, 5);
-    Harness::looking_in(membership, recovered(1..4), timeouts)
+    Harness::looking_in(membership, recovered(1..4), TIMEOUTS)
 }
 
 /// Syncs an Apache follower, and returns its connection and the leader's outputs.
@@ -216,6 +215,7 @@ fn r7_pending_configuration_binds_only_its_holder_as_candidate() {
         PeerState::Looking
     );
     candidate.notify(4, PeerState::Looking, 2, 0);
+    candidate.advance_ms(200);
     candidate.notify(1, PeerState::Looking, 2, -1);
     assert_eq!(
         candidate.notifications.last().unwrap().state,

@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use bytes::Bytes;
 use zk_proto::quorum::{LearnerInfo, Notification, QuorumMessage, ServerId};
 use zk_proto::{SessionId, Xid, Zxid};
 use zk_zab::{

@@ -71,7 +71,7 @@ fn connect_string(config: &[u8]) -> Result<String, Failure> {
     let hosts = Host::from_ensemble_config(&String::from_utf8_lossy(config));
     if hosts.is_empty() {
         let message = "the configuration contains no client addresses, which is normal for a \
-            standalone server; run `config` without -c to see all of it";
+            standalone server or with clientPort; run `config` without -c to see all of it";
         return Err(Failure::new(message));
     }
     let hosts: Vec<_> = hosts.iter().map(Host::to_string).collect();

@@ -25,7 +25,7 @@ pub(crate) struct Reconfig {
     add: Vec<String>,
     /// IDs of the servers to remove
     #[arg(long, value_name = "ID", value_delimiter = ',')]
-    remove: Vec<String>,
+    remove: Vec<i64>,
     /// Replace the membership with these servers
     #[arg(long, value_name = "ID=ADDRESSES", value_delimiter = ',', conflicts_with_all = ["add", "remove", "file"])]
     members: Vec<String>,
@@ -48,14 +48,19 @@ fn parse_version(text: &str) -> Result<i64, String> {
     })
 }
 
+/// Returns whether `line` defines a member, or a group or weight of a hierarchical quorum.
+fn is_config_line(line: &str) -> bool {
+    ["server.", "group.", "weight."]
+        .iter()
+        .any(|key| line.starts_with(key))
+}
+
 /// Joins server specifications with commas, adding the `server.` prefix where it is missing.
 fn format_servers(servers: &[String]) -> String {
-    let servers = servers
-        .iter()
-        .map(|server| match server.starts_with("server.") {
-            true => server.clone(),
-            false => format!("server.{server}"),
-        });
+    let servers = servers.iter().map(|server| match is_config_line(server) {
+        true => server.clone(),
+        false => format!("server.{server}"),
+    });
     servers.collect::<Vec<_>>().join(",")
 }
 
@@ -72,7 +77,8 @@ impl Reconfig {
             reconfig = reconfig.joining(format_servers(&self.add));
         }
         if !self.remove.is_empty() {
-            reconfig = reconfig.leaving(self.remove.join(","));
+            let ids: Vec<_> = self.remove.iter().map(i64::to_string).collect();
+            reconfig = reconfig.leaving(ids.join(","));
         }
         if let Some(version) = self.version {
             reconfig = reconfig.from_config(version);
@@ -87,18 +93,36 @@ impl Reconfig {
     }
 }
 
-/// Reads the `server.*` lines of a configuration file and joins them with commas.
+/// Reads the membership lines of a configuration file and joins them with commas.
 fn read_servers(file: &PathBuf) -> Result<String, Failure> {
     let text = std::fs::read_to_string(file).map_err(|error| {
         let file = file.display();
         Failure::new(format!("failed to read {file}: {error}"))
     })?;
     let lines = text.lines().map(str::trim);
-    let servers: Vec<_> = lines.filter(|line| line.starts_with("server.")).collect();
+    let servers: Vec<_> = lines.filter(|line| is_config_line(line)).collect();
     if servers.is_empty() {
         let message =
             "contains no server.N lines; specify the file that lists the ensemble members";
         return Err(Failure::usage(format!("{} {message}", file.display())));
     }
     Ok(servers.join(","))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn groups_and_weights_are_sent_with_the_servers() {
+        let expected = "server.1=a:1:2;3,group.1=1,weight.1=2";
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, expected.replace(',', "\n") + "\nversion=1a").unwrap();
+        assert_eq!(
+            read_servers(&file.path().to_owned()).ok().unwrap(),
+            expected
+        );
+        let members = ["1=a:1:2;3", "group.1=1", "weight.1=2"].map(String::from);
+        assert_eq!(format_servers(&members), expected);
+    }
 }

@@ -75,7 +75,7 @@ impl Latch {
                 .await
             });
         let guard = report_while_acquiring(client, &[path], output, guard).await?;
-        let guard = guard.ok_or_else(|| self.hold.not_acquired_failure(path))?;
+        let guard = guard.ok_or_else(|| self.hold.not_acquired_failure(client, path))?;
         let announcement = leader_view(path, &self.id, guard.fencing_token());
         let term = GuardHold::new(guard, &[path]);
         let outcome = run_term(
@@ -141,7 +141,7 @@ impl Elect {
                 });
             let term = match report_while_acquiring(&client, &[path], output, term).await {
                 Err(_) if self.auto_requeue && signals.shutdown_signal().is_some() => return Ok(0),
-                term => term?.ok_or_else(|| self.hold.not_acquired_failure(path))?,
+                term => term?.ok_or_else(|| self.hold.not_acquired_failure(&client, path))?,
             };
             let announcement = leader_view(path, &self.id, term.fencing_token());
             let outcome = run_term(

@@ -164,7 +164,7 @@ impl Poller<'_> {
         };
         let mut listeners = self.listeners.iter();
         let Some(index) = listeners.position(|(_, mode)| *mode != TlsMode::Required) else {
-            return tracing::warn!(%address, "not opening a plaintext client port until the next restart");
+            return tracing::warn!(%address, "a plaintext client port opens only on restart");
         };
         let Ok(old) = self.listeners[index].0.local_addr() else {
             return;

@@ -195,9 +195,10 @@ impl PeerTransport for TcpTransport {
 struct EventLoop {
     config: Arc<TransportConfig>,
     inbox: Arc<Inbox>,
-    /// `None` until both ports are bound. Until then, the member contacts no peer: it could win an
-    /// election, but no learner could reach it.
     listeners: Option<Listeners>,
+    /// Whether both ports have ever been bound. Until then, the member contacts no peer: it could
+    /// win an election, but no learner could reach it.
+    has_started: bool,
     bind_task: Option<AbortHandle>,
     report: PeerReport,
     /// The address in each peer's last handshake, until it is used to connect back.
@@ -228,6 +229,7 @@ impl EventLoop {
         let (event_tx, event_rx) = mpsc::unbounded_channel();
         Self {
             listeners: None,
+            has_started: false,
             bind_task: None,
             report: PeerReport::default(),
             announced: HashMap::new(),
@@ -263,7 +265,7 @@ impl EventLoop {
         self.bind();
         loop {
             let mut deadline = None;
-            if self.listeners.is_some() {
+            if self.has_started {
                 self.election.tick(self.started_at.elapsed());
                 self.run_election_actions();
                 self.report.log_if_due(&self.config.ensemble);
@@ -290,10 +292,14 @@ impl EventLoop {
     /// Closes any listeners, and starts to bind this server's current addresses.
     fn bind(&mut self) {
         self.listeners = None;
-        let config = Arc::clone(&self.config);
+        let mut config = self.config.ensemble.clone();
+        if self.has_started {
+            // Keep running, so that another reconfiguration can correct a bad address.
+            config.bind_attempts = Some(0);
+        }
         let task = self.spawn(async move {
-            let listeners = listen_with_retry(&config.ensemble).await;
-            TaskEvent::Bound(config.ensemble.local.clone(), listeners)
+            let listeners = listen_with_retry(&config).await;
+            TaskEvent::Bound(config.local, listeners)
         });
         if let Some(previous) = self.bind_task.replace(task) {
             previous.abort();
@@ -381,7 +387,7 @@ impl EventLoop {
         match event {
             TaskEvent::Bound(local, _) if !self.is_local(&local) => {}
             TaskEvent::Bound(_, Ok(listeners)) => {
-                self.listeners = Some(listeners);
+                (self.listeners, self.has_started) = (Some(listeners), true);
                 // The only voter of an ensemble may be leading already.
                 self.report.set_has_leader(self.report.next_at.is_none());
             }
