@@ -107,6 +107,15 @@ impl MemberConfig {
         is_wildcard(&self.host)
     }
 
+    /// Returns whether the ports are nonzero and differ from each other.
+    pub(crate) fn has_valid_ports(&self) -> bool {
+        let peers = [self.quorum_port, self.election_port];
+        let is_free = |port: &u16| *port != 0 && !peers.contains(port);
+        !peers.contains(&0)
+            && peers[0] != peers[1]
+            && self.client_address.iter().all(|(_, port)| is_free(port))
+    }
+
     /// Returns the addresses that this member binds, other than port 0.
     pub(crate) fn addresses(&self) -> impl Iterator<Item = (&str, u16)> {
         let client = self.client_address.iter().map(|(host, port)| {

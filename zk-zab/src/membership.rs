@@ -150,10 +150,12 @@ impl Membership {
         if config.members().len() > MAX_MEMBERS {
             return Err(ReconfigError::TooManyMembers);
         }
+        let has_ports = current.members().iter().any(|it| it.quorum_port != 0);
         let mut owners = BTreeMap::new();
         for member in config.members() {
             let is_changed = |id| config.member(id) != current.member(id);
-            if is_changed(member.id) && member.id.0 < 0 {
+            if is_changed(member.id) && (member.id.0 < 0 || has_ports && !member.has_valid_ports())
+            {
                 return Err(ReconfigError::BadMember);
             }
             if is_changed(member.id) && member.has_wildcard_host() {
@@ -207,7 +209,7 @@ pub enum ReconfigError {
     #[error("a server id is not a number")]
     BadId,
     /// A member's line is malformed or incomplete.
-    #[error("each member must have the form server.N=host:port:port[:role];[host:]port")]
+    #[error("each member needs three different ports, as in server.4=host:2888:3888;2181")]
     BadMember,
     /// This member's peers could not connect to it.
     #[error("server.{0} has a wildcard host; use its real host and quorumListenOnAllIPs=true")]

@@ -152,6 +152,11 @@ impl QuorumConfig {
         !self.groups.is_empty()
     }
 
+    /// Returns whether the same sets of servers are quorums of `other`.
+    pub(crate) fn has_same_quorums(&self, other: &Self) -> bool {
+        self.voters == other.voters
+    }
+
     /// Returns the ids of all voters.
     pub fn voters(&self) -> impl Iterator<Item = ServerId> {
         self.voters.keys().copied()

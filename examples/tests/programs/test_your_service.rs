@@ -159,6 +159,23 @@ async fn lock_survives_leader_failure() -> Result<(), Box<dyn std::error::Error>
     Ok(())
 }
 
+#[tokio::test]
+async fn lock_survives_replacing_every_member() -> Result<(), Box<dyn std::error::Error>> {
+    let mut ensemble = ZkEnsemble::builder().reconfig_enabled().start().await?;
+    let builder = Client::builder(ensemble.connect_string())?;
+    let client = builder.follow_ensemble(true).connect().await?;
+    let guard = InterProcessMutex::new(&client, "/locks/report")?
+        .acquire()
+        .await?;
+
+    for old in 0..3 {
+        ensemble.add_member().await?;
+        ensemble.remove_member(old).await?;
+        guard.verify().await?;
+    }
+    Ok(())
+}
+
 #[tokio::test(start_paused = true)]
 async fn session_survives_an_idle_hour() -> Result<(), Box<dyn std::error::Error>> {
     let server = ZkServer::start().await?;
@@ -215,7 +232,7 @@ fn guide_excerpts_match_this_file() {
         .skip(1)
         .filter_map(|block| block.split("```").next())
         .collect();
-    assert_eq!(shown.len(), 7, "the imports and six tests");
+    assert_eq!(shown.len(), 8, "the imports and seven tests");
     for block in shown {
         assert!(source.contains(block), "{block}");
     }

@@ -7,6 +7,7 @@ use testkit::ports::reserve_loopback_port;
 use testkit::scaled;
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::mixed::Kind::Process;
+use tests::mixed::MixedEnsemble;
 use tests::reconfig::DynamicEnsemble;
 use tests::sim::reconfig::reconfig_seed;
 use tests::sim::run::run;
@@ -56,6 +57,24 @@ async fn member_survives_unavailable_port_until_it_is_corrected() {
     dynamic.ensemble.cluster().change_ports(member).unwrap();
     dynamic.change(&[member], "participant", &[]).await;
     dynamic.restart_all().await;
+}
+
+#[tokio::test]
+async fn ensemble_tolerates_a_failure_while_reconfiguration_is_enabled_on_one_member() {
+    let mut ensemble = MixedEnsemble::start(None, &[Process; 3], 0).await;
+    ensemble.kill(0).await;
+    (ensemble.cluster().members[0].options).put("reconfigEnabled", true);
+    ensemble.start_member(0, Process).await;
+    ensemble.wait_all_serving().await;
+    ensemble.kill(2).await;
+    assert_eq!(ensemble.wait_all_serving().await, 1);
+    // The survivor has the later epoch, so it leads. Member 0 assigns a version when it does.
+    for (stopped, started, leader) in [(1, 2, 0), (0, 1, 2), (1, 0, 2)] {
+        ensemble.kill(stopped).await;
+        ensemble.start_member(started, Process).await;
+        let is_leading = async || (ensemble.wait_all_serving().await == leader).then_some(());
+        eventually("the survivor leads", WAIT_TIMEOUT, is_leading).await;
+    }
 }
 
 #[tokio::test]

@@ -177,7 +177,9 @@ async fn our_static_member_does_not_join_ensemble_with_reconfig_enabled() {
     }
     ensemble.wait_all_serving().await;
     let client = Client::connect(ensemble.addr(0)).await.unwrap();
-    client.create("/a", "").await.unwrap();
+    let credentials = format!("super:{}", dump::SUPER_PASSWORD);
+    client.add_auth("digest", credentials).await.unwrap();
+    client.reconfig().leaving("3").await.unwrap();
     (ensemble.cluster().members[2].options).put("reconfigEnabled", false);
     // This member has the highest server id, so it would otherwise win the election.
     ensemble.start_member(2, Kind::Process).await;

@@ -79,6 +79,13 @@ async fn check_rejections(kind: Kind) {
             "request {index}"
         );
     }
+    if kind == Process {
+        // Apache accepts these, although the member could not be reached or restarted.
+        for line in ["server.2=a:1:0:observer;3", "server.2=a:1:2:observer;b:1"] {
+            let error = admin.reconfig().joining(line).await.unwrap_err();
+            assert_eq!(error.code(), Some(E::BAD_ARGUMENTS), "{line}");
+        }
+    }
     assert_eq!(admin.get_config().await.unwrap(), before);
 }
 

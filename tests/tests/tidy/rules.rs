@@ -38,7 +38,7 @@ fn quorum_protocol_rules_are_implemented_and_tested() {
         }
         let tests = source.split("#[test]").skip(1);
         let names = tests.filter_map(|test| test.split("fn ").nth(1)?.split('(').next());
-        tested.extend(names.flat_map(|name| rule_tags(name, "ephwbqdlo")));
+        tested.extend(names.flat_map(|name| rule_tags(name, "ephwbqdlor")));
     }
     let missing_from = |found: &BTreeSet<String>, place: &str| -> Vec<_> {
         let missing = rules.difference(found);

@@ -249,7 +249,16 @@ impl EnsembleSettings {
                 "this server has no group.N setting, so all votes have equal weight",
             );
         }
-        if reconfig_enabled && let Some(member) = members.iter().find(|it| it.has_wildcard_host()) {
+        // A static member has no version, so that the operator can change its lines one by one.
+        let version = if reconfig_enabled {
+            self.version
+        } else {
+            Zxid(0)
+        };
+        if reconfig_enabled
+            && version == Zxid(0)
+            && let Some(member) = members.iter().find(|it| it.has_wildcard_host())
+        {
             errors.push(ConfigError::Invalid(format!(
                 "server.{} has a wildcard host, which reconfigEnabled=true would send to the other \
                  members; use the real host name and set quorumListenOnAllIPs=true",
@@ -261,7 +270,7 @@ impl EnsembleSettings {
                 errors.push(ConfigError::Invalid(error.to_string()));
                 QuorumConfig::majority([])
             });
-        let mut membership = Membership::from(quorum.with_version(self.version));
+        let mut membership = Membership::from(quorum.with_version(version));
         membership.reconfig_enabled = reconfig_enabled;
         membership.strict_bootstrap = self.strict_bootstrap;
         let mut required = |limit: Option<u32>, key| {

@@ -70,7 +70,8 @@ pub fn read_with(file: &Path, flags: &[(String, String)]) -> io::Result<ParsedCo
     let text: String = bytes.iter().copied().map(char::from).collect();
     let mut parsed = parse_text(&text, true, flags);
     if let Ok(config) = &mut parsed.config {
-        config.config_file = Some(std::path::absolute(file)?);
+        // Rewrite the target of a symlink. A pipe has no canonical path.
+        config.config_file = Some(file.canonicalize().unwrap_or_else(|_| file.to_owned()));
     }
     Ok(parsed)
 }
@@ -347,6 +348,10 @@ impl ConfigBuilder {
         self.ensemble_settings.version = members::version_of(&file);
         for property in &properties {
             let result = match property.key.strip_prefix("server.") {
+                // The leader has accepted a versioned file, so it must not prevent a restart.
+                Some(id) if self.ensemble_settings.version.0 > 0 => {
+                    ServerLine::parse(property, id).map(|member| self.members.push(member))
+                }
                 Some(id) => ServerLine::parse(property, id)
                     .and_then(|member| members::add(&mut self.members, member)),
                 None if property.key == "version" => Ok(()),

@@ -114,7 +114,11 @@ impl ConfigFiles {
                     client_address: Some((host, port)),
                     ..
                 }),
-            ) if !has_client_port && properties.iter().all(|it| key(it) != "clientPort") => {
+            ) if !has_client_port
+                && properties
+                    .iter()
+                    .all(|it| !matches!(key(it), "clientPort" | "secureClientPort")) =>
+            {
                 text += &format!("clientPort={port}\nclientPortAddress={host}\n");
             }
             _ => {}
@@ -253,4 +257,27 @@ fn escape(value: &str) -> String {
         }
     }
     escaped
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::memory::MemoryDisk;
+
+    #[test]
+    fn removed_client_port_is_kept_only_if_there_is_no_other() {
+        for (settings, is_kept) in [("", true), ("secureClientPort=2281", false)] {
+            let (disk, path) = (MemoryDisk::new(), Path::new("/conf/zoo.cfg"));
+            disk.create_dir(Path::new("/conf")).unwrap();
+            disk.put(path, settings.as_bytes());
+            let old: QuorumConfig = "server.1=a:1:2;3".parse().unwrap();
+            let files =
+                ConfigFiles::open(Arc::new(disk), path.into(), ServerId(1), &mut old.into());
+            let mut files = files.unwrap();
+            files
+                .set_committed(&"server.1=a:1:2\nversion=7".parse().unwrap())
+                .unwrap();
+            assert_eq!(files.read(path).unwrap().contains("clientPort=3"), is_kept);
+        }
+    }
 }

@@ -31,6 +31,7 @@ const TESTED_ELSEWHERE: &[&str] = &[
     "learners",
     "synced_followers",
     "synced_observers",
+    "synced_non_voting_followers",
     "slowest_follower_lag",
     "diff_count",
     "snap_count",
@@ -270,6 +271,31 @@ fn mntr_output_suits_collectd(mode: Mode) {
             );
         }
     }
+}
+
+#[tokio::test]
+async fn leader_reports_removed_member_as_non_voting_follower() {
+    let builder = ZkEnsemble::builder().reconfig_enabled();
+    let ensemble = builder
+        .configure(|config| config.skip_acl = true)
+        .start()
+        .await
+        .unwrap();
+    let leader = with_timeout(ensemble.wait_for_leader()).await;
+    let monitor = Monitor::new(ensemble.member(leader).unwrap());
+    let follower_sid = ((leader + 1) % 3 + 1).to_string();
+    let request = zk_proto::session::ReconfigRequest {
+        leaving_servers: follower_sid.as_str().into(),
+        cur_config_id: -1,
+        ..Default::default()
+    };
+    let mut client = connect(monitor.addr);
+    client.call(zk_proto::OpCode::RECONFIG, &request);
+    monitor.wait_for("synced_non_voting_followers", 1.0);
+    assert_eq!(
+        ["synced_followers", "quorum_size"].map(|key| monitor.get(key)),
+        [1.0, 2.0]
+    );
 }
 
 #[tokio::test]

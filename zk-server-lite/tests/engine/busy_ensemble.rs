@@ -153,6 +153,7 @@ impl Ensemble {
                 let (to, conn_id) = self.links[&(from, conn_id)];
                 self.members[to].deliver(PeerEvent::Message(conn_id, message));
             }
+            Command::SetMembership(_) => {}
             Command::RoleChanged(_) => self.role_changes += 1,
             Command::Close(_) | Command::LogReason(..) if self.stopped.is_some() => {}
             command => panic!("unexpected command from member {from}: {command:?}"),

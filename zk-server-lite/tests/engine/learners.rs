@@ -126,7 +126,7 @@ impl Pair {
                 let peer_conn_id = self.peer_conn_ids[&(from, conn_id)];
                 self.send_event(to, PeerEvent::Message(peer_conn_id, message));
             }
-            Command::RoleChanged(_) => {}
+            Command::RoleChanged(_) | Command::SetMembership(_) => {}
             command => panic!("unexpected command for members with identical logs: {command:?}"),
         }
     }

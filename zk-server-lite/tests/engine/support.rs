@@ -324,7 +324,7 @@ impl Harness {
                 Command::Send(_, message) => {
                     peer.deliver(PeerEvent::Message(conn_ids.unwrap().1, message));
                 }
-                Command::RoleChanged(_) => {}
+                Command::RoleChanged(_) | Command::SetMembership(_) => {}
                 command => panic!("unexpected command in a healthy ensemble: {command:?}"),
             }
         }

@@ -23,7 +23,7 @@ use zk_proto::quorum::{Notification, PeerState, ServerId, Vote};
 use crate::epoch::Epoch;
 use crate::membership::Membership;
 use crate::origin::{EnsembleId, Extension, FOREIGN_HISTORY_REMEDY, Origin};
-use crate::quorum_config::peek_version;
+use crate::quorum_config::{decode_config, peek_version};
 use peer_configs::PeerConfigs;
 use reports::Reports;
 use votes::Votes;
@@ -95,8 +95,8 @@ pub enum Action {
     Send(ServerId, Notification),
     /// A leader has been elected. It may be this member.
     Elected(Vote),
-    /// This peer has a later configuration, which this member cannot adopt because reconfiguration
-    /// is disabled. Its votes are ignored. The caller only needs to log this.
+    /// This peer has later quorums, which this member cannot adopt because reconfiguration is
+    /// disabled. Its votes are ignored. The caller only needs to log this.
     PeerReconfigEnabled(ServerId),
 }
 
@@ -379,7 +379,11 @@ impl Election {
         }
         let text = notification.config.as_deref().unwrap_or_default();
         let (own_version, version) = (self.membership.committed.version(), peek_version(text));
-        self.set_peer_reconfig_enabled(from, !is_dynamic && version > own_version);
+        let is_equivalent = || {
+            decode_config(text).is_some_and(|it| it.has_same_quorums(&self.membership.committed))
+        };
+        let is_incompatible = !is_dynamic && version > own_version && !is_equivalent();
+        self.set_peer_reconfig_enabled(from, is_incompatible);
         if self.reconfig_peers.contains(&from) {
             self.update_initial_vote(now);
             return;

@@ -28,6 +28,9 @@ const DIGEST_STEP_DOWN_COOLDOWN: Duration = Duration::from_secs(60);
 pub(super) struct Core {
     pub(super) my_id: ServerId,
     pub(super) membership: Membership,
+    /// With reconfiguration disabled, the latest version that is known to have this member's
+    /// quorums (E16).
+    pub(super) equivalent_version: Zxid,
     pub(super) timeouts: Timeouts,
     pub(super) disk: DiskTracker,
     /// When the disk last completed a write or was idle.
@@ -144,6 +147,23 @@ impl Core {
         }
         self.history.push(txn.clone());
         self.write(Write::Append(txn));
+    }
+
+    /// Returns the latest version that this member can work with as it is.
+    pub(super) fn known_version(&self) -> Zxid {
+        self.membership
+            .committed
+            .version()
+            .max(self.equivalent_version)
+    }
+
+    /// Lets a static member work with `config`, if that has the same quorums as its own (E16).
+    pub(super) fn accept_if_equivalent(&mut self, config: &QuorumConfig) -> bool {
+        let is_equivalent = config.has_same_quorums(&self.membership.committed);
+        if is_equivalent {
+            self.equivalent_version = config.version();
+        }
+        is_equivalent
     }
 
     /// Replaces the pending configuration. One that is not later than the committed configuration

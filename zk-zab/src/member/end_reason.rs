@@ -68,8 +68,8 @@ pub enum EndReason {
     },
     /// The leader has a later configuration, which this member must not adopt.
     #[error(
-        "leader {leader} has reconfigEnabled=true and a later configuration, but this server has \
-         reconfigEnabled=false; give all members the same value"
+        "leader {leader} has changed the configuration, but this server has reconfigEnabled=false; \
+         set reconfigEnabled=true on all members"
     )]
     ReconfigDisabled {
         /// The leader's server id.

@@ -178,6 +178,7 @@ impl Member {
             core: Core {
                 my_id,
                 membership,
+                equivalent_version: Zxid(0),
                 timeouts,
                 disk: DiskTracker::new(durable),
                 last_disk_progress: now,
@@ -315,17 +316,20 @@ impl Member {
         let origin = Extension::decode(&notification.extension)
             .unwrap_or_default()
             .origin;
-        if has_leader
-            || !core.membership.reconfig_enabled
-            || peek_version(text) <= core.membership.committed.version()
-            || core.origin().conflicts_with(origin)
-        {
+        if peek_version(text) <= core.known_version() || core.origin().conflicts_with(origin) {
             return false;
         }
-        let is_later = |it: &QuorumConfig| it.version() > core.membership.committed.version();
-        let Some(config) = decode_config(text).filter(is_later) else {
+        let Some(config) = decode_config(text).filter(|it| it.version() > core.known_version())
+        else {
             return false;
         };
+        if !core.membership.reconfig_enabled {
+            core.accept_if_equivalent(&config);
+            return false;
+        }
+        if has_leader {
+            return false;
+        }
         core.commit_config(config.into());
         core.next_leader = None;
         if matches!(self.phase, Phase::Leading(_)) {
@@ -842,8 +846,8 @@ impl Member {
                     tracing::warn!(
                         sid = self.core.my_id.0,
                         peer_sid = peer.0,
-                        "a peer has reconfigEnabled=true and a later configuration, but this server \
-                         has reconfigEnabled=false; give all members the same value"
+                        "a peer has other voters from a reconfiguration, but this server has \
+                         reconfigEnabled=false; set reconfigEnabled=true or copy its server.N lines"
                     );
                 }
             }

@@ -332,6 +332,26 @@ fn members_are_read_from_dynamic_config_file() {
 }
 
 #[test]
+fn committed_configuration_is_accepted_as_it_is_and_has_a_version_only_if_dynamic() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("zoo.cfg.dynamic.1a");
+    let lines = "server.1=a:1:2;5\nserver.2=0.0.0.0:1:2:observer\nserver.3=0.0.0.0:1:2:observer";
+    std::fs::write(&file, lines).unwrap();
+    for (is_enabled, version) in [(true, 0x1a), (false, 0)] {
+        let text = format!(
+            "reconfigEnabled={is_enabled}\ndynamicConfigFile={}",
+            file.display()
+        );
+        let ensemble = parse_as_member("1", &text)
+            .config
+            .unwrap()
+            .ensemble
+            .unwrap();
+        assert_eq!(ensemble.membership.committed.version().0, version);
+    }
+}
+
+#[test]
 fn failure_detection_settings_are_parsed() {
     let parse = |lines| {
         let lines = format!("clientPort=2181\nserver.1=a:1:2\nserver.2=b:1:2\n{lines}");

@@ -42,7 +42,7 @@ impl Leader {
         learner.config_version = Zxid(info.config_version.unwrap_or(0));
         let rejection = match learner.config_version {
             // P4: this leader may not be using the right quorums.
-            Zxid(version) if version > core.membership.committed.version().0 => {
+            Zxid(version) if version > core.known_version().0 => {
                 Some(DropReason::LaterConfig { version })
             }
             _ if info.id == core.my_id => Some(DropReason::DuplicateId),

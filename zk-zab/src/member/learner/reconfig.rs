@@ -13,21 +13,23 @@ impl Learner {
     /// Parses a configuration from the leader, unless it is not later than the committed one.
     fn later_config(
         &self,
-        core: &Core,
+        core: &mut Core,
         packet: PacketKind,
         version: Zxid,
         parse: impl FnOnce() -> Option<QuorumConfig>,
     ) -> Result<Option<QuorumConfig>, EndReason> {
         let leader = self.leader;
-        if version <= core.membership.committed.version() {
-            Ok(None)
-        } else if !core.membership.reconfig_enabled {
-            // E16: this member would vote with an outdated configuration.
-            Err(EndReason::ReconfigDisabled { leader })
-        } else {
-            parse()
-                .map(Some)
-                .ok_or(EndReason::MalformedConfig { packet, leader })
+        if version <= core.known_version() {
+            return Ok(None);
+        }
+        let config = parse().ok_or(EndReason::MalformedConfig { packet, leader })?;
+        if core.membership.reconfig_enabled {
+            return Ok(Some(config));
+        }
+        // E16: a static member would vote with outdated quorums.
+        match core.accept_if_equivalent(&config) {
+            true => Ok(None),
+            false => Err(EndReason::ReconfigDisabled { leader }),
         }
     }
 
@@ -60,7 +62,8 @@ impl Learner {
         txn: &Txn,
     ) -> Result<(), EndReason> {
         // A static ensemble's history may include changes from when it was dynamic.
-        if !core.membership.reconfig_enabled && self.stage == SyncStage::AwaitNewLeader {
+        let is_static = !core.membership.reconfig_enabled && core.known_version() == Zxid(0);
+        if is_static && self.stage == SyncStage::AwaitNewLeader {
             return Ok(());
         }
         if let Some(config) = self.later_config(core, packet, txn.zxid, || txn.config())? {
