@@ -66,10 +66,11 @@ async fn ensemble_tolerates_a_failure_while_reconfiguration_is_enabled_on_one_me
     (ensemble.cluster().members[0].options).put("reconfigEnabled", true);
     ensemble.start_member(0, Process).await;
     ensemble.wait_all_serving().await;
-    ensemble.kill(2).await;
-    assert_eq!(ensemble.wait_all_serving().await, 1);
-    // The survivor has the later epoch, so it leads. Member 0 assigns a version when it does.
-    for (stopped, started, leader) in [(1, 2, 0), (0, 1, 2), (1, 0, 2)] {
+    ensemble.kill(1).await;
+    let client = Client::connect(ensemble.addr(0)).await.unwrap();
+    client.create("/a", "").await.unwrap();
+    // The survivor has the later history, so it leads. Member 0 assigns a version when it does.
+    for (stopped, started, leader) in [(2, 1, 0), (0, 2, 1), (2, 0, 1)] {
         ensemble.kill(stopped).await;
         ensemble.start_member(started, Process).await;
         let is_leading = async || (ensemble.wait_all_serving().await == leader).then_some(());

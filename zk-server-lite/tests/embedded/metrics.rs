@@ -290,7 +290,7 @@ async fn leader_reports_removed_member_as_non_voting_follower() {
         ..Default::default()
     };
     let mut client = connect(monitor.addr);
-    client.call(zk_proto::OpCode::RECONFIG, &request);
+    client.call(OpCode::RECONFIG, &request).unwrap();
     monitor.wait_for("synced_non_voting_followers", 1.0);
     assert_eq!(
         ["synced_followers", "quorum_size"].map(|key| monitor.get(key)),
