@@ -32,6 +32,8 @@ pub const REGRESSION_SEEDS: &[u64] = &[
     // A log was truncated at the start of an epoch and was then considered longer than it really
     // was.
     1_798_076_595_490,
+    // A crash interrupted the truncation of two log files, which the checker took for data loss.
+    1_798_500_005_953,
 ];
 
 /// Statistics for one or more runs.

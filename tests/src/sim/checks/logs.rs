@@ -221,7 +221,21 @@ impl LogChecker {
         };
         let member = &self.members[index];
         let mut possible = member.pending.iter().map(|(_, state)| normalize(*state));
+        // A truncation removes one log file at a time, so a crash can leave any length in between.
+        let states = || member.pending.iter().map(|(_, state)| *state);
+        let mut steps = [member.durable].into_iter().chain(states()).zip(states());
+        let is_partly_truncated = steps.any(|(before, after)| {
+            let last_zxid = recovered.last_zxid;
+            (after.last_zxid..before.last_zxid).contains(&last_zxid)
+                && recovered
+                    == DiskState {
+                        last_zxid,
+                        ..before
+                    }
+                && self.log_contains(before.last_zxid, last_zxid)
+        });
         if !member.is_tampered_with
+            && !is_partly_truncated
             && normalize(recovered) != normalize(member.durable)
             && !possible.any(|state| state == normalize(recovered))
         {
