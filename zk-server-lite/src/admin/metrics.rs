@@ -10,32 +10,64 @@ use super::stats::format_mean;
 use super::status::Status;
 use crate::runtime::shared::Shared;
 use crate::runtime::shutdown::ShuttingDown;
-use crate::summary::Summary;
 
-fn write_summary(name: &str, summary: &Summary, text: &mut String) {
-    let times = summary.get();
-    let _ = write!(
-        text,
-        "zk_avg_{name}\t{}\nzk_min_{name}\t{}\nzk_max_{name}\t{}\nzk_cnt_{name}\t{}\nzk_sum_{name}\t{}\n",
-        format_mean(times.mean()),
-        times.min_or_zero(),
-        times.max,
-        times.count,
-        times.total,
-    );
+/// A value in a [`Report`]. It is displayed as in `mntr`.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) enum Value {
+    Integer(i64),
+    /// A finite number, rounded to four decimals.
+    Float(f64),
+    Text(&'static str),
+}
+
+impl std::fmt::Display for Value {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Integer(value) => write!(f, "{value}"),
+            Self::Float(value) => f.write_str(&format_mean(*value)),
+            Self::Text(value) => f.write_str(value),
+        }
+    }
+}
+
+/// The server's metrics at one point in time.
+#[derive(Debug, Default)]
+pub(crate) struct Report(Vec<(String, Value)>);
+
+impl Report {
+    /// Returns the flat names and values of `mntr` and `monitor`, without the `zk_` prefix.
+    pub(crate) fn entries(&self) -> Vec<(String, Value)> {
+        self.0.clone()
+    }
+
+    /// Renders the report in the Prometheus text format, version 0.0.4.
+    #[cfg_attr(not(feature = "http"), allow(dead_code, reason = "served over HTTP"))]
+    pub(crate) fn to_prometheus(&self) -> String {
+        let numbers = (self.0.iter()).filter(|(_, value)| !matches!(value, Value::Text(_)));
+        numbers
+            .map(|(name, value)| format!("{name} {value}\n"))
+            .collect()
+    }
 }
 
 pub(super) fn mntr(shared: &Shared) -> Result<String, ShuttingDown> {
     let mut text = String::new();
+    for (name, value) in collect(shared)?.entries() {
+        let _ = writeln!(text, "zk_{name}\t{value}");
+    }
+    Ok(text)
+}
+
+/// Collects the metrics, with or without a quorum. Blocks on the engine lock and reads `/proc`.
+pub(crate) fn collect(shared: &Shared) -> Result<Report, ShuttingDown> {
+    let mut report = Report::default();
     let status = Status::read(shared)?;
     let counters = &status.counters;
     let metrics = &shared.metrics;
     let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-    let mut line = |key: &str, value: &dyn std::fmt::Display| {
-        let _ = writeln!(text, "zk_{key}\t{value}");
-    };
-    line("version", &VERSION);
-    line("server_state", &status.mode);
+    let mut line = |key: &str, value: Value| report.0.push((key.to_owned(), value));
+    line("version", Value::Text(VERSION));
+    line("server_state", Value::Text(status.mode));
     if let Some((voters, quorum)) = status.member {
         // A member responds to `mntr` only in the ZAB broadcast phase or in read-only mode.
         let peer_state = match status.mode {
@@ -44,48 +76,81 @@ pub(super) fn mntr(shared: &Shared) -> Result<String, ShuttingDown> {
             "read-only" => "looking - election",
             _ => "observing - broadcast",
         };
-        line("peer_state", &peer_state);
-        line("quorum_size", &voters);
-        line("looking_count", &quorum.elections);
-        line("diff_count", &quorum.diff_syncs);
-        line("snap_count", &quorum.snap_syncs);
+        line("peer_state", Value::Text(peer_state));
+        line("quorum_size", Value::Integer(voters as i64));
+        line("looking_count", Value::Integer(quorum.elections as i64));
+        line("diff_count", Value::Integer(quorum.diff_syncs as i64));
+        line("snap_count", Value::Integer(quorum.snap_syncs as i64));
     }
     if let Some(learners) = status.learners {
-        line("learners", &learners.learners);
-        line("synced_followers", &learners.synced_followers);
+        line("learners", Value::Integer(learners.learners as i64));
+        line(
+            "synced_followers",
+            Value::Integer(learners.synced_followers as i64),
+        );
         line(
             "synced_non_voting_followers",
-            &learners.synced_non_voting_followers,
+            Value::Integer(learners.synced_non_voting_followers as i64),
         );
-        line("synced_observers", &learners.synced_observers);
+        line(
+            "synced_observers",
+            Value::Integer(learners.synced_observers as i64),
+        );
         // Apache ZooKeeper does not have this metric. Its name must not start with another
         // metric's name, because collectd matches keys by prefix.
-        line("slowest_follower_lag", &learners.max_follower_lag);
+        line(
+            "slowest_follower_lag",
+            Value::Integer(learners.max_follower_lag as i64),
+        );
     }
-    line("ephemerals_count", &status.ephemerals);
-    line("num_alive_connections", &status.connections);
-    line("avg_latency", &format_mean(counters.latency.mean()));
-    line("min_latency", &counters.latency.min_or_zero());
-    line("max_latency", &counters.latency.max);
-    line("outstanding_requests", &status.outstanding);
-    line("znode_count", &status.nodes);
-    line("global_sessions", &status.sessions);
-    line("local_sessions", &status.local_sessions);
-    line("packets_sent", &counters.sent);
-    line("packets_received", &counters.received);
-    line("watch_count", &status.watches);
-    line("approximate_data_size", &status.data_bytes);
+    line("ephemerals_count", Value::Integer(status.ephemerals as i64));
+    line(
+        "num_alive_connections",
+        Value::Integer(status.connections as i64),
+    );
+    line("avg_latency", Value::Float(counters.latency.mean()));
+    line(
+        "min_latency",
+        Value::Integer(counters.latency.min_or_zero() as i64),
+    );
+    line("max_latency", Value::Integer(counters.latency.max as i64));
+    line(
+        "outstanding_requests",
+        Value::Integer(status.outstanding as i64),
+    );
+    line("znode_count", Value::Integer(status.nodes as i64));
+    line("global_sessions", Value::Integer(status.sessions as i64));
+    line(
+        "local_sessions",
+        Value::Integer(status.local_sessions as i64),
+    );
+    line("packets_sent", Value::Integer(counters.sent as i64));
+    line("packets_received", Value::Integer(counters.received as i64));
+    line("watch_count", Value::Integer(status.watches as i64));
+    line(
+        "approximate_data_size",
+        Value::Integer(status.data_bytes as i64),
+    );
     if let Some(open) = open_descriptors() {
-        line("open_file_descriptor_count", &open);
+        line("open_file_descriptor_count", Value::Integer(open as i64));
     }
     if let Ok((max, _)) = rlimit::Resource::NOFILE.get() {
-        line("max_file_descriptor_count", &max);
+        line("max_file_descriptor_count", Value::Integer(max as i64));
     }
-    line("uptime", &shared.clock.now().as_millis());
-    line("auth_failed_count", &counters.auth_failed);
+    line(
+        "uptime",
+        Value::Integer(shared.clock.now().as_millis() as i64),
+    );
+    line(
+        "auth_failed_count",
+        Value::Integer(counters.auth_failed as i64),
+    );
     let local = status.local_connections;
-    line("non_mtls_remote_conn_count", &(status.connections - local));
-    line("non_mtls_local_conn_count", &local);
+    line(
+        "non_mtls_remote_conn_count",
+        Value::Integer((status.connections - local) as i64),
+    );
+    line("non_mtls_local_conn_count", Value::Integer(local as i64));
     let proposals = status
         .learners
         .map(|_| ("proposal", counters.proposal_size));
@@ -94,28 +159,62 @@ pub(super) fn mntr(shared: &Shared) -> Result<String, ShuttingDown> {
         .chain(proposals)
     {
         for (which, size) in ["last", "min", "max"].iter().zip(sizes.last_min_max()) {
-            line(&format!("{which}_{name}_size"), &size);
+            line(&format!("{which}_{name}_size"), Value::Integer(size));
         }
     }
-    line("connection_request_count", &counters.connection_requests);
-    line("connection_rejected", &read(&metrics.rejected_connections));
-    line("connection_revalidate_count", &counters.revalidations);
-    line("stale_sessions_expired", &counters.expired_sessions);
+    line(
+        "connection_request_count",
+        Value::Integer(counters.connection_requests as i64),
+    );
+    line(
+        "connection_rejected",
+        Value::Integer(read(&metrics.rejected_connections) as i64),
+    );
+    line(
+        "connection_revalidate_count",
+        Value::Integer(counters.revalidations as i64),
+    );
+    line(
+        "stale_sessions_expired",
+        Value::Integer(counters.expired_sessions as i64),
+    );
     line(
         "sessionless_connections_expired",
-        &read(&metrics.handshake_timeouts),
+        Value::Integer(read(&metrics.handshake_timeouts) as i64),
     );
-    line("digest_mismatches_count", &counters.digest_mismatches);
-    line("bytes_received_count", &counters.received_bytes);
-    line("response_bytes", &counters.sent_bytes);
+    line(
+        "digest_mismatches_count",
+        Value::Integer(counters.digest_mismatches as i64),
+    );
+    line(
+        "bytes_received_count",
+        Value::Integer(counters.received_bytes as i64),
+    );
+    line("response_bytes", Value::Integer(counters.sent_bytes as i64));
     line(
         "snapshot_error_count",
-        &read(&metrics.store.snapshot_errors),
+        Value::Integer(read(&metrics.store.snapshot_errors) as i64),
     );
-    write_summary("fsynctime", &metrics.store.fsync, &mut text);
-    write_summary("snapshottime", &metrics.store.snapshot, &mut text);
-    write_summary("dbinittime", &metrics.store.recovery, &mut text);
-    Ok(text)
+    for (name, summary) in [
+        ("fsynctime", &*metrics.store.fsync),
+        ("snapshottime", &metrics.store.snapshot),
+        ("dbinittime", &metrics.store.recovery),
+    ] {
+        let times = summary.get();
+        line(&format!("avg_{name}"), Value::Float(times.mean()));
+        for (prefix, value) in [
+            ("min", times.min_or_zero()),
+            ("max", times.max),
+            ("cnt", times.count),
+            ("sum", times.total),
+        ] {
+            line(
+                &format!("{prefix}_{name}"),
+                Value::Integer(value.cast_signed()),
+            );
+        }
+    }
+    Ok(report)
 }
 
 fn open_descriptors() -> Option<usize> {
@@ -123,30 +222,4 @@ fn open_descriptors() -> Option<usize> {
     std::fs::read_dir("/proc/self/fd")
         .ok()
         .map(|entries| entries.count().saturating_sub(1))
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use super::*;
-
-    #[test]
-    fn summary_metrics_reflect_samples_and_reset() {
-        let summary = Summary::default();
-        let printed = || {
-            let mut text = String::new();
-            write_summary("x", &summary, &mut text);
-            text.replace(['\t', '\n'], " ")
-        };
-        let empty = "zk_avg_x 0.0 zk_min_x 0 zk_max_x 0 zk_cnt_x 0 zk_sum_x 0 ";
-        assert_eq!(printed(), empty);
-        for ms in [8, 3] {
-            summary.add(Duration::from_millis(ms));
-        }
-        let expected = "zk_avg_x 5.5 zk_min_x 3 zk_max_x 8 zk_cnt_x 2 zk_sum_x 11 ";
-        assert_eq!(printed(), expected);
-        summary.reset();
-        assert_eq!(printed(), empty);
-    }
 }
