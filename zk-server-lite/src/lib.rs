@@ -116,7 +116,7 @@ mod sync;
 mod testing;
 
 pub use config::{
-    AccessPolicy, EnsembleConfig, QuorumSecurity, SecurityConfig, ServerConfig,
+    AccessPolicy, EnsembleConfig, HttpConfig, QuorumSecurity, SecurityConfig, ServerConfig,
     SnapshotCompression, TlsMode, Whitelist, zoo_cfg,
 };
 pub use engine::AUDIT_TARGET;

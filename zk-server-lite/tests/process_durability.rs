@@ -323,7 +323,8 @@ fn standalone_server_starts_with_config_from_docker_image() {
     std::fs::write(dir.path().join("data/myid"), "1\n").unwrap();
     let text = "dataDir=data\ndataLogDir=datalog\ntickTime=2000\ninitLimit=5\nsyncLimit=2\n\
                 autopurge.snapRetainCount=3\nautopurge.purgeInterval=0\nmaxClientCnxns=60\nstandaloneEnabled=true\n\
-                admin.enableServer=true\nserver.1=localhost:2888:3888;127.0.0.1:0\n";
+                admin.enableServer=true\nadmin.serverPort=0\n\
+                server.1=localhost:2888:3888;127.0.0.1:0\n";
     std::fs::write(dir.path().join("zoo.cfg"), text).unwrap();
     let mut command = Command::new(BINARY);
     command.arg("zoo.cfg").current_dir(dir.path());

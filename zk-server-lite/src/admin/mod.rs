@@ -1,8 +1,10 @@
-//! Four-letter-word commands.
+//! Four-letter-word commands, and the [`http`] ports that report the same data.
 //!
 //! The output matches Apache ZooKeeper's exactly, because scripts parse it.
 
 mod conf;
+#[cfg_attr(not(feature = "http"), path = "http_disabled.rs")]
+pub(crate) mod http;
 mod metrics;
 mod stats;
 mod status;

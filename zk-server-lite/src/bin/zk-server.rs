@@ -10,7 +10,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use clap::{CommandFactory as _, Parser};
+use clap::{CommandFactory as _, Parser, ValueEnum};
 use nix::libc;
 use nix::unistd::{AccessFlags, access};
 use rlimit::Resource;
@@ -19,6 +19,7 @@ use tracing_subscriber::EnvFilter;
 use zk_server_lite::{AUDIT_TARGET, ServerConfig, StartError, ZkServerBuilder, zoo_cfg};
 
 const EXIT_INVALID_CONFIG: u8 = 2;
+const PANIC_TARGET: &str = "panic";
 
 /// Run a server compatible with Apache ZooKeeper's client protocol and on-disk formats.
 ///
@@ -29,7 +30,7 @@ const EXIT_INVALID_CONFIG: u8 = 2;
 /// Pass a zoo.cfg file to run the server in the foreground, like `zkServer.sh start-foreground`. If
 /// the file has multiple server.N lines, the server joins an ensemble. To set one of Apache
 /// ZooKeeper's `zookeeper.X` JVM properties, add the key `X` to the file or pass it with -D. Keys
-/// for unsupported features, such as the admin server, produce a warning. If such a key restricts
+/// for unsupported features, such as throttling, produce a warning. If such a key restricts
 /// access, the server refuses to start instead.
 ///
 /// SIGTERM and SIGINT shut the server down cleanly. Acknowledged writes survive SIGKILL unless
@@ -76,6 +77,23 @@ struct Arguments {
         requires = "data_dir"
     )]
     port: u16,
+
+    /// The format of the log.
+    #[arg(
+        long,
+        value_name = "FORMAT",
+        env = "ZK_LOG_FORMAT",
+        default_value = "text"
+    )]
+    log_format: LogFormat,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum LogFormat {
+    /// Plain text.
+    Text,
+    /// One JSON object per line.
+    Json,
 }
 
 impl Arguments {
@@ -155,17 +173,36 @@ fn use_krb5_conf(config: &ServerConfig) {
     }
 }
 
-fn main() -> ExitCode {
-    let arguments = Arguments::parse();
+fn init_logging(format: LogFormat) {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
-    // RUST_LOG must not turn the audit log off.
-    let audit = format!("{AUDIT_TARGET}=info").parse();
-    let filter = filter.add_directive(audit.expect("the directive is valid"));
-    tracing_subscriber::fmt()
+    // RUST_LOG must not hide the audit log or panics.
+    let filter = [AUDIT_TARGET, PANIC_TARGET]
+        .iter()
+        .fold(filter, |filter, target| {
+            let directive = format!("{target}=info").parse();
+            filter.add_directive(directive.expect("the directive is valid"))
+        });
+    let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
-        .with_ansi(false)
-        .init();
+        .with_ansi(false);
+    match format {
+        LogFormat::Text => builder.init(),
+        LogFormat::Json => {
+            builder.json().flatten_event(true).init();
+            // The default hook writes plain text.
+            std::panic::set_hook(Box::new(|panic| {
+                let backtrace = std::backtrace::Backtrace::capture();
+                let thread = std::thread::current();
+                tracing::error!(target: PANIC_TARGET, thread = thread.name(), %backtrace, "{panic}");
+            }));
+        }
+    }
+}
+
+fn main() -> ExitCode {
+    let arguments = Arguments::parse();
+    init_logging(arguments.log_format);
     let Some(config) = arguments.server_config() else {
         return EXIT_INVALID_CONFIG.into();
     };
@@ -266,6 +303,12 @@ async fn serve(arguments: &Arguments, config: ServerConfig) -> Result<ExitCode, 
     tracing::info!(%address, "listening on the client port");
     if let Some(address) = server.secure_addr() {
         tracing::info!(%address, "listening on the secure client port");
+    }
+    if let Some(address) = server.admin_addr() {
+        tracing::info!(%address, "listening on the admin port");
+    }
+    if let Some(address) = server.metrics_addr() {
+        tracing::info!(%address, "listening on the metrics port");
     }
     let announce_and_wait = async {
         server.wait_serving().await;

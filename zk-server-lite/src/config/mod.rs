@@ -4,6 +4,7 @@
 
 mod diagnostics;
 mod ensemble;
+mod http;
 mod members;
 mod no_effect;
 mod restrictions;
@@ -21,6 +22,7 @@ use zk_proto::frame::DEFAULT_MAX_FRAME_BYTES;
 
 pub(crate) use ensemble::DEFAULT_LEADER_WAIT;
 pub use ensemble::EnsembleConfig;
+pub use http::HttpConfig;
 pub(crate) use members::{UNLISTED_KEY, version_of};
 pub(crate) use security::JAAS_KEY;
 pub use security::{AccessPolicy, QuorumSecurity, SecurityConfig, TlsMode};
@@ -88,6 +90,8 @@ pub struct ServerConfig {
     pub ensemble: Option<EnsembleConfig>,
     /// The TLS, SASL and audit settings.
     pub security: SecurityConfig,
+    /// The settings of the AdminServer and the Prometheus endpoint.
+    pub http: HttpConfig,
     /// The listen backlog (`clientPortListenBacklog`), or `None` for the system default.
     pub backlog: Option<u32>,
     /// The length of a tick in milliseconds (`tickTime`).
@@ -220,6 +224,7 @@ impl Default for ServerConfig {
             client_address: None,
             ensemble: None,
             security: SecurityConfig::default(),
+            http: HttpConfig::default(),
             backlog: None,
             tick_ms: 3000,
             min_session_timeout: None,

@@ -4,11 +4,10 @@
 const IGNORED_KEYS_BY_FEATURE: &[(&str, &[&str])] = &[
     ("FIPS mode", &["fips-mode"]),
     ("pluggable authentication", &["ensembleAuthName"]),
-    ("admin server", &["admin."]),
-    ("metrics provider", &["metricsProvider."]),
     (
         "equivalent setting",
         &[
+            "metricsProvider.",
             "emulate353TTLNodes",
             "maxResponseCacheSize",
             "maxGetChildrenResponseCacheSize",

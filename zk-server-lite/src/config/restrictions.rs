@@ -13,7 +13,10 @@ use super::zoo_cfg::{strip_byte_order_mark, strip_jvm_prefix};
 const DIGEST_ALGORITHM: &str = "DigestAuthenticationProvider.digestAlg";
 
 /// The keys whose absence would weaken security.
-const RESTRICTING_KEYS: [&str; 13] = [
+const RESTRICTING_KEYS: [&str; 16] = [
+    "admin.enableServer",
+    "admin.forceHttps",
+    "admin.needClientAuth",
     "sessionRequireClientSASLAuth",
     "enforce.auth.enabled",
     "enforce.auth.schemes",

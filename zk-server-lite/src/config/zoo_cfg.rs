@@ -15,6 +15,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::ensemble::EnsembleSettings;
+use super::http::HttpKeys;
 use super::members::{self, ServerLine, UNLISTED_KEY, is_ensemble, standalone_address};
 use super::no_effect::feature_of;
 use super::security_keys::SecurityKeys;
@@ -81,12 +82,12 @@ pub fn read_with(file: &Path, flags: &[(String, String)]) -> io::Result<ParsedCo
 /// If the text contains a `server.N` line, this also reads the `myid` file in the data directory.
 ///
 /// ```
-/// let text = "tickTime=2000\ndataDir=/data\nclientPort=2181\nadmin.serverPort=8080\n";
+/// let text = "tickTime=2000\ndataDir=/data\nclientPort=2181\nfips-mode=true\n";
 /// let parsed = zk_server_lite::zoo_cfg::parse(text);
 /// assert_eq!(parsed.config?.max_timeout_ms(), 40_000);
 /// assert_eq!(
 ///     parsed.warnings[0].to_string(),
-///     "line 4: admin.serverPort has no effect: this server has no admin server"
+///     "line 4: fips-mode has no effect: this server has no FIPS mode"
 /// );
 /// # Ok::<(), zk_server_lite::zoo_cfg::ConfigErrors>(())
 /// ```
@@ -186,6 +187,7 @@ struct ConfigBuilder {
     port: Option<u16>,
     address: Option<IpAddr>,
     security: SecurityKeys,
+    http: HttpKeys,
     /// The lines that enable read-only mode or local sessions.
     member_features: Vec<Property>,
     members: Vec<ServerLine>,
@@ -314,6 +316,7 @@ impl ConfigBuilder {
                 let member = ServerLine::parse(property, &key["server.".len()..])?;
                 members::add(&mut self.members, member)?;
             }
+            _ if self.http.apply(property, key)? => {}
             _ if self.security.apply(property, key)? => {}
             _ if self.ensemble_settings.apply(property, key)? => {}
             _ => warnings.push(match feature_of(key) {
@@ -459,6 +462,7 @@ impl ConfigBuilder {
             }
         }
         self.security.build(config, errors, warnings);
+        config.http = self.http.build(errors, warnings);
         warnings.sort_by_key(ConfigWarning::line);
         let already_reported = has_port_error
             || self.address.is_some()

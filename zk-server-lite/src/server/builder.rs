@@ -90,6 +90,24 @@ impl ZkServerBuilder {
         self
     }
 
+    /// Serves the AdminServer's commands and the health probes on `address`.
+    ///
+    /// Port 0 selects a free port, which [`ZkServer::admin_addr`] returns.
+    #[cfg(feature = "http")]
+    pub fn admin_server(mut self, address: SocketAddr) -> Self {
+        self.config.http.admin_address = Some(address);
+        self
+    }
+
+    /// Serves Prometheus metrics and the health probes on `address`.
+    ///
+    /// Port 0 selects a free port, which [`ZkServer::metrics_addr`] returns.
+    #[cfg(feature = "http")]
+    pub fn metrics_server(mut self, address: SocketAddr) -> Self {
+        self.config.http.metrics_address = Some(address);
+        self
+    }
+
     /// Disables the client port.
     ///
     /// Clients must then connect in-process with [`ZkServer::connector`].
@@ -229,6 +247,7 @@ impl ZkServerBuilder {
     /// or has misplaced files.
     pub fn check(&self) -> Result<(), StartError> {
         self.check_krb5_conf()?;
+        crate::admin::http::check(&self.config.http)?;
         let mut builder = self.clone();
         let _certificates = builder.prepare_security()?;
         Authenticator::load(&builder.config.security).map_err(StartError::Security)?;

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use super::in_process::CurrentServer;
 use super::{StartError, TestSecurity, ZkServer};
 use crate::Secret;
-use crate::admin;
+use crate::admin::{self, http::HttpServer};
 use crate::config::suspicious::absolute;
 use crate::config::{ServerConfig, TlsMode};
 use crate::engine::{Database, Engine, EngineConfig};
@@ -58,6 +58,7 @@ struct Prepared {
     shared: Arc<Shared>,
     address: Option<SocketAddr>,
     poller: PreparedPoller,
+    http: Option<HttpServer>,
     auth: (Authenticator, Option<AuthWorker>),
     files: Option<Arc<Files>>,
     log_worker: Option<Worker>,
@@ -145,6 +146,7 @@ impl Launch {
         security.secure_address = (security.secure_address)
             .map(|address| listen(address, None, TlsMode::Required))
             .transpose()?;
+        let http = HttpServer::bind(&mut self.config.http)?;
         let (poller, poll_waker) = PreparedPoller::new(listeners)
             .map_err(StartError::system("create the socket poller"))?;
 
@@ -179,6 +181,7 @@ impl Launch {
             shared: Arc::new(shared),
             address,
             poller,
+            http,
             auth,
             files,
             log_worker,
@@ -259,6 +262,7 @@ impl Prepared {
             shared,
             address,
             poller,
+            http,
             auth,
             files,
             log_worker,
@@ -279,6 +283,12 @@ impl Prepared {
             if let Some(runtime) = peer_runtime {
                 threads.push(spawn(&shared, "zk-peers", |shared| {
                     run_peer_thread(shared, runtime)
+                })?);
+            }
+            if let Some(http) = http {
+                threads.push(spawn(&shared, "zk-http", |shared| {
+                    http.run(shared);
+                    Ok(())
                 })?);
             }
             let (auth, worker) = auth;

@@ -103,6 +103,18 @@ impl ZkServer {
         self.address
     }
 
+    /// Returns the address of the AdminServer, if it is enabled.
+    #[must_use]
+    pub fn admin_addr(&self) -> Option<SocketAddr> {
+        self.shared().config.http.admin_address
+    }
+
+    /// Returns the address that serves `/metrics`, if it is enabled.
+    #[must_use]
+    pub fn metrics_addr(&self) -> Option<SocketAddr> {
+        self.shared().config.http.metrics_address
+    }
+
     /// Returns the address of `secureClientPort`, if the server has it in addition to `clientPort`.
     #[must_use]
     pub fn secure_addr(&self) -> Option<SocketAddr> {

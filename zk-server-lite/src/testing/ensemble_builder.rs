@@ -83,6 +83,19 @@ impl ZkEnsembleBuilder {
         })
     }
 
+    /// Gives each member an AdminServer and a metrics endpoint on free loopback ports.
+    ///
+    /// See [`ZkServer::admin_addr`](crate::ZkServer::admin_addr) and
+    /// [`ZkServer::metrics_addr`](crate::ZkServer::metrics_addr).
+    #[cfg(feature = "http")]
+    pub fn http(self) -> Self {
+        let address = Some((std::net::Ipv4Addr::LOCALHOST, 0).into());
+        self.configure(|config| {
+            config.http.admin_address = address;
+            config.http.metrics_address = address;
+        })
+    }
+
     /// Sets the tick length (`tickTime`) for all members.
     pub fn tick_time(mut self, tick: Duration) -> Self {
         self.server = self.server.tick_time(tick);

@@ -91,10 +91,9 @@ fn jvm_properties_are_accepted_with_or_without_prefix() {
 
 #[test]
 fn unsupported_and_unknown_keys_produce_warnings() {
-    let (_, warnings) =
-        parse_with_base("fips-mode=true\nadmin.enableServer=false\nfoo=1\n").unwrap();
+    let (_, warnings) = parse_with_base("fips-mode=true\nadmin.idleTimeout=5\nfoo=1\n").unwrap();
     let texts: Vec<_> = warnings.iter().map(ToString::to_string).collect();
-    assert!(texts[0].ends_with("no FIPS mode") && texts[1].contains("admin server"));
+    assert!(texts[0].ends_with("no FIPS mode") && texts[1].contains("AdminServer is off"));
     assert_eq!(texts[2], "line 6: foo is not a known key");
 }
 

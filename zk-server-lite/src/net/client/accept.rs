@@ -37,6 +37,13 @@ impl BoundPort {
         self.0.listen(backlog.unwrap_or(DEFAULT_BACKLOG))?;
         Ok(Listener(TcpListener::from_std(self.0.into())))
     }
+
+    /// Starts listening, and returns a non-blocking socket for use outside the poller.
+    #[cfg(feature = "http")]
+    pub(crate) fn listen_std(self) -> io::Result<std::net::TcpListener> {
+        self.0.listen(DEFAULT_BACKLOG)?;
+        Ok(self.0.into())
+    }
 }
 
 /// Returns whether a bind error means that the port is already in use or that permission was
@@ -90,7 +97,7 @@ impl Drop for Listener {
 
 /// Returns whether an `accept` error affects only the incoming connection and leaves the listener
 /// usable.
-pub(super) fn is_connection_error(error: &io::Error) -> bool {
+pub(crate) fn is_connection_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::ConnectionAborted

@@ -1,0 +1,112 @@
+//! Accepts HTTP connections and enforces their limits.
+
+use std::cmp::Reverse;
+use std::convert::Infallible;
+use std::net::{IpAddr, Shutdown, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use socket2::SockRef;
+use tokio::net::TcpListener;
+use tokio::task::JoinHandle;
+
+use super::routes::{Port, Router};
+use super::stream::{LastActive, Stream};
+use crate::net::client::accept::is_connection_error;
+use crate::net::descriptors::FdLimit;
+
+/// The maximum number of connections per port.
+const MAX_CONNECTIONS: usize = 64;
+/// The size of a connection's buffers, and therefore the limit for a request's headers.
+const MAX_BUFFER_BYTES: usize = 16 << 10;
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+struct Connection {
+    ip: IpAddr,
+    last_active: LastActive,
+    task: JoinHandle<()>,
+}
+
+/// Stops listening when dropped, even if a child process holds a copy of the socket.
+struct Listener(TcpListener);
+
+impl Drop for Listener {
+    fn drop(&mut self) {
+        // Where this is not supported, listening stops when the last copy is closed.
+        let _ = SockRef::from(&self.0).shutdown(Shutdown::Both);
+    }
+}
+
+pub(super) async fn run(listener: TcpListener, port: Port, router: Arc<Router>) {
+    let (listener, shared) = (Listener(listener), &router.shared);
+    let _guard = shared.shutdown.panic_guard("HTTP listener");
+    let should_log = |kind| shared.log_limiter.should_log(kind, shared.clock.now());
+    let mut connections: Vec<Connection> = Vec::new();
+    loop {
+        let (socket, peer) = match listener.0.accept().await {
+            Ok(accepted) => accepted,
+            Err(error) if is_connection_error(&error) => continue,
+            Err(error) => {
+                if should_log("HTTP accept failure") {
+                    tracing::warn!(%error, "failed to accept an HTTP connection; retrying");
+                }
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                continue;
+            }
+        };
+        let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
+        connections.retain(|connection| !connection.task.is_finished());
+        // Make room instead of refusing, or idle connections could lock out health probes.
+        let is_out_of_fds = !FdLimit::current().has_free_fd(&socket);
+        if is_out_of_fds || connections.len() >= MAX_CONNECTIONS {
+            if should_log("HTTP connection limit") {
+                tracing::warn!(%peer, is_out_of_fds, "too many HTTP connections; closing one");
+            }
+            // One connection may use a reserved descriptor, so that a full server passes probes.
+            evict(&mut connections).await;
+        }
+        let stream = Stream::new(socket, shared.config.http.idle_timeout);
+        connections.push(Connection {
+            ip: peer.ip(),
+            last_active: stream.last_active(),
+            task: tokio::spawn(serve(stream, peer, port, Arc::clone(&router))),
+        });
+        tokio::task::yield_now().await;
+    }
+}
+
+/// Closes the least recently active connection of the address that has the most.
+async fn evict(connections: &mut Vec<Connection>) {
+    let victim = (0..connections.len()).max_by_key(|&index| {
+        let connection = &connections[index];
+        let from_same_ip = connections.iter().filter(|other| other.ip == connection.ip);
+        (
+            from_same_ip.count(),
+            Reverse(*connection.last_active.lock()),
+        )
+    });
+    if let Some(index) = victim {
+        let task = connections.swap_remove(index).task;
+        task.abort();
+        // Wait until the socket is closed. The result is the cancellation.
+        let _ = task.await;
+    }
+}
+
+async fn serve(stream: Stream, peer: SocketAddr, port: Port, router: Arc<Router>) {
+    let router = &router;
+    let service = service_fn(|request| async move {
+        Ok::<_, Infallible>(router.handle(port, peer, request).await)
+    });
+    let connection = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(router.shared.config.http.idle_timeout)
+        .max_buf_size(MAX_BUFFER_BYTES)
+        .serve_connection(TokioIo::new(stream), service);
+    if let Err(error) = connection.await {
+        tracing::debug!(%peer, %error, "closed an HTTP connection");
+    }
+}

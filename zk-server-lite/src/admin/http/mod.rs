@@ -1,0 +1,86 @@
+//! The HTTP ports: the AdminServer's commands, Prometheus metrics and health probes.
+//!
+//! They have their own thread and runtime, so HTTP clients share only the engine lock with
+//! ZooKeeper clients. [`listener`] bounds connections, [`lane`] bounds the work that requests
+//! cause, and [`response`] bounds the memory held for slow readers.
+
+mod lane;
+mod listener;
+mod response;
+mod routes;
+mod stream;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use tokio::net::TcpListener;
+use tokio::runtime::Runtime;
+
+use self::routes::{Port, Router};
+use crate::config::HttpConfig;
+use crate::net::client::accept::BoundPort;
+use crate::runtime::shared::Shared;
+use crate::server::StartError;
+
+/// Bound HTTP ports that are not being served yet.
+pub(crate) struct HttpServer {
+    listeners: Vec<(TcpListener, Port)>,
+    runtime: Runtime,
+}
+
+/// Checks the settings without binding a port.
+pub(crate) fn check(config: &HttpConfig) -> Result<(), StartError> {
+    match config.admin_address {
+        Some(address) if address.port() != 0 && config.metrics_address == Some(address) => {
+            Err(StartError::Security(format!(
+                "admin.serverPort and metricsProvider.httpPort are both {}; change one of them",
+                address.port()
+            )))
+        }
+        _ => Ok(()),
+    }
+}
+
+impl HttpServer {
+    /// Binds the configured ports, if any, and stores their actual addresses in `config`.
+    pub(crate) fn bind(config: &mut HttpConfig) -> Result<Option<Self>, StartError> {
+        check(config)?;
+        if !config.is_enabled() {
+            return Ok(None);
+        }
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .thread_name("zk-http-worker")
+            .build()
+            .map_err(StartError::system("create the HTTP runtime"))?;
+        let mut listeners = Vec::new();
+        for (address, port) in [
+            (&mut config.admin_address, Port::Admin),
+            (&mut config.metrics_address, Port::Metrics),
+        ] {
+            let Some(address) = address else { continue };
+            let _context = runtime.enter();
+            let listener = listen(address).map_err(|reason| StartError::Listen {
+                address: *address,
+                reason: Arc::new(reason),
+            })?;
+            listeners.push((listener, port));
+        }
+        Ok(Some(Self { listeners, runtime }))
+    }
+
+    /// Serves until shutdown, then closes the ports and connections and waits for running commands.
+    pub(crate) fn run(self, shared: &Arc<Shared>) {
+        let router = Arc::new(Router::new(Arc::clone(shared)));
+        for (listener, port) in self.listeners {
+            (self.runtime).spawn(listener::run(listener, port, Arc::clone(&router)));
+        }
+        self.runtime.block_on(shared.shutdown.token().cancelled());
+    }
+}
+
+fn listen(address: &mut SocketAddr) -> std::io::Result<TcpListener> {
+    let listener = BoundPort::bind(*address)?.listen_std()?;
+    address.set_port(listener.local_addr()?.port());
+    TcpListener::from_std(listener)
+}

@@ -1,0 +1,163 @@
+//! Routes requests to the health probes, the metrics and the commands.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::body::Incoming;
+use hyper::header::{self, HeaderMap, HeaderValue};
+use hyper::http::uri::Authority;
+use hyper::{Method, Request, StatusCode};
+use serde_json::json;
+
+use super::lane::Lane;
+use super::response::{self, Budget, Response};
+use crate::admin::metrics;
+use crate::runtime::shared::Shared;
+use crate::runtime::shutdown::ShuttingDown;
+
+/// How long a probe waits for the engine lock before it reports the server as stuck.
+const STUCK_AFTER: Duration = Duration::from_secs(5);
+const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+/// The port on which a request arrived.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Port {
+    Admin,
+    Metrics,
+}
+
+#[derive(Clone, Copy)]
+enum Probe {
+    Live,
+    Ready,
+}
+
+/// The state shared by all HTTP connections. Each kind of request has its own lane, so that a flood
+/// of one kind does not delay the others.
+pub(super) struct Router {
+    pub(super) shared: Arc<Shared>,
+    budget: Budget,
+    probes: Lane,
+    metrics: Lane,
+}
+
+impl Router {
+    pub(super) fn new(shared: Arc<Shared>) -> Self {
+        Self {
+            budget: Budget::new(),
+            probes: Lane::new(&shared),
+            metrics: Lane::new(&shared),
+            shared,
+        }
+    }
+
+    pub(super) async fn handle(
+        &self,
+        port: Port,
+        peer: SocketAddr,
+        request: Request<Incoming>,
+    ) -> Response {
+        let response = self.route(port, peer, request).await;
+        let mut response = response.unwrap_or_else(|ShuttingDown| response::shutting_down());
+        for (name, value) in [
+            (header::CACHE_CONTROL, "no-store"),
+            (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        ] {
+            (response.headers_mut()).insert(name, HeaderValue::from_static(value));
+        }
+        response
+    }
+
+    async fn route(
+        &self,
+        port: Port,
+        peer: SocketAddr,
+        request: Request<Incoming>,
+    ) -> Result<Response, ShuttingDown> {
+        let (config, uri) = (&self.shared.config.http, request.uri().clone());
+        let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
+        match uri.path() {
+            "/health/live" if is_read => return self.probe(Probe::Live).await,
+            "/health/ready" if is_read => return self.probe(Probe::Ready).await,
+            _ => {}
+        }
+        let address = match port {
+            Port::Admin => config.admin_address,
+            Port::Metrics => config.metrics_address,
+        };
+        let is_loopback = address.is_some_and(|address| address.ip().is_loopback());
+        if let Err(reason) = check_origin(request.headers(), is_loopback) {
+            return Ok(response::error(StatusCode::FORBIDDEN, reason));
+        }
+        let command = (uri.path().strip_prefix(config.command_url.as_str()))
+            .filter(|rest| rest.is_empty() || rest.starts_with('/'))
+            .map(|rest| rest.trim_matches('/'));
+        match (port, command) {
+            (Port::Metrics, _) if uri.path() == "/metrics" && is_read => self.metrics().await,
+            (Port::Admin, Some(name)) => self.command(name, peer, request).await,
+            _ => Ok(response::error(StatusCode::NOT_FOUND, "not found")),
+        }
+    }
+
+    async fn probe(&self, probe: Probe) -> Result<Response, ShuttingDown> {
+        let state = self.probes.run(|shared| {
+            let engine = &shared.lock()?.engine;
+            let mode = engine.accepts_requests().then(|| engine.mode());
+            Ok((engine.is_serving(), mode.unwrap_or("looking")))
+        });
+        let Ok(state) = tokio::time::timeout(STUCK_AFTER, state).await else {
+            let body = json!({ "status": "stuck" });
+            return Ok(response::json(StatusCode::SERVICE_UNAVAILABLE, &body));
+        };
+        let (is_serving, mode) = state?;
+        let (code, status) = match probe {
+            Probe::Live => (StatusCode::OK, "live"),
+            Probe::Ready if is_serving => (StatusCode::OK, "ready"),
+            Probe::Ready => (StatusCode::SERVICE_UNAVAILABLE, "not ready"),
+        };
+        let body = json!({ "status": status, "mode": mode });
+        Ok(response::json(code, &body))
+    }
+
+    async fn metrics(&self) -> Result<Response, ShuttingDown> {
+        let render = |shared: &Shared| Ok(metrics::collect(shared)?.to_prometheus());
+        let text = self.metrics.run(render).await?;
+        Ok(self.budget.respond(PROMETHEUS_TEXT, text))
+    }
+
+    /// Handles a request for the command `name`, which is empty for the index page.
+    async fn command(
+        &self,
+        name: &str,
+        peer: SocketAddr,
+        request: Request<Incoming>,
+    ) -> Result<Response, ShuttingDown> {
+        tracing::debug!(%peer, method = %request.method(), name, "received an admin command");
+        let body = json!({ "command": name, "error": format!("Unknown command: {name}") });
+        Ok(response::json(StatusCode::OK, &body))
+    }
+}
+
+/// Refuses requests that a web page makes through the operator's browser.
+///
+/// Some commands change state on a GET, so even a request whose response the page cannot read does
+/// harm. With DNS rebinding a page appears to have the same origin, but `Host` still has its name.
+fn check_origin(headers: &HeaderMap, is_loopback: bool) -> Result<(), &'static str> {
+    let site = headers.get("sec-fetch-site");
+    let is_cross_site = site.is_some_and(|site| site != "none" && site != "same-origin");
+    // Browsers send `Origin` only for scripts and forms, and this server serves neither.
+    if is_cross_site || headers.contains_key(header::ORIGIN) {
+        return Err("cross-site requests are not allowed");
+    }
+    let is_local = |host: &HeaderValue| {
+        Authority::try_from(host.as_bytes()).is_ok_and(|authority| {
+            let host = authority.host().trim_matches(['[', ']']);
+            host.eq_ignore_ascii_case("localhost") || host.parse::<IpAddr>().is_ok()
+        })
+    };
+    if is_loopback && !headers.get_all(header::HOST).iter().all(is_local) {
+        return Err("this port listens on loopback, so Host must be localhost or an IP address");
+    }
+    Ok(())
+}

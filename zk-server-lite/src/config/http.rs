@@ -1,0 +1,169 @@
+//! The settings of the AdminServer (`admin.*`) and the Prometheus endpoint (`metricsProvider.*`).
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use zk_proto::properties::Property;
+
+use super::diagnostics::{ConfigError, ConfigWarning};
+use super::value::{Value, resolve};
+
+const PROMETHEUS_PROVIDER: &str =
+    "org.apache.zookeeper.metrics.prometheus.PrometheusMetricsProvider";
+/// Providers that open no port.
+const BUILT_IN_PROVIDERS: [&str; 2] = [
+    "org.apache.zookeeper.metrics.impl.DefaultMetricsProvider",
+    "org.apache.zookeeper.metrics.impl.NullMetricsProvider",
+];
+const DEFAULT_ADMIN_PORT: u16 = 8080;
+const DEFAULT_METRICS_PORT: u16 = 7000;
+
+/// The settings of the HTTP ports, which need the `http` feature. Both are closed by default.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HttpConfig {
+    /// The address for commands and health probes (`admin.serverAddress` and `admin.serverPort`).
+    pub admin_address: Option<SocketAddr>,
+    /// The address for `/metrics` and health probes (`metricsProvider.httpHost` and
+    /// `metricsProvider.httpPort`).
+    pub metrics_address: Option<SocketAddr>,
+    /// The path under which commands are served (`admin.commandURL`), without a trailing slash.
+    pub command_url: String,
+    /// How long a client may take to send a request's headers, or leave a response unread
+    /// (`admin.idleTimeout`).
+    pub idle_timeout: Duration,
+}
+
+impl Default for HttpConfig {
+    fn default() -> Self {
+        Self {
+            admin_address: None,
+            metrics_address: None,
+            command_url: "/commands".to_owned(),
+            idle_timeout: Duration::from_secs(30),
+        }
+    }
+}
+
+impl HttpConfig {
+    /// Returns whether any HTTP port is configured.
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.admin_address.or(self.metrics_address).is_some()
+    }
+}
+
+/// The keys of one port.
+#[derive(Debug, Default)]
+struct PortKeys {
+    /// Set by the key that turns the port on or off.
+    is_enabled: Option<bool>,
+    ip: Option<IpAddr>,
+    port: Option<u16>,
+    /// The lines that matter only if the port is open.
+    lines: Vec<Property>,
+    /// The errors that matter only if the port is open.
+    errors: Vec<ConfigError>,
+}
+
+impl PortKeys {
+    fn build(
+        self,
+        default_port: u16,
+        reason_if_closed: &str,
+        errors: &mut Vec<ConfigError>,
+        warnings: &mut Vec<ConfigWarning>,
+    ) -> Option<SocketAddr> {
+        if self.is_enabled != Some(true) {
+            let lines = self.lines.iter();
+            warnings.extend(lines.map(|line| ConfigWarning::no_effect(line, reason_if_closed)));
+            return None;
+        }
+        errors.extend(self.errors);
+        let ip = self.ip.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
+        Some(SocketAddr::new(ip, self.port.unwrap_or(default_port)))
+    }
+}
+
+/// The HTTP settings accumulated while parsing a file.
+#[derive(Debug, Default)]
+pub(super) struct HttpKeys {
+    config: HttpConfig,
+    admin: PortKeys,
+    metrics: PortKeys,
+}
+
+impl HttpKeys {
+    /// Applies `property` if it is an HTTP setting. Returns `false` for any other setting.
+    pub(super) fn apply(&mut self, property: &Property, key: &str) -> Result<bool, ConfigError> {
+        let (value, text) = (Value::new(property), property.value.trim());
+        let port = match key.starts_with("admin.") {
+            true => &mut self.admin,
+            false => &mut self.metrics,
+        };
+        match key {
+            "admin.enableServer" => {
+                port.is_enabled = Some(value.boolean()?);
+                return Ok(true);
+            }
+            "metricsProvider.className" => {
+                if text != PROMETHEUS_PROVIDER && !BUILT_IN_PROVIDERS.contains(&text) {
+                    return Err(value.invalid(PROMETHEUS_PROVIDER));
+                }
+                port.is_enabled = Some(text == PROMETHEUS_PROVIDER);
+                return Ok(true);
+            }
+            "admin.serverAddress" | "metricsProvider.httpHost" => port.ip = Some(resolve(&value)?),
+            "admin.serverPort" | "metricsProvider.httpPort" => {
+                port.port = Some(value.number("a port from 0 to 65535")?);
+            }
+            "admin.commandURL" => {
+                let is_plain = |c: char| c.is_ascii_alphanumeric() || "/-._~".contains(c);
+                if !text.starts_with('/') || !text.chars().all(is_plain) {
+                    return Err(value.invalid("a path such as /commands"));
+                }
+                text.trim_end_matches('/')
+                    .clone_into(&mut self.config.command_url);
+            }
+            "admin.idleTimeout" => {
+                let millis: u32 = value.positive("a positive number of milliseconds")?;
+                self.config.idle_timeout = Duration::from_millis(millis.into());
+            }
+            "admin.forceHttps" | "admin.needClientAuth" | "admin.portUnification" => {
+                if value.boolean()? {
+                    port.errors.push(value.unenforceable("HTTPS support"));
+                }
+            }
+            _ if key.starts_with("metricsProvider.ssl.") || key == "metricsProvider.httpsPort" => {
+                port.errors.push(value.unenforceable("HTTPS support"));
+            }
+            _ => return Ok(false),
+        }
+        // Drop the value, which may be a password.
+        port.lines.push(Property {
+            value: String::new(),
+            ..property.clone()
+        });
+        Ok(true)
+    }
+
+    pub(super) fn build(
+        mut self,
+        errors: &mut Vec<ConfigError>,
+        warnings: &mut Vec<ConfigWarning>,
+    ) -> HttpConfig {
+        let has_address = self.admin.ip.is_some() || self.admin.port.is_some();
+        let reason = match self.admin.is_enabled {
+            Some(_) => "admin.enableServer is false",
+            None => "the AdminServer is off; set admin.serverPort",
+        };
+        self.admin.is_enabled.get_or_insert(has_address);
+        let admin_address = (self.admin).build(DEFAULT_ADMIN_PORT, reason, errors, warnings);
+        let reason = format!("metricsProvider.className is not {PROMETHEUS_PROVIDER}");
+        let metrics_address = (self.metrics).build(DEFAULT_METRICS_PORT, &reason, errors, warnings);
+        HttpConfig {
+            admin_address,
+            metrics_address,
+            ..self.config
+        }
+    }
+}
