@@ -30,6 +30,7 @@ pub mod cancel;
 pub mod curator;
 pub mod dump;
 pub mod fake;
+pub mod http;
 pub mod java;
 pub mod line_process;
 pub mod log;

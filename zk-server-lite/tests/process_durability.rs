@@ -722,3 +722,30 @@ fn mntr_reports_open_and_max_file_descriptor_counts() {
         metric("zk_open_file_descriptor_count") >= before + 15
     });
 }
+
+#[cfg(feature = "http")]
+#[test]
+fn json_log_has_one_object_per_line_despite_hostile_text() {
+    const FORGED: &str = "x\"}\r\n{\"level\":\"FORGED\"}";
+    let dir = tempfile::tempdir().unwrap();
+    // The path is logged as a field, and then in the message of a fatal error.
+    let file = dir.path().join(FORGED);
+    std::fs::write(&file, "").unwrap();
+    let mut command = Command::new(BINARY);
+    command.args(["--port", "0", "--data-dir"]).arg(&file);
+    let output = (command.env("ZK_LOG_FORMAT", "json").env_remove("RUST_LOG")).output();
+    let output = output.unwrap();
+    assert_eq!(output.status.code(), Some(1));
+    let log = String::from_utf8(output.stderr).unwrap();
+    let parse = |line| serde_json::from_str::<serde_json::Value>(line).unwrap();
+    let records: Vec<_> = log.lines().map(parse).collect();
+    assert!(
+        records.iter().all(|it| it["timestamp"].is_string()),
+        "{log}"
+    );
+    let path = file.to_str().unwrap();
+    assert!(records.iter().any(|it| it["data_dir"] == path), "{log}");
+    let fatal = records.last().unwrap();
+    assert_eq!(fatal["level"], "ERROR");
+    assert!(fatal["message"].as_str().unwrap().contains(FORGED), "{log}");
+}

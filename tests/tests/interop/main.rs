@@ -9,6 +9,7 @@
     reason = "tests should panic at the point of failure"
 )]
 
+mod admin_server;
 mod client_security;
 mod credentials;
 mod curator;

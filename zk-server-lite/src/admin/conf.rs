@@ -1,7 +1,6 @@
 //! The `conf`, `envi` and `dirs` commands, which report configuration and environment.
 
-use std::fmt::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::VERSION;
 use crate::config::{EnsembleConfig, ServerConfig, TlsMode};
@@ -10,17 +9,13 @@ use crate::runtime::shared::Shared;
 pub(super) fn conf(shared: &Shared) -> String {
     let config = &shared.config;
     let (data, log) = directories(config);
-    let port = shared.metrics.port().map_or(-1, i32::from);
-    let my_id = shared.quorum.as_ref().map_or(0, |peers| peers.id().0);
+    let (port, secure_port) = client_ports(shared);
+    let my_id = server_id(shared);
     let ensemble = config.ensemble.clone().zip(shared.quorum.as_ref());
     let ensemble_lines = ensemble.map_or_else(String::new, |(mut ensemble, quorum)| {
         ensemble.set_membership(quorum.membership.lock().clone());
         ensemble_conf(&ensemble)
     });
-    let (port, secure_port) = match (config.security.client_tls, config.security.secure_address) {
-        (TlsMode::Required, _) => (-1, port),
-        (_, address) => (port, address.map_or(-1, |address| address.port().into())),
-    };
     format!(
         "clientPort={port}\nsecureClientPort={secure_port}\ndataDir={}\ndataDirSize={}\ndataLogDir={}\ndataLogSize={}\ntickTime={}\n\
          maxClientCnxns={}\nminSessionTimeout={}\nmaxSessionTimeout={}\nclientPortListenBacklog={}\nserverId={my_id}\n{ensemble_lines}",
@@ -40,6 +35,20 @@ pub(super) fn conf(shared: &Shared) -> String {
     )
 }
 
+/// Returns the plaintext and the secure client port, or -1 for a port that is not open.
+pub(super) fn client_ports(shared: &Shared) -> (i32, i32) {
+    let security = &shared.config.security;
+    let port = shared.metrics.port().map_or(-1, i32::from);
+    match (security.client_tls, security.secure_address) {
+        (TlsMode::Required, _) => (-1, port),
+        (_, address) => (port, address.map_or(-1, |address| address.port().into())),
+    }
+}
+
+pub(super) fn server_id(shared: &Shared) -> i64 {
+    shared.quorum.as_ref().map_or(0, |peers| peers.id().0)
+}
+
 /// Returns the extra lines that `conf` prints on an ensemble member.
 fn ensemble_conf(ensemble: &EnsembleConfig) -> String {
     format!(
@@ -55,16 +64,19 @@ fn ensemble_conf(ensemble: &EnsembleConfig) -> String {
 }
 
 pub(super) fn dirs(config: &ServerConfig) -> String {
+    let (data, log) = dir_sizes(config);
+    format!("datadir_size: {data}\nlogdir_size: {log}\n")
+}
+
+/// Returns the sizes of the snapshot and log directories in bytes.
+pub(super) fn dir_sizes(config: &ServerConfig) -> (u64, u64) {
     let (data, log) = directories(config);
-    format!(
-        "datadir_size: {}\nlogdir_size: {}\n",
-        data.as_deref().map_or(0, dir_size),
-        log.as_deref().map_or(0, dir_size)
-    )
+    let size = |dir: Option<PathBuf>| dir.as_deref().map_or(0, dir_size);
+    (size(data), size(log))
 }
 
 /// Returns the `version-2` subdirectories that hold the snapshots and the logs.
-fn directories(config: &ServerConfig) -> (Option<std::path::PathBuf>, Option<std::path::PathBuf>) {
+pub(super) fn directories(config: &ServerConfig) -> (Option<PathBuf>, Option<PathBuf>) {
     let data = config.data_dir.as_ref();
     let log = config.data_log_dir.as_ref().or(data);
     (
@@ -86,14 +98,15 @@ fn dir_size(dir: &Path) -> u64 {
         .sum()
 }
 
-/// Returns the response to the `envi` command.
-///
-/// Java system properties that do not apply to this server are reported as `<NA>`.
 pub(super) fn envi() -> String {
-    let mut text = format!("Environment:\nzookeeper.version={VERSION}\n");
-    let mut line = |key: &str, value: &str| {
-        let _ = writeln!(text, "{key}={value}");
-    };
+    let lines = (environment().into_iter()).map(|(key, value)| format!("{key}={value}\n"));
+    format!("Environment:\n{}", lines.collect::<String>())
+}
+
+/// Describes the process with Java's system properties. Those that do not apply are `<NA>`.
+pub(super) fn environment() -> Vec<(&'static str, String)> {
+    let mut entries = vec![("zookeeper.version", VERSION.to_owned())];
+    let mut line = |key, value: &str| entries.push((key, value.to_owned()));
     let env = |name: &str| std::env::var(name).unwrap_or_else(|_| "<NA>".to_owned());
     let host = read_line("/proc/sys/kernel/hostname").unwrap_or_else(|| "<NA>".to_owned());
     line("host.name", &host);
@@ -130,7 +143,7 @@ pub(super) fn envi() -> String {
         .map(|dir| dir.to_string_lossy().into_owned())
         .unwrap_or_default();
     line("user.dir", &dir);
-    text
+    entries
 }
 
 fn read_line(path: &str) -> Option<String> {

@@ -19,7 +19,6 @@ use tokio::sync::mpsc;
 
 use crate::net::client::WordHandler;
 use crate::runtime::conn_handle::ConnHandle;
-use crate::runtime::rows::ROWS_PER_BATCH;
 use crate::runtime::shared::Shared;
 use crate::runtime::shutdown::ShuttingDown;
 use crate::types::Word;
@@ -93,6 +92,8 @@ const VERSION: &str = concat!(
     ", built on 2024-10-17 23:21 UTC"
 );
 
+const NOT_SERVING: &str = "This ZooKeeper instance is not currently serving requests";
+
 /// Executes a command and returns its complete response.
 fn execute(shared: &Shared, word: Word, argument: Option<i64>) -> Result<String, ShuttingDown> {
     // Read-only clients use `isro` to find a read-write server.
@@ -108,7 +109,7 @@ fn execute(shared: &Shared, word: Word, argument: Option<i64>) -> Result<String,
         Word::Ruok | Word::Envi | Word::Gtmk | Word::Stmk | Word::Isro
     );
     if !works_without_quorum && !shared.lock()?.engine.accepts_requests() {
-        return Ok("This ZooKeeper instance is not currently serving requests\n".to_owned());
+        return Ok(format!("{NOT_SERVING}\n"));
     }
     let start = Instant::now();
     let text = match word {
@@ -120,21 +121,11 @@ fn execute(shared: &Shared, word: Word, argument: Option<i64>) -> Result<String,
         Word::Stat => stats::stat(shared)?,
         Word::Cons => stats::cons(shared)?,
         Word::Crst => {
-            let mut last = None;
-            loop {
-                last = shared
-                    .lock()?
-                    .engine
-                    .reset_connection_stats(last, ROWS_PER_BATCH);
-                if last.is_none() {
-                    break;
-                }
-            }
+            stats::reset_connections(shared)?;
             "Connection stats reset.\n".to_owned()
         }
         Word::Srst => {
-            shared.lock()?.engine.reset_counters();
-            shared.metrics.reset();
+            stats::reset(shared)?;
             "Server stats reset.\n".to_owned()
         }
         Word::Conf => conf::conf(shared),

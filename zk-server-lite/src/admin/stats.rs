@@ -3,15 +3,17 @@
 use std::fmt::Write;
 use std::sync::Arc;
 
-use zk_proto::OpCode;
+use zk_proto::{OpCode, Zxid};
 
 use super::VERSION;
 use super::status::Status;
 use crate::engine::ConnectionInfo;
 use crate::runtime::clock::wall_ms;
 use crate::runtime::conn_handle::ConnHandle;
+use crate::runtime::rows::ROWS_PER_BATCH;
 use crate::runtime::shared::Shared;
 use crate::runtime::shutdown::ShuttingDown;
+use crate::types::Time;
 
 pub(super) fn srvr(shared: &Shared) -> Result<String, ShuttingDown> {
     let status = Status::read(shared)?;
@@ -61,8 +63,40 @@ fn totals(status: &Status) -> String {
 
 /// Formats `value` like a Java double rounded to four decimals, for example `0.0` or `1.25`.
 pub(super) fn format_mean(value: f64) -> String {
-    let rounded = (value * 10_000.0).round() / 10_000.0;
-    format!("{rounded:?}")
+    format!("{:?}", round_mean(value))
+}
+
+pub(super) fn round_mean(value: f64) -> f64 {
+    (value * 10_000.0).round() / 10_000.0
+}
+
+/// Resets the server-wide statistics.
+pub(super) fn reset(shared: &Shared) -> Result<(), ShuttingDown> {
+    shared.lock()?.engine.reset_counters();
+    shared.metrics.reset();
+    Ok(())
+}
+
+/// Resets the statistics of all connections, releasing the engine lock between batches.
+pub(super) fn reset_connections(shared: &Shared) -> Result<(), ShuttingDown> {
+    let mut last = None;
+    loop {
+        last = (shared.lock()?.engine).reset_connection_stats(last, ROWS_PER_BATCH);
+        if last.is_none() {
+            return Ok(());
+        }
+    }
+}
+
+/// Returns a function that converts a past time to milliseconds since the Unix epoch.
+pub(super) fn wall_clock(shared: &Shared) -> impl Fn(Time) -> i64 {
+    let (now, wall) = (shared.clock.now(), wall_ms());
+    move |time| wall - i64::try_from(now.since(time).as_millis()).unwrap_or(0)
+}
+
+/// Returns the interest ops of Java NIO's `SelectionKey`: 1 for read and 4 for write.
+pub(super) fn interest_ops(conn: &ConnHandle) -> u8 {
+    u8::from(conn.can_read()) + if conn.is_blocked() { 4 } else { 0 }
 }
 
 /// A connection's statistics and its I/O handle.
@@ -80,10 +114,7 @@ pub(super) fn connections(shared: &Shared) -> Result<Vec<ConnectionRow>, Shuttin
 /// The caller must append the closing parenthesis.
 fn write_connection_prefix(conn: Option<&ConnHandle>, info: &ConnectionInfo, text: &mut String) {
     let peer = conn.map_or_else(String::new, |conn| conn.peer().to_string());
-    // Java NIO `SelectionKey` interest ops: 1 = read, 4 = write.
-    let ops = conn.map_or(0, |conn| {
-        u8::from(conn.can_read()) + if conn.is_blocked() { 4 } else { 0 }
-    });
+    let ops = conn.map_or(0, interest_ops);
     let _ = write!(
         text,
         " /{peer}[{ops:x}](queued={},recved={},sent={}",
@@ -92,9 +123,7 @@ fn write_connection_prefix(conn: Option<&ConnHandle>, info: &ConnectionInfo, tex
 }
 
 pub(super) fn cons(shared: &Shared) -> Result<String, ShuttingDown> {
-    let (now, wall) = (shared.clock.now(), wall_ms());
-    let to_wall_ms =
-        |time: crate::types::Time| wall - i64::try_from(now.since(time).as_millis()).unwrap_or(0);
+    let to_wall_ms = wall_clock(shared);
     let mut text = String::new();
     for (info, conn) in connections(shared)? {
         write_connection_prefix(conn.as_deref(), &info, &mut text);
@@ -131,17 +160,21 @@ pub(super) fn cons(shared: &Shared) -> Result<String, ShuttingDown> {
 ///
 /// Unlike Apache ZooKeeper, this server does not keep a history of digests.
 pub(super) fn hash(shared: &Shared) -> Result<String, ShuttingDown> {
-    let locked = shared.lock()?;
-    let tree = locked.engine.tree();
+    let (Zxid(zxid), digest) = digest(shared)?;
     Ok(format!(
-        "ZooKeeper zxid: 0x{:x}, digest: {}, digestVersion: 2\n",
-        tree.last_zxid().0,
-        tree.digest()
+        "ZooKeeper zxid: 0x{zxid:x}, digest: {digest}, digestVersion: 2\n"
     ))
 }
 
+/// Returns the last applied zxid and the tree's digest at that point.
+pub(super) fn digest(shared: &Shared) -> Result<(Zxid, u64), ShuttingDown> {
+    let locked = shared.lock()?;
+    let tree = locked.engine.tree();
+    Ok((tree.last_zxid(), tree.digest()))
+}
+
 /// Returns the abbreviation that `cons` prints for `op`.
-fn op_name(op: OpCode) -> &'static str {
+pub(super) fn op_name(op: OpCode) -> &'static str {
     match op {
         OpCode::CREATE_SESSION => "SESS",
         OpCode::PING => "PING",

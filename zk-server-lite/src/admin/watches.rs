@@ -1,6 +1,6 @@
 //! The `wchs`, `wchc`, `wchp` and `dump` commands, which report watches, sessions and ephemerals.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use zk_proto::SessionId;
@@ -11,6 +11,8 @@ use crate::runtime::clock::wall_ms;
 use crate::runtime::shared::Shared;
 use crate::runtime::shutdown::ShuttingDown;
 use crate::types::Time;
+
+type PathsBySession = BTreeMap<SessionId, Vec<String>>;
 
 pub(super) fn wchs(shared: &Shared) -> Result<String, ShuttingDown> {
     let (connections, paths, total) = shared.lock()?.engine.watch_summary();
@@ -42,17 +44,54 @@ fn escape_control_chars(path: &str) -> String {
     text
 }
 
-pub(super) fn wchp(shared: &Shared) -> Result<String, ShuttingDown> {
-    let mut by_path: BTreeMap<String, Vec<SessionId>> = BTreeMap::new();
-    for (_, session, path) in watches(shared)? {
-        by_path
-            .entry(escape_control_chars(&path))
-            .or_default()
-            .push(session);
+fn group<K: Ord, V>(pairs: impl IntoIterator<Item = (K, V)>) -> BTreeMap<K, Vec<V>> {
+    let mut groups: BTreeMap<K, Vec<V>> = BTreeMap::new();
+    for (key, value) in pairs {
+        groups.entry(key).or_default().push(value);
     }
+    groups
+}
+
+/// Returns the sessions that have a data watch on each path.
+pub(super) fn by_path(shared: &Shared) -> Result<BTreeMap<String, Vec<SessionId>>, ShuttingDown> {
+    let watches = watches(shared)?.into_iter();
+    Ok(group(watches.map(|(_, session, path)| (path, session))))
+}
+
+/// Returns the sorted paths on which each session has a data watch.
+pub(super) fn by_session(shared: &Shared) -> Result<PathsBySession, ShuttingDown> {
+    let watches = watches(shared)?.into_iter();
+    let mut groups = group(watches.map(|(_, session, path)| (session, path)));
+    // A session that is reconnecting can have two connections.
+    for paths in groups.values_mut() {
+        paths.sort_unstable();
+        paths.dedup();
+    }
+    Ok(groups)
+}
+
+/// Returns the ephemeral nodes of each session.
+pub(super) fn ephemerals(shared: &Shared) -> Result<PathsBySession, ShuttingDown> {
+    let rows = shared.collect_rows(|locked, last: Option<&(SessionId, String)>| {
+        let last = last.map(|(session, path)| (*session, path.as_str()));
+        Box::new(locked.engine.tree().ephemerals_after(last))
+    })?;
+    Ok(group(rows))
+}
+
+/// Returns when each session expires, except for those that are already closing.
+pub(super) fn session_deadlines(shared: &Shared) -> Result<Vec<(Time, SessionId)>, ShuttingDown> {
+    let rows = shared.collect_rows(|locked, last: Option<&(SessionId, Option<Time>)>| {
+        Box::new(locked.engine.session_deadlines(last.map(|(id, _)| *id)))
+    })?;
+    let rows = rows.into_iter();
+    Ok(rows.filter_map(|(id, time)| Some((time?, id))).collect())
+}
+
+pub(super) fn wchp(shared: &Shared) -> Result<String, ShuttingDown> {
     let mut text = String::new();
-    for (path, sessions) in by_path {
-        let _ = writeln!(text, "{path}");
+    for (path, sessions) in by_path(shared)? {
+        let _ = writeln!(text, "{}", escape_control_chars(&path));
         for session in sessions {
             let _ = writeln!(text, "\t0x{:x}", session.0);
         }
@@ -62,18 +101,11 @@ pub(super) fn wchp(shared: &Shared) -> Result<String, ShuttingDown> {
 }
 
 pub(super) fn wchc(shared: &Shared) -> Result<String, ShuttingDown> {
-    let mut by_session: BTreeMap<SessionId, BTreeSet<String>> = BTreeMap::new();
-    for (_, session, path) in watches(shared)? {
-        by_session
-            .entry(session)
-            .or_default()
-            .insert(escape_control_chars(&path));
-    }
     let mut text = String::new();
-    for (session, paths) in by_session {
+    for (session, paths) in by_session(shared)? {
         let _ = writeln!(text, "0x{:x}", session.0);
         for path in paths {
-            let _ = writeln!(text, "\t{path}");
+            let _ = writeln!(text, "\t{}", escape_control_chars(&path));
         }
     }
     text.push('\n');
@@ -89,13 +121,8 @@ pub(super) fn dump(shared: &Shared) -> Result<String, ShuttingDown> {
     };
     let mut text = String::new();
     if shared.lock()?.engine.tracks_sessions() {
-        let deadlines =
-            shared.collect_rows(|locked, last: Option<&(SessionId, Option<Time>)>| {
-                Box::new(locked.engine.session_deadlines(last.map(|(id, _)| *id)))
-            })?;
-        // A session that is already closing has no deadline.
-        let rows = (deadlines.into_iter())
-            .filter_map(|(session, deadline)| Some((deadline?, format!("0x{:x}", session.0))));
+        let rows = (session_deadlines(shared)?.into_iter())
+            .map(|(deadline, session)| (deadline, format!("0x{:x}", session.0)));
         write_expiry_sets("SessionTracker dump:\nSession Sets", rows, date, &mut text);
     } else {
         // Only the leader tracks session deadlines. List the timeouts instead, as Apache
@@ -107,14 +134,7 @@ pub(super) fn dump(shared: &Shared) -> Result<String, ShuttingDown> {
             let _ = writeln!(text, "0x{:x}\t{timeout_ms}ms", session.0);
         }
     }
-    let mut ephemerals: BTreeMap<SessionId, Vec<String>> = BTreeMap::new();
-    let rows = shared.collect_rows(|locked, last: Option<&(SessionId, String)>| {
-        let last = last.map(|(session, path)| (*session, path.as_str()));
-        Box::new(locked.engine.tree().ephemerals_after(last))
-    })?;
-    for (session, path) in rows {
-        ephemerals.entry(session).or_default().push(path);
-    }
+    let ephemerals = ephemerals(shared)?;
     let _ = write!(
         text,
         "ephemeral nodes dump:\nSessions with Ephemerals ({}):\n",
@@ -157,10 +177,7 @@ fn write_expiry_sets(
     date: impl Fn(Time) -> String,
     text: &mut String,
 ) {
-    let mut sets: BTreeMap<Time, Vec<String>> = BTreeMap::new();
-    for (deadline, line) in rows {
-        sets.entry(deadline).or_default().push(line);
-    }
+    let sets = group(rows);
     let count: usize = sets.values().map(Vec::len).sum();
     let _ = writeln!(text, "{title} ({})/({count}):", sets.len());
     for (deadline, lines) in sets {

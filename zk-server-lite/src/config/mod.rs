@@ -92,6 +92,9 @@ pub struct ServerConfig {
     pub security: SecurityConfig,
     /// The settings of the AdminServer and the Prometheus endpoint.
     pub http: HttpConfig,
+    /// The keys and values of the `zoo.cfg`, as the AdminServer shows them: with secrets redacted,
+    /// and without unknown keys, which may be misplaced secrets.
+    pub redacted_settings: Vec<(String, String)>,
     /// The listen backlog (`clientPortListenBacklog`), or `None` for the system default.
     pub backlog: Option<u32>,
     /// The length of a tick in milliseconds (`tickTime`).
@@ -225,6 +228,7 @@ impl Default for ServerConfig {
             ensemble: None,
             security: SecurityConfig::default(),
             http: HttpConfig::default(),
+            redacted_settings: Vec::new(),
             backlog: None,
             tick_ms: 3000,
             min_session_timeout: None,

@@ -158,6 +158,16 @@ fn build_config(
     }
 }
 
+/// Returns the value of `key` as it may be shown to anyone.
+fn redact<'a>(key: &str, value: &'a str) -> &'a str {
+    let key = key.to_ascii_lowercase();
+    let secrets = ["password", "passwd", "secret", "superdigest"];
+    match secrets.iter().any(|word| key.contains(word)) {
+        true => "<redacted>",
+        false => value.trim(),
+    }
+}
+
 /// Strips the optional `zookeeper.` prefix from a key.
 pub(super) fn strip_jvm_prefix(key: &str) -> &str {
     key.strip_prefix(JVM_PROPERTY_PREFIX).unwrap_or(key)
@@ -319,20 +329,25 @@ impl ConfigBuilder {
             _ if self.http.apply(property, key)? => {}
             _ if self.security.apply(property, key)? => {}
             _ if self.ensemble_settings.apply(property, key)? => {}
-            _ => warnings.push(match feature_of(key) {
-                Some(feature) => {
-                    ConfigWarning::no_effect(property, &format!("this server has no {feature}"))
-                }
-                // Omit the key, which may be a password that belongs on the previous line.
-                None if property.value.trim_matches('=').is_empty() => {
-                    ConfigWarning::new(property.line, "ignored: expected KEY=VALUE")
-                }
-                None => ConfigWarning::new(
-                    property.line,
-                    format!("{} is not a known key", property.key),
-                ),
-            }),
+            _ => {
+                warnings.push(match feature_of(key) {
+                    Some(feature) => {
+                        ConfigWarning::no_effect(property, &format!("this server has no {feature}"))
+                    }
+                    // Omit the key, which may be a password that belongs on the previous line.
+                    None if property.value.trim_matches('=').is_empty() => {
+                        ConfigWarning::new(property.line, "ignored: expected KEY=VALUE")
+                    }
+                    None => ConfigWarning::new(
+                        property.line,
+                        format!("{} is not a known key", property.key),
+                    ),
+                });
+                return Ok(());
+            }
         }
+        let setting = (key.to_owned(), redact(key, &property.value).to_owned());
+        self.config.redacted_settings.push(setting);
         Ok(())
     }
 

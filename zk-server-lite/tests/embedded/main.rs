@@ -13,6 +13,8 @@ mod failing_disk;
 mod fixture;
 mod four_letter_words;
 mod hostile;
+#[cfg(feature = "http")]
+mod http;
 mod metrics;
 #[path = "../common/modes.rs"]
 mod modes;

@@ -243,6 +243,15 @@ impl Member {
         }
     }
 
+    /// Returns the observers that have synced with this member, which is none unless it leads.
+    #[must_use]
+    pub fn synced_observers(&self) -> Vec<ServerId> {
+        match &self.phase {
+            Phase::Leading(leader) => leader.synced_observers().collect(),
+            _ => Vec::new(),
+        }
+    }
+
     /// Returns the election and sync counts accumulated since startup or the last
     /// [reset](Self::reset_counters).
     #[must_use]

@@ -4,8 +4,11 @@
 //! ZooKeeper clients. [`listener`] bounds connections, [`lane`] bounds the work that requests
 //! cause, and [`response`] bounds the memory held for slow readers.
 
+mod commands;
+mod ensemble;
 mod lane;
 mod listener;
+mod reports;
 mod response;
 mod routes;
 mod stream;

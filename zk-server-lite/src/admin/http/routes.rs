@@ -10,6 +10,7 @@ use hyper::http::uri::Authority;
 use hyper::{Method, Request, StatusCode};
 use serde_json::json;
 
+use super::commands::{self, Commands};
 use super::lane::Lane;
 use super::response::{self, Budget, Response};
 use crate::admin::metrics;
@@ -40,6 +41,7 @@ pub(super) struct Router {
     budget: Budget,
     probes: Lane,
     metrics: Lane,
+    commands: Commands,
 }
 
 impl Router {
@@ -48,6 +50,7 @@ impl Router {
             budget: Budget::new(),
             probes: Lane::new(&shared),
             metrics: Lane::new(&shared),
+            commands: Commands::new(&shared),
             shared,
         }
     }
@@ -134,8 +137,16 @@ impl Router {
         request: Request<Incoming>,
     ) -> Result<Response, ShuttingDown> {
         tracing::debug!(%peer, method = %request.method(), name, "received an admin command");
-        let body = json!({ "command": name, "error": format!("Unknown command: {name}") });
-        Ok(response::json(StatusCode::OK, &body))
+        if request.method() != Method::GET {
+            let mut response = commands::error(StatusCode::METHOD_NOT_ALLOWED, name, "Use GET");
+            (response.headers_mut()).insert(header::ALLOW, HeaderValue::from_static("GET"));
+            return Ok(response);
+        }
+        if name.is_empty() {
+            return Ok(commands::index(&self.shared.config.http.command_url));
+        }
+        let query = request.uri().query().unwrap_or_default();
+        self.commands.run(&self.shared, name, query).await
     }
 }
 

@@ -52,8 +52,8 @@ impl PeerReport {
         let peers = peers.chain(self.leader_problem.take());
         tracing::warn!(
             sid = config.local.id.0,
-            "not serving clients until a quorum of voters has elected a leader and this server has \
-             synced with it; {}",
+            "not serving read-write clients until a quorum of voters has elected a leader and this \
+             server has synced with it; {}",
             peers.collect::<Vec<_>>().join("; ")
         );
     }

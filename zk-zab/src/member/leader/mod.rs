@@ -199,6 +199,12 @@ impl Leader {
         }
     }
 
+    pub(super) fn synced_observers(&self) -> impl Iterator<Item = ServerId> {
+        let observers = self.learners.values().filter(|it| !it.is_follower);
+        let synced = observers.filter(|it| it.state == LearnerState::Serving);
+        synced.filter_map(|it| it.id)
+    }
+
     /// Returns whether there is a quorum consisting of the leader and the learners that match
     /// `predicate`.
     ///

@@ -1,0 +1,144 @@
+//! Compares the AdminServer's status codes, field names and JSON types with Apache ZooKeeper's.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use serde_json::Value;
+use testkit::apache::Distribution;
+use testkit::http::get;
+use testkit::options::Options;
+use testkit::ports::reserve_loopback_port;
+use testkit::process::{Cluster, Program, Server};
+use testkit::raw::RawConnection;
+use testkit::wait::wait_until;
+use zk_proto::ErrorCode;
+
+const NAMES: &str = "configuration conf config connections cons dirs dump environment env envi \
+    get_trace_mask gtmk hash initial_configuration icfg is_read_only isro last_snapshot lsnp \
+    leader lead monitor mntr observers obsr ruok server_stats srvr stats stat system_properties \
+    sysp voting_view watch_summary wchs watches wchc watches_by_path wchp zabstate unknown \
+    set_trace_mask stmk?traceMask=x stmk?traceMask=306 connection_stat_reset crst stat_reset srst \
+    observer_connection_stat_reset orst";
+
+/// Parts of the names of Apache ZooKeeper's fields that this server omits, as documented.
+const OMITTED: [&str; 3] = ["fsync_threshold_exceed_count", "reachable", "os.memory."];
+
+/// The status and the shape of each reply, by scenario and command.
+type Shapes = BTreeMap<String, (u16, BTreeSet<String>)>;
+
+/// Adds a line with the path and the type of each value. Numeric keys are ids, so they become `*`.
+fn describe(path: &str, value: &Value, shape: &mut BTreeSet<String>) {
+    let kind = match value {
+        Value::Object(fields) => {
+            for (key, value) in fields {
+                let key = key.parse::<i64>().map_or(key.as_str(), |_| "*");
+                describe(&format!("{path}/{key}"), value, shape);
+            }
+            "object"
+        }
+        Value::Array(items) => {
+            for item in items {
+                describe(&format!("{path}[]"), item, shape);
+            }
+            "array"
+        }
+        Value::String(text) if ["/command", "/error"].contains(&path) => text,
+        Value::String(_) => "string",
+        Value::Number(number) if number.is_f64() => "float",
+        Value::Number(_) => "integer",
+        Value::Bool(_) => "boolean",
+        Value::Null => "null",
+    };
+    shape.insert(format!("{path}: {kind}"));
+}
+
+fn record(scenario: &str, admin: SocketAddr, shapes: &mut Shapes) {
+    for name in NAMES.split(' ') {
+        let (status, body) = get(admin, &format!("/commands/{name}")).unwrap();
+        let mut shape = BTreeSet::new();
+        // Apache ZooKeeper 3.8 fails on `monitor` without a quorum.
+        if status != 500 {
+            describe("", &serde_json::from_str(&body).unwrap(), &mut shape);
+            shapes.insert(format!("{scenario} {name}"), (status, shape));
+        }
+    }
+}
+
+fn record_with_session(server: &mut Server, admin: SocketAddr, shapes: &mut Shapes) {
+    server.wait_until_serving().unwrap();
+    let mut mode = None;
+    wait_until("the AdminServer reports a mode", || {
+        let body = get(admin, "/commands/srvr").unwrap_or_default().1;
+        let reply: Value = serde_json::from_str(&body).unwrap_or_default();
+        mode = (reply["server_stats"]["server_state"].as_str()).map(str::to_owned);
+        mode.is_some()
+    });
+    let (mut client, _) = RawConnection::session(server.addr(), 10_000).unwrap();
+    let mode = mode.unwrap();
+    assert_eq!(client.create(&format!("/{mode}"), b"", 1), ErrorCode::OK);
+    assert_eq!(client.exists(&format!("/{mode}"), true), ErrorCode::OK);
+    record(&mode, admin, shapes);
+    client.close();
+}
+
+fn start(server: &mut Server, program: &Program) -> SocketAddr {
+    let admin = reserve_loopback_port().unwrap();
+    server.options = server.options.clone().set("admin.serverPort", admin.port());
+    server.spawn(server.command(program).unwrap()).unwrap();
+    admin
+}
+
+fn observe(program: &Program) -> Shapes {
+    let options = Options::empty().with_lines(
+        "tickTime=500\ninitLimit=20\nsyncLimit=10\n4lw.commands.whitelist=*\n\
+         admin.enableServer=true\nadmin.serverAddress=127.0.0.1",
+    );
+    let (dir, mut shapes) = (tempfile::tempdir().unwrap(), Shapes::new());
+    let mut standalone = Server::new(&options, &dir.path().join("standalone")).unwrap();
+    let admin = start(&mut standalone, program);
+    record_with_session(&mut standalone, admin, &mut shapes);
+    standalone.kill();
+
+    let mut cluster = Cluster::new(&options, dir.path(), 2, 0).unwrap();
+    let first = start(&mut cluster.members[0], program);
+    wait_until("the AdminServer responds", || {
+        get(first, "/commands/ruok").is_ok_and(|(status, _)| status == 200)
+    });
+    record("no quorum", first, &mut shapes);
+    let second = start(&mut cluster.members[1], program);
+    for (member, admin) in cluster.members.iter_mut().zip([first, second]) {
+        record_with_session(member, admin, &mut shapes);
+    }
+    shapes
+}
+
+#[test]
+#[ignore = "needs Java and Apache ZooKeeper"]
+fn commands_match_apache() {
+    let mut apache = Distribution::debian().unwrap().program();
+    if let Program::Apache { options, .. } = &mut apache {
+        // The last option is the class path. Without this jar, there is no AdminServer.
+        (options.last_mut().unwrap()).push(":/usr/share/java/servlet-api.jar");
+    }
+    let (expected, actual) = (observe(&apache), observe(&Program::built().unwrap()));
+    assert!(expected.contains_key("leader ruok") && expected.contains_key("follower ruok"));
+    let mut differences = Vec::new();
+    for (name, (expected_status, expected)) in &expected {
+        let (status, actual) = &actual[name];
+        assert_eq!(status, expected_status, "{name}");
+        // The servers have different sets of metrics and properties, but must agree on the types.
+        let is_open_ended = ["/command: monitor", "/command: system_properties"];
+        let is_open_ended = is_open_ended.iter().any(|line| expected.contains(*line));
+        for line in expected.difference(actual) {
+            let path = line.split_inclusive(": ").next().unwrap();
+            let is_omitted = match is_open_ended {
+                true => !actual.iter().any(|other| other.starts_with(path)),
+                false => OMITTED.iter().any(|part| path.contains(part)),
+            };
+            if !is_omitted {
+                differences.push(format!("{name}: missing {line}"));
+            }
+        }
+    }
+    assert!(differences.is_empty(), "{differences:#?}");
+}

@@ -1,0 +1,169 @@
+//! The AdminServer's commands: their names, who may run them, and the JSON envelope.
+
+use hyper::StatusCode;
+use serde_json::{Value, json};
+
+use super::lane::Lane;
+use super::response::{self, Budget, JSON, Response};
+use super::{ensemble, reports};
+use crate::admin::NOT_SERVING;
+use crate::runtime::shared::Shared;
+use crate::runtime::shutdown::ShuttingDown;
+
+/// A JSON object with the fields of a reply. The envelope adds `command`, and `error` if absent.
+pub(super) type Fields = Result<Value, ShuttingDown>;
+
+/// When a command may run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Class {
+    /// Always.
+    Unconditional,
+    /// While the server serves requests.
+    Serving,
+    /// Like `Serving`. Its cost grows with the load, so it runs in the slow lane.
+    Slow,
+    /// Like `Slow`, and only if its four-letter word is enabled.
+    Restricted,
+    /// Only if its four-letter word is enabled, with or without a quorum.
+    RestrictedUnconditional,
+}
+
+struct Command {
+    /// The primary name, then the aliases. A restricted command's last name is its word.
+    names: &'static [&'static str],
+    class: Class,
+    run: fn(&Shared, query: &str) -> Fields,
+}
+
+macro_rules! commands {
+    ($($names:tt $class:ident $run:expr;)+) => {
+        &[$(Command { names: &$names, class: Class::$class, run: $run }),+]
+    };
+}
+
+const COMMANDS: &[Command] = commands! {
+    ["configuration", "conf", "config"] Serving |it, _| Ok(reports::configuration(it));
+    ["connection_stat_reset", "crst"] Restricted |it, _| reports::connection_stat_reset(it);
+    ["connections", "cons"] Restricted |it, _| reports::connections(it);
+    ["dirs"] Serving |it, _| Ok(reports::dirs(it));
+    ["dump"] Restricted |it, _| reports::dump(it);
+    ["environment", "env", "envi"] Unconditional |_, _| Ok(reports::environment());
+    ["get_trace_mask", "gtmk"] Unconditional |it, _| Ok(reports::trace_mask(it));
+    ["hash"] Serving |it, _| reports::hash(it);
+    ["initial_configuration", "icfg"] Serving |it, _| Ok(reports::initial_configuration(it));
+    ["is_read_only", "isro"] Serving |it, _| reports::is_read_only(it);
+    ["last_snapshot", "lsnp"] Serving |it, _| Ok(reports::last_snapshot(it));
+    ["leader", "lead"] Serving |it, _| ensemble::leader(it);
+    ["monitor", "mntr"] Unconditional |it, _| reports::monitor(it);
+    // This server keeps no statistics per observer, so there is nothing to reset.
+    ["observer_connection_stat_reset", "orst"] Serving |_, _| Ok(json!({}));
+    ["observers", "obsr"] Serving |it, _| ensemble::observers(it);
+    ["ruok"] Serving |_, _| Ok(json!({}));
+    ["server_stats", "srvr"] Serving |it, _| reports::server_stats(it);
+    ["set_trace_mask", "stmk"] RestrictedUnconditional |it, query| {
+        Ok(reports::set_trace_mask(it, query))
+    };
+    ["stat_reset", "srst"] Restricted |it, _| reports::stat_reset(it);
+    ["stats", "stat"] Slow |it, _| reports::stats(it);
+    ["system_properties", "sysp"] Unconditional |it, _| Ok(reports::system_properties(it));
+    ["voting_view"] Serving |it, _| ensemble::voting_view(it);
+    ["watch_summary", "wchs"] Serving |it, _| reports::watch_summary(it);
+    ["watches", "wchc"] Restricted |it, _| reports::watches(it);
+    ["watches_by_path", "wchp"] Restricted |it, _| reports::watches_by_path(it);
+    ["zabstate"] Unconditional |it, _| ensemble::zab_state(it);
+};
+
+impl Command {
+    /// Returns the four-letter word that must be enabled for this command to run.
+    fn required_word(&self) -> Option<&'static str> {
+        let is_restricted = matches!(
+            self.class,
+            Class::Restricted | Class::RestrictedUnconditional
+        );
+        self.names.last().copied().filter(|_| is_restricted)
+    }
+
+    fn execute(&self, shared: &Shared, query: &str) -> Result<String, ShuttingDown> {
+        let works_without_quorum = matches!(
+            self.class,
+            Class::Unconditional | Class::RestrictedUnconditional
+        );
+        let mut reply = if works_without_quorum || shared.lock()?.engine.accepts_requests() {
+            (self.run)(shared, query)?
+        } else {
+            json!({ "error": NOT_SERVING })
+        };
+        reply["command"] = self.names[0].into();
+        reply["error"] = reply["error"].take();
+        Ok(format!("{reply:#}\n"))
+    }
+}
+
+/// Runs commands, so that slow ones do not delay the others.
+pub(super) struct Commands {
+    fast: Lane,
+    slow: Lane,
+    budget: Budget,
+}
+
+impl Commands {
+    pub(super) fn new(shared: &std::sync::Arc<Shared>) -> Self {
+        Self {
+            fast: Lane::new(shared),
+            slow: Lane::new(shared),
+            budget: Budget::new(),
+        }
+    }
+
+    /// Runs the command that has the name or alias `name`.
+    pub(super) async fn run(
+        &self,
+        shared: &Shared,
+        name: &str,
+        query: &str,
+    ) -> Result<Response, ShuttingDown> {
+        let Some(command) = COMMANDS.iter().find(|it| it.names.contains(&name)) else {
+            // Apache ZooKeeper also responds with 200.
+            let message = format!("Unknown command: {name}");
+            return Ok(error(StatusCode::OK, name, &message));
+        };
+        if let Some(word) = command.required_word()
+            && !shared.config.four_letter_words.allows(word)
+        {
+            let message = format!("This command is disabled; add {word} to 4lw.commands.whitelist");
+            return Ok(error(StatusCode::FORBIDDEN, command.names[0], &message));
+        }
+        let lane = match command.class {
+            Class::Slow | Class::Restricted => &self.slow,
+            _ => &self.fast,
+        };
+        let (query, budget) = (query.to_owned(), self.budget.clone());
+        lane.run(move |shared| Ok(budget.respond(JSON, command.execute(shared, &query)?)))
+            .await
+    }
+}
+
+/// Returns the reply of a command that has failed.
+pub(super) fn error(status: StatusCode, command: &str, message: &str) -> Response {
+    response::json(status, &json!({ "command": command, "error": message }))
+}
+
+/// Returns a page with a link to each command.
+pub(super) fn index(command_url: &str) -> Response {
+    let names = COMMANDS.iter().map(|command| command.names[0]);
+    let links = names.map(|name| format!("<a href=\"{command_url}/{name}\">{name}</a>\n<br/>\n"));
+    response::full(StatusCode::OK, "text/html", links.collect::<String>())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Word;
+
+    #[test]
+    fn restricted_commands_name_a_four_letter_word() {
+        for word in COMMANDS.iter().filter_map(Command::required_word) {
+            assert!(Word::parse(word.as_bytes().try_into().unwrap()).is_some());
+        }
+    }
+}
