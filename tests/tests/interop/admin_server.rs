@@ -20,8 +20,13 @@ const NAMES: &str = "configuration conf config connections cons dirs dump enviro
     set_trace_mask stmk?traceMask=x stmk?traceMask=306 connection_stat_reset crst stat_reset srst \
     observer_connection_stat_reset orst";
 
-/// Parts of the names of Apache ZooKeeper's fields that this server omits, as documented.
-const OMITTED: [&str; 3] = ["fsync_threshold_exceed_count", "reachable", "os.memory."];
+/// Parts of the lines of Apache ZooKeeper's shapes that this server lacks, as documented.
+const OMITTED: [&str; 4] = [
+    "initial_configuration: null",
+    "fsync_threshold_exceed_count",
+    "reachable",
+    "os.memory.",
+];
 
 /// The status and the shape of each reply, by scenario and command.
 type Shapes = BTreeMap<String, (u16, BTreeSet<String>)>;
@@ -133,7 +138,7 @@ fn commands_match_apache() {
             let path = line.split_inclusive(": ").next().unwrap();
             let is_omitted = match is_open_ended {
                 true => !actual.iter().any(|other| other.starts_with(path)),
-                false => OMITTED.iter().any(|part| path.contains(part)),
+                false => OMITTED.iter().any(|part| line.contains(part)),
             };
             if !is_omitted {
                 differences.push(format!("{name}: missing {line}"));

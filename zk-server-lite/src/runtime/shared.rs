@@ -497,14 +497,14 @@ impl Shared {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
     use std::time::{Duration, Instant};
 
     use super::*;
     use crate::engine::Database;
 
-    fn shared() -> Shared {
+    pub(crate) fn shared() -> Shared {
         let clock = Clock::new();
         let config = ServerConfig::default();
         let engine = Engine::new((&config).into(), Database::empty(false), clock.now());

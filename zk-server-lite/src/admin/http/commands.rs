@@ -1,5 +1,7 @@
 //! The AdminServer's commands: their names, who may run them, and the JSON envelope.
 
+use std::sync::Arc;
+
 use hyper::StatusCode;
 use serde_json::{Value, json};
 
@@ -83,17 +85,20 @@ impl Command {
         self.names.last().copied().filter(|_| is_restricted)
     }
 
-    fn execute(&self, shared: &Shared, query: &str) -> Result<String, ShuttingDown> {
+    /// Returns the reply to a request for `name`, which is one of this command's names.
+    fn execute(&self, shared: &Shared, name: &str, query: &str) -> Result<String, ShuttingDown> {
         let works_without_quorum = matches!(
             self.class,
             Class::Unconditional | Class::RestrictedUnconditional
         );
-        let mut reply = if works_without_quorum || shared.lock()?.engine.accepts_requests() {
-            (self.run)(shared, query)?
-        } else {
-            json!({ "error": NOT_SERVING })
-        };
+        if !works_without_quorum && !shared.lock()?.engine.accepts_requests() {
+            // Apache ZooKeeper does not resolve the alias in this case.
+            let reply = json!({ "command": name, "error": NOT_SERVING });
+            return Ok(format!("{reply:#}\n"));
+        }
+        let mut reply = (self.run)(shared, query)?;
         reply["command"] = self.names[0].into();
+        // Indexing inserts `null` if the command has set no error.
         reply["error"] = reply["error"].take();
         Ok(format!("{reply:#}\n"))
     }
@@ -107,7 +112,7 @@ pub(super) struct Commands {
 }
 
 impl Commands {
-    pub(super) fn new(shared: &std::sync::Arc<Shared>) -> Self {
+    pub(super) fn new(shared: &Arc<Shared>) -> Self {
         Self {
             fast: Lane::new(shared),
             slow: Lane::new(shared),
@@ -137,8 +142,8 @@ impl Commands {
             Class::Slow | Class::Restricted => &self.slow,
             _ => &self.fast,
         };
-        let (query, budget) = (query.to_owned(), self.budget.clone());
-        lane.run(move |shared| Ok(budget.respond(JSON, command.execute(shared, &query)?)))
+        let (name, query, budget) = (name.to_owned(), query.to_owned(), self.budget.clone());
+        lane.run(move |shared| Ok(budget.respond(JSON, command.execute(shared, &name, &query)?)))
             .await
     }
 }

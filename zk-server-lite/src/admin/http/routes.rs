@@ -172,3 +172,24 @@ fn check_origin(headers: &HeaderMap, is_loopback: bool) -> Result<(), &'static s
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn liveness_fails_while_the_engine_lock_is_stuck() {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = builder.enable_time().start_paused(true).build().unwrap();
+        let _context = runtime.enter();
+        let router = Router::new(Arc::new(crate::runtime::shared::tests::shared()));
+        let probe = || async { router.probe(Probe::Live).await.unwrap().status() };
+
+        let locked = router.shared.lock().unwrap();
+        let timeout = tokio::time::advance(STUCK_AFTER * 2);
+        let (status, ()) = runtime.block_on(async { tokio::join!(probe(), timeout) });
+        drop(locked);
+        assert_eq!(status, 503);
+        assert_eq!(runtime.block_on(probe()), 200);
+    }
+}
