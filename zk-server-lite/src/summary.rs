@@ -1,26 +1,42 @@
-//! Thread-safe latency summaries, as reported by `mntr`.
+//! Thread-safe duration statistics, for the work that happens outside the engine lock.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::sync::Mutex;
-use crate::types::Latency;
+use crate::types::{Distribution, Time};
 
-/// The count, minimum, maximum and sum of a series of durations.
-///
-/// As in Apache ZooKeeper, each duration is recorded in whole milliseconds.
-#[derive(Debug, Default)]
-pub(crate) struct Summary(Mutex<Latency>);
+/// A [`Distribution`] with its own lock and clock.
+#[derive(Debug)]
+pub(crate) struct Summary {
+    origin: Instant,
+    times: Mutex<Distribution>,
+}
+
+impl Default for Summary {
+    fn default() -> Self {
+        Self {
+            origin: Instant::now(),
+            times: Mutex::default(),
+        }
+    }
+}
 
 impl Summary {
     pub(crate) fn add(&self, elapsed: Duration) {
-        self.0.lock().add(elapsed.as_millis() as u64);
+        self.times.lock().add(elapsed, self.now());
     }
 
-    pub(crate) fn get(&self) -> Latency {
-        *self.0.lock()
+    pub(crate) fn get(&self) -> Distribution {
+        let mut times = self.times.lock().clone();
+        times.advance(self.now());
+        times
     }
 
     pub(crate) fn reset(&self) {
-        *self.0.lock() = Latency::default();
+        *self.times.lock() = Distribution::default();
+    }
+
+    fn now(&self) -> Time {
+        Time::from_duration(self.origin.elapsed())
     }
 }

@@ -131,8 +131,7 @@ fn execute(shared: &Shared, word: Word, argument: Option<i64>) -> Result<String,
             "Connection stats reset.\n".to_owned()
         }
         Word::Srst => {
-            shared.lock()?.engine.reset_counters();
-            shared.metrics.reset();
+            metrics::reset(shared)?;
             "Server stats reset.\n".to_owned()
         }
         Word::Conf => conf::conf(shared),

@@ -4,7 +4,7 @@ use zk_proto::Zxid;
 use zk_zab::{LearnerStats, Role};
 
 use crate::engine::Counters;
-use crate::runtime::shared::Shared;
+use crate::runtime::shared::{LockedState, Shared};
 use crate::runtime::shutdown::ShuttingDown;
 
 /// A copy of the server's statistics, which can be rendered without the engine lock.
@@ -30,14 +30,17 @@ pub(super) struct Status {
 
 impl Status {
     pub(super) fn read(shared: &Shared) -> Result<Self, ShuttingDown> {
-        let locked = shared.lock()?;
+        Ok(Self::of(&*shared.lock()?))
+    }
+
+    pub(super) fn of(locked: &LockedState) -> Self {
         let (engine, tree, zab) = (&locked.engine, locked.engine.tree(), locked.engine.zab());
         // Apache ZooKeeper's leader shows its new epoch even before the first transaction.
         let epoch_start = match zab.map(zk_zab::Member::role) {
             Some(Role::Leading(epoch)) => epoch.zxid(0),
             _ => Zxid(0),
         };
-        Ok(Self {
+        Self {
             mode: engine.mode(),
             is_read_only: engine.is_read_only(),
             zxid: tree.last_zxid().max(epoch_start),
@@ -54,6 +57,6 @@ impl Status {
             data_bytes: tree.data_size() + 1,
             member: zab.map(|zab| (zab.membership().committed.voters().count(), zab.counters())),
             learners: engine.learner_stats(),
-        })
+        }
     }
 }

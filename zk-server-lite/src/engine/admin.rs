@@ -54,6 +54,8 @@ pub struct Counters {
     pub expired_sessions: u64,
     /// The number of failed authentication attempts.
     pub auth_failed: u64,
+    /// The number of its own proposals that this server has committed as a leader.
+    pub commits: u64,
     /// The number of container and TTL nodes that the server deleted.
     pub swept: u64,
     /// The number of times that the tree's digest differed from the leader's after a transaction
@@ -122,6 +124,7 @@ impl Engine {
     /// Resets the server-wide counters, as requested by the `srst` command.
     pub fn reset_counters(&mut self) {
         self.replica.clients.counters = Counters::default();
+        *self.replica.clients.timings = super::Timings::default();
         if let Mode::Quorum(quorum) = &mut self.mode {
             quorum.zab.reset_counters();
         }

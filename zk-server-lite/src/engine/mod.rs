@@ -50,6 +50,7 @@ mod replica;
 mod request;
 mod snapshot;
 mod standalone;
+mod timings;
 
 pub use crate::types::{Budget, ConnId, Work};
 pub use admin::{ConnectionInfo, ConnectionStats, Counters, Sizes};
@@ -58,6 +59,7 @@ pub use database::Database;
 pub use quorum::{Command, PeerEvent};
 pub use replica::conn::CloseReason;
 pub use snapshot::{InvalidSnapshot, SnapshotDecoder, SnapshotEncoder};
+pub(crate) use timings::Timings;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -148,7 +148,7 @@ impl Engine {
 }
 
 /// Returns whether a request of this type produces a transaction.
-fn is_write(op: OpCode) -> bool {
+pub(super) fn is_write(op: OpCode) -> bool {
     matches!(
         op,
         OpCode::CREATE

@@ -1,9 +1,22 @@
 //! Metrics that are recorded outside the engine.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use crate::store::StoreMetrics;
+use crate::sync::Mutex;
+
+/// The total of a counter or a summary.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Total {
+    pub(crate) count: u64,
+    /// The sum of a summary's samples.
+    pub(crate) micros: u64,
+}
+
+/// The total of each metric at the last reset, by name.
+pub(crate) type CarriedTotals = BTreeMap<&'static str, Total>;
 
 /// Metrics recorded by the server's I/O layer.
 #[derive(Debug)]
@@ -13,6 +26,8 @@ pub(crate) struct Metrics {
     trace_mask: AtomicI64,
     port: AtomicI64,
     pub(crate) store: Arc<StoreMetrics>,
+    /// Locked before the engine, and held so that a scrape never sees half of a reset.
+    pub(crate) carried: Mutex<CarriedTotals>,
 }
 
 impl Default for Metrics {
@@ -25,6 +40,7 @@ impl Default for Metrics {
             trace_mask: AtomicI64::new(306),
             port: AtomicI64::new(-1),
             store: Arc::default(),
+            carried: Mutex::default(),
         }
     }
 }

@@ -308,6 +308,7 @@ impl Shared {
             scratch.sasl_token = locked.engine.take_sasl_token(conn.id);
         }
         self.drain_engine(locked, now, &mut scratch.to_flush)?;
+        locked.engine.finish_batch(now, || self.clock.now());
         let spare = locked
             .engine
             .output(conn.id)

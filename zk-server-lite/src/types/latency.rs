@@ -1,6 +1,6 @@
 //! Latency statistics.
 
-/// Request latency statistics in milliseconds, as ZooKeeper reports them.
+/// Latency statistics. Unless noted otherwise they are in milliseconds, as ZooKeeper reports them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Latency {
     /// The minimum latency, or `u64::MAX` if there are no samples.

@@ -1,10 +1,12 @@
 //! Small types that several layers share.
 
+mod distribution;
 mod latency;
 mod time;
 mod word;
 pub(crate) mod work;
 
+pub(crate) use distribution::Distribution;
 pub use latency::Latency;
 pub use time::Time;
 pub(crate) use word::Word;

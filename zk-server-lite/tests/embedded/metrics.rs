@@ -35,12 +35,22 @@ const TESTED_ELSEWHERE: &[&str] = &[
     "slowest_follower_lag",
     "diff_count",
     "snap_count",
+    "cnt_observer_sync_time",
+    // Covered by `writes_are_counted_and_timed_by_role`.
+    "proposal_count",
+    "commit_count",
+    "cnt_quorum_ack_latency",
+    "cnt_propagation_latency",
+    "leader_uptime",
     // Covered by `lock_fails_with_clear_error_without_upgrading`.
     "local_sessions",
     // Covered by `looking_count_increases_after_leader_loss`.
     "server_state",
     "peer_state",
     "looking_count",
+    "cnt_election_time",
+    "cnt_follower_sync_time",
+    "cnt_unavailable_time",
     // Covered by `follower_reports_forwarded_writes_as_outstanding` and by `config.rs`.
     "outstanding_requests",
     // Covered by `digest_mismatch_during_replay_is_counted` and by the ensemble
@@ -151,6 +161,7 @@ fn server_updates_every_mntr_metric(mode: Mode) {
             "bytes_received_count",
             "response_bytes",
             "cnt_fsynctime",
+            "cnt_updatelatency",
             "uptime",
         ],
         || RawConnection::session(addr, 60_000).unwrap(),
@@ -166,7 +177,9 @@ fn server_updates_every_mntr_metric(mode: Mode) {
         ],
         || assert_eq!(client.create("/e", b"data", 1), ErrorCode::OK),
     );
-    monitor.assert_increases(&["watch_count"], || client.exists("/e", true));
+    monitor.assert_increases(&["watch_count", "cnt_readlatency"], || {
+        client.exists("/e", true)
+    });
     monitor.assert_increases(&["cnt_snapshottime"], || {
         (0..20).for_each(|_| assert_eq!(client.create("/n", b"", 2), ErrorCode::OK));
     });
@@ -227,16 +240,14 @@ fn server_updates_every_mntr_metric(mode: Mode) {
 
     let mut untested: Vec<_> = monitor.read().into_keys().collect();
     untested.retain(|key| {
-        // For a summary metric, it is enough to check that its `cnt_` key changed. The `avg_`,
-        // `min_`, `max_` and `sum_` keys are computed from the same samples. See
-        // `summary_metrics_reflect_samples_and_reset`.
-        let mut prefixes = ["avg_", "min_", "max_", "sum_"].iter();
+        // For a summary metric, it is enough to check that its `cnt_` key changed. The other keys
+        // are computed from the same samples. See `samples_are_rendered_in_milliseconds`.
+        let mut prefixes = "avg_ min_ max_ sum_ p50_ p95_ p99_ p999_".split(' ');
         let summary = prefixes.find_map(|prefix| key.strip_prefix(prefix));
         let count = summary.map(|name| format!("cnt_{name}"));
-        let changed = |key: &str| monitor.changed.contains(key);
-        !changed(key)
-            && !count.is_some_and(|key| changed(&key))
-            && !TESTED_ELSEWHERE.contains(&&**key)
+        let is_tested =
+            |key: &str| monitor.changed.contains(key) || TESTED_ELSEWHERE.contains(&key);
+        !is_tested(key) && !count.is_some_and(|key| is_tested(&key))
     });
     assert_eq!(
         untested, [""; 0],
@@ -251,6 +262,8 @@ fn fsync_count_stays_zero_without_force_sync(mode: Mode) {
     let monitor = Monitor::new(&server);
     assert_eq!(connect(monitor.addr).create("/a", b"", 0), ErrorCode::OK);
     assert_eq!(monitor.get("cnt_fsynctime"), 0.0);
+    // A standalone server completes such a write in the call that receives it.
+    assert!(monitor.get("avg_updatelatency") > 0.0);
 }
 
 /// collectd's zookeeper plugin reads at most 4 KiB, and takes any key that starts with one of the
@@ -262,7 +275,12 @@ fn mntr_output_suits_collectd(mode: Mode) {
         synced_followers pending_syncs last_proposal_size min_proposal_size max_proposal_size";
     let server = mode.start(|_| ());
     let monitor = Monitor::new(&server);
-    assert!(four_letter(monitor.addr, "mntr").unwrap().len() < 4096);
+    let mntr = four_letter(monitor.addr, "mntr").unwrap();
+    for name in names.split(' ') {
+        // Leave room for the values to grow.
+        let offset = mntr.find(&format!("zk_{name}\t"));
+        assert!(offset.is_none_or(|offset| offset < 2048), "{name}");
+    }
     for key in monitor.read().keys() {
         for name in names.split(' ') {
             assert!(
@@ -313,6 +331,9 @@ async fn leader_reports_learner_counts_lag_and_sync_modes() {
     };
     assert_eq!(monitor.get("quorum_size"), 5.0);
     wait_for_learners([5.0, 4.0, 1.0]);
+    let observer_monitor = Monitor::new(ensemble.member(observer).unwrap());
+    assert!(observer_monitor.get("cnt_observer_sync_time") >= 1.0);
+    assert_eq!(observer_monitor.get("cnt_follower_sync_time"), 0.0);
     let mut client = connect(monitor.addr);
     monitor.wait_for("slowest_follower_lag", 0.0);
     ensemble.pause(follower);
@@ -345,22 +366,54 @@ async fn looking_count_increases_after_leader_loss() {
     let old_leader = with_timeout(ensemble.wait_for_leader()).await;
     let others = [(old_leader + 1) % 3, (old_leader + 2) % 3];
     let monitors = others.map(|member| Monitor::new(ensemble.member(member).unwrap()));
+    let keys = ["looking_count", "cnt_election_time", "cnt_unavailable_time"];
     let before = monitors.each_ref().map(|monitor| {
         assert_eq!(monitor.read()["peer_state"], "following - broadcast");
-        monitor.get("looking_count")
+        assert!(monitor.get("cnt_follower_sync_time") >= 1.0);
+        keys.map(|key| monitor.get(key))
     });
     ensemble.kill(old_leader).await;
     for (monitor, before) in monitors.iter().zip(before) {
-        assert!(before >= 1.0, "the initial election must be counted");
-        wait_until("another election starts", || {
-            monitor.get("looking_count") > before
-        });
+        for (key, before) in keys.into_iter().zip(before) {
+            assert!(before >= 1.0, "{key} must count the initial election");
+            wait_until(&format!("{key} increases"), || monitor.get(key) > before);
+        }
     }
     wait_until("a surviving member becomes leader", || {
         monitors.iter().map(Monitor::read).any(|metrics| {
             metrics["peer_state"] == "leading - broadcast" && metrics["quorum_size"] == "3"
         })
     });
+}
+
+#[tokio::test]
+async fn writes_are_counted_and_timed_by_role() {
+    let ensemble = ZkEnsemble::start(3).await.unwrap();
+    let leader = with_timeout(ensemble.wait_for_leader()).await;
+    let [mut leader, follower] =
+        [leader, (leader + 1) % 3].map(|member| Monitor::new(ensemble.member(member).unwrap()));
+    let mut client = connect(follower.addr);
+    for addr in [leader.addr, follower.addr] {
+        four_letter(addr, "srst").unwrap();
+    }
+    leader.assert_increases(&["leader_uptime"], || {
+        (0..5).for_each(|_| assert_eq!(client.create("/n", b"", 2), ErrorCode::OK));
+    });
+    for (key, on_leader, on_follower) in [
+        ("proposal_count", 5.0, 0.0),
+        ("commit_count", 5.0, 0.0),
+        ("cnt_quorum_ack_latency", 5.0, 0.0),
+        ("cnt_propagation_latency", 5.0, 5.0),
+        ("cnt_updatelatency", 0.0, 5.0),
+        ("cnt_readlatency", 0.0, 0.0),
+    ] {
+        leader.wait_for(key, on_leader);
+        follower.wait_for(key, on_follower);
+    }
+    assert!(leader.get("avg_quorum_ack_latency") > 0.0);
+    assert!(follower.get("avg_updatelatency") > 0.0);
+    assert_eq!(client.exists("/", false), ErrorCode::OK);
+    assert!(follower.get("avg_readlatency") > 0.0);
 }
 
 #[tokio::test]

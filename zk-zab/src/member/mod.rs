@@ -232,6 +232,12 @@ impl Member {
         }
     }
 
+    /// Returns whether the member is in an election, as opposed to syncing with its winner.
+    #[must_use]
+    pub fn is_electing(&self) -> bool {
+        matches!(self.phase, Phase::Looking)
+    }
+
     /// Returns statistics about connected learners, or `None` if this member is not the leader.
     #[must_use]
     pub fn learner_stats(&self) -> Option<LearnerStats> {
@@ -243,7 +249,7 @@ impl Member {
         }
     }
 
-    /// Returns the election and sync counts accumulated since startup or the last
+    /// Returns the election, sync and proposal counts accumulated since startup or the last
     /// [reset](Self::reset_counters).
     #[must_use]
     pub fn counters(&self) -> Counters {
@@ -664,6 +670,7 @@ impl Member {
             return false;
         }
         if let Phase::Leading(leader) = &mut self.phase {
+            self.core.counters.proposals += 1;
             leader.propose(&mut self.core, txn);
         }
         // There is no need to call `advance`: the proposal cannot commit until the local disk or a

@@ -147,6 +147,8 @@ pub struct Counters {
     pub diff_syncs: u64,
     /// The number of SNAP syncs that the member has started as leader.
     pub snap_syncs: u64,
+    /// The number of transactions that the member has proposed as leader.
+    pub proposals: u64,
 }
 
 /// A leader's statistics about its learners.

@@ -46,6 +46,7 @@ use super::prep::outstanding::Load;
 use super::prep::{Prep, Timestamp};
 use super::replica::Replica;
 use super::replica::conn::CloseReason;
+use super::timings::PhaseTimer;
 use super::{Budget, ConnId, Database, Engine, EngineConfig, Mode, SnapshotEncoder, Work};
 use crate::types::Time;
 use leader::{Leader, Request};
@@ -189,6 +190,7 @@ pub(crate) struct Quorum {
     config: Arc<QuorumConfig>,
     /// The time at which this member started waiting for a leader.
     not_serving_since: Time,
+    pub(super) phase_timer: PhaseTimer,
     read_only: ReadOnly,
     /// The ZAB outputs that must be processed in order with the transactions to apply.
     pending_outputs: VecDeque<Output>,
@@ -243,6 +245,7 @@ impl Engine {
             zab,
             role: Role::Looking,
             not_serving_since: now,
+            phase_timer: PhaseTimer::new(now),
             read_only,
             pending_outputs: VecDeque::new(),
             commands: Vec::new(),
@@ -504,6 +507,8 @@ impl Quorum {
 
     /// Processes pending ZAB outputs until the work budget is spent.
     pub(super) fn run_pending(&mut self, replica: &mut Replica, at: Timestamp) {
+        let timings = &mut replica.clients.timings;
+        self.phase_timer.observe(&self.zab, timings, at.now);
         let work = |quorum: &Self, replica: &Replica| {
             replica.total_work() + quorum.prep().map_or_else(Work::default, |prep| prep.work)
         };
@@ -621,7 +626,7 @@ impl Quorum {
             self.end_read_only(replica);
         }
         match output {
-            Output::Deliver(txn) => self.apply_committed(replica, &txn, at.now),
+            Output::Deliver(txn) => self.apply_committed(replica, &txn, at),
             Output::SendSnapshot(peer_conn) => {
                 if let Some(encoder) = self.outgoing_snapshots.get_mut(&peer_conn) {
                     *encoder = Some(SnapshotEncoder::new(&replica.tree));
@@ -826,20 +831,34 @@ impl Quorum {
     }
 
     /// Applies a committed transaction and verifies the resulting digest.
-    fn apply_committed(&mut self, replica: &mut Replica, txn: &Txn, now: Time) {
-        let digest_matches = if let Role::Leading(_, leader) = &mut self.role
+    fn apply_committed(&mut self, replica: &mut Replica, txn: &Txn, at: Timestamp) {
+        let now = at.now;
+        let (proposed_ms, digest_matches) = if let Role::Leading(_, leader) = &mut self.role
             && let Some(next) = leader.prep.peek_next()
             && next.header.zxid == txn.zxid
         {
+            let (proposed_ms, ack_latency) = (next.header.time, now.since(next.received_at));
             if next.header.op == OpCode::CLOSE_SESSION {
                 leader.on_session_closed(&mut self.zab, next.header.client_id);
             }
             (replica.clients.counters.proposal_size).add(txn.bytes.len() as u64);
-            replica.apply_prepared(&mut leader.prep, now)
+            replica.clients.counters.commits += 1;
+            replica.clients.timings.quorum_ack.add(ack_latency, now);
+            (proposed_ms, replica.apply_prepared(&mut leader.prep, now))
         } else {
-            replica.apply_encoded(&txn.bytes, now);
-            self.is_fuzzy || replica.matches_leader_digest()
+            let header = replica.apply_encoded(&txn.bytes, now);
+            (
+                header.time,
+                self.is_fuzzy || replica.matches_leader_digest(),
+            )
         };
+        // Skip the old transactions of a sync, and latencies that clock skew makes negative.
+        if !matches!(self.role, Role::Looking)
+            && let Ok(ms) = u64::try_from(at.wall_ms.saturating_sub(proposed_ms))
+        {
+            let latency = Duration::from_millis(ms);
+            replica.clients.timings.propagation.add(latency, now);
+        }
         if !digest_matches {
             self.on_digest_mismatch(replica, now);
         }

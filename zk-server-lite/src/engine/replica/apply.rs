@@ -54,7 +54,9 @@ impl Replica {
     }
 
     /// Applies a transaction that was prepared by another server or in an earlier epoch.
-    pub(crate) fn apply_encoded(&mut self, payload: &Bytes, now: Time) {
+    ///
+    /// Returns the transaction's header.
+    pub(crate) fn apply_encoded(&mut self, payload: &Bytes, now: Time) -> TxnHeader {
         let (header, txn, digest) =
             decode_txn(payload).expect("transactions are validated before they are acknowledged");
         let nodes = match &txn {
@@ -71,6 +73,7 @@ impl Replica {
             let digest = digest.filter(|digest| digest.version == TxnDigest::VERSION);
             self.leader_digest = digest.map(|digest| digest.tree_digest.cast_unsigned());
         }
+        header
     }
 
     fn audit(&mut self, payload: &Bytes) {

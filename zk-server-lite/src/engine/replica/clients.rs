@@ -9,6 +9,7 @@ use zk_proto::{Id, SessionId, Zxid};
 use super::conn::{CloseReason, Conn, IpIdentityCache, QueueItem, SessionScope};
 use super::events::Notifications;
 use super::unsent::UnsentOutput;
+use crate::engine::Timings;
 use crate::engine::audit::{self, AuditLog, Operation};
 use crate::engine::flow::PauseReason;
 use crate::engine::{ConnId, Counters, EngineConfig, Work};
@@ -66,6 +67,7 @@ pub(crate) struct Clients {
     /// `None` unless the audit log is enabled.
     pub(crate) audit: Option<AuditLog>,
     pub(crate) counters: Counters,
+    pub(crate) timings: Box<Timings>,
     pub(crate) work: Work,
     pub(super) receivers_buf: Vec<EventReceiver>,
 }

@@ -127,6 +127,7 @@ impl Clients {
     pub(crate) fn record_latency(&mut self, conn: ConnId, op: OpCode, received: Time, now: Time) {
         let latency = now.since(received).as_millis() as u64;
         self.counters.latency.add(latency);
+        self.timings.record_request(op, received, now);
         if let Some(state) = self.conns.get_mut(&conn) {
             state.stats.last_op = op;
             state.stats.last_response = now;
