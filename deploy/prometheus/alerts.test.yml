@@ -1,0 +1,251 @@
+# Unit tests for alerts.yml. In each test, "bad" must raise the alert and "good" must not.
+rule_files: [alerts.yml]
+tests:
+  - name: ZooKeeperNoLeader
+    interval: 1m
+    input_series:
+      - series: up{job="zookeeper-bad"}
+        values: 1x20
+      - series: server_state{job="zookeeper-bad", state="leader"}
+        values: 1x10 stale
+      - series: server_state{job="zookeeper-bad", state="looking"}
+        values: _x11 1x9
+      - series: up{job="zookeeper-good"}
+        values: 1x20
+      - series: server_state{job="zookeeper-good", state="leader"}
+        values: 1x20
+      - series: up{job="zookeeper-single"}
+        values: 1x20
+      - series: server_state{job="zookeeper-single", state="standalone"}
+        values: 1x20
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: ZooKeeperNoLeader
+        exp_alerts:
+          - exp_labels: {job: zookeeper-bad, severity: critical}
+            exp_annotations:
+              summary: The ensemble has no leader and accepts no writes.
+
+  - name: ZooKeeperMemberDown
+    interval: 1m
+    input_series:
+      - series: up{job="zookeeper", instance="bad"}
+        values: 1 0x20
+      - series: up{job="zookeeper", instance="good"}
+        values: 1x10 0 1x10
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: ZooKeeperMemberDown
+        exp_alerts:
+          - exp_labels: {job: zookeeper, instance: bad, severity: warning}
+            exp_annotations:
+              summary: The server cannot be scraped.
+
+  - name: ZooKeeperMemberWithoutLeader
+    interval: 1m
+    input_series:
+      - series: server_state{job="zookeeper", instance="bad", state="looking"}
+        values: 1x13 stale
+      - series: server_state{job="zookeeper", instance="bad", state="read-only"}
+        values: _x14 1x6
+      - series: server_state{job="zookeeper", instance="good", state="follower"}
+        values: 1x20
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: ZooKeeperMemberWithoutLeader
+        exp_alerts:
+          - exp_labels: {job: zookeeper, instance: bad, severity: warning}
+            exp_annotations:
+              summary: The member is running, but has not joined a quorum.
+
+  - name: ZooKeeperNoRedundancy
+    interval: 1m
+    input_series:
+      - series: synced_followers{job="zookeeper", instance="bad"}
+        values: 2x20
+      - series: quorum_size{job="zookeeper", instance="bad"}
+        values: 5x20
+      - series: synced_followers{job="zookeeper", instance="good"}
+        values: 3x20
+      - series: quorum_size{job="zookeeper", instance="good"}
+        values: 5x20
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: ZooKeeperNoRedundancy
+        exp_alerts:
+          - exp_labels: {job: zookeeper, instance: bad, severity: critical}
+            exp_annotations:
+              summary: The ensemble loses its quorum if one more voter fails.
+
+  - name: ZooKeeperFrequentElections
+    interval: 1m
+    input_series:
+      - series: election_time_count{job="zookeeper", instance="bad"}
+        values: 1+1x20
+      - series: election_time_count{job="zookeeper", instance="good"}
+        values: 1x5 2x15
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: ZooKeeperFrequentElections
+        exp_alerts:
+          - exp_labels: {job: zookeeper, instance: bad, severity: warning}
+            exp_annotations:
+              summary: The member took part in more than 3 elections in 15 minutes.
+
+  - name: ZooKeeperFollowerLagging
+    interval: 1m
+    input_series:
+      - series: slowest_follower_lag{job="zookeeper", instance="bad"}
+        values: 5000x20
+      - series: slowest_follower_lag{job="zookeeper", instance="good"}
+        values: 5x20
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: ZooKeeperFollowerLagging
+        exp_alerts:
+          - exp_labels: {job: zookeeper, instance: bad, severity: warning}
+            exp_annotations:
+              summary: A follower is more than 1,000 transactions behind this leader.
+
+  - name: ZooKeeperSlowFsync
+    interval: 1m
+    input_series:
+      - series: fsynctime_sum{job="zookeeper", instance="bad"}
+        values: 0+2000x20
+      - series: fsynctime_count{job="zookeeper", instance="bad"}
+        values: 0+10x20
+      - series: fsynctime_sum{job="zookeeper", instance="good"}
+        values: 0+20x20
+      - series: fsynctime_count{job="zookeeper", instance="good"}
+        values: 0+10x20
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: ZooKeeperSlowFsync
+        exp_alerts:
+          - exp_labels: {job: zookeeper, instance: bad, severity: warning}
+            exp_annotations:
+              summary: An fsync of the transaction log takes over 100 ms on average.
+
+  - name: ZooKeeperHighWriteLatency
+    interval: 1m
+    input_series:
+      - series: updatelatency{job="zookeeper", instance="bad", quantile="0.99"}
+        values: 900x20
+      - series: updatelatency{job="zookeeper", instance="good", quantile="0.99"}
+        values: 20x20
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: ZooKeeperHighWriteLatency
+        exp_alerts:
+          - exp_labels: {job: zookeeper, instance: bad, severity: warning}
+            exp_annotations:
+              summary: The 99th percentile of write latency is over 500 ms.
+
+  - name: ZooKeeperHighReadLatency
+    interval: 1m
+    input_series:
+      - series: readlatency{job="zookeeper", instance="bad", quantile="0.99"}
+        values: 900x20
+      - series: readlatency{job="zookeeper", instance="good", quantile="0.99"}
+        values: 1x20
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: ZooKeeperHighReadLatency
+        exp_alerts:
+          - exp_labels: {job: zookeeper, instance: bad, severity: warning}
+            exp_annotations:
+              summary: The 99th percentile of read latency is over 250 ms.
+
+  - name: ZooKeeperRequestBacklog
+    interval: 1m
+    input_series:
+      - series: outstanding_requests{job="zookeeper", instance="bad"}
+        values: 900x20
+      - series: outstanding_requests{job="zookeeper", instance="good"}
+        values: 3x20
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: ZooKeeperRequestBacklog
+        exp_alerts:
+          - exp_labels: {job: zookeeper, instance: bad, severity: warning}
+            exp_annotations:
+              summary: More than 500 requests are waiting for a commit.
+
+  - name: ZooKeeperFileDescriptorsLow
+    interval: 1m
+    input_series:
+      - series: open_file_descriptor_count{job="zookeeper", instance="bad"}
+        values: 900x20
+      - series: max_file_descriptor_count{job="zookeeper", instance="bad"}
+        values: 1024x20
+      - series: open_file_descriptor_count{job="zookeeper", instance="good"}
+        values: 700x20
+      - series: max_file_descriptor_count{job="zookeeper", instance="good"}
+        values: 1024x20
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: ZooKeeperFileDescriptorsLow
+        exp_alerts:
+          - exp_labels: {job: zookeeper, instance: bad, severity: warning}
+            exp_annotations:
+              summary: The server uses over 80% of its file descriptors.
+
+  - name: ZooKeeperConnectionsRejected
+    interval: 1m
+    input_series:
+      - series: connection_rejected{job="zookeeper", instance="bad"}
+        values: 0+5x20
+      - series: connection_rejected{job="zookeeper", instance="good"}
+        values: 5x20
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: ZooKeeperConnectionsRejected
+        exp_alerts:
+          - exp_labels: {job: zookeeper, instance: bad, severity: warning}
+            exp_annotations:
+              summary: The server keeps rejecting connections; check maxClientCnxns.
+
+  - name: ZooKeeperAuthenticationFailures
+    interval: 1m
+    input_series:
+      - series: auth_failed_count{job="zookeeper", instance="bad"}
+        values: 0+5x20
+      - series: auth_failed_count{job="zookeeper", instance="good"}
+        values: 0+1x20
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: ZooKeeperAuthenticationFailures
+        exp_alerts:
+          - exp_labels: {job: zookeeper, instance: bad, severity: warning}
+            exp_annotations:
+              summary: More than 10 client authentications failed in 5 minutes.
+
+  - name: ZooKeeperSnapshotFailed
+    interval: 1m
+    input_series:
+      - series: snapshot_error_count{job="zookeeper", instance="bad"}
+        values: 0x5 1x15
+      - series: snapshot_error_count{job="zookeeper", instance="good"}
+        values: 0x20
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: ZooKeeperSnapshotFailed
+        exp_alerts:
+          - exp_labels: {job: zookeeper, instance: bad, severity: warning}
+            exp_annotations:
+              summary: A snapshot failed; check the free space in dataDir.
+
+  - name: ZooKeeperDigestMismatch
+    interval: 1m
+    input_series:
+      - series: digest_mismatches_count{job="zookeeper", instance="bad"}
+        values: 1x20
+      - series: digest_mismatches_count{job="zookeeper", instance="good"}
+        values: 0x20
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: ZooKeeperDigestMismatch
+        exp_alerts:
+          - exp_labels: {job: zookeeper, instance: bad, severity: critical}
+            exp_annotations:
+              summary: The tree has differed from the log or from the leader's tree.
