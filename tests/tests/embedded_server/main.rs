@@ -24,6 +24,7 @@ mod outage;
 mod paused_time;
 mod peak_memory;
 mod process_ensemble;
+mod prometheus;
 mod queue_cost;
 mod queue_delivery;
 mod queues;
