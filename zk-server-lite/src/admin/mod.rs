@@ -125,7 +125,7 @@ fn execute(shared: &Shared, word: Word, argument: Option<i64>) -> Result<String,
             "Connection stats reset.\n".to_owned()
         }
         Word::Srst => {
-            stats::reset(shared)?;
+            metrics::reset(shared)?;
             "Server stats reset.\n".to_owned()
         }
         Word::Conf => conf::conf(shared),

@@ -70,13 +70,6 @@ pub(super) fn round_mean(value: f64) -> f64 {
     (value * 10_000.0).round() / 10_000.0
 }
 
-/// Resets the server-wide statistics.
-pub(super) fn reset(shared: &Shared) -> Result<(), ShuttingDown> {
-    shared.lock()?.engine.reset_counters();
-    shared.metrics.reset();
-    Ok(())
-}
-
 /// Resets the statistics of all connections, releasing the engine lock between batches.
 pub(super) fn reset_connections(shared: &Shared) -> Result<(), ShuttingDown> {
     let mut last = None;

@@ -111,7 +111,7 @@ pub(super) fn monitor(shared: &Shared) -> Fields {
 }
 
 pub(super) fn stat_reset(shared: &Shared) -> Fields {
-    stats::reset(shared).map(|()| json!({}))
+    metrics::reset(shared).map(|()| json!({}))
 }
 
 pub(super) fn connection_stat_reset(shared: &Shared) -> Fields {
