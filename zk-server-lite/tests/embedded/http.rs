@@ -116,9 +116,11 @@ fn member_without_quorum_is_live_but_not_ready() {
     let builder = ZkEnsemble::builder().members(2).observers(1).http();
     let mut ensemble = block_on(builder.start()).unwrap();
     block_on(ensemble.wait_until_serving());
-    let leader = ensemble.leader().unwrap();
+    let leader = block_on(ensemble.wait_for_leader());
     let admin = ensemble.member(leader).unwrap().admin_addr().unwrap();
-    assert_eq!(status(admin, "/health/ready"), 200);
+    wait_until("the leader is ready", || {
+        status(admin, "/health/ready") == 200
+    });
     wait_until("the leader lists the observer", || {
         command(admin, "observers")["observers"] == json!([{ "sid": 3 }])
     });

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use hyper::StatusCode;
 use serde_json::{Value, json};
 
-use super::lane::Lane;
+use super::job_queue::JobQueue;
 use super::response::{self, Budget, JSON, Response};
 use super::{ensemble, reports};
 use crate::admin::NOT_SERVING;
@@ -22,7 +22,7 @@ enum Class {
     Unconditional,
     /// While the server serves requests.
     Serving,
-    /// Like `Serving`. Its cost grows with the load, so it runs in the slow lane.
+    /// Like `Serving`. Its cost grows with the load, so it runs in the slow queue.
     Slow,
     /// Like `Slow`, and only if its four-letter word is enabled.
     Restricted,
@@ -106,16 +106,16 @@ impl Command {
 
 /// Runs commands, so that slow ones do not delay the others.
 pub(super) struct Commands {
-    fast: Lane,
-    slow: Lane,
+    fast: JobQueue,
+    slow: JobQueue,
     budget: Budget,
 }
 
 impl Commands {
     pub(super) fn new(shared: &Arc<Shared>) -> Self {
         Self {
-            fast: Lane::new(shared),
-            slow: Lane::new(shared),
+            fast: JobQueue::new(shared),
+            slow: JobQueue::new(shared),
             budget: Budget::new(),
         }
     }
@@ -138,12 +138,13 @@ impl Commands {
             let message = format!("This command is disabled; add {word} to 4lw.commands.whitelist");
             return Ok(error(StatusCode::FORBIDDEN, command.names[0], &message));
         }
-        let lane = match command.class {
+        let queue = match command.class {
             Class::Slow | Class::Restricted => &self.slow,
             _ => &self.fast,
         };
         let (name, query, budget) = (name.to_owned(), query.to_owned(), self.budget.clone());
-        lane.run(move |shared| Ok(budget.respond(JSON, command.execute(shared, &name, &query)?)))
+        queue
+            .run(move |shared| Ok(budget.respond(JSON, command.execute(shared, &name, &query)?)))
             .await
     }
 }

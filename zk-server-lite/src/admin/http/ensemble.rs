@@ -95,7 +95,7 @@ pub(super) fn zab_state(shared: &Shared) -> Fields {
         return Ok(json!({ "voting": false, "zabstate": "" }));
     };
     let member = view.config.member(view.id);
-    // Apache ZooKeeper also reports which addresses answer a ping. This server does not test that.
+    // Apache ZooKeeper also reports which addresses are reachable. This server does not test that.
     let addresses = |port: fn(&MemberConfig) -> u16| {
         member.map(|member| {
             let address = address(&member.host, port(member));

@@ -1,12 +1,12 @@
 //! The HTTP ports: the AdminServer's commands, Prometheus metrics and health probes.
 //!
 //! They have their own thread and runtime, so HTTP clients share only the engine lock with
-//! ZooKeeper clients. [`listener`] bounds connections, [`lane`] bounds the work that requests
-//! cause, and [`response`] bounds the memory held for slow readers.
+//! ZooKeeper clients. [`listener`] bounds connections, [`job_queue`] bounds the work that
+//! requests cause, and [`response`] bounds the memory held for slow readers.
 
 mod commands;
 mod ensemble;
-mod lane;
+mod job_queue;
 mod listener;
 mod reports;
 mod response;

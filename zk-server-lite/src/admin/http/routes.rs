@@ -11,7 +11,7 @@ use hyper::{Method, Request, StatusCode};
 use serde_json::json;
 
 use super::commands::{self, Commands};
-use super::lane::Lane;
+use super::job_queue::JobQueue;
 use super::response::{self, Budget, Response};
 use crate::admin::metrics;
 use crate::runtime::shared::Shared;
@@ -34,13 +34,13 @@ enum Probe {
     Ready,
 }
 
-/// The state shared by all HTTP connections. Each kind of request has its own lane, so that a flood
+/// The state shared by all HTTP connections. Each kind of request has its own queue, so that a flood
 /// of one kind does not delay the others.
 pub(super) struct Router {
     pub(super) shared: Arc<Shared>,
     budget: Budget,
-    probes: Lane,
-    metrics: Lane,
+    probes: JobQueue,
+    metrics: JobQueue,
     commands: Commands,
 }
 
@@ -48,8 +48,8 @@ impl Router {
     pub(super) fn new(shared: Arc<Shared>) -> Self {
         Self {
             budget: Budget::new(),
-            probes: Lane::new(&shared),
-            metrics: Lane::new(&shared),
+            probes: JobQueue::new(&shared),
+            metrics: JobQueue::new(&shared),
             commands: Commands::new(&shared),
             shared,
         }

@@ -14,14 +14,14 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// A queue of jobs that run one at a time, in order.
 ///
-/// After each job the lane pauses for as long as the job took, so a flood of requests can keep it
+/// After each job the queue pauses for as long as the job took, so a flood of requests can keep it
 /// busy only about half of the time. The connection limit bounds the length of the queue.
-pub(super) struct Lane {
+pub(super) struct JobQueue {
     shared: Arc<Shared>,
     next_start: Arc<Mutex<Instant>>,
 }
 
-impl Lane {
+impl JobQueue {
     pub(super) fn new(shared: &Arc<Shared>) -> Self {
         Self {
             shared: Arc::clone(shared),
@@ -29,7 +29,7 @@ impl Lane {
         }
     }
 
-    /// Runs `job` on a worker thread. Once started, it occupies the lane even if this is canceled.
+    /// Runs `job` on a worker thread. Once started, it occupies the queue even if this is canceled.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         job: impl FnOnce(&Shared) -> Result<T, ShuttingDown> + Send + 'static,
