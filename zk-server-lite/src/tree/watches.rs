@@ -549,7 +549,7 @@ mod tests {
         assert_eq!(fired(&mut watches, TableKind::Data, "/a/b/c"), [1, 2, 3]);
         assert_eq!(fired(&mut watches, TableKind::Data, "/ab"), [1]);
         assert_eq!(fired(&mut watches, TableKind::Data, "/"), [1]);
-        assert_eq!(fired(&mut watches, TableKind::Child, "/a"), []);
+        assert_eq!(fired(&mut watches, TableKind::Child, "/a"), [0_u64; 0]);
     }
 
     /// Hashing each ancestor separately would make this test take minutes.
