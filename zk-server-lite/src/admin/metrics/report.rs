@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Write};
 
-use crate::admin::stats::format_mean;
+use crate::admin::stats::{format_mean, round_mean};
 use crate::runtime::metrics::{CarriedTotals, Total};
 use crate::types::Distribution;
 
@@ -22,7 +22,7 @@ impl Value {
     }
 
     pub(super) fn mean(mean: f64) -> Self {
-        Self::Float((mean * 10_000.0).round() / 10_000.0)
+        Self::Float(round_mean(mean))
     }
 }
 
