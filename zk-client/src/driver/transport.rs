@@ -206,7 +206,7 @@ async fn connect_any(
     let count = addresses.len().max(1);
     addresses.rotate_left(first_address % count);
     let per_address_timeout = timeout / u32::try_from(count).unwrap_or(u32::MAX);
-    let mut last_error = None;
+    let mut failures = Vec::new();
     for address in addresses {
         match tokio::time::timeout(per_address_timeout, TcpStream::connect(address)).await {
             Ok(Ok(stream)) => {
@@ -214,11 +214,24 @@ async fn connect_any(
                 stream.set_nodelay(true)?;
                 return Ok(stream);
             }
-            Ok(Err(error)) => last_error = Some(error),
-            Err(_) => last_error = Some(io::ErrorKind::TimedOut.into()),
+            Ok(Err(error)) => failures.push((address, error)),
+            Err(_) => failures.push((address, io::ErrorKind::TimedOut.into())),
         }
     }
-    Err(last_error.unwrap_or_else(|| io::ErrorKind::NotFound.into()))
+    Err(combine_failures(failures))
+}
+
+/// Returns an error that names each address of a host and its failure. One name often stands for a
+/// whole ensemble.
+fn combine_failures(mut failures: Vec<(SocketAddr, io::Error)>) -> io::Error {
+    if let [_, .., (_, last)] = &failures[..] {
+        let causes = failures
+            .iter()
+            .map(|(address, error)| format!("{address}: {error}"));
+        return io::Error::new(last.kind(), causes.collect::<Vec<_>>().join(", "));
+    }
+    let only = failures.pop();
+    only.map_or_else(|| io::ErrorKind::NotFound.into(), |(_, error)| error)
 }
 
 #[cfg(test)]
@@ -256,5 +269,13 @@ mod tests {
         }
         let refused = connect_any(vec![dead], timeout, 0).await.unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
+    }
+
+    #[test]
+    fn connect_error_names_every_address_of_a_host() {
+        let failure = |port, cause| (([127, 0, 0, 1], port).into(), io::Error::other(cause));
+        let error = combine_failures(vec![failure(1, "refused"), failure(2, "timed out")]);
+        let expected = "127.0.0.1:1: refused, 127.0.0.1:2: timed out";
+        assert_eq!(error.to_string(), expected);
     }
 }
