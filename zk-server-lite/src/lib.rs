@@ -106,6 +106,8 @@ mod tree;
 #[cfg(not(feature = "unstable-internals"))]
 mod types;
 
+pub mod inspect;
+
 mod admin;
 mod config;
 mod net;

@@ -8,8 +8,8 @@ const SOURCES: &str = "zk-server-lite/src";
 
 /// The top-level modules. Each may use only the ones after it, which rules out import cycles.
 const LAYERS: &[&str] = &[
-    "testing", "server", "admin", "net", "runtime", "store", "engine", "tree", "session",
-    "storage", "config", "summary", "types", "sync",
+    "testing", "server", "admin", "net", "runtime", "store", "inspect", "engine", "tree",
+    "session", "storage", "config", "summary", "types", "sync",
 ];
 
 /// Splits `source` into words and punctuation, without comments and string or character literals.

@@ -17,7 +17,7 @@
 
 mod compression;
 mod disk;
-mod entry;
+pub(crate) mod entry;
 mod epochs;
 mod error;
 mod layout;
@@ -31,7 +31,7 @@ mod reader;
 mod recover;
 mod replay;
 mod secret;
-mod snapshot_read;
+pub(crate) mod snapshot_read;
 mod snapshot_write;
 mod tail;
 mod truncate;

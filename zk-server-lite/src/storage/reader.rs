@@ -18,6 +18,7 @@ use zk_proto::txn::FileHeader;
 use super::disk::{Disk, DiskFile, read_full};
 use super::entry::{self, EntryPrefix, OVERHEAD_BYTES, PREFIX_LEN};
 use super::error::{Corruption, StorageError};
+use super::txn_log::MAX_UNSYNCED_BYTES;
 
 const READ_BLOCK_BYTES: usize = 1 << 20;
 /// The size of a disk sector in bytes. If a write is lost, at least one aligned sector reads back
@@ -55,6 +56,25 @@ pub struct LogEnd {
     /// Whether there is an all-zero sector between `offset` and `next_valid_offset`. Such a sector
     /// indicates that a write was lost.
     pub has_zeroed_sector: bool,
+}
+
+impl LogEnd {
+    /// Returns an error if a crash cannot explain what follows the valid entries of `path`.
+    pub(crate) fn check(&self, path: &Path, is_last: bool) -> Result<(), StorageError> {
+        // A power failure can lose any sector of the last, unsynced batch while keeping later
+        // sectors. That batch was never acknowledged, so it is safe to discard. Earlier batches
+        // must be kept.
+        let is_unsynced_tail = is_last
+            && self.has_zeroed_sector
+            && self.data_end - self.offset <= 2 * MAX_UNSYNCED_BYTES;
+        match self.next_valid_offset {
+            Some(next) if !is_unsynced_tail => {
+                let corruption = Corruption::TornEntry { next };
+                Err(StorageError::corrupt(path, self.offset, corruption))
+            }
+            _ => Ok(()),
+        }
+    }
 }
 
 /// An invalid log entry, along with the state needed to scan for valid entries after it.

@@ -191,21 +191,7 @@ impl<R: Restore + ?Sized> Replay<'_, R> {
     /// an invalid one, the file is treated as corrupt. The exception is damage that could have been
     /// caused by losing a sector of the last, unsynced batch.
     fn on_file_end(&mut self, path: &Path, end: LogEnd, is_last: bool) -> Result<(), StorageError> {
-        if let Some(next) = end.next_valid_offset {
-            // A power failure can lose any sector of the last, unsynced batch while keeping later
-            // sectors. That batch was never acknowledged, so it is safe to discard. Earlier batches
-            // must be kept.
-            let is_unsynced_tail = is_last
-                && end.has_zeroed_sector
-                && end.data_end - end.offset <= 2 * MAX_UNSYNCED_BYTES;
-            if !is_unsynced_tail {
-                return Err(StorageError::corrupt(
-                    path,
-                    end.offset,
-                    Corruption::TornEntry { next },
-                ));
-            }
-        }
+        end.check(path, is_last)?;
         if end.offset == 0 {
             self.warn(RecoveryWarning::MissingHeader {
                 file: path.to_owned(),

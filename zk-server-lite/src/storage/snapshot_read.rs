@@ -67,6 +67,20 @@ pub(crate) fn looks_complete(
     check().map_err(StorageError::io("read", path))
 }
 
+/// Returns the compression method of a snapshot that starts with `magic`, or `None` if no snapshot
+/// starts that way.
+pub(crate) fn detect_compression(magic: &[u8]) -> Option<Compression> {
+    let plain = FileHeader::SNAPSHOT_MAGIC.to_be_bytes();
+    let formats = [
+        (&plain[..], Compression::None),
+        (&GZIP_MAGIC, Compression::Gzip),
+        (&SNAPPY_MAGIC, Compression::Snappy),
+    ];
+    formats
+        .into_iter()
+        .find_map(|(prefix, compression)| magic.starts_with(prefix).then_some(compression))
+}
+
 /// Loads the snapshot at `path` into `restore` and returns its uncompressed size.
 ///
 /// `zxid` is the zxid in the file name. `restore` must have just been reset.

@@ -1,0 +1,443 @@
+//! Read-only access to transaction logs and snapshots, for offline tools.
+//!
+//! [`DataFiles`] uses the server's own readers, so it accepts and rejects what a server does at
+//! startup. It takes no locks and never modifies a file. All I/O is blocking.
+//!
+//! ```no_run
+//! use zk_server_lite::inspect::{DataFiles, Record};
+//!
+//! let files = DataFiles::find(&["zk-data".into()])?;
+//! let reports = files.scan(|path, record| {
+//!     if let Record::Txn { header, .. } = record {
+//!         println!("{}: {}", path.display(), header.zxid);
+//!     }
+//!     Ok(())
+//! })?;
+//! assert!(reports.iter().all(|report| report.damage.is_empty()));
+//! # Ok::<_, Box<dyn std::error::Error>>(())
+//! ```
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use zk_proto::txn::{FileHeader, NodeEntry, Txn, TxnDigest, TxnHeader, decode_txn};
+use zk_proto::{Acl, SessionId, Zxid};
+
+use crate::engine::Database;
+use crate::storage::{
+    Compression, Corruption, LogReader, RealDisk, RecoverOptions, Restore, RestoreError,
+    StorageError, VERSION_DIR, entry, names, recover, snapshot_read,
+};
+
+/// A record of a transaction log or a snapshot.
+#[derive(Debug)]
+pub enum Record<'a> {
+    /// A transaction in a log.
+    Txn {
+        /// The byte offset of the log entry.
+        offset: u64,
+        /// The transaction's header.
+        header: &'a TxnHeader,
+        /// The transaction.
+        txn: &'a Txn<'a>,
+        /// The digest of the tree after the transaction, if it was logged.
+        digest: Option<TxnDigest>,
+    },
+    /// A session in a snapshot, and its timeout in milliseconds.
+    Session(SessionId, i32),
+    /// An ACL in a snapshot, and the id by which nodes refer to it.
+    Acl(i64, &'a [Acl]),
+    /// A node in a snapshot. The root's path is empty.
+    Node(&'a NodeEntry<'a>),
+}
+
+/// The result of reading one file.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct FileReport {
+    /// The file's path.
+    pub path: PathBuf,
+    /// The number of records that were read.
+    pub records: u64,
+    /// The zxids of the first and last valid transactions of a log.
+    pub zxids: Option<(Zxid, Zxid)>,
+    /// The problems found. An intact file has none.
+    pub damage: Vec<Damage>,
+}
+
+/// A problem at a position in a file.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Damage {
+    /// The kind of problem.
+    pub kind: DamageKind,
+    /// The byte offset. In a compressed snapshot, it refers to the uncompressed data.
+    pub offset: u64,
+    /// The zxid of the last valid transaction before the problem, possibly in an earlier log.
+    pub last_good_zxid: Option<Zxid>,
+    /// A description of the problem. It may quote node paths from the file.
+    pub reason: String,
+}
+
+/// The kind of a [`Damage`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DamageKind {
+    /// A log ends with an incomplete write, which a server discards at startup.
+    TornTail,
+    /// The file has damage that a crash cannot explain.
+    Corrupt,
+    /// Transactions are missing, and no snapshot covers them.
+    ZxidGap,
+    /// The tree does not match the digest that was stored with it.
+    DigestMismatch,
+    /// The file could not be read.
+    Unreadable,
+}
+
+impl Damage {
+    fn from_error(error: &StorageError, last_good_zxid: Option<Zxid>) -> Self {
+        let (kind, offset, reason) = match error {
+            StorageError::Corrupt {
+                offset, corruption, ..
+            } => (DamageKind::Corrupt, *offset, corruption.to_string()),
+            _ => (DamageKind::Unreadable, 0, error.chain()),
+        };
+        Self {
+            kind,
+            offset,
+            last_good_zxid,
+            reason,
+        }
+    }
+}
+
+impl FileReport {
+    fn new(path: &Path) -> Self {
+        Self {
+            path: path.to_owned(),
+            records: 0,
+            zxids: None,
+            damage: Vec::new(),
+        }
+    }
+}
+
+/// The result of [`DataFiles::replay`].
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct ReplayReport {
+    /// The zxid that a server would start from.
+    pub last_zxid: Zxid,
+    /// The first digest mismatch, and the file that stores that digest.
+    pub mismatch: Option<(PathBuf, Damage)>,
+}
+
+/// The snapshots and transaction logs of one server, each in ascending zxid order.
+#[derive(Debug, Default)]
+pub struct DataFiles {
+    snapshots: Vec<(Zxid, Compression, PathBuf)>,
+    logs: Vec<(Zxid, PathBuf)>,
+    snap_dir: Option<PathBuf>,
+    log_dir: Option<PathBuf>,
+}
+
+impl DataFiles {
+    /// Collects the files at `paths`, each of which is a file, a `dataDir`, a `dataLogDir` or a
+    /// `version-2` directory. A file without a standard name is recognized by its first bytes.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a path cannot be read, or is neither a snapshot, a log nor a directory
+    /// that contains any.
+    pub fn find(paths: &[PathBuf]) -> Result<Self, StorageError> {
+        let mut files = Self::default();
+        for path in paths {
+            match path.is_dir() {
+                true => files.add_dir(path)?,
+                false => files.add_file(path)?,
+            }
+        }
+        files
+            .snapshots
+            .sort_by(|a, b| (a.0, &a.2).cmp(&(b.0, &b.2)));
+        files.snapshots.dedup();
+        files.logs.sort_by_key(|(zxid, _)| *zxid);
+        files.logs.dedup();
+        Ok(files)
+    }
+
+    fn add_dir(&mut self, path: &Path) -> Result<(), StorageError> {
+        let nested = path.join(VERSION_DIR);
+        let dir = if nested.is_dir() { &nested } else { path };
+        let snapshots = names::list_snapshots(&RealDisk, dir)?;
+        let logs = names::list_logs(&RealDisk, dir)?;
+        if snapshots.is_empty() && logs.is_empty() {
+            return Err(StorageError::Malformed {
+                file: dir.to_owned(),
+                expected: "a directory with snapshot.* or log.* files",
+            });
+        }
+        if !snapshots.is_empty() {
+            self.snap_dir = Some(dir.to_owned());
+        }
+        if !logs.is_empty() {
+            self.log_dir = Some(dir.to_owned());
+        }
+        self.snapshots.extend(snapshots);
+        self.logs.extend(logs);
+        Ok(())
+    }
+
+    fn add_file(&mut self, path: &Path) -> Result<(), StorageError> {
+        let mut magic = Vec::new();
+        File::open(path)
+            .and_then(|file| file.take(8).read_to_end(&mut magic))
+            .map_err(StorageError::io("read", path))?;
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let path = path.to_owned();
+        if let Some(zxid) = names::parse_log(&name) {
+            self.logs.push((zxid, path));
+        } else if let Some((zxid, compression)) = names::parse_snapshot(&name) {
+            self.snapshots.push((zxid, compression, path));
+        } else if magic.starts_with(&FileHeader::LOG_MAGIC.to_be_bytes()) {
+            self.logs.push((Zxid(0), path));
+        } else if let Some(compression) = snapshot_read::detect_compression(&magic) {
+            self.snapshots.push((Zxid(0), compression, path));
+        } else {
+            return Err(StorageError::Malformed {
+                file: path,
+                expected: "a transaction log or a snapshot",
+            });
+        }
+        Ok(())
+    }
+
+    /// Streams the records of all snapshots and then all logs to `visit`, checking checksums and
+    /// the order of zxids. Returns one report per file.
+    ///
+    /// A snapshot's checksum is at its end, so `visit` may receive records of a corrupt snapshot.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first error of `visit`. Problems with the files are in the reports.
+    pub fn scan(
+        &self,
+        mut visit: impl FnMut(&Path, Record<'_>) -> io::Result<()>,
+    ) -> io::Result<Vec<FileReport>> {
+        let (mut reports, mut newest_snapshot) = (Vec::new(), None);
+        for (zxid, compression, path) in &self.snapshots {
+            let mut visitor = SnapshotVisitor {
+                visit: |record: Record<'_>| visit(path, record),
+                records: 0,
+                result: Ok(()),
+            };
+            let read = snapshot_read::read(&RealDisk, path, *zxid, *compression, &mut visitor);
+            visitor.result?;
+            let mut report = FileReport::new(path);
+            report.records = visitor.records;
+            match read {
+                Ok(_) => newest_snapshot = Some(*zxid),
+                Err(error) => report.damage.push(Damage::from_error(&error, None)),
+            }
+            reports.push(report);
+        }
+        let mut last_zxid = None;
+        for (index, (_, path)) in self.logs.iter().enumerate() {
+            let mut scan = LogScan {
+                report: FileReport::new(path),
+                newest_snapshot,
+                last_zxid,
+            };
+            match scan.run(index + 1 == self.logs.len(), |record| visit(path, record)) {
+                Ok(visited) => visited?,
+                Err(error) => {
+                    let damage = Damage::from_error(&error, scan.last_zxid);
+                    scan.report.damage.push(damage);
+                }
+            }
+            last_zxid = scan.last_zxid;
+            reports.push(scan.report);
+        }
+        Ok(reports)
+    }
+
+    /// Rebuilds the tree in memory as a starting server does, and checks its digests.
+    ///
+    /// Loads the newest snapshot, and replays the log if both were found in directories. Returns
+    /// `None` if there is no snapshot.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error with which a server would refuse to start.
+    pub fn replay(&self) -> Result<Option<ReplayReport>, StorageError> {
+        let Some((zxid, compression, snapshot)) = self.snapshots.last() else {
+            return Ok(None);
+        };
+        let mut database = Database::for_restore(true);
+        let last_zxid = if let (Some(snap_dir), Some(log_dir)) = (&self.snap_dir, &self.log_dir) {
+            let options = RecoverOptions {
+                trust_empty: false,
+                repair: false,
+            };
+            recover(&RealDisk, snap_dir, log_dir, &options, &mut database)?.last_zxid
+        } else {
+            snapshot_read::read(&RealDisk, snapshot, *zxid, *compression, &mut database)?;
+            *zxid
+        };
+        let mismatch = database.digest_mismatch();
+        let mismatch = mismatch.map(|at| self.locate_mismatch(at, *zxid, snapshot));
+        Ok(Some(ReplayReport {
+            last_zxid,
+            mismatch: mismatch.transpose()?,
+        }))
+    }
+
+    fn locate_mismatch(
+        &self,
+        zxid: Zxid,
+        snapshot_zxid: Zxid,
+        snapshot: &Path,
+    ) -> Result<(PathBuf, Damage), StorageError> {
+        let mut damage = Damage {
+            kind: DamageKind::DigestMismatch,
+            offset: 0,
+            last_good_zxid: None,
+            reason: format!("the tree does not match the digest stored for zxid {zxid}"),
+        };
+        let mut previous = None;
+        for (_, path) in self.logs.iter().filter(|_| zxid > snapshot_zxid) {
+            let mut reader = LogReader::open(&RealDisk, path)?;
+            while let Some(entry) = reader.next_entry()? {
+                if entry.zxid == zxid {
+                    (damage.offset, damage.last_good_zxid) = (entry.offset, previous);
+                    return Ok((path.clone(), damage));
+                }
+                previous = Some(entry.zxid);
+            }
+        }
+        Ok((snapshot.to_owned(), damage))
+    }
+}
+
+/// The state of a pass over one log file.
+struct LogScan {
+    report: FileReport,
+    newest_snapshot: Option<Zxid>,
+    last_zxid: Option<Zxid>,
+}
+
+impl LogScan {
+    /// Reads the file. The inner error is the visitor's.
+    fn run(
+        &mut self,
+        is_last: bool,
+        mut visit: impl FnMut(Record<'_>) -> io::Result<()>,
+    ) -> Result<io::Result<()>, StorageError> {
+        let path = self.report.path.clone();
+        let mut reader = LogReader::open(&RealDisk, &path)?;
+        while let Some(entry) = reader.next_entry()? {
+            let (offset, zxid) = (entry.offset, entry.zxid);
+            let (header, txn, digest) = decode_txn(&entry.payload)
+                .map_err(|error| StorageError::corrupt(&path, offset, error))?;
+            self.check_order(offset, zxid);
+            self.last_zxid = Some(zxid);
+            self.report.zxids.get_or_insert((zxid, zxid)).1 = zxid;
+            self.report.records += 1;
+            let visited = visit(Record::Txn {
+                offset,
+                header: &header,
+                txn: &txn,
+                digest,
+            });
+            if visited.is_err() {
+                return Ok(visited);
+            }
+        }
+        if let Some(end) = reader.end() {
+            end.check(&path, is_last)?;
+            if end.torn {
+                let bytes = end.data_end - end.offset;
+                let reason = format!("the log ends with {bytes} bytes of an incomplete write");
+                self.add(DamageKind::TornTail, end.offset, reason);
+            }
+        }
+        Ok(Ok(()))
+    }
+
+    /// Reports the file's first break in the sequence of zxids.
+    fn check_order(&mut self, offset: u64, zxid: Zxid) {
+        // A SNAP sync leaves a legitimate gap before its snapshot, so recovery checks only the
+        // transactions after the snapshot.
+        let previous = self.last_zxid.max(self.newest_snapshot);
+        let Some(previous) = previous.filter(|_| self.report.damage.is_empty()) else {
+            return;
+        };
+        if Some(zxid.max(previous)) == self.newest_snapshot || zxid == previous {
+            return;
+        }
+        if zxid < previous {
+            let reason = Corruption::ZxidOutOfOrder { previous }.to_string();
+            self.add(DamageKind::Corrupt, offset, reason);
+        } else if !entry::is_successor(previous, zxid) {
+            let reason = format!(
+                "transactions are missing between zxid {previous} and zxid {zxid}, and none of \
+                 the given snapshots covers them"
+            );
+            self.add(DamageKind::ZxidGap, offset, reason);
+        }
+    }
+
+    fn add(&mut self, kind: DamageKind, offset: u64, reason: String) {
+        self.report.damage.push(Damage {
+            kind,
+            offset,
+            last_good_zxid: self.last_zxid,
+            reason,
+        });
+    }
+}
+
+/// A [`Restore`] implementation that passes a snapshot's records on instead of storing them.
+struct SnapshotVisitor<F> {
+    visit: F,
+    records: u64,
+    result: io::Result<()>,
+}
+
+impl<F: FnMut(Record<'_>) -> io::Result<()>> SnapshotVisitor<F> {
+    fn emit(&mut self, record: Record<'_>) {
+        self.records += 1;
+        if self.result.is_ok() {
+            self.result = (self.visit)(record);
+        }
+    }
+}
+
+impl<F: FnMut(Record<'_>) -> io::Result<()>> Restore for SnapshotVisitor<F> {
+    fn reset(&mut self) {}
+
+    fn restore_session(&mut self, id: SessionId, timeout_ms: i32) {
+        self.emit(Record::Session(id, timeout_ms));
+    }
+
+    fn restore_acl(&mut self, id: i64, acl: Vec<Acl>) {
+        self.emit(Record::Acl(id, &acl));
+    }
+
+    fn restore_node(&mut self, entry: NodeEntry<'_>) -> Result<(), RestoreError> {
+        self.emit(Record::Node(&entry));
+        Ok(())
+    }
+
+    fn on_snapshot_loaded(&mut self, _: Zxid, _: Option<(Zxid, u64)>) {}
+
+    fn replay_txn(
+        &mut self,
+        _: &TxnHeader,
+        _: &Txn<'_>,
+        _: Option<TxnDigest>,
+    ) -> Result<(), RestoreError> {
+        Ok(())
+    }
+}
