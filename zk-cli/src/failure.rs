@@ -12,6 +12,8 @@ pub(crate) const EXIT_USAGE: u8 = 2;
 /// The exit status that `grep` and `diff` use for errors. They reserve status 1 for "no match" and
 /// "differences found".
 const EXIT_TROUBLE: u8 = 2;
+/// A transaction log ends with an incomplete write, but has no other damage.
+pub(crate) const EXIT_TORN_TAIL: u8 = 3;
 /// No server was reachable or responded in time (`EX_UNAVAILABLE` in `sysexits.h`).
 pub(crate) const EXIT_UNREACHABLE: u8 = 69;
 /// A lock was not acquired, but a retry may succeed (`EX_TEMPFAIL` in `sysexits.h`).
@@ -28,6 +30,8 @@ pub(crate) const EXIT_SIGNAL_BASE: u8 = 128;
 
 /// The text that error messages use to tell the user where the connect string is set.
 const SERVERS_SOURCE: &str = "-s or ZK_SERVERS";
+/// The client's description of a server that accepted a connection and then closed it.
+const CLOSED_BY_SERVER: &str = "the server closed the connection";
 const NO_NODE_MESSAGE: &str =
     "the node does not exist (NoNode); use `ls` to list the existing nodes";
 const NO_AUTH_MESSAGE: &str =
@@ -105,8 +109,16 @@ impl Failure {
 
     /// Creates a failure for an ensemble that could not be reached or did not respond.
     pub(crate) fn unreachable(reason: impl Display) -> Self {
-        let message = format!("{reason}; check the connect string in -s or ZK_SERVERS");
-        Self::with_status(EXIT_UNREACHABLE, message)
+        let reason = reason.to_string();
+        // A server that accepted the connection is running, so the address is probably right.
+        let hint = match reason.contains(CLOSED_BY_SERVER) {
+            true => {
+                "a member without a quorum refuses sessions, so run `zk status`; if it is \
+                 read-only, --read-only allows stale reads"
+            }
+            false => "check the connect string in -s or ZK_SERVERS",
+        };
+        Self::with_status(EXIT_UNREACHABLE, format!("{reason}; {hint}"))
     }
 
     /// Creates a failure that prints no message. Use this if the error was already reported or does
@@ -118,6 +130,11 @@ impl Failure {
             status,
             is_chroot_missing: false,
         }
+    }
+
+    /// Returns the message, without its notes.
+    pub(crate) fn message(&self) -> &str {
+        self.message.as_deref().unwrap_or_default()
     }
 
     /// Appends a note to the message.

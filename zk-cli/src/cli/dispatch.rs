@@ -4,7 +4,7 @@ use clap::Subcommand;
 
 use crate::cli::setup;
 use crate::cli::shell::Shell;
-use crate::command::admin::{four_letter_word, info, quota, reconfig, top};
+use crate::command::admin::{data_files, four_letter_word, info, quota, reconfig, status, top};
 use crate::command::nodes::{acl, diff, du, edit, find, grep, list, node, transfer, watch};
 use crate::command::recipes::{
     barrier, cache, count, discover, double_barrier, election, group, leader, lock, participants,
@@ -66,8 +66,11 @@ pub(crate) enum Command {
     Du(du::Du),
     Diff(diff::Diff),
     Edit(edit::Edit),
+    Dump(data_files::Dump),
+    Verify(data_files::Verify),
     #[command(name = "4lw", alias = "word")]
     FourLetterWord(four_letter_word::FourLetterWord),
+    Status(status::Status),
     Top(top::Top),
     Lock(lock::Lock),
     Semaphore(lock::Semaphore),
@@ -181,6 +184,9 @@ impl Command {
             Self::Du(du) => return du.run(session, output).await,
             Self::Diff(diff) => return diff.run(session, output).await,
             Self::Edit(edit) => edit.run(session, output).await,
+            Self::Dump(dump) => dump.run(output),
+            Self::Verify(verify) => verify.run(output),
+            Self::Status(status) => status.run(session, output).await,
             Self::FourLetterWord(word) => word.run(session, output).await,
             Self::Top(top) => top.run(session, output).await,
             Self::Lock(lock) => return lock.run(session, output).await,

@@ -204,10 +204,25 @@ impl Output {
             Format::Text if use_color => view.colored(),
             Format::Text => view.text(),
             Format::Json => {
-                let mut line = view.json().to_string().into_bytes();
+                let mut line = escape_controls(view.json().to_string()).into_bytes();
                 line.push(b'\n');
                 line
             }
         }
     }
+}
+
+/// Escapes DEL and the C1 control characters, which JSON allows in strings but terminals interpret.
+fn escape_controls(json: String) -> String {
+    if !json.contains(char::is_control) {
+        return json;
+    }
+    let mut escaped = String::with_capacity(json.len());
+    for ch in json.chars() {
+        match ch.is_control() {
+            true => escaped.push_str(&format!("\\u{:04x}", u32::from(ch))),
+            false => escaped.push(ch),
+        }
+    }
+    escaped
 }

@@ -3,7 +3,7 @@
 use clap::Command;
 
 /// The help headings in display order, each with a space-separated list of its commands.
-const GROUPS: [(&str, &str); 10] = [
+const GROUPS: [(&str, &str); 11] = [
     (
         "Nodes",
         "ls tree get set create edit delete deleteall stat sync getAllChildrenNumber getEphemerals",
@@ -26,7 +26,8 @@ const GROUPS: [(&str, &str); 10] = [
         "ACLs and quotas",
         "getAcl setAcl addauth whoami setquota listquota delquota",
     ),
-    ("Servers", "top 4lw config reconfig"),
+    ("Servers", "status top 4lw config reconfig"),
+    ("Data files", "dump verify"),
     (
         "Shell",
         "shell connect close history redo printwatches quit",

@@ -6,6 +6,7 @@ use std::io;
 use std::time::Duration;
 
 use clap::Args;
+use futures_util::future::join_all;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use zk_client::Host;
 
@@ -41,19 +42,13 @@ impl FourLetterWord {
             return Err(Failure::usage(message));
         }
         let hosts = session.hosts()?;
-        let mut last_error = None;
-        for host in &hosts {
-            let reply =
-                tokio::time::timeout(REPLY_TIMEOUT, send_four_letter_word(session, host, word))
-                    .await;
-            let reply = reply.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        let requests = hosts
+            .iter()
+            .map(|host| send_with_timeout(session, host, word, REPLY_TIMEOUT));
+        let mut errors = Vec::new();
+        for (host, reply) in hosts.iter().zip(join_all(requests).await) {
             match reply {
-                Ok(None) => {
-                    last_error = Some(format!(
-                        "{host} does not allow {word}; add it to 4lw.commands.whitelist in the \
-                         server's configuration file and restart the server"
-                    ));
-                }
+                Ok(None) => errors.push(format!("{host} {}", not_allowed_message(word))),
                 Ok(Some(reply)) => output.print(&view::FourLetterWordReply {
                     server: &host.to_string(),
                     reply: &reply,
@@ -61,20 +56,37 @@ impl FourLetterWord {
                 })?,
                 // A TLS error already includes its remedy.
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                    last_error = Some(format!("no response from {host}: {error}"));
+                    errors.push(format!("no response from {host}: {error}"));
                 }
-                Err(error) => {
-                    last_error = Some(format!(
-                        "no response from {host}: {error}; check that the server is running"
-                    ));
-                }
+                Err(error) => errors.push(format!(
+                    "no response from {host}: {error}; check that the server is running"
+                )),
             }
         }
-        match last_error {
-            None => Ok(()),
-            Some(message) => Err(Failure::new(message)),
+        match errors.is_empty() {
+            true => Ok(()),
+            false => Err(Failure::new(errors.join("; "))),
         }
     }
+}
+
+/// Explains that a server refused `word`, and how to enable it.
+pub(super) fn not_allowed_message(word: &str) -> String {
+    format!(
+        "does not allow {word}; add it to 4lw.commands.whitelist in the server's configuration \
+         file and restart the server"
+    )
+}
+
+/// Like [`send_four_letter_word`], but fails if the reply is incomplete after `timeout`.
+pub(super) async fn send_with_timeout(
+    session: &Session,
+    host: &Host,
+    word: &str,
+    timeout: Duration,
+) -> io::Result<Option<Vec<u8>>> {
+    let reply = tokio::time::timeout(timeout, send_four_letter_word(session, host, word)).await;
+    reply.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
 /// Sends `word` to `host` and reads the reply until EOF. Returns `None` if the word is not on the

@@ -6,6 +6,11 @@ use serde_json::{Value, json};
 use super::timestamp::Timestamp;
 use super::{View, colorize};
 
+/// The headers of the left-aligned columns.
+const TEXT_COLUMNS: [&str; 7] = [
+    "server", "role", "client", "last", "session", "version", "error",
+];
+
 /// The load on all servers at one point in time.
 ///
 /// Rates cover the time since the previous sample. Unknown values are `None`.
@@ -82,6 +87,9 @@ impl ServerLoad {
         let server = &self.server;
         if let Some(error) = &self.error {
             return vec![format!("{server} is not responding: {error}")];
+        }
+        if let Some(role @ ("not-serving" | "read-only")) = self.role.as_deref() {
+            return vec![format!("{server} has no quorum ({role})")];
         }
         let missing = |word: &&'static str| match *word {
             "mntr" => "sessions and watches",
@@ -199,7 +207,7 @@ impl View for Load {
     }
 }
 
-fn unknown_cell() -> String {
+pub(super) fn unknown_cell() -> String {
     "-".to_owned()
 }
 
@@ -210,13 +218,13 @@ fn format_rate(requests_per_second: Option<f64>) -> String {
 }
 
 /// Formats the headers and rows as aligned columns. Numbers are right-aligned.
-fn format_table(headers: &[&str], mut rows: Vec<Vec<String>>) -> Vec<String> {
+pub(super) fn format_table(headers: &[&str], mut rows: Vec<Vec<String>>) -> Vec<String> {
     rows.insert(0, headers.iter().map(ToString::to_string).collect());
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
     let widths: Vec<_> = (0..headers.len())
         .map(|column| width(column).unwrap_or(0))
         .collect();
-    let is_text = |header: &str| ["server", "role", "client", "last", "session"].contains(&header);
+    let is_text = |header: &str| TEXT_COLUMNS.contains(&header);
     let lines = rows.iter().map(|row| {
         let cells = row.iter().zip(&widths).zip(headers);
         let cells = cells.map(|((cell, width), header)| match is_text(header) {

@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use super::View;
 
+mod data_file;
 mod difference;
 mod event;
 mod file;
@@ -20,11 +21,13 @@ mod number;
 mod quota;
 mod search;
 mod shell;
+mod status;
 mod timestamp;
 mod transfer;
 mod version;
 mod work_queue;
 
+pub(crate) use data_file::{DataRecord, Replay, VerifiedFile, describe_damage};
 pub(crate) use difference::{Difference, DifferenceKind};
 pub(crate) use event::{CacheEvent, Event};
 pub(crate) use file::File;
@@ -42,6 +45,7 @@ pub(crate) use number::Number;
 pub(crate) use quota::Quota;
 pub(crate) use search::{Match, Subtree};
 pub(crate) use shell::{History, Note, SessionEvent};
+pub(crate) use status::{MemberStatus, Status, Verdict};
 pub(crate) use transfer::CopySummary;
 pub(crate) use version::Version;
 pub(crate) use work_queue::{Item, Put};
@@ -79,7 +83,7 @@ pub(crate) fn with_bytes(mut value: Value, name: &str, bytes: &[u8]) -> Value {
 /// Losslessly escapes arbitrary bytes for use in a line of tab-separated fields.
 ///
 /// Newlines and tabs are escaped, but quotes are not. Invalid UTF-8 is written as `\xff`.
-fn escape_line(bytes: &[u8]) -> String {
+pub(crate) fn escape_line(bytes: &[u8]) -> String {
     let escape_char = |ch: char| match ch {
         '"' | '\'' => ch.to_string(),
         _ => ch.escape_debug().to_string(),

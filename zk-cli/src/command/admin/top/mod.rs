@@ -2,7 +2,7 @@
 //!
 //! It uses four-letter words and needs no session, so it also works on servers that have no quorum.
 
-mod stats;
+pub(crate) mod stats;
 
 use std::io;
 use std::time::{Duration, SystemTime};
@@ -13,9 +13,10 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use zk_client::Host;
 
 use super::four_letter_word::{REPLY_TIMEOUT, send_four_letter_word};
+use super::status::{claims_quorum, to_result};
 use crate::failure::Failure;
 use crate::output::Output;
-use crate::output::view::{ConnectionLoad, Load, ServerLoad};
+use crate::output::view::{ConnectionLoad, Load, ServerLoad, Verdict};
 use crate::session::Session;
 use crate::values::parse_duration;
 use stats::{ConnectionStats, ServerStats};
@@ -30,6 +31,8 @@ const MAX_CONNECTIONS_SHOWN: usize = 10;
 ///
 /// Uses the four-letter words mntr (falling back to srvr) and cons, and reports any that a server
 /// does not allow.
+///
+/// Exit status: 1 if no server reported a quorum in the last update, 69 if none responded.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment, after_help = "Example: zk top --interval 5s")]
 pub(crate) struct Top {
@@ -54,21 +57,26 @@ impl Top {
                 "--interval must be greater than zero; try --interval 1s",
             ));
         }
+        let mut latest = Vec::new();
         let result = tokio::select! {
-            result = self.refresh_loop(session, output) => result,
+            result = self.refresh_loop(session, output, &mut latest) => result,
             _ = tokio::signal::ctrl_c() => Ok(()),
         };
         output.finish_refresh()?;
-        result
+        result?;
+        check_quorum(&latest)
     }
 
-    async fn refresh_loop(&self, session: &Session, output: &mut Output) -> Result<(), Failure> {
+    async fn refresh_loop(
+        &self,
+        session: &Session,
+        output: &mut Output,
+        previous: &mut Vec<Sample>,
+    ) -> Result<(), Failure> {
         let hosts = session.hosts()?;
         let mut ticker = interval(self.interval);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut previous = Vec::new();
         let mut remaining = self.count;
-        let mut has_reply = false;
         while remaining != Some(0) {
             ticker.tick().await;
             // An unresponsive server must not hold up the display of the others.
@@ -82,19 +90,37 @@ impl Top {
             // Rates require two samples. On a terminal, show the other columns without waiting for
             // the second sample.
             if !previous.is_empty() || output.can_refresh_in_place() {
-                output.refresh(&compute_load(&previous, &current))?;
+                output.refresh(&compute_load(previous, &current))?;
             }
             if !previous.is_empty() {
                 remaining = remaining.map(|remaining| remaining - 1);
             }
-            has_reply |= current.iter().any(|sample| sample.error.is_none());
-            previous = current;
+            *previous = current;
         }
-        match has_reply {
-            true => Ok(()),
-            false => Err(Failure::unreachable("no server responded")),
-        }
+        Ok(())
     }
+}
+
+/// Fails unless a server claims a quorum. Unlike `zk status`, this does not confirm the claim.
+fn check_quorum(samples: &[Sample]) -> Result<(), Failure> {
+    let mut roles = samples
+        .iter()
+        .filter_map(|sample| sample.stats.role.as_deref());
+    if samples.is_empty() || roles.any(claims_quorum) {
+        return Ok(());
+    }
+    let verdict = match samples.iter().all(|sample| sample.error.is_some()) {
+        true => Verdict::Unreachable,
+        false => Verdict::NoQuorum,
+    };
+    let state = |sample: &Sample| {
+        let error = sample.error.as_ref().map(ToString::to_string);
+        let state = error.or_else(|| sample.stats.role.clone());
+        state.unwrap_or_else(|| "unknown role".to_owned())
+    };
+    let states: Vec<_> = samples.iter().map(state).collect();
+    let servers = samples.iter().map(|sample| sample.server.as_str());
+    to_result(verdict, servers.zip(states.iter().map(String::as_str)))
 }
 
 /// The statistics collected from one server in one interval.

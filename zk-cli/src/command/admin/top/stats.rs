@@ -7,23 +7,23 @@ const NOT_SERVING_MESSAGE: &str = "not currently serving requests";
 
 /// A snapshot of a server's statistics. A field is `None` if the server does not report it.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct ServerStats {
-    pub(super) role: Option<String>,
+pub(crate) struct ServerStats {
+    pub(crate) role: Option<String>,
     /// Requests received since the server started.
-    pub(super) received: Option<u64>,
+    pub(crate) received: Option<u64>,
     /// Average latency since the server started, in milliseconds.
-    pub(super) average_latency: Option<f64>,
-    pub(super) max_latency: Option<u64>,
-    pub(super) outstanding: Option<u64>,
-    pub(super) connections: Option<u64>,
-    pub(super) sessions: Option<u64>,
-    pub(super) watches: Option<u64>,
-    pub(super) nodes: Option<u64>,
+    pub(crate) average_latency: Option<f64>,
+    pub(crate) max_latency: Option<u64>,
+    pub(crate) outstanding: Option<u64>,
+    pub(crate) connections: Option<u64>,
+    pub(crate) sessions: Option<u64>,
+    pub(crate) watches: Option<u64>,
+    pub(crate) nodes: Option<u64>,
 }
 
 impl ServerStats {
     /// Parses `mntr` output, which has a tab-separated name and value on each line.
-    pub(super) fn from_mntr(reply: &str) -> Self {
+    pub(crate) fn from_mntr(reply: &str) -> Self {
         let fields = parse_fields(reply, "\t");
         let number = |name| parse_number(&fields, name);
         Self {
@@ -43,7 +43,7 @@ impl ServerStats {
     }
 
     /// Parses `srvr` output, which consists of `name: value` lines.
-    pub(super) fn from_srvr(reply: &str) -> Self {
+    pub(crate) fn from_srvr(reply: &str) -> Self {
         let fields = parse_fields(reply, ": ");
         let number = |name| parse_number(&fields, name);
         let latency = fields
@@ -67,22 +67,22 @@ impl ServerStats {
 
 /// Statistics for one client connection that has a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct ConnectionStats {
-    pub(super) client: String,
-    pub(super) session: String,
+pub(crate) struct ConnectionStats {
+    pub(crate) client: String,
+    pub(crate) session: String,
     /// Requests received since the connection was opened.
-    pub(super) received: u64,
+    pub(crate) received: u64,
     /// The server's abbreviation for the last operation, such as `GETD`.
-    pub(super) last_operation: String,
+    pub(crate) last_operation: String,
     /// Average latency since the connection was opened, in milliseconds.
-    pub(super) average_latency: u64,
+    pub(crate) average_latency: u64,
 }
 
 impl ConnectionStats {
     /// Parses `cons` output, which has one line per connection.
     ///
     /// A line looks like ` /10.0.0.7:53318[1](queued=0,recved=7,…,sid=0x1000a,lop=PING,…)`.
-    pub(super) fn from_cons(reply: &str) -> Vec<Self> {
+    pub(crate) fn from_cons(reply: &str) -> Vec<Self> {
         let lines = reply.lines().filter_map(|line| {
             let (head, fields) = line.trim().split_once("](")?;
             let (client, _) = head.rsplit_once('[')?;
@@ -105,7 +105,7 @@ impl ConnectionStats {
 fn parse_role(reply: &str, reported: Option<&&str>) -> Option<String> {
     let reported = reported.copied();
     reported
-        .or_else(|| reply.contains(NOT_SERVING_MESSAGE).then_some("idle"))
+        .or_else(|| reply.contains(NOT_SERVING_MESSAGE).then_some("not-serving"))
         .map(str::to_owned)
 }
 
@@ -153,9 +153,9 @@ mod tests {
             ..expected
         };
         assert_eq!(mntr, expected);
-        let idle = "This ZooKeeper instance is not currently serving requests\n";
-        for stats in [ServerStats::from_srvr(idle), ServerStats::from_mntr(idle)] {
-            let role = Some("idle".to_owned());
+        let reply = "This ZooKeeper instance is not currently serving requests\n";
+        for stats in [ServerStats::from_srvr(reply), ServerStats::from_mntr(reply)] {
+            let role = Some("not-serving".to_owned());
             let empty = ServerStats::default();
             assert_eq!(stats, ServerStats { role, ..empty });
         }

@@ -1,0 +1,213 @@
+//! The `status` command, which summarizes an ensemble and checks that it has a quorum.
+//!
+//! A server's role is only a claim: a partitioned leader or follower keeps reporting it until
+//! `syncLimit` has passed. The verdict therefore rests on a transaction committed through the
+//! server. A server that reports an outage is believed, so that needs no session.
+
+use std::time::Duration;
+
+use clap::Args;
+use futures_util::future::join_all;
+use zk_client::{ErrorCode, Host};
+use zk_proto::Zxid;
+
+use super::four_letter_word::{not_allowed_message, send_with_timeout};
+use super::top::stats::ServerStats;
+use crate::failure::{EXIT_UNREACHABLE, Failure};
+use crate::output::Output;
+use crate::output::view::{self, MemberStatus, Verdict};
+use crate::session::Session;
+use crate::values::parse_duration;
+
+/// Show each server's state and check for a quorum
+///
+/// Shows the role, zxid, lag, connections, latency and version of each server in the connect
+/// string, from the four-letter word srvr. A partitioned member reports its old role for a while,
+/// so the quorum is confirmed by committing a transaction that changes nothing.
+///
+/// Exit status: 0 with a quorum or a standalone server, 69 if no server responded, otherwise 1.
+#[derive(Debug, Args)]
+#[command(
+    verbatim_doc_comment,
+    after_help = "Example: zk -s zk1:2181,zk2:2181,zk3:2181 status"
+)]
+pub(crate) struct Status {
+    /// How long to wait for each server's reply, and then for its commit
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "5s")]
+    timeout: Duration,
+}
+
+impl Status {
+    pub(crate) async fn run(self, session: &Session, output: &mut Output) -> Result<(), Failure> {
+        let hosts = session.hosts()?;
+        let queries = hosts.iter().map(|host| query(session, host, self.timeout));
+        // Read all zxids before the first probe, whose transactions would show up as lag.
+        let mut members = join_all(queries).await;
+        set_lag(&mut members);
+        let probes = members.iter_mut().filter(|member| needs_probe(member));
+        join_all(probes.map(|member| probe(session, member, self.timeout))).await;
+        let verdict = verdict(&members);
+        output.print(&view::Status {
+            members: &members,
+            verdict,
+        })?;
+        let problems = members.iter().filter_map(|member| {
+            let problem = member.error.as_ref().or(member.role.as_ref())?;
+            Some((member.server.as_str(), problem.as_str()))
+        });
+        to_result(verdict, problems)
+    }
+}
+
+/// Returns whether a server in `role` claims that it can commit transactions.
+pub(super) fn claims_quorum(role: &str) -> bool {
+    matches!(role, "leader" | "follower" | "observer" | "standalone")
+}
+
+/// Turns a bad verdict into a failure that names each server and its state.
+pub(super) fn to_result<'a>(
+    verdict: Verdict,
+    servers: impl Iterator<Item = (&'a str, &'a str)>,
+) -> Result<(), Failure> {
+    let servers = servers.map(|(server, state)| format!("{server}: {state}"));
+    let servers = servers.collect::<Vec<_>>().join("; ");
+    let servers = view::escape_line(servers.as_bytes());
+    let message = format!("{}: {servers}", verdict.description());
+    match verdict {
+        Verdict::Quorum | Verdict::Standalone => Ok(()),
+        Verdict::Unreachable => Err(Failure::with_status(EXIT_UNREACHABLE, message)),
+        Verdict::NoQuorum | Verdict::Unconfirmed | Verdict::Split => Err(Failure::new(message)),
+    }
+}
+
+async fn query(session: &Session, host: &Host, timeout: Duration) -> MemberStatus {
+    let mut member = MemberStatus {
+        server: host.to_string(),
+        ..MemberStatus::default()
+    };
+    match send_with_timeout(session, host, "srvr", timeout).await {
+        Ok(Some(reply)) => parse_srvr(&String::from_utf8_lossy(&reply), &mut member),
+        Ok(None) => {
+            member.is_srvr_refused = true;
+            member.error = Some(not_allowed_message("srvr"));
+        }
+        Err(error) => member.error = Some(error.to_string()),
+    }
+    member
+}
+
+fn parse_srvr(reply: &str, member: &mut MemberStatus) {
+    let field = |name| reply.lines().find_map(|line| line.strip_prefix(name));
+    let stats = ServerStats::from_srvr(reply);
+    if stats.role.is_none() {
+        let message = "no valid reply to srvr; check the port, TLS options and maxClientCnxns";
+        member.error = Some(message.to_owned());
+    }
+    member.role = stats.role;
+    member.connections = stats.connections;
+    member.average_latency_ms = stats.average_latency;
+    member.max_latency_ms = stats.max_latency;
+    let zxid = field("Zxid: 0x").and_then(|hex| i64::from_str_radix(hex, 16).ok());
+    member.zxid = zxid.map(Zxid);
+    // A commit hash and a build date follow the version.
+    let version = field("Zookeeper version: ").and_then(|text| text.split(',').next());
+    member.version = version.map(|version| {
+        let is_hash = |part: &str| part.is_empty() || part.len() >= 32 || part.starts_with('$');
+        match version.rsplit_once('-') {
+            Some((number, suffix)) if is_hash(suffix) => number.to_owned(),
+            _ => version.to_owned(),
+        }
+    });
+}
+
+/// Sets each member's distance from the newest zxid. Zxids of different epochs have no distance.
+fn set_lag(members: &mut [MemberStatus]) {
+    let newest = members.iter().filter_map(|member| member.zxid).max();
+    for member in members {
+        let zxids = member.zxid.zip(newest);
+        let zxids = zxids.filter(|(zxid, newest)| zxid.epoch() == newest.epoch());
+        member.lag = zxids.map(|(zxid, newest)| newest.0.abs_diff(zxid.0));
+    }
+}
+
+/// Returns whether only a commit can show that `member` is working.
+fn needs_probe(member: &MemberStatus) -> bool {
+    let role = member.role.as_deref();
+    member.is_srvr_refused || role.is_some_and(|role| claims_quorum(role) && role != "standalone")
+}
+
+/// Commits a transaction through `member`, and records the result.
+async fn probe(session: &Session, member: &mut MemberStatus, timeout: Duration) {
+    let mut settings = session.settings();
+    settings.servers = Some(member.server.clone());
+    settings.follow_ensemble = Some(false);
+    let session = Session::new(settings);
+    // Neither a new session, which may be local, nor `sync` on Apache involves a quorum.
+    let commit = async {
+        let mut multi = session.client()?.multi();
+        multi.check("/");
+        match multi.await {
+            // A request that an ACL rejects is committed too, as an error transaction.
+            Err(error) if error.code() != Some(ErrorCode::NO_AUTH) => Err(Failure::from(error)),
+            _ => Ok(()),
+        }
+    };
+    let error = match tokio::time::timeout(timeout, commit).await {
+        Ok(Ok(())) => None,
+        Ok(Err(failure)) => Some(format!("failed to commit: {}", failure.message())),
+        Err(_) => Some(format!(
+            "failed to commit within {timeout:?}, so its role may be stale"
+        )),
+    };
+    member.can_commit = Some(error.is_none());
+    let errors = [member.error.take(), error].into_iter().flatten();
+    member.error = errors.reduce(|first, second| format!("{first}; {second}"));
+    session.close().await;
+}
+
+fn verdict(members: &[MemberStatus]) -> Verdict {
+    let roles = || members.iter().filter_map(|member| member.role.as_deref());
+    let any_commit = |result| members.iter().any(|m| m.can_commit == Some(result));
+    if roles().any(|role| role == "standalone") {
+        match roles().count() {
+            1 => Verdict::Standalone,
+            _ => Verdict::Split,
+        }
+    } else if any_commit(true) {
+        Verdict::Quorum
+    } else if any_commit(false) {
+        Verdict::Unconfirmed
+    } else if roles().next().is_some() {
+        Verdict::NoQuorum
+    } else {
+        Verdict::Unreachable
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn member(role: &str, zxid: i64) -> MemberStatus {
+        let mut member = MemberStatus::default();
+        let version = "3.9.3-c26634f34490bb0ea7a09cc51e05ede3b4e320ee, built on x";
+        let reply = format!("Zookeeper version: {version}\nZxid: {zxid:#x}\nMode: {role}\n");
+        parse_srvr(&reply, &mut member);
+        member
+    }
+
+    #[test]
+    fn lag_is_known_only_within_the_newest_epoch() {
+        let mut members = [0x2_0000_0009, 0x2_0000_0002, 0x1_0000_0020].map(|z| member("x", z));
+        set_lag(&mut members);
+        assert_eq!(members[0].version.as_deref(), Some("3.9.3"));
+        assert_eq!(members.map(|member| member.lag), [Some(0), Some(7), None]);
+    }
+
+    #[test]
+    fn standalone_server_among_others_is_not_one_ensemble() {
+        let members = [member("standalone", 1), member("standalone", 1)];
+        assert_eq!(verdict(&members), Verdict::Split);
+        assert_eq!(verdict(&members[..1]), Verdict::Standalone);
+    }
+}

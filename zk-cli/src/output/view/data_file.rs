@@ -1,0 +1,268 @@
+//! Output formatting for `zk dump` and `zk verify`. Everything in a file is untrusted text.
+
+use std::path::Path;
+
+use bytes::Bytes;
+use serde_json::{Value, json};
+use zk_proto::jute::Ustring;
+use zk_proto::txn::{NodeEntry, Txn};
+use zk_proto::{Acl, Zxid};
+use zk_server_lite::inspect::{Damage, DamageKind, FileReport, Record};
+
+use super::timestamp::Timestamp;
+use super::{View, escape_line, with_bytes};
+use crate::redact::HIDDEN;
+
+/// The fields that start a line of text, without their names.
+const LEADING_FIELDS: [&str; 4] = ["zxid", "time", "type", "path"];
+
+/// A record of a transaction log or snapshot.
+#[derive(Debug)]
+pub(crate) struct DataRecord<'a> {
+    pub(crate) file: &'a Path,
+    pub(crate) record: Record<'a>,
+    pub(crate) show_data: bool,
+}
+
+impl DataRecord<'_> {
+    fn fields(&self) -> Value {
+        match &self.record {
+            Record::Txn {
+                offset,
+                header,
+                txn,
+                digest,
+            } => {
+                let mut fields = self.txn_fields(txn);
+                fields["zxid"] = header.zxid.to_string().into();
+                fields["time"] = Timestamp(header.time).to_string().into();
+                fields["session"] = header.client_id.to_string().into();
+                fields["cxid"] = header.cxid.0.into();
+                fields["offset"] = (*offset).into();
+                fields["digest"] = json!(digest.map(|digest| hex(digest.tree_digest)));
+                fields
+            }
+            Record::Session(id, timeout_ms) => {
+                json!({ "type": "session", "session": id.to_string(), "timeout_ms": timeout_ms })
+            }
+            Record::Acl(id, acl) => json!({ "type": "acl", "acl_id": id, "acl": redact(acl) }),
+            Record::Node(node) => self.snapshot_node_fields(node),
+        }
+    }
+
+    fn snapshot_node_fields(&self, node: &NodeEntry<'_>) -> Value {
+        let stat = &node.stat;
+        let fields = json!({
+            "type": "node",
+            "acl_id": node.acl_id,
+            "czxid": stat.czxid.to_string(),
+            "mzxid": stat.mzxid.to_string(),
+            "pzxid": stat.pzxid.to_string(),
+            "ctime": Timestamp(stat.ctime).to_string(),
+            "mtime": Timestamp(stat.mtime).to_string(),
+            "version": stat.version,
+            "cversion": stat.cversion,
+            "aversion": stat.aversion,
+            "ephemeral_owner": hex(stat.ephemeral_owner),
+        });
+        self.with_node(fields, &node.path, node.data.as_ref())
+    }
+
+    fn txn_fields(&self, txn: &Txn<'_>) -> Value {
+        let acl = |acl: &Option<Vec<Acl>>| redact(acl.as_deref().unwrap_or_default());
+        let mut fields = match txn {
+            Txn::CreateSession { timeout } => json!({ "timeout_ms": timeout }),
+            Txn::CloseSession { paths } => {
+                let paths = paths.iter().flatten().map(Ustring::or_empty);
+                json!({ "deleted": paths.collect::<Value>() })
+            }
+            Txn::Create(txn) | Txn::Create2(txn) => {
+                let fields = json!({ "acl": acl(&txn.acl), "ephemeral": txn.ephemeral });
+                self.with_node(fields, &txn.path, txn.data.as_ref())
+            }
+            Txn::CreateContainer(txn) => {
+                let fields = json!({ "acl": acl(&txn.acl) });
+                self.with_node(fields, &txn.path, txn.data.as_ref())
+            }
+            Txn::CreateTtl(txn) => {
+                let fields = json!({ "acl": acl(&txn.acl), "ttl_ms": txn.ttl });
+                self.with_node(fields, &txn.path, txn.data.as_ref())
+            }
+            Txn::Delete(txn) | Txn::DeleteContainer(txn) => json!({ "path": txn.path.or_empty() }),
+            Txn::SetData(txn) | Txn::Reconfig(txn) => {
+                let fields = json!({ "version": txn.version });
+                self.with_node(fields, &txn.path, txn.data.as_ref())
+            }
+            Txn::SetAcl(txn) => {
+                json!({ "path": txn.path.or_empty(), "acl": acl(&txn.acl), "version": txn.version })
+            }
+            Txn::Check(txn) => json!({ "path": txn.path.or_empty(), "version": txn.version }),
+            Txn::Multi(txns) => {
+                json!({ "ops": txns.iter().map(|txn| self.txn_fields(txn)).collect::<Value>() })
+            }
+            Txn::Error(code) => json!({ "error": code.to_string(), "code": code.0 }),
+            _ => json!({}),
+        };
+        fields["type"] = txn.op().to_string().into();
+        fields
+    }
+
+    fn with_node(&self, mut fields: Value, path: &Ustring<'_>, data: Option<&Bytes>) -> Value {
+        fields["path"] = match path.or_empty() {
+            "" => "/".into(),
+            path => path.into(),
+        };
+        let data = data.map_or(&[][..], |data| data);
+        fields["data_length"] = data.len().into();
+        match self.show_data {
+            true => with_bytes(fields, "data", data),
+            false => fields,
+        }
+    }
+}
+
+impl View for DataRecord<'_> {
+    fn text(&self) -> Vec<u8> {
+        (format_value(&self.fields()) + "\n").into_bytes()
+    }
+
+    fn json(&self) -> Value {
+        let mut fields = self.fields();
+        fields["file"] = self.file.to_string_lossy().into();
+        fields
+    }
+}
+
+/// Formats an object as space-separated `name=value` pairs, quoting ambiguous strings.
+fn format_value(value: &Value) -> String {
+    match value {
+        Value::Object(fields) => {
+            let leading = LEADING_FIELDS.iter().filter_map(|name| fields.get(*name));
+            let named = fields
+                .iter()
+                .filter(|(name, value)| !LEADING_FIELDS.contains(&&***name) && !value.is_null())
+                .map(|(name, value)| format!("{name}={}", format_value(value)));
+            let parts: Vec<_> = leading.map(format_value).chain(named).collect();
+            parts.join(" ")
+        }
+        Value::Array(items) => {
+            let items: Vec<_> = items.iter().map(format_value).collect();
+            format!("[{}]", items.join(", "))
+        }
+        Value::String(text) => {
+            let is_plain = |ch: char| ch.is_ascii_graphic() && !"\"\\[],".contains(ch);
+            match !text.is_empty() && text.chars().all(is_plain) {
+                true => text.clone(),
+                false => format!("{text:?}"),
+            }
+        }
+        other => other.to_string(),
+    }
+}
+
+fn hex(number: i64) -> String {
+    format!("{number:#x}")
+}
+
+/// Formats an ACL without the password hashes of its digest entries.
+fn redact(acl: &[Acl]) -> Value {
+    let entries = acl.iter().map(|entry| match &*entry.id.scheme {
+        "digest" => {
+            let user = entry.id.id.split_once(':').map_or("", |(user, _)| user);
+            format!("digest:{user}:{HIDDEN}:{}", entry.perms)
+        }
+        _ => entry.to_string(),
+    });
+    entries.collect()
+}
+
+/// The result of verifying one file.
+#[derive(Debug)]
+pub(crate) struct VerifiedFile<'a>(pub(crate) &'a FileReport);
+
+impl View for VerifiedFile<'_> {
+    fn text(&self) -> Vec<u8> {
+        let report = self.0;
+        let kinds: Vec<_> = report.damage.iter().map(kind_name).collect();
+        let state = match kinds.is_empty() {
+            true => "ok".to_owned(),
+            false => kinds.join(", "),
+        };
+        let zxids = report.zxids;
+        let zxids = zxids.map(|(first, last)| format!(", zxid {first} to {last}"));
+        let (file, records) = (escape_path(&report.path), report.records);
+        let zxids = zxids.unwrap_or_default();
+        format!("{file}: {state} ({records} records{zxids})\n").into_bytes()
+    }
+
+    fn json(&self) -> Value {
+        let report = self.0;
+        let damage = report.damage.iter().map(|damage| {
+            json!({
+                "kind": kind_name(damage),
+                "offset": damage.offset,
+                "last_good_zxid": damage.last_good_zxid.map(|zxid| zxid.to_string()),
+                "reason": damage.reason,
+            })
+        });
+        json!({
+            "type": "file",
+            "file": report.path.to_string_lossy(),
+            "records": report.records,
+            "first_zxid": report.zxids.map(|(first, _)| first.to_string()),
+            "last_zxid": report.zxids.map(|(_, last)| last.to_string()),
+            "damage": damage.collect::<Value>(),
+        })
+    }
+}
+
+/// The result of rebuilding the tree. Both fields are `None` if that step was skipped.
+#[derive(Debug)]
+pub(crate) struct Replay<'a> {
+    pub(crate) last_zxid: Option<Zxid>,
+    pub(crate) error: Option<&'a str>,
+}
+
+impl View for Replay<'_> {
+    fn text(&self) -> Vec<u8> {
+        let text = match (self.error, self.last_zxid) {
+            (Some(error), _) => format!("replay failed: {error}\n"),
+            (None, Some(zxid)) => format!("replayed to zxid {zxid}\n"),
+            (None, None) => "not replayed, so digests were not checked\n".to_owned(),
+        };
+        text.into_bytes()
+    }
+
+    fn json(&self) -> Value {
+        let last_zxid = self.last_zxid.map(|zxid| zxid.to_string());
+        json!({ "type": "replay", "last_zxid": last_zxid, "error": self.error })
+    }
+}
+
+/// Describes `damage` with its file, byte offset and last good zxid.
+pub(crate) fn describe_damage(file: &Path, damage: &Damage) -> String {
+    let last_good = damage.last_good_zxid;
+    let last_good = last_good.map(|zxid| format!(" (last good zxid {zxid})"));
+    format!(
+        "{}: {} at byte {}{}: {}",
+        escape_path(file),
+        kind_name(damage),
+        damage.offset,
+        last_good.unwrap_or_default(),
+        escape_line(damage.reason.as_bytes())
+    )
+}
+
+fn kind_name(damage: &Damage) -> &'static str {
+    match damage.kind {
+        DamageKind::TornTail => "torn-tail",
+        DamageKind::Corrupt => "corrupt",
+        DamageKind::ZxidGap => "zxid-gap",
+        DamageKind::DigestMismatch => "digest-mismatch",
+        DamageKind::Unreadable => "unreadable",
+    }
+}
+
+fn escape_path(path: &Path) -> String {
+    escape_line(path.as_os_str().as_encoded_bytes())
+}
