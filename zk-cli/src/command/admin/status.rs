@@ -146,7 +146,7 @@ async fn probe(session: &Session, member: &mut MemberStatus, timeout: Duration) 
     let commit = async {
         let mut multi = session.client()?.multi();
         multi.check("/");
-        match multi.await {
+        match multi.commit().await.map_err(zk_client::Error::from) {
             // A request that an ACL rejects is committed too, as an error transaction.
             Err(error) if error.code() != Some(ErrorCode::NO_AUTH) => Err(Failure::from(error)),
             _ => Ok(()),

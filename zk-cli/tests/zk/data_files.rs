@@ -1,0 +1,141 @@
+//! Tests for `zk dump` and `zk verify`, on files written by Apache ZooKeeper.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use bytes::BytesMut;
+use serde_json::Value;
+use zk_proto::txn::{CreateTxn, FileHeader, Txn, TxnDigest, TxnHeader, encode_txn};
+use zk_proto::{OpCode, SessionId, Xid, Zxid};
+
+use crate::support::{Process, ProcessOutput, zk};
+
+fn data_dir() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../zk-server-lite/tests/data")
+}
+
+fn run(dir: &Path, args: &str) -> ProcessOutput {
+    let args: Vec<_> = args.split(' ').collect();
+    let mut command = zk(([127, 0, 0, 1], 1).into(), &args);
+    command.env_remove("ZK_SERVERS").current_dir(dir);
+    Process::spawn(command).finish()
+}
+
+#[test]
+fn verify_tells_intact_torn_and_corrupt_files_apart() {
+    for (files, status, expected) in [
+        ("standalone-plain", 0, ""),
+        ("standalone-gz", 0, ""),
+        ("standalone-snappy/version-2/snapshot.13.snappy", 0, ""),
+        ("empty-last-log", 0, ""),
+        ("ensemble/node1/data ensemble/node1/log", 0, ""),
+        ("ensemble/node2/data ensemble/node2/log", 0, ""),
+        ("ensemble/node3/data ensemble/node3/log", 0, ""),
+        ("ensemble/node4/data ensemble/node4/log", 0, ""),
+        ("torn-cut", 3, "log.14: torn-tail at byte "),
+        ("torn-zeroed", 3, "(last good zxid 0x"),
+        ("crc-flip", 1, ": corrupt at byte "),
+        ("bad-snapshot", 1, "snapshot.13: corrupt at byte "),
+        ("ensemble/node1/zoo.cfg.dynamic", 1, "log or a snapshot"),
+    ] {
+        let output = run(&data_dir(), &format!("verify {files}"));
+        assert_eq!(output.status, status, "{files}: {}", output.stderr);
+        assert!(output.stderr.contains(expected), "{}", output.stderr);
+    }
+}
+
+#[test]
+fn dump_prints_same_nodes_for_every_compression() {
+    let paths = |file: &str| {
+        let output = run(&data_dir(), &format!("dump -o json standalone-{file}"));
+        assert_eq!(output.status, 0, "{}", output.stderr);
+        let text = output.stdout_text();
+        let records = text.lines().map(serde_json::from_str::<Value>);
+        let paths = records.filter_map(|record| Some(record.unwrap()["path"].as_str()?.to_owned()));
+        paths.collect::<std::collections::BTreeSet<_>>()
+    };
+    let plain = paths("plain/version-2/snapshot.0");
+    assert!(plain.contains("/zookeeper/quota"));
+    assert_eq!(paths("gz/version-2/snapshot.0.gz"), plain);
+    assert_eq!(paths("snappy/version-2/snapshot.0.snappy"), plain);
+}
+
+/// Creates a data directory whose log has a hostile `create` with a wrong digest at each zxid.
+fn forge(zxids: &[i64]) -> std::io::Result<tempfile::TempDir> {
+    let dir = tempfile::tempdir()?;
+    let original = data_dir().join("standalone-plain/version-2");
+    fs::copy(original.join("snapshot.0"), dir.path().join("snapshot.0"))?;
+    let mut log = fs::read(original.join("log.1"))?;
+    log.truncate(FileHeader::LENGTH);
+    for zxid in zxids {
+        let header = TxnHeader {
+            client_id: SessionId(1),
+            cxid: Xid(1),
+            zxid: Zxid(*zxid),
+            time: 0,
+            op: OpCode::CREATE,
+        };
+        let txn = Txn::Create(CreateTxn {
+            path: "/a".into(),
+            data: Some("\u{1b}[2J\u{9b}\n".into()),
+            acl: "digest:ann:c2VjcmV0:r".parse().ok().map(|acl| vec![acl]),
+            ephemeral: false,
+            parent_cversion: Some(1),
+        });
+        let digest = TxnDigest {
+            version: TxnDigest::VERSION,
+            tree_digest: 7,
+        };
+        let mut payload = BytesMut::new();
+        encode_txn(&header, &txn, Some(digest), &mut payload);
+        let (low, high) = payload.iter().fold((1, 0), |(low, high), byte| {
+            let low = (low + u64::from(*byte)) % 65_521;
+            (low, (high + low) % 65_521)
+        });
+        log.extend((high << 16 | low).to_be_bytes());
+        log.extend((payload.len() as u32).to_be_bytes());
+        log.extend(payload);
+        log.push(b'B');
+    }
+    fs::write(dir.path().join("log.1"), log)?;
+    Ok(dir)
+}
+
+#[test]
+fn verify_reports_digest_mismatch_and_zxid_gap() {
+    let dir = forge(&[1]).unwrap();
+    let output = run(dir.path(), "verify .");
+    assert_eq!(output.status, 1);
+    let expected = "log.1: digest-mismatch at byte 16";
+    assert!(output.stderr.contains(expected), "{output:?}");
+    assert_eq!(run(dir.path(), "verify --no-replay .").status, 0);
+
+    let output = run(forge(&[1, 3]).unwrap().path(), "verify log.1");
+    assert_eq!(output.status, 1);
+    assert!(output.stderr.contains("zxid-gap at byte"), "{output:?}");
+    assert!(output.stderr.contains("last good zxid 0x1"), "{output:?}");
+}
+
+#[test]
+fn dump_hides_password_hashes_and_control_characters() {
+    let dir = forge(&[1]).unwrap();
+    for format in ["text", "json"] {
+        let text = run(dir.path(), &format!("dump --data -o {format} log.1")).stdout_text();
+        assert!(text.contains("digest:ann:<hidden>:r"), "{text}");
+        assert!(text.contains("[2J"), "{text}");
+        assert!(!text.trim_end().contains(char::is_control), "{text:?}");
+    }
+    assert!(!run(dir.path(), "dump log.1").stdout_text().contains("[2J"));
+}
+
+#[test]
+fn verify_leaves_torn_log_unchanged() {
+    let dir = forge(&[1]).unwrap();
+    let path = dir.path().join("log.1");
+    let mut torn = fs::read(&path).unwrap();
+    torn.pop();
+    fs::write(&path, &torn).unwrap();
+    assert_eq!(run(dir.path(), "verify .").status, 3);
+    assert_eq!(fs::read(&path).unwrap(), torn);
+    assert_eq!(fs::read_dir(&dir).unwrap().count(), 2);
+}

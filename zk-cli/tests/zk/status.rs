@@ -1,0 +1,109 @@
+//! Tests for `zk status`, and for the errors of commands that contact several servers.
+
+use serde_json::Value;
+use testkit::apache::Distribution;
+use testkit::options::Options;
+use testkit::ports::reserve_loopback_port;
+use testkit::process::{Cluster, Program};
+use testkit::wait::wait_until;
+
+use crate::support::{Fixture, Process, ProcessOutput, zk};
+
+fn run(servers: &str, args: &[&str]) -> ProcessOutput {
+    let mut command = zk(([127, 0, 0, 1], 1).into(), args);
+    command.env("ZK_SERVERS", servers);
+    Process::spawn(command).finish()
+}
+
+fn status(servers: &str, timeout: &str) -> (i32, Value) {
+    let output = run(servers, &["status", "-o", "json", "--timeout", timeout]);
+    let json = serde_json::from_slice(&output.stdout).expect("the output is JSON");
+    (output.status, json)
+}
+
+#[test]
+fn status_succeeds_if_one_server_serves() {
+    let fixture = Fixture::start();
+    let down = reserve_loopback_port().unwrap();
+    let (code, json) = status(&format!("{},{down}", fixture.addr), "30s");
+    assert_eq!(code, 0, "{json}");
+    assert_eq!(json["servers"][0]["lag"], 0);
+    assert!(json["servers"][0]["version"].is_string(), "{json}");
+    assert!(json["servers"][1]["error"].is_string(), "{json}");
+}
+
+#[test]
+fn errors_name_every_server_that_failed() {
+    let down = [(); 3].map(|()| reserve_loopback_port().unwrap().to_string());
+    for (args, code) in [
+        ("status", 69),
+        ("top --interval 10ms --count 1", 69),
+        ("4lw srvr", 1),
+    ] {
+        let output = run(&down.join(","), &args.split(' ').collect::<Vec<_>>());
+        assert_eq!(output.status, code, "{output:?}");
+        for server in &down {
+            let expected = format!("{server}: Connection refused");
+            assert!(output.stderr.contains(&expected), "{output:?}");
+        }
+    }
+}
+
+/// Takes two voters and an observer from a quorum to a stale claim and then to read-only mode.
+fn check_quorum_loss(program: &Program) {
+    let dir = tempfile::tempdir().expect("a directory can be created");
+    let options = Options::default()
+        .set("4lw.commands.whitelist", "srvr")
+        .set("readonlymode.enabled", true)
+        .set("localSessionsEnabled", true)
+        .set("syncLimit", 600)
+        .set("initLimit", 600)
+        .set("zkServerLite.peerTimeout", 60_000);
+    let mut cluster = Cluster::new(&options, dir.path(), 2, 1).expect("the cluster is configured");
+    for member in &mut cluster.members {
+        let command = member.command(program).expect("the directory is writable");
+        member.spawn(command).expect("the server starts");
+    }
+    let all = cluster.connect_string();
+    let mut roles = Vec::new();
+    wait_until("every member commits", || {
+        let (code, json) = status(&all, "5s");
+        let servers = json["servers"].as_array().cloned().unwrap_or_default();
+        roles = servers.iter().map(|row| row["role"].clone()).collect();
+        code == 0 && servers.iter().all(|row| row["can_commit"] == true)
+    });
+    assert_eq!(roles[2], "observer");
+    let observer = cluster.members[2].addr().to_string();
+    assert_eq!(status(&observer, "30s").1["verdict"], "quorum");
+
+    let leader = usize::from(roles[1] == "leader");
+    let survivor = cluster.members[leader].addr().to_string();
+    cluster.members[1 - leader].pause();
+    let (code, json) = status(&survivor, "1s");
+    assert_eq!(json["servers"][0]["role"], "leader", "{json}");
+    assert_eq!((code, &json["verdict"]), (1, &"unconfirmed".into()));
+
+    cluster.members[1 - leader].kill();
+    wait_until("the survivor is read-only", || {
+        status(&survivor, "1s").1["servers"][0]["role"] == "read-only"
+    });
+    let (code, json) = status(&all, "5s");
+    assert_eq!((code, &json["verdict"]), (1, &"no-quorum".into()));
+    let top = run(&all, &["top", "--interval", "50ms", "--count", "1"]);
+    assert_eq!(top.status, 1, "{top:?}");
+    assert!(top.stdout_text().contains("has no quorum"), "{top:?}");
+    let get = run(&survivor, &["lock", "/a", "--timeout", "1s", "--", "true"]);
+    assert!(get.stderr.contains("--read-only"), "{get:?}");
+}
+
+#[test]
+#[ignore = "waits several seconds for read-only mode"]
+fn status_rejects_stale_leader_and_read_only_member() {
+    check_quorum_loss(&Program::built().unwrap());
+}
+
+#[test]
+#[ignore = "needs Apache ZooKeeper"]
+fn status_rejects_stale_leader_and_read_only_member_of_apache() {
+    check_quorum_loss(&Distribution::debian().unwrap().program());
+}
