@@ -201,7 +201,9 @@ fn start_script_refuses_missing_secret_and_foreign_volume() {
 #[test]
 fn default_command_of_image_starts_standalone_server() {
     let words = json_list(&read("docker/Dockerfile"), "\nCMD");
-    let words = words.iter().map(|word| word.replace("0.0.0.0", "127.0.0.1"));
+    let words = words
+        .iter()
+        .map(|word| word.replace("0.0.0.0", "127.0.0.1"));
     let machine = Machine::new();
     let mut command = machine.command(&words.collect::<Vec<_>>());
     command.args(["--port", "0"]);
