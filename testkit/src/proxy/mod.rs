@@ -385,6 +385,11 @@ impl Proxy {
         self.faults().requests.clone()
     }
 
+    /// Forgets the recorded requests, which would otherwise grow for as long as the proxy runs.
+    pub fn clear_requests(&self) {
+        self.faults().requests.clear();
+    }
+
     /// Clears all faults.
     ///
     /// Connections that were stalled by [`stall_open_connections`](Self::stall_open_connections)

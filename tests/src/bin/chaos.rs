@@ -1,12 +1,13 @@
 //! Chaos test runner for an ensemble of three `zk-server` processes. See `--help`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
 use testkit::process::Program;
-use tests::chaos::{self, plan};
+use tests::chaos::{self, plan, soak};
+use tokio::task::LocalSet;
 
 /// Inject faults into three zk-server processes and check the results that clients observe.
 ///
@@ -28,11 +29,52 @@ struct Args {
     /// only if the clients detect the data loss
     #[arg(long, conflicts_with_all = ["seconds", "seed"])]
     no_fsync: bool,
+    /// Run every recipe under faults, write resource samples to this CSV file, and fail if the use
+    /// of a resource grows. Requires Linux and at least five minutes
+    #[arg(
+        long,
+        value_name = "FILE",
+        conflicts_with = "no_fsync",
+        requires = "seconds"
+    )]
+    soak: Option<PathBuf>,
+    /// Pause of each soak workload between its rounds, in milliseconds
+    #[arg(long, value_name = "MS", default_value_t = 200, requires = "soak")]
+    round_interval: u64,
 }
 
 fn remove_data_dir(directory: &Path) {
     if let Err(error) = std::fs::remove_dir_all(directory) {
         eprintln!("failed to remove {}: {error}", directory.display());
+    }
+}
+
+async fn run_soak(server: Program, directory: &Path, options: soak::Options) -> ExitCode {
+    println!(
+        "seed {}, samples in {}",
+        options.seed,
+        options.samples.display()
+    );
+    let tasks = LocalSet::new();
+    let task = tasks.spawn_local({
+        let directory = directory.to_owned();
+        async move { soak::run(&server, &directory, &options).await }
+    });
+    match tasks
+        .run_until(task)
+        .await
+        .unwrap_or_else(|error| Err(error.to_string()))
+    {
+        Ok(report) => {
+            println!("{report}");
+            remove_data_dir(directory);
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            eprintln!("FAILED: {error}");
+            eprintln!("The members' files are in {}.", directory.display());
+            ExitCode::FAILURE
+        }
     }
 }
 
@@ -72,6 +114,15 @@ async fn main() -> ExitCode {
                 ExitCode::FAILURE
             }
         };
+    }
+    if let Some(samples) = args.soak {
+        let options = soak::Options {
+            seed,
+            duration: Duration::from_secs(args.seconds),
+            round_interval: Duration::from_millis(args.round_interval),
+            samples,
+        };
+        return run_soak(server, &directory, options).await;
     }
     let steps = plan::generate(seed, Duration::from_secs(args.seconds));
     let task = tokio::spawn({

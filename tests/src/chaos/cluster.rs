@@ -8,12 +8,21 @@ use std::path::Path;
 use testkit::dump::SUPER_DIGEST;
 use testkit::lossy_disk::LossyDisk;
 use testkit::options::Options;
-use testkit::process::{Cluster, Program, Signal};
+use testkit::process::{Cluster, Program, Server, Signal};
 use testkit::proxy::Proxy;
 use testkit::raw::four_letter;
 use testkit::wait::{WAIT_TIMEOUT, blocking, eventually};
 
 use super::plan::{Change, MEMBERS, MemberState, NetworkState};
+
+/// The kind of disk that the members write to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Disks {
+    /// Disks that can lose power or fill up, through a library preloaded into each member.
+    Lossy,
+    /// Ordinary disks, so that the members use only the resources that they would in production.
+    Plain,
+}
 
 /// An ensemble whose members are connected through proxies. Dropping it kills the members but keeps
 /// their files.
@@ -21,6 +30,7 @@ use super::plan::{Change, MEMBERS, MemberState, NetworkState};
 pub struct ChaosCluster {
     program: Program,
     cluster: Cluster,
+    /// Empty with [`Disks::Plain`].
     disks: Vec<LossyDisk>,
     /// The proxies for the quorum and election ports. Each proxy is stored with the indices of its
     /// source and destination members.
@@ -40,6 +50,7 @@ impl ChaosCluster {
         program: &Program,
         directory: &Path,
         settings: &str,
+        kind: Disks,
     ) -> Result<Self, String> {
         let options = Options::empty()
             .set("tickTime", 500)
@@ -55,7 +66,7 @@ impl ChaosCluster {
         let mut cluster = Cluster::new(&options, directory, MEMBERS, 0)?;
         let proxies = cluster.route_through_proxies().await?;
         let mut disks = Vec::new();
-        for member in &cluster.members {
+        for member in cluster.members.iter().filter(|_| kind == Disks::Lossy) {
             let data = member.data_dir();
             disks.push(LossyDisk::new(&data, &data.with_file_name("unsynced"))?);
         }
@@ -76,8 +87,10 @@ impl ChaosCluster {
     fn spawn(&mut self, member: usize) -> Result<(), String> {
         let server = &mut self.cluster.members[member];
         let mut command = server.command(&self.program)?;
-        let attached = self.disks[member].attach(&mut command);
-        attached.map_err(|error| format!("failed to attach a lossy disk: {error}"))?;
+        if let Some(disk) = self.disks.get(member) {
+            let attached = disk.attach(&mut command);
+            attached.map_err(|error| format!("failed to attach a lossy disk: {error}"))?;
+        }
         server.spawn(command)
     }
 
@@ -124,11 +137,17 @@ impl ChaosCluster {
 
     fn set_member_state(&mut self, member: usize, state: MemberState) -> Result<(), String> {
         let failed = |error| format!("member {}: {state:?}: {error}", member + 1);
-        let (server, disk) = (&mut self.cluster.members[member], &self.disks[member]);
+        let server = &mut self.cluster.members[member];
+        let disk = self
+            .disks
+            .get(member)
+            .ok_or("disk faults require lossy disks");
         let is_running = server.pid().is_some();
         match state {
             MemberState::Running => {
-                disk.set_full(false).map_err(failed)?;
+                if let Ok(disk) = disk {
+                    disk.set_full(false).map_err(failed)?;
+                }
                 if !is_running {
                     return self.spawn(member);
                 }
@@ -137,10 +156,10 @@ impl ChaosCluster {
             MemberState::Paused if is_running => server.signal(Signal::SIGSTOP),
             MemberState::Paused => {}
             MemberState::Killed => server.kill(),
-            MemberState::DiskFull => disk.set_full(true).map_err(failed)?,
+            MemberState::DiskFull => disk?.set_full(true).map_err(failed)?,
             MemberState::PowerLoss(loss) => {
                 server.kill();
-                disk.power_loss(loss).map_err(failed)?;
+                disk?.power_loss(loss).map_err(failed)?;
             }
         }
         Ok(())
@@ -172,6 +191,12 @@ impl ChaosCluster {
             .await?;
         }
         Ok(())
+    }
+
+    /// Returns the members' processes.
+    #[must_use]
+    pub fn servers(&self) -> &[Server] {
+        &self.cluster.members
     }
 
     /// Returns the client addresses of all members.

@@ -7,6 +7,7 @@
 //! * [`cluster`]: the server processes.
 //! * [`plan`]: the fault schedule.
 //! * [`clients`]: the workloads and their checks.
+//! * [`soak`]: long runs of every recipe that look for resource leaks.
 //!
 //! The seed determines the faults and their timing, but not the order in which members and clients
 //! run. For fully deterministic runs, see [`sim`](crate::sim).
@@ -23,12 +24,13 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use self::clients::{Scenario, counter, creates, lock, register, roaming, sequence, watches};
-use self::cluster::ChaosCluster;
+use self::cluster::{ChaosCluster, Disks};
 use self::plan::{Change, MEMBERS, MemberState, Step};
 
 pub mod clients;
 pub mod cluster;
 pub mod plan;
+pub mod soak;
 
 /// The maximum number of diff lines in an error message.
 const MAX_DIFF_LINES: usize = 12;
@@ -50,7 +52,7 @@ pub async fn run(
     directory: &Path,
     plan: &[Step],
 ) -> Result<Vec<String>, String> {
-    let mut members = ChaosCluster::start(program, directory, "").await?;
+    let mut members = ChaosCluster::start(program, directory, "", Disks::Lossy).await?;
     let addrs = members.addrs();
     let hosts: Vec<_> = addrs.iter().map(ToString::to_string).collect();
     let scenario = Scenario::new(&hosts.join(","));
@@ -92,7 +94,8 @@ pub async fn run(
 /// # Panics
 /// If members do not recover, or the workload does not finish.
 pub async fn run_without_fsync(program: &Program, directory: &Path) -> Result<String, String> {
-    let mut members = ChaosCluster::start(program, directory, "forceSync=no\n").await?;
+    let mut members =
+        ChaosCluster::start(program, directory, "forceSync=no\n", Disks::Lossy).await?;
     let hosts: Vec<_> = members.addrs().iter().map(ToString::to_string).collect();
     let scenario = Scenario::new(&hosts.join(","));
     let workload = tokio::spawn(creates::run(scenario.clone()));

@@ -53,6 +53,17 @@ pub enum Change {
     Network(usize, usize, NetworkState),
 }
 
+impl Change {
+    /// Returns `true` if the change injects a fault, and `false` if it clears one.
+    #[must_use]
+    pub fn is_fault(self) -> bool {
+        !matches!(
+            self,
+            Self::Member(_, MemberState::Running) | Self::Network(.., NetworkState::Healthy)
+        )
+    }
+}
+
 /// A fault or recovery action scheduled in the plan.
 #[derive(Debug, Clone, Copy)]
 pub struct Step {

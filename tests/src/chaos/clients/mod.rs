@@ -64,7 +64,7 @@ impl Scenario {
 ///
 /// # Errors
 /// If the failure cannot have been caused by an injected fault.
-fn outcome(error: &Error) -> Result<Outcome, String> {
+pub(super) fn outcome(error: &Error) -> Result<Outcome, String> {
     match error.outcome() {
         Outcome::NotDone if !error.is_transient() => Err(error.to_string()),
         outcome => Ok(outcome),
