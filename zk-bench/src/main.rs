@@ -12,6 +12,7 @@
 //! Each module imports only from later ones.
 //!
 //! * [`cli`]: the command-line interface.
+//! * [`charts`]: the documentation's charts.
 //! * [`suites`]: the benchmarks.
 //! * [`report`]: the performance goals and table formatting.
 //! * [`server`]: the server processes under test, and a "null server" that sends canned replies.
@@ -19,6 +20,7 @@
 //! * [`machine`]: the machine's loopback, disk and memory performance, and process statistics.
 //! * [`sample`], [`error`]: measurements and errors.
 
+mod charts;
 mod cli;
 mod error;
 mod load;

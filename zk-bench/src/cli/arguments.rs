@@ -274,6 +274,21 @@ pub(super) enum Command {
     /// Counts requests, bytes and watch events on the wire, and measures client CPU time and the
     /// longest executor stall. A scenario that fails or times out is reported without figures.
     Scaling(ScalingArgs),
+    /// Run the benchmarks that the documentation's charts show.
+    ///
+    /// Requires an optimized build, an idle machine, Java and the other Rust clients (see `client`).
+    ChartData {
+        /// File to write the results to, as JSON.
+        results: PathBuf,
+        /// Accept a busy machine or a debug build, and mark the charts as unreliable.
+        #[arg(long)]
+        force: bool,
+    },
+    /// Render the results of `chart-data` as SVG files, in the same directory.
+    Charts {
+        /// File that `chart-data` wrote.
+        results: PathBuf,
+    },
     /// Read scenarios from stdin and run them with zk-recipes (used by `scaling`).
     #[command(hide = true)]
     ScalingWorker,

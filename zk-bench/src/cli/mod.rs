@@ -11,6 +11,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 
 use self::arguments::{Cli, Command, CommonArgs, PeerArgs, ScalingArgs, SpanArgs, duration};
+use crate::charts;
 use crate::error::{BenchError, BenchResult, Context, ensure};
 use crate::load::workload::{self, Span, Target, Workload};
 use crate::machine::awake::{self, IdleLoops};
@@ -36,6 +37,8 @@ pub(crate) fn run() -> BenchResult<()> {
             awake::spin();
             Ok(())
         }
+        Command::ChartData { results, force } => common.measure_charts(results, *force),
+        Command::Charts { results } => charts::write(results),
         Command::Recipes => recipes::run_from_stdin(),
         Command::Scaling(args) => common.run_scaling(args),
         Command::ScalingWorker => scaling::worker::run_from_stdin(),
@@ -320,6 +323,26 @@ impl CommonArgs {
         let rows = curator::run(&plan, &self.programs()?, &self.scratch_dir()?, &bar)?;
         bar.finish_and_clear();
         self.report(&curator::text(&rows), &curator::json(&rows))
+    }
+
+    fn measure_charts(&self, file: &Path, force: bool) -> BenchResult<()> {
+        if self.json.is_some() || self.awake {
+            return Err(BenchError::Setup(
+                "chart-data does not accept --json or --awake".into(),
+            ));
+        }
+        if let Some(parent) = file.parent() {
+            std::fs::create_dir_all(parent)
+                .with_context(|| format!("create {}", parent.display()))?;
+        }
+        let dir = self.scratch_dir()?;
+        let mut options = vec!["--dir".into(), dir.clone().into()];
+        if let Some(server) = &self.server {
+            options.extend(["--server".into(), server.into()]);
+        }
+        let results = charts::measure::run(&options, &dir, force)?;
+        std::fs::write(file, format!("{results:#}\n"))
+            .with_context(|| format!("write {}", file.display()))
     }
 
     fn run_scaling(&self, args: &ScalingArgs) -> BenchResult<()> {

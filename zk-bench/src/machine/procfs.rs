@@ -65,6 +65,27 @@ pub(crate) fn load_average() -> String {
         .join(" ")
 }
 
+/// Waits for `duration`, and returns the share of the machine's CPU time that was not idle.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the sleep is the measurement interval"
+)]
+pub(crate) fn busy_share(duration: Duration) -> BenchResult<f64> {
+    let read = || {
+        let text = fs::read_to_string("/proc/stat").with_context(|| "read /proc/stat".into())?;
+        // The fields are user, nice, system, idle, iowait, irq, softirq and steal.
+        let fields = text.split_whitespace().skip(1).take(8);
+        match fields.map(str::parse).collect::<Result<Vec<f64>, _>>() {
+            Ok(ticks) if ticks.len() == 8 => Ok((ticks[3], ticks.iter().sum::<f64>())),
+            _ => Err(BenchError::Setup("failed to parse /proc/stat".into())),
+        }
+    };
+    let (idle_before, total_before) = read()?;
+    std::thread::sleep(duration);
+    let (idle, total) = read()?;
+    Ok(1.0 - (idle - idle_before) / (total - total_before))
+}
+
 /// Returns the CPU count and kernel release, for report headers.
 pub(crate) fn machine() -> String {
     let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
