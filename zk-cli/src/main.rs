@@ -15,10 +15,17 @@ mod command;
 mod failure;
 mod hold;
 mod input;
+#[cfg_attr(
+    not(feature = "ui"),
+    allow(dead_code, reason = "only the console shows every kind of recipe")
+)]
+mod inspect;
 mod output;
 mod permissions;
 mod redact;
 mod session;
+#[cfg(feature = "ui")]
+mod ui;
 mod values;
 mod watches;
 

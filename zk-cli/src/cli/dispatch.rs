@@ -69,6 +69,8 @@ pub(crate) enum Command {
     #[command(name = "4lw", alias = "word")]
     FourLetterWord(four_letter_word::FourLetterWord),
     Top(top::Top),
+    #[cfg(feature = "ui")]
+    Ui(crate::ui::Ui),
     Lock(lock::Lock),
     Semaphore(lock::Semaphore),
     SemaphoreMutex(lock::SemaphoreMutex),
@@ -131,6 +133,8 @@ impl Command {
         let handles_signals = match self {
             Self::Queue(queue) => queue.is_take(),
             Self::Export(export) => export.writes_file(),
+            #[cfg(feature = "ui")]
+            Self::Ui(_) => true,
             Self::Edit(_) | Self::Shell(_) | Self::Top(_) => true,
             _ => false,
         };
@@ -183,6 +187,8 @@ impl Command {
             Self::Edit(edit) => edit.run(session, output).await,
             Self::FourLetterWord(word) => word.run(session, output).await,
             Self::Top(top) => top.run(session, output).await,
+            #[cfg(feature = "ui")]
+            Self::Ui(ui) => ui.run(session, output).await,
             Self::Lock(lock) => return lock.run(session, output).await,
             Self::Semaphore(semaphore) => return semaphore.run(session, output).await,
             Self::SemaphoreMutex(lock) => return lock.run(session, output).await,

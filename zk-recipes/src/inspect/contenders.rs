@@ -113,7 +113,9 @@ impl RecipeKind {
 
     /// Infers the recipe kind from a child node's name. Returns `None` if the child is not a
     /// contender node.
-    fn from_child_name(name: &str) -> Option<Self> {
+    ///
+    /// A semaphore is never returned, because its contenders are not direct children of its path.
+    pub fn from_child_name(name: &str) -> Option<Self> {
         let mut kinds = Self::WITH_DIRECT_CHILDREN.into_iter();
         kinds.find(|kind| kind.rules().is_contender(name))
     }

@@ -3,7 +3,7 @@
 use clap::Command;
 
 /// The help headings in display order, each with a space-separated list of its commands.
-const GROUPS: [(&str, &str); 10] = [
+const GROUPS: &[(&str, &str)] = &[
     (
         "Nodes",
         "ls tree get set create edit delete deleteall stat sync getAllChildrenNumber getEphemerals",
@@ -27,6 +27,8 @@ const GROUPS: [(&str, &str); 10] = [
         "getAcl setAcl addauth whoami setquota listquota delquota",
     ),
     ("Servers", "top 4lw config reconfig"),
+    #[cfg(feature = "ui")]
+    ("Web console", "ui"),
     (
         "Shell",
         "shell connect close history redo printwatches quit",

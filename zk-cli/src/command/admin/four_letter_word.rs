@@ -79,7 +79,7 @@ impl FourLetterWord {
 
 /// Sends `word` to `host` and reads the reply until EOF. Returns `None` if the word is not on the
 /// server's whitelist.
-pub(super) async fn send_four_letter_word(
+pub(crate) async fn send_four_letter_word(
     session: &Session,
     host: &Host,
     word: &str,

@@ -4,9 +4,10 @@
 //! that it has yet to fetch. Nodes that are deleted during the traversal are skipped.
 
 use futures_util::future::join_all;
-use zk_client::{Client, Error, ErrorCode, Stat};
+use zk_client::{Client, Stat};
 
 use crate::failure::Failure;
+use crate::inspect::is_no_auth;
 
 /// Maximum number of `get_children` requests in flight.
 const MAX_CONCURRENT_REQUESTS: usize = 256;
@@ -193,8 +194,4 @@ impl<'a> Walk<'a> {
         }
         Ok(())
     }
-}
-
-fn is_no_auth(error: &Error) -> bool {
-    error.code() == Some(ErrorCode::NO_AUTH)
 }

@@ -6,6 +6,8 @@ use serde_json::{Value, json};
 use zk_recipes::{Contenders, FencingToken, LossReason, Participant};
 
 use super::{View, escape_line, with_bytes};
+use crate::inspect::DeadlockCheck;
+use crate::inspect::deadlock::{Deadlock, Party};
 
 /// The message printed when a resource is acquired.
 #[derive(Debug)]
@@ -142,6 +144,8 @@ pub(crate) struct Explanation<'a> {
     pub(crate) contenders: &'a Contenders,
     /// Whether the lock's node is missing.
     pub(crate) is_missing: bool,
+    /// `None` if the tree was not scanned for deadlocks.
+    pub(crate) check: Option<DeadlockCheck>,
 }
 
 impl View for Explanation<'_> {
@@ -159,7 +163,8 @@ impl View for Explanation<'_> {
         } else {
             String::new()
         };
-        format!("{contenders}\n{hint}").into_bytes()
+        let deadlocks = self.check.as_ref().map(deadlock_text).unwrap_or_default();
+        format!("{contenders}\n{hint}{deadlocks}").into_bytes()
     }
 
     fn json(&self) -> Value {
@@ -169,8 +174,39 @@ impl View for Explanation<'_> {
             json!({ "kind": format!("{kind}"), "participants": participants })
         };
         let all: Value = contenders.by_recipe.iter().map(queue).collect();
-        json!({ "path": contenders.path.as_str(), "queues": all, "strangers": contenders.foreign_children })
+        let mut value = json!({ "path": contenders.path.as_str(), "queues": all, "strangers": contenders.foreign_children });
+        if let Some(check) = &self.check {
+            value["deadlocks"] = check.deadlocks.iter().map(deadlock_json).collect();
+            value["scan_complete"] = check.is_complete.into();
+        }
+        value
     }
+}
+
+fn deadlock_text(check: &DeadlockCheck) -> String {
+    let party = |party: &Party| format!("{} ({})", party.session, escape_line(&party.data));
+    let mut text = String::new();
+    for deadlock in &check.deadlocks {
+        text += "possible deadlock: these sessions wait for each other's locks\n";
+        for wait in &deadlock.waits {
+            let (waiter, holder) = (party(&wait.waiter), party(&wait.holder));
+            let lock = escape_line(wait.lock.as_bytes());
+            text += &format!("  {waiter} waits for {lock}, held by {holder}\n");
+        }
+    }
+    if !check.is_complete {
+        text += "the tree is too large to check every lock for deadlocks; use a chroot to scan a \
+                 subtree\n";
+    }
+    text
+}
+
+fn deadlock_json(deadlock: &Deadlock) -> Value {
+    let waits = deadlock.waits.iter().map(|wait| {
+        let (waiter, holder) = (wait.waiter.session, wait.holder.session);
+        json!({ "lock": wait.lock, "waiter": waiter.to_string(), "holder": holder.to_string() })
+    });
+    waits.collect()
 }
 
 /// Returns the single-word label for a loss reason. Scripts match on these labels, so they must not

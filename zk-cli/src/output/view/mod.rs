@@ -8,6 +8,8 @@ use serde_json::Value;
 
 use super::View;
 
+#[cfg(feature = "ui")]
+mod console;
 mod difference;
 mod event;
 mod file;
@@ -25,6 +27,8 @@ mod transfer;
 mod version;
 mod work_queue;
 
+#[cfg(feature = "ui")]
+pub(crate) use console::ConsoleUrl;
 pub(crate) use difference::{Difference, DifferenceKind};
 pub(crate) use event::{CacheEvent, Event};
 pub(crate) use file::File;
@@ -34,6 +38,8 @@ pub(crate) use load::{ConnectionLoad, Load, ServerLoad};
 pub(crate) use lock::{
     Acquired, Explanation, Leader, Lost, Participants, WaitingForHolder, WaitingForMembers,
 };
+#[cfg(feature = "ui")]
+pub(crate) use node::stat_json;
 pub(crate) use node::{
     Children, Data, Edited, Encoding, Identities, NodeAcl, NodePath, NodeStat, Paths, Tree,
     Written, acl_json,

@@ -295,7 +295,7 @@ fn stat_text(stat: &Stat) -> String {
     text
 }
 
-fn stat_json(stat: &Stat) -> Value {
+pub(crate) fn stat_json(stat: &Stat) -> Value {
     let fields = stat_fields(stat).into_iter();
     Value::Object(
         fields

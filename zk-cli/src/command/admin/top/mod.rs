@@ -2,7 +2,7 @@
 //!
 //! It uses four-letter words and needs no session, so it also works on servers that have no quorum.
 
-mod stats;
+pub(crate) mod stats;
 
 use std::io;
 use std::time::{Duration, SystemTime};

@@ -7,23 +7,23 @@ const NOT_SERVING_MESSAGE: &str = "not currently serving requests";
 
 /// A snapshot of a server's statistics. A field is `None` if the server does not report it.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct ServerStats {
-    pub(super) role: Option<String>,
+pub(crate) struct ServerStats {
+    pub(crate) role: Option<String>,
     /// Requests received since the server started.
-    pub(super) received: Option<u64>,
+    pub(crate) received: Option<u64>,
     /// Average latency since the server started, in milliseconds.
-    pub(super) average_latency: Option<f64>,
-    pub(super) max_latency: Option<u64>,
-    pub(super) outstanding: Option<u64>,
-    pub(super) connections: Option<u64>,
-    pub(super) sessions: Option<u64>,
-    pub(super) watches: Option<u64>,
-    pub(super) nodes: Option<u64>,
+    pub(crate) average_latency: Option<f64>,
+    pub(crate) max_latency: Option<u64>,
+    pub(crate) outstanding: Option<u64>,
+    pub(crate) connections: Option<u64>,
+    pub(crate) sessions: Option<u64>,
+    pub(crate) watches: Option<u64>,
+    pub(crate) nodes: Option<u64>,
 }
 
 impl ServerStats {
     /// Parses `mntr` output, which has a tab-separated name and value on each line.
-    pub(super) fn from_mntr(reply: &str) -> Self {
+    pub(crate) fn from_mntr(reply: &str) -> Self {
         let fields = parse_fields(reply, "\t");
         let number = |name| parse_number(&fields, name);
         Self {
@@ -43,7 +43,7 @@ impl ServerStats {
     }
 
     /// Parses `srvr` output, which consists of `name: value` lines.
-    pub(super) fn from_srvr(reply: &str) -> Self {
+    pub(crate) fn from_srvr(reply: &str) -> Self {
         let fields = parse_fields(reply, ": ");
         let number = |name| parse_number(&fields, name);
         let latency = fields

@@ -1,0 +1,163 @@
+//! The console's JSON API. It serves only the embedded front end and is not a stable interface.
+
+use std::fmt::Display;
+use std::sync::Arc;
+
+use axum::extract::{Query, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use axum::{Json, Router, middleware};
+use serde_json::{Value, json};
+use zk_client::{ErrorCode, ErrorKind, SessionState};
+
+use super::load::Reply;
+use super::security::{self, Token};
+use super::{Console, assets, demo, tree};
+
+type Shared = State<Arc<Console>>;
+
+/// A failed API request.
+#[derive(Clone, Debug)]
+pub(super) struct ApiError {
+    status: StatusCode,
+    message: String,
+}
+
+impl ApiError {
+    pub(super) fn new(status: StatusCode, message: impl Display) -> Self {
+        let message = message.to_string();
+        Self { status, message }
+    }
+}
+
+impl From<zk_client::Error> for ApiError {
+    fn from(error: zk_client::Error) -> Self {
+        let status = match error.kind() {
+            ErrorKind::Server(ErrorCode::NO_NODE) => StatusCode::NOT_FOUND,
+            ErrorKind::Server(ErrorCode::NO_AUTH) => StatusCode::FORBIDDEN,
+            _ if error.is_transient() => StatusCode::SERVICE_UNAVAILABLE,
+            ErrorKind::Server(_) => StatusCode::CONFLICT,
+            ErrorKind::BadPath(_) | ErrorKind::RequestTooLarge { .. } => StatusCode::BAD_REQUEST,
+            _ => StatusCode::BAD_GATEWAY,
+        };
+        Self::new(status, error)
+    }
+}
+
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        (self.status, Json(json!({ "error": self.message }))).into_response()
+    }
+}
+
+pub(super) fn router(console: Arc<Console>, token: Token) -> Router {
+    let api = Router::new()
+        .route("/status", get(status))
+        .route("/recipes", get(recipes))
+        .route("/ensemble", get(ensemble))
+        .route("/node", get(node))
+        .route("/children", get(children))
+        .route("/search", get(search))
+        .route("/write", post(write))
+        .route("/demo", post(control_demo))
+        .layer(middleware::from_fn_with_state(
+            token,
+            security::require_token,
+        ))
+        .with_state(console);
+    assets::router()
+        .nest("/api", api)
+        .layer(middleware::from_fn(security::require_same_origin))
+}
+
+/// Reports the console's own state, without sending a request to the ensemble.
+async fn status(State(console): Shared) -> Json<Value> {
+    let health = console.client.health();
+    let state = match health.state {
+        SessionState::Connected {
+            read_only: true, ..
+        } => "read-only",
+        SessionState::Connected { .. } => "connected",
+        SessionState::Connecting => "connecting",
+        SessionState::AuthFailed => "auth-failed",
+        _ => "disconnected",
+    };
+    Json(json!({
+        "state": state,
+        "server": health.server.map(|server| server.to_string()),
+        "last_disconnect": health.last_disconnect,
+        "servers": console.servers,
+        "allow_writes": console.allow_writes,
+        "demo": console.demo.as_ref().map(demo::Demo::status),
+    }))
+}
+
+async fn recipes(State(console): Shared) -> Json<Value> {
+    Json(console.recipes.get().await)
+}
+
+async fn ensemble(State(console): Shared) -> Json<Value> {
+    Json(console.ensemble.get().await)
+}
+
+async fn node(State(console): Shared, Query(query): Query<tree::Selection>) -> Response {
+    read(&console, console.tree.node(&console.client, query)).await
+}
+
+async fn children(State(console): Shared, Query(query): Query<tree::Selection>) -> Response {
+    read(&console, console.tree.children(&console.client, query)).await
+}
+
+async fn search(State(console): Shared, Query(query): Query<tree::Selection>) -> Response {
+    read(&console, console.tree.search(&console.client, query)).await
+}
+
+async fn read(console: &Console, reply: impl Future<Output = Reply>) -> Response {
+    if let Err(error) = require_connection(console) {
+        return error.into_response();
+    }
+    match reply.await {
+        Ok(value) => Json(&*value).into_response(),
+        Err(error) => error.into_response(),
+    }
+}
+
+async fn write(
+    State(console): Shared,
+    Json(write): Json<tree::Write>,
+) -> Result<StatusCode, ApiError> {
+    if !console.allow_writes {
+        let message = "the console is read-only; restart `zk ui` with --allow-writes";
+        return Err(ApiError::new(StatusCode::FORBIDDEN, message));
+    }
+    require_connection(&console)?;
+    console.tree.write(&console.client, write).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn control_demo(
+    State(console): Shared,
+    Json(action): Json<demo::Action>,
+) -> Result<StatusCode, ApiError> {
+    // The handler is dropped if the browser disconnects, but a kill or restart must complete.
+    let task = tokio::spawn(async move {
+        let Some(demo) = &console.demo else {
+            let message = "servers and sessions can be controlled only in `zk ui --demo`";
+            return Err(ApiError::new(StatusCode::FORBIDDEN, message));
+        };
+        demo.apply(action).await
+    });
+    let result = task.await;
+    result.map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error))??;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Fails at once while disconnected, so that requests do not queue up in the client.
+fn require_connection(console: &Console) -> Result<(), ApiError> {
+    if console.client.state().is_connected() {
+        return Ok(());
+    }
+    let message = "not connected to ZooKeeper; the request was not sent";
+    Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, message))
+}

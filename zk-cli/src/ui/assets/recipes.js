@@ -1,0 +1,165 @@
+// The recipes view: one card per recipe, preceded by possible deadlocks.
+
+import { get, link, nodeLink, relink } from "./api.js";
+import { badge, card, empty, h, notice, table } from "./dom.js";
+import { expireButton } from "./editor.js";
+import { count, duration, number } from "./format.js";
+
+const MAX_CARDS = 60;
+
+/** For each kind of recipe, its group and the function that renders its body. */
+const KINDS = {
+  mutex: ["Locks", contenders],
+  "read-write lock": ["Locks", contenders],
+  "kazoo lock": ["Locks", contenders],
+  crowded: ["Locks", (lock) => note(`${number(lock.count)} contenders are too many to read.`)],
+  "leader latch": ["Elections", (latch) => contenders(latch, "leader", "standby")],
+  semaphore: ["Semaphores", contenders],
+  barrier: ["Barriers", (gate) => note(gate.is_set ? "Set: clients wait." : "Not set.")],
+  "double barrier": ["Barriers", barrier],
+  "cyclic barrier": ["Barriers", barrier],
+  queue: ["Queues", queue],
+  service: ["Services", service],
+  unreadable: ["Other", (recipe) => note(recipe.error)],
+  idle: ["Other", () => note("No holders or waiters.")],
+};
+const GROUPS = [...new Set(Object.values(KINDS).map(([group]) => group))];
+
+export const load = () => get("recipes");
+
+export function render(report, { filter = "", group }, status) {
+  const groupOf = (recipe) => KINDS[recipe.kind][0];
+  const matches = report.recipes
+    .filter((recipe) => (!group || groupOf(recipe) === group) && contains(recipe, filter))
+    .sort((a, b) => GROUPS.indexOf(groupOf(a)) - GROUPS.indexOf(groupOf(b)));
+  const chip = (name) => {
+    const total = report.recipes.filter((recipe) => !name || groupOf(recipe) === name).length;
+    const attributes = { href: relink({ group: name }), "aria-current": name === group && "true" };
+    return total > 0 && h("a", attributes, name ?? "All", h("span.muted", {}, total));
+  };
+  const stuck = new Set(report.deadlocks.flatMap(({ waits }) => waits.map((wait) => wait.lock)));
+  return [
+    h(
+      "div.toolbar",
+      {},
+      h("div.chips", {}, [undefined, ...GROUPS].map(chip)),
+      h("input", {
+        id: "filter",
+        type: "search",
+        value: filter,
+        placeholder: "Filter by path, owner or session",
+        "aria-label": "Filter recipes",
+        oninput: (event) => location.replace(relink({ filter: event.target.value })),
+      }),
+    ),
+    h(
+      "div.stack",
+      {},
+      report.error && notice("bad", report.error),
+      report.scan.is_truncated &&
+        notice(
+          "warn",
+          "The tree is too large to scan completely, so recipes and deadlocks may be missing. ",
+          "To scan a subtree, add a chroot to the connect string.",
+        ),
+      report.deadlocks.map((found) => deadlock(found, status)),
+    ),
+    h("div.grid", {}, matches.slice(0, MAX_CARDS).map((one) => recipeCard(one, stuck))),
+    matches.length === 0 && empty("No recipes found", "A recipe appears once a client uses it."),
+    h(
+      "p.muted",
+      {},
+      matches.length > MAX_CARDS && `Showing ${MAX_CARDS} of ${matches.length} recipes. `,
+      scanSummary(report.scan),
+    ),
+  ];
+}
+
+export function scanSummary({ nodes, denied }) {
+  const skipped = denied > 0 ? ` Skipped ${count(denied, "unreadable subtree")} (NoAuth).` : "";
+  return `Scanned ${count(nodes, "node")}.${skipped}`;
+}
+
+function contains({ path, rows = [] }, filter) {
+  const texts = [path, ...rows.flatMap((row) => [row.label, row.session])];
+  return texts.some((text) => text.toLowerCase().includes(filter.toLowerCase()));
+}
+
+function deadlock({ waits, count: total }, status) {
+  const party = ({ label, session }) => h("strong", { title: session }, label || session);
+  const row = ({ waiter, lock, holder }) => [
+    [party(waiter), " waits for ", pathLink(lock), ", held by ", party(holder)],
+    h("span.mono.muted", {}, waiter.session),
+    status.demo && expireButton(waiter.session),
+  ];
+  return h(
+    "section.card.deadlock",
+    {},
+    h(
+      "div.card-head",
+      {},
+      h("h3", {}, "Possible deadlock"),
+      h("span.muted", {}, "These sessions wait for each other’s locks"),
+    ),
+    table([], waits.map(row)),
+    total > waits.length && note(`and ${number(total - waits.length)} more`),
+  );
+}
+
+function recipeCard(recipe, stuck) {
+  const { path, kind, rows, count: total } = recipe;
+  const element = card(
+    pathLink(path),
+    [stuck.has(path) && badge("deadlock", "bad"), h("span.muted", {}, kind)],
+    h("div.rows", {}, KINDS[kind][1](recipe)),
+    rows && total > rows.length && note(`and ${number(total - rows.length)} more`),
+  );
+  element.dataset.path = path;
+  return element;
+}
+
+const pathLink = (path) => h("a.mono", { href: link("tree", { path }), "data-item": "" }, path);
+
+function note(text) {
+  return h("p.note", {}, text);
+}
+
+function members(rows, state) {
+  const cells = (row) => [
+    state(row),
+    h("a.owner", { href: nodeLink(row.path) }, row.label || "(no data)"),
+    h("span.mono.muted", { title: "Session" }, row.session === "0x0" ? "no session" : row.session),
+    h("span", { title: "Age of the node" }, duration(row.age_ms)),
+  ];
+  return table([], rows.map(cells));
+}
+
+function contenders({ rows }, holds = "holds", waits = "waits") {
+  return members(rows, (row) => (row.holds ? badge(holds, "good") : badge(waits)));
+}
+
+function barrier({ rows, count: arrived, size, is_open: isOpen }) {
+  const progress = `${number(arrived)}${size ? ` of ${number(size)}` : ""} arrived`;
+  return [
+    members(rows, () => (isOpen ? badge("entered", "good") : badge("waits"))),
+    note(`${isOpen ? "Open" : "Closed"}, ${progress}.`),
+  ];
+}
+
+function service({ rows }) {
+  if (rows.length === 0) return note("No instances.");
+  return members(rows, ({ state }) => badge(state, state === "enabled" ? "good" : "warn"));
+}
+
+function queue({ depth, claimed, dead_letters: dead, dead_letter_path: path }) {
+  const figure = (value, label) => h("div", {}, h("b", {}, number(value)), label);
+  return h(
+    "div.figures",
+    {},
+    figure(depth, "queued"),
+    figure(claimed, "claimed"),
+    dead > 0
+      ? h("a.dead", { href: link("tree", { path }) }, figure(dead, "dead letters"))
+      : figure(dead, "dead letters"),
+  );
+}

@@ -1,0 +1,167 @@
+//! Limits on the load that the console puts on the ensemble, however many tabs are open.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::Value;
+use tokio::sync::{Mutex, Notify, watch};
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::api::ApiError;
+use crate::inspect::scan::Coverage;
+
+/// The time after which a report or a cached reply is read again.
+pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// The average time per request in one activity, such as scanning or browsing.
+const TIME_PER_REQUEST: Duration = Duration::from_millis(4);
+/// The amounts of reply content that count as one more request.
+const NAMES_PER_REQUEST: usize = 200;
+const BYTES_PER_REQUEST: usize = 8 << 10;
+/// How much unused time an activity can save up for a burst.
+const MAX_BURST: Duration = Duration::from_secs(2);
+const MAX_CACHED_REPLIES: usize = 32;
+
+/// The work that some reads caused, in requests.
+#[derive(Debug, Default)]
+pub(super) struct Cost(usize);
+
+impl Cost {
+    pub(super) fn add_requests(&mut self, requests: usize) {
+        self.0 += requests;
+    }
+
+    pub(super) fn add_names(&mut self, names: usize) {
+        self.0 += names / NAMES_PER_REQUEST;
+    }
+
+    pub(super) fn add_bytes(&mut self, bytes: usize) {
+        self.0 += bytes / BYTES_PER_REQUEST;
+    }
+
+    pub(super) fn add_scan(&mut self, coverage: &Coverage) {
+        self.add_requests(coverage.requests);
+        self.add_names(coverage.names);
+    }
+
+    /// Returns how long to pause so that the average rate stays within the limit.
+    pub(super) fn pause(&self) -> Duration {
+        TIME_PER_REQUEST.saturating_mul(u32::try_from(self.0).unwrap_or(u32::MAX))
+    }
+}
+
+/// A report that one task refreshes for as long as any tab requests it.
+#[derive(Default)]
+pub(super) struct Feed {
+    demand: Notify,
+    latest: watch::Sender<Option<(Instant, Value)>>,
+}
+
+impl Feed {
+    /// Requests a refresh, and returns the latest report with its age in `age_ms`.
+    ///
+    /// Waits briefly if the report is outdated. Returns `null` if there is no report yet.
+    pub(super) async fn get(&self) -> Value {
+        self.demand.notify_one();
+        let mut reports = self.latest.subscribe();
+        let is_recent = |report: &Option<(Instant, Value)>| {
+            (report.as_ref()).is_some_and(|(time, _)| time.elapsed() < 2 * REFRESH_INTERVAL)
+        };
+        // After a timeout, the age shows that the report is outdated.
+        drop(timeout(REFRESH_INTERVAL / 2, reports.wait_for(is_recent)).await);
+        let latest = self.latest.borrow().clone();
+        latest.map_or(Value::Null, |(time, mut report)| {
+            report["age_ms"] = millis(time.elapsed()).into();
+            report
+        })
+    }
+
+    /// Waits until a tab has requested the report.
+    pub(super) async fn wait_for_demand(&self) {
+        self.demand.notified().await;
+    }
+
+    /// Replaces the report, which must be a JSON object.
+    pub(super) fn publish(&self, report: Value) {
+        self.latest.send_replace(Some((Instant::now(), report)));
+    }
+}
+
+pub(super) type Reply = Result<Arc<Value>, ApiError>;
+
+/// A cache of recent replies that runs one read at a time, at a limited rate.
+pub(super) struct PacedCache<K>(Mutex<CacheState<K>>);
+
+struct CacheState<K> {
+    replies: VecDeque<(K, Instant, Reply)>,
+    next_read: Instant,
+}
+
+impl<K> Default for PacedCache<K> {
+    fn default() -> Self {
+        Self(Mutex::new(CacheState {
+            replies: VecDeque::new(),
+            next_read: Instant::now(),
+        }))
+    }
+}
+
+impl<K: PartialEq> PacedCache<K> {
+    /// Returns a recent reply for `key`, or else awaits `read`.
+    pub(super) async fn get(
+        &self,
+        key: K,
+        read: impl Future<Output = (Result<Value, ApiError>, Cost)>,
+    ) -> Reply {
+        let mut state = self.0.lock().await;
+        (state.replies).retain(|(_, time, _)| time.elapsed() < REFRESH_INTERVAL);
+        if let Some((_, _, reply)) = state.replies.iter().find(|(cached, ..)| *cached == key) {
+            return reply.clone();
+        }
+        sleep_until(state.next_read).await;
+        let (reply, cost) = read.await;
+        let (reply, now) = (reply.map(Arc::new), Instant::now());
+        let earliest = now.checked_sub(MAX_BURST).unwrap_or(now);
+        state.next_read = state.next_read.max(earliest) + cost.pause();
+        state.replies.truncate(MAX_CACHED_REPLIES - 1);
+        state.replies.push_front((key, now, reply.clone()));
+        reply
+    }
+
+    pub(super) async fn clear(&self) {
+        self.0.lock().await.replies.clear();
+    }
+}
+
+pub(super) fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use futures_util::future::join_all;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn tabs_share_reads_and_distinct_reads_are_paced() {
+        let (cache, start) = (PacedCache::default(), Instant::now());
+        let get = |key: u32, tab: u32| cache.get(key, async move { (Ok(tab.into()), Cost(250)) });
+        for reply in join_all((0..50).map(|tab| get(0, tab))).await {
+            assert_eq!(*reply.unwrap(), 0);
+        }
+        join_all((1..=10).map(|key| get(key, 0))).await;
+        assert_eq!(start.elapsed().as_secs(), 10);
+        assert_eq!(*get(0, 7).await.unwrap(), 7);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn many_requests_demand_one_refresh() {
+        let feed = Feed::default();
+        assert!(feed.wait_for_demand().now_or_never().is_none());
+        join_all((0..50).map(|_| feed.get())).await;
+        assert!(feed.wait_for_demand().now_or_never().is_some());
+        assert!(feed.wait_for_demand().now_or_never().is_none());
+    }
+}
