@@ -104,7 +104,14 @@ pub(crate) fn consolidate(found: Recipes) -> Recipes {
     recipes
 }
 
-pub(crate) fn is_contender(name: &str) -> bool {
+/// Returns `false` for the internal nodes of locks and queues.
+///
+/// In particular, the token below a claim's `owner-<item>` node looks like a barrier's member.
+pub(crate) fn may_contain_recipes(name: &str) -> bool {
+    !is_contender(name) && !is_queue_item(name.strip_prefix("owner-").unwrap_or(name))
+}
+
+fn is_contender(name: &str) -> bool {
     RecipeKind::from_child_name(name).is_some()
 }
 
@@ -179,6 +186,12 @@ mod tests {
             let sample = Sample { is_ephemeral, data };
             assert_eq!(from_sample(&[name.to_owned()], Some(&sample)), layout);
         }
+    }
+
+    #[test]
+    fn claims_are_not_searched_for_recipes() {
+        assert!(!may_contain_recipes("owner-queue-0000000011"));
+        assert!(may_contain_recipes("owner-locks"));
     }
 
     #[test]

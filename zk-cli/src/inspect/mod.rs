@@ -57,7 +57,7 @@ pub(crate) async fn discover(client: &Client, known: &Recipes) -> Result<Discove
             match layout {
                 // Other recipes can be nested below these.
                 None | Some(Layout::Contenders | Layout::Crowded) => {
-                    scan.descend(&listing, |name| !layout::is_contender(name));
+                    scan.descend(&listing, layout::may_contain_recipes);
                 }
                 Some(_) => {}
             }
@@ -126,7 +126,7 @@ pub(crate) async fn find_deadlocks(
 #[derive(Debug)]
 pub(crate) struct DeadlockCheck {
     pub(crate) deadlocks: Vec<Deadlock>,
-    /// Whether the limits of the scan allowed every readable lock to be checked.
+    /// Whether every lock was checked, despite the limits of the scan and the ACLs.
     pub(crate) is_complete: bool,
 }
 
@@ -149,7 +149,7 @@ pub(crate) async fn check_holders(
     let is_crowded = recipes.values().any(|layout| *layout == Layout::Crowded);
     Ok(DeadlockCheck {
         deadlocks,
-        is_complete: !coverage.is_truncated && !is_crowded,
+        is_complete: !coverage.is_truncated && coverage.denied == 0 && !is_crowded,
     })
 }
 

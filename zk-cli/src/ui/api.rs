@@ -33,9 +33,29 @@ impl ApiError {
 
 impl From<zk_client::Error> for ApiError {
     fn from(error: zk_client::Error) -> Self {
+        // The client's messages for these errors suggest calls to the SDK.
+        let path = error.path().unwrap_or_default();
+        let known = |status, message| Self::new(status, format!("{path}: {message}"));
         let status = match error.kind() {
-            ErrorKind::Server(ErrorCode::NO_NODE) => StatusCode::NOT_FOUND,
-            ErrorKind::Server(ErrorCode::NO_AUTH) => StatusCode::FORBIDDEN,
+            ErrorKind::Server(ErrorCode::NO_NODE) => {
+                return known(
+                    StatusCode::NOT_FOUND,
+                    "the node or its parent does not exist (NoNode)",
+                );
+            }
+            ErrorKind::Server(ErrorCode::BAD_VERSION) => {
+                let message = "not changed, because another client has modified the node \
+                               (BadVersion); review its current data and try again";
+                return known(StatusCode::CONFLICT, message);
+            }
+            ErrorKind::Server(ErrorCode::NOT_EMPTY) => {
+                let message = "not deleted, because it has children (NotEmpty); delete them first";
+                return known(StatusCode::CONFLICT, message);
+            }
+            ErrorKind::Server(ErrorCode::NO_AUTH) => {
+                let message = "permission denied (NoAuth); restart `zk ui` with other credentials";
+                return known(StatusCode::FORBIDDEN, message);
+            }
             _ if error.is_transient() => StatusCode::SERVICE_UNAVAILABLE,
             ErrorKind::Server(_) => StatusCode::CONFLICT,
             ErrorKind::BadPath(_) | ErrorKind::RequestTooLarge { .. } => StatusCode::BAD_REQUEST,

@@ -183,9 +183,12 @@ impl Reading {
         let is_open = names.iter().any(|name| name == layout::READY_NODE);
         names.retain(|name| layout::is_uuid(name));
         let rows = self.rows(client, path, &names, member_json).await?;
-        Ok(
-            json!({ "kind": "double barrier", "is_open": is_open, "count": names.len(), "rows": rows }),
-        )
+        Ok(json!({
+            "kind": "double barrier",
+            "is_open": is_open,
+            "count": names.len(),
+            "rows": rows,
+        }))
     }
 
     async fn cyclic_barrier(&mut self, client: &Client, path: &str) -> Result<Value, Error> {
@@ -306,7 +309,10 @@ fn instance_json(node: &NodeData) -> Value {
 }
 
 fn deadlock_json(deadlock: &Deadlock) -> Value {
-    let party = |party: &Party| json!({ "session": party.session.to_string(), "label": label(&party.data) });
+    let party = |party: &Party| {
+        let session = party.session.to_string();
+        json!({ "session": session, "label": label(&party.data) })
+    };
     let waits = deadlock.waits.iter().take(MAX_ROWS).map(|wait| {
         json!({ "lock": wait.lock, "waiter": party(&wait.waiter), "holder": party(&wait.holder) })
     });

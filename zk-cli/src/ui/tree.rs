@@ -50,10 +50,12 @@ pub(super) enum Write {
         path: String,
         data: String,
         version: u32,
+        czxid: String,
     },
     Delete {
         path: String,
         version: u32,
+        czxid: String,
     },
 }
 
@@ -118,11 +120,20 @@ impl Tree {
                 path,
                 data,
                 version,
+                czxid,
             } => {
+                require_same_node(client, &path, &czxid).await?;
                 let set = client.set_data(path, decode(data)?);
                 set.version(exact(version)?).await.map(drop)
             }
-            Write::Delete { path, version } => client.delete(path).version(exact(version)?).await,
+            Write::Delete {
+                path,
+                version,
+                czxid,
+            } => {
+                require_same_node(client, &path, &czxid).await?;
+                client.delete(path).version(exact(version)?).await
+            }
         };
         // After a conflict, too, the user needs to see the current state.
         self.listings.lock().await.clear();
@@ -201,6 +212,21 @@ impl Tree {
         listings.push_front(Arc::clone(&listing));
         Ok(listing)
     }
+}
+
+/// Fails if the node was deleted and created again, which resets its version.
+///
+/// ZooKeeper cannot make a write conditional on the czxid, so a short race remains.
+async fn require_same_node(client: &Client, path: &str, czxid: &str) -> Result<(), ApiError> {
+    let stat = client.exists(path).await?;
+    if stat.is_none_or(|stat| stat.czxid.to_string() == czxid) {
+        return Ok(());
+    }
+    let message = format!(
+        "{path}: not changed, because another client has replaced the node; review its current \
+         data and try again"
+    );
+    Err(ApiError::new(StatusCode::CONFLICT, message))
 }
 
 /// Reads a node. The parts that the client may not read are `null`.

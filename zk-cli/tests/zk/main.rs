@@ -23,6 +23,8 @@ mod terminal;
 mod tls;
 mod top;
 mod transfer;
+#[cfg(feature = "ui")]
+mod ui;
 mod usage;
 mod work_queue;
 mod zkcli;

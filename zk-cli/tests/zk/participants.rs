@@ -139,3 +139,32 @@ fn path_without_contenders_has_no_participants() {
         "[]\n"
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn explain_flags_sessions_that_wait_for_each_other() {
+    let fixture = Fixture::start();
+    let ada = Client::connect(fixture.addr.to_string()).await.unwrap();
+    let bob = Client::connect(fixture.addr.to_string()).await.unwrap();
+    let contend = async |client, path: &str, data| {
+        create_contender(client, &format!("{path}/{CURATOR_PREFIX}lock-"), data).await
+    };
+    contend(&ada, "/x/a", "ada").await;
+    contend(&bob, "/y/z/b", "bob").await;
+    contend(&bob, "/x/a", "bob").await;
+    let explain = |args: &[&str]| fixture.zk_ok(&[&["explain", "/x/a"], args].concat());
+    assert!(!explain(&[]).contains("deadlock"));
+
+    contend(&ada, "/y/z/b", "ada").await;
+    let (ada, bob) = (ada.session_id(), bob.session_id());
+    let expected = format!(
+        "possible deadlock: these sessions wait for each other's locks\n  \
+         {bob} (bob) waits for /x/a, held by {ada} (ada)\n  \
+         {ada} (ada) waits for /y/z/b, held by {bob} (bob)\n"
+    );
+    let text = explain(&[]);
+    assert!(text.ends_with(&expected), "{text}");
+    let json: serde_json::Value = serde_json::from_str(&explain(&["-o", "json"])).unwrap();
+    assert_eq!(json["deadlocks"][0][1]["lock"], "/y/z/b");
+    assert_eq!(json["scan_complete"], true);
+    assert!(!explain(&["--no-scan"]).contains("deadlock"));
+}

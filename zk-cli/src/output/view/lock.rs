@@ -195,8 +195,7 @@ fn deadlock_text(check: &DeadlockCheck) -> String {
         }
     }
     if !check.is_complete {
-        text += "the tree is too large to check every lock for deadlocks; use a chroot to scan a \
-                 subtree\n";
+        text += "the deadlock check skipped parts of the tree that are too large or unreadable\n";
     }
     text
 }

@@ -25,7 +25,8 @@ export function chart(title, unit, history, names, valuesOf) {
   const samples = history.filter((one) => now - one.time_ms <= MAX_WINDOW_MINUTES * MINUTE_MS);
   const minutes = Math.max(MIN_WINDOW_MINUTES, Math.ceil((now - samples[0].time_ms) / MINUTE_MS));
   const max = roundUp(Math.max(1, ...samples.flatMap(valuesOf)));
-  const x = (time) => PLOT.right - ((now - time) / (minutes * MINUTE_MS)) * (PLOT.right - PLOT.left);
+  const pixelsPerMs = (PLOT.right - PLOT.left) / (minutes * MINUTE_MS);
+  const x = (time) => PLOT.right - (now - time) * pixelsPerMs;
   const y = (value) => PLOT.bottom - (value / max) * (PLOT.bottom - PLOT.top);
   const line = (_, index) => {
     let previous = -Infinity;

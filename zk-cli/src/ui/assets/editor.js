@@ -5,7 +5,8 @@ import { h, notice, patch } from "./dom.js";
 import * as format from "./format.js";
 
 const dialog = document.getElementById("dialog");
-const closeButton = (label) => h("button", { type: "button", onclick: () => dialog.close() }, label);
+const closeButton = (label) =>
+  h("button", { type: "button", onclick: () => dialog.close() }, label);
 
 function show(title, ...content) {
   dialog.replaceChildren(h("h3", { id: "dialog-title" }, title), ...content);
@@ -42,44 +43,45 @@ const field = (label, input) => h("label", {}, label, input);
 
 const encodeText = (text) => new TextEncoder().encode(text);
 
-function edit(path, bytes, version) {
+function edit(path, bytes, seen) {
   const text = format.decodeText(bytes);
   // A text area would silently change carriage returns.
   const isText = text !== null && !text.includes("\r");
   const input = h("textarea.mono", { rows: 12, spellcheck: "false" });
   input.value = isText ? text : format.toHex(bytes);
-  const label = `Data of version ${version}${isText ? "" : ", in hexadecimal"}`;
+  const label = `Data of version ${seen.version}${isText ? "" : ", in hexadecimal"}`;
   showForm(`Edit ${path}`, field(label, input), "Save", () => {
     const data = format.toBase64(isText ? encodeText(input.value) : format.fromHex(input.value));
-    return post("write", { op: "set", path, data, version });
+    return post("write", { op: "set", path, data, ...seen });
   });
 }
 
 function create(parent) {
   const [name, data] = [h("input.mono", { required: "" }), h("textarea.mono", { rows: 6 })];
   const hint = h("p.muted", {}, "The node is persistent, with the open ACL world:anyone:cdrwa.");
-  showForm(`Add a child to ${parent}`, [field("Name", name), field("Data", data), hint], "Create", () => {
+  const fields = [field("Name", name), field("Data", data), hint];
+  showForm(`Add a child to ${parent}`, fields, "Create", () => {
     const path = format.childPath(parent, name.value);
     return post("write", { op: "create", path, data: format.toBase64(encodeText(data.value)) });
   });
 }
 
-function remove(path, version) {
-  const warning = h("p", {}, `This deletes the node if it is still at version ${version}.`);
+function remove(path, seen) {
+  const warning = h("p", {}, `This deletes the node if it is still at version ${seen.version}.`);
   showForm(`Delete ${path}`, warning, "Delete", async () => {
-    await post("write", { op: "delete", path, version });
+    await post("write", { op: "delete", path, ...seen });
     location.assign(link("tree", { path: format.parentPath(path) }));
   });
 }
 
 /** Returns the buttons that change a node. They apply only to the version that the user saw. */
-export function writeButtons(path, bytes, version) {
+export function writeButtons(path, bytes, seen) {
   return h(
     "div.actions",
     {},
-    bytes && h("button", { id: "edit", onclick: () => edit(path, bytes, version) }, "Edit data"),
+    bytes && h("button", { id: "edit", onclick: () => edit(path, bytes, seen) }, "Edit data"),
     h("button", { id: "create", onclick: () => create(path) }, "Add child"),
-    path !== "/" && h("button", { id: "delete", onclick: () => remove(path, version) }, "Delete"),
+    path !== "/" && h("button", { id: "delete", onclick: () => remove(path, seen) }, "Delete"),
   );
 }
 
@@ -96,4 +98,5 @@ export function demoButton(label, action) {
   return h("button", { ...attributes, "data-item": "" }, label);
 }
 
-export const expireButton = (session) => demoButton("Expire session", { action: "expire", session });
+export const expireButton = (session) =>
+  demoButton("Expire session", { action: "expire", session });

@@ -17,6 +17,7 @@ export const load = () => get("ensemble");
 export function render({ servers, history }, _, status) {
   const names = servers.map(({ server }) => server);
   const serving = servers.filter(({ role }) => role && role !== "idle").length;
+  const rows = servers.map((server, member) => row(server, member, status));
   const roundTrips = (one) => [one.read_ms, one.sync_ms];
   return h(
     "div.stack",
@@ -24,7 +25,7 @@ export function render({ servers, history }, _, status) {
     card(
       "Servers",
       h("span.muted", {}, `${serving} of ${count(servers.length, "server")} known to be serving`),
-      h("div.wide", { id: "servers" }, table(HEADINGS, servers.map((one, i) => row(one, i, status)))),
+      h("div.wide", { id: "servers" }, table(HEADINGS, rows)),
     ),
     h("div.stack", {}, servers.map(problems)),
     h(

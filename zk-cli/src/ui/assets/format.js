@@ -59,7 +59,7 @@ export function indentJson(text) {
   const MAX_INDENT = 32;
   let depth = 0;
   const newline = () => `\n${"  ".repeat(Math.min(depth, MAX_INDENT))}`;
-  return text?.replace(/"(?:[^"\\]|\\.)*"|\{\s*\}|\[\s*\]|[{}[\],:]|\s+/g, (token) => {
+  return text.replace(/"(?:[^"\\]|\\.)*"|\{\s*\}|\[\s*\]|[{}[\],:]|\s+/g, (token) => {
     if (token === "{" || token === "[") {
       depth += 1;
       return token + newline();

@@ -12,7 +12,7 @@ const KINDS = {
   mutex: ["Locks", contenders],
   "read-write lock": ["Locks", contenders],
   "kazoo lock": ["Locks", contenders],
-  crowded: ["Locks", (lock) => note(`${number(lock.count)} contenders are too many to read.`)],
+  crowded: ["Locks", (lock) => note(`${number(lock.count)} contenders; use zk explain.`)],
   "leader latch": ["Elections", (latch) => contenders(latch, "leader", "standby")],
   semaphore: ["Semaphores", contenders],
   barrier: ["Barriers", (gate) => note(gate.is_set ? "Set: clients wait." : "Not set.")],

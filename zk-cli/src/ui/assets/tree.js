@@ -7,6 +7,7 @@ import * as format from "./format.js";
 import { scanSummary } from "./recipes.js";
 
 const { childPath, count, number, parentPath } = format;
+const ACL_HEADINGS = ["Scheme", "Id", "Permissions"];
 const MAX_HEX_BYTES = 64 * 1024;
 
 /** The last search. A search scans the tree, so it is not repeated on every refresh. */
@@ -86,7 +87,7 @@ function results({ error, paths, has_more: hasMore, scan }, selected) {
     `${hasMore ? "First " : ""}${count(paths.length, "result")}`,
     h("a", { href: nodeLink(selected) }, "Close"),
     h("div.list", {}, paths.map(result)),
-    h("p.note", {}, scanSummary(scan), scan.is_truncated && " Parts of the tree were not searched."),
+    h("p.note", {}, scanSummary(scan), scan.is_truncated && " The search is incomplete."),
   );
 }
 
@@ -143,9 +144,11 @@ function details({ error, data, stat, acl }, { path = "/", as }, status) {
   const aclRow = ({ scheme, id, perms }) => [scheme, id, perms].map(mono);
   return [
     bytes ? dataCard(bytes, as) : card("Data", null, denied("node’s data")),
-    status.allow_writes && stat && writeButtons(path, bytes, stat.dataVersion),
+    status.allow_writes &&
+      stat &&
+      writeButtons(path, bytes, { version: stat.dataVersion, czxid: stat.cZxid }),
     card("Stat", null, stat ? h("dl", {}, Object.entries(stat).map(statRow)) : denied("Stat")),
-    card("ACL", null, acl ? table(["Scheme", "Id", "Permissions"], acl.map(aclRow)) : denied("ACL")),
+    card("ACL", null, acl ? table(ACL_HEADINGS, acl.map(aclRow)) : denied("ACL")),
   ];
 }
 

@@ -1,0 +1,177 @@
+//! Tests of the console's access control and of the data behind its views.
+
+use serde_json::{Value, json};
+use testkit::curator::{Curator, Queue, Recipe};
+use testkit::options::Options;
+use testkit::wait::WAIT_TIMEOUT;
+use zk_client::Client;
+use zk_recipes::{CyclicBarrier, DistributedQueue, ServiceDiscovery, ServiceInstance};
+
+use super::{Console, http};
+use crate::support::Fixture;
+
+/// Returns the path and kind of each recipe in a report.
+fn kinds(report: &Value) -> Vec<(&str, &str)> {
+    let recipes = report["recipes"].as_array().into_iter().flatten();
+    let kinds = recipes.filter_map(|one| one["path"].as_str().zip(one["kind"].as_str()));
+    kinds.collect()
+}
+
+#[test]
+fn requests_need_token_loopback_host_and_same_origin() {
+    let fixture = Fixture::start();
+    let console = Console::start(&fixture, &[]);
+    assert!(console.base.starts_with("http://127.0.0.1:"));
+    let status = |path: &str, headers: &[(&str, &str)]| {
+        let url = format!("{}{path}", console.base);
+        http("GET", &url, headers, &Value::Null).0
+    };
+    let bearer = format!("Bearer {}", console.token);
+    for route in [
+        "status", "recipes", "ensemble", "node", "children", "search", "write", "demo",
+    ] {
+        assert_eq!(status(&format!("api/{route}"), &[]), 401, "{route}");
+    }
+    for wrong in [
+        "Bearer ",
+        &bearer[..bearer.len() - 1],
+        &format!("{bearer}x"),
+    ] {
+        assert_eq!(status("api/status", &[("authorization", wrong)]), 401);
+    }
+    for (header, expected) in [
+        (("origin", console.base.trim_end_matches('/')), 200),
+        (("host", "localhost:9000"), 200),
+        (("origin", "http://127.0.0.1:1"), 403),
+        (("origin", "null"), 403),
+        (("host", "attacker.example"), 403),
+        (("host", "localhost.attacker.example:80"), 403),
+    ] {
+        for path in ["", "api/status"] {
+            let headers = [("authorization", &*bearer), header];
+            assert_eq!(status(path, &headers), expected, "{header:?}");
+        }
+    }
+
+    let create = json!({ "op": "create", "path": "/a", "data": "" });
+    assert_eq!(console.request("POST", "write", &create).0, 403);
+    assert_eq!(fixture.zk(&["stat", "/a"]).status, 1);
+    let kill = json!({ "action": "kill", "member": 0 });
+    assert_eq!(console.request("POST", "demo", &kill).0, 403);
+    console.process.signal("TERM");
+    assert_eq!(console.process.finish().status, 0);
+}
+
+#[test]
+fn writes_apply_only_to_the_version_that_was_read() {
+    let fixture = Fixture::start();
+    let console = Console::start(&fixture, &["--allow-writes"]);
+    let write = |body: &Value| console.request("POST", "write", body).0;
+    let create = json!({ "op": "create", "path": "/a", "data": "" });
+    assert_eq!(write(&create), 204);
+    let czxid = &console.get("node?path=/a")["stat"]["cZxid"];
+    let change = |op: &str, version: i32| {
+        write(
+            &json!({ "op": op, "path": "/a", "data": "b2s=", "version": version, "czxid": czxid }),
+        )
+    };
+    assert_eq!(change("set", -1), 422);
+    assert_eq!(change("set", 0), 204);
+    assert_eq!(fixture.zk_ok(&["get", "/a"]), "ok");
+    assert_eq!([change("set", 0), change("delete", 0)], [409, 409]);
+    assert_eq!(change("delete", 1), 204);
+    // The new node is at version 0 again.
+    assert_eq!(write(&create), 204);
+    assert_eq!([change("set", 0), change("delete", 0)], [409, 409]);
+}
+
+#[test]
+fn denied_nodes_and_words_are_reported_and_digests_are_hidden() {
+    let fixture = Fixture::with_options(Options::default().set("4lw.commands.whitelist", "srvr"));
+    for (path, acl) in [
+        ("/denied", "digest:bob:c2VjcmV0:cdrwa"),
+        ("/shared", "digest:bob:c2VjcmV0:cdrwa,world:anyone:ra"),
+    ] {
+        fixture.zk_ok(&["create", path]);
+        fixture.zk_ok(&["setAcl", path, acl]);
+    }
+    let console = Console::start(&fixture, &[]);
+    assert_eq!(
+        console.get("node?path=/shared")["acl"][0]["id"],
+        "bob:<hidden>"
+    );
+    assert_eq!(console.get("node?path=/denied")["data"], Value::Null);
+    let search = console.get("search?path=/&filter=SHAR");
+    assert_eq!(search["paths"], json!(["/shared"]));
+    assert_eq!(search["scan"]["denied"], 1);
+    let report = console.wait_for("ensemble", Value::is_object);
+    assert_eq!(report["servers"][0]["refused_words"], json!(["mntr"]));
+    assert!(report["servers"][0]["zxid"].is_string(), "{report}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recipes_are_found_without_naming_their_paths() {
+    let fixture = Fixture::start();
+    let client = Client::connect(fixture.addr.to_string()).await.unwrap();
+    let queue: DistributedQueue = DistributedQueue::new(&client, "/app/jobs").unwrap();
+    queue.put_all(["a", "b", "c"]).await.unwrap();
+    let mut consumer = queue.consume();
+    let poison = consumer.next().await.unwrap().unwrap();
+    poison.dead_letter().await.unwrap();
+    let _claimed = consumer.next().await.unwrap().unwrap();
+    let barrier = CyclicBarrier::new(&client, "/app/rounds", 1).unwrap();
+    let _member = barrier.join().await.unwrap();
+    let instance = ServiceInstance::builder("web").address("10.0.0.1").port(80);
+    let discovery = ServiceDiscovery::new(&client, "/services").unwrap();
+    let registration = discovery.register(instance.build()).unwrap();
+    registration.wait_created().await.unwrap();
+
+    let console = Console::start(&fixture, &["--barrier", "/gate"]);
+    let report = console.wait_for("recipes", Value::is_object);
+    let expected = [
+        ("/app/jobs", "queue"),
+        ("/app/rounds", "cyclic barrier"),
+        ("/services/web", "service"),
+        ("/gate", "barrier"),
+    ];
+    assert_eq!(kinds(&report), expected);
+    let recipes = &report["recipes"];
+    assert_eq!([&recipes[0]["depth"], &recipes[0]["dead_letters"]], [2, 1]);
+    assert!(recipes[0]["claimed"].as_u64() >= Some(1), "{report}");
+    assert_eq!(recipes[1]["size"], 1);
+    assert_eq!(recipes[2]["rows"][0]["label"], "10.0.0.1:80");
+    assert_eq!(recipes[3]["is_set"], false);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Curator"]
+async fn curator_recipes_are_found() {
+    let fixture = Fixture::start();
+    let java = Curator::shared().unwrap().connect(fixture.addr).await;
+    for (recipe, path) in [
+        (Recipe::DoubleBarrier(1), "/j/barrier"),
+        (Recipe::LeaderLatch, "/j/latch"),
+        (Recipe::Mutex, "/j/mutex"),
+        (Recipe::ReadLock, "/j/rw"),
+        (Recipe::Semaphore(2), "/j/semaphore"),
+    ] {
+        let held = java.acquire(recipe, path, WAIT_TIMEOUT).await;
+        held.expect("there is no other contender");
+    }
+    java.put(Queue::Priority(3), "/j/todo", &["a", "b"]).await;
+
+    let console = Console::start(&fixture, &[]);
+    let report = console.wait_for("recipes", |report| report["recipes"][5]["depth"] == 2);
+    let expected = [
+        ("/j/barrier", "double barrier"),
+        ("/j/latch", "leader latch"),
+        ("/j/mutex", "mutex"),
+        ("/j/rw", "read-write lock"),
+        ("/j/semaphore", "semaphore"),
+        ("/j/todo", "queue"),
+    ];
+    assert_eq!(kinds(&report), expected);
+    let leader = &report["recipes"][1]["rows"][0];
+    assert_eq!(leader["label"], java.name());
+    assert_eq!(leader["session"], java.session().await.0.to_string());
+}

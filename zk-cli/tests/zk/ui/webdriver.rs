@@ -1,0 +1,145 @@
+//! A minimal WebDriver client for headless Chromium.
+
+use std::os::unix::fs::MetadataExt;
+use std::process::{Command, Stdio};
+use std::time::Instant;
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use testkit::ports::reserve_loopback_port;
+use testkit::wait::{WAIT_TIMEOUT, wait_until};
+
+use super::http;
+use crate::support::Process;
+
+/// The key under which WebDriver returns an element's id.
+const ELEMENT_KEY: &str = "element-6066-11e4-a52e-4f735466cecf";
+pub(super) const ENTER: &str = "\u{e007}";
+
+/// A browser, which exits on drop.
+pub(super) struct Browser {
+    session_url: String,
+    _driver: Process,
+    _profile: TempDir,
+}
+
+impl Browser {
+    /// Starts `chromedriver` from `PATH`, which locates Chromium.
+    pub(super) fn start() -> Self {
+        let addr = reserve_loopback_port().expect("a port is free");
+        let mut command = Command::new("chromedriver");
+        command.arg(format!("--port={}", addr.port()));
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        let driver = Process::spawn(command);
+        wait_until("chromedriver listens", || {
+            std::net::TcpStream::connect(addr).is_ok()
+        });
+        let profile = TempDir::new().expect("a temporary directory can be created");
+        let profile_arg = format!("--user-data-dir={}", profile.path().display());
+        let mut args = vec![
+            "--headless",
+            "--disable-gpu",
+            "--disable-quic",
+            "--no-first-run",
+            "--disable-background-networking",
+            "--disable-component-update",
+            "--disable-sync",
+            "--window-size=1400,1000",
+            &profile_arg,
+        ];
+        // Chromium's sandbox does not work as root.
+        let owner = profile
+            .path()
+            .metadata()
+            .expect("the directory exists")
+            .uid();
+        args.extend((owner == 0).then_some("--no-sandbox"));
+        let options = json!({ "alwaysMatch": { "goog:chromeOptions": { "args": args } } });
+        let url = format!("http://{addr}/session");
+        let (_, reply) = http("POST", &url, &[], &json!({ "capabilities": options }));
+        let id = reply["value"]["sessionId"].as_str();
+        let id = id.unwrap_or_else(|| panic!("Chromium did not start: {reply}"));
+        Self {
+            session_url: format!("{url}/{id}"),
+            _driver: driver,
+            _profile: profile,
+        }
+    }
+
+    #[track_caller]
+    fn command(&self, route: &str, body: &Value) -> Value {
+        let (status, mut reply) = http("POST", &format!("{}/{route}", self.session_url), &[], body);
+        assert_eq!(status, 200, "{route} {body}: {reply}");
+        reply["value"].take()
+    }
+
+    pub(super) fn open(&self, url: &str) {
+        self.command("url", &json!({ "url": url }));
+    }
+
+    /// Evaluates a JavaScript expression, in which `all(selector)` returns the matching elements.
+    #[track_caller]
+    pub(super) fn eval(&self, expression: &str) -> Value {
+        let script =
+            format!("const all = (s) => [...document.querySelectorAll(s)]; return {expression}");
+        self.command("execute/sync", &json!({ "script": script, "args": [] }))
+    }
+
+    /// Waits until `expression` is truthy, and shows the page's text if it never is.
+    #[track_caller]
+    pub(super) fn wait_for(&self, expression: &str) {
+        let deadline = Instant::now() + WAIT_TIMEOUT / 10 * 9;
+        wait_until(expression, || {
+            let is_late = Instant::now() > deadline;
+            assert!(
+                !is_late,
+                "{expression}: {}",
+                self.eval("document.body.innerText")
+            );
+            self.eval(&format!("Boolean({expression})")) == true
+        });
+    }
+
+    #[track_caller]
+    pub(super) fn wait_for_text(&self, selector: &str, text: &str) {
+        let (selector, text) = (json!(selector), json!(text));
+        self.wait_for(&format!(
+            "all({selector}).some((e) => e.textContent.includes({text}))"
+        ));
+    }
+
+    /// Waits for an element and returns its route.
+    #[track_caller]
+    fn element(&self, selector: &str) -> String {
+        let first = format!("all({})[0]", json!(selector));
+        self.wait_for(&first);
+        let element = self.eval(&first);
+        let id = element[ELEMENT_KEY].as_str().expect("the element exists");
+        format!("element/{id}")
+    }
+
+    #[track_caller]
+    pub(super) fn click(&self, selector: &str) {
+        self.command(&format!("{}/click", self.element(selector)), &json!({}));
+    }
+
+    #[track_caller]
+    pub(super) fn type_into(&self, selector: &str, text: &str) {
+        let route = format!("{}/value", self.element(selector));
+        self.command(&route, &json!({ "text": text }));
+    }
+
+    /// Presses a key in the focused element.
+    pub(super) fn press(&self, key: &str) {
+        let actions = ["keyDown", "keyUp"].map(|kind| json!({ "type": kind, "value": key }));
+        let keyboard = json!({ "type": "key", "id": "keyboard", "actions": actions });
+        self.command("actions", &json!({ "actions": [keyboard] }));
+    }
+}
+
+impl Drop for Browser {
+    fn drop(&mut self) {
+        // Killing chromedriver would leave Chromium running.
+        http("DELETE", &self.session_url, &[], &Value::Null);
+    }
+}
