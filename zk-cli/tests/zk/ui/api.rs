@@ -6,9 +6,10 @@ use testkit::options::Options;
 use testkit::wait::WAIT_TIMEOUT;
 use zk_client::Client;
 use zk_recipes::{CyclicBarrier, DistributedQueue, ServiceDiscovery, ServiceInstance};
+use zk_server_lite::ZkServer;
 
 use super::{Console, http};
-use crate::support::Fixture;
+use crate::support::{Fixture, Process, zk};
 
 /// Returns the path and kind of each recipe in a report.
 fn kinds(report: &Value) -> Vec<(&str, &str)> {
@@ -110,6 +111,26 @@ fn denied_nodes_and_words_are_reported_and_digests_are_hidden() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn session_and_four_letter_words_use_tls_and_sasl_settings() {
+    let server = ZkServer::builder().tls().sasl_user("ada", "secret");
+    let server = server.start().await.unwrap();
+    let mut command = zk(server.addr().unwrap(), &["ui", "--port", "0"]);
+    command.envs(server.client_env());
+    command.envs([("ZK_SASL_USER", "ada"), ("ZK_SASL_PASSWORD", "secret")]);
+    let console = Console::attach(Process::spawn(command));
+    let report = console.wait_for("ensemble", Value::is_object);
+    assert_eq!(report["servers"][0]["role"], "standalone", "{report}");
+
+    let mut create = zk(
+        server.addr().unwrap(),
+        &["create", "/a", "ok", "sasl:ada:r"],
+    );
+    create.envs(server.client_env());
+    assert!(create.output().unwrap().status.success());
+    assert_eq!(console.get("node?path=/a")["data"], "b2s=");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recipes_are_found_without_naming_their_paths() {
     let fixture = Fixture::start();
     let client = Client::connect(fixture.addr.to_string()).await.unwrap();
@@ -158,10 +179,11 @@ async fn curator_recipes_are_found() {
         let held = java.acquire(recipe, path, WAIT_TIMEOUT).await;
         held.expect("there is no other contender");
     }
-    java.put(Queue::Priority(3), "/j/todo", &["a", "b"]).await;
+    java.put(Queue::Priority(3), "/j/todo", &["a"]).await;
+    java.put(Queue::Priority(5), "/j/todo", &["b"]).await;
 
     let console = Console::start(&fixture, &[]);
-    let report = console.wait_for("recipes", |report| report["recipes"][5]["depth"] == 2);
+    let report = console.wait_for("recipes", Value::is_object);
     let expected = [
         ("/j/barrier", "double barrier"),
         ("/j/latch", "leader latch"),
@@ -171,6 +193,7 @@ async fn curator_recipes_are_found() {
         ("/j/todo", "queue"),
     ];
     assert_eq!(kinds(&report), expected);
+    assert_eq!(report["recipes"][5]["depth"], 2);
     let leader = &report["recipes"][1]["rows"][0];
     assert_eq!(leader["label"], java.name());
     assert_eq!(leader["session"], java.session().await.0.to_string());

@@ -44,9 +44,12 @@ struct Console {
 }
 
 impl Console {
-    /// Starts the console and waits until it is connected.
     fn start(fixture: &Fixture, args: &[&str]) -> Self {
-        let mut process = fixture.spawn_zk(&[&["ui", "--port", "0"], args].concat());
+        Self::attach(fixture.spawn_zk(&[&["ui", "--port", "0"], args].concat()))
+    }
+
+    /// Reads the link that `process` prints, and waits until the console is connected.
+    fn attach(mut process: Process) -> Self {
         let line = process.read_line();
         let url = line.strip_prefix("console ready at ");
         let (base, token) = (url.and_then(|url| url.split_once("#token=")))
