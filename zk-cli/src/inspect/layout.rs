@@ -94,6 +94,12 @@ pub(crate) fn consolidate(found: Recipes) -> Recipes {
             let parent = if parent.is_empty() { "/" } else { parent };
             recipes.insert(parent.to_owned(), waiters.unwrap_or(Layout::Contenders));
         }
+        // Claims pass for items if the sampled one was released before it could be read.
+        if let (Layout::Queue, Some(queue)) = (layout, path.strip_suffix(CLAIMS_SUFFIX))
+            && found.get(queue) == Some(&Layout::Queue)
+        {
+            recipes.remove(path);
+        }
         if let (Layout::Queue, Some(queue)) = (layout, path.strip_suffix(DEAD_LETTERS_SUFFIX))
             && !queue.ends_with('/')
             && *recipes.entry(queue.to_owned()).or_insert(Layout::Queue) == Layout::Queue
@@ -202,12 +208,15 @@ mod tests {
         };
         let found = recipes(&[
             ("/jobs-aside", Layout::Queue),
+            ("/todo", Layout::Queue),
+            ("/todo-locks", Layout::Queue),
             ("/locks", Layout::Contenders),
             ("/pool/leases", Layout::Leases),
             ("/pool/locks", Layout::Contenders),
         ]);
         let expected = recipes(&[
             ("/jobs", Layout::Queue),
+            ("/todo", Layout::Queue),
             ("/locks", Layout::Contenders),
             ("/pool", Layout::Contenders),
         ]);

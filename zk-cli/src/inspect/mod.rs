@@ -9,6 +9,7 @@ pub(crate) mod scan;
 
 use std::collections::BTreeSet;
 
+use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use zk_client::{Client, Error, ErrorCode};
 use zk_recipes::Contenders;
@@ -42,18 +43,10 @@ pub(crate) async fn discover(client: &Client, known: &Recipes) -> Result<Discove
     let mut recipes = Recipes::new();
     let (mut samples, mut is_truncated) = (0, false);
     while let Some(listings) = scan.next_batch().await? {
-        for listing in listings {
-            let mut layout = layout::from_names(&listing.path, &listing.names);
-            if listing.names.is_empty() {
-                layout = known.get(&listing.path).copied();
-            } else if layout.is_none_or(|layout| layout == Layout::Queue) {
-                samples += 1;
-                let sample = read_sample(client, &listing).await?;
-                layout = layout::from_sample(&listing.names, sample.as_ref());
-            }
-            if layout == Some(Layout::Contenders) && listing.names.len() > MAX_CONTENDERS {
-                layout = Some(Layout::Crowded);
-            }
+        let layouts = listings.iter().map(|one| recognize(client, one, known));
+        let layouts = try_join_all(layouts).await?;
+        for (listing, layout) in listings.into_iter().zip(layouts) {
+            samples += usize::from(!listing.names.is_empty());
             match layout {
                 // Other recipes can be nested below these.
                 None | Some(Layout::Contenders | Layout::Crowded) => {
@@ -69,10 +62,29 @@ pub(crate) async fn discover(client: &Client, known: &Recipes) -> Result<Discove
         }
     }
     let mut coverage = scan.coverage();
+    // A sample takes at most two requests.
     coverage.requests += 2 * samples;
     coverage.is_truncated |= is_truncated;
     let recipes = layout::consolidate(recipes);
     Ok(Discovery { recipes, coverage })
+}
+
+async fn recognize(
+    client: &Client,
+    listing: &Listing,
+    known: &Recipes,
+) -> Result<Option<Layout>, Error> {
+    let Listing { path, names } = listing;
+    if names.is_empty() {
+        return Ok(known.get(path).copied());
+    }
+    Ok(match layout::from_names(path, names) {
+        None | Some(Layout::Queue) => {
+            layout::from_sample(names, read_sample(client, listing).await?.as_ref())
+        }
+        Some(Layout::Contenders) if names.len() > MAX_CONTENDERS => Some(Layout::Crowded),
+        layout => layout,
+    })
 }
 
 async fn read_sample(client: &Client, listing: &Listing) -> Result<Option<Sample>, Error> {
