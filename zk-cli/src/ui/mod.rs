@@ -121,10 +121,12 @@ impl Ui {
         let url = format!("http://{addr}/#token={}", token.expose());
         output.print(&view::ConsoleUrl(&url))?;
         let router = api::router(Arc::clone(&console), token);
+        let recipes = recipes::publish(&console.client, &self.barriers, &console.recipes);
+        let ensemble = ensemble::publish(session, &console.client, &hosts, &console.ensemble);
         tokio::select! {
             result = axum::serve(listener, router) => result.map_err(listen_failure),
-            never = recipes::publish(&console.client, &self.barriers, &console.recipes) => match never {},
-            never = ensemble::publish(session, &console.client, &hosts, &console.ensemble) => match never {},
+            never = recipes => match never {},
+            never = ensemble => match never {},
             _ = signals.wait_for_shutdown() => Ok(()),
         }
     }

@@ -174,7 +174,11 @@ impl View for Explanation<'_> {
             json!({ "kind": format!("{kind}"), "participants": participants })
         };
         let all: Value = contenders.by_recipe.iter().map(queue).collect();
-        let mut value = json!({ "path": contenders.path.as_str(), "queues": all, "strangers": contenders.foreign_children });
+        let mut value = json!({
+            "path": contenders.path.as_str(),
+            "queues": all,
+            "strangers": contenders.foreign_children,
+        });
         if let Some(check) = &self.check {
             value["deadlocks"] = check.deadlocks.iter().map(deadlock_json).collect();
             value["scan_complete"] = check.is_complete.into();
