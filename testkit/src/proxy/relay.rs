@@ -1,7 +1,7 @@
 //! Per-connection forwarding and fault injection.
 
 use std::sync::MutexGuard;
-
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -94,6 +94,8 @@ pub(super) struct Connection<'a> {
     generation: u64,
     read_only: bool,
     reply_faults: Mutex<Vec<(Xid, ReplyFault)>>,
+    /// Whether a write in either direction has failed.
+    write_failed: AtomicBool,
 }
 
 impl<'a> Connection<'a> {
@@ -104,6 +106,7 @@ impl<'a> Connection<'a> {
             generation: control.generation,
             read_only: control.read_only,
             reply_faults: Mutex::default(),
+            write_failed: AtomicBool::new(false),
         }
     }
 
@@ -198,7 +201,10 @@ impl<'a> Connection<'a> {
                 if self.send(&mut to, &bytes[..allowed]).await.is_err() && !hide_client_close {
                     // The destination has closed its socket, but data that it sent earlier may
                     // still be in flight. The pump for the opposite direction forwards that data
-                    // and then closes the connection.
+                    // and then closes the connection, unless it has failed as well.
+                    if self.write_failed.swap(true, Ordering::Relaxed) {
+                        return;
+                    }
                     return std::future::pending().await;
                 }
                 if allowed < bytes.len() {

@@ -3,7 +3,7 @@
 use clap::Command;
 
 /// The help headings in display order, each with a space-separated list of its commands.
-const GROUPS: [(&str, &str); 11] = [
+const GROUPS: &[(&str, &str)] = &[
     (
         "Nodes",
         "ls tree get set create edit delete deleteall stat sync getAllChildrenNumber getEphemerals",
@@ -28,6 +28,8 @@ const GROUPS: [(&str, &str); 11] = [
     ),
     ("Servers", "status top 4lw config reconfig"),
     ("Data files", "dump verify"),
+    #[cfg(feature = "ui")]
+    ("Web console", "ui"),
     (
         "Shell",
         "shell connect close history redo printwatches quit",

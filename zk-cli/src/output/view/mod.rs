@@ -8,6 +8,8 @@ use serde_json::Value;
 
 use super::View;
 
+#[cfg(feature = "ui")]
+mod console;
 mod data_file;
 mod difference;
 mod event;
@@ -27,6 +29,8 @@ mod transfer;
 mod version;
 mod work_queue;
 
+#[cfg(feature = "ui")]
+pub(crate) use console::ConsoleUrl;
 pub(crate) use data_file::{DataRecord, Replay, VerifiedFile, describe_damage};
 pub(crate) use difference::{Difference, DifferenceKind};
 pub(crate) use event::{CacheEvent, Event};
@@ -37,6 +41,8 @@ pub(crate) use load::{ConnectionLoad, Load, ServerLoad};
 pub(crate) use lock::{
     Acquired, Explanation, Leader, Lost, Participants, WaitingForHolder, WaitingForMembers,
 };
+#[cfg(feature = "ui")]
+pub(crate) use node::stat_json;
 pub(crate) use node::{
     Children, Data, Edited, Encoding, Identities, NodeAcl, NodePath, NodeStat, Paths, Tree,
     Written, acl_json,
