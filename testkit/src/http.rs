@@ -31,12 +31,67 @@ pub fn request(
     method_and_path: &str,
     headers: &str,
 ) -> io::Result<(u16, String)> {
+    let response = exchange(addr, method_and_path, headers, &[])?;
+    Ok((response.status, response.text()))
+}
+
+/// The result of [`exchange`].
+#[derive(Debug)]
+pub struct Response {
+    /// The status code.
+    pub status: u16,
+    /// The status line and the headers.
+    pub head: String,
+    /// The body.
+    pub body: Vec<u8>,
+}
+
+impl Response {
+    /// Returns the value of the header `name`.
+    #[must_use]
+    pub fn header(&self, name: &str) -> Option<&str> {
+        let mut headers = self.head.lines().filter_map(|line| line.split_once(": "));
+        headers.find_map(|(key, value)| key.eq_ignore_ascii_case(name).then_some(value))
+    }
+
+    /// Returns the body as text.
+    #[must_use]
+    pub fn text(&self) -> String {
+        String::from_utf8_lossy(&self.body).into_owned()
+    }
+}
+
+/// Like [`request`], with binary bodies.
+///
+/// # Errors
+/// If the connection fails or the response is not HTTP.
+pub fn exchange(
+    addr: SocketAddr,
+    method_and_path: &str,
+    headers: &str,
+    body: &[u8],
+) -> io::Result<Response> {
     let mut stream = connect(addr)?;
-    stream.write_all(format!("{method_and_path} HTTP/1.0\r\n{headers}\r\n\r\n").as_bytes())?;
-    let mut response = String::new();
-    stream.read_to_string(&mut response)?;
-    let parsed = response
-        .split_once("\r\n\r\n")
-        .and_then(|(head, body)| Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned())));
-    parsed.ok_or_else(|| io::Error::other(format!("not an HTTP response: {response:?}")))
+    let length = body.len();
+    let head =
+        format!("{method_and_path} HTTP/1.0\r\nContent-Length: {length}\r\n{headers}\r\n\r\n");
+    stream.write_all(&[head.as_bytes(), body].concat())?;
+    let mut bytes = Vec::new();
+    stream.read_to_end(&mut bytes)?;
+    let parse = || {
+        let end = bytes.windows(4).position(|window| window == b"\r\n\r\n")?;
+        let head = str::from_utf8(&bytes[..end]).ok()?;
+        Some(Response {
+            status: head.split(' ').nth(1)?.parse().ok()?,
+            head: head.to_owned(),
+            body: bytes[end + 4..].to_vec(),
+        })
+    };
+    let invalid = || {
+        format!(
+            "not an HTTP response: {:?}",
+            String::from_utf8_lossy(&bytes)
+        )
+    };
+    parse().ok_or_else(|| io::Error::other(invalid()))
 }

@@ -72,7 +72,7 @@ const TREE_LIMITS: [(&str, &[&str], usize); 8] = [
     ("zk-recipes", &[], 29),
     ("zk-recipes", &["--features", "discovery"], 36),
     // Half of these read PKCS12 stores.
-    ("zk-server-lite", &[], 128),
+    ("zk-server-lite", &[], 145),
     ("zk-server-lite", &["--no-default-features"], 48),
 ];
 

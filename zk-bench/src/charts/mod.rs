@@ -23,9 +23,12 @@ struct Suite {
     command: &'static str,
     title: &'static str,
     unit: &'static str,
-    /// Returns each bar with the label of its group, or `None` if the results are malformed.
-    bars: fn(&Value) -> Option<Vec<(String, Bar)>>,
+    /// Returns `None` if the results are malformed.
+    bars: fn(&Value) -> Option<GroupedBars>,
 }
+
+/// Each bar with the label of its group.
+type GroupedBars = Vec<(String, Bar)>;
 
 const SUITES: &[Suite] = &[
     Suite {

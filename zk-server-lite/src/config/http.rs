@@ -32,6 +32,13 @@ pub struct HttpConfig {
     /// How long a client may take to send a request's headers, or leave a response unread
     /// (`admin.idleTimeout`).
     pub idle_timeout: Duration,
+    /// Whether the `snapshot` command is enabled (`admin.snapshot.enabled`).
+    pub snapshot_enabled: bool,
+    /// Whether the `restore` command is enabled (`admin.restore.enabled`).
+    pub restore_enabled: bool,
+    /// The minimum time between two successful snapshots, and between two successful restores
+    /// (`admin.rateLimiterIntervalInMS`).
+    pub rate_limit_interval: Duration,
 }
 
 impl Default for HttpConfig {
@@ -41,6 +48,9 @@ impl Default for HttpConfig {
             metrics_address: None,
             command_url: "/commands".to_owned(),
             idle_timeout: Duration::from_secs(30),
+            snapshot_enabled: true,
+            restore_enabled: true,
+            rate_limit_interval: Duration::from_secs(300),
         }
     }
 }
@@ -127,6 +137,12 @@ impl HttpKeys {
             "admin.idleTimeout" => {
                 let millis: u32 = value.positive("a positive number of milliseconds")?;
                 self.config.idle_timeout = Duration::from_millis(millis.into());
+            }
+            "admin.snapshot.enabled" => self.config.snapshot_enabled = value.boolean()?,
+            "admin.restore.enabled" => self.config.restore_enabled = value.boolean()?,
+            "admin.rateLimiterIntervalInMS" => {
+                let millis: u32 = value.number("a number of milliseconds")?;
+                self.config.rate_limit_interval = Duration::from_millis(millis.into());
             }
             "admin.forceHttps" | "admin.needClientAuth" | "admin.portUnification" => {
                 if value.boolean()? {

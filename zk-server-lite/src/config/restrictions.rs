@@ -13,10 +13,12 @@ use super::zoo_cfg::{strip_byte_order_mark, strip_jvm_prefix};
 const DIGEST_ALGORITHM: &str = "DigestAuthenticationProvider.digestAlg";
 
 /// The keys whose absence would weaken security.
-const RESTRICTING_KEYS: [&str; 16] = [
+const RESTRICTING_KEYS: [&str; 18] = [
     "admin.enableServer",
     "admin.forceHttps",
     "admin.needClientAuth",
+    "admin.restore.enabled",
+    "admin.snapshot.enabled",
     "sessionRequireClientSASLAuth",
     "enforce.auth.enabled",
     "enforce.auth.schemes",

@@ -40,6 +40,8 @@ mod admin;
 mod audit;
 mod auth;
 mod backlog;
+#[cfg(feature = "http")]
+pub(crate) mod backup;
 mod connect;
 mod database;
 mod flow;
@@ -427,7 +429,7 @@ impl Engine {
 
     /// Drains the commands issued since the last call and appends them to `into`, in order.
     ///
-    /// A standalone server issues only log appends, whose tickets are their zxids.
+    /// A standalone server issues only disk writes, whose tickets are their zxids.
     pub fn take_commands(&mut self, into: &mut Vec<Command>) {
         match &mut self.mode {
             Mode::Standalone(standalone) => into.extend(standalone.drain_commands()),

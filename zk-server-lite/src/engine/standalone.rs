@@ -21,6 +21,12 @@ pub(super) struct Standalone {
     pub(super) prep: Prep,
     /// The zxid of the last transaction that has been durably written to the log.
     pub(super) last_durable_zxid: Zxid,
+    /// The zxid of the last restore, which also identifies the generation of the state.
+    pub(super) restored_at: Zxid,
+    /// Whether the last restore is not durable yet.
+    pub(super) is_restoring: bool,
+    /// The write for a restore, until the driver takes it.
+    pub(super) restore_command: Option<Command>,
 }
 
 impl Standalone {
@@ -30,17 +36,24 @@ impl Standalone {
         Self {
             prep,
             last_durable_zxid: database.tree.last_zxid(),
+            restored_at: Zxid(0),
+            is_restoring: false,
+            restore_command: None,
         }
     }
 
-    /// Drains the log appends. The ticket of each is its zxid.
+    /// Drains the disk writes. The ticket of each is its zxid.
     pub(super) fn drain_commands(&mut self) -> impl Iterator<Item = Command> {
         let appends = self.prep.drain_appends();
-        appends.map(|txn| Command::Write(Ticket(txn.zxid.0.cast_unsigned()), Write::Append(txn)))
+        let appends = appends
+            .map(|txn| Command::Write(Ticket(txn.zxid.0.cast_unsigned()), Write::Append(txn)));
+        self.restore_command.take().into_iter().chain(appends)
     }
 
     pub(super) fn on_persisted(&mut self, ticket: Ticket) {
-        self.last_durable_zxid = self.last_durable_zxid.max(Zxid(ticket.0.cast_signed()));
+        let zxid = Zxid(ticket.0.cast_signed());
+        self.last_durable_zxid = self.last_durable_zxid.max(zxid);
+        self.is_restoring &= zxid < self.restored_at;
     }
 
     /// Returns the oldest outstanding transaction if it is ready to be applied.

@@ -130,8 +130,10 @@ impl LogWriter {
                     return Ok(None);
                 };
                 worker.jobs.extend(jobs);
-                while let Some(PeerEvent::Persisted(ticket)) = worker.run_next(shared)? {
-                    persisted = Some(ticket);
+                while !worker.jobs.is_empty() {
+                    if let Some(PeerEvent::Persisted(ticket)) = worker.run_next(shared)? {
+                        persisted = Some(ticket);
+                    }
                 }
                 *slot = Some(worker);
             }
@@ -144,10 +146,17 @@ impl LogWriter {
         Ok(persisted)
     }
 
-    /// Queues jobs for the log thread.
-    pub(super) fn push(&self, jobs: impl IntoIterator<Item = Job>) {
-        let Self::Thread(queue) = self else {
-            unreachable!("every ensemble member has a log thread");
+    /// Queues jobs. Without a log thread, they run before the next submitted command.
+    pub(crate) fn push(&self, jobs: impl IntoIterator<Item = Job>) {
+        let queue = match self {
+            Self::InMemory => return,
+            Self::Inline(worker) => {
+                if let Some(worker) = &mut *worker.lock() {
+                    worker.jobs.extend(jobs);
+                }
+                return;
+            }
+            Self::Thread(queue) => queue,
         };
         let mut state = queue.state.lock();
         state.jobs.extend(jobs);

@@ -5,7 +5,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, MutexGuard};
+use std::sync::{Arc, MutexGuard, Weak};
 
 use bytes::{Bytes, BytesMut};
 use tokio::sync::Notify;
@@ -22,6 +22,7 @@ use crate::config::ServerConfig;
 use crate::engine::{Budget, CloseReason, Command, ConnId, Engine, PeerEvent};
 use crate::runtime::faults::FaultInjector;
 use crate::runtime::quorum_peer::QuorumIo;
+use crate::store::Files;
 use crate::sync::Mutex;
 use crate::types::Time;
 
@@ -95,6 +96,8 @@ pub(crate) struct Shared {
     /// The address that the poller must move the client port to.
     pub(crate) next_client_address: Mutex<Option<SocketAddr>>,
     pub(crate) log: LogWriter,
+    /// The data directory, if any. The reference is weak so that it does not keep the lock on it.
+    pub(crate) files: Weak<Files>,
     pub(crate) clock: Clock,
     pub(crate) config: ServerConfig,
     pub(crate) shutdown: Shutdown,
@@ -139,6 +142,7 @@ impl Shared {
             log_limiter: LogRateLimiter::default(),
             metrics: super::metrics::Metrics::default(),
             log: LogWriter::InMemory,
+            files: Weak::new(),
             quorum: None,
         }
     }

@@ -168,6 +168,7 @@ impl Launch {
         let (mut log_worker, snapshots) = store.map(Worker::new).unzip();
         if let Some(files) = &files {
             shared.metrics.store = Arc::clone(&files.metrics);
+            shared.files = Arc::downgrade(files);
             // A member also reads and reloads its files, which must not happen under the engine
             // lock.
             shared.log = match shared.config.force_sync || shared.quorum.is_some() {

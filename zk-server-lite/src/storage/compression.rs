@@ -39,6 +39,12 @@ pub(crate) struct FileReader {
     offset: u64,
 }
 
+impl FileReader {
+    pub(crate) fn new(file: Arc<dyn DiskFile>) -> Self {
+        Self { file, offset: 0 }
+    }
+}
+
 impl Read for FileReader {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let read = self.file.read_at(buf, self.offset)?;
@@ -84,10 +90,9 @@ const READ_BUFFER_BYTES: usize = 256 << 10;
 
 /// Returns a reader that yields the decompressed contents of `file`.
 pub(crate) fn decompressing_reader(
-    file: Arc<dyn DiskFile>,
+    reader: impl Read + Send + 'static,
     compression: Compression,
 ) -> Box<dyn Read + Send> {
-    let reader = FileReader { file, offset: 0 };
     match compression {
         Compression::None => Box::new(reader),
         Compression::Gzip => Box::new(MultiGzDecoder::new(BufReader::with_capacity(

@@ -32,7 +32,7 @@ mod recover;
 mod replay;
 mod secret;
 pub(crate) mod snapshot_read;
-mod snapshot_write;
+pub(crate) mod snapshot_write;
 mod tail;
 mod truncate;
 mod txn_log;

@@ -6,7 +6,6 @@
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, sync_channel};
 
 use bytes::{Bytes, BytesMut};
@@ -16,8 +15,8 @@ use zk_proto::txn::{AclEntry, FileHeader, NodeEntry, SessionEntry, TxnDigest};
 use zk_proto::{DecodeError, DecodeErrorKind, Zxid};
 
 use super::Restore;
-use super::compression::{self, Compression};
-use super::disk::{Disk, DiskFile, read_full};
+use super::compression::{self, Compression, FileReader};
+use super::disk::{Disk, read_full};
 use super::error::{Corruption, StorageError};
 
 /// The uncompressed size of each block sent to the decoding thread.
@@ -104,7 +103,7 @@ pub(crate) fn read(
         .map_err(StorageError::io("get the size of", path))?;
     if compression == Compression::None && size <= BLOCK_BYTES as u64 {
         // Avoid spawning a thread if the snapshot fits in one block.
-        let mut source = BlockReader::new(file, compression, size as usize + 1);
+        let mut source = BlockReader::new(FileReader::new(file), compression, size as usize + 1);
         return SnapshotParser::new(path, || source.next_block()).restore(zxid, restore);
     }
     std::thread::scope(|scope| {
@@ -112,7 +111,7 @@ pub(crate) fn read(
         let spawned = std::thread::Builder::new()
             .name("zk-snapshot-read".to_owned())
             .spawn_scoped(scope, move || {
-                let mut source = BlockReader::new(file, compression, BLOCK_BYTES);
+                let mut source = BlockReader::new(FileReader::new(file), compression, BLOCK_BYTES);
                 loop {
                     let block = source.next_block();
                     let is_last = !matches!(&block, Ok(Some(_)));
@@ -126,6 +125,20 @@ pub(crate) fn read(
         let blocks: Receiver<io::Result<Option<Block>>> = blocks;
         SnapshotParser::new(path, move || blocks.recv().unwrap_or(Ok(None))).restore(zxid, restore)
     })
+}
+
+/// Loads a snapshot from memory into `restore`, which must have just been reset.
+///
+/// The snapshot may be compressed. It is loaded as of zxid 0, because it has no file name.
+///
+/// # Errors
+///
+/// Returns an error if the snapshot is corrupt. `restore` may then be partially loaded.
+#[cfg(feature = "http")]
+pub(crate) fn read_upload(file: Bytes, restore: &mut impl Restore) -> Result<u64, StorageError> {
+    let compression = detect_compression(&file).unwrap_or(Compression::None);
+    let mut source = BlockReader::new(bytes::Buf::reader(file), compression, BLOCK_BYTES);
+    SnapshotParser::new(Path::new("the upload"), || source.next_block()).restore(Zxid(0), restore)
 }
 
 /// A block of uncompressed data, with the running checksum of everything before it.
@@ -143,7 +156,7 @@ struct BlockReader {
 }
 
 impl BlockReader {
-    fn new(file: Arc<dyn DiskFile>, compression: Compression, block_size: usize) -> Self {
+    fn new(file: impl Read + Send + 'static, compression: Compression, block_size: usize) -> Self {
         Self {
             reader: compression::decompressing_reader(file, compression),
             checksum: Adler32::new(),

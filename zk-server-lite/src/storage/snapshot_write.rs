@@ -148,10 +148,36 @@ impl SnapshotWriter {
     /// Writes the checksum of all preceding bytes, followed by the `/` end marker.
     fn write_seal(&mut self) -> Result<(), StorageError> {
         let mut out = BytesMut::new();
-        put_long(&mut out, i64::from(self.checksum.finish()));
-        put_ustring(&mut out, Some("/"));
+        put_seal(&mut out, &self.checksum);
         self.write(&out)
     }
+}
+
+fn put_seal(out: &mut BytesMut, checksum: &Adler32) {
+    put_long(out, i64::from(checksum.finish()));
+    put_ustring(out, Some("/"));
+}
+
+/// Returns an uncompressed snapshot file that ends with its zxid, as ZooKeeper 3.9's restore
+/// command expects. ZooKeeper 3.8 ignores that block.
+#[cfg(feature = "http")]
+pub(crate) fn encode_download(chunks: Vec<bytes::Bytes>, digest: SnapshotDigest) -> Vec<u8> {
+    let size: usize = chunks.iter().map(bytes::Bytes::len).sum();
+    let mut out = BytesMut::with_capacity(size + 256);
+    let (mut checksum, mut summed) = (Adler32::new(), 0);
+    let mut seal = |out: &mut BytesMut| {
+        checksum.write(&out[summed..]);
+        summed = out.len();
+        put_seal(out, &checksum);
+    };
+    FileHeader::SNAPSHOT.encode(&mut out);
+    out.extend(chunks);
+    seal(&mut out);
+    digest.encode(&mut out);
+    seal(&mut out);
+    put_long(&mut out, digest.zxid.0);
+    seal(&mut out);
+    out.into()
 }
 
 impl fmt::Debug for SnapshotWriter {

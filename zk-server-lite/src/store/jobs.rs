@@ -25,7 +25,7 @@ pub enum Job {
     Rebuild,
     /// Executes [`Command::ReadLog`](crate::engine::Command::ReadLog).
     ReadLog(QuorumConnId, Zxid, bool),
-    /// Keeps a snapshot from the leader for the next [`Write::InstallSnapshot`].
+    /// Keeps a snapshot from the leader or a backup for the next [`Write::InstallSnapshot`].
     StageSnapshot(Vec<Bytes>),
 }
 

@@ -127,7 +127,7 @@ pub struct Store {
     log_state: Option<LogState>,
     /// `None` until [`open_config`](Self::open_config) is called.
     config_files: Option<ConfigFiles>,
-    /// The snapshot most recently received from a leader, awaiting installation.
+    /// The snapshot from a leader or a backup that is awaiting installation.
     staged_snapshot: Vec<Bytes>,
     pending_appends: Vec<Txn>,
     /// The log is known to be complete from this zxid onward.
@@ -145,8 +145,8 @@ impl Store {
     ///
     /// # Panics
     ///
-    /// Panics if a standalone server's store is given an epoch or a snapshot, or if a configuration
-    /// is written before [`open_config`](Self::open_config) is called.
+    /// Panics if a standalone server's store is given an epoch, or if a configuration is written
+    /// before [`open_config`](Self::open_config) is called.
     pub fn write(&mut self, writes: impl IntoIterator<Item = Write>) -> Result<(), StorageError> {
         for write in writes {
             if !matches!(write, Write::Append(_)) {
@@ -185,9 +185,9 @@ impl Store {
     ///
     /// Returns an error if the log file cannot be finished. The server must then stop.
     pub fn start_snapshot(&mut self) -> Result<Option<SnapshotJob>, StorageError> {
-        if self.files.is_snapshot_running.load(Ordering::Acquire) {
+        let Some(job) = SnapshotJob::start(&self.files) else {
             return Ok(None);
-        }
+        };
         self.policy.reset();
         self.files.log_bytes.store(0, Ordering::Relaxed);
         self.log.as_mut().map_or(Ok(()), TxnLog::roll)?;
@@ -195,7 +195,7 @@ impl Store {
         if !self.disk().is_shared() {
             self.files.purge(MIN_RETAIN_COUNT);
         }
-        Ok(Some(SnapshotJob::new(Arc::clone(&self.files))))
+        Ok(Some(job))
     }
 
     /// Reads the next batch of transactions after `last_zxid`.
@@ -330,8 +330,10 @@ impl Store {
     }
 
     fn install_snapshot(&mut self, last_zxid: Zxid) -> Result<(), StorageError> {
-        let epoch = self.epochs().current().max(last_zxid.epoch());
-        self.epochs().stage_current(epoch)?;
+        let current_epoch = |epochs: &EpochFiles| epochs.current().max(last_zxid.epoch());
+        if let Some(epochs) = &self.epochs {
+            epochs.stage_current(current_epoch(epochs))?;
+        }
         let mut writer = self.files.create_snapshot(last_zxid)?;
         for chunk in std::mem::take(&mut self.staged_snapshot) {
             writer.write(&chunk)?;
@@ -346,7 +348,10 @@ impl Store {
         self.remove_snapshots(|zxid| zxid != last_zxid)?;
         self.log_start = last_zxid;
         self.policy.reset();
-        self.epochs().commit_current(epoch)
+        match &mut self.epochs {
+            Some(epochs) => epochs.commit_current(current_epoch(epochs)),
+            None => Ok(()),
+        }
     }
 
     fn open_log(&mut self) -> Result<(), StorageError> {

@@ -42,20 +42,30 @@ pub struct SnapshotJob {
     chunk: BytesMut,
     digest: Option<SnapshotDigest>,
     bytes_written: u64,
+    is_durable: bool,
 }
 
 impl SnapshotJob {
-    pub(super) fn new(files: Arc<Files>) -> Self {
-        files.is_snapshot_running.store(true, Ordering::Release);
-        Self {
-            files,
+    /// Starts a snapshot, unless one is in progress.
+    pub(crate) fn start(files: &Arc<Files>) -> Option<Self> {
+        let is_running = files.is_snapshot_running.swap(true, Ordering::AcqRel);
+        (!is_running).then(|| Self {
+            files: Arc::clone(files),
             started: Instant::now(),
             encoder: None,
             // Avoid allocating under the engine lock.
             chunk: BytesMut::with_capacity(2 * CHUNK_LIMIT.bytes as usize),
             digest: None,
             bytes_written: 0,
-        }
+            is_durable: false,
+        })
+    }
+
+    /// Returns the snapshot's zxid and uncompressed size, once it is complete and durable.
+    #[cfg(feature = "http")]
+    pub(crate) fn outcome(&self) -> Option<(zk_proto::Zxid, u64)> {
+        let (encoder, _) = self.encoder.as_ref().filter(|_| self.is_durable)?;
+        Some((encoder.zxid(), self.bytes_written))
     }
 
     /// Copies the next chunk out of the engine, without I/O. Returns `false` if the snapshot must
@@ -121,6 +131,7 @@ impl SnapshotJob {
             return Ok(true);
         }
         writer.finish(self.digest)?;
+        self.is_durable = true;
         files
             .snapshot_bytes
             .store(self.bytes_written, Ordering::Release);

@@ -174,6 +174,12 @@ impl DataTree {
         changed
     }
 
+    /// Empties `/zookeeper/config`, which describes the ensemble that the snapshot came from.
+    #[cfg(feature = "http")]
+    pub(crate) fn clear_config_node(&mut self) {
+        self.set_data(Zxid(0), 0, "/zookeeper/config", Some(&[]), 0, None);
+    }
+
     /// Advances the last zxid to the highest zxid in any restored node. Returns `true` if the last
     /// zxid changed.
     ///

@@ -225,6 +225,16 @@ impl Core {
         self.last_applied = self.history.last_zxid();
     }
 
+    /// Replaces the log and the replica with the staged snapshot at `zxid`.
+    pub(super) fn install_snapshot(&mut self, zxid: Zxid) {
+        self.write(Write::InstallSnapshot(zxid));
+        self.outputs.push_back(Output::InstallSnapshot);
+        self.history.reset(zxid);
+        self.last_applied = zxid;
+        self.log_start = zxid;
+        self.needs_snapshot = false;
+    }
+
     /// Delivers the committed transactions up to and including `up_to` to the replica.
     pub(super) fn deliver(&mut self, up_to: Zxid) {
         let committed = self.history.after(self.last_applied);

@@ -220,6 +220,9 @@ pub enum EndReason {
     /// This leader's replica has diverged from its own log.
     #[error("data tree digest does not match this leader's own PROPOSAL; stepping down")]
     LeaderDigestMismatch,
+    /// This leader is replacing the ensemble's state with a backup.
+    #[error("restoring a backup, which needs a new epoch")]
+    Restoring,
     /// This leader did not establish its epoch in time.
     #[error("no progress for initLimit while waiting for a quorum to acknowledge NEWLEADER")]
     QuorumTimedOut,

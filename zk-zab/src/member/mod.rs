@@ -101,7 +101,7 @@ use zk_proto::quorum::{
 use zk_proto::session::ReconfigRequest;
 use zk_proto::{OpCode, SessionId, Zxid};
 
-use crate::disk::{DiskState, DiskTracker, Ticket};
+use crate::disk::{DiskState, DiskTracker, Ticket, Write};
 use crate::election::{Action, Election};
 use crate::epoch::Epoch;
 use crate::history::{History, Txn};
@@ -124,6 +124,8 @@ pub struct Member {
     election: Election,
     phase: Phase,
     pending_learners: PendingLearners,
+    /// The learners that are kept out of the next election until a restore is durable (H17).
+    held_learners: Vec<QuorumConnId>,
 }
 
 #[derive(Debug)]
@@ -147,8 +149,8 @@ enum ClientOp {
 impl Member {
     /// Creates a member from its recovered state and starts leader election.
     ///
-    /// `membership` must reflect every durable [`Write::PendingConfig`](crate::Write::PendingConfig)
-    /// and [`Write::CommittedConfig`](crate::Write::CommittedConfig).
+    /// `membership` must reflect every durable [`Write::PendingConfig`]
+    /// and [`Write::CommittedConfig`].
     #[must_use]
     pub fn start(
         now: Duration,
@@ -203,6 +205,7 @@ impl Member {
             },
             phase: Phase::Draining,
             pending_learners: PendingLearners::default(),
+            held_learners: Vec::new(),
         };
         member.core.publish_membership();
         member.advance(now);
@@ -753,6 +756,45 @@ impl Member {
         ends_role
     }
 
+    /// Replaces the ensemble's state with a backup, and returns the zxid of the new state (H17).
+    ///
+    /// The member steps down, emits [`InstallSnapshot`](Output::InstallSnapshot) for the backup and
+    /// starts an election. The next epoch is later than `min_epoch`. Use
+    /// [`restore_outcome`](Self::restore_outcome) to find out whether the ensemble kept the state.
+    ///
+    /// Returns `None` and does nothing unless this member is the leader, all of its learners run
+    /// `zk-zab`, and no reconfiguration is pending.
+    pub fn restore(&mut self, now: Duration, min_epoch: Epoch) -> Option<Zxid> {
+        // This zxid is never proposed, so it identifies the restored state.
+        let zxid = self.next_zxid()?;
+        let Phase::Leading(leader) = &mut self.phase else {
+            return None;
+        };
+        let core = &mut self.core;
+        if core.membership.pending.is_some() || leader.has_apache_learner() {
+            return None;
+        }
+        self.held_learners = leader.take_learners();
+        (core.outputs).push_back(Output::RoleEnded(EndReason::Restoring));
+        self.end_role();
+        let core = &mut self.core;
+        if min_epoch > core.disk.planned().accepted_epoch {
+            core.write(Write::AcceptedEpoch(min_epoch));
+        }
+        core.install_snapshot(zxid);
+        self.advance(now);
+        Some(zxid)
+    }
+
+    /// Returns `None` until this member has a leader again after [`restore`](Self::restore).
+    ///
+    /// `true` means that a quorum has stored the state at `zxid`. `false` means that this member's
+    /// copy was replaced, normally because another member won the election.
+    #[must_use]
+    pub fn restore_outcome(&self, zxid: Zxid) -> Option<bool> {
+        (self.role() != Role::Looking).then_some(self.core.log_start == zxid)
+    }
+
     /// Handles timeouts. Call this when [`next_deadline`](Self::next_deadline) is reached.
     pub fn tick(&mut self, now: Duration) {
         if let Some(deadline) = self.next_deadline() {
@@ -838,6 +880,11 @@ impl Member {
             self.core.last_disk_progress = now;
         }
         let is_drained = matches!(self.phase, Phase::Draining) && self.core.disk.is_idle();
+        if is_drained {
+            for conn_id in self.held_learners.drain(..) {
+                self.core.close(conn_id);
+            }
+        }
         self.election.set_membership(&self.core.membership);
         if is_drained && let Some(leader) = self.core.next_leader.take() {
             // H10, R5: reconnect to the same leader, or to its successor, without an election.

@@ -262,7 +262,7 @@ async fn find_leader(addrs: &[SocketAddr], paused: Option<usize>) -> Option<usiz
 
 async fn connect(addrs: &[SocketAddr]) -> Result<Client, String> {
     let hosts: Vec<_> = addrs.iter().map(ToString::to_string).collect();
-    let builder = Client::builder(&hosts.join(",")).map_err(|error| error.to_string())?;
+    let builder = Client::builder(hosts.join(",")).map_err(|error| error.to_string())?;
     let client = builder.session_timeout(SESSION_TIMEOUT).connect().await;
     client.map_err(|error| error.to_string())
 }

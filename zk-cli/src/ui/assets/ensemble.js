@@ -16,7 +16,7 @@ export const load = () => get("ensemble");
 
 export function render({ servers, history }, _, status) {
   const names = servers.map(({ server }) => server);
-  const serving = servers.filter(({ role }) => role && role !== "idle").length;
+  const serving = servers.filter(({ role }) => role && role !== "not-serving").length;
   const rows = servers.map((server, member) => row(server, member, status));
   const roundTrips = (one) => [one.read_ms, one.sync_ms];
   return h(
@@ -41,7 +41,7 @@ export function render({ servers, history }, _, status) {
 
 function roleBadge({ role, error }) {
   if (error) return badge("unreachable", "bad");
-  if (role === "idle") return badge("not serving", "warn");
+  if (role === "not-serving") return badge("not serving", "warn");
   return badge(role ?? "unknown", role === "leader" || role === "standalone" ? "good" : "plain");
 }
 

@@ -157,6 +157,7 @@ pub(super) fn error(status: StatusCode, command: &str, message: &str) -> Respons
 /// Returns a page with a link to each command.
 pub(super) fn index(command_url: &str) -> Response {
     let names = COMMANDS.iter().map(|command| command.names[0]);
+    let names = names.chain(["restore", "snapshot"]);
     let links = names.map(|name| format!("<a href=\"{command_url}/{name}\">{name}</a>\n<br/>\n"));
     response::full(StatusCode::OK, "text/html", links.collect::<String>())
 }

@@ -4,6 +4,7 @@
 //! ZooKeeper clients. [`listener`] bounds connections, [`job_queue`] bounds the work that
 //! requests cause, and [`response`] bounds the memory held for slow readers.
 
+mod backup;
 mod commands;
 mod ensemble;
 mod job_queue;

@@ -55,13 +55,13 @@ pub(super) struct Budget(Arc<Semaphore>);
 
 /// A body that returns its share of the budget when it is dropped.
 struct Charged {
-    text: String,
+    body: Vec<u8>,
     _permit: OwnedSemaphorePermit,
 }
 
 impl AsRef<[u8]> for Charged {
     fn as_ref(&self) -> &[u8] {
-        self.text.as_bytes()
+        &self.body
     }
 }
 
@@ -70,18 +70,19 @@ impl Budget {
         Self(Arc::new(Semaphore::new(BUDGET_BYTES as usize)))
     }
 
-    /// Returns a response with the body `text`, or status 503 if the budget is used up.
+    /// Returns a response with `body`, or status 503 if the budget is used up.
     ///
     /// A body that is larger than the whole budget is sent if it is the only large one.
-    pub(super) fn respond(&self, content_type: &'static str, mut text: String) -> Response {
-        text.shrink_to_fit();
-        if text.len() <= SMALL_BYTES {
-            return full(StatusCode::OK, content_type, text);
+    pub(super) fn respond(&self, content_type: &'static str, body: impl Into<Vec<u8>>) -> Response {
+        let mut body = body.into();
+        body.shrink_to_fit();
+        if body.len() <= SMALL_BYTES {
+            return full(StatusCode::OK, content_type, body);
         }
-        let size = u32::try_from(text.len()).map_or(BUDGET_BYTES, |size| size.min(BUDGET_BYTES));
+        let size = u32::try_from(body.len()).map_or(BUDGET_BYTES, |size| size.min(BUDGET_BYTES));
         match Arc::clone(&self.0).try_acquire_many_owned(size) {
             Ok(_permit) => {
-                let body = Bytes::from_owner(Charged { text, _permit });
+                let body = Bytes::from_owner(Charged { body, _permit });
                 full(StatusCode::OK, content_type, body)
             }
             Err(_) => error(

@@ -10,6 +10,7 @@ use hyper::http::uri::Authority;
 use hyper::{Method, Request, StatusCode};
 use serde_json::json;
 
+use super::backup::{self, Backups};
 use super::commands::{self, Commands};
 use super::job_queue::JobQueue;
 use super::response::{self, Budget, Response};
@@ -42,6 +43,7 @@ pub(super) struct Router {
     probes: JobQueue,
     metrics: JobQueue,
     commands: Commands,
+    backups: Backups,
 }
 
 impl Router {
@@ -51,6 +53,7 @@ impl Router {
             probes: JobQueue::new(&shared),
             metrics: JobQueue::new(&shared),
             commands: Commands::new(&shared),
+            backups: Backups::new(&shared),
             shared,
         }
     }
@@ -137,10 +140,19 @@ impl Router {
         request: Request<Incoming>,
     ) -> Result<Response, ShuttingDown> {
         tracing::debug!(%peer, method = %request.method(), name, "received an admin command");
-        if request.method() != Method::GET {
-            let mut response = commands::error(StatusCode::METHOD_NOT_ALLOWED, name, "Use GET");
-            (response.headers_mut()).insert(header::ALLOW, HeaderValue::from_static("GET"));
+        let backup = backup::Command::parse(name);
+        let method = match backup {
+            Some(backup::Command::Restore) => "POST",
+            _ => "GET",
+        };
+        if request.method() != method {
+            let message = format!("Use {method}");
+            let mut response = commands::error(StatusCode::METHOD_NOT_ALLOWED, name, &message);
+            (response.headers_mut()).insert(header::ALLOW, HeaderValue::from_static(method));
             return Ok(response);
+        }
+        if let Some(command) = backup {
+            return Ok(self.backups.run(command, peer.ip(), request).await);
         }
         if name.is_empty() {
             return Ok(commands::index(&self.shared.config.http.command_url));

@@ -320,13 +320,16 @@ impl Engine {
         self.quorum().is_none_or(Quorum::is_serving)
     }
 
-    /// Returns a counter that is incremented before the tree and sessions are replaced.
+    /// Returns a counter that increases before the tree and sessions are replaced.
     ///
     /// If the counter changes while a snapshot is being taken, the snapshot must be discarded,
     /// because it could contain a mix of old and new state.
     #[must_use]
     pub fn state_generation(&self) -> u64 {
-        self.quorum().map_or(0, |quorum| quorum.state_generation)
+        match &self.mode {
+            Mode::Standalone(standalone) => standalone.restored_at.0.cast_unsigned(),
+            Mode::Quorum(quorum) => quorum.state_generation,
+        }
     }
 
     /// Returns whether the tree is about to be replaced.
@@ -336,8 +339,10 @@ impl Engine {
     /// that snapshot instead of the new state.
     #[must_use]
     pub fn is_state_being_replaced(&self) -> bool {
-        self.quorum()
-            .is_some_and(|quorum| quorum.is_replacing_state || quorum.pending_rewrite.is_some())
+        match &self.mode {
+            Mode::Standalone(standalone) => standalone.is_restoring,
+            Mode::Quorum(quorum) => quorum.is_replacing_state || quorum.pending_rewrite.is_some(),
+        }
     }
 
     /// Returns whether any client is waiting for a response from the leader.
@@ -493,6 +498,20 @@ impl Quorum {
                 self.replace_state(replica, database);
             }
         }
+    }
+
+    /// Starts replacing the ensemble's state, or returns `None` if ZAB does not allow that now.
+    #[cfg(feature = "http")]
+    pub(super) fn restore(
+        &mut self,
+        mut database: Box<Database>,
+        min_epoch: zk_zab::Epoch,
+        now: Time,
+    ) -> Option<Zxid> {
+        let zxid = self.zab.restore(zab_time(now), min_epoch)?;
+        database.tree.on_snapshot_loaded(zxid);
+        self.received_snapshots.push_back(database);
+        Some(zxid)
     }
 
     /// Returns whether there are ZAB outputs to process or connections to resume right now.

@@ -121,6 +121,16 @@ impl Leader {
         }
     }
 
+    /// Forgets all learners without closing their connections.
+    pub(super) fn take_learners(&mut self) -> Vec<QuorumConnId> {
+        std::mem::take(&mut self.learners).into_keys().collect()
+    }
+
+    pub(super) fn has_apache_learner(&self) -> bool {
+        let mut learners = self.learners.values();
+        learners.any(|learner| learner.state >= LearnerState::Identified && !learner.has_extensions)
+    }
+
     pub(super) fn on_connect(&mut self, now: Duration, conn_id: QuorumConnId) {
         self.learners.insert(conn_id, LearnerHandler::new(now));
     }

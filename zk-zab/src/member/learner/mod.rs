@@ -600,12 +600,7 @@ impl Learner {
             });
         };
         self.check_epoch_accepted(core, PacketKind::SNAP, last_zxid)?;
-        core.write(Write::InstallSnapshot(last_zxid));
-        core.outputs.push_back(Output::InstallSnapshot);
-        core.history.reset(last_zxid);
-        core.last_applied = last_zxid;
-        core.log_start = last_zxid;
-        core.needs_snapshot = false;
+        core.install_snapshot(last_zxid);
         core.last_snap_epoch = self.epoch;
         self.snapshot_zxid = last_zxid;
         self.continue_sync_after(last_zxid);

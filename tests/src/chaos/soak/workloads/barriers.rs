@@ -60,7 +60,17 @@ pub(super) async fn double_barrier(scope: &Scope<'_>) -> Checked {
                 has_arrived.set(true);
                 Ok(pair[1].enter().await?.leave().await?)
             };
-            try_join!(first, second)?;
+            // A member that was counted but expired before it noticed waits for the next round.
+            let session = scope.expiring.session_id();
+            let expired = async {
+                while scope.expiring.session_id() == session {
+                    sleep(ARRIVAL_DELAY).await;
+                }
+            };
+            tokio::select! {
+                result = async { try_join!(first, second) } => result?,
+                () = expired => return Err(Failure::Interrupted("the session expired".to_owned())),
+            };
             barriers = Some(pair);
             Ok(())
         })

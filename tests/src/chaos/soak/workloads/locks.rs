@@ -128,8 +128,8 @@ pub(super) async fn semaphore(scope: &Scope<'_>) -> Checked {
 
 pub(super) async fn multi_lock(scope: &Scope<'_>) -> Checked {
     let [one, other] = scope.pair(|client, _| {
-        let from = InterProcessMutex::new(client, &scope.child("from"))?;
-        let to = InterProcessMutex::new(client, &scope.child("to"))?;
+        let from = InterProcessMutex::new(client, scope.child("from"))?;
+        let to = InterProcessMutex::new(client, scope.child("to"))?;
         InterProcessMultiLock::builder()
             .lock(&from)
             .lock(&to)

@@ -23,7 +23,7 @@ async fn replace_child(scope: &Scope<'_>, round: u64) -> Checked<String> {
         .iter()
         .filter(|old| **old != name)
     {
-        ignore(ErrorCode::NO_NODE, client.delete(&scope.child(old)).await)?;
+        ignore(ErrorCode::NO_NODE, client.delete(scope.child(old)).await)?;
     }
     Ok(path)
 }

@@ -52,7 +52,7 @@ impl Consumer {
 pub(super) async fn queue(scope: &Scope<'_>) -> Checked {
     let dead_path = scope.child("dead");
     let [producer, source] = scope.pair(|client, _| {
-        DistributedQueue::builder(client, &scope.child("items"))
+        DistributedQueue::builder(client, scope.child("items"))
             .dead_letter_path(&dead_path)
             .build()
     })?;
@@ -74,10 +74,9 @@ pub(super) async fn queue(scope: &Scope<'_>) -> Checked {
 
 pub(super) async fn ordered_queues(scope: &Scope<'_>) -> Checked {
     let priority =
-        scope.pair(|client, _| DistributedPriorityQueue::new(client, &scope.child("priority")))?;
-    let delay =
-        scope.pair(|client, _| DistributedDelayQueue::new(client, &scope.child("delay")))?;
-    let id = scope.pair(|client, _| DistributedIdQueue::new(client, &scope.child("id")))?;
+        scope.pair(|client, _| DistributedPriorityQueue::new(client, scope.child("priority")))?;
+    let delay = scope.pair(|client, _| DistributedDelayQueue::new(client, scope.child("delay")))?;
+    let id = scope.pair(|client, _| DistributedIdQueue::new(client, scope.child("id")))?;
     let mut consumers =
         [priority[1].consume(), delay[1].consume(), id[1].consume()].map(Consumer::new);
     scope
