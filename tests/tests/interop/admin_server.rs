@@ -86,7 +86,7 @@ fn record_with_session(server: &mut Server, admin: SocketAddr, shapes: &mut Shap
     client.close();
 }
 
-fn start(server: &mut Server, program: &Program) -> SocketAddr {
+pub(crate) fn start(server: &mut Server, program: &Program) -> SocketAddr {
     let admin = reserve_loopback_port().unwrap();
     server.options = server.options.clone().set("admin.serverPort", admin.port());
     server.spawn(server.command(program).unwrap()).unwrap();

@@ -10,6 +10,7 @@
 )]
 
 mod admin_server;
+mod backup;
 mod client_security;
 mod credentials;
 mod curator;

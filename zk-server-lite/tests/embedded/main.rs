@@ -5,6 +5,8 @@
 
 #![allow(clippy::unwrap_used, reason = "tests may panic on failure")]
 
+#[cfg(feature = "http")]
+mod backup;
 mod basics;
 mod config;
 mod disk_faults;

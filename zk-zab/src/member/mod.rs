@@ -126,6 +126,8 @@ pub struct Member {
     pending_learners: PendingLearners,
     /// The learners that are kept out of the next election until a restore is durable (H17).
     held_learners: Vec<QuorumConnId>,
+    /// When to send the next heartbeat to `held_learners`.
+    next_heartbeat: Duration,
 }
 
 #[derive(Debug)]
@@ -206,6 +208,7 @@ impl Member {
             phase: Phase::Draining,
             pending_learners: PendingLearners::default(),
             held_learners: Vec::new(),
+            next_heartbeat: now,
         };
         member.core.publish_membership();
         member.advance(now);
@@ -775,6 +778,7 @@ impl Member {
             return None;
         }
         self.held_learners = leader.take_learners();
+        self.next_heartbeat = now;
         (core.outputs).push_back(Output::RoleEnded(EndReason::Restoring));
         self.end_role();
         let core = &mut self.core;
@@ -800,6 +804,14 @@ impl Member {
         if let Some(deadline) = self.next_deadline() {
             self.core.detect_own_stall(now, deadline);
         }
+        if !self.held_learners.is_empty() && now >= self.next_heartbeat {
+            // Report no progress, so that the learners give up on a hung disk after `syncLimit`.
+            let beat = |conn_id: &_| Output::Heartbeat(*conn_id, heartbeat::heartbeat(false));
+            self.core
+                .outputs
+                .extend(self.held_learners.iter().map(beat));
+            self.next_heartbeat = now.saturating_add(self.core.timeouts.ping_interval());
+        }
         self.election.tick(now);
         let (core, election) = (&mut self.core, &mut self.election);
         let result = match &mut self.phase {
@@ -818,7 +830,7 @@ impl Member {
     #[must_use]
     pub fn next_deadline(&self) -> Option<Duration> {
         let deadline = match &self.phase {
-            Phase::Draining => None,
+            Phase::Draining => self.held_learners.first().map(|_| self.next_heartbeat),
             Phase::Looking => self.election.next_deadline(),
             Phase::Leading(leader) => Some(leader.next_deadline()),
             Phase::Learning(learner) => Some(learner.next_deadline(&self.core)),

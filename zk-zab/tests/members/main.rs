@@ -17,6 +17,7 @@ mod learner_rules;
 mod liveness;
 mod reconfig;
 mod requests;
+mod restore;
 mod rollout;
 mod trace;
 mod transcripts;

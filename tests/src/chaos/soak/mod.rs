@@ -251,13 +251,16 @@ async fn is_leader(addr: SocketAddr) -> bool {
 }
 
 /// Returns the index of the leader, without querying the `paused` member.
+///
+/// Returns `None` while a resumed former leader still reports its old role.
 async fn find_leader(addrs: &[SocketAddr], paused: Option<usize>) -> Option<usize> {
+    let mut leaders = Vec::new();
     for (member, addr) in addrs.iter().enumerate() {
         if Some(member) != paused && is_leader(*addr).await {
-            return Some(member);
+            leaders.push(member);
         }
     }
-    None
+    leaders.pop().filter(|_| leaders.is_empty())
 }
 
 async fn connect(addrs: &[SocketAddr]) -> Result<Client, String> {

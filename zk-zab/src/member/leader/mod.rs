@@ -121,9 +121,12 @@ impl Leader {
         }
     }
 
-    /// Forgets all learners without closing their connections.
+    /// Forgets the learners that run `zk-zab`, without closing their connections.
     pub(super) fn take_learners(&mut self) -> Vec<QuorumConnId> {
-        std::mem::take(&mut self.learners).into_keys().collect()
+        let learners = self.learners.iter().filter(|(_, it)| it.has_extensions);
+        let conn_ids = learners.map(|(conn_id, _)| *conn_id).collect();
+        self.learners.retain(|_, it| !it.has_extensions);
+        conn_ids
     }
 
     pub(super) fn has_apache_learner(&self) -> bool {

@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures_util::future::{LocalBoxFuture, select_all};
 use testkit::wait::WAIT_TIMEOUT;
 use tokio::time::{Instant, sleep, timeout};
-use zk_client::{Client, ErrorCode};
+use zk_client::{Client, ErrorCode, Outcome};
 
 mod barriers;
 mod locks;
@@ -71,7 +71,8 @@ type Checked<T = ()> = Result<T, Failure>;
 
 impl From<zk_recipes::Error> for Failure {
     fn from(error: zk_recipes::Error) -> Self {
-        match error.is_transient() || error.is_lost() || error.is_in_doubt() {
+        let is_unknown = error.outcome() == Outcome::Unknown;
+        match is_unknown || error.is_transient() || error.is_lost() || error.is_in_doubt() {
             true => Self::Interrupted(error.to_string()),
             false => Self::Violation(error.to_string()),
         }

@@ -1,0 +1,325 @@
+//! Tests of the AdminServer's `snapshot` and `restore` commands.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use serde_json::Value;
+use testkit::http::{Response, exchange};
+use testkit::raw::{Body, RawConnection};
+use zk_proto::session::SetAclRequest;
+use zk_proto::{Acl, ErrorCode, Id, OpCode, Perms, Zxid};
+use zk_server_lite::storage::memory::MemoryDisk;
+use zk_server_lite::tree::acl::digest_identity;
+use zk_server_lite::{ServerConfig, ZkServer, ZkServerBuilder};
+
+use crate::fixture::{Server, block_on};
+use crate::modes::{Mode, in_every_mode};
+
+in_every_mode! {
+    backup_under_load_is_consistent_at_its_zxid,
+    restore_replaces_the_data_durably_on_a_leader_only,
+}
+
+const SUPERUSER: &str = "Authorization: digest super:secret";
+
+fn builder() -> ZkServerBuilder {
+    ZkServer::builder()
+        .admin_server("127.0.0.1:0".parse().unwrap())
+        .super_digest(digest_identity(b"super:secret").id.into_owned())
+        .configure(|config| config.http.rate_limit_interval = Duration::ZERO)
+}
+
+fn start(configure: impl FnOnce(&mut ServerConfig)) -> Server {
+    let builder = builder().configure(configure);
+    Mode::Standalone.try_start(builder).unwrap()
+}
+
+fn connect(server: &ZkServer) -> RawConnection {
+    RawConnection::session(server.addr().unwrap(), 30_000)
+        .unwrap()
+        .0
+}
+
+fn close(mut client: RawConnection) {
+    client.call(OpCode::CLOSE_SESSION, &Body(&[])).unwrap();
+}
+
+fn snapshot(server: &ZkServer, headers: &str) -> Response {
+    exchange(
+        server.admin_addr().unwrap(),
+        "GET /commands/snapshot",
+        headers,
+        &[],
+    )
+    .unwrap()
+}
+
+fn restore(server: &ZkServer, file: &[u8]) -> Response {
+    exchange(
+        server.admin_addr().unwrap(),
+        "POST /commands/restore",
+        SUPERUSER,
+        file,
+    )
+    .unwrap()
+}
+
+#[track_caller]
+fn expect(response: Response, status: u16, text: &str) -> Response {
+    let actual = response.text();
+    assert!(
+        response.status == status && actual.contains(text),
+        "{}\n{actual}",
+        response.head
+    );
+    response
+}
+
+fn last_zxid(response: &Response) -> Zxid {
+    let digits = response.header("last_zxid").unwrap().strip_prefix("0x");
+    Zxid(i64::from_str_radix(digits.unwrap(), 16).unwrap())
+}
+
+/// Returns a backup with the nodes `/kept` and `/ephemeral`.
+fn small_backup() -> Vec<u8> {
+    let source = start(|_| ());
+    let mut client = connect(&source);
+    assert_eq!(client.create("/kept", b"data", 0), ErrorCode::OK);
+    assert_eq!(client.create("/ephemeral", b"", 1), ErrorCode::OK);
+    expect(snapshot(&source, SUPERUSER), 200, "").body
+}
+
+/// A writer sets `/a`, then `/z`, to a counter. Between the two, the snapshot has many chunks.
+fn backup_under_load_is_consistent_at_its_zxid(mode: Mode) {
+    let (source, target) = (mode.try_start(builder()).unwrap(), start(|_| ()));
+    let mut client = connect(&source);
+    let fillers = (0..40).map(|index| (format!("/m{index}"), vec![0; 64 << 10]));
+    let [first, last] = ["/a", "/z"].map(|path| (path.to_owned(), b"0".to_vec()));
+    for (path, data) in [first].into_iter().chain(fillers).chain([last]) {
+        assert_eq!(client.create(&path, &data, 0), ErrorCode::OK);
+    }
+    let base = client
+        .call(OpCode::EXISTS, &testkit::raw::read("/", false))
+        .unwrap()
+        .header
+        .zxid;
+    let is_done = AtomicBool::new(false);
+    let backups: Vec<_> = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            for round in (1..).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+                for path in ["/a", "/z"] {
+                    assert_eq!(
+                        client.set(path, round.to_string().as_bytes()),
+                        ErrorCode::OK
+                    );
+                }
+            }
+        });
+        let backups = (0..5).map(|_| snapshot(&source, SUPERUSER)).collect();
+        is_done.store(true, Ordering::Relaxed);
+        backups
+    });
+    for backup in backups {
+        let backup = expect(backup, 200, "");
+        assert_eq!(
+            backup.header("snapshot_size"),
+            Some(&*backup.body.len().to_string())
+        );
+        expect(restore(&target, &backup.body), 200, "");
+        let (mut client, writes) = (connect(&target), last_zxid(&backup).0 - base.0);
+        assert_eq!(client.get("/a").unwrap(), ((writes + 1) / 2).to_string());
+        assert_eq!(client.get("/z").unwrap(), (writes / 2).to_string());
+        close(client);
+    }
+}
+
+fn restore_replaces_the_data_durably_on_a_leader_only(mode: Mode) {
+    let builder = builder()
+        .data_dir("/data")
+        .on_disk(Arc::new(MemoryDisk::new()));
+    let builder = builder.configure(|config| config.pre_alloc_kb = 0);
+    let (server, backup) = (mode.try_start(builder).unwrap(), small_backup());
+    if mode == Mode::Follower {
+        expect(restore(&server, &[]), 409, "not the leader");
+        return;
+    }
+    let mut client = connect(&server);
+    assert_eq!(client.create("/replaced", b"", 0), ErrorCode::OK);
+    expect(restore(&server, &[]), 409, "open sessions is 1");
+    close(client);
+
+    let reply: Value =
+        serde_json::from_slice(&expect(restore(&server, &backup), 200, "").body).unwrap();
+    assert!(
+        reply["last_zxid"].as_i64().unwrap() > mode.zxid(3).0,
+        "{reply}"
+    );
+    let server = server.crash().restart();
+    let mut client = connect(&server);
+    assert_eq!(client.get("/kept").unwrap(), "data");
+    assert_eq!(
+        (client.get("/replaced"), client.get("/ephemeral")),
+        (None, None)
+    );
+    assert_eq!(client.create("/new", b"", 0), ErrorCode::OK);
+    assert!(last_zxid(&snapshot(&server, SUPERUSER)).epoch() >= 1000);
+    assert!(connect(&server.crash().restart()).get("/new").is_some());
+}
+
+#[test]
+fn corrupt_backup_changes_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let server =
+        start(|config| (config.data_dir, config.force_sync) = (Some(dir.path().into()), false));
+    let mut client = connect(&server);
+    assert_eq!(client.create("/original", b"", 0), ErrorCode::OK);
+    close(client);
+    let (before, backup) = (snapshot(&server, SUPERUSER).body, small_backup());
+    for position in (0..backup.len()).step_by(7) {
+        let mut flipped = backup.clone();
+        flipped[position] ^= 0x10;
+        expect(restore(&server, &flipped), 400, "nothing was restored");
+    }
+    for length in [0, 20, backup.len() / 2, backup.len() - 1] {
+        expect(
+            restore(&server, &backup[..length]),
+            400,
+            "nothing was restored",
+        );
+    }
+    assert!(snapshot(&server, SUPERUSER).body == before);
+    expect(restore(&server, &backup), 200, "");
+    assert!(connect(&server.stop().restart()).get("/kept").is_some());
+}
+
+#[test]
+fn compressed_apache_snapshots_can_be_restored() {
+    let server = start(|config| config.extended_types = true);
+    for sample in ["standalone-plain", "standalone-gz", "standalone-snappy"] {
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join("tests/data")
+            .join(sample);
+        let files = std::fs::read_dir(dir.join("version-2")).unwrap();
+        let files = files.map(|file| file.unwrap().path());
+        let snapshots = files.filter(|path| {
+            path.file_name()
+                .unwrap()
+                .to_str()
+                .unwrap()
+                .starts_with("snapshot.")
+        });
+        let file = std::fs::read(snapshots.max().unwrap()).unwrap();
+        expect(restore(&server, &file), 200, "");
+    }
+}
+
+#[test]
+fn backup_with_nodes_that_the_target_cannot_hold_is_refused() {
+    let source = start(|config| config.extended_types = true);
+    let mut client = connect(&source);
+    assert_eq!(client.create("/large", &[0; 900 << 10], 0), ErrorCode::OK);
+    let backup = snapshot(&source, SUPERUSER).body;
+    let target = start(|config| config.jute_max_buffer = 4096);
+    expect(restore(&target, &backup), 422, "jute.maxbuffer");
+
+    let node = testkit::raw::create("/ttl", b"", 5);
+    let request = zk_proto::session::CreateTtlRequest {
+        path: node.path,
+        data: node.data,
+        acl: node.acl,
+        flags: node.flags,
+        ttl: 600_000,
+    };
+    assert_eq!(
+        client
+            .call(OpCode::CREATE_TTL, &request)
+            .unwrap()
+            .header
+            .err,
+        ErrorCode::OK
+    );
+    let backup = snapshot(&source, SUPERUSER).body;
+    let target = start(|config| config.extended_types = false);
+    expect(restore(&target, &backup), 422, "extendedTypesEnabled");
+}
+
+fn set_root_acl(client: &mut RawConnection, perms: Perms, id: Id) {
+    let acl = Some(vec![Acl::open_unsafe(), Acl { perms, id }]);
+    let request = SetAclRequest {
+        path: "/".into(),
+        acl,
+        version: -1,
+    };
+    assert_eq!(
+        client.call(OpCode::SET_ACL, &request).unwrap().header.err,
+        ErrorCode::OK
+    );
+}
+
+#[test]
+fn cve_2025_58457_each_permission_on_the_root_is_required() {
+    let server = start(|config| config.skip_acl = true);
+    let (mut client, bob) = (connect(&server), "Authorization: digest bob:pw");
+    expect(snapshot(&server, "Accept: */*"), 401, "Authorization");
+    expect(
+        snapshot(&server, "Authorization: digest super:wrong"),
+        403,
+        "",
+    );
+    expect(snapshot(&server, bob), 403, "world:anyone");
+    for missing in 0..5 {
+        let perms = Perms(0b11111 ^ (1 << missing));
+        set_root_acl(&mut client, perms, digest_identity(b"bob:pw"));
+        expect(snapshot(&server, bob), 403, "");
+        let admin = server.admin_addr().unwrap();
+        expect(
+            exchange(admin, "POST /commands/rest", bob, &[]).unwrap(),
+            403,
+            "",
+        );
+    }
+    set_root_acl(&mut client, Perms::ALL, digest_identity(b"bob:pw"));
+    expect(snapshot(&server, bob), 200, "");
+}
+
+#[test]
+fn cve_2024_51504_client_address_comes_from_the_socket() {
+    let server = start(|_| ());
+    let mut client = connect(&server);
+    let spoofed = "Authorization: ip 10.1.2.3\r\nX-Forwarded-For: 10.1.2.3";
+    set_root_acl(&mut client, Perms::ALL, Id::new("ip", "10.1.2.3"));
+    expect(snapshot(&server, spoofed), 403, "");
+    set_root_acl(&mut client, Perms::ALL, Id::new("ip", "127.0.0.1"));
+    expect(snapshot(&server, "Authorization: ip"), 200, "");
+}
+
+#[test]
+fn commands_can_be_disabled_and_only_successes_are_rate_limited() {
+    let server = start(|config| config.http.rate_limit_interval = Duration::from_secs(3600));
+    let backup = expect(snapshot(&server, SUPERUSER), 200, "").body;
+    expect(
+        snapshot(&server, SUPERUSER),
+        429,
+        "admin.rateLimiterIntervalInMS",
+    );
+    expect(restore(&server, b"garbage"), 400, "");
+    expect(restore(&server, &backup), 200, "");
+    expect(restore(&server, &[]), 429, "");
+
+    let server = start(|it| (it.http.snapshot_enabled, it.http.restore_enabled) = (false, false));
+    expect(snapshot(&server, SUPERUSER), 503, "admin.snapshot.enabled");
+    expect(restore(&server, &[]), 503, "admin.restore.enabled");
+}
+
+#[test]
+fn snapshot_without_streaming_is_written_to_the_data_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = block_on(builder().data_dir(dir.path()).start()).unwrap();
+    assert_eq!(connect(&server).create("/node", b"", 0), ErrorCode::OK);
+    let request = "GET /commands/snap?streaming=false";
+    let response = exchange(server.admin_addr().unwrap(), request, SUPERUSER, &[]).unwrap();
+    assert_eq!(last_zxid(&expect(response, 200, "snapshot")), Zxid(2));
+    assert!(dir.path().join("version-2/snapshot.2").is_file());
+}
