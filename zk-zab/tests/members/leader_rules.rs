@@ -201,7 +201,12 @@ fn p6_leader_steps_down_if_a_learner_has_accepted_a_later_epoch() {
     let (_, outputs) = harness.connect_learner(3, 5, b"");
     assert_eq!(
         outputs,
-        ["closes connection", "closes connection", "enters LOOKING"]
+        [
+            "writes acceptedEpoch 5",
+            "closes connection",
+            "closes connection",
+            "enters LOOKING"
+        ]
     );
 }
 

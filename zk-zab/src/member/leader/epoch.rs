@@ -7,6 +7,7 @@ use zk_proto::quorum::{LearnerInfo, QuorumMessage, ServerId};
 use super::super::{Core, EndReason, QuorumConnId};
 use super::learner_handler::{LearnerHandler, LearnerState};
 use super::{DropReason, Leader, Stage};
+use crate::disk::Write;
 use crate::epoch::Epoch;
 use crate::origin::{Extension, Origin};
 use crate::quorum_config::MAX_UNKNOWN_SERVERS;
@@ -61,7 +62,11 @@ impl Leader {
         }
         if self.stage > Stage::AwaitFollowerInfo && accepted_epoch > self.epoch {
             // P6: this learner has accepted a later epoch and can never join ours. Step down so
-            // that a new epoch can start.
+            // that a new epoch can start. The others may form that epoch without the learner, so
+            // adopt a voter's epoch, or each election would close the gap by only one.
+            if core.is_voter(Some(info.id)) {
+                core.write(Write::AcceptedEpoch(accepted_epoch));
+            }
             return Err(EndReason::LearnerHasLaterEpoch {
                 learner: info.id,
                 accepted: accepted_epoch,
