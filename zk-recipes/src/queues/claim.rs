@@ -631,8 +631,12 @@ impl Claim {
             && failed.code() == Some(ErrorCode::NO_NODE)
         {
             let created = create_path(&client, path).await;
-            created
-                .map_err(|error| Error::from_client(path, error).with_outcome(Outcome::NotDone))?;
+            let to_error = |error: zk_client::Error| match error.clone().into() {
+                AttemptError::Request(error) => Error::from_client(path, error),
+                // The claim ended with the session.
+                _ => self.to_error(error),
+            };
+            created.map_err(|error| to_error(error).with_outcome(Outcome::NotDone))?;
             result = commit(&client, write, proof).await;
         }
         match result {

@@ -90,7 +90,7 @@ pub async fn run(program: &Program, directory: &Path, options: &Options) -> Resu
         expiries: 0,
     };
     tokio::select! {
-        violation = workloads.run() => return Err(violation),
+        never = workloads.run() => match never {},
         result = soak.run_cycles(&workloads, options) => result?,
     }
     let (table, growing) = soak.samples.report();
@@ -103,6 +103,11 @@ pub async fn run(program: &Program, directory: &Path, options: &Options) -> Resu
         SURVIVOR + 1,
         workloads.report(),
     );
+    if let count @ 1.. = workloads.violations.get() {
+        return Err(format!(
+            "{count} checks failed; see the lines above\n{report}"
+        ));
+    }
     match growing.is_empty() {
         true => Ok(report),
         false => Err(format!(

@@ -9,6 +9,7 @@
 //! timeout, so a lost wakeup or a lost item stalls the workload, which fails the run.
 
 use std::cell::{Cell, RefCell};
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -177,6 +178,7 @@ pub(super) struct Workloads {
     interval: Duration,
     /// The progress of each workload's instances, in the order of [`LIFETIMES`].
     progress: Vec<[Progress; 2]>,
+    pub(super) violations: Cell<u64>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -196,6 +198,7 @@ impl Workloads {
             addrs,
             interval,
             progress,
+            violations: Cell::new(0),
         }
     }
 
@@ -209,8 +212,9 @@ impl Workloads {
             })
     }
 
-    /// Runs the workloads until one finds a violation, and returns its description.
-    pub(super) async fn run(&self) -> String {
+    /// Runs the workloads forever. One that finds a violation reports it and starts over, so that a
+    /// long run finds more than the first.
+    pub(super) async fn run(&self) -> Infallible {
         let instances = self
             .instances()
             .map(|(name, workload, lifetime, progress)| {
@@ -220,7 +224,8 @@ impl Workloads {
                         if let Err(Failure::Violation(reason)) =
                             self.run_once(&base, workload, lifetime, progress).await
                         {
-                            return format!("{base}: {reason}");
+                            eprintln!("VIOLATION: {base}: {reason}");
+                            self.violations.update(|count| count + 1);
                         }
                     }
                 })
