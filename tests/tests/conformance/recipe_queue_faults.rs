@@ -124,6 +124,32 @@ async fn consumers_sharing_a_client_do_not_claim_the_same_item() {
     }
 }
 
+#[tokio::test]
+async fn dead_letter_reports_lost_claim_if_session_ends_while_creating_its_path() {
+    let fixture = fixture("dead-path").await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
+    with_timeout(queue.put("1").send()).await.unwrap();
+    let mut consumer = queue.consume();
+    let delivery = next_delivery(&mut consumer).await;
+    let creates = [OpCode::CREATE, OpCode::CREATE2];
+    proxy.clear_requests();
+    proxy.stall_at_request(&creates);
+    let expire = async {
+        eventually("the path is being created", WAIT_TIMEOUT, async || {
+            proxy.requests().into_iter().find(|op| creates.contains(op))
+        })
+        .await;
+        fixture.kill_session(&client).await;
+        proxy.disconnect_all();
+        proxy.heal();
+    };
+    let (result, ()) =
+        with_timeout(async { tokio::join!(delivery.dead_letter().into_future(), expire) }).await;
+    let error = result.unwrap_err();
+    assert!(error.is_lost(), "{error:?}");
+}
+
 /// When a consumer crashes, its items must be redelivered, but only after its session has ended.
 #[tokio::test]
 async fn fs_r14_items_are_redelivered_after_consumer_crash() {
