@@ -149,7 +149,7 @@ impl DataFiles {
     /// # Errors
     ///
     /// Returns an error if a path cannot be read, or is neither a snapshot, a log nor a directory
-    /// that contains any.
+    /// that contains any. Two directories must not both have snapshots, or both have logs.
     pub fn find(paths: &[PathBuf]) -> Result<Self, StorageError> {
         let mut files = Self::default();
         for path in paths {
@@ -178,11 +178,16 @@ impl DataFiles {
                 expected: "a directory with snapshot.* or log.* files",
             });
         }
-        if !snapshots.is_empty() {
-            self.snap_dir = Some(dir.to_owned());
-        }
-        if !logs.is_empty() {
-            self.log_dir = Some(dir.to_owned());
+        for (slot, is_used) in [
+            (&mut self.snap_dir, !snapshots.is_empty()),
+            (&mut self.log_dir, !logs.is_empty()),
+        ] {
+            // Mixing the files of two servers would look like corruption.
+            if is_used && slot.get_or_insert_with(|| dir.to_owned()) != dir {
+                return Err(StorageError::SeveralServers {
+                    dir: dir.to_owned(),
+                });
+            }
         }
         self.snapshots.extend(snapshots);
         self.logs.extend(logs);
@@ -283,7 +288,11 @@ impl DataFiles {
             recover(&RealDisk, snap_dir, log_dir, &options, &mut database)?.last_zxid
         } else {
             snapshot_read::read(&RealDisk, snapshot, *zxid, *compression, &mut database)?;
-            *zxid
+            // The name of a backup file has no zxid.
+            match *zxid {
+                Zxid(0) => database.snapshot_end_zxid(),
+                zxid => zxid,
+            }
         };
         let mismatch = database.digest_mismatch();
         let mismatch = mismatch.map(|at| self.locate_mismatch(at, *zxid, snapshot));

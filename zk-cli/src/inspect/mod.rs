@@ -49,7 +49,7 @@ pub(crate) async fn discover(client: &Client, known: &Recipes) -> Result<Discove
             samples += usize::from(!listing.names.is_empty());
             match layout {
                 // Other recipes can be nested below these.
-                None | Some(Layout::Contenders | Layout::Crowded) => {
+                None | Some(Layout::Contenders | Layout::Crowded | Layout::Queue) => {
                     scan.descend(&listing, layout::may_contain_recipes);
                 }
                 Some(_) => {}
@@ -95,9 +95,11 @@ async fn read_sample(client: &Client, listing: &Listing) -> Result<Option<Sample
     let Some(stat) = if_readable(client.exists(&path).await)?.flatten() else {
         return Ok(None);
     };
+    // Only the data tells a service instance from a barrier's member, however large it is.
     let node = match stat.data_length {
-        1..=MAX_SAMPLE_BYTES => if_readable(client.get_data(&path).await)?,
-        _ => None,
+        0 => None,
+        length if length > MAX_SAMPLE_BYTES && !layout::is_uuid(name) => None,
+        _ => if_readable(client.get_data(&path).await)?,
     };
     Ok(Some(Sample {
         is_ephemeral: stat.ephemeral_owner.0 != 0,

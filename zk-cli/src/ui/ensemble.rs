@@ -12,7 +12,7 @@ use zk_client::{Client, Host, Zxid};
 
 use super::load::{Feed, REFRESH_INTERVAL, millis};
 use crate::command::admin::four_letter_word::send_four_letter_word;
-use crate::command::admin::top::stats::ServerStats;
+use crate::command::admin::top::stats::{ServerStats, lag, parse_zxid};
 use crate::session::Session;
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -127,36 +127,5 @@ impl Sample {
             "refused_words": self.refused_words,
             "error": self.error.as_ref().map(ToString::to_string),
         })
-    }
-}
-
-fn parse_zxid(srvr: &str) -> Option<Zxid> {
-    let digits = srvr
-        .lines()
-        .find_map(|line| line.strip_prefix("Zxid: 0x"))?;
-    i64::from_str_radix(digits, 16).ok().map(Zxid)
-}
-
-/// Returns how many transactions `zxid` is behind, or `None` if the epochs are not comparable.
-fn lag(zxid: Zxid, leader: Zxid) -> Option<u32> {
-    if zxid.epoch() == leader.epoch() {
-        // The servers are not sampled at the same instant, so a follower can seem to be ahead.
-        return Some(leader.counter().saturating_sub(zxid.counter()));
-    }
-    // Until the first write of an epoch, synced followers report the last zxid of an earlier one.
-    (leader.counter() == 0 && zxid < leader).then_some(0)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn lag_is_counted_only_within_an_epoch() {
-        let zxid = parse_zxid("Outstanding: 0\nZxid: 0x200000005\nMode: follower\n").unwrap();
-        assert_eq!(lag(zxid, Zxid::new(2, 9)), Some(4));
-        assert_eq!(lag(zxid, Zxid::new(2, 4)), Some(0));
-        assert_eq!(lag(zxid, Zxid::new(3, 0)), Some(0));
-        assert_eq!(lag(zxid, Zxid::new(3, 9)), None);
     }
 }

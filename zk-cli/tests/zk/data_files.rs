@@ -32,6 +32,7 @@ fn verify_tells_intact_torn_and_corrupt_files_apart() {
         ("ensemble/node2/data ensemble/node2/log", 0, ""),
         ("ensemble/node3/data ensemble/node3/log", 0, ""),
         ("ensemble/node4/data ensemble/node4/log", 0, ""),
+        ("ensemble/node1/log ensemble/node2/log", 1, "another server"),
         ("torn-cut", 3, "log.14: torn-tail at byte "),
         ("torn-zeroed", 3, "(last good zxid 0x"),
         ("crc-flip", 1, ": corrupt at byte "),

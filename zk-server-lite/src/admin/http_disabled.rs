@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::config::HttpConfig;
 use crate::runtime::shared::Shared;
-use crate::server::StartError;
+use crate::runtime::start_error::StartError;
 
 /// A type without values, because the server cannot be created.
 pub(crate) enum HttpServer {}

@@ -4,15 +4,16 @@
 //! must be consistent without a log. It therefore copies a fuzzy snapshot and the transactions
 //! applied in the meantime, and replays them on a private tree outside the engine lock.
 //!
-//! A restore replaces the state of the whole ensemble or of no member (quorum-protocol, H17).
+//! A restore replaces the state of the whole ensemble or of no member (rule H17).
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use zk_proto::quorum::ServerId;
 use zk_proto::txn::{SnapshotDigest, decode_txn};
 use zk_proto::{EphemeralOwner, Id, Perms, SessionId, Zxid};
-use zk_zab::{Epoch, Ticket, Write};
+use zk_zab::{Epoch, Role, Ticket, Write};
 
 use super::audit::{self, Operation};
 use super::prep::Timestamp;
@@ -39,20 +40,21 @@ pub(crate) enum BackupError {
     StateReplaced,
     #[error("the copy does not match this server's data tree; back up another member")]
     Inconsistent,
-    #[error("this server is not the leader; send the backup to the leader")]
-    NotLeader,
+    #[error("this server is not the leader; send the backup to server {0}")]
+    NotLeader(ServerId),
     #[error(
-        "the number of open sessions is {0}, and their clients may hold locks that the backup does \
-         not have; stop or block all clients, and retry after their sessions have ended"
+        "the number of open sessions is {0}, including {1}, and their clients may hold locks that \
+         the backup does not have; stop or block all clients, and retry after their sessions have \
+         ended"
     )]
-    HasSessions(usize),
+    HasSessions(usize, SessionId),
     #[error("a reconfiguration is in progress, or a member runs Apache ZooKeeper")]
     EnsembleNotReady,
     #[error("the backup has TTL nodes; set extendedTypesEnabled=true on all members")]
     HasTtlNodes,
     #[error("the backup has a node of {0} bytes; raise jute.maxbuffer on all members")]
     NodeTooLarge(usize),
-    #[error("the backup's zxid {0} leaves too few zxids for new transactions")]
+    #[error("zxid {0} leaves too few zxids for new transactions")]
     ZxidExhausted(Zxid),
 }
 
@@ -139,10 +141,12 @@ pub(crate) struct Replacement {
 impl Replacement {
     /// Removes the sessions and ephemeral nodes from a loaded backup. This is slow.
     ///
-    /// Also returns the chunks that the driver must stage for [`Write::InstallSnapshot`].
+    /// New zxids will follow both the backup's and `min_zxid`. Also returns the chunks that the
+    /// driver must stage for [`Write::InstallSnapshot`].
     pub(crate) fn new(
         mut database: Database,
         config: &EngineConfig,
+        min_zxid: Zxid,
     ) -> Result<(Self, Vec<Bytes>), BackupError> {
         let tree = &mut database.tree;
         // Without extended types, these look like ephemeral nodes and would be dropped silently.
@@ -156,10 +160,14 @@ impl Replacement {
         if tree.max_data_len() > config.max_txn_bytes {
             return Err(BackupError::NodeTooLarge(tree.max_data_len()));
         }
-        tree.advance_to_max_restored_zxid();
-        let zxid = tree.last_zxid();
+        let zxid = database.snapshot_end_zxid().max(min_zxid);
+        let tree = &mut database.tree;
         if zxid.epoch() > MAX_BACKUP_EPOCH {
             return Err(BackupError::ZxidExhausted(zxid));
+        }
+        let ephemerals = tree.all_ephemerals().flat_map(|(_, paths)| paths);
+        for path in ephemerals.cloned().collect::<Vec<_>>() {
+            tree.delete(&path, tree.last_zxid(), None);
         }
         tree.finish_restore(|_| false);
         tree.clear_config_node();
@@ -180,8 +188,8 @@ impl Engine {
 
     /// Returns whether `id` may back up and restore.
     ///
-    /// That takes each permission on `/` (CVE-2025-58457). Neither `world:anyone` nor `skipACL`
-    /// counts, because a backup reveals all data and a restore destroys it.
+    /// That takes each permission on `/` (CVE-2025-58457). `world:anyone` does not count,
+    /// because a backup reveals all data and a restore destroys it.
     pub(crate) fn may_back_up(&self, id: &Id) -> bool {
         let super_digest = self.config.super_digest.as_ref();
         if id.scheme == "digest" {
@@ -196,6 +204,10 @@ impl Engine {
         let mut list = tree
             .acl(tree.find("/").expect("a tree has a root"))
             .to_vec();
+        // If any client can change the ACL, it proves nothing.
+        if self.config.skip_acl || acl::allows(&list, Perms::ADMIN, &[], &self.config.access) {
+            return false;
+        }
         list.retain(|entry| entry.id != Id::anyone());
         let (ids, access) = (std::slice::from_ref(id), &self.config.access);
         let all = [
@@ -225,10 +237,13 @@ impl Engine {
 
     /// Checks the conditions for a restore that do not depend on the backup.
     pub(crate) fn check_restore(&self) -> Result<(), BackupError> {
-        let prep = self.mode.prep().ok_or(BackupError::NotLeader)?;
-        match prep.tracker.len() {
-            0 => Ok(()),
-            count => Err(BackupError::HasSessions(count)),
+        let prep = self.mode.prep().ok_or_else(|| match self.role() {
+            Some(Role::Following { leader, .. }) => BackupError::NotLeader(leader),
+            _ => BackupError::NotServing,
+        })?;
+        match prep.tracker.timeouts(..).next() {
+            None => Ok(()),
+            Some((first, _)) => Err(BackupError::HasSessions(prep.tracker.len(), first)),
         }
     }
 

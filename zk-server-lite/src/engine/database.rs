@@ -206,6 +206,13 @@ impl Database {
         self.first_mismatch
     }
 
+    /// Returns the zxid at which the loaded snapshot was finished, or else its latest change.
+    pub(crate) fn snapshot_end_zxid(&mut self) -> Zxid {
+        self.tree.advance_to_max_restored_zxid();
+        let end = self.expected_digest.map(|(zxid, _)| zxid);
+        self.tree.last_zxid().max(end.unwrap_or_default())
+    }
+
     /// Returns whether replay has reached the end of the fuzzy snapshot, and all digests matched.
     pub(super) fn is_consistent(&self) -> bool {
         let last_zxid = self.tree.last_zxid();

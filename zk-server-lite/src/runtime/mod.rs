@@ -29,6 +29,7 @@ pub(crate) mod quorum_peer;
 pub(crate) mod rows;
 pub(crate) mod shared;
 pub(crate) mod shutdown;
+pub(crate) mod start_error;
 pub(crate) mod ticker;
 #[cfg_attr(not(feature = "tls"), path = "tls_disabled.rs")]
 pub(crate) mod tls;

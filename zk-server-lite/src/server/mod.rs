@@ -3,7 +3,6 @@
 //! The server runs on dedicated threads, so it works with any async runtime.
 
 mod builder;
-mod error;
 mod in_process;
 mod launch;
 mod member;
@@ -12,8 +11,8 @@ mod stopped;
 mod test_certificates;
 mod test_security;
 
+pub use crate::runtime::start_error::StartError;
 pub use builder::ZkServerBuilder;
-pub use error::StartError;
 pub use in_process::InProcessStream;
 pub use stopped::StoppedServer;
 #[cfg(feature = "test-certs")]

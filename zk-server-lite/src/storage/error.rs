@@ -113,6 +113,12 @@ pub enum StorageError {
         /// The lock file.
         file: PathBuf,
     },
+    /// An offline tool was given the directories of several servers.
+    #[error("{} belongs to another server; pass one server's directories at a time", dir.display())]
+    SeveralServers {
+        /// The second directory with snapshots, or with logs.
+        dir: PathBuf,
+    },
     /// An epoch file or the session secret file is malformed.
     #[error("{} is malformed: expected {expected}", file.display())]
     Malformed {

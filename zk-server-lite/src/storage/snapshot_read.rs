@@ -362,7 +362,10 @@ impl<F: FnMut() -> io::Result<Option<Block>>> SnapshotParser<F> {
                     self.consume(reader.position());
                     return Ok(value);
                 }
-                Err(error) => self.refill_or_fail(error)?,
+                Err(error) => {
+                    drop(buffer);
+                    self.refill_or_fail(error)?;
+                }
             }
         }
     }
@@ -409,8 +412,8 @@ impl<F: FnMut() -> io::Result<Option<Block>>> SnapshotParser<F> {
         self.buffer = if self.buffer.is_empty() {
             block.bytes.clone()
         } else {
-            let mut joined = BytesMut::with_capacity(self.buffer.len() + block.bytes.len());
-            joined.extend_from_slice(&self.buffer);
+            // Grow in place, or a record that spans many blocks would take quadratic time.
+            let mut joined = BytesMut::from(std::mem::take(&mut self.buffer));
             joined.extend_from_slice(&block.bytes);
             joined.freeze()
         };

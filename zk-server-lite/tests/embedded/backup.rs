@@ -1,5 +1,6 @@
 //! Tests of the AdminServer's `snapshot` and `restore` commands.
 
+use std::io::{Read, Write};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,8 +9,8 @@ use std::time::Duration;
 use serde_json::Value;
 use testkit::http::{Response, exchange};
 use testkit::raw::{Body, RawConnection};
-use zk_proto::session::SetAclRequest;
-use zk_proto::{Acl, ErrorCode, Id, OpCode, Perms, Zxid};
+use zk_proto::session::{AuthPacket, SetAclRequest};
+use zk_proto::{Acl, ErrorCode, Id, OpCode, Perms, Xid, Zxid};
 use zk_server_lite::storage::memory::MemoryDisk;
 use zk_server_lite::tree::acl::digest_identity;
 use zk_server_lite::{ServerConfig, ZkServer, ZkServerBuilder};
@@ -245,8 +246,58 @@ fn backup_with_nodes_that_the_target_cannot_hold_is_refused() {
     expect(restore(&target, &backup), 422, "extendedTypesEnabled");
 }
 
+fn connect_as_superuser(server: &ZkServer) -> RawConnection {
+    let mut client = connect(server);
+    let packet = AuthPacket {
+        auth_type: 0,
+        scheme: "digest".into(),
+        auth: bytes::Bytes::from("super:secret").into(),
+    };
+    let frame = testkit::raw::request(Xid::AUTH, OpCode::AUTH, &packet);
+    client.send_bytes(&frame).unwrap();
+    client.reply_to(Xid::AUTH).unwrap();
+    client
+}
+
+#[test]
+fn anonymous_client_cannot_authorize_itself_through_an_open_root() {
+    let server = start(|_| ());
+    let own = Acl {
+        perms: Perms::ALL,
+        id: Id::new("ip", "127.0.0.1"),
+    };
+    let request = SetAclRequest {
+        path: "/".into(),
+        acl: Some(vec![Acl::open_unsafe(), own]),
+        version: -1,
+    };
+    connect(&server).call(OpCode::SET_ACL, &request).unwrap();
+    expect(snapshot(&server, "Authorization: ip"), 403, "");
+}
+
+#[test]
+fn idle_connections_do_not_evict_an_upload() {
+    let (server, backup) = (start(|_| ()), small_backup());
+    let (admin, length) = (server.admin_addr().unwrap(), backup.len());
+    let mut upload = testkit::http::connect(admin).unwrap();
+    let head = format!(
+        "POST /commands/restore HTTP/1.1\r\nHost: localhost\r\n{SUPERUSER}\r\n\
+         Content-Length: {length}\r\nExpect: 100-continue\r\n\r\n"
+    );
+    upload.write_all(head.as_bytes()).unwrap();
+    let mut interim = [0; b"HTTP/1.1 100 Continue\r\n\r\n".len()];
+    upload.read_exact(&mut interim).unwrap();
+    let _idle: Vec<_> = (0..100).map(|_| testkit::http::connect(admin)).collect();
+    // Connections are accepted in order, so this waits for the evictions.
+    testkit::http::get(admin, "/health/live").unwrap();
+    upload.write_all(&backup).unwrap();
+    let mut status = [0; 12];
+    upload.read_exact(&mut status).unwrap();
+    assert_eq!(&status, b"HTTP/1.1 200");
+}
+
 fn set_root_acl(client: &mut RawConnection, perms: Perms, id: Id) {
-    let acl = Some(vec![Acl::open_unsafe(), Acl { perms, id }]);
+    let acl = Some(vec![Acl::read_unsafe(), Acl { perms, id }]);
     let request = SetAclRequest {
         path: "/".into(),
         acl,
@@ -260,8 +311,11 @@ fn set_root_acl(client: &mut RawConnection, perms: Perms, id: Id) {
 
 #[test]
 fn cve_2025_58457_each_permission_on_the_root_is_required() {
-    let server = start(|config| config.skip_acl = true);
-    let (mut client, bob) = (connect(&server), "Authorization: digest bob:pw");
+    let server = start(|_| ());
+    let (mut client, bob) = (
+        connect_as_superuser(&server),
+        "Authorization: digest bob:pw",
+    );
     expect(snapshot(&server, "Accept: */*"), 401, "Authorization");
     expect(
         snapshot(&server, "Authorization: digest super:wrong"),
@@ -287,7 +341,7 @@ fn cve_2025_58457_each_permission_on_the_root_is_required() {
 #[test]
 fn cve_2024_51504_client_address_comes_from_the_socket() {
     let server = start(|_| ());
-    let mut client = connect(&server);
+    let mut client = connect_as_superuser(&server);
     let spoofed = "Authorization: ip 10.1.2.3\r\nX-Forwarded-For: 10.1.2.3";
     set_root_acl(&mut client, Perms::ALL, Id::new("ip", "10.1.2.3"));
     expect(snapshot(&server, spoofed), 403, "");
@@ -322,4 +376,30 @@ fn snapshot_without_streaming_is_written_to_the_data_directory() {
     let response = exchange(server.admin_addr().unwrap(), request, SUPERUSER, &[]).unwrap();
     assert_eq!(last_zxid(&expect(response, 200, "snapshot")), Zxid(2));
     assert!(dir.path().join("version-2/snapshot.2").is_file());
+}
+
+#[test]
+fn min_zxid_keeps_zxids_increasing_when_a_backup_is_restored_twice() {
+    let (first, second, backup) = (start(|_| ()), start(|_| ()), small_backup());
+    expect(restore(&first, &backup), 200, "");
+    assert_eq!(connect(&first).create("/lock", b"", 1), ErrorCode::OK);
+    let seen = last_zxid(&snapshot(&first, SUPERUSER));
+    let request = format!("POST /commands/restore?min_zxid={seen}");
+    let admin = second.admin_addr().unwrap();
+    expect(
+        exchange(admin, &request, SUPERUSER, &backup).unwrap(),
+        200,
+        "",
+    );
+    assert!(last_zxid(&snapshot(&second, SUPERUSER)) > seen);
+}
+
+#[test]
+fn zxids_follow_the_backups_zxid_even_if_no_node_has_it() {
+    let (first, second) = (start(|_| ()), start(|_| ()));
+    expect(restore(&first, &small_backup()), 200, "");
+    let backup = snapshot(&first, SUPERUSER);
+    expect(restore(&second, &backup.body), 200, "");
+    let epoch = last_zxid(&snapshot(&second, SUPERUSER)).epoch();
+    assert!(epoch >= last_zxid(&backup).epoch() + 1000);
 }

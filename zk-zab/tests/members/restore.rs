@@ -124,3 +124,18 @@ fn h17_restore_is_refused_with_an_apache_learner() {
     assert_ne!(leader, 0);
     assert_eq!(restore(&mut world, leader), None);
 }
+
+#[test]
+fn o7_member_with_unrelated_data_and_matching_zxids_receives_the_backup() {
+    let (mut world, leader) = ensemble_with_history();
+    let returning = (leader + 1) % 3;
+    world.crash(returning);
+    // The data of an Apache ensemble, which contains the zxid that the restore takes.
+    let disk = &mut world.servers[returning].disk;
+    (disk.ensemble_id, disk.log) = (None, (1..=3).map(|counter| txn(1, counter)).collect());
+    assert_eq!(restore(&mut world, leader), Some(Zxid::new(1, 2)));
+    wait_until_serving(&mut world);
+    world.start(returning);
+    wait_until_serving(&mut world);
+    assert_eq!(world.servers[returning].replica, backup());
+}

@@ -20,7 +20,7 @@ use crate::output::{Output, view};
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
-    after_help = "Example: zk dump zk-data/version-2/log.1"
+    after_help = "Example: zk dump zk-data/version-2/log.*"
 )]
 pub(crate) struct Dump {
     /// Files or data directories of one server

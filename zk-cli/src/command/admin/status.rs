@@ -9,10 +9,9 @@ use std::time::Duration;
 use clap::Args;
 use futures_util::future::join_all;
 use zk_client::{ErrorCode, Host};
-use zk_proto::Zxid;
 
 use super::four_letter_word::{not_allowed_message, send_with_timeout};
-use super::top::stats::ServerStats;
+use super::top::stats::{ServerStats, lag, parse_zxid};
 use crate::failure::{EXIT_UNREACHABLE, Failure};
 use crate::output::Output;
 use crate::output::view::{self, MemberStatus, Verdict};
@@ -69,8 +68,15 @@ pub(super) fn to_result<'a>(
     verdict: Verdict,
     servers: impl Iterator<Item = (&'a str, &'a str)>,
 ) -> Result<(), Failure> {
-    let servers = servers.map(|(server, state)| format!("{server}: {state}"));
-    let servers = servers.collect::<Vec<_>>().join("; ");
+    let mut groups: Vec<(Vec<&str>, &str)> = Vec::new();
+    for (server, state) in servers {
+        match groups.iter_mut().find(|(_, other)| *other == state) {
+            Some((servers, _)) => servers.push(server),
+            None => groups.push((vec![server], state)),
+        }
+    }
+    let describe = |(servers, state): &(Vec<&str>, _)| format!("{}: {state}", servers.join(", "));
+    let servers = groups.iter().map(describe).collect::<Vec<_>>().join("; ");
     let servers = view::escape_line(servers.as_bytes());
     let message = format!("{}: {servers}", verdict.description());
     match verdict {
@@ -107,8 +113,7 @@ fn parse_srvr(reply: &str, member: &mut MemberStatus) {
     member.connections = stats.connections;
     member.average_latency_ms = stats.average_latency;
     member.max_latency_ms = stats.max_latency;
-    let zxid = field("Zxid: 0x").and_then(|hex| i64::from_str_radix(hex, 16).ok());
-    member.zxid = zxid.map(Zxid);
+    member.zxid = parse_zxid(reply);
     // A commit hash and a build date follow the version.
     let version = field("Zookeeper version: ").and_then(|text| text.split(',').next());
     member.version = version.map(|version| {
@@ -125,8 +130,9 @@ fn set_lag(members: &mut [MemberStatus]) {
     let newest = members.iter().filter_map(|member| member.zxid).max();
     for member in members {
         let zxids = member.zxid.zip(newest);
-        let zxids = zxids.filter(|(zxid, newest)| zxid.epoch() == newest.epoch());
-        member.lag = zxids.map(|(zxid, newest)| newest.0.abs_diff(zxid.0));
+        member.lag = zxids
+            .and_then(|(zxid, newest)| lag(zxid, newest))
+            .map(u64::from);
     }
 }
 
@@ -168,11 +174,16 @@ async fn probe(session: &Session, member: &mut MemberStatus, timeout: Duration) 
 fn verdict(members: &[MemberStatus]) -> Verdict {
     let roles = || members.iter().filter_map(|member| member.role.as_deref());
     let any_commit = |result| members.iter().any(|m| m.can_commit == Some(result));
+    let is_working_leader = |member: &&MemberStatus| {
+        member.role.as_deref() == Some("leader") && member.can_commit == Some(true)
+    };
     if roles().any(|role| role == "standalone") {
         match roles().count() {
             1 => Verdict::Standalone,
             _ => Verdict::Split,
         }
+    } else if members.iter().filter(is_working_leader).count() > 1 {
+        Verdict::Split
     } else if any_commit(true) {
         Verdict::Quorum
     } else if any_commit(false) {
@@ -202,6 +213,15 @@ mod tests {
         set_lag(&mut members);
         assert_eq!(members[0].version.as_deref(), Some("3.9.3"));
         assert_eq!(members.map(|member| member.lag), [Some(0), Some(7), None]);
+    }
+
+    #[test]
+    fn two_leaders_that_can_commit_are_not_one_ensemble() {
+        let mut members = [member("leader", 1), member("leader", 1)];
+        (members[0].can_commit, members[1].can_commit) = (Some(true), Some(false));
+        assert_eq!(verdict(&members), Verdict::Quorum);
+        members[1].can_commit = Some(true);
+        assert_eq!(verdict(&members), Verdict::Split);
     }
 
     #[test]

@@ -227,7 +227,7 @@ impl View for Replay<'_> {
     fn text(&self) -> Vec<u8> {
         let text = match (self.error, self.last_zxid) {
             (Some(error), _) => format!("replay failed: {error}\n"),
-            (None, Some(zxid)) => format!("replayed to zxid {zxid}\n"),
+            (None, Some(zxid)) => format!("the data is at zxid {zxid}\n"),
             (None, None) => "not replayed, so digests were not checked\n".to_owned(),
         };
         text.into_bytes()

@@ -15,7 +15,7 @@ pub(crate) enum Verdict {
     NoQuorum,
     /// A server claims to have a quorum, but none could commit.
     Unconfirmed,
-    /// A standalone server is listed together with other servers.
+    /// A standalone server is listed together with other servers, or several leaders can commit.
     Split,
     Unreachable,
 }
@@ -38,7 +38,7 @@ impl Verdict {
             Self::Standalone => "the standalone server is serving",
             Self::NoQuorum => "none of these servers has a quorum",
             Self::Unconfirmed => "no quorum confirmed, because no server could commit",
-            Self::Split => "these servers are not one ensemble, because one is standalone",
+            Self::Split => "these servers are not one ensemble, or one of them is listed twice",
             Self::Unreachable => "no server responded",
         }
     }
@@ -64,7 +64,11 @@ pub(crate) struct MemberStatus {
 
 impl MemberStatus {
     fn row(&self) -> Vec<String> {
-        let fallback_role = if self.is_srvr_refused { "?" } else { "down" };
+        let fallback_role = if self.is_srvr_refused {
+            "?"
+        } else {
+            "unreachable"
+        };
         let cells = [
             Some(self.server.clone()),
             Some(self.role.as_deref().unwrap_or(fallback_role).to_owned()),
@@ -112,7 +116,16 @@ impl View for Status<'_> {
         ];
         let rows = self.members.iter().map(MemberStatus::row).collect();
         let table = format_table(&headers, rows).join("\n");
-        format!("{table}\n\n{}\n", self.verdict.description()).into_bytes()
+        let mut summary = self.verdict.description().to_owned();
+        let working = self.members.iter().filter(|it| it.can_commit == Some(true));
+        if self.verdict == Verdict::Quorum {
+            summary += &format!(
+                " ({} of {} servers can commit)",
+                working.count(),
+                self.members.len()
+            );
+        }
+        format!("{table}\n\n{summary}\n").into_bytes()
     }
 
     fn json(&self) -> Value {

@@ -95,7 +95,7 @@ function renderHeader(current) {
       h("span.mono.muted", { title: status?.servers }, !statusError && status?.server),
       h(`span.badge.dot.${tone}`, { id: "connection" }, state),
       status?.demo && badge("Demo", "info"),
-      status && (status.allow_writes ? badge("Writes allowed", "warn") : badge("Read-only")),
+      status && (status.allow_writes ? badge("Writes allowed", "warn") : badge("Editing off")),
     ),
     h("button", { id: "theme", onclick: toggleTheme }, "Theme"),
   ];

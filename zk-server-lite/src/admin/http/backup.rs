@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
@@ -15,6 +16,7 @@ use zk_proto::{Id, Zxid};
 
 use super::commands;
 use super::job_queue::JobQueue;
+use super::listener::Authorized;
 use super::response::{self, Budget, Response};
 use crate::engine::Database;
 use crate::engine::backup::{Backup, BackupError, Replacement};
@@ -82,7 +84,7 @@ impl From<BackupError> for Failure {
         let status = match error {
             NotServing | StateReplaced => StatusCode::SERVICE_UNAVAILABLE,
             Inconsistent => StatusCode::INTERNAL_SERVER_ERROR,
-            NotLeader | HasSessions(_) | EnsembleNotReady => StatusCode::CONFLICT,
+            NotLeader(_) | HasSessions(..) | EnsembleNotReady => StatusCode::CONFLICT,
             HasTtlNodes | NodeTooLarge(_) | ZxidExhausted(_) => StatusCode::UNPROCESSABLE_ENTITY,
         };
         Self(status, error.to_string())
@@ -146,6 +148,9 @@ impl Backups {
         }
         let id = identify(request.headers().get(AUTHORIZATION), peer)?;
         let id = self.authorize(command, id, peer).await?;
+        if let Some(Authorized(flag)) = request.extensions().get() {
+            flag.store(true, Ordering::Relaxed);
+        }
         let mut turn = self.take_turn(command)?;
         let job: Box<dyn FnOnce(&Shared) -> _ + Send> = match command {
             Command::Snapshot if is_streaming(request.uri().query())? => {
@@ -154,11 +159,12 @@ impl Backups {
             }
             Command::Snapshot => Box::new(write_snapshot),
             Command::Restore => {
+                let min_zxid = min_zxid(request.uri().query())?;
                 // Fail before the upload, which may take minutes.
                 let check = |shared: &Shared| Ok(shared.lock()?.engine.check_restore());
                 self.jobs.run(check).await??;
                 let file = receive(request.into_body(), config.idle_timeout).await?;
-                Box::new(|shared| restore(shared, file))
+                Box::new(move |shared| restore(shared, file, min_zxid))
             }
         };
         // The job finishes and is audited even if the client disconnects.
@@ -189,7 +195,7 @@ impl Backups {
         };
         self.logins.run(check).await?.ok_or_else(|| {
             let message = "wrong password, or not authorized: this command needs the superuser, or \
-                           all five permissions on / through an ACL entry other than world:anyone";
+                           all five permissions on / in an ACL that gives world:anyone no ADMIN";
             Failure::new(StatusCode::FORBIDDEN, message)
         })
     }
@@ -224,13 +230,25 @@ fn identify(header: Option<&HeaderValue>, peer: IpAddr) -> Result<Id, Failure> {
     }
 }
 
+fn argument(query: Option<&str>, name: &str) -> Option<String> {
+    let mut arguments = form_urlencoded::parse(query?.as_bytes());
+    arguments.find_map(|(key, value)| (key == name).then(|| value.to_ascii_lowercase()))
+}
+
 fn is_streaming(query: Option<&str>) -> Result<bool, Failure> {
-    let mut arguments = form_urlencoded::parse(query.unwrap_or_default().as_bytes());
-    let Some((_, value)) = arguments.find(|(name, _)| name == "streaming") else {
-        return Ok(true);
-    };
-    let invalid = |_| Failure::new(StatusCode::BAD_REQUEST, "streaming must be true or false");
-    value.to_ascii_lowercase().parse().map_err(invalid)
+    let value = argument(query, "streaming").map_or(Ok(true), |value| value.parse());
+    value.map_err(|_| Failure::new(StatusCode::BAD_REQUEST, "streaming must be true or false"))
+}
+
+fn min_zxid(query: Option<&str>) -> Result<Zxid, Failure> {
+    let value = argument(query, "min_zxid").map_or(Ok(0), |value| match value.strip_prefix("0x") {
+        Some(digits) => i64::from_str_radix(digits, 16),
+        None => value.parse(),
+    });
+    let cause = "min_zxid must be a decimal number, or a hexadecimal one after 0x";
+    value
+        .map(Zxid)
+        .map_err(|_| Failure::rejected_upload(StatusCode::BAD_REQUEST, cause))
 }
 
 /// Calls `step` until it returns `false`, leaving the engine to clients half of the time.
@@ -322,12 +340,18 @@ async fn receive(mut body: Incoming, idle_timeout: Duration) -> Result<Bytes, Fa
     }
 }
 
-fn restore(shared: &Shared, file: Bytes) -> Result<Response, Failure> {
+fn restore(shared: &Shared, file: Bytes, min_zxid: Zxid) -> Result<Response, Failure> {
+    if file.is_empty() {
+        return Err(Failure::rejected_upload(
+            StatusCode::BAD_REQUEST,
+            "the upload is empty",
+        ));
+    }
     let config = shared.lock()?.engine.config();
     let mut database = Database::for_restore(config.extended_types);
     read_upload(file, &mut database)
         .map_err(|error| Failure::rejected_upload(StatusCode::BAD_REQUEST, error.chain()))?;
-    let (replacement, chunks) = Replacement::new(database, &config)?;
+    let (replacement, chunks) = Replacement::new(database, &config, min_zxid)?;
     let zxid = shared.with_engine(|engine, now| {
         let zxid = engine.restore(replacement, now, wall_ms());
         zxid.inspect(|_| shared.log.push([Job::StageSnapshot(chunks)]))

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::convert::Infallible;
 use std::net::{IpAddr, Shutdown, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use hyper::server::conn::http1;
@@ -24,8 +25,13 @@ const MAX_CONNECTIONS: usize = 64;
 const MAX_BUFFER_BYTES: usize = 16 << 10;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// A request extension that marks its connection as logged in, so that it is evicted last.
+#[derive(Clone, Default)]
+pub(super) struct Authorized(pub(super) Arc<AtomicBool>);
+
 struct Connection {
     ip: IpAddr,
+    authorized: Authorized,
     last_active: LastActive,
     task: JoinHandle<()>,
 }
@@ -69,21 +75,25 @@ pub(super) async fn run(listener: TcpListener, port: Port, router: Arc<Router>) 
             evict(&mut connections).await;
         }
         let stream = Stream::new(socket, shared.config.http.idle_timeout);
+        let authorized = Authorized::default();
         connections.push(Connection {
+            authorized: authorized.clone(),
             ip: peer.ip(),
             last_active: stream.last_active(),
-            task: tokio::spawn(serve(stream, peer, port, Arc::clone(&router))),
+            task: tokio::spawn(serve(stream, peer, port, authorized, Arc::clone(&router))),
         });
         tokio::task::yield_now().await;
     }
 }
 
-/// Closes the least recently active connection of the address that has the most.
+/// Closes the least recently active connection of the address that has the most, sparing those
+/// that have logged in.
 async fn evict(connections: &mut Vec<Connection>) {
     let victim = (0..connections.len()).max_by_key(|&index| {
         let connection = &connections[index];
         let from_same_ip = connections.iter().filter(|other| other.ip == connection.ip);
         (
+            !connection.authorized.0.load(Ordering::Relaxed),
             from_same_ip.count(),
             Reverse(*connection.last_active.lock()),
         )
@@ -96,9 +106,16 @@ async fn evict(connections: &mut Vec<Connection>) {
     }
 }
 
-async fn serve(stream: Stream, peer: SocketAddr, port: Port, router: Arc<Router>) {
-    let router = &router;
-    let service = service_fn(|request| async move {
+async fn serve(
+    stream: Stream,
+    peer: SocketAddr,
+    port: Port,
+    authorized: Authorized,
+    router: Arc<Router>,
+) {
+    let (router, authorized) = (&router, &authorized);
+    let service = service_fn(|mut request: hyper::Request<_>| async move {
+        request.extensions_mut().insert(authorized.clone());
         Ok::<_, Infallible>(router.handle(port, peer, request).await)
     });
     let connection = http1::Builder::new()

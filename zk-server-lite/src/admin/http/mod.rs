@@ -24,7 +24,7 @@ use self::routes::{Port, Router};
 use crate::config::HttpConfig;
 use crate::net::client::accept::BoundPort;
 use crate::runtime::shared::Shared;
-use crate::server::StartError;
+use crate::runtime::start_error::StartError;
 
 /// Bound HTTP ports that are not being served yet.
 pub(crate) struct HttpServer {

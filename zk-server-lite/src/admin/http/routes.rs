@@ -102,6 +102,10 @@ impl Router {
         match (port, command) {
             (Port::Metrics, _) if uri.path() == "/metrics" && is_read => self.metrics().await,
             (Port::Admin, Some(name)) => self.command(name, peer, request).await,
+            (Port::Admin, _) if uri.path() == "/metrics" => {
+                let message = "not found; /metrics is on metricsProvider.httpPort";
+                Ok(response::error(StatusCode::NOT_FOUND, message))
+            }
             _ => Ok(response::error(StatusCode::NOT_FOUND, "not found")),
         }
     }
@@ -109,7 +113,9 @@ impl Router {
     async fn probe(&self, probe: Probe) -> Result<Response, ShuttingDown> {
         let state = self.probes.run(|shared| {
             let engine = &shared.lock()?.engine;
-            let mode = engine.accepts_requests().then(|| engine.mode());
+            // With `leaderServes=no`, a leader accepts no requests.
+            let is_leader = matches!(engine.role(), Some(zk_zab::Role::Leading(_)));
+            let mode = (is_leader || engine.accepts_requests()).then(|| engine.mode());
             Ok((engine.is_serving(), mode.unwrap_or("looking")))
         });
         let Ok(state) = tokio::time::timeout(STUCK_AFTER, state).await else {

@@ -77,6 +77,10 @@ impl Leader {
         learner.accepted_epoch = accepted_epoch;
         learner.has_extensions = extension.is_some();
         learner.ensemble_id = theirs.id();
+        // O7: its zxids may match ours by coincidence, so its history cannot be the base of a DIFF.
+        learner.has_unproven_history = learner.has_extensions
+            && theirs == Origin::Unknown
+            && ours.id().is_some_and(|id| id.started_empty());
         if self.stage > Stage::AwaitFollowerInfo {
             self.send_leader_info(core, conn_id);
         }
@@ -129,7 +133,10 @@ impl Leader {
         // P2: a learner that had already accepted this epoch does not count toward the quorum.
         learner.counts_for_epoch = learner_summary.is_some() && last_zxid != Zxid(-1);
         // H10: a learner that has already accepted this epoch requests a SNAP by reporting zxid 0.
-        learner.wants_snapshot = learner_summary.is_none() && last_zxid == Zxid(0);
+        learner.wants_snapshot = match last_zxid {
+            Zxid(0) => learner_summary.is_none(),
+            _ => learner.has_unproven_history,
+        };
         learner.state = LearnerState::EpochAcked(last_zxid);
         if self.stage >= Stage::AwaitNewLeaderAck {
             self.sync_learner(core, conn_id, last_zxid);

@@ -26,6 +26,8 @@ pub(super) struct LearnerHandler {
     pub(super) config_version: Zxid,
     /// Whether the learner requested a SNAP because its local state is unusable.
     pub(super) wants_snapshot: bool,
+    /// Whether any history that the learner has may come from another ensemble (O7).
+    pub(super) has_unproven_history: bool,
     /// Whether the learner was sent a SNAP on this connection.
     pub(super) is_snap_synced: bool,
     /// The zxid that must be committed before the leader starts syncing this learner. Only used for
@@ -88,6 +90,7 @@ impl LearnerHandler {
             ensemble_id: None,
             config_version: Zxid(0),
             wants_snapshot: false,
+            has_unproven_history: false,
             is_snap_synced: false,
             sync_after_commit: None,
             accepted_epoch: Epoch(0),

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 /// Text that appears in the reply of a server that has no quorum or is still starting.
 const NOT_SERVING_MESSAGE: &str = "not currently serving requests";
 
+use zk_proto::Zxid;
+
 /// A snapshot of a server's statistics. A field is `None` if the server does not report it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct ServerStats {
@@ -120,6 +122,24 @@ fn parse_number(fields: &BTreeMap<&str, &str>, name: &str) -> Option<u64> {
     fields.get(name)?.parse().ok()
 }
 
+/// Returns the zxid in `srvr` output.
+pub(crate) fn parse_zxid(srvr: &str) -> Option<Zxid> {
+    let digits = srvr
+        .lines()
+        .find_map(|line| line.strip_prefix("Zxid: 0x"))?;
+    i64::from_str_radix(digits, 16).ok().map(Zxid)
+}
+
+/// Returns how many transactions `zxid` is behind, or `None` if the epochs are not comparable.
+pub(crate) fn lag(zxid: Zxid, leader: Zxid) -> Option<u32> {
+    if zxid.epoch() == leader.epoch() {
+        // The servers are not sampled at the same instant, so a follower can seem to be ahead.
+        return Some(leader.counter().saturating_sub(zxid.counter()));
+    }
+    // Until the first write of an epoch, synced followers report the last zxid of an earlier one.
+    (leader.counter() == 0 && zxid < leader).then_some(0)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -175,5 +195,14 @@ mod tests {
             average_latency: 2,
         };
         assert_eq!(connections, [expected]);
+    }
+
+    #[test]
+    fn lag_is_counted_only_within_an_epoch() {
+        let zxid = parse_zxid("Outstanding: 0\nZxid: 0x200000005\nMode: follower\n").unwrap();
+        assert_eq!(lag(zxid, Zxid::new(2, 9)), Some(4));
+        assert_eq!(lag(zxid, Zxid::new(2, 4)), Some(0));
+        assert_eq!(lag(zxid, Zxid::new(3, 0)), Some(0));
+        assert_eq!(lag(zxid, Zxid::new(3, 9)), None);
     }
 }
