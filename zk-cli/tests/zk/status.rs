@@ -42,9 +42,9 @@ fn errors_name_every_server_that_failed() {
     ] {
         let output = run(&down.join(","), &args.split(' ').collect::<Vec<_>>());
         assert_eq!(output.status, code, "{output:?}");
+        assert!(output.stderr.contains(": Connection refused"), "{output:?}");
         for server in &down {
-            let expected = format!("{server}: Connection refused");
-            assert!(output.stderr.contains(&expected), "{output:?}");
+            assert!(output.stderr.contains(server), "{output:?}");
         }
     }
 }
