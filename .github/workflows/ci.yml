@@ -31,6 +31,7 @@ jobs:
           - readme full
           - apache ensemble leader_churn
           - sim chaos
+          - security
           - deny
           - msrv
     steps:

@@ -65,7 +65,7 @@ struct Arguments {
         value_name = "FORMAT"
     )]
     output: Format,
-    /// Suppress status messages, such as "acquired" and "waiting for"
+    /// Suppress status messages, and the progress that is shown on a terminal
     #[arg(short, long, global = true, help_heading = GLOBAL_OPTIONS_HEADING)]
     quiet: bool,
     /// Session timeout; locks are lost on expiry [default: $ZK_SESSION_TIMEOUT or 30s]

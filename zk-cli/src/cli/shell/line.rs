@@ -23,7 +23,7 @@ struct Arguments {
     /// Output format
     #[arg(short, long, global = true, value_enum, value_name = "FORMAT")]
     output: Option<Format>,
-    /// Suppress status messages, such as "acquired" and "waiting for"
+    /// Suppress status messages, and the progress that is shown on a terminal
     #[arg(short, long, global = true)]
     quiet: bool,
     #[command(subcommand)]
