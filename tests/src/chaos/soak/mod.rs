@@ -3,9 +3,9 @@
 //! A run consists of cycles. Each cycle injects faults, clears them, waits until every workload has
 //! made progress, purges old snapshots and logs, and takes one sample of every resource.
 //!
-//! * [`workloads`]: the recipes and their safety checks.
-//! * [`samples`]: the measurements.
-//! * [`growth`]: the verdict on a series of samples.
+//! * `workloads`: the recipes and their safety checks.
+//! * `samples`: the measurements.
+//! * `growth`: the verdict on a series of samples.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
