@@ -1,7 +1,9 @@
 //! Port reservation for server processes that need to restart on the same port.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicUsize, Ordering};
+
+use tokio::net::TcpSocket;
 
 use crate::sync::Mutex;
 
@@ -28,10 +30,14 @@ pub fn reserve_loopback_port() -> std::io::Result<SocketAddr> {
         let Ok(reservation) = UdpSocket::bind((Ipv4Addr::LOCALHOST, port)) else {
             continue;
         };
-        if let Ok(listener) = TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
+        // The probe must not listen. A child that another test is spawning shares the socket until
+        // its exec, and a listener would keep the caller from binding the port for that long.
+        let probe = TcpSocket::new_v4()?;
+        probe.set_reuseaddr(true)?;
+        if probe.bind((Ipv4Addr::LOCALHOST, port).into()).is_ok() {
             let mut all = RESERVATIONS.lock();
             all.push(reservation);
-            return listener.local_addr();
+            return probe.local_addr();
         }
     }
     Err(std::io::ErrorKind::AddrInUse.into())
@@ -40,6 +46,7 @@ pub fn reserve_loopback_port() -> std::io::Result<SocketAddr> {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
+    use std::net::TcpListener;
 
     use super::*;
 
