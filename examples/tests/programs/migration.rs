@@ -176,22 +176,22 @@ async fn kazoo_and_rust_workers_wait_for_the_same_lock() -> Result<(), BoxError>
     Ok(())
 }
 
-/// Returns the path of a prebuilt example from `zk-bench/peers`.
+/// Returns the path of a prebuilt example from `tests/zk-bench/peers`.
 fn peer_example(name: &str) -> Result<PathBuf, String> {
-    let peer_example = repository().join("zk-bench/peers/target/debug/examples");
+    let peer_example = repository().join("tests/zk-bench/peers/target/debug/examples");
     let peer_example = peer_example.join(name);
     if peer_example.exists() {
         return Ok(peer_example);
     }
     Err(format!(
-        "{} is missing: run `cargo build --examples --manifest-path zk-bench/peers/Cargo.toml \
-         --target-dir zk-bench/peers/target`",
+        "{} is missing: run `cargo build --examples --manifest-path tests/zk-bench/peers/Cargo.toml \
+         --target-dir tests/zk-bench/peers/target`",
         peer_example.display()
     ))
 }
 
 #[tokio::test]
-#[ignore = "needs the programs in zk-bench/peers"]
+#[ignore = "needs the programs in tests/zk-bench/peers"]
 async fn example_for_each_rust_client_library_sees_config_updates() -> Result<(), BoxError> {
     let names = [
         "follow_zookeeper_client",
