@@ -1,0 +1,6 @@
+//! Barriers.
+
+mod basics;
+mod cyclic;
+mod faults;
+mod simulated;

@@ -1,0 +1,444 @@
+//! Barrier tests in simulated time.
+//!
+//! Each chaos test runs for up to an hour of simulated time. Members join, time out, lose their
+//! sessions, and are canceled at arbitrary points. No member may pass the barrier before all have
+//! arrived, no member may hang, and no nodes or watches may leak.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use testkit::cancel::drop_after;
+use testkit::proxy::{Direction, Proxy, RequestFate};
+use testkit::scaled;
+use testkit::wait::eventually;
+use tests::backend::Connect as _;
+use tests::simulated::SimulatedServer;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+use zk_client::{Client, CreateMode, OpCode, Outcome};
+use zk_recipes::{
+    BarrierError, CyclicBarrier, DistributedBarrier, DistributedDoubleBarrier, Error, ErrorKind,
+};
+
+use crate::locks::simulated_chaos::run_time;
+
+use crate::locks::simulated_chaos::{network_faults, random_millis};
+use testkit::seed;
+
+const PATH: &str = "/barriers/a";
+const TIMEOUT: Duration = Duration::from_secs(9);
+/// The timeout for a single barrier operation. It is long enough to allow for outages.
+const STEP_TIMEOUT: Duration = Duration::from_secs(900);
+const MEMBERS: u32 = 3;
+
+/// Returns `None` if a timed wait expired, because of either the other members or an outage.
+fn unless_expired<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
+    match result {
+        Err(error) if error.is_timed_out() || error.is_unreachable() => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Records what the members of a cyclic barrier observed in each generation.
+#[derive(Debug, Default)]
+struct Generations {
+    /// Maps each generation to the indices of the members that have started waiting in it.
+    arrived: BTreeMap<u64, BTreeSet<usize>>,
+    passed: BTreeSet<u64>,
+    broken: BTreeSet<u64>,
+    leaders: BTreeSet<u64>,
+}
+
+/// Repeatedly joins the barrier and waits on it, until the run ends.
+///
+/// Panics on any error other than a broken barrier or a lost membership.
+async fn run_member(
+    barrier: CyclicBarrier,
+    generations: Arc<Mutex<Generations>>,
+    mut rng: fastrand::Rng,
+    seed: u64,
+) {
+    let started = Instant::now();
+    while started.elapsed() < run_time() {
+        let Some(mut member) = drop_after(barrier.join(), rng.usize(1..40)).await else {
+            continue;
+        };
+        let member = member.as_mut().unwrap();
+        while started.elapsed() < run_time() && rng.u8(..20) > 0 {
+            sleep(random_millis(&mut rng, 3_000)).await;
+            let generation = member.generation();
+            let record_arrival = |generations: &mut Generations| {
+                let indices = generations.arrived.entry(generation).or_default();
+                indices.insert(member.index());
+            };
+            record_arrival(&mut generations.lock().unwrap());
+            let result = match rng.u8(..4) {
+                0 => unless_expired(member.wait_timeout(random_millis(&mut rng, 5_000)).await),
+                1 => {
+                    let polls = rng.usize(1..12);
+                    drop_after(member.wait(), polls).await.transpose()
+                }
+                _ => {
+                    // A timeout is expected only once the other members have finished the run.
+                    let waited = timeout(STEP_TIMEOUT, member.wait()).await;
+                    assert!(
+                        waited.is_ok() || started.elapsed() > run_time(),
+                        "wait hung; seed {seed}"
+                    );
+                    waited.ok().transpose()
+                }
+            };
+            let mut generations = generations.lock().unwrap();
+            match result {
+                Ok(None) => {}
+                Ok(Some(passage)) => {
+                    assert_eq!(passage.generation, generation, "seed {seed}");
+                    let all_arrived = generations.arrived[&generation].len() == MEMBERS as usize;
+                    assert!(
+                        all_arrived,
+                        "generation {generation} passed before all members arrived; seed {seed}"
+                    );
+                    let leader_is_unique =
+                        !passage.is_leader || generations.leaders.insert(generation);
+                    assert!(
+                        leader_is_unique,
+                        "generation {generation} has two leaders; seed {seed}"
+                    );
+                    generations.passed.insert(generation);
+                }
+                Err(error)
+                    if matches!(
+                        error.kind(),
+                        ErrorKind::Barrier(BarrierError::Broken { .. })
+                    ) =>
+                {
+                    generations.broken.insert(generation);
+                }
+                Err(error) => {
+                    assert!(error.is_lost(), "{error}; seed {seed}");
+                    break;
+                }
+            }
+        }
+    }
+}
+
+async fn run_cyclic_barrier_chaos(break_on_loss: bool) {
+    let seed = seed();
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let generations = Arc::new(Mutex::new(Generations::default()));
+    let (mut fault_tasks, mut members) = (Vec::new(), JoinSet::new());
+    // Start one more member than the barrier needs, as a spare.
+    for index in 0..=u64::from(MEMBERS) {
+        let proxy = server.proxy();
+        proxy.latency(Duration::from_millis(1));
+        let client = proxy.builder(TIMEOUT).allow_read_only(true).connect();
+        let client = client.await.unwrap();
+        let rng = |salt| fastrand::Rng::with_seed(seed ^ (index << 8) ^ salt);
+        let mut barrier = CyclicBarrier::builder(&client, PATH, MEMBERS);
+        if break_on_loss {
+            barrier = barrier.break_on_loss();
+        }
+        let barrier = barrier.build().unwrap();
+        members.spawn(run_member(barrier, Arc::clone(&generations), rng(2), seed));
+        fault_tasks.push((proxy.clone(), tokio::spawn(network_faults(proxy, rng(1)))));
+    }
+    // The last members to finish may block in `join` or `wait`, because the others are gone.
+    let join_all = timeout(run_time() + 2 * STEP_TIMEOUT, async {
+        while let Some(result) = members.join_next().await {
+            result.unwrap();
+        }
+    });
+    join_all
+        .await
+        .unwrap_or_else(|_| panic!("a member hung; seed {seed}"));
+    for (proxy, fault_task) in fault_tasks {
+        fault_task.abort();
+        proxy.heal();
+        proxy.disconnect_all();
+    }
+    let generations = std::mem::take(&mut *generations.lock().unwrap());
+    println!(
+        "{} passed, {} broken",
+        generations.passed.len(),
+        generations.broken.len()
+    );
+    assert!(
+        generations.passed.len() > scaled(5, 50),
+        "{}; seed {seed}",
+        generations.passed.len()
+    );
+    assert!(
+        generations.passed.is_disjoint(&generations.broken),
+        "seed {seed}"
+    );
+    assert_eq!(generations.broken.is_empty(), !break_on_loss, "seed {seed}");
+    wait_until_empty(&server, &format!("{PATH}/members"), &[]).await;
+}
+
+/// Waits until the server has no watches and `path` has no children other than `allowed`.
+async fn wait_until_empty(server: &SimulatedServer, path: &str, allowed: &[&str]) {
+    let client: Client = server.proxy().client(TIMEOUT).await;
+    eventually(
+        "all nodes and watches are removed",
+        STEP_TIMEOUT,
+        async || {
+            let names = match client.get_children(path).await {
+                Ok(children) => children.names,
+                Err(error) if error.is_no_node() => Vec::new(),
+                Err(error) => panic!("{error}"),
+            };
+            let is_empty = names.iter().all(|name| allowed.contains(&name.as_str()));
+            (is_empty && server.watches() == 0).then_some(())
+        },
+    )
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn cyclic_barrier_replaces_lost_members_under_chaos() {
+    run_cyclic_barrier_chaos(false).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn cyclic_barrier_breaks_when_member_is_lost_under_chaos() {
+    run_cyclic_barrier_chaos(true).await;
+}
+
+/// Members repeatedly enter and leave, sometimes timing out or being canceled.
+#[tokio::test(start_paused = true)]
+async fn double_barrier_makes_progress_under_chaos() {
+    let seed = seed();
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let entered = Arc::new(Mutex::new(0));
+    let (mut fault_tasks, mut members) = (Vec::new(), JoinSet::new());
+    for index in 0..=u64::from(MEMBERS) {
+        let proxy = server.proxy();
+        proxy.latency(Duration::from_millis(1));
+        let client = proxy.builder(TIMEOUT).allow_read_only(true).connect();
+        let client = client.await.unwrap();
+        let mut rng = fastrand::Rng::with_seed(seed ^ (index << 8));
+        let barrier = DistributedDoubleBarrier::new(&client, PATH, MEMBERS).unwrap();
+        let entered = Arc::clone(&entered);
+        fault_tasks.push((
+            proxy.clone(),
+            tokio::spawn(network_faults(proxy, rng.fork())),
+        ));
+        members.spawn(async move {
+            let started = Instant::now();
+            while started.elapsed() < run_time() {
+                let step = async {
+                    let guard = match rng.u8(..4) {
+                        0 => {
+                            let timeout = random_millis(&mut rng, 5_000);
+                            unless_expired(barrier.enter_timeout(timeout).await)?
+                        }
+                        1 => {
+                            let polls = rng.usize(1..12);
+                            drop_after(barrier.enter(), polls).await.transpose()?
+                        }
+                        _ => Some(barrier.enter().await?),
+                    };
+                    let Some(guard) = guard else {
+                        return Ok(());
+                    };
+                    *entered.lock().unwrap() += 1;
+                    sleep(random_millis(&mut rng, 3_000)).await;
+                    match rng.u8(..3) {
+                        0 => {
+                            let timeout = random_millis(&mut rng, 5_000);
+                            unless_expired(guard.leave_timeout(timeout).await).map(drop)
+                        }
+                        _ => guard.leave().await,
+                    }
+                };
+                let result: Result<Result<(), Error>, _> = timeout(STEP_TIMEOUT, step).await;
+                match result {
+                    Ok(result) => {
+                        result.unwrap_or_else(|e| assert!(e.is_lost(), "{e}; seed {seed}"))
+                    }
+                    // A timeout is expected only once the other members have finished the run.
+                    Err(_) => assert!(started.elapsed() > run_time(), "a step hung; seed {seed}"),
+                }
+            }
+        });
+    }
+    while let Some(result) = members.join_next().await {
+        result.unwrap();
+    }
+    for (proxy, fault_task) in fault_tasks {
+        fault_task.abort();
+        proxy.heal();
+        proxy.disconnect_all();
+    }
+    let entered = *entered.lock().unwrap();
+    println!("{entered} entered");
+    assert!(entered > scaled(10, 100), "{entered}; seed {seed}");
+    // As in Curator, the `ready` node is left behind if the last member in the barrier lost its
+    // session or was canceled. The next member must delete this stale node, and must not treat it
+    // as a signal to enter.
+    wait_until_empty(&server, PATH, &["ready"]).await;
+    let client = server.proxy().client(TIMEOUT).await;
+    let barrier = DistributedDoubleBarrier::new(&client, PATH, MEMBERS).unwrap();
+    let alone = barrier.enter_timeout(TIMEOUT).await;
+    assert!(
+        alone.is_err_and(|error| error.is_timed_out()),
+        "a member entered the barrier alone; seed {seed}"
+    );
+    wait_until_empty(&server, PATH, &[]).await;
+}
+
+/// A duration in which all pending requests complete, but no member takes over.
+const SETTLE: Duration = Duration::from_millis(50);
+
+async fn connect(server: &SimulatedServer) -> (Client, Proxy) {
+    let proxy = server.proxy();
+    proxy.latency(Duration::from_millis(1));
+    (proxy.client(STEP_TIMEOUT).await, proxy)
+}
+
+/// The last member creates its node right after the first, and stops responding.
+#[tokio::test(start_paused = true)]
+async fn double_barrier_opens_if_last_arrival_does_not_open_it() {
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let ((client, proxy), (other, _)) = (connect(&server).await, connect(&server).await);
+    other.create(PATH, "").with_parents().await.unwrap();
+    proxy.delay(Direction::ToClient, SETTLE * 2);
+    let barrier = DistributedDoubleBarrier::new(&client, PATH, 2).unwrap();
+    let crash = async {
+        sleep(SETTLE * 3).await;
+        assert_eq!(other.get_children(PATH).await.unwrap().names.len(), 1);
+        let last = other.create(format!("{PATH}/870f69b4-1c1e-4d0e-8a4b-0d9f7a3f8e11"), "");
+        last.mode(CreateMode::Ephemeral).await.unwrap();
+    };
+    let (entered, ()) = tokio::join!(timeout(TIMEOUT, barrier.enter()), crash);
+    drop(entered.expect("the first member should take over").unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn cyclic_barrier_passes_if_last_arrival_does_not_complete_generation() {
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let ((client, proxy), (other, other_proxy)) = (connect(&server).await, connect(&server).await);
+    let join = async |client| CyclicBarrier::new(client, PATH, 2).unwrap().join().await;
+    let (mut first, mut last) = (join(&client).await.unwrap(), join(&other).await.unwrap());
+    proxy.delay(Direction::ToClient, SETTLE * 2);
+    other_proxy.stall(Direction::ToClient, true);
+    let _last = tokio::spawn(async move {
+        sleep(SETTLE).await;
+        last.wait().await
+    });
+    let passed = timeout(TIMEOUT, first.wait()).await;
+    assert!(
+        passed
+            .expect("the first member should take over")
+            .unwrap()
+            .is_leader
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_double_barrier_member_ignores_write_and_replaces_deleted_node() {
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let (client, _proxy) = connect(&server).await;
+    let barrier = DistributedDoubleBarrier::new(&client, PATH, 2).unwrap();
+    let waiting = tokio::spawn({
+        let barrier = barrier.clone();
+        async move { barrier.enter().await }
+    });
+    sleep(SETTLE).await;
+    let node = barrier.participants().await.unwrap().remove(0).path;
+    client.set_data(&node, "edited").await.unwrap();
+    sleep(TIMEOUT).await;
+    assert!(!waiting.is_finished());
+    client.delete(&node).await.unwrap();
+    sleep(SETTLE).await;
+    let _second = barrier.enter_timeout(Duration::ZERO).await.unwrap();
+    drop(waiting.await.unwrap().unwrap());
+}
+
+/// The round opens while the member is disconnected, and ends before its create is retried.
+#[tokio::test(start_paused = true)]
+async fn double_barrier_member_is_not_admitted_by_round_that_ended_before_it_arrived() {
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let ((client, proxy), (other, _)) = (connect(&server).await, connect(&server).await);
+    other.create(PATH, "").with_parents().await.unwrap();
+    proxy.disconnect_at_request(OpCode::CREATE2, 1, RequestFate::Withheld);
+    proxy.refuse(true);
+    let barrier = DistributedDoubleBarrier::new(&client, PATH, 2).unwrap();
+    let entering = tokio::spawn(async move { barrier.enter().await });
+    sleep(SETTLE).await;
+    other.create(format!("{PATH}/ready"), "").await.unwrap();
+    proxy.stall_at_request(&[OpCode::CREATE2]);
+    proxy.refuse(false);
+    sleep(TIMEOUT).await;
+    other.delete(format!("{PATH}/ready")).await.unwrap();
+    proxy.heal();
+    sleep(TIMEOUT).await;
+    assert_eq!(other.get_children(PATH).await.unwrap().names.len(), 1);
+    assert!(!entering.is_finished());
+}
+
+/// The first member arrives while the barrier is filling up, and does not watch the members yet.
+#[tokio::test(start_paused = true)]
+async fn early_arrival_is_notified_of_loss_after_cyclic_barrier_fills() {
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let (client, _proxy) = connect(&server).await;
+    let barrier = CyclicBarrier::builder(&client, PATH, 2).break_on_loss();
+    let barrier = barrier.build().unwrap();
+    let mut first = barrier.join().await.unwrap();
+    let lose_member = async {
+        sleep(SETTLE).await;
+        let second = barrier.join().await.unwrap();
+        sleep(SETTLE).await;
+        second.leave().await.unwrap();
+    };
+    let (waited, ()) = tokio::join!(first.wait_timeout(TIMEOUT), lose_member);
+    let error = waited.unwrap_err();
+    assert!(
+        matches!(
+            error.kind(),
+            ErrorKind::Barrier(BarrierError::Broken { .. })
+        ),
+        "{error}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn timed_waits_report_outage_as_unreachable() {
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let (client, proxy) = connect(&server).await;
+    let single = DistributedBarrier::new(&client, "/single").unwrap();
+    let double = DistributedDoubleBarrier::new(&client, "/double", 1).unwrap();
+    let cyclic = CyclicBarrier::new(&client, "/cyclic", 2).unwrap();
+    let guard = double.enter().await.unwrap();
+    let mut member = cyclic.join().await.unwrap();
+    proxy.refuse(true);
+    proxy.disconnect_all();
+    sleep(SETTLE).await;
+    let started = Instant::now();
+    for (result, outcome) in [
+        (single.wait_timeout(SETTLE).await, Outcome::NotDone),
+        (
+            double.enter_timeout(SETTLE).await.map(drop),
+            Outcome::NotDone,
+        ),
+        (guard.leave_timeout(SETTLE).await, Outcome::Unknown),
+        (
+            cyclic.join_timeout(SETTLE).await.map(drop),
+            Outcome::NotDone,
+        ),
+        (
+            member.wait_timeout(SETTLE).await.map(drop),
+            Outcome::Unknown,
+        ),
+        (member.leave().await, Outcome::Unknown),
+    ] {
+        let error = result.unwrap_err();
+        assert!(error.is_unreachable(), "{error}");
+        assert_eq!(error.outcome(), outcome, "{error}");
+    }
+    assert!(started.elapsed() < Duration::from_secs(4));
+    proxy.heal();
+    wait_until_empty(&server, "/cyclic/members", &[]).await;
+}

@@ -1,0 +1,6 @@
+//! `CuratorCache` and `PersistentWatcher`.
+
+mod basics;
+mod faults;
+mod persistent_watcher;
+mod watch_overflow;

@@ -1,0 +1,4 @@
+//! Service discovery.
+
+mod basics;
+mod faults;

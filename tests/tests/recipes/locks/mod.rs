@@ -1,0 +1,21 @@
+//! Mutexes, read-write locks and semaphores.
+
+mod cancel;
+mod edge_cases;
+mod exclusive;
+mod faults;
+mod keyed_mutex;
+mod multi_lock;
+mod mutex;
+mod pending_acquire;
+mod read_write;
+mod reentrancy;
+mod semaphore;
+mod server_faults;
+pub(crate) mod simulated_chaos;
+mod simulated_deadlines;
+mod simulated_safety_deadline;
+mod simulated_semaphore;
+mod simulated_termination;
+mod simulated_timeouts;
+mod wait_queue;

@@ -1,0 +1,374 @@
+//! Chaos tests for the lock recipes.
+//!
+//! Each seed runs for up to an hour of simulated time. Contenders use all of the acquire and
+//! release methods, futures are canceled at arbitrary points, and network faults are injected.
+//! Mutual exclusion must hold, fencing tokens must increase, no operation may hang, and no nodes,
+//! watches or tasks may leak.
+
+use std::any::Any;
+use std::sync::Arc;
+use std::time::Duration;
+
+use testkit::cancel::drop_after;
+use testkit::proxy::Proxy;
+use testkit::scaled;
+use testkit::sync::Mutex;
+use testkit::wait::eventually;
+use tests::backend::Connect as _;
+use tests::recipe::{TimedRecipe, node_count};
+use tests::simulated::SimulatedServer;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use zk_client::Client;
+use zk_recipes::{
+    Error, ErrorKind, Guard, InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
+    InterProcessSemaphoreMutex, InterProcessSemaphoreV2, Owner, ReadLock, Revoker,
+};
+
+pub(crate) const PATH: &str = "/locks/a";
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(9);
+/// The timeout for a single lock operation. It is long enough to allow for contention and outages.
+pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(900);
+
+/// The number of permits used to model a read-write lock as a semaphore. A reader takes one permit
+/// and a writer takes all of them.
+const RW_PERMITS: u32 = 1_000;
+
+/// Models the lock as a pool of permits to detect conflicting holders, and collects statistics
+/// about the run.
+#[derive(Debug)]
+pub(crate) struct History {
+    /// The total number of permits.
+    capacity: u32,
+    in_use: u32,
+    /// The fencing token of the latest exclusive holder.
+    highest_token: u64,
+    sections: usize,
+    overlaps: usize,
+    pub(super) interrupted: usize,
+}
+
+impl History {
+    pub(super) fn new(capacity: u32) -> Self {
+        Self {
+            capacity,
+            in_use: 0,
+            highest_token: 0,
+            sections: 0,
+            overlaps: 0,
+            interrupted: 0,
+        }
+    }
+}
+
+/// A guard that marks permits as in use in the [`History`]. The permits are returned when the guard
+/// is dropped.
+pub(crate) struct CriticalSection(u32, Arc<Mutex<History>>);
+
+impl CriticalSection {
+    pub(super) fn enter(token: u64, share: u32, history: &Arc<Mutex<History>>, seed: u64) -> Self {
+        let mut state = history.lock();
+        assert!(
+            state.in_use + share <= state.capacity,
+            "the holder of token {token} took {share} permits, exceeding the capacity: {state:?}; \
+             seed {seed}"
+        );
+        assert!(
+            token >= state.highest_token,
+            "work started with token {token} after newer token {} had been used; seed {seed}",
+            state.highest_token
+        );
+        state.overlaps += usize::from(state.in_use > 0);
+        state.in_use += share;
+        state.sections += 1;
+        if share == state.capacity {
+            state.highest_token = token;
+        }
+        Self(share, Arc::clone(history))
+    }
+}
+
+impl Drop for CriticalSection {
+    fn drop(&mut self) {
+        self.1.lock().in_use -= self.0;
+    }
+}
+
+/// Returns the simulated duration of a run: an hour in CI, and a tenth of that otherwise.
+pub(crate) fn run_time() -> Duration {
+    Duration::from_secs(scaled(360, 3_600))
+}
+
+pub(crate) fn random_millis(rng: &mut fastrand::Rng, max_millis: u64) -> Duration {
+    Duration::from_millis(rng.u64(..max_millis))
+}
+
+pub(crate) async fn network_faults(proxy: Proxy, mut rng: fastrand::Rng) {
+    loop {
+        tokio::time::sleep(random_millis(&mut rng, 30_000)).await;
+        match rng.u8(..6) {
+            0 => proxy.disconnect_all(),
+            3 => {
+                // The latency may exceed the session timeout.
+                proxy.latency(random_millis(&mut rng, 12_000));
+                tokio::time::sleep(random_millis(&mut rng, 30_000)).await;
+                proxy.latency(Duration::from_millis(1));
+            }
+            1 => proxy.latency(random_millis(&mut rng, 400)),
+            2 => {
+                proxy.emulate_read_only(true);
+                proxy.disconnect_all();
+                tokio::time::sleep(random_millis(&mut rng, 20_000)).await;
+                proxy.emulate_read_only(false);
+                proxy.disconnect_all();
+            }
+            _ => {
+                proxy.blackhole(true);
+                tokio::time::sleep(random_millis(&mut rng, 25_000)).await;
+                proxy.blackhole(false);
+            }
+        }
+    }
+}
+
+/// Sends revocation requests to random contenders.
+///
+/// The contenders ignore these requests, but each request writes to a lock node and so triggers the
+/// next waiter's watch.
+async fn revoke_randomly<R: TimedRecipe>(client: Client, mut rng: fastrand::Rng) {
+    loop {
+        tokio::time::sleep(random_millis(&mut rng, 10_000)).await;
+        for parent in R::parents(PATH) {
+            let Ok(children) = client.get_children(&parent).await else {
+                continue;
+            };
+            if let Some(child) = rng.choice(children.names) {
+                let revoke = Revoker::attempt_revoke(&client, format!("{parent}/{child}"));
+                revoke.await.unwrap();
+            }
+        }
+    }
+}
+
+/// Acquires the lock using a randomly chosen method. Returns the guard and the number of permits
+/// acquired.
+async fn acquire_randomly<R: TimedRecipe>(
+    recipe: &R,
+    share: u32,
+    rng: &mut fastrand::Rng,
+) -> Result<Option<(Guard, u32)>, Error> {
+    let any: &dyn Any = recipe;
+    let guard = match rng.u8(..6) {
+        0 => recipe.try_acquire().await?,
+        1 => recipe.acquire_timeout(random_millis(rng, 10_000)).await?,
+        2 => recipe.acquire_timeout(Duration::ZERO).await?,
+        3 => {
+            let polls = rng.usize(1..12);
+            drop_after(recipe.acquire(), polls).await.transpose()?
+        }
+        // Recipe-specific methods.
+        4 => {
+            if let Some(mutex) = any.downcast_ref::<InterProcessMutex>() {
+                Some(mutex.acquire_as(&Owner::new()).await?)
+            } else if let Some(semaphore) = any.downcast_ref::<InterProcessSemaphoreV2>() {
+                let leases = rng.u32(1..=3);
+                let guard = semaphore.acquire_many(leases).await?;
+                return Ok(Some((guard, leases)));
+            } else {
+                Some(recipe.acquire().await?)
+            }
+        }
+        _ => Some(recipe.acquire().await?),
+    };
+    Ok(guard.map(|guard| (guard, share)))
+}
+
+struct Contender<R> {
+    recipe: R,
+    /// The number of permits that this contender takes while it holds the lock. The total number of
+    /// permits is [`History::capacity`].
+    share: u32,
+    history: Arc<Mutex<History>>,
+    rng: fastrand::Rng,
+    seed: u64,
+}
+
+impl<R: TimedRecipe> Contender<R> {
+    async fn run(mut self) {
+        let (started, seed) = (Instant::now(), self.seed);
+        while started.elapsed() < run_time() {
+            let result = tokio::time::timeout(STEP_TIMEOUT, self.step()).await;
+            match result.unwrap_or_else(|_| panic!("{}: a step hung; seed {seed}", R::NAME)) {
+                Ok(()) => {}
+                // A non-blocking attempt fails if its session expires or no server is reachable.
+                Err(error) if error.client_error().is_some() && error.is_transient() => {}
+                Err(error) => assert!(error.is_lost(), "{}: {error}; seed {seed}", R::NAME),
+            }
+            tokio::time::sleep(random_millis(&mut self.rng, 2_000)).await;
+        }
+    }
+
+    async fn step(&mut self) -> Result<(), Error> {
+        let acquired = acquire_randomly(&self.recipe, self.share, &mut self.rng).await?;
+        let Some((mut guard, mut share)) = acquired else {
+            return Ok(());
+        };
+        loop {
+            let token = guard.fencing_token().get();
+            let duration = random_millis(&mut self.rng, 25_000);
+            let work = guard.run(async {
+                let _section = CriticalSection::enter(token, share, &self.history, self.seed);
+                tokio::time::sleep(duration).await;
+            });
+            match work.await {
+                Ok(()) => {
+                    let any: &dyn Any = &self.recipe;
+                    match any.downcast_ref::<InterProcessReadWriteLock>() {
+                        // Continue as a reader.
+                        Some(lock) if share == RW_PERMITS && self.rng.bool() => {
+                            guard = lock.downgrade(guard).await?;
+                            share = 1;
+                        }
+                        _ => break,
+                    }
+                }
+                Err(error) if matches!(error.kind(), ErrorKind::MayHaveExpired) => {
+                    self.history.lock().interrupted += 1;
+                    // Either drop the guard, or resume the work if the lock turns out to still be
+                    // held.
+                    if self.rng.bool() {
+                        return Ok(());
+                    }
+                    guard.wait_resolved().await?;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        if self.rng.bool() {
+            guard.release().await?;
+        }
+        Ok(())
+    }
+}
+
+/// Runs the chaos workload with four contenders of type `R` and two of type `Other`.
+async fn run_chaos<R: TimedRecipe, Other: TimedRecipe>(
+    capacity: u32,
+    share: u32,
+    other_share: u32,
+) {
+    let seed = testkit::seed();
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let history = Arc::new(Mutex::new(History::new(capacity)));
+    let (mut fault_tasks, mut contenders) = (Vec::new(), JoinSet::new());
+    let mut proxies = Vec::new();
+    let tasks = || {
+        tokio::runtime::Handle::current()
+            .metrics()
+            .num_alive_tasks()
+    };
+    let before = tasks();
+    for index in 0..4 {
+        let proxy = server.proxy();
+        // Add a baseline latency, as on a real network.
+        proxy.latency(Duration::from_millis(1));
+        let client = proxy.builder(TIMEOUT).allow_read_only(true).connect();
+        let client = client.await.unwrap();
+        let rng = |salt| fastrand::Rng::with_seed(seed ^ (index << 8) ^ salt);
+        // Every second client has two contenders that share its session.
+        for salt in 2..=2 + index % 2 {
+            let (history, rng) = (Arc::clone(&history), rng(salt));
+            if salt == 2 {
+                let recipe = R::on(&client, PATH);
+                let contender = Contender {
+                    recipe,
+                    share,
+                    history,
+                    rng,
+                    seed,
+                };
+                contenders.spawn(contender.run());
+            } else {
+                let (recipe, share) = (Other::on(&client, PATH), other_share);
+                let contender = Contender {
+                    recipe,
+                    share,
+                    history,
+                    rng,
+                    seed,
+                };
+                contenders.spawn(contender.run());
+            }
+        }
+        fault_tasks.push(tokio::spawn(network_faults(proxy.clone(), rng(1))));
+        proxies.push(proxy);
+    }
+    let revoker = server.proxy().client(TIMEOUT).await;
+    let revoker_task = tokio::spawn(revoke_randomly::<R>(
+        revoker,
+        fastrand::Rng::with_seed(seed),
+    ));
+    while let Some(result) = contenders.join_next().await {
+        result.unwrap();
+    }
+    assert!(!revoker_task.is_finished());
+    revoker_task.abort();
+    for (proxy, fault_task) in proxies.iter().zip(fault_tasks) {
+        fault_task.abort();
+        proxy.heal();
+        proxy.disconnect_all();
+    }
+    {
+        let history = history.lock();
+        println!("{history:?}");
+        assert!(
+            history.sections > scaled(10, 100) && history.interrupted >= scaled(0, 1),
+            "{history:?}; seed {seed}"
+        );
+        assert_eq!(
+            history.overlaps > 0,
+            capacity > 1,
+            "{history:?}; seed {seed}"
+        );
+    }
+    let observer = server.proxy().client(TIMEOUT).await;
+    eventually(
+        "all nodes and watches are removed",
+        STEP_TIMEOUT,
+        async || {
+            let nodes = node_count::<R>(&observer, PATH).await;
+            (nodes == 0 && server.watches() == 0).then_some(())
+        },
+    )
+    .await;
+    drop(observer);
+    eventually("all background tasks exit", STEP_TIMEOUT, async || {
+        (tasks() == before).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn mutex_preserves_mutual_exclusion_under_chaos() {
+    run_chaos::<InterProcessMutex, InterProcessMutex>(1, 1, 1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn read_write_lock_keeps_writers_exclusive_under_chaos() {
+    run_chaos::<ReadLock, InterProcessReadWriteLock>(RW_PERMITS, 1, RW_PERMITS).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn semaphore_respects_lease_limit_under_chaos() {
+    run_chaos::<InterProcessSemaphoreV2, InterProcessSemaphoreV2>(3, 1, 1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn semaphore_mutex_preserves_mutual_exclusion_under_chaos() {
+    run_chaos::<InterProcessSemaphoreMutex, InterProcessSemaphoreMutex>(1, 1, 1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn multi_lock_preserves_mutual_exclusion_under_chaos() {
+    run_chaos::<InterProcessMultiLock, InterProcessMultiLock>(1, 1, 1).await;
+}

@@ -1,0 +1,288 @@
+//! Tests for timeouts and the self-deadlock warning, in simulated time.
+//!
+//! Time spent waiting for the lock or for a connection counts toward the timeout. Time spent on
+//! request round trips does not.
+
+use std::time::Duration;
+
+use testkit::log::{Level, LogCapture};
+use tests::backend::Connect as _;
+use tests::recipe_fixture::{participant_paths, wait_state};
+use tests::simulated::SimulatedServer;
+use tokio::time::Instant;
+use zk_client::{Acl, ErrorKind, OpCode, Outcome};
+use zk_recipes::{
+    Error, HoldState, InterProcessMutex, InterProcessReadWriteLock, InterProcessSemaphoreMutex,
+    LossReason, Revoker,
+};
+
+const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
+const LATENCY: Duration = Duration::from_millis(150);
+/// The extra time that in-flight requests are given to complete after the timeout has elapsed.
+const REPLY_GRACE_PERIOD: Duration = Duration::from_secs(5);
+const TOLERANCE: Duration = Duration::from_millis(2);
+
+/// Calls `acquire_timeout` and returns its result and how long the call took.
+async fn timed_acquire(
+    mutex: &InterProcessMutex,
+    timeout: Duration,
+) -> (Result<(), Error>, Duration) {
+    let started = Instant::now();
+    let result = mutex.acquire_timeout(timeout).await.map(drop);
+    (result, started.elapsed())
+}
+
+#[tokio::test(start_paused = true)]
+async fn acquire_timeout_excludes_time_spent_on_round_trips() {
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let (proxy, other) = (server.proxy(), server.proxy().client(SESSION_TIMEOUT).await);
+    let client = proxy.client(SESSION_TIMEOUT).await;
+    let (mutex, other) = (super::server_faults::mutex(&client), super::server_faults::mutex(&other));
+    proxy.latency(LATENCY);
+    // A call with a zero timeout still acquires a free lock, even if parent nodes must be created
+    // or the previous guard's node is still being deleted.
+    for _ in 0..3 {
+        timed_acquire(&mutex, Duration::ZERO).await.0.unwrap();
+    }
+    let holder = other.acquire().await.unwrap();
+    for timeout in [Duration::ZERO, Duration::from_secs(3)] {
+        let (acquired, elapsed) = timed_acquire(&mutex, timeout).await;
+        assert!(acquired.unwrap_err().is_timed_out());
+        let request_time = elapsed - timeout;
+        assert!(
+            request_time >= LATENCY * 2 && request_time <= LATENCY * 6 + TOLERANCE,
+            "{elapsed:?}"
+        );
+        // The call returns only after its contender node has been deleted.
+        assert_eq!(participant_paths(&other).await.len(), 1);
+    }
+    // The holder releases before the timeout.
+    let release = async {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        holder.release().await.unwrap();
+    };
+    let ((acquired, _), ()) = tokio::join!(timed_acquire(&mutex, Duration::from_secs(3)), release);
+    acquired.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn acquire_timeout_does_not_hang_during_outage() {
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let proxy = server.proxy();
+    let client = proxy.client(SESSION_TIMEOUT).await;
+    let mutex = super::server_faults::mutex(&client);
+    drop(mutex.acquire().await.unwrap());
+    for timeout in [Duration::ZERO, Duration::from_secs(3)] {
+        // The client still considers itself connected, but no reply will arrive.
+        proxy.blackhole(true);
+        let (acquired, elapsed) = timed_acquire(&mutex, timeout).await;
+        assert!(
+            acquired.unwrap_err().is_unreachable()
+                && elapsed <= timeout + REPLY_GRACE_PERIOD + TOLERANCE,
+            "{elapsed:?}"
+        );
+        assert!(client.state().is_connected());
+        // The client is disconnected.
+        proxy.disconnect_all();
+        wait_state(&client, |state| !state.is_connected()).await;
+        let (acquired, elapsed) = timed_acquire(&mutex, timeout).await;
+        assert!(
+            acquired.unwrap_err().is_unreachable() && elapsed <= timeout + TOLERANCE,
+            "{elapsed:?}"
+        );
+        // The connection recovers before the timeout.
+        let recover = async {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            proxy.blackhole(false);
+        };
+        let ((acquired, _), ()) =
+            tokio::join!(timed_acquire(&mutex, Duration::from_secs(30)), recover);
+        acquired.unwrap();
+    }
+}
+
+/// `try_acquire` and `participants` do not wait for the lock, so they must not wait indefinitely
+/// for a connection either.
+#[tokio::test(start_paused = true)]
+async fn try_acquire_and_participants_fail_when_no_server_is_reachable() {
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let proxy = server.proxy();
+    let client = proxy.client(SESSION_TIMEOUT).await;
+    let mutex = super::server_faults::mutex(&client);
+    proxy.blackhole(true);
+    proxy.disconnect_all();
+    wait_state(&client, |state| !state.is_connected()).await;
+    let is_unreachable = |error: Error| {
+        let source = error
+            .client_error()
+            .expect("the error wraps a client error");
+        matches!(source.kind(), ErrorKind::Unreachable(_))
+    };
+    assert!(is_unreachable(mutex.try_acquire().await.unwrap_err()));
+    assert!(is_unreachable(mutex.participants().await.unwrap_err()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn with_lock_returns_the_output_if_the_release_stalls() {
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let proxy = server.proxy();
+    let mutex = super::server_faults::mutex(&proxy.client(SESSION_TIMEOUT).await);
+    let started = Instant::now();
+    let work = mutex.with_lock(async |_| {
+        proxy.stall_at_request(&[OpCode::DELETE]);
+        "output"
+    });
+    assert_eq!(work.await.unwrap(), "output");
+    assert!(started.elapsed() <= Duration::from_secs(1) + TOLERANCE);
+    proxy.heal();
+    let other = super::server_faults::mutex(&server.proxy().client(SESSION_TIMEOUT).await);
+    drop(other.acquire_timeout(Duration::from_secs(5)).await.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn outage_bounds_one_shot_calls_and_cleanup_continues() {
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let proxy = server.proxy();
+    let client = proxy.client(SESSION_TIMEOUT).await;
+    let mutex = super::server_faults::mutex(&client);
+    let other = InterProcessMutex::new(&client, "/locks/other").unwrap();
+    let (guard, dropped) = (
+        mutex.acquire().await.unwrap(),
+        other.acquire().await.unwrap(),
+    );
+    let mut pending = mutex.enter().await.unwrap();
+    proxy.refuse(true);
+    proxy.disconnect_all();
+    wait_state(&client, |state| !state.is_connected()).await;
+    drop(dropped);
+    let (started, limit) = (Instant::now(), Duration::from_secs(1));
+    for (result, outcome) in [
+        (
+            pending.wait_timeout(limit).await.map(drop),
+            Outcome::NotDone,
+        ),
+        (other.try_acquire().await.map(drop), Outcome::NotDone),
+        (guard.verify().timeout(limit).await, Outcome::NotDone),
+        (
+            Revoker::attempt_revoke(&client, guard.path())
+                .timeout(limit)
+                .await,
+            Outcome::NotDone,
+        ),
+        (pending.leave().await, Outcome::Unknown),
+        (guard.release().timeout(limit).await, Outcome::Unknown),
+    ] {
+        let error = result.unwrap_err();
+        assert_eq!(
+            (error.is_unreachable(), error.outcome()),
+            (true, outcome),
+            "{error}"
+        );
+    }
+    assert!(started.elapsed() < Duration::from_secs(25));
+    proxy.heal();
+    drop(
+        mutex
+            .acquire_timeout(Duration::from_secs(20))
+            .await
+            .unwrap(),
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn revocation_interrupted_by_close_has_unknown_outcome() {
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let proxy = server.proxy();
+    let client = proxy.client(SESSION_TIMEOUT).await;
+    let guard = super::server_faults::mutex(&client).acquire().await.unwrap();
+    proxy.stall_at_request(&[OpCode::SET_DATA]);
+    let close = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        client.close().await
+    };
+    let (revoked, _) = tokio::join!(Revoker::attempt_revoke(&client, guard.path()), close);
+    assert_eq!(revoked.unwrap_err().outcome(), Outcome::Unknown);
+}
+
+/// The write consumes the holder's watch, and the read that would set a new one fails.
+#[tokio::test(start_paused = true)]
+async fn holder_of_unreadable_node_is_suspended_and_notices_its_deletion() {
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let client = server.proxy().client(SESSION_TIMEOUT).await;
+    let guard = super::server_faults::mutex(&client).acquire().await.unwrap();
+    guard.verify().await.unwrap();
+    let mut unreadable = Acl::open_unsafe();
+    unreadable.perms = zk_proto::Perms::ADMIN;
+    let (written, restricted) = tokio::join!(
+        biased;
+        client.set_data(guard.path(), "changed").send(),
+        client.set_acl(guard.path(), vec![unreadable]).send(),
+    );
+    written.and(restricted).unwrap();
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert_eq!(guard.state(), HoldState::Suspended);
+    client.delete(guard.path()).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(guard.state(), HoldState::Lost(LossReason::NodeDeleted));
+}
+
+#[tokio::test(start_paused = true)]
+async fn self_deadlock_is_logged_promptly_with_its_remedy() {
+    let (log, _guard) = LogCapture::start(Level::WARN);
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let client = server.proxy().client(SESSION_TIMEOUT).await;
+    let limit = Duration::from_secs(2);
+
+    let _held = super::server_faults::mutex(&client).acquire().await.unwrap();
+    tokio::time::timeout(limit, super::server_faults::mutex(&client).acquire())
+        .await
+        .unwrap_err();
+
+    let lock = InterProcessReadWriteLock::new(&client, "/rw").unwrap();
+    let _reader = lock.read_lock().acquire().await.unwrap();
+    lock.write_lock().acquire_timeout(limit).await.unwrap_err();
+
+    let semaphore = InterProcessSemaphoreMutex::new(&client, "/semaphore").unwrap();
+    let lease = semaphore.acquire().await.unwrap();
+    tokio::time::timeout(limit, lease.run(semaphore.acquire()))
+        .await
+        .unwrap_err();
+
+    let lines = log.lines_with("possible deadlock");
+    assert_eq!(lines.len(), 3, "{lines:?}");
+    for (line, (path, remedy)) in lines.iter().zip([
+        (super::server_faults::PATH, "inside with_lock"),
+        ("/rw", "release the read lock"),
+        ("/semaphore", "not reentrant"),
+    ]) {
+        assert!(line.contains(path) && line.contains(remedy), "{line}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn contention_within_one_client_or_task_is_not_logged() {
+    let (log, _guard) = LogCapture::start(Level::WARN);
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let mutex = super::server_faults::mutex(&server.proxy().client(SESSION_TIMEOUT).await);
+    let work = || tokio::time::sleep(Duration::from_secs(30));
+    let hold = |mutex: InterProcessMutex| async move {
+        let guard = mutex.acquire().await?;
+        tokio::time::sleep(Duration::from_secs(30)).await;
+        guard.release().await
+    };
+
+    let guard = mutex.acquire().await.unwrap();
+    let other_task = tokio::spawn(hold(mutex.clone()));
+    work().await;
+    guard.release().await.unwrap();
+    other_task.await.unwrap().unwrap();
+
+    tokio::try_join!(hold(mutex.clone()), hold(mutex.clone())).unwrap();
+
+    let late = async {
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        mutex.with_lock(|_| work()).await
+    };
+    tokio::try_join!(mutex.with_lock(|_| work()), late).unwrap();
+    assert_eq!(log.text(), "");
+}

@@ -1,0 +1,24 @@
+//! Tests of `zk-recipes`, by recipe family.
+//!
+//! Modules named `simulated*` depend on virtual time, so they ignore `ZK_TEST_SERVER`. The others
+//! must pass on every server, including Apache ZooKeeper.
+
+#![allow(clippy::unwrap_used, reason = "a failed unwrap is a test failure")]
+
+mod barriers;
+mod cache;
+mod cancel;
+mod cancel_results;
+mod conflicts;
+mod discovery;
+mod leader;
+mod locks;
+mod name_reuse;
+mod nodes;
+mod queues;
+mod simulated_outage;
+mod simulated_request_counts;
+mod simulated_update_costs;
+mod two_phase_commit;
+mod typed;
+mod values;

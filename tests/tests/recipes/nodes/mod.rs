@@ -1,0 +1,6 @@
+//! Persistent nodes and groups.
+
+mod faults;
+mod group;
+mod persistent;
+mod simulated;

@@ -1,0 +1,9 @@
+//! Work queues.
+
+pub(crate) mod basics;
+mod errors;
+mod faults;
+mod simple;
+mod simulated_chaos;
+mod simulated_cost;
+mod simulated_delivery;

@@ -1,0 +1,149 @@
+//! Tests for the number of requests that work queues send with many consumers or many items.
+
+use std::time::Duration;
+
+use testkit::proxy::Proxy;
+use testkit::scaled;
+use testkit::wait::with_timeout;
+use tests::backend::Connect as _;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+use zk_client::OpCode;
+use zk_recipes::{
+    DistributedDelayQueue, DistributedIdQueue, DistributedPriorityQueue, DistributedQueue,
+    QueueSharder, SimpleDistributedQueue,
+};
+
+use crate::locks::simulated_chaos::TIMEOUT;
+use crate::queues::simulated_delivery::{PATH, SECOND, next, queue, setup};
+
+const CONSUMERS: usize = 50;
+
+fn requests(proxy: &Proxy) -> usize {
+    let requests = proxy.requests();
+    requests.iter().filter(|op| **op != OpCode::PING).count()
+}
+
+/// For each item, every idle Curator consumer lists the queue at least once, and usually also tries
+/// to claim the item and lists the queue again. Ours must not poll while a long job runs.
+#[tokio::test(start_paused = true)]
+async fn idle_consumers_do_not_race_for_new_items() {
+    const ITEMS: usize = 10;
+    for (mode, work, limit) in [
+        ("claim", Duration::ZERO, CONSUMERS),
+        ("claim", 10 * SECOND, 2 * CONSUMERS),
+        ("at most once", Duration::ZERO, CONSUMERS),
+        ("simple", Duration::ZERO, 2 * CONSUMERS),
+    ] {
+        let (server, _, producer) = setup().await;
+        let proxy = server.proxy();
+        proxy.latency(Duration::from_millis(1));
+        let mut consumers = JoinSet::new();
+        for _ in 0..CONSUMERS {
+            let client = proxy.client(TIMEOUT).await;
+            consumers.spawn(async move {
+                let mut consumer = match mode {
+                    "claim" => queue(&client).consume(),
+                    "at most once" => queue(&client).consume_at_most_once(),
+                    _ => {
+                        let queue = SimpleDistributedQueue::new(&client, PATH).unwrap();
+                        loop {
+                            queue.take().await.unwrap();
+                        }
+                    }
+                };
+                while let Some(job) = consumer.next().await {
+                    sleep(work).await;
+                    job.unwrap().ack().await.unwrap();
+                }
+            });
+        }
+        sleep(SECOND).await;
+        let (jobs, before) = (queue(&producer), requests(&proxy));
+        let simple = SimpleDistributedQueue::new(&producer, PATH).unwrap();
+        for _ in 0..ITEMS {
+            match mode {
+                "simple" => simple.put("job").await.unwrap(),
+                _ => jobs.put("job").await.unwrap(),
+            }
+            sleep(work + SECOND).await;
+            assert!(jobs.is_empty().await.unwrap());
+        }
+        let per_item = (requests(&proxy) - before) / ITEMS;
+        println!("{mode}, {work:?}: {per_item} requests per item");
+        assert!(per_item < limit, "{mode}, {work:?}: {per_item}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_queue_is_listed_once_and_costs_constant_requests_per_item() {
+    const TAKEN: usize = 100;
+    let items = scaled(3_000, 100_000);
+    let (_server, proxy, client) = setup().await;
+    let plain = DistributedQueue::new(&client, "/shards/plain").unwrap();
+    let priority = DistributedPriorityQueue::new(&client, "/priority").unwrap();
+    let delay = DistributedDelayQueue::new(&client, "/delay").unwrap();
+    let id = DistributedIdQueue::new(&client, "/id").unwrap();
+    let simple = SimpleDistributedQueue::new(&client, "/simple").unwrap();
+    for _ in 0..items / 1_000 {
+        let batch = [""; 1_000];
+        plain.put_all(batch).await.unwrap();
+        priority.put_all(batch, 1).await.unwrap();
+        delay.put_all(batch, Duration::ZERO).await.unwrap();
+        id.put_all(batch, "id").await.unwrap();
+        simple.put_all(batch).await.unwrap();
+    }
+    let listings = || {
+        let requests = proxy.requests();
+        requests
+            .iter()
+            .filter(|op| **op == OpCode::GET_CHILDREN2)
+            .count()
+    };
+    let (before, listings_before) = (requests(&proxy), listings());
+    for mut consumer in [
+        plain.consume(),
+        priority.consume(),
+        delay.consume(),
+        id.consume(),
+        simple.consume_at_most_once(),
+    ] {
+        for _ in 0..TAKEN {
+            next(&mut consumer).await.ack().await.unwrap();
+        }
+    }
+    let sharder = QueueSharder::<DistributedQueue>::builder(&client, "/shards");
+    let mut sharded = sharder.start().unwrap().consume();
+    for _ in 0..TAKEN {
+        let job = with_timeout(sharded.next()).await.unwrap().unwrap();
+        job.ack().await.unwrap();
+    }
+    let spent = requests(&proxy) - before;
+    assert!(spent < 6 * TAKEN * 4, "{spent} requests");
+    assert!(listings() - listings_before < 20);
+
+    // Sorting the names must give other tasks a turn.
+    let (mut peek, mut polls) = (priority.peek(), 0);
+    let counted = std::future::poll_fn(|cx| {
+        polls += 1;
+        std::pin::Pin::new(&mut peek).poll(cx)
+    });
+    counted.await.unwrap().unwrap();
+    assert!(polls >= 3 + (items - TAKEN) / 1024, "{polls} polls");
+}
+
+#[tokio::test(start_paused = true)]
+async fn simple_queue_consumers_do_not_try_every_item_that_others_took() {
+    const ROUNDS: usize = 5;
+    let (_server, proxy, client) = setup().await;
+    let open = || SimpleDistributedQueue::new(&client, PATH).unwrap();
+    let items = (0..CONSUMERS * ROUNDS).map(|number| number.to_string());
+    open().put_all(items.clone()).await.unwrap();
+    let consumers: Vec<_> = (0..CONSUMERS).map(|_| open()).collect();
+    let before = requests(&proxy);
+    for (expected, consumer) in items.zip(consumers.iter().cycle()) {
+        assert_eq!(consumer.take().await.unwrap(), expected);
+    }
+    let spent = requests(&proxy) - before;
+    assert!(spent <= 4 * CONSUMERS * ROUNDS, "{spent} requests");
+}

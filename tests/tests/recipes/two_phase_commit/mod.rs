@@ -1,0 +1,4 @@
+//! Two-phase commit.
+
+mod basics;
+mod simulated;

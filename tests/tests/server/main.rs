@@ -1,0 +1,9 @@
+//! Tests of the standalone server that need the client or the `zk-server` binary.
+
+#![allow(clippy::unwrap_used, reason = "a failed unwrap is a test failure")]
+
+mod golden;
+mod peak_memory;
+mod prometheus;
+mod security;
+mod startup;
