@@ -3,18 +3,13 @@
 //! Helpers without those dependencies live in [`testkit`]. The integration tests themselves are in
 //! `tests/tests`.
 //!
-//! * [`backend`]: the server that a fixture uses, which is simulated by default.
-//! * [`target`]: a real server (`zk-server-lite` or Apache ZooKeeper), selected by an environment
-//!   variable.
-//! * [`embedded`]: an in-process standalone server.
-//! * [`embedded_ensemble`]: an in-process ensemble, optionally with repeated leader failures.
+//! * [`server`]: the fixture that starts a server, which is simulated by default.
 //! * [`mixed`]: an ensemble of `zk-server-lite` and Apache ZooKeeper members on real sockets.
 //! * [`guarantees`]: checks of the extra guarantees that a `zk-server-lite` leader provides.
 //! * [`fencing`]: checks that a session's requests stay ordered across connections.
 //! * [`partitions`]: checks of lock safety during partitions and elections.
 //! * [`chaos`]: fault injection against three `zk-server` processes.
 //! * [`sim`]: deterministic, single-threaded simulation of an ensemble and its clients.
-//! * [`simulated`]: the server engine on tokio's paused clock, for timing tests.
 //! * [`counter_overflow`]: helpers that fast-forward a node's version counters.
 //! * [`cache_checker`]: helpers that compare a cache and its change stream with the server.
 //! * [`recipe_fixture`]: the fixture for recipe tests.
@@ -24,17 +19,12 @@
 //! * [`differential`]: differential testing of two servers with random operation sequences and
 //!   shrinking.
 
-pub mod backend;
 pub mod cache_checker;
 pub mod chaos;
 pub mod counter_overflow;
 pub mod differential;
 pub mod disk_loss;
-pub mod embedded;
-pub mod embedded_ensemble;
 pub mod fencing;
-#[cfg(feature = "secure")]
-pub mod gateway;
 pub mod guarantees;
 pub mod mixed;
 pub mod partitions;
@@ -43,7 +33,6 @@ pub mod queue_workload;
 pub mod recipe;
 pub mod recipe_fixture;
 pub mod reconfig;
+pub mod server;
 pub mod session_fixture;
 pub mod sim;
-pub mod simulated;
-pub mod target;

@@ -4,19 +4,16 @@
 //! a fault-injecting proxy. It can also check for leaked nodes and watches.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use testkit::options::Options;
 use testkit::proxy::Proxy;
-use testkit::sync::Mutex;
-use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, wait_stable};
+use testkit::wait::{WAIT_TIMEOUT, eventually, wait_stable};
 use zk_client::{Client, IntoPath, OpCode, SessionState, Stat};
 use zk_proto::ZPathBuf;
 use zk_recipes::{InterProcessMutex, Participant};
 
-use crate::backend::{Backend, Connect as _, tcp_builder};
-use crate::target::Target;
+use crate::server::{Connect as _, TestServer, tcp_builder};
 
 /// A session timeout long enough that the session never expires during a test.
 pub const LONG_SESSION: Duration = Duration::from_secs(30);
@@ -28,39 +25,27 @@ pub const SHORT_SESSION: Duration = Duration::from_millis(1500);
 /// A fixture that gives a recipe test a server and a unique znode path.
 pub struct RecipeFixture {
     /// The server that the test runs against. A real server is shared with other tests.
-    pub server: Backend,
+    pub server: TestServer,
     /// A path that no other test uses.
     pub path: String,
 }
 
 impl RecipeFixture {
-    /// Creates a fixture that uses the default [`Backend`]. Each test must pass a unique `name`.
+    /// Creates a fixture that uses the default [`TestServer`]. Each test must pass a unique `name`.
     pub async fn new(name: &str) -> Self {
-        match Backend::simulated(&Options::default()) {
-            Some(server) => Self::on(server, name),
-            None => Self::real(name).await,
+        if !TestServer::can_simulate() {
+            return Self::real(name).await;
         }
+        Self::on(TestServer::start(Options::default()).await, name)
     }
 
     /// Creates a fixture that uses a real server. Use this for tests that need sockets, threads or
     /// the system clock.
     pub async fn real(name: &str) -> Self {
-        // All fixtures share one server. It is started on first use and stopped when the last
-        // fixture is dropped.
-        static SHARED: Mutex<Weak<Target>> = Mutex::new(Weak::new());
-        let target = blocking(|| {
-            let mut shared = SHARED.lock();
-            shared.upgrade().unwrap_or_else(|| {
-                let target =
-                    Arc::new(Target::start(Options::default()).expect("the server should start"));
-                *shared = Arc::downgrade(&target);
-                target
-            })
-        });
-        Self::on(Backend::real(target.await), name)
+        Self::on(TestServer::shared().await, name)
     }
 
-    fn on(server: Backend, name: &str) -> Self {
+    fn on(server: TestServer, name: &str) -> Self {
         let path = format!("/mutex-{name}");
         Self { server, path }
     }
@@ -72,7 +57,7 @@ impl RecipeFixture {
 
     /// Connects a client through a dedicated proxy.
     pub async fn proxied(&self, session_timeout: Duration) -> (Client, Proxy) {
-        let proxy = self.server.proxy().await;
+        let proxy = self.server.proxy();
         (proxy.client(session_timeout).await, proxy)
     }
 

@@ -11,8 +11,8 @@ use testkit::wait::WAIT_TIMEOUT;
 use zk_client::retry::{Retry, RetryForever};
 use zk_client::{Client, SessionState, StateChanges};
 
-use crate::backend::{Backend, Connect as _};
 use crate::recipe_fixture::LONG_SESSION;
+use crate::server::{Connect as _, TestServer};
 
 /// A fixture for session tests, with a dedicated server and two clients.
 ///
@@ -20,7 +20,7 @@ use crate::recipe_fixture::LONG_SESSION;
 #[derive(Debug)]
 pub struct SessionFixture {
     /// The server.
-    pub server: Backend,
+    pub server: TestServer,
     /// The fault-injecting proxy between the server and [`client`](Self::client).
     pub proxy: Proxy,
     /// The client that connects through the proxy.
@@ -30,19 +30,19 @@ pub struct SessionFixture {
 }
 
 impl SessionFixture {
-    /// Creates a fixture that uses the default [`Backend`]. `session_timeout` applies to the client
+    /// Creates a fixture that uses the default [`TestServer`]. `session_timeout` applies to the client
     /// that connects through the proxy.
     pub async fn start(session_timeout: Duration) -> Self {
-        Self::on(Backend::start(Options::default()).await, session_timeout).await
+        Self::on(TestServer::start(Options::default()).await, session_timeout).await
     }
 
     /// Like [`start`](Self::start), but uses the given server.
     ///
     /// # Panics
     /// If a client cannot connect or `/a` cannot be created.
-    pub async fn on(server: Backend, session_timeout: Duration) -> Self {
+    pub async fn on(server: TestServer, session_timeout: Duration) -> Self {
         let server = server.pinned();
-        let proxy = server.proxy().await;
+        let proxy = server.proxy();
         let client = proxy.client(session_timeout).await;
         let direct = server.client(LONG_SESSION).await;
         direct

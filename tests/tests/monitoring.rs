@@ -12,7 +12,7 @@ use std::time::Duration;
 use testkit::log::{Level, LogCapture};
 use testkit::metrics::MetricsCapture;
 use testkit::wait::with_timeout;
-use tests::simulated::SimulatedServer;
+use tests::server::TestServer;
 use tokio::runtime::{Builder, Handle};
 use tokio::time::advance;
 use zk_client::Client;
@@ -27,19 +27,14 @@ use zk_server_lite::ZkServer;
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Starts a server that works with paused time, and connects to it.
-async fn start() -> (SimulatedServer, Client) {
-    let server = SimulatedServer::start(2 * SECOND);
+async fn start() -> (TestServer, Client) {
+    let server = TestServer::simulated(2 * SECOND);
     let proxy = server.proxy();
     let builder = Client::builder("simulated").unwrap().connector(move |_| {
         let proxy = proxy.clone();
         async move { Ok(proxy.connect().await) }
     });
     (server, builder.connect().await.unwrap())
-}
-
-fn expire(server: &SimulatedServer, client: &Client) {
-    let (session, password) = client.session_credentials().unwrap();
-    server.kill_session(session, &password);
 }
 
 /// Asserts that a span named `name` has closed with all of `fields`.
@@ -87,7 +82,7 @@ async fn lock_reports_waits_and_holds() {
     // A hold ends when it is lost, even though its guard still exists.
     let second = second.unwrap();
     let mut changes = second.state_changes();
-    expire(&server, &client);
+    server.kill_session(&client).await;
     while changes.next().await.is_some_and(|state| !state.is_final()) {}
     client.sync("/").await.unwrap();
     assert_eq!(seconds("hold", "lost").len(), 1);
@@ -144,7 +139,7 @@ async fn election_reports_its_terms() {
     let term = latch.leadership().await.unwrap();
     assert_eq!(metrics.value("zk_recipes_leader{path=/leader}"), 1.0);
 
-    expire(&server, &client);
+    server.kill_session(&client).await;
     term.run(std::future::pending::<()>()).await.unwrap_err();
     drop(term);
     drop(latch.leadership().await.unwrap());

@@ -12,7 +12,7 @@ mod web_service;
 use std::process::Command;
 
 use testkit::options::Options;
-use tests::target::{Kind, Target};
+use tests::server::{Kind, TestServer};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -21,7 +21,7 @@ fn runs(program: &str) -> Result<(), BoxError> {
     let _server = match Kind::from_env() {
         Kind::Embedded => None,
         _ => {
-            let server = Target::start(Options::default())?;
+            let server = TestServer::real_blocking(Options::default());
             command.args(["--connect", &server.connect_string()]);
             Some(server)
         }

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use testkit::options::Options;
 use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
 use testkit::{java, python};
-use tests::target::Target;
+use tests::server::TestServer;
 use zk_client::Client;
 use zk_recipes::InterProcessMutex;
 
@@ -92,7 +92,7 @@ async fn invoice_numbers_are_unique_across_curator_and_rust_programs() -> Result
     let classes = directory.path().to_owned();
     let compiled = blocking(move || compiled(&classes)).await;
     let classes = compiled.unwrap();
-    let server = Target::start_async(Options::default()).await?;
+    let server = TestServer::real(Options::default()).await;
     let hosts = server.connect_string();
     let client = Client::connect(&hosts).await?;
     let first = client.create("/shop/last-invoice", "0").with_parents();
@@ -129,7 +129,7 @@ async fn invoice_numbers_are_unique_across_curator_and_rust_programs() -> Result
 #[ignore = "needs kazoo"]
 async fn kazoo_and_rust_workers_wait_for_the_same_lock() -> Result<(), BoxError> {
     let python = python::with_kazoo().unwrap();
-    let server = Target::start_async(Options::default()).await?;
+    let server = TestServer::real(Options::default()).await;
     let hosts = server.connect_string();
     let client = Client::connect(&hosts).await?;
     client.create(CONFIG, "blue").with_parents().await?;
@@ -202,7 +202,7 @@ async fn example_for_each_rust_client_library_sees_config_updates() -> Result<()
     let others: Result<Vec<_>, _> = names.into_iter().map(peer_example).collect();
     let mut programs = others.unwrap();
     programs.push(env!("CARGO_BIN_EXE_from_rust_clients").into());
-    let server = Target::start_async(Options::default()).await?;
+    let server = TestServer::real(Options::default()).await;
     let client = Client::connect(server.connect_string()).await?;
     client.create(CONFIG, "blue").with_parents().await?;
     client.create(WORKERS, "").await?;

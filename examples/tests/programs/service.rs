@@ -9,7 +9,7 @@ use nix::sys::signal::Signal;
 use tempfile::TempDir;
 use testkit::options::Options;
 use testkit::wait::{WAIT_TIMEOUT, eventually};
-use tests::target::Target;
+use tests::server::TestServer;
 use zk_client::Client;
 use zk_recipes::LeaderSelector;
 
@@ -61,7 +61,7 @@ impl Replica {
 #[tokio::test]
 async fn next_replica_takes_over_after_sigterm_or_sigint() -> Result<(), BoxError> {
     let timeout = SESSION_TIMEOUT.as_millis();
-    let server = Target::start_async(Options::default().set("minSessionTimeout", timeout)).await?;
+    let server = TestServer::real(Options::default().set("minSessionTimeout", timeout)).await;
     let hosts = server.connect_string();
     let client = Client::connect(&hosts).await?;
     assert_eq!(client.session_timeout(), SESSION_TIMEOUT);
@@ -95,7 +95,7 @@ async fn next_replica_takes_over_after_sigterm_or_sigint() -> Result<(), BoxErro
 async fn next_replica_takes_over_after_sigkill() -> Result<(), BoxError> {
     let timeout = Duration::from_secs(5).as_millis();
     let options = Options::default().set("maxSessionTimeout", timeout);
-    let server = Target::start_async(options).await?;
+    let server = TestServer::real(options).await;
     let hosts = server.connect_string();
     let client = Client::connect(&hosts).await?;
     let directory = TempDir::new()?;
@@ -125,7 +125,7 @@ async fn exit_status_distinguishes_usage_errors_from_failures() -> Result<(), Bo
     let malformed = service("zk1;zk2").output()?;
     assert_eq!(malformed.status.code(), Some(2), "{malformed:?}");
 
-    let server = Target::start_async(Options::default()).await?;
+    let server = TestServer::real(Options::default()).await;
     let hosts = server.connect_string();
     let client = Client::connect(&hosts).await?;
     // Make the election fail by creating a `LeaderLatch` node under the `LeaderSelector`'s path.

@@ -21,6 +21,7 @@ use zk_proto::{Acl, ErrorCode, OpCode, SessionId, Stat, Xid, Zxid};
 
 use super::step::{Op, PasswordKind, SeenZxid, Step};
 use super::{ApacheVersion, Rules};
+use crate::server::TestServer;
 use testkit::raw::{self, Body, RawConnection, Received};
 use testkit::server_launcher::ServerLauncher;
 use testkit::wait::WAIT_TIMEOUT;
@@ -204,6 +205,17 @@ impl Restartable for ServerLauncher {
 
     fn restart(&mut self) -> Result<(), String> {
         Self::restart(self)
+    }
+}
+
+impl Restartable for TestServer {
+    fn addr(&self) -> SocketAddr {
+        Self::addr(self)
+    }
+
+    fn restart(&mut self) -> Result<(), String> {
+        Self::restart(self);
+        Ok(())
     }
 }
 

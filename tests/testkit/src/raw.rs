@@ -574,7 +574,7 @@ mod tests {
     #[tokio::test]
     async fn kill_session_retries_after_dropped_handshake() {
         let fake = FakeServer::start().await;
-        let proxy = Proxy::start(fake.addr).await.unwrap();
+        let proxy = Proxy::start(fake.addr);
         let direct = fake.addr;
         let (_owner, session) = blocking(move || RawConnection::session(direct, 10_000))
             .await

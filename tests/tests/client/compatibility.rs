@@ -7,9 +7,8 @@ use std::time::Duration;
 use testkit::options::Options;
 use testkit::proxy::{Proxy, RequestFate};
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
-use tests::backend::{Backend, Connect as _};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
-use tests::target::Target;
+use tests::server::{Connect as _, TestServer};
 use zk_client::retry::RetryForever;
 use zk_client::{Client, CreateMode, ErrorCode, ErrorKind, OpCode, ZPath};
 use zk_recipes::{
@@ -87,7 +86,7 @@ fn is_poison(error: &zk_client::Error) -> bool {
 #[tokio::test]
 async fn request_over_server_limit_fails_under_unlimited_retries() {
     let options = Options::default().set("jute.maxbuffer", 10_000);
-    let server = Backend::real(Arc::new(Target::start_async(options).await.unwrap()));
+    let server = TestServer::real(options).await;
     let builder = server
         .builder(LONG_SESSION)
         .reconnect_jitter(Duration::ZERO);
@@ -138,7 +137,7 @@ async fn background_delete_that_closes_connection_is_reported() {
 #[tokio::test]
 async fn client_without_containers_creates_persistent_nodes() {
     let fixture = RecipeFixture::new("compatibility-containers").await;
-    let proxy = fixture.server.proxy().await;
+    let proxy = fixture.server.proxy();
     let builder = proxy.builder(LONG_SESSION).without_containers();
     let client = builder.connect().await.unwrap();
     let client = client.with_namespace(&fixture.path).unwrap();

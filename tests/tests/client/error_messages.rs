@@ -3,9 +3,8 @@
 use std::error::Error as StdError;
 use std::time::Duration;
 
-use tests::backend::Connect as _;
 use tests::recipe_fixture::wait_state;
-use tests::simulated::SimulatedServer;
+use tests::server::{Connect as _, TestServer};
 use zk_client::{Acl, Client, CreateMode, Error, Id, Perms, SessionState};
 use zk_recipes::InterProcessMutex;
 use zk_server_lite::ZkServer;
@@ -206,7 +205,7 @@ async fn quota_and_disabled_feature_errors_explain_cause_and_fix() {
 
 #[tokio::test(start_paused = true)]
 async fn read_only_server_error_suggests_retry() {
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let proxy = server.proxy();
     let client = proxy.client(Duration::from_secs(10)).await;
     proxy.emulate_read_only(true);

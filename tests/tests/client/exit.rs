@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use testkit::options::Options;
 use testkit::proxy::Proxy;
 use testkit::wait::WAIT_TIMEOUT;
-use tests::target::Target;
+use tests::server::TestServer;
 use tokio::io::BufWriter;
 use tokio::net::TcpStream;
 use tokio::runtime::{Builder, Runtime};
@@ -67,7 +67,7 @@ fn keep_busy(client: &Client) {
 }
 
 /// Asserts that a new client can acquire the lock long before the previous session would expire.
-async fn assert_lock_is_released(target: &Target, scenario: &str) {
+async fn assert_lock_is_released(target: &TestServer, scenario: &str) {
     let client = connect(&target.addr().to_string(), SESSION_TIMEOUT).await;
     let guard = tokio::time::timeout(WAIT_TIMEOUT, lock(&client)).await;
     let guard = guard
@@ -168,11 +168,11 @@ fn fs_c16_process_exit_without_close_releases_lock() {
 }
 
 async fn parent_main() {
-    let target = Target::start_async(Options::default()).await.unwrap();
+    let target = TestServer::real(Options::default()).await;
     // Apache ZooKeeper stops reading from a connection once it fails to write a reply, so it can
     // miss the closeSession request. An exiting client keeps its socket open only briefly, which
     // may not be long enough for a loaded server. The proxy therefore keeps the server's side open.
-    let proxy = Proxy::start(target.addr()).await.unwrap();
+    let proxy = target.proxy();
     proxy.hide_client_close();
     for flavor in RUNTIMES {
         for (mode, server) in [
@@ -196,7 +196,7 @@ async fn parent_main() {
 
 #[tokio::test]
 async fn fs_c16_lock_is_released_if_runtime_shuts_down_with_client_open() {
-    let target = Target::start_async(Options::default()).await.unwrap();
+    let target = TestServer::real(Options::default()).await;
     let address = target.addr().to_string();
     for flavor in RUNTIMES {
         for in_background in [false, true] {

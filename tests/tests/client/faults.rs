@@ -8,11 +8,10 @@ use tempfile::TempDir;
 use testkit::options::Options;
 use testkit::proxy::{Direction, RequestFate};
 use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
-use tests::backend::Backend;
+use tests::server::{Kind, TestServer};
 use tests::session_fixture::{
     SessionFixture, retrying, subscribe_state, wait_connected, wait_for_change,
 };
-use tests::target::{Kind, Target};
 use zk_client::{
     CreateMode, ErrorKind, EventKind, OneshotWatch, OpCode, Outcome, SessionState, WatchedEvent,
 };
@@ -59,12 +58,7 @@ async fn fs_c2_protected_create_does_not_duplicate_node_if_reply_is_lost() {
 
 #[tokio::test]
 async fn fs_c4_session_survives_rejection_by_lagging_server() {
-    let server = Backend::real(
-        Target::start_async(Options::default())
-            .await
-            .unwrap()
-            .into(),
-    );
+    let server = TestServer::real(Options::default()).await;
     let fixture = SessionFixture::on(server, Duration::from_secs(20)).await;
     // The lagging server must be standalone. A fresh ensemble may need two elections, and its zxid
     // would then be higher than the client's.
@@ -76,7 +70,8 @@ async fn fs_c4_session_survives_rejection_by_lagging_server() {
     };
     let scratch = TempDir::new().unwrap();
     let directory = scratch.path().to_owned();
-    let lagging = blocking(move || Target::start_in(kind, Options::default(), &directory)).await;
+    let lagging =
+        blocking(move || TestServer::start_in(kind, Options::default(), &directory)).await;
     let lagging = lagging.unwrap();
     // Advance the client's zxid so that the fresh server looks like a lagging follower.
     for number in 0..50 {
@@ -114,7 +109,7 @@ async fn fs_c4_session_survives_rejection_by_lagging_server() {
 #[tokio::test]
 async fn fs_c7_client_uses_negotiated_session_timeout() {
     let options = Options::default().set("maxSessionTimeout", "2000");
-    let server = Backend::start(options).await;
+    let server = TestServer::start(options).await;
     let fixture = SessionFixture::on(server, Duration::from_secs(60)).await;
     assert_eq!(fixture.client.session_timeout(), Duration::from_secs(2));
     let healthy_for = fixture.client.healthy_for();

@@ -1,8 +1,8 @@
 //! Tests that an oversized request or reply fails without dropping the connection.
 
 use testkit::options::Options;
+use tests::server::TestServer;
 use tests::session_fixture::retrying;
-use tests::target::Target;
 use zk_client::{Client, ClientBuilder, CreateMode, Error, ErrorKind, Outcome, SessionState};
 
 /// The server's default `jute.maxbuffer`.
@@ -11,7 +11,7 @@ const MAX_REQUEST_BYTES: usize = 0xf_ffff;
 /// length prefix and version.
 const SET_DATA_OVERHEAD_BYTES: usize = 8 + 4 + 2 + 4 + 4;
 
-fn builder(target: &Target) -> ClientBuilder {
+fn builder(target: &TestServer) -> ClientBuilder {
     Client::builder(target.addr().to_string()).expect("socket address is a valid connect string")
 }
 
@@ -35,7 +35,7 @@ fn is_request_too_large(error: &Error) -> bool {
 
 #[tokio::test]
 async fn oversized_request_fails_without_disconnect() {
-    let target = Target::start_async(Options::default()).await.unwrap();
+    let target = TestServer::real(Options::default()).await;
     let client = builder(&target).connect().await.unwrap();
     let states = client.state_changes();
     client.create("/a", "").await.unwrap();
@@ -80,7 +80,7 @@ async fn oversized_request_fails_without_disconnect() {
 
 #[tokio::test]
 async fn oversized_reply_does_not_affect_other_requests() {
-    let target = Target::start_async(Options::default()).await.unwrap();
+    let target = TestServer::real(Options::default()).await;
     // Create 2 MB of child names, split across several transactions.
     let writer = builder(&target).connect().await.unwrap();
     writer.create("/many", "").await.unwrap();
@@ -128,7 +128,7 @@ async fn oversized_reply_does_not_affect_other_requests() {
 #[tokio::test]
 async fn error_mentions_jute_maxbuffer_if_large_request_causes_disconnect() {
     let options = Options::default().set("jute.maxbuffer", 100_000);
-    let target = Target::start_async(options).await.unwrap();
+    let target = TestServer::real(options).await;
     let client = builder(&target).connect().await.unwrap();
     client.create("/a", "").await.unwrap();
     let data = vec![b'x'; 200_000];

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use tests::backend::Connect as _;
 use tests::recipe_fixture::wait_state;
-use tests::simulated::SimulatedServer;
+use tests::server::{Connect as _, TestServer};
 use tokio::time::{Instant, sleep, timeout};
 use zk_client::{Client, CreateMode, ErrorKind, SessionState};
 use zk_recipes::DistributedDoubleBarrier;
@@ -119,7 +118,7 @@ async fn tcp_connect_error_suggests_in_process_connector() {
 /// wait for a read-write server, and must not leak nodes.
 #[tokio::test(start_paused = true)]
 async fn double_barrier_waits_for_read_write_server() {
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let proxy = server.proxy();
     let client = proxy.builder(TIMEOUT).allow_read_only(true).connect();
     let client = client.await.unwrap();
@@ -151,7 +150,7 @@ async fn double_barrier_waits_for_read_write_server() {
 #[tokio::test(start_paused = true)]
 async fn session_does_not_expire_in_real_time_while_clock_is_paused() {
     let session_timeout = Duration::from_millis(50);
-    let server = SimulatedServer::start(Duration::from_millis(10));
+    let server = TestServer::simulated(Duration::from_millis(10));
     let builder = server.proxy().builder(session_timeout);
     let client = builder.connection_timeout(Duration::from_secs(1)).connect();
     let client = client.await.unwrap();

@@ -8,7 +8,7 @@ use testkit::options::Options;
 use testkit::proxy::{Direction, Proxy, RequestFate};
 use testkit::raw::{RawConnection, Received, create};
 use testkit::wait::{WAIT_TIMEOUT, blocking, eventually};
-use tests::target::Target;
+use tests::server::TestServer;
 use zk_proto::{ErrorCode, OpCode};
 
 /// How long to wait before concluding that no reply is coming. Kept short so that the tests run
@@ -21,9 +21,9 @@ fn exists(addr: std::net::SocketAddr, path: &'static str) -> bool {
 }
 
 /// Starts a server behind a proxy and opens a session through the proxy.
-async fn proxied_session() -> (Target, Proxy, RawConnection) {
-    let target = Target::start(Options::default()).unwrap();
-    let proxy = Proxy::start(target.addr()).await.unwrap();
+async fn proxied_session() -> (TestServer, Proxy, RawConnection) {
+    let target = TestServer::real_blocking(Options::default());
+    let proxy = target.proxy();
     let addr = proxy.addr();
     let connection = blocking(move || RawConnection::session(addr, 10_000).unwrap().0).await;
     (target, proxy, connection)

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use testkit::proxy::Direction;
 use testkit::wait::{WAIT_TIMEOUT, eventually};
-use tests::backend::Connect as _;
+use tests::server::Connect as _;
 use tests::session_fixture::{SessionFixture, subscribe_state, wait_connected, wait_for_change};
 use zk_client::{EventKind, Outcome, SessionState};
 

@@ -368,7 +368,7 @@ fn in_flight_request_times_out_when_runtime_is_not_driven() {
 #[test]
 fn fs_k3_session_expiry_is_reported_while_runtime_is_stalled() {
     let (server_runtime, fake) = start_server();
-    let proxy = server_runtime.block_on(Proxy::start(fake.addr)).unwrap();
+    let proxy = server_runtime.block_on(async { Proxy::start(fake.addr) });
     let (runtime, client) = connect_on_idle_runtime(proxy.addr(), |builder| builder);
     let session = client.session_id();
     let lost = SessionState::Lost { session };

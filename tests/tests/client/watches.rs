@@ -9,10 +9,8 @@ use std::time::Duration;
 use testkit::options::Options;
 use testkit::proxy::{Direction, Proxy};
 use testkit::wait::{eventually, with_timeout};
-use tests::backend::Connect as _;
+use tests::server::{Connect as _, TestServer};
 use tests::session_fixture::subscribe_state;
-use tests::simulated::SimulatedServer;
-use tests::target::Target;
 use tokio::task::JoinSet;
 use zk_client::retry::{Retry, RetryForever};
 use zk_client::{
@@ -41,8 +39,8 @@ async fn fs_c8_no_event_is_lost_if_connection_drops_while_restoring_watches() {
     // Wire sizes of the connect response and of one setWatches reply.
     const HANDSHAKE_BYTES: usize = 41;
     const REPLY_BYTES: usize = 20;
-    let target = Target::start_async(Options::default()).await.unwrap();
-    let proxy = Proxy::start(target.addr()).await.unwrap();
+    let target = TestServer::real(Options::default()).await;
+    let proxy = target.proxy();
     let (client, direct) = (connect(proxy.addr()).await, connect(target.addr()).await);
     let path = |number: usize| format!("/{number:05}-{}", "n".repeat(400));
     let last = path(WATCHES - 1);
@@ -72,8 +70,8 @@ async fn fs_c8_no_event_is_lost_if_connection_drops_while_restoring_watches() {
 #[tokio::test(flavor = "multi_thread")]
 async fn fs_c8_ten_thousand_watches_are_restored_in_batches() {
     const WATCHES: usize = 10_000;
-    let target = Target::start_async(Options::default()).await.unwrap();
-    let proxy = Proxy::start(target.addr()).await.unwrap();
+    let target = TestServer::real(Options::default()).await;
+    let proxy = target.proxy();
     let (client, direct) = (connect(proxy.addr()).await, connect(target.addr()).await);
     // Long names add up to megabytes of paths, well above the server's frame limit.
     let path = |number: usize| format!("/{}-{number:05}", "n".repeat(200));
@@ -124,7 +122,7 @@ async fn fs_c8_ten_thousand_watches_are_restored_in_batches() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn server_restart_preserves_session_and_its_watches_and_ephemerals() {
-    let mut target = Target::start_async(Options::default()).await.unwrap();
+    let mut target = TestServer::real(Options::default()).await;
     let client = connect(target.addr()).await;
     client
         .create("/mine", "")
@@ -138,8 +136,8 @@ async fn server_restart_preserves_session_and_its_watches_and_ephemerals() {
     let mut recursive = client.watch("/top").recursive().await.unwrap();
     let mut events = subscribe_state(&client).await;
     let target = tokio::task::spawn_blocking(move || {
-        target.kill().unwrap();
-        target.restart().unwrap();
+        target.kill();
+        target.restart();
         target
     })
     .await
@@ -160,8 +158,8 @@ async fn server_restart_preserves_session_and_its_watches_and_ephemerals() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn credentials_are_resent_on_every_connection() {
-    let target = Target::start_async(Options::default()).await.unwrap();
-    let proxy = Proxy::start(target.addr()).await.unwrap();
+    let target = TestServer::real(Options::default()).await;
+    let proxy = target.proxy();
     let client = Client::builder(proxy.addr().to_string())
         .unwrap()
         .auth("digest", "bob:secret")
@@ -273,7 +271,7 @@ type Seen = Arc<Mutex<BTreeMap<(String, bool), Option<Zxid>>>>;
 async fn fs_c8_no_event_is_lost_or_duplicated_under_random_faults() {
     let seed = testkit::seed();
     let mut rng = fastrand::Rng::with_seed(seed);
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let writer = server.proxy().client(Duration::from_secs(30)).await;
     let proxy = server.proxy();
     proxy.latency(Duration::from_millis(1));

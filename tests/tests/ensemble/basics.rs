@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use testkit::options::Options;
 use testkit::raw::{RawConnection, four_letter, request};
 use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
-use tests::embedded_ensemble::{Disks, EmbeddedEnsemble};
 use tests::recipe_fixture::{SHORT_SESSION, wait_state};
+use tests::server::{Kind, TestServer};
 use tests::session_fixture::retrying;
 use tokio::task::JoinSet;
 use zk_client::{Client, CreateMode, ErrorKind};
@@ -548,12 +548,10 @@ async fn last_zxid_tracks_applied_writes() {
 }
 
 /// Clients of a surviving member keep their connection, and none of their requests fail. The
-/// `conformance` suite relies on this when it runs with `ZK_TEST_SERVER=leader-churn`.
+/// `recipes` suite relies on this when it runs with `ZK_TEST_SERVER=leader-churn`.
 #[tokio::test]
 async fn leader_churn_is_invisible_to_clients_of_surviving_members() {
-    let start = || EmbeddedEnsemble::start_with_leader_churn(&Options::default(), Disks::Simulated);
-    let ensemble = blocking(start).await;
-    let ensemble = ensemble.unwrap();
+    let ensemble = TestServer::of_kind(Kind::LeaderChurn, Options::default());
     let client = Client::connect(ensemble.addr().to_string()).await.unwrap();
     let client = client.without_retries();
     let mut version = client.create("/a", "").await.unwrap().stat.version;

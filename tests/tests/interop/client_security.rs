@@ -50,7 +50,6 @@ async fn our_client_logs_in_to_apache_on_every_connection_or_fails() {
     let apache = Distribution::from_env().unwrap().program();
     let _server = Server::start(&apache, &options, &files.dir().join("secure")).unwrap();
     let proxy = Proxy::start_unframed(([127, 0, 0, 1], port).into());
-    let proxy = proxy.await.unwrap();
     let key_store = files.path("client.pem");
     let tls = TlsConfig::new(files.path("ca.pem")).identity(&key_store, &key_store);
     let builder = |port: u16| {
@@ -120,7 +119,7 @@ async fn our_client_logs_in_to_apache_on_every_connection_or_fails() {
 async fn our_client_never_continues_anonymously_on_apache_without_sasl() {
     let (apache, dir) = (Distribution::from_env().unwrap(), TempDir::new().unwrap());
     let server = Server::start(&apache.program(), &Options::default(), dir.path()).unwrap();
-    let proxy = Proxy::start(server.addr()).await.unwrap();
+    let proxy = Proxy::start(server.addr());
     let builder = Client::builder(proxy.addr().to_string()).unwrap();
     let client = builder.sasl(SaslConfig::digest_md5("bob", "bob-s3cret"));
     let client = client.start().unwrap();

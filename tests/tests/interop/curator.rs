@@ -15,7 +15,7 @@ use testkit::curator::{Curator, CuratorClient, HeldNode, Recipe};
 use testkit::options::Options;
 use testkit::wait::{WAIT_TIMEOUT, eventually};
 use tests::recipe_fixture::participant_paths;
-use tests::target::{Kind, Target};
+use tests::server::{Kind, TestServer};
 use zk_client::{Client, CreateMode};
 use zk_recipes::{Guard, InterProcessMutex};
 
@@ -24,12 +24,12 @@ const HOLDER_MARKER: &str = "/witness";
 
 /// Runs `test` against `zk-server` and then against Apache ZooKeeper.
 pub(super) fn on_both_servers<F: Future<Output = ()>>(
-    test: impl Fn(&'static Curator, Target) -> F,
+    test: impl Fn(&'static Curator, TestServer) -> F,
 ) {
     let curator = Curator::shared().unwrap();
     for kind in [Kind::Embedded, Kind::Apache] {
         let scratch = TempDir::new().unwrap();
-        let target = Target::start_in(kind, Options::default(), scratch.path()).unwrap();
+        let target = TestServer::start_in(kind, Options::default(), scratch.path()).unwrap();
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
             .enable_all()
@@ -40,7 +40,7 @@ pub(super) fn on_both_servers<F: Future<Output = ()>>(
     }
 }
 
-pub(super) async fn client(target: &Target) -> Client {
+pub(super) async fn client(target: &TestServer) -> Client {
     Client::builder(target.addr().to_string())
         .unwrap()
         .session_timeout(Duration::from_secs(30))

@@ -19,7 +19,7 @@ use testkit::proxy::Proxy;
 use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
 use tests::recipe::{Held as _, LatchRecipe, LockRecipe as _, SelectorRecipe, SelectorTerm};
 use tests::recipe_fixture::{LONG_SESSION, connect};
-use tests::target::Target;
+use tests::server::TestServer;
 use tokio::task::JoinHandle;
 use zk_client::Client;
 use zk_recipes::{
@@ -178,7 +178,7 @@ impl Contender {
 /// connect to `our_addr`, which may be a proxy.
 async fn connect_contenders(
     curator: &'static Curator,
-    target: &Target,
+    target: &TestServer,
     our_addr: SocketAddr,
     lineup: [Recipe; 6],
 ) -> Vec<Arc<Contender>> {
@@ -353,7 +353,7 @@ fn contenders_from_both_libraries_acquire_in_arrival_order() {
 fn mutual_exclusion_survives_timeouts_and_disconnects() {
     const ROUNDS: usize = 12;
     on_both_servers(async |curator, target| {
-        let proxy = Arc::new(Proxy::start(target.addr()).await.unwrap());
+        let proxy = Arc::new(target.proxy());
         for lineup in LINEUPS {
             let grants = Arc::new(Mutex::new(Vec::new()));
             let mut running = Vec::new();

@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use testkit::java;
-use tests::backend::Connect as _;
-use tests::simulated::SimulatedServer;
+use tests::server::{Connect as _, TestServer};
 use zk_recipes::{ServiceDiscovery, ServiceInstance};
 
 /// Whole documents, one per line. The first two have the formats of Druid and Spring Cloud.
@@ -131,7 +130,7 @@ async fn instances_are_accepted_and_rejected_as_by_curator() {
     let by_curator = read_with_curator(&documents);
     assert_eq!(by_curator.len(), documents.len());
 
-    let proxy = SimulatedServer::start(Duration::from_millis(100)).proxy();
+    let proxy = TestServer::simulated(Duration::from_millis(100)).proxy();
     let client = proxy.client(Duration::from_secs(30)).await;
     let discovery = ServiceDiscovery::new(&client, "/").unwrap();
     client.create("/web/node", "").with_parents().await.unwrap();

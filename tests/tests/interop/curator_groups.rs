@@ -140,7 +140,7 @@ fn leave_timeout_returns_when_curator_member_hangs() {
     on_both_servers(async |_, target| {
         const BARRIER_TIMEOUT: Duration = Duration::from_millis(200);
         let ours = client(&target).await;
-        let proxy = Proxy::start(target.addr()).await.unwrap();
+        let proxy = target.proxy();
         // Use a dedicated process, because the Java thread never returns.
         let curator = blocking(Curator::start_dedicated).await.unwrap();
         let java = Arc::new(curator.connect(proxy.addr()).await);

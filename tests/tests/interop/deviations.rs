@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use testkit::options::Options;
 use testkit::raw::{self, RawConnection, Received, Reply};
 use testkit::wait::WAIT_TIMEOUT;
-use tests::target::{Kind, Target};
+use tests::server::{Kind, TestServer};
 use zk_proto::jute::{Decode as _, Encode, Reader, Ustring};
 use zk_proto::session::{
     AddWatchMode, AddWatchRequest, CheckVersionRequest, ConnectRequest, ConnectResponse,
@@ -25,7 +25,7 @@ use zk_proto::{Acl, ErrorCode, Id, OpCode, Perms, Xid};
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(500);
 
 struct Fixture {
-    target: Target,
+    target: TestServer,
     connection: RawConnection,
     session: ConnectResponse,
 }
@@ -39,7 +39,7 @@ struct Response {
 
 impl Fixture {
     fn start() -> Self {
-        let target = Target::start(Options::default()).unwrap();
+        let target = TestServer::real_blocking(Options::default());
         let (connection, session) = RawConnection::session(target.addr(), 60_000).unwrap();
         Self {
             target,
@@ -448,8 +448,8 @@ fn create_ttl_with_non_ttl_flags_is_rejected() {
     }
     // The rejected requests must not have logged a transaction that breaks recovery. Check that the
     // server restarts and that the node does not exist.
-    fixture.target.kill().unwrap();
-    fixture.target.restart().unwrap();
+    fixture.target.kill();
+    fixture.target.restart();
     let (mut other, _) = RawConnection::session(fixture.target.addr(), 60_000).unwrap();
     let Reply { header, .. } = other.call(OpCode::EXISTS, &read("/a", false)).unwrap();
     assert_eq!(header.err, ErrorCode::NO_NODE);

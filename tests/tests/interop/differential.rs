@@ -26,7 +26,7 @@ use tests::differential::generate::{CLIENTS, history};
 use tests::differential::shrink::shrink;
 use tests::differential::step::Step;
 use tests::differential::{ApacheVersion, Rules, explain, first_difference};
-use tests::target::{Kind, Target};
+use tests::server::{Kind, TestServer};
 
 fn env_u64(name: &str, default: u64) -> u64 {
     match std::env::var(name) {
@@ -49,7 +49,7 @@ fn options() -> Options {
 /// Runs `steps` on a fresh server and returns the recorded results.
 fn run_on(kind: Kind, rules: Rules, steps: &[Step]) -> Trace {
     let directory = tempfile::tempdir().unwrap();
-    let mut server = Target::start_in(kind, options(), directory.path()).unwrap();
+    let mut server = TestServer::start_in(kind, options(), directory.path()).unwrap();
     execute(&mut server, CLIENTS, rules, steps).unwrap()
 }
 

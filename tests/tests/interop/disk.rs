@@ -19,7 +19,7 @@ use testkit::dump::{self, SUPER_DIGEST};
 use testkit::options::Options;
 use testkit::raw::RawConnection;
 use testkit::wait::wait_until;
-use tests::target::{Kind, Target};
+use tests::server::{Kind, TestServer};
 use zk_proto::jute::{Encode, put_count};
 use zk_proto::session::{
     AuthPacket, CreateRequest, CreateTtlRequest, DeleteRequest, MultiOp, MultiRequest, Request,
@@ -281,7 +281,7 @@ fn take_over(
     name: &str,
 ) -> dump::Tree {
     verify_digests(directory);
-    let target = Target::start_in(kind, options.clone(), directory).unwrap();
+    let target = TestServer::start_in(kind, options.clone(), directory).unwrap();
     let found = dump::tree(target.addr()).unwrap();
     let differences = dump::diff(before, &found);
     assert!(
@@ -300,7 +300,7 @@ fn alternate_servers(options: &Options) {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path();
     let first = {
-        let target = Target::start_in(Kind::Embedded, options.clone(), path).unwrap();
+        let target = TestServer::start_in(Kind::Embedded, options.clone(), path).unwrap();
         let mut conn = write_all_kinds(target.addr(), "ours-1");
         write_largest_transaction(&mut conn);
         let tree = dump::tree(target.addr()).unwrap();
@@ -336,7 +336,7 @@ fn every_fuzzy_apache_snapshot_replays_to_the_same_tree() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path();
     let options = options().set("snapCount", 8).set("forceSync", "no");
-    let target = Target::start_in(Kind::Apache, options, path).unwrap();
+    let target = TestServer::start_in(Kind::Apache, options, path).unwrap();
     let addr = target.addr();
     std::thread::scope(|scope| {
         for writer in 0..4 {
@@ -382,7 +382,7 @@ fn every_fuzzy_apache_snapshot_replays_to_the_same_tree() {
 #[ignore = "needs Apache ZooKeeper"]
 fn ensemble_member_logs_have_digests_that_apache_accepts() {
     let directory = tempfile::tempdir().unwrap();
-    let target = Target::start_in(Kind::Ensemble, options(), directory.path()).unwrap();
+    let target = TestServer::start_in(Kind::Ensemble, options(), directory.path()).unwrap();
     write_all_kinds(target.addr(), "ours").close();
     let mut before = dump::Tree::new();
     for _ in 0..3 {
@@ -398,7 +398,7 @@ fn ensemble_member_logs_have_digests_that_apache_accepts() {
         let files = directory.path().join(format!("data/{member}"));
         std::fs::rename(files, temp_dir.path().join("data")).unwrap();
         verify_digests(temp_dir.path());
-        let target = Target::start_in(Kind::Apache, options(), temp_dir.path()).unwrap();
+        let target = TestServer::start_in(Kind::Apache, options(), temp_dir.path()).unwrap();
         let mut after = dump::tree(target.addr()).unwrap();
         // A standalone server lists no members in its config node.
         for tree in [&mut before, &mut after] {
@@ -460,7 +460,7 @@ fn fuzzy_snapshot_without_log_is_portable_between_servers() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
         let snapshot_options = options().set("snapCount", 2);
-        let target = Target::start_in(Kind::Embedded, snapshot_options, path).unwrap();
+        let target = TestServer::start_in(Kind::Embedded, snapshot_options, path).unwrap();
         let mut conn = write_all_kinds(target.addr(), "before");
         let last = dump::tree(target.addr()).unwrap()["/before"].stat.pzxid.0;
         wait_until("a snapshot contains all writes", || {
@@ -475,7 +475,7 @@ fn fuzzy_snapshot_without_log_is_portable_between_servers() {
 
         // Use the first server to modify nodes whose zxids are higher than the one in the
         // snapshot's file name. The second server must recover those writes.
-        let target = Target::start_in(first, options.clone(), path).unwrap();
+        let target = TestServer::start_in(first, options.clone(), path).unwrap();
         let found = dump::tree(target.addr()).unwrap();
         let (mut conn, _) = RawConnection::session(target.addr(), 600_000).unwrap();
         let open = || vec![Acl::open_unsafe()];
@@ -516,9 +516,9 @@ fn data_is_portable_between_servers_after_zxid_counter_overflows() {
     ] {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
-        drop(Target::start_in(first, options(), path).unwrap());
+        drop(TestServer::start_in(first, options(), path).unwrap());
         keep_only_snapshot_as(path, 0xffff_fff8);
-        let target = Target::start_in(first, options(), path).unwrap();
+        let target = TestServer::start_in(first, options(), path).unwrap();
         write_all_kinds(target.addr(), "first").close();
         let tree = dump::tree(target.addr()).unwrap();
         let zxids = ["/first/plain", "/first"].map(|node| tree[node].stat.pzxid);
@@ -601,7 +601,7 @@ fn acls_set_during_snapshot_survive_recovery() {
     writer.finish(Some(tree.snapshot_digest())).unwrap();
 
     for kind in [Kind::Apache, Kind::Embedded] {
-        let target = Target::start_in(kind, options(), directory.path()).unwrap();
+        let target = TestServer::start_in(kind, options(), directory.path()).unwrap();
         let found = dump::tree(target.addr()).unwrap();
         for (path, user) in [("/made-closed", "a:b"), ("/was-open", "c:d")] {
             assert_eq!(found[path].acl, Some(digest_acl(user)), "{kind:?} {path}");

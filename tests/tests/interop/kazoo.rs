@@ -12,7 +12,7 @@ use testkit::options::Options;
 use testkit::python;
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, connect};
-use tests::target::Target;
+use tests::server::TestServer;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout};
 use zk_recipes::{
@@ -24,7 +24,7 @@ use zk_recipes::{
 #[ignore = "needs kazoo"]
 fn kazoo_test_script_passes() {
     let python = python::with_kazoo().unwrap();
-    let target = Target::start(Options::default()).unwrap();
+    let target = TestServer::real_blocking(Options::default());
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("python/kazoo_judge.py");
     let output = Command::new(python)
         .arg(script)
@@ -50,8 +50,7 @@ async fn atomic_integer_interoperates_with_kazoo_counter() {
 zk = KazooClient(hosts=sys.argv[1]); zk.start()
 counter = zk.Counter('/counter', support_curator=True); counter += -7; print(counter.value); zk.stop()";
     let python = python::with_kazoo().unwrap();
-    let start = || Target::start(Options::default());
-    let target = tokio::task::spawn_blocking(start).await.unwrap().unwrap();
+    let target = TestServer::real(Options::default()).await;
     let addr = target.addr();
     let add = move || {
         let mut command = Command::new(&python);
@@ -79,7 +78,7 @@ struct Script {
 }
 
 impl Script {
-    fn start(python: &str, target: &Target, body: &str) -> Self {
+    fn start(python: &str, target: &TestServer, body: &str) -> Self {
         let script = format!(
             "import sys; from kazoo.client import KazooClient
 zk = KazooClient(hosts=sys.argv[1]); zk.start()
@@ -123,7 +122,7 @@ for _ in range(2):
     lock.acquire(); print('reads')
     input(); lock.release()";
     let python = python::with_kazoo().unwrap();
-    let target = Target::start_async(Options::default()).await.unwrap();
+    let target = TestServer::real(Options::default()).await;
     let client = connect(target.addr(), LONG_SESSION).await;
     let writer = InterProcessMutex::builder(&client, "/rw")
         .lock_name("__lock__")
@@ -172,7 +171,7 @@ async fn default_mutex_reports_conflict_with_kazoo_lock() {
 lock.acquire(); print('holds')
 input(); lock.release()";
     let python = python::with_kazoo().unwrap();
-    let target = Target::start_async(Options::default()).await.unwrap();
+    let target = TestServer::real(Options::default()).await;
     let client = connect(target.addr(), LONG_SESSION).await;
     let mutex = InterProcessMutex::new(&client, "/lock").unwrap();
     let kazoo_compatible = InterProcessMutex::builder(&client, "/lock").lock_name("__lock__");
@@ -208,7 +207,7 @@ both = zk.DoubleBarrier('/both', 2)
 both.enter(); print('inside')
 both.leave(); print('left')";
     let python = python::with_kazoo().unwrap();
-    let target = Target::start_async(Options::default()).await.unwrap();
+    let target = TestServer::real(Options::default()).await;
     let client = connect(target.addr(), LONG_SESSION).await;
     let barrier = DistributedBarrier::new(&client, "/barrier").unwrap();
     let double_barrier = DistributedDoubleBarrier::new(&client, "/both", 2).unwrap();

@@ -12,9 +12,8 @@ use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use futures_util::{Stream, StreamExt as _};
 use testkit::proxy::Proxy;
-use tests::backend::Connect as _;
 use tests::recipe_fixture::wait_state;
-use tests::simulated::SimulatedServer;
+use tests::server::{Connect as _, TestServer};
 use tokio::time::{Instant, sleep, timeout};
 use zk_client::retry::{Retry, RetryForever, RetryOneTime};
 use zk_client::{Acl, Client, Outcome};
@@ -59,7 +58,7 @@ enum Mode {
 }
 
 struct Scenario {
-    server: SimulatedServer,
+    server: TestServer,
     proxy: Proxy,
     client: Client,
     mode: Mode,
@@ -74,7 +73,7 @@ struct Observation {
 
 impl Scenario {
     async fn new(mode: Mode) -> Self {
-        let server = SimulatedServer::start(SECOND);
+        let server = TestServer::simulated(SECOND);
         let proxy = server.proxy();
         proxy.refuse(mode == Mode::Cold);
         let client = proxy.builder(SESSION_TIMEOUT).start().unwrap();

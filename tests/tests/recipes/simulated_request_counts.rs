@@ -6,8 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tests::backend::Connect as _;
-use tests::simulated::SimulatedServer;
+use tests::server::{Connect as _, TestServer};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use zk_client::{Client, OpCode};
@@ -59,7 +58,7 @@ where
     let mut costs = Vec::new();
     for participants in [10, testkit::scaled(100, 300)] {
         for interval in [Duration::ZERO, LATENCY * 20] {
-            let proxy = SimulatedServer::start(Duration::from_secs(1)).proxy();
+            let proxy = TestServer::simulated(Duration::from_secs(1)).proxy();
             proxy.latency(LATENCY);
             let mut clients = Vec::new();
             for _ in 0..participants {
@@ -304,7 +303,7 @@ async fn round_trips(client: &Client, acquire: impl AsyncFn() -> Result<Guard, E
 /// Curator needs three round trips for a mutex, and six for a semaphore.
 #[tokio::test(start_paused = true)]
 async fn uncontended_mutex_takes_two_round_trips_and_semaphore_three() {
-    let proxy = SimulatedServer::start(Duration::from_secs(1)).proxy();
+    let proxy = TestServer::simulated(Duration::from_secs(1)).proxy();
     proxy.latency(LATENCY);
     let client = proxy.client(SESSION_TIMEOUT).await;
     let mutex = InterProcessMutex::new(&client, PATH).unwrap();
@@ -322,7 +321,7 @@ async fn uncontended_mutex_takes_two_round_trips_and_semaphore_three() {
 /// The second acquire returns before it has set a watch on its node.
 #[tokio::test(start_paused = true)]
 async fn lock_is_lost_if_its_node_is_deleted_before_it_is_watched() {
-    let server = SimulatedServer::start(Duration::from_secs(1));
+    let server = TestServer::simulated(Duration::from_secs(1));
     let proxy = server.proxy();
     let (client, other) = (
         proxy.client(SESSION_TIMEOUT).await,
@@ -339,7 +338,7 @@ async fn lock_is_lost_if_its_node_is_deleted_before_it_is_watched() {
 
 #[tokio::test(start_paused = true)]
 async fn resumed_wait_does_not_trust_list_from_before_it_was_canceled() {
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let (proxy, latency) = (server.proxy(), Duration::from_millis(10));
     proxy.latency(latency);
     let (client, other) = (

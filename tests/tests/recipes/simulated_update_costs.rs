@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use testkit::proxy::Proxy;
-use tests::backend::Connect as _;
 use tests::recipe_fixture::{LONG_SESSION, stable_request_count};
-use tests::simulated::SimulatedServer;
+use tests::server::{Connect as _, TestServer};
 use tokio::task::JoinSet;
 use zk_proto::OpCode;
 use zk_recipes::{
@@ -29,7 +28,7 @@ fn count(proxy: &Proxy, op: OpCode) -> usize {
 
 #[tokio::test(start_paused = true)]
 async fn value_streams_send_one_request_per_change() {
-    let server = SimulatedServer::start(TICK);
+    let server = TestServer::simulated(TICK);
     let (writer_proxy, proxy) = (server.proxy(), server.proxy());
     let writer = writer_proxy.client(LONG_SESSION).await;
     let client = proxy.client(LONG_SESSION).await;
@@ -53,7 +52,7 @@ async fn value_streams_send_one_request_per_change() {
 
 #[tokio::test(start_paused = true)]
 async fn waiting_for_an_absent_barrier_takes_one_request() {
-    let server = SimulatedServer::start(TICK);
+    let server = TestServer::simulated(TICK);
     let proxy = server.proxy();
     let client = proxy.client(LONG_SESSION).await;
     let before = stable_request_count(&client, &proxy).await;
@@ -67,7 +66,7 @@ async fn waiting_for_an_absent_barrier_takes_one_request() {
 
 #[tokio::test(start_paused = true)]
 async fn simultaneous_increments_do_not_retry_in_lockstep() {
-    let server = SimulatedServer::start(TICK);
+    let server = TestServer::simulated(TICK);
     let proxy = server.proxy();
     let mut counters = Vec::new();
     for _ in 0..CONTENDERS {
@@ -87,7 +86,7 @@ async fn simultaneous_increments_do_not_retry_in_lockstep() {
 
 #[tokio::test(start_paused = true)]
 async fn simultaneous_votes_do_not_retry_in_lockstep() {
-    let server = SimulatedServer::start(TICK);
+    let server = TestServer::simulated(TICK);
     let proxy = server.proxy();
     let client = proxy.client(LONG_SESSION).await;
     let coordinator = TransactionCoordinator::new(&client, "/shop").unwrap();
@@ -114,7 +113,7 @@ async fn simultaneous_votes_do_not_retry_in_lockstep() {
 #[tokio::test(start_paused = true)]
 async fn large_configuration_loads_off_the_executor_and_rejects_oversized_update() {
     const KEYS: usize = 2_500;
-    let server = SimulatedServer::start(TICK);
+    let server = TestServer::simulated(TICK);
     let client = server.proxy().client(LONG_SESSION).await;
     client.create("/config", "").await.unwrap();
     for key in 0..KEYS {

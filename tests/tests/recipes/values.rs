@@ -11,7 +11,7 @@ use testkit::proxy::{Direction, RequestFate};
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::counter_overflow::set_version;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, connect};
-use tests::target::{Kind, Target};
+use tests::server::{Kind, TestServer};
 use zk_client::{Client, OpCode, Outcome};
 use zk_recipes::{
     CachedAtomicInteger, CachedAtomicLong, DistributedAtomicInteger, DistributedAtomicLong,
@@ -312,7 +312,7 @@ async fn contended_update_falls_back_to_locking() {
 async fn curator_688_updates_stay_safe_across_version_overflow() {
     let scratch = tempfile::TempDir::new().unwrap();
     let directory = scratch.path().to_owned();
-    let start = move || Target::start_in(Kind::from_env(), Options::default(), &directory);
+    let start = move || TestServer::start_in(Kind::from_env(), Options::default(), &directory);
     let mut server = tokio::task::spawn_blocking(start).await.unwrap().unwrap();
     let (at_max, at_minus_one) = ("/aged", "/last");
     let client = connect(server.addr(), LONG_SESSION).await;
@@ -322,10 +322,10 @@ async fn curator_688_updates_stay_safe_across_version_overflow() {
     drop(client);
     let directory = scratch.path().to_owned();
     let server = tokio::task::spawn_blocking(move || {
-        server.kill().unwrap();
+        server.kill();
         set_version(&directory, at_max, &[0, 0, 0, 7], i32::MAX).unwrap();
         set_version(&directory, at_minus_one, &[0, 0, 0, 7], -1).unwrap();
-        server.restart().unwrap();
+        server.restart();
         server
     });
     let server = server.await.unwrap();

@@ -133,7 +133,7 @@ async fn wrong_names_are_explained(kdc: &Kdc, addr: SocketAddr) {
 }
 
 async fn mutex_is_held_through_reconnects(kdc: &Kdc, addr: SocketAddr) {
-    let proxy = Proxy::start(addr).await.unwrap();
+    let proxy = Proxy::start(addr);
     let client = connect(proxy.addr(), keytab(kdc, "alice")).await;
     // Verifying and releasing the lock then need the identity.
     let mutex = InterProcessMutex::new(&client.with_acl(Acl::creator_all()), "/lock").unwrap();
@@ -169,7 +169,7 @@ fn run_recovery_scenarios(program: &Program) {
 }
 
 async fn kdc_outage_delays_only_clients_without_tickets(kdc: &mut Kdc, addr: SocketAddr) {
-    let proxy = Proxy::start(addr).await.unwrap();
+    let proxy = Proxy::start(addr);
     let alice = connect(proxy.addr(), keytab(kdc, "alice")).await;
     kdc.stop();
     reconnect(&alice, &proxy).await;
@@ -191,7 +191,7 @@ async fn missing_ticket_cache_recovers_after_kinit(kdc: &Kdc, addr: SocketAddr) 
 
 async fn expired_tickets_are_replaced(kdc: &Kdc, addr: SocketAddr) {
     kdc.shorten_tickets("brief");
-    let proxy = Proxy::start(addr).await.unwrap();
+    let proxy = Proxy::start(addr);
     let client = connect(proxy.addr(), keytab(kdc, "brief")).await;
     kdc.kinit("brief");
     wait_for_expiry();

@@ -163,7 +163,7 @@ fn persistent_node_is_recreated_and_can_be_taken_over_by_newer_client() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn persistent_node_keeps_command_running_after_session_expires() {
     let fixture = Fixture::start();
-    let proxy = Proxy::start(fixture.addr).await.unwrap();
+    let proxy = Proxy::start(fixture.addr);
     let script = "echo ready; read line; echo $line";
     let args = [
         "--session-timeout",

@@ -153,7 +153,7 @@ fn deleting_lock_node_kills_command_and_its_children() {
 async fn partitioned_holder_kills_command_before_another_client_gets_lock() {
     const SESSION_TIMEOUT: &str = "12s";
     let fixture = Fixture::start();
-    let proxy = Proxy::start(fixture.addr).await.unwrap();
+    let proxy = Proxy::start(fixture.addr);
     // The command traps SIGTERM and keeps running, so only SIGKILL can stop it.
     let script = "trap 'echo trapped' TERM; echo $$; while :; do sleep 0.01; done";
     let args = [
@@ -197,7 +197,7 @@ async fn partitioned_holder_kills_command_before_another_client_gets_lock() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn brief_disconnect_does_not_interrupt_command() {
     let fixture = Fixture::start();
-    let proxy = Proxy::start(fixture.addr).await.unwrap();
+    let proxy = Proxy::start(fixture.addr);
     let args = [
         "lock",
         "/a",

@@ -233,8 +233,8 @@ fn watch_reports_gap_after_server_restart() {
     let mut fixture = Fixture::start();
     let mut watch = fixture.spawn_zk(&["watch", "/a"]);
     assert_eq!(watch.read_line(), "watching /a");
-    fixture.target.kill().unwrap();
-    fixture.target.restart().unwrap();
+    fixture.target.kill();
+    fixture.target.restart();
     assert_eq!(watch.read_line(), "gap /a");
     fixture.zk_ok(&["create", "/a"]);
     assert_eq!(watch.read_line(), "created /a");

@@ -72,9 +72,9 @@ fn events_are_printed_above_input_line() {
     terminal.send_keys("pp\r");
     terminal.wait_for_text("\nx\n");
 
-    fixture.target.kill().unwrap();
+    fixture.target.kill();
     terminal.wait_for_text("suspended session=0x");
-    fixture.target.restart().unwrap();
+    fixture.target.restart();
     terminal.wait_for_text("\nconnected session=0x");
     terminal.send_keys("removewatches /app\rremovewatches /app\r");
     terminal.wait_for_text("zk: /app: this shell has no matching watch on the node");

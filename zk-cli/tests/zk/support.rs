@@ -7,11 +7,11 @@ use std::process::{Child, ChildStderr, ChildStdout, Command, Output, Stdio};
 
 use testkit::options::Options;
 use testkit::process::{send_signal, unignore_signals};
-use tests::target::Target;
+use tests::server::TestServer;
 
 /// A test fixture that provides a dedicated server for one test.
 pub(crate) struct Fixture {
-    pub(crate) target: Target,
+    pub(crate) target: TestServer,
     /// The address that all of the test's clients connect to. Using a single ensemble member
     /// ensures that they see each other's writes.
     pub(crate) addr: SocketAddr,
@@ -24,7 +24,7 @@ impl Fixture {
 
     pub(crate) fn with_options(options: Options) -> Self {
         unignore_signals();
-        let target = Target::start(options).expect("the server starts");
+        let target = TestServer::real_blocking(options);
         let addr = target.addr();
         Self { target, addr }
     }

@@ -68,11 +68,11 @@ fn top_shows_server_as_down_until_it_restarts() {
                 .is_some_and(|rate| rate != "-")
     };
     terminal.wait_for_screen("the server is up", is_up);
-    fixture.target.kill().unwrap();
+    fixture.target.kill();
     terminal.wait_for_screen("the server is down", |screen| {
         row(screen).contains(" down ") && screen.contains("is not responding: ")
     });
-    fixture.target.restart().unwrap();
+    fixture.target.restart();
     terminal.wait_for_screen("the server is up again", |screen| {
         // The table is redrawn in place, so its header appears only once.
         is_up(screen) && screen.matches("server ").count() == 1

@@ -330,7 +330,7 @@ fn take_fails_if_item_is_deleted_while_being_printed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn item_is_redelivered_when_consumer_is_partitioned() {
     let fixture = Fixture::start();
-    let proxy = Proxy::start(fixture.addr).await.unwrap();
+    let proxy = Proxy::start(fixture.addr);
     let item = vec![b'x'; LARGE_ITEM_BYTES];
     assert_exit(
         &fixture.zk_with_input(&item, &["queue", "/a", "put"]),
@@ -364,7 +364,7 @@ async fn item_is_redelivered_when_consumer_is_partitioned() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn simple_queue_item_is_not_lost_if_signal_arrives_during_delete() {
     let fixture = Fixture::start();
-    let proxy = Proxy::start(fixture.addr).await.unwrap();
+    let proxy = Proxy::start(fixture.addr);
     fixture.zk_ok(&["queue", "/a", "--kind", "simple", "put", "one"]);
     proxy.stall_at_request(&[OpCode::MULTI]);
     let take = ["queue", "/a", "--kind", "simple", "take"];

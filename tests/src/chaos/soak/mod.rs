@@ -71,8 +71,7 @@ pub async fn run(program: &Program, directory: &Path, options: &Options) -> Resu
     let members = ChaosCluster::start(program, directory, settings, Disks::Plain).await?;
     let mut proxies = Vec::new();
     for addr in members.addrs() {
-        let proxy = Proxy::start(addr).await;
-        proxies.push(proxy.map_err(|error| format!("failed to start a proxy: {error}"))?);
+        proxies.push(Proxy::start(addr));
     }
     let direct = connect(&members.addrs()).await?;
     let proxied = connect(&proxies.iter().map(Proxy::addr).collect::<Vec<_>>()).await?;

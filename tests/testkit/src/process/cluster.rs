@@ -114,9 +114,7 @@ impl Cluster {
             for to in (0..self.members.len()).filter(|to| *to != from) {
                 let mut addrs = self.peer_addrs(to);
                 for addr in &mut addrs {
-                    let proxy = Proxy::start_unframed(*addr).await;
-                    let proxy =
-                        proxy.map_err(|error| format!("failed to start a proxy: {error}"))?;
+                    let proxy = Proxy::start_unframed(*addr);
                     *addr = proxy.addr();
                     proxies.push(([from, to], proxy));
                 }

@@ -151,13 +151,12 @@ struct Faults {
 impl Proxy {
     /// Listens on a free loopback port and relays the client protocol to `upstream`.
     ///
-    /// # Errors
-    /// If no port is available.
-    ///
-    /// # Cancellation
-    /// Cancel safe.
-    pub async fn start(upstream: SocketAddr) -> io::Result<Self> {
-        Self::listen(Shared::new(Upstream::Tcp(upstream), true)).await
+    /// # Panics
+    /// If no port is available, or if called outside a tokio runtime.
+    #[must_use]
+    pub fn start(upstream: SocketAddr) -> Self {
+        Self::listen(Shared::new(Upstream::Tcp(upstream), true))
+            .expect("a port should be available")
     }
 
     /// Like [`start`](Self::start), but for other protocols, such as the quorum and election
@@ -165,13 +164,12 @@ impl Proxy {
     ///
     /// Faults that target frames never fire.
     ///
-    /// # Errors
-    /// If no port is available.
-    ///
-    /// # Cancellation
-    /// Cancel safe.
-    pub async fn start_unframed(upstream: SocketAddr) -> io::Result<Self> {
-        Self::listen(Shared::new(Upstream::Tcp(upstream), false)).await
+    /// # Panics
+    /// If no port is available, or if called outside a tokio runtime.
+    #[must_use]
+    pub fn start_unframed(upstream: SocketAddr) -> Self {
+        Self::listen(Shared::new(Upstream::Tcp(upstream), false))
+            .expect("a port should be available")
     }
 
     /// Creates an in-memory proxy. It uses no sockets, so it can be used while tokio's clock is
@@ -186,8 +184,10 @@ impl Proxy {
         }))
     }
 
-    async fn listen(shared: Arc<Shared>) -> io::Result<Self> {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+    fn listen(shared: Arc<Shared>) -> io::Result<Self> {
+        let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+        listener.set_nonblocking(true)?;
+        let listener = TcpListener::from_std(listener)?;
         let addr = listener.local_addr()?;
         let accepting = Arc::clone(&shared);
         let acceptor = tokio::spawn(async move {

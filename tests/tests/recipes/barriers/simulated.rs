@@ -12,8 +12,7 @@ use testkit::cancel::drop_after;
 use testkit::proxy::{Direction, Proxy, RequestFate};
 use testkit::scaled;
 use testkit::wait::eventually;
-use tests::backend::Connect as _;
-use tests::simulated::SimulatedServer;
+use tests::server::{Connect as _, TestServer};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use zk_client::{Client, CreateMode, OpCode, Outcome};
@@ -126,7 +125,7 @@ async fn run_member(
 
 async fn run_cyclic_barrier_chaos(break_on_loss: bool) {
     let seed = seed();
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let generations = Arc::new(Mutex::new(Generations::default()));
     let (mut fault_tasks, mut members) = (Vec::new(), JoinSet::new());
     // Start one more member than the barrier needs, as a spare.
@@ -178,7 +177,7 @@ async fn run_cyclic_barrier_chaos(break_on_loss: bool) {
 }
 
 /// Waits until the server has no watches and `path` has no children other than `allowed`.
-async fn wait_until_empty(server: &SimulatedServer, path: &str, allowed: &[&str]) {
+async fn wait_until_empty(server: &TestServer, path: &str, allowed: &[&str]) {
     let client: Client = server.proxy().client(TIMEOUT).await;
     eventually(
         "all nodes and watches are removed",
@@ -210,7 +209,7 @@ async fn cyclic_barrier_breaks_when_member_is_lost_under_chaos() {
 #[tokio::test(start_paused = true)]
 async fn double_barrier_makes_progress_under_chaos() {
     let seed = seed();
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let entered = Arc::new(Mutex::new(0));
     let (mut fault_tasks, mut members) = (Vec::new(), JoinSet::new());
     for index in 0..=u64::from(MEMBERS) {
@@ -292,7 +291,7 @@ async fn double_barrier_makes_progress_under_chaos() {
 /// A duration in which all pending requests complete, but no member takes over.
 const SETTLE: Duration = Duration::from_millis(50);
 
-async fn connect(server: &SimulatedServer) -> (Client, Proxy) {
+async fn connect(server: &TestServer) -> (Client, Proxy) {
     let proxy = server.proxy();
     proxy.latency(Duration::from_millis(1));
     (proxy.client(STEP_TIMEOUT).await, proxy)
@@ -301,7 +300,7 @@ async fn connect(server: &SimulatedServer) -> (Client, Proxy) {
 /// The last member creates its node right after the first, and stops responding.
 #[tokio::test(start_paused = true)]
 async fn double_barrier_opens_if_last_arrival_does_not_open_it() {
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let ((client, proxy), (other, _)) = (connect(&server).await, connect(&server).await);
     other.create(PATH, "").with_parents().await.unwrap();
     proxy.delay(Direction::ToClient, SETTLE * 2);
@@ -318,7 +317,7 @@ async fn double_barrier_opens_if_last_arrival_does_not_open_it() {
 
 #[tokio::test(start_paused = true)]
 async fn cyclic_barrier_passes_if_last_arrival_does_not_complete_generation() {
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let ((client, proxy), (other, other_proxy)) = (connect(&server).await, connect(&server).await);
     let join = async |client| CyclicBarrier::new(client, PATH, 2).unwrap().join().await;
     let (mut first, mut last) = (join(&client).await.unwrap(), join(&other).await.unwrap());
@@ -339,7 +338,7 @@ async fn cyclic_barrier_passes_if_last_arrival_does_not_complete_generation() {
 
 #[tokio::test(start_paused = true)]
 async fn waiting_double_barrier_member_ignores_write_and_replaces_deleted_node() {
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let (client, _proxy) = connect(&server).await;
     let barrier = DistributedDoubleBarrier::new(&client, PATH, 2).unwrap();
     let waiting = tokio::spawn({
@@ -360,7 +359,7 @@ async fn waiting_double_barrier_member_ignores_write_and_replaces_deleted_node()
 /// The round opens while the member is disconnected, and ends before its create is retried.
 #[tokio::test(start_paused = true)]
 async fn double_barrier_member_is_not_admitted_by_round_that_ended_before_it_arrived() {
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let ((client, proxy), (other, _)) = (connect(&server).await, connect(&server).await);
     other.create(PATH, "").with_parents().await.unwrap();
     proxy.disconnect_at_request(OpCode::CREATE2, 1, RequestFate::Withheld);
@@ -382,7 +381,7 @@ async fn double_barrier_member_is_not_admitted_by_round_that_ended_before_it_arr
 /// The first member arrives while the barrier is filling up, and does not watch the members yet.
 #[tokio::test(start_paused = true)]
 async fn early_arrival_is_notified_of_loss_after_cyclic_barrier_fills() {
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let (client, _proxy) = connect(&server).await;
     let barrier = CyclicBarrier::builder(&client, PATH, 2).break_on_loss();
     let barrier = barrier.build().unwrap();
@@ -406,7 +405,7 @@ async fn early_arrival_is_notified_of_loss_after_cyclic_barrier_fills() {
 
 #[tokio::test(start_paused = true)]
 async fn timed_waits_report_outage_as_unreachable() {
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let (client, proxy) = connect(&server).await;
     let single = DistributedBarrier::new(&client, "/single").unwrap();
     let double = DistributedDoubleBarrier::new(&client, "/double", 1).unwrap();

@@ -8,7 +8,7 @@ use testkit::cancel::{drop_at, drop_points};
 use testkit::fake::FakeServer;
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, wait_state};
-use tests::target::Kind;
+use tests::server::Kind;
 use zk_client::{Acl, Client, ErrorCode, EventKind, Id, OpCode, Perms, WatchedEvent};
 use zk_recipes::{ErrorKind, PersistentWatcher};
 

@@ -8,8 +8,7 @@ use std::time::Duration;
 use testkit::log::{Level, LogCapture};
 use testkit::proxy::{HEARTBEAT, Proxy};
 use testkit::wait::with_timeout;
-use tests::backend::Connect as _;
-use tests::simulated::SimulatedServer;
+use tests::server::{Connect as _, TestServer};
 use tokio::sync::mpsc;
 use tokio::task::coop;
 use tokio::time::{Instant, sleep};
@@ -27,11 +26,11 @@ const SECOND: Duration = Duration::from_secs(1);
 const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(2);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
-fn server() -> SimulatedServer {
-    SimulatedServer::start(Duration::from_millis(100))
+fn server() -> TestServer {
+    TestServer::simulated(Duration::from_millis(100))
 }
 
-async fn connect(server: &SimulatedServer) -> (Client, Proxy) {
+async fn connect(server: &TestServer) -> (Client, Proxy) {
     let proxy = server.proxy();
     (proxy.client(SESSION_TIMEOUT).await, proxy)
 }

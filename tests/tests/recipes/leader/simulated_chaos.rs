@@ -12,8 +12,7 @@ use testkit::cancel::drop_after;
 use testkit::scaled;
 use testkit::sync::Mutex;
 use testkit::wait::eventually;
-use tests::backend::Connect as _;
-use tests::simulated::SimulatedServer;
+use tests::server::{Connect as _, TestServer};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use zk_client::{Client, ErrorCode};
@@ -123,7 +122,7 @@ impl Candidate {
 #[tokio::test(start_paused = true)]
 async fn leader_latch_terms_never_overlap_under_chaos() {
     let seed = testkit::seed();
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let (history, handovers) = (Arc::new(Mutex::new(History::new(1))), Arc::default());
     let (mut proxies, mut candidates) = (Vec::new(), JoinSet::new());
     for index in 0..LATCHES {

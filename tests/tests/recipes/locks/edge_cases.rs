@@ -14,7 +14,7 @@ use tests::counter_overflow::set_cversion;
 use tests::recipe_fixture::{
     LONG_SESSION, RecipeFixture, SHORT_SESSION, holder, participant_paths,
 };
-use tests::target::{Kind, Target};
+use tests::server::{Kind, TestServer};
 use zk_client::{Client, SessionState};
 use zk_proto::{Acl, ErrorCode, OpCode};
 use zk_recipes::{
@@ -441,7 +441,7 @@ async fn deleted_lock_path_is_recreated_by_waiter() {
 async fn queue_order_survives_sequence_counter_overflow() {
     let scratch = tempfile::TempDir::new().unwrap();
     let directory = scratch.path().to_owned();
-    let start = move || Target::start_in(Kind::from_env(), Options::default(), &directory);
+    let start = move || TestServer::start_in(Kind::from_env(), Options::default(), &directory);
     let mut server = tokio::task::spawn_blocking(start).await.unwrap().unwrap();
     let parent = "/locks/aged";
     let client = tests::recipe_fixture::connect(server.addr(), LONG_SESSION).await;
@@ -449,9 +449,9 @@ async fn queue_order_survives_sequence_counter_overflow() {
     drop(client);
     let directory = scratch.path().to_owned();
     let server = tokio::task::spawn_blocking(move || {
-        server.kill().unwrap();
+        server.kill();
         set_cversion(&directory, parent, i32::MAX - 3).unwrap();
-        server.restart().unwrap();
+        server.restart();
         server
     });
     let server = server.await.unwrap();

@@ -6,10 +6,10 @@ use tokio::time::Instant;
 
 use testkit::proxy::{Direction, RequestFate};
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
-use tests::backend::Connect as _;
 use tests::recipe_fixture::{
     LONG_SESSION, RecipeFixture, SHORT_SESSION, participant_paths, synced_stat, wait_state,
 };
+use tests::server::Connect as _;
 use zk_client::{ExpiryPolicy, SessionState};
 use zk_proto::OpCode;
 use zk_recipes::{ErrorKind, HoldState, InterProcessMutex, LossReason};
@@ -250,7 +250,7 @@ async fn owner_reenters_suspended_lock_but_not_lost_lock() {
 #[tokio::test]
 async fn lock_stays_suspended_on_read_only_server() {
     let fixture = RecipeFixture::new("read-only").await;
-    let proxy = fixture.server.proxy().await;
+    let proxy = fixture.server.proxy();
     let client = proxy
         .builder(LONG_SESSION)
         .allow_read_only(true)

@@ -1,7 +1,6 @@
 //! Tests for `InterProcessMutex` that use the embedded server's fault injection, including seeded
 //! random faults and process pauses.
 
-
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -172,9 +171,7 @@ async fn lock_is_suspended_then_lost_when_server_is_paused() {
 #[tokio::test]
 async fn uncontended_acquire_and_release_send_four_requests() {
     let server = server().await;
-    let proxy = testkit::proxy::Proxy::start(server.addr().unwrap())
-        .await
-        .unwrap();
+    let proxy = testkit::proxy::Proxy::start(server.addr().unwrap());
     let client = connect(proxy.addr(), LONG_SESSION).await;
     let mutex = mutex(&client);
     with_timeout(mutex.acquire())

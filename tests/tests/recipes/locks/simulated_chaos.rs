@@ -14,9 +14,8 @@ use testkit::proxy::Proxy;
 use testkit::scaled;
 use testkit::sync::Mutex;
 use testkit::wait::eventually;
-use tests::backend::Connect as _;
 use tests::recipe::{TimedRecipe, node_count};
-use tests::simulated::SimulatedServer;
+use tests::server::{Connect as _, TestServer};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use zk_client::Client;
@@ -258,7 +257,7 @@ async fn run_chaos<R: TimedRecipe, Other: TimedRecipe>(
     other_share: u32,
 ) {
     let seed = testkit::seed();
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let history = Arc::new(Mutex::new(History::new(capacity)));
     let (mut fault_tasks, mut contenders) = (Vec::new(), JoinSet::new());
     let mut proxies = Vec::new();

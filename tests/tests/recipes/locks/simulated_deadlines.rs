@@ -8,9 +8,8 @@ use std::time::Duration;
 use testkit::cancel::is_pending;
 use testkit::proxy::Proxy;
 use testkit::wait::{eventually, with_timeout};
-use tests::backend::Connect as _;
 use tests::recipe_fixture::wait_state;
-use tests::simulated::SimulatedServer;
+use tests::server::{Connect as _, TestServer};
 use tokio::time::Instant;
 use zk_client::{Client, SessionState};
 use zk_recipes::{Error, ErrorKind, Guard, GuardWatcher, InterProcessMutex, StopWhen};
@@ -21,14 +20,17 @@ const TICK: Duration = Duration::from_millis(100);
 const TOLERANCE: Duration = Duration::from_millis(2);
 
 /// Connects a client through a new proxy and acquires the mutex.
-async fn connect_holder(server: &SimulatedServer) -> (Proxy, Client, Guard) {
+async fn connect_holder(server: &TestServer) -> (Proxy, Client, Guard) {
     let proxy = server.proxy();
     let client = proxy
         .builder(SESSION_TIMEOUT)
         .allow_read_only(true)
         .connect();
     let client = client.await.unwrap();
-    let guard = super::server_faults::mutex(&client).acquire().await.unwrap();
+    let guard = super::server_faults::mutex(&client)
+        .acquire()
+        .await
+        .unwrap();
     (proxy, client, guard)
 }
 
@@ -51,7 +53,7 @@ fn assert_about(actual: Duration, expected: Duration) {
 
 #[tokio::test(start_paused = true)]
 async fn run_until_uses_different_deadline_for_each_stop_condition() {
-    let server = SimulatedServer::start(TICK);
+    let server = TestServer::simulated(TICK);
     let (proxy, client, guard) = connect_holder(&server).await;
     let age = Duration::from_millis(1_234);
     tokio::time::sleep(age).await;
@@ -84,7 +86,7 @@ async fn run_until_uses_different_deadline_for_each_stop_condition() {
 /// lock is lost, `safe_for` must stay at zero even if the client starts a new session.
 #[tokio::test(start_paused = true)]
 async fn guard_watcher_reports_remaining_safe_time_to_blocking_work() {
-    let server = SimulatedServer::start(TICK);
+    let server = TestServer::simulated(TICK);
     let (proxy, client, guard) = connect_holder(&server).await;
     let query_safe_for = async |watcher: GuardWatcher| {
         let query = tokio::task::spawn_blocking(move || watcher.safe_for());
@@ -107,7 +109,10 @@ async fn guard_watcher_reports_remaining_safe_time_to_blocking_work() {
     assert!(guard.safe_for().is_zero() && guard.watcher().safe_for().is_zero());
 
     // A released lock is no longer safe, even though the session is alive.
-    let guard = super::server_faults::mutex(&client).acquire().await.unwrap();
+    let guard = super::server_faults::mutex(&client)
+        .acquire()
+        .await
+        .unwrap();
     let watcher = guard.watcher();
     assert!(!watcher.safe_for().is_zero());
     guard.release().await.unwrap();
@@ -118,7 +123,7 @@ async fn guard_watcher_reports_remaining_safe_time_to_blocking_work() {
 /// before the deadline passes.
 #[tokio::test(start_paused = true)]
 async fn brief_suspensions_do_not_interrupt_work() {
-    let server = SimulatedServer::start(TICK);
+    let server = TestServer::simulated(TICK);
     let (proxy, client, guard) = connect_holder(&server).await;
     let faults = async {
         for _ in 0..20 {
@@ -136,7 +141,7 @@ async fn brief_suspensions_do_not_interrupt_work() {
 
 #[tokio::test(start_paused = true)]
 async fn work_stops_earlier_if_reconnect_shortens_session_timeout() {
-    let server = SimulatedServer::start(TICK);
+    let server = TestServer::simulated(TICK);
     let (proxy, client, guard) = connect_holder(&server).await;
     let shorter = SESSION_TIMEOUT / 3;
     let faults = async {
@@ -161,7 +166,7 @@ async fn work_stops_earlier_if_reconnect_shortens_session_timeout() {
 /// remains suspended until the latency drops.
 #[tokio::test(start_paused = true)]
 async fn lock_is_suspended_while_latency_is_too_high() {
-    let server = SimulatedServer::start(TICK);
+    let server = TestServer::simulated(TICK);
     let (proxy, client, guard) = connect_holder(&server).await;
     let mut latency = Duration::ZERO;
     while latency < SESSION_TIMEOUT / 5 {
@@ -200,7 +205,7 @@ async fn lock_is_suspended_while_latency_is_too_high() {
 /// not stop the quorum from expiring the session.
 #[tokio::test(start_paused = true)]
 async fn replies_from_read_only_server_do_not_extend_deadline() {
-    let server = SimulatedServer::start(TICK);
+    let server = TestServer::simulated(TICK);
     let (proxy, client, guard) = connect_holder(&server).await;
     client.exists("/").await.unwrap();
     let last_reply = Instant::now();
@@ -232,7 +237,7 @@ async fn replies_from_read_only_server_do_not_extend_deadline() {
 /// writable server instead of failing.
 #[tokio::test(start_paused = true)]
 async fn acquire_and_release_wait_for_writable_server() {
-    let server = SimulatedServer::start(TICK);
+    let server = TestServer::simulated(TICK);
     let (proxy, client, guard) = connect_holder(&server).await;
     let (free, queued) = (
         InterProcessMutex::new(&client, "/locks/free").unwrap(),
@@ -269,7 +274,7 @@ async fn acquire_and_release_wait_for_writable_server() {
 /// Closing the client must stop the work before the server can grant the lock to another client.
 #[tokio::test(start_paused = true)]
 async fn closing_client_stops_work_without_waiting_for_server() {
-    let server = SimulatedServer::start(TICK);
+    let server = TestServer::simulated(TICK);
     let (proxy, client, guard) = connect_holder(&server).await;
     proxy.latency(Duration::from_millis(300));
     let closing = async {
@@ -298,7 +303,7 @@ impl Drop for IntervalRecorder {
 /// Runs three contenders under intermittent network outages and returns the total time that their
 /// work overlapped.
 async fn measure_overlap(when: StopWhen, seed: u64) -> Duration {
-    let server = SimulatedServer::start(TICK);
+    let server = TestServer::simulated(TICK);
     let intervals = WorkIntervals::default();
     let mut tasks = tokio::task::JoinSet::new();
     for number in 0..3 {

@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use testkit::proxy::HEARTBEAT;
 use testkit::wait::with_timeout;
-use tests::backend::Connect as _;
 use tests::mixed::Kind::Ours;
 use tests::partitions;
-use tests::simulated::SimulatedServer;
+use tests::server::{Connect as _, TestServer};
 use tokio::time::sleep;
 use zk_recipes::{DistributedQueue, InterProcessMutex, InterProcessSemaphoreV2, LeaderLatch};
 
@@ -40,7 +39,7 @@ async fn work_survives_rolling_restart_but_not_quorum_loss() {
 
 #[tokio::test(start_paused = true)]
 async fn short_lived_lock_sends_heartbeat_only_if_session_was_idle() {
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let proxy = server.proxy();
     let client = proxy.client(TIMEOUT).await;
     // Make the parent node persistent. A container would be deleted while empty, and the write that
@@ -61,7 +60,7 @@ async fn short_lived_lock_sends_heartbeat_only_if_session_was_idle() {
 
 #[tokio::test(start_paused = true)]
 async fn leases_share_one_heartbeat_until_all_are_released() {
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let proxy = server.proxy();
     let client = proxy.client(TIMEOUT).await;
     let semaphore = InterProcessSemaphoreV2::new(&client, "/leases", 20).unwrap();
@@ -79,7 +78,7 @@ async fn leases_share_one_heartbeat_until_all_are_released() {
 /// session's safety deadline passes. They must still be able to run work afterward.
 #[tokio::test(start_paused = true)]
 async fn consumer_and_leader_can_run_work_after_long_wait() {
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let other = server.proxy().client(TIMEOUT).await;
     let client = server.proxy().client(TIMEOUT).await;
 
@@ -107,7 +106,7 @@ async fn consumer_and_leader_can_run_work_after_long_wait() {
 
 #[tokio::test(start_paused = true)]
 async fn outage_stops_work_only_if_it_outlasts_safety_deadline() {
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let proxy = server.proxy();
     let client = proxy.client(TIMEOUT).await;
     let mutex = InterProcessMutex::new(&client, "/lock").unwrap();
@@ -130,7 +129,7 @@ async fn outage_stops_work_only_if_it_outlasts_safety_deadline() {
 /// notice the failure only when the safety deadline is reached.
 #[tokio::test(start_paused = true)]
 async fn work_survives_silent_connection_failure() {
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let proxy = server.proxy();
     proxy.latency(TIMEOUT / 100);
     let client = proxy.client(TIMEOUT).await;
@@ -145,7 +144,7 @@ async fn work_survives_silent_connection_failure() {
 
 #[tokio::test(start_paused = true)]
 async fn safe_for_exceeds_one_third_of_session_timeout_after_acquire() {
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let proxy = server.proxy();
     proxy.latency(Duration::from_millis(1));
     let client = proxy.client(TIMEOUT).await;
@@ -160,7 +159,7 @@ async fn safe_for_exceeds_one_third_of_session_timeout_after_acquire() {
 
 #[tokio::test(start_paused = true)]
 async fn safe_for_stays_zero_on_handle_bound_to_expired_session() {
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let proxy = server.proxy();
     let client = proxy.client(TIMEOUT).await;
     let session = client.session_id();

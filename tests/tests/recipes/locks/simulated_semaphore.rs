@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use testkit::proxy::{Proxy, RequestFate};
-use tests::backend::Connect as _;
-use tests::simulated::SimulatedServer;
+use tests::server::{Connect as _, TestServer};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use zk_client::{Client, CreateMode, OpCode};
@@ -14,11 +13,11 @@ const PATH: &str = "/semaphore";
 const LATENCY: Duration = Duration::from_millis(5);
 const SESSION_TIMEOUT: Duration = Duration::from_secs(600);
 
-fn server() -> SimulatedServer {
-    SimulatedServer::start(Duration::from_millis(100))
+fn server() -> TestServer {
+    TestServer::simulated(Duration::from_millis(100))
 }
 
-async fn connect(server: &SimulatedServer) -> (Client, Proxy) {
+async fn connect(server: &TestServer) -> (Client, Proxy) {
     let proxy = server.proxy();
     proxy.latency(LATENCY);
     (proxy.client(SESSION_TIMEOUT).await, proxy)

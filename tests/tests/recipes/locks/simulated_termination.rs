@@ -10,9 +10,8 @@ use std::time::Duration;
 
 use testkit::proxy::Proxy;
 use testkit::wait::{eventually, with_timeout};
-use tests::backend::Connect as _;
 use tests::recipe_fixture::{participant_paths, wait_state};
-use tests::simulated::SimulatedServer;
+use tests::server::{Connect as _, TestServer};
 use tokio::time::Instant;
 use zk_client::{Client, SessionState};
 use zk_recipes::{Error, ErrorKind, FencingToken, Guard, InterProcessMutex, Owner, StopWhen};
@@ -36,13 +35,16 @@ struct Scenario {
 
 impl Scenario {
     async fn new() -> Self {
-        let server = SimulatedServer::start(Duration::from_millis(100));
+        let server = TestServer::simulated(Duration::from_millis(100));
         let proxy = server.proxy();
         let holder = server.proxy().client(SESSION_TIMEOUT).await;
         Self {
             client: proxy.client(SESSION_TIMEOUT).await,
             proxy,
-            _holder: super::server_faults::mutex(&holder).acquire().await.unwrap(),
+            _holder: super::server_faults::mutex(&holder)
+                .acquire()
+                .await
+                .unwrap(),
         }
     }
 
@@ -285,7 +287,7 @@ async fn client_dropped_during_outage_leaks_no_tasks() {
         let runtime = tokio::runtime::Handle::current();
         runtime.metrics().num_alive_tasks()
     };
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let before = tasks();
     let proxy = server.proxy();
     let client = proxy.client(SESSION_TIMEOUT).await;

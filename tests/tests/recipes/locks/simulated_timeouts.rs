@@ -6,9 +6,8 @@
 use std::time::Duration;
 
 use testkit::log::{Level, LogCapture};
-use tests::backend::Connect as _;
 use tests::recipe_fixture::{participant_paths, wait_state};
-use tests::simulated::SimulatedServer;
+use tests::server::{Connect as _, TestServer};
 use tokio::time::Instant;
 use zk_client::{Acl, ErrorKind, OpCode, Outcome};
 use zk_recipes::{
@@ -34,10 +33,13 @@ async fn timed_acquire(
 
 #[tokio::test(start_paused = true)]
 async fn acquire_timeout_excludes_time_spent_on_round_trips() {
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let (proxy, other) = (server.proxy(), server.proxy().client(SESSION_TIMEOUT).await);
     let client = proxy.client(SESSION_TIMEOUT).await;
-    let (mutex, other) = (super::server_faults::mutex(&client), super::server_faults::mutex(&other));
+    let (mutex, other) = (
+        super::server_faults::mutex(&client),
+        super::server_faults::mutex(&other),
+    );
     proxy.latency(LATENCY);
     // A call with a zero timeout still acquires a free lock, even if parent nodes must be created
     // or the previous guard's node is still being deleted.
@@ -67,7 +69,7 @@ async fn acquire_timeout_excludes_time_spent_on_round_trips() {
 
 #[tokio::test(start_paused = true)]
 async fn acquire_timeout_does_not_hang_during_outage() {
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let proxy = server.proxy();
     let client = proxy.client(SESSION_TIMEOUT).await;
     let mutex = super::server_faults::mutex(&client);
@@ -105,7 +107,7 @@ async fn acquire_timeout_does_not_hang_during_outage() {
 /// for a connection either.
 #[tokio::test(start_paused = true)]
 async fn try_acquire_and_participants_fail_when_no_server_is_reachable() {
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let proxy = server.proxy();
     let client = proxy.client(SESSION_TIMEOUT).await;
     let mutex = super::server_faults::mutex(&client);
@@ -124,7 +126,7 @@ async fn try_acquire_and_participants_fail_when_no_server_is_reachable() {
 
 #[tokio::test(start_paused = true)]
 async fn with_lock_returns_the_output_if_the_release_stalls() {
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let proxy = server.proxy();
     let mutex = super::server_faults::mutex(&proxy.client(SESSION_TIMEOUT).await);
     let started = Instant::now();
@@ -141,7 +143,7 @@ async fn with_lock_returns_the_output_if_the_release_stalls() {
 
 #[tokio::test(start_paused = true)]
 async fn outage_bounds_one_shot_calls_and_cleanup_continues() {
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let proxy = server.proxy();
     let client = proxy.client(SESSION_TIMEOUT).await;
     let mutex = super::server_faults::mutex(&client);
@@ -191,10 +193,13 @@ async fn outage_bounds_one_shot_calls_and_cleanup_continues() {
 
 #[tokio::test(start_paused = true)]
 async fn revocation_interrupted_by_close_has_unknown_outcome() {
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let proxy = server.proxy();
     let client = proxy.client(SESSION_TIMEOUT).await;
-    let guard = super::server_faults::mutex(&client).acquire().await.unwrap();
+    let guard = super::server_faults::mutex(&client)
+        .acquire()
+        .await
+        .unwrap();
     proxy.stall_at_request(&[OpCode::SET_DATA]);
     let close = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -207,9 +212,12 @@ async fn revocation_interrupted_by_close_has_unknown_outcome() {
 /// The write consumes the holder's watch, and the read that would set a new one fails.
 #[tokio::test(start_paused = true)]
 async fn holder_of_unreadable_node_is_suspended_and_notices_its_deletion() {
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let client = server.proxy().client(SESSION_TIMEOUT).await;
-    let guard = super::server_faults::mutex(&client).acquire().await.unwrap();
+    let guard = super::server_faults::mutex(&client)
+        .acquire()
+        .await
+        .unwrap();
     guard.verify().await.unwrap();
     let mut unreadable = Acl::open_unsafe();
     unreadable.perms = zk_proto::Perms::ADMIN;
@@ -229,11 +237,14 @@ async fn holder_of_unreadable_node_is_suspended_and_notices_its_deletion() {
 #[tokio::test(start_paused = true)]
 async fn self_deadlock_is_logged_promptly_with_its_remedy() {
     let (log, _guard) = LogCapture::start(Level::WARN);
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let client = server.proxy().client(SESSION_TIMEOUT).await;
     let limit = Duration::from_secs(2);
 
-    let _held = super::server_faults::mutex(&client).acquire().await.unwrap();
+    let _held = super::server_faults::mutex(&client)
+        .acquire()
+        .await
+        .unwrap();
     tokio::time::timeout(limit, super::server_faults::mutex(&client).acquire())
         .await
         .unwrap_err();
@@ -262,7 +273,7 @@ async fn self_deadlock_is_logged_promptly_with_its_remedy() {
 #[tokio::test(start_paused = true)]
 async fn contention_within_one_client_or_task_is_not_logged() {
     let (log, _guard) = LogCapture::start(Level::WARN);
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let mutex = super::server_faults::mutex(&server.proxy().client(SESSION_TIMEOUT).await);
     let work = || tokio::time::sleep(Duration::from_secs(30));
     let hold = |mutex: InterProcessMutex| async move {

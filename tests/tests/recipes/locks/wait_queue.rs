@@ -12,12 +12,12 @@ use testkit::cancel::drop_after;
 use testkit::options::Options;
 use testkit::proxy::{Direction, RequestFate};
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
-use tests::backend::Backend;
 use tests::recipe::{
     Held as _, LatchRecipe, LockRecipe, SelectorRecipe, TimedRecipe, contender_sessions, fixture,
     node_count, synced_contender_sessions, wait_clean, wait_contenders,
 };
 use tests::recipe_fixture::{LONG_SESSION, SHORT_SESSION, wait_state};
+use tests::server::TestServer;
 use tokio::task::JoinSet;
 use zk_client::{OpCode, SessionState};
 use zk_recipes::{
@@ -566,7 +566,7 @@ async fn fs_r20_container_path_is_recreated_after_server_deletes_it<R: LockRecip
     let options = Options::default()
         .set("znode.container.checkIntervalMs", 10)
         .set("znode.container.maxPerMinute", 60_000_000);
-    let server = Backend::start(options).await;
+    let server = TestServer::start(options).await;
     let client = server.client(LONG_SESSION).await;
     let path = "/locks/deep/below";
     let recipe = R::on(&client, path);

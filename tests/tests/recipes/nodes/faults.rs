@@ -7,8 +7,8 @@ use std::time::Duration;
 use testkit::options::Options;
 use testkit::proxy::{Direction, Proxy};
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
-use tests::backend::{Backend, Connect as _};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat, wait_state};
+use tests::server::{Connect as _, TestServer};
 use zk_client::{Client, OpCode};
 use zk_recipes::{Group, GroupMember, NodeState, PersistentNode, PersistentTtlNode};
 
@@ -66,10 +66,10 @@ async fn curator_545_ttl_node_expires_after_crash_at_any_point() {
     let options = Options::default()
         .set("znode.container.checkIntervalMs", 10)
         .set("znode.container.maxPerMinute", 60_000_000);
-    let server = Backend::start(options).await;
+    let server = TestServer::start(options).await;
     let observer = server.client(LONG_SESSION).await;
     for sent in 0..6 {
-        let proxy = server.proxy().await;
+        let proxy = server.proxy();
         let client = proxy.client(LONG_SESSION).await;
         proxy.delay(Direction::ToClient, REPLY_DELAY);
         let before = request_count(&proxy);

@@ -7,8 +7,8 @@ use testkit::cancel::{DropPoint, drop_at, drop_points};
 use testkit::options::Options;
 use testkit::proxy::RequestFate;
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
-use tests::backend::Backend;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, SHORT_SESSION, synced_stat, wait_state};
+use tests::server::TestServer;
 use zk_client::{Acl, Client, CreateMode, ErrorCode, EventKind, OpCode, SessionId, Stat};
 use zk_recipes::{ErrorKind, NodeState, PersistentNode, PersistentTtlNode};
 
@@ -378,7 +378,7 @@ async fn non_ephemeral_nodes_are_unchanged_by_reconnect_and_expiry() {
 #[tokio::test]
 async fn ttl_node_fails_when_server_has_ttl_disabled() {
     let options = Options::default().set("extendedTypesEnabled", false);
-    let server = Backend::start(options).await;
+    let server = TestServer::start(options).await;
     let client = server.client(LONG_SESSION).await;
     let hour = Duration::from_secs(3_600);
     let node = PersistentTtlNode::start(&client, "/a", "", hour).unwrap();

@@ -6,9 +6,8 @@ use std::time::Duration;
 use serde::{Deserialize, Deserializer};
 use testkit::proxy::Proxy;
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
-use tests::backend::Connect as _;
 use tests::recipe_fixture::{stable_request_count, wait_state};
-use tests::simulated::SimulatedServer;
+use tests::server::{Connect as _, TestServer};
 use tokio::time::Instant;
 use zk_client::{Client, Outcome};
 use zk_recipes::{
@@ -21,7 +20,7 @@ const INSTANCE: &str = r#"{"payload":1}"#;
 
 /// Returns a client, its proxy, and a second client that does not use the proxy.
 async fn clients() -> (Client, Proxy, Client) {
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let (proxy, other) = (server.proxy(), server.proxy().client(SESSION_TIMEOUT).await);
     (proxy.client(SESSION_TIMEOUT).await, proxy, other)
 }

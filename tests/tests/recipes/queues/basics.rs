@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use testkit::wait::{WAIT_TIMEOUT, eventually, wait_stable, with_timeout};
-use tests::backend::Connect as _;
 use tests::queue_workload::item_text;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, stable_request_count};
+use tests::server::Connect as _;
 use tokio::task::JoinSet;
 use zk_client::Client;
 use zk_recipes::{
@@ -665,7 +665,7 @@ async fn remove_by_id_skips_claimed_items() {
 async fn idle_consumer_releases_claims_and_sends_no_requests() {
     let fixture = fixture("quiet").await;
     let client = fixture.client().await;
-    let proxy = fixture.server.proxy().await;
+    let proxy = fixture.server.proxy();
     let proxied = proxy.client(LONG_SESSION).await;
     let queue = DistributedQueue::builder(&proxied, &fixture.path)
         .prefetch(16)

@@ -11,15 +11,16 @@ use testkit::cancel::drop_after;
 use testkit::proxy::Proxy;
 use testkit::scaled;
 use testkit::wait::{eventually, with_timeout};
-use tests::backend::Connect as _;
 use tests::queue_workload::{SharedLedger, run_consumer};
-use tests::simulated::SimulatedServer;
+use tests::server::{Connect as _, TestServer};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use zk_client::{Acl, Client, Id, Perms, SessionState};
 use zk_recipes::{DistributedQueue, ErrorKind, QueueSharder};
 
-use crate::locks::simulated_chaos::{STEP_TIMEOUT, TIMEOUT, network_faults, random_millis, run_time};
+use crate::locks::simulated_chaos::{
+    STEP_TIMEOUT, TIMEOUT, network_faults, random_millis, run_time,
+};
 use testkit::seed;
 
 const PATH: &str = "/queues/a";
@@ -72,7 +73,7 @@ async fn produce(queue: DistributedQueue, index: u64, mut rng: fastrand::Rng) ->
 #[tokio::test(start_paused = true)]
 async fn each_item_is_acked_once_under_chaos() {
     let seed = seed();
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let ledger = SharedLedger::default();
     let (mut fault_tasks, mut workers, mut producers) =
         (Vec::new(), JoinSet::new(), JoinSet::new());
@@ -187,8 +188,8 @@ async fn each_item_is_acked_once_under_chaos() {
 }
 
 /// Starts a simulated server and connects a client that allows read-only mode.
-async fn setup() -> (SimulatedServer, Proxy, Client) {
-    let server = SimulatedServer::start(Duration::from_millis(100));
+async fn setup() -> (TestServer, Proxy, Client) {
+    let server = TestServer::simulated(Duration::from_millis(100));
     let proxy = server.proxy();
     let client = proxy.builder(TIMEOUT).allow_read_only(true).connect();
     let client = client.await.unwrap();
@@ -282,7 +283,7 @@ async fn consumer_dropped_during_outage_leaks_no_tasks() {
     };
     let mut leaked = Vec::new();
     for with_consumer in [false, true] {
-        let server = SimulatedServer::start(Duration::from_millis(100));
+        let server = TestServer::simulated(Duration::from_millis(100));
         let before = tasks();
         let proxy = server.proxy();
         let client = proxy.client(TIMEOUT).await;
@@ -314,7 +315,7 @@ async fn consumer_dropped_during_outage_leaks_no_tasks() {
 
 #[tokio::test(start_paused = true)]
 async fn idle_consumer_releases_last_prefetched_item() {
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let client = server.proxy().client(TIMEOUT).await;
     let queue = DistributedQueue::builder(&client, "/jobs")
         .prefetch(4)
@@ -335,7 +336,7 @@ async fn idle_consumer_releases_last_prefetched_item() {
 
 #[tokio::test(start_paused = true)]
 async fn oversized_item_does_not_stop_consumer() {
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let client = server.proxy().client(TIMEOUT).await;
     let queue = DistributedQueue::new(&client, "/jobs").unwrap();
     let narrow = server.proxy().builder(TIMEOUT);
@@ -353,7 +354,7 @@ async fn oversized_item_does_not_stop_consumer() {
 
 #[tokio::test(start_paused = true)]
 async fn sharded_consumer_polls_other_shards_after_one_fails() {
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let client = server.proxy().client(TIMEOUT).await;
     client
         .create("/jobs/queue-a", "")

@@ -5,7 +5,7 @@ use std::time::Duration;
 use testkit::proxy::Proxy;
 use testkit::scaled;
 use testkit::wait::with_timeout;
-use tests::backend::Connect as _;
+use tests::server::Connect as _;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use zk_client::OpCode;

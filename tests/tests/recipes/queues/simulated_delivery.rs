@@ -8,9 +8,8 @@ use futures_util::future::try_join_all;
 use testkit::cancel::drop_after;
 use testkit::proxy::{Proxy, RequestFate};
 use testkit::wait::with_timeout;
-use tests::backend::Connect as _;
 use tests::recipe_fixture::wait_state;
-use tests::simulated::SimulatedServer;
+use tests::server::{Connect as _, TestServer};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::Instrument as _;
@@ -28,8 +27,8 @@ const LOCKS: &str = "/jobs-locks";
 const DEAD_LETTERS: &str = "/jobs-aside";
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 
-pub(super) async fn setup() -> (SimulatedServer, Proxy, Client) {
-    let server = SimulatedServer::start(Duration::from_millis(100));
+pub(super) async fn setup() -> (TestServer, Proxy, Client) {
+    let server = TestServer::simulated(Duration::from_millis(100));
     let proxy = server.proxy();
     let client = proxy.client(TIMEOUT).await;
     (server, proxy, client)

@@ -12,9 +12,8 @@ use testkit::cancel::drop_after;
 use testkit::proxy::{Proxy, RequestFate};
 use testkit::scaled;
 use testkit::wait::{eventually, with_timeout};
-use tests::backend::Connect as _;
 use tests::recipe_fixture::stable_request_count;
-use tests::simulated::SimulatedServer;
+use tests::server::{Connect as _, TestServer};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use zk_client::retry::RetryForever;
@@ -170,7 +169,7 @@ impl Service {
 #[tokio::test(start_paused = true)]
 async fn decisions_agree_despite_crashes_and_network_faults() {
     let seed = seed();
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let state = Arc::new(Mutex::new(DurableState::default()));
     let (mut fault_tasks, mut participants) = (JoinSet::new(), JoinSet::new());
     let mut service = |number: u64| {
@@ -255,7 +254,7 @@ async fn next_vote(tasks: &mut TransactionParticipant) -> VoteRequest {
 
 #[tokio::test(start_paused = true)]
 async fn invalid_or_unreadable_transaction_affects_only_itself() {
-    let proxy = SimulatedServer::start(Duration::from_millis(100)).proxy();
+    let proxy = TestServer::simulated(Duration::from_millis(100)).proxy();
     let client = proxy.client(SESSION_TIMEOUT).await;
     let coordinator = TransactionCoordinator::new(&client, PATH).unwrap();
     let begin = |id, seconds| {
@@ -308,7 +307,7 @@ async fn invalid_or_unreadable_transaction_affects_only_itself() {
 #[tokio::test(start_paused = true)]
 async fn new_transaction_costs_participant_one_request_regardless_of_backlog() {
     const BACKLOG: usize = 1_000;
-    let server = SimulatedServer::start(Duration::from_millis(100));
+    let server = TestServer::simulated(Duration::from_millis(100));
     let (client, proxy) = (server.proxy().client(SESSION_TIMEOUT).await, server.proxy());
     let coordinator = TransactionCoordinator::new(&client, PATH).unwrap();
     let begin = |id: usize| {
@@ -333,7 +332,7 @@ async fn new_transaction_costs_participant_one_request_regardless_of_backlog() {
 
 #[tokio::test(start_paused = true)]
 async fn start_reports_whether_transaction_may_exist_after_outage() {
-    let proxy = SimulatedServer::start(Duration::from_millis(100)).proxy();
+    let proxy = TestServer::simulated(Duration::from_millis(100)).proxy();
     let client = proxy.client(SESSION_TIMEOUT).await;
     let coordinator = TransactionCoordinator::new(&client, PATH).unwrap();
     let begin = |id| coordinator.begin(id).participant("stock", "").start();

@@ -1,4 +1,4 @@
-//! A plaintext entrance to a server that requires TLS and SASL.
+//! A plaintext gateway to a server that requires TLS and SASL.
 //!
 //! The fault proxy and the raw client parse plaintext frames. The gateway does TLS and logs in on
 //! their behalf, so that the same tests can run on a secured server.
@@ -17,28 +17,36 @@ use zk_proto::jute::{Decode as _, Encode as _, Reader};
 use zk_proto::session::{ConnectResponse, ReplyHeader, RequestHeader, SaslRequest, SaslResponse};
 use zk_proto::{OpCode, Xid};
 
+use super::Members;
+
 /// A listener that forwards to one secured server. Dropping it closes all its connections.
 #[derive(Debug)]
-pub struct Gateway {
-    /// The plaintext address.
-    pub addr: SocketAddr,
-    /// The settings with which a client bypasses the gateway.
-    pub config: ClientConfig,
+pub(super) struct Gateway {
+    addr: SocketAddr,
     _stop_tx: oneshot::Sender<()>,
+}
+
+/// Starts a gateway for each member, and replaces the member's address with the gateway's. The
+/// client settings are unchanged, so they bypass the gateway.
+pub(super) fn in_front_of(mut members: Members) -> Result<(Members, Vec<Gateway>), String> {
+    let mut gateways = Vec::new();
+    for (addr, config) in &mut members {
+        let gateway = Gateway::start(config.clone()).map_err(|error| error.to_string())?;
+        *addr = gateway.addr;
+        gateways.push(gateway);
+    }
+    Ok((members, gateways))
 }
 
 impl Gateway {
     /// Starts a gateway to the server that `config` describes, on a dedicated thread.
-    ///
-    /// # Errors
-    /// If no port or thread is available.
-    pub fn start(config: ClientConfig) -> io::Result<Self> {
+    fn start(config: ClientConfig) -> io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
         let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         listener.set_nonblocking(true)?;
-        let (addr, upstream) = (listener.local_addr()?, config.clone());
+        let (addr, upstream) = (listener.local_addr()?, config);
         let serve = async move {
             let listener = TcpListener::from_std(listener)?;
             // A failure closes the connection, which is all that a client would see of it.
@@ -50,11 +58,7 @@ impl Gateway {
         let (_stop_tx, stop_rx) = oneshot::channel();
         runtime.spawn(serve);
         std::thread::Builder::new().spawn(move || runtime.block_on(stop_rx))?;
-        Ok(Self {
-            addr,
-            config,
-            _stop_tx,
-        })
+        Ok(Self { addr, _stop_tx })
     }
 }
 

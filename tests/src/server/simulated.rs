@@ -3,8 +3,7 @@
 //!
 //! The simulated server uses no threads, sockets or files, so it can run while tokio's clock is
 //! paused. Long waits then complete instantly, and a slow machine cannot cause a timeout.
-//! Transactions commit immediately. Tests that need sockets, disks or Apache ZooKeeper use a
-//! [`Target`](crate::target::Target).
+//! Transactions commit immediately.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, MutexGuard};
@@ -27,8 +26,8 @@ use zk_server_lite::types::Time;
 const START_WALL_MS: i64 = 1_700_000_000_000;
 
 /// A simulated standalone server, which runs until its tokio runtime shuts down.
-#[derive(Clone, Debug)]
-pub struct SimulatedServer(Arc<Server>);
+#[derive(Debug)]
+pub(super) struct Simulation(Arc<Server>);
 
 #[derive(Debug)]
 struct Server {
@@ -48,29 +47,8 @@ struct State {
     last_conn: u64,
 }
 
-impl SimulatedServer {
-    /// Starts a server with the given `tickTime`, TTL nodes and no limits on session timeouts.
-    ///
-    /// # Panics
-    /// If called outside a tokio runtime.
-    #[must_use]
-    pub fn start(tick: Duration) -> Self {
-        Self::with_config(EngineConfig {
-            tick,
-            min_session_timeout: 1,
-            max_session_timeout: i32::MAX,
-            secret: Some([3; 32].into()),
-            extended_types: true,
-            ..EngineConfig::default()
-        })
-    }
-
-    /// Starts a server with the given configuration.
-    ///
-    /// # Panics
-    /// If called outside a tokio runtime.
-    #[must_use]
-    pub fn with_config(config: EngineConfig) -> Self {
+impl Simulation {
+    pub(super) fn start(config: EngineConfig) -> Self {
         // Seed this thread's random number generators, which clients use for jitter and node names.
         zk_client::protected::seed_ids_for_simulation(testkit::seed());
         let database = Database::empty(config.extended_types);
@@ -89,8 +67,7 @@ impl SimulatedServer {
     }
 
     /// Returns a new in-memory proxy to this server. Several clients can share it.
-    #[must_use]
-    pub fn proxy(&self) -> Proxy {
+    pub(super) fn proxy(&self) -> Proxy {
         let server = Arc::clone(&self.0);
         Proxy::in_memory(move || {
             let (client, stream) = tokio::io::duplex(DUPLEX_BYTES);
@@ -100,14 +77,12 @@ impl SimulatedServer {
     }
 
     /// Returns the number of data and child watches.
-    #[must_use]
-    pub fn watches(&self) -> usize {
+    pub(super) fn watches(&self) -> usize {
         self.0.state().engine.watch_count()
     }
 
     /// Returns the number of watches that `wchp` would list for paths with this prefix.
-    #[must_use]
-    pub fn watches_below(&self, prefix: &str) -> usize {
+    pub(super) fn watches_below(&self, prefix: &str) -> usize {
         let state = self.0.state();
         let watches = state.engine.watches(None);
         watches
@@ -117,7 +92,7 @@ impl SimulatedServer {
 
     /// Kills a session by resuming it on a new connection and then closing the session, like
     /// [`raw::kill_session`].
-    pub fn kill_session(&self, session_id: SessionId, password: &Password) {
+    pub(super) fn kill_session(&self, session_id: SessionId, password: &Password) {
         let connect = raw::frame(&ConnectRequest {
             protocol_version: 0,
             last_zxid_seen: Zxid(0),
