@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::process::Command;
 
 use super::{
@@ -46,7 +47,7 @@ const BANNED_VERSIONS: [(&str, VersionPredicate, &str); 3] = [
 /// apply to dev-dependencies.
 const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 7] = [
     ("zk-proto", &[]),
-    ("zk-gssapi", &[]),
+    ("zk-auth/zk-gssapi", &[]),
     ("zk-auth", &["zk-gssapi"]),
     ("zk-zab", &["zk-proto"]),
     (
@@ -58,7 +59,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 7] = [
         &["zk-proto", "zk-zab", "zk-auth", "testkit"],
     ),
     // Any dependency added here would leak into the tests of both the client and the server.
-    ("testkit", &["zk-proto"]),
+    ("tests/testkit", &["zk-proto"]),
 ];
 
 /// The maximum size of the dependency tree for each crate and feature set. The size is the number
@@ -81,13 +82,11 @@ struct Version(u64, u64, u64);
 
 #[test]
 fn workspace_dependencies_follow_layering() {
-    let members = workspace_members();
     let mut violations = Vec::new();
     for (name, allowed) in ALLOWED_DEPENDENCIES {
         for dependency in parse_dependencies(&read(&format!("{name}/Cargo.toml"))).into_keys() {
             let is_self = dependency == name;
-            if members.contains(&dependency) && !is_self && !allowed.contains(&dependency.as_str())
-            {
+            if is_member(&dependency) && !is_self && !allowed.contains(&dependency.as_str()) {
                 violations.push(format!("{name} depends on {dependency}"));
             }
         }
@@ -105,6 +104,12 @@ fn workspace_dependencies_follow_layering() {
          zk-server-lite",
         &violations,
     );
+}
+
+/// Returns whether `package` is in the workspace. A member's directory has its package's name.
+fn is_member(package: &str) -> bool {
+    let members = workspace_members();
+    members.iter().any(|dir| Path::new(dir).ends_with(package))
 }
 
 /// Maps the name of every dependency in `manifest`, of any kind, to its specification.
@@ -170,7 +175,7 @@ fn members_inherit_workspace_versions_and_lints() {
             }
         }
         // The workspace lints forbid `unsafe`, which only `zk-gssapi` may use.
-        if member != "zk-gssapi" && !manifest.contains("[lints]\nworkspace = true") {
+        if !member.ends_with("zk-gssapi") && !manifest.contains("[lints]\nworkspace = true") {
             violations.push(format!("{member}: does not inherit the workspace lints"));
         }
     }
@@ -286,14 +291,13 @@ fn dependency_tree_has_no_duplicate_crate_versions() {
 
 #[test]
 fn dependency_trees_stay_within_limits() {
-    let members = workspace_members();
     let mut violations = Vec::new();
     for (name, features, limit) in TREE_LIMITS {
         let text = cargo_tree(&[&["-e", "normal", "-p", name], features].concat());
         let tree: BTreeSet<_> = text
             .lines()
             .filter_map(|line| line.split(' ').next())
-            .filter(|name| !name.is_empty() && !members.iter().any(|member| member == name))
+            .filter(|name| !name.is_empty() && !is_member(name))
             .collect();
         if tree.len() > limit {
             violations.push(format!(

@@ -127,7 +127,7 @@ fn assert_no_violations(rule: &str, violations: &[String]) {
     );
 }
 
-/// Returns whether `path` belongs to a non-workspace package nested inside `member`.
+/// Returns whether `path` belongs to another package nested inside `member`.
 fn is_in_nested_package(member: &str, path: &str) -> bool {
     let ancestors = Path::new(path).ancestors().skip(1);
     let nested_dirs = ancestors.take_while(|dir| *dir != Path::new(member));

@@ -24,7 +24,8 @@ fn every_source_file_is_in_module_tree() {
     let mut violations = Vec::new();
     for member in workspace_members() {
         let manifest = read(&format!("{member}/Cargo.toml"));
-        let sources = find_files(&member, &[".rs"]);
+        let mut sources = find_files(&member, &[".rs"]);
+        sources.retain(|path| !is_in_nested_package(&member, path));
         let all_code: String = sources.iter().map(|path| read(path)).collect();
         let path_attributes: Vec<_> = all_code
             .lines()
@@ -37,11 +38,7 @@ fn every_source_file_is_in_module_tree() {
                 || path_attributes
                     .iter()
                     .any(|line| line.contains(&format!("{file}\"")));
-            if !is_crate_root(relative_path)
-                && !has_explicit_path
-                && !is_declared(path)
-                && !is_in_nested_package(&member, path)
-            {
+            if !is_crate_root(relative_path) && !has_explicit_path && !is_declared(path) {
                 violations.push(path.clone());
             }
         }
