@@ -220,7 +220,7 @@ impl ZkEnsemble {
     ///
     /// Cancel safe. Dropping the future has no effect on the ensemble.
     pub async fn wait_until_serving(&self) {
-        let all_serving = |roles: &[Role]| {
+        let all_have_roles = |roles: &[Role]| {
             let members = self.members.iter().zip(roles);
             let is_running = |member: &MemberSlot| matches!(member.state, MemberState::Running(_));
             let mut running = members.filter(|(member, _)| is_running(member));
@@ -228,7 +228,17 @@ impl ZkEnsemble {
                 .all(|(_, role)| *role != Role::Looking)
                 .then_some(())
         };
-        inhibit_auto_advance(self.transport.wait_for(all_serving)).await;
+        inhibit_auto_advance(async {
+            self.transport.wait_for(all_have_roles).await;
+            // A member that has taken a role serves only after one more round trip to the leader.
+            for server in (0..self.len()).filter_map(|member| self.member(member)) {
+                // With `leaderServes=no`, whichever member leads never serves.
+                if server.shared().config.leader_serves {
+                    server.wait_serving().await;
+                }
+            }
+        })
+        .await;
     }
 
     /// Kills a member as if by SIGKILL.

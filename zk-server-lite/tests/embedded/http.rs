@@ -2,6 +2,8 @@
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::pin::pin;
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -111,16 +113,27 @@ fn each_port_serves_only_its_own_paths() {
     assert_eq!(status, 405);
 }
 
+/// A member takes its role slightly before it serves, and `start` must wait for both.
+#[test]
+fn every_member_is_ready_as_soon_as_the_ensemble_has_started() {
+    let mut context = Context::from_waker(Waker::noop());
+    for _ in 0..20 {
+        let ensemble = block_on(ZkEnsemble::start(3)).unwrap();
+        for index in 0..3 {
+            // An HTTP request would take long enough to miss the gap.
+            let serving = pin!(ensemble.member(index).unwrap().wait_serving());
+            assert!(serving.poll(&mut context).is_ready(), "member {index}");
+        }
+    }
+}
+
 #[test]
 fn member_without_quorum_is_live_but_not_ready() {
     let builder = ZkEnsemble::builder().members(2).observers(1).http();
     let mut ensemble = block_on(builder.start()).unwrap();
-    block_on(ensemble.wait_until_serving());
     let leader = block_on(ensemble.wait_for_leader());
     let admin = ensemble.member(leader).unwrap().admin_addr().unwrap();
-    wait_until("the leader is ready", || {
-        status(admin, "/health/ready") == 200
-    });
+    assert_eq!(status(admin, "/health/ready"), 200);
     wait_until("the leader lists the observer", || {
         command(admin, "observers")["observers"] == json!([{ "sid": 3 }])
     });
