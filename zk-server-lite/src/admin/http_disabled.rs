@@ -1,8 +1,10 @@
 //! Stands in for the HTTP server when the `http` feature is off.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use crate::config::HttpConfig;
+use crate::net::client::accept::BoundPort;
 use crate::runtime::shared::Shared;
 use crate::runtime::start_error::StartError;
 
@@ -22,7 +24,10 @@ pub(crate) fn check(config: &HttpConfig) -> Result<(), StartError> {
 }
 
 impl HttpServer {
-    pub(crate) fn bind(config: &mut HttpConfig) -> Result<Option<Self>, StartError> {
+    pub(crate) fn bind(
+        config: &mut HttpConfig,
+        _: impl FnMut(SocketAddr) -> Option<BoundPort>,
+    ) -> Result<Option<Self>, StartError> {
         check(config).map(|()| None)
     }
 

@@ -42,6 +42,8 @@ pub(super) struct Launch {
     pub(super) config: ServerConfig,
     /// The client port, if it is already reserved.
     pub(super) port: Option<BoundPort>,
+    /// The reserved TLS and HTTP ports of a stopped server, by their configured addresses.
+    pub(super) other_ports: Vec<(SocketAddr, BoundPort)>,
     pub(super) disk: Arc<dyn Disk>,
     pub(super) memory_state: Option<MemoryState>,
     /// `None` for a standalone server.
@@ -70,6 +72,7 @@ impl Launch {
         Self {
             config,
             port: None,
+            other_ports: Vec::new(),
             disk,
             memory_state: None,
             peer: peer.map(Box::new),
@@ -127,6 +130,10 @@ impl Launch {
         let auth = Authenticator::load(security).map_err(StartError::Security)?;
         // Bind the ports first, so that a second server on the same port fails before it touches
         // the data directory.
+        let mut take_reserved = |address| {
+            let index = self.other_ports.iter().position(|it| it.0 == address)?;
+            Some(self.other_ports.swap_remove(index).1)
+        };
         let mut listeners = Vec::new();
         let mut listen = |address, port: Option<BoundPort>, tls_mode| {
             let port = port.map_or_else(|| BoundPort::bind(address), Ok);
@@ -144,9 +151,9 @@ impl Launch {
             .map(|address| listen(address, self.port.take(), security.client_tls))
             .transpose()?;
         security.secure_address = (security.secure_address)
-            .map(|address| listen(address, None, TlsMode::Required))
+            .map(|address| listen(address, take_reserved(address), TlsMode::Required))
             .transpose()?;
-        let http = HttpServer::bind(&mut self.config.http)?;
+        let http = HttpServer::bind(&mut self.config.http, take_reserved)?;
         let (poller, poll_waker) = PreparedPoller::new(listeners)
             .map_err(StartError::system("create the socket poller"))?;
 

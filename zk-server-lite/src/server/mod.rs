@@ -269,8 +269,15 @@ impl ZkServer {
             .take()
             .and_then(|thread| thread.join().ok().flatten())
             .filter(|_| !crash);
+        let other_addresses = [
+            config.security.secure_address,
+            config.http.admin_address,
+            config.http.metrics_address,
+        ];
+        let reserve = |address: Option<_>| Some((address?, BoundPort::bind(address?).ok()?));
         let launch = Launch {
             config,
+            other_ports: other_addresses.into_iter().filter_map(reserve).collect(),
             port: self
                 .address
                 .and_then(|address| BoundPort::bind(address).ok()),

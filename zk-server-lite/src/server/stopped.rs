@@ -10,7 +10,7 @@ use crate::storage::Disk;
 
 /// A stopped server that can be restarted with the same data and port.
 ///
-/// The port stays reserved until this value is dropped.
+/// Its client and HTTP ports stay reserved until this value is dropped.
 ///
 /// ```
 /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {

@@ -33,3 +33,22 @@ fn stopped_server_keeps_port_reserved_until_dropped(mode: Mode) {
     drop(server.crash());
     try_bind(address).unwrap();
 }
+
+/// Another test that binds port 0 could otherwise take one of them, and the restart would fail.
+#[cfg(feature = "http")]
+#[test]
+fn stopped_server_keeps_http_ports_reserved() {
+    let any_port = "127.0.0.1:0".parse().unwrap();
+    let builder = zk_server_lite::ZkServer::builder();
+    let builder = builder.admin_server(any_port).metrics_server(any_port);
+    let server = Mode::Standalone.try_start(builder).unwrap();
+    let addresses = [server.admin_addr(), server.metrics_addr()].map(Option::unwrap);
+    let stopped = server.crash();
+    for address in addresses {
+        assert_eq!(try_bind(address).unwrap_err().kind(), ErrorKind::AddrInUse);
+    }
+    let _server = stopped.restart();
+    for address in addresses {
+        assert_eq!(testkit::http::get(address, "/health/live").unwrap().0, 200);
+    }
+}

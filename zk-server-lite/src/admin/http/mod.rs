@@ -47,7 +47,12 @@ pub(crate) fn check(config: &HttpConfig) -> Result<(), StartError> {
 
 impl HttpServer {
     /// Binds the configured ports, if any, and stores their actual addresses in `config`.
-    pub(crate) fn bind(config: &mut HttpConfig) -> Result<Option<Self>, StartError> {
+    ///
+    /// `take_reserved` returns the socket that is already bound to an address, if there is one.
+    pub(crate) fn bind(
+        config: &mut HttpConfig,
+        mut take_reserved: impl FnMut(SocketAddr) -> Option<BoundPort>,
+    ) -> Result<Option<Self>, StartError> {
         check(config)?;
         if !config.is_enabled() {
             return Ok(None);
@@ -64,7 +69,8 @@ impl HttpServer {
         ] {
             let Some(address) = address else { continue };
             let _context = runtime.enter();
-            let listener = listen(address).map_err(|reason| StartError::Listen {
+            let reserved = take_reserved(*address);
+            let listener = listen(address, reserved).map_err(|reason| StartError::Listen {
                 address: *address,
                 reason: Arc::new(reason),
             })?;
@@ -83,8 +89,9 @@ impl HttpServer {
     }
 }
 
-fn listen(address: &mut SocketAddr) -> std::io::Result<TcpListener> {
-    let listener = BoundPort::bind(*address)?.listen_std()?;
+fn listen(address: &mut SocketAddr, reserved: Option<BoundPort>) -> std::io::Result<TcpListener> {
+    let port = reserved.map_or_else(|| BoundPort::bind(*address), Ok)?;
+    let listener = port.listen_std()?;
     address.set_port(listener.local_addr()?.port());
     TcpListener::from_std(listener)
 }
