@@ -233,7 +233,8 @@ impl ZkEnsemble {
             // A member that has taken a role serves only after one more round trip to the leader.
             for server in (0..self.len()).filter_map(|member| self.member(member)) {
                 // With `leaderServes=no`, whichever member leads never serves.
-                if server.shared().config.leader_serves {
+                let config = server.shared().config.ensemble.as_ref();
+                if config.is_none_or(|config| config.leader_serves) {
                     server.wait_serving().await;
                 }
             }
