@@ -2,7 +2,8 @@
 //!
 //! These tests measure the memory and file descriptors used by large numbers of connections,
 //! watches, four-letter words and child nodes. The measurements cover the whole process (server and
-//! clients), so the tests run one at a time.
+//! clients), so the tests run one at a time. A test whose child processes hold copies of every
+//! socket is here too.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic on failure")]
 
@@ -11,10 +12,18 @@
 mod fixture;
 #[path = "common/modes.rs"]
 mod modes;
+#[allow(dead_code, reason = "these tests send few kinds of requests")]
+#[path = "common/request.rs"]
+mod request;
+#[allow(dead_code, reason = "these tests send few kinds of requests")]
+#[path = "common/wire.rs"]
+mod wire;
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
+use std::process::Command;
 use std::sync::MutexGuard;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use socket2::{Domain, Socket, Type};
@@ -22,14 +31,16 @@ use testkit::raw::{self, RawConnection, Received, create};
 use testkit::sync::Mutex;
 use testkit::wait::{WAIT_TIMEOUT, wait_until};
 use zk_proto::jute::Reader;
-use zk_proto::session::{ConnectRequest, MultiOp, MultiRequest, PathRequest, PathWatchRequest};
+use zk_proto::session::{ConnectRequest, MultiOp, MultiRequest, PathRequest};
 use zk_proto::{ErrorCode, OpCode, Xid};
-use zk_server_lite::{ServerConfig, Whitelist};
+use zk_server_lite::{ServerConfig, Whitelist, ZkServer};
 
-use crate::fixture::mntr;
+use crate::fixture::{block_on, mntr};
 use crate::modes::{Mode, in_every_mode};
+use crate::wire::Calls;
 
 in_every_mode! {
+    fs_m10_client_that_never_reads_is_throttled_and_expires #[ignore = "slow"],
     #[ignore = "slow: waits for real timeouts"]
     fs_m9_resource_usage_is_bounded_with_500_idle_slow_or_half_open_connections,
     #[ignore = "slow: 100,000 watches"]
@@ -59,7 +70,7 @@ fn assert_served(bystander: &mut RawConnection) {
     let code = bystander.create("/bystander", b"fine", 1);
     assert!([ErrorCode::OK, ErrorCode::NODE_EXISTS].contains(&code));
     assert_eq!(bystander.set("/bystander", b"fine"), ErrorCode::OK);
-    assert_eq!(bystander.get("/bystander").as_deref(), Some(&b"fine"[..]));
+    assert_eq!(bystander.get("/bystander").unwrap(), "fine");
 }
 
 fn resident_bytes() -> u64 {
@@ -179,10 +190,7 @@ fn set_watches(client: &mut RawConnection, count: usize) {
         let mut frames = bytes::BytesMut::new();
         for number in from..from + 1000 {
             let path = format!("/app/config/item-{number:06}");
-            let watch = PathWatchRequest {
-                path: path.as_str().into(),
-                watch: true,
-            };
+            let watch = request::read(&path, true);
             frames.unsplit(raw::request(Xid(number as i32 + 1), OpCode::EXISTS, &watch));
         }
         client.send_bytes(&frames).unwrap();
@@ -225,10 +233,10 @@ fn fs_m10_many_watches_use_bounded_memory_and_are_removed_on_disconnect(mode: Mo
     );
     assert_served(&mut bystander);
     // Each watcher receives exactly one event.
-    assert_eq!(bystander.create("/app", b"", 0), ErrorCode::OK);
-    assert_eq!(bystander.create("/app/config", b"", 0), ErrorCode::OK);
+    bystander.create_ok("/app", b"", 0);
+    bystander.create_ok("/app/config", b"", 0);
     let path = "/app/config/item-000007";
-    assert_eq!(bystander.create(path, b"", 0), ErrorCode::OK);
+    bystander.create_ok(path, b"", 0);
     for client in [&mut client_a, &mut client_b] {
         assert_eq!(client.reply().unwrap().header.xid.0, -1);
         client.ping();
@@ -323,7 +331,7 @@ fn fs_m15_huge_get_children_returns_all_children_without_blocking_other_clients(
     let address = server.addr().unwrap();
     let (mut client, _) = RawConnection::session(address, LONG_SESSION_TIMEOUT_MS).unwrap();
     let (mut bystander, _) = RawConnection::session(address, LONG_SESSION_TIMEOUT_MS).unwrap();
-    assert_eq!(client.create("/many", b"", 0), ErrorCode::OK);
+    client.create_ok("/many", b"", 0);
     let before = resident_bytes();
     let started_at = Instant::now();
     let mut checkpoints = Vec::new();
@@ -335,10 +343,7 @@ fn fs_m15_huge_get_children_returns_all_children_without_blocking_other_clients(
             .iter()
             .map(|path| MultiOp::Create(create(path, b"", 0)));
         let multi = MultiRequest { ops: ops.collect() };
-        assert_eq!(
-            client.call(OpCode::MULTI, &multi).unwrap().header.err,
-            ErrorCode::OK
-        );
+        client.ok(OpCode::MULTI, &multi);
         if (from + 1000) % (CHILD_COUNT / 10) == 0 {
             checkpoints.push(started_at.elapsed());
         }
@@ -349,10 +354,7 @@ fn fs_m15_huge_get_children_returns_all_children_without_blocking_other_clients(
          {checkpoints:?}",
         growth / CHILD_COUNT as u64
     );
-    let list = PathWatchRequest {
-        path: "/many".into(),
-        watch: false,
-    };
+    let list = request::read("/many", false);
     let started_at = Instant::now();
     client.send(OpCode::GET_CHILDREN, &list).unwrap();
     assert_served(&mut bystander);
@@ -406,9 +408,7 @@ fn abandon_sessions(address: SocketAddr, sessions: usize) {
             let ops = paths
                 .iter()
                 .map(|path| MultiOp::Create(create(path, b"", 1)));
-            client
-                .send(OpCode::MULTI, &MultiRequest { ops: ops.collect() })
-                .unwrap();
+            client.post(OpCode::MULTI, &MultiRequest { ops: ops.collect() });
         }
         for client in &mut clients {
             assert_eq!(client.reply().unwrap().header.err, ErrorCode::OK);
@@ -428,10 +428,7 @@ fn mass_session_expiry_does_not_block_other_clients(mode: Mode) {
         let address = server.addr().unwrap();
         abandon_sessions(address, SESSIONS);
         let (mut bystander, _) = RawConnection::session(address, 30_000).unwrap();
-        let path = PathWatchRequest {
-            path: "/".into(),
-            watch: false,
-        };
+        let path = request::read("/", false);
         // Each reply carries the last applied zxid. If all sessions expired in one step, the
         // bystander would see at most two distinct zxids.
         let mut seen_zxids = std::collections::BTreeSet::new();
@@ -450,4 +447,65 @@ fn mass_session_expiry_does_not_block_other_clients(mode: Mode) {
         assert!(seen_zxids.len() > 20, "{seen_zxids:?}");
         assert_eq!(mntr(address, "ephemerals_count"), 0);
     }
+}
+
+fn fs_m10_client_that_never_reads_is_throttled_and_expires(mode: Mode) {
+    let _guard = serialize_tests();
+    let server = mode.start(|config| {
+        config.tick_ms = 100;
+        config.min_session_timeout = Some(500);
+    });
+    let address = server.addr().unwrap();
+    let (mut bystander, before) = (server.client(), resident_bytes());
+    let big = vec![7; 900_000];
+    bystander.create_ok("/big", &big, 0);
+    let (mut non_reader, session) = RawConnection::session(address, 500).unwrap();
+    non_reader.stream.set_nonblocking(true).unwrap();
+    let get = raw::request(Xid(1), OpCode::GET_DATA, &request::read("/big", false));
+    // Each 40-byte request produces a 900 KB reply, which would exhaust the server's memory without
+    // backpressure.
+    let mut sent = 0;
+    wait_until(
+        "the server stops reading from the client or disconnects it",
+        || {
+            match non_reader.stream.write(&get) {
+                Ok(n) => sent += n / get.len(),
+                Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => return true,
+                Err(_) => return true,
+            }
+            !server.sessions().contains(&session.session_id) || sent > 5_000_000
+        },
+    );
+    wait_until("the non-reading client's session expires", || {
+        bystander.ping();
+        !server.sessions().contains(&session.session_id)
+    });
+    let growth = resident_bytes().saturating_sub(before);
+    assert!(growth < 256 << 20, "{growth} bytes");
+    assert_served(&mut bystander);
+}
+
+/// The server must be able to rebind its port while the program is spawning child processes.
+/// Between `fork` and `exec`, each child holds a copy of the listening socket.
+#[test]
+fn embedded_server_can_restart_while_child_processes_are_being_spawned() {
+    let _guard = serialize_tests();
+    let mut server = block_on(ZkServer::start()).unwrap();
+    let done = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(|| {
+                while !done.load(Ordering::Relaxed) {
+                    assert!(Command::new("true").status().unwrap().success());
+                }
+            });
+        }
+        for _ in 0..50 {
+            let stopped = block_on(server.crash());
+            let started = block_on(stopped.restart());
+            done.store(started.is_err(), Ordering::Relaxed);
+            server = started.unwrap();
+        }
+        done.store(true, Ordering::Relaxed);
+    });
 }

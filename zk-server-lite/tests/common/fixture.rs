@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use testkit::ports::reserve_loopback_port;
-use testkit::raw::four_letter;
+use testkit::raw::{RawConnection, four_letter};
 use testkit::sync::Mutex;
 use testkit::wait::{wait_until, with_timeout};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -104,6 +104,13 @@ impl Server {
             partner.form_ensemble_with(&server)?;
         }
         Ok(Self { server, partner })
+    }
+
+    /// Opens a session with a timeout of ten seconds.
+    #[track_caller]
+    pub(crate) fn client(&self) -> RawConnection {
+        let session = RawConnection::session(self.addr().unwrap(), 10_000);
+        session.unwrap().0
     }
 
     pub(crate) fn stop(self) -> Stopped {

@@ -1,0 +1,9 @@
+//! Tests for writing and recovering logs and snapshots, including corrupt files and files written
+//! by Apache ZooKeeper.
+
+mod corruption;
+mod log;
+mod member_store;
+mod restart;
+mod samples;
+mod support;
