@@ -1,7 +1,5 @@
 //! Client-level tests of an in-process `ZkEnsemble`.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use testkit::options::Options;
@@ -14,8 +12,9 @@ use tokio::task::JoinSet;
 use zk_client::{Client, CreateMode, ErrorKind};
 use zk_proto::session::Request;
 use zk_proto::{ErrorCode, OpCode, Xid};
-use zk_recipes::InterProcessMutex;
 use zk_server_lite::{AfterDrop, Operation, ZkEnsemble};
+
+use crate::support::{connect_to, wait_deleted, wait_for, word};
 
 /// Creates or overwrites a node, retrying if a connection loss leaves the outcome unknown.
 async fn write(client: &Client, path: &str, data: impl ToString) {
@@ -40,8 +39,7 @@ async fn writes_are_visible_on_all_members_after_sync() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
     let mut clients = Vec::new();
     for member in 0..3 {
-        let server = ensemble.member(member).unwrap();
-        clients.push(Client::connect(server.connect_string()).await.unwrap());
+        clients.push(connect_to(&ensemble, member).await);
     }
     for (index, client) in clients.iter().enumerate() {
         client.create(format!("/{index}"), "x").await.unwrap();
@@ -81,9 +79,7 @@ async fn paused_leader_is_replaced_and_catches_up_when_resumed() {
     write(&client, "/before", "after").await;
     ensemble.resume(old);
     // The old leader must first discover that it has been replaced, so requests may need retries.
-    let server = ensemble.member(old).unwrap();
-    let old_client = Client::connect(server.connect_string()).await.unwrap();
-    let old_client = retrying(&old_client);
+    let old_client = retrying(&connect_to(&ensemble, old).await);
     old_client.sync("/").await.unwrap();
     assert_eq!(old_client.get_data("/before").await.unwrap().data, "after");
 }
@@ -98,13 +94,11 @@ async fn isolated_leader_is_replaced_and_catches_up_when_partition_heals() {
         ensemble.leader().filter(|leader| *leader != old)
     })
     .await;
-    let server = ensemble.member(next).unwrap();
-    let client = Client::connect(server.connect_string()).await.unwrap();
+    let client = connect_to(&ensemble, next).await;
     write(&client, "/meanwhile", "").await;
     ensemble.heal();
     with_timeout(ensemble.wait_until_serving()).await;
-    let server = ensemble.member(old).unwrap();
-    let reader = retrying(&Client::connect(server.connect_string()).await.unwrap());
+    let reader = retrying(&connect_to(&ensemble, old).await);
     reader.sync("/").await.unwrap();
     assert!(reader.exists("/meanwhile").await.unwrap().is_some());
 }
@@ -120,8 +114,7 @@ async fn wiped_member_resyncs_all_data() {
         write(&client, &path, "").await;
         ensemble.restart(member).await.unwrap();
         with_timeout(ensemble.wait_until_serving()).await;
-        let server = ensemble.member(member).unwrap();
-        let reader = retrying(&Client::connect(server.connect_string()).await.unwrap());
+        let reader = retrying(&connect_to(&ensemble, member).await);
         reader.sync("/").await.unwrap();
         for earlier in 0..=member {
             let found = reader.exists(format!("/{earlier}")).await.unwrap();
@@ -136,16 +129,12 @@ async fn observers_serve_clients_but_do_not_vote() {
     let builder = ZkEnsemble::builder().observers(2);
     let mut ensemble = with_timeout(builder.start()).await.unwrap();
     assert_eq!(ensemble.len(), 5);
-    let server = ensemble.member(4).unwrap();
-    let client = retrying(&Client::connect(server.connect_string()).await.unwrap());
+    let client = retrying(&connect_to(&ensemble, 4).await);
     write(&client, "/written", "there").await;
     with_timeout(ensemble.kill(0)).await;
     write(&client, "/written", "with two voters").await;
     with_timeout(ensemble.kill(1)).await;
-    eventually("the ensemble has no leader", WAIT_TIMEOUT, async || {
-        ensemble.leader().is_none().then_some(())
-    })
-    .await;
+    wait_for("the ensemble has no leader", || ensemble.leader().is_none()).await;
     ensemble.restart(1).await.unwrap();
     assert!([1, 2].contains(&with_timeout(ensemble.wait_for_leader()).await));
     write(&client, "/written", "again").await;
@@ -179,8 +168,7 @@ async fn ephemerals_are_deleted_on_all_members_when_session_ends() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
     let mut readers = Vec::new();
     for member in 0..3 {
-        let server = ensemble.member(member).unwrap();
-        readers.push(Client::connect(server.connect_string()).await.unwrap());
+        readers.push(connect_to(&ensemble, member).await);
     }
     for case in 0..4 {
         let home = ensemble.member(case % 3).unwrap();
@@ -201,15 +189,7 @@ async fn ephemerals_are_deleted_on_all_members_when_session_ends() {
             wait_state(&client, |_| client.session_id() != session).await;
         }
         for reader in &readers {
-            eventually("the ephemeral node is deleted", WAIT_TIMEOUT, async || {
-                reader
-                    .exists("/mine")
-                    .await
-                    .unwrap()
-                    .is_none()
-                    .then_some(())
-            })
-            .await;
+            wait_deleted(reader, "/mine").await;
         }
     }
 }
@@ -236,15 +216,7 @@ async fn close_session_takes_effect_despite_leader_change() {
     closing.send_bytes(&close_request).unwrap();
     closing.close();
 
-    eventually("the ephemeral node is deleted", WAIT_TIMEOUT, async || {
-        reader
-            .exists("/mine")
-            .await
-            .unwrap()
-            .is_none()
-            .then_some(())
-    })
-    .await;
+    wait_deleted(&reader, "/mine").await;
 }
 
 /// Read-your-writes consistency holds on every member, without calling `sync`.
@@ -253,8 +225,7 @@ async fn client_reads_its_own_writes_in_order() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
     let mut tasks = JoinSet::new();
     for member in 0..3 {
-        let server = ensemble.member(member).unwrap();
-        let client = Client::connect(server.connect_string()).await.unwrap();
+        let client = connect_to(&ensemble, member).await;
         tasks.spawn(async move {
             let path = format!("/{member}");
             client.create(&path, "").await.unwrap();
@@ -269,48 +240,6 @@ async fn client_reads_its_own_writes_in_order() {
         });
     }
     tasks.join_all().await;
-}
-
-#[tokio::test]
-async fn mutual_exclusion_holds_when_leader_is_repeatedly_killed() {
-    let mut ensemble = ZkEnsemble::start(3).await.unwrap();
-    let holders = Arc::new(AtomicUsize::new(0));
-    let stop = Arc::new(AtomicBool::new(false));
-    let mut tasks = JoinSet::new();
-    for _ in 0..2 {
-        let client = Client::connect(ensemble.connect_string()).await.unwrap();
-        let mutex = InterProcessMutex::new(&client, "/lock").unwrap();
-        let (holders, stop) = (Arc::clone(&holders), Arc::clone(&stop));
-        tasks.spawn(async move {
-            let mut acquisitions = 0;
-            while !stop.load(Ordering::Acquire) {
-                let guard = with_timeout(mutex.acquire()).await.unwrap();
-                assert_eq!(
-                    holders.fetch_add(1, Ordering::SeqCst),
-                    0,
-                    "two clients hold the mutex"
-                );
-                tokio::task::yield_now().await;
-                holders.fetch_sub(1, Ordering::SeqCst);
-                with_timeout(guard.release()).await.unwrap();
-                acquisitions += 1;
-            }
-            acquisitions
-        });
-    }
-    for _ in 0..5 {
-        let leader = with_timeout(ensemble.wait_for_leader()).await;
-        with_timeout(ensemble.kill(leader)).await;
-        with_timeout(ensemble.wait_for_leader()).await;
-        ensemble.restart(leader).await.unwrap();
-        with_timeout(ensemble.wait_until_serving()).await;
-    }
-    stop.store(true, Ordering::Release);
-    let acquisitions = tasks.join_all().await;
-    assert!(
-        acquisitions.iter().all(|count| *count > 0),
-        "{acquisitions:?}"
-    );
 }
 
 #[tokio::test]
@@ -383,7 +312,8 @@ async fn paused_clock_does_not_advance_during_election() {
 #[tokio::test]
 async fn members_support_same_fault_injection_as_standalone_server() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
-    for member in 0..3 {
+    // Members 1 and 2 are a follower and the leader.
+    for member in testkit::scaled(1, 0)..3 {
         let server = ensemble.member(member).unwrap();
         let client = Client::connect(server.connect_string()).await.unwrap();
         let session = client.session_id();
@@ -413,15 +343,7 @@ async fn members_support_same_fault_injection_as_standalone_server() {
         let node = short.create("/short", "").mode(CreateMode::Ephemeral);
         node.await.unwrap();
         server.pause_session(short.session_id());
-        eventually("the ephemeral node is deleted", WAIT_TIMEOUT, async || {
-            client
-                .exists("/short")
-                .await
-                .unwrap()
-                .is_none()
-                .then_some(())
-        })
-        .await;
+        wait_deleted(&client, "/short").await;
         server.resume();
     }
 }
@@ -430,7 +352,8 @@ async fn members_support_same_fault_injection_as_standalone_server() {
 async fn faults_on_one_member_do_not_affect_clients_of_other_members() {
     const DELAY: Duration = Duration::from_millis(100);
     let ensemble = ZkEnsemble::start(3).await.unwrap();
-    for member in 0..3 {
+    // Members 1 and 2 are a follower and the leader.
+    for member in testkit::scaled(1, 0)..3 {
         let server = ensemble.member(member).unwrap();
         let client = retrying(&Client::connect(server.connect_string()).await.unwrap());
         let session = client.session_id();
@@ -469,20 +392,13 @@ async fn faults_on_one_member_do_not_affect_clients_of_other_members() {
         let isolated = isolated.connect().await.unwrap();
         let expired_session = isolated.session_id();
         network.disconnect();
-        eventually(
-            "the session expires on all members",
-            WAIT_TIMEOUT,
-            async || {
-                let is_expired = |member| {
-                    !ensemble
-                        .member(member)
-                        .unwrap()
-                        .sessions()
-                        .contains(&expired_session)
-                };
-                (0..3).all(is_expired).then_some(())
-            },
-        )
+        let has_session = |member| {
+            let sessions = ensemble.member(member).unwrap().sessions();
+            sessions.contains(&expired_session)
+        };
+        wait_for("the session expires everywhere", || {
+            !(0..3).any(has_session)
+        })
         .await;
         network.reconnect();
         retrying(&isolated).exists("/").await.unwrap();
@@ -538,10 +454,7 @@ async fn last_zxid_tracks_applied_writes() {
     let written = client.create("/a", "").await.unwrap().stat.mzxid;
     for member in 0..3 {
         let server = ensemble.member(member).unwrap();
-        eventually("the member applies the write", WAIT_TIMEOUT, async || {
-            (server.last_zxid() >= written).then_some(())
-        })
-        .await;
+        wait_for("the write is applied", || server.last_zxid() >= written).await;
         let reader = Client::connect(server.connect_string()).await.unwrap();
         assert!(reader.exists("/a").await.unwrap().is_some());
     }
@@ -603,8 +516,8 @@ async fn four_letter_words_report_member_roles() {
                 _ if member == leader => "leader",
                 _ => "follower",
             };
-            let srvr = query_member(&ensemble, member, "srvr").await;
-            let mntr = query_member(&ensemble, member, "mntr").await;
+            let server = ensemble.member(member).unwrap();
+            let (srvr, mntr) = (word(server, "srvr").await, word(server, "mntr").await);
             let reports_mode = srvr.contains(&format!("Mode: {mode}\n"))
                 && mntr.contains(&format!("zk_server_state\t{mode}\n"));
             if !reports_mode {
@@ -618,18 +531,10 @@ async fn four_letter_words_report_member_roles() {
         ensemble.kill(member).await;
     }
     let not_serving = "This ZooKeeper instance is not currently serving requests\n";
-    eventually(
-        "the observer reports that it is not serving",
-        WAIT_TIMEOUT,
-        async || (query_member(&ensemble, 3, "srvr").await == not_serving).then_some(()),
-    )
-    .await;
-    assert_eq!(query_member(&ensemble, 3, "ruok").await, "imok");
-}
-
-async fn query_member(ensemble: &ZkEnsemble, member: usize, command: &'static str) -> String {
-    let address = ensemble.member(member).unwrap().addr().unwrap();
-    blocking(move || four_letter(address, command).unwrap()).await
+    let observer = ensemble.member(3).unwrap();
+    let has_stopped = async || (word(observer, "srvr").await == not_serving).then_some(());
+    eventually("the observer stops serving", WAIT_TIMEOUT, has_stopped).await;
+    assert_eq!(word(observer, "ruok").await, "imok");
 }
 
 #[tokio::test]

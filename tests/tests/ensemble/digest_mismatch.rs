@@ -93,7 +93,7 @@ impl Cluster {
 
 #[test]
 fn diverged_follower_resyncs_without_leader_change() {
-    for seed in 0..20 {
+    for seed in 0..testkit::scaled(3, 20) {
         let mut cluster = Cluster::start(seed);
         let leader = cluster.world.leader().unwrap();
         let follower = (leader + 1) % 3;

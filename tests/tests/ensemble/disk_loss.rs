@@ -222,7 +222,7 @@ async fn in_process_ensemble_recovers_from_wiped_majority() {
 
 #[test]
 fn simulated_ensembles_survive_empty_partly_lost_and_foreign_disks() {
-    for seed in (0..8).map(disk_loss_seed) {
+    for seed in (0..testkit::scaled(4, 8)).map(disk_loss_seed) {
         assert_eq!(run(seed, None).1, Ok(()));
     }
 }

@@ -67,7 +67,7 @@ async fn contend_under_leader_churn<R: LockRecipe>(max_holders: usize) {
             acquisitions
         });
     }
-    for _ in 0..3 {
+    for _ in 0..testkit::scaled(3, 5) {
         let leader = with_timeout(ensemble.wait_for_leader()).await;
         with_timeout(ensemble.kill(leader)).await;
         with_timeout(ensemble.wait_for_leader()).await;

@@ -59,6 +59,7 @@ async fn start_with_proxies(settings: &str) -> (MixedEnsemble, usize) {
 }
 
 #[tokio::test]
+#[ignore = "slow: sends 1.8 MB over throttled links"]
 async fn large_write_over_slow_tcp_links_causes_no_election() {
     let (ensemble, leader) = start_with_proxies("").await;
     for (_, proxy) in ensemble.proxies() {

@@ -1,10 +1,11 @@
 //! Tests for `zk-client` and the recipes with local sessions.
 
-use testkit::raw::four_letter;
-use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
+use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use zk_client::{Client, CreateMode, ErrorCode};
 use zk_recipes::InterProcessMutex;
 use zk_server_lite::{Whitelist, ZkEnsemble};
+
+use crate::support::word;
 
 async fn start(upgrading: bool) -> ZkEnsemble {
     let builder = ZkEnsemble::builder().configure(|config| {
@@ -37,8 +38,7 @@ async fn lock_fails_with_clear_error_without_upgrading() {
     assert_eq!(error.code(), Some(ErrorCode::EPHEMERAL_ON_LOCAL_SESSION));
     assert!(client.exists("/persistent").await.unwrap().is_none());
 
-    let addr = member.addr().unwrap();
-    let mntr = blocking(move || four_letter(addr, "mntr").unwrap()).await;
+    let mntr = word(member, "mntr").await;
     assert!(
         mntr.contains("zk_global_sessions\t0\nzk_local_sessions\t1\n"),
         "{mntr}"

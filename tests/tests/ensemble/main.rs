@@ -14,3 +14,4 @@ mod read_only;
 mod reconfig;
 mod rollouts;
 mod snapshots;
+mod support;

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use testkit::raw::four_letter;
-use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
+use testkit::wait::with_timeout;
 use zk_client::{Client, ErrorCode, SessionState};
 use zk_recipes::{InterProcessMutex, LeaderLatch};
 use zk_server_lite::{ZkEnsemble, ZkServer};
+
+use crate::support::{wait_for, word};
 
 const SESSION_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -22,13 +23,7 @@ fn is_connected(client: &Client, read_only: bool) -> bool {
 }
 
 async fn wait_connected(client: &Client, read_only: bool) {
-    let condition = async || is_connected(client, read_only).then_some(());
-    eventually("the client is connected", WAIT_TIMEOUT, condition).await;
-}
-
-async fn word(member: &ZkServer, word: &'static str) -> String {
-    let addr = member.addr().unwrap();
-    blocking(move || four_letter(addr, word).unwrap()).await
+    wait_for("the client connects", || is_connected(client, read_only)).await;
 }
 
 #[tokio::test]
@@ -39,7 +34,8 @@ async fn client_reads_from_isolated_leader_until_it_finds_a_writable_member() {
     let others = [(leader + 1) % 3, (leader + 2) % 3];
     let [isolated, other] = [leader, others[0]].map(|index| ensemble.member(index).unwrap());
     let writer = connect(other.connect_string()).await;
-    writer.create("/a", "old").await.unwrap();
+    let created = writer.create("/a", "old").await.unwrap().stat.czxid;
+    wait_for("the leader applies /a", || isolated.last_zxid() >= created).await;
 
     ensemble.partition(&[&[leader], &others]);
     with_timeout(isolated.wait_read_only()).await;
@@ -49,12 +45,8 @@ async fn client_reads_from_isolated_leader_until_it_finds_a_writable_member() {
     writer.set_data("/a", "new").await.unwrap();
 
     let refusal = other.refuse_connections();
-    let client = connect(format!(
-        "{},{}",
-        isolated.connect_string(),
-        other.connect_string()
-    ))
-    .await;
+    let hosts = [isolated, other].map(ZkServer::connect_string);
+    let client = connect(hosts.join(",")).await;
     assert!(is_connected(&client, true));
     assert_eq!(client.get_data("/a").await.unwrap().data, "old");
     let error = client.set_data("/a", "").await.unwrap_err();

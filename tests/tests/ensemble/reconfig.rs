@@ -4,7 +4,6 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
 use testkit::ports::reserve_loopback_port;
-use testkit::scaled;
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::mixed::Kind::Process;
 use tests::mixed::MixedEnsemble;
@@ -14,6 +13,8 @@ use tests::sim::run::run;
 use zk_client::Client;
 use zk_recipes::InterProcessMutex;
 use zk_server_lite::{MembershipError, ReconfigError, ZkEnsemble};
+
+use crate::support::{connect_to, wait_for};
 
 #[tokio::test]
 async fn ensemble_grows_shrinks_and_changes_roles_and_ports() {
@@ -41,19 +42,8 @@ async fn member_survives_unavailable_port_until_it_is_corrected() {
     dynamic.ensemble.cluster().change_ports(member).unwrap();
     let _taken = std::net::TcpListener::bind(dynamic.ensemble.peer_addrs(member)[0]).unwrap();
     dynamic.change(&[member], "participant", &[]).await;
-    let has_failed = async || {
-        dynamic
-            .ensemble
-            .log(member)
-            .contains("failed to listen")
-            .then_some(())
-    };
-    eventually(
-        "the member fails to bind the port",
-        WAIT_TIMEOUT,
-        has_failed,
-    )
-    .await;
+    let has_failed = || dynamic.ensemble.log(member).contains("failed to listen");
+    wait_for("the member fails to bind the port", has_failed).await;
     dynamic.ensemble.cluster().change_ports(member).unwrap();
     dynamic.change(&[member], "participant", &[]).await;
     dynamic.restart_all().await;
@@ -131,11 +121,8 @@ async fn client_port_moves_and_zoo_cfg_keeps_its_comments_and_mode() {
 
 #[tokio::test]
 async fn client_follows_configuration_and_keeps_its_lock_while_every_member_is_replaced() {
-    let mut ensemble = ZkEnsemble::builder()
-        .reconfig_enabled()
-        .start()
-        .await
-        .unwrap();
+    let builder = ZkEnsemble::builder().reconfig_enabled();
+    let mut ensemble = builder.start().await.unwrap();
     let builder = Client::builder(ensemble.connect_string()).unwrap();
     let client = builder.follow_ensemble(true).connect().await.unwrap();
     let mutex = InterProcessMutex::new(&client, "/lock").unwrap();
@@ -168,15 +155,10 @@ async fn test_ensemble_adds_observer_and_rejects_invalid_changes() {
         Err(MembershipError::Disabled)
     ));
 
-    let mut ensemble = ZkEnsemble::builder()
-        .reconfig_enabled()
-        .start()
-        .await
-        .unwrap();
+    let builder = ZkEnsemble::builder().reconfig_enabled();
+    let mut ensemble = builder.start().await.unwrap();
     let observer = with_timeout(ensemble.add_observer()).await.unwrap();
-    let client = Client::connect(ensemble.member(observer).unwrap().connect_string())
-        .await
-        .unwrap();
+    let client = connect_to(&ensemble, observer).await;
     eventually("the observer is listed", WAIT_TIMEOUT, async || {
         let config = client.get_config().await.ok()?;
         String::from_utf8_lossy(&config.data)
@@ -200,7 +182,7 @@ async fn test_ensemble_adds_observer_and_rejects_invalid_changes() {
 
 #[test]
 fn simulated_reconfigurations_are_safe_under_faults() {
-    for index in 0..scaled(2, 12) {
+    for index in 0..testkit::scaled(2, 12) {
         let (summary, result) = run(reconfig_seed(index), None);
         assert_eq!(result, Ok(()));
         assert!(summary.configs > 0);

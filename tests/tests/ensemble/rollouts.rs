@@ -46,7 +46,7 @@ async fn member_is_replaced_by_an_empty_one_at_another_address() {
 
 #[test]
 fn simulated_rollouts_are_safe_and_serve_between_steps() {
-    for index in 0..scaled(3, 40) {
+    for index in 0..scaled(2, 40) {
         assert_eq!(run(rollout_seed(index), None).1, Ok(()));
     }
 }

@@ -6,6 +6,8 @@ use testkit::wait::with_timeout;
 use zk_client::Client;
 use zk_server_lite::ZkEnsemble;
 
+use crate::support::connect_to;
+
 fn snapshot_count(dir: &Path, member: usize) -> usize {
     let dir = dir.join((member + 1).to_string()).join("version-2");
     let names = std::fs::read_dir(dir).unwrap();
@@ -110,8 +112,7 @@ async fn quota_usage_matches_on_all_members_after_restarts() {
     let client = Client::connect(ensemble.connect_string()).await.unwrap();
     client.create("/q/last", "abc").await.unwrap();
     for member in 0..3 {
-        let address = ensemble.member(member).unwrap().connect_string();
-        let reader = Client::connect(address).await.unwrap();
+        let reader = connect_to(&ensemble, member).await;
         reader.sync("/").await.unwrap();
         let usage = reader.get_data(&stats).await.unwrap();
         assert_eq!(usage.data, "count=5,bytes=12", "member {member}");

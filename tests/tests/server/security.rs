@@ -19,6 +19,14 @@ const JAAS: &str = r#"Server {
     org.apache.zookeeper.server.auth.DigestLoginModule required user_app="hunter2";
 };"#;
 
+/// Returns a data directory, certificates, a TLS address, and the [`options`] that use them.
+fn secured() -> (tempfile::TempDir, Certificates, SocketAddr, Options) {
+    let (directory, certificates) = (tempfile::tempdir().unwrap(), Certificates::generate());
+    let secure = reserve_loopback_port().unwrap();
+    let options = options(directory.path(), &certificates, secure);
+    (directory, certificates, secure, options)
+}
+
 /// Returns settings for an audited server with SASL, and with TLS on `secure`.
 fn options(directory: &Path, certificates: &Certificates, secure: SocketAddr) -> Options {
     std::fs::write(directory.join("jaas.conf"), JAAS).unwrap();
@@ -66,12 +74,8 @@ fn audit_records(server: &Server) -> Vec<String> {
 
 #[tokio::test]
 async fn failed_connections_are_explained_on_both_sides() {
-    let (directory, secure) = (
-        tempfile::tempdir().unwrap(),
-        reserve_loopback_port().unwrap(),
-    );
-    let (ours, foreign) = (Certificates::generate(), Certificates::generate());
-    let options = options(directory.path(), &ours, secure);
+    let (directory, ours, secure, options) = secured();
+    let foreign = Certificates::generate();
     let server = Server::start(&Program::built().unwrap(), &options, directory.path()).unwrap();
     let plaintext = |addr: SocketAddr| Client::builder(addr.to_string()).unwrap();
     let log_in =
@@ -134,7 +138,7 @@ async fn failed_connections_are_explained_on_both_sides() {
 
 #[test]
 fn unusable_security_settings_exit_with_status_2_and_name_the_line() {
-    let (directory, certificates) = (tempfile::tempdir().unwrap(), Certificates::generate());
+    let (directory, certificates, _, options) = secured();
     let garbage = directory.path().join("garbage");
     std::fs::write(&garbage, "Server { a required user_app=hunter2 hunter2 };").unwrap();
     let (garbage, ca) = (
@@ -169,14 +173,8 @@ fn unusable_security_settings_exit_with_status_2_and_name_the_line() {
             "failed to read /missing",
         ),
     ] {
-        let options = options(
-            directory.path(),
-            &certificates,
-            reserve_loopback_port().unwrap(),
-        );
-        let options = options
-            .set("ssl.keyStore.password", "hunter2")
-            .set(key, value);
+        let options = options.clone().set("ssl.keyStore.password", "hunter2");
+        let options = options.set(key, value);
         let mut server = Server::new(&options, directory.path()).unwrap();
         server
             .spawn(server.command(&Program::built().unwrap()).unwrap())
@@ -298,12 +296,7 @@ async fn cve_2026_84439_audit_log_records_each_write_once_with_escaped_fields() 
 
 #[tokio::test]
 async fn claimed_digest_name_neither_inflates_records_nor_appears_in_failed_logins() {
-    let (directory, certificates) = (tempfile::tempdir().unwrap(), Certificates::generate());
-    let options = options(
-        directory.path(),
-        &certificates,
-        reserve_loopback_port().unwrap(),
-    );
+    let (directory, _certificates, _, options) = secured();
     let server = Server::start(&Program::built().unwrap(), &options, directory.path()).unwrap();
     let client = Client::connect(server.addr().to_string()).await.unwrap();
     let credentials = "admin\u{1}".repeat(10_000) + ":x";
@@ -324,9 +317,7 @@ async fn claimed_digest_name_neither_inflates_records_nor_appears_in_failed_logi
 
 #[tokio::test]
 async fn close_notify_ends_the_connection() {
-    let (directory, certificates) = (tempfile::tempdir().unwrap(), Certificates::generate());
-    let secure = reserve_loopback_port().unwrap();
-    let options = options(directory.path(), &certificates, secure);
+    let (directory, certificates, secure, options) = secured();
     let options = options.set("nio.sessionlessCnxnTimeout", 3_600_000);
     let _server = Server::start(&Program::built().unwrap(), &options, directory.path()).unwrap();
     let config = certificates.client_config().into();
@@ -343,12 +334,7 @@ async fn close_notify_ends_the_connection() {
 #[tokio::test]
 #[ignore = "slow: opens thousands of connections"]
 async fn hostile_handshakes_cost_bounded_memory_and_expire_no_session() {
-    let (directory, secure) = (
-        tempfile::tempdir().unwrap(),
-        reserve_loopback_port().unwrap(),
-    );
-    let certificates = Certificates::generate();
-    let options = options(directory.path(), &certificates, secure);
+    let (directory, certificates, secure, options) = secured();
     let options = options.set("sessionRequireClientSASLAuth", true);
     let server = Server::start(&Program::built().unwrap(), &options, directory.path()).unwrap();
     let builder = client(secure, &certificates, Some(&certificates));

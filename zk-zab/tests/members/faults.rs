@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use zk_zab::{Epoch, Role};
 
+use crate::harness::scaled;
 use crate::world::{Disk, Payload, Server, World};
 
 impl World {
@@ -168,7 +169,11 @@ fn env_u64(variable: &str) -> Option<u64> {
 #[test]
 fn replicas_stay_consistent_under_random_faults() {
     let first_seed = env_u64("ZAB_SEED");
-    let default_runs = if first_seed.is_some() { 1 } else { 600 };
+    let default_runs = if first_seed.is_some() {
+        1
+    } else {
+        scaled(100, 600)
+    };
     let runs = env_u64("ZAB_RUNS").unwrap_or(default_runs);
     let seeds = (0..runs).map(|run| first_seed.unwrap_or_default().wrapping_add(run));
     let (mut committed, mut touched) = (0, 0);

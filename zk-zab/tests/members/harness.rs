@@ -15,6 +15,11 @@ use crate::{clients, trace};
 
 pub(crate) const TIMEOUTS: Timeouts = Timeouts::new(Duration::from_secs(2), 10, 5);
 
+/// Like `testkit::scaled`, which this crate does not depend on.
+pub(crate) fn scaled<T>(quick: T, full: T) -> T {
+    std::env::var_os("ZK_TEST_FULL").map_or(quick, |_| full)
+}
+
 pub(crate) fn zxid(epoch: u32, counter: u32) -> Zxid {
     Zxid::new(epoch, counter)
 }
@@ -180,6 +185,44 @@ impl Harness {
     pub(crate) fn recv_on(&mut self, conn_id: QuorumConnId, message: QuorumMessage) -> Vec<String> {
         self.member.on_message(self.now, conn_id, message);
         self.drain_outputs()
+    }
+
+    /// Delivers an ACK for `epoch:counter` on `conn_id`.
+    pub(crate) fn ack(&mut self, conn_id: QuorumConnId, epoch: u32, counter: u32) -> Vec<String> {
+        self.recv_on(conn_id, QuorumMessage::Ack(zxid(epoch, counter)))
+    }
+
+    /// Delivers an ACKEPOCH from a learner whose log ends at `last`.
+    pub(crate) fn ack_epoch(
+        &mut self,
+        conn_id: QuorumConnId,
+        last: Zxid,
+        epoch: Option<i32>,
+    ) -> Vec<String> {
+        self.recv_on(conn_id, QuorumMessage::AckEpoch(last, epoch))
+    }
+
+    /// Reports the snapshot on the default connection as complete, and returns whether the member
+    /// expected it.
+    pub(crate) fn snapshot_received(&mut self) -> bool {
+        self.member.on_snapshot_received(self.now, self.conn_id)
+    }
+
+    /// Delivers a chunk of the log that follows `base`, and returns the resulting outputs.
+    pub(crate) fn log_read(
+        &mut self,
+        conn_id: QuorumConnId,
+        base: Zxid,
+        txns: Vec<Txn>,
+    ) -> Vec<String> {
+        self.member.on_log_read(self.now, conn_id, base, txns);
+        self.drain_outputs()
+    }
+
+    /// Advances the clock and returns whether the member closes a connection.
+    pub(crate) fn closes_after_ms(&mut self, millis: u64) -> bool {
+        let outputs = self.advance_ms(millis);
+        outputs.iter().any(|line| line == "closes connection")
     }
 
     /// Simulates a learner that connects and sends FOLLOWERINFO. Returns the connection id and the

@@ -63,6 +63,10 @@ impl World {
             .collect()
     }
 
+    fn run_until_serving(&mut self, count: usize) {
+        self.run_until(|world| (world.serving().len() == count).then_some(()));
+    }
+
     fn commit(&mut self) {
         let is_leader = |world: &Self, it| matches!(world.role(it), Role::Leading(_));
         let leader = self.run_until(|world| (0..world.voters).find(|it| is_leader(world, *it)));
@@ -108,7 +112,7 @@ fn l1_member_that_lost_its_log_is_ranked_by_its_last_zxid_and_gets_a_snapshot() 
     partial.may_have_lost_log = true;
     (partial.accepted_epoch, partial.current_epoch) = (Epoch(4), Epoch(4));
     world.start_each(&[0, 1, 2]);
-    world.run_until(|world| (world.serving().len() == 3).then_some(()));
+    world.run_until_serving(3);
     assert!(world.servers.iter().all(|it| it.replica.len() == 2));
     assert_eq!(world.servers[2].disk.snapshot.1.len(), 2);
 
@@ -135,7 +139,7 @@ fn l2_newest_history_leads_only_once_all_voters_are_present() {
         world.run_for(LONG);
         assert_eq!(world.serving(), NONE);
         world.start(0);
-        world.run_until(|world| (world.serving().len() == 5).then_some(()));
+        world.run_until_serving(5);
         assert!(world.servers.iter().all(|it| it.replica.len() == 2));
     }
 }
@@ -161,7 +165,7 @@ fn l2_ensemble_recovers_if_every_member_may_have_lost_its_log() {
                 world.start(index);
             }
         }
-        world.run_until(|world| (world.serving().len() == 3).then_some(()));
+        world.run_until_serving(3);
         assert!(world.servers.iter().all(|it| it.replica.len() == 2));
     }
 }
@@ -207,7 +211,7 @@ fn l3_empty_quorum_starts_new_ensemble_after_waiting() {
     world.run_for(Duration::from_secs(1));
     assert_eq!(world.serving(), [0, 1]);
     world.start(2);
-    world.run_until(|world| (world.serving().len() == 3).then_some(()));
+    world.run_until_serving(3);
 
     let mut world = World::empty(3);
     world.start_each(&[0, 1, 2]);
@@ -251,7 +255,7 @@ fn l4_strict_bootstrap_waits_for_all_voters_or_the_operator() {
     assert_eq!(world.serving(), NONE);
     world.replace_disk(1, Disk::default());
     world.start(1);
-    world.run_until(|world| (world.serving().len() == 3).then_some(()));
+    world.run_until_serving(3);
     assert!(world.servers.iter().all(|it| it.replica.len() == 1));
 }
 
@@ -260,7 +264,7 @@ fn o1_first_leader_assigns_id_before_any_proposal() {
     let mut world = World::unstarted(3, 0);
     world.servers[0].is_apache = true;
     world.start_each(&[0, 2]);
-    world.run_until(|world| (world.serving().len() == 2).then_some(()));
+    world.run_until_serving(2);
     world.run_step();
     let id = world.ids()[2];
     assert!(id.is_some());
@@ -427,7 +431,7 @@ fn o5_member_without_id_does_not_choose_between_conflicting_histories() {
         assert_eq!(world.serving(), NONE);
         world.replace_disk(0, empty_disk());
         world.start(0);
-        world.run_until(|world| (world.serving().len() == 3).then_some(()));
+        world.run_until_serving(3);
         assert!(world.servers.iter().all(|it| it.replica.len() == 1));
     }
 }

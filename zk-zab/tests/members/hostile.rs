@@ -75,7 +75,7 @@ fn message() -> impl Strategy<Value = QuorumMessage> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 4000, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: crate::harness::scaled(800, 4000), failure_persistence: None, ..ProptestConfig::default() })]
 
     /// Sends arbitrary election notifications and quorum packets to a member that acts as either
     /// the leader or a learner.

@@ -50,10 +50,7 @@ fn join_as_observer(harness: &mut Harness, sid: i64) -> (QuorumConnId, Vec<Strin
         extension: Bytes::new(),
     };
     harness.recv_on(conn_id, QuorumMessage::ObserverInfo(zxid(1, 0), info));
-    (
-        conn_id,
-        harness.recv_on(conn_id, QuorumMessage::AckEpoch(zxid(1, 3), Some(1))),
-    )
+    (conn_id, harness.ack_epoch(conn_id, zxid(1, 3), Some(1)))
 }
 
 pub(crate) fn propose(harness: &mut Harness, counter: u32) -> Vec<String> {
@@ -76,12 +73,8 @@ fn p2_repeated_ackepoch_does_not_count_toward_quorum() {
     let mut harness = Harness::leader(recovered(1..4));
     let (one, _) = harness.connect_learner(1, 1, b"");
     let (other, _) = harness.connect_learner(3, 1, b"");
-    assert!(
-        harness
-            .recv_on(one, QuorumMessage::AckEpoch(zxid(1, 3), None))
-            .is_empty()
-    );
-    let outputs = harness.recv_on(other, QuorumMessage::AckEpoch(zxid(1, 3), Some(1)));
+    assert!(harness.ack_epoch(one, zxid(1, 3), None).is_empty());
+    let outputs = harness.ack_epoch(other, zxid(1, 3), Some(1));
     assert_eq!(outputs[0], "writes currentEpoch 2");
 }
 
@@ -111,7 +104,7 @@ fn p3_learner_with_newer_history_is_rejected() {
     for (last, epoch) in [(zxid(1, 4), 1), (zxid(1, 1), 2)] {
         let mut harness = Harness::leader(recovered(1..4));
         let (conn_id, _) = harness.connect_learner(1, 1, b"");
-        let outputs = harness.recv_on(conn_id, QuorumMessage::AckEpoch(last, Some(epoch)));
+        let outputs = harness.ack_epoch(conn_id, last, Some(epoch));
         assert_eq!(outputs, ["closes connection"]);
     }
 }
@@ -138,16 +131,9 @@ fn p5_b4_observer_receives_txns_but_does_not_count_toward_quorum() {
     let mut harness = leader();
     let (observer, outputs) = join_as_observer(&mut harness, 7);
     assert_eq!(outputs, ["DIFF 1:3", "NEWLEADER 2:0"]);
-    assert_eq!(
-        harness.recv_on(observer, QuorumMessage::Ack(zxid(2, 0))),
-        ["UPTODATE"]
-    );
+    assert_eq!(harness.ack(observer, 2, 0), ["UPTODATE"]);
     assert_eq!(propose(&mut harness, 1), ["PROPOSAL 2:1", "logs 2:1"]);
-    assert!(
-        harness
-            .recv_on(observer, QuorumMessage::Ack(zxid(2, 1)))
-            .is_empty()
-    );
+    assert!(harness.ack(observer, 2, 1).is_empty());
     let outputs = harness.recv(QuorumMessage::Ack(zxid(2, 1)));
     assert_eq!(outputs, ["applies 2:1", "COMMIT 2:1", "INFORM 2:1"]);
 }
@@ -156,16 +142,12 @@ fn p5_b4_observer_receives_txns_but_does_not_count_toward_quorum() {
 fn d6_unknown_follower_receives_proposals_but_does_not_count_toward_quorum() {
     let mut harness = leader();
     let (unknown, _) = join(&mut harness, 4, (1, 3), Some(1));
-    harness.recv_on(unknown, QuorumMessage::Ack(zxid(2, 0)));
+    harness.ack(unknown, 2, 0);
     assert_eq!(
         propose(&mut harness, 1),
         ["PROPOSAL 2:1", "PROPOSAL 2:1", "logs 2:1"]
     );
-    assert!(
-        harness
-            .recv_on(unknown, QuorumMessage::Ack(zxid(2, 1)))
-            .is_empty()
-    );
+    assert!(harness.ack(unknown, 2, 1).is_empty());
     let outputs = harness.recv(QuorumMessage::Ack(zxid(2, 1)));
     assert_eq!(outputs, ["applies 2:1", "COMMIT 2:1", "COMMIT 2:1"]);
 }
@@ -174,13 +156,9 @@ fn d6_unknown_follower_receives_proposals_but_does_not_count_toward_quorum() {
 fn d6_voter_that_connects_as_observer_is_informed_and_does_not_count_toward_quorum() {
     let mut harness = leader();
     let (demoted, _) = join_as_observer(&mut harness, 3);
-    harness.recv_on(demoted, QuorumMessage::Ack(zxid(2, 0)));
+    harness.ack(demoted, 2, 0);
     assert_eq!(propose(&mut harness, 1), ["PROPOSAL 2:1", "logs 2:1"]);
-    assert!(
-        harness
-            .recv_on(demoted, QuorumMessage::Ack(zxid(2, 1)))
-            .is_empty()
-    );
+    assert!(harness.ack(demoted, 2, 1).is_empty());
     let outputs = harness.recv(QuorumMessage::Ack(zxid(2, 1)));
     assert_eq!(outputs, ["applies 2:1", "COMMIT 2:1", "INFORM 2:1"]);
 }
@@ -280,10 +258,7 @@ fn p10_early_learner_connection_stays_open_until_election_ends() {
         let mut harness = Harness::looking(recovered(1..4));
         assert!(harness.connect_learner(1, 1, b"").1.is_empty());
         let (premature, _) = harness.connect_learner(1, 1, b"");
-        assert_eq!(
-            harness.recv_on(premature, QuorumMessage::Ack(zxid(1, 1))),
-            ["closes connection"]
-        );
+        assert_eq!(harness.ack(premature, 1, 1), ["closes connection"]);
         assert_eq!(harness.elect(leader), expected);
     }
 }
@@ -324,7 +299,7 @@ fn h2_h3_new_learner_receives_every_proposal_and_commit() {
         outputs, expected,
         "COMMITs for the joining learner must wait for UPTODATE"
     );
-    let outputs = harness.recv_on(conn_id, QuorumMessage::Ack(zxid(2, 0)));
+    let outputs = harness.ack(conn_id, 2, 0);
     // B9: a zk-zab learner gets one cumulative COMMIT.
     assert_eq!(outputs, ["UPTODATE", "COMMIT 2:3"]);
 }
@@ -360,10 +335,7 @@ fn h6_history_on_disk_is_sent_in_chunks() {
     let mut harness = leader_with(in_memory());
     let (conn_id, outputs) = join(&mut harness, 3, (1, 3), Some(1));
     assert_eq!(outputs, ["reads log after 1:3 (may fall back to SNAP)"]);
-    harness
-        .member
-        .on_log_read(harness.now, conn_id, zxid(1, 3), history(4..6));
-    let outputs = harness.drain_outputs();
+    let outputs = harness.log_read(conn_id, zxid(1, 3), history(4..6));
     let chunk = [
         "DIFF 1:8",
         "PROPOSAL 1:4",
@@ -375,10 +347,7 @@ fn h6_history_on_disk_is_sent_in_chunks() {
     // A new transaction commits in the meantime, and the next chunk overlaps the in-memory history.
     propose(&mut harness, 1);
     harness.recv(QuorumMessage::Ack(zxid(2, 1)));
-    harness
-        .member
-        .on_log_read(harness.now, conn_id, zxid(1, 5), history(6..9));
-    let outputs = harness.drain_outputs();
+    let outputs = harness.log_read(conn_id, zxid(1, 5), history(6..9));
     let proposed = outputs
         .iter()
         .filter_map(|line| line.strip_prefix("PROPOSAL "));
@@ -390,20 +359,12 @@ fn h6_history_on_disk_is_sent_in_chunks() {
     for (base_zxid, counters) in [(zxid(1, 4), 5..7), (zxid(1, 3), 5..7), (zxid(1, 3), 4..4)] {
         let mut harness = leader_with(in_memory());
         let (conn_id, _) = join(&mut harness, 3, (1, 3), Some(1));
-        harness
-            .member
-            .on_log_read(harness.now, conn_id, base_zxid, history(counters));
-        assert_eq!(
-            harness.drain_outputs(),
-            ["SNAP 2:0", "snapshot data", "NEWLEADER 2:0"]
-        );
+        let outputs = harness.log_read(conn_id, base_zxid, history(counters));
+        assert_eq!(outputs, ["SNAP 2:0", "snapshot data", "NEWLEADER 2:0"]);
     }
     let mut harness = leader_with(in_memory());
     let (conn_id, _) = join(&mut harness, 3, (1, 3), Some(1));
-    harness
-        .member
-        .on_log_read(harness.now, conn_id, zxid(1, 3), history(4..5));
-    harness.drain_outputs();
+    harness.log_read(conn_id, zxid(1, 3), history(4..5));
     harness.member.on_log_unavailable(harness.now, conn_id);
     assert_eq!(harness.drain_outputs(), ["closes connection"]);
     assert_eq!(join(&mut harness, 3, (1, 4), None).1[0], "SNAP 2:0");
@@ -411,15 +372,10 @@ fn h6_history_on_disk_is_sent_in_chunks() {
     let mut harness = leader_with(in_memory());
     let (conn_id, _) = join(&mut harness, 3, (1, 3), Some(1));
     let first_chunk = history(4..5);
-    harness
-        .member
-        .on_log_read(harness.now, conn_id, zxid(1, 3), first_chunk);
-    harness.drain_outputs();
+    harness.log_read(conn_id, zxid(1, 3), first_chunk);
     let later = vec![txn(2, 1)];
-    harness
-        .member
-        .on_log_read(harness.now, conn_id, zxid(0, 9), later);
-    assert_eq!(harness.drain_outputs(), ["closes connection"]);
+    let outputs = harness.log_read(conn_id, zxid(0, 9), later);
+    assert_eq!(outputs, ["closes connection"]);
     // The learner's last zxid precedes the start of the log.
     let (_, outputs) = join(&mut harness, 3, (1, 1), Some(1));
     assert_eq!(outputs[0], "SNAP 2:0");
@@ -464,7 +420,7 @@ fn h8_diverged_apache_learner_gets_trunc_then_snap() {
         outputs[0], "SNAP 2:0",
         "SNAP must follow regardless of the reported zxid"
     );
-    harness.recv_on(conn_id, QuorumMessage::Ack(zxid(2, 0)));
+    harness.ack(conn_id, 2, 0);
     assert_eq!(
         join_apache(&mut harness, zxid(1, 3)).1[0],
         "DIFF 1:3",
@@ -472,7 +428,7 @@ fn h8_diverged_apache_learner_gets_trunc_then_snap() {
     );
     // A zk-zab learner needs only the TRUNC.
     let (conn_id, _) = harness.connect_learner(3, 1, b"zk-zab 1");
-    let outputs = harness.recv_on(conn_id, QuorumMessage::AckEpoch(zxid(1, 4), Some(1)));
+    let outputs = harness.ack_epoch(conn_id, zxid(1, 4), Some(1));
     assert_eq!(outputs, ["TRUNC 1:3", "NEWLEADER 2:0"]);
 }
 
@@ -484,20 +440,12 @@ fn h8_resync_is_deferred_while_learner_is_needed_for_quorum() {
     harness.recv(QuorumMessage::AckEpoch(zxid(1, 4), Some(0)));
     harness.recv(QuorumMessage::Ack(zxid(2, 0)));
     assert_eq!(harness.member.role(), Role::Leading(Epoch(2)));
-    assert!(
-        !harness
-            .advance_ms(300)
-            .contains(&"closes connection".to_owned())
-    );
+    assert!(!harness.closes_after_ms(300));
     let (conn_id, _) = join(&mut harness, 3, (1, 3), Some(1));
-    harness.recv_on(conn_id, QuorumMessage::Ack(zxid(2, 0)));
-    assert!(
-        harness
-            .advance_ms(300)
-            .contains(&"closes connection".to_owned())
-    );
+    harness.ack(conn_id, 2, 0);
+    assert!(harness.closes_after_ms(300));
     let (conn_id, _) = harness.connect_learner(1, 2, b"");
-    let outputs = harness.recv_on(conn_id, QuorumMessage::AckEpoch(zxid(1, 3), None));
+    let outputs = harness.ack_epoch(conn_id, zxid(1, 3), None);
     assert_eq!(outputs, ["TRUNC 1:3", "closes connection"]);
 }
 
@@ -515,21 +463,14 @@ fn h8_diverged_apache_learner_is_resynced_even_after_snap() {
     assert_eq!(outputs[1], "SNAP 3:1");
     harness.recv(QuorumMessage::Ack(zxid(4, 0)));
     let (conn_id, _) = join(&mut harness, 3, (3, 1), Some(3));
-    harness.recv_on(conn_id, QuorumMessage::Ack(zxid(4, 0)));
-    assert!(
-        harness
-            .advance_ms(300)
-            .contains(&"closes connection".to_owned())
-    );
+    harness.ack(conn_id, 4, 0);
+    assert!(harness.closes_after_ms(300));
     for expected in [
         &["TRUNC 1:3", "closes connection"][..],
         &["SNAP 4:0", "snapshot data", "NEWLEADER 4:0"],
     ] {
         let (conn_id, _) = harness.connect_learner(1, 4, b"");
-        assert_eq!(
-            harness.recv_on(conn_id, QuorumMessage::AckEpoch(zxid(3, 1), None)),
-            expected
-        );
+        assert_eq!(harness.ack_epoch(conn_id, zxid(3, 1), None), expected);
     }
 }
 
@@ -539,15 +480,11 @@ fn b7_learner_does_not_time_out_while_leader_waits_for_quorum() {
     let (voter, _) = harness.connect_learner(1, 1, b"zk-zab 1");
     let (observer, _) = harness.connect_learner(7, 1, b"zk-zab 1");
     for conn_id in [voter, observer] {
-        harness.recv_on(conn_id, QuorumMessage::AckEpoch(zxid(1, 3), Some(1)));
+        harness.ack_epoch(conn_id, zxid(1, 3), Some(1));
     }
-    assert!(
-        harness
-            .recv_on(observer, QuorumMessage::Ack(zxid(2, 0)))
-            .is_empty()
-    );
+    assert!(harness.ack(observer, 2, 0).is_empty());
     harness.advance_ms(5000);
-    harness.recv_on(voter, QuorumMessage::Ack(zxid(2, 0)));
+    harness.ack(voter, 2, 0);
     assert_eq!(harness.advance_ms(0), ["PING 1:3", "PING 1:3"]);
 }
 
@@ -565,7 +502,7 @@ fn b1_proposal_is_rejected_unless_it_has_the_next_zxid() {
 fn b2_b3_proposal_is_committed_once_any_quorum_acknowledges_it() {
     let mut harness = leader();
     let (conn_id, _) = join(&mut harness, 3, (1, 3), Some(1));
-    harness.recv_on(conn_id, QuorumMessage::Ack(zxid(2, 0)));
+    harness.ack(conn_id, 2, 0);
     harness.disk_is_slow = true;
     let outputs = propose(&mut harness, 1);
     assert_eq!(outputs, ["PROPOSAL 2:1", "PROPOSAL 2:1", "logs 2:1"]);
@@ -575,7 +512,7 @@ fn b2_b3_proposal_is_committed_once_any_quorum_acknowledges_it() {
         harness.recv(QuorumMessage::Ack(zxid(2, 9))).is_empty(),
         "one ACK is not a quorum"
     );
-    let outputs = harness.recv_on(conn_id, QuorumMessage::Ack(zxid(2, 1)));
+    let outputs = harness.ack(conn_id, 2, 1);
     assert_eq!(
         outputs[0], "applies 2:1",
         "two follower ACKs must be enough to commit a proposal, even if the leader has not logged \
@@ -595,14 +532,12 @@ fn b6_b7_leader_pings_learners_and_steps_down_if_too_few_respond() {
     // This is an Apache learner, so `syncLimit` applies.
     let limit = TIMEOUTS.tick_time * TIMEOUTS.sync_limit;
     assert!(harness.run_ms(limit.as_millis() as u64 - 400).is_empty());
-    assert_eq!(
-        harness.advance_ms(300),
-        ["closes connection", "enters LOOKING"]
-    );
+    let outputs = harness.advance_ms(300);
+    assert_eq!(outputs, ["closes connection", "enters LOOKING"]);
 
     let mut harness = leader();
     let (conn_id, _) = join(&mut harness, 3, (1, 3), Some(1));
-    harness.recv_on(conn_id, QuorumMessage::Ack(zxid(2, 0)));
+    harness.ack(conn_id, 2, 0);
     assert!(harness.run_ms(900).is_empty());
     assert_eq!(
         harness.advance_ms(300)[0],
@@ -616,16 +551,13 @@ fn b6_b7_leader_pings_learners_and_steps_down_if_too_few_respond() {
 fn b8_follower_that_never_acks_is_disconnected() {
     let mut harness = leader();
     let (conn_id, _) = join(&mut harness, 3, (1, 3), Some(1));
-    harness.recv_on(conn_id, QuorumMessage::Ack(zxid(2, 0)));
+    harness.ack(conn_id, 2, 0);
     harness.advance_ms(0);
     propose(&mut harness, 1);
     harness.recv(QuorumMessage::Ack(zxid(2, 1)));
     let mut elapsed_ms = 0;
     // The follower replies to pings, but its disk is stuck.
-    while !harness
-        .advance_ms(300)
-        .contains(&"closes connection".to_owned())
-    {
+    while !harness.closes_after_ms(300) {
         elapsed_ms += 300;
         for conn_id in [harness.conn_id, conn_id] {
             harness.recv_on(conn_id, QuorumMessage::Pong(zxid(2, 1), Vec::new()));
@@ -645,7 +577,7 @@ fn b8_follower_that_never_acks_is_disconnected() {
 fn q6_request_from_closed_connection_does_not_block_sync() {
     let mut harness = leader();
     let (conn_id, _) = join(&mut harness, 3, (1, 3), Some(1));
-    harness.recv_on(conn_id, QuorumMessage::Ack(zxid(2, 0)));
+    harness.ack(conn_id, 2, 0);
     harness.advance_ms(0);
     let request = ForwardedRequest {
         session: SessionId(1),
@@ -755,14 +687,14 @@ fn h16_snapshot_includes_all_txns_that_the_learner_may_have_acked() {
         assert_eq!(harness.member.role(), Role::Looking);
         harness.elect(2);
         let (first, _) = harness.connect_learner(1, 2, b"zk-zab 1");
-        harness.recv_on(first, QuorumMessage::AckEpoch(zxid(1, 3), Some(1)));
+        harness.ack_epoch(first, zxid(1, 3), Some(1));
         // An observer gets a snapshot of the leader's current tree.
         let (observer, _) = harness.connect_learner(7, 1, b"zk-zab 1");
-        let outputs = harness.recv_on(observer, QuorumMessage::AckEpoch(zxid(0, 0), Some(0)));
+        let outputs = harness.ack_epoch(observer, zxid(0, 0), Some(0));
         assert_eq!(outputs, ["SNAP 2:0", "snapshot data"]);
 
         let (conn_id, _) = harness.connect_learner(3, 3, b"zk-zab 1");
-        let outputs = harness.recv_on(conn_id, QuorumMessage::AckEpoch(zxid(0, 0), epoch));
+        let outputs = harness.ack_epoch(conn_id, zxid(0, 0), epoch);
         assert_eq!(outputs, expected);
     }
 }

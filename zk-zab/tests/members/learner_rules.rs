@@ -47,10 +47,8 @@ fn p7_p8_epoch_is_accepted_once_and_persisted_before_ackepoch() {
     assert_eq!(harness.recv(leader_info(2)), ["writes acceptedEpoch 2"]);
     assert_eq!(harness.complete_writes(), ["ACKEPOCH 1:3 currentEpoch=1"]);
     let mut harness = Harness::follower(accepted(2));
-    assert_eq!(
-        harness.recv(leader_info(2)),
-        ["ACKEPOCH 1:3 currentEpoch=-1"]
-    );
+    let outputs = harness.recv(leader_info(2));
+    assert_eq!(outputs, ["ACKEPOCH 1:3 currentEpoch=-1"]);
     let mut harness = Harness::follower(accepted(3));
     assert_eq!(harness.recv(leader_info(2)), ["closes connection"]);
 }
@@ -85,13 +83,9 @@ fn h9_sync_must_start_with_diff_trunc_or_snap() {
     let mut harness = Harness::follower(recovered(1..4));
     harness.recv(leader_info(2));
     assert!(harness.recv(QuorumMessage::Snap(zxid(1, 9))).is_empty());
-    harness
-        .member
-        .on_snapshot_received(harness.now, harness.conn_id);
-    assert_eq!(
-        harness.drain_outputs(),
-        ["writes snapshot 1:9", "installs snapshot"]
-    );
+    harness.snapshot_received();
+    let outputs = harness.drain_outputs();
+    assert_eq!(outputs, ["writes snapshot 1:9", "installs snapshot"]);
     assert!(harness.recv(proposal(1, 9)).is_empty());
     assert!(harness.recv(QuorumMessage::Commit(zxid(1, 9))).is_empty());
     assert_eq!(harness.recv(proposal(1, 10)), ["logs 1:10"]);
@@ -104,11 +98,7 @@ fn learner_expects_snapshot_until_it_arrives_or_the_connection_closes() {
     assert!(!harness.member.expects_snapshot(harness.conn_id));
     harness.recv(QuorumMessage::Snap(zxid(1, 9)));
     assert!(harness.member.expects_snapshot(harness.conn_id));
-    assert!(
-        harness
-            .member
-            .on_snapshot_received(harness.now, harness.conn_id)
-    );
+    assert!(harness.snapshot_received());
     assert!(!harness.member.expects_snapshot(harness.conn_id));
 
     let mut harness = Harness::follower(recovered(1..4));
@@ -125,14 +115,10 @@ fn learner_expects_snapshot_until_it_arrives_or_the_connection_closes() {
 fn h10_learner_with_inconsistent_log_requests_one_snapshot_per_epoch() {
     let expect_snap_sync = |harness: &mut Harness| {
         // The learner has reconnected to the same leader without an election.
-        assert_eq!(
-            harness.recv(leader_info(2)),
-            ["ACKEPOCH 0:0 currentEpoch=-1"]
-        );
+        let outputs = harness.recv(leader_info(2));
+        assert_eq!(outputs, ["ACKEPOCH 0:0 currentEpoch=-1"]);
         harness.recv(QuorumMessage::Snap(zxid(2, 0)));
-        harness
-            .member
-            .on_snapshot_received(harness.now, harness.conn_id);
+        harness.snapshot_received();
         harness.drain_outputs();
     };
     let reconnect = ["connects to 3", "FOLLOWERINFO 2:0 sid=2 zk-zab 1"];
@@ -161,10 +147,8 @@ fn h10_learner_with_inconsistent_log_requests_one_snapshot_per_epoch() {
         ..recovered([])
     });
     harness.recv(leader_info(2));
-    assert_eq!(
-        harness.recv(QuorumMessage::Trunc(zxid(1, 2))),
-        [&["closes connection"], &reconnect[..]].concat()
-    );
+    let outputs = harness.recv(QuorumMessage::Trunc(zxid(1, 2)));
+    assert_eq!(outputs, [&["closes connection"], &reconnect[..]].concat());
     expect_snap_sync(&mut harness);
 }
 
@@ -181,10 +165,8 @@ fn h10_learner_reports_its_last_zxid_to_new_leader_before_requesting_snapshot() 
         harness.recv(QuorumMessage::Diff(zxid(1, 3)))[..2],
         ["closes connection", "connects to 3"]
     );
-    assert_eq!(
-        harness.recv(leader_info(3)),
-        ["ACKEPOCH 0:0 currentEpoch=-1"]
-    );
+    let outputs = harness.recv(leader_info(3));
+    assert_eq!(outputs, ["ACKEPOCH 0:0 currentEpoch=-1"]);
     // A leader with an empty history sends no snapshot, so the learner discards its whole log.
     let outputs = harness.recv(QuorumMessage::Diff(Zxid(0)));
     assert_eq!(
@@ -201,14 +183,10 @@ fn h11_learner_requests_only_one_snapshot_after_digest_mismatch() {
         harness.drain_outputs()[..3],
         ["closes connection", "enters LOOKING", "connects to 3"]
     );
-    assert_eq!(
-        harness.recv(leader_info(2)),
-        ["ACKEPOCH 0:0 currentEpoch=-1"]
-    );
+    let outputs = harness.recv(leader_info(2));
+    assert_eq!(outputs, ["ACKEPOCH 0:0 currentEpoch=-1"]);
     harness.recv(QuorumMessage::Snap(zxid(2, 0)));
-    harness
-        .member
-        .on_snapshot_received(harness.now, harness.conn_id);
+    harness.snapshot_received();
     harness.recv(QuorumMessage::NewLeader(zxid(2, 0), Bytes::new()));
     harness.recv(QuorumMessage::UpToDate);
     assert!(
@@ -226,19 +204,15 @@ fn h11_learner_requests_snapshot_from_next_leader_if_digest_still_differs() {
     harness.drain_outputs();
     harness.recv(leader_info(2));
     harness.recv(QuorumMessage::Snap(zxid(2, 0)));
-    harness
-        .member
-        .on_snapshot_received(harness.now, harness.conn_id);
+    harness.snapshot_received();
     harness.recv(QuorumMessage::NewLeader(zxid(2, 0), Bytes::new()));
     harness.recv(QuorumMessage::UpToDate);
     harness.member.on_digest_mismatch(harness.now);
     // Reconnecting within the same epoch does not trigger another SNAP request.
     harness.member.on_disconnect(harness.now, harness.conn_id);
     harness.elect(3);
-    assert_eq!(
-        harness.recv(leader_info(2)),
-        ["ACKEPOCH 2:0 currentEpoch=-1"]
-    );
+    let outputs = harness.recv(leader_info(2));
+    assert_eq!(outputs, ["ACKEPOCH 2:0 currentEpoch=-1"]);
     harness.member.on_disconnect(harness.now, harness.conn_id);
     harness.elect(3);
     harness.recv(leader_info(3));
@@ -246,10 +220,8 @@ fn h11_learner_requests_snapshot_from_next_leader_if_digest_still_differs() {
         harness.recv(QuorumMessage::Diff(zxid(2, 0)))[..2],
         ["closes connection", "connects to 3"]
     );
-    assert_eq!(
-        harness.recv(leader_info(3)),
-        ["ACKEPOCH 0:0 currentEpoch=-1"]
-    );
+    let outputs = harness.recv(leader_info(3));
+    assert_eq!(outputs, ["ACKEPOCH 0:0 currentEpoch=-1"]);
 }
 
 #[test]
@@ -260,10 +232,8 @@ fn h11_learner_requests_snapshot_after_digest_mismatch_at_startup() {
     });
     harness.recv(leader_info(2));
     harness.recv(QuorumMessage::Diff(zxid(1, 3)));
-    assert_eq!(
-        harness.recv(leader_info(2)),
-        ["ACKEPOCH 0:0 currentEpoch=-1"]
-    );
+    let outputs = harness.recv(leader_info(2));
+    assert_eq!(outputs, ["ACKEPOCH 0:0 currentEpoch=-1"]);
 }
 
 #[test]
@@ -294,10 +264,8 @@ fn h12_h13_history_is_durable_before_newleader_is_acked() {
     // On UPTODATE, the learner applies only committed transactions, so 1:5 waits for its COMMIT.
     let outputs = harness.recv(QuorumMessage::UpToDate);
     assert_eq!(outputs, ["applies 1:4", "follows 3 in epoch 2", "ACK 2:0"]);
-    assert_eq!(
-        harness.recv(QuorumMessage::Commit(zxid(1, 5))),
-        ["applies 1:5"]
-    );
+    let outputs = harness.recv(QuorumMessage::Commit(zxid(1, 5)));
+    assert_eq!(outputs, ["applies 1:5"]);
 }
 
 #[test]
@@ -363,10 +331,8 @@ fn w2_current_epoch_is_persisted_before_txns_from_that_epoch() {
     harness.recv(leader_info(4));
     harness.recv(QuorumMessage::Diff(zxid(3, 1)));
     assert_eq!(harness.recv(proposal(1, 4)), ["logs 1:4"]);
-    assert_eq!(
-        harness.recv(proposal(3, 1)),
-        ["writes currentEpoch 3", "logs 3:1"]
-    );
+    let outputs = harness.recv(proposal(3, 1));
+    assert_eq!(outputs, ["writes currentEpoch 3", "logs 3:1"]);
     let outputs = harness.recv(QuorumMessage::NewLeader(zxid(4, 0), Bytes::new()));
     assert_eq!(outputs[..2], ["writes currentEpoch 4", "ACK 4:0"]);
 }
@@ -397,10 +363,8 @@ fn w5_member_votes_only_after_pending_writes_complete() {
     harness.disk_is_slow = true;
     harness.recv(proposal(2, 1));
     harness.member.on_disconnect(harness.now, harness.conn_id);
-    assert_eq!(
-        harness.drain_outputs(),
-        ["closes connection", "enters LOOKING"]
-    );
+    let outputs = harness.drain_outputs();
+    assert_eq!(outputs, ["closes connection", "enters LOOKING"]);
     assert_eq!(
         harness.member.next_deadline(),
         None,
@@ -417,10 +381,8 @@ fn w6_log_is_marked_as_incomplete_until_sync_finishes() {
         ..RecoveredState::default()
     });
     harness.recv(leader_info(2));
-    assert_eq!(
-        harness.recv(QuorumMessage::Diff(zxid(2, 1))),
-        ["sets lost-log marker"]
-    );
+    let outputs = harness.recv(QuorumMessage::Diff(zxid(2, 1)));
+    assert_eq!(outputs, ["sets lost-log marker"]);
     harness.recv(proposal(2, 1));
     let outputs = harness.recv(QuorumMessage::NewLeader(zxid(2, 0), Bytes::new()));
     assert_eq!(outputs[..2], ["clears lost-log marker", "ACK 2:0"]);

@@ -45,7 +45,7 @@ fn seconds_until_close(
 fn leader_of_two() -> (Harness, [QuorumConnId; 2]) {
     let mut harness = leader();
     let (second, _) = join(&mut harness, 3, (1, 3), Some(1));
-    harness.recv_on(second, QuorumMessage::Ack(zxid(2, 0)));
+    harness.ack(second, 2, 0);
     let conns = [harness.conn_id, second];
     (harness, conns)
 }
@@ -150,7 +150,7 @@ fn b7_peer_timeout_is_configurable_up_to_sync_limit() {
 fn b8_follower_that_reports_progress_is_not_disconnected() {
     let (mut harness, [first, second]) = leader_of_two();
     propose(&mut harness, 1);
-    harness.recv_on(first, QuorumMessage::Ack(zxid(2, 1)));
+    harness.ack(first, 2, 1);
     let closed = seconds_until_close(&mut harness, |harness| {
         harness.recv_on(first, pong());
         harness.recv_on(second, heartbeat(true));
@@ -201,7 +201,7 @@ fn b11_w5_leader_with_hung_disk_steps_down_and_stays_silent() {
     propose(&mut harness, 1);
     let closed = seconds_until_close(&mut harness, |harness| {
         for conn_id in conns {
-            harness.recv_on(conn_id, QuorumMessage::Ack(zxid(2, 1)));
+            harness.ack(conn_id, 2, 1);
         }
     });
     assert_eq!(closed, Some(11));

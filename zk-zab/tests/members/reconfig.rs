@@ -50,8 +50,8 @@ fn looking(version: Zxid, pending: Option<QuorumConfig>) -> Harness {
 /// Syncs an Apache follower, and returns its connection and the leader's outputs.
 fn join(harness: &mut Harness, sid: i64) -> (QuorumConnId, Vec<String>) {
     let (conn_id, mut outputs) = harness.connect_learner(sid, 1, b"");
-    outputs.extend(harness.recv_on(conn_id, QuorumMessage::AckEpoch(zxid(1, 3), Some(1))));
-    outputs.extend(harness.recv_on(conn_id, QuorumMessage::Ack(zxid(2, 0))));
+    outputs.extend(harness.ack_epoch(conn_id, zxid(1, 3), Some(1)));
+    outputs.extend(harness.ack(conn_id, 2, 0));
     (conn_id, outputs)
 }
 
@@ -158,12 +158,8 @@ fn r2_r3_r4_reconfig_needs_both_quorums_and_holds_back_later_proposals() {
         ]
     );
     assert_eq!(propose(&mut harness, txn(2, 2)), ["logs 2:2"]);
-    assert!(
-        harness
-            .recv_on(one, QuorumMessage::Ack(zxid(2, 1)))
-            .is_empty()
-    );
-    let outputs = harness.recv_on(four, QuorumMessage::Ack(zxid(2, 1)));
+    assert!(harness.ack(one, 2, 1).is_empty());
+    let outputs = harness.ack(four, 2, 1);
     assert_eq!(
         outputs[..4],
         [
@@ -173,15 +169,8 @@ fn r2_r3_r4_reconfig_needs_both_quorums_and_holds_back_later_proposals() {
             "PROPOSAL 2:2"
         ]
     );
-    assert!(
-        harness
-            .recv_on(one, QuorumMessage::Ack(zxid(2, 2)))
-            .is_empty()
-    );
-    assert_eq!(
-        harness.recv_on(four, QuorumMessage::Ack(zxid(2, 2)))[0],
-        "applies 2:2"
-    );
+    assert!(harness.ack(one, 2, 2).is_empty());
+    assert_eq!(harness.ack(four, 2, 2)[0], "applies 2:2");
 }
 
 #[test]
@@ -189,8 +178,8 @@ fn r5_removed_leader_stops_proposing_and_follows_its_successor() {
     let (mut harness, [one, three, _]) = leader();
     propose(&mut harness, reconfig(&[1, 3, 4], zxid(2, 1)));
     assert_eq!(harness.member.next_zxid(), None);
-    harness.recv_on(one, QuorumMessage::Ack(zxid(2, 1)));
-    let outputs = harness.recv_on(three, QuorumMessage::Ack(zxid(2, 1)));
+    harness.ack(one, 2, 1);
+    let outputs = harness.ack(three, 2, 1);
     // Server 4 has not acknowledged the reconfig, so it may lack part of the history.
     assert_eq!(outputs[2], "COMMITANDACTIVATE 2:1 leader=3");
     assert!(outputs.contains(&"connects to 3".to_owned()), "{outputs:?}");
@@ -200,7 +189,7 @@ fn r5_removed_leader_stops_proposing_and_follows_its_successor() {
 fn r6_leader_announces_its_configuration_before_the_history() {
     let (mut harness, _) = leader();
     let (conn_id, _) = harness.connect_learner(5, 1, b"zk-zab 1");
-    let outputs = harness.recv_on(conn_id, QuorumMessage::AckEpoch(zxid(1, 3), Some(1)));
+    let outputs = harness.ack_epoch(conn_id, zxid(1, 3), Some(1));
     assert!(outputs[0].ends_with("version=100000000"), "{outputs:?}");
     assert_eq!(outputs[1..], ["DIFF 1:3", "NEWLEADER 2:0"]);
 }

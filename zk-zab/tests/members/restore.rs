@@ -5,7 +5,7 @@ use std::time::Duration;
 use zk_proto::Zxid;
 use zk_zab::{Epoch, Role, Txn};
 
-use crate::harness::txn;
+use crate::harness::{scaled, txn};
 use crate::world::World;
 
 const MIN_EPOCH: Epoch = Epoch(1007);
@@ -91,9 +91,11 @@ fn h17_restore_has_no_effect_if_the_followers_elect_another_leader() {
 #[test]
 fn h17_members_agree_after_a_crash_at_any_point_of_a_restore() {
     let (mut kept, mut discarded) = (0, 0);
-    for (writes, steps, downtime) in (0..=2).flat_map(|writes| {
-        (0..40).flat_map(move |steps| [0, 100].map(|downtime| (writes, steps, downtime)))
-    }) {
+    let cases = (0..=2).flat_map(|writes| {
+        let steps = (0..40).step_by(scaled(3, 1));
+        steps.flat_map(move |steps| [0, 100].map(|downtime| (writes, steps, downtime)))
+    });
+    for (writes, steps, downtime) in cases {
         let (mut world, leader) = ensemble_with_history();
         restore(&mut world, leader).unwrap();
         world.complete_writes(leader, writes);
