@@ -4,8 +4,8 @@
 //! The load generator is single-threaded and does not use a ZooKeeper client library. It validates
 //! every reply and watch event, and prints no results if validation fails.
 //!
-//! Absolute numbers depend on the machine. Goals that compare two implementations are therefore
-//! expressed as ratios between measurements from the same run.
+//! Absolute numbers depend on the machine. Compare only figures from the same run.
+//! `docs/performance.md` has the published results and the command behind each.
 //!
 //! # Modules
 //!
@@ -14,10 +14,10 @@
 //! * [`cli`]: the command-line interface.
 //! * [`charts`]: the documentation's charts.
 //! * [`suites`]: the benchmarks.
-//! * [`report`]: the performance goals and table formatting.
+//! * [`report`]: the results as tables and JSON.
 //! * [`server`]: the server processes under test, and a "null server" that sends canned replies.
 //! * [`load`]: the load generator.
-//! * [`machine`]: the machine's loopback, disk and memory performance, and process statistics.
+//! * [`machine`]: fsync latency, idle states and process statistics.
 //! * [`sample`], [`error`]: measurements and errors.
 
 mod charts;

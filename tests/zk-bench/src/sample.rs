@@ -24,7 +24,6 @@ pub(crate) struct Sample {
 pub(crate) struct Latency {
     pub(crate) p50: f64,
     pub(crate) p99: f64,
-    pub(crate) p999: f64,
     pub(crate) max: f64,
 }
 
@@ -36,7 +35,6 @@ impl Latency {
         (!histogram.is_empty()).then(|| Self {
             p50: quantile_us(0.5),
             p99: quantile_us(0.99),
-            p999: quantile_us(0.999),
             max: quantile_us(1.0),
         })
     }
@@ -51,7 +49,7 @@ pub(crate) fn latency_histogram() -> Histogram<u64> {
 }
 
 #[expect(clippy::cast_precision_loss, reason = "a latency is far below 2^52 ns")]
-pub(crate) fn nanos_to_micros(nanos: u64) -> f64 {
+fn nanos_to_micros(nanos: u64) -> f64 {
     nanos as f64 / 1_000.0
 }
 
@@ -61,7 +59,6 @@ impl Sample {
             "rate": self.rate,
             "p50_us": self.latency.map(|latency| latency.p50),
             "p99_us": self.latency.map(|latency| latency.p99),
-            "p999_us": self.latency.map(|latency| latency.p999),
             "max_us": self.latency.map(|latency| latency.max),
             "server_cpu_us": self.cpu_us,
             "generator_cores": self.generator_cores,
@@ -91,10 +88,6 @@ impl Spread {
             min,
             max,
         })
-    }
-
-    pub(crate) fn json(self) -> Value {
-        json!({ "median": self.median, "min": self.min, "max": self.max })
     }
 }
 

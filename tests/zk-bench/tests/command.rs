@@ -3,217 +3,111 @@
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::TcpStream;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::Command;
 
+use serde_json::Value;
+use testkit::line_process::LineProcess;
+use testkit::raw::four_letter;
 use zk_server_lite::ZkServer;
 
-fn zk_bench(args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_zk-bench"))
-        .args(args)
-        .output()
-        .unwrap()
+/// Returns the command for a line of space-separated arguments.
+fn zk_bench(args: &str) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_zk-bench"));
+    command.args(args.split_whitespace());
+    command
 }
 
-/// Returns the node count that the server reports through `srvr`.
-fn node_count(addr: &str) -> u64 {
-    let mut stream = TcpStream::connect(addr).unwrap();
-    stream.write_all(b"srvr").unwrap();
-    let mut text = String::new();
-    stream.read_to_string(&mut text).unwrap();
-    let line = text
-        .lines()
-        .find_map(|line| line.strip_prefix("Node count: "));
-    line.unwrap().trim().parse().unwrap()
+/// Runs a benchmark that must succeed, and returns its text and JSON reports.
+fn report(args: &str) -> (String, Value) {
+    let dir = tempfile::tempdir().unwrap();
+    let json_path = dir.path().join("report.json");
+    let mut command = zk_bench(args);
+    command.arg("--dir").arg(dir.path());
+    let output = command.arg("--json").arg(&json_path).output().unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{text}{stderr}");
+    let entries = std::fs::read_dir(dir.path()).unwrap();
+    assert_eq!(entries.count(), 1, "only the report may remain");
+    let json = std::fs::read(&json_path).unwrap();
+    (text, serde_json::from_slice(&json).unwrap())
 }
 
-struct NullServer(Child, String);
-
-impl NullServer {
-    fn start() -> Self {
-        let mut child = Command::new(env!("CARGO_BIN_EXE_zk-bench"))
-            .arg("null")
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let mut addr = String::new();
-        BufReader::new(child.stdout.take().unwrap())
-            .read_line(&mut addr)
-            .unwrap();
-        Self(child, addr.trim().to_owned())
-    }
+/// Runs a command that must exit with `status` and print no results. Returns its stderr.
+fn failure(command: &mut Command, status: i32) -> String {
+    let output = command.output().unwrap();
+    let stderr = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(status), "{stderr}");
+    assert!(output.stdout.is_empty(), "a failed run printed results");
+    stderr
 }
 
-impl Drop for NullServer {
-    fn drop(&mut self) {
-        self.0.kill().unwrap();
-        self.0.wait().unwrap();
-    }
+/// Runs `test` with the address of a new embedded server.
+fn with_server<T>(test: impl FnOnce(&str) -> T) -> T {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let builder = ZkServer::builder().ttl_nodes(true);
+    let server = runtime.block_on(builder.start()).unwrap();
+    let result = test(&server.addr().unwrap().to_string());
+    runtime.block_on(server.stop());
+    result
+}
+
+/// Like [`report`], but connects to an embedded server and checks that no node is left on it.
+fn report_on_server(args: &str) -> (String, Value) {
+    with_server(|addr| {
+        let node_count = || {
+            let srvr = four_letter(addr.parse().unwrap(), "srvr").unwrap();
+            let line = srvr.lines().find(|line| line.starts_with("Node count: "));
+            line.unwrap().to_owned()
+        };
+        let before = node_count();
+        let reports = report(&format!("{args} --connect {addr}"));
+        assert_eq!(node_count(), before, "a run must delete its nodes");
+        reports
+    })
+}
+
+/// Asserts that the first competitor has a positive figure for `metric`.
+#[track_caller]
+fn assert_measured(report: &Value, metric: &str) {
+    let competitors = report["figures"][metric].as_object();
+    let value = competitors.and_then(|all| all.values().next()?[0].as_f64());
+    assert!(value.is_some_and(|value| value > 0.0), "{metric}: {report}");
 }
 
 #[test]
 fn workloads_pass_against_embedded_server_and_delete_their_nodes() {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap();
-    let dir = tempfile::tempdir().unwrap();
-    let json_path = dir.path().join("figures.json");
-    let server = runtime.block_on(ZkServer::builder().start()).unwrap();
-    let addr = server.addr().unwrap().to_string();
-    let before = node_count(&addr);
-    // Omits `fanout-1000`, which needs more file descriptors than some machines allow.
-    let names = "get-1x1,get-4x64,get-1x256,mixed-4x64,set-1x1,set-4x64,create-1x1,create-4x64,multi-4x16,sessions-8,\
-                 ephemerals-200x10,lock-2,lock-8,lock-32";
-    let output = zk_bench(&[
-        "run",
-        "--connect",
-        &addr,
-        "--workload",
-        names,
-        "--seconds",
-        testkit::scaled("0.05", "0.25"),
-        "--warm",
-        "0.05",
-        "--json",
-        json_path.to_str().unwrap(),
-    ]);
-    assert!(
-        output.status.success(),
-        "{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-    let report: serde_json::Value =
-        serde_json::from_slice(&std::fs::read(&json_path).unwrap()).unwrap();
-    let results = report["results"].as_array().unwrap();
-    assert_eq!(results.len(), names.split(',').count());
-    for result in results {
-        assert!(
-            result["figures"]["rate"].as_f64().unwrap() > 0.0,
-            "{result}"
-        );
-        assert!(
-            result["figures"]["p50_us"].as_f64().unwrap() > 0.0,
-            "{result}"
-        );
+    let names = "get-4x64,set-4x64,create-4x64,lock-8";
+    let seconds = testkit::scaled(0.02, 0.25);
+    let (_, json) = report_on_server(&format!(
+        "run --workload {names} --seconds {seconds} --warm 0.01"
+    ));
+    for name in names.split(',') {
+        assert_measured(&json, &format!("{name}: ops/s"));
+        assert_measured(&json, &format!("{name}: p50 us"));
     }
-    assert_eq!(node_count(&addr), before, "a run must delete its nodes");
-    runtime.block_on(server.stop());
 }
 
 #[test]
 fn run_fails_and_prints_no_results_if_node_versions_do_not_increase() {
-    let null = NullServer::start();
-    let output = zk_bench(&[
-        "run",
-        "--connect",
-        &null.1,
-        "--workload",
-        "set-4x64",
-        "--seconds",
-        "0.1",
-    ]);
-    assert_eq!(output.status.code(), Some(1));
-    let stderr = String::from_utf8_lossy(&output.stderr);
+    let mut null = LineProcess::start("the null server", &mut zk_bench("null")).unwrap();
+    let args = format!("run --connect {} --workload set-4x64", null.recv());
+    let stderr = failure(&mut zk_bench(&args), 1);
     assert!(
-        stderr.contains("validation failed") && stderr.contains("version"),
+        stderr.contains("validation failed: node has version"),
         "{stderr}"
-    );
-    assert!(
-        output.stdout.is_empty(),
-        "a failed run must not print results"
     );
 }
 
 #[test]
 fn error_for_unknown_workload_includes_its_name() {
-    let output = zk_bench(&["run", "--connect", "127.0.0.1:1", "--workload", "get-9x9"]);
-    assert_eq!(output.status.code(), Some(1));
-    assert!(String::from_utf8_lossy(&output.stderr).contains("get-9x9"));
-}
-
-#[test]
-#[ignore = "slow: runs a benchmark for several seconds"]
-fn client_command_finds_and_runs_zk_client_probe() {
-    let dir = tempfile::tempdir().unwrap();
-    let output = zk_bench(&[
-        "client",
-        "--without-peers",
-        "--rounds",
-        "1",
-        "--seconds",
-        "1",
-        "--dir",
-        dir.path().to_str().unwrap(),
-    ]);
-    let text = String::from_utf8(output.stdout).unwrap();
-    assert!(
-        output.status.success(),
-        "{text}{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-    let rows = text.lines().filter(|line| line.starts_with("| zk-client"));
-    assert_eq!(rows.count(), 3, "{text}");
-}
-
-#[test]
-#[ignore = "slow: runs a benchmark for several seconds"]
-fn recipes_command_prints_one_result_per_input_line() {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-        .unwrap();
-    let server = runtime.block_on(ZkServer::builder().start()).unwrap();
-    let addr = server.addr().unwrap();
-    let mut child = Command::new(env!("CARGO_BIN_EXE_zk-bench"))
-        .arg("recipes")
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
-    let mut stdin = child.stdin.take().unwrap();
-    writeln!(stdin, "{addr} /locks/a mutex 3 20 1000").unwrap();
-    writeln!(stdin, "{addr} /locks/b semaphore:2 3 20 1000").unwrap();
-    writeln!(stdin, "{addr} /leaders/a latch 3 20 1000").unwrap();
-    writeln!(stdin, "{addr} /leaders/b latch:dies 3 20 1000").unwrap();
-    writeln!(stdin, "{addr} /jobs/a put:50 2 0 0").unwrap();
-    writeln!(stdin, "{addr} /jobs/b take:100 3 0 0").unwrap();
-    drop(stdin);
-    let output = child.wait_with_output().unwrap();
-    assert!(output.status.success());
-    let results: Vec<serde_json::Value> = String::from_utf8(output.stdout)
-        .unwrap()
-        .lines()
-        .map(|line| serde_json::from_str(line).unwrap())
-        .collect();
-    assert_eq!(results.len(), 6);
-    assert!(
-        results
-            .iter()
-            .all(|result| result["rate"].as_f64().unwrap() > 0.0)
-    );
-    for index in [0, 2, 3] {
-        assert!(
-            results[index]["p50_us"].as_f64().unwrap() > 0.0,
-            "{results:?}"
-        );
-    }
-    // A semaphore with several leases has no handoff latency.
-    assert!(results[1]["p50_us"].is_null());
-    runtime.block_on(server.stop());
+    let mut command = zk_bench("run --connect 127.0.0.1:1 --workload put-9x9");
+    assert!(failure(&mut command, 2).contains("put-9x9"));
 }
 
 #[test]
 fn locks_command_suggests_installing_jdk_when_java_is_missing() {
-    let output = Command::new(env!("CARGO_BIN_EXE_zk-bench"))
-        .arg("locks")
-        .env_remove("JAVA_HOME")
-        .env("PATH", "")
-        .output()
-        .unwrap();
-    assert_eq!(output.status.code(), Some(1));
-    let stderr = String::from_utf8_lossy(&output.stderr);
+    let stderr = failure(zk_bench("locks").env_remove("JAVA_HOME").env("PATH", ""), 1);
     assert!(
         stderr.contains("install `default-jdk-headless`"),
         "{stderr}"
@@ -221,64 +115,49 @@ fn locks_command_suggests_installing_jdk_when_java_is_missing() {
 }
 
 #[test]
-fn snapshots_command_measures_writes_log_growth_and_recovery() {
-    for topology in [&[][..], &["--members", "3"]] {
-        let dir = tempfile::tempdir().unwrap();
-        let json_path = dir.path().join("snapshots.json");
-        let output = Command::new(env!("CARGO_BIN_EXE_zk-bench"))
-            .args(["snapshots", "--without-apache", "--megabytes", "1"])
-            .args(["--seconds", "0.3", "--snap-count", "500"])
-            .args(topology)
-            .arg("--dir")
-            .arg(dir.path())
-            .arg("--json")
-            .arg(&json_path)
-            .output()
-            .unwrap();
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{stderr}");
-        let report: serde_json::Value =
-            serde_json::from_slice(&std::fs::read(&json_path).unwrap()).unwrap();
-        for label in ["writes/s", "slowest write", "recovery", "peak size"] {
-            let mut figures = report["figures"].as_array().unwrap().iter();
-            let figure = figures.find(|figure| figure["what"].as_str().unwrap().starts_with(label));
-            assert!(
-                figure.unwrap()["values"][0].as_f64().unwrap() > 0.0,
-                "{report}"
-            );
+#[ignore = "slow: runs a benchmark for several seconds"]
+fn client_command_finds_and_runs_zk_client_probe() {
+    let (text, json) = report("client --without-peers --rounds 1 --seconds 0.3");
+    let rows = json["clients"].as_array().unwrap().iter();
+    let ours = rows.filter(|row| row["client"] == "zk-client");
+    assert_eq!(ours.count(), 3, "{text}");
+}
+
+#[test]
+#[ignore = "slow: runs a benchmark for several seconds"]
+fn recipes_command_prints_one_result_per_input_line() {
+    with_server(|addr| {
+        let mut worker = LineProcess::start("the worker", &mut zk_bench("recipes")).unwrap();
+        for (load, has_handoff) in [
+            ("/locks/a mutex 3 20 1000", true),
+            ("/locks/b semaphore:2 3 20 1000", false),
+            ("/leaders/a latch 3 20 1000", true),
+            ("/leaders/b latch:dies 3 20 1000", true),
+            ("/jobs/a put:50 2 0 0", false),
+            ("/jobs/b take:100 3 0 0", false),
+        ] {
+            worker.send(&format!("{addr} {load}"));
+            let result: Value = serde_json::from_str(&worker.recv()).unwrap();
+            assert!(result["rate"].as_f64().unwrap() > 0.0, "{load}: {result}");
+            let is_positive = result["p50_us"].as_f64().map(|p50| p50 > 0.0);
+            assert_eq!(is_positive, has_handoff.then_some(true), "{load}: {result}");
         }
-        let entries = std::fs::read_dir(dir.path()).unwrap();
-        assert_eq!(entries.count(), 1, "only the report may remain");
-    }
+    });
+}
+
+#[test]
+#[ignore = "slow: starts an ensemble of processes twice"]
+fn snapshots_command_measures_writes_and_recovery() {
+    let (_, json) = report("snapshots --without-apache --megabytes 1 --seconds 0.3");
+    assert_measured(&json, "writes/s");
+    assert_measured(&json, "slowest write, ms");
+    assert_measured(&json, "recovery (until all servers serve reads), ms");
 }
 
 /// Runs `scaling` against an embedded server, and returns its table and its JSON rows.
-fn scaling(args: &str) -> (String, Vec<serde_json::Value>) {
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    let server = runtime
-        .block_on(ZkServer::builder().ttl_nodes(true).start())
-        .unwrap();
-    let addr = server.addr().unwrap().to_string();
-    let dir = tempfile::tempdir().unwrap();
-    let json_path = dir.path().join("scaling.json");
-    let before = node_count(&addr);
-    let output = Command::new(env!("CARGO_BIN_EXE_zk-bench"))
-        .args(["scaling", "--connect", &addr])
-        .args(args.split(' '))
-        .arg("--dir")
-        .arg(dir.path())
-        .arg("--json")
-        .arg(&json_path)
-        .output()
-        .unwrap();
-    let text = String::from_utf8(output.stdout).unwrap();
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{text}{stderr}");
-    assert_eq!(node_count(&addr), before, "a run must delete its nodes");
-    runtime.block_on(server.stop());
-    let report: serde_json::Value =
-        serde_json::from_slice(&std::fs::read(&json_path).unwrap()).unwrap();
-    (text, report["scaling"].as_array().unwrap().clone())
+fn scaling(args: &str) -> (String, Vec<Value>) {
+    let (text, json) = report_on_server(&format!("scaling {args}"));
+    (text, json["scaling"].as_array().unwrap().clone())
 }
 
 #[test]

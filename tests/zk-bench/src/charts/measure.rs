@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use super::{SUITES, read_json};
 use crate::error::{BenchError, BenchResult, Context};
 use crate::machine::procfs;
+use crate::server::current_exe;
 
 /// The share of the machine's CPU time that other processes may use.
 const MAX_BUSY_SHARE: f64 = 0.1;
@@ -20,8 +21,7 @@ const IDLE_CHECK_DURATION: Duration = Duration::from_secs(2);
 /// Fails for a debug build, or if the machine is busy before or after a suite. With `force`, it
 /// records a warning instead, which every chart then shows.
 pub(crate) fn run(options: &[OsString], dir: &Path, force: bool) -> BenchResult<Value> {
-    let program =
-        std::env::current_exe().with_context(|| "locate the current executable".into())?;
+    let program = current_exe()?;
     let mut results = json!({
         "machine": procfs::machine(),
         "date": humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),

@@ -6,9 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 
-use crate::error::{BenchError, BenchResult};
-use crate::load::workload::Span;
-use crate::server::ServerKind;
+use crate::load::workload::{Span, Workload};
 
 /// Benchmark a ZooKeeper server, or compare zk-server with Apache ZooKeeper 3.8.0. Every reply is
 /// validated.
@@ -38,12 +36,16 @@ pub(super) struct CommonArgs {
     /// wake-up time skews the results of workloads that send one request at a time.
     #[arg(long, global = true)]
     pub(super) awake: bool,
+    /// Number of rounds [default: 1 for memory, recovery and snapshots, otherwise 5]
+    #[arg(long, global = true)]
+    pub(super) rounds: Option<usize>,
+    /// Do not measure on Apache ZooKeeper's server, for machines without it.
+    #[arg(long, global = true)]
+    pub(super) without_apache: bool,
 }
 
 #[derive(Subcommand)]
 pub(super) enum Command {
-    /// List the workloads.
-    List,
     /// Run workloads against a running server.
     ///
     /// Each workload uses a dedicated subtree, which is deleted afterward.
@@ -51,27 +53,19 @@ pub(super) enum Command {
         /// Address of the server.
         #[arg(long, value_name = "HOST:PORT")]
         connect: String,
-        /// Workloads to run (see `list`) [default: all]
-        #[arg(long, value_name = "NAME", value_delimiter = ',')]
-        workload: Vec<String>,
+        #[command(flatten)]
+        workloads: WorkloadArgs,
         /// Process ID of a local server, used to measure its CPU time.
         #[arg(long)]
         pid: Option<u32>,
         #[command(flatten)]
         span: SpanArgs,
     },
-    /// Compare zk-server with Apache ZooKeeper and check the performance goals.
+    /// Compare zk-server with Apache ZooKeeper.
     Compare {
-        /// Number of rounds; the order of the servers is reversed after each round.
-        #[arg(long, default_value_t = 5)]
-        rounds: usize,
-        /// Workloads to run (see `list`) [default: all]
-        #[arg(long, value_name = "NAME", value_delimiter = ',')]
-        workload: Vec<String>,
-        /// Also measure this earlier zk-server build, to show the effect of a change.
-        #[arg(long, value_name = "PATH", conflicts_with = "without_ours")]
-        baseline: Option<PathBuf>,
-        /// Send the measured requests over mutual TLS (get, set, mixed, create and multi workloads).
+        #[command(flatten)]
+        workloads: WorkloadArgs,
+        /// Send the measured requests over mutual TLS (not for lock workloads).
         #[arg(long, conflicts_with = "members")]
         tls: bool,
         /// Compare ensembles of N members instead of standalone servers.
@@ -91,48 +85,28 @@ pub(super) enum Command {
         )]
         nodes: usize,
         #[command(flatten)]
-        peers: PeerArgs,
-        #[command(flatten)]
         span: SpanArgs,
     },
-    /// Measure this machine's current loopback, disk and memory performance.
-    Limits,
     /// Measure the time from process start to the first successful read.
-    Start {
-        /// Number of rounds.
-        #[arg(long, default_value_t = 5)]
-        rounds: usize,
-        #[command(flatten)]
-        peers: PeerArgs,
-    },
+    Start,
     /// Measure the resident memory of an idle server, and the memory cost per idle session and per
     /// node.
     Memory {
-        /// Number of rounds.
-        #[arg(long, default_value_t = 1)]
-        rounds: usize,
         /// Number of nodes to create.
         #[arg(long, default_value_t = 1_000_000)]
         nodes: usize,
         /// Number of idle sessions to open. The open file limit must allow this many connections.
         #[arg(long, default_value_t = 10_000)]
         sessions: usize,
-        #[command(flatten)]
-        peers: PeerArgs,
     },
     /// Measure the time to recover a large data tree after SIGKILL.
     Recovery {
-        /// Number of rounds.
-        #[arg(long, default_value_t = 1)]
-        rounds: usize,
         /// Number of nodes to create.
         #[arg(long, default_value_t = 1_000_000)]
         nodes: usize,
         /// Number of times to kill the server in each round.
         #[arg(long, default_value_t = 3)]
         kills: usize,
-        #[command(flatten)]
-        peers: PeerArgs,
     },
     /// Measure snapshots, log growth and recovery of a large data tree under sustained writes.
     ///
@@ -140,107 +114,42 @@ pub(super) enum Command {
     /// flight per connection. Then sends SIGKILL to all servers and restarts them. Deletes obsolete
     /// snapshots and logs as it runs, and stops writing early rather than use 10 GB of disk space.
     Snapshots {
-        /// Number of rounds.
-        #[arg(long, default_value_t = 1)]
-        rounds: usize,
-        /// Run an ensemble of N members instead of a standalone server.
-        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(3..=5))]
-        members: Option<u8>,
+        /// Number of members in the ensemble.
+        #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(3..=5))]
+        members: u8,
         /// Size of the node data in the tree, in MB.
         #[arg(long, default_value_t = 250, value_parser = clap::value_parser!(u16).range(1..=500))]
         megabytes: u16,
         /// Duration of the writes, in seconds.
-        #[arg(long, default_value_t = 60.0)]
-        seconds: f64,
-        /// Value of the servers' `snapCount` setting [default: the servers' own]
-        #[arg(long, value_name = "N")]
-        snap_count: Option<u32>,
-        #[command(flatten)]
-        peers: PeerArgs,
+        #[arg(long, default_value = "60", value_parser = seconds)]
+        seconds: Duration,
     },
     /// Compare how long `zk` and `zkCli.sh` take to run a single command and a script.
-    Shell {
-        /// Number of rounds.
-        #[arg(long, default_value_t = 10)]
-        rounds: usize,
-        /// Number of lines in the script.
-        #[arg(long, default_value_t = 1_000)]
-        lines: usize,
-        #[command(flatten)]
-        peers: PeerArgs,
-    },
-    /// Benchmark a three-member embedded ensemble.
-    ///
-    /// Measures startup time and how long writes are unavailable after the leader is killed. Also
-    /// compares create throughput between the ensemble and a standalone server.
-    Ensemble {
-        /// Number of times to start the ensemble.
-        #[arg(long, default_value_t = 20)]
-        starts: usize,
-        /// Number of times to kill the leader.
-        #[arg(long, default_value_t = 50)]
-        kills: usize,
-        /// Number of times to run the create workload.
-        #[arg(long, default_value_t = 3)]
-        rounds: usize,
-        #[command(flatten)]
-        span: SpanArgs,
-    },
+    Shell,
     /// Compare zk-client with other client libraries, using a null server that sends canned
     /// replies.
     Client {
-        /// Number of rounds.
-        #[arg(long, default_value_t = 5)]
-        rounds: usize,
         /// Duration of each measurement, in seconds. Each client is measured at several concurrency
         /// levels.
-        #[arg(long, default_value_t = 2.0)]
-        seconds: f64,
-        /// Path to the zk-bench-peers binary [default: next to this executable, or in
-        /// tests/zk-bench/peers/target/release]
-        #[arg(long, value_name = "PATH", conflicts_with = "without_peers")]
-        peers: Option<PathBuf>,
+        #[arg(long, default_value = "2", value_parser = seconds)]
+        seconds: Duration,
         /// Measure only zk-client.
         #[arg(long)]
         without_peers: bool,
-    },
-    /// Compare the zk-recipes mutex with an equivalent lock that uses raw ZooKeeper operations.
-    Mutex {
-        /// Number of rounds.
-        #[arg(long, default_value_t = 5)]
-        rounds: usize,
-        /// Number of sessions that contend for the mutex.
-        #[arg(long, default_value_t = 8)]
-        contenders: usize,
-        #[command(flatten)]
-        peers: PeerArgs,
-        #[command(flatten)]
-        span: SpanArgs,
     },
     /// Compare the lock recipes in zk-recipes and Apache Curator.
     ///
     /// Runs against both zk-server and Apache ZooKeeper.
     Locks {
-        /// Number of rounds.
-        #[arg(long, default_value_t = 5)]
-        rounds: usize,
-        #[command(flatten)]
-        peers: PeerArgs,
         #[command(flatten)]
         span: SpanArgs,
     },
     /// Compare leader election in zk-recipes and Apache Curator.
     ///
     /// Measures how long the next leader takes to take over in two cases: the leader closes its
-    /// latch, or another connection closes the leader's session. The election is also run with raw
-    /// ZooKeeper operations, to show how much of that time is spent in the server. Runs against
-    /// both zk-server and Apache ZooKeeper.
+    /// latch, or another connection closes the leader's session. Runs against both zk-server and
+    /// Apache ZooKeeper.
     Leader {
-        /// Number of rounds.
-        #[arg(long, default_value_t = 5)]
-        rounds: usize,
-        #[command(flatten)]
-        peers: PeerArgs,
         #[command(flatten)]
         span: SpanArgs,
     },
@@ -248,26 +157,15 @@ pub(super) enum Command {
     ///
     /// Measures how fast producers add items, and how fast consumers receive and acknowledge them.
     /// Runs against both zk-server and Apache ZooKeeper.
-    Queue {
-        /// Number of rounds.
-        #[arg(long, default_value_t = 5)]
-        rounds: usize,
-        #[command(flatten)]
-        peers: PeerArgs,
-    },
+    Queue,
     /// Compare the cache recipes in zk-recipes and Apache Curator.
     ///
     /// Measures how long the cache takes to load all nodes, and how much memory it then uses. Runs
     /// against both zk-server and Apache ZooKeeper.
     Cache {
-        /// Number of rounds.
-        #[arg(long, default_value_t = 5)]
-        rounds: usize,
         /// Number of nodes to cache.
         #[arg(long, default_value_t = 100_000)]
         nodes: usize,
-        #[command(flatten)]
-        peers: PeerArgs,
     },
     /// Measure how the cost of each recipe grows with its size, in zk-recipes and Apache Curator.
     ///
@@ -276,7 +174,8 @@ pub(super) enum Command {
     Scaling(ScalingArgs),
     /// Run the benchmarks that the documentation's charts show.
     ///
-    /// Requires an optimized build, an idle machine, Java and the other Rust clients (see `client`).
+    /// Requires an optimized build, an idle machine, Java and the other Rust clients (see
+    /// `client`).
     ChartData {
         /// File to write the results to, as JSON.
         results: PathBuf,
@@ -292,13 +191,6 @@ pub(super) enum Command {
     /// Read scenarios from stdin and run them with zk-recipes (used by `scaling`).
     #[command(hide = true)]
     ScalingWorker,
-    /// Run the given number of servers in this process (used by `ensemble`).
-    #[command(hide = true)]
-    Serve {
-        members: usize,
-        /// Data directory [default: keep data in memory]
-        dir: Option<PathBuf>,
-    },
     /// Read zk-recipes workloads from stdin and run them (used by `locks`, `leader`, `queue` and
     /// `cache`).
     #[command(hide = true)]
@@ -308,8 +200,7 @@ pub(super) enum Command {
     Spin,
     /// Run the null server, a stub that sends canned replies.
     ///
-    /// Its throughput is an upper bound on the throughput of a real server. It is also used to
-    /// benchmark client libraries.
+    /// It is used to benchmark client libraries.
     Null {
         /// Address to listen on; port 0 picks a free port.
         #[arg(long, default_value = "127.0.0.1:0")]
@@ -318,44 +209,36 @@ pub(super) enum Command {
 }
 
 #[derive(Args)]
-pub(super) struct SpanArgs {
-    /// Measurement time in seconds for each workload.
-    #[arg(long, default_value_t = 2.0)]
-    pub(super) seconds: f64,
-    /// Warm-up time in seconds before each measurement.
-    #[arg(long, default_value_t = 0.3)]
-    pub(super) warm: f64,
-}
-
-impl SpanArgs {
-    pub(super) fn span(&self) -> BenchResult<Span> {
-        Ok(Span {
-            warm_up: duration(self.warm)?,
-            measure: duration(self.seconds)?,
-        })
-    }
+pub(super) struct WorkloadArgs {
+    /// Workloads to run: get-CxW, set-CxW, create-CxW or lock-N.
+    ///
+    /// CxW means C connections with W requests in flight on each. Gets and sets are spread over
+    /// 1,000 nodes of 1 KiB, and creates have 100 bytes. N clients contend for a lock.
+    #[arg(
+        long,
+        value_name = "NAME",
+        value_delimiter = ',',
+        default_value = "get-4x64,set-4x64,lock-8"
+    )]
+    pub(super) workload: Vec<Workload>,
 }
 
 #[derive(Args)]
-pub(super) struct PeerArgs {
-    /// Measure only zk-server, for machines without Java.
-    #[arg(long, conflicts_with = "without_ours")]
-    pub(super) without_apache: bool,
-    /// Measure only Apache ZooKeeper.
-    #[arg(long)]
-    pub(super) without_ours: bool,
+pub(super) struct SpanArgs {
+    /// Measurement time in seconds for each workload.
+    #[arg(long, default_value = "2", value_parser = seconds)]
+    seconds: Duration,
+    /// Warm-up time in seconds before each measurement.
+    #[arg(long, default_value = "0.3", value_parser = seconds)]
+    warm: Duration,
 }
 
-impl PeerArgs {
-    pub(super) fn kinds(&self) -> Vec<ServerKind> {
-        let mut kinds = Vec::new();
-        if !self.without_ours {
-            kinds.push(ServerKind::Ours);
+impl SpanArgs {
+    pub(super) fn span(&self) -> Span {
+        Span {
+            warm_up: self.warm,
+            measure: self.seconds,
         }
-        if !self.without_apache {
-            kinds.push(ServerKind::Apache);
-        }
-        kinds
     }
 }
 
@@ -381,8 +264,8 @@ pub(super) struct ScalingArgs {
     )]
     pub(super) items: Vec<usize>,
     /// Time limit in seconds for one scenario at one size.
-    #[arg(long, value_name = "SECONDS", default_value_t = 10.0)]
-    pub(super) timeout: f64,
+    #[arg(long, value_name = "SECONDS", default_value = "10", value_parser = seconds)]
+    pub(super) timeout: Duration,
     /// Measure only zk-recipes, for machines without Java.
     #[arg(long, conflicts_with = "only_curator")]
     pub(super) without_curator: bool,
@@ -397,8 +280,7 @@ pub(super) struct ScalingArgs {
     pub(super) connect: Option<String>,
 }
 
-pub(super) fn duration(seconds: f64) -> BenchResult<Duration> {
-    Duration::try_from_secs_f64(seconds).map_err(|error| {
-        BenchError::Setup(format!("invalid duration of {seconds} seconds: {error}"))
-    })
+fn seconds(text: &str) -> Result<Duration, String> {
+    let seconds = text.parse::<f64>().map_err(|error| error.to_string())?;
+    Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string())
 }

@@ -6,7 +6,7 @@
 //! read buffer.
 
 use std::io::{ErrorKind, Read as _, Write as _};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream as StdStream};
+use std::net::{SocketAddr, TcpStream as StdStream};
 use std::time::{Duration, Instant};
 
 use mio::net::TcpStream;
@@ -19,11 +19,6 @@ use crate::load::wire;
 /// Initial read buffer size for a high-traffic connection. It has room for about 256 replies of 1
 /// KiB each.
 const LARGE_BUFFER_BYTES: usize = 256 * 1024;
-
-/// Number of connections to open from one source address before switching to the next address.
-///
-/// Workloads that open many sessions would run out of ephemeral ports on a single address.
-const CONNS_PER_SOURCE_ADDR: u32 = 10_000;
 
 /// Maximum number of concurrent handshakes. Kept below Apache ZooKeeper's listen backlog of 50.
 const CONNECT_BATCH_SIZE: usize = 32;
@@ -159,20 +154,11 @@ impl Conn {
     }
 }
 
-/// An event on one of a [`ConnPool`]'s connections.
-pub(crate) enum ConnEvent<'a> {
-    /// A complete frame arrived.
-    Frame(&'a [u8]),
-    /// The server closed the connection. All earlier frames have been delivered.
-    Closed,
-}
-
 /// The set of connections used by a workload. The connections are polled on the caller's thread.
 pub(crate) struct ConnPool {
     poll: Poll,
     events: Events,
-    conns: Vec<Option<Conn>>,
-    opened: u32,
+    conns: Vec<Conn>,
     /// If set, connections go to this TLS port instead of the given address.
     pub(crate) tls: Option<TlsEndpoint>,
 }
@@ -183,68 +169,43 @@ impl ConnPool {
             poll: Poll::new().with_context(|| "create a poller".into())?,
             events: Events::with_capacity(1024),
             conns: Vec::new(),
-            opened: 0,
             tls: None,
         })
     }
 
-    /// Opens `count` sessions in batches of [`CONNECT_BATCH_SIZE`] and returns their IDs once all
-    /// are established.
+    /// Opens `count` sessions in batches of [`CONNECT_BATCH_SIZE`], and waits until all are
+    /// established.
     pub(crate) fn open_sessions(
         &mut self,
         addr: SocketAddr,
         count: usize,
         buffer: BufferSize,
-    ) -> BenchResult<Vec<i64>> {
-        let mut sessions = vec![0; count];
-        let first = self.conns.len();
-        let mut established = 0;
-        while established < count {
-            let batch = (count - established).min(CONNECT_BATCH_SIZE);
-            for _ in 0..batch {
+    ) -> BenchResult<()> {
+        for opened in (0..count).step_by(CONNECT_BATCH_SIZE) {
+            let mut remaining = (count - opened).min(CONNECT_BATCH_SIZE);
+            for _ in 0..remaining {
                 self.connect(addr, buffer)?;
             }
-            let mut remaining = batch;
-            self.poll_until(
-                "sessions to be established",
-                |remaining: &mut usize, conn, event, _| {
-                    let ConnEvent::Frame(frame) = event else {
-                        return Err(BenchError::Validation(
-                            "the server closed a new connection before replying to the handshake"
-                                .into(),
-                        ));
-                    };
-                    sessions[conn - first] = wire::parse_connect_response(frame)?.0;
-                    *remaining -= 1;
-                    Ok(*remaining == 0)
-                },
-                &mut remaining,
-            )?;
-            established += batch;
+            let deadline = Instant::now() + REPLY_TIMEOUT;
+            while remaining > 0 {
+                if Instant::now() > deadline {
+                    return Err(BenchError::TimedOut("opening sessions".into()));
+                }
+                self.poll_once(Duration::from_millis(200), |_, frame, _| {
+                    remaining -= 1;
+                    wire::check_connect_response(frame)
+                })?;
+            }
         }
-        Ok(sessions)
+        Ok(())
     }
 
-    /// Opens a connection and sends the connect request without waiting for the reply. Returns the
-    /// connection's slot (its index in the pool).
-    pub(crate) fn connect(&mut self, addr: SocketAddr, buffer: BufferSize) -> BenchResult<usize> {
-        let slot = self.conns.len();
-        self.conns.push(None);
-        self.reconnect(slot, addr, buffer)?;
-        Ok(slot)
-    }
-
-    /// Like [`Self::connect`], but reuses the slot of a closed connection.
-    pub(crate) fn reconnect(
-        &mut self,
-        slot: usize,
-        addr: SocketAddr,
-        buffer: BufferSize,
-    ) -> BenchResult<()> {
-        let source = self.opened / CONNS_PER_SOURCE_ADDR;
-        self.opened += 1;
+    /// Opens a connection in the next slot and sends the connect request, without waiting for the
+    /// reply.
+    fn connect(&mut self, addr: SocketAddr, buffer: BufferSize) -> BenchResult<()> {
         let addr = self.tls.as_ref().map_or(addr, |tls| tls.addr);
-        let mut conn = Conn::new(connect_socket(addr, source)?, buffer.bytes())?;
+        let stream = StdStream::connect(addr).with_context(|| format!("connect to {addr}"))?;
+        let mut conn = Conn::new(stream, buffer.bytes())?;
         let tls = self
             .tls
             .as_ref()
@@ -258,96 +219,51 @@ impl ConnPool {
             .registry()
             .register(
                 &mut conn.stream,
-                Token(slot),
+                Token(self.conns.len()),
                 Interest::READABLE | Interest::WRITABLE,
             )
             .with_context(|| "register a socket with the poller".into())?;
         conn.flush()?;
-        self.conns[slot] = Some(conn);
+        self.conns.push(conn);
         Ok(())
     }
 
     /// Returns a connection's write buffer. Call [`Self::flush`] to send its contents.
     pub(crate) fn out(&mut self, conn: usize) -> &mut Vec<u8> {
-        &mut self.conns[conn]
-            .as_mut()
-            .expect("the slot holds an open connection")
-            .out
+        &mut self.conns[conn].out
     }
 
     pub(crate) fn flush(&mut self, conn: usize) -> BenchResult<()> {
-        self.conns[conn]
-            .as_mut()
-            .expect("the slot holds an open connection")
-            .flush()
+        self.conns[conn].flush()
     }
 
-    /// Closes the connection in the given slot.
-    pub(crate) fn close(&mut self, conn: usize) {
-        self.conns[conn] = None;
-    }
-
-    /// Polls once and passes each event to `on_event`. Returns whether any connection was ready.
+    /// Polls once and passes each frame to `on_frame`. Returns whether any connection was ready,
+    /// and fails if the server has closed one.
     ///
     /// The callback may append requests to the connection's write buffer, which is flushed once per
     /// poll.
     pub(crate) fn poll_once(
         &mut self,
         timeout: Duration,
-        mut on_event: impl FnMut(usize, ConnEvent<'_>, &mut Vec<u8>) -> BenchResult<()>,
+        mut on_frame: impl FnMut(usize, &[u8], &mut Vec<u8>) -> BenchResult<()>,
     ) -> BenchResult<bool> {
         match self.poll.poll(&mut self.events, Some(timeout)) {
             Err(error) if error.kind() == ErrorKind::Interrupted => return Ok(false),
             other => other.with_context(|| "poll".into())?,
         }
-        let mut had_events = false;
         for event in &self.events {
             let slot = event.token().0;
-            let Some(conn) = self.conns[slot].as_mut() else {
-                continue;
-            };
-            had_events = true;
+            let conn = &mut self.conns[slot];
             if event.is_readable() || event.is_read_closed() || event.is_error() {
                 conn.fill()?;
                 while let Some((from, to)) = conn.next_frame()? {
-                    on_event(
-                        slot,
-                        ConnEvent::Frame(&conn.read_buf[from..to]),
-                        &mut conn.out,
-                    )?;
+                    on_frame(slot, &conn.read_buf[from..to], &mut conn.out)?;
                 }
-                if conn.closed {
-                    on_event(slot, ConnEvent::Closed, &mut conn.out)?;
-                    self.conns[slot] = None;
-                    continue;
-                }
+                ensure!(!conn.closed, "the server closed a connection");
             }
             conn.flush()?;
         }
-        Ok(had_events)
-    }
-
-    /// Polls until `on_event` returns `true`, or fails after [`REPLY_TIMEOUT`].
-    pub(crate) fn poll_until<S>(
-        &mut self,
-        what: &str,
-        mut on_event: impl FnMut(&mut S, usize, ConnEvent<'_>, &mut Vec<u8>) -> BenchResult<bool>,
-        state: &mut S,
-    ) -> BenchResult<()> {
-        let deadline = Instant::now() + REPLY_TIMEOUT;
-        let mut done = false;
-        while !done {
-            self.poll_once(Duration::from_millis(200), |conn, conn_event, out| {
-                done |= on_event(state, conn, conn_event, out)?;
-                Ok(())
-            })?;
-            if !done && Instant::now() > deadline {
-                return Err(BenchError::TimedOut(format!(
-                    "still waiting for {what} after {REPLY_TIMEOUT:?}"
-                )));
-            }
-        }
-        Ok(())
+        Ok(!self.events.is_empty())
     }
 }
 
@@ -375,36 +291,9 @@ pub(crate) const SESSION_TIMEOUT_MS: i32 = 40_000;
 /// How long to wait for a reply before failing the run.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Connects to `addr`.
-///
-/// If `addr` is a loopback address, `source` selects the local address to bind to. A single local
-/// address is not enough: it has only about 28,000 ephemeral ports, and each port stays in
-/// `TIME_WAIT` for a minute after its connection closes.
-fn connect_socket(addr: SocketAddr, source: u32) -> BenchResult<StdStream> {
-    use socket2::{Domain, Socket, Type};
-    let socket = Socket::new(Domain::for_address(addr), Type::STREAM, None)
-        .with_context(|| "create a socket".into())?;
-    if let IpAddr::V4(ip) = addr.ip()
-        && ip.is_loopback()
-        && source > 0
-    {
-        let [_, _, third, fourth] = source.to_be_bytes();
-        let from = SocketAddr::from((Ipv4Addr::new(127, 1, third, fourth), 0));
-        socket
-            .bind(&from.into())
-            .with_context(|| format!("bind to source address {from}"))?;
-    }
-    socket
-        .connect(&addr.into())
-        .with_context(|| format!("connect to {addr}"))?;
-    Ok(socket.into())
-}
-
 /// A blocking connection, used to set up workloads, check server readiness and verify results.
 pub(crate) struct BlockingConn {
     stream: StdStream,
-    /// The session ID and password.
-    pub(crate) session: (i64, [u8; 16]),
     xid: i32,
     /// Leaves that [`Self::remove_tree`] has listed but not yet deleted.
     pending_deletes: Vec<String>,
@@ -425,13 +314,12 @@ impl BlockingConn {
         stream.set_read_timeout(Some(timeout))?;
         let mut conn = Self {
             stream,
-            session: (0, [0; 16]),
             xid: 0,
             pending_deletes: Vec::new(),
         };
         conn.stream.write_all(&wire::connect(SESSION_TIMEOUT_MS))?;
         let frame = conn.recv_frame()?;
-        conn.session = wire::parse_connect_response(&frame).map_err(std::io::Error::other)?;
+        wire::check_connect_response(&frame).map_err(std::io::Error::other)?;
         conn.stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
         Ok(conn)
     }
@@ -450,40 +338,17 @@ impl BlockingConn {
     }
 
     /// Sends a request and returns the error code and body of its reply.
-    pub(crate) fn call(&mut self, request: Vec<u8>) -> BenchResult<(i32, Vec<u8>)> {
-        let xid = self.send(request)?;
-        self.recv_reply(xid)
-    }
-
-    /// Sends a request and returns the xid to pass to [`Self::recv_reply`].
-    pub(crate) fn send(&mut self, mut request: Vec<u8>) -> BenchResult<i32> {
+    pub(crate) fn call(&mut self, mut request: Vec<u8>) -> BenchResult<(i32, Vec<u8>)> {
         self.xid += 1;
         wire::set_xid(&mut request, self.xid);
-        self.stream
-            .write_all(&request)
-            .with_context(|| "send a request".into())?;
-        Ok(self.xid)
-    }
-
-    /// Waits for a watch notification and returns its event type and path. Fails if a reply arrives
-    /// first.
-    pub(crate) fn recv_notification(&mut self) -> BenchResult<(i32, String)> {
-        let frame = self
-            .recv_frame()
-            .with_context(|| "receive a notification".into())?;
-        let mut cursor = wire::Cursor::new(&frame);
-        let xid = cursor.header()?.xid;
-        ensure!(
-            xid == wire::XID_NOTIFICATION,
-            "expected a watch notification, got a reply with xid {xid}"
-        );
-        let (kind, path) = wire::parse_watch_event(&mut cursor)?;
-        Ok((kind, String::from_utf8_lossy(path).into_owned()))
+        let sent = self.stream.write_all(&request);
+        sent.with_context(|| "send a request".into())?;
+        self.recv_reply(self.xid)
     }
 
     /// Receives the next reply and returns its error code and body. Fails if the reply's xid is not
     /// `xid`.
-    pub(crate) fn recv_reply(&mut self, xid: i32) -> BenchResult<(i32, Vec<u8>)> {
+    fn recv_reply(&mut self, xid: i32) -> BenchResult<(i32, Vec<u8>)> {
         let frame = self
             .recv_frame()
             .with_context(|| "receive a reply".into())?;

@@ -24,12 +24,10 @@ pub(crate) mod op {
 
 /// The create flag for a persistent node.
 pub(crate) const PERSISTENT: i32 = 0;
-pub(crate) const EPHEMERAL: i32 = 1;
 pub(crate) const EPHEMERAL_SEQUENTIAL: i32 = 3;
 
 /// The watch event type `NodeDeleted`.
 pub(crate) const EVENT_DELETED: i32 = 2;
-pub(crate) const EVENT_DATA_CHANGED: i32 = 3;
 
 /// The xid that identifies a watch notification.
 pub(crate) const XID_NOTIFICATION: i32 = -1;
@@ -112,22 +110,17 @@ pub(crate) fn resume_session(timeout_ms: i32, session_id: i64, password: &[u8]) 
     out
 }
 
-fn put_open_acl(out: &mut Vec<u8>) {
-    put_int(out, 1);
-    put_int(out, 31);
-    put_buffer(out, b"world");
-    put_buffer(out, b"anyone");
-}
-
-fn put_create(out: &mut Vec<u8>, path: &str, data: &[u8], flags: i32) {
-    put_buffer(out, path.as_bytes());
-    put_buffer(out, data);
-    put_open_acl(out);
-    put_int(out, flags);
-}
-
 pub(crate) fn create(path: &str, data: &[u8], flags: i32) -> Vec<u8> {
-    request(op::CREATE, |out| put_create(out, path, data, flags))
+    request(op::CREATE, |out| {
+        put_buffer(out, path.as_bytes());
+        put_buffer(out, data);
+        // One ACL entry that grants all permissions to everyone.
+        put_int(out, 1);
+        put_int(out, 31);
+        put_buffer(out, b"world");
+        put_buffer(out, b"anyone");
+        put_int(out, flags);
+    })
 }
 
 pub(crate) fn delete(path: &str) -> Vec<u8> {
@@ -164,23 +157,6 @@ pub(crate) fn set_data(path: &str, data: &[u8]) -> Vec<u8> {
     })
 }
 
-/// Builds a multi that creates a persistent node at each path.
-pub(crate) fn multi_creates(paths: &[String], data: &[u8]) -> Vec<u8> {
-    request(op::MULTI, |out| {
-        for path in paths {
-            put_multi_header(out, op::CREATE, false, -1);
-            put_create(out, path, data, PERSISTENT);
-        }
-        put_multi_header(out, -1, true, -1);
-    })
-}
-
-pub(crate) fn put_multi_header(out: &mut Vec<u8>, op: i32, done: bool, err: i32) {
-    put_int(out, op);
-    out.push(u8::from(done));
-    put_int(out, err);
-}
-
 pub(crate) fn get_all_children_number(path: &str) -> Vec<u8> {
     request(op::GET_ALL_CHILDREN_NUMBER, |out| {
         put_buffer(out, path.as_bytes())
@@ -197,16 +173,6 @@ pub(crate) fn kill_session(session_id: i64, password: &[u8]) -> Vec<u8> {
     let mut requests = resume_session(10_000, session_id, password);
     put_request(&mut requests, &close_session(), 1);
     requests
-}
-
-/// Returns the offset of every occurrence of `needle` in `frame`, in ascending order.
-pub(crate) fn find_offsets(frame: &[u8], needle: &[u8]) -> Vec<usize> {
-    frame
-        .windows(needle.len())
-        .enumerate()
-        .filter(|(_, window)| *window == needle)
-        .map(|(offset, _)| offset)
-        .collect()
 }
 
 /// Writes `value` as ten zero-padded decimal digits, like the suffix of a sequential node.
@@ -336,20 +302,17 @@ pub(crate) fn parse_watch_event<'a>(cursor: &mut Cursor<'a>) -> BenchResult<(i32
     Ok((kind, path))
 }
 
-/// Parses a connect response and returns the session ID and password.
-pub(crate) fn parse_connect_response(frame: &[u8]) -> BenchResult<(i64, [u8; 16])> {
+/// Checks that a connect response grants a read-write session.
+pub(crate) fn check_connect_response(frame: &[u8]) -> BenchResult<()> {
     let mut cursor = Cursor::new(frame);
-    let version = cursor.int()?;
-    let timeout = cursor.int()?;
-    let session_id = cursor.long()?;
-    let password = cursor.buffer()?;
-    let read_only = cursor.byte()?;
-    cursor.expect_end()?;
-    let password = <[u8; 16]>::try_from(password).ok();
-    let password = password.filter(|_| version == 0 && read_only == 0);
-    let password = password.ok_or_else(|| BenchError::Validation("connect response has an unexpected protocol version, password length or read-only flag".into()))?;
+    let (version, timeout, session_id) = (cursor.int()?, cursor.int()?, cursor.long()?);
+    let (password, read_only) = (cursor.buffer()?, cursor.byte()?);
+    ensure!(
+        version == 0 && password.len() == 16 && read_only == 0,
+        "connect response has an unexpected protocol version, password length or read-only flag"
+    );
     ensure!(timeout > 0 && session_id != 0, "the session was rejected");
-    Ok((session_id, password))
+    cursor.expect_end()
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
-//! The machine that runs the benchmarks: its raw performance, its idle states and its process
+//! The machine that runs the benchmarks: its fsync latency, its idle states and its process
 //! statistics.
 
 pub(crate) mod awake;
-pub(crate) mod limits;
+pub(crate) mod fsync;
 pub(crate) mod procfs;

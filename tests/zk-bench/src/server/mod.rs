@@ -56,8 +56,6 @@ const APACHE_JARS: [&str; 5] = [
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ServerKind {
     Ours,
-    /// An earlier build of `zk-server`.
-    Baseline,
     Apache,
     Null,
 }
@@ -66,7 +64,6 @@ impl fmt::Display for ServerKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Ours => "zk-server",
-            Self::Baseline => "baseline",
             Self::Apache => "Apache 3.8.0",
             Self::Null => "null",
         })
@@ -89,11 +86,10 @@ impl fmt::Display for Fsync {
     }
 }
 
-/// The paths of the `zk-server` binaries.
+/// The location of the `zk-server` binary.
 #[derive(Debug, Clone)]
 pub(crate) struct Programs {
     ours: PathBuf,
-    baseline: Option<PathBuf>,
 }
 
 impl Programs {
@@ -104,23 +100,7 @@ impl Programs {
         let ours = ours.unwrap_or_else(|| exe.with_file_name("zk-server"));
         let ours =
             std::path::absolute(&ours).with_context(|| format!("resolve {}", ours.display()))?;
-        Ok(Self {
-            ours,
-            baseline: None,
-        })
-    }
-
-    /// Adds an earlier build of `zk-server` as the baseline to compare against.
-    pub(crate) fn with_baseline(mut self, path: &Path) -> BenchResult<Self> {
-        let path =
-            std::path::absolute(path).with_context(|| format!("resolve {}", path.display()))?;
-        self.baseline = Some(path);
-        Ok(self)
-    }
-
-    fn baseline(&self) -> BenchResult<&Path> {
-        let missing = || BenchError::Setup("no baseline build specified; pass --baseline".into());
-        self.baseline.as_deref().ok_or_else(missing)
+        Ok(Self { ours })
     }
 
     /// Checks that every server in `kinds` is available. If one is missing, the error explains how
@@ -133,10 +113,6 @@ impl Programs {
                     &self.ours,
                     "build it with `cargo build -p zk-server-lite` in the same profile, or pass \
                      its path with --server",
-                )?,
-                ServerKind::Baseline => require_file(
-                    self.baseline()?,
-                    "build the baseline commit and keep a copy of its zk-server binary",
                 )?,
                 ServerKind::Apache => {
                     for jar in APACHE_JARS {
@@ -176,7 +152,7 @@ fn require_file(path: &Path, hint: &str) -> BenchResult<()> {
     }
 }
 
-fn current_exe() -> BenchResult<PathBuf> {
+pub(crate) fn current_exe() -> BenchResult<PathBuf> {
     std::env::current_exe().with_context(|| "locate the current executable".into())
 }
 
@@ -260,7 +236,6 @@ impl Server {
         let command_for = |program| self.process.command(&program).map_err(BenchError::Setup);
         let mut command = match self.kind {
             ServerKind::Ours => command_for(Program::Ours(programs.ours.clone()))?,
-            ServerKind::Baseline => command_for(Program::Ours(programs.baseline()?.to_owned()))?,
             ServerKind::Apache => {
                 // Unlike the tests, the benchmarks use the JVM's default JIT compiler and garbage
                 // collector settings.

@@ -1,5 +1,5 @@
-//! The null server, a single-threaded stub that sends canned replies. Its throughput is an upper
-//! bound on the throughput of any real server.
+//! The null server, a single-threaded stub that sends canned replies. It is fast enough that a
+//! client library is the bottleneck.
 //!
 //! The server chooses each reply based on the request's opcode, and writes to the socket once per
 //! readiness event. There is no data tree: getData returns 1 KiB of filler, setData returns a fixed
@@ -216,7 +216,7 @@ impl CannedReplies {
         let (xid, op) = (request.int()?, request.int()?);
         let is_write = matches!(
             op,
-            op::CREATE | op::DELETE | op::SET_DATA | op::MULTI | op::CLOSE_SESSION
+            op::CREATE | op::DELETE | op::SET_DATA | op::CLOSE_SESSION
         );
         self.zxid += i64::from(is_write);
         let start = out.len();
@@ -228,40 +228,11 @@ impl CannedReplies {
             op::GET_DATA => out.extend_from_slice(&self.data),
             op::SET_DATA | op::EXISTS => out.extend_from_slice(&self.stat),
             op::CREATE => wire::put_buffer(out, request.buffer()?),
-            op::MULTI => echo_creates(&mut request, out)?,
-            op::GET_CHILDREN => wire::put_int(out, 0),
-            op::GET_ALL_CHILDREN_NUMBER => wire::put_int(out, 0),
             op::DELETE | op::PING | op::CLOSE_SESSION => {}
             _ => out[start + 16..].copy_from_slice(&(-6_i32).to_be_bytes()),
         }
         let len = i32::try_from(out.len() - start - 4).expect("reply length fits in an i32");
         out[start..start + 4].copy_from_slice(&len.to_be_bytes());
         Ok(op == op::CLOSE_SESSION)
-    }
-}
-
-/// Appends the reply body for a multi request, echoing the path of each create operation. Fails if
-/// the request contains any other operation.
-fn echo_creates(request: &mut Cursor<'_>, out: &mut Vec<u8>) -> BenchResult<()> {
-    loop {
-        let (op, done, _) = (request.int()?, request.byte()?, request.int()?);
-        if done != 0 {
-            wire::put_multi_header(out, -1, true, -1);
-            return Ok(());
-        }
-        if op != op::CREATE {
-            return Err(BenchError::Validation(
-                "the null server does not support multi operations other than create".into(),
-            ));
-        }
-        wire::put_multi_header(out, op::CREATE, false, 0);
-        wire::put_buffer(out, request.buffer()?);
-        request.buffer()?;
-        for _ in 0..request.int()? {
-            request.int()?;
-            request.buffer()?;
-            request.buffer()?;
-        }
-        request.int()?;
     }
 }

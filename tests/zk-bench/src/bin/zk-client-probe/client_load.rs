@@ -1,9 +1,9 @@
 //! The workload used to benchmark client libraries. Concurrent tasks share one session and
 //! repeatedly read the same node.
 //!
-//! Everything runs on one thread. `tests/zk-bench/peers` also compiles this file, so that all client
-//! libraries are measured identically. For that reason, this file must not depend on any crate
-//! other than `tokio` and `serde_json`.
+//! Everything runs on one thread. `tests/zk-bench/peers` also compiles this file, so that all
+//! client libraries are measured identically. For that reason, this file must not depend on any
+//! crate other than `tokio` and `serde_json`.
 
 use std::cell::{Cell, RefCell};
 use std::error::Error;

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use super::pipelined::{Meter, Span};
 use crate::error::{BenchError, BenchResult, ensure};
-use crate::load::conn::{BufferSize, ConnEvent, ConnPool, REPLY_TIMEOUT};
+use crate::load::conn::{BufferSize, ConnPool, REPLY_TIMEOUT};
 use crate::load::wire::{self, Cursor};
 use crate::sample::Sample;
 
@@ -106,12 +106,7 @@ pub(super) fn run(
             shared.meter.stop(now)?;
             return shared.meter.into_sample_with_ops(shared.grants);
         }
-        let had_events = pool.poll_once(Duration::from_millis(200), |slot, event, out| {
-            let ConnEvent::Frame(frame) = event else {
-                return Err(BenchError::Validation(
-                    "a contender's connection was closed".into(),
-                ));
-            };
+        let had_events = pool.poll_once(Duration::from_millis(200), |slot, frame, out| {
             shared.on_frame(&mut contender_states[slot], frame, out)
         })?;
         if had_events {

@@ -4,25 +4,24 @@
 //! uses its own subtree, so runs against the same server do not interfere with each other.
 //! [`Workload::run`] leaves its nodes on the server; call [`Run::clean_up`] to delete them.
 
-mod ephemerals;
-mod fanout;
 mod lock;
 mod overwrite;
 mod pipelined;
 mod requests;
-mod sessions;
 
+use std::fmt;
 use std::net::SocketAddr;
 use std::rc::Rc;
+use std::str::FromStr;
 use std::time::Duration;
 
 pub(crate) use self::overwrite::{LargeTree, Overwritten};
 pub(crate) use self::pipelined::Span;
-pub(crate) use self::requests::{DATA_LEN, MULTI_LEN};
+pub(crate) use self::requests::DATA_LEN;
 
 use self::requests::{CreateRequests, DataRequests};
 use crate::error::{BenchError, BenchResult, ensure};
-use crate::load::conn::{BlockingConn, BufferSize, ConnEvent, ConnPool};
+use crate::load::conn::{BlockingConn, BufferSize, ConnPool};
 use crate::load::tls::TlsEndpoint;
 use crate::load::wire;
 use crate::sample::Sample;
@@ -36,139 +35,70 @@ const DATA_NODE_COUNT: usize = 1000;
 /// example, `get-4x64` uses 4 connections with 64 requests each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Workload {
-    /// Reads and writes nodes that hold 1 KiB of data. `sets_per_ten` is the number of writes in
-    /// every ten requests.
+    /// Reads or overwrites nodes that hold 1 KiB of data.
     Data {
-        sets_per_ten: usize,
+        is_write: bool,
         conns: usize,
         window: usize,
     },
-    /// Creates 100-byte nodes. If `per_request` is greater than one, the creates are sent in multi
-    /// requests of that size.
-    Create {
-        per_request: usize,
-        conns: usize,
-        window: usize,
-    },
-    Sessions {
-        concurrency: usize,
-    },
-    Fanout {
-        watchers: usize,
-    },
-    Ephemerals {
-        sessions: usize,
-        nodes_per_session: usize,
-    },
-    Lock {
-        contenders: usize,
-    },
-}
-
-const fn data(sets_per_ten: usize, conns: usize, window: usize) -> Workload {
-    Workload::Data {
-        sets_per_ten,
-        conns,
-        window,
-    }
-}
-
-const fn create(per_request: usize, conns: usize, window: usize) -> Workload {
-    Workload::Create {
-        per_request,
-        conns,
-        window,
-    }
+    /// Creates 100-byte nodes.
+    Create { conns: usize, window: usize },
+    /// Contends for a lock using raw operations. The latency is that of a handoff.
+    Lock { contenders: usize },
 }
 
 /// The workload that measures ensemble throughput.
-pub(crate) const PIPELINED_CREATES: Workload = create(1, 4, 64);
-pub(crate) const SINGLE_CREATES: Workload = create(1, 1, 1);
+pub(crate) const PIPELINED_CREATES: Workload = Workload::Create {
+    conns: 4,
+    window: 64,
+};
+pub(crate) const SINGLE_CREATES: Workload = Workload::Create {
+    conns: 1,
+    window: 1,
+};
 
-/// The name, definition and description of every workload.
-pub(crate) const ALL: [(&str, Workload, &str); 15] = [
-    (
-        "get-1x1",
-        data(0, 1, 1),
-        "getData on 1000 nodes of 1 KiB each, one request at a time",
-    ),
-    (
-        "get-4x64",
-        data(0, 4, 64),
-        "getData on 1000 nodes of 1 KiB each",
-    ),
-    (
-        "get-1x256",
-        data(0, 1, 256),
-        "getData on 1000 nodes of 1 KiB each",
-    ),
-    (
-        "mixed-4x64",
-        data(1, 4, 64),
-        "90% getData and 10% setData on 1000 nodes of 1 KiB each",
-    ),
-    (
-        "set-1x1",
-        data(10, 1, 1),
-        "setData on 1000 nodes of 1 KiB each, one request at a time",
-    ),
-    (
-        "set-4x64",
-        data(10, 4, 64),
-        "setData on 1000 nodes of 1 KiB each",
-    ),
-    (
-        "create-1x1",
-        create(1, 1, 1),
-        "create 100-byte nodes, one request at a time",
-    ),
-    ("create-4x64", create(1, 4, 64), "create 100-byte nodes"),
-    (
-        "multi-4x16",
-        create(MULTI_LEN, 4, 16),
-        "create 100-byte nodes, 10 per multi request; reports multi requests per second",
-    ),
-    (
-        "sessions-8",
-        Workload::Sessions { concurrency: 8 },
-        "open and close sessions, 8 at a time; latency is the time to open a session",
-    ),
-    (
-        "fanout-1000",
-        Workload::Fanout { watchers: 1000 },
-        "notify 1000 watchers of a change; reports notifications per second and the time until the \
-         last one arrives",
-    ),
-    (
-        "ephemerals-200x10",
-        Workload::Ephemerals {
-            sessions: 200,
-            nodes_per_session: 10,
-        },
-        "close 200 sessions at once, each with 10 ephemeral nodes; reports sessions closed per \
-         second and the time to close them all",
-    ),
-    (
-        "lock-2",
-        Workload::Lock { contenders: 2 },
-        "2 clients contend for a lock using raw operations; reports handoff latency",
-    ),
-    (
-        "lock-8",
-        Workload::Lock { contenders: 8 },
-        "8 clients contend for a lock using raw operations; reports handoff latency",
-    ),
-    (
-        "lock-32",
-        Workload::Lock { contenders: 32 },
-        "32 clients contend for a lock using raw operations; reports handoff latency",
-    ),
-];
+impl fmt::Display for Workload {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::Data {
+                is_write,
+                conns,
+                window,
+            } => {
+                let name = if is_write { "set" } else { "get" };
+                write!(f, "{name}-{conns}x{window}")
+            }
+            Self::Create { conns, window } => write!(f, "create-{conns}x{window}"),
+            Self::Lock { contenders } => write!(f, "lock-{contenders}"),
+        }
+    }
+}
 
-pub(crate) fn by_name(name: &str) -> Option<Workload> {
-    ALL.iter()
-        .find(|(candidate, ..)| *candidate == name)
-        .map(|(_, workload, _)| *workload)
+impl FromStr for Workload {
+    type Err = &'static str;
+
+    fn from_str(name: &str) -> Result<Self, Self::Err> {
+        let count = |text: &str| text.parse::<usize>().ok().filter(|count| *count > 0);
+        let parse = || {
+            let (kind, size) = name.split_once('-')?;
+            if kind == "lock" {
+                return count(size).map(|contenders| Self::Lock { contenders });
+            }
+            let (conns, window) = size.split_once('x')?;
+            let (conns, window, is_write) = (count(conns)?, count(window)?, kind == "set");
+            match kind {
+                // Each connection needs nodes of its own.
+                "get" | "set" if conns <= DATA_NODE_COUNT => Some(Self::Data {
+                    is_write,
+                    conns,
+                    window,
+                }),
+                "create" => Some(Self::Create { conns, window }),
+                _ => None,
+            }
+        };
+        parse().ok_or("expected get-CxW, set-CxW, create-CxW or lock-N")
+    }
 }
 
 /// The server that a workload runs against.
@@ -202,37 +132,20 @@ impl Run {
 }
 
 impl Workload {
-    pub(crate) fn name(self) -> &'static str {
-        ALL.iter()
-            .find(|(_, workload, _)| *workload == self)
-            .map_or("custom", |(name, ..)| name)
-    }
-
     /// Returns `true` if the workload performs writes and is therefore affected by fsync.
     pub(crate) fn writes(self) -> bool {
         !matches!(
             self,
             Self::Data {
-                sets_per_ten: 0,
+                is_write: false,
                 ..
             }
-        )
-    }
-
-    pub(crate) fn supports_null_server(self) -> bool {
-        matches!(
-            self,
-            Self::Data { .. } | Self::Create { .. } | Self::Sessions { .. }
         )
     }
 
     /// Sets up the required nodes and runs the workload, verifying every reply.
     pub(crate) fn run(self, target: Target, span: Span) -> BenchResult<Run> {
         self.run_over(None, target, span)
-    }
-
-    pub(crate) fn supports_tls(self) -> bool {
-        matches!(self, Self::Data { .. } | Self::Create { .. })
     }
 
     /// Like [`run`](Self::run), but sends the measured requests to a TLS port if one is given.
@@ -242,11 +155,8 @@ impl Workload {
         target: Target,
         span: Span,
     ) -> BenchResult<Run> {
-        if tls.is_some() && !self.supports_tls() {
-            return Err(BenchError::Setup(format!(
-                "{} cannot run over TLS",
-                self.name()
-            )));
+        if tls.is_some() && matches!(self, Self::Lock { .. }) {
+            return Err(BenchError::Setup(format!("{self} cannot run over TLS")));
         }
         let root = format!("/zk-bench-{:016x}", fastrand::u64(..));
         if target.has_data_tree {
@@ -257,7 +167,7 @@ impl Workload {
         let (addr, pid) = (target.addr, target.pid);
         let sample = match self {
             Self::Data {
-                sets_per_ten,
+                is_write,
                 conns,
                 window,
             } => {
@@ -269,14 +179,7 @@ impl Workload {
                         .collect(),
                 );
                 let sources = (0..conns).map(|first| {
-                    DataRequests::new(
-                        &paths,
-                        &gets,
-                        first,
-                        conns,
-                        sets_per_ten,
-                        target.has_data_tree,
-                    )
+                    DataRequests::new(&paths, &gets, first, conns, is_write, target.has_data_tree)
                 });
                 pipelined::drive(
                     addr,
@@ -287,11 +190,7 @@ impl Workload {
                     span,
                 )?
             }
-            Self::Create {
-                per_request,
-                conns,
-                window,
-            } => {
+            Self::Create { conns, window } => {
                 let parents: Vec<String> =
                     (0..conns).map(|index| format!("{root}/{index}")).collect();
                 if target.has_data_tree {
@@ -305,16 +204,10 @@ impl Workload {
                 }
                 let mut sources: Vec<_> = parents
                     .iter()
-                    .map(|parent| CreateRequests::new(parent, per_request))
+                    .map(|parent| CreateRequests::new(parent))
                     .collect();
                 pipelined::drive(addr, tls, pid, &mut sources, window, span)?
             }
-            Self::Sessions { concurrency } => sessions::run(addr, pid, concurrency, span)?,
-            Self::Fanout { watchers } => fanout::run(addr, pid, &root, watchers, span)?,
-            Self::Ephemerals {
-                sessions,
-                nodes_per_session,
-            } => ephemerals::run(addr, pid, &root, sessions, nodes_per_session, span)?,
             Self::Lock { contenders } => lock::run(addr, pid, &root, contenders, span)?,
         };
         Ok(Run {
@@ -347,7 +240,6 @@ pub(crate) struct FillResult {
     pub(crate) last_path: String,
     pub(crate) root: String,
     pub(crate) nodes: usize,
-    pub(crate) seconds: f64,
 }
 
 /// Creates at least `nodes` nodes with 100 bytes of data each, using 4 connections with 256
@@ -364,9 +256,8 @@ pub(crate) fn fill(addr: SocketAddr, nodes: usize) -> BenchResult<FillResult> {
     let mut pool = ConnPool::new()?;
     pool.open_sessions(addr, conns, BufferSize::Large)?;
     let mut sources: Vec<CreateRequests> = (0..conns)
-        .map(|index| CreateRequests::new(&format!("{root}/{index}"), 1))
+        .map(|index| CreateRequests::new(&format!("{root}/{index}")))
         .collect();
-    let start = std::time::Instant::now();
     let mut sent = vec![0_usize; conns];
     for (slot, source) in sources.iter_mut().enumerate() {
         while sent[slot] < nodes_per_conn.min(256) {
@@ -377,12 +268,7 @@ pub(crate) fn fill(addr: SocketAddr, nodes: usize) -> BenchResult<FillResult> {
     }
     let mut replies = vec![0_usize; conns];
     while replies.iter().any(|replies| *replies < nodes_per_conn) {
-        let had_events = pool.poll_once(Duration::from_secs(60), |slot, event, out| {
-            let ConnEvent::Frame(frame) = event else {
-                return Err(BenchError::Validation(
-                    "the server closed the connection while requests were in flight".into(),
-                ));
-            };
+        let had_events = pool.poll_once(Duration::from_secs(60), |slot, frame, out| {
             let mut cursor = wire::Cursor::new(frame);
             let header = cursor.header()?;
             replies[slot] += 1;
@@ -403,30 +289,15 @@ pub(crate) fn fill(addr: SocketAddr, nodes: usize) -> BenchResult<FillResult> {
             ));
         }
     }
-    let seconds = start.elapsed().as_secs_f64();
     conn.close()?;
     Ok(FillResult {
         last_path: format!("{root}/0/{:010}", nodes_per_conn - 1),
         root,
         nodes: nodes_per_conn * conns,
-        seconds,
     })
 }
 
 fn xid(count: usize) -> BenchResult<i32> {
     i32::try_from(count)
         .map_err(|_| BenchError::Setup("too many nodes: the xid would overflow".into()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_workload_can_be_looked_up_by_its_name() {
-        for (name, workload, _) in ALL {
-            assert_eq!(by_name(name), Some(workload));
-            assert_eq!(workload.name(), name);
-        }
-    }
 }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 
 use crate::error::{BenchError, BenchResult, ensure};
-use crate::load::conn::{BufferSize, ConnEvent, ConnPool, REPLY_TIMEOUT};
+use crate::load::conn::{BufferSize, ConnPool, REPLY_TIMEOUT};
 use crate::load::tls::TlsEndpoint;
 use crate::load::wire::Cursor;
 use crate::machine::procfs;
@@ -106,12 +106,7 @@ pub(super) fn drive<S: RequestSource>(
         }
         let measuring = meter.running && !stopping;
         let mut timestamp = None;
-        let had_events = pool.poll_once(Duration::from_millis(200), |slot, event, out| {
-            let ConnEvent::Frame(frame) = event else {
-                return Err(BenchError::Validation(
-                    "the server closed the connection while requests were in flight".into(),
-                ));
-            };
+        let had_events = pool.poll_once(Duration::from_millis(200), |slot, frame, out| {
             let timestamp = *timestamp.get_or_insert_with(|| nanos(start.elapsed()));
             let outstanding = &mut in_flight[slot];
             let mut cursor = Cursor::new(frame);
@@ -217,8 +212,6 @@ impl Meter {
     }
 
     /// Stops the meter and adds the elapsed time and CPU time since [`Self::start`] to the totals.
-    ///
-    /// A workload can start and stop the meter repeatedly to exclude setup work.
     pub(super) fn stop(&mut self, now: Instant) -> BenchResult<()> {
         let (started, server_cpu, generator_cpu) =
             self.started.take().expect("the meter was started");

@@ -14,8 +14,6 @@ use crate::load::wire::{self, Cursor};
 pub(crate) const DATA_LEN: usize = 1024;
 /// Data size for create, in bytes.
 const CREATE_DATA_LEN: usize = 100;
-/// Number of creates per multi.
-pub(crate) const MULTI_LEN: usize = 10;
 
 /// Returns the expected data of a node at the given version. The data consists of the node number,
 /// the version and filler bytes.
@@ -26,7 +24,7 @@ pub(crate) fn content(node: u32, version: u32) -> Vec<u8> {
     data
 }
 
-/// Generates the getData and setData requests for one connection. The nodes must already exist.
+/// Generates the getData or setData requests for one connection. The nodes must already exist.
 pub(super) struct DataRequests {
     gets: Rc<Vec<Vec<u8>>>,
     /// A prebuilt setData request for each of this connection's nodes. Each time a request is sent,
@@ -41,8 +39,8 @@ pub(super) struct DataRequests {
     sent_versions: Vec<u32>,
     /// The version of each node, according to the replies received so far.
     acked_versions: Vec<u32>,
-    /// How many of every ten requests are setData requests.
-    sets_per_ten: usize,
+    /// Whether to send setData rather than getData requests.
+    is_write: bool,
     sent_count: usize,
     checked_count: usize,
     has_data_tree: bool,
@@ -58,7 +56,7 @@ impl DataRequests {
         gets: &Rc<Vec<Vec<u8>>>,
         first: usize,
         step: usize,
-        sets_per_ten: usize,
+        is_write: bool,
         has_data_tree: bool,
     ) -> Self {
         let nodes: Vec<usize> = (first..paths.len()).step_by(step).collect();
@@ -82,7 +80,7 @@ impl DataRequests {
             step,
             sent_versions: vec![0; nodes.len()],
             acked_versions: vec![0; nodes.len()],
-            sets_per_ten,
+            is_write,
             sent_count: 0,
             checked_count: 0,
             has_data_tree,
@@ -91,23 +89,18 @@ impl DataRequests {
 
     /// Returns the index of the node that the `n`-th request uses.
     ///
-    /// The index is derived from a hash of `n`. With a round-robin order, some nodes might only be
-    /// read and others only written.
+    /// The index is derived from a hash of `n`, so that the access pattern is not sequential.
     fn node_index(&self, n: usize) -> usize {
         let scattered = (n as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32;
         usize::try_from(scattered).expect("a 32-bit value fits in a usize")
             % self.sent_versions.len()
-    }
-
-    fn is_set(&self, n: usize) -> bool {
-        n % 10 < self.sets_per_ten
     }
 }
 
 impl RequestSource for DataRequests {
     fn put_request(&mut self, xid: i32, out: &mut Vec<u8>) {
         let node = self.node_index(self.sent_count);
-        if self.is_set(self.sent_count) {
+        if self.is_write {
             self.sent_versions[node] += 1;
             let offset = out.len();
             wire::put_request(out, &self.sets[node], xid);
@@ -122,9 +115,8 @@ impl RequestSource for DataRequests {
 
     fn check_reply(&mut self, mut body: Cursor<'_>) -> BenchResult<()> {
         let node = self.node_index(self.checked_count);
-        let set = self.is_set(self.checked_count);
         self.checked_count += 1;
-        if set {
+        if self.is_write {
             self.acked_versions[node] += 1;
         } else {
             let data = body.buffer()?;
@@ -164,41 +156,20 @@ impl RequestSource for DataRequests {
     }
 }
 
-/// Generates the create requests for one connection.
-///
-/// The nodes are numbered consecutively under one parent, and are created either individually or in
-/// multi requests.
+/// Generates the create requests for one connection, for the nodes `parent/0000000000` and up.
 pub(super) struct CreateRequests {
     template: Vec<u8>,
-    /// Offset in `template` of each path's ten-digit suffix.
-    digit_offsets: Vec<usize>,
     /// Buffer for the path expected in the next reply.
     path: Vec<u8>,
     sent_count: u64,
     checked_count: u64,
 }
 
-/// Placeholder for the numeric path suffix in a request template. [`wire::find_offsets`] is used to
-/// locate it.
-const DIGITS_PLACEHOLDER: &str = "##########";
-
 impl CreateRequests {
-    /// Creates a request source that creates consecutively numbered nodes, starting with
-    /// `parent/0000000000`.
-    ///
-    /// Each request is a multi with `per_request` create operations, or a plain create if
-    /// `per_request` is 1.
-    pub(super) fn new(parent: &str, per_request: usize) -> Self {
-        let path = format!("{parent}/{DIGITS_PLACEHOLDER}");
-        let template = if per_request == 1 {
-            wire::create(&path, &[b'c'; CREATE_DATA_LEN], wire::PERSISTENT)
-        } else {
-            wire::multi_creates(&vec![path.clone(); per_request], &[b'c'; CREATE_DATA_LEN])
-        };
-        let digit_offsets = wire::find_offsets(&template, DIGITS_PLACEHOLDER.as_bytes());
+    pub(super) fn new(parent: &str) -> Self {
+        let path = format!("{parent}/0000000000");
         Self {
-            template,
-            digit_offsets,
+            template: wire::create(&path, &[b'c'; CREATE_DATA_LEN], wire::PERSISTENT),
             path: path.into_bytes(),
             sent_count: 0,
             checked_count: 0,
@@ -208,42 +179,24 @@ impl CreateRequests {
 
 impl RequestSource for CreateRequests {
     fn put_request(&mut self, xid: i32, out: &mut Vec<u8>) {
-        let offset = out.len();
+        // The path follows the frame length, xid, opcode and path length.
+        let digit_offset = out.len() + 4 + 8 + 4 + self.path.len() - 10;
         wire::put_request(out, &self.template, xid);
-        for digit_offset in &self.digit_offsets {
-            wire::put_digits(
-                &mut out[offset + digit_offset..offset + digit_offset + 10],
-                self.sent_count,
-            );
-            self.sent_count += 1;
-        }
+        wire::put_digits(&mut out[digit_offset..], self.sent_count);
+        self.sent_count += 1;
     }
 
     fn check_reply(&mut self, mut body: Cursor<'_>) -> BenchResult<()> {
         let digit_offset = self.path.len() - 10;
-        let multi = self.digit_offsets.len() > 1;
-        for _ in 0..self.digit_offsets.len() {
-            if multi {
-                let (op, done, err) = (body.int()?, body.byte()?, body.int()?);
-                ensure!(
-                    op == wire::op::CREATE && done == 0 && err == 0,
-                    "unexpected multi result header: op {op}, done {done}, err {err}"
-                );
-            }
-            wire::put_digits(&mut self.path[digit_offset..], self.checked_count);
-            self.checked_count += 1;
-            let path = body.buffer()?;
-            ensure!(
-                path == self.path,
-                "create returned path {}, expected {}",
-                path.escape_ascii(),
-                self.path.escape_ascii()
-            );
-        }
-        if multi {
-            let end = (body.int()?, body.byte()?, body.int()?);
-            ensure!(end == (-1, 1, -1), "unexpected multi terminator: {end:?}");
-        }
+        wire::put_digits(&mut self.path[digit_offset..], self.checked_count);
+        self.checked_count += 1;
+        let path = body.buffer()?;
+        ensure!(
+            path == self.path,
+            "create returned path {}, expected {}",
+            path.escape_ascii(),
+            self.path.escape_ascii()
+        );
         body.expect_end()
     }
 }
@@ -260,10 +213,11 @@ mod tests {
 
     #[test]
     fn create_reply_is_rejected_if_path_is_wrong() {
-        let mut source = CreateRequests::new("/p", 1);
+        let mut source = CreateRequests::new("/p");
         let mut out = Vec::new();
         source.put_request(1, &mut out);
-        assert_eq!(wire::find_offsets(&out, b"/p/0000000000").len(), 1);
+        source.put_request(2, &mut out);
+        assert!(out.windows(13).any(|path| path == b"/p/0000000001"));
         assert!(
             source
                 .check_reply(Cursor::new(&create_reply("/p/0000000000")))
@@ -288,12 +242,12 @@ mod tests {
     fn set_data_reply_is_rejected_if_it_skips_a_version() {
         let paths = vec!["/n/0".to_owned()];
         let gets = Rc::new(vec![wire::get_data(&paths[0], false)]);
-        let mut source = DataRequests::new(&paths, &gets, 0, 1, 10, true);
+        let mut source = DataRequests::new(&paths, &gets, 0, 1, true, true);
         let mut out = Vec::new();
         source.put_request(1, &mut out);
         source.put_request(2, &mut out);
         assert!(
-            !wire::find_offsets(&out, &2_u32.to_be_bytes()).is_empty(),
+            out.windows(DATA_LEN).any(|data| data == content(0, 2)),
             "the second setData must carry version 2"
         );
         assert!(source.check_reply(Cursor::new(&stat(1))).is_ok());
@@ -304,7 +258,7 @@ mod tests {
     fn get_data_reply_is_rejected_if_data_is_from_wrong_version() {
         let paths = vec!["/n/0".to_owned()];
         let gets = Rc::new(vec![wire::get_data(&paths[0], false)]);
-        let mut source = DataRequests::new(&paths, &gets, 0, 1, 0, true);
+        let mut source = DataRequests::new(&paths, &gets, 0, 1, false, true);
         source.put_request(1, &mut Vec::new());
         let mut body = Vec::new();
         wire::put_buffer(&mut body, &content(0, 5));

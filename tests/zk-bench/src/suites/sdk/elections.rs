@@ -3,8 +3,7 @@
 //!
 //! A leader steps down only after all other participants have joined and have had time to set their
 //! watches. This keeps setup work out of the measured handoff time.
-//! `tests/zk-bench/java/CuratorLoad.java` runs the same workload with Apache Curator, and
-//! [`raw_election`](crate::suites::sdk::raw_election) runs it without a client library.
+//! `tests/zk-bench/java/CuratorLoad.java` runs the same workload with Apache Curator.
 
 use std::error::Error;
 use std::io::{Read as _, Write as _};
@@ -21,7 +20,7 @@ use crate::suites::sdk::recipes::{self, GrantTracker, Load};
 
 /// How long the leader waits before stepping down, once all other participants have joined the
 /// election.
-pub(crate) const TERM_DURATION: Duration = Duration::from_millis(20);
+const TERM_DURATION: Duration = Duration::from_millis(20);
 
 /// How a leader gives up leadership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

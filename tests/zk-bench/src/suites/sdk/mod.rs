@@ -4,15 +4,11 @@
 //! * [`recipes`], [`elections`], [`queues`], [`caches`], [`curator`]: workloads for `zk-recipes`,
 //!   and the comparison with Apache Curator.
 //! * [`scaling`]: how the cost of each recipe grows with participants and items, next to Curator.
-//! * [`mutex`], [`raw_election`]: `InterProcessMutex` and `LeaderLatch`, next to the same
-//!   algorithms implemented with raw ZooKeeper operations.
 
 pub(crate) mod caches;
 pub(crate) mod client;
 pub(crate) mod curator;
 pub(crate) mod elections;
-pub(crate) mod mutex;
 pub(crate) mod queues;
-pub(crate) mod raw_election;
 pub(crate) mod recipes;
 pub(crate) mod scaling;

@@ -4,8 +4,8 @@
 //! The leader election workload is in [`elections`], and the queue workloads are in [`queues`].
 //!
 //! Each contender has its own session, and all contenders share one thread.
-//! `tests/zk-bench/java/CuratorLoad.java` runs the same workload with Apache Curator. Both programs read
-//! a [`Load`] as a line of text and reply with a line of JSON; see [`run_from_stdin`].
+//! `tests/zk-bench/java/CuratorLoad.java` runs the same workload with Apache Curator. Both programs
+//! read a [`Load`] as a line of text and reply with a line of JSON; see [`run_from_stdin`].
 
 use std::error::Error;
 use std::fmt;
@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 use serde_json::{Value, json};
 use testkit::sync::Mutex;
+use tokio::runtime::{Builder, Runtime};
 use zk_client::Client;
 use zk_recipes::{Guard, InterProcessMutex, InterProcessSemaphoreV2};
 
@@ -29,7 +30,7 @@ use crate::suites::sdk::elections::{self, StepDown};
 use crate::suites::sdk::queues;
 
 /// The session timeout of every contender, for both `zk-recipes` and Curator.
-pub(crate) const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
+const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The recipe to benchmark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -191,13 +192,15 @@ struct GrantStats {
 }
 
 /// Runs the workload described by `load` on the calling thread.
-pub(crate) fn run(load: &Load) -> BenchResult<LoadResult> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .with_context(|| "build a Tokio runtime".into())?;
-    let result = runtime.block_on(run_contenders(load));
+fn run(load: &Load) -> BenchResult<LoadResult> {
+    let result = runtime()?.block_on(run_contenders(load));
     result.map_err(|error| BenchError::Validation(format!("a contender failed: {error}")))
+}
+
+/// Creates the single-threaded runtime that all sessions of a workload share.
+pub(crate) fn runtime() -> BenchResult<Runtime> {
+    let runtime = Builder::new_current_thread().enable_all().build();
+    runtime.with_context(|| "build a Tokio runtime".into())
 }
 
 /// Opens a session for one contender.

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
+use super::lifecycle::ratio;
 use crate::error::{BenchResult, Context, ensure};
 use crate::load::workload;
 use crate::machine::procfs;
@@ -96,7 +97,7 @@ impl Dataset {
         }
         Ok(JoinResult {
             elapsed_ms,
-            resident_mib: mib(resident),
+            resident_mib: ratio(resident, 1 << 20),
         })
     }
 }
@@ -109,12 +110,4 @@ fn collect_garbage(pid: u32) -> BenchResult<()> {
     let status = status.with_context(|| "run jcmd (requires a JDK)".into())?;
     ensure!(status.success(), "jcmd GC.run failed with {status}");
     Ok(())
-}
-
-#[expect(
-    clippy::cast_precision_loss,
-    reason = "memory sizes are far below 2^52 bytes"
-)]
-fn mib(bytes: u64) -> f64 {
-    bytes as f64 / f64::from(1 << 20)
 }

@@ -3,16 +3,17 @@
 //! It fills a large tree, overwrites its nodes through every server, and meanwhile observes the
 //! [data files](super::data_files). It then kills all servers and times their recovery.
 
-use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use super::data_files::DataFiles;
-use super::lifecycle::{Bounds, Harness, Results, ratio};
+use super::lifecycle::ratio;
 use crate::error::{BenchResult, Context, ensure};
 use crate::load::workload::{LargeTree, Overwritten, Span};
-use crate::server::{Fsync, Programs, Server, ServerKind, prepare_ensemble};
+use crate::report::Report;
+use crate::server::{Fsync, Programs, Server, prepare_ensemble};
+use crate::suites::Harness;
 
 const MEGABYTE: usize = 1_000_000;
 /// The writes stop early if the files of all servers exceed this size. That leaves room within
@@ -23,18 +24,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Benchmark parameters.
 pub(crate) struct Plan {
-    /// The size of the ensemble, or `None` for a standalone server.
-    pub(crate) members: Option<usize>,
+    pub(crate) members: usize,
     pub(crate) megabytes: usize,
     pub(crate) duration: Duration,
-    /// Overrides the servers' default `snapCount`.
-    pub(crate) snap_count: Option<u32>,
 }
 
-pub(crate) fn run(harness: &Harness<'_>, plan: &Plan) -> BenchResult<Results> {
-    harness.run_rounds(|kind, dir, results| {
-        let mut servers = prepare(kind, dir, plan)?;
-        start_all(&mut servers, harness.programs)?;
+pub(crate) fn run(harness: &Harness, plan: &Plan) -> BenchResult<Report> {
+    harness.run_rounds(|kind, dir, figures| {
+        let mut servers = prepare_ensemble(kind, dir, Fsync::On, plan.members)?;
+        start_all(&mut servers, &harness.programs)?;
         let files = servers
             .iter()
             .map(|server| DataFiles::new(server.version_dir()));
@@ -60,7 +58,7 @@ pub(crate) fn run(harness: &Harness<'_>, plan: &Plan) -> BenchResult<Results> {
 
         servers.iter_mut().for_each(Server::crash);
         let start = Instant::now();
-        start_all(&mut servers, harness.programs)?;
+        start_all(&mut servers, &harness.programs)?;
         let recovery_ms = millis(start.elapsed());
         for server in &servers {
             writes
@@ -68,7 +66,7 @@ pub(crate) fn run(harness: &Harness<'_>, plan: &Plan) -> BenchResult<Results> {
                 .try_for_each(|write| write.verify(server.target().addr))?;
         }
 
-        let mut add = |label, value| results.add(label, kind, value, Bounds::None);
+        let mut add = |label: &str, value| figures.add(label, kind, value);
         add("duration of the writes, s", write_time.as_secs_f64());
         add(
             "writes/s",
@@ -93,30 +91,9 @@ pub(crate) fn run(harness: &Harness<'_>, plan: &Plan) -> BenchResult<Results> {
             "most log to replay on one server, MB",
             ratio(stats.max_replay_bytes, MEGABYTE),
         );
-        add(
-            "log to replay after the last write, MB",
-            ratio(stats.replay_bytes, MEGABYTE),
-        );
         add("recovery (until all servers serve reads), ms", recovery_ms);
-        add(
-            "peak size of all files, MB",
-            ratio(stats.max_disk_bytes, MEGABYTE),
-        );
         Ok(())
     })
-}
-
-fn prepare(kind: ServerKind, dir: &Path, plan: &Plan) -> BenchResult<Vec<Server>> {
-    let mut servers = match plan.members {
-        Some(members) => prepare_ensemble(kind, dir, Fsync::On, members)?,
-        None => vec![Server::prepare(kind, dir, Fsync::On)?],
-    };
-    if let Some(count) = plan.snap_count {
-        for server in &mut servers {
-            server.configure("snapCount", &count);
-        }
-    }
-    Ok(servers)
 }
 
 fn start_all(servers: &mut [Server], programs: &Programs) -> BenchResult<()> {
@@ -171,24 +148,20 @@ fn overwrite(
 struct FileStats {
     /// The duration of each completed snapshot.
     snapshots: Vec<Duration>,
-    /// The largest amount of log that any server had to replay at the latest poll.
-    replay_bytes: u64,
     max_replay_bytes: u64,
     max_disk_bytes: u64,
 }
 
 impl FileStats {
     fn poll(&mut self, servers: &mut [DataFiles]) -> BenchResult<()> {
-        let (mut replay_bytes, mut disk_bytes) = (0, 0);
+        let mut disk_bytes = 0;
         for files in servers {
             let seen = files.poll(Instant::now());
             let seen = seen.with_context(|| "inspect a server's data files".into())?;
             self.snapshots.extend(seen.completed_snapshot);
-            replay_bytes = seen.replay_bytes.max(replay_bytes);
+            self.max_replay_bytes = self.max_replay_bytes.max(seen.replay_bytes);
             disk_bytes += seen.disk_bytes;
         }
-        self.replay_bytes = replay_bytes;
-        self.max_replay_bytes = self.max_replay_bytes.max(replay_bytes);
         self.max_disk_bytes = self.max_disk_bytes.max(disk_bytes);
         Ok(())
     }

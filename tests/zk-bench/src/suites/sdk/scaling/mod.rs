@@ -15,7 +15,6 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use indicatif::ProgressBar;
 use serde_json::{Value, json};
 use testkit::java;
 use tokio::runtime::Runtime;
@@ -26,6 +25,7 @@ use self::scenarios::Scenario;
 use crate::error::{BenchError, BenchResult, Context, ensure};
 use crate::machine::procfs;
 use crate::report::table::{self, Table};
+use crate::server::current_exe;
 use crate::suites::sdk::curator::{self, CURATOR, LoadProcess, OURS};
 use crate::suites::sdk::recipes::connect;
 
@@ -55,9 +55,7 @@ impl Library {
     /// Returns the command that starts the library's worker process.
     fn command(self, dir: &Path) -> BenchResult<Command> {
         if self == Self::Ours {
-            let exe = std::env::current_exe();
-            let mut command =
-                Command::new(exe.with_context(|| "locate the current executable".into())?);
+            let mut command = Command::new(current_exe()?);
             command.arg("scaling-worker");
             return Ok(command);
         }
@@ -132,7 +130,7 @@ impl Plan {
 }
 
 /// Runs every case with every library. A case that fails or times out does not end the run.
-pub(crate) fn run(plan: &Plan, dir: &Path, bar: &ProgressBar) -> BenchResult<Vec<Row>> {
+pub(crate) fn run(plan: &Plan, dir: &Path) -> BenchResult<Vec<Row>> {
     // The relay needs two descriptors per participant. The workers inherit the limit.
     rlimit::increase_nofile_limit(u64::MAX).with_context(|| "raise the open file limit".into())?;
     let mut commands = Vec::new();
@@ -143,16 +141,14 @@ pub(crate) fn run(plan: &Plan, dir: &Path, bar: &ProgressBar) -> BenchResult<Vec
     let setup_failed = |error| BenchError::Setup(format!("failed to manage test nodes: {error}"));
     let admin = runtime.block_on(connect(&plan.addr.to_string()));
     let admin = admin.map_err(setup_failed)?;
-    let cases = plan.cases();
-    bar.set_length(cases.len() as u64);
     let mut rows = Vec::new();
-    for case in cases {
+    for case in plan.cases() {
         let mut results = Vec::new();
         for (library, command) in &mut commands {
             if *library == Library::Curator && !case.scenario.has_curator {
                 continue;
             }
-            bar.set_message(format!("{library}: {case}"));
+            eprintln!("measuring {library}: {case}");
             let root = format!("/zk-bench-{:08x}", fastrand::u32(..));
             let created = runtime.block_on(create_nodes(&admin, &root, case));
             created.map_err(setup_failed)?;
@@ -162,7 +158,6 @@ pub(crate) fn run(plan: &Plan, dir: &Path, bar: &ProgressBar) -> BenchResult<Vec
             results.push((*library, result));
         }
         rows.push(Row { case, results });
-        bar.inc(1);
     }
     runtime.block_on(admin.close()).map_err(setup_failed)?;
     Ok(rows)
@@ -298,9 +293,7 @@ pub(crate) fn text(plan: &Plan, rows: &[Row]) -> String {
         }
     }
     format!(
-        "{}, load {}, {}, timeout {:?}\n\n{}{failures}",
-        procfs::machine(),
-        procfs::load_average(),
+        "{}, timeout {:?}\n\n{}{failures}",
         plan.server,
         plan.timeout,
         output.text()
@@ -335,8 +328,6 @@ pub(crate) fn json(plan: &Plan, rows: &[Row]) -> Value {
         entry
     });
     json!({
-        "machine": procfs::machine(),
-        "load": procfs::load_average(),
         "server": plan.server,
         "timeout_s": plan.timeout.as_secs_f64(),
         "scaling": rows.collect::<Vec<_>>(),

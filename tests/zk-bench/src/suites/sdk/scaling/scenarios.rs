@@ -1,7 +1,7 @@
 //! The scenarios, and their implementation with `zk-recipes`.
 //!
-//! `tests/zk-bench/java/CuratorScaling.java` implements them with Curator, and `docs/performance.md`
-//! describes them. Recipes use their default options.
+//! `tests/zk-bench/java/CuratorScaling.java` implements them with Curator, and
+//! `docs/performance.md` describes them. Recipes use their default options.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

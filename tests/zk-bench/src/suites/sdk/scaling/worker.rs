@@ -22,7 +22,7 @@ use zk_client::Client;
 
 use super::{RECIPE_NODE, scenarios};
 use crate::error::{BenchResult, Context};
-use crate::suites::sdk::recipes::connect;
+use crate::suites::sdk::recipes::{connect, runtime};
 
 /// The interval of the timer whose lateness measures executor stalls.
 const TICK: Duration = Duration::from_millis(2);
@@ -157,11 +157,7 @@ fn read_line() -> io::Result<Option<String>> {
 /// Runs the scenario that the parent process requests.
 pub(crate) fn run_from_stdin() -> BenchResult<()> {
     let line = read_line().with_context(|| "read a scenario from stdin".into())?;
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .with_context(|| "build a Tokio runtime".into())?;
-    let result = match runtime.block_on(run_scenario(&line.unwrap_or_default())) {
+    let result = match runtime()?.block_on(run_scenario(&line.unwrap_or_default())) {
         Ok(stall) => json!({ "stall_ms": stall.as_secs_f64() * 1e3 }),
         Err(error) => json!({ "error": error.to_string() }),
     };
