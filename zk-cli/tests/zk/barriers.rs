@@ -3,7 +3,7 @@
 use testkit::curator::{Curator, Recipe};
 use testkit::wait::{WAIT_TIMEOUT, wait_until};
 
-use crate::support::{Fixture, Process};
+use crate::support::{Fixture, Process, with_script};
 
 #[test]
 fn barrier_blocks_waiters_until_removed() {
@@ -11,18 +11,15 @@ fn barrier_blocks_waiters_until_removed() {
     let wait = ["barrier", "/a/b", "wait"];
     assert_eq!(fixture.zk_ok(&wait), "");
     for _ in 0..2 {
-        assert_eq!(fixture.zk_ok(&["barrier", "/a/b", "set"]), "");
+        fixture.assert_prints("barrier /a/b set", "");
     }
     let timed_out = fixture.zk(&[&wait[..], &["--timeout", "2s"]].concat());
     let expected = "zk: /a/b: timed out waiting for the barrier to be removed; increase --timeout to wait longer\n";
-    assert_eq!(
-        (timed_out.status, timed_out.stderr.as_str()),
-        (75, expected)
-    );
+    timed_out.assert_exit(75, expected);
     let with_timeout = [&wait[..], &["--timeout", "1m"]].concat();
     let waiters = [fixture.spawn_zk(&wait), fixture.spawn_zk(&with_timeout)];
     for _ in 0..2 {
-        assert_eq!(fixture.zk_ok(&["barrier", "/a/b", "remove"]), "");
+        fixture.assert_prints("barrier /a/b remove", "");
     }
     for waiter in waiters {
         assert_eq!(waiter.finish().status, 0);
@@ -38,16 +35,7 @@ fn wait_for_members(fixture: &Fixture, count: usize) {
 
 fn spawn_member(fixture: &Fixture) -> Process {
     let script = "echo $$; read line; exit 3";
-    fixture.spawn_zk(&[
-        "double-barrier",
-        "/a",
-        "--members",
-        "2",
-        "--",
-        "sh",
-        "-c",
-        script,
-    ])
+    fixture.spawn_zk(&with_script("double-barrier /a --members 2", script))
 }
 
 #[test]
@@ -61,21 +49,12 @@ fn double_barrier_members_enter_and_leave_together() {
         let expected = format!(
             "zk: /a: not all members arrived in time; use `group /a members` to list those present; {hint}\n"
         );
-        assert_eq!((alone.status, alone.stderr), (75, expected));
+        alone.assert_exit(75, expected);
     }
     let mut first = spawn_member(&fixture);
     wait_for_members(&fixture, 1);
     let script = "echo 0; read line; \"$0\" create /done; exit 3";
-    let args = [
-        "double-barrier",
-        "/a",
-        "--members",
-        "2",
-        "--",
-        "sh",
-        "-c",
-        script,
-    ];
+    let args = with_script("double-barrier /a --members 2", script);
     let mut second = fixture.spawn_zk(&[&args[..], &[env!("CARGO_BIN_EXE_zk")]].concat());
     for member in [&mut first, &mut second] {
         assert_ne!(member.read_line(), "");
@@ -84,7 +63,7 @@ fn double_barrier_members_enter_and_leave_together() {
     first.write_stdin(b"\n");
     second.write_stdin(b"\n");
     let output = first.finish();
-    assert_eq!((output.status, output.stderr.as_str()), (3, ""));
+    output.assert_exit(3, "");
     assert_eq!(
         fixture.zk(&["stat", "/done"]).status,
         0,
@@ -100,16 +79,13 @@ fn double_barrier_member_stops_waiting_to_leave_when_signaled() {
     let args = ["double-barrier", "/a", "--members", "2", "-o", "json"];
     let mut members = [fixture.spawn_zk(&args), fixture.spawn_zk(&args)];
     for member in &mut members {
-        assert_eq!(member.read_line(), r#"{"event":"entered","path":"/a"}"#);
+        member.expect_line(r#"{"event":"entered","path":"/a"}"#);
     }
     let [first, mut second] = members;
     first.signal("TERM");
     let output = first.finish();
     let expected = "zk: /a: interrupted by SIGTERM before all members finished; the others will not wait for this member\n";
-    assert_eq!(
-        (output.status, output.stderr.as_str()),
-        (128 + 15, expected)
-    );
+    output.assert_exit(128 + 15, expected);
     second.close_stdin();
     assert_eq!(second.finish().status, 0);
 }
@@ -125,7 +101,7 @@ fn double_barrier_member_fails_when_its_node_is_deleted() {
     for mut member in members {
         member.write_stdin(b"\n");
         let output = member.finish();
-        assert_eq!(output.status, 76);
+        output.assert_status(76);
         let expected = "entered /a\nzk: /a: the other members did not wait for this member because its node was deleted; rerun all members\n";
         assert_eq!(output.stderr, expected);
     }

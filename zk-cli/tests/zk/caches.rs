@@ -1,6 +1,6 @@
 //! Tests for `zk cache`.
 
-use zk_client::{Acl, Client, Id, Perms};
+use zk_client::{Acl, Id, Perms};
 
 use crate::support::Fixture;
 
@@ -9,26 +9,20 @@ fn cache_prints_initial_nodes_then_changes() {
     let fixture = Fixture::start();
     fixture.zk_ok(&["create", "-p", "/a/b", "one\ttwo"]);
     let mut cache = fixture.spawn_zk(&["cache", "/a"]);
-    assert_eq!(cache.read_line(), "created\t/a\t");
-    assert_eq!(cache.read_line(), "created\t/a/b\tone\\ttwo");
-    assert_eq!(cache.read_line(), "live /a");
+    cache.expect_line("created\t/a\t");
+    cache.expect_line("created\t/a/b\tone\\ttwo");
+    cache.expect_line("live /a");
     fixture.zk_ok(&["set", "/a/b", "three"]);
-    assert_eq!(cache.read_line(), "changed\t/a/b\tthree");
+    cache.expect_line("changed\t/a/b\tthree");
     fixture.zk_ok(&["delete", "/a/b"]);
-    assert_eq!(cache.read_line(), "deleted\t/a/b\tthree");
+    cache.expect_line("deleted\t/a/b\tthree");
 
     let mut cache = fixture.spawn_zk(&["cache", "/a", "--depth", "0", "-o", "json"]);
-    assert_eq!(
-        cache.read_line(),
-        "{\"data\":\"\",\"event\":\"created\",\"path\":\"/a\"}"
-    );
-    assert_eq!(cache.read_line(), "{\"event\":\"live\",\"path\":\"/a\"}");
+    cache.expect_line("{\"data\":\"\",\"event\":\"created\",\"path\":\"/a\"}");
+    cache.expect_line("{\"event\":\"live\",\"path\":\"/a\"}");
     fixture.zk_ok(&["create", "/a/b"]);
     fixture.zk_ok(&["set", "/a", "new"]);
-    assert_eq!(
-        cache.read_line(),
-        "{\"data\":\"new\",\"event\":\"changed\",\"old_data\":\"\",\"path\":\"/a\"}"
-    );
+    cache.expect_line("{\"data\":\"new\",\"event\":\"changed\",\"old_data\":\"\",\"path\":\"/a\"}");
 }
 
 /// The cache retries a failed read indefinitely. If the error were not reported, the node would
@@ -36,7 +30,7 @@ fn cache_prints_initial_nodes_then_changes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unreadable_node_is_reported_as_error() {
     let fixture = Fixture::start();
-    let client = Client::connect(fixture.addr.to_string()).await.unwrap();
+    let client = fixture.client().await;
     let (perms, id) = (Perms(Perms::ALL.0 & !Perms::READ.0), Id::anyone());
     let create = client.create("/hidden/web", "").with_parents();
     create.acl(vec![Acl { perms, id }]).await.unwrap();

@@ -10,20 +10,12 @@ use crate::terminal::Terminal;
 /// Starts `shell` in a terminal, with `zk` on its `PATH`.
 fn start_shell(shell: &str, args: &[&str], fixture: &Fixture) -> Terminal {
     let program = std::path::Path::new(env!("CARGO_BIN_EXE_zk"));
+    let bin_dir = program.parent().expect("the binary has a parent directory");
     let path = std::env::var("PATH").unwrap_or_default();
     let mut command = Command::new(shell);
     command
         .args(args)
-        .env(
-            "PATH",
-            format!(
-                "{}:{path}",
-                program
-                    .parent()
-                    .expect("the binary has a parent directory")
-                    .display()
-            ),
-        )
+        .env("PATH", format!("{}:{path}", bin_dir.display()))
         .env("PS1", "ready> ")
         .env("ZK_SERVERS", fixture.addr.to_string());
     Terminal::start(&command)

@@ -1,13 +1,13 @@
 //! Tests for `zk cp`, within one ensemble and between ensembles.
 
-use zk_client::{Acl, Client, CreateMode, Id, Perms};
+use zk_client::{Acl, CreateMode, Id, Perms};
 
 use crate::support::{Fixture, zk};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cp_preserves_acls_and_skips_ephemeral_nodes() {
     let fixture = Fixture::start();
-    let client = Client::connect(fixture.addr.to_string()).await.unwrap();
+    let client = fixture.client().await;
     client.create("/app", "top").await.unwrap();
     client.create("/app/binary", vec![0xff, 0]).await.unwrap();
     let (perms, id) = (Perms::ALL, Id::new("ip", "127.0.0.1"));
@@ -17,8 +17,8 @@ async fn cp_preserves_acls_and_skips_ephemeral_nodes() {
     let create = client.create("/app/here", "").mode(CreateMode::Ephemeral);
     create.await.unwrap();
 
-    assert_eq!(fixture.zk_ok(&["cp", "/app", "/one"]), "1 created\n");
-    assert_eq!(fixture.zk_ok(&["ls", "/one"]), "");
+    fixture.assert_prints("cp /app /one", "1 created\n");
+    fixture.assert_prints("ls /one", "");
     let copy = ["cp", "-r", "/app", "/x/copy"];
     let first = fixture.zk_ok(&copy);
     assert_eq!(first, "3 created, 1 ephemeral skipped\n");
@@ -32,16 +32,10 @@ async fn cp_preserves_acls_and_skips_ephemeral_nodes() {
 
     client.set_data("/x/copy/binary", "other").await.unwrap();
     let rejected = fixture.zk(&copy);
-    assert_eq!(
-        (rejected.status, &*rejected.stderr),
-        (
-            1,
-            "zk: /x/copy/binary: node already exists with different data or a different ACL; use --overwrite to replace them; nothing was written\n"
-        )
-    );
-    assert_eq!(
-        fixture.zk_ok(&["cp", "-r", "--overwrite", "/app", "/x/copy", "-o", "json"]),
-        "{\"created\":0,\"ephemeral\":1,\"overwritten\":1,\"path\":\"/x/copy\",\"unchanged\":2}\n"
+    rejected.assert_exit(1, "zk: /x/copy/binary: node already exists with different data or a different ACL; use --overwrite to replace them; nothing was written\n");
+    fixture.assert_prints(
+        "cp -r --overwrite /app /x/copy -o json",
+        "{\"created\":0,\"ephemeral\":1,\"overwritten\":1,\"path\":\"/x/copy\",\"unchanged\":2}\n",
     );
 }
 
@@ -54,19 +48,19 @@ fn cp_copies_tree_to_another_ensemble() {
         source.zk_ok(&["cp", "-r", "/app", "--to", &to]),
         "3 created\n"
     );
-    assert_eq!(target.zk_ok(&["get", "/app/a/b"]), "x");
+    target.assert_prints("get /app/a/b", "x");
 
     let chrooted = format!("{to}/app");
     let copy = ["cp", "-r", "/", "/all", "--to", &chrooted];
     assert_eq!(source.zk_ok(&copy), "4 created\n");
-    assert_eq!(target.zk_ok(&["ls", "/app/all"]), "app\n");
+    target.assert_prints("ls /app/all", "app\n");
 
     // Errors from the target ensemble refer to `--to`.
     let missing = source.zk(&["cp", "/app", "--to", &format!("{to}/no")]);
     let expected = format!(
         "zk: /app: the chroot in --to does not exist (NoNode); connect without the chroot to create it, for example with `zk -s {to} create -p /no`; nothing was written\n"
     );
-    assert_eq!((missing.status, missing.stderr), (1, expected));
+    missing.assert_exit(1, expected);
 }
 
 #[test]
@@ -78,11 +72,11 @@ fn cp_rejects_destination_inside_source() {
         let expected = format!(
             "zk: {to}: cannot copy a node onto itself or into its own subtree; choose another destination; nothing was written\n"
         );
-        assert_eq!((rejected.status, rejected.stderr), (1, expected));
+        rejected.assert_exit(1, expected);
     }
-    assert_eq!(fixture.zk_ok(&["cp", "/app/a/b", "/app/c"]), "1 created\n");
+    fixture.assert_prints("cp /app/a/b /app/c", "1 created\n");
     // A sibling that shares a name prefix is not part of the subtree.
-    assert_eq!(fixture.zk_ok(&["cp", "-r", "/app", "/app2"]), "4 created\n");
+    fixture.assert_prints("cp -r /app /app2", "4 created\n");
 
     // The overlap is also detected if the destination uses another host name or a chroot.
     let alias = format!("localhost:{}", fixture.addr.port());
@@ -96,10 +90,10 @@ fn cp_rejects_destination_inside_source() {
             "zk: {}: cannot copy a node onto itself or into its own subtree; choose another destination; nothing was written\n",
             copy[3]
         );
-        assert_eq!((rejected.status, rejected.stderr), (1, expected));
+        rejected.assert_exit(1, expected);
     }
     // The temporary node that detected the overlap has been removed.
-    assert_eq!(fixture.zk_ok(&["ls", "/"]), "app\napp2\nzookeeper\n");
+    fixture.assert_prints("ls /", "app\napp2\nzookeeper\n");
 }
 
 /// Nodes created in one transaction share a czxid and ctime. The overlap check must not treat them
@@ -107,7 +101,7 @@ fn cp_rejects_destination_inside_source() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cp_distinguishes_nodes_created_in_same_transaction() {
     let fixture = Fixture::start();
-    let client = Client::connect(fixture.addr.to_string()).await.unwrap();
+    let client = fixture.client().await;
     let mut multi = client.multi();
     for path in ["/one", "/one/a", "/two"] {
         multi.create(path, "");
@@ -131,22 +125,22 @@ fn cp_writes_nothing_if_it_would_overwrite_source() {
     for extra_args in [&[][..], &["--to", &alias]] {
         let rejected = fixture.zk(&[&copy, extra_args].concat());
         let expected = "zk: /v: the copy of /v/b/b would overwrite the source node /v/b; choose another destination; nothing was written\n";
-        assert_eq!((rejected.status, &*rejected.stderr), (1, expected));
-        assert_eq!(fixture.zk_ok(&["get", "/v"]), "v");
-        assert_eq!(fixture.zk_ok(&["get", "/v/b"]), "b");
+        rejected.assert_exit(1, expected);
+        fixture.assert_prints("get /v", "v");
+        fixture.assert_prints("get /v/b", "b");
     }
     // Without the conflicting node, copying onto an ancestor succeeds.
     fixture.zk_ok(&["deleteall", "/v/b/b"]);
     fixture.zk_ok(&["create", "/v/b/c"]);
     assert_eq!(fixture.zk_ok(&copy), "1 created, 1 overwritten\n");
-    assert_eq!(fixture.zk_ok(&["ls", "/v"]), "b\nc\n");
+    fixture.assert_prints("ls /v", "b\nc\n");
 }
 
 /// The new data must never be readable under the old ACL.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cp_overwrite_replaces_both_data_and_acl_or_neither() {
     let fixture = Fixture::start();
-    let client = Client::connect(fixture.addr.to_string()).await.unwrap();
+    let client = fixture.client().await;
     let make_acl = |perms, id| vec![Acl { perms, id }];
     let restricted = make_acl(Perms::ALL, Id::new("ip", "127.0.0.1"));
     let create = client.create("/secret", "s").acl(restricted.clone());
@@ -164,7 +158,7 @@ async fn cp_overwrite_replaces_both_data_and_acl_or_neither() {
         let expected = format!(
             "zk: {path}: permission denied (NoAuth); see `getAcl` and `whoami`, or use --auth SCHEME:CREDENTIALS; nothing was written\n"
         );
-        assert_eq!((rejected.status, rejected.stderr), (1, expected));
+        rejected.assert_exit(1, expected);
         client.sync("/").await.unwrap();
         assert_eq!(client.get_data(path).await.unwrap().data, "old");
         assert_eq!(client.get_acl(path).await.unwrap().acl, anyone(perms));
@@ -174,10 +168,9 @@ async fn cp_overwrite_replaces_both_data_and_acl_or_neither() {
     let create = client.create("/between", "old").acl(interim_acl);
     create.await.unwrap();
     let completed = copy("/between");
-    assert_eq!(
-        (&*completed.stderr, &*completed.stdout_text()),
-        ("", "1 overwritten\n")
-    );
+    completed
+        .assert_exit(0, "")
+        .assert_output(0, "1 overwritten\n");
     client.sync("/").await.unwrap();
     assert_eq!(client.get_data("/between").await.unwrap().data, "s");
     assert_eq!(client.get_acl("/between").await.unwrap().acl, restricted);
@@ -188,12 +181,12 @@ fn cp_rejects_ephemeral_destination() {
     let fixture = Fixture::start();
     fixture.zk_ok(&["create", "/app"]);
     let mut owner = fixture.spawn_zk(&["create", "-e", "/held"]);
-    assert_eq!(owner.read_line(), "/held");
+    owner.expect_line("/held");
     for extra_args in [&[][..], &["--overwrite"]] {
         let rejected = fixture.zk(&[&["cp", "/app", "/held"], extra_args].concat());
-        assert_eq!(rejected.status, 1);
+        rejected.assert_status(1);
         let expected = "zk: /held: node already exists and is ephemeral";
-        assert!(rejected.stderr.starts_with(expected), "{}", rejected.stderr);
+        rejected.assert_stderr_starts(expected);
     }
 }
 
@@ -206,17 +199,17 @@ fn failed_cp_reports_number_of_nodes_written() {
     fixture.zk_ok(&["create", "-p", "/copy/b", "old"]);
     fixture.zk_ok(&["set", "/copy", "new"]);
     let rejected = fixture.zk(&["cp", "-r", "/app", "/copy"]);
-    assert_eq!(rejected.status, 1);
+    rejected.assert_status(1);
     let expected = "use --overwrite to replace them; 2 nodes were written\n";
-    assert!(rejected.stderr.ends_with(expected), "{}", rejected.stderr);
-    assert_eq!(fixture.zk_ok(&["ls", "/copy"]), "a\nb\nc\n");
+    rejected.assert_stderr_ends(expected);
+    fixture.assert_prints("ls /copy", "a\nb\nc\n");
 
     // The count is also reported when reading the source fails.
     fixture.zk_ok(&["setAcl", "/app/b", "world:anyone:cdwa"]);
     let rejected = fixture.zk(&["cp", "-r", "/app", "/other"]);
-    assert_eq!(rejected.status, 1);
+    rejected.assert_status(1);
     let expected = "/app/b: permission denied (NoAuth); see `getAcl` and `whoami`, or use --auth SCHEME:CREDENTIALS; 1 node was written\n";
-    assert!(rejected.stderr.ends_with(expected), "{}", rejected.stderr);
+    rejected.assert_stderr_ends(expected);
 }
 
 #[test]
@@ -233,13 +226,13 @@ fn cp_accepts_separate_credentials_for_target_ensemble() {
     let copy = ["cp", "/app", "/eve/app", "--to", &to];
     let rejected = source.zk(&[&copy[..], &["--auth", "digest:bob:secret"]].concat());
     let expected = "zk: /eve/app: permission denied (NoAuth); use --to-auth SCHEME:CREDENTIALS to authenticate as another user; nothing was written\n";
-    assert_eq!((rejected.status, &*rejected.stderr), (1, expected));
+    rejected.assert_exit(1, expected);
     let eve = "digest:eve:other";
     let copied = source.zk_ok(&[&copy[..], &["--to-auth", eve]].concat());
     assert_eq!(copied, "1 created\n");
     let diff = ["diff", "/app", "/eve", "--to", &to];
     let differs = source.zk(&[&diff[..], &["--to-auth", eve]].concat());
-    assert_eq!((differs.status, &*differs.stderr), (1, ""));
+    differs.assert_exit(1, "");
     // Unlike arguments, environment variables are hidden from other users on the host.
     let mut command = zk(source.addr, &copy);
     let copied = command.env("ZK_TO_AUTH", eve).output().unwrap();
@@ -252,20 +245,9 @@ fn cp_rejects_destination_with_trailing_slash() {
     fixture.zk_ok(&["create", "/a", "x"]);
     fixture.zk_ok(&["create", "/old", "y"]);
     let rejected = fixture.zk(&["cp", "--overwrite", "/a", "/old/"]);
-    assert_eq!(rejected.status, 2);
-    assert!(
-        rejected.stderr.contains("the full path of the copy"),
-        "{}",
-        rejected.stderr
-    );
-    assert_eq!(fixture.zk_ok(&["get", "/old"]), "y");
+    rejected.assert_error(2, "the full path of the copy");
+    fixture.assert_prints("get /old", "y");
     let other = Fixture::start();
     let missing = fixture.zk(&["diff", "/a", "--to", &other.addr.to_string()]);
-    assert!(
-        missing
-            .stderr
-            .contains("does not exist on the --to servers"),
-        "{}",
-        missing.stderr
-    );
+    missing.assert_stderr_has("does not exist on the --to servers");
 }

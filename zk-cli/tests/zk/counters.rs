@@ -8,24 +8,22 @@ use crate::support::Fixture;
 fn count_supports_get_set_and_watch() {
     let fixture = Fixture::start();
     let missing = fixture.zk(&["count", "/a", "get"]);
-    assert_eq!(missing.status, 1);
-    assert_eq!(
-        missing.stderr,
-        "zk: /a: the node does not exist (NoNode); use `ls` to list the existing nodes\n"
+    missing.assert_exit(
+        1,
+        "zk: /a: the node does not exist (NoNode); use `ls` to list the existing nodes\n",
     );
-    assert_eq!(fixture.zk_ok(&["ls", "/"]), "zookeeper\n");
-    assert_eq!(fixture.zk_ok(&["count", "/a", "set", "42"]), "");
+    fixture.assert_prints("ls /", "zookeeper\n");
+    fixture.assert_prints("count /a set 42", "");
     // The value uses Curator's encoding.
     assert_eq!(fixture.zk(&["get", "/a"]).stdout, [0, 0, 0, 42]);
     let mut watch = fixture.spawn_zk(&["count", "/a", "watch"]);
-    assert_eq!(watch.read_line(), "42");
+    watch.expect_line("42");
     fixture.zk_ok(&["count", "/a", "set", "-5"]);
-    assert_eq!(watch.read_line(), "-5");
-    assert_eq!(fixture.zk_ok(&["count", "/a", "get"]), "-5\n");
+    watch.expect_line("-5");
+    fixture.assert_prints("count /a get", "-5\n");
     let json = fixture.zk_ok(&["count", "/a", "get", "-o", "json"]);
     assert_eq!(json, "{\"number\":\"-5\",\"path\":\"/a\"}\n");
-    let too_large = fixture.zk(&["count", "/a", "set", "2147483648"]);
-    assert_eq!(too_large.status, 2, "{}", too_large.stderr);
+    fixture.run("count /a set 2147483648").assert_status(2);
 }
 
 #[test]
@@ -36,20 +34,14 @@ fn atomic_long_supports_get_set_add_and_cas() {
     assert_eq!(atomic(&["add", "-7"]).stdout_text(), "-7\n");
     assert_eq!(atomic(&["cas", "-7", "-8"]).status, 0);
     let mismatch = atomic(&["cas", "-7", "9"]);
-    assert_eq!(mismatch.status, 75);
-    assert_eq!(
-        mismatch.stderr,
-        "zk: /a: the value is not -7, so it was not changed; use `get` to see the current value\n"
+    mismatch.assert_exit(
+        75,
+        "zk: /a: the value is not -7, so it was not changed; use `get` to see the current value\n",
     );
     assert_eq!(atomic(&["get"]).stdout_text(), "-8\n");
     assert_eq!(atomic(&["set", "9223372036854775807"]).stdout_text(), "");
     let overflow = atomic(&["add", "1"]);
-    assert_eq!(overflow.status, 1);
-    assert!(
-        overflow.stderr.contains("would overflow a 64-bit integer"),
-        "{}",
-        overflow.stderr
-    );
+    overflow.assert_error(1, "would overflow a 64-bit integer");
     // The commands leave nothing behind that would prevent deleting the counter.
     fixture.zk_ok(&["delete", "/a"]);
 }

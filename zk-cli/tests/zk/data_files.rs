@@ -41,7 +41,7 @@ fn verify_tells_intact_torn_and_corrupt_files_apart() {
     ] {
         let output = run(&data_dir(), &format!("verify {files}"));
         assert_eq!(output.status, status, "{files}: {}", output.stderr);
-        assert!(output.stderr.contains(expected), "{}", output.stderr);
+        output.assert_stderr_has(expected);
     }
 }
 
@@ -49,7 +49,7 @@ fn verify_tells_intact_torn_and_corrupt_files_apart() {
 fn dump_prints_same_nodes_for_every_compression() {
     let paths = |file: &str| {
         let output = run(&data_dir(), &format!("dump -o json standalone-{file}"));
-        assert_eq!(output.status, 0, "{}", output.stderr);
+        output.assert_status(0);
         let text = output.stdout_text();
         let records = text.lines().map(serde_json::from_str::<Value>);
         let paths = records.filter_map(|record| Some(record.unwrap()["path"].as_str()?.to_owned()));
@@ -106,15 +106,14 @@ fn forge(zxids: &[i64]) -> std::io::Result<tempfile::TempDir> {
 fn verify_reports_digest_mismatch_and_zxid_gap() {
     let dir = forge(&[1]).unwrap();
     let output = run(dir.path(), "verify .");
-    assert_eq!(output.status, 1);
+    output.assert_status(1);
     let expected = "log.1: digest-mismatch at byte 16";
-    assert!(output.stderr.contains(expected), "{output:?}");
+    output.assert_stderr_has(expected);
     assert_eq!(run(dir.path(), "verify --no-replay .").status, 0);
 
     let output = run(forge(&[1, 3]).unwrap().path(), "verify log.1");
-    assert_eq!(output.status, 1);
-    assert!(output.stderr.contains("zxid-gap at byte"), "{output:?}");
-    assert!(output.stderr.contains("last good zxid 0x1"), "{output:?}");
+    output.assert_error(1, "zxid-gap at byte");
+    output.assert_stderr_has("last good zxid 0x1");
 }
 
 #[test]

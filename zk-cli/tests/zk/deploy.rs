@@ -3,7 +3,7 @@
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use tempfile::TempDir;
 use testkit::ports::reserve_loopback_port;
@@ -83,10 +83,7 @@ impl Machine {
         let path = std::env::var("PATH").unwrap_or_default();
         command
             .args(words[1..].iter().map(|word| self.localize(word)))
-            .env("PATH", format!("{}:{path}", bin_dir().display()))
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped());
+            .env("PATH", format!("{}:{path}", bin_dir().display()));
         command
     }
 
@@ -134,7 +131,7 @@ fn check_ensemble(
     for member in members.drain(1..) {
         member.signal("TERM");
         let output = member.finish();
-        assert_eq!(output.status, 0, "{}", output.stderr);
+        output.assert_status(0);
         // Warnings about the configuration start with the file's name.
         assert!(!output.stderr.contains("zoo.cfg: "), "{}", output.stderr);
     }
@@ -193,8 +190,7 @@ fn start_script_refuses_missing_secret_and_foreign_volume() {
         let mut command = machine.command(&["start-member".to_owned()]);
         command.env("ZK_MYID", id);
         let output = Process::spawn(command).finish();
-        assert_eq!(output.status, 2);
-        assert!(output.stderr.contains(expected), "{}", output.stderr);
+        output.assert_error(2, expected);
     }
 }
 

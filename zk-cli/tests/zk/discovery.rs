@@ -1,6 +1,6 @@
 //! Tests for `zk discover`.
 
-use crate::support::Fixture;
+use crate::support::{Fixture, assert_ends_with};
 
 #[test]
 fn discover_supports_register_query_and_watch() {
@@ -11,25 +11,22 @@ fn discover_supports_register_query_and_watch() {
     assert_eq!(fixture.zk_ok(&json), "[]\n");
     let watch = ["discover", "/services", "watch", "--name", "web"];
     let mut watch = fixture.spawn_zk(&watch);
-    assert_eq!(watch.read_line(), "watching /services/web");
+    watch.expect_line("watching /services/web");
 
     let register = ["discover", "/services", "register", "--name", "web", "--id"];
     let ada = ["ada", "--address", "10.0.0.7", "--port", "8080"];
     let mut ada = fixture.spawn_zk(&[&register[..], &ada].concat());
-    assert_eq!(ada.read_line(), "present /services/web/ada");
-    assert_eq!(watch.read_line(), "added\tada\t10.0.0.7\t8080\t-\t-");
+    ada.expect_line("present /services/web/ada");
+    watch.expect_line("added\tada\t10.0.0.7\t8080\t-\t-");
     let data = fixture.zk_ok(&["get", "/services/web/ada"]);
     let start = r#"{"name":"web","id":"ada","address":"10.0.0.7","port":8080,"sslPort":null,"payload":null,"#;
     assert!(data.starts_with(start), "{data}");
-    assert!(
-        data.ends_with(r#""serviceType":"DYNAMIC","uriSpec":null}"#),
-        "{data}"
-    );
+    assert_ends_with(&data, r#""serviceType":"DYNAMIC","uriSpec":null}"#);
 
     let ben = ["ben", "--ssl-port", "8443", "--payload", r#"{"zone":"b"}"#];
     let script = ["--", "sh", "-c", "echo ready; read line; exit 3"];
     let mut ben = fixture.spawn_zk(&[&register[..], &ben, &script].concat());
-    assert_eq!(ben.read_line(), "ready");
+    ben.expect_line("ready");
     assert_eq!(ben.read_stderr_line(), "present /services/web/ben");
     let line = watch.read_line();
     let fields: Vec<_> = line.split('\t').collect();
@@ -40,20 +37,16 @@ fn discover_supports_register_query_and_watch() {
     // An invalid instance node is reported without hiding the valid ones.
     fixture.zk_ok(&["create", "/services/web/cleo", "on"]);
     let output = fixture.zk(&query);
-    assert_eq!(output.status, 0, "{}", output.stderr);
+    output.assert_status(0);
     assert_eq!(
         output.stdout_text(),
         format!("ada\t10.0.0.7\t8080\t-\t-\n{}\n", &line["added\t".len()..])
     );
-    assert!(
-        output.stderr.starts_with("zk: /services/web/cleo: "),
-        "{}",
-        output.stderr
-    );
+    output.assert_stderr_starts("zk: /services/web/cleo: ");
     fixture.zk_ok(&["delete", "/services/web/cleo"]);
     let disabled = r#"{"name":"web","id":"ada","enabled":false}"#;
     fixture.zk_ok(&["set", "/services/web/ada", disabled]);
-    assert_eq!(watch.read_line(), "changed\tada\t-\t-\t-\t-\tdisabled");
+    watch.expect_line("changed\tada\t-\t-\t-\t-\tdisabled");
     let found = fixture.zk_ok(&json);
     assert!(found.contains(r#""enabled":false,"id":"ada""#), "{found}");
     assert!(found.contains(r#""payload":{"zone":"b"}"#), "{found}");
@@ -63,7 +56,7 @@ fn discover_supports_register_query_and_watch() {
     assert!(watch.read_line().starts_with("removed\tben\t"));
     ada.signal("TERM");
     assert_eq!(ada.finish().status, 0);
-    assert_eq!(watch.read_line(), "removed\tada\t-\t-\t-\t-\tdisabled");
+    watch.expect_line("removed\tada\t-\t-\t-\t-\tdisabled");
     assert_eq!(fixture.zk_ok(&query), "");
 }
 
@@ -75,31 +68,13 @@ fn discover_register_rejects_invalid_arguments() {
         fixture.zk(&[&register[..], args].concat())
     };
     let bad_name = register(&["--name", "a", "--id", "b/c"]);
-    assert_eq!(bad_name.status, 1);
-    assert!(
-        bad_name
-            .stderr
-            .contains("must not be empty or contain a slash"),
-        "{}",
-        bad_name.stderr
-    );
+    bad_name.assert_error(1, "must not be empty or contain a slash");
     let bad_payload = register(&["--name", "a", "--id", "b", "--payload", "text"]);
-    assert_eq!(bad_payload.status, 2);
-    assert!(
-        bad_payload
-            .stderr
-            .contains("JSON strings need double quotes"),
-        "{}",
-        bad_payload.stderr
-    );
+    bad_payload.assert_error(2, "JSON strings need double quotes");
     let bad_port = register(&["--name", "a", "--id", "b", "--port", "65536"]);
-    assert_eq!(bad_port.status, 2, "{}", bad_port.stderr);
+    bad_port.assert_status(2);
     let misplaced_path = fixture.zk(&["discover", "register", "/services", "--name", "a"]);
-    assert!(
-        misplaced_path.stderr.contains(
-            "the path goes before the subcommand: zk discover /services register|query|watch"
-        ),
-        "{}",
-        misplaced_path.stderr
+    misplaced_path.assert_stderr_has(
+        "the path goes before the subcommand: zk discover /services register|query|watch",
     );
 }

@@ -71,11 +71,7 @@ fn edit_writes_node_only_when_data_changed() {
     assert_eq!(fixture.zk_ok(&["get", "/config"]), r#"{"a":2}"#);
     let unchanged = "/config: unchanged\n".to_owned();
     assert_eq!(editor.run_edit(&fixture, "/config"), (0, unchanged));
-    assert!(
-        fixture
-            .zk_ok(&["stat", "/config"])
-            .contains("dataVersion = 1\n")
-    );
+    assert!(fixture.run_ok("stat /config").contains("dataVersion = 1\n"));
     assert_eq!(editor.leftover_files(), Vec::<PathBuf>::new());
 
     let missing = editor.run_edit(&fixture, "/missing");
@@ -92,7 +88,7 @@ fn edit_does_not_overwrite_recreated_node() {
     let (status, output) = editor.run_edit(&fixture, "/config");
     assert_eq!((status, editor.leftover_files().len()), (1, 1), "{output}");
     assert!(output.contains("deleted and recreated"), "{output}");
-    assert_eq!(fixture.zk_ok(&["get", "/config"]), "theirs");
+    fixture.assert_prints("get /config", "theirs");
 }
 
 #[test]
@@ -112,7 +108,7 @@ fn edit_keeps_temp_file_after_conflict_or_editor_failure() {
         )
     );
     assert_eq!(fs::read(&drafts[0]).unwrap(), b"better\n");
-    assert_eq!(fixture.zk_ok(&["get", "/config"]), "theirs");
+    fixture.assert_prints("get /config", "theirs");
 
     let failing = FakeEditor::new("echo better > \"$1\"; exit 3");
     let (status, output) = failing.run_edit(&fixture, "/config");
@@ -122,7 +118,7 @@ fn edit_keeps_temp_file_after_conflict_or_editor_failure() {
     let aborting = FakeEditor::new("exit 3");
     assert_eq!(aborting.run_edit(&fixture, "/config").0, 1);
     assert_eq!(aborting.leftover_files(), Vec::<PathBuf>::new());
-    assert_eq!(fixture.zk_ok(&["get", "/config"]), "theirs");
+    fixture.assert_prints("get /config", "theirs");
 }
 
 /// Many editors treat Ctrl-C as an ordinary key, so `zk` must not exit when the user presses it.
@@ -137,7 +133,7 @@ fn ctrl_c_reaches_editor_without_aborting_edit() {
     terminal.send_keys("\x03");
     terminal.wait_for_text("/config: written as version 1");
     assert_eq!(terminal.wait(), 0);
-    assert_eq!(fixture.zk_ok(&["get", "/config"]), "after");
+    fixture.assert_prints("get /config", "after");
 }
 
 #[test]
@@ -174,5 +170,5 @@ fn editor_command_may_include_variables_and_options() {
         format!("WORD=y {} --wait", editor.script_path.display()),
     );
     assert!(command.status().expect("zk starts").success());
-    assert_eq!(fixture.zk_ok(&["get", "/a"]), "y");
+    fixture.assert_prints("get /a", "y");
 }

@@ -1,7 +1,7 @@
 //! Tests for the leader election commands, including interoperability with Curator.
 
 use testkit::curator::{Curator, Recipe};
-use testkit::wait::{WAIT_TIMEOUT, wait_until};
+use testkit::wait::WAIT_TIMEOUT;
 
 use crate::support::{Fixture, Process};
 
@@ -19,12 +19,6 @@ fn expect_leader(line: &str, id: &str) -> u64 {
     token.parse().expect("the token is a number")
 }
 
-fn wait_for_candidates(fixture: &Fixture, count: usize) {
-    wait_until("the expected number of candidates is queued", || {
-        fixture.zk_ok(&["participants", "/a"]).lines().count() == count
-    });
-}
-
 /// Deletes only the current leader's node.
 fn delete_leader_node(fixture: &Fixture) {
     let rows = fixture.zk_ok(&["participants", "/a"]);
@@ -40,14 +34,11 @@ fn leader_runs_command_and_propagates_exit_status() {
         let args = [command, "/a", "--id", "one", "--", "sh", "-c", script];
         let output = fixture.zk_with_input(b"input ", &args);
         let token = expect_leader(output.stderr.trim_end(), "one");
-        assert_eq!(
-            (output.status, output.stdout_text()),
-            (7, format!("input {token}\n"))
-        );
+        output.assert_output(7, format!("input {token}\n"));
         // Leadership is already released when the process exits.
         let next = fixture.zk(&[command, "/a", "--id", "two", "--try", "--", "true"]);
         assert!(expect_leader(next.stderr.trim_end(), "two") > token);
-        assert_eq!(next.status, 0);
+        next.assert_status(0);
     }
 }
 
@@ -60,16 +51,13 @@ fn leadership_is_held_until_eof_or_signal_if_no_command_is_given() {
             expect_leader(&leader.read_line(), "one");
             // `--timeout` waits in real time, so quick runs test that option only once per command.
             let wait_options = [&["--try"][..], &["--timeout", "2s"]];
-            for wait in wait_options.into_iter().take(if release_by == "input" {
-                2
-            } else {
-                testkit::scaled(1, 2)
-            }) {
+            let is_timed = release_by == "input" || testkit::scaled(false, true);
+            for wait in wait_options.into_iter().take(1 + usize::from(is_timed)) {
                 let rejected = fixture.zk(&[&[command, "/a", "--id", "two"], wait].concat());
-                assert_eq!(rejected.status, 75, "{}", rejected.stderr);
+                rejected.assert_status(75);
             }
             let mut next = fixture.spawn_zk(&[command, "/a", "--id", "two", "-o", "json"]);
-            wait_for_candidates(&fixture, 2);
+            fixture.wait_for_participants("/a", 2);
             match release_by {
                 "input" => leader.close_stdin(),
                 signal => leader.signal(signal),
@@ -92,18 +80,18 @@ fn successor_can_be_chosen_with_next_option() {
         let mut one = start("one");
         expect_leader(&one.read_line(), "one");
         let mut two = start("two");
-        wait_for_candidates(&fixture, 2);
+        fixture.wait_for_participants("/a", 2);
         let mut three = start("three");
-        wait_for_candidates(&fixture, 3);
+        fixture.wait_for_participants("/a", 3);
 
         let rejected = fixture.zk(&["leader", "/a", "--next", "nobody"]);
-        assert_eq!(rejected.status, 1);
+        rejected.assert_status(1);
         let reason = "has the id \"nobody\"";
-        assert!(rejected.stderr.contains(reason), "{}", rejected.stderr);
+        rejected.assert_stderr_has(reason);
         fixture.zk_ok(&["leader", "/a", "--next", "three"]);
         expect_leader(fixture.zk_ok(&["leader", "/a"]).trim_end(), "one");
         // The candidate that was skipped rejoins the queue.
-        wait_for_candidates(&fixture, 3);
+        fixture.wait_for_participants("/a", 3);
         one.signal("TERM");
         assert_eq!(one.finish().status, 0);
         for (id, leader) in [("three", &mut three), ("two", &mut two)] {
@@ -126,7 +114,7 @@ fn next_candidate_takes_over_when_leader_is_killed() {
         let mut leader = start("one");
         let token = expect_leader(&leader.read_line(), "one");
         let mut next = start("two");
-        wait_for_candidates(&fixture, 2);
+        fixture.wait_for_participants("/a", 2);
         leader.signal("KILL");
         assert!(expect_leader(&next.read_line(), "two") > token);
         next.close_stdin();
@@ -143,18 +131,16 @@ fn leader_reports_loss_and_stops_command_when_its_node_is_deleted() {
         let mut without_command = fixture.spawn_zk(&args);
         expect_leader(&without_command.read_line(), "one");
         fixture.zk_ok(&["deleteall", "/a"]);
-        assert_eq!(without_command.read_line(), "lost /a reason=node-deleted");
+        without_command.expect_line("lost /a reason=node-deleted");
         assert_eq!(without_command.finish().status, 76);
 
         let mut with_command = fixture.spawn_zk(&[&args[..], &script].concat());
-        assert_eq!(with_command.read_line(), "ready");
+        with_command.expect_line("ready");
         expect_leader(&with_command.read_stderr_line(), "one");
         fixture.zk_ok(&["deleteall", "/a"]);
-        // Poll, because `finish` would close stdin and thereby end the command.
-        wait_until("the process exits", || with_command.has_exited());
-        let output = with_command.finish();
+        let output = with_command.wait_for_exit();
         let expected = "lost /a reason=node-deleted\nzk: /a: ownership lost because its node was deleted; the command was stopped and must be rerun\n";
-        assert_eq!((output.status, output.stderr.as_str()), (76, expected));
+        output.assert_exit(76, expected);
     }
 }
 
@@ -168,40 +154,34 @@ fn auto_requeue_rejoins_election_after_command_exits_or_leadership_is_lost() {
     let first = expect_leader(&requeuing.read_stderr_line(), "one");
     // Another candidate gets a turn between terms.
     let mut other = fixture.spawn_zk(&["elect", "/a", "--id", "two"]);
-    wait_for_candidates(&fixture, 2);
+    fixture.wait_for_participants("/a", 2);
     requeuing.write_stdin(b"done\n");
-    assert_eq!(
-        [requeuing.read_line(), requeuing.read_line()],
-        ["ready", "done"]
-    );
+    requeuing.expect_line("ready");
+    requeuing.expect_line("done");
     let between = expect_leader(&other.read_line(), "two");
-    wait_for_candidates(&fixture, 2);
+    fixture.wait_for_participants("/a", 2);
     other.close_stdin();
     assert_eq!(other.finish().status, 0);
     let second = expect_leader(&requeuing.read_stderr_line(), "one");
     assert!(first < between && between < second);
     requeuing.write_stdin(b"failed\n");
-    assert_eq!(
-        [requeuing.read_line(), requeuing.read_line()],
-        ["ready", "failed"]
-    );
+    requeuing.expect_line("ready");
+    requeuing.expect_line("failed");
     let third = expect_leader(&requeuing.read_stderr_line(), "one");
     assert!(second < third);
-    assert_eq!(requeuing.read_line(), "ready");
+    requeuing.expect_line("ready");
     delete_leader_node(&fixture);
     assert_eq!(requeuing.read_stderr_line(), "lost /a reason=node-deleted");
     assert!(expect_leader(&requeuing.read_stderr_line(), "one") > third);
-    assert_eq!(requeuing.read_line(), "ready");
+    requeuing.expect_line("ready");
     requeuing.signal("TERM");
-    // Poll, because `finish` would also close stdin.
-    wait_until("the process exits", || requeuing.has_exited());
-    let output = requeuing.finish();
-    assert_eq!(output.status, 128 + 15, "{}", output.stderr);
+    let output = requeuing.wait_for_exit();
+    output.assert_status(128 + 15);
 
     let mut without_command = fixture.spawn_zk(&args);
     let first = expect_leader(&without_command.read_line(), "one");
     delete_leader_node(&fixture);
-    assert_eq!(without_command.read_line(), "lost /a reason=node-deleted");
+    without_command.expect_line("lost /a reason=node-deleted");
     assert!(expect_leader(&without_command.read_line(), "one") > first);
     without_command.close_stdin();
     assert_eq!(without_command.finish().status, 0);
@@ -215,10 +195,10 @@ fn waiting_candidate_exits_on_signal_with_or_without_auto_requeue() {
     for (option, status) in [(&["--auto-requeue"][..], 0), (&[], 75)] {
         let args = [&["elect", "/a", "--id", "two"], option].concat();
         let waiter = fixture.spawn_zk(&args);
-        wait_for_candidates(&fixture, 2);
+        fixture.wait_for_participants("/a", 2);
         waiter.signal("TERM");
         assert_eq!(waiter.finish().status, status);
-        wait_for_candidates(&fixture, 1);
+        fixture.wait_for_participants("/a", 1);
     }
 }
 
@@ -227,11 +207,11 @@ fn watch_option_prints_leader_changes() {
     let fixture = Fixture::start();
     let no_leader = fixture.zk(&["leader", "/a"]);
     let expected = "zk: /a: the election has no leader; use --watch to wait for one\n";
-    assert_eq!((no_leader.status, no_leader.stderr.as_str()), (1, expected));
+    no_leader.assert_exit(1, expected);
     let mut text = fixture.spawn_zk(&["leader", "/a", "--watch"]);
     let mut json = fixture.spawn_zk(&["leader", "/a", "--watch", "-o", "json"]);
-    assert_eq!(text.read_line(), "no-leader /a");
-    assert_eq!(json.read_line(), r#"{"event":"no-leader","path":"/a"}"#);
+    text.expect_line("no-leader /a");
+    json.expect_line(r#"{"event":"no-leader","path":"/a"}"#);
     for command in COMMANDS {
         let mut leader = fixture.spawn_zk(&[command, "/a", "--id", "one\ttwo"]);
         let token = expect_leader(&leader.read_line(), r"one\ttwo");
@@ -241,8 +221,8 @@ fn watch_option_prints_leader_changes() {
         assert_eq!(json.read_line(), expected);
         leader.close_stdin();
         assert_eq!(leader.finish().status, 0);
-        assert_eq!(text.read_line(), "no-leader /a");
-        assert_eq!(json.read_line(), r#"{"event":"no-leader","path":"/a"}"#);
+        text.expect_line("no-leader /a");
+        json.expect_line(r#"{"event":"no-leader","path":"/a"}"#);
     }
 }
 
@@ -258,7 +238,7 @@ async fn elections_interoperate_with_curator() {
         let observed = fixture.zk_ok(&["leader", "/a"]);
         assert_eq!(expect_leader(observed.trim_end(), java.name()), java_token);
         let mut cli = fixture.spawn_zk(&[command, "/a", "--id", "ours"]);
-        wait_for_candidates(&fixture, 2);
+        fixture.wait_for_participants("/a", 2);
         let ids = java.participants(recipe, "/a").await;
         assert_eq!(ids, [java.name(), "ours"]);
         java.release(recipe, "/a").await;
@@ -266,11 +246,11 @@ async fn elections_interoperate_with_curator() {
         let observed = fixture.zk_ok(&["leader", "/a"]);
         assert!(expect_leader(observed.trim_end(), "ours") > java_token);
         let rejected = fixture.zk(&[incompatible, "/a", "--id", "other", "--", "true"]);
-        assert_eq!(rejected.status, 75, "{}", rejected.stderr);
+        rejected.assert_status(75);
 
         let (acquired, ()) = tokio::join!(java.acquire(recipe, "/a", WAIT_TIMEOUT), async {
             tokio::task::block_in_place(|| {
-                wait_for_candidates(&fixture, 2);
+                fixture.wait_for_participants("/a", 2);
                 cli.close_stdin();
                 assert_eq!(cli.finish().status, 0);
             });

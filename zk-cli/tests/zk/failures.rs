@@ -59,14 +59,10 @@ fn lock_exits_with_status_69_after_timeout_if_servers_are_unreachable() {
         &["--try", "--timeout", "300ms"],
     ] {
         let output = start(timeout_args).finish();
-        assert_eq!(output.status, 69, "{}", output.stderr);
+        output.assert_status(69);
         let hint = "; check the connect string in -s or ZK_SERVERS\n";
-        assert!(output.stderr.ends_with(hint), "{}", output.stderr);
-        assert!(
-            output.stderr.contains(&unreachable_addr.to_string()),
-            "{}",
-            output.stderr
-        );
+        output.assert_stderr_ends(hint);
+        output.assert_stderr_has(&unreachable_addr.to_string());
     }
     assert!(!long_timeout.has_exited());
 }
@@ -94,8 +90,8 @@ fn background_children_survive_normal_command_exit() {
     let script = "sh -c 'read line; echo $line' <&3 & echo started";
     let script = format!("exec 3<&0; {script}");
     let mut holder = fixture.spawn_zk(&["lock", "/a", "--", "sh", "-c", &script]);
-    assert_eq!(holder.read_line(), "started");
+    holder.expect_line("started");
     wait_until("the command exits", || holder.has_exited());
     holder.write_stdin(b"on\n");
-    assert_eq!(holder.read_line(), "on");
+    holder.expect_line("on");
 }

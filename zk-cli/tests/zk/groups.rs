@@ -7,7 +7,7 @@ use testkit::curator::{Curator, Recipe};
 use testkit::proxy::{Direction, Proxy};
 use testkit::wait::WAIT_TIMEOUT;
 
-use crate::support::{Fixture, Process, zk};
+use crate::support::{Fixture, Process, assert_starts_with, with_script, zk};
 
 /// Strips the trailing session ID field from `line`.
 fn without_session(line: &str) -> String {
@@ -21,33 +21,26 @@ fn without_session(line: &str) -> String {
 #[test]
 fn group_reports_members_that_join_change_or_leave() {
     let fixture = Fixture::start();
-    assert_eq!(fixture.zk_ok(&["group", "/a", "members"]), "");
-    assert_eq!(
-        fixture.zk_ok(&["group", "/a", "members", "-o", "json"]),
-        "[]\n"
-    );
+    fixture.assert_prints("group /a members", "");
+    fixture.assert_prints("group /a members -o json", "[]\n");
 
-    let join = ["group", "/a", "join", "--id"];
     // The data contains a tab and is not valid UTF-8.
     let data = OsStr::from_bytes(b"x\t\xff");
-    let ada =
-        join.map(OsStr::new)
-            .into_iter()
-            .chain([OsStr::new("ada"), OsStr::new("--data"), data]);
-    let mut ada = fixture.spawn_zk(&ada.collect::<Vec<_>>());
-    assert_eq!(ada.read_line(), "present /a/ada");
+    let join = ["group", "/a", "join", "--id", "ada", "--data"].map(OsStr::new);
+    let mut ada = fixture.spawn_zk(&[&join[..], &[data]].concat());
+    ada.expect_line("present /a/ada");
     assert_eq!(fixture.zk(&["get", "/a/ada"]).stdout, data.as_bytes());
     let members = fixture.zk_ok(&["group", "/a", "members"]);
     assert_eq!(without_session(members.trim_end()), r"ada	x\t\xff");
     let members = fixture.zk_ok(&["group", "/a", "members", "-o", "json"]);
-    assert!(
-        members.starts_with(r#"[{"data_base64":"eAn/","id":"ada","session":"0x"#),
-        "{members}"
+    assert_starts_with(
+        &members,
+        r#"[{"data_base64":"eAn/","id":"ada","session":"0x"#,
     );
 
     let mut watch = fixture.spawn_zk(&["group", "/a", "members", "--watch"]);
     assert_eq!(without_session(&watch.read_line()), r"joined	ada	x\t\xff");
-    assert_eq!(watch.read_line(), "watching /a");
+    watch.expect_line("watching /a");
     let mut json = fixture.spawn_zk(&["group", "/a", "members", "--watch", "-o", "json"]);
     for start in [
         r#"{"data_base64":"eAn/","event":"joined","id":"ada","path":"/a","#,
@@ -57,16 +50,9 @@ fn group_reports_members_that_join_change_or_leave() {
         assert!(line.starts_with(start), "{line}");
     }
 
-    let script = [
-        "--data",
-        "-1",
-        "--",
-        "sh",
-        "-c",
-        "echo ready; read line; exit 3",
-    ];
-    let mut bob = fixture.spawn_zk(&[&join[..], &["bob"], &script].concat());
-    assert_eq!(bob.read_line(), "ready");
+    let script = "echo ready; read line; exit 3";
+    let mut bob = fixture.spawn_zk(&with_script("group /a join --id bob --data -1", script));
+    bob.expect_line("ready");
     assert_eq!(bob.read_stderr_line(), "present /a/bob");
     assert_eq!(without_session(&watch.read_line()), "joined\tbob\t-1");
     fixture.zk_ok(&["set", "/a/bob", "2"]);
@@ -91,14 +77,11 @@ async fn group_interoperates_with_curator() {
         .expect("the Java member joins");
     let mut watch = fixture.spawn_zk(&["group", "/a", "members", "--watch"]);
     let joined = without_session(&watch.read_line());
-    assert!(
-        joined.starts_with(&format!("joined\t{}\t", java.name())),
-        "{joined}"
-    );
-    assert_eq!(watch.read_line(), "watching /a");
+    assert_starts_with(&joined, &format!("joined\t{}\t", java.name()));
+    watch.expect_line("watching /a");
 
     let mut cli = fixture.spawn_zk(&["group", "/a", "join", "--id", "ours"]);
-    assert_eq!(cli.read_line(), "present /a/ours");
+    cli.expect_line("present /a/ours");
     // Without `--data`, a member publishes its IP address, as in Curator.
     for line in [joined, without_session(&watch.read_line())] {
         let address = line.rsplit('\t').next().unwrap();
@@ -110,11 +93,7 @@ async fn group_interoperates_with_curator() {
     })
     .await;
     java.release(member, "/a").await;
-    assert!(
-        watch
-            .read_line()
-            .starts_with(&format!("left\t{}\t", java.name()))
-    );
+    assert_starts_with(&watch.read_line(), &format!("left\t{}\t", java.name()));
 }
 
 /// Reads and discards lines until one equals `expected`.
@@ -133,29 +112,25 @@ fn persistent_node_is_recreated_and_can_be_taken_over_by_newer_client() {
     let fixture = Fixture::start();
     let args = ["persistent-node", "/services/web", "--data"];
     let mut first = fixture.spawn_zk(&[&args[..], &["1"]].concat());
-    assert_eq!(first.read_line(), "present /services/web");
+    first.expect_line("present /services/web");
     fixture.zk_ok(&["delete", "/services/web"]);
     skip_to_line(&mut first, "present /services/web");
     let mut second = fixture.spawn_zk(&[&args[..], &["2"]].concat());
-    assert_eq!(second.read_line(), "present /services/web");
+    second.expect_line("present /services/web");
     skip_to_line(&mut first, "taken /services/web");
-    assert_eq!(fixture.zk_ok(&["get", "/services/web"]), "2");
+    fixture.assert_prints("get /services/web", "2");
     second.close_stdin();
     assert_eq!(second.finish().status, 0);
     skip_to_line(&mut first, "present /services/web");
-    assert_eq!(fixture.zk_ok(&["get", "/services/web"]), "1");
+    fixture.assert_prints("get /services/web", "1");
     first.close_stdin();
     assert_eq!(first.finish().status, 0);
     assert_eq!(fixture.zk(&["get", "/services/web"]).status, 1);
 
     fixture.zk_ok(&["create", "/a"]);
     let rejected = fixture.zk(&["persistent-node", "/a", "--", "true"]);
-    assert_eq!(rejected.status, 1);
-    assert!(
-        rejected.stderr.starts_with("zk: /a: "),
-        "{}",
-        rejected.stderr
-    );
+    rejected.assert_status(1);
+    rejected.assert_stderr_starts("zk: /a: ");
 }
 
 /// Unlike a lock, the node does not pass to another client when the session expires. The command
@@ -165,18 +140,9 @@ async fn persistent_node_keeps_command_running_after_session_expires() {
     let fixture = Fixture::start();
     let proxy = Proxy::start(fixture.addr);
     let script = "echo ready; read line; echo $line";
-    let args = [
-        "--session-timeout",
-        "3s",
-        "persistent-node",
-        "/a",
-        "--",
-        "sh",
-        "-c",
-        script,
-    ];
+    let args = with_script("--session-timeout 3s persistent-node /a", script);
     let mut node = Process::spawn(zk(proxy.addr(), &args));
-    assert_eq!(node.read_line(), "ready");
+    node.expect_line("ready");
     assert_eq!(node.read_stderr_line(), "present /a");
     let set_stalled = |stalled| {
         for direction in [Direction::ToServer, Direction::ToClient] {
@@ -191,10 +157,5 @@ async fn persistent_node_keeps_command_running_after_session_expires() {
     assert_eq!(node.read_stderr_line(), "present /a");
     node.write_stdin(b"on\n");
     let output = node.finish();
-    assert_eq!(
-        (output.status, output.stdout_text().as_str()),
-        (0, "on\n"),
-        "{}",
-        output.stderr
-    );
+    output.assert_output(0, "on\n");
 }

@@ -39,24 +39,8 @@ fn lock_node_contains_host_and_pid_by_default() {
 #[test]
 fn quiet_flag_suppresses_status_messages() {
     let fixture = Fixture::start();
-    let output = fixture.zk(&["lock", "/a", "--quiet", "--", "echo", "ran"]);
-    assert_eq!(
-        (
-            output.status,
-            output.stdout_text().as_str(),
-            output.stderr.as_str()
-        ),
-        (0, "ran\n", "")
-    );
-    let output = fixture.zk(&["lock", "/a", "-q"]);
-    assert_eq!(
-        (
-            output.status,
-            output.stdout_text().as_str(),
-            output.stderr.as_str()
-        ),
-        (0, "", "")
-    );
+    fixture.assert_prints("lock /a --quiet -- echo ran", "ran\n");
+    fixture.assert_prints("lock /a -q", "");
 }
 
 /// Waits until the screen has a line with the given prefix and suffix.
@@ -99,8 +83,7 @@ fn terminal_shows_holder_while_waiting_for_lock() {
     let mut first = fixture.spawn_zk(&["lock", "/a", "--data", "Ada"]);
     expect_acquired(&first.read_line(), "/a");
     let mut second = fixture.spawn_zk(&["lock", "/a", "--data", "Bob"]);
-    let queue_len = || fixture.zk_ok(&["participants", "/a"]).lines().count();
-    testkit::wait::wait_until("the second client is queued", || queue_len() == 2);
+    fixture.wait_for_participants("/a", 2);
 
     let terminal = Terminal::start(&zk(fixture.addr, &["lock", "/a", "--", "echo", "ran"]));
     let held_by = |holder| format!("waiting for /a, held by \"{holder}\", session 0x");
@@ -127,13 +110,7 @@ fn nested_lock_is_rejected_if_it_would_deadlock() {
         let output =
             fixture.zk(&[outer, &["--quiet"], &intermediate, inner, &["--", "true"]].concat());
         if output.status != 0 {
-            assert!(
-                output
-                    .stderr
-                    .contains("already held by a parent zk process"),
-                "{}",
-                output.stderr
-            );
+            output.assert_stderr_has("already held by a parent zk process");
         }
         output.status
     };

@@ -1,13 +1,10 @@
 //! Tests for the lock and semaphore commands: acquisition, release, signals and lock loss.
 
-use std::process::{Command, Stdio};
-
 use testkit::proxy::{Direction, Proxy};
-use testkit::wait::{WAIT_TIMEOUT, wait_until};
-use zk_client::Client;
+use testkit::wait::{wait_until, with_timeout};
 use zk_recipes::{InterProcessMutex, InterProcessReadWriteLock};
 
-use crate::support::{Fixture, Process, expect_acquired, is_running, zk};
+use crate::support::{Fixture, Process, expect_acquired, is_running, with_script, zk};
 use crate::terminal::Terminal;
 
 #[test]
@@ -16,19 +13,15 @@ fn lock_runs_command_and_propagates_exit_status() {
     let script = "cat; echo $ZK_FENCING_TOKEN; exit 7";
     let output = fixture.zk_with_input(b"input ", &["lock", "/a", "--", "sh", "-c", script]);
     let token = expect_acquired(output.stderr.trim_end(), "/a");
-    assert_eq!(
-        (output.status, output.stdout_text()),
-        (7, format!("input {token}\n"))
-    );
+    output.assert_output(7, format!("input {token}\n"));
 
     let later = fixture.zk(&["lock", "/a", "--", "sh", "-c", "kill -9 $$"]);
     assert!(expect_acquired(later.stderr.trim_end(), "/a") > token);
-    assert_eq!(later.status, 128 + 9);
-    assert_eq!(
-        fixture.zk(&["lock", "/a", "--", "/no/such/program"]).status,
-        127
-    );
-    assert_eq!(fixture.zk_ok(&["participants", "/a"]), "");
+    later.assert_status(128 + 9);
+    fixture
+        .run("lock /a -- /no/such/program")
+        .assert_status(127);
+    fixture.assert_prints("participants /a", "");
 }
 
 #[test]
@@ -37,10 +30,11 @@ fn lock_is_held_until_eof_or_signal_if_no_command_is_given() {
     for release_by in ["input", "TERM"] {
         let mut holder = fixture.spawn_zk(&["lock", "/a"]);
         expect_acquired(&holder.read_line(), "/a");
-        let rejected = fixture.zk(&["lock", "/a", "--try", "--", "true"]);
-        assert_eq!(rejected.status, 75, "{}", rejected.stderr);
-        let rejected = fixture.zk(&["lock", "/a", "--timeout", "2s"]);
-        assert_eq!(rejected.status, 75, "{}", rejected.stderr);
+        fixture.run("lock /a --try -- true").assert_status(75);
+        // `--timeout` waits in real time, and does not depend on how the lock is released later.
+        if release_by == "input" {
+            fixture.run("lock /a --timeout 2s").assert_status(75);
+        }
         match release_by {
             "input" => holder.close_stdin(),
             signal => holder.signal(signal),
@@ -69,23 +63,14 @@ fn lock_stops_waiting_when_signaled() {
 fn lock_resumes_its_command_after_sigstop() {
     let fixture = Fixture::start();
     let output = fixture.zk(&["lock", "/a", "--", "sh", "-c", "kill -STOP $$; echo on"]);
-    assert_eq!(
-        (output.status, output.stdout_text().as_str()),
-        (0, "on\n"),
-        "{}",
-        output.stderr
-    );
+    output.assert_output(0, "on\n");
 }
 
 #[test]
 fn lock_gives_terminal_to_its_command_and_takes_it_back() {
     let fixture = Fixture::start();
     let script = "\"$0\" lock /a -- sh -c 'read line; echo one-$line'; read line; echo two-$line";
-    let mut command = Command::new("sh");
-    command
-        .args(["-c", script, env!("CARGO_BIN_EXE_zk")])
-        .env("ZK_SERVERS", fixture.addr.to_string());
-    let mut terminal = Terminal::start(&command);
+    let mut terminal = Terminal::start(&fixture.sh(script));
     for (prompt, keys) in [("acquired /a", "a\r"), ("one-a", "b\r")] {
         terminal.wait_for_text(prompt);
         terminal.send_keys(keys);
@@ -102,13 +87,10 @@ fn signals_are_forwarded_to_children_of_command() {
         "sh -c 'trap \"echo child; exit\" TERM; echo ready; while :; do sleep 0.01; done'; exit 3";
     let script = format!("trap 'true' TERM; {script}");
     let mut holder = fixture.spawn_zk(&["lock", "/a", "--", "sh", "-c", &script]);
-    assert_eq!(holder.read_line(), "ready");
+    holder.expect_line("ready");
     holder.signal("TERM");
     let output = holder.finish();
-    assert_eq!(
-        (output.status, output.stdout_text().as_str()),
-        (3, "child\n")
-    );
+    output.assert_output(3, "child\n");
 }
 
 /// Simulates running under `nohup`.
@@ -116,16 +98,9 @@ fn signals_are_forwarded_to_children_of_command() {
 #[test]
 fn command_survives_sighup_if_it_was_ignored_at_startup() {
     let fixture = Fixture::start();
-    let mut ignoring = Command::new("sh");
     let script = "trap '' HUP; exec \"$0\" lock /a -- sh -c 'echo ready; read line; exit 3'";
-    ignoring
-        .args(["-c", script, env!("CARGO_BIN_EXE_zk")])
-        .env("ZK_SERVERS", fixture.addr.to_string())
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
-    let mut holder = Process::spawn(ignoring);
-    assert_eq!(holder.read_line(), "ready");
+    let mut holder = Process::spawn(fixture.sh(script));
+    holder.expect_line("ready");
     holder.signal("HUP");
     holder.write_stdin(b"on\n");
     assert_eq!(holder.finish().status, 3);
@@ -140,57 +115,35 @@ fn deleting_lock_node_kills_command_and_its_children() {
     expect_acquired(&holder.read_stderr_line(), "/a");
     fixture.zk_ok(&["deleteall", "/a"]);
     let output = holder.finish();
-    assert_eq!(output.status, 76);
-    assert_eq!(
-        output.stderr,
-        "zk: /a: ownership lost because its node was deleted; the command was stopped and must be rerun\n"
-    );
+    output.assert_exit(76, "zk: /a: ownership lost because its node was deleted; the command was stopped and must be rerun\n");
     assert!(!is_running(&child_pid));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: waits for real timeouts"]
 async fn partitioned_holder_kills_command_before_another_client_gets_lock() {
-    const SESSION_TIMEOUT: &str = "12s";
     let fixture = Fixture::start();
     let proxy = Proxy::start(fixture.addr);
     // The command traps SIGTERM and keeps running, so only SIGKILL can stop it.
     let script = "trap 'echo trapped' TERM; echo $$; while :; do sleep 0.01; done";
-    let args = [
-        "--session-timeout",
-        SESSION_TIMEOUT,
-        "lock",
-        "/a",
-        "--",
-        "sh",
-        "-c",
-        script,
-    ];
+    let args = with_script("--session-timeout 12s lock /a", script);
     let mut holder = Process::spawn(zk(proxy.addr(), &args));
     let command_pid = holder.read_line();
     expect_acquired(&holder.read_stderr_line(), "/a");
 
-    let other = Client::connect(fixture.addr.to_string()).await.unwrap();
+    let other = fixture.client().await;
     let other = InterProcessMutex::new(&other, "/a").unwrap();
     let mut pending = other.enter().await.unwrap();
     assert_eq!(pending.position(), 1);
     proxy.stall(Direction::ToServer, true);
     proxy.stall(Direction::ToClient, true);
-    let guard = tokio::time::timeout(WAIT_TIMEOUT, pending.wait())
-        .await
-        .unwrap()
-        .unwrap();
+    let guard = with_timeout(pending.wait()).await.unwrap();
     assert!(
         !is_running(&command_pid),
         "the old holder's command is still running"
     );
     let output = holder.finish();
-    assert_eq!(
-        (output.status, output.stdout_text().as_str()),
-        (76, "trapped\n"),
-        "{}",
-        output.stderr
-    );
+    output.assert_output(76, "trapped\n");
     guard.release().await.unwrap();
 }
 
@@ -198,27 +151,15 @@ async fn partitioned_holder_kills_command_before_another_client_gets_lock() {
 async fn brief_disconnect_does_not_interrupt_command() {
     let fixture = Fixture::start();
     let proxy = Proxy::start(fixture.addr);
-    let args = [
-        "lock",
-        "/a",
-        "--",
-        "sh",
-        "-c",
-        "echo ready; read line; echo $line",
-    ];
+    let args = with_script("lock /a", "echo ready; read line; echo $line");
     let mut holder = Process::spawn(zk(proxy.addr(), &args));
-    assert_eq!(holder.read_line(), "ready");
+    holder.expect_line("ready");
     let connections = proxy.accepted();
     proxy.disconnect_all();
     wait_until("the client reconnects", || proxy.accepted() > connections);
     holder.write_stdin(b"done\n");
     let output = holder.finish();
-    assert_eq!(
-        (output.status, output.stdout_text().as_str()),
-        (0, "done\n"),
-        "{}",
-        output.stderr
-    );
+    output.assert_output(0, "done\n");
 }
 
 #[test]
@@ -226,40 +167,25 @@ fn read_lock_admits_readers_and_excludes_writers() {
     let fixture = Fixture::start();
     let mut reader = fixture.spawn_zk(&["lock", "/a", "--read"]);
     expect_acquired(&reader.read_line(), "/a");
-    assert_eq!(
-        fixture
-            .zk(&["lock", "/a", "--read", "--try", "--", "true"])
-            .status,
-        0
-    );
-    assert_eq!(
-        fixture
-            .zk(&["lock", "/a", "--write", "--try", "--", "true"])
-            .status,
-        75
-    );
+    fixture.run("lock /a --read --try -- true").assert_status(0);
+    fixture
+        .run("lock /a --write --try -- true")
+        .assert_status(75);
     reader.close_stdin();
     assert_eq!(reader.finish().status, 0);
-    assert_eq!(
-        fixture
-            .zk(&["lock", "/a", "--write", "--try", "--", "true"])
-            .status,
-        0
-    );
+    fixture
+        .run("lock /a --write --try -- true")
+        .assert_status(0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lock_fails_if_incompatible_recipe_uses_same_path() {
     let fixture = Fixture::start();
-    let client = Client::connect(fixture.addr.to_string()).await.unwrap();
+    let client = fixture.client().await;
     let mutex = InterProcessMutex::new(&client, "/a").unwrap();
     let guard = mutex.acquire().await.unwrap();
     let rejected = fixture.zk(&["lock", "/a", "--read", "--", "true"]);
-    assert_eq!(rejected.status, 75);
-    assert_eq!(
-        rejected.stderr,
-        "zk: /a: not acquired because the path is in use by a mutex, which is incompatible with a read-write lock; choose another path, or use `lock` or `elect`\n"
-    );
+    rejected.assert_exit(75, "zk: /a: not acquired because the path is in use by a mutex, which is incompatible with a read-write lock; choose another path, or use `lock` or `elect`\n");
     guard.release().await.unwrap();
 
     let lock = InterProcessReadWriteLock::new(&client, "/a").unwrap();
@@ -271,18 +197,8 @@ async fn lock_fails_if_incompatible_recipe_uses_same_path() {
 fn semaphore_enforces_lease_limit() {
     let fixture = Fixture::start();
     let try_once = |count: &str| {
-        let args = [
-            "semaphore",
-            "/a",
-            "--leases",
-            "3",
-            "--count",
-            count,
-            "--try",
-            "--",
-            "true",
-        ];
-        fixture.zk(&args).status
+        let line = format!("semaphore /a --leases 3 --count {count} --try -- true");
+        fixture.run(&line).status
     };
     let mut two = fixture.spawn_zk(&["semaphore", "/a", "--leases", "3", "--count", "2"]);
     expect_acquired(&two.read_line(), "/a");
@@ -322,24 +238,16 @@ fn semaphore_enforces_lease_limit() {
         "{explanation}"
     );
     let rejected = fixture.zk(&["lock", "/a", "--", "true"]);
-    assert_eq!(rejected.status, 75);
-    assert!(
-        rejected.stderr.contains("in use by a semaphore"),
-        "{}",
-        rejected.stderr
-    );
+    rejected.assert_error(75, "in use by a semaphore");
 
     two.close_stdin();
     for process in [two, first, second] {
         assert_eq!(process.finish().status, 0);
     }
     assert_eq!(fixture.zk(&["semaphore", "/a", "--leases", "0"]).status, 2);
-    assert_eq!(
-        fixture
-            .zk(&["semaphore", "/a", "--leases", "1", "--count", "2"])
-            .status,
-        1
-    );
+    fixture
+        .run("semaphore /a --leases 1 --count 2")
+        .assert_status(1);
 }
 
 #[test]
@@ -347,20 +255,14 @@ fn semaphore_mutex_admits_one_holder() {
     let fixture = Fixture::start();
     let mut holder = fixture.spawn_zk(&["semaphore-mutex", "/a"]);
     expect_acquired(&holder.read_line(), "/a");
-    assert_eq!(
-        fixture
-            .zk(&["semaphore-mutex", "/a", "--try", "--", "true"])
-            .status,
-        75
-    );
+    fixture
+        .run("semaphore-mutex /a --try -- true")
+        .assert_status(75);
     holder.close_stdin();
     assert_eq!(holder.finish().status, 0);
-    assert_eq!(
-        fixture
-            .zk(&["semaphore-mutex", "/a", "--try", "--", "true"])
-            .status,
-        0
-    );
+    fixture
+        .run("semaphore-mutex /a --try -- true")
+        .assert_status(0);
     // The empty nodes that the semaphore leaves behind do not conflict with a lock.
     assert_eq!(fixture.zk(&["lock", "/a", "--try", "--", "true"]).status, 0);
 }
@@ -373,7 +275,7 @@ fn multilock_acquires_all_locks_or_none() {
     expect_acquired(&both.read_line(), "/a /b");
     assert!(!is_free("/a") && !is_free("/b"));
     let rejected = fixture.zk(&["multilock", "/0", "/a", "--try", "--", "true"]);
-    assert_eq!(rejected.status, 75);
+    rejected.assert_status(75);
     assert!(
         is_free("/0"),
         "/0 was not released after /a could not be acquired"
@@ -396,8 +298,5 @@ fn multilock_acquires_all_locks_or_none() {
         "each lock must have its own token: {output:?}"
     );
     // Locking the same path twice would deadlock.
-    assert_eq!(
-        fixture.zk(&["multilock", "/a", "/a", "--", "true"]).status,
-        1
-    );
+    fixture.run("multilock /a /a -- true").assert_status(1);
 }

@@ -6,48 +6,39 @@ use std::os::unix::ffi::OsStrExt;
 use testkit::options::Options;
 use testkit::wait::wait_until;
 
-use crate::support::{Fixture, zk};
+use crate::support::{Fixture, assert_contains, assert_starts_with, words, zk};
 use crate::terminal::Terminal;
 
 #[test]
 fn binary_data_is_read_back_unchanged() {
     let fixture = Fixture::start();
     let data: Vec<u8> = (0..=255).chain([b'\n', 0]).collect();
-    assert_eq!(
-        fixture
-            .zk_with_input(&data, &["create", "/a", "--file", "-"])
-            .status,
-        0
-    );
+    let created = fixture.zk_with_input(&data, &["create", "/a", "--file", "-"]);
+    created.assert_status(0);
     assert_eq!(fixture.zk(&["get", "/a"]).stdout, data);
 
     // The data is not valid UTF-8 and contains something that looks like an option.
     let arg = OsStr::from_bytes(b"\xff-s");
-    assert_eq!(
-        fixture
-            .zk(&[OsStr::new("set"), OsStr::new("/a"), arg])
-            .status,
-        0
-    );
+    fixture.zk_ok(&[OsStr::new("set"), OsStr::new("/a"), arg]);
     assert_eq!(fixture.zk(&["get", "/a"]).stdout, b"\xff-s");
     let json = fixture.zk_ok(&["get", "/a", "-o", "json"]);
     assert_eq!(json, "{\"data_base64\":\"/y1z\",\"path\":\"/a\"}\n");
     assert_eq!(fixture.zk_ok(&["set", "/a", ""]), "");
-    assert_eq!(fixture.zk_ok(&["get", "/a"]), "");
+    fixture.assert_prints("get /a", "");
 }
 
 #[test]
 fn versions_are_checked_on_write_and_shown_by_stat() {
     let fixture = Fixture::start();
-    assert_eq!(fixture.zk_ok(&["create", "/a", "x"]), "/a\n");
-    assert_eq!(fixture.zk_ok(&["set", "-v", "0", "/a", "yz"]), "");
+    fixture.assert_prints("create /a x", "/a\n");
+    fixture.assert_prints("set -v 0 /a yz", "");
     for args in [
         &["set", "-v", "0", "/a", "q"][..],
         &["delete", "-v", "0", "/a"],
     ] {
         let output = fixture.zk(args);
         let expected = "zk: /a: the node's version does not match (BadVersion); use `stat` to see the current version\n";
-        assert_eq!((output.status, output.stderr.as_str()), (1, expected));
+        output.assert_exit(1, expected);
     }
     for (command, prefix) in [(&["stat", "/a"][..], ""), (&["get", "-s", "/a"], "yz\n")] {
         let text = fixture.zk_ok(command);
@@ -57,29 +48,14 @@ fn versions_are_checked_on_write_and_shown_by_stat() {
             .map(|field| field.split(" = ").next().unwrap())
             .collect();
         // The field names and their order match those of zkCli.sh.
-        let expected = [
-            "cZxid",
-            "ctime",
-            "mZxid",
-            "mtime",
-            "pZxid",
-            "cversion",
-            "dataVersion",
-            "aclVersion",
-            "ephemeralOwner",
-            "dataLength",
-            "numChildren",
-        ];
-        assert_eq!(names, expected);
+        let expected = "cZxid ctime mZxid mtime pZxid cversion dataVersion aclVersion \
+                        ephemeralOwner dataLength numChildren";
+        assert_eq!(names, words(expected));
         assert!(fields.contains(&"dataVersion = 1") && fields.contains(&"dataLength = 2"));
     }
-    assert!(
-        fixture
-            .zk_ok(&["-o", "json", "set", "/a", "q"])
-            .contains("\"dataVersion\":2")
-    );
-    assert_eq!(fixture.zk_ok(&["delete", "-v", "2", "/a"]), "");
-    assert_eq!(fixture.zk_ok(&["ls"]), "zookeeper\n");
+    assert_contains(&fixture.run_ok("-o json set /a q"), "\"dataVersion\":2");
+    fixture.assert_prints("delete -v 2 /a", "");
+    fixture.assert_prints("ls", "zookeeper\n");
 }
 
 #[test]
@@ -88,28 +64,14 @@ fn ls_and_tree_print_nodes_in_sorted_order() {
     for path in ["/app", "/app/b", "/app/a", "/app/a/x", "/app/b/y"] {
         fixture.zk_ok(&["create", path]);
     }
-    assert_eq!(fixture.zk_ok(&["ls", "/app"]), "a\nb\n");
-    assert!(
-        fixture
-            .zk_ok(&["ls", "-s", "/app"])
-            .starts_with("a\nb\ncZxid = ")
-    );
-    assert_eq!(
-        fixture.zk_ok(&["ls", "-R", "/app"]),
-        "/app\n/app/a\n/app/a/x\n/app/b\n/app/b/y\n"
-    );
-    assert!(
-        fixture
-            .zk_ok(&["ls", "-R", "/"])
-            .starts_with("/\n/app\n/app/a\n")
-    );
-    assert_eq!(
-        fixture.zk_ok(&["tree", "/app"]),
-        "/app\n├── a\n│   └── x\n└── b\n    └── y\n"
-    );
-    assert_eq!(
-        fixture.zk_ok(&["tree", "/app/a", "-o", "json"]),
-        "{\"children\":[{\"children\":[],\"name\":\"x\"}],\"name\":\"/app/a\"}\n"
+    fixture.assert_prints("ls /app", "a\nb\n");
+    assert!(fixture.run_ok("ls -s /app").starts_with("a\nb\ncZxid = "));
+    fixture.assert_prints("ls -R /app", "/app\n/app/a\n/app/a/x\n/app/b\n/app/b/y\n");
+    assert!(fixture.run_ok("ls -R /").starts_with("/\n/app\n/app/a\n"));
+    fixture.assert_prints("tree /app", "/app\n├── a\n│   └── x\n└── b\n    └── y\n");
+    fixture.assert_prints(
+        "tree /app/a -o json",
+        "{\"children\":[{\"children\":[],\"name\":\"x\"}],\"name\":\"/app/a\"}\n",
     );
     let rejected = fixture.zk(&["delete", "/app"]);
     assert_eq!(
@@ -123,12 +85,8 @@ fn ls_and_tree_print_nodes_in_sorted_order() {
 #[test]
 fn recursive_listing_reports_and_skips_unreadable_nodes() {
     let fixture = Fixture::start();
-    for args in [
-        &["create", "-p", "/app/a", "x"][..],
-        &["create", "-p", "/app/b/c", "x"],
-    ] {
-        fixture.zk_ok(args);
-    }
+    fixture.run_ok("create -p /app/a x");
+    fixture.run_ok("create -p /app/b/c x");
     fixture.zk_ok(&["setAcl", "/app/b", "world:anyone:cdwa"]);
     for (command, expected_stdout) in [
         (&["ls", "-R", "/app"][..], "/app\n/app/a\n"),
@@ -137,30 +95,20 @@ fn recursive_listing_reports_and_skips_unreadable_nodes() {
     ] {
         let output = fixture.zk(command);
         let expected_stderr = "zk: /app/b: permission denied (NoAuth); see `getAcl` and `whoami`, or use --auth SCHEME:CREDENTIALS\n";
-        assert_eq!(
-            (
-                output.status,
-                output.stdout_text().as_str(),
-                output.stderr.as_str()
-            ),
-            (1, expected_stdout, expected_stderr),
-            "{command:?}"
-        );
+        output.assert_output(1, expected_stdout);
+        output.assert_exit(1, expected_stderr);
     }
 }
 
 #[test]
 fn create_supports_sequential_container_and_ttl_nodes() {
     let fixture = Fixture::start();
-    assert_eq!(fixture.zk_ok(&["create", "-s", "/n-"]), "/n-0000000000\n");
-    assert_eq!(fixture.zk_ok(&["create", "-c", "/c"]), "/c\n");
-    assert_eq!(fixture.zk_ok(&["create", "-t", "60000", "/t", "x"]), "/t\n");
-    assert_eq!(
-        fixture.zk_ok(&["create", "-s", "-t", "60000", "/t-"]),
-        "/t-0000000003\n"
-    );
-    assert_eq!(fixture.zk_ok(&["create", "-p", "/p/q/r", "x"]), "/p/q/r\n");
-    assert_eq!(fixture.zk_ok(&["sync", "/c"]), "");
+    fixture.assert_prints("create -s /n-", "/n-0000000000\n");
+    fixture.assert_prints("create -c /c", "/c\n");
+    fixture.assert_prints("create -t 60000 /t x", "/t\n");
+    fixture.assert_prints("create -s -t 60000 /t-", "/t-0000000003\n");
+    fixture.assert_prints("create -p /p/q/r x", "/p/q/r\n");
+    fixture.assert_prints("sync /c", "");
     for conflicting_args in [
         &["create", "-e", "-c", "/x"][..],
         &["create", "/x", "--", "true"],
@@ -174,34 +122,24 @@ fn ephemeral_node_exists_while_command_runs() {
     let fixture = Fixture::start();
     let zk = env!("CARGO_BIN_EXE_zk");
     let output = fixture.zk(&["create", "-e", "/a", "ready", "--", zk, "get", "/a"]);
-    assert_eq!(
-        (
-            output.status,
-            output.stdout_text().as_str(),
-            output.stderr.as_str()
-        ),
-        (0, "ready", "/a\n")
-    );
-    assert_eq!(fixture.zk_ok(&["ls"]), "zookeeper\n");
+    output.assert_output(0, "ready").assert_exit(0, "/a\n");
+    fixture.assert_prints("ls", "zookeeper\n");
 
     let mut owner = fixture.spawn_zk(&["create", "-e", "-s", "/b-"]);
-    assert_eq!(owner.read_line(), "/b-0000000001");
-    assert_eq!(fixture.zk_ok(&["ls"]), "b-0000000001\nzookeeper\n");
+    owner.expect_line("/b-0000000001");
+    fixture.assert_prints("ls", "b-0000000001\nzookeeper\n");
     owner.close_stdin();
     assert_eq!(owner.finish().status, 0);
-    assert_eq!(fixture.zk_ok(&["ls"]), "zookeeper\n");
+    fixture.assert_prints("ls", "zookeeper\n");
 }
 
 #[test]
 fn watch_prints_one_line_per_event() {
     let fixture = Fixture::start();
     let mut recursive = fixture.spawn_zk(&["watch", "-R", "/app", "-o", "json"]);
-    assert_eq!(
-        recursive.read_line(),
-        "{\"event\":\"watching\",\"path\":\"/app\"}"
-    );
+    recursive.expect_line("{\"event\":\"watching\",\"path\":\"/app\"}");
     let mut single = fixture.spawn_zk(&["watch", "/app"]);
-    assert_eq!(single.read_line(), "watching /app");
+    single.expect_line("watching /app");
     fixture.zk_ok(&["create", "/app"]);
     fixture.zk_ok(&["create", "/app/a"]);
     fixture.zk_ok(&["set", "/app", "x"]);
@@ -230,14 +168,14 @@ fn watch_prints_one_line_per_event() {
 
 #[test]
 fn watch_reports_gap_after_server_restart() {
-    let mut fixture = Fixture::start();
+    let fixture = Fixture::start();
     let mut watch = fixture.spawn_zk(&["watch", "/a"]);
-    assert_eq!(watch.read_line(), "watching /a");
+    watch.expect_line("watching /a");
     fixture.target.kill();
     fixture.target.restart();
-    assert_eq!(watch.read_line(), "gap /a");
+    watch.expect_line("gap /a");
     fixture.zk_ok(&["create", "/a"]);
-    assert_eq!(watch.read_line(), "created /a");
+    watch.expect_line("created /a");
 }
 
 #[test]
@@ -250,10 +188,7 @@ fn four_letter_word_prints_reply_or_suggests_whitelisting() {
         "{response}"
     );
     let json = fixture.zk_ok(&["4lw", "ruok", "-o", "json"]);
-    assert!(
-        json.starts_with("{\"answer\":\"imok\",\"server\":"),
-        "{json}"
-    );
+    assert_starts_with(&json, "{\"answer\":\"imok\",\"server\":");
     assert_eq!(fixture.zk(&["4lw", "status"]).status, 2);
 
     let strict = Options::default().set("4lw.commands.whitelist", "ruok");
@@ -264,23 +199,16 @@ fn four_letter_word_prints_reply_or_suggests_whitelisting() {
         "zk: {} does not allow mntr; add it to 4lw.commands.whitelist in the server's configuration file and restart the server\n",
         strict.addr
     );
-    assert_eq!((output.status, output.stderr), (1, expected));
+    output.assert_exit(1, expected);
 }
 
 #[test]
 fn errors_are_single_lines_with_hints() {
     let fixture = Fixture::start();
+    let no_node = "/a: the node does not exist (NoNode); use `ls` to list the existing nodes";
     for (args, status, expected) in [
-        (
-            &["get", "/a"][..],
-            1,
-            "/a: the node does not exist (NoNode); use `ls` to list the existing nodes",
-        ),
-        (
-            &["stat", "/a"],
-            1,
-            "/a: the node does not exist (NoNode); use `ls` to list the existing nodes",
-        ),
+        (&["get", "/a"][..], 1, no_node),
+        (&["stat", "/a"], 1, no_node),
         (
             &["create", "/a/b"],
             1,
@@ -306,11 +234,7 @@ fn errors_are_single_lines_with_hints() {
         (&["-s", "", "ls"], 2, "the connect string contains no hosts"),
     ] {
         let output = fixture.zk(args);
-        assert_eq!(
-            (output.status, output.stderr),
-            (status, format!("zk: {expected}\n")),
-            "{args:?}"
-        );
+        output.assert_exit(status, format!("zk: {expected}\n"));
     }
 }
 
@@ -325,24 +249,20 @@ fn error_mentions_chroot_if_it_does_not_exist() {
         &["lock", "/locks/report", "--", "true"],
     ] {
         let output = fixture.zk(&[&["-s", &servers], command].concat());
-        assert!(
-            output.stderr.contains("the chroot in -s or ZK_SERVERS"),
-            "{}",
-            output.stderr
-        );
+        output.assert_stderr_has("the chroot in -s or ZK_SERVERS");
         let hint = format!("for example with `zk -s {} create -p /app`\n", fixture.addr);
-        assert!(output.stderr.ends_with(&hint), "{}", output.stderr);
+        output.assert_stderr_ends(&hint);
     }
     fixture.zk_ok(&["create", "/app"]);
     assert_eq!(fixture.zk_ok(&["-s", &servers, "create", "/a"]), "/a\n");
-    assert_eq!(fixture.zk_ok(&["ls", "/app"]), "a\n");
+    fixture.assert_prints("ls /app", "a\n");
 }
 
 #[test]
 fn zk_exits_silently_with_sigpipe_status_when_stdout_is_closed() {
     let fixture = Fixture::start();
     let mut watch = fixture.spawn_zk(&["watch", "/a"]);
-    assert_eq!(watch.read_line(), "watching /a");
+    watch.expect_line("watching /a");
     watch.close_stdout();
     // The process exits on its first write to the closed pipe.
     wait_until("the watch exits", || {
@@ -351,7 +271,7 @@ fn zk_exits_silently_with_sigpipe_status_when_stdout_is_closed() {
         watch.has_exited()
     });
     let output = watch.finish();
-    assert_eq!((output.status, output.stderr.as_str()), (141, ""));
+    output.assert_exit(141, "");
 }
 
 #[test]
@@ -359,7 +279,7 @@ fn output_of_get_acl_is_accepted_by_set_acl() {
     let fixture = Fixture::start();
     assert_eq!(fixture.zk_ok(&["create", "/a", ""]), "/a\n");
     assert_eq!(fixture.zk_ok(&["create", "/a/b", ""]), "/a/b\n");
-    assert_eq!(fixture.zk_ok(&["getAcl", "/a"]), "world:anyone:cdrwa\n");
+    fixture.assert_prints("getAcl /a", "world:anyone:cdrwa\n");
     let json = fixture.zk_ok(&["getAcl", "/a", "-o", "json"]);
     let expected = r#"{"acl":[{"id":"anyone","perms":"cdrwa","scheme":"world"}],"path":"/a"}"#;
     assert_eq!(json.trim_end(), expected);
@@ -378,17 +298,11 @@ fn output_of_get_acl_is_accepted_by_set_acl() {
     assert_eq!(as_bob(&["setAcl", "-v", "1", "/a/b", &acl_arg]), "");
     assert_eq!(as_bob(&["getAcl", "/a/b"]), acl);
 
-    let rejected = fixture.zk(&["setAcl", "/a", "world:anyone:cdrwa"]);
-    assert_eq!(rejected.status, 1, "{}", rejected.stderr);
+    fixture.run("setAcl /a world:anyone:cdrwa").assert_status(1);
     let invalid = fixture.zk(&["setAcl", "/a", "anyone"]);
-    assert_eq!(invalid.status, 2);
-    assert!(
-        invalid.stderr.contains("scheme:id:perms"),
-        "{}",
-        invalid.stderr
-    );
+    invalid.assert_error(2, "scheme:id:perms");
     assert!(as_bob(&["whoami"]).lines().any(|line| line == "digest:bob"));
-    assert_eq!(fixture.zk_ok(&["getAllChildrenNumber", "/a"]), "1\n");
+    fixture.assert_prints("getAllChildrenNumber /a", "1\n");
 }
 
 #[test]

@@ -1,11 +1,11 @@
 //! Tests for `zk participants` and `zk explain` on nodes created by Curator and kazoo.
 
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use testkit::python;
 use zk_client::{Client, CreateMode};
 
-use crate::support::{Fixture, Process};
+use crate::support::{Fixture, Process, assert_contains, assert_ends_with, assert_starts_with};
 
 const CURATOR_PREFIX: &str = "_c_870f69b4-5e3c-4dcb-94b0-278556d7761f-";
 const KAZOO_PREFIX: &str = "5f1dc0e7e8f34ac1a2b7a09c2bd2e3b7";
@@ -25,41 +25,23 @@ async fn create_contender(client: &Client, path: &str, data: &str) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn explain_and_participants_recognize_curator_nodes() {
     let fixture = Fixture::start();
-    let client = Client::connect(fixture.addr.to_string()).await.unwrap();
+    let client = fixture.client().await;
     let session = client.session_id();
     for (path, names, kind) in [
         ("/mutex", ["lock-", "lock-"], "mutex"),
         ("/latch", ["latch-", "latch-"], "leader latch"),
         ("/rw", ["__READ__", "__WRIT__"], "read-write lock"),
     ] {
-        let first = create_contender(
-            &client,
-            &format!("{path}/{CURATOR_PREFIX}{}", names[0]),
-            "10.0.0.1",
-        )
-        .await;
-        let second = create_contender(
-            &client,
-            &format!("{path}/{CURATOR_PREFIX}{}", names[1]),
-            "10.0.0.2",
-        )
-        .await;
+        let prefixes = names.map(|name| format!("{path}/{CURATOR_PREFIX}{name}"));
+        let first = create_contender(&client, &prefixes[0], "10.0.0.1").await;
+        let second = create_contender(&client, &prefixes[1], "10.0.0.2").await;
         client.create(format!("{path}/README"), "").await.unwrap();
         let text = fixture.zk_ok(&["explain", path]);
         let lines: Vec<_> = text.lines().collect();
         assert_eq!(lines[0], format!("{path}: {kind}"));
-        assert!(
-            lines[1].starts_with(&format!("  0. {first} holds, age ")),
-            "{text}"
-        );
-        assert!(
-            lines[1].ends_with(&format!("session {session}, data \"10.0.0.1\"")),
-            "{text}"
-        );
-        assert!(
-            lines[2].starts_with(&format!("  1. {second} waits for {first}, age ")),
-            "{text}"
-        );
+        assert_starts_with(lines[1], &format!("  0. {first} holds, age "));
+        assert_ends_with(lines[1], &format!("session {session}, data \"10.0.0.1\""));
+        assert_starts_with(lines[2], &format!("  1. {second} waits for {first}, age "));
         assert_eq!(lines[3], "  \"README\" is ignored: not a participant node");
 
         let rows = fixture.zk_ok(&["participants", path]);
@@ -73,7 +55,7 @@ async fn explain_and_participants_recognize_curator_nodes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kazoo_readers_are_shown_as_concurrent_holders() {
     let fixture = Fixture::start();
-    let client = Client::connect(fixture.addr.to_string()).await.unwrap();
+    let client = fixture.client().await;
     for name in ["__rlock__", "__rlock__", "__lock__"] {
         create_contender(&client, &format!("/a/{KAZOO_PREFIX}{name}"), "web-1").await;
     }
@@ -85,11 +67,9 @@ async fn kazoo_readers_are_shown_as_concurrent_holders() {
     assert_eq!(states, ["holds", "holds", "waits"]);
     let json = fixture.zk_ok(&["explain", "/a", "-o", "json"]);
     assert!(json.contains("\"kind\":\"kazoo lock\""), "{json}");
-    assert!(
-        json.contains(&format!(
-            "\"waits_for\":\"/a/{KAZOO_PREFIX}__rlock__0000000001\""
-        )),
-        "{json}"
+    assert_contains(
+        &json,
+        &format!("\"waits_for\":\"/a/{KAZOO_PREFIX}__rlock__0000000001\""),
     );
 }
 
@@ -106,45 +86,34 @@ with client.Lock('/a', 'web-1'):
     let python = python::with_kazoo().unwrap();
     let fixture = Fixture::start();
     let mut holder = Command::new(python);
-    holder
-        .args(["-c", HOLDER_SCRIPT, &fixture.addr.to_string()])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
+    holder.args(["-c", HOLDER_SCRIPT, &fixture.addr.to_string()]);
     let mut holder = Process::spawn(holder);
-    assert_eq!(holder.read_line(), "held");
+    holder.expect_line("held");
     let rows = fixture.zk_ok(&["participants", "/a"]);
     let fields: Vec<_> = rows.trim_end().split('\t').collect();
     assert_eq!((fields[0], fields[2]), ("holds", "web-1"), "{rows}");
-    let rejected = fixture.zk(&["lock", "/a", "--", "true"]);
-    assert_eq!(rejected.status, 75, "{}", rejected.stderr);
+    fixture.run("lock /a -- true").assert_status(75);
 }
 
 #[test]
 fn path_without_contenders_has_no_participants() {
     let fixture = Fixture::start();
-    assert_eq!(
-        fixture.zk_ok(&["explain", "/none"]),
-        "/none: no participants\n  the node does not exist\n"
+    fixture.assert_prints(
+        "explain /none",
+        "/none: no participants\n  the node does not exist\n",
     );
     let mut member = fixture.spawn_zk(&["group", "/workers", "join", "--id", "ada"]);
-    assert_eq!(member.read_line(), "present /workers/ada");
-    assert_eq!(
-        fixture.zk_ok(&["explain", "/workers"]),
-        "/workers: no participants\n  \"ada\" is ignored: not a participant node\n  if this is a group or a double barrier, use `group /workers members` to list its members\n"
-    );
-    assert_eq!(fixture.zk_ok(&["participants", "/none"]), "");
-    assert_eq!(
-        fixture.zk_ok(&["participants", "/none", "-o", "json"]),
-        "[]\n"
-    );
+    member.expect_line("present /workers/ada");
+    fixture.assert_prints("explain /workers", "/workers: no participants\n  \"ada\" is ignored: not a participant node\n  if this is a group or a double barrier, use `group /workers members` to list its members\n");
+    fixture.assert_prints("participants /none", "");
+    fixture.assert_prints("participants /none -o json", "[]\n");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn explain_flags_sessions_that_wait_for_each_other() {
     let fixture = Fixture::start();
-    let ada = Client::connect(fixture.addr.to_string()).await.unwrap();
-    let bob = Client::connect(fixture.addr.to_string()).await.unwrap();
+    let ada = fixture.client().await;
+    let bob = fixture.client().await;
     let contend = async |client, path: &str, data| {
         create_contender(client, &format!("{path}/{CURATOR_PREFIX}lock-"), data).await
     };

@@ -2,15 +2,13 @@
 
 use zk_client::{Acl, Client, CreateMode, Id, Perms};
 
-use crate::support::{Fixture, zk};
+use crate::support::{Fixture, assert_starts_with, words, zk};
 use crate::terminal::Terminal;
 
 /// Creates a small tree under `/app`, including an ephemeral node owned by the returned client.
 async fn populated_fixture() -> (Fixture, Client) {
     let fixture = Fixture::start();
-    let client = Client::connect(fixture.addr.to_string())
-        .await
-        .expect("the client connects");
+    let client = fixture.client().await;
     for (path, data) in [
         ("/app", ""),
         ("/app/a", "on\nTimeout = 5\n"),
@@ -18,16 +16,12 @@ async fn populated_fixture() -> (Fixture, Client) {
         ("/app/a-b", "12345"),
         ("/app/b", "x"),
     ] {
-        client
-            .create(path, data)
-            .await
-            .expect("the create succeeds");
+        let created = client.create(path, data).await;
+        created.expect("the create succeeds");
     }
     let create = client.create("/app/b/web-2", "here");
-    create
-        .mode(CreateMode::Ephemeral)
-        .await
-        .expect("the create succeeds");
+    let created = create.mode(CreateMode::Ephemeral).await;
+    created.expect("the create succeeds");
     let create = client.create("/app/bin", vec![0xff, b'x']);
     create.await.expect("the create succeeds");
     (fixture, client)
@@ -48,18 +42,8 @@ async fn find_filters_nodes_by_metadata() {
         found.lines().map(str::to_owned).collect::<Vec<_>>()
     };
     // The traversal is pre-order, with siblings sorted by name.
-    assert_eq!(
-        find(&[]),
-        [
-            "/app",
-            "/app/a",
-            "/app/a/web-1",
-            "/app/a-b",
-            "/app/b",
-            "/app/b/web-2",
-            "/app/bin"
-        ]
-    );
+    let all = "/app /app/a /app/a/web-1 /app/a-b /app/b /app/b/web-2 /app/bin";
+    assert_eq!(find(&[]), words(all));
     assert_eq!(find(&["--depth", "0"]), ["/app"]);
     assert_eq!(
         find(&["--depth", "1", "--name", "a*"]),
@@ -75,37 +59,17 @@ async fn find_filters_nodes_by_metadata() {
     let session = node.ephemeral_owner.to_string();
     assert_eq!(find(&["--owner", &session]), ["/app/b/web-2"]);
     let json = find(&["--ephemeral", "-o", "json"]).remove(0);
-    assert!(
-        json.starts_with("{\"path\":\"/app/b/web-2\",\"stat\":{"),
-        "{json}"
-    );
+    assert_starts_with(&json, "{\"path\":\"/app/b/web-2\",\"stat\":{");
 
     let missing = fixture.zk(&["find", "/missing"]);
-    assert_eq!(missing.status, 1);
-    assert!(missing.stderr.contains("/missing: the node does not exist"));
+    missing.assert_error(1, "/missing: the node does not exist");
     let invalid = fixture.zk(&["find", "--larger", "much"]);
-    assert_eq!(invalid.status, 2);
-    assert!(
-        invalid.stderr.contains("expected a size such as"),
-        "{}",
-        invalid.stderr
-    );
+    invalid.assert_error(2, "expected a size such as");
 
     deny_access(&client, "/app/a").await;
     let partial = fixture.zk(&["find", "/app", "--name", "a*"]);
-    assert_eq!(
-        (partial.status, &*partial.stdout_text()),
-        (1, "/app\n/app/a-b\n"),
-        "{}",
-        partial.stderr
-    );
-    assert!(
-        partial
-            .stderr
-            .starts_with("zk: /app/a: permission denied (NoAuth); "),
-        "{}",
-        partial.stderr
-    );
+    partial.assert_output(1, "/app\n/app/a-b\n");
+    partial.assert_stderr_starts("zk: /app/a: permission denied (NoAuth); ");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -144,39 +108,26 @@ async fn grep_matches_lines_in_node_data() {
         assert_eq!(grep(args), (status, stdout.to_owned()), "{args:?}");
     }
     let invalid = fixture.zk(&["grep", "("]);
-    assert_eq!(invalid.status, 2);
+    invalid.assert_status(2);
     let expected = "zk: invalid regular expression \"(\": unclosed group; use -F to search for a literal string\n";
     assert_eq!(invalid.stderr, expected);
     assert_eq!(fixture.zk(&["grep", "x", "/missing"]).status, 2);
 
     deny_access(&client, "/app/a").await;
-    let partial = fixture.zk(&["grep", "o|x", "/app/"]);
-    assert_eq!(partial.status, 2, "{}", partial.stderr);
+    fixture.run("grep o|x /app/").assert_status(2);
     let partial = fixture.zk(&["grep", "o|x", "/app"]);
-    assert_eq!(
-        (partial.status, &*partial.stdout_text()),
-        (2, "/app/b:x\n/app/bin: binary data matches\n")
-    );
-    assert!(
-        partial
-            .stderr
-            .starts_with("zk: /app/a: permission denied (NoAuth); "),
-        "{}",
-        partial.stderr
-    );
+    partial.assert_output(2, "/app/b:x\n/app/bin: binary data matches\n");
+    partial.assert_stderr_starts("zk: /app/a: permission denied (NoAuth); ");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn du_reports_subtree_sizes() {
     let (fixture, _client) = populated_fixture().await;
-    assert_eq!(
-        fixture.zk_ok(&["du", "/app"]),
-        "27\t7\t/app\n15\t2\t/app/a\n5\t2\t/app/b\n5\t1\t/app/a-b\n2\t1\t/app/bin\n"
+    fixture.assert_prints(
+        "du /app",
+        "27\t7\t/app\n15\t2\t/app/a\n5\t2\t/app/b\n5\t1\t/app/a-b\n2\t1\t/app/bin\n",
     );
-    assert_eq!(
-        fixture.zk_ok(&["du", "--depth", "0", "/app/a"]),
-        "15\t2\t/app/a\n"
-    );
+    fixture.assert_prints("du --depth 0 /app/a", "15\t2\t/app/a\n");
     let json = fixture.zk_ok(&["du", "--depth", "0", "/app/a", "-o", "json"]);
     assert_eq!(json, "{\"bytes\":15,\"nodes\":2,\"path\":\"/app/a\"}\n");
     let all = fixture.zk_ok(&["du"]);
@@ -191,16 +142,14 @@ async fn du_reports_subtree_sizes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_tree_is_walked_in_order() {
     let fixture = Fixture::start();
-    let client = Client::connect(fixture.addr.to_string()).await.unwrap();
+    let client = fixture.client().await;
     client.create("/many", "").await.unwrap();
     let large = "0123456789\n".repeat(90_000);
     let mut expected = vec!["/many".to_owned()];
     for index in 0..300 {
         let path = format!("/many/{index:03}");
-        client
-            .create(&path, if index < 10 { &*large } else { "" })
-            .await
-            .unwrap();
+        let data = if index < 10 { &*large } else { "" };
+        client.create(&path, data).await.unwrap();
         expected.push(path.clone());
         for child in 0..index % 4 {
             let path = format!("{path}/{child}");
@@ -220,7 +169,7 @@ async fn large_tree_is_walked_in_order() {
 fn output_is_colored_only_on_terminal_and_honors_no_color_variable() {
     let fixture = Fixture::start();
     fixture.zk_ok(&["create", "/app", "on"]);
-    assert_eq!(fixture.zk_ok(&["grep", "on", "/app"]), "/app:on\n");
+    fixture.assert_prints("grep on /app", "/app:on\n");
     for (no_color, has_colors) in [("", true), ("1", false)] {
         let mut command = zk(fixture.addr, &["grep", "on", "/app"]);
         let terminal = Terminal::start(command.env("NO_COLOR", no_color));
@@ -237,22 +186,11 @@ fn grep_stops_at_first_match_in_long_line() {
     let fixture = Fixture::start();
     let line = "x".repeat(500_000);
     fixture.zk_ok(&["create", "/a"]);
-    assert_eq!(
-        fixture
-            .zk_with_input(line.as_bytes(), &["set", "/a", "--file", "-"])
-            .status,
-        0
-    );
-    assert_eq!(
-        fixture.zk_ok(&["grep", "[a-z]+=|x", "/a"]).len(),
-        line.len() + 4
-    );
+    let set = fixture.zk_with_input(line.as_bytes(), &["set", "/a", "--file", "-"]);
+    set.assert_status(0);
+    assert_eq!(fixture.run_ok("grep [a-z]+=|x /a").len(), line.len() + 4);
     let rejected = fixture.zk(&["grep", "->", "/a"]);
-    assert!(
-        rejected.stderr.contains("put -- before a pattern"),
-        "{}",
-        rejected.stderr
-    );
+    rejected.assert_stderr_has("put -- before a pattern");
     fixture.zk_ok(&["create", "/-dash"]);
-    assert_eq!(fixture.zk_ok(&["find", "/", "--name", "-*"]), "/-dash\n");
+    fixture.assert_prints("find / --name -*", "/-dash\n");
 }

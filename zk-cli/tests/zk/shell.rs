@@ -11,7 +11,7 @@ use testkit::apache::Distribution;
 use testkit::process::{Signal, send_signal};
 use testkit::wait::wait_until;
 
-use crate::support::{Fixture, Process, zk};
+use crate::support::{Fixture, Process, assert_contains, zk};
 use crate::terminal::Terminal;
 
 /// Starts `zk shell` in a terminal, with its state stored under `home`, and waits for the prompt.
@@ -59,7 +59,7 @@ fn tab_completes_commands_and_paths() {
 
 #[test]
 fn events_are_printed_above_input_line() {
-    let mut fixture = Fixture::start();
+    let fixture = Fixture::start();
     let home = TempDir::new().unwrap();
     let mut terminal = start_shell(&fixture, &home);
     terminal.send_keys("addWatch /app\r");
@@ -97,7 +97,7 @@ fn ctrl_c_cancels_command_without_exiting_shell() {
     assert_eq!(fixture.zk_ok(&["participants", "/l"]).lines().count(), 1);
     terminal.send_keys("\x03");
     terminal.wait_for_text(") 3] ");
-    assert_eq!(fixture.zk_ok(&["participants", "/l"]), "");
+    fixture.assert_prints("participants /l", "");
     // A canceled line does not advance the line number.
     terminal.send_keys("deleteall /\x03");
     terminal.wait_for_screen("a new prompt appears", |screen| {
@@ -109,7 +109,7 @@ fn ctrl_c_cancels_command_without_exiting_shell() {
     terminal.wait_for_text(") 5] ");
     terminal.send_keys("\x04");
     assert_eq!(terminal.wait(), 0);
-    assert_eq!(fixture.zk_ok(&["ls"]), "l\nzookeeper\n");
+    fixture.assert_prints("ls", "l\nzookeeper\n");
 }
 
 #[test]
@@ -164,11 +164,7 @@ fn passwords_do_not_appear_in_errors_or_history() {
                   history\n";
     let output = fixture.zk_with_input(script.as_bytes(), &["shell"]);
     assert_eq!(output.stderr.lines().count(), 6, "{}", output.stderr);
-    assert!(
-        output.stdout_text().contains("8 - history"),
-        "{}",
-        output.stdout_text()
-    );
+    assert_contains(&output.stdout_text(), "8 - history");
     let mut printed = output.stdout_text() + &output.stderr;
     for args in [
         &["--auth", "digest", "bob:hunter2", "ls", "/"][..],
@@ -176,7 +172,7 @@ fn passwords_do_not_appear_in_errors_or_history() {
         &["lock", "/a", "--auth=digest:bob", "hunter2"],
     ] {
         let output = fixture.zk(args);
-        assert_eq!(output.status, 2, "{}", output.stderr);
+        output.assert_status(2);
         printed += &output.stderr;
     }
     assert!(
@@ -198,7 +194,7 @@ fn cve_2016_5017_shell_handles_lines_of_any_length() {
     shell.stdin(File::open(input).unwrap());
     shell.stderr(File::create(errors).unwrap());
     assert_eq!(shell.output().unwrap().status.code(), Some(2));
-    assert_eq!(fixture.zk_ok(&["ls", "/"]), "after\nzookeeper\n");
+    fixture.assert_prints("ls /", "after\nzookeeper\n");
 }
 
 #[test]
@@ -234,9 +230,9 @@ fn script_stops_at_first_error_only_if_e_flag_is_set() {
     let fixture = Fixture::start();
     let script = b"get /a\ncreate /a\n";
     let output = fixture.zk_with_input(script, &["shell", "-e"]);
-    assert_eq!((output.status, output.stdout_text().as_str()), (1, ""));
+    output.assert_output(1, "");
     let output = fixture.zk_with_input(script, &["shell"]);
-    assert_eq!((output.status, output.stdout_text().as_str()), (1, "/a\n"));
+    output.assert_output(1, "/a\n");
     let script = b"set /a --file -\nqueue /q put\nlock /l\nlock /l -- echo held\nnothing\n";
     let output = fixture.zk_with_input(script, &["shell"]);
     assert_eq!(output.stdout_text(), "held\n");
@@ -246,7 +242,20 @@ fn script_stops_at_first_error_only_if_e_flag_is_set() {
         .filter(|line| line.contains("standard input"))
         .collect();
     assert_eq!(stdin_errors.len(), 3, "{}", output.stderr);
-    assert_eq!(output.status, 2);
+    output.assert_status(2);
+}
+
+/// Runs either shell with `script` as its input, and returns its stderr.
+fn run_script(mut shell: Command, script: &str) -> String {
+    shell.stdin(Stdio::piped()).stdout(Stdio::null());
+    let mut process = shell
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("the shell starts");
+    let stdin = process.stdin.as_mut().expect("stdin is piped");
+    stdin.write_all(script.as_bytes()).expect("the shell reads");
+    let output = process.wait_with_output().expect("the shell exits");
+    String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
 /// Runs the same script in `zk shell` and in zkCli.sh, and compares the resulting trees.
@@ -264,20 +273,7 @@ fn script_produces_same_tree_as_zkcli() {
                   create /old\ncreate /old/a\ncreate /old/a/b\ndeleteall /old\nquit\n";
     let final_state = |run: &dyn Fn(&Fixture) -> Command| {
         let fixture = Fixture::start();
-        let mut process = run(&fixture);
-        let mut process = process
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
-        process
-            .stdin
-            .take()
-            .unwrap()
-            .write_all(script.as_bytes())
-            .unwrap();
-        process.wait().unwrap();
+        run_script(run(&fixture), script);
         let nodes = fixture.zk_ok(&["--auth", "digest:bob:secret", "export", "/"]);
         let quotas = fixture.zk_ok(&["ls", "-R", "/zookeeper/quota"]);
         let limits = quotas.lines().filter(|path| path.contains("zookeeper_"));
@@ -314,13 +310,13 @@ fn session_stays_alive_while_stdout_is_blocked() {
     fixture.zk_ok(&["create", "/big", &"x".repeat(100_000)]);
     let mut shell = fixture.spawn_zk(&["--session-timeout", "4s", "shell"]);
     shell.write_stdin(b"create -e /mine\n");
-    assert_eq!(shell.read_line(), "/mine");
+    shell.expect_line("/mine");
     // This output exceeds the pipe's capacity.
     shell.write_stdin(b"get /big\nget /big\nget /big\n");
     let session = fixture.zk_ok(&["stat", "/mine"]);
     let timeouts = 3;
     let mut timer = fixture.spawn_zk(&["--session-timeout", "4s", "create", "-e", "/clock"]);
-    assert_eq!(timer.read_line(), "/clock");
+    timer.expect_line("/clock");
     for _ in 0..timeouts {
         // Measure one session timeout by waiting for the session of a stopped process to expire.
         timer.signal("STOP");
@@ -329,7 +325,7 @@ fn session_stays_alive_while_stdout_is_blocked() {
         });
         timer.signal("CONT");
         timer = fixture.spawn_zk(&["--session-timeout", "4s", "create", "-e", "/clock"]);
-        assert_eq!(timer.read_line(), "/clock");
+        timer.expect_line("/clock");
     }
     assert_eq!(fixture.zk_ok(&["stat", "/mine"]), session);
 }
@@ -338,15 +334,10 @@ fn session_stays_alive_while_stdout_is_blocked() {
 fn shell_restores_terminal_settings_on_sigterm() {
     let fixture = Fixture::start();
     let home = TempDir::new().unwrap();
-    let mut command = Command::new("sh");
-    let zk = env!("CARGO_BIN_EXE_zk");
-    let script = format!(
-        "sh -c 'echo $$ > \"$XDG_STATE_HOME/pid\"; exec {zk} shell'; echo status=$?; stty -a"
-    );
-    command
-        .args(["-c", &script])
-        .env("ZK_SERVERS", fixture.addr.to_string())
-        .env("XDG_STATE_HOME", home.path());
+    let script = "sh -c 'echo $$ > \"$XDG_STATE_HOME/pid\"; exec \"$0\" shell' \"$0\"; \
+                  echo status=$?; stty -a";
+    let mut command = fixture.sh(script);
+    command.env("XDG_STATE_HOME", home.path());
     let mut terminal = Terminal::start(&command);
     terminal.wait_for_text(") 0] ");
     // Ctrl-Z does not suspend the shell, so its session stays alive.
@@ -364,7 +355,7 @@ fn shell_restores_terminal_settings_on_sigterm() {
             .iter()
             .all(|setting| settings.contains(setting))
     });
-    assert_eq!(fixture.zk_ok(&["ls"]), "zookeeper\n");
+    fixture.assert_prints("ls", "zookeeper\n");
 }
 
 #[test]
@@ -375,12 +366,8 @@ fn script_stops_when_no_server_is_reachable() {
     let mut shell = Process::spawn(shell);
     shell.write_stdin(b"ls /\nls /\n");
     let output = shell.finish();
-    assert_eq!(
-        (output.status, output.stderr.lines().count()),
-        (69, 1),
-        "{}",
-        output.stderr
-    );
+    let errors = output.assert_status(69).stderr.lines();
+    assert_eq!(errors.count(), 1, "{}", output.stderr);
 }
 
 #[test]
@@ -389,28 +376,18 @@ fn script_stops_if_stdout_is_closed_but_continues_after_invalid_utf8() {
     fixture.zk_ok(&["create", "/a", "x"]);
     let mut shell = fixture.spawn_zk(&["shell"]);
     shell.write_stdin(b"get /a\n");
-    assert_eq!(shell.read_line(), "x");
+    shell.expect_line("x");
     shell.close_stdout();
     shell.write_stdin(b"get /a\ncreate /never\n");
     assert_eq!(shell.finish().status, 141);
-    assert_eq!(fixture.zk_ok(&["ls"]), "a\nzookeeper\n");
+    fixture.assert_prints("ls", "a\nzookeeper\n");
 
     let output = fixture.zk_with_input(
         b"set /a caf\xe9\nset -v -1 /a y\nls -R -s -w /a\n",
         &["shell"],
     );
-    assert_eq!(
-        (
-            output.status,
-            output
-                .stderr
-                .contains("line 1: the line is not valid UTF-8")
-        ),
-        (2, true),
-        "{}",
-        output.stderr
-    );
-    assert_eq!(fixture.zk_ok(&["get", "/a"]), "y");
+    output.assert_error(2, "line 1: the line is not valid UTF-8");
+    fixture.assert_prints("get /a", "y");
 }
 
 #[test]
@@ -418,15 +395,7 @@ fn script_stops_if_stdout_is_closed_but_continues_after_invalid_utf8() {
 fn shell_supports_every_zkcli_command_and_option() {
     let distribution = Distribution::from_env().unwrap();
     let fixture = Fixture::start();
-    let mut process = distribution.shell(fixture.addr);
-    let process = process
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped());
-    let mut process = process.spawn().unwrap();
-    process.stdin.take().unwrap().write_all(b"help\n").unwrap();
-    let usage = process.wait_with_output().unwrap().stderr;
-    let usage = String::from_utf8_lossy(&usage).into_owned();
+    let usage = run_script(distribution.shell(fixture.addr), "help\n");
     // Each usage line has a tab, the command and its options, such as "[-s]", "[-t ttl]",
     // "[-c|-d|-a]" or "[[-file path] |".
     let commands: Vec<_> = usage

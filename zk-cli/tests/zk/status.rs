@@ -41,10 +41,9 @@ fn errors_name_every_server_that_failed() {
         ("4lw srvr", 1),
     ] {
         let output = run(&down.join(","), &args.split(' ').collect::<Vec<_>>());
-        assert_eq!(output.status, code, "{output:?}");
-        assert!(output.stderr.contains(": Connection refused"), "{output:?}");
+        output.assert_error(code, ": Connection refused");
         for server in &down {
-            assert!(output.stderr.contains(server), "{output:?}");
+            output.assert_stderr_has(server);
         }
     }
 }
@@ -90,10 +89,10 @@ fn check_quorum_loss(program: &Program) {
     let (code, json) = status(&all, "5s");
     assert_eq!((code, &json["verdict"]), (1, &"no-quorum".into()));
     let top = run(&all, &["top", "--interval", "50ms", "--count", "1"]);
-    assert_eq!(top.status, 1, "{top:?}");
+    top.assert_status(1);
     assert!(top.stdout_text().contains("has no quorum"), "{top:?}");
     let get = run(&survivor, &["lock", "/a", "--timeout", "1s", "--", "true"]);
-    assert!(get.stderr.contains("--read-only"), "{get:?}");
+    get.assert_stderr_has("--read-only");
 }
 
 #[test]

@@ -12,7 +12,7 @@ use testkit::ports::reserve_loopback_port;
 use testkit::process::Server;
 use testkit::tls::{Certificates, TlsProxy};
 
-use crate::support::{Fixture, Process, ProcessOutput, zk};
+use crate::support::{Fixture, Process, ProcessOutput, words, zk};
 
 /// Writes a client configuration with the standard TLS properties, followed by `extra`.
 fn write_config(certificates: &Certificates, extra: &str) -> (TempDir, PathBuf) {
@@ -41,23 +41,26 @@ fn run(server: SocketAddr, file: &Path, args: &[&str]) -> ProcessOutput {
     spawn(server, file, args).finish()
 }
 
+/// Checks that both sessions and four-letter words work. Leaves the node `/a` with the data "one".
+#[track_caller]
+fn assert_serves(server: SocketAddr, file: &Path) {
+    run(server, file, &["create", "/a", "one"]).assert_exit(0, "");
+    let data = run(server, file, &["get", "/a"]);
+    data.assert_exit(0, "").assert_output(0, "one");
+    let srvr = run(server, file, &["4lw", "srvr"]);
+    assert!(srvr.assert_exit(0, "").stdout_text().contains("Mode: "));
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sessions_and_four_letter_words_work_over_tls() {
     let certificates = Certificates::generate();
     let fixture = Fixture::start();
     let proxy = TlsProxy::start(&certificates, &certificates.server(), fixture.addr).await;
     let (_dir, file) = write_config(&certificates, "zookeeper.ssl.protocol=TLSv1.2\n");
-    let run_ok = |args: &[&str]| {
-        let output = run(proxy.addr(), &file, args);
-        assert_eq!((output.status, &*output.stderr), (0, ""), "{args:?}");
-        output.stdout_text()
-    };
-    run_ok(&["create", "/a", "one"]);
-    assert_eq!(run_ok(&["get", "/a"]), "one");
-    assert!(run_ok(&["4lw", "srvr"]).contains("Mode: "));
-    assert!(
-        run_ok(&["top", "--interval", "10ms", "--count", "1"]).contains(&proxy.addr().to_string())
-    );
+    assert_serves(proxy.addr(), &file);
+    let top = run(proxy.addr(), &file, &words("top --interval 10ms --count 1"));
+    let table = top.assert_exit(0, "").stdout_text();
+    assert!(table.contains(&proxy.addr().to_string()), "{table}");
     // The zkCli.sh spelling of the options also works.
     let (file, server) = (file.to_str().unwrap(), proxy.addr().to_string());
     let zkcli_args = [
@@ -71,41 +74,29 @@ async fn sessions_and_four_letter_words_work_over_tls() {
     assert_eq!(fixture.zk_without_env(&zkcli_args).stdout_text(), "one");
 }
 
+/// The shell runs `lock` in a child process, which must not fall back to plaintext.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tls_variables_apply_unless_an_option_replaces_them() {
+async fn shell_subprocess_inherits_tls_settings_and_option_replaces_variables() {
     let (certificates, fixture) = (Certificates::generate(), Fixture::start());
     let proxy = TlsProxy::start(&certificates, &certificates.server(), fixture.addr).await;
     let (_dir, file) = write_config(&certificates, "");
     let with_option = ["--client-configuration", file.to_str().unwrap(), "shell"];
     for (args, ca) in [
-        (&["shell"][..], certificates.ca()),
-        (&with_option, "/missing".into()),
+        (&["shell"][..], Some(certificates.ca())),
+        (&with_option, Some("/missing".into())),
+        (&with_option, None),
     ] {
         let mut command = zk(proxy.addr(), args);
-        command
-            .env("ZK_TLS_CA_FILE", ca)
-            .env("ZK_TLS_CERT_FILE", certificates.client());
+        if let Some(ca) = ca {
+            command.env("ZK_TLS_CA_FILE", ca);
+            command.env("ZK_TLS_CERT_FILE", certificates.client());
+        }
         let mut shell = Process::spawn(command);
         shell.write_stdin(b"lock /a --timeout 10s -- echo locked\n");
         shell.close_stdin();
         let output = shell.finish();
         assert_eq!(output.stdout_text(), "locked\n", "{}", output.stderr);
     }
-}
-
-/// The shell runs `lock` in a child process, which must not fall back to plaintext.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn shell_subprocess_inherits_tls_configuration() {
-    let certificates = Certificates::generate();
-    let fixture = Fixture::start();
-    let proxy = TlsProxy::start(&certificates, &certificates.server(), fixture.addr).await;
-    let (_dir, file) = write_config(&certificates, "");
-    let args = ["--client-configuration", file.to_str().unwrap(), "shell"];
-    let mut shell = Process::spawn(zk(proxy.addr(), &args));
-    shell.write_stdin(b"lock /a --timeout 10s -- echo locked\n");
-    shell.close_stdin();
-    let output = shell.finish();
-    assert_eq!(output.stdout_text(), "locked\n", "{}", output.stderr);
 }
 
 #[test]
@@ -115,12 +106,7 @@ fn tls_connection_to_plaintext_port_fails_with_hint() {
     let (_dir, file) = write_config(&certificates, "zookeeper.ssl.protocol=TLSv1.2\n");
     let file = file.to_str().unwrap();
     let output = fixture.zk(&["--client-configuration", file, "get", "/a"]);
-    assert_eq!(output.status, 69, "{}", output.stderr);
-    assert!(
-        output.stderr.contains("does not accept TLS on this port"),
-        "{}",
-        output.stderr
-    );
+    output.assert_error(69, "does not accept TLS on this port");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -128,8 +114,7 @@ async fn plaintext_four_letter_word_to_tls_port_fails() {
     let (certificates, fixture) = (Certificates::generate(), Fixture::start());
     let proxy = TlsProxy::start(&certificates, &certificates.server(), fixture.addr).await;
     let output = Process::spawn(zk(proxy.addr(), &["4lw", "ruok"])).finish();
-    assert_eq!(output.status, 1);
-    assert!(output.stderr.contains("requires TLS"), "{}", output.stderr);
+    output.assert_error(1, "requires TLS");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -169,22 +154,16 @@ async fn handshake_fails_without_valid_certificates() {
     for (_dir, process, expected) in attempts {
         let output = process.finish();
         assert_ne!(output.status, 0, "{expected}");
-        assert!(output.stderr.contains(expected), "{}", output.stderr);
+        output.assert_stderr_has(expected);
     }
     let (_dir, file) = write_config(&certificates, no_host_check);
-    assert_eq!(
-        run(proxy.addr(), &file, &["get", "/a"]).stdout_text(),
-        "one"
-    );
+    run(proxy.addr(), &file, &["get", "/a"]).assert_output(0, "one");
     // A certificate in the trust store is accepted as the server certificate, even if it is a CA
     // certificate.
     let ca_certificate = certificates.ca_as_server();
     let proxy = TlsProxy::start(&certificates, &ca_certificate, fixture.addr).await;
     let (_dir, file) = write_config(&certificates, no_host_check);
-    assert_eq!(
-        run(proxy.addr(), &file, &["get", "/a"]).stdout_text(),
-        "one"
-    );
+    run(proxy.addr(), &file, &["get", "/a"]).assert_output(0, "one");
 }
 
 /// A trust store may contain server certificates. Other certificates signed by them must not be
@@ -201,15 +180,11 @@ async fn trusted_server_certificate_cannot_act_as_ca() {
     );
     let (_dir, file) = write_config(&certificates, &trust);
     let proxy = TlsProxy::start(&certificates, &wrong_host, fixture.addr).await;
-    assert_eq!(
-        run(proxy.addr(), &file, &["get", "/a"]).stdout_text(),
-        "one"
-    );
+    run(proxy.addr(), &file, &["get", "/a"]).assert_output(0, "one");
     let forged = certificates.server_forged();
     let proxy = TlsProxy::start(&certificates, &forged, fixture.addr).await;
     let output = run(proxy.addr(), &file, &["4lw", "srvr"]);
-    assert_eq!(output.status, 1);
-    assert!(output.stderr.contains("UnknownIssuer"), "{}", output.stderr);
+    output.assert_error(1, "UnknownIssuer");
 }
 
 /// The certificate is valid only for `localhost`. Connecting to `127.0.0.1` must fail, even though
@@ -221,15 +196,10 @@ async fn cve_2026_24281_host_name_verification_does_not_use_reverse_dns() {
     let proxy = TlsProxy::start(&certificates, &server_certificate, fixture.addr).await;
     let (_dir, file) = write_config(&certificates, "");
     let output = run(proxy.addr(), &file, &["4lw", "srvr"]);
-    assert_eq!(output.status, 1);
-    assert!(
-        output.stderr.contains("subjectAltName"),
-        "{}",
-        output.stderr
-    );
+    output.assert_error(1, "subjectAltName");
     let by_name = format!("localhost:{}", proxy.addr().port());
     let output = run(proxy.addr(), &file, &["-s", &by_name, "4lw", "srvr"]);
-    assert_eq!(output.status, 0, "{}", output.stderr);
+    output.assert_status(0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -244,8 +214,7 @@ async fn cve_2026_59969_fips_mode_does_not_disable_host_name_verification() {
         let line = format!("zookeeper.fips-mode={value}\n");
         let (_dir, file) = write_config(&certificates, &line);
         let output = run(proxy.addr(), &file, &["4lw", "srvr"]);
-        assert_eq!(output.status, status, "{}", output.stderr);
-        assert!(output.stderr.contains(expected), "{}", output.stderr);
+        output.assert_error(status, expected);
     }
 }
 
@@ -304,21 +273,13 @@ fn invalid_or_ineffective_properties_are_rejected() {
     ] {
         std::fs::write(&file, lines).unwrap();
         let output = run(unreachable_addr, &file, &["get", "/a"]);
-        assert_eq!(output.status, 2, "{lines}: {}", output.stderr);
-        assert!(
-            output.stderr.contains(expected),
-            "{lines}: {}",
-            output.stderr
-        );
+        println!("{lines}");
+        output.assert_error(2, expected);
         assert!(!output.stderr.contains("secret"), "{}", output.stderr);
     }
     let output = run(unreachable_addr, Path::new("/missing"), &["get", "/a"]);
-    assert_eq!(output.status, 2);
-    assert!(
-        output.stderr.starts_with("zk: /missing: "),
-        "{}",
-        output.stderr
-    );
+    output.assert_status(2);
+    output.assert_stderr_starts("zk: /missing: ");
 }
 
 #[test]
@@ -340,20 +301,11 @@ fn zk_connects_to_secure_client_port_of_apache_server() {
         .set("ssl.clientHostnameVerification", false);
     let _server = Server::start(&apache, &options, directory.path()).unwrap();
     let (_dir, file) = write_config(&certificates, "");
-    let run_ok = |args: &[&str]| {
-        let output = run(secure, &file, args);
-        assert_eq!((output.status, &*output.stderr), (0, ""), "{args:?}");
-        output.stdout_text()
-    };
     // The server identifies the client by its certificate.
-    assert!(
-        run_ok(&["whoami"]).contains("x509"),
-        "{}",
-        run_ok(&["whoami"])
-    );
-    run_ok(&["create", "/a", "one"]);
-    assert_eq!(run_ok(&["get", "/a"]), "one");
-    assert!(run_ok(&["4lw", "srvr"]).contains("Mode: "));
+    let whoami = run(secure, &file, &["whoami"]);
+    let identities = whoami.assert_exit(0, "").stdout_text();
+    assert!(identities.contains("x509"), "{identities}");
+    assert_serves(secure, &file);
 }
 
 /// Keys generated by Java must work even though they omit the EC public point, which `ring`
@@ -410,19 +362,13 @@ async fn client_authenticates_with_keys_generated_by_keytool() {
 async fn sasl_credentials_come_from_variables_a_jaas_file_or_properties() {
     let server = zk_server_lite::ZkServer::builder().sasl_user("app", "hunter2");
     let (server, directory) = (server.start().await.unwrap(), TempDir::new().unwrap());
-    let (jaas, properties) = (
-        directory.path().join("jaas.conf"),
-        directory.path().join("properties"),
-    );
+    let [jaas, properties] = ["jaas.conf", "properties"].map(|name| directory.path().join(name));
     let module = "org.apache.zookeeper.server.auth.DigestLoginModule required username=app";
     let sections =
         format!("Client {{ {module} password=hunter2; }};\nOld {{ {module} password=hunter1; }};");
     std::fs::write(&jaas, sections).unwrap();
-    std::fs::write(
-        &properties,
-        format!("java.security.auth.login.config={}", jaas.display()),
-    )
-    .unwrap();
+    let line = format!("java.security.auth.login.config={}", jaas.display());
+    std::fs::write(&properties, line).unwrap();
     let (jaas, properties) = (jaas.to_str().unwrap(), properties.to_str().unwrap());
     let password = [("ZK_SASL_USER", "app"), ("ZK_SASL_PASSWORD", "hunter2")];
     let run = |args: &[&str], vars: &[(&str, &str)]| {
@@ -457,10 +403,7 @@ async fn sasl_credentials_come_from_variables_a_jaas_file_or_properties() {
             "no section \"None\"",
         ),
     ] {
-        assert!(
-            output.stderr.contains(expected) && !output.stderr.contains("hunter"),
-            "{}",
-            output.stderr
-        );
+        output.assert_stderr_has(expected);
+        assert!(!output.stderr.contains("hunter"), "{}", output.stderr);
     }
 }

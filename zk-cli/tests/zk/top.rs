@@ -9,7 +9,7 @@ use crate::terminal::Terminal;
 fn top_prints_one_json_line_per_interval() {
     let fixture = Fixture::start();
     let mut owner = fixture.spawn_zk(&["create", "-e", "/here"]);
-    assert_eq!(owner.read_line(), "/here");
+    owner.expect_line("/here");
     let lines = fixture.zk_ok(&["top", "--interval", "50ms", "--count", "2", "-o", "json"]);
     assert_eq!(lines.lines().count(), 2, "{lines}");
     for line in lines.lines() {
@@ -45,13 +45,12 @@ fn top_reports_which_four_letter_words_are_not_whitelisted() {
             .any(|role| row.contains(role)),
         "{text}"
     );
-    let zero_interval = fixture.zk(&["top", "--interval", "0s"]);
-    assert_eq!(zero_interval.status, 2);
+    fixture.run("top --interval 0s").assert_status(2);
 }
 
 #[test]
 fn top_shows_server_as_down_until_it_restarts() {
-    let mut fixture = Fixture::start();
+    let fixture = Fixture::start();
     let addr = fixture.addr.to_string();
     let mut terminal = Terminal::start(&zk(fixture.addr, &["top", "--interval", "50ms"]));
     let row = |screen: &str| {

@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::process::{Command, Stdio};
 
-use zk_client::{Acl, Client, CreateMode, Id, Perms};
+use zk_client::{Acl, CreateMode, Id, Perms};
 
 use crate::support::{Fixture, Process, zk};
 
@@ -19,7 +19,7 @@ fn secret_acl() -> Vec<Acl> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn import_restores_exported_tree_and_is_idempotent() {
     let fixture = Fixture::start();
-    let client = Client::connect(fixture.addr.to_string()).await.unwrap();
+    let client = fixture.client().await;
     client.create("/app", "top").await.unwrap();
     let binary = vec![0xff, 0, b'\n'];
     client.create("/app/binary", binary.clone()).await.unwrap();
@@ -29,10 +29,8 @@ async fn import_restores_exported_tree_and_is_idempotent() {
     create.await.unwrap();
     // Add a deeper level with more nodes than fit in one batch.
     for number in 0..300 {
-        client
-            .create(format!("/app/binary/{number}"), "")
-            .await
-            .unwrap();
+        let path = format!("/app/binary/{number}");
+        client.create(path, "").await.unwrap();
     }
     let exported = fixture.zk_ok(&["export", "/app"]);
     assert_eq!(exported.lines().count(), 304);
@@ -43,7 +41,7 @@ async fn import_restores_exported_tree_and_is_idempotent() {
         fixture.zk_with_input(exported.as_bytes(), &args)
     };
     let first = import(&[]);
-    assert_eq!((first.status, &*first.stderr), (0, ""));
+    first.assert_exit(0, "");
     assert_eq!(first.stdout_text(), "303 created, 1 ephemeral skipped\n");
     client.sync("/").await.unwrap();
     assert_eq!(client.get_data("/x/copy").await.unwrap().data, "top");
@@ -62,11 +60,7 @@ async fn import_restores_exported_tree_and_is_idempotent() {
 
     client.set_data("/x/copy", "other").await.unwrap();
     let rejected = import(&[]);
-    assert_eq!(rejected.status, 1);
-    assert_eq!(
-        rejected.stderr,
-        "zk: /x/copy: node already exists with different data or a different ACL; use --overwrite to replace them; nothing was written\n"
-    );
+    rejected.assert_exit(1, "zk: /x/copy: node already exists with different data or a different ACL; use --overwrite to replace them; nothing was written\n");
     let replaced = import(&["--overwrite"]);
     assert_eq!(
         replaced.stdout_text(),
@@ -89,15 +83,14 @@ fn export_replaces_file_only_on_success() {
     assert_eq!(written.lines().count(), 2, "{written}");
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
     let missing = fixture.zk(&["export", "/missing", name]);
-    assert_eq!(missing.status, 1);
-    assert!(missing.stderr.contains("/missing: the node does not exist"));
+    missing.assert_error(1, "/missing: the node does not exist");
     assert_eq!(std::fs::read_to_string(&file).unwrap(), written);
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
 
     fixture.zk_ok(&["delete", "/app"]);
     let imported = fixture.zk_ok(&["import", "/", name]);
     assert_eq!(imported, "1 created, 1 unchanged\n");
-    assert_eq!(fixture.zk_ok(&["get", "/app"]), "on");
+    fixture.assert_prints("get /app", "on");
 }
 
 #[test]
@@ -105,17 +98,10 @@ fn import_reports_line_number_of_invalid_record() {
     let fixture = Fixture::start();
     let node = r#"{"path":"","data":"x","acl":[{"scheme":"world","id":"anyone","perms":"cdrwa"}]}"#;
     let rejected = fixture.zk_with_input(format!("{node}\n\n{{\n").as_bytes(), &["import", "/a"]);
-    assert_eq!(rejected.status, 1);
-    assert!(
-        rejected
-            .stderr
-            .starts_with("zk: line 3 is not a valid export record: "),
-        "{}",
-        rejected.stderr
-    );
+    rejected.assert_status(1);
+    rejected.assert_stderr_starts("zk: line 3 is not a valid export record: ");
     let missing = fixture.zk(&["import", "/a", "/no/such/file"]);
-    assert_eq!(missing.status, 1);
-    assert!(missing.stderr.contains("failed to read /no/such/file"));
+    missing.assert_error(1, "failed to read /no/such/file");
 }
 
 /// The server replaces the password hash with a placeholder for clients without ADMIN permission.
@@ -123,18 +109,13 @@ fn import_reports_line_number_of_invalid_record() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn export_fails_if_server_masks_acl() {
     let fixture = Fixture::start();
-    let client = Client::connect(fixture.addr.to_string()).await.unwrap();
+    let client = fixture.client().await;
     let perms = Perms::ALL;
     let id = Id::new("digest", "bob:vrzr2hBrh2vvUHVRhzYSOmyo6sI=");
     let acl = vec![Acl { perms, id }, Acl::read_unsafe()];
     client.create("/a", "").acl(acl).await.unwrap();
     let rejected = fixture.zk(&["export", "/a"]);
-    assert_eq!(rejected.status, 1);
-    assert!(
-        rejected.stderr.contains("masks the node's ACL"),
-        "{}",
-        rejected.stderr
-    );
+    rejected.assert_error(1, "masks the node's ACL");
     assert_eq!(rejected.stdout_text(), "");
 }
 
@@ -146,10 +127,7 @@ fn export_supports_devices_fifos_and_symlinks() {
     fixture.zk_ok(&["create", "/app", "on"]);
     let exported = fixture.zk_ok(&["export", "/app"]);
     // `/proc/self/fd/1` is the target of `/dev/stdout`.
-    assert_eq!(
-        fixture.zk_ok(&["export", "/app", "/proc/self/fd/1"]),
-        exported
-    );
+    assert_eq!(fixture.run_ok("export /app /proc/self/fd/1"), exported);
     let dir = tempfile::tempdir().unwrap();
     let pipe = dir.path().join("pipe");
     let mkfifo_status = Command::new("mkfifo").arg(&pipe).status();
@@ -212,13 +190,12 @@ fn import_fails_if_server_hides_password_hashes_in_existing_acl() {
     for extra_args in [&[][..], &["--overwrite"]] {
         let rejected = import(extra_args);
         let expected = "zk: /a: node already exists and the server masks its ACL, so it cannot be compared; authenticate with --auth as a user who has ADMIN permission on the node; nothing was written\n";
-        assert_eq!((rejected.status, &*rejected.stderr), (1, expected));
+        rejected.assert_exit(1, expected);
     }
     let as_admin = import(&["--auth", "digest:bob:secret"]);
-    assert_eq!(
-        (&*as_admin.stderr, &*as_admin.stdout_text()),
-        ("", "1 unchanged\n")
-    );
+    as_admin
+        .assert_exit(0, "")
+        .assert_output(0, "1 unchanged\n");
 }
 
 #[test]
@@ -251,7 +228,7 @@ fn export_uses_unique_temp_file_and_removes_it() {
         "zk: export interrupted by SIGINT; {} was not modified\n",
         file.display()
     );
-    assert_eq!((output.status, output.stderr), (130, expected));
+    output.assert_exit(130, expected);
     assert_eq!(file_count(), 2);
 }
 

@@ -2,77 +2,70 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
-use crate::support::Fixture;
+use crate::support::{Fixture, words};
 
 #[test]
 fn usage_errors_suggest_correct_command() {
     let fixture = Fixture::start();
     for (args, hint) in [
-        (&["crate", "/a"][..], "did you mean `create`?"),
-        (&["lokc", "/a"], "did you mean `lock`?"),
+        ("crate /a", "did you mean `create`?"),
+        ("lokc /a", "did you mean `lock`?"),
+        ("lock --timout 1s /a", "did you mean `--timeout`?"),
+        ("ls / --sevrers a", "did you mean `--servers`?"),
+        ("queue /a tkae", "did you mean `take`?"),
+        ("-o jsno ls /", "did you mean `json`?"),
+        ("frobnicate", "run `zk --help` to list all commands"),
+        ("rmr /a", "use `deleteall` instead"),
+        ("put /a x", "use `set` instead"),
+        ("del /a", "use `delete` instead"),
         (
-            &["lock", "--timout", "1s", "/a"],
-            "did you mean `--timeout`?",
-        ),
-        (&["ls", "/", "--sevrers", "a"], "did you mean `--servers`?"),
-        (&["queue", "/a", "tkae"], "did you mean `take`?"),
-        (&["-o", "jsno", "ls", "/"], "did you mean `json`?"),
-        (&["frobnicate"], "run `zk --help` to list all commands"),
-        (&["rmr", "/a"], "use `deleteall` instead"),
-        (&["put", "/a", "x"], "use `set` instead"),
-        (&["del", "/a"], "use `delete` instead"),
-        (
-            &["lock", "/a", "./report.sh", "-x"],
+            "lock /a ./report.sh -x",
             "put -- before the command to run, as in `zk lock … -- ./report.sh`",
         ),
         (
-            &["multilock", "/a", "/b", "./report.sh"],
+            "multilock /a /b ./report.sh",
             "put -- before the command to run",
         ),
-        (&["grep", "-r", "x", "/a"], "`grep` is always recursive"),
+        ("grep -r x /a", "`grep` is always recursive"),
         (
-            &["find", "/a", "-name", "x"],
+            "find /a -name x",
             "`find` options start with two hyphens, as in --name",
         ),
         (
-            &["group", "join", "/workers", "--id", "ada"],
+            "group join /workers --id ada",
             "the path goes before the subcommand: zk group /workers join|members",
         ),
         (
-            &["barrier", "wait", "/a"],
+            "barrier wait /a",
             "the path goes before the subcommand: zk barrier /a set|remove|wait",
         ),
         (
-            &["queue", "take", "/a"],
+            "queue take /a",
             "the path goes before the subcommand: zk queue /a put|take|peek",
         ),
         (
-            &["set", "/a", "hello", "world"],
+            "set /a hello world",
             "quote data that contains spaces, as in 'hello world'",
         ),
+        // The trailing space passes an empty argument.
         (
-            &["latch", "/a", "--id", ""],
+            "latch /a --id ",
             "a value is required for '--id <ID>' but none was supplied; see --help for usage",
         ),
         (
-            &["create", "-t", "soon", "/a"],
+            "create -t soon /a",
             "expected a TTL such as 5000 (milliseconds), 5s or 2h; see --help for usage",
         ),
         (
-            &["tree", "-w", "/a"],
+            "tree -w /a",
             "use `watch PATH` to print the changes to a node",
         ),
     ] {
-        let output = fixture.zk(args);
-        assert_eq!(output.status, 2, "{args:?}: {}", output.stderr);
-        let suffix = format!("{hint}\n");
-        assert!(
-            output.stderr.ends_with(&suffix),
-            "{args:?}: {}",
-            output.stderr
-        );
+        println!("zk {args}");
+        let output = fixture.run(args);
+        output.assert_status(2);
+        output.assert_stderr_ends(&format!("{hint}\n"));
         assert_eq!(output.stderr.lines().count(), 1, "{}", output.stderr);
     }
 }
@@ -103,17 +96,8 @@ fn global_options_work_before_or_after_subcommand() {
         run(&["tree", "-s", &server, "/a"]),
         "/a\n└── n-0000000000\n"
     );
-    let trailing_options = [
-        "lock",
-        "-s",
-        &server,
-        "/l",
-        "--session-timeout",
-        "7s",
-        "--",
-        "true",
-    ];
-    assert_eq!(run(&trailing_options), "");
+    let trailing_options = format!("lock -s {server} /l --session-timeout 7s -- true");
+    assert_eq!(run(&words(&trailing_options)), "");
     // An option after the subcommand overrides one before it.
     assert_eq!(
         run(&["-s", "nobody.invalid", "sync", "-s", &server, "/"]),
@@ -140,12 +124,7 @@ fn first_documentation_example_works_on_fresh_server() {
         "set -e\nchmod +x report.sh\nPATH={}:$PATH\n{commands}",
         bin_dir.display()
     );
-    let output = Command::new("sh")
-        .args(["-c", &script])
-        .env("ZK_SERVERS", fixture.addr.to_string())
-        .current_dir(&dir)
-        .output()
-        .unwrap();
+    let output = fixture.sh(&script).current_dir(&dir).output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{stderr}");
     let stdout = String::from_utf8_lossy(&output.stdout);
@@ -156,9 +135,5 @@ fn first_documentation_example_works_on_fresh_server() {
 #[test]
 fn shell_suggests_corrections_for_mistyped_options() {
     let output = Fixture::start().zk_with_input(b"lock /a --timout 1s\n", &["shell"]);
-    assert!(
-        output.stderr.contains("did you mean `--timeout`?"),
-        "{}",
-        output.stderr
-    );
+    output.assert_stderr_has("did you mean `--timeout`?");
 }

@@ -8,49 +8,55 @@ use testkit::proxy::{Direction, Proxy};
 use testkit::wait::wait_until;
 use zk_client::OpCode;
 
-use crate::support::{Fixture, Process, ProcessOutput, zk};
+use crate::support::{Fixture, Process, zk};
 
 /// An item size that exceeds the pipe capacity. Printing such an item blocks until the test reads
 /// the output.
 const LARGE_ITEM_BYTES: usize = 1 << 18;
 
+/// Returns a fixture whose queue `/a` has one item of [`LARGE_ITEM_BYTES`].
+fn with_large_item() -> Fixture {
+    let fixture = Fixture::start();
+    let put = fixture.zk_with_input(&vec![b'x'; LARGE_ITEM_BYTES], &["queue", "/a", "put"]);
+    put.assert_exit(0, "");
+    fixture
+}
+
 #[track_caller]
-fn assert_exit(output: &ProcessOutput, status: i32, stderr: &str) {
-    assert_eq!((output.stderr.as_str(), output.status), (stderr, status));
+fn assert_takes_large_item(fixture: &Fixture, take: &[&str]) {
+    let output = fixture.zk(take);
+    assert_eq!(output.assert_status(0).stdout.len(), LARGE_ITEM_BYTES + 1);
 }
 
 #[test]
 fn items_are_taken_in_fifo_order() {
     let fixture = Fixture::start();
-    assert_eq!(fixture.zk_ok(&["queue", "/a/b", "put", "one"]), "");
+    fixture.assert_prints("queue /a/b put one", "");
     // Items may be empty or invalid UTF-8, and the last line needs no newline.
     let output = fixture.zk_with_input(b"two\n\xff\0\n\n\tthree", &["queue", "/a/b", "put"]);
-    assert_exit(&output, 0, "");
+    output.assert_exit(0, "");
     for _ in 0..2 {
-        assert_eq!(fixture.zk_ok(&["queue", "/a/b", "peek"]), "one\n");
+        fixture.assert_prints("queue /a/b peek", "one\n");
     }
     let output = fixture.zk(&["queue", "/a/b", "peek", "--count", "2"]);
-    assert_eq!(output.stdout, b"one\ntwo\n", "{}", output.stderr);
+    assert_eq!(output.assert_status(0).stdout, b"one\ntwo\n");
     let output = fixture.zk(&["queue", "/a/b", "peek", "--count", "9"]);
     assert_eq!(
-        output.stdout, b"one\ntwo\n\xff\0\n\n\tthree\n",
-        "{}",
-        output.stderr
+        output.assert_status(0).stdout,
+        b"one\ntwo\n\xff\0\n\n\tthree\n"
     );
-    assert_eq!(fixture.zk_ok(&["queue", "/a/b", "take"]), "one\n");
+    fixture.assert_prints("queue /a/b take", "one\n");
     let output = fixture.zk(&["queue", "/a/b", "take", "--count", "4"]);
-    assert_eq!(
-        output.stdout, b"two\n\xff\0\n\n\tthree\n",
-        "{}",
-        output.stderr
-    );
+    assert_eq!(output.assert_status(0).stdout, b"two\n\xff\0\n\n\tthree\n");
     let expected = "zk: /a/b: no items in the queue; use `take` to wait for one\n";
-    assert_exit(&fixture.zk(&["queue", "/a/b", "peek"]), 1, expected);
+    fixture
+        .zk(&["queue", "/a/b", "peek"])
+        .assert_exit(1, expected);
 
     let args = ["queue", "/a/b", "put"].map(OsStr::new);
     let item = OsStr::from_bytes(b"-\xff");
     let output = fixture.zk(&[&args[..], &[OsStr::new("--"), item]].concat());
-    assert_exit(&output, 0, "");
+    output.assert_exit(0, "");
     assert_eq!(fixture.zk(&["queue", "/a/b", "take"]).stdout, b"-\xff\n");
 }
 
@@ -83,18 +89,14 @@ fn queue_kind_determines_item_order() {
 fn simple_queue_stores_raw_item_bytes() {
     let fixture = Fixture::start();
     let run = |args: &[&str]| fixture.zk(&[&["queue", "/a", "--kind", "simple"], args].concat());
-    assert_exit(&run(&["put", "one"]), 0, "");
-    assert_eq!(fixture.zk_ok(&["get", "/a/qn-0000000000"]), "one");
+    run(&["put", "one"]).assert_exit(0, "");
+    fixture.assert_prints("get /a/qn-0000000000", "one");
     let output = fixture.zk_with_input(b"two\nthree", &["queue", "/a", "--kind", "simple", "put"]);
-    assert_exit(&output, 0, "");
+    output.assert_exit(0, "");
     assert_eq!(run(&["peek"]).stdout, b"one\n");
     assert_eq!(run(&["take", "--count", "3"]).stdout, b"one\ntwo\nthree\n");
     let output = run(&["--lock-path", "/b", "take"]);
-    assert_exit(
-        &output,
-        2,
-        "zk: --lock-path cannot be used with --kind simple\n",
-    );
+    output.assert_exit(2, "zk: --lock-path cannot be used with --kind simple\n");
 }
 
 #[test]
@@ -126,29 +128,23 @@ fn json_output_includes_item_metadata() {
 fn options_for_other_queue_kinds_are_rejected() {
     let fixture = Fixture::start();
     for (args, expected) in [
+        ("put x --priority 1", "--priority requires --kind priority"),
         (
-            &["put", "x", "--priority", "1"][..],
-            "--priority requires --kind priority",
-        ),
-        (
-            &["--kind", "delay", "put", "--id", "x", "--delay", "1s"],
+            "--kind delay put --id x --delay 1s",
             "--id requires --kind id",
         ),
+        ("put x --delay 1s", "--delay requires --kind delay"),
         (
-            &["put", "x", "--delay", "1s"],
-            "--delay requires --kind delay",
-        ),
-        (
-            &["put", "x", "--kind", "id"],
+            "put x --kind id",
             "--kind id requires --id; add it after `put`",
         ),
     ] {
-        let output = fixture.zk(&[&["queue", "/a"], args].concat());
-        assert_exit(&output, 2, &format!("zk: {expected}\n"));
+        let output = fixture.run(&format!("queue /a {args}"));
+        output.assert_exit(2, format!("zk: {expected}\n"));
     }
     for args in [&["take", "--count", "0"][..], &["take", "--priority", "1"]] {
         let output = fixture.zk(&[&["queue", "/a"], args].concat());
-        assert_eq!(output.status, 2, "{}", output.stderr);
+        output.assert_status(2);
     }
     assert_eq!(
         fixture.zk(&["stat", "/a"]).status,
@@ -168,7 +164,7 @@ fn put_enqueues_stdin_lines_in_batches_and_in_order() {
     });
     let lines = lines.collect::<Vec<_>>().concat();
     let output = fixture.zk_with_input(lines.as_bytes(), &["queue", "/a", "put"]);
-    assert_exit(&output, 0, "");
+    output.assert_exit(0, "");
     let created = (500..520).map(|number| {
         let stat = fixture.zk_ok(&["stat", &format!("/a/queue-{number:010}")]);
         stat.lines().next().unwrap().to_owned()
@@ -190,13 +186,10 @@ fn put_reports_where_to_resume_after_partial_failure() {
     let fixture = Fixture::start();
     let input = [&b"1\n2\n3\n"[..], &vec![b'x'; 1 << 20], b"\n5\n"].concat();
     let output = fixture.zk_with_input(&input, &["queue", "/a", "put"]);
-    assert_eq!(output.status, 1);
+    output.assert_status(1);
     let suffix = "; the first 3 lines were enqueued; resume from line 4\n";
-    assert!(output.stderr.ends_with(suffix), "{}", output.stderr);
-    assert_eq!(
-        fixture.zk_ok(&["queue", "/a", "take", "--count", "3"]),
-        "1\n2\n3\n"
-    );
+    output.assert_stderr_ends(suffix);
+    fixture.assert_prints("queue /a take --count 3", "1\n2\n3\n");
 
     let mut producer = fixture.spawn_zk(&["queue", "/a", "put"]);
     producer.write_stdin(b"1\nhalf a li");
@@ -204,15 +197,12 @@ fn put_reports_where_to_resume_after_partial_failure() {
         fixture.zk_ok(&["ls", "/a"]).lines().count() == 1
     });
     producer.signal("INT");
-    wait_until("the signal terminates the producer", || {
-        producer.has_exited()
-    });
     let expected = "zk: /a: interrupted by SIGINT before the end of standard input; the first line was enqueued; resume from line 2\n";
-    assert_exit(&producer.finish(), 75, expected);
-    assert_eq!(fixture.zk_ok(&["queue", "/a", "take"]), "1\n");
+    producer.wait_for_exit().assert_exit(75, expected);
+    fixture.assert_prints("queue /a take", "1\n");
     let expected = "zk: /a: timed out; took 0 of 1 items\n";
     let output = fixture.zk(&["queue", "/a", "take", "--timeout", "2s"]);
-    assert_exit(&output, 75, expected);
+    output.assert_exit(75, expected);
 }
 
 #[test]
@@ -224,23 +214,21 @@ fn take_waits_for_items_until_signal_or_timeout() {
         fixture.zk_ok(&["queue", "/a", "put", item]);
         assert_eq!(consumer.read_line(), item);
     }
-    assert_exit(&consumer.finish(), 0, "");
+    consumer.finish().assert_exit(0, "");
 
     fixture.zk_ok(&["queue", "/a", "put", "3"]);
     let output = fixture.zk(&[&take[..], &["--timeout", "3s"]].concat());
     assert_eq!(output.stdout_text(), "3\n");
-    assert_exit(&output, 75, "zk: /a: timed out; took 1 of 2 items\n");
+    output.assert_exit(75, "zk: /a: timed out; took 1 of 2 items\n");
 
     fixture.zk_ok(&["queue", "/a", "put", "4"]);
     let mut consumer = fixture.spawn_zk(&take);
-    assert_eq!(consumer.read_line(), "4");
+    consumer.expect_line("4");
     consumer.signal("INT");
-    assert_exit(
-        &consumer.finish(),
-        75,
-        "zk: /a: interrupted by SIGINT; took 1 of 2 items\n",
-    );
-    assert_eq!(fixture.zk_ok(&["ls", "/a"]), "");
+    consumer
+        .finish()
+        .assert_exit(75, "zk: /a: interrupted by SIGINT; took 1 of 2 items\n");
+    fixture.assert_prints("ls /a", "");
 }
 
 #[test]
@@ -248,11 +236,11 @@ fn item_stays_queued_when_stdout_is_closed() {
     let fixture = Fixture::start();
     let mut consumer = fixture.spawn_zk(&["queue", "/a", "take", "--count", "2"]);
     fixture.zk_ok(&["queue", "/a", "put", "1"]);
-    assert_eq!(consumer.read_line(), "1");
+    consumer.expect_line("1");
     consumer.close_stdout();
     fixture.zk_ok(&["queue", "/a", "put", "2"]);
-    assert_exit(&consumer.finish(), 141, "");
-    assert_eq!(fixture.zk_ok(&["queue", "/a", "take"]), "2\n");
+    consumer.finish().assert_exit(141, "");
+    fixture.assert_prints("queue /a take", "2\n");
 }
 
 /// Waits until the consumer has claimed an item and started to print it.
@@ -263,102 +251,51 @@ fn wait_until_printing(mut consumer: Process) -> Process {
 
 #[test]
 fn item_stays_queued_if_signal_interrupts_blocked_write() {
-    let fixture = Fixture::start();
-    let item = vec![b'x'; LARGE_ITEM_BYTES];
-    assert_exit(
-        &fixture.zk_with_input(&item, &["queue", "/a", "put"]),
-        0,
-        "",
-    );
+    let fixture = with_large_item();
     let take = ["queue", "/a", "take", "--lock-path", "/claims/a"];
-    let mut consumer = wait_until_printing(fixture.spawn_zk(&take));
+    let consumer = wait_until_printing(fixture.spawn_zk(&take));
     consumer.signal("TERM");
     // Leave stdout unread, so that the consumer stays blocked on the write.
-    wait_until("the signal terminates the consumer", || {
-        consumer.has_exited()
-    });
-    let output = consumer.finish();
+    let output = consumer.wait_for_exit();
     let expected = "zk: /a: interrupted by a signal before queue-0000000000 was removed from the queue; the item may have been printed and may also be delivered to another consumer\n";
-    assert_exit(&output, 76, expected);
-    let output = fixture.zk(&take);
-    assert_eq!(
-        (output.status, output.stdout.len()),
-        (0, LARGE_ITEM_BYTES + 1),
-        "{}",
-        output.stderr
-    );
+    output.assert_exit(76, expected);
+    assert_takes_large_item(&fixture, &take);
 }
 
 #[test]
 fn take_finishes_printing_current_item_when_signaled() {
-    let fixture = Fixture::start();
-    let item = vec![b'x'; LARGE_ITEM_BYTES];
-    assert_exit(
-        &fixture.zk_with_input(&item, &["queue", "/a", "put"]),
-        0,
-        "",
-    );
+    let fixture = with_large_item();
     let consumer = wait_until_printing(fixture.spawn_zk(&["queue", "/a", "take", "--count", "2"]));
     consumer.signal("INT");
     let output = consumer.finish();
     assert_eq!(output.stdout.len(), LARGE_ITEM_BYTES + 1);
-    assert_exit(
-        &output,
-        75,
-        "zk: /a: interrupted by SIGINT; took 1 of 2 items\n",
-    );
-    assert_eq!(fixture.zk_ok(&["ls", "/a"]), "");
+    output.assert_exit(75, "zk: /a: interrupted by SIGINT; took 1 of 2 items\n");
+    fixture.assert_prints("ls /a", "");
 }
 
 #[test]
 fn take_fails_if_item_is_deleted_while_being_printed() {
-    let fixture = Fixture::start();
-    let item = vec![b'x'; LARGE_ITEM_BYTES];
-    assert_exit(
-        &fixture.zk_with_input(&item, &["queue", "/a", "put"]),
-        0,
-        "",
-    );
+    let fixture = with_large_item();
     let consumer = wait_until_printing(fixture.spawn_zk(&["queue", "/a", "take"]));
     fixture.zk_ok(&["delete", "/a/queue-0000000000"]);
     let output = consumer.finish();
     assert_eq!(output.stdout.len(), LARGE_ITEM_BYTES + 1);
     let expected = "zk: /a: failed to remove queue-0000000000 from the queue: its node was deleted; the item may have been printed and may also be delivered to another consumer\n";
-    assert_exit(&output, 76, expected);
+    output.assert_exit(76, expected);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn item_is_redelivered_when_consumer_is_partitioned() {
-    let fixture = Fixture::start();
+    let fixture = with_large_item();
     let proxy = Proxy::start(fixture.addr);
-    let item = vec![b'x'; LARGE_ITEM_BYTES];
-    assert_exit(
-        &fixture.zk_with_input(&item, &["queue", "/a", "put"]),
-        0,
-        "",
-    );
     let args = ["queue", "/a", "take", "--session-timeout", "3s"];
-    let mut consumer = wait_until_printing(Process::spawn(zk(proxy.addr(), &args)));
+    let consumer = wait_until_printing(Process::spawn(zk(proxy.addr(), &args)));
     for direction in [Direction::ToServer, Direction::ToClient] {
         proxy.stall(direction, true);
     }
-    wait_until("the consumer exits", || consumer.has_exited());
-    let output = consumer.finish();
-    assert_eq!(output.status, 76, "{}", output.stderr);
-    assert!(
-        output
-            .stderr
-            .contains("failed to remove queue-0000000000 from the queue: "),
-        "{}",
-        output.stderr
-    );
-    let output = fixture.zk(&["queue", "/a", "take"]);
-    assert_eq!(
-        (output.status, output.stdout.len()),
-        (0, LARGE_ITEM_BYTES + 1),
-        "{}",
-        output.stderr
-    );
+    let output = consumer.wait_for_exit();
+    output.assert_error(76, "failed to remove queue-0000000000 from the queue: ");
+    assert_takes_large_item(&fixture, &["queue", "/a", "take"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

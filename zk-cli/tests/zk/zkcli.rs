@@ -1,14 +1,14 @@
 //! Tests for the commands and options that `zk` shares with `zkCli.sh`. These tests run outside
 //! `zk shell`.
 
-use crate::support::Fixture;
+use crate::support::{Fixture, assert_contains, assert_starts_with, words};
 
 #[test]
 fn command_waits_for_next_change_if_watch_flag_is_set() {
     let fixture = Fixture::start();
     fixture.zk_ok(&["create", "/a", "x\n"]);
     let mut data = fixture.spawn_zk(&["get", "-w", "/a"]);
-    assert_eq!(data.read_line(), "x");
+    data.expect_line("x");
     let mut stat = fixture.spawn_zk(&["stat", "-w", "/a"]);
     assert!(stat.read_line().starts_with("cZxid"));
     let mut children = fixture.spawn_zk(&["ls", "-w", "/", "-o", "json"]);
@@ -29,18 +29,13 @@ fn data_can_be_written_and_read_in_base64() {
     fixture.zk_ok(&["create", "/a"]);
     fixture.zk_ok(&["set", "-b", "/a", "/y1z\n"]);
     assert_eq!(fixture.zk(&["get", "/a"]).stdout, b"\xff-s");
-    assert_eq!(fixture.zk_ok(&["get", "-b", "/a"]), "/y1z\n");
+    fixture.assert_prints("get -b /a", "/y1z\n");
     let dump = "00000000  ff 2d 73                                         |.-s|\n";
     assert_eq!(fixture.zk_ok(&["get", "-x", "/a"]), dump);
     let json = fixture.zk_ok(&["get", "-x", "-o", "json", "/a"]);
     assert_eq!(json, "{\"data_hex\":\"ff2d73\",\"path\":\"/a\"}\n");
     let rejected = fixture.zk(&["set", "-b", "/a", "ä"]);
-    assert_eq!(rejected.status, 2);
-    assert!(
-        rejected.stderr.contains("not valid base64"),
-        "{}",
-        rejected.stderr
-    );
+    rejected.assert_error(2, "not valid base64");
 }
 
 #[test]
@@ -51,28 +46,18 @@ fn quotas_can_be_set_listed_and_removed() {
     assert_eq!(fixture.zk(&["listquota", "/app/a"]).stderr, no_quota);
     fixture.zk_ok(&["setquota", "-n", "5", "/app/a"]);
     fixture.zk_ok(&["setquota", "-B", "100", "/app/a"]);
-    assert_eq!(
-        fixture.zk_ok(&["listquota", "/app/a"]),
-        "nodes\t2\t5\t-\nbytes\t5\t-\t100\n"
-    );
-    assert_eq!(
-        fixture.zk_ok(&["listquota", "/app/a", "-o", "json"]),
+    fixture.assert_prints("listquota /app/a", "nodes\t2\t5\t-\nbytes\t5\t-\t100\n");
+    fixture.assert_prints(
+        "listquota /app/a -o json",
         "{\"bytes\":{\"hard_quota\":\"100\",\"quota\":null,\"used\":\"5\"},\
-         \"nodes\":{\"hard_quota\":null,\"quota\":\"5\",\"used\":\"2\"},\"path\":\"/app/a\"}\n"
+         \"nodes\":{\"hard_quota\":null,\"quota\":\"5\",\"used\":\"2\"},\"path\":\"/app/a\"}\n",
     );
     for other in ["/app", "/app/a/b"] {
         let rejected = fixture.zk(&["setquota", "-n", "5", other]);
-        assert!(
-            rejected.stderr.contains("/app/a already has a quota"),
-            "{}",
-            rejected.stderr
-        );
+        rejected.assert_stderr_has("/app/a already has a quota");
     }
     let stderr = fixture.zk(&["listquota", "/app/a/b"]).stderr;
-    assert!(
-        stderr.contains("it counts toward the quota of its ancestor /app/a"),
-        "{stderr}"
-    );
+    assert_contains(&stderr, "it counts toward the quota of its ancestor /app/a");
 
     // Quotas are stored under the real root, even for clients with a chroot.
     let chroot = format!("{}/app", fixture.addr);
@@ -80,13 +65,9 @@ fn quotas_can_be_set_listed_and_removed() {
     assert_eq!(chrooted, fixture.zk_ok(&["listquota", "/app/a"]));
 
     fixture.zk_ok(&["delquota", "-n", "/app/a"]);
-    assert!(
-        fixture
-            .zk_ok(&["listquota", "/app/a"])
-            .starts_with("nodes\t2\t-\t-\n")
-    );
+    assert_starts_with(&fixture.run_ok("listquota /app/a"), "nodes\t2\t-\t-\n");
     fixture.zk_ok(&["delquota", "/app/a"]);
-    assert_eq!(fixture.zk_ok(&["ls", "/zookeeper/quota"]), "");
+    fixture.assert_prints("ls /zookeeper/quota", "");
     for root in ["/", "/zookeeper/config"] {
         assert_eq!(fixture.zk(&["setquota", "-n", "5", root]).status, 2);
     }
@@ -100,17 +81,8 @@ fn zkcli_argument_syntax_is_accepted() {
         let output = fixture.zk_without_env(args);
         (output.stdout_text(), output.stderr)
     };
-    let args = [
-        "-server",
-        &server,
-        "-timeout",
-        "9000",
-        "create",
-        "/a",
-        "x",
-        "world:anyone:rcd",
-    ];
-    assert_eq!(run(&args), ("/a\n".to_owned(), String::new()));
+    let create = format!("-server {server} -timeout 9000 create /a x world:anyone:rcd");
+    assert_eq!(run(&words(&create)), ("/a\n".to_owned(), String::new()));
     assert_eq!(
         run(&["-server", &server, "getAcl", "/a"]).0,
         "world:anyone:cdr\n"
@@ -135,12 +107,7 @@ fn reconfig_rejects_invalid_options_and_file_without_members() {
     let file = dir.path().join("zoo.cfg");
     std::fs::write(&file, "tickTime=2000\n").unwrap();
     let rejected = fixture.zk(&["reconfig".as_ref(), "-file".as_ref(), file.as_os_str()]);
-    assert_eq!(rejected.status, 2);
-    assert!(
-        rejected.stderr.contains("contains no server.N lines"),
-        "{}",
-        rejected.stderr
-    );
+    rejected.assert_error(2, "contains no server.N lines");
     for args in [
         &["reconfig"][..],
         &["reconfig", "-add", "4=a:1:2;3", "-members", "4=a:1:2;3"],

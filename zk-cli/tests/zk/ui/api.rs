@@ -4,7 +4,6 @@ use serde_json::{Value, json};
 use testkit::curator::{Curator, Queue, Recipe};
 use testkit::options::Options;
 use testkit::wait::WAIT_TIMEOUT;
-use zk_client::Client;
 use zk_recipes::{CyclicBarrier, DistributedQueue, ServiceDiscovery, ServiceInstance};
 use zk_server_lite::ZkServer;
 
@@ -133,7 +132,7 @@ async fn session_and_four_letter_words_use_tls_and_sasl_settings() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recipes_are_found_without_naming_their_paths() {
     let fixture = Fixture::start();
-    let client = Client::connect(fixture.addr.to_string()).await.unwrap();
+    let client = fixture.client().await;
     let queue: DistributedQueue = DistributedQueue::new(&client, "/app/jobs").unwrap();
     queue.put_all(["a", "b", "c"]).await.unwrap();
     let mut consumer = queue.consume();
