@@ -13,6 +13,7 @@ use testkit::wait::wait_until;
 use zk_proto::{ErrorCode, OpCode, Zxid};
 
 use crate::admin_server::start;
+use crate::support::stdout_of;
 
 const SUPERUSER: &str = "Authorization: digest super:secret";
 
@@ -35,10 +36,8 @@ fn last_zxid(client: &mut RawConnection) -> Zxid {
 
 /// Starts three empty members, and returns them with their admin addresses.
 fn start_ensemble(dir: &Path) -> (Cluster, Vec<SocketAddr>) {
-    let (mut cluster, program) = (
-        Cluster::new(&options(), dir, 3, 0).unwrap(),
-        Program::built().unwrap(),
-    );
+    let mut cluster = Cluster::new(&options(), dir, 3, 0).unwrap();
+    let program = Program::built().unwrap();
     let admins = (cluster.members.iter_mut()).map(|member| start(member, &program));
     let admins = admins.collect();
     for member in &mut cluster.members {
@@ -54,12 +53,8 @@ fn run_documented(command: &str, admin: SocketAddr, dir: &Path) {
     let line = lines.find(|line| line.starts_with("curl ") && line.contains(command));
     let line = line.unwrap().replace("localhost:8080", &admin.to_string());
     let mut shell = Command::new("sh");
-    shell
-        .args(["-c", &line])
-        .env("PASSWORD", "secret")
-        .env("no_proxy", "*");
-    let output = shell.current_dir(dir).output().unwrap();
-    assert!(output.status.success(), "{line}: {output:?}");
+    shell.args(["-c", &line]).current_dir(dir);
+    stdout_of(shell.env("PASSWORD", "secret").env("no_proxy", "*"));
 }
 
 #[test]
@@ -96,10 +91,8 @@ fn documented_disaster_recovery_yields_a_running_ensemble() {
         member.wait_until_serving().unwrap();
         let mut client = connect(member);
         assert_eq!(client.get("/kept").unwrap(), "data");
-        assert_eq!(
-            (client.get("/lock"), client.get("/after-backup")),
-            (None, None)
-        );
+        assert_eq!(client.get("/lock"), None);
+        assert_eq!(client.get("/after-backup"), None);
         let config = client.get("/zookeeper/config").unwrap();
         assert!(str::from_utf8(&config).unwrap().contains(&own_address));
         assert_eq!(
@@ -110,11 +103,8 @@ fn documented_disaster_recovery_yields_a_running_ensemble() {
             last_zxid(&mut client) > seen,
             "a fencing token could go backward"
         );
-        assert!(
-            !member.log().contains("digest mismatch"),
-            "{}",
-            member.log()
-        );
+        let log = member.log();
+        assert!(!log.contains("digest mismatch"), "{log}");
     }
 }
 
@@ -136,29 +126,21 @@ fn start_standalone(program: &Program, dir: &Path, path: &str) -> (Server, Socke
 #[ignore = "needs Java and Apache ZooKeeper"]
 fn apache_starts_from_a_backup_file() {
     let dir = tempfile::tempdir().unwrap();
-    let (_source, admin) = start_standalone(
-        &Program::built().unwrap(),
-        &dir.path().join("source"),
-        "/ours",
-    );
+    let ours = Program::built().unwrap();
+    let (_source, admin) = start_standalone(&ours, &dir.path().join("source"), "/ours");
     let backup = exchange(admin, "GET /commands/snapshot", SUPERUSER, &[]).unwrap();
     let options = options().set("admin.enableServer", false);
     let mut apache = Server::new(&options, &dir.path().join("apache")).unwrap();
-    let (data, zxid) = (
-        apache.data_dir().join("version-2"),
-        backup.header("last_zxid").unwrap(),
-    );
+    let data = apache.data_dir().join("version-2");
+    let zxid = backup.header("last_zxid").unwrap();
     std::fs::create_dir_all(&data).unwrap();
     std::fs::write(data.join(zxid.replace("0x", "snapshot.")), &backup.body).unwrap();
     apache
         .restart(&Distribution::debian().unwrap().program())
         .unwrap();
     assert_eq!(connect(&apache).get("/ours").unwrap(), "data");
-    assert!(
-        !apache.log().contains("igests are not matching"),
-        "{}",
-        apache.log()
-    );
+    let log = apache.log();
+    assert!(!log.contains("igests are not matching"), "{log}");
 }
 
 #[test]
@@ -179,19 +161,10 @@ fn backups_move_both_ways_with_apache_3_9() {
     let servers =
         [(apache, "/apache"), (Program::built().unwrap(), "/ours")].map(|(program, path)| {
             let (server, admin) = start_standalone(&program, &dir.path().join(&path[1..]), path);
-            let backup = exchange(
-                admin,
-                "GET /commands/snapshot?streaming=true",
-                SUPERUSER,
-                &[],
-            )
-            .unwrap();
-            assert_eq!(
-                (backup.status, backup.header("last_zxid")),
-                (200, Some("0x3")),
-                "{}",
-                backup.text()
-            );
+            let request = "GET /commands/snapshot?streaming=true";
+            let backup = exchange(admin, request, SUPERUSER, &[]).unwrap();
+            let head = (backup.status, backup.header("last_zxid"));
+            assert_eq!(head, (200, Some("0x3")), "{}", backup.text());
             (server, admin, path, backup)
         });
     for ((server, admin, own_path, _), (.., path, backup)) in

@@ -13,13 +13,14 @@ use testkit::options::Options;
 use testkit::ports::reserve_loopback_port;
 use testkit::process::{Program, Server};
 use testkit::proxy::Proxy;
-use testkit::wait::{WAIT_TIMEOUT, eventually, wait_until, with_timeout};
+use testkit::wait::{WAIT_TIMEOUT, wait_until, with_timeout};
 use testkit::{java, python};
 use zk_client::{Acl, Client, ErrorCode, ErrorKind, Id, Perms, SaslConfig, TlsConfig};
 use zk_proto::OpCode;
 use zk_recipes::InterProcessMutex;
 
 use crate::credentials::{Credentials, JAAS_KEY, SECRET};
+use crate::support::until;
 
 const USERS: &str = r#"user_bob="bob-s3cret" user_eve="eve-s3cret" user_root="root-s3cret""#;
 
@@ -82,8 +83,8 @@ async fn our_client_logs_in_to_apache_on_every_connection_or_fails() {
         let (_, watch) = bob.exists("/bob").watch().await.unwrap();
         proxy.refuse(true);
         proxy.disconnect_all();
-        eventually("the client is disconnected", WAIT_TIMEOUT, async || {
-            (!bob.state().is_connected()).then_some(())
+        until("the client is disconnected", async || {
+            !bob.state().is_connected()
         })
         .await;
         other_bob.set_data("/bob", "changed").await.unwrap();
@@ -123,9 +124,7 @@ async fn our_client_never_continues_anonymously_on_apache_without_sasl() {
     let builder = Client::builder(proxy.addr().to_string()).unwrap();
     let client = builder.sasl(SaslConfig::digest_md5("bob", "bob-s3cret"));
     let client = client.start().unwrap();
-    let third_attempt = eventually("the client has tried twice", WAIT_TIMEOUT, async || {
-        (proxy.accepted() > 2).then_some(())
-    });
+    let third_attempt = until("the client has tried twice", async || proxy.accepted() > 2);
     tokio::select! {
         result = client.create("/anonymous", "").send() => panic!("{result:?}"),
         () = third_attempt => {}

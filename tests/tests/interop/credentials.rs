@@ -2,10 +2,12 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use tempfile::TempDir;
 use testkit::java::FAST_STARTUP_FLAGS;
+
+use crate::support::stdout_of;
 
 /// The key that names the JAAS file.
 pub(super) const JAAS_KEY: &str = "java.security.auth.login.config";
@@ -42,20 +44,12 @@ impl Credentials {
         let mut sign =
             format!("x509 -req -in {name}.csr -CA {ca}.pem -CAkey {ca}.key -days {days}");
         if !alt_names.is_empty() {
-            fs::write(
-                self.path("extensions"),
-                format!("subjectAltName={alt_names}"),
-            )
-            .unwrap();
+            self.write("extensions", &format!("subjectAltName={alt_names}"));
             sign += " -extfile extensions";
         }
         let certificate = self.run("openssl", &sign);
-        let key = fs::read(self.path(&format!("{name}.key"))).unwrap();
-        fs::write(
-            self.path(&format!("{name}.pem")),
-            [key, certificate].concat(),
-        )
-        .unwrap();
+        let key = fs::read_to_string(self.path(&format!("{name}.key"))).unwrap();
+        self.write(&format!("{name}.pem"), &[key, certificate].concat());
     }
 
     fn create_key(&self, name: &str, arguments: &str) {
@@ -96,18 +90,16 @@ impl Credentials {
         let sections = sections
             .iter()
             .map(|(name, options)| format!("{name} {{\n  {module} required\n  {options};\n}};\n"));
-        fs::write(self.path(file), sections.collect::<Vec<_>>().concat()).unwrap();
+        self.write(file, &sections.collect::<Vec<_>>().concat());
         self.path(file)
     }
 
-    fn run(&self, program: &str, arguments: &str) -> Vec<u8> {
-        let output = Command::new(program)
-            .args(arguments.split(' '))
-            .current_dir(&self.0)
-            .stdin(Stdio::null())
-            .output()
-            .unwrap_or_else(|error| panic!("failed to run `{program}`: {error}"));
-        assert!(output.status.success(), "{program} {arguments}: {output:?}");
-        output.stdout
+    fn write(&self, file: &str, text: &str) {
+        fs::write(self.path(file), text).unwrap();
+    }
+
+    fn run(&self, program: &str, arguments: &str) -> String {
+        let mut command = Command::new(program);
+        stdout_of(command.args(arguments.split(' ')).current_dir(&self.0))
     }
 }

@@ -10,51 +10,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tempfile::TempDir;
-use testkit::curator::{Curator, CuratorClient, HeldNode, Recipe};
-use testkit::options::Options;
-use testkit::wait::{WAIT_TIMEOUT, eventually};
+use testkit::curator::{CuratorClient, HeldNode, Recipe};
+use testkit::wait::WAIT_TIMEOUT;
 use tests::recipe_fixture::participant_paths;
-use tests::server::{Kind, TestServer};
 use zk_client::{Client, CreateMode};
 use zk_recipes::{Guard, InterProcessMutex};
+
+use crate::support::{client, hold, on_both_servers, wait_children, with_both_clients};
 
 const LOCK: &str = "/interop/lock";
 const HOLDER_MARKER: &str = "/witness";
 
-/// Runs `test` against `zk-server` and then against Apache ZooKeeper.
-pub(super) fn on_both_servers<F: Future<Output = ()>>(
-    test: impl Fn(&'static Curator, TestServer) -> F,
-) {
-    let curator = Curator::shared().unwrap();
-    for kind in [Kind::Embedded, Kind::Apache] {
-        let scratch = TempDir::new().unwrap();
-        let target = TestServer::start_in(kind, Options::default(), scratch.path()).unwrap();
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(2)
-            .enable_all()
-            .build()
-            .unwrap();
-        println!("on {kind:?}");
-        runtime.block_on(test(curator, target));
-    }
-}
-
-pub(super) async fn client(target: &TestServer) -> Client {
-    Client::builder(target.addr().to_string())
-        .unwrap()
-        .session_timeout(Duration::from_secs(30))
-        .connect()
-        .await
-        .unwrap()
-}
-
 async fn create_marker(client: &Client) {
-    let created = client
-        .create(HOLDER_MARKER, "")
-        .mode(CreateMode::Ephemeral)
-        .send()
-        .await;
+    let create = client.create(HOLDER_MARKER, "");
+    let created = create.mode(CreateMode::Ephemeral).send().await;
     created.expect("no other client holds the lock");
 }
 
@@ -66,26 +35,14 @@ async fn release(guard: Guard) {
 
 /// Acquires the lock and creates the marker node.
 async fn curator_acquire(curator: &CuratorClient) -> HeldNode {
-    let node = curator.acquire(Recipe::Mutex, LOCK, WAIT_TIMEOUT).await;
+    let node = hold(curator, Recipe::Mutex, LOCK).await;
     curator.create(HOLDER_MARKER).await;
-    node.expect("Curator acquires the lock before the timeout")
+    node
 }
 
 async fn curator_release(curator: &CuratorClient) {
     curator.delete(HOLDER_MARKER).await;
     curator.release(Recipe::Mutex, LOCK).await;
-}
-
-async fn wait_queued(client: &Client, count: usize) {
-    eventually(
-        "the queue has the expected number of contenders",
-        WAIT_TIMEOUT,
-        async || {
-            let children = client.get_children(LOCK).await.unwrap();
-            (children.names.len() == count).then_some(())
-        },
-    )
-    .await;
 }
 
 #[test]
@@ -104,12 +61,12 @@ fn mutex_is_granted_in_fifo_order_across_libraries() {
         create_marker(&ours).await;
 
         let first_waiter = spawn_acquire(&first);
-        wait_queued(&ours, 2).await;
+        wait_children(&ours, LOCK, 2).await;
         let other_mutex = InterProcessMutex::new(&other, LOCK).unwrap();
         let other_waiter = tokio::spawn(async move { other_mutex.acquire().await });
-        wait_queued(&ours, 3).await;
+        wait_children(&ours, LOCK, 3).await;
         let second_waiter = spawn_acquire(&second);
-        wait_queued(&ours, 4).await;
+        wait_children(&ours, LOCK, 4).await;
 
         let queue: Vec<String> = participant_paths(&mutex)
             .await
@@ -140,23 +97,21 @@ fn mutex_is_granted_in_fifo_order_across_libraries() {
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn curator_leaves_no_lock_node_when_acquire_times_out() {
-    on_both_servers(async |curator, target| {
-        let ours = client(&target).await;
-        let theirs = curator.connect(target.addr()).await;
+    with_both_clients(async |ours, theirs| {
         let mutex = InterProcessMutex::new(&ours, LOCK).unwrap();
         let guard = mutex.acquire().await.unwrap();
         let short = Duration::from_millis(200);
         assert_eq!(theirs.acquire(Recipe::Mutex, LOCK, short).await, None);
-        wait_queued(&ours, 1).await;
+        wait_children(&ours, LOCK, 1).await;
         guard.release().await.unwrap();
         // Curator's mutex is reentrant per thread.
         let first = theirs.acquire(Recipe::Mutex, LOCK, WAIT_TIMEOUT).await;
         let again = theirs.acquire(Recipe::Mutex, LOCK, WAIT_TIMEOUT).await;
         assert!(first.is_some() && first == again);
         theirs.release(Recipe::Mutex, LOCK).await;
-        wait_queued(&ours, 1).await;
+        wait_children(&ours, LOCK, 1).await;
         theirs.release(Recipe::Mutex, LOCK).await;
-        wait_queued(&ours, 0).await;
+        wait_children(&ours, LOCK, 0).await;
     });
 }
 
@@ -184,9 +139,7 @@ fn curator_recipes_are_mutually_exclusive_on_both_servers() {
                 MultiLock => format!("/curator/{number}-a,/curator/{number}-b"),
                 _ => format!("/curator/{number}"),
             };
-            let held = one.acquire(held_recipe, &path, WAIT_TIMEOUT).await;
-            let node =
-                held.unwrap_or_else(|| panic!("failed to acquire uncontended {held_recipe:?}"));
+            let node = hold(&one, held_recipe, &path).await;
             if !matches!(held_recipe, SemaphoreMutex | MultiLock) {
                 let participants = one.participants(held_recipe, &path).await;
                 let expected = match held_recipe {
@@ -202,11 +155,8 @@ fn curator_recipes_are_mutually_exclusive_on_both_servers() {
                 "acquired {wanted_recipe:?} while {held_recipe:?} was held"
             );
             one.release(held_recipe, &path).await;
-            let next = other.acquire(wanted_recipe, &path, WAIT_TIMEOUT).await;
-            assert!(
-                next.is_some_and(|next| next.czxid > node.czxid),
-                "{wanted_recipe:?}"
-            );
+            let next = hold(&other, wanted_recipe, &path).await;
+            assert!(next.czxid > node.czxid, "{wanted_recipe:?}");
             other.release(wanted_recipe, &path).await;
         }
     });

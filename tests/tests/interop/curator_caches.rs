@@ -2,26 +2,24 @@
 //! ZooKeeper 3.8.0.
 
 use testkit::curator::Recipe;
-use testkit::wait::{WAIT_TIMEOUT, with_timeout};
+use testkit::wait::with_timeout;
 use tests::cache_checker::{ChangeReplayer, server_nodes, snapshot_nodes};
 use zk_recipes::CuratorCache;
 
-use super::curator::{client, on_both_servers};
+use crate::support::{hold, with_both_clients};
 
 const PATH: &str = "/interop/cache";
 
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn cache_observes_writes_made_by_curator() {
-    on_both_servers(async |curator, target| {
-        let ours = client(&target).await;
-        let theirs = curator.connect(target.addr()).await;
+    with_both_clients(async |ours, theirs| {
         let cache = CuratorCache::start(&ours, PATH).unwrap();
         let mut reader = ChangeReplayer::new(cache.changes());
         reader.wait_live().await;
         let (count, member) = (format!("{PATH}/count"), Recipe::GroupMember);
         theirs.set_count(&count, 7).await;
-        theirs.acquire(member, PATH, WAIT_TIMEOUT).await.unwrap();
+        hold(&theirs, member, PATH).await;
         let member_path = format!("{PATH}/{}", theirs.name());
         reader
             .wait_for_nodes(&server_nodes(&ours, PATH).await)

@@ -10,13 +10,13 @@ use std::collections::{BTreeSet, VecDeque};
 use std::io::Read as _;
 use std::net::SocketAddr;
 use std::process::Command;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use testkit::curator::{Curator, CuratorClient, Recipe};
 use testkit::line_process::LineProcess;
-use testkit::proxy::Proxy;
-use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
+use testkit::options::Options;
+use testkit::wait::{WAIT_TIMEOUT, blocking, with_timeout};
 use tests::recipe::{Held as _, LatchRecipe, LockRecipe as _, SelectorRecipe, SelectorTerm};
 use tests::recipe_fixture::{LONG_SESSION, connect};
 use tests::server::TestServer;
@@ -27,7 +27,7 @@ use zk_recipes::{
     InterProcessSemaphoreMutex, InterProcessSemaphoreV2, Revoker,
 };
 
-use super::curator::{client, on_both_servers};
+use crate::support::{client, hold, on_both_servers, until};
 
 /// The test scenarios. A scenario lists one recipe per contender, in the order that the contenders
 /// join the queue. Contenders at even indices are Curator clients.
@@ -228,10 +228,8 @@ impl ExclusionChecker {
     }
 
     async fn leave(&self, name: &str) {
-        self.0
-            .delete(format!("{HOLDERS_PATH}/{name}"))
-            .await
-            .unwrap();
+        let path = format!("{HOLDERS_PATH}/{name}");
+        self.0.delete(path).await.unwrap();
     }
 }
 
@@ -248,34 +246,32 @@ async fn count_queued_sessions(client: &Client, path: &str) -> usize {
 
 async fn wait_queued(client: &Client, path: &str, count: usize) {
     let description = format!("{count} sessions at {path}");
-    eventually(&description, WAIT_TIMEOUT, async || {
-        (count_queued_sessions(client, path).await == count).then_some(())
+    until(&description, async || {
+        count_queued_sessions(client, path).await == count
     })
     .await;
 }
 
-#[test]
-#[ignore = "needs Curator and Apache ZooKeeper"]
-fn exclusion_checker_detects_conflicting_holders() {
+#[tokio::test]
+async fn exclusion_checker_detects_conflicting_holders() {
     use Recipe::*;
-    on_both_servers(async |_, target| {
-        let checker = ExclusionChecker(client(&target).await);
-        for (first, second, compatible) in [
-            (Mutex, Mutex, false),
-            (WriteLock, ReadLock, false),
-            (ReadLock, WriteLock, false),
-            (ReadLock, ReadLock, true),
-            (Semaphore(1), Semaphore(1), false),
-            (Semaphore(2), Semaphore(2), true),
-        ] {
-            let names = [format!("{first} 1"), format!("{second} 2")];
-            assert_eq!(checker.enter(&names[0], first).await, Ok(()));
-            let entered = checker.enter(&names[1], second).await;
-            assert_eq!(entered.is_ok(), compatible, "{names:?}");
-            checker.leave(&names[0]).await;
-            checker.leave(&names[1]).await;
-        }
-    });
+    let server = TestServer::start(Options::default()).await;
+    let checker = ExclusionChecker(client(&server).await);
+    for (first, second, compatible) in [
+        (Mutex, Mutex, false),
+        (WriteLock, ReadLock, false),
+        (ReadLock, WriteLock, false),
+        (ReadLock, ReadLock, true),
+        (Semaphore(1), Semaphore(1), false),
+        (Semaphore(2), Semaphore(2), true),
+    ] {
+        let names = [format!("{first} 1"), format!("{second} 2")];
+        assert_eq!(checker.enter(&names[0], first).await, Ok(()));
+        let entered = checker.enter(&names[1], second).await;
+        assert_eq!(entered.is_ok(), compatible, "{names:?}");
+        checker.leave(&names[0]).await;
+        checker.leave(&names[1]).await;
+    }
 }
 
 #[test]
@@ -351,11 +347,12 @@ fn contenders_from_both_libraries_acquire_in_arrival_order() {
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn mutual_exclusion_survives_timeouts_and_disconnects() {
+    use Recipe::*;
     const ROUNDS: usize = 12;
     on_both_servers(async |curator, target| {
         let proxy = Arc::new(target.proxy());
         for lineup in LINEUPS {
-            let grants = Arc::new(Mutex::new(Vec::new()));
+            let grants = Arc::new(std::sync::Mutex::new(Vec::new()));
             let mut running = Vec::new();
             let contenders = connect_contenders(curator, &target, proxy.addr(), lineup).await;
             let disconnects = tokio::spawn({
@@ -384,12 +381,7 @@ fn mutual_exclusion_survives_timeouts_and_disconnects() {
                             None => contender.acquire().await,
                         };
                         let entered = checker.enter(&contender.name, contender.recipe).await;
-                        entered.unwrap_or_else(|holders| {
-                            panic!(
-                                "{} acquired the lock while it was held by {holders:?}",
-                                contender.name
-                            )
-                        });
+                        assert_eq!(entered, Ok(()), "{} is not alone", contender.name);
                         grants.lock().unwrap().push(held.token);
                         checker.leave(&contender.name).await;
                         contender.release(held).await;
@@ -402,13 +394,8 @@ fn mutual_exclusion_survives_timeouts_and_disconnects() {
             disconnects.abort();
             let grants = grants.lock().unwrap();
             assert_eq!(grants.len(), lineup.len() * ROUNDS);
-            if matches!(
-                lineup[0],
-                Recipe::Mutex
-                    | Recipe::SemaphoreMutex
-                    | Recipe::LeaderLatch
-                    | Recipe::LeaderSelector
-            ) {
+            // Only exclusive recipes with one node per hold grant their tokens in order.
+            if !matches!(lineup[0], WriteLock | Semaphore(_) | MultiLock) {
                 assert!(grants.is_sorted(), "{lineup:?}: {grants:?}");
             }
         }
@@ -429,10 +416,7 @@ fn revocation_works_in_both_directions() {
         {
             let path = recipe_path(held_recipe);
             theirs.make_revocable(held_recipe, &path).await;
-            let node = theirs
-                .acquire(held_recipe, &path, WAIT_TIMEOUT)
-                .await
-                .unwrap();
+            let node = hold(&theirs, held_recipe, &path).await;
             let waiting = tokio::spawn({
                 let (client, path) = (ours.clone(), path.clone());
                 async move { acquire_recipe(&client, wanted_recipe, &path).await }
@@ -559,35 +543,26 @@ fn locks_of_killed_process_pass_to_other_library() {
             let survivor = curator.connect(addr).await;
             let survivor_path = path.clone();
             waiting.push(tokio::spawn(async move {
-                survivor
-                    .acquire(wanted, &survivor_path, SURVIVOR_TIMEOUT)
-                    .await
-                    .is_some()
+                let acquire = survivor.acquire(wanted, &survivor_path, SURVIVOR_TIMEOUT);
+                acquire.await.is_some()
             }));
             wait_queued(&watcher, &path, 3).await;
         }
         assert!(waiting.iter().all(|waiting| !waiting.is_finished()));
         // Dropping the process sends SIGKILL.
         drop(victim);
-        for waiting in waiting {
-            assert!(with_timeout(waiting).await.unwrap());
-        }
+        let curator_survivors = waiting;
 
-        // Kill the Curator process while our clients wait.
+        // While those sessions expire, kill the Curator process while our clients wait.
         let victim = blocking(Curator::start_dedicated).await.unwrap();
-        let holder = victim
-            .connect_with_timeout(addr, VICTIM_SESSION_TIMEOUT)
-            .await;
+        let connect_victim = || victim.connect_with_timeout(addr, VICTIM_SESSION_TIMEOUT);
+        let holder = connect_victim().await;
         let mut victim_waiters = Vec::new();
         let mut waiting = Vec::new();
         for (held, wanted) in KILL_CASES {
             let path = victim_path("curators", held);
-            holder.acquire(held, &path, WAIT_TIMEOUT).await.unwrap();
-            let second = Arc::new(
-                victim
-                    .connect_with_timeout(addr, VICTIM_SESSION_TIMEOUT)
-                    .await,
-            );
+            hold(&holder, held, &path).await;
+            let second = Arc::new(connect_victim().await);
             let acquiring = tokio::spawn({
                 let (second, path) = (Arc::clone(&second), path.clone());
                 async move { second.acquire(held, &path, SURVIVOR_TIMEOUT).await }
@@ -598,9 +573,8 @@ fn locks_of_killed_process_pass_to_other_library() {
             let survivor = client(&target).await;
             let survivor_path = path.clone();
             waiting.push(tokio::spawn(async move {
-                acquire_recipe(&survivor, wanted, &survivor_path)
-                    .await
-                    .is_ok()
+                let acquire = acquire_recipe(&survivor, wanted, &survivor_path);
+                acquire.await.is_ok()
             }));
             wait_queued(&watcher, &path, 3).await;
         }
@@ -609,7 +583,7 @@ fn locks_of_killed_process_pass_to_other_library() {
             acquiring.abort();
         }
         victim.kill();
-        for waiting in waiting {
+        for waiting in curator_survivors.into_iter().chain(waiting) {
             assert!(with_timeout(waiting).await.unwrap());
         }
     });

@@ -8,6 +8,8 @@ use testkit::java;
 use tests::server::{Connect as _, TestServer};
 use zk_recipes::{ServiceDiscovery, ServiceInstance};
 
+use crate::support::stdout_of;
+
 /// Whole documents, one per line. The first two have the formats of Druid and Spring Cloud.
 const DOCUMENTS: &str = r#"{"name":"druid:broker","id":"7f","address":"b1","port":8082,"sslPort":-1,"payload":null,"registrationTimeUTC":1700000000000,"serviceType":"DYNAMIC","uriSpec":null}
 {"name":"a/b/c","id":"1","address":"h","port":80,"sslPort":null,"payload":{"@class":"java.util.HashMap","metadata":{}},"uriSpec":{"parts":[{"value":"scheme","variable":true},{"value":"://","variable":false},{"value":"address","variable":true}]}}
@@ -79,18 +81,11 @@ fn read_with_curator(documents: &[String]) -> Vec<Value> {
     class_path.push(dir.path().to_owned());
     let file = dir.path().join("documents");
     std::fs::write(&file, documents.join("\n")).unwrap();
-    let output = Command::new(java::runtime().unwrap())
-        .args(java::FAST_STARTUP_FLAGS)
-        .args(["-cp", &java::class_path(&class_path), "ReadInstances"])
-        .arg(file)
-        .output()
-        .unwrap();
-    assert!(output.status.success(), "{output:?}");
-    let lines = String::from_utf8(output.stdout).unwrap();
-    lines
-        .lines()
-        .map(|line| serde_json::from_str(line).unwrap())
-        .collect()
+    let mut command = Command::new(java::runtime().unwrap());
+    command.args(java::FAST_STARTUP_FLAGS);
+    command.args(["-cp", &java::class_path(&class_path), "ReadInstances"]);
+    let parse = |line: &str| serde_json::from_str(line).unwrap();
+    stdout_of(command.arg(file)).lines().map(parse).collect()
 }
 
 /// Applies our documented differences to the fields that Curator read from the node `web/node`.
@@ -104,11 +99,8 @@ fn expected_fields(mut fields: Value) -> Value {
         }
     }
     for field in ["port", "sslPort"] {
-        fields[field] = json!(
-            fields[field]
-                .as_i64()
-                .and_then(|port| u16::try_from(port).ok())
-        );
+        let port = fields[field].as_i64();
+        fields[field] = json!(port.and_then(|port| u16::try_from(port).ok()));
     }
     fields["uri"] = fields["uri"].as_str().unwrap_or_default().into();
     fields

@@ -3,33 +3,15 @@
 //! Runs on `zk-server` and Apache ZooKeeper 3.8.0. See `curator_contention` for failover after a
 //! process is killed.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
-use testkit::curator::{CuratorClient, Recipe};
-use testkit::raw::kill_session;
-use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
-use zk_client::Client;
+use testkit::curator::Recipe;
+use testkit::wait::{WAIT_TIMEOUT, with_timeout};
 use zk_recipes::LeaderSelector;
 
-use super::curator::{client, on_both_servers};
+use crate::support::{client, kill_curator_session, on_both_servers, until};
 
 const SELECTORS: &str = "/interop/elections/selectors";
-
-async fn kill_our_session(addr: SocketAddr, client: &Client) {
-    let (session, password) = client.session_credentials().unwrap();
-    let killed = blocking(move || kill_session(addr, session, password.as_bytes()));
-    killed.await.unwrap();
-}
-
-/// Expires Curator's session and waits until Curator has established a new one. The wait is needed
-/// because a Curator leader selector gives up if it is started before the new session exists.
-async fn kill_curator_session(addr: SocketAddr, curator: &CuratorClient) {
-    let (session, password) = curator.session().await;
-    let killed = blocking(move || kill_session(addr, session, &password));
-    killed.await.unwrap();
-    curator.wait_recovered().await;
-}
 
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
@@ -42,11 +24,9 @@ fn selector_takes_over_when_leader_session_expires() {
         let selector = LeaderSelector::builder(&ours, SELECTORS).id("ours");
         let selector = selector.build().unwrap();
         let wait_participants = async |count: usize| {
-            eventually(
-                "the election has the expected number of participants",
-                WAIT_TIMEOUT,
-                async || (selector.participants().await.unwrap().len() == count).then_some(()),
-            )
+            until("the participants are listed", async || {
+                selector.participants().await.unwrap().len() == count
+            })
             .await;
         };
         for _ in 0..3 {
@@ -65,7 +45,7 @@ fn selector_takes_over_when_leader_session_expires() {
                 });
                 wait_participants(2).await;
                 assert!(term.is_held() && !waiting.is_finished());
-                kill_our_session(addr, &ours).await;
+                target.kill_session(&ours).await;
                 (
                     term.fencing_token().get(),
                     with_timeout(waiting).await.unwrap(),
@@ -81,6 +61,8 @@ fn selector_takes_over_when_leader_session_expires() {
                 wait_participants(2).await;
                 assert!(theirs.has_leadership(recipe, SELECTORS).await);
                 kill_curator_session(addr, &theirs).await;
+                // A Curator selector gives up if it is started before the new session exists.
+                theirs.wait_recovered().await;
             };
             let (next, ()) = tokio::join!(with_timeout(next), expire_leader);
             assert!(next.unwrap().unwrap() > node.czxid.unsigned_abs());

@@ -5,38 +5,37 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use testkit::curator::{Curator, Recipe};
-use testkit::proxy::Proxy;
-use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
+use testkit::wait::{WAIT_TIMEOUT, blocking, with_timeout};
 use tests::recipe::unless_timed_out;
 use tokio::task::JoinSet;
 use zk_client::OpCode;
 use zk_recipes::{DistributedDoubleBarrier, GroupMember};
 
-use super::curator::{client, on_both_servers};
+use crate::support::{
+    assert_times_out, client, hold, on_both_servers, until, wait_children, with_both_clients,
+};
 
 const PATH: &str = "/interop/group";
 
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn group_lists_members_from_both_libraries() {
-    on_both_servers(async |curator, target| {
-        let ours = client(&target).await;
-        let theirs = curator.connect(target.addr()).await;
+    with_both_clients(async |ours, theirs| {
         let member = Recipe::GroupMember;
         let ada = GroupMember::join(&ours, PATH, "ada", "data").unwrap();
         with_timeout(ada.wait_created()).await.unwrap();
         let mut changes = ada.group().changes();
         let first = with_timeout(changes.next()).await.unwrap().unwrap();
         assert_eq!(first.members.len(), 1);
-        let node = theirs.acquire(member, PATH, WAIT_TIMEOUT).await.unwrap();
+        let node = hold(&theirs, member, PATH).await;
         assert_eq!(node.path, format!("{PATH}/{}", theirs.name()));
         let joined = with_timeout(changes.next()).await.unwrap().unwrap().joined;
         assert_eq!(joined[0].id, theirs.name());
         let address = std::str::from_utf8(&joined[0].data).unwrap();
         assert!(address.parse::<std::net::IpAddr>().is_ok(), "{address}");
-        eventually("Curator sees both members", WAIT_TIMEOUT, async || {
+        until("Curator sees both members", async || {
             let ids = theirs.participants(member, PATH).await;
-            (ids.len() == 2 && ids.iter().any(|id| id == "ada")).then_some(())
+            ids.len() == 2 && ids.iter().any(|id| id == "ada")
         })
         .await;
         theirs.release(member, PATH).await;
@@ -156,51 +155,22 @@ fn leave_timeout_returns_when_curator_member_hangs() {
             }
         });
         let wait_sent = async |opcodes: &[OpCode]| {
-            eventually(
-                "Curator sends the expected request",
-                WAIT_TIMEOUT,
-                async || {
-                    let requests = proxy.requests();
-                    let found = requests.iter().any(|op| opcodes.contains(op));
-                    found.then_some(())
-                },
-            )
+            until("Curator sends the expected request", async || {
+                proxy.requests().iter().any(|op| opcodes.contains(op))
+            })
             .await;
         };
         wait_sent(&creates).await;
-        let (first, second, third, fourth) = with_timeout(async {
-            tokio::join!(
-                barrier.enter(),
-                barrier.enter(),
-                barrier.enter(),
-                barrier.enter()
-            )
-        })
-        .await;
+        let enter = || with_timeout(barrier.enter());
+        let (first, second, third, fourth) = tokio::join!(enter(), enter(), enter(), enter());
         drop((second, third, fourth));
-        let wait_children = async |count| {
-            eventually(
-                "the barrier has the expected number of children",
-                WAIT_TIMEOUT,
-                async || {
-                    let children = ours.get_children(PATH).await.unwrap();
-                    (children.names.len() == count).then_some(())
-                },
-            )
-            .await;
-        };
-        wait_children(2).await;
+        wait_children(&ours, PATH, 2).await;
         // Once Curator has been notified that `ready` was created, it waits without a timeout.
         java.wait_wakeups(1).await;
         proxy.heal();
-        wait_children(3).await;
+        wait_children(&ours, PATH, 3).await;
         wait_sent(&[OpCode::GET_CHILDREN, OpCode::GET_CHILDREN2]).await;
-        assert!(
-            with_timeout(first.unwrap().leave_timeout(BARRIER_TIMEOUT * 5))
-                .await
-                .unwrap_err()
-                .is_timed_out()
-        );
+        assert_times_out(first.unwrap().leave_timeout(BARRIER_TIMEOUT * 5)).await;
         assert!(!waiting.is_finished());
         let participants = barrier.participants().await.unwrap();
         assert_eq!(

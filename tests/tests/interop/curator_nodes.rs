@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use testkit::curator::Recipe;
-use testkit::raw::kill_session;
-use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, wait_stable, with_timeout};
+use testkit::wait::{WAIT_TIMEOUT, eventually, wait_stable, with_timeout};
 use zk_recipes::{DistributedBarrier, Group, PersistentNode, PersistentTtlNode};
 
-use super::curator::{client, on_both_servers};
+use crate::support::{
+    assert_times_out, client, hold, kill_curator_session, on_both_servers, until, with_both_clients,
+};
 
 /// How long to wait on a barrier before assuming that it is blocking the caller.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
@@ -43,10 +44,10 @@ fn shared_persistent_node_exists_until_both_libraries_close() {
                 };
                 let node = if ours_first {
                     let node = start().await;
-                    theirs.acquire(recipe, PATH, WAIT_TIMEOUT).await.unwrap();
+                    hold(&theirs, recipe, PATH).await;
                     node
                 } else {
-                    theirs.acquire(recipe, PATH, WAIT_TIMEOUT).await.unwrap();
+                    hold(&theirs, recipe, PATH).await;
                     start().await
                 };
                 wait_node_stable().await;
@@ -59,10 +60,7 @@ fn shared_persistent_node_exists_until_both_libraries_close() {
                     wait_node_stable().await;
                     with_timeout(node.close()).await.unwrap();
                 }
-                eventually("the node is deleted", WAIT_TIMEOUT, async || {
-                    czxid().await.is_none().then_some(())
-                })
-                .await;
+                until("the node is deleted", async || czxid().await.is_none()).await;
             }
         }
     });
@@ -75,20 +73,18 @@ fn shared_persistent_node_exists_until_both_libraries_close() {
 fn ttl_node_is_kept_alive_by_either_library() {
     const PATH: &str = "/interop/nodes/timed";
     const TTL_MS: u32 = 400;
-    on_both_servers(async |curator, target| {
-        let ours = client(&target).await;
-        let theirs = curator.connect(target.addr()).await;
+    with_both_clients(async |ours, theirs| {
         let ttl = Duration::from_millis(TTL_MS.into());
         for ours_first in [false, true] {
             let path = format!("{PATH}-{ours_first}");
             let recipe = Recipe::PersistentTtlNode(TTL_MS);
             if !ours_first {
-                theirs.acquire(recipe, &path, WAIT_TIMEOUT).await.unwrap();
+                hold(&theirs, recipe, &path).await;
             }
             let node = PersistentTtlNode::start(&ours, &path, "ours", ttl).unwrap();
             with_timeout(node.wait_created()).await.unwrap();
             if ours_first {
-                theirs.acquire(recipe, &path, WAIT_TIMEOUT).await.unwrap();
+                hold(&theirs, recipe, &path).await;
             }
             let wait_touches = async |count: i32| {
                 let touch = format!("{path}/touch");
@@ -126,16 +122,8 @@ fn barrier_set_by_one_library_blocks_the_other() {
             barrier.remove().await.unwrap();
             assert!(with_timeout(waiting).await.unwrap());
 
-            theirs
-                .acquire(Recipe::Barrier, PATH, WAIT_TIMEOUT)
-                .await
-                .unwrap();
-            assert!(
-                with_timeout(barrier.wait_timeout(SHORT_TIMEOUT))
-                    .await
-                    .unwrap_err()
-                    .is_timed_out()
-            );
+            hold(&theirs, Recipe::Barrier, PATH).await;
+            assert_times_out(barrier.wait_timeout(SHORT_TIMEOUT)).await;
             let (opened, ()) = tokio::join!(
                 with_timeout(barrier.wait()),
                 theirs.release(Recipe::Barrier, PATH)
@@ -154,28 +142,21 @@ fn curator_group_member_rejoins_after_session_expiry() {
         let ours = client(&target).await;
         let theirs = curator.connect(addr).await;
         let mut changes = Group::new(&ours, PATH).unwrap().changes();
-        theirs
-            .acquire(Recipe::GroupMember, PATH, WAIT_TIMEOUT)
-            .await
-            .unwrap();
+        hold(&theirs, Recipe::GroupMember, PATH).await;
         let mut wait_member = async |session| {
             let member = async {
                 loop {
                     let members = changes.next().await.unwrap().unwrap().members;
-                    if let Some(member) = members
-                        .first()
-                        .filter(|candidate| candidate.session == session)
-                    {
+                    if let Some(member) = members.first().filter(|it| it.session == session) {
                         return member.id.clone();
                     }
                 }
             };
             assert_eq!(with_timeout(member).await, theirs.name());
         };
-        let (session, password) = theirs.session().await;
+        let (session, _) = theirs.session().await;
         wait_member(session).await;
-        let killed = blocking(move || kill_session(addr, session, &password));
-        killed.await.unwrap();
+        kill_curator_session(addr, &theirs).await;
         let next = eventually("Curator has a new session", WAIT_TIMEOUT, async || {
             let (next, _) = theirs.session().await;
             (next != session && next.0 != 0).then_some(next)

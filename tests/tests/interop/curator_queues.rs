@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use testkit::curator::Queue;
-use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
+use testkit::wait::{WAIT_TIMEOUT, with_timeout};
 use tests::queue_workload::item_text;
 use tokio::sync::mpsc;
 use zk_client::Client;
@@ -14,7 +14,7 @@ use zk_recipes::{
     DistributedQueue, QueueConsumer, SimpleDistributedQueue,
 };
 
-use super::curator::{client, on_both_servers};
+use crate::support::{client, on_both_servers, until, with_both_clients};
 
 const PATH: &str = "/interop/queue";
 const LOCKS: &str = "/interop/queue-locks";
@@ -62,15 +62,13 @@ fn queue_item_format_matches_curator() {
             theirs.put(queue, PATH, &["item"]).await;
             let mut consumer = match queue {
                 Queue::Priority(priority) => {
-                    with_timeout(priority_queue.put("item", priority).send())
-                        .await
-                        .unwrap();
+                    let put = priority_queue.put("item", priority).send();
+                    with_timeout(put).await.unwrap();
                     priority_queue.consume()
                 }
                 Queue::Delay(_) => {
-                    with_timeout(delay_queue.put_at("item", due).send())
-                        .await
-                        .unwrap();
+                    let put = delay_queue.put_at("item", due).send();
+                    with_timeout(put).await.unwrap();
                     delay_queue.consume()
                 }
                 Queue::Id(id) => {
@@ -102,8 +100,8 @@ fn queue_item_format_matches_curator() {
             }
             let mut items = theirs.consume(queue, PATH, LOCKS).await;
             assert_eq!([items.next().await, items.next().await], ["item", "item"]);
-            eventually("the queue is empty", WAIT_TIMEOUT, async || {
-                plain.is_empty().await.unwrap().then_some(())
+            until("the queue is empty", async || {
+                plain.is_empty().await.unwrap()
             })
             .await;
             // Stop Curator's consumer so that it does not take the next iteration's items.
@@ -117,18 +115,14 @@ fn queue_item_format_matches_curator() {
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn items_from_put_multi_can_be_acknowledged_individually() {
-    on_both_servers(async |curator, target| {
-        let ours = client(&target).await;
-        let theirs = curator.connect(target.addr()).await;
+    with_both_clients(async |ours, theirs| {
         theirs.put(Queue::Plain, PATH, &["x", "y", "z"]).await;
         let queue = DistributedQueue::new(&ours, PATH).unwrap();
         assert_eq!(queue.len().await.unwrap(), 1);
         let mut consumer = queue.consume();
-        let (x, y, z) = (
-            next(&mut consumer).await,
-            next(&mut consumer).await,
-            next(&mut consumer).await,
-        );
+        let x = next(&mut consumer).await;
+        let y = next(&mut consumer).await;
+        let z = next(&mut consumer).await;
         assert_eq!([&x, &y, &z].map(item_text), ["x", "y", "z"]);
         with_timeout(y.ack()).await.unwrap();
         // Drop our consumer so that it does not claim the next item. Curator would skip a claimed
@@ -180,9 +174,8 @@ fn consumers_from_both_libraries_receive_each_item_once() {
             });
         }
         for number in 0..ITEMS {
-            with_timeout(queue.put(number.to_string()).send())
-                .await
-                .unwrap();
+            let put = queue.put(number.to_string()).send();
+            with_timeout(put).await.unwrap();
         }
         let (mut seen, mut our_count) = (BTreeSet::new(), 0);
         while seen.len() < ITEMS {
@@ -196,8 +189,8 @@ fn consumers_from_both_libraries_receive_each_item_once() {
             };
             assert!(seen.insert(item.clone()), "item {item} was delivered twice");
         }
-        eventually("the queue is empty", WAIT_TIMEOUT, async || {
-            queue.is_empty().await.unwrap().then_some(())
+        until("the queue is empty", async || {
+            queue.is_empty().await.unwrap()
         })
         .await;
         println!(
@@ -259,9 +252,7 @@ fn items_requeued_by_curator_can_be_consumed() {
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn removing_items_by_id_works_across_libraries() {
-    on_both_servers(async |curator, target| {
-        let ours = client(&target).await;
-        let theirs = curator.connect(target.addr()).await;
+    with_both_clients(async |ours, theirs| {
         let queue = DistributedIdQueue::new(&ours, PATH).unwrap();
         theirs.put(Queue::Id("a/b"), PATH, &["1"]).await;
         theirs.put(Queue::Id("other"), PATH, &["2"]).await;
@@ -282,9 +273,7 @@ fn removing_items_by_id_works_across_libraries() {
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn simple_queue_is_fifo_across_libraries() {
-    on_both_servers(async |curator, target| {
-        let ours = client(&target).await;
-        let theirs = curator.connect(target.addr()).await;
+    with_both_clients(async |ours, theirs| {
         let queue = SimpleDistributedQueue::new(&ours, PATH).unwrap();
         theirs.put(Queue::Simple, PATH, &["1"]).await;
         with_timeout(queue.put("2").send()).await.unwrap();

@@ -5,14 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use testkit::curator::Recipe;
-use testkit::raw::kill_session;
-use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
+use testkit::wait::{WAIT_TIMEOUT, with_timeout};
 use zk_recipes::{
     ElectionError, ErrorKind, InterProcessReadWriteLock, InterProcessSemaphoreV2, LeaderLatch,
     LeaderObserver, LeaderSelector, SharedCount,
 };
 
-use super::curator::{client, on_both_servers};
+use crate::support::{assert_times_out, client, hold, on_both_servers, until, with_both_clients};
 
 const PATH: &str = "/interop/recipes";
 /// How long a test waits to acquire a lock before concluding that another client holds it.
@@ -21,39 +20,25 @@ const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn read_write_lock_is_enforced_across_libraries() {
-    on_both_servers(async |curator, target| {
-        let ours = client(&target).await;
+    with_both_clients(async |ours, theirs| {
         let lock = InterProcessReadWriteLock::new(&ours, PATH).unwrap();
-        let theirs = curator.connect(target.addr()).await;
         let (read, write) = (Recipe::ReadLock, Recipe::WriteLock);
 
-        theirs.acquire(read, PATH, WAIT_TIMEOUT).await.unwrap();
+        hold(&theirs, read, PATH).await;
         let reader = with_timeout(lock.read_lock().acquire()).await.unwrap();
-        assert!(
-            lock.write_lock()
-                .try_acquire()
-                .await
-                .unwrap_err()
-                .is_timed_out()
-        );
+        assert_times_out(lock.write_lock().try_acquire()).await;
         theirs.release(read, PATH).await;
         assert_eq!(theirs.acquire(write, PATH, SHORT_TIMEOUT).await, None);
         reader.release().await.unwrap();
-        theirs.acquire(write, PATH, WAIT_TIMEOUT).await.unwrap();
-        assert!(
-            lock.read_lock()
-                .try_acquire()
-                .await
-                .unwrap_err()
-                .is_timed_out()
-        );
+        hold(&theirs, write, PATH).await;
+        assert_times_out(lock.read_lock().try_acquire()).await;
         theirs.release(write, PATH).await;
 
         // Downgrading our write lock must keep Curator's queued writer waiting.
         let writer = with_timeout(lock.write_lock().acquire()).await.unwrap();
         let mut curator_acquire = std::pin::pin!(theirs.acquire(write, PATH, WAIT_TIMEOUT));
-        let curator_queued = eventually("Curator's writer is queued", WAIT_TIMEOUT, async || {
-            (lock.write_lock().participants().await.unwrap().len() == 2).then_some(())
+        let curator_queued = until("Curator's writer is queued", async || {
+            lock.write_lock().participants().await.unwrap().len() == 2
         });
         tokio::select! {
             _ = &mut curator_acquire => panic!("Curator acquired the write lock while we held it"),
@@ -72,7 +57,7 @@ fn read_write_lock_is_enforced_across_libraries() {
         // Curator's reader can share the lock with our downgraded writer.
         let writer = with_timeout(lock.write_lock().acquire()).await.unwrap();
         let reader = with_timeout(lock.downgrade(writer)).await.unwrap();
-        theirs.acquire(read, PATH, WAIT_TIMEOUT).await.unwrap();
+        hold(&theirs, read, PATH).await;
         reader.release().await.unwrap();
         theirs.release(read, PATH).await;
     });
@@ -81,23 +66,21 @@ fn read_write_lock_is_enforced_across_libraries() {
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn semaphore_counts_leases_from_both_libraries() {
-    on_both_servers(async |curator, target| {
-        let ours = client(&target).await;
+    with_both_clients(async |ours, theirs| {
         let semaphore = InterProcessSemaphoreV2::new(&ours, PATH, 2).unwrap();
-        let theirs = curator.connect(target.addr()).await;
         let leases = Recipe::Semaphore(2);
-        theirs.acquire(leases, PATH, WAIT_TIMEOUT).await.unwrap();
+        hold(&theirs, leases, PATH).await;
         let lease = with_timeout(semaphore.acquire()).await.unwrap();
-        assert!(semaphore.try_acquire().await.unwrap_err().is_timed_out());
+        assert_times_out(semaphore.try_acquire()).await;
         assert_eq!(theirs.acquire(leases, PATH, SHORT_TIMEOUT).await, None);
         lease.release().await.unwrap();
-        theirs.acquire(leases, PATH, WAIT_TIMEOUT).await.unwrap();
+        hold(&theirs, leases, PATH).await;
         let waiting = tokio::spawn({
             let semaphore = semaphore.clone();
             async move { semaphore.acquire_many(2).await }
         });
-        eventually("our waiter is queued", WAIT_TIMEOUT, async || {
-            (semaphore.participants().await.unwrap().len() == 3).then_some(())
+        until("our waiter is queued", async || {
+            semaphore.participants().await.unwrap().len() == 3
         })
         .await;
         theirs.release(leases, PATH).await;
@@ -106,7 +89,7 @@ fn semaphore_counts_leases_from_both_libraries() {
         let both = with_timeout(waiting).await.unwrap().unwrap();
         assert_eq!(theirs.acquire(leases, PATH, SHORT_TIMEOUT).await, None);
         both.release().await.unwrap();
-        theirs.acquire(leases, PATH, WAIT_TIMEOUT).await.unwrap();
+        hold(&theirs, leases, PATH).await;
     });
 }
 
@@ -115,23 +98,18 @@ fn semaphore_counts_leases_from_both_libraries() {
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn waiter_acquires_lease_when_curator_raises_limit() {
-    on_both_servers(async |curator, target| {
-        let ours = client(&target).await;
-        let theirs = curator.connect(target.addr()).await;
+    with_both_clients(async |ours, theirs| {
         let count = "/interop/count";
         theirs.set_count(count, 1).await;
         let leases = SharedCount::new(&ours, count, 9).unwrap();
         let semaphore = InterProcessSemaphoreV2::new(&ours, PATH, &leases).unwrap();
-        let held = theirs
-            .acquire(Recipe::Semaphore(1), PATH, WAIT_TIMEOUT)
-            .await;
-        held.expect("Curator acquires the only lease");
+        hold(&theirs, Recipe::Semaphore(1), PATH).await;
         let waiting = tokio::spawn({
             let semaphore = semaphore.clone();
             async move { semaphore.acquire().await }
         });
-        eventually("our waiter is queued", WAIT_TIMEOUT, async || {
-            (semaphore.participants().await.unwrap().len() == 2).then_some(())
+        until("our waiter is queued", async || {
+            semaphore.participants().await.unwrap().len() == 2
         })
         .await;
         assert!(!waiting.is_finished());
@@ -144,23 +122,25 @@ fn waiter_acquires_lease_when_curator_raises_limit() {
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn shared_count_is_compatible_with_curator() {
-    on_both_servers(async |curator, target| {
-        let ours = client(&target).await;
+    with_both_clients(async |ours, theirs| {
         let count = SharedCount::new(&ours, PATH, 42).unwrap();
         assert_eq!(count.get().await.unwrap().value, 42);
-        let theirs = curator.connect(target.addr()).await;
         assert_eq!(theirs.count(PATH).await, 42);
         theirs.set_count(PATH, -5).await;
         assert_eq!(count.get().await.unwrap().value, -5);
     });
 }
 
+/// Waits until the latch leads, and returns its fencing token.
+async fn wait_leading(latch: &LeaderLatch) -> u64 {
+    let term = with_timeout(latch.leadership()).await.unwrap();
+    term.fencing_token().get()
+}
+
 async fn wait_position(latch: &LeaderLatch, position: usize) {
-    eventually(
-        "the latch reaches the expected queue position",
-        WAIT_TIMEOUT,
-        async || (latch.position().await.unwrap() == Some(position)).then_some(()),
-    )
+    until("the latch is at its position", async || {
+        latch.position().await.unwrap() == Some(position)
+    })
     .await;
 }
 
@@ -175,42 +155,26 @@ fn latches_from_both_libraries_elect_single_leader() {
         let recipe = Recipe::LeaderLatch;
         let spawn_curator_latch = || {
             let theirs = Arc::clone(&theirs);
-            tokio::spawn(async move { theirs.acquire(recipe, PATH, WAIT_TIMEOUT).await.unwrap() })
+            tokio::spawn(async move { hold(&theirs, recipe, PATH).await })
         };
-        let latch = LeaderLatch::builder(&ours, PATH)
-            .id("ours")
-            .start()
-            .unwrap();
-        let mut last_token = with_timeout(latch.leadership())
-            .await
-            .unwrap()
-            .fencing_token()
-            .get();
+        let latch = LeaderLatch::builder(&ours, PATH).id("ours").start();
+        let latch = latch.unwrap();
+        let mut last_token = wait_leading(&latch).await;
         for cause in ["session", "node", "close"] {
             let waiting = spawn_curator_latch();
-            eventually("Curator's latch is queued", WAIT_TIMEOUT, async || {
-                (latch.participants().await.unwrap().len() == 2).then_some(())
+            until("Curator's latch is queued", async || {
+                latch.participants().await.unwrap().len() == 2
             })
             .await;
             let observer = curator.connect(target.addr()).await;
             let ids = [String::from("ours"), theirs.name().to_owned()];
             assert_eq!(observer.participants(recipe, PATH).await, ids);
             let participants = latch.participants().await.unwrap();
-            assert!(
-                participants
-                    .iter()
-                    .map(|participant| participant.id().into_owned())
-                    .eq(ids)
-            );
+            assert!(participants.iter().map(|it| it.id().into_owned()).eq(ids));
             assert!(latch.is_leading() && !waiting.is_finished());
             let term = with_timeout(latch.leadership()).await.unwrap();
             match cause {
-                "session" => {
-                    let (session, password) = ours.session_credentials().unwrap();
-                    let addr = target.addr();
-                    let killed = blocking(move || kill_session(addr, session, password.as_bytes()));
-                    killed.await.unwrap();
-                }
+                "session" => target.kill_session(&ours).await,
                 "node" => watcher.delete(term.path()).await.unwrap(),
                 _ => {
                     drop(term);
@@ -227,11 +191,7 @@ fn latches_from_both_libraries_elect_single_leader() {
             wait_position(&latch, 1).await;
             assert!(!latch.is_leading(), "both latches are leading");
             theirs.release(recipe, PATH).await;
-            last_token = with_timeout(latch.leadership())
-                .await
-                .unwrap()
-                .fencing_token()
-                .get();
+            last_token = wait_leading(&latch).await;
             assert!(last_token > node.czxid.unsigned_abs());
         }
     });
@@ -255,23 +215,18 @@ fn handover_never_requeues_curator_latch() {
         let theirs = curator.connect(target.addr()).await;
         let name = theirs.name().to_owned();
         let waiting = tokio::spawn(async move {
-            let node = theirs
-                .acquire(Recipe::LeaderLatch, PATH, WAIT_TIMEOUT)
-                .await;
-            (theirs, node.unwrap())
+            let node = hold(&theirs, Recipe::LeaderLatch, PATH).await;
+            (theirs, node)
         });
         let first = &latches[0];
-        eventually("Curator's latch is queued", WAIT_TIMEOUT, async || {
-            (first.participants().await.unwrap().len() == 4).then_some(())
+        until("Curator's latch is queued", async || {
+            first.participants().await.unwrap().len() == 4
         })
         .await;
         let last = LeaderLatch::builder(&client(&target).await, PATH).id("last");
         let last = last.start().unwrap();
         wait_position(&last, 4).await;
-        let token = with_timeout(first.leadership())
-            .await
-            .unwrap()
-            .fencing_token();
+        let token = wait_leading(first).await;
         let error = with_timeout(first.hand_over("last")).await.unwrap_err();
         assert!(
             matches!(error.kind(), ErrorKind::Election(ElectionError::NotMovable { node }) if node.contains("latch-")),
@@ -293,14 +248,11 @@ fn handover_never_requeues_curator_latch() {
             name
         );
         let (theirs, node) = with_timeout(waiting).await.unwrap();
-        assert!(node.czxid.unsigned_abs() > token.get());
+        assert!(node.czxid.unsigned_abs() > token);
         assert!(!last.is_leading() && !latches.iter().any(LeaderLatch::is_leading));
         theirs.release(Recipe::LeaderLatch, PATH).await;
-        let next = with_timeout(last.leadership())
-            .await
-            .unwrap()
-            .fencing_token();
-        assert!(next.get() > node.czxid.unsigned_abs());
+        let next = wait_leading(&last).await;
+        assert!(next > node.czxid.unsigned_abs());
     });
 }
 
@@ -316,11 +268,9 @@ fn leader_selectors_from_both_libraries_take_turns() {
         let selector = LeaderSelector::builder(&ours, path).id("ours").build();
         let selector = selector.unwrap();
         let wait_participants = async |count: usize| {
-            eventually(
-                "the election has the expected number of participants",
-                WAIT_TIMEOUT,
-                async || (selector.participants().await.unwrap().len() == count).then_some(()),
-            )
+            until("the participants are listed", async || {
+                selector.participants().await.unwrap().len() == count
+            })
             .await;
         };
         let mut last_token = 0;
@@ -329,7 +279,7 @@ fn leader_selectors_from_both_libraries_take_turns() {
             let leading = selector.run(async |term| {
                 let waiting = tokio::spawn({
                     let theirs = Arc::clone(&theirs);
-                    async move { theirs.acquire(recipe, path, WAIT_TIMEOUT).await.unwrap() }
+                    async move { hold(&theirs, recipe, path).await }
                 });
                 wait_participants(2).await;
                 let observer = curator.connect(target.addr()).await;

@@ -7,16 +7,14 @@ use zk_recipes::{
     InterProcessMutex, SharedValue,
 };
 
-use super::curator::{client, on_both_servers};
+use crate::support::{client, on_both_servers, with_both_clients};
 
 const PATH: &str = "/interop/values";
 
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn shared_and_atomic_values_are_compatible_with_curator() {
-    on_both_servers(async |curator, target| {
-        let ours = client(&target).await;
-        let theirs = curator.connect(target.addr()).await;
+    with_both_clients(async |ours, theirs| {
         let shared = SharedValue::new(&ours, PATH, "ours").unwrap();
         assert_eq!(shared.get().await.unwrap().data, "ours");
         assert_eq!(theirs.value(PATH).await, "ours");
@@ -37,9 +35,7 @@ fn shared_and_atomic_values_are_compatible_with_curator() {
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn no_updates_are_lost_when_both_libraries_add_concurrently() {
     const ADDS: u32 = 50;
-    on_both_servers(async |curator, target| {
-        let ours = client(&target).await;
-        let theirs = curator.connect(target.addr()).await;
+    with_both_clients(async |ours, theirs| {
         let long = format!("{PATH}/long");
         let lock = InterProcessMutex::new(&ours, format!("{long}-lock")).unwrap();
         let counter = DistributedAtomicLong::new(&ours, &long).unwrap();

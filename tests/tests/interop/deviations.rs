@@ -7,17 +7,16 @@
 
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use testkit::options::Options;
-use testkit::raw::{self, RawConnection, Received, Reply};
+use testkit::raw::{self, Body, RawConnection, Received, read};
 use testkit::wait::WAIT_TIMEOUT;
 use tests::server::{Kind, TestServer};
 use zk_proto::jute::{Decode as _, Encode, Reader, Ustring};
 use zk_proto::session::{
     AddWatchMode, AddWatchRequest, CheckVersionRequest, ConnectRequest, ConnectResponse,
     CreateRequest, CreateTtlRequest, MultiOp, MultiRequest, MultiResponse, MultiResult, Password,
-    PathWatchRequest, ReplyHeader, Request, SetDataRequest, WatcherEvent, WatcherType,
-    WatcherTypeRequest,
+    ReplyHeader, SetDataRequest, WatcherEvent, WatcherType, WatcherTypeRequest,
 };
 use zk_proto::{Acl, ErrorCode, Id, OpCode, Perms, Xid};
 
@@ -39,7 +38,8 @@ struct Response {
 
 impl Fixture {
     fn start() -> Self {
-        let target = TestServer::real_blocking(Options::default());
+        // Connections can only affect each other's watches if they are on the same member.
+        let target = TestServer::real_blocking(Options::default()).pinned();
         let (connection, session) = RawConnection::session(target.addr(), 60_000).unwrap();
         Self {
             target,
@@ -51,6 +51,11 @@ impl Fixture {
     /// Returns `true` if the server is an Apache ZooKeeper older than 3.9.
     fn is_before_39(&self) -> bool {
         matches!(self.target.kind(), Kind::Apache | Kind::Apache36)
+    }
+
+    /// Returns `before` on an Apache ZooKeeper older than 3.9, and `since` on other servers.
+    fn by_version<T>(&self, before: T, since: T) -> T {
+        if self.is_before_39() { before } else { since }
     }
 
     fn is_ours(&self) -> bool {
@@ -87,11 +92,13 @@ impl Fixture {
     }
 
     #[track_caller]
+    fn expect(&mut self, op: OpCode, body: &impl Encode, code: ErrorCode) {
+        assert_eq!(self.err(op, body), code, "{op:?}");
+    }
+
+    #[track_caller]
     fn create(&mut self, path: &str, acl: Acl) {
-        assert_eq!(
-            self.err(OpCode::CREATE, &create(path, acl, 0)),
-            ErrorCode::OK
-        );
+        self.expect(OpCode::CREATE, &create(path, acl, 0), ErrorCode::OK);
     }
 
     fn set(&mut self, path: &str) -> Response {
@@ -106,6 +113,41 @@ impl Fixture {
     fn multi(&mut self, ops: Vec<MultiOp<'_>>) -> Response {
         self.call(OpCode::MULTI, &MultiRequest { ops })
     }
+
+    #[track_caller]
+    fn add_watch(&mut self, mode: AddWatchMode) {
+        let path = "/a".into();
+        let err = self.err(OpCode::ADD_WATCH, &AddWatchRequest { path, mode });
+        assert_eq!(err, ErrorCode::OK);
+    }
+
+    #[track_caller]
+    fn watch_data(&mut self) {
+        self.expect(OpCode::GET_DATA, &read("/a", true), ErrorCode::OK);
+    }
+
+    fn other_session(&self) -> RawConnection {
+        let session = RawConnection::session(self.target.addr(), 60_000);
+        session.unwrap().0
+    }
+
+    /// Returns the error code of the next frame, whatever its xid.
+    fn next_error(&mut self) -> ErrorCode {
+        let reply = self.connection.reply();
+        reply.expect("the server should reply").header.err
+    }
+}
+
+impl Response {
+    fn multi_results(&self) -> Vec<MultiResult<'_>> {
+        let response = MultiResponse::decode(&mut Reader::new(&self.body, "MultiResponse"));
+        response.unwrap().results
+    }
+}
+
+fn watchers(watcher_type: WatcherType) -> WatcherTypeRequest<'static> {
+    let path = "/a".into();
+    WatcherTypeRequest { path, watcher_type }
 }
 
 fn create(path: &str, acl: Acl, flags: i32) -> CreateRequest<'_> {
@@ -114,13 +156,6 @@ fn create(path: &str, acl: Acl, flags: i32) -> CreateRequest<'_> {
         data: None,
         acl: Some(vec![acl]),
         flags,
-    }
-}
-
-fn read(path: &str, watch: bool) -> PathWatchRequest<'_> {
-    PathWatchRequest {
-        path: path.into(),
-        watch,
     }
 }
 
@@ -136,8 +171,7 @@ fn unreadable() -> Acl {
 fn create2_in_multi_returns_stat_since_3_9() {
     let mut fixture = Fixture::start();
     let reply = fixture.multi(vec![MultiOp::Create2(create("/a", Acl::open_unsafe(), 0))]);
-    let response = MultiResponse::decode(&mut Reader::new(&reply.body, "MultiResponse")).unwrap();
-    match &response.results[..] {
+    match &reply.multi_results()[..] {
         [MultiResult::Create(path)] if fixture.is_before_39() => {
             assert_eq!(path.as_str(), Some("/a"))
         }
@@ -155,10 +189,8 @@ fn bad_create_flags_in_multi_cause_marshalling_error_only_on_apache_3_9() {
     if fixture.target.kind() == Kind::Apache39 {
         assert_eq!(reply.header.err, ErrorCode::MARSHALLING_ERROR);
     } else {
-        let response =
-            MultiResponse::decode(&mut Reader::new(&reply.body, "MultiResponse")).unwrap();
         assert_eq!(
-            response.results,
+            reply.multi_results(),
             [MultiResult::Error(ErrorCode::BAD_ARGUMENTS)]
         );
     }
@@ -168,23 +200,15 @@ fn bad_create_flags_in_multi_cause_marshalling_error_only_on_apache_3_9() {
 fn exists_requires_read_permission_since_3_9() {
     let mut fixture = Fixture::start();
     fixture.create("/a", unreadable());
-    let expected = if fixture.is_before_39() {
-        ErrorCode::OK
-    } else {
-        ErrorCode::NO_AUTH
-    };
-    assert_eq!(fixture.err(OpCode::EXISTS, &read("/a", false)), expected);
+    let expected = fixture.by_version(ErrorCode::OK, ErrorCode::NO_AUTH);
+    fixture.expect(OpCode::EXISTS, &read("/a", false), expected);
 }
 
 #[test]
 fn recursive_watch_skips_events_for_unreadable_nodes() {
     let mut fixture = Fixture::start();
     fixture.create("/a", unreadable());
-    let body = AddWatchRequest {
-        path: "/a".into(),
-        mode: AddWatchMode::PERSISTENT_RECURSIVE,
-    };
-    assert_eq!(fixture.err(OpCode::ADD_WATCH, &body), ErrorCode::OK);
+    fixture.add_watch(AddWatchMode::PERSISTENT_RECURSIVE);
     // Upstream 3.6.3 and 3.8.0 send the event, but Debian's 3.8.0 backports the ACL filter from
     // 3.8.4.
     let expected = usize::from(fixture.target.kind() == Kind::Apache36);
@@ -195,16 +219,9 @@ fn recursive_watch_skips_events_for_unreadable_nodes() {
 fn notification_carries_zxid_since_3_9() {
     let mut fixture = Fixture::start();
     fixture.create("/a", Acl::open_unsafe());
-    assert_eq!(
-        fixture.err(OpCode::GET_DATA, &read("/a", true)),
-        ErrorCode::OK
-    );
+    fixture.watch_data();
     let reply = fixture.set("/a");
-    let expected = if fixture.is_before_39() {
-        -1
-    } else {
-        reply.header.zxid.0
-    };
+    let expected = fixture.by_version(-1, reply.header.zxid.0);
     assert_eq!(reply.events[0].0.zxid.0, expected);
 }
 
@@ -212,15 +229,8 @@ fn notification_carries_zxid_since_3_9() {
 fn persistent_watch_survives_oneshot_on_same_path_since_3_9() {
     let mut fixture = Fixture::start();
     fixture.create("/a", Acl::open_unsafe());
-    let body = AddWatchRequest {
-        path: "/a".into(),
-        mode: AddWatchMode::PERSISTENT,
-    };
-    assert_eq!(fixture.err(OpCode::ADD_WATCH, &body), ErrorCode::OK);
-    assert_eq!(
-        fixture.err(OpCode::GET_DATA, &read("/a", true)),
-        ErrorCode::OK
-    );
+    fixture.add_watch(AddWatchMode::PERSISTENT);
+    fixture.watch_data();
     assert_eq!(fixture.set("/a").events.len(), 1);
     assert_eq!(
         fixture.set("/a").events.len(),
@@ -235,66 +245,34 @@ fn persistent_watcher_types_are_supported_since_3_9() {
         (AddWatchMode::PERSISTENT, 4),
         (AddWatchMode::PERSISTENT_RECURSIVE, 5),
     ] {
-        let body = AddWatchRequest {
-            path: "/a".into(),
-            mode,
-        };
-        assert_eq!(fixture.err(OpCode::ADD_WATCH, &body), ErrorCode::OK);
-        let body = WatcherTypeRequest {
-            path: "/a".into(),
-            watcher_type: WatcherType(code),
-        };
-        let expected = if fixture.is_before_39() {
-            ErrorCode::MARSHALLING_ERROR
-        } else {
-            ErrorCode::OK
-        };
-        assert_eq!(fixture.err(OpCode::CHECK_WATCHES, &body), expected);
-        assert_eq!(fixture.err(OpCode::REMOVE_WATCHES, &body), expected);
+        fixture.add_watch(mode);
+        let body = watchers(WatcherType(code));
+        let expected = fixture.by_version(ErrorCode::MARSHALLING_ERROR, ErrorCode::OK);
+        fixture.expect(OpCode::CHECK_WATCHES, &body, expected);
+        fixture.expect(OpCode::REMOVE_WATCHES, &body, expected);
     }
 }
 
 #[test]
 fn removing_data_watch_keeps_persistent_watch_since_3_9() {
     let mut fixture = Fixture::start();
-    let body = AddWatchRequest {
-        path: "/a".into(),
-        mode: AddWatchMode::PERSISTENT,
-    };
-    assert_eq!(fixture.err(OpCode::ADD_WATCH, &body), ErrorCode::OK);
-    let body = WatcherTypeRequest {
-        path: "/a".into(),
-        watcher_type: WatcherType(2),
-    };
-    let expected = if fixture.is_before_39() {
-        ErrorCode::OK
-    } else {
-        ErrorCode::NO_WATCHER
-    };
-    assert_eq!(fixture.err(OpCode::REMOVE_WATCHES, &body), expected);
+    fixture.add_watch(AddWatchMode::PERSISTENT);
+    let body = watchers(WatcherType(2));
+    let expected = fixture.by_version(ErrorCode::OK, ErrorCode::NO_WATCHER);
+    fixture.expect(OpCode::REMOVE_WATCHES, &body, expected);
 }
 
 #[test]
 fn check_watches_ignores_other_connections_since_3_9() {
     let mut fixture = Fixture::start();
     fixture.create("/a", Acl::open_unsafe());
-    let (mut other, _) = RawConnection::session(fixture.target.addr(), 60_000).unwrap();
-    let Reply { header, .. } = other.call(OpCode::GET_DATA, &read("/a", true)).unwrap();
-    assert_eq!(header.err, ErrorCode::OK);
-    let body = WatcherTypeRequest {
-        path: "/a".into(),
-        watcher_type: WatcherType::ANY,
-    };
-    let expected = if fixture.is_before_39() {
-        ErrorCode::OK
-    } else {
-        ErrorCode::NO_WATCHER
-    };
-    assert_eq!(fixture.err(OpCode::CHECK_WATCHES, &body), expected);
-    assert_eq!(
-        fixture.err(OpCode::REMOVE_WATCHES, &body),
-        ErrorCode::NO_WATCHER
-    );
+    let mut other = fixture.other_session();
+    let reply = other.call(OpCode::GET_DATA, &read("/a", true)).unwrap();
+    assert_eq!(reply.header.err, ErrorCode::OK);
+    let body = watchers(WatcherType::ANY);
+    let expected = fixture.by_version(ErrorCode::OK, ErrorCode::NO_WATCHER);
+    fixture.expect(OpCode::CHECK_WATCHES, &body, expected);
+    fixture.expect(OpCode::REMOVE_WATCHES, &body, ErrorCode::NO_WATCHER);
 }
 
 /// On every server, a create request with the container flag creates a container. On 3.8.0,
@@ -307,8 +285,7 @@ fn create_container_with_zero_flags_returns_stat_in_multi_since_3_9() {
         MultiOp::Create(create("/a", Acl::open_unsafe(), 4)),
         MultiOp::CreateContainer(create("/b", Acl::open_unsafe(), 0)),
     ]);
-    let response = MultiResponse::decode(&mut Reader::new(&reply.body, "MultiResponse")).unwrap();
-    match &response.results[..] {
+    match &reply.multi_results()[..] {
         [MultiResult::Create2(..), MultiResult::Create(_)] if fixture.is_before_39() => {}
         [MultiResult::Create2(..), MultiResult::Create2(..)] if !fixture.is_before_39() => {}
         other => panic!("{other:?}"),
@@ -330,11 +307,7 @@ fn check_request_outside_multi_fails_with_unimplemented_since_3_9() {
         );
         return;
     }
-    let Received::Frame(frame) = fixture.connection.receive(WAIT_TIMEOUT) else {
-        panic!("no reply to check")
-    };
-    let header = ReplyHeader::decode(&mut Reader::new(&frame, "reply")).unwrap();
-    assert_eq!(header.err, ErrorCode::UNIMPLEMENTED);
+    assert_eq!(fixture.next_error(), ErrorCode::UNIMPLEMENTED);
     assert_eq!(fixture.connection.receive(WAIT_TIMEOUT), Received::Closed);
 }
 
@@ -346,39 +319,22 @@ fn add_watch_with_null_path_is_rejected_only_by_zk_server() {
         mode: AddWatchMode::PERSISTENT,
     };
     let err = fixture.err(OpCode::ADD_WATCH, &body);
-    match fixture.target.kind() {
+    if fixture.is_ours() {
+        let rejections = [ErrorCode::MARSHALLING_ERROR, ErrorCode::BAD_ARGUMENTS];
+        assert!(rejections.contains(&err), "{err:?}");
+    } else {
         // Upstream 3.8.0 rejects the request. Debian's 3.8.0 stores the null path, as 3.9 does.
-        Kind::Apache | Kind::Apache36 | Kind::Apache39 => assert_eq!(err, ErrorCode::OK),
-        Kind::Embedded
-        | Kind::Ensemble
-        | Kind::Leader
-        | Kind::Follower
-        | Kind::LeaderChurn
-        | Kind::Secure => {
-            assert!(
-                [ErrorCode::MARSHALLING_ERROR, ErrorCode::BAD_ARGUMENTS].contains(&err),
-                "{err:?}"
-            );
-        }
+        assert_eq!(err, ErrorCode::OK);
     }
 }
 
 #[test]
 fn malformed_write_consumes_zxid_only_before_3_9() {
     let mut fixture = Fixture::start();
-    let before = fixture
-        .call(
-            OpCode::SYNC,
-            &Request::Unknown(Bytes::from_static(b"\0\0\0\x01/")),
-        )
-        .header
-        .zxid;
-    let reply = fixture.call(
-        OpCode::DELETE,
-        &Request::Unknown(Bytes::from_static(b"\0\0\0\x09/")),
-    );
+    let before = fixture.call(OpCode::SYNC, &Body(b"\0\0\0\x01/")).header;
+    let reply = fixture.call(OpCode::DELETE, &Body(b"\0\0\0\x09/"));
     assert_eq!(reply.header.err, ErrorCode::MARSHALLING_ERROR);
-    let zxids_used = reply.header.zxid.0 - before.0;
+    let zxids_used = reply.header.zxid.0 - before.zxid.0;
     assert_eq!(zxids_used, i64::from(fixture.is_before_39()));
 }
 
@@ -392,27 +348,17 @@ fn delete_container_from_client_is_rejected() {
     if fixture.target.kind() == Kind::Apache39 {
         return;
     }
-    let mut body = BytesMut::new();
-    zk_proto::jute::put_ustring(&mut body, Some("/a"));
-    let request = Request::Unknown(body.freeze());
-    fixture
-        .connection
-        .send(OpCode::DELETE_CONTAINER, &request)
-        .unwrap();
-    let Received::Frame(frame) = fixture.connection.receive(WAIT_TIMEOUT) else {
-        panic!("no reply to deleteContainer")
-    };
-    let err = ReplyHeader::decode(&mut Reader::new(&frame, "reply"))
-        .unwrap()
-        .err;
+    let path = Body(b"\0\0\0\x02/a");
+    let sent = fixture.connection.send(OpCode::DELETE_CONTAINER, &path);
+    sent.unwrap();
+    let err = fixture.next_error();
     assert!(
         [ErrorCode::BAD_ARGUMENTS, ErrorCode::UNIMPLEMENTED].contains(&err),
         "{err:?}"
     );
-    let (mut other, _) = RawConnection::session(fixture.target.addr(), 60_000).unwrap();
-    let Reply { header, .. } = other.call(OpCode::EXISTS, &read("/a", false)).unwrap();
+    let err = fixture.other_session().exists("/a", false);
     assert_eq!(
-        header.err,
+        err,
         ErrorCode::OK,
         "deleteContainer bypassed the ACL check and deleted the node"
     );
@@ -420,10 +366,10 @@ fn delete_container_from_client_is_rejected() {
 
 #[test]
 fn create_ttl_with_non_ttl_flags_is_rejected() {
-    let mut fixture = Fixture::start();
-    if !fixture.is_ours() {
+    if !Kind::from_env().is_ours() {
         return;
     }
+    let mut fixture = Fixture::start();
     for flags in 0..5 {
         for ttl in [-1, i64::MIN] {
             let request = CreateTtlRequest {
@@ -433,46 +379,31 @@ fn create_ttl_with_non_ttl_flags_is_rejected() {
                 flags,
                 ttl,
             };
-            assert_eq!(
-                fixture.err(OpCode::CREATE_TTL, &request),
-                ErrorCode::BAD_ARGUMENTS
-            );
+            fixture.expect(OpCode::CREATE_TTL, &request, ErrorCode::BAD_ARGUMENTS);
             let reply = fixture.multi(vec![MultiOp::CreateTtl(request)]);
-            let response =
-                MultiResponse::decode(&mut Reader::new(&reply.body, "MultiResponse")).unwrap();
             assert_eq!(
-                response.results,
+                reply.multi_results(),
                 [MultiResult::Error(ErrorCode::BAD_ARGUMENTS)]
             );
         }
     }
     // The rejected requests must not have logged a transaction that breaks recovery. Check that the
     // server restarts and that the node does not exist.
-    fixture.target.kill();
     fixture.target.restart();
-    let (mut other, _) = RawConnection::session(fixture.target.addr(), 60_000).unwrap();
-    let Reply { header, .. } = other.call(OpCode::EXISTS, &read("/a", false)).unwrap();
-    assert_eq!(header.err, ErrorCode::NO_NODE);
+    let err = fixture.other_session().exists("/a", false);
+    assert_eq!(err, ErrorCode::NO_NODE);
 }
 
 #[test]
 fn create_session_from_client_is_rejected() {
-    let mut fixture = Fixture::start();
-    if !fixture.is_ours() {
+    if !Kind::from_env().is_ours() {
         return;
     }
-    fixture
-        .connection
-        .send(
-            OpCode::CREATE_SESSION,
-            &Request::Unknown(Bytes::from_static(&[0, 0, 0x75, 0x30])),
-        )
-        .unwrap();
-    let Received::Frame(frame) = fixture.connection.receive(WAIT_TIMEOUT) else {
-        panic!("no reply to createSession")
-    };
-    let header = ReplyHeader::decode(&mut Reader::new(&frame, "reply")).unwrap();
-    assert_eq!(header.err, ErrorCode::UNIMPLEMENTED);
+    let mut fixture = Fixture::start();
+    let timeout = Body(30_000_i32.to_be_bytes());
+    let sent = fixture.connection.send(OpCode::CREATE_SESSION, &timeout);
+    sent.unwrap();
+    assert_eq!(fixture.next_error(), ErrorCode::UNIMPLEMENTED);
     assert_eq!(fixture.connection.receive(WAIT_TIMEOUT), Received::Closed);
 }
 
@@ -486,11 +417,8 @@ fn only_apache_disconnects_session_owner_after_wrong_password() {
         read_only: Some(false),
         ..ConnectRequest::default()
     };
-    let response = RawConnection::open(fixture.target.addr())
-        .unwrap()
-        .connect(&request)
-        .unwrap()
-        .unwrap();
+    let mut intruder = RawConnection::open(fixture.target.addr()).unwrap();
+    let response = intruder.connect(&request).unwrap().unwrap();
     assert!(response.timeout <= 0 && response.session_id.0 == 0);
     // Writing to a closed connection may succeed, so only the read shows whether it is still open.
     drop(fixture.connection.send_bytes(&raw::ping()));

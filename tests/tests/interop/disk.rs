@@ -9,7 +9,6 @@
 //! servers generate different session passwords.
 
 use std::collections::BTreeSet;
-use std::io::{Read, Write};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,7 +16,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use testkit::dump::{self, SUPER_DIGEST};
 use testkit::options::Options;
-use testkit::raw::RawConnection;
+use testkit::raw::{RawConnection, four_letter};
 use testkit::wait::wait_until;
 use tests::server::{Kind, TestServer};
 use zk_proto::jute::{Encode, put_count};
@@ -44,176 +43,106 @@ fn call(conn: &mut RawConnection, op: OpCode, body: &impl Encode) -> ErrorCode {
     conn.call(op, body).unwrap().header.err
 }
 
-fn create<'a>(path: &'a str, data: &'static [u8], acl: Vec<Acl>, flags: i32) -> CreateRequest<'a> {
+fn create(path: &str, data: &[u8], acl: Vec<Acl>, flags: i32) -> CreateRequest<'static> {
     CreateRequest {
-        path: path.into(),
-        data: Some(Bytes::from_static(data)),
+        path: path.to_owned().into(),
+        data: Some(Bytes::copy_from_slice(data)),
         acl: Some(acl),
         flags,
     }
 }
 
+fn log_in(conn: &mut RawConnection, user: &str) {
+    let packet = AuthPacket {
+        auth_type: 0,
+        scheme: "digest".into(),
+        auth: Bytes::from(format!("{user}:secret")).into(),
+    };
+    assert_eq!(call(conn, OpCode::AUTH, &packet), ErrorCode::OK);
+}
+
 /// Creates every kind of node under `/<name>`, using every kind of transaction. Returns the
 /// connection, which is left open because its session owns the ephemeral nodes.
 fn write_all_kinds(addr: SocketAddr, name: &str) -> RawConnection {
-    let (mut conn, _) = RawConnection::session(addr, 600_000).unwrap();
     let open = || vec![Acl::open_unsafe()];
     let path_of = |rest: &str| format!("/{name}{rest}");
-    let mut call_ok = |op: OpCode, body: &dyn Fn() -> Request<'static>| {
-        let err = call(&mut conn, op, &body());
-        assert_eq!(err, ErrorCode::OK, "{op:?}");
+    let node = |rest: &str, data: &[u8], flags| create(&path_of(rest), data, open(), flags);
+    let ttl_node = |rest: &str| CreateTtlRequest {
+        path: path_of(rest).into(),
+        data: Some(Bytes::from_static(b"t")),
+        acl: Some(open()),
+        flags: 5,
+        ttl: 86_400_000,
     };
-    let owned = |request: CreateRequest<'_>| CreateRequest {
-        path: request.path.into_owned(),
-        data: request.data,
-        acl: request.acl,
-        flags: request.flags,
+    let set = |data: &[u8]| SetDataRequest {
+        path: path_of("/plain").into(),
+        data: Some(Bytes::copy_from_slice(data)),
+        version: -1,
     };
-    let create_step = |op: OpCode, rest: &str, data: &'static [u8], acl: Vec<Acl>, flags: i32| {
-        let request = owned(create(&path_of(rest), data, acl, flags));
-        (op, Request::Create(request))
+    let delete = |rest: &str, version| DeleteRequest {
+        path: path_of(rest).into(),
+        version,
     };
-    let mut steps: Vec<(OpCode, Request<'static>)> = vec![
+    let (mut conn, _) = RawConnection::session(addr, 600_000).unwrap();
+    log_in(&mut conn, "disk");
+    let mut send = |op: OpCode, request: Request<'_>| {
+        assert_eq!(call(&mut conn, op, &request), ErrorCode::OK, "{op:?}");
+    };
+
+    let with_acl = |rest: &str, acl| create(&path_of(rest), b"x", acl, 0);
+    let owned = vec![Acl::creator_all(), Acl::read_unsafe()];
+    let (perms, id) = (Perms::ALL, Id::new("ip", "10.0.0.0/8"));
+    let mut null = node("/null", b"", 0);
+    null.data = None;
+    let non_ascii = node("/utf8-\u{e4}\u{4e2d}", b"\xff\x00\x01", 0);
+    for (op, request) in [
+        (OpCode::CREATE, node("", b"", 0)),
+        (OpCode::CREATE, node("/plain", b"some data", 0)),
+        (OpCode::CREATE2, non_ascii),
+        (OpCode::CREATE, node("/seq-", b"1", 2)),
+        (OpCode::CREATE, node("/seq-", b"2", 2)),
+        (OpCode::CREATE, node("/ephemeral", b"mine", 1)),
+        (OpCode::CREATE, node("/ephemeral-", b"mine too", 3)),
+        (OpCode::CREATE_CONTAINER, node("/container", b"", 4)),
+        (OpCode::CREATE, node("/container/child", b"", 0)),
+        (OpCode::CREATE, with_acl("/owned", owned)),
         (
-            OpCode::AUTH,
-            Request::Auth(AuthPacket {
-                auth_type: 0,
-                scheme: "digest".into(),
-                auth: Bytes::from_static(b"disk:secret").into(),
-            }),
-        ),
-        create_step(OpCode::CREATE, "", b"", open(), 0),
-        create_step(OpCode::CREATE, "/plain", b"some data", open(), 0),
-        create_step(
-            OpCode::CREATE2,
-            "/utf8-\u{e4}\u{4e2d}",
-            b"\xff\x00\x01",
-            open(),
-            0,
-        ),
-        create_step(OpCode::CREATE, "/seq-", b"1", open(), 2),
-        create_step(OpCode::CREATE, "/seq-", b"2", open(), 2),
-        create_step(OpCode::CREATE, "/ephemeral", b"mine", open(), 1),
-        create_step(OpCode::CREATE, "/ephemeral-", b"mine too", open(), 3),
-        create_step(OpCode::CREATE_CONTAINER, "/container", b"", open(), 4),
-        create_step(OpCode::CREATE, "/container/child", b"", open(), 0),
-        create_step(
             OpCode::CREATE,
-            "/owned",
-            b"x",
-            vec![Acl::creator_all(), Acl::read_unsafe()],
-            0,
+            with_acl("/by-address", vec![Acl { perms, id }]),
         ),
-        create_step(
-            OpCode::CREATE,
-            "/by-address",
-            b"x",
-            vec![Acl {
-                perms: Perms(31),
-                id: Id::new("ip", "10.0.0.0/8"),
-            }],
-            0,
-        ),
-        create_step(OpCode::CREATE, "/gone", b"x", open(), 0),
-    ];
-    steps.push((
-        OpCode::CREATE,
-        Request::Create(CreateRequest {
-            path: path_of("/null").into(),
-            data: None,
-            acl: Some(open()),
-            flags: 0,
-        }),
-    ));
-    steps.push((
-        OpCode::CREATE_TTL,
-        Request::CreateTtl(CreateTtlRequest {
-            path: path_of("/ttl").into(),
-            data: Some(Bytes::from_static(b"t")),
-            acl: Some(open()),
-            flags: 5,
-            ttl: 86_400_000,
-        }),
-    ));
-    for number in 0..3 {
-        steps.push((
-            OpCode::SET_DATA,
-            Request::SetData(SetDataRequest {
-                path: path_of("/plain").into(),
-                data: Some(Bytes::from(vec![b'd'; 1000 * number])),
-                version: -1,
-            }),
-        ));
+        (OpCode::CREATE, node("/gone", b"x", 0)),
+        (OpCode::CREATE, null),
+    ] {
+        send(op, Request::Create(request));
     }
-    steps.push((
-        OpCode::SET_ACL,
-        Request::SetAcl(SetAclRequest {
-            path: path_of("/owned").into(),
-            acl: Some(vec![Acl::creator_all()]),
-            version: 0,
-        }),
-    ));
-    steps.push((
-        OpCode::DELETE,
-        Request::Delete(DeleteRequest {
-            path: path_of("/gone").into(),
-            version: -1,
-        }),
-    ));
-    steps.push((
-        OpCode::MULTI,
-        Request::Multi(MultiRequest {
-            ops: vec![
-                MultiOp::Create(owned(create(&path_of("/in-multi"), b"m", open(), 0))),
-                // Cover every kind of create, because Apache 3.8.0 replays only some types in a
-                // multi.
-                MultiOp::Create2(owned(create(
-                    &path_of("/in-multi/create2"),
-                    b"m",
-                    open(),
-                    0,
-                ))),
-                MultiOp::CreateContainer(owned(create(
-                    &path_of("/in-multi/container"),
-                    b"m",
-                    open(),
-                    4,
-                ))),
-                MultiOp::CreateTtl(CreateTtlRequest {
-                    path: path_of("/in-multi/ttl").into(),
-                    data: Some(Bytes::from_static(b"m")),
-                    acl: Some(open()),
-                    flags: 5,
-                    ttl: 86_400_000,
-                }),
-                MultiOp::Create(owned(create(&path_of("/in-multi/below"), b"m", open(), 0))),
-                MultiOp::SetData(SetDataRequest {
-                    path: path_of("/plain").into(),
-                    data: Some(Bytes::from_static(b"from a multi")),
-                    version: -1,
-                }),
-                MultiOp::Delete(DeleteRequest {
-                    path: path_of("/in-multi/below").into(),
-                    version: 0,
-                }),
-            ],
-        }),
-    ));
+    send(OpCode::CREATE_TTL, Request::CreateTtl(ttl_node("/ttl")));
+    for len in [0, 1000, 2000] {
+        send(OpCode::SET_DATA, Request::SetData(set(&vec![b'd'; len])));
+    }
+    let set_acl = SetAclRequest {
+        path: path_of("/owned").into(),
+        acl: Some(vec![Acl::creator_all()]),
+        version: 0,
+    };
+    send(OpCode::SET_ACL, Request::SetAcl(set_acl));
+    send(OpCode::DELETE, Request::Delete(delete("/gone", -1)));
+    // Cover every kind of create, because Apache 3.8.0 replays only some types in a multi.
+    let succeeding = vec![
+        MultiOp::Create(node("/in-multi", b"m", 0)),
+        MultiOp::Create2(node("/in-multi/create2", b"m", 0)),
+        MultiOp::CreateContainer(node("/in-multi/container", b"m", 4)),
+        MultiOp::CreateTtl(ttl_node("/in-multi/ttl")),
+        MultiOp::Create(node("/in-multi/below", b"m", 0)),
+        MultiOp::SetData(set(b"from a multi")),
+        MultiOp::Delete(delete("/in-multi/below", 0)),
+    ];
     // A failed multi writes an error transaction to the log.
-    steps.push((
-        OpCode::MULTI,
-        Request::Multi(MultiRequest {
-            ops: vec![
-                MultiOp::Create(owned(create(&path_of("/never"), b"m", open(), 0))),
-                MultiOp::Delete(DeleteRequest {
-                    path: path_of("/nowhere").into(),
-                    version: 0,
-                }),
-            ],
-        }),
-    ));
-    for (op, request) in steps {
-        call_ok(op, &|| request.clone());
+    let failing = vec![
+        MultiOp::Create(node("/never", b"m", 0)),
+        MultiOp::Delete(delete("/nowhere", 0)),
+    ];
+    for ops in [succeeding, failing] {
+        send(OpCode::MULTI, Request::Multi(MultiRequest { ops }));
     }
     conn
 }
@@ -224,23 +153,12 @@ fn write_all_kinds(addr: SocketAddr, name: &str) -> RawConnection {
 /// The transaction is a multi of several create operations. Their `auth` ACLs expand to a long
 /// identity, and the last node is padded with as much data as fits.
 fn write_largest_transaction(conn: &mut RawConnection) {
-    let packet = AuthPacket {
-        auth_type: 0,
-        scheme: "digest".into(),
-        auth: Bytes::from(format!("{}:secret", "u".repeat(60_000))).into(),
-    };
-    assert_eq!(call(conn, OpCode::AUTH, &packet), ErrorCode::OK);
-    let auth_acl = || {
-        vec![Acl {
-            perms: Perms::ALL,
-            id: Id::new("auth", ""),
-        }]
-    };
+    log_in(conn, &"u".repeat(60_000));
     let multi = |padding: usize| {
-        let mut ops = vec![MultiOp::Create(create("/long-", b"", auth_acl(), 2)); 34];
-        let mut last = create("/long-", b"", auth_acl(), 2);
-        last.data = Some(vec![7; padding].into());
-        last.acl = Some(vec![Acl::open_unsafe()]);
+        let (perms, id) = (Perms::ALL, Id::new("auth", ""));
+        let expanding = create("/long-", b"", vec![Acl { perms, id }], 2);
+        let mut ops = vec![MultiOp::Create(expanding); 34];
+        let last = create("/long-", &vec![7; padding], vec![Acl::open_unsafe()], 2);
         ops.push(MultiOp::Create(last));
         MultiRequest { ops }
     };
@@ -363,11 +281,8 @@ fn every_fuzzy_apache_snapshot_replays_to_the_same_tree() {
     let mut digests = BTreeSet::new();
     for (_, snapshot) in snapshots {
         let temp_dir = tempfile::tempdir().unwrap();
-        std::fs::copy(
-            &snapshot,
-            temp_dir.path().join(snapshot.file_name().unwrap()),
-        )
-        .unwrap();
+        let copy = temp_dir.path().join(snapshot.file_name().unwrap());
+        std::fs::copy(&snapshot, copy).unwrap();
         let mut database = Database::for_restore(true);
         recover(&RealDisk, temp_dir.path(), &logs, &options, &mut database).unwrap();
         assert_eq!(database.digest_mismatch(), None, "{}", snapshot.display());
@@ -406,10 +321,7 @@ fn ensemble_member_logs_have_digests_that_apache_accepts() {
         }
         let differences = dump::diff(&before, &after);
         assert!(differences.is_empty(), "{differences}");
-        let mut stream = std::net::TcpStream::connect(target.addr()).unwrap();
-        stream.write_all(b"mntr").unwrap();
-        let mut metrics = String::new();
-        stream.read_to_string(&mut metrics).unwrap();
+        let metrics = four_letter(target.addr(), "mntr").unwrap();
         assert!(
             metrics.contains("zk_digest_mismatches_count\t0\n"),
             "{metrics}"

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use testkit::options::Options;
 use testkit::python;
-use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
+use testkit::wait::with_timeout;
 use tests::recipe_fixture::{LONG_SESSION, connect};
 use tests::server::TestServer;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
@@ -20,25 +20,17 @@ use zk_recipes::{
     InterProcessMutex,
 };
 
+use crate::support::{assert_times_out, stdout_of, wait_children};
+
 #[test]
 #[ignore = "needs kazoo"]
 fn kazoo_test_script_passes() {
     let python = python::with_kazoo().unwrap();
     let target = TestServer::real_blocking(Options::default());
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("python/kazoo_judge.py");
-    let output = Command::new(python)
-        .arg(script)
-        .arg(target.addr().to_string())
-        .stdin(Stdio::null())
-        .output()
-        .unwrap();
-    let stdout = String::from_utf8_lossy(&output.stdout);
-    println!("{stdout}");
-    assert!(
-        output.status.success() && stdout.contains("6 of 6 checks passed"),
-        "{stdout}{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
+    let addr = target.addr().to_string();
+    let stdout = stdout_of(Command::new(python).arg(script).arg(addr));
+    assert!(stdout.contains("6 of 6 checks passed"), "{stdout}");
 }
 
 /// kazoo's `Counter` can share a node with our atomic integer, because it uses Curator's encoding
@@ -46,24 +38,15 @@ fn kazoo_test_script_passes() {
 #[tokio::test]
 #[ignore = "needs kazoo"]
 async fn atomic_integer_interoperates_with_kazoo_counter() {
-    const ADD: &str = "import sys; from kazoo.client import KazooClient
-zk = KazooClient(hosts=sys.argv[1]); zk.start()
-counter = zk.Counter('/counter', support_curator=True); counter += -7; print(counter.value); zk.stop()";
-    let python = python::with_kazoo().unwrap();
+    const SCRIPT: &str = "counter = zk.Counter('/counter', support_curator=True)
+counter += -7; print(counter.value)";
     let target = TestServer::real(Options::default()).await;
-    let addr = target.addr();
-    let add = move || {
-        let mut command = Command::new(&python);
-        let command = command.args(["-c", ADD, &addr.to_string()]);
-        let output = command.stdin(Stdio::null()).output().unwrap();
-        assert!(output.status.success(), "{output:?}");
-        String::from_utf8(output.stdout).unwrap()
-    };
-    let client = connect(addr, LONG_SESSION).await;
+    let client = connect(target.addr(), LONG_SESSION).await;
     let number = DistributedAtomicInteger::new(&client, "/counter").unwrap();
     assert_eq!(number.add(5).await.unwrap(), 5);
-    let output = tokio::task::spawn_blocking(add).await.unwrap();
-    assert_eq!(output.trim(), "-2");
+    let mut kazoo = Script::start(&target, SCRIPT);
+    kazoo.expect_line("-2").await;
+    kazoo.wait_exit().await;
     client.sync("/counter").await.unwrap();
     assert_eq!(number.increment().await.unwrap(), -1);
 }
@@ -78,14 +61,14 @@ struct Script {
 }
 
 impl Script {
-    fn start(python: &str, target: &TestServer, body: &str) -> Self {
+    fn start(target: &TestServer, body: &str) -> Self {
         let script = format!(
             "import sys; from kazoo.client import KazooClient
 zk = KazooClient(hosts=sys.argv[1]); zk.start()
 {body}
 zk.stop()"
         );
-        let mut child = tokio::process::Command::new(python)
+        let mut child = tokio::process::Command::new(python::with_kazoo().unwrap())
             .args(["-u", "-c", &script, &target.addr().to_string()])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -121,7 +104,6 @@ async fn mutex_and_kazoo_read_lock_exclude_each_other() {
 for _ in range(2):
     lock.acquire(); print('reads')
     input(); lock.release()";
-    let python = python::with_kazoo().unwrap();
     let target = TestServer::real(Options::default()).await;
     let client = connect(target.addr(), LONG_SESSION).await;
     let writer = InterProcessMutex::builder(&client, "/rw")
@@ -129,25 +111,19 @@ for _ in range(2):
         .extra_lock_name("__rlock__")
         .build()
         .unwrap();
-    let mut reader = Script::start(&python, &target, SCRIPT);
+    let mut reader = Script::start(&target, SCRIPT);
     reader.expect_line("reads").await;
     client.sync("/rw").await.unwrap();
-    assert!(writer.try_acquire().await.unwrap_err().is_timed_out());
-    let wait_two_contenders = async |what| {
-        eventually(what, WAIT_TIMEOUT, async || {
-            let children = client.get_children("/rw").await.unwrap();
-            (children.names.len() == 2).then_some(())
-        })
-        .await;
-    };
+    assert_times_out(writer.try_acquire()).await;
     let release_reader = async {
         // Resume the reader only after the writer is queued. Otherwise the reader could reacquire
         // the lock first.
-        wait_two_contenders("the writer is queued").await;
+        wait_children(&client, "/rw", 2).await;
         reader.resume().await;
     };
     let ((), write_guard) = tokio::join!(release_reader, with_timeout(writer.acquire()));
-    wait_two_contenders("the reader is queued again").await;
+    // The reader is queued again.
+    wait_children(&client, "/rw", 2).await;
     {
         let mut reads = std::pin::pin!(reader.expect_line("reads"));
         let early = tokio::time::timeout(Duration::from_millis(100), &mut reads).await;
@@ -170,13 +146,12 @@ async fn default_mutex_reports_conflict_with_kazoo_lock() {
     const SCRIPT: &str = "lock = zk.Lock('/lock')
 lock.acquire(); print('holds')
 input(); lock.release()";
-    let python = python::with_kazoo().unwrap();
     let target = TestServer::real(Options::default()).await;
     let client = connect(target.addr(), LONG_SESSION).await;
     let mutex = InterProcessMutex::new(&client, "/lock").unwrap();
     let kazoo_compatible = InterProcessMutex::builder(&client, "/lock").lock_name("__lock__");
     let kazoo_compatible = kazoo_compatible.build().unwrap();
-    let mut lock = Script::start(&python, &target, SCRIPT);
+    let mut lock = Script::start(&target, SCRIPT);
     lock.expect_line("holds").await;
     client.sync("/lock").await.unwrap();
     let error = with_timeout(mutex.acquire()).await.unwrap_err();
@@ -184,13 +159,7 @@ input(); lock.release()";
         matches!(error.kind(), ErrorKind::RecipeConflict { .. }),
         "{error}"
     );
-    assert!(
-        kazoo_compatible
-            .try_acquire()
-            .await
-            .unwrap_err()
-            .is_timed_out()
-    );
+    assert_times_out(kazoo_compatible.try_acquire()).await;
     let (_, acquired) = tokio::join!(lock.resume(), with_timeout(kazoo_compatible.acquire()));
     acquired.unwrap().release().await.unwrap();
     lock.wait_exit().await;
@@ -206,21 +175,14 @@ input(); barrier.remove()
 both = zk.DoubleBarrier('/both', 2)
 both.enter(); print('inside')
 both.leave(); print('left')";
-    let python = python::with_kazoo().unwrap();
     let target = TestServer::real(Options::default()).await;
     let client = connect(target.addr(), LONG_SESSION).await;
     let barrier = DistributedBarrier::new(&client, "/barrier").unwrap();
     let double_barrier = DistributedDoubleBarrier::new(&client, "/both", 2).unwrap();
-    let mut kazoo = Script::start(&python, &target, SCRIPT);
+    let mut kazoo = Script::start(&target, SCRIPT);
     kazoo.expect_line("set").await;
     client.sync("/barrier").await.unwrap();
-    assert!(
-        barrier
-            .wait_timeout(Duration::ZERO)
-            .await
-            .unwrap_err()
-            .is_timed_out()
-    );
+    assert_times_out(barrier.wait_timeout(Duration::ZERO)).await;
     kazoo.resume().await;
     with_timeout(barrier.wait()).await.unwrap();
     let guard = with_timeout(double_barrier.enter()).await.unwrap();

@@ -71,20 +71,15 @@ fn observe_local_sessions([follower, leader]: [SocketAddr; 2]) -> Vec<String> {
 
         let (mut conn, session) = RawConnection::session(own, TIMEOUT_MS).unwrap();
         seen.push(format!("persistent: {:?}", conn.create(path, b"data", 0)));
-        seen.push(format!(
-            "ephemeral: {:?}",
-            conn.create("/e", b"", EPHEMERAL)
-        ));
+        let created = conn.create("/e", b"", EPHEMERAL);
+        seen.push(format!("ephemeral: {created:?}"));
         // An Apache follower passes on the leader's `SessionExpired` instead.
         if own == leader {
             seen.push(format!("multi: {}", multi(&mut conn, "/multi")));
         }
         seen.push(format!("sync: {:?}", sync(&mut conn)));
-        seen.extend(lines(
-            own,
-            "mntr",
-            &["zk_local_sessions", "zk_global_sessions"],
-        ));
+        let counts = ["zk_local_sessions", "zk_global_sessions"];
+        seen.extend(lines(own, "mntr", &counts));
         seen.push(format!("moves: {}", resume(other, &session).is_some()));
         seen.push(format!("resumes: {}", resume(own, &session).is_some()));
     }
@@ -113,10 +108,8 @@ fn observe_read_only_mode(addr: SocketAddr) -> (Vec<String>, RawConnection) {
     seen.push(format!("get: {:?}", conn.get("/follower")));
     seen.push(format!("watch: {:?}", conn.exists("/missing", true)));
     seen.push(format!("create: {:?}", conn.create("/new", b"", 0)));
-    seen.push(format!(
-        "ephemeral: {:?}",
-        conn.create("/new", b"", EPHEMERAL)
-    ));
+    let created = conn.create("/new", b"", EPHEMERAL);
+    seen.push(format!("ephemeral: {created:?}"));
     seen.push(format!("set: {:?}", conn.set("/follower", b"")));
     seen.push(format!("delete: {:?}", conn.delete("/follower")));
     seen.push(format!("multi: {}", multi(&mut conn, "/multi")));

@@ -34,3 +34,4 @@ mod members;
 mod migration_guides;
 mod reconfig;
 mod rollouts;
+mod support;

@@ -7,7 +7,7 @@ use std::net::{SocketAddr, TcpStream};
 
 use bytes::{Bytes, BytesMut};
 use testkit::apache::Distribution;
-use testkit::wait::{WAIT_TIMEOUT, eventually, wait_until, with_timeout};
+use testkit::wait::{WAIT_TIMEOUT, wait_until, with_timeout};
 use tests::mixed::Kind::{Apache, Process};
 use tests::mixed::{Kind, MixedEnsemble};
 use zk_auth::sasl::{Initiator, Login, Port, Service};
@@ -23,6 +23,7 @@ use zk_proto::quorum::{
 };
 
 use crate::credentials::{Credentials, JAAS_KEY, SECRET};
+use crate::support::until;
 
 const PASSWORD: &str = "member-s3cret";
 const WRONG_PASSWORD: &str = "wrong-s3cret";
@@ -137,10 +138,8 @@ async fn secured_mixed_ensemble_syncs_by_snapshot_with_either_leader() {
     // The snapshot spans many TLS records and exceeds the socket buffers.
     let data = Bytes::from(vec![b'x'; 50_000]);
     for number in 0..100 {
-        client
-            .create(format!("/{number}"), data.clone())
-            .await
-            .unwrap();
+        let path = format!("/{number}");
+        client.create(path, data.clone()).await.unwrap();
     }
     client.close().await.unwrap();
     let check_synced = async |ensemble: &MixedEnsemble, member| {
@@ -158,9 +157,9 @@ async fn secured_mixed_ensemble_syncs_by_snapshot_with_either_leader() {
     ensemble.kill(1).await;
     ensemble.wipe(1);
     start(&mut ensemble, &[(0, Process), (2, Process)]).await;
-    eventually("the first log file is purged", WAIT_TIMEOUT, async || {
+    until("the first log file is purged", async || {
         let first = ensemble.data_dir(0).join("version-2/log.100000001");
-        (!first.exists()).then_some(())
+        !first.exists()
     })
     .await;
     assert_ne!(start(&mut ensemble, &[(1, Apache)]).await, 1);
@@ -503,12 +502,8 @@ async fn cve_2026_59969_certificate_for_other_host_is_rejected_in_any_fips_mode(
         let (files, mut ensemble) =
             prepare(&format!("sslQuorum=true\nfips-mode={fips_mode}"), None);
         issue_invalid_certificates(&files);
-        check_rejected(
-            &mut ensemble,
-            &key_store(&files, "elsewhere"),
-            [WRONG_HOST, &[]],
-        )
-        .await;
+        let key_store = key_store(&files, "elsewhere");
+        check_rejected(&mut ensemble, &key_store, [WRONG_HOST, &[]]).await;
     }
 }
 

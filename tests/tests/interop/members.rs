@@ -13,6 +13,8 @@ use tests::mixed::{Kind, MixedEnsemble};
 use tests::{disk_loss, fencing, guarantees, partitions};
 use zk_client::{Acl, Client, CreateMode, ErrorCode, Id, Outcome, Perms};
 
+use crate::support::until;
+
 /// Checks that writes through each member are visible on all the others. The last member in `kinds`
 /// is elected leader.
 async fn check_mixed_ensemble_serves(kinds: &[Kind], observers: usize) {
@@ -58,24 +60,18 @@ async fn check_mixed_ensemble_serves(kinds: &[Kind], observers: usize) {
     let session = moving_client.session_id();
     for member in (1..member_count).chain([0]) {
         moving_client.update_hosts(ensemble.addr(member)).unwrap();
-        eventually(
-            "the session has moved to the new member",
-            WAIT_TIMEOUT,
-            async || {
-                let is_moving = !moving_client.state().is_connected();
-                let node_exists = moving_client.exists("/0").await.ok()?.is_some();
-                (node_exists && !is_moving).then_some(())
-            },
-        )
+        until("the session has moved to the new member", async || {
+            let is_connected = moving_client.state().is_connected();
+            matches!(moving_client.exists("/0").await, Ok(Some(_))) && is_connected
+        })
         .await;
         assert_eq!(moving_client.session_id(), session);
     }
     with_timeout(moving_client.close()).await.unwrap();
     for other in &clients {
-        eventually(
+        until(
             "the ephemeral node is deleted with its session",
-            WAIT_TIMEOUT,
-            async || other.exists("/0").await.unwrap().is_none().then_some(()),
+            async || other.exists("/0").await.unwrap().is_none(),
         )
         .await;
     }
@@ -141,15 +137,7 @@ async fn leadership_rotates_through_mixed_ensemble() {
         ensemble.kill(third).await;
         ensemble.wait_all_serving().await;
         client.create(format!("/all/{next}"), "").await.unwrap();
-        eventually(
-            "the next leader has logged the write",
-            WAIT_TIMEOUT,
-            async || {
-                let name = format!("/all/{next}");
-                ensemble.has_written(next, name.as_bytes()).then_some(())
-            },
-        )
-        .await;
+        wait_logged(&ensemble, next, &format!("/all/{next}")).await;
         ensemble.kill(leader).await;
         ensemble.start_member(third, kinds[third]).await;
         assert_eq!(ensemble.wait_all_serving().await, next);
@@ -183,32 +171,31 @@ async fn our_static_member_does_not_join_ensemble_with_reconfig_enabled() {
     (ensemble.cluster().members[2].options).put("reconfigEnabled", false);
     // This member has the highest server id, so it would otherwise win the election.
     ensemble.start_member(2, Kind::Process).await;
-    eventually(
-        "our member logs why it does not join",
-        WAIT_TIMEOUT,
-        async || {
-            ensemble
-                .log(2)
-                .contains("reconfigEnabled=true")
-                .then_some(())
-        },
-    )
+    until("our member logs why it does not join", async || {
+        ensemble.log(2).contains("reconfigEnabled=true")
+    })
     .await;
     ensemble.kill(0).await;
     ensemble.start_member(0, Apache).await;
-    eventually(
-        "the Apache members elect a leader",
-        WAIT_TIMEOUT,
-        async || {
-            let modes = (ensemble.mode(0).await?, ensemble.mode(1).await?);
-            [&modes.0, &modes.1]
-                .contains(&&"leader".to_owned())
-                .then_some(())
-        },
-    )
+    until("the Apache members elect a leader", async || {
+        let modes = ensemble.mode(0).await.zip(ensemble.mode(1).await);
+        modes.is_some_and(|(first, second)| first == "leader" || second == "leader")
+    })
     .await;
     client.create("/b", "").await.unwrap();
     assert_eq!(ensemble.mode(2).await, None);
+}
+
+/// Waits until the member's transaction log has a write to `path`.
+async fn wait_logged(ensemble: &MixedEnsemble, member: usize, path: &str) {
+    let has_write = async || ensemble.has_written(member, path.as_bytes());
+    until(&format!("member {member} has logged {path}"), has_write).await;
+}
+
+#[track_caller]
+fn assert_log_has(ensemble: &MixedEnsemble, member: usize, text: &str) {
+    let log = ensemble.log(member);
+    assert!(log.contains(text), "{text:?} not found in the log:\n{log}");
 }
 
 /// Asserts that all members have identical nodes, including their `Stat`s and ACLs.
@@ -238,12 +225,7 @@ async fn check_learner_catches_up(learner: Kind, others: Kind) {
     client.create("/all", "").await.unwrap();
     // Wait for the learner to log a write. With an empty log it would get a SNAP sync, as if its
     // disk had been wiped.
-    eventually(
-        "the learner has logged the write",
-        WAIT_TIMEOUT,
-        async || ensemble.has_written(0, b"/all").then_some(()),
-    )
-    .await;
+    wait_logged(&ensemble, 0, "/all").await;
     for is_wiped in [false, true] {
         ensemble.kill(0).await;
         for number in 0..50 {
@@ -263,11 +245,7 @@ async fn check_learner_catches_up(learner: Kind, others: Kind) {
             (_, false) => (2, "Sending DIFF"),
             (_, true) => (2, "Sending snapshot"),
         };
-        let log = ensemble.log(member);
-        assert!(
-            log.contains(expected),
-            "{expected:?} not found in the log:\n{log}"
-        );
+        assert_log_has(&ensemble, member, expected);
     }
 }
 
@@ -305,24 +283,16 @@ async fn our_leader_sends_snapshot_to_apache_learner_after_log_purge() {
         ensemble.kill(member).await;
         ensemble.start_member(member, Ours).await;
         ensemble.wait_all_serving().await;
-        eventually(
-            "the member's first log file is purged",
-            WAIT_TIMEOUT,
-            async || {
-                let first = ensemble.data_dir(member).join("version-2/log.100000001");
-                (!first.exists()).then_some(())
-            },
-        )
+        until("the member's first log file is purged", async || {
+            let first = ensemble.data_dir(member).join("version-2/log.100000001");
+            !first.exists()
+        })
         .await;
     }
     ensemble.start_member(0, Apache).await;
     ensemble.wait_all_serving().await;
     assert_trees_equal(&ensemble).await;
-    let (log, expected) = (ensemble.log(0), "Getting a snapshot from leader");
-    assert!(
-        log.contains(expected),
-        "{expected:?} not found in the log:\n{log}"
-    );
+    assert_log_has(&ensemble, 0, "Getting a snapshot from leader");
 }
 
 /// Checks that a former leader truncates an uncommitted transaction when it rejoins. The leader is
@@ -335,12 +305,7 @@ async fn check_uncommitted_tail_is_truncated(former_leader: Kind, others: Kind) 
     let client = Client::connect(ensemble.addr(2)).await.unwrap();
     client.create("/all", "").await.unwrap();
     for member in [0, 1] {
-        eventually(
-            "the follower has logged the write",
-            WAIT_TIMEOUT,
-            async || ensemble.has_written(member, b"/all").then_some(()),
-        )
-        .await;
+        wait_logged(&ensemble, member, "/all").await;
     }
     // Pause the followers, because killing them would make the leader step down immediately.
     for member in [0, 1] {
@@ -350,12 +315,7 @@ async fn check_uncommitted_tail_is_truncated(former_leader: Kind, others: Kind) 
         let client = client.without_retries();
         async move { client.create("/all/tail", "").await }
     });
-    eventually(
-        "the leader has logged the uncommitted write",
-        WAIT_TIMEOUT,
-        async || ensemble.has_written(2, b"/all/tail").then_some(()),
-    )
-    .await;
+    wait_logged(&ensemble, 2, "/all/tail").await;
     for member in [2, 0, 1] {
         ensemble.kill(member).await;
     }
@@ -368,14 +328,11 @@ async fn check_uncommitted_tail_is_truncated(former_leader: Kind, others: Kind) 
     ensemble.start_member(2, former_leader).await;
     ensemble.wait_all_serving().await;
     match former_leader {
-        Apache => {
-            let log = ensemble.log(2);
-            let expected = "Truncating log to get in sync with the leader";
-            assert!(
-                log.contains(expected),
-                "{expected:?} not found in the log:\n{log}"
-            );
-        }
+        Apache => assert_log_has(
+            &ensemble,
+            2,
+            "Truncating log to get in sync with the leader",
+        ),
         // An Apache leader would log this line if it fell back to a SNAP sync.
         _ => assert!(!ensemble.log(1).contains("Sending snapshot")),
     }
@@ -486,11 +443,8 @@ async fn out_of_order_error_replies_do_not_break_connection() {
         perms: Perms::READ,
         id: Id::anyone(),
     }];
-    client
-        .create("/forbidden", "")
-        .acl(read_only)
-        .await
-        .unwrap();
+    let create = client.create("/forbidden", "").acl(read_only);
+    create.await.unwrap();
     for _ in 0..20 {
         let write = |path| client.set_data(path, "").send();
         let (allowed, forbidden) = tokio::join!(biased; write("/"), write("/forbidden"));

@@ -8,9 +8,11 @@
 //! Naming a package covers all of its classes. Only names in backticks count.
 
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use testkit::{java, python};
+
+use crate::support::stdout_of;
 
 /// The API names that a migration guide mentions.
 struct Page {
@@ -40,11 +42,8 @@ impl Page {
                 });
             } else if let Some(row) = line.strip_prefix("| ") {
                 let first = row.split(" | ").next().unwrap();
-                sections
-                    .last_mut()
-                    .unwrap()
-                    .listed
-                    .extend(code_spans(first));
+                let section = sections.last_mut().unwrap();
+                section.listed.extend(code_spans(first));
             }
         }
         Self { sections }
@@ -124,11 +123,7 @@ fn curator_guide_covers_all_classes_and_methods() {
             )
         })
         .collect();
-    assert!(
-        missing.is_empty(),
-        "missing from the migration guide:\n{}",
-        missing.join("\n")
-    );
+    assert!(missing.is_empty(), "missing from the guide: {missing:#?}");
 }
 
 #[test]
@@ -136,13 +131,7 @@ fn curator_guide_covers_all_classes_and_methods() {
 fn kazoo_guide_covers_all_classes_and_methods() {
     let python = python::with_kazoo().unwrap();
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("python/kazoo_api.py");
-    let output = Command::new(python)
-        .arg(script)
-        .stdin(Stdio::null())
-        .output()
-        .unwrap();
-    assert!(output.status.success(), "{output:?}");
-    let api = String::from_utf8(output.stdout).unwrap();
+    let api = stdout_of(Command::new(python).arg(script));
     assert!(
         api.lines().count() > 90,
         "incomplete kazoo API listing:\n{api}"
@@ -156,9 +145,5 @@ fn kazoo_guide_covers_all_classes_and_methods() {
             page.find_missing(&module, &class, &fields.collect::<Vec<_>>())
         })
         .collect();
-    assert!(
-        missing.is_empty(),
-        "missing from the migration guide:\n{}",
-        missing.join("\n")
-    );
+    assert!(missing.is_empty(), "missing from the guide: {missing:#?}");
 }

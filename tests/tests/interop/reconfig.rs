@@ -20,13 +20,8 @@ async fn apache_leader_reconfigures_our_members() {
 #[ignore = "needs Apache ZooKeeper"]
 async fn our_leader_reconfigures_apache_members_over_tls() {
     let (apache, files) = (Distribution::from_env().unwrap(), Credentials::new());
-    files.issue(
-        "member",
-        "ca",
-        "/CN=member",
-        "DNS:localhost,IP:127.0.0.1",
-        2,
-    );
+    let alt_names = "DNS:localhost,IP:127.0.0.1";
+    files.issue("member", "ca", "/CN=member", alt_names, 2);
     let settings = format!(
         "sslQuorum=true\nssl.quorum.trustStore.location={}\nssl.quorum.keyStore.location={}",
         files.path("ca.pem"),
@@ -45,31 +40,20 @@ async fn check_rejections(kind: Kind) {
     let before = admin.get_config().await.unwrap();
     let anonymous = Client::connect(ensemble.ensemble.addr(0)).await.unwrap();
     let duplicate = "server.2=192.0.2.1:1:2:observer;3,server.3=192.0.2.1:2:4:observer;5";
+    let join = |line: &str| admin.reconfig().joining(line);
     let requests = [
         (anonymous.reconfig().leaving("9"), E::NO_AUTH),
         (admin.reconfig().leaving("9").from_config(7), E::BAD_VERSION),
-        (admin.reconfig().joining(&absent), E::NEW_CONFIG_NO_QUORUM),
+        (join(&absent), E::NEW_CONFIG_NO_QUORUM),
         (admin.reconfig().members(&absent), E::NEW_CONFIG_NO_QUORUM),
         (admin.reconfig().leaving("1"), E::BAD_ARGUMENTS),
         (admin.reconfig().leaving("one"), E::MARSHALLING_ERROR),
-        (
-            admin.reconfig().joining("server.x=127.0.0.1:1:2;3"),
-            E::MARSHALLING_ERROR,
-        ),
-        (admin.reconfig().joining("nonsense"), E::BAD_ARGUMENTS),
-        (
-            admin.reconfig().joining("server.2=127.0.0.1:1:2"),
-            E::BAD_ARGUMENTS,
-        ),
-        (
-            admin.reconfig().joining("server.2=127.0.0.1:1:1;3"),
-            E::BAD_ARGUMENTS,
-        ),
-        (
-            admin.reconfig().joining("server.2=127.0.0.1:1:2:chief;3"),
-            E::BAD_ARGUMENTS,
-        ),
-        (admin.reconfig().joining(duplicate), E::BAD_ARGUMENTS),
+        (join("server.x=127.0.0.1:1:2;3"), E::MARSHALLING_ERROR),
+        (join("nonsense"), E::BAD_ARGUMENTS),
+        (join("server.2=127.0.0.1:1:2"), E::BAD_ARGUMENTS),
+        (join("server.2=127.0.0.1:1:1;3"), E::BAD_ARGUMENTS),
+        (join("server.2=127.0.0.1:1:2:chief;3"), E::BAD_ARGUMENTS),
+        (join(duplicate), E::BAD_ARGUMENTS),
         (admin.reconfig().members("tickTime=1"), E::BAD_ARGUMENTS),
     ];
     for (index, (request, code)) in requests.into_iter().enumerate() {
@@ -82,7 +66,7 @@ async fn check_rejections(kind: Kind) {
     if kind == Process {
         // Apache accepts these, although the member could not be reached or restarted.
         for line in ["server.2=a:1:0:observer;3", "server.2=a:1:2:observer;b:1"] {
-            let error = admin.reconfig().joining(line).await.unwrap_err();
+            let error = join(line).await.unwrap_err();
             assert_eq!(error.code(), Some(E::BAD_ARGUMENTS), "{line}");
         }
     }
