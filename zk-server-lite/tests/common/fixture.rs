@@ -216,10 +216,12 @@ impl Ports {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("myid"), id.to_string()).unwrap();
         let [quorum_1, election_1, quorum_2, election_2] = self.0;
-        // Tests shorten the tick for the sake of session timeouts. That must not cause elections.
+        // Tests shorten the tick for the sake of session timeouts. That must not cause elections,
+        // and neither must a busy machine that leaves a member unscheduled for a while.
         let limit = 60_000 / tick_ms;
         let parsed = zoo_cfg::parse(&format!(
             "dataDir={}\nclientPort=0\ninitLimit={limit}\nsyncLimit={limit}\n\
+             zkServerLite.peerTimeout=60000\n\
              server.1=127.0.0.1:{quorum_1}:{election_1}\n\
              server.2=127.0.0.1:{quorum_2}:{election_2}\n",
             dir.path().display()

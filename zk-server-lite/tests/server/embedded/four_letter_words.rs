@@ -2,6 +2,7 @@
 //! format.
 
 use std::io::Read;
+use std::time::Duration;
 
 use testkit::raw::{RawConnection, create};
 use testkit::wait::wait_until;
@@ -161,10 +162,15 @@ fn four_letter_words_return_expected_output(mode: Mode) {
 /// must not lose any rows between batches.
 fn long_listings_are_complete(mode: Mode) {
     const COUNT: usize = 1234;
-    let server = mode.start(|_| ());
+    // No connection sends pings, so none may time out before it is listed.
+    const HOUR_MS: i32 = 3_600_000;
+    let server = mode.start(|config| {
+        config.max_session_timeout = Some(HOUR_MS);
+        config.sessionless_timeout = Duration::from_secs(3600);
+    });
     let address = server.addr().unwrap();
-    let (mut client, session) = RawConnection::session(address, 10_000).unwrap();
-    let (mut other, other_session) = RawConnection::session(address, 10_000).unwrap();
+    let (mut client, session) = RawConnection::session(address, HOUR_MS).unwrap();
+    let (mut other, other_session) = RawConnection::session(address, HOUR_MS).unwrap();
     let paths: Vec<_> = (0..COUNT).map(|number| format!("/{number:04}")).collect();
     let ops = paths
         .iter()
