@@ -100,17 +100,13 @@ impl ChangeReplayer {
                 format!("- {}", path(node))
             }
             CacheChange::Stale => {
-                assert!(
-                    std::mem::take(&mut self.is_live),
-                    "received Stale while the cache was not live"
-                );
+                assert!(self.is_live, "received Stale while the cache was not live");
+                self.is_live = false;
                 "stale".to_owned()
             }
             CacheChange::Live => {
-                assert!(
-                    !std::mem::replace(&mut self.is_live, true),
-                    "received Live while the cache was already live"
-                );
+                assert!(!self.is_live, "received Live while the cache was live");
+                self.is_live = true;
                 "live".to_owned()
             }
         });
@@ -131,5 +127,10 @@ impl ChangeReplayer {
             self.apply_next().await;
         }
         std::mem::take(&mut self.events)
+    }
+
+    /// Like [`wait_for_nodes`](Self::wait_for_nodes), for the server's current subtree at `root`.
+    pub async fn catch_up(&mut self, client: &Client, root: &str) -> Vec<String> {
+        self.wait_for_nodes(&server_nodes(client, root).await).await
     }
 }

@@ -27,19 +27,7 @@ pub struct Ledger {
     /// Items whose ack may or may not have succeeded. These items may be redelivered.
     ///
     /// This happens if the ack is canceled or the session ends before the reply arrives.
-    pub in_doubt: BTreeSet<String>,
-}
-
-impl Ledger {
-    /// Returns whether the item may have been acknowledged.
-    ///
-    /// This is the case if its ack has succeeded, is still in flight, or has an unknown outcome.
-    #[must_use]
-    pub fn may_be_acked(&self, item: &str) -> bool {
-        [&self.acked, &self.in_doubt, &self.acking]
-            .iter()
-            .any(|items| items.contains(item))
-    }
+    in_doubt: BTreeSet<String>,
 }
 
 /// A [`Ledger`] shared by all consumers.
@@ -58,6 +46,20 @@ impl SharedLedger {
     /// if the original consumer is still processing them.
     pub fn mark_killed(&self, session: SessionId) {
         self.lock().killed.insert(session);
+    }
+
+    /// Checks that each item has an ack that succeeded, is in flight or has an unknown outcome.
+    ///
+    /// # Panics
+    /// If an item has been lost.
+    #[track_caller]
+    pub fn assert_none_lost(&self, items: &BTreeSet<String>) {
+        let ledger = self.lock();
+        let mut lost = items.clone();
+        for acks in [&ledger.acked, &ledger.in_doubt, &ledger.acking] {
+            lost.retain(|item| !acks.contains(item));
+        }
+        assert!(lost.is_empty(), "lost items: {lost:?}");
     }
 
     fn start_work(&self, item: &str, session: SessionId) -> WorkGuard<'_> {

@@ -14,7 +14,7 @@ use testkit::metrics::MetricsCapture;
 use testkit::wait::with_timeout;
 use tests::server::TestServer;
 use tokio::runtime::{Builder, Handle};
-use tokio::time::advance;
+use tokio::time::{advance, timeout};
 use zk_client::Client;
 use zk_recipes::{
     Configuration, CuratorCache, DistributedBarrier, DistributedQueue, GroupMember,
@@ -29,12 +29,8 @@ const SECOND: Duration = Duration::from_secs(1);
 /// Starts a server that works with paused time, and connects to it.
 async fn start() -> (TestServer, Client) {
     let server = TestServer::simulated(2 * SECOND);
-    let proxy = server.proxy();
-    let builder = Client::builder("simulated").unwrap().connector(move |_| {
-        let proxy = proxy.clone();
-        async move { Ok(proxy.connect().await) }
-    });
-    (server, builder.connect().await.unwrap())
+    let client = server.client(60 * SECOND).await;
+    (server, client)
 }
 
 /// Asserts that a span named `name` has closed with all of `fields`.
@@ -59,16 +55,9 @@ async fn lock_reports_waits_and_holds() {
 
     let first = mutex.acquire().await.unwrap();
     drop(first.run(mutex.acquire()).await.unwrap().unwrap());
-    assert!(
-        mutex
-            .acquire_timeout(SECOND)
-            .await
-            .unwrap_err()
-            .is_timed_out()
-    );
-    tokio::time::timeout(SECOND, mutex.acquire())
-        .await
-        .unwrap_err();
+    let error = mutex.acquire_timeout(SECOND).await.unwrap_err();
+    assert!(error.is_timed_out(), "{error}");
+    timeout(SECOND, mutex.acquire()).await.unwrap_err();
     let (second, ()) = tokio::join!(biased; mutex.acquire(), async {
         advance(3 * SECOND).await;
         assert_eq!((gauge("lock_waiters"), gauge("locks_held")), (1.0, 1.0));
@@ -111,13 +100,8 @@ async fn keys_share_one_series_and_other_locks_are_labeled_by_kind() {
     let lock = InterProcessReadWriteLock::new(&client, "/rw").unwrap();
     let _read = lock.read_lock().acquire().await.unwrap();
     let held = |labels| metrics.value(&format!("zk_recipes_locks_held{{{labels}}}"));
-    assert_eq!(
-        (
-            held("path=/pool,lock=semaphore"),
-            held("path=/rw,lock=read")
-        ),
-        (2.0, 1.0)
-    );
+    assert_eq!(held("path=/pool,lock=semaphore"), 2.0);
+    assert_eq!(held("path=/rw,lock=read"), 1.0);
     let waits = "zk_recipes_lock_wait_seconds{path=/pool,lock=semaphore,result=acquired}";
     assert_eq!(metrics.samples(waits).len(), 1);
 }
@@ -132,10 +116,8 @@ async fn election_reports_its_terms() {
         ))
     };
     let (server, client) = start().await;
-    let latch = LeaderLatch::builder(&client, "/leader")
-        .id("web-1")
-        .start()
-        .unwrap();
+    let latch = LeaderLatch::builder(&client, "/leader").id("web-1");
+    let latch = latch.start().unwrap();
     let term = latch.leadership().await.unwrap();
     assert_eq!(metrics.value("zk_recipes_leader{path=/leader}"), 1.0);
 
@@ -146,10 +128,8 @@ async fn election_reports_its_terms() {
     advance(2 * SECOND).await;
     latch.close().await.unwrap();
     assert_eq!((terms("lost").len(), terms("closed")), (1, vec![2.0]));
-    assert_eq!(
-        metrics.value("zk_recipes_leader_terms_total{path=/leader}"),
-        2.0
-    );
+    let total = metrics.value("zk_recipes_leader_terms_total{path=/leader}");
+    assert_eq!(total, 2.0);
     assert_eq!(metrics.value("zk_recipes_leader{path=/leader}"), 0.0);
     assert_span(&log, "zk_leadership", &["path=/leader", "web-1", "lost"]);
 }
@@ -177,45 +157,26 @@ async fn queue_reports_deliveries_and_how_they_ended() {
     delivery.run(work).await.unwrap();
     delivery.ack().await.unwrap();
     queue.put("bad").await.unwrap();
-    consumer
-        .next()
-        .await
-        .unwrap()
-        .unwrap()
-        .requeue()
-        .await
-        .unwrap();
-    consumer
-        .next()
-        .await
-        .unwrap()
-        .unwrap()
-        .dead_letter()
-        .await
-        .unwrap();
+    let delivery = consumer.next().await.unwrap().unwrap();
+    delivery.requeue().await.unwrap();
+    let delivery = consumer.next().await.unwrap().unwrap();
+    delivery.dead_letter().await.unwrap();
 
     assert_eq!(seconds("ack"), [2.0]);
-    assert_eq!(
-        (seconds("requeue").len(), seconds("dead_letter").len()),
-        (1, 1)
-    );
+    assert_eq!(seconds("requeue").len(), 1);
+    assert_eq!(seconds("dead_letter").len(), 1);
     assert_eq!(value("deliveries_total{path=/jobs,redelivered=false}"), 2.0);
     assert_eq!(value("deliveries_total{path=/jobs,redelivered=true}"), 1.0);
     assert_eq!(value("dead_letters_total{path=/jobs}"), 1.0);
     assert_eq!(value("items_in_progress{path=/jobs}"), 0.0);
-    assert_span(
-        &log,
-        "zk_queue_delivery",
-        &["path=/jobs", "attempt=1", "working"],
-    );
+    let fields = ["path=/jobs", "attempt=1", "working"];
+    assert_span(&log, "zk_queue_delivery", &fields);
 
     let simple = SimpleDistributedQueue::new(&client, "/simple").unwrap();
     simple.put("item").await.unwrap();
     simple.take().await.unwrap();
-    assert_eq!(
-        value("deliveries_total{path=/simple,redelivered=false}"),
-        1.0
-    );
+    let deliveries = value("deliveries_total{path=/simple,redelivered=false}");
+    assert_eq!(deliveries, 1.0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -262,9 +223,8 @@ async fn start_recipes(client: &Client, base: &str) -> Box<dyn Any> {
     let watcher = PersistentWatcher::start(client, base).await.unwrap();
     let config = Configuration::<u32>::start(client, path("config")).unwrap();
     let discovery = ServiceDiscovery::new(client, path("services")).unwrap();
-    let service = discovery
-        .register(ServiceInstance::builder("web").build())
-        .unwrap();
+    let instance = ServiceInstance::builder("web").build();
+    let service = discovery.register(instance).unwrap();
 
     let queue = DistributedQueue::new(client, path("jobs")).unwrap();
     queue.put_all(["a", "b"]).await.unwrap();

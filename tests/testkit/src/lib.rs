@@ -6,7 +6,6 @@
 //!
 //! * [`wait`]: wait for a condition or a future, with a deadline.
 //! * [`cancel`]: drop a future at each of its await points.
-//! * [`fake`]: test a client against an in-memory server with fault injection.
 //! * [`scaled`]: shorten a long test outside CI.
 //! * [`seed()`]: seed a randomized test.
 //! * [`raw`]: send arbitrary bytes to a server, including invalid requests.
@@ -29,7 +28,6 @@ pub mod apache;
 pub mod cancel;
 pub mod curator;
 pub mod dump;
-pub mod fake;
 pub mod http;
 pub mod java;
 pub mod line_process;

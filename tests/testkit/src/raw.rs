@@ -563,27 +563,3 @@ pub(crate) fn is_serving(addr: SocketAddr) -> bool {
     four_letter_with_timeout(addr, "srvr", Duration::from_secs(2))
         .is_ok_and(|reply| reply.contains("Mode: "))
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::fake::FakeServer;
-    use crate::proxy::{Direction, Proxy};
-    use crate::wait::blocking;
-
-    #[tokio::test]
-    async fn kill_session_retries_after_dropped_handshake() {
-        let fake = FakeServer::start().await;
-        let proxy = Proxy::start(fake.addr);
-        let direct = fake.addr;
-        let (_owner, session) = blocking(move || RawConnection::session(direct, 10_000))
-            .await
-            .unwrap();
-        proxy.disconnect_after_bytes(Direction::ToClient, 0);
-        let addr = proxy.addr();
-        blocking(move || kill_session(addr, session.session_id, session.passwd.as_bytes()))
-            .await
-            .unwrap();
-        assert_eq!(fake.request_count(OpCode::CLOSE_SESSION), 1);
-    }
-}

@@ -1,7 +1,6 @@
 //! Tests for servers that lack an operation, close the connection on a request, or must not be
 //! given container nodes.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use testkit::options::Options;

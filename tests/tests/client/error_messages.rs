@@ -3,17 +3,21 @@
 use std::error::Error as StdError;
 use std::time::Duration;
 
-use tests::recipe_fixture::wait_state;
-use tests::server::{Connect as _, TestServer};
-use zk_client::{Acl, Client, CreateMode, Error, Id, Perms, SessionState};
+use testkit::options::Options;
+use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, wait_state};
+use tests::server::{Connect as _, Kind, TestServer};
+use zk_client::{Acl, Client, CreateMode, Error, Id, Outcome, Perms};
 use zk_recipes::InterProcessMutex;
-use zk_server_lite::ZkServer;
 
-async fn start() -> (ZkServer, Client) {
-    let server = ZkServer::builder().configure(|config| config.enforce_quota = true);
-    let server = server.start().await.unwrap();
-    let client = Client::connect(server.connect_string()).await.unwrap();
-    (server, client)
+use crate::support::{create_all, create_ephemeral, is_read_only};
+
+/// Returns a client in the namespace of a test, since a real server is shared.
+async fn start(name: &str) -> (RecipeFixture, Client) {
+    let fixture = RecipeFixture::new(&format!("messages-{name}")).await;
+    let client = fixture.client().await;
+    let client = client.with_namespace(&fixture.path).unwrap();
+    client.ensure_namespace().await.unwrap();
+    (fixture, client)
 }
 
 /// Returns the error's message.
@@ -29,84 +33,81 @@ fn message(error: impl StdError) -> String {
 }
 
 fn error_message<T: std::fmt::Debug>(result: Result<T, Error>) -> String {
-    message(result.unwrap_err())
+    let error = result.unwrap_err();
+    assert_eq!(error.outcome(), Outcome::NotDone, "{error}");
+    message(error)
 }
 
 #[tokio::test]
 async fn node_errors_explain_cause_and_fix() {
-    let (_server, client) = start().await;
-    client.create("/a", "").await.unwrap();
-    client.create("/a/b", "").await.unwrap();
-    let ephemeral = client.create("/mine", "").mode(CreateMode::Ephemeral);
-    ephemeral.await.unwrap();
-    for (actual, expected) in [
+    let (_fixture, client) = start("node").await;
+    create_all(&client, &["/a", "/a/b"]).await;
+    create_ephemeral(&client, "/mine").await;
+    let missing = client.with_namespace("/new").unwrap();
+    let open = vec![Acl::open_unsafe()];
+
+    assert_eq!(
+        error_message(client.create("/x/y", "").await),
+        "create \"/x/y\": the parent node does not exist (NoNode); use with_parents() to \
+         create it"
+    );
+    for (op, actual) in [
+        ("get_data", error_message(client.get_data("/x").await)),
         (
-            error_message(client.create("/x/y", "").await),
-            "create \"/x/y\": the parent node does not exist (NoNode); use with_parents() to \
-             create it",
+            "get_children",
+            error_message(client.get_children("/x").await),
         ),
-        (
-            error_message(client.get_data("/x").await),
-            "get_data \"/x\": the node does not exist (NoNode)",
-        ),
-        (
-            error_message(client.create("/a", "").await),
-            "create \"/a\": the node already exists (NodeExists); use set_data() to change its \
-             data",
-        ),
-        (
-            error_message(client.delete("/a").await),
-            "delete \"/a\": the node has children (NotEmpty); use with_children() to delete \
-             recursively",
-        ),
-        (
-            error_message(client.create("/mine/x", "").await),
-            "create \"/mine/x\": the parent node is ephemeral and cannot have children \
-             (NoChildrenForEphemerals); use a persistent parent",
-        ),
-        (
-            error_message(client.set_data("/a", "").version(7).await),
-            "set_data \"/a\": the node is not at version 7 (BadVersion); read the current version \
-             with get_data()",
-        ),
-        (
-            error_message(client.delete("/a/b").version(7).await),
-            "delete \"/a/b\": the node is not at version 7 (BadVersion); read the current version \
-             with get_data()",
-        ),
-        (
-            error_message(
-                client
-                    .set_acl("/a", vec![Acl::open_unsafe()])
-                    .version(7)
-                    .await,
-            ),
-            "set_acl \"/a\": the ACL is not at version 7 (BadVersion); read the current version \
-             with get_acl()",
-        ),
-        (
-            error_message(
-                client
-                    .with_namespace("/new")
-                    .unwrap()
-                    .create("/x", "")
-                    .await,
-            ),
-            "create \"/x\": the namespace root does not exist (NoNode); call ensure_namespace() to \
-             create it",
-        ),
-        (
-            error_message(client.with_namespace("new")),
-            "with_namespace: path \"new\" does not start with '/' (byte 0)",
-        ),
+        ("get_acl", error_message(client.get_acl("/x").await)),
     ] {
-        assert_eq!(actual, expected);
+        assert_eq!(
+            actual,
+            format!("{op} \"/x\": the node does not exist (NoNode)")
+        );
     }
+    assert_eq!(
+        error_message(client.create("/a", "").await),
+        "create \"/a\": the node already exists (NodeExists); use set_data() to change its \
+         data"
+    );
+    assert_eq!(
+        error_message(client.delete("/a").await),
+        "delete \"/a\": the node has children (NotEmpty); use with_children() to delete \
+         recursively"
+    );
+    assert_eq!(
+        error_message(client.create("/mine/x", "").await),
+        "create \"/mine/x\": the parent node is ephemeral and cannot have children \
+         (NoChildrenForEphemerals); use a persistent parent"
+    );
+    assert_eq!(
+        error_message(client.set_data("/a", "").version(7).await),
+        "set_data \"/a\": the node is not at version 7 (BadVersion); read the current version \
+         with get_data()"
+    );
+    assert_eq!(
+        error_message(client.delete("/a/b").version(7).await),
+        "delete \"/a/b\": the node is not at version 7 (BadVersion); read the current version \
+         with get_data()"
+    );
+    assert_eq!(
+        error_message(client.set_acl("/a", open).version(7).await,),
+        "set_acl \"/a\": the ACL is not at version 7 (BadVersion); read the current version \
+         with get_acl()"
+    );
+    assert_eq!(
+        error_message(missing.create("/x", "").await,),
+        "create \"/x\": the namespace root does not exist (NoNode); call ensure_namespace() to \
+         create it"
+    );
+    assert_eq!(
+        error_message(client.with_namespace("new")),
+        "with_namespace: path \"new\" does not start with '/' (byte 0)"
+    );
 }
 
 #[tokio::test]
 async fn multi_error_identifies_failed_operation_and_cause() {
-    let (_server, client) = start().await;
+    let (_fixture, client) = start("multi").await;
     client.create("/a/b", "").with_parents().await.unwrap();
     let mut multi = client.multi();
     multi.create("/c", "");
@@ -123,83 +124,81 @@ async fn multi_error_identifies_failed_operation_and_cause() {
         "multi, operation 1 of 1: delete \"/a\": the node has children (NotEmpty); delete them \
          first, either before the multi or as earlier operations in it"
     );
+    let mut multi = client.multi();
+    multi.set_data("/x", "");
+    assert_eq!(
+        message(multi.commit().await.unwrap_err()),
+        "multi, operation 1 of 1: set_data \"/x\": the node does not exist (NoNode)"
+    );
 }
 
 #[tokio::test]
 async fn auth_and_acl_errors_explain_cause_and_fix() {
-    let (_server, client) = start().await;
+    let (_fixture, client) = start("auth").await;
     let read_only_acl = vec![Acl::read_unsafe()];
     client.create("/shut", "").acl(read_only_acl).await.unwrap();
-    let acl_with_scheme = |scheme: &'static str| Acl {
-        perms: Perms::ALL,
-        id: Id::new(scheme, "x"),
-    };
-    for (actual, expected) in [
-        (
-            error_message(client.set_data("/shut", "").await),
-            "set_data \"/shut\": permission denied on the node for an unauthenticated client \
-             (NoAuth); use add_auth() to add credentials",
-        ),
-        (
-            error_message(client.create("/b", "").acl(vec![Acl::creator_all()]).await),
-            "create \"/b\": the server rejected the ACL (InvalidACL); Acl::creator_all() requires \
-             credentials from add_auth(), and every scheme must be supported by the server",
-        ),
-    ] {
-        assert_eq!(actual, expected);
-    }
+    let (perms, id) = (Perms::ALL, Id::new("nonsense", "x"));
+
+    assert_eq!(
+        error_message(client.set_data("/shut", "").await),
+        "set_data \"/shut\": permission denied on the node for an unauthenticated client \
+         (NoAuth); use add_auth() to add credentials"
+    );
+    assert_eq!(
+        error_message(client.create("/b", "").acl(vec![Acl::creator_all()]).await),
+        "create \"/b\": the server rejected the ACL (InvalidACL); Acl::creator_all() requires \
+         credentials from add_auth(), and every scheme must be supported by the server"
+    );
+
     client.add_auth("digest", "bob:secret").await.unwrap();
-    for (actual, expected) in [
-        (
-            error_message(client.create("/shut/x", "").await),
-            "create \"/shut/x\": permission denied on the parent node for digest:bob (NoAuth); use \
-             add_auth() to add other credentials",
-        ),
-        (
-            error_message(
-                client
-                    .create("/b", "")
-                    .acl(vec![acl_with_scheme("nonsense")])
-                    .await,
-            ),
-            "create \"/b\": the server rejected the ACL (InvalidACL); every scheme must be \
-             supported by the server, and every id must be valid for its scheme",
-        ),
-    ] {
-        assert_eq!(actual, expected);
-    }
+
+    assert_eq!(
+        error_message(client.create("/shut/x", "").await),
+        "create \"/shut/x\": permission denied on the parent node for digest:bob (NoAuth); use \
+         add_auth() to add other credentials"
+    );
+    assert_eq!(
+        error_message(client.create("/b", "").acl(Acl { perms, id }).await,),
+        "create \"/b\": the server rejected the ACL (InvalidACL); every scheme must be \
+         supported by the server, and every id must be valid for its scheme"
+    );
 }
 
 #[tokio::test]
 async fn quota_and_disabled_feature_errors_explain_cause_and_fix() {
-    let (_server, client) = start().await;
-    client.create("/q", "").await.unwrap();
-    let limits = "count=-1,bytes=-1=;byteHardLimit=-1;countHardLimit=2";
-    let quota = client.create("/zookeeper/quota/q/zookeeper_limits", limits);
-    quota.with_parents().await.unwrap();
-    let stats = client.create("/zookeeper/quota/q/zookeeper_stats", "count=1,bytes=0");
-    stats.await.unwrap();
-    client.create("/q/1", "").await.unwrap();
-    let ttl_create = client.create("/t", "").mode(CreateMode::PersistentWithTtl);
-    for (actual, expected) in [
-        (
+    let options = Options::default().with_lines("enforceQuota=true\nextendedTypesEnabled=false");
+    let server = TestServer::start(options).await;
+    let client = server.client(LONG_SESSION).await;
+    let (mode, ttl) = (CreateMode::PersistentWithTtl, Duration::from_secs(60));
+    let expected = "create \"/t\": TTL nodes are disabled (Unimplemented); set \
+        extendedTypesEnabled=true in zoo.cfg on the servers, or use \
+        ZkServerBuilder::ttl_nodes(true) for an embedded test server";
+    let create = client.create("/t", "").mode(mode).ttl(ttl);
+    assert_eq!(error_message(create.await), expected);
+    let mut multi = client.multi();
+    multi.create("/t", "").mode(mode).ttl(ttl);
+    let actual = message(Error::from(multi.commit().await.unwrap_err()));
+    assert_eq!(actual, format!("multi, operation 1 of 1: {expected}"));
+    assert_eq!(
+        error_message(client.reconfig().leaving("9").await),
+        "reconfig: dynamic reconfiguration is disabled (ReconfigDisabled); set \
+         reconfigEnabled=true in zoo.cfg on the servers"
+    );
+
+    // ZooKeeper 3.7 added hard quotas.
+    if server.kind() != Kind::Apache36 {
+        client.create("/q", "").await.unwrap();
+        let limits = "count=-1,bytes=-1=;byteHardLimit=-1;countHardLimit=2";
+        let quota = client.create("/zookeeper/quota/q/zookeeper_limits", limits);
+        quota.with_parents().await.unwrap();
+        let stats = client.create("/zookeeper/quota/q/zookeeper_stats", "count=1,bytes=0");
+        stats.await.unwrap();
+        client.create("/q/1", "").await.unwrap();
+        assert_eq!(
             error_message(client.create("/q/2", "").await),
             "create \"/q/2\": the write would exceed a quota on the node or an ancestor \
-             (QuotaExceeded); delete unused nodes or raise the quota",
-        ),
-        (
-            error_message(ttl_create.ttl(Duration::from_secs(60)).await),
-            "create \"/t\": TTL nodes are disabled (Unimplemented); set extendedTypesEnabled=true \
-             in zoo.cfg on the servers, or use ZkServerBuilder::ttl_nodes(true) for an embedded \
-             test server",
-        ),
-        (
-            error_message(client.reconfig().leaving("9").await),
-            "reconfig: dynamic reconfiguration is disabled (ReconfigDisabled); set \
-             reconfigEnabled=true in zoo.cfg on the servers",
-        ),
-    ] {
-        assert_eq!(actual, expected);
+             (QuotaExceeded); delete unused nodes or raise the quota"
+        );
     }
 }
 
@@ -210,8 +209,7 @@ async fn read_only_server_error_suggests_retry() {
     let client = proxy.client(Duration::from_secs(10)).await;
     proxy.emulate_read_only(true);
     proxy.disconnect_all();
-    let read_only = |state: &SessionState| matches!(state, SessionState::Connected { read_only, .. } if *read_only);
-    wait_state(&client, read_only).await;
+    wait_state(&client, is_read_only).await;
     assert_eq!(
         error_message(client.without_retries().create("/a", "").await),
         "create \"/a\": the server is read-only because it is partitioned from the quorum \
@@ -223,8 +221,9 @@ async fn read_only_server_error_suggests_retry() {
 /// returns `None` instead of failing.
 #[tokio::test]
 async fn every_error_mentions_missing_chroot() {
-    let (server, client) = start().await;
-    let hosts = format!("{}/not/there", server.connect_string());
+    let server = TestServer::shared().await.pinned();
+    let client = server.client(LONG_SESSION).await;
+    let hosts = format!("{}/not/there", server.addr());
     let chrooted = Client::connect(hosts).await.unwrap();
     let expected = "the chroot /not/there does not exist (NoNode); create it using a client that \
         connects without a chroot";
@@ -264,11 +263,7 @@ async fn every_error_mentions_missing_chroot() {
         assert!(actual.ends_with(expected), "{actual}");
     }
     // Once the chroot exists, errors refer to the missing node instead.
-    client
-        .create("/not/there", "")
-        .with_parents()
-        .await
-        .unwrap();
+    create_all(&client, &["/not", "/not/there"]).await;
     chrooted.ensure_namespace().await.unwrap();
     assert_eq!(
         error_message(chrooted.get_data("/x").await),

@@ -9,7 +9,6 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use testkit::options::Options;
-use testkit::proxy::Proxy;
 use testkit::wait::WAIT_TIMEOUT;
 use tests::server::TestServer;
 use tokio::io::BufWriter;
@@ -138,7 +137,7 @@ async fn run_child(server: SocketAddr, flavor: &str, mode: &str) {
         let mut command = Command::new(binary);
         command
             .args([
-                "client_exit::fs_c16_process_exit_without_close_releases_lock",
+                "exit::fs_c16_process_exit_without_close_releases_lock",
                 "--exact",
             ])
             .env(CHILD_ENV, &spec);

@@ -4,62 +4,59 @@
 
 use std::time::Duration;
 
-use tempfile::TempDir;
 use testkit::options::Options;
 use testkit::proxy::{Direction, RequestFate};
-use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
+use testkit::wait::{blocking, with_timeout};
 use tests::server::{Kind, TestServer};
 use tests::session_fixture::{
     SessionFixture, retrying, subscribe_state, wait_connected, wait_for_change,
 };
-use zk_client::{
-    CreateMode, ErrorKind, EventKind, OneshotWatch, OpCode, Outcome, SessionState, WatchedEvent,
-};
+use zk_client::{CreateMode, ErrorKind, EventKind, OpCode, Outcome, SessionState, protected};
 
-/// Returns the watch's event if it has already arrived.
-async fn poll_event(watch: &mut OneshotWatch) -> Option<WatchedEvent> {
-    tokio::time::timeout(Duration::ZERO, watch).await.ok()
-}
+use crate::support::{poll_once, until};
 
 #[tokio::test]
 async fn fs_c2_protected_create_does_not_duplicate_node_if_reply_is_lost() {
     let fixture = SessionFixture::start(Duration::from_secs(10)).await;
-    let client = retrying(&fixture.client);
-    for then_disconnect in [true, false] {
-        let before = fixture.direct.get_children("/a").await.unwrap().names.len();
-        fixture
-            .proxy
-            .drop_next_reply(OpCode::CREATE2, then_disconnect);
-        let create = client
+    let (client, proxy, direct) = (retrying(&fixture.client), &fixture.proxy, &fixture.direct);
+    let create = || {
+        client
             .create("/a/n-", "")
-            .mode(CreateMode::EphemeralSequential);
-        let other = fixture.client.clone();
-        let next_request = async move {
-            // If the connection stays open, the client detects the missing reply when the next
-            // reply arrives.
-            let _ = other.exists("/").await;
-        };
-        let (created, ()) = tokio::join!(with_timeout(create.protected().send()), next_request);
+            .mode(CreateMode::EphemeralSequential)
+    };
+    let assert_sent_and_applied = async |count| {
+        assert_eq!(direct.get_children("/a").await.unwrap().names.len(), count);
+        assert_eq!(proxy.request_count(OpCode::CREATE2), count);
+    };
+    for (number, then_disconnect) in [true, false].into_iter().enumerate() {
+        proxy.drop_next_reply(OpCode::CREATE2, then_disconnect);
+        // If the connection stays open, the client detects the missing reply when the next reply
+        // arrives.
+        let (created, _) = tokio::join!(create().protected(), client.exists("/"));
         let created = created.unwrap();
-        let names = fixture.direct.get_children("/a").await.unwrap().names;
-        assert_eq!(names.len(), before + 1, "{names:?}");
-        let stat = fixture.direct.exists(&created.path).await.unwrap().unwrap();
-        assert_eq!(stat.ephemeral_owner, fixture.client.session_id());
+        assert_sent_and_applied(number + 1).await;
+        assert_eq!(
+            direct.exists(&created.path).await.unwrap(),
+            Some(created.stat)
+        );
+        assert_eq!(created.stat.ephemeral_owner, client.session_id());
+        // The protection prefix must be added only once (CURATOR-190).
+        let name = protected::normalize(created.path.name().unwrap());
+        assert_eq!(name, format!("n-{number:010}"));
     }
     // An unprotected create reports an unknown outcome.
-    fixture.proxy.drop_next_reply(OpCode::CREATE2, true);
-    let error = client
-        .create("/a/n-", "")
-        .mode(CreateMode::EphemeralSequential)
-        .await
-        .unwrap_err();
+    proxy.drop_next_reply(OpCode::CREATE2, true);
+    let error = create().await.unwrap_err();
     assert_eq!(error.outcome(), Outcome::Unknown, "{error}");
+    assert!(error.is_transient());
+    assert_sent_and_applied(3).await;
 }
 
 #[tokio::test]
 async fn fs_c4_session_survives_rejection_by_lagging_server() {
     let server = TestServer::real(Options::default()).await;
     let fixture = SessionFixture::on(server, Duration::from_secs(20)).await;
+    let (client, proxy) = (&fixture.client, &fixture.proxy);
     // The lagging server must be standalone. A fresh ensemble may need two elections, and its zxid
     // would then be higher than the client's.
     let kind = match Kind::from_env() {
@@ -68,42 +65,26 @@ async fn fs_c4_session_survives_rejection_by_lagging_server() {
         }
         standalone => standalone,
     };
-    let scratch = TempDir::new().unwrap();
-    let directory = scratch.path().to_owned();
-    let lagging =
-        blocking(move || TestServer::start_in(kind, Options::default(), &directory)).await;
-    let lagging = lagging.unwrap();
+    let lagging = blocking(move || TestServer::of_kind(kind, Options::default())).await;
     // Advance the client's zxid so that the fresh server looks like a lagging follower.
     for number in 0..50 {
-        fixture
-            .client
-            .set_data("/a", number.to_string())
-            .await
-            .unwrap();
+        client.set_data("/a", number.to_string()).await.unwrap();
     }
-    let session = fixture.client.session_id();
-    let mut events = subscribe_state(&fixture.client).await;
-    fixture.proxy.set_upstream(lagging.addr());
-    let before = fixture.proxy.accepted();
-    fixture.proxy.disconnect_all();
+    let session = client.session_id();
+    let mut events = subscribe_state(client).await;
+    proxy.set_upstream(lagging.addr());
+    let before = proxy.accepted();
+    proxy.disconnect_all();
     // The lagging server rejects each connection attempt by closing the socket.
-    eventually(
-        "three rejected connection attempts",
-        WAIT_TIMEOUT,
-        || async { (fixture.proxy.accepted() >= before + 3).then_some(()) },
-    )
-    .await;
-    assert_eq!(fixture.client.state(), SessionState::Suspended { session });
-    fixture.proxy.set_upstream(fixture.server.addr());
-    wait_connected(&fixture.client).await;
-    assert_eq!(fixture.client.session_id(), session);
-    assert_eq!(
-        events.next().await,
-        Some(SessionState::Suspended { session }),
-        "expected Suspended as the first state change"
-    );
+    until("three attempts fail", || proxy.accepted() >= before + 3).await;
+    assert_eq!(client.state(), SessionState::Suspended { session });
+    proxy.set_upstream(fixture.server.addr());
+    wait_connected(client).await;
+    assert_eq!(client.session_id(), session);
+    let first = events.next().await;
+    assert_eq!(first, Some(SessionState::Suspended { session }));
     assert!(events.next().await.unwrap().is_connected());
-    fixture.client.get_data("/a").await.unwrap();
+    client.get_data("/a").await.unwrap();
 }
 
 #[tokio::test]
@@ -135,56 +116,56 @@ async fn fs_c7_client_uses_negotiated_session_timeout() {
 #[tokio::test]
 async fn fs_c9_watch_is_registered_at_most_once_if_reply_is_lost() {
     let fixture = SessionFixture::start(Duration::from_secs(10)).await;
+    let (client, proxy) = (&fixture.client, &fixture.proxy);
     // The server registers the watch, but discards it because the connection closes before the
     // reply is delivered.
-    fixture.proxy.drop_next_reply(OpCode::GET_DATA, true);
-    let no_retries = fixture.client.without_retries();
+    proxy.drop_next_reply(OpCode::GET_DATA, true);
+    let no_retries = client.without_retries();
     let error = no_retries.get_data("/a").watch().await.unwrap_err();
     assert_eq!(error.outcome(), Outcome::Unknown, "{error}");
-    wait_connected(&fixture.client).await;
+    wait_connected(client).await;
     let any_watch = zk_client::WatcherType::Any;
-    assert!(!fixture.client.check_watches("/a", any_watch).await.unwrap());
+    assert!(!client.check_watches("/a", any_watch).await.unwrap());
     // A retried request registers one watch, which fires once.
-    fixture.proxy.drop_next_reply(OpCode::GET_DATA, true);
-    let (_, watch) = retrying(&fixture.client)
-        .get_data("/a")
-        .watch()
-        .await
-        .unwrap();
+    proxy.drop_next_reply(OpCode::GET_DATA, true);
+    let (_, watch) = retrying(client).get_data("/a").watch().await.unwrap();
     fixture.direct.set_data("/a", "1").await.unwrap();
     assert_eq!(with_timeout(watch).await.kind, EventKind::DataChanged);
     // The failed attempts must not leave behind a stale event that would trigger a new watch.
-    let (_, mut next) = fixture.client.get_data("/a").watch().await.unwrap();
-    fixture.client.sync("/a").await.unwrap();
-    assert_eq!(poll_event(&mut next).await, None);
+    let (_, next) = client.get_data("/a").watch().await.unwrap();
+    client.sync("/a").await.unwrap();
+    assert_eq!(poll_once(next), None);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn fs_c10_watch_event_arrives_before_change_is_visible() {
     let fixture = SessionFixture::start(Duration::from_secs(10)).await;
-    let mut recursive = fixture.client.watch("/b").recursive().await.unwrap();
-    fixture.client.create("/b", "").await.unwrap();
+    let client = &fixture.client;
+    let mut recursive = client.watch("/b").recursive().await.unwrap();
+    client.create("/b", "").await.unwrap();
     assert_eq!(
         with_timeout(recursive.next()).await.unwrap().kind,
         EventKind::Created
     );
-    for round in 1..=200 {
-        let (_, mut changed) = fixture.client.get_data("/a").watch().await.unwrap();
+    for round in 1..=testkit::scaled(50, 200) {
+        let (_, changed) = client.get_data("/a").watch().await.unwrap();
         // For another client's write, the event must arrive before any read returns the new data.
         let (direct, value) = (fixture.direct.clone(), round.to_string());
         let writing = tokio::spawn(async move { direct.set_data("/a", value).await.unwrap() });
-        while fixture.client.get_data("/a").await.unwrap().data != round.to_string() {}
-        let event = poll_event(&mut changed).await.map(|event| event.kind);
+        while client.get_data("/a").await.unwrap().data != round.to_string() {}
+        let event = poll_once(changed).map(|event| event.kind);
         assert_eq!(event, Some(EventKind::DataChanged), "round {round}");
         writing.await.unwrap();
         // For the client's own write, the event must arrive before the reply.
-        fixture
-            .client
-            .set_data("/b", round.to_string())
-            .await
-            .unwrap();
-        let event = tokio::time::timeout(Duration::ZERO, recursive.next()).await;
-        assert!(event.is_ok_and(|event| event.is_some()), "round {round}");
+        client.set_data("/b", round.to_string()).await.unwrap();
+        assert!(
+            poll_once(recursive.next()).flatten().is_some(),
+            "round {round}"
+        );
+        let (_, changed) = client.get_data("/a").watch().await.unwrap();
+        client.set_data("/a", "").await.unwrap();
+        let event = poll_once(changed).map(|event| event.kind);
+        assert_eq!(event, Some(EventKind::DataChanged), "round {round}");
     }
 }
 
@@ -218,22 +199,17 @@ async fn fs_c11_replies_still_match_requests_after_cancellation() {
 #[tokio::test]
 async fn fs_c18_pipelined_writes_are_applied_without_gaps_if_connection_drops() {
     let fixture = SessionFixture::start(Duration::from_secs(10)).await;
+    let (client, proxy, direct) = (&fixture.client, &fixture.proxy, &fixture.direct);
     const PIPELINE_LEN: usize = 8;
     let mut lengths = Vec::new();
     for round in 0..2 * PIPELINE_LEN {
         let parent = format!("/p{round}");
-        fixture.direct.create(&parent, "").await.unwrap();
-        let fate = if round % 2 == 0 {
-            RequestFate::Withheld
-        } else {
-            RequestFate::Delivered
-        };
-        fixture
-            .proxy
-            .disconnect_at_request(OpCode::CREATE2, 1 + round / 2, fate);
+        direct.create(&parent, "").await.unwrap();
+        let fate = [RequestFate::Withheld, RequestFate::Delivered][round % 2];
+        proxy.disconnect_at_request(OpCode::CREATE2, 1 + round / 2, fate);
         let creates: Vec<_> = (0..PIPELINE_LEN)
             .map(|number| {
-                let (client, path) = (fixture.client.clone(), format!("{parent}/{number}"));
+                let (client, path) = (client.clone(), format!("{parent}/{number}"));
                 // Requests are sent in the order in which they are first polled. On a single
                 // thread, that is the order in which the tasks are spawned.
                 tokio::spawn(async move { client.create(path, "").send().await })
@@ -243,13 +219,13 @@ async fn fs_c18_pipelined_writes_are_applied_without_gaps_if_connection_drops() 
         for create in creates {
             results.push(with_timeout(create).await.unwrap());
         }
-        fixture.proxy.heal();
-        wait_connected(&fixture.client).await;
+        proxy.heal();
+        wait_connected(client).await;
         // Once this sync returns, the server has processed all requests from the old connection.
         // The reply also resets the reconnect backoff.
-        fixture.client.sync("/").await.unwrap();
-        fixture.direct.sync("/").await.unwrap();
-        let mut names = fixture.direct.get_children(&parent).await.unwrap().names;
+        client.sync("/").await.unwrap();
+        direct.sync("/").await.unwrap();
+        let mut names = direct.get_children(&parent).await.unwrap().names;
         names.sort();
         let prefix: Vec<_> = (0..names.len()).map(|number| number.to_string()).collect();
         assert_eq!(names, prefix, "round {round}");
@@ -321,35 +297,32 @@ async fn fs_c1_reads_succeed_after_network_outage_with_default_settings() {
     ] {
         // The client abandons a stalled connection after two thirds of the session timeout.
         let fixture = SessionFixture::start(Duration::from_secs(4)).await;
+        let (client, proxy) = (&fixture.client, &fixture.proxy);
         let read = || {
-            let client = fixture.client.clone();
+            let client = client.clone();
             tokio::spawn(async move { client.get_data("/a").await })
         };
         // Half of the reads are in flight when the outage starts.
-        fixture.proxy.stall(Direction::ToClient, true);
+        proxy.stall(Direction::ToClient, true);
         let mut reads: Vec<_> = (0..READS / 2).map(|_| read()).collect();
-        eventually("the reads are sent", WAIT_TIMEOUT, || async {
-            let requests = fixture.proxy.requests();
-            let sent = requests.iter().filter(|op| **op == OpCode::GET_DATA);
-            (sent.count() == READS / 2).then_some(())
-        })
-        .await;
+        let sent = || proxy.request_count(OpCode::GET_DATA);
+        until("the reads are sent", || sent() == READS / 2).await;
         match interruption {
             Interruption::Resets => {
-                fixture.proxy.refuse(true);
-                fixture.proxy.reset_all();
+                proxy.refuse(true);
+                proxy.reset_all();
             }
-            Interruption::Stall => fixture.proxy.stall(Direction::ToServer, true),
+            Interruption::Stall => proxy.stall(Direction::ToServer, true),
             Interruption::HalfOpen => {
-                fixture.proxy.stall_open_connections();
-                fixture.proxy.stall(Direction::ToServer, true);
+                proxy.stall_open_connections();
+                proxy.stall(Direction::ToServer, true);
             }
         }
         reads.extend((0..READS / 2).map(|_| read()));
-        let write = fixture.client.create("/once", "").send();
+        let write = client.create("/once", "").send();
         let heal = async {
             tokio::time::sleep(Duration::from_secs(1)).await;
-            fixture.proxy.heal();
+            proxy.heal();
         };
         let (written, ()) = tokio::join!(with_timeout(write), heal);
         for read in reads {
@@ -359,13 +332,9 @@ async fn fs_c1_reads_succeed_after_network_outage_with_default_settings() {
         }
         // If the write was in flight, its outcome is unknown. If it had not been sent yet, it waits
         // for the network to recover and then succeeds.
-        match written {
-            Ok(_) => {}
-            Err(error) => assert_eq!(
-                error.outcome(),
-                Outcome::Unknown,
-                "{interruption:?}: {error}"
-            ),
+        if let Err(error) = written {
+            let outcome = error.outcome();
+            assert_eq!(outcome, Outcome::Unknown, "{interruption:?}: {error}");
         }
     }
 }

@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use testkit::options::Options;
 use testkit::proxy::{Direction, Proxy, RequestFate};
-use testkit::raw::{RawConnection, Received, create};
-use testkit::wait::{WAIT_TIMEOUT, blocking, eventually};
+use testkit::raw::{RawConnection, Received, create, kill_session};
+use testkit::wait::{WAIT_TIMEOUT, blocking};
 use tests::server::TestServer;
 use zk_proto::{ErrorCode, OpCode};
+
+use crate::support::until;
 
 /// How long to wait before concluding that no reply is coming. Kept short so that the tests run
 /// quickly.
@@ -20,9 +22,14 @@ fn exists(addr: std::net::SocketAddr, path: &'static str) -> bool {
     connection.exists(path, false) == ErrorCode::OK
 }
 
+fn send_create(connection: &mut RawConnection, path: &str) {
+    let request = create(path, b"x", 0);
+    connection.send(OpCode::CREATE, &request).unwrap();
+}
+
 /// Starts a server behind a proxy and opens a session through the proxy.
 async fn proxied_session() -> (TestServer, Proxy, RawConnection) {
-    let target = TestServer::real_blocking(Options::default());
+    let target = TestServer::real(Options::default()).await.pinned();
     let proxy = target.proxy();
     let addr = proxy.addr();
     let connection = blocking(move || RawConnection::session(addr, 10_000).unwrap().0).await;
@@ -34,15 +41,11 @@ async fn request_is_applied_when_its_reply_is_dropped() {
     let (target, proxy, mut connection) = proxied_session().await;
     proxy.drop_next_reply(OpCode::CREATE, false);
     let received = blocking(move || {
-        connection
-            .send(OpCode::CREATE, &create("/a", b"x", 0))
-            .unwrap();
+        send_create(&mut connection, "/a");
         let lost = connection.receive(SHORT_WAIT);
         // The connection stays open, so the next request gets a reply.
-        let next = connection
-            .call(OpCode::CREATE, &create("/a", b"x", 0))
-            .unwrap();
-        (lost, next.header.err)
+        let next = connection.create("/a", b"x", 0);
+        (lost, next)
     })
     .await;
     assert_eq!(received, (Received::TimedOut, ErrorCode::NODE_EXISTS));
@@ -56,9 +59,7 @@ async fn stalled_request_is_held_until_proxy_is_healed() {
     proxy.stall_at_request(&[OpCode::DELETE, OpCode::CREATE]);
     let (mut connection, received) = blocking(move || {
         assert_eq!(connection.exists("/a", false), ErrorCode::NO_NODE);
-        connection
-            .send(OpCode::CREATE, &create("/a", b"x", 0))
-            .unwrap();
+        send_create(&mut connection, "/a");
         let stalled = connection.receive(SHORT_WAIT);
         (connection, stalled)
     })
@@ -81,12 +82,8 @@ async fn proxy_can_disconnect_before_or_after_forwarding_request() {
         let (target, proxy, mut connection) = proxied_session().await;
         proxy.disconnect_at_request(OpCode::CREATE, 2, fate);
         let received = blocking(move || {
-            connection
-                .call(OpCode::CREATE, &create("/first", b"x", 0))
-                .unwrap();
-            connection
-                .send(OpCode::CREATE, &create(path, b"x", 0))
-                .unwrap();
+            connection.create("/first", b"x", 0);
+            send_create(&mut connection, path);
             connection.receive(WAIT_TIMEOUT)
         })
         .await;
@@ -102,9 +99,7 @@ async fn disconnect_after_bytes_closes_connection_mid_reply() {
     let (_target, proxy, mut connection) = proxied_session().await;
     proxy.disconnect_after_bytes(Direction::ToClient, 7);
     let received = blocking(move || {
-        connection
-            .send(OpCode::CREATE, &create("/a", b"x", 0))
-            .unwrap();
+        send_create(&mut connection, "/a");
         connection.receive(WAIT_TIMEOUT)
     })
     .await;
@@ -117,9 +112,7 @@ async fn stalled_bytes_arrive_after_proxy_is_healed() {
     let (_target, proxy, mut connection) = proxied_session().await;
     proxy.stall(Direction::ToClient, true);
     let (stalled, mut connection) = blocking(move || {
-        connection
-            .send(OpCode::CREATE, &create("/a", b"x", 0))
-            .unwrap();
+        send_create(&mut connection, "/a");
         (connection.receive(SHORT_WAIT), connection)
     })
     .await;
@@ -135,9 +128,7 @@ async fn delayed_bytes_arrive_late() {
     proxy.delay(Direction::ToServer, SHORT_WAIT);
     let elapsed = blocking(move || {
         let started = std::time::Instant::now();
-        connection
-            .call(OpCode::CREATE, &create("/a", b"x", 0))
-            .unwrap();
+        connection.create("/a", b"x", 0);
         started.elapsed()
     })
     .await;
@@ -166,8 +157,17 @@ async fn proxy_can_close_reset_and_refuse_connections() {
     proxy.heal();
     assert!(blocking(move || RawConnection::session(addr, 10_000).is_ok()).await);
     assert_eq!(proxy.accepted(), 4);
-    eventually("all connections are closed", WAIT_TIMEOUT, async || {
-        (proxy.open() == 0).then_some(())
-    })
-    .await;
+    until("all connections are closed", || proxy.open() == 0).await;
+}
+
+#[tokio::test]
+async fn kill_session_retries_after_dropped_handshake() {
+    let server = TestServer::shared().await.pinned();
+    let (_owner, session) = RawConnection::session(server.addr(), 10_000).unwrap();
+    let proxy = server.proxy();
+    proxy.disconnect_after_bytes(Direction::ToClient, 0);
+    let addr = proxy.addr();
+    let kill = move || kill_session(addr, session.session_id, session.passwd.as_bytes());
+    blocking(kill).await.unwrap();
+    assert_eq!(proxy.request_count(OpCode::CLOSE_SESSION), 1);
 }

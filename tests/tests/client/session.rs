@@ -1,17 +1,23 @@
-//! Tests that the client accurately reports request outcomes, session state and watch events when
-//! the network fails.
+//! Tests that the client accurately reports request outcomes and session state when the network
+//! fails, and that it keeps its credentials.
 
 use std::time::Duration;
 
-use testkit::proxy::Direction;
+use testkit::proxy::{Direction, RequestFate};
 use testkit::wait::{WAIT_TIMEOUT, eventually};
+use tests::recipe_fixture::LONG_SESSION;
 use tests::server::Connect as _;
-use tests::session_fixture::{SessionFixture, subscribe_state, wait_connected, wait_for_change};
-use zk_client::{EventKind, Outcome, SessionState};
+use tests::session_fixture::{
+    SessionFixture, retrying, subscribe_state, wait_connected, wait_for_change,
+};
+use zk_client::{Acl, ErrorCode, ErrorKind, EventKind, OpCode, Outcome, SessionState};
+
+use crate::support::{create_ephemeral, until};
 
 #[tokio::test]
 async fn fs_c1_outcome_is_correct_or_unknown_after_mid_frame_disconnect() {
     let fixture = SessionFixture::start(Duration::from_secs(10)).await;
+    let (client, proxy, direct) = (&fixture.client, &fixture.proxy, &fixture.direct);
     let (mut known, mut unknown) = (0, 0);
     // This setData request is 37 bytes and its reply is 88 bytes. Disconnect before, during and
     // after each of the two frames.
@@ -24,20 +30,20 @@ async fn fs_c1_outcome_is_correct_or_unknown_after_mid_frame_disconnect() {
                 .map(|offset| (Direction::ToClient, offset)),
         );
     for (direction, offset) in disconnect_points {
-        wait_connected(&fixture.client).await;
-        let before = fixture.direct.get_data("/a").await.unwrap().stat.version;
-        fixture.proxy.disconnect_after_bytes(direction, offset);
-        let result = fixture.client.set_data("/a", "1").send().await;
-        fixture.proxy.heal();
+        wait_connected(client).await;
+        let before = direct.get_data("/a").await.unwrap().stat.version;
+        proxy.disconnect_after_bytes(direction, offset);
+        let result = client.set_data("/a", "1").send().await;
+        proxy.heal();
         if result.is_err() {
             // The server finishes processing the old connection's requests before it resumes the
             // session. The `exists` call resets the reconnect backoff, which is only reset when a
             // reply arrives.
-            wait_connected(&fixture.client).await;
-            fixture.client.exists("/").await.unwrap();
+            wait_connected(client).await;
+            client.exists("/").await.unwrap();
         }
-        fixture.direct.sync("/a").await.unwrap();
-        let after = fixture.direct.get_data("/a").await.unwrap().stat.version;
+        direct.sync("/a").await.unwrap();
+        let after = direct.get_data("/a").await.unwrap().stat.version;
         let applied = after - before;
         match result {
             Ok(stat) => assert_eq!(
@@ -70,40 +76,37 @@ async fn fs_c1_outcome_is_correct_or_unknown_after_mid_frame_disconnect() {
 #[tokio::test]
 async fn fs_c5_session_is_suspended_during_stall_and_resumes_afterwards() {
     let fixture = SessionFixture::start(Duration::from_secs(3)).await;
-    let session = fixture.client.session_id();
-    let mut events = subscribe_state(&fixture.client).await;
-    fixture.proxy.stall(Direction::ToServer, true);
-    fixture.proxy.stall(Direction::ToClient, true);
+    let (client, proxy) = (&fixture.client, &fixture.proxy);
+    let session = client.session_id();
+    let mut events = subscribe_state(client).await;
+    proxy.stall(Direction::ToServer, true);
+    proxy.stall(Direction::ToClient, true);
     let state = wait_for_change(&mut events, |_| true).await;
     assert_eq!(state, SessionState::Suspended { session });
-    fixture.proxy.disconnect_all();
-    fixture.proxy.heal();
+    proxy.disconnect_all();
+    proxy.heal();
     let state = wait_for_change(&mut events, |_| true).await;
     assert_eq!(state.session_id(), Some(session), "{state:?}");
-    fixture.client.get_data("/a").await.unwrap();
+    client.get_data("/a").await.unwrap();
 }
 
 #[tokio::test]
 async fn fs_c6_session_expiry_closes_watches_and_starts_new_session() {
     let fixture = SessionFixture::start(Duration::from_secs(4)).await;
-    let session = fixture.client.session_id();
-    let mut events = subscribe_state(&fixture.client).await;
-    let (_, watch) = fixture.client.get_data("/a").watch().await.unwrap();
-    fixture
-        .client
-        .create("/mine", "")
-        .mode(zk_client::CreateMode::Ephemeral)
-        .await
-        .unwrap();
-    fixture.proxy.refuse(true);
-    fixture.proxy.disconnect_all();
+    let (client, proxy) = (&fixture.client, &fixture.proxy);
+    let session = client.session_id();
+    let mut events = subscribe_state(client).await;
+    let (_, watch) = client.get_data("/a").watch().await.unwrap();
+    create_ephemeral(client, "/mine").await;
+    proxy.refuse(true);
+    proxy.disconnect_all();
     let lost = wait_for_change(&mut events, |state| {
         !matches!(state, SessionState::Suspended { .. })
     })
     .await;
     assert_eq!(lost, SessionState::Lost { session });
     assert_eq!(watch.await.kind, EventKind::Closed);
-    eventually("the ephemeral node is deleted", WAIT_TIMEOUT, || async {
+    let is_gone = async || {
         fixture
             .direct
             .exists("/mine")
@@ -111,58 +114,56 @@ async fn fs_c6_session_expiry_closes_watches_and_starts_new_session() {
             .unwrap()
             .is_none()
             .then_some(())
-    })
-    .await;
-    fixture.proxy.heal();
+    };
+    eventually("the ephemeral node is deleted", WAIT_TIMEOUT, is_gone).await;
+    proxy.heal();
     let new = wait_for_change(&mut events, SessionState::is_connected).await;
     assert_ne!(new.session_id(), Some(session), "expected a new session id");
-    fixture.client.get_data("/a").await.unwrap();
-}
-
-#[tokio::test]
-async fn fs_c8_watch_fires_once_if_node_changed_while_disconnected() {
-    let fixture = SessionFixture::start(Duration::from_secs(20)).await;
-    let (_, data_watch) = fixture.client.get_data("/a").watch().await.unwrap();
-    let (_, children_watch) = fixture.client.get_children("/a").watch().await.unwrap();
-    fixture.proxy.refuse(true);
-    fixture.proxy.disconnect_all();
-    fixture.direct.set_data("/a", "1").await.unwrap();
-    fixture.proxy.heal();
-    let event = tokio::time::timeout(WAIT_TIMEOUT, data_watch)
-        .await
-        .unwrap();
-    assert_eq!(event.kind, EventKind::DataChanged);
-    // The child watch was restored too, and it ignores data changes.
-    fixture.direct.set_data("/a", "2").await.unwrap();
-    fixture.direct.create("/a/child", "").await.unwrap();
-    let event = tokio::time::timeout(WAIT_TIMEOUT, children_watch)
-        .await
-        .unwrap();
-    assert_eq!(event.kind, EventKind::ChildrenChanged);
+    client.get_data("/a").await.unwrap();
 }
 
 #[tokio::test]
 async fn fs_c16_connection_closes_when_client_is_closed_or_dropped() {
     let fixture = SessionFixture::start(Duration::from_secs(10)).await;
-    let wait_disconnected = |what: &'static str| {
-        eventually(what, WAIT_TIMEOUT, || async {
-            (fixture.proxy.open() == 0).then_some(())
-        })
-    };
-    fixture
-        .client
-        .create("/mine", "")
-        .mode(zk_client::CreateMode::Ephemeral)
-        .await
-        .unwrap();
-    fixture.client.close().await.unwrap();
+    let (client, proxy) = (&fixture.client, &fixture.proxy);
+    let wait_disconnected = |what| until(what, || proxy.open() == 0);
+    create_ephemeral(client, "/mine").await;
+    client.close().await.unwrap();
     wait_disconnected("the closed client disconnects").await;
     assert!(fixture.direct.exists("/mine").await.unwrap().is_none());
-    assert!(fixture.client.get_data("/a").await.is_err());
-    let another = fixture.proxy.client(Duration::from_secs(10)).await;
+    assert!(client.get_data("/a").await.is_err());
+    let another = proxy.client(Duration::from_secs(10)).await;
     let clone = another.clone();
     drop(another);
     clone.get_data("/a").await.unwrap();
     drop(clone);
     wait_disconnected("the dropped client disconnects").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn credentials_are_resent_on_every_connection_and_hidden_in_debug_output() {
+    let fixture = SessionFixture::start(LONG_SESSION).await;
+    let (proxy, other) = (&fixture.proxy, &fixture.direct);
+    let builder = proxy.builder(LONG_SESSION).auth("digest", "bob:hunter2");
+    assert!(!format!("{builder:?}").contains("hunter"));
+    let client = builder.connect().await.unwrap();
+    let create = client.create("/bob", "1").acl(Acl::creator_all());
+    create.await.unwrap();
+    let error = other.get_data("/bob").await.unwrap_err();
+    assert_eq!(error.code(), Some(ErrorCode::NO_AUTH));
+    client.add_auth("digest", "eve:hunter3").await.unwrap();
+    assert!(!format!("{client:?}").contains("hunter"));
+    assert_eq!(proxy.request_count(OpCode::AUTH), 2);
+    // After a reconnect, the credentials are resent before any other request.
+    proxy.disconnect_at_request(OpCode::GET_DATA, 1, RequestFate::Withheld);
+    retrying(&client).get_data("/bob").await.unwrap();
+    assert_eq!(proxy.request_count(OpCode::AUTH), 4);
+    // Credentials can also be added after connecting.
+    other.add_auth("digest", "bob:hunter2").await.unwrap();
+    assert_eq!(other.get_data("/bob").await.unwrap().data, "1");
+    // Rejected credentials make the client permanently unusable.
+    let error = other.add_auth("nonsense", "x").await.unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::AuthFailed), "{error}");
+    assert_eq!(other.state(), SessionState::AuthFailed);
+    assert!(other.get_data("/").await.is_err());
 }

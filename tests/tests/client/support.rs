@@ -1,39 +1,57 @@
-//! Helpers for connecting clients to the fake server.
+//! Helpers and assertions shared by the client tests.
 
-use std::time::Duration;
+use std::fmt::Debug;
+use std::pin::pin;
+use std::task::{Context, Poll, Waker};
 
-use testkit::fake::FakeServer;
-use testkit::proxy::Proxy;
-use zk_client::retry::{BoundedExponentialBackoff, Retry};
-use zk_client::{Client, ClientBuilder};
+use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
+use zk_client::{Client, CreateMode, Error, ErrorCode, EventKind, Outcome};
+use zk_client::{OneshotWatch, PersistentWatch, SessionState};
 
-/// Returns a builder for a client that connects through an in-memory proxy. Unlike real sockets,
-/// the proxy works with paused time.
-pub(crate) fn builder_via(proxy: Proxy) -> ClientBuilder {
-    let builder = Client::builder("in-memory").unwrap().seed(testkit::seed());
-    builder.connector(move |_| {
-        let proxy = proxy.clone();
-        async move { Ok(proxy.connect().await) }
-    })
+/// Creates empty persistent nodes, in order.
+pub(crate) async fn create_all(client: &Client, paths: &[&str]) {
+    for path in paths {
+        client.create(*path, "").await.unwrap();
+    }
 }
 
-/// Connects a client over an in-memory stream.
-pub(crate) async fn connect(fake: &FakeServer) -> Client {
-    builder_via(fake.proxy()).connect().await.unwrap()
+pub(crate) async fn create_ephemeral(client: &Client, path: &str) {
+    let create = client.create(path, "").mode(CreateMode::Ephemeral);
+    create.await.unwrap();
 }
 
-/// Connects a client with a generous retry policy.
-pub(crate) async fn connect_retrying(fake: &FakeServer) -> Client {
-    let policy =
-        BoundedExponentialBackoff::new(Duration::from_millis(1), Duration::from_millis(50), 100);
-    connect(fake)
-        .await
-        .with_retry(Retry::new(policy).deadline(Duration::from_secs(20)))
+/// Asserts that the server rejected a request with `code`.
+#[track_caller]
+pub(crate) fn assert_code(result: Result<impl Debug, Error>, code: ErrorCode, outcome: Outcome) {
+    let error = result.unwrap_err();
+    let actual = (error.code(), error.outcome());
+    assert_eq!(actual, (Some(code), outcome), "{error}");
 }
 
-/// Waits until the client is disconnected.
-pub(crate) async fn wait_disconnected(client: &Client) {
-    let mut states = client.state_changes();
-    let lost = states.wait_for(|state| !state.is_connected()).await;
-    lost.expect("the client should still be open");
+/// Waits for the event of a one-shot watch.
+pub(crate) async fn assert_fires(watch: OneshotWatch, kind: EventKind, path: &str) {
+    let event = with_timeout(watch).await;
+    assert_eq!((event.kind, event.path.as_str()), (kind, path));
+}
+
+/// Waits for the next event of a persistent watch.
+pub(crate) async fn assert_next(watch: &mut PersistentWatch, kind: EventKind, path: &str) {
+    let event = with_timeout(watch.next()).await.unwrap();
+    assert_eq!((event.kind, event.path.as_str()), (kind, path));
+}
+
+/// Returns the future's output if it is ready now.
+pub(crate) fn poll_once<T>(future: impl Future<Output = T>) -> Option<T> {
+    match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(value) => Some(value),
+        Poll::Pending => None,
+    }
+}
+
+pub(crate) async fn until(what: &str, condition: impl Fn() -> bool) {
+    eventually(what, WAIT_TIMEOUT, async || condition().then_some(())).await;
+}
+
+pub(crate) fn is_read_only(state: &SessionState) -> bool {
+    matches!(state, SessionState::Connected { read_only, .. } if *read_only)
 }

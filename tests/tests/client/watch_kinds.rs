@@ -4,11 +4,10 @@
 //! dropped. Servers before 3.9 keep only one watch mode per path and connection
 //! (client-protocol, 8.2), so this test is most useful on Apache 3.8.
 
-use std::pin::pin;
-use std::task::{Context, Poll, Waker};
-
 use tests::recipe_fixture::RecipeFixture;
 use zk_client::{Client, EventKind, OneshotWatch, PersistentWatch, WatchedEvent};
+
+use crate::support::poll_once;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
@@ -36,13 +35,6 @@ enum Change {
     Child,
     ChildData,
     Data,
-}
-
-fn poll_once<T>(future: impl Future<Output = T>) -> Option<T> {
-    match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(value) => Some(value),
-        Poll::Pending => None,
-    }
 }
 
 impl Watch {

@@ -2,32 +2,28 @@
 //!
 //! The tests cancel each async function at every await point, and check that it has no side effects
 //! beyond the documented ones. Queue-based recipes, including `LeaderSelector::run`, are covered in
-//! `queueing`.
+//! `locks`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use testkit::cancel::{DropPoint, drop_after, drop_at};
-use testkit::wait::{WAIT_TIMEOUT, eventually, wait_stable, with_timeout};
-use tests::recipe_fixture::RecipeFixture;
+use testkit::wait::{WAIT_TIMEOUT, wait_stable, with_timeout};
 use zk_recipes::{
     DistributedBarrier, DistributedDoubleBarrier, Group, GroupMember, LeaderLatch, LeaderObserver,
     LeaderSelector, PersistentNode, PersistentTtlNode,
 };
 
+use crate::support::{assert_times_out, ok, setup, setup_pair, wait_data, wait_for, wait_watches};
+
 /// How long to wait before assuming that a call is blocked waiting for another client.
 const SHORT_WAIT: Duration = Duration::from_millis(50);
-
-async fn fixture(test: &str) -> RecipeFixture {
-    RecipeFixture::new(&format!("cancel-{test}")).await
-}
 
 /// Tests cancellation of a call at every await point.
 ///
 /// Invokes `round` with successively later [`DropPoint`]s, and stops once the call completes or
-/// blocks before it can be canceled. `round` must run the call with [`cancel_at`] and return the
-/// result.
-async fn sweep(mut round: impl AsyncFnMut(DropPoint) -> bool) {
+/// blocks before it can be canceled. `round` must return whether the call was canceled.
+pub(crate) async fn sweep(mut round: impl AsyncFnMut(DropPoint) -> bool) {
     for polls in 0.. {
         let after = round(DropPoint::AfterPoll(polls)).await;
         let woken = round(DropPoint::OnWake(polls)).await;
@@ -41,10 +37,8 @@ async fn sweep(mut round: impl AsyncFnMut(DropPoint) -> bool) {
 /// Polls `call` until it reaches `point`, and then drops it. Returns `false` if the call completed
 /// or blocked first.
 async fn cancel_at<F: Future>(call: F, point: DropPoint) -> bool {
-    matches!(
-        tokio::time::timeout(SHORT_WAIT, drop_at(call, point)).await,
-        Ok(None)
-    )
+    let output = tokio::time::timeout(SHORT_WAIT, drop_at(call, point)).await;
+    matches!(output, Ok(None))
 }
 
 /// Cancels `close` at `point`. Returns the latch if the call was polled, so that the cleanup cannot
@@ -62,34 +56,22 @@ macro_rules! sweep_queries {
     };
 }
 
-async fn wait_watch_count(fixture: &RecipeFixture, count: usize) {
-    eventually(&format!("{count} watches"), WAIT_TIMEOUT, async || {
-        (fixture.watches().await == count).then_some(())
-    })
-    .await;
-}
-
 #[tokio::test]
 async fn cancelled_queries_leak_no_watches() {
-    let fixture = fixture("questions").await;
-    let (client, querier) = (fixture.client().await, fixture.client().await);
+    let (fixture, client, querier) = setup_pair("cancel-questions").await;
     let child_path = |name: &str| format!("{}/{name}", fixture.path);
     let leader = LeaderLatch::start(&client, child_path("latch")).unwrap();
-    drop(with_timeout(leader.leadership()).await.unwrap());
+    drop(ok(leader.leadership()).await);
     let follower = LeaderLatch::start(&querier, child_path("latch")).unwrap();
-    eventually("the second latch is queued", WAIT_TIMEOUT, async || {
-        (follower.position().await.unwrap() == Some(1)).then_some(())
-    })
-    .await;
+    let is_queued = async || follower.position().await.unwrap() == Some(1);
+    wait_for("the second latch is queued", is_queued).await;
     let member = GroupMember::join(&client, child_path("group"), "ada", "").unwrap();
-    with_timeout(member.wait_created()).await.unwrap();
-    let (observer, selector, group, barrier) = (
-        LeaderObserver::new(&querier, child_path("latch")).unwrap(),
-        LeaderSelector::new(&querier, child_path("selector")).unwrap(),
-        Group::new(&querier, child_path("group")).unwrap(),
-        DistributedBarrier::new(&querier, child_path("barrier")).unwrap(),
-    );
-    with_timeout(barrier.set()).await.unwrap();
+    ok(member.wait_created()).await;
+    let observer = LeaderObserver::new(&querier, child_path("latch")).unwrap();
+    let selector = LeaderSelector::new(&querier, child_path("selector")).unwrap();
+    let group = Group::new(&querier, child_path("group")).unwrap();
+    let barrier = DistributedBarrier::new(&querier, child_path("barrier")).unwrap();
+    ok(barrier.set()).await;
     // Take a baseline once the long-lived recipes have set their watches.
     let watches = wait_stable("watches", async || {
         // Do a round trip between samples. Otherwise a slow reply could make the count look stable.
@@ -117,28 +99,27 @@ async fn cancelled_queries_leak_no_watches() {
         barrier.wait(),
         barrier.wait_timeout(WAIT_TIMEOUT),
     ];
-    wait_watch_count(&fixture, watches).await;
+    wait_watches(&fixture, watches).await;
     // The latch keeps its queue position after `leadership` is canceled.
     assert_eq!(follower.position().await.unwrap(), Some(1));
-    with_timeout(leader.close()).await.unwrap();
-    drop(with_timeout(follower.leadership()).await.unwrap());
+    ok(leader.close()).await;
+    drop(ok(follower.leadership()).await);
 }
 
 #[tokio::test]
 async fn cancelled_close_and_leave_complete_in_background() {
-    let fixture = fixture("ends").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("cancel-ends").await;
     let path = &format!("{}/a", fixture.path);
     sweep(async |point| {
         let latch = LeaderLatch::start(&client, &fixture.path).unwrap();
-        drop(with_timeout(latch.leadership()).await.unwrap());
+        drop(ok(latch.leadership()).await);
         let (cancelled, _latch) = cancel_close(latch, point).await;
         fixture.wait_clean(&client).await;
         cancelled
     })
     .await;
     let leader = LeaderLatch::start(&client, &fixture.path).unwrap();
-    drop(with_timeout(leader.leadership()).await.unwrap());
+    drop(ok(leader.leadership()).await);
     sweep(async |point| {
         let latch = LeaderLatch::start(&client, &fixture.path).unwrap();
         fixture.wait_children(&client, 2).await;
@@ -147,13 +128,13 @@ async fn cancelled_close_and_leave_complete_in_background() {
         cancelled
     })
     .await;
-    with_timeout(leader.close()).await.unwrap();
+    ok(leader.close()).await;
     for persistent in [false, true] {
         sweep(async |point| {
             let node = PersistentNode::builder(&client, path);
             let node = if persistent { node.persistent() } else { node };
             let node = node.start().unwrap();
-            with_timeout(node.wait_created()).await.unwrap();
+            ok(node.wait_created()).await;
             let cancelled = cancel_at(node.close(), point).await;
             fixture.wait_clean(&client).await;
             cancelled
@@ -162,7 +143,7 @@ async fn cancelled_close_and_leave_complete_in_background() {
     }
     sweep(async |point| {
         let member = GroupMember::join(&client, &fixture.path, "ada", "").unwrap();
-        with_timeout(member.wait_created()).await.unwrap();
+        ok(member.wait_created()).await;
         let cancelled = cancel_at(member.leave(), point).await;
         fixture.wait_clean(&client).await;
         cancelled
@@ -174,38 +155,31 @@ async fn cancelled_close_and_leave_complete_in_background() {
 /// dropped.
 #[tokio::test]
 async fn set_data_takes_effect_even_if_cancelled() {
-    let fixture = fixture("data").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("cancel-data").await;
     let path = &format!("{}/ada", fixture.path);
-    let wait_data = async |data: &str| {
-        eventually(data, WAIT_TIMEOUT, async || {
-            let node = client.get_data(path).await.unwrap();
-            (node.data == data.as_bytes()).then_some(())
-        })
-        .await;
-    };
+
     let mut round = 0;
     let member = GroupMember::join(&client, &fixture.path, "ada", "").unwrap();
-    with_timeout(member.wait_created()).await.unwrap();
+    ok(member.wait_created()).await;
     sweep(async |point| {
         round += 1;
         let cancelled = cancel_at(member.set_data(round.to_string()), point).await;
         // A future that was never polled has no effect.
         if !matches!(point, DropPoint::AfterPoll(0) | DropPoint::OnWake(0)) {
-            wait_data(&round.to_string()).await;
+            wait_data(&client, path, &round.to_string()).await;
         }
         cancelled
     })
     .await;
-    with_timeout(member.leave()).await.unwrap();
+    ok(member.leave()).await;
     let ttl = Duration::from_secs(60);
     let node = PersistentTtlNode::start(&client, path, "", ttl).unwrap();
-    with_timeout(node.wait_created()).await.unwrap();
+    ok(node.wait_created()).await;
     sweep(async |point| {
         round += 1;
         let cancelled = cancel_at(node.set_data(round.to_string()), point).await;
         if !matches!(point, DropPoint::AfterPoll(0) | DropPoint::OnWake(0)) {
-            wait_data(&round.to_string()).await;
+            wait_data(&client, path, &round.to_string()).await;
         }
         cancelled
     })
@@ -215,21 +189,15 @@ async fn set_data_takes_effect_even_if_cancelled() {
 /// A canceled `set` or `remove` has an unknown outcome, but the next call must still work.
 #[tokio::test]
 async fn barrier_is_usable_after_cancelled_set_or_remove() {
-    let fixture = fixture("barrier").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("cancel-barrier").await;
     let barrier = DistributedBarrier::new(&client, &fixture.path).unwrap();
     sweep(async |point| {
         let set = cancel_at(barrier.set(), point).await;
-        with_timeout(barrier.set()).await.unwrap();
-        assert!(
-            with_timeout(barrier.wait_timeout(Duration::ZERO))
-                .await
-                .unwrap_err()
-                .is_timed_out()
-        );
+        ok(barrier.set()).await;
+        assert_times_out(barrier.wait_timeout(Duration::ZERO)).await;
         let removed = cancel_at(barrier.remove(), point).await;
-        with_timeout(barrier.remove()).await.unwrap();
-        with_timeout(barrier.wait()).await.unwrap();
+        ok(barrier.remove()).await;
+        ok(barrier.wait()).await;
         set || removed
     })
     .await;
@@ -239,8 +207,7 @@ async fn barrier_is_usable_after_cancelled_set_or_remove() {
 /// Canceling either `enter` or `leave` removes the member from the barrier.
 #[tokio::test]
 async fn cancelled_double_barrier_member_does_not_block_others() {
-    let fixture = fixture("double").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("cancel-double").await;
     let barrier = DistributedDoubleBarrier::new(&client, &fixture.path, 2).unwrap();
     sweep(async |point| {
         let cancelled = cancel_at(barrier.enter_timeout(WAIT_TIMEOUT), point).await;
@@ -251,7 +218,7 @@ async fn cancelled_double_barrier_member_does_not_block_others() {
     sweep(async |point| {
         let (one, two) = tokio::join!(with_timeout(barrier.enter()), with_timeout(barrier.enter()));
         let cancelled = cancel_at(one.unwrap().leave(), point).await;
-        with_timeout(two.unwrap().leave()).await.unwrap();
+        ok(two.unwrap().leave()).await;
         fixture.wait_clean(&client).await;
         cancelled
     })
@@ -260,8 +227,7 @@ async fn cancelled_double_barrier_member_does_not_block_others() {
 
 #[tokio::test]
 async fn change_streams_are_cancel_safe() {
-    let fixture = fixture("changes").await;
-    let (client, other) = (fixture.client().await, fixture.client().await);
+    let (fixture, client, other) = setup_pair("cancel-changes").await;
     let path = format!("{}/group", fixture.path);
     let mut changes = Group::new(&other, &path).unwrap().changes();
     let mut known = BTreeSet::new();
@@ -270,10 +236,10 @@ async fn change_streams_are_cancel_safe() {
         let id = format!("{round:02}");
         members.push(GroupMember::join(&client, &path, &id, "").unwrap());
         if round % 3 == 2 {
-            with_timeout(members.remove(0).leave()).await.unwrap();
+            ok(members.remove(0).leave()).await;
         }
         for member in &members {
-            with_timeout(member.wait_created()).await.unwrap();
+            ok(member.wait_created()).await;
         }
         let caught_up = async {
             while !known.iter().eq(members.iter().map(GroupMember::id)) {
@@ -315,7 +281,7 @@ async fn change_streams_are_cancel_safe() {
             };
             with_timeout(observed).await;
             if let Some(latch) = latch.take() {
-                with_timeout(latch.close()).await.unwrap();
+                ok(latch.close()).await;
             }
         }
     }

@@ -6,51 +6,45 @@ use std::time::Duration;
 use futures_core::Stream;
 use testkit::cancel::{drop_at, drop_points, is_pending};
 use testkit::proxy::{Direction, Proxy};
-use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
+use testkit::wait::with_timeout;
 use tests::queue_workload::item_text;
-use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, stable_request_count};
+use tests::recipe_fixture::stable_request_count;
 use tokio::time::timeout;
-use zk_client::{Acl, Client, ErrorCode, Id, OpCode, Perms};
+use zk_client::{Client, ErrorCode, OpCode, Perms};
+use zk_recipes::QueueError::TakeOutcomeUnknown;
 use zk_recipes::{
-    DistributedIdQueue, DistributedQueue, ErrorKind, PersistentNode, QueueError,
-    SimpleDistributedQueue, TransactionCoordinator,
+    DistributedIdQueue, DistributedQueue, SimpleDistributedQueue, TransactionCoordinator,
 };
 
-use crate::queues::basics::{drain, next_delivery};
+use crate::queues::basics::{drain, next_delivery, queue_at};
+use crate::support::{
+    anyone, assert_kind, fails, ok, setup, setup_proxied, start_node, wait_request,
+};
 
 const SHORT_WAIT: Duration = Duration::from_millis(100);
 /// An item id that is not valid in a path, so any `put` that uses it fails.
 const BAD_ID: &str = "no\0name";
-
-async fn fixture(test: &str) -> RecipeFixture {
-    RecipeFixture::new(&format!("results-{test}")).await
-}
 
 /// Drops `call` once it has sent a multi request. The proxy holds that request until `heal` is
 /// called.
 async fn cancel_at_multi<T>(proxy: &Proxy, call: impl Future<Output = T>) {
     let before = proxy.requests().len();
     proxy.stall_at_request(&[OpCode::MULTI]);
-    let sent = eventually("a multi", WAIT_TIMEOUT, async || {
-        let sent = proxy.requests()[before..].contains(&OpCode::MULTI);
-        sent.then_some(())
-    });
+
     tokio::select! {
         biased;
         _ = call => panic!("the call returned without a reply"),
-        () = sent => {}
+        () = wait_request(proxy, before, &[OpCode::MULTI]) => {}
     }
 }
 
 async fn set_perms(client: &Client, path: &str, perms: Perms) {
-    let id = Id::anyone();
-    client.set_acl(path, [Acl { perms, id }]).await.unwrap();
+    client.set_acl(path, [anyone(perms)]).await.unwrap();
 }
 
 #[tokio::test]
 async fn put_error_is_not_lost_if_flush_is_cancelled() {
-    let fixture = fixture("flush").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("results-flush").await;
     let queue = DistributedIdQueue::new(&client, &fixture.path).unwrap();
     for point in drop_points(2) {
         queue.put("1", BAD_ID).in_background().await.unwrap();
@@ -59,14 +53,13 @@ async fn put_error_is_not_lost_if_flush_is_cancelled() {
             None => with_timeout(queue.flush()).await,
         };
         assert!(result.is_err(), "{point:?}");
-        with_timeout(queue.flush()).await.unwrap();
+        ok(queue.flush()).await;
     }
 }
 
 #[tokio::test]
 async fn put_and_ack_errors_are_not_lost_if_flush_is_cancelled_during_ack() {
-    let fixture = fixture("flush-ack").await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, client, proxy) = setup_proxied("results-ack").await;
     let queue = DistributedIdQueue::new(&client, &fixture.path).unwrap();
     for put_fails in [false, true] {
         queue.put("1", "id").await.unwrap();
@@ -81,21 +74,20 @@ async fn put_and_ack_errors_are_not_lost_if_flush_is_cancelled_during_ack() {
         delivery.ack_in_background().await.unwrap();
         timeout(SHORT_WAIT, queue.flush()).await.unwrap_err();
         proxy.heal();
-        with_timeout(queue.flush()).await.unwrap_err();
-        with_timeout(queue.flush()).await.unwrap();
+        fails(queue.flush()).await;
+        ok(queue.flush()).await;
     }
 }
 
 #[tokio::test]
 async fn put_error_is_reported_by_flush_on_every_clone() {
-    let fixture = fixture("clones").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("results-clones").await;
     let one = DistributedIdQueue::new(&client, &fixture.path).unwrap();
     let two = one.clone();
     one.put("1", BAD_ID).in_background().await.unwrap();
-    with_timeout(two.flush()).await.unwrap_err();
-    with_timeout(one.flush()).await.unwrap_err();
-    with_timeout(one.flush()).await.unwrap();
+    fails(two.flush()).await;
+    fails(one.flush()).await;
+    ok(one.flush()).await;
 
     // Concurrent `flush` calls on one handle both report the error.
     one.put("1", BAD_ID).in_background().await.unwrap();
@@ -103,18 +95,17 @@ async fn put_error_is_reported_by_flush_on_every_clone() {
     assert!(first.is_err() && second.is_err());
 
     // A newly cloned handle reports an error only if no other handle has already reported it.
-    with_timeout(two.clone().flush()).await.unwrap();
+    ok(two.clone().flush()).await;
     let mut errors = client.background_errors();
     one.put("1", BAD_ID).in_background().await.unwrap();
     with_timeout(errors.next()).await.unwrap();
-    with_timeout(two.clone().flush()).await.unwrap_err();
+    fails(two.clone().flush()).await;
 }
 
 #[tokio::test]
 async fn at_most_once_consumer_removes_items_only_on_demand() {
-    let fixture = fixture("no-caller").await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
+    let (fixture, client, proxy) = setup_proxied("results-no-caller").await;
+    let queue = queue_at(&client, &fixture.path);
     let mut consumer = queue.consume_at_most_once();
     for as_stream in [false, true] {
         if as_stream {
@@ -132,9 +123,8 @@ async fn at_most_once_consumer_removes_items_only_on_demand() {
 
 #[tokio::test]
 async fn item_is_not_lost_if_next_is_cancelled_while_removing_it() {
-    let fixture = fixture("in-flight").await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
+    let (fixture, client, proxy) = setup_proxied("results-in-flight").await;
+    let queue = queue_at(&client, &fixture.path);
     for then in ["next", "close", "drop"] {
         queue.put_all([then, "second"]).await.unwrap();
         let mut consumer = queue.consume_at_most_once();
@@ -144,12 +134,12 @@ async fn item_is_not_lost_if_next_is_cancelled_while_removing_it() {
             "next" => {
                 proxy.heal();
                 assert_eq!(item_text(&next_delivery(&mut consumer).await), then);
-                assert!(with_timeout(consumer.close()).await.unwrap().is_empty());
+                assert!(ok(consumer.close()).await.is_empty());
             }
             "close" => {
                 timeout(SHORT_WAIT, consumer.close()).await.unwrap_err();
                 proxy.heal();
-                let left = with_timeout(consumer.close()).await.unwrap().into_iter();
+                let left = ok(consumer.close()).await.into_iter();
                 let left: Vec<_> = left.map(|item| item_text(&item.unwrap())).collect();
                 assert_eq!(left, [then]);
                 assert!(with_timeout(consumer.next()).await.is_none());
@@ -168,48 +158,40 @@ async fn item_is_not_lost_if_next_is_cancelled_while_removing_it() {
 
 #[tokio::test]
 async fn close_error_contains_item_if_removal_outcome_is_unknown() {
-    let fixture = fixture("in-doubt").await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
+    let (fixture, client, proxy) = setup_proxied("results-in-doubt").await;
+    let queue = queue_at(&client, &fixture.path);
     queue.put("1").await.unwrap();
     let mut consumer = queue.consume_at_most_once();
     cancel_at_multi(&proxy, consumer.next()).await;
     fixture.kill_session(&client).await;
     proxy.disconnect_all();
     proxy.heal();
-    let left = with_timeout(consumer.close()).await.unwrap();
+    let left = ok(consumer.close()).await;
     let [Err(error)] = &left[..] else {
         panic!("{left:?}");
     };
-    assert!(
-        matches!(error.kind(), ErrorKind::Queue(QueueError::TakeOutcomeUnknown { data }) if data == "1")
-    );
+    assert_kind!(error, Queue(TakeOutcomeUnknown { data }) if data == "1");
 }
 
 #[tokio::test]
 async fn prefetched_items_are_released_when_consumer_is_closed() {
-    let fixture = fixture("prefetched").await;
-    let client = fixture.client().await;
-    let queue = DistributedQueue::builder(&client, &fixture.path)
-        .prefetch(8)
-        .build()
-        .unwrap();
+    let (fixture, client) = setup("results-prefetched").await;
+    let queue = DistributedQueue::builder(&client, &fixture.path).prefetch(8);
+    let queue = queue.build().unwrap();
     queue.put_all(["item"; 10]).await.unwrap();
     let mut consumer = queue.consume();
     drain(&mut consumer, 4).await;
-    assert!(with_timeout(consumer.close()).await.unwrap().is_empty());
+    assert!(ok(consumer.close()).await.is_empty());
     drain(&mut queue.consume(), 6).await;
     assert!(with_timeout(consumer.next()).await.is_none());
 }
 
 #[tokio::test]
 async fn at_most_once_requeue_completes_even_if_cancelled() {
-    let fixture = fixture("requeue").await;
-    let client = fixture.client().await;
-    let queue = DistributedQueue::builder(&client, &fixture.path)
-        .redelivery_backoff(Duration::ZERO, Duration::ZERO)
-        .build()
-        .unwrap();
+    let (fixture, client) = setup("results-requeue").await;
+    let queue = DistributedQueue::builder(&client, &fixture.path);
+    let queue = queue.redelivery_backoff(Duration::ZERO, Duration::ZERO);
+    let queue = queue.build().unwrap();
     let mut consumer = queue.consume_at_most_once();
     queue.put("1").await.unwrap();
     for point in drop_points(3) {
@@ -225,8 +207,7 @@ async fn at_most_once_requeue_completes_even_if_cancelled() {
 
 #[tokio::test]
 async fn item_is_returned_by_later_call_if_take_is_cancelled() {
-    let fixture = fixture("take").await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, client, proxy) = setup_proxied("results-take").await;
     let queue = SimpleDistributedQueue::new(&client, &fixture.path).unwrap();
     for point in drop_points(5) {
         queue.put_all(["1", "2"]).await.unwrap();
@@ -241,11 +222,8 @@ async fn item_is_returned_by_later_call_if_take_is_cancelled() {
     queue.put_all(["1", "2"]).await.unwrap();
     cancel_at_multi(&proxy, queue.take()).await;
     proxy.heal();
-    assert_eq!(
-        with_timeout(queue.take_cancelled()).await.unwrap().unwrap(),
-        "1"
-    );
-    assert_eq!(with_timeout(queue.take_cancelled()).await.unwrap(), None);
+    assert_eq!(ok(queue.take_cancelled()).await.unwrap(), "1");
+    assert_eq!(ok(queue.take_cancelled()).await, None);
 
     // A clone that is already waiting in `take` receives the item that the canceled call removed.
     let mut cancelled = Box::pin(queue.take());
@@ -266,32 +244,28 @@ async fn item_is_returned_by_later_call_if_take_is_cancelled() {
     drop(queue);
     proxy.heal();
     let queue = SimpleDistributedQueue::new(&client, &fixture.path).unwrap();
-    assert_eq!(with_timeout(queue.take()).await.unwrap(), "3");
+    assert_eq!(ok(queue.take()).await, "3");
 }
 
 #[tokio::test]
 async fn each_set_data_call_gets_its_own_result() {
-    let fixture = fixture("set-data").await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let node = PersistentNode::start(&client, &fixture.path, "").unwrap();
-    with_timeout(node.wait_created()).await.unwrap();
+    let (fixture, client, proxy) = setup_proxied("results-set-data").await;
+    let node = start_node(&client, &fixture.path, "").await;
     set_perms(&client, &fixture.path, Perms::READ | Perms::ADMIN).await;
     let mut rejected = pin!(node.set_data("1"));
     assert!(is_pending(rejected.as_mut()).await);
     stable_request_count(&client, &proxy).await;
     set_perms(&client, &fixture.path, Perms::ALL).await;
-    with_timeout(node.set_data("2")).await.unwrap();
-    let error = with_timeout(rejected).await.unwrap_err();
+    ok(node.set_data("2")).await;
+    let error = fails(rejected).await;
     assert_eq!(error.code(), Some(ErrorCode::NO_AUTH));
 }
 
 #[tokio::test]
 async fn cancelled_set_data_and_close_report_failures_as_background_errors() {
-    let fixture = fixture("background").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("results-background").await;
     let path = format!("{}/node", fixture.path);
-    let node = PersistentNode::start(&client, &path, "").unwrap();
-    with_timeout(node.wait_created()).await.unwrap();
+    let node = start_node(&client, &path, "").await;
     set_perms(&client, &path, Perms::READ).await;
     set_perms(&client, &fixture.path, Perms::READ).await;
     let mut errors = client.background_errors();
@@ -301,11 +275,8 @@ async fn cancelled_set_data_and_close_report_failures_as_background_errors() {
         assert_eq!(error.code(), Some(ErrorCode::NO_AUTH));
     };
     for point in drop_points(2).skip(2) {
-        assert!(
-            with_timeout(drop_at(node.set_data("1"), point))
-                .await
-                .is_none()
-        );
+        let written = with_timeout(drop_at(node.set_data("1"), point)).await;
+        assert!(written.is_none());
         expect_error().await;
     }
     assert!(is_pending(pin!(node.close())).await);
@@ -314,14 +285,11 @@ async fn cancelled_set_data_and_close_report_failures_as_background_errors() {
 
 #[tokio::test]
 async fn clones_of_a_coordinator_do_not_fence_each_other() {
-    let fixture = fixture("coordinator").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("results-coordinator").await;
     let coordinator = TransactionCoordinator::new(&client, &fixture.path).unwrap();
     assert!(coordinator.unfinished().await.unwrap().is_empty());
     let records = format!("{}/transactions", fixture.path);
     client.delete(records).await.unwrap();
     let start = |id| coordinator.begin(id).participant("stock", "").start();
-    with_timeout(async { tokio::try_join!(start("1"), start("2"), start("3")) })
-        .await
-        .unwrap();
+    ok(async { tokio::try_join!(start("1"), start("2"), start("3")) }).await;
 }

@@ -3,13 +3,15 @@
 //! Such recipes cannot provide mutual exclusion with each other. The one that arrives second fails
 //! with `RecipeConflict`, and the first one is unaffected.
 
-use testkit::wait::with_timeout;
-use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use zk_client::{Client, CreateMode, OpCode};
 use zk_proto::ZPathBuf;
 use zk_recipes::{
-    Error, ErrorKind, InterProcessMutex, InterProcessReadWriteLock, InterProcessSemaphoreV2,
-    LeaderLatch, LeaderSelector,
+    Error, InterProcessMutex, InterProcessReadWriteLock, InterProcessSemaphoreV2, LeaderLatch,
+    LeaderSelector,
+};
+
+use crate::support::{
+    assert_kind, assert_message, fails, ok, op_count, setup, setup_pair, setup_proxied_pair,
 };
 
 /// Pairs of a node name marker used by Curator or kazoo, and the recipe description expected in the
@@ -25,18 +27,23 @@ const RECIPE_MARKERS: [(&str, &str); 6] = [
 
 /// Creates a contender node that appears to belong to a different recipe.
 async fn create_foreign_contender(client: &Client, path: &str, marker: &str) -> ZPathBuf {
-    let create = client.create(
-        format!("{path}/5f1dc0e7e8f34ac1a2b7a09c2bd2e3b7{marker}"),
-        "",
-    );
-    let create = create.mode(CreateMode::EphemeralSequential);
+    let node = format!("{path}/5f1dc0e7e8f34ac1a2b7a09c2bd2e3b7{marker}");
+    let create = client
+        .create(node, "")
+        .mode(CreateMode::EphemeralSequential);
     create.with_parents().await.unwrap().path
+}
+
+/// Asserts that `error` reports a conflict with `node`, which belongs to `recipe`.
+#[track_caller]
+fn assert_conflict(error: &Error, node: &str, recipe: &str) {
+    assert_kind!(error, RecipeConflict { node: found } if found == node);
+    assert_message(error, &format!("is in use by {recipe} (node "));
 }
 
 #[tokio::test]
 async fn acquire_fails_when_another_recipe_uses_path() {
-    let fixture = RecipeFixture::new("other-kinds").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("other-kinds").await;
     let path = &fixture.path;
     let mutex = InterProcessMutex::new(&client, path).unwrap();
     let kazoo = InterProcessMutex::builder(&client, path).lock_name("__lock__");
@@ -47,39 +54,25 @@ async fn acquire_fails_when_another_recipe_uses_path() {
         let node = create_foreign_contender(&client, path, marker).await;
         // A rejected contender deletes its node in the background. Wait for the deletion, or the
         // next contender of the same recipe would queue behind that node.
-        let assert_conflict = async |result: Result<(), Error>| {
-            let error = result.unwrap_err();
-            assert!(
-                matches!(error.kind(), ErrorKind::RecipeConflict { node: found } if node.name() == Some(found)),
-                "{error}"
-            );
-            let text = error.to_string();
-            assert!(
-                text.contains(&format!("is in use by {kind} (node ")),
-                "{text}"
-            );
+        let assert_rejected = async |error: Error| {
+            assert_conflict(&error, node.name().unwrap(), kind);
             fixture.wait_children(&client, 1).await;
         };
         if marker != "lock-" {
-            assert_conflict(with_timeout(mutex.try_acquire()).await.map(drop)).await;
-            assert_conflict(with_timeout(mutex.acquire()).await.map(drop)).await;
-            assert_conflict(
-                with_timeout(selector.run(async |_| Ok::<_, String>(())))
-                    .await
-                    .map(drop),
-            )
-            .await;
+            assert_rejected(fails(mutex.try_acquire()).await).await;
+            assert_rejected(fails(mutex.acquire()).await).await;
+            assert_rejected(fails(selector.run(async |_| Ok::<_, String>(()))).await).await;
         }
         if !kind.contains("read-write") {
-            assert_conflict(with_timeout(lock.read_lock().acquire()).await.map(drop)).await;
-            assert_conflict(with_timeout(lock.write_lock().acquire()).await.map(drop)).await;
+            assert_rejected(fails(lock.read_lock().acquire()).await).await;
+            assert_rejected(fails(lock.write_lock().acquire()).await).await;
         }
         if !kind.contains("kazoo") {
-            assert_conflict(with_timeout(kazoo.acquire()).await.map(drop)).await;
+            assert_rejected(fails(kazoo.acquire()).await).await;
         }
         if marker != "latch-" {
             let latch = LeaderLatch::start(&client, path).unwrap();
-            assert_conflict(with_timeout(latch.leadership()).await.map(drop)).await;
+            assert_rejected(fails(latch.leadership()).await).await;
         }
         client.delete(&node).await.unwrap();
     }
@@ -87,12 +80,9 @@ async fn acquire_fails_when_another_recipe_uses_path() {
 
 #[tokio::test]
 async fn later_conflicting_nodes_do_not_affect_holder_or_waiter() {
-    let fixture = RecipeFixture::new("later-kinds").await;
-    let (client, other) = (fixture.client().await, fixture.client().await);
-    let held = with_timeout(fixture.mutex(&client).acquire())
-        .await
-        .unwrap();
-    let mut waiting = with_timeout(fixture.mutex(&other).enter()).await.unwrap();
+    let (fixture, client, other) = setup_pair("later-kinds").await;
+    let held = ok(fixture.mutex(&client).acquire()).await;
+    let mut waiting = ok(fixture.mutex(&other).enter()).await;
     for (marker, _) in &RECIPE_MARKERS[1..] {
         create_foreign_contender(&client, &fixture.path, marker).await;
     }
@@ -101,7 +91,7 @@ async fn later_conflicting_nodes_do_not_affect_holder_or_waiter() {
     lease.with_container_parents().await.unwrap();
     assert!(held.is_held());
     held.release().await.unwrap();
-    let held = with_timeout(waiting.wait()).await.unwrap();
+    let held = ok(waiting.wait()).await;
     assert!(held.is_held());
 }
 
@@ -109,78 +99,45 @@ async fn later_conflicting_nodes_do_not_affect_holder_or_waiter() {
 /// for this, because lease nodes are grandchildren of the lock path.
 #[tokio::test]
 async fn mutex_acquire_fails_while_semaphore_leases_are_held() {
-    let fixture = RecipeFixture::new("leases-there").await;
-    let client = fixture.client().await;
-    let (other, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, other, proxy, client) = setup_proxied_pair("leases-there").await;
     let mutex = fixture.mutex(&other);
-    let list_count = || {
-        let requests = proxy.requests();
-        let lists = requests.iter().filter(|op| **op == OpCode::GET_CHILDREN2);
-        lists.count()
-    };
+    let list_count = || op_count(&proxy, OpCode::GET_CHILDREN2);
     // The first acquire also creates the path.
-    drop(with_timeout(mutex.acquire()).await.unwrap());
+    drop(ok(mutex.acquire()).await);
     fixture.wait_clean(&client).await;
     let before = list_count();
-    drop(with_timeout(mutex.acquire()).await.unwrap());
-    assert_eq!(
-        list_count() - before,
-        1,
-        "expected a single child listing when there is no semaphore"
-    );
+    drop(ok(mutex.acquire()).await);
+    // Without a semaphore, a single listing is enough.
+    assert_eq!(list_count() - before, 1);
     fixture.wait_clean(&client).await;
 
     let semaphore = InterProcessSemaphoreV2::new(&client, &fixture.path, 2).unwrap();
-    let lease = with_timeout(semaphore.acquire()).await.unwrap();
+    let lease = ok(semaphore.acquire()).await;
     // The server deletes this container while it is empty.
     let locks = client.delete(format!("{}/locks", fixture.path));
     locks.quietly().await.unwrap();
     other.sync(&fixture.path).await.unwrap();
-    let error = with_timeout(mutex.acquire()).await.unwrap_err();
-    let name = lease.path().name().unwrap().to_owned();
-    assert!(
-        matches!(error.kind(), ErrorKind::RecipeConflict { node } if *node == format!("leases/{name}")),
-        "{error}"
-    );
-    assert!(
-        error
-            .to_string()
-            .contains("is in use by a semaphore (node ")
-    );
+    let error = fails(mutex.acquire()).await;
+    let node = format!("leases/{}", lease.path().name().unwrap());
+    assert_conflict(&error, &node, "a semaphore");
     lease.release().await.unwrap();
     other.sync(&fixture.path).await.unwrap();
-    with_timeout(mutex.acquire())
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    ok(mutex.acquire()).await.release().await.unwrap();
 }
 
 #[tokio::test]
 async fn semaphore_acquire_fails_when_another_recipe_uses_path() {
-    let fixture = RecipeFixture::new("semaphore-second").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("semaphore-second").await;
     let semaphore = InterProcessSemaphoreV2::new(&client, &fixture.path, 3).unwrap();
     for (marker, kind) in RECIPE_MARKERS {
         let node = create_foreign_contender(&client, &fixture.path, marker).await;
         for leases in [1, 2] {
-            let error = with_timeout(semaphore.acquire_many(leases))
-                .await
-                .unwrap_err();
-            assert!(
-                matches!(error.kind(), ErrorKind::RecipeConflict { node: found } if node.name() == Some(found)),
-                "{error}"
-            );
-            assert!(
-                error
-                    .to_string()
-                    .contains(&format!("is in use by {kind} (node "))
-            );
+            let error = fails(semaphore.acquire_many(leases)).await;
+            assert_conflict(&error, node.name().unwrap(), kind);
         }
         client.delete(&node).await.unwrap();
     }
     // The rejected attempts must not keep any leases.
-    let all = with_timeout(semaphore.acquire_many(3)).await.unwrap();
+    let all = ok(semaphore.acquire_many(3)).await;
     all.release().await.unwrap();
 }

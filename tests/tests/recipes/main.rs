@@ -19,6 +19,7 @@ mod queues;
 mod simulated_outage;
 mod simulated_request_counts;
 mod simulated_update_costs;
+mod support;
 mod two_phase_commit;
 mod typed;
 mod values;

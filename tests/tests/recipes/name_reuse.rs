@@ -5,22 +5,21 @@ use std::pin::pin;
 use std::time::Duration;
 
 use testkit::proxy::{Direction, Proxy, RequestFate};
-use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
-use tests::recipe_fixture::{
-    LONG_SESSION, RecipeFixture, stable_request_count, synced_stat, wait_state,
-};
-use zk_client::{Acl, Client, CreateMode, Id, OpCode, Perms, ZPath};
+use testkit::wait::with_timeout;
+use tests::recipe_fixture::{LONG_SESSION, stable_request_count, synced_stat};
+use zk_client::{Client, CreateMode, OpCode, Perms, ZPath};
 use zk_recipes::{
     Configuration, CyclicBarrier, Delivery, DistributedAtomicLong, DistributedBarrier,
-    DistributedDoubleBarrier, DistributedQueue, PersistentNode, QueueConsumer, SharedCount,
-    SharedValue, TransactionCoordinator, TransactionParticipant, TransactionTask,
+    DistributedDoubleBarrier, PersistentNode, SharedCount, SharedValue, TransactionCoordinator,
+    TransactionParticipant,
 };
 
-use crate::queues::basics::{child_names, drain, next_delivery, wait_remaining};
-
-async fn fixture(test: &str) -> RecipeFixture {
-    RecipeFixture::new(&format!("reuse-{test}")).await
-}
+use crate::queues::basics::{drain, next_delivery, queue_at, wait_remaining};
+use crate::support::{
+    anyone, child_names, create, fails, ok, replace_session, setup, setup_pair, setup_proxied,
+    setup_proxied_pair, start_node, start_outage, wait_deleted, wait_request,
+};
+use crate::two_phase_commit::basics::next_vote_request;
 
 /// Runs `interference` in the middle of `call`, and returns both results.
 ///
@@ -35,11 +34,7 @@ async fn race<T, U>(
     let before = proxy.requests().len();
     proxy.stall_at_request(ops);
     let interference = async {
-        eventually("the stalled request is sent", WAIT_TIMEOUT, async || {
-            let sent = proxy.requests();
-            sent[before..].iter().find(|op| ops.contains(op)).copied()
-        })
-        .await;
+        wait_request(proxy, before, ops).await;
         let output = interference.await;
         proxy.stall(Direction::ToServer, false);
         output
@@ -58,21 +53,17 @@ async fn recreate_after_delete<T>(
     proxy.refuse(true);
     proxy.disconnect_at_request(OpCode::DELETE, 1, RequestFate::Delivered);
     let recreate = async {
-        eventually("the delete is applied", WAIT_TIMEOUT, async || {
-            synced_stat(other, path).await.is_none().then_some(())
-        })
-        .await;
+        wait_deleted(other, path).await;
         other.create(path, "new").await.unwrap();
         proxy.heal();
     };
-    with_timeout(async { tokio::join!(biased; call, recreate) })
-        .await
-        .0
+    let (output, ()) = with_timeout(async { tokio::join!(biased; call, recreate) }).await;
+    output
 }
 
 /// Waits until the client is connected and its background work has finished.
 async fn wait_idle(client: &Client, proxy: &Proxy) {
-    with_timeout(client.get_acl("/").send()).await.unwrap();
+    ok(client.get_acl("/").send()).await;
     stable_request_count(client, proxy).await;
 }
 
@@ -82,36 +73,24 @@ async fn czxid(client: &Client, path: &str) -> Option<zk_proto::Zxid> {
 
 /// Takes the next item and drops the consumer so that it claims no further items.
 async fn take(client: &Client, path: &str) -> Delivery {
-    next_delivery(&mut consume(client, path)).await
-}
-
-fn consume(client: &Client, path: &str) -> QueueConsumer {
-    DistributedQueue::new(client, path).unwrap().consume()
+    next_delivery(&mut queue_at(client, path).consume()).await
 }
 
 async fn put(client: &Client, path: &str, item: &str) {
-    let queue = DistributedQueue::new(client, path).unwrap();
-    with_timeout(queue.put(item).send()).await.unwrap();
+    ok(queue_at(client, path).put(item)).await;
 }
 
 #[tokio::test]
 async fn curator_605_fenced_write_fails_for_delivery_from_previous_session() {
-    let fixture = fixture("fence").await;
-    let (a, b) = (fixture.client().await, fixture.client().await);
+    let (fixture, a, b) = setup_pair("reuse-fence").await;
     put(&b, &fixture.path, "1").await;
     let stale = take(&a, &fixture.path).await;
     let watcher = stale.watcher().unwrap();
     watcher.fenced_multi().commit().await.unwrap();
 
-    fixture.kill_session(&a).await;
+    replace_session(&fixture, &a).await;
     let current = take(&b, &fixture.path).await;
-    wait_state(&a, |state| {
-        state.is_connected() && a.session_id() != watcher.session_id()
-    })
-    .await;
-    with_timeout(watcher.fenced_multi().commit())
-        .await
-        .unwrap_err();
+    fails(watcher.fenced_multi().commit()).await;
     let watcher = current.watcher().unwrap();
     watcher.fenced_multi().commit().await.unwrap();
     current.ack().await.unwrap();
@@ -121,27 +100,19 @@ async fn curator_605_fenced_write_fails_for_delivery_from_previous_session() {
 
 #[tokio::test]
 async fn fenced_write_fails_for_guard_from_previous_session() {
-    let fixture = fixture("lock").await;
-    let (client, other) = (fixture.client().await, fixture.client().await);
-    let guard = with_timeout(fixture.mutex(&client).acquire())
-        .await
-        .unwrap();
+    let (fixture, client, other) = setup_pair("reuse-lock").await;
+    let guard = ok(fixture.mutex(&client).acquire()).await;
     fixture.kill_session(&client).await;
     with_timeout(guard.lost()).await;
     fixture.wait_children(&other, 0).await;
     // Recreate the lock node, as if it had been restored from an export.
-    let restore = other.create(guard.path(), "").with_parents();
-    restore.await.unwrap();
-    with_timeout(guard.fenced_multi().commit())
-        .await
-        .unwrap_err();
+    create(&other, guard.path().as_str(), "").await;
+    fails(guard.fenced_multi().commit()).await;
 }
 
 #[tokio::test]
 async fn stale_delivery_cannot_affect_newer_claim_on_same_item() {
-    let fixture = fixture("claim").await;
-    let (a, proxy) = fixture.proxied(LONG_SESSION).await;
-    let b = fixture.client().await;
+    let (fixture, a, proxy, b) = setup_proxied_pair("reuse-claim").await;
     for successor in ["other-session", "same-session", "curator"] {
         for action in ["drop", "fence", "ack", "requeue", "set-aside"] {
             let path = format!("{}/{successor}-{action}", fixture.path);
@@ -190,9 +161,7 @@ async fn stale_delivery_cannot_affect_newer_claim_on_same_item() {
 /// is created while the delete is in flight, so checking the owner before deleting is not enough.
 #[tokio::test]
 async fn in_flight_release_does_not_delete_newer_claim() {
-    let fixture = fixture("release").await;
-    let (a, proxy) = fixture.proxied(LONG_SESSION).await;
-    let b = fixture.client().await;
+    let (fixture, a, proxy, b) = setup_proxied_pair("reuse-release").await;
     put(&b, &fixture.path, "1").await;
     let stale = take(&a, &fixture.path).await;
     let claim = format!("{}-locks/{}", fixture.path, stale.node());
@@ -209,8 +178,7 @@ async fn in_flight_release_does_not_delete_newer_claim() {
 
 #[tokio::test]
 async fn claim_is_released_even_if_its_auxiliary_nodes_were_deleted() {
-    let fixture = fixture("other-nodes").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("reuse-other-nodes").await;
     put(&client, &fixture.path, "1").await;
     let delivery = take(&client, &fixture.path).await;
     let locks = format!("{}-locks", fixture.path);
@@ -226,23 +194,20 @@ async fn claim_is_released_even_if_its_auxiliary_nodes_were_deleted() {
 
 #[tokio::test]
 async fn stale_ack_does_not_delete_new_item_with_same_name() {
-    let fixture = fixture("item").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("reuse-item").await;
     put(&client, &fixture.path, "old").await;
     let stale = take(&client, &fixture.path).await;
     client.delete(&fixture.path).with_children().await.unwrap();
     put(&client, &fixture.path, "new").await;
     assert_eq!(fixture.children(&client).await, [stale.node()]);
     assert!(stale.ack().await.unwrap_err().is_lost());
-    let mut consumer = consume(&client, &fixture.path);
+    let mut consumer = queue_at(&client, &fixture.path).consume();
     assert_eq!(drain(&mut consumer, 1).await, ["new"]);
 }
 
 #[tokio::test]
 async fn retried_delete_does_not_remove_recreated_node() {
-    let fixture = fixture("delete").await;
-    let other = fixture.client().await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, client, proxy, other) = setup_proxied_pair("reuse-delete").await;
     let mut deleted = Vec::new();
     for how in ["idempotent", "guaranteed", "subtree", "background"] {
         let path = format!("{}/{how}", fixture.path);
@@ -265,14 +230,9 @@ async fn retried_delete_does_not_remove_recreated_node() {
 
 #[tokio::test]
 async fn background_delete_is_skipped_if_its_session_has_expired() {
-    let fixture = fixture("pinned").await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, client, proxy) = setup_proxied("reuse-pinned").await;
     let session = client.session_id();
-    fixture.kill_session(&client).await;
-    wait_state(&client, |state| {
-        state.is_connected() && client.session_id() != session
-    })
-    .await;
+    replace_session(&fixture, &client).await;
     client.create(&fixture.path, "").await.unwrap();
     let pinned = client.with_session(session);
     pinned.delete_in_background(ZPath::new(&fixture.path).unwrap());
@@ -282,9 +242,7 @@ async fn background_delete_is_skipped_if_its_session_has_expired() {
 
 #[tokio::test]
 async fn retried_removal_does_not_delete_recreated_barrier() {
-    let fixture = fixture("barrier").await;
-    let other = fixture.client().await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, client, proxy, other) = setup_proxied_pair("reuse-barrier").await;
     let barrier = DistributedBarrier::new(&client, &fixture.path).unwrap();
     barrier.set().await.unwrap();
     let removed = recreate_after_delete(&proxy, &other, &fixture.path, barrier.remove());
@@ -294,9 +252,7 @@ async fn retried_removal_does_not_delete_recreated_barrier() {
 
 #[tokio::test]
 async fn slow_member_does_not_delete_ready_node_of_next_round() {
-    let fixture = fixture("ready").await;
-    let other = fixture.client().await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, client, proxy, other) = setup_proxied_pair("reuse-ready").await;
     let ready = format!("{}/ready", fixture.path);
     // Create the barrier path as a regular node, so that the server does not delete it when it is
     // empty.
@@ -306,7 +262,7 @@ async fn slow_member_does_not_delete_ready_node_of_next_round() {
     let first = format!("{}/00000000-0000-0000-0000-000000000000", fixture.path);
     other.create(&first, "").await.unwrap();
     let barrier = DistributedDoubleBarrier::new(&client, &fixture.path, 2).unwrap();
-    let guard = with_timeout(barrier.enter()).await.unwrap();
+    let guard = ok(barrier.enter()).await;
     fixture.wait_children(&other, 3).await;
 
     let leave = async {
@@ -329,9 +285,7 @@ async fn slow_member_does_not_delete_ready_node_of_next_round() {
 
 #[tokio::test]
 async fn cleanup_of_stale_ready_node_does_not_delete_its_replacement() {
-    let fixture = fixture("stale-ready").await;
-    let other = fixture.client().await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, client, proxy, other) = setup_proxied_pair("reuse-stale-ready").await;
     let ready = format!("{}/ready", fixture.path);
     client.create(&ready, "").with_parents().await.unwrap();
     let slow = DistributedDoubleBarrier::new(&client, &fixture.path, 2).unwrap();
@@ -344,9 +298,7 @@ async fn cleanup_of_stale_ready_node_does_not_delete_its_replacement() {
 
 #[tokio::test]
 async fn member_indexes_are_unique_if_cyclic_barrier_is_recreated_during_join() {
-    let fixture = fixture("cyclic").await;
-    let other = fixture.client().await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, client, proxy, other) = setup_proxied_pair("reuse-cyclic").await;
     let slow = CyclicBarrier::new(&client, &fixture.path, 3).unwrap();
     let fast = CyclicBarrier::new(&other, &fixture.path, 3).unwrap();
     for stays in [false, true] {
@@ -362,26 +314,21 @@ async fn member_indexes_are_unique_if_cyclic_barrier_is_recreated_during_join() 
         client.sync(&fixture.path).await.unwrap();
         let recreate = async {
             drop(second);
-            let delete = other.delete(&fixture.path).with_children();
-            delete.quietly().await.unwrap();
+            ok(other.delete(&fixture.path).with_children().quietly()).await;
             (fast.join().await.unwrap(), fast.join().await.unwrap())
         };
         let (late, _others) = race(&proxy, &[OpCode::MULTI], slow.join(), recreate).await;
         assert_eq!(late.unwrap().index(), 2);
-        let delete = other.delete(&fixture.path).with_children();
-        delete.quietly().await.unwrap();
+        ok(other.delete(&fixture.path).with_children().quietly()).await;
     }
 }
 
 #[tokio::test]
 async fn persistent_node_does_not_modify_or_delete_node_after_takeover() {
-    let fixture = fixture("ephemeral").await;
-    let other = fixture.client().await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, client, proxy, other) = setup_proxied_pair("reuse-ephemeral").await;
     for op in [OpCode::SET_DATA, OpCode::DELETE] {
         let path = format!("{}/{}", fixture.path, op.0);
-        let old = PersistentNode::start(&client, &path, "old").unwrap();
-        with_timeout(old.wait_created()).await.unwrap();
+        let old = start_node(&client, &path, "old").await;
         let mut old = Some(old);
         let call = async {
             match op {
@@ -393,8 +340,7 @@ async fn persistent_node_does_not_modify_or_delete_node_after_takeover() {
             }
         };
         let replace = async {
-            let new = PersistentNode::start(&other, &path, "new").unwrap();
-            new.wait_created().await.unwrap();
+            let new = start_node(&other, &path, "new").await;
             (new, synced_stat(&other, &path).await)
         };
         let ((), (_new, created)) = race(&proxy, &[op], call, replace).await;
@@ -405,15 +351,11 @@ async fn persistent_node_does_not_modify_or_delete_node_after_takeover() {
 
 #[tokio::test]
 async fn dropped_persistent_node_does_not_delete_recreated_node() {
-    let fixture = fixture("persistent").await;
-    let other = fixture.client().await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, client, proxy, other) = setup_proxied_pair("reuse-persistent").await;
     let node = PersistentNode::builder(&client, &fixture.path).persistent();
     let node = node.start().unwrap();
-    with_timeout(node.wait_created()).await.unwrap();
-    proxy.refuse(true);
-    proxy.disconnect_all();
-    wait_state(&client, |state| !state.is_connected()).await;
+    ok(node.wait_created()).await;
+    start_outage(&client, &proxy).await;
     other.delete(&fixture.path).await.unwrap();
     other.create(&fixture.path, "new").await.unwrap();
     drop(node);
@@ -426,37 +368,21 @@ async fn dropped_persistent_node_does_not_delete_recreated_node() {
 /// if an ACL forbids those writes.
 #[tokio::test]
 async fn recipes_work_when_acl_forbids_fencing_writes() {
-    let fixture = fixture("no-write").await;
-    let (client, other) = (fixture.client().await, fixture.client().await);
-    let acl = [Acl {
-        perms: Perms::READ | Perms::CREATE | Perms::DELETE,
-        id: Id::anyone(),
-    }];
-    client
-        .create(&fixture.path, "")
-        .acl(acl.clone())
-        .await
-        .unwrap();
+    let (fixture, client, other) = setup_pair("reuse-no-write").await;
+    let acl = [anyone(Perms::READ | Perms::CREATE | Perms::DELETE)];
+    ok(client.create(&fixture.path, "").acl(acl.clone())).await;
     let barrier = DistributedDoubleBarrier::new(&client, &fixture.path, 1).unwrap();
-    with_timeout(with_timeout(barrier.enter()).await.unwrap().leave())
-        .await
-        .unwrap();
+    ok(ok(barrier.enter()).await.leave()).await;
 
     let path = format!("{}/node", fixture.path);
-    other
-        .create(&path, "old")
-        .mode(CreateMode::Ephemeral)
-        .await
-        .unwrap();
-    let node = PersistentNode::start(&client.with_acl(acl), &path, "new").unwrap();
-    with_timeout(node.wait_created()).await.unwrap();
+    ok(other.create(&path, "old").mode(CreateMode::Ephemeral)).await;
+    let node = start_node(&client.with_acl(acl), &path, "new").await;
     assert_eq!(client.get_data(&path).await.unwrap().data, "new");
 }
 
 #[tokio::test]
 async fn try_set_fails_after_value_is_recreated() {
-    let fixture = fixture("shared").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("reuse-shared").await;
     let value = SharedValue::new(&client, &fixture.path, [0; 4]).unwrap();
     let count = SharedCount::new(&client, &fixture.path, 0).unwrap();
     let (seen_value, seen_count) = (value.get().await.unwrap(), count.get().await.unwrap());
@@ -468,9 +394,7 @@ async fn try_set_fails_after_value_is_recreated() {
 
 #[tokio::test]
 async fn atomic_update_is_retried_if_value_is_recreated() {
-    let fixture = fixture("atomic").await;
-    let other = fixture.client().await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, client, proxy, other) = setup_proxied_pair("reuse-atomic").await;
     // Run the race both with and without a commit marker from an earlier write. When there is no
     // marker, recreate the value once before and once after the update creates the marker.
     let cases: [(bool, &[OpCode]); 3] = [
@@ -484,6 +408,7 @@ async fn atomic_update_is_retried_if_value_is_recreated() {
         let theirs = DistributedAtomicLong::new(&other, &path).unwrap();
         let creator = if has_marker { &ours } else { &theirs };
         assert!(creator.initialize(1).await.unwrap());
+        client.sync(&path).await.unwrap();
         let recreate = async {
             other.delete(&path).with_children().await.unwrap();
             assert!(theirs.initialize(100).await.unwrap());
@@ -496,9 +421,7 @@ async fn atomic_update_is_retried_if_value_is_recreated() {
 #[tokio::test]
 async fn configuration_update_is_retried_if_tree_is_recreated() {
     type Limits = std::collections::BTreeMap<String, u32>;
-    let fixture = fixture("configuration").await;
-    let other = fixture.client().await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, client, proxy, other) = setup_proxied_pair("reuse-configuration").await;
     let key = format!("{}/limit", fixture.path);
     client.create(&key, "1").with_parents().await.unwrap();
     let limits = Configuration::<Limits>::start(&client, &fixture.path).unwrap();
@@ -513,9 +436,7 @@ async fn configuration_update_is_retried_if_tree_is_recreated() {
 
 #[tokio::test]
 async fn late_vote_or_finish_does_not_affect_new_transaction_with_same_id() {
-    let fixture = fixture("transaction").await;
-    let other = fixture.client().await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, client, proxy, other) = setup_proxied_pair("reuse-transaction").await;
     let coordinator = TransactionCoordinator::new(&other, &fixture.path).unwrap();
     let begin = async |timeout| {
         let transaction = coordinator.begin("1").participant("stock", "");
@@ -526,19 +447,13 @@ async fn late_vote_or_finish_does_not_affect_new_transaction_with_same_id() {
     let first = begin(LONG_SESSION * 10).await;
     let mut stock = TransactionParticipant::start(&client, &fixture.path, "stock").unwrap();
     let mut standby = TransactionParticipant::start(&other, &fixture.path, "stock").unwrap();
-    let (Some(Ok(TransactionTask::Vote(late))), Some(Ok(TransactionTask::Vote(vote)))) = (
-        with_timeout(stock.next()).await,
-        with_timeout(standby.next()).await,
-    ) else {
-        panic!("expected vote requests");
-    };
+    let late = next_vote_request(&mut stock).await;
+    let vote = next_vote_request(&mut standby).await;
     let reuse = async {
         vote.no("out of stock").await.unwrap();
         first.finish().await.unwrap();
-        (
-            begin(Duration::ZERO).await,
-            synced_stat(&other, &record).await,
-        )
+        let second = begin(Duration::ZERO).await;
+        (second, synced_stat(&other, &record).await)
     };
     let (voted, (second, record_stat)) = race(&proxy, &[OpCode::MULTI], late.yes(), reuse).await;
     voted.unwrap();

@@ -19,6 +19,9 @@ use zk_client::retry::{Retry, RetryForever, RetryOneTime};
 use zk_client::{Acl, Client, Outcome};
 use zk_recipes::*;
 
+use crate::queues::basics::queue_at;
+use crate::support::{assert_unreachable, start_outage};
+
 const PATH: &str = "/recipe";
 const SECOND: Duration = Duration::from_secs(1);
 const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -65,6 +68,7 @@ struct Scenario {
 }
 
 /// What a call did. `result` is `None` if the call was still pending.
+#[derive(Debug)]
 struct Observation {
     result: Option<Result<(), Error>>,
     elapsed: Duration,
@@ -92,9 +96,7 @@ impl Scenario {
         if self.mode == Mode::Silent {
             self.proxy.blackhole(true);
         } else {
-            self.proxy.refuse(true);
-            self.proxy.disconnect_all();
-            wait_state(&self.client, |state| !state.is_connected()).await;
+            start_outage(&self.client, &self.proxy).await;
         }
     }
 
@@ -236,19 +238,11 @@ impl Calls {
     }
 
     async fn send(&self) -> impl Report {
-        DistributedQueue::new(&self.0, PATH)
-            .unwrap()
-            .put("x")
-            .send()
-            .await
+        queue_at(&self.0, PATH).put("x").send().await
     }
 
     async fn in_background(&self) -> impl Report {
-        DistributedQueue::new(&self.0, PATH)
-            .unwrap()
-            .put("x")
-            .in_background()
-            .await
+        queue_at(&self.0, PATH).put("x").in_background().await
     }
 
     async fn scope(&self) -> impl Report {
@@ -318,11 +312,8 @@ async fn transaction(
 ) -> Result<(Transaction, VoteRequest, TransactionParticipant), Error> {
     let mut participant = TransactionParticipant::start(client, PATH, "stock")?;
     let begin = TransactionCoordinator::new(client, PATH)?.begin("1");
-    let transaction = begin
-        .participant("stock", "")
-        .timeout(FOREVER * 10)
-        .start()
-        .await?;
+    let begin = begin.participant("stock", "").timeout(FOREVER * 10);
+    let transaction = begin.start().await?;
     match participant.next().await.unwrap()? {
         TransactionTask::Vote(vote) => Ok((transaction, vote, participant)),
         task => panic!("expected a vote request, got {task:?}"),
@@ -343,10 +334,8 @@ async fn decided(client: &Client) -> Result<DecidedTransaction, Error> {
 async fn latches(client: &Client) -> Result<(LeaderLatch, LeaderLatch), Error> {
     let leader = LeaderLatch::start(client, PATH)?;
     drop(leader.leadership().await?);
-    Ok((
-        leader,
-        LeaderLatch::builder(client, PATH).id("next").start()?,
-    ))
+    let next = LeaderLatch::builder(client, PATH).id("next").start()?;
+    Ok((leader, next))
 }
 
 async fn term(client: &Client) -> Result<(LeaderTerm, LeaderSelectorHandle), Error> {
@@ -581,15 +570,7 @@ fn every_async_method_behaves_as_documented_in_an_outage() {
             let name = format!("{} {} ({mode:?})", case.source, case.method);
             match runtime.block_on(async { (case.run)(&Scenario::new(mode).await).await }) {
                 Ok(seen) if seen.satisfies(case.expect, mode) => {}
-                Ok(Observation {
-                    result,
-                    elapsed,
-                    changed_data,
-                }) => failures.push(format!(
-                    "{name}: expected {:?}, got {result:?} after {elapsed:?}; changed data: \
-                     {changed_data}",
-                    case.expect
-                )),
+                Ok(seen) => failures.push(format!("{name}: {seen:?} is not {:?}", case.expect)),
                 Err(error) => failures.push(format!("{name}: setup failed: {error}")),
             }
         }
@@ -600,10 +581,7 @@ fn every_async_method_behaves_as_documented_in_an_outage() {
 #[test]
 fn outage_table_covers_every_async_method() {
     let table = table();
-    let covered: BTreeSet<_> = table
-        .iter()
-        .map(|case| (case.source, case.method))
-        .collect();
+    let covered = BTreeSet::from_iter(table.iter().map(|case| (case.source, case.method)));
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../zk-recipes/src");
     let (mut paths, mut missing, mut found) = (vec![root.clone()], Vec::new(), 0);
     while let Some(path) = paths.pop() {
@@ -612,15 +590,10 @@ fn outage_table_covers_every_async_method() {
             continue;
         }
         let source = path.strip_prefix(&root).unwrap().with_extension("");
-        for item in std::fs::read_to_string(&path)
-            .unwrap()
-            .split(" pub ")
-            .skip(1)
-        {
+        let text = std::fs::read_to_string(&path).unwrap();
+        for item in text.split(" pub ").skip(1) {
             let signature = item.split('{').next().unwrap();
-            let returns_future = ["Operation<", "-> Put<"]
-                .iter()
-                .any(|name| signature.contains(name));
+            let returns_future = signature.contains("Operation<") || signature.contains("-> Put<");
             let function = signature.strip_prefix("fn ").filter(|_| returns_future);
             if let Some(function) = signature.strip_prefix("async fn ").or(function) {
                 found += 1;
@@ -641,33 +614,25 @@ async fn operations_follow_the_clients_retry_policy_and_the_callers_timeout() {
     let client = &scenario.client;
     scenario.start_outage().await;
     let forever = Retry::new(RetryForever::new(SECOND));
+    let once = client.with_retry(RetryOneTime::new(SECOND));
+    let with_deadline = client.with_retry(forever.clone().deadline(SECOND * 4));
     for (client, timeout, expected) in [
         (client.without_retries(), FOREVER, CONNECTION_TIMEOUT),
-        (
-            client.with_retry(RetryOneTime::new(SECOND)),
-            FOREVER,
-            CONNECTION_TIMEOUT + SECOND * 2,
-        ),
-        (
-            client.with_retry(forever.clone().deadline(SECOND * 4)),
-            FOREVER,
-            SECOND * 4,
-        ),
+        (once, FOREVER, CONNECTION_TIMEOUT + SECOND * 2),
+        (with_deadline, FOREVER, SECOND * 4),
         (client.with_retry(forever.clone()), FOREVER, FOREVER),
         (client.clone(), SECOND, SECOND),
     ] {
         let counter = DistributedAtomicLong::new(&client, "/counter").unwrap();
-        let queue = DistributedQueue::new(&client, "/queue").unwrap();
+        let queue = queue_at(&client, "/queue");
         let started = Instant::now();
         let (added, put) = tokio::join!(
             counter.add(1).timeout(timeout),
             queue.put("x").timeout(timeout)
         );
         assert_eq!(started.elapsed().as_secs(), expected.as_secs());
-        for error in [added.unwrap_err(), put.unwrap_err()] {
-            assert!(error.is_unreachable(), "{error}");
-            assert_eq!(error.outcome(), Outcome::NotDone, "{error}");
-        }
+        assert_unreachable(&added.unwrap_err(), Outcome::NotDone);
+        assert_unreachable(&put.unwrap_err(), Outcome::NotDone);
     }
     let counter = DistributedAtomicLong::new(&client.with_retry(forever), "/counter").unwrap();
     let heal = async {
@@ -696,17 +661,12 @@ async fn cleanup_continues_in_the_same_session_after_its_timeout() {
     let scenario = Scenario::new(Mode::Refused).await;
     let client = &scenario.client;
     let session = client.session_id();
-    let guard = InterProcessMutex::new(client, "/lock")
-        .unwrap()
-        .acquire()
-        .await
-        .unwrap();
+    let mutex = InterProcessMutex::new(client, "/lock").unwrap();
+    let guard = mutex.acquire().await.unwrap();
     let latch = LeaderLatch::start(client, "/latch").unwrap();
     let term = latch.leadership().await.unwrap().path().to_owned();
-    let registration = ServiceDiscovery::new(client, PATH)
-        .unwrap()
-        .register(instance())
-        .unwrap();
+    let discovery = ServiceDiscovery::new(client, PATH).unwrap();
+    let registration = discovery.register(instance()).unwrap();
     registration.wait_created().await.unwrap();
     let nodes = [
         guard.path().to_owned(),
@@ -715,11 +675,8 @@ async fn cleanup_continues_in_the_same_session_after_its_timeout() {
     ];
 
     scenario.start_outage().await;
-    let results = tokio::join!(
-        guard.release().timeout(SECOND),
-        latch.close(),
-        registration.unregister()
-    );
+    let release = guard.release().timeout(SECOND);
+    let results = tokio::join!(release, latch.close(), registration.unregister());
     for result in <[_; 3]>::from(results) {
         assert_eq!(result.unwrap_err().outcome(), Outcome::Unknown);
     }

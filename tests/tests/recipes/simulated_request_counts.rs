@@ -16,6 +16,8 @@ use zk_recipes::{
     PersistentTtlNode, SimpleDistributedQueue,
 };
 
+use crate::support::{TICK, simulate};
+
 const PATH: &str = "/recipe";
 const LATENCY: Duration = Duration::from_millis(1);
 /// Long enough that no quorum heartbeats are sent.
@@ -35,10 +37,8 @@ impl Cost {
         println!("{self:?}");
         let total: u32 = self.requests.values().sum();
         // The constant covers work that only one participant does.
-        assert!(
-            total <= per_participant * self.participants + 16,
-            "{self:?}"
-        );
+        let limit = per_participant * self.participants + 16;
+        assert!(total <= limit, "{self:?}");
     }
 
     fn count(&self, op: OpCode) -> u32 {
@@ -127,9 +127,8 @@ async fn simple_queue_takers_do_not_retry_in_lockstep() {
         let client = client.with_namespace("/app")?;
         let queue = SimpleDistributedQueue::new(&client, PATH)?;
         if index == 0 {
-            queue
-                .put_all((0..takers).map(|item| item.to_string()))
-                .await?;
+            let items = (0..takers).map(|item| item.to_string());
+            queue.put_all(items).await?;
         } else {
             sleep(LATENCY * 60).await;
         }
@@ -140,10 +139,8 @@ async fn simple_queue_takers_do_not_retry_in_lockstep() {
         // In lockstep, the average taker would attempt to delete half of the items.
         println!("{cost:?}");
         let attempts = cost.count(OpCode::MULTI);
-        assert!(
-            attempts <= cost.participants * (4 + cost.participants / 8),
-            "{cost:?}"
-        );
+        let limit = cost.participants * (4 + cost.participants / 8);
+        assert!(attempts <= limit, "{cost:?}");
     }
 }
 
@@ -167,9 +164,8 @@ async fn barrier_waiter_sends_two_requests() {
 async fn double_barrier_is_opened_by_one_member() {
     let costs = measure(async |client, index, members| {
         create_parents(&client, index, &[""]).await?;
-        DistributedDoubleBarrier::new(&client, PATH, members)?
-            .enter()
-            .await
+        let barrier = DistributedDoubleBarrier::new(&client, PATH, members)?;
+        barrier.enter().await
     });
     for cost in costs.await {
         cost.assert_at_most(4);
@@ -210,10 +206,8 @@ async fn cyclic_barrier_has_linear_cost() {
         for cost in costs.await {
             cost.assert_at_most(if break_on_loss { 30 } else { 19 });
             // Each member joins in two attempts and arrives twice. Only one completes a generation.
-            assert!(
-                cost.count(OpCode::MULTI) <= 4 * cost.participants + 4,
-                "{cost:?}"
-            );
+            let limit = 4 * cost.participants + 4;
+            assert!(cost.count(OpCode::MULTI) <= limit, "{cost:?}");
         }
     }
 }
@@ -235,12 +229,8 @@ async fn free_slot_of_cyclic_barrier_wakes_one_spare() {
 async fn mutex_has_linear_cost() {
     let costs = measure(async |client, index, _| {
         create_parents(&client, index, &[""]).await?;
-        hold(
-            InterProcessMutex::new(&client, PATH)?
-                .acquire_timeout(LONG_WAIT)
-                .await?,
-        )
-        .await
+        let mutex = InterProcessMutex::new(&client, PATH)?;
+        hold(mutex.acquire_timeout(LONG_WAIT).await?).await
     });
     for cost in costs.await {
         cost.assert_at_most(6);
@@ -266,9 +256,8 @@ async fn read_write_lock_has_linear_cost() {
 async fn timed_acquire_of_free_lease_has_linear_cost() {
     let costs = measure(async |client, index, leases| {
         create_parents(&client, index, &["", "/locks", "/leases"]).await?;
-        InterProcessSemaphoreV2::new(&client, PATH, leases)?
-            .acquire_timeout(LONG_WAIT)
-            .await
+        let semaphore = InterProcessSemaphoreV2::new(&client, PATH, leases)?;
+        semaphore.acquire_timeout(LONG_WAIT).await
     });
     for cost in costs.await {
         cost.assert_at_most(9);
@@ -307,26 +296,18 @@ async fn uncontended_mutex_takes_two_round_trips_and_semaphore_three() {
     proxy.latency(LATENCY);
     let client = proxy.client(SESSION_TIMEOUT).await;
     let mutex = InterProcessMutex::new(&client, PATH).unwrap();
-    assert_eq!(
-        round_trips(&client, async || mutex.acquire().await).await,
-        2
-    );
+    let trips = round_trips(&client, async || mutex.acquire().await).await;
+    assert_eq!(trips, 2);
     let semaphore = InterProcessSemaphoreV2::new(&client, PATH, 1).unwrap();
-    assert_eq!(
-        round_trips(&client, async || semaphore.acquire().await).await,
-        3
-    );
+    let trips = round_trips(&client, async || semaphore.acquire().await).await;
+    assert_eq!(trips, 3);
 }
 
 /// The second acquire returns before it has set a watch on its node.
 #[tokio::test(start_paused = true)]
 async fn lock_is_lost_if_its_node_is_deleted_before_it_is_watched() {
-    let server = TestServer::simulated(Duration::from_secs(1));
-    let proxy = server.proxy();
-    let (client, other) = (
-        proxy.client(SESSION_TIMEOUT).await,
-        server.proxy().client(SESSION_TIMEOUT).await,
-    );
+    let (server, proxy, client) = simulate(Duration::from_secs(1), SESSION_TIMEOUT).await;
+    let other = server.proxy().client(SESSION_TIMEOUT).await;
     let mutex = InterProcessMutex::new(&client, PATH).unwrap();
     mutex.acquire().await.unwrap().release().await.unwrap();
     proxy.stall_at_request(&[OpCode::GET_DATA]);
@@ -338,13 +319,11 @@ async fn lock_is_lost_if_its_node_is_deleted_before_it_is_watched() {
 
 #[tokio::test(start_paused = true)]
 async fn resumed_wait_does_not_trust_list_from_before_it_was_canceled() {
-    let server = TestServer::simulated(Duration::from_millis(100));
+    let server = TestServer::simulated(TICK);
     let (proxy, latency) = (server.proxy(), Duration::from_millis(10));
     proxy.latency(latency);
-    let (client, other) = (
-        proxy.client(SESSION_TIMEOUT).await,
-        server.proxy().client(SESSION_TIMEOUT).await,
-    );
+    let client = proxy.client(SESSION_TIMEOUT).await;
+    let other = server.proxy().client(SESSION_TIMEOUT).await;
     other.create(PATH, "").with_parents().await.unwrap();
     let mutex = InterProcessMutex::new(&client, PATH).unwrap();
     let mut pending = mutex.enter().await.unwrap();

@@ -3,35 +3,26 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use testkit::proxy::Proxy;
 use tests::recipe_fixture::{LONG_SESSION, stable_request_count};
 use tests::server::{Connect as _, TestServer};
 use tokio::task::JoinSet;
 use zk_proto::OpCode;
 use zk_recipes::{
-    Configuration, DistributedAtomicLong, DistributedBarrier, ErrorKind, Node, SharedCount,
-    SharedValue, TransactionCoordinator, TransactionParticipant, TransactionTask,
+    Configuration, DistributedAtomicLong, DistributedBarrier, Node, SharedCount, SharedValue,
+    TransactionCoordinator, TransactionParticipant, TransactionTask,
 };
+
+use crate::support::{assert_kind, ok, op_count, simulate};
 
 const TICK: Duration = Duration::from_secs(2);
 const CONTENDERS: usize = 60;
 /// Without backoff, the contenders retry in lockstep and make 1,830 attempts.
 const MAX_ATTEMPTS: usize = 12 * CONTENDERS;
 
-fn count(proxy: &Proxy, op: OpCode) -> usize {
-    proxy
-        .requests()
-        .into_iter()
-        .filter(|sent| *sent == op)
-        .count()
-}
-
 #[tokio::test(start_paused = true)]
 async fn value_streams_send_one_request_per_change() {
-    let server = TestServer::simulated(TICK);
-    let (writer_proxy, proxy) = (server.proxy(), server.proxy());
-    let writer = writer_proxy.client(LONG_SESSION).await;
-    let client = proxy.client(LONG_SESSION).await;
+    let (server, proxy, client) = simulate(TICK, LONG_SESSION).await;
+    let writer = server.client(LONG_SESSION).await;
     let mut counts = SharedCount::new(&client, "/count", 0).unwrap().changes();
     let mut values = SharedValue::new(&client, "/value", "").unwrap().changes();
     let mut nodes = Node::<i32>::new(&client, "/node").unwrap().changes();
@@ -52,15 +43,10 @@ async fn value_streams_send_one_request_per_change() {
 
 #[tokio::test(start_paused = true)]
 async fn waiting_for_an_absent_barrier_takes_one_request() {
-    let server = TestServer::simulated(TICK);
-    let proxy = server.proxy();
-    let client = proxy.client(LONG_SESSION).await;
+    let (_server, proxy, client) = simulate(TICK, LONG_SESSION).await;
     let before = stable_request_count(&client, &proxy).await;
-    DistributedBarrier::new(&client, "/gate")
-        .unwrap()
-        .wait()
-        .await
-        .unwrap();
+    let barrier = DistributedBarrier::new(&client, "/gate").unwrap();
+    barrier.wait().await.unwrap();
     assert_eq!(stable_request_count(&client, &proxy).await - before, 1);
 }
 
@@ -80,15 +66,13 @@ async fn simultaneous_increments_do_not_retry_in_lockstep() {
         .collect();
     let total = increments.join_all().await.into_iter().max().unwrap();
     assert_eq!(usize::try_from(total).unwrap(), CONTENDERS);
-    let attempts = count(&proxy, OpCode::MULTI);
+    let attempts = op_count(&proxy, OpCode::MULTI);
     assert!(attempts < MAX_ATTEMPTS, "{attempts} attempts");
 }
 
 #[tokio::test(start_paused = true)]
 async fn simultaneous_votes_do_not_retry_in_lockstep() {
-    let server = TestServer::simulated(TICK);
-    let proxy = server.proxy();
-    let client = proxy.client(LONG_SESSION).await;
+    let (_server, proxy, client) = simulate(TICK, LONG_SESSION).await;
     let coordinator = TransactionCoordinator::new(&client, "/shop").unwrap();
     let (mut builder, mut voters) = (coordinator.begin("order"), JoinSet::new());
     for name in (0..CONTENDERS).map(|index| index.to_string()) {
@@ -106,39 +90,28 @@ async fn simultaneous_votes_do_not_retry_in_lockstep() {
     let transaction = builder.start().await.unwrap();
     voters.join_all().await;
     assert!(transaction.decision().await.unwrap().is_committed());
-    let attempts = count(&proxy, OpCode::MULTI);
+    let attempts = op_count(&proxy, OpCode::MULTI);
     assert!(attempts < MAX_ATTEMPTS, "{attempts} attempts");
 }
 
 #[tokio::test(start_paused = true)]
 async fn large_configuration_loads_off_the_executor_and_rejects_oversized_update() {
     const KEYS: usize = 2_500;
-    let server = TestServer::simulated(TICK);
-    let client = server.proxy().client(LONG_SESSION).await;
+    let (_server, _, client) = simulate(TICK, LONG_SESSION).await;
     client.create("/config", "").await.unwrap();
     for key in 0..KEYS {
-        client
-            .create(format!("/config/{key:0400}"), "1")
-            .await
-            .unwrap();
+        ok(client.create(format!("/config/{key:0400}"), "1")).await;
     }
     let executor = std::thread::current().id();
-    let config = Configuration::builder(&client, "/config")
-        .validator(
-            move |_: &BTreeMap<String, u8>| match std::thread::current().id() == executor {
-                true => Err("ran on the executor"),
-                false => Ok(()),
-            },
-        )
-        .start()
-        .unwrap();
+    let validator = move |_: &BTreeMap<String, u8>| match std::thread::current().id() == executor {
+        true => Err("ran on the executor"),
+        false => Ok(()),
+    };
+    let config = Configuration::builder(&client, "/config").validator(validator);
+    let config = config.start().unwrap();
     assert_eq!(config.fetch_latest().await.unwrap().len(), KEYS);
 
     let config = Configuration::<BTreeMap<String, u8>>::start(&client, "/config").unwrap();
     let update = config.update(|keys| _ = keys.insert("new".into(), 1));
-    let error = update.await.unwrap_err();
-    assert!(
-        matches!(error.kind(), ErrorKind::TooLarge { .. }),
-        "{error}"
-    );
+    assert_kind!(update.await.unwrap_err(), TooLarge { .. });
 }

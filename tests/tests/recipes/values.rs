@@ -1,27 +1,29 @@
 //! Tests for `SharedValue` and the distributed atomics, which must never apply an update twice
 //! despite contention and lost replies.
 //!
-//! `SharedCount` is tested in `recipe_semaphore`.
+//! `SharedCount` is tested in `locks::semaphore`.
 
 use std::num::{NonZeroU16, NonZeroU32};
 
 use testkit::cancel::{drop_at, drop_points};
 use testkit::options::Options;
 use testkit::proxy::{Direction, RequestFate};
-use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
+use testkit::wait::{blocking, with_timeout};
 use tests::counter_overflow::set_version;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, connect};
 use tests::server::{Kind, TestServer};
+use tokio::task::JoinSet;
 use zk_client::{Client, OpCode, Outcome};
+use zk_recipes::ValueError::{InvalidCounter, OutOfRange, VersionWrapped};
 use zk_recipes::{
     CachedAtomicInteger, CachedAtomicLong, DistributedAtomicInteger, DistributedAtomicLong,
-    DistributedAtomicValue, Error, ErrorKind, InterProcessMutex, SharedCount, SharedValue,
-    ValueError,
+    DistributedAtomicValue, Error, InterProcessMutex, SharedCount, SharedValue,
 };
 
-async fn fixture(test: &str) -> RecipeFixture {
-    RecipeFixture::new(&format!("values-{test}")).await
-}
+use crate::support::{
+    FATES, assert_kind, fails, next_ok, ok, op_count, setup, setup_proxied, setup_proxied_pair,
+    wait_disconnected, wait_for,
+};
 
 fn atomic_long(fixture: &RecipeFixture, client: &Client) -> DistributedAtomicLong {
     DistributedAtomicLong::new(client, &fixture.path).unwrap()
@@ -33,44 +35,30 @@ async fn synced_value(fixture: &RecipeFixture, client: &Client) -> i64 {
     atomic_long(fixture, client).get().await.unwrap()
 }
 
-/// Deletes a node and its descendants.
-async fn delete_all(client: &Client, path: &str) {
-    for name in client.get_children(path).await.unwrap().names {
-        Box::pin(delete_all(client, &format!("{path}/{name}"))).await;
-    }
-    client.delete(path).await.unwrap();
-}
-
 fn outcome(error: &Error) -> Option<Outcome> {
     error.client_error().map(zk_client::Error::outcome)
 }
 
 #[tokio::test]
 async fn curator_329_stored_value_takes_precedence_over_seed() {
-    let fixture = fixture("stored").await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, client, proxy) = setup_proxied("values-stored").await;
     let first = SharedValue::new(&client, &fixture.path, "first").unwrap();
     assert_eq!(first.get().await.unwrap().data, "first");
     let second = SharedValue::new(&client, &fixture.path, "second").unwrap();
     let seen = second.get().await.unwrap();
     assert_eq!((&seen.data[..], seen.version), (&b"first"[..], 0));
     let mut changes = second.changes();
-    assert_eq!(
-        with_timeout(changes.next()).await.unwrap().unwrap(),
-        "first"
-    );
+    assert_eq!(next_ok(changes.next()).await, "first");
     first.set("").await.unwrap();
-    assert_eq!(with_timeout(changes.next()).await.unwrap().unwrap(), "");
+    assert_eq!(next_ok(changes.next()).await, "");
     assert_eq!(second.try_set(&seen, "late").await.unwrap(), None);
 
     // A lost reply is reported as an unknown outcome.
     let seen = first.get().await.unwrap();
     proxy.drop_next_reply(OpCode::SET_DATA, true);
-    let error = with_timeout(first.try_set(&seen, "lost"))
-        .await
-        .unwrap_err();
+    let error = fails(first.try_set(&seen, "lost")).await;
     assert_eq!(outcome(&error), Some(Outcome::Unknown), "{error}");
-    assert_eq!(with_timeout(changes.next()).await.unwrap().unwrap(), "lost");
+    assert_eq!(next_ok(changes.next()).await, "lost");
 }
 
 /// Checks the encoding against examples from Curator: the 64-bit value 5 is stored as
@@ -78,8 +66,7 @@ async fn curator_329_stored_value_takes_precedence_over_seed() {
 /// zero, and trailing bytes are ignored.
 #[tokio::test]
 async fn atomic_number_encoding_matches_curator() {
-    let fixture = fixture("bytes").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("values-bytes").await;
     let long = atomic_long(&fixture, &client);
     assert_eq!(long.get().await.unwrap(), 0);
     assert_eq!(long.add(5).await.unwrap(), 5);
@@ -95,33 +82,24 @@ async fn atomic_number_encoding_matches_curator() {
     let count = SharedCount::new(&client, &fixture.path, 0).unwrap();
     assert_eq!(count.get().await.unwrap().value, -5);
     let error = long.increment().await.unwrap_err();
-    let is_short = matches!(
-        error.kind(),
-        ErrorKind::Value(ValueError::InvalidCounter {
+    assert_kind!(
+        error,
+        Value(InvalidCounter {
             bytes: 4,
             needed: 8
         })
     );
-    assert!(is_short, "{error}");
-    client
-        .set_data(&fixture.path, [0, 0, 0, 1, 9])
-        .await
-        .unwrap();
+    ok(client.set_data(&fixture.path, [0, 0, 0, 1, 9])).await;
     assert_eq!(integer.increment().await.unwrap(), 2);
 
     integer.set(i32::MIN).await.unwrap();
-    let error = integer.decrement().await.unwrap_err();
-    assert!(
-        matches!(error.kind(), ErrorKind::Value(ValueError::OutOfRange)),
-        "{error}"
-    );
+    assert_kind!(integer.decrement().await.unwrap_err(), Value(OutOfRange));
     assert_eq!(integer.get().await.unwrap(), i32::MIN);
 }
 
 #[tokio::test]
 async fn atomic_value_creates_missing_or_deleted_node() {
-    let fixture = fixture("missing").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("values-missing").await;
     let path = format!("{}/a/b", fixture.path);
     let value = DistributedAtomicValue::new(&client, &path).unwrap();
     assert_eq!(value.get().await.unwrap(), None);
@@ -131,17 +109,14 @@ async fn atomic_value_creates_missing_or_deleted_node() {
     assert!(!value.compare_and_set("y", "z").await.unwrap());
     assert!(value.compare_and_set("x", "z").await.unwrap());
     for _ in 0..3 {
-        delete_all(&client, &fixture.path).await;
+        ok(client.delete(&fixture.path).with_children()).await;
         value.set("set").await.unwrap();
-        delete_all(&client, &fixture.path).await;
+        ok(client.delete(&fixture.path).with_children()).await;
         let updated = value.try_update(|current| current.is_none().then_some("made"));
         assert_eq!(updated.await.unwrap().as_deref(), Some(&b"made"[..]));
     }
     let error = value.set(vec![0; 1 << 20]).await.unwrap_err();
-    assert!(
-        matches!(error.kind(), ErrorKind::TooLarge { .. }),
-        "{error}"
-    );
+    assert_kind!(error, TooLarge { .. });
     assert_eq!(value.get().await.unwrap().as_deref(), Some(&b"made"[..]));
 }
 
@@ -149,18 +124,13 @@ async fn atomic_value_creates_missing_or_deleted_node() {
 /// the resulting value.
 #[tokio::test]
 async fn fs_r18_increment_applies_once_despite_connection_loss() {
-    let fixture = fixture("lost-reply").await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, client, proxy) = setup_proxied("values-lost-reply").await;
     let counter = atomic_long(&fixture, &client);
     for sum in 1..=12 {
         let fate = [RequestFate::Delivered, RequestFate::Withheld][sum % 2];
         proxy.disconnect_at_request(OpCode::MULTI, 1, fate);
         let sum = i64::try_from(sum).unwrap();
-        assert_eq!(
-            with_timeout(counter.increment()).await.unwrap(),
-            sum,
-            "{fate:?}"
-        );
+        assert_eq!(ok(counter.increment()).await, sum, "{fate:?}");
     }
     assert_eq!(synced_value(&fixture, &client).await, 12);
 }
@@ -171,26 +141,23 @@ async fn fs_r18_increment_applies_once_despite_connection_loss() {
 async fn fs_r18_concurrent_increments_apply_once_despite_lost_replies() {
     const CLIENTS: i64 = 3;
     const ADDS: i64 = 40;
-    let fixture = fixture("together").await;
-    let mut adding = Vec::new();
+    let fixture = RecipeFixture::new("values-together").await;
+    let mut adding = JoinSet::new();
     for _ in 0..CLIENTS {
         let (client, proxy) = fixture.proxied(LONG_SESSION).await;
         let counter = atomic_long(&fixture, &client);
-        adding.push(tokio::spawn(async move {
+        adding.spawn(async move {
             let mut sums = Vec::new();
             for round in 0..ADDS {
                 if round % 5 == 0 {
                     proxy.drop_next_reply(OpCode::MULTI, true);
                 }
-                sums.push(with_timeout(counter.increment()).await.unwrap());
+                sums.push(ok(counter.increment()).await);
             }
             sums
-        }));
+        });
     }
-    let mut sums = Vec::new();
-    for adds in adding {
-        sums.extend(adds.await.unwrap());
-    }
+    let mut sums = adding.join_all().await.concat();
     sums.sort_unstable();
     assert_eq!(sums, (1..=CLIENTS * ADDS).collect::<Vec<_>>());
 }
@@ -200,27 +167,22 @@ async fn fs_r18_concurrent_increments_apply_once_despite_lost_replies() {
 /// been applied, the call reports an unknown outcome.
 #[tokio::test]
 async fn fs_r18_increment_succeeds_or_reports_unknown_outcome_after_expiry() {
-    let fixture = fixture("session-ends").await;
-    let other = fixture.client().await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, client, proxy, other) = setup_proxied_pair("values-session-ends").await;
     let counter = atomic_long(&fixture, &client);
     counter.set(0).await.unwrap();
-    for fate in [RequestFate::Withheld, RequestFate::Delivered] {
+    for fate in FATES {
         let before = synced_value(&fixture, &other).await;
         proxy.refuse(true);
         proxy.disconnect_at_request(OpCode::MULTI, 1, fate);
-        let adding = tokio::spawn({
-            let counter = counter.clone();
-            async move { counter.increment().await }
-        });
+        let clone = counter.clone();
+        let adding = tokio::spawn(async move { clone.increment().await });
         let expected = before + i64::from(fate == RequestFate::Delivered);
-        eventually("connection loss", WAIT_TIMEOUT, async || {
-            (proxy.open() == 0 && synced_value(&fixture, &other).await == expected).then_some(())
-        })
-        .await;
+        wait_disconnected(&proxy).await;
+        let is_settled = async || synced_value(&fixture, &other).await == expected;
+        wait_for("the expected value", is_settled).await;
         fixture.kill_session(&client).await;
         proxy.refuse(false);
-        let added = with_timeout(adding).await.unwrap();
+        let added = ok(adding).await;
         assert_eq!(synced_value(&fixture, &other).await, before + 1);
         match fate {
             RequestFate::Withheld => assert_eq!(added.unwrap(), before + 1),
@@ -236,22 +198,18 @@ async fn fs_r18_increment_succeeds_or_reports_unknown_outcome_after_expiry() {
 /// nodes.
 #[tokio::test]
 async fn cancelled_increment_applies_at_most_once() {
-    let fixture = fixture("dropped").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("values-dropped").await;
     let mut before = 0;
-    for drop_point in drop_points(12) {
+    for point in drop_points(12) {
         let counter = atomic_long(&fixture, &client);
-        let added = with_timeout(drop_at(counter.increment(), drop_point)).await;
+        let added = with_timeout(drop_at(counter.increment(), point)).await;
         // This uses the same connection, so it is ordered after anything the canceled call sent.
-        let after = with_timeout(counter.increment()).await.unwrap() - 1;
+        let after = ok(counter.increment()).await - 1;
         let possible = match added {
             Some(sum) => sum.unwrap()..=before + 1,
             None => before..=before + 1,
         };
-        assert!(
-            possible.contains(&after),
-            "{drop_point:?}: {before}, then {after}"
-        );
+        assert!(possible.contains(&after), "{point:?}: {before}, {after}");
         before = after + 1;
     }
     fixture.wait_clean(&client).await;
@@ -261,25 +219,17 @@ async fn cancelled_increment_applies_at_most_once() {
 /// the lock once the write succeeds.
 #[tokio::test]
 async fn contended_update_falls_back_to_locking() {
-    let fixture = fixture("promoted").await;
-    let other = fixture.client().await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, client, proxy, other) = setup_proxied_pair("values-promoted").await;
     let lock = InterProcessMutex::new(&client, format!("{}-lock", fixture.path)).unwrap();
     let counter = atomic_long(&fixture, &client).promote_to(&lock);
     assert_eq!(counter.increment().await.unwrap(), 1);
     let other_lock = InterProcessMutex::new(&other, lock.path()).unwrap();
-    let writes = || {
-        let requests = proxy.requests().into_iter();
-        requests.filter(|op| *op == OpCode::MULTI).count()
-    };
+    let writes = || op_count(&proxy, OpCode::MULTI);
     let mut seen = writes();
     proxy.stall_at_request(&[OpCode::MULTI]);
     let adding = tokio::spawn(async move { counter.increment().await });
     for attempt in 0..4 {
-        eventually("an in-flight write", WAIT_TIMEOUT, async || {
-            (writes() > seen).then_some(())
-        })
-        .await;
+        wait_for("an in-flight write", async || writes() > seen).await;
         seen = writes();
         // The other client's server may be lagging.
         other.sync(other_lock.path()).await.unwrap();
@@ -293,16 +243,9 @@ async fn contended_update_falls_back_to_locking() {
         }
         proxy.stall(Direction::ToServer, false);
     }
-    assert_eq!(with_timeout(adding).await.unwrap().unwrap(), 32);
-    eventually("release of the lock", WAIT_TIMEOUT, async || {
-        other_lock
-            .participants()
-            .await
-            .unwrap()
-            .is_empty()
-            .then_some(())
-    })
-    .await;
+    assert_eq!(ok(adding).await.unwrap(), 32);
+    let is_free = async || other_lock.participants().await.unwrap().is_empty();
+    wait_for("release of the lock", is_free).await;
 }
 
 /// CURATOR-688: the version turns negative after 2^31 writes and eventually reaches -1, which
@@ -313,7 +256,7 @@ async fn curator_688_updates_stay_safe_across_version_overflow() {
     let scratch = tempfile::TempDir::new().unwrap();
     let directory = scratch.path().to_owned();
     let start = move || TestServer::start_in(Kind::from_env(), Options::default(), &directory);
-    let mut server = tokio::task::spawn_blocking(start).await.unwrap().unwrap();
+    let server = blocking(start).await.unwrap();
     let (at_max, at_minus_one) = ("/aged", "/last");
     let client = connect(server.addr(), LONG_SESSION).await;
     for path in [at_max, at_minus_one] {
@@ -321,39 +264,32 @@ async fn curator_688_updates_stay_safe_across_version_overflow() {
     }
     drop(client);
     let directory = scratch.path().to_owned();
-    let server = tokio::task::spawn_blocking(move || {
+    let server = blocking(move || {
         server.kill();
         set_version(&directory, at_max, &[0, 0, 0, 7], i32::MAX).unwrap();
         set_version(&directory, at_minus_one, &[0, 0, 0, 7], -1).unwrap();
         server.restart();
         server
-    });
-    let server = server.await.unwrap();
+    })
+    .await;
 
     let client = connect(server.addr(), LONG_SESSION).await;
     let count = SharedCount::new(&client, at_max, 0).unwrap();
     let mut changes = count.changes();
-    assert_eq!(with_timeout(changes.next()).await.unwrap().unwrap(), 7);
+    assert_eq!(next_ok(changes.next()).await, 7);
     let before = count.get().await.unwrap();
     let after = count.try_set(before, 8).await.unwrap().unwrap();
     assert_eq!((before.version, after.version), (i32::MAX, i32::MIN));
     assert!(after.zxid > before.zxid);
-    assert_eq!(with_timeout(changes.next()).await.unwrap().unwrap(), 8);
+    assert_eq!(next_ok(changes.next()).await, 8);
     let counter = DistributedAtomicInteger::new(&client, at_max).unwrap();
     assert_eq!(counter.increment().await.unwrap(), 9);
 
     let count = SharedCount::new(&client, at_minus_one, 0).unwrap();
     let counter = DistributedAtomicInteger::new(&client, at_minus_one).unwrap();
     let seen = count.get().await.unwrap();
-    for error in [
-        count.try_set(seen, 8).await.unwrap_err(),
-        counter.increment().await.unwrap_err(),
-    ] {
-        assert!(
-            matches!(error.kind(), ErrorKind::Value(ValueError::VersionWrapped)),
-            "{error}"
-        );
-    }
+    assert_kind!(fails(count.try_set(seen, 8)).await, Value(VersionWrapped));
+    assert_kind!(fails(counter.increment()).await, Value(VersionWrapped));
     counter.set(8).await.unwrap();
     assert_eq!(counter.increment().await.unwrap(), 9);
 }
@@ -363,26 +299,17 @@ async fn curator_688_updates_stay_safe_across_version_overflow() {
 #[tokio::test]
 async fn cached_atomics_return_each_number_once() {
     const BLOCK: NonZeroU32 = NonZeroU32::new(10).unwrap();
-    let fixture = fixture("blocks").await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, client, proxy) = setup_proxied("values-blocks").await;
     let counter = atomic_long(&fixture, &client);
-    let (one, other) = (
-        CachedAtomicLong::new(&counter, BLOCK),
-        CachedAtomicLong::new(&counter, BLOCK),
-    );
-    let mut tasks = Vec::new();
-    for index in 0..100 {
-        let cached = if index % 2 == 0 { &one } else { &other }.clone();
-        tasks.push(tokio::spawn(async move { cached.next().await.unwrap() }));
+    let caches = [(); 2].map(|()| CachedAtomicLong::new(&counter, BLOCK));
+    let mut tasks = JoinSet::new();
+    for cached in caches.into_iter().cycle().take(100) {
+        tasks.spawn(async move { cached.next().await.unwrap() });
     }
-    let mut numbers = Vec::new();
-    for task in tasks {
-        numbers.push(with_timeout(task).await.unwrap());
-    }
+    let mut numbers = with_timeout(tasks.join_all()).await;
     numbers.sort_unstable();
     assert_eq!(numbers, (1..=100).collect::<Vec<_>>());
-    let requests = proxy.requests().into_iter();
-    assert_eq!(requests.filter(|op| *op == OpCode::MULTI).count(), 10);
+    assert_eq!(op_count(&proxy, OpCode::MULTI), 10);
 }
 
 /// `next` keeps returning numbers as long as a whole block fits in the integer type. When the next
@@ -390,19 +317,14 @@ async fn cached_atomics_return_each_number_once() {
 #[tokio::test]
 async fn cached_atomic_fails_when_next_block_would_overflow() {
     const BLOCK: NonZeroU16 = NonZeroU16::new(3).unwrap();
-    let fixture = fixture("last-blocks").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("values-last-blocks").await;
     let counter = DistributedAtomicInteger::new(&client, &fixture.path).unwrap();
     counter.set(i32::MAX - 3).await.unwrap();
     let cached = CachedAtomicInteger::new(&counter, BLOCK);
     for last in (0..3).rev() {
         assert_eq!(cached.next().await.unwrap(), i32::MAX - last);
     }
-    let error = cached.next().await.unwrap_err();
-    assert!(
-        matches!(error.kind(), ErrorKind::Value(ValueError::OutOfRange)),
-        "{error}"
-    );
+    assert_kind!(cached.next().await.unwrap_err(), Value(OutOfRange));
 }
 
 #[tokio::test]
@@ -410,8 +332,7 @@ async fn values_and_participants_round_trip_through_serde() {
     fn round_trip<T: serde::Serialize + serde::de::DeserializeOwned>(value: &T) -> T {
         serde_json::from_str(&serde_json::to_string(value).unwrap()).unwrap()
     }
-    let fixture = fixture("serde").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("values-serde").await;
     let shared = SharedValue::new(&client, format!("{}/value", fixture.path), "seed").unwrap();
     let value = shared.get().await.unwrap();
     assert_eq!(round_trip(&value), value);

@@ -25,6 +25,11 @@
 //! * [`disconnect_at_request`](Proxy::disconnect_at_request): the connection closes before or after
 //!   a request is applied.
 //! * [`drop_next_reply`](Proxy::drop_next_reply): a request is applied, but its reply is lost.
+//! * [`discard`](Proxy::discard): requests are neither applied nor answered.
+//! * [`reject`](Proxy::reject): requests fail with a given error code.
+//! * [`before_request`](Proxy::before_request): another client acts just before a request arrives.
+//! * [`close_after_handshake`](Proxy::close_after_handshake): sessions resume, then disconnect.
+//! * [`emulate_expiry`](Proxy::emulate_expiry): a session appears expired, but its nodes remain.
 //! * [`emulate_read_only`](Proxy::emulate_read_only): the server appears to be in read-only mode.
 //! * [`emulate_pre_3_6`](Proxy::emulate_pre_3_6): the server appears to be older than 3.6, so
 //!   persistent watches are unsupported.
@@ -45,7 +50,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
-use zk_proto::OpCode;
+use zk_proto::{ErrorCode, OpCode};
 
 use self::relay::{Connection, Stream};
 
@@ -128,6 +133,10 @@ struct Control {
     refuse: bool,
     read_only: bool,
     pre_3_6: bool,
+    expired: bool,
+    close_after_handshake: bool,
+    discard: Option<fn(OpCode) -> bool>,
+    reject: Option<(OpCode, ErrorCode)>,
     hide_client_close: bool,
     session_timeout: Option<Duration>,
     /// The number of the last connection that is permanently stalled. All earlier connections are
@@ -143,6 +152,8 @@ struct Faults {
     drop_replies: Vec<(OpCode, bool)>,
     disconnect_at: Vec<(OpCode, usize, RequestFate)>,
     stall_at: Vec<OpCode>,
+    /// The number of requests that match `stall_at` but pass before the stall.
+    stall_after: usize,
     accepted: usize,
     open: usize,
     requests: Vec<OpCode>,
@@ -327,6 +338,27 @@ impl Proxy {
         self.set(|control| control.pre_3_6 = pre_3_6);
     }
 
+    /// Makes the server answer every attempt to resume a session as if it had expired. The session
+    /// and its ephemeral nodes remain until it really expires.
+    pub fn emulate_expiry(&self) {
+        self.set(|control| control.expired = true);
+    }
+
+    /// Closes each new connection as soon as the connect response has been forwarded.
+    pub fn close_after_handshake(&self) {
+        self.set(|control| control.close_after_handshake = true);
+    }
+
+    /// Discards the requests whose opcode matches `predicate`, and keeps the connection open.
+    pub fn discard(&self, predicate: fn(OpCode) -> bool) {
+        self.set(|control| control.discard = Some(predicate));
+    }
+
+    /// Fails all requests with opcode `op` with `code`, without applying them.
+    pub fn reject(&self, op: OpCode, code: ErrorCode) {
+        self.set(|control| control.reject = Some((op, code)));
+    }
+
     /// Replaces the session timeout in connect requests.
     pub fn override_session_timeout(&self, timeout: Duration) {
         self.set(|control| control.session_timeout = Some(timeout));
@@ -361,6 +393,21 @@ impl Proxy {
         self.faults().stall_at = ops.to_vec();
     }
 
+    /// Holds back the `nth` request with opcode `op` while `action` runs. Join this with the call
+    /// that sends the request.
+    ///
+    /// # Cancellation
+    /// The stall remains until the proxy is [healed](Self::heal).
+    pub async fn before_request<F: Future>(&self, op: OpCode, nth: usize, action: F) -> F::Output {
+        self.stall_at_request(&[op]);
+        self.faults().stall_after = nth - 1;
+        let is_stalled = |control: &Control| control.stalled[Direction::ToServer as usize];
+        self.0.shared.wait_for(is_stalled).await;
+        let output = action.await;
+        self.stall(Direction::ToServer, false);
+        output
+    }
+
     /// Drops the reply to the next request with opcode `op`. If `then_disconnect` is `true`, the
     /// connection is also closed.
     pub fn drop_next_reply(&self, op: OpCode, then_disconnect: bool) {
@@ -385,6 +432,13 @@ impl Proxy {
         self.faults().requests.clone()
     }
 
+    /// Returns the number of requests with opcode `op` so far.
+    #[must_use]
+    pub fn request_count(&self, op: OpCode) -> usize {
+        let requests = &self.faults().requests;
+        requests.iter().filter(|other| **other == op).count()
+    }
+
     /// Forgets the recorded requests, which would otherwise grow for as long as the proxy runs.
     pub fn clear_requests(&self) {
         self.faults().requests.clear();
@@ -402,6 +456,7 @@ impl Proxy {
             faults.drop_replies.clear();
             faults.disconnect_at.clear();
             faults.stall_at.clear();
+            faults.stall_after = 0;
         }
         self.set(|control| {
             control.stalled = [false; 2];
@@ -410,6 +465,10 @@ impl Proxy {
             control.refuse = false;
             control.read_only = false;
             control.pre_3_6 = false;
+            control.expired = false;
+            control.close_after_handshake = false;
+            control.discard = None;
+            control.reject = None;
             control.hide_client_close = false;
             control.session_timeout = None;
         });
@@ -441,6 +500,10 @@ impl Shared {
                 refuse: false,
                 read_only: false,
                 pre_3_6: false,
+                expired: false,
+                close_after_handshake: false,
+                discard: None,
+                reject: None,
                 hide_client_close: false,
                 session_timeout: None,
                 stalled_up_to: 0,

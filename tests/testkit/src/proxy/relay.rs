@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use zk_proto::frame::FrameDecoder;
 use zk_proto::jute::{Decode as _, Reader};
 use zk_proto::session::{
-    ConnectRequest, ConnectResponse, QUORUM_HEARTBEAT, ReplyHeader, RequestHeader,
+    ConnectRequest, ConnectResponse, Password, QUORUM_HEARTBEAT, ReplyHeader, RequestHeader,
 };
 use zk_proto::{ErrorCode, OpCode, Xid};
 
@@ -83,7 +83,7 @@ enum Verdict {
 enum ReplyFault {
     Drop,
     Close,
-    NotReadOnly,
+    Reject(ErrorCode),
 }
 
 pub(super) struct Connection<'a> {
@@ -93,6 +93,7 @@ pub(super) struct Connection<'a> {
     number: usize,
     generation: u64,
     read_only: bool,
+    close_after_handshake: bool,
     reply_faults: Mutex<Vec<(Xid, ReplyFault)>>,
     /// Whether a write in either direction has failed.
     write_failed: AtomicBool,
@@ -105,6 +106,7 @@ impl<'a> Connection<'a> {
             number,
             generation: control.generation,
             read_only: control.read_only,
+            close_after_handshake: control.close_after_handshake,
             reply_faults: Mutex::default(),
             write_failed: AtomicBool::new(false),
         }
@@ -207,7 +209,8 @@ impl<'a> Connection<'a> {
                     }
                     return std::future::pending().await;
                 }
-                if allowed < bytes.len() {
+                let is_last = direction == Direction::ToClient && self.close_after_handshake;
+                if allowed < bytes.len() || is_last {
                     return;
                 }
             }
@@ -273,10 +276,19 @@ impl<'a> Connection<'a> {
     }
 
     fn on_connect_request(&self, frame: &Bytes) -> Option<Verdict> {
-        let timeout = self.shared.control.borrow().session_timeout?;
+        let control = self.shared.control.borrow();
+        if control.session_timeout.is_none() && !control.expired {
+            return None;
+        }
         let mut request = ConnectRequest::decode(&mut Reader::new(frame, "ConnectRequest")).ok()?;
-        request.timeout = i32::try_from(timeout.as_millis())
-            .expect("session timeout in milliseconds fits in an i32");
+        if let Some(timeout) = control.session_timeout {
+            request.timeout = i32::try_from(timeout.as_millis())
+                .expect("session timeout in milliseconds fits in an i32");
+        }
+        if control.expired {
+            // A server answers a wrong password as it does an expired session.
+            request.passwd = Password::zero();
+        }
         Some(Verdict::Forward(raw::frame(&request)))
     }
 
@@ -297,7 +309,9 @@ impl<'a> Connection<'a> {
         let op = if is_heartbeat { HEARTBEAT } else { op };
         let mut faults = self.shared.faults();
         faults.requests.push(op);
-        if faults.stall_at.contains(&op) {
+        if faults.stall_at.contains(&op) && faults.stall_after > 0 {
+            faults.stall_after -= 1;
+        } else if faults.stall_at.contains(&op) {
             faults.stall_at.clear();
             let stall =
                 |control: &mut Control| control.stalled[Direction::ToServer as usize] = true;
@@ -330,12 +344,20 @@ impl<'a> Connection<'a> {
             Some(RequestFate::Delivered) => self.reply_faults().push((xid, ReplyFault::Close)),
             None => {}
         }
-        let replacement = if self.read_only && WRITES.contains(&op) {
-            // Forward a harmless read instead of the write, and later replace its reply with a
-            // `NotReadOnly` error. This keeps the replies in request order.
-            self.reply_faults().push((xid, ReplyFault::NotReadOnly));
+        let control = self.shared.control.borrow();
+        if control.discard.is_some_and(|matches| matches(op)) {
+            return Some(Verdict::Drop);
+        }
+        let rejection = match control.reject {
+            Some((other, code)) if other == op => Some(code),
+            _ => (self.read_only && WRITES.contains(&op)).then_some(ErrorCode::NOT_READ_ONLY),
+        };
+        let replacement = if let Some(code) = rejection {
+            // Forward a harmless read instead of the request, and later replace its reply with the
+            // error. This keeps the replies in request order.
+            self.reply_faults().push((xid, ReplyFault::Reject(code)));
             raw::request(xid, OpCode::EXISTS, &raw::read("/", false))
-        } else if self.shared.control.borrow().pre_3_6 && ADDED_IN_3_6.contains(&op) {
+        } else if control.pre_3_6 && ADDED_IN_3_6.contains(&op) {
             raw::request(xid, UNKNOWN_OP, &Body(reader.rest()))
         } else {
             return None;
@@ -350,8 +372,8 @@ impl<'a> Connection<'a> {
         Some(match faults.remove(index).1 {
             ReplyFault::Drop => Verdict::Drop,
             ReplyFault::Close => Verdict::Close,
-            ReplyFault::NotReadOnly => {
-                header.err = ErrorCode::NOT_READ_ONLY;
+            ReplyFault::Reject(code) => {
+                header.err = code;
                 Verdict::Forward(raw::frame(&header))
             }
         })

@@ -4,69 +4,67 @@
 use std::time::Duration;
 
 use testkit::cancel::{drop_at, drop_points};
-use testkit::proxy::{Direction, RequestFate};
-use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
-use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, stable_request_count};
+use testkit::proxy::Direction;
+use testkit::wait::with_timeout;
+use tests::recipe_fixture::{RecipeFixture, stable_request_count};
 use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, JoinSet};
 use zk_client::{Client, OpCode};
-use zk_recipes::{
-    BarrierError, CyclicBarrier, CyclicMember, Error, ErrorKind, Participant, PassedGeneration,
+use zk_recipes::BarrierError::{Broken, ConfigMismatch};
+use zk_recipes::{CyclicBarrier, CyclicMember, Error, Participant, PassedGeneration};
+
+use crate::support::{
+    FATES, assert_kind, assert_times_out, fails, ok, setup, setup_pair, setup_proxied_pair,
+    wait_for, wait_watches,
 };
 
 const SHORT_TIMEOUT: Duration = Duration::from_millis(50);
-
-async fn fixture(test: &str) -> RecipeFixture {
-    RecipeFixture::new(&format!("cyclic-{test}")).await
-}
 
 fn barrier(fixture: &RecipeFixture, client: &Client, members: u32) -> CyclicBarrier {
     CyclicBarrier::new(client, &fixture.path, members).unwrap()
 }
 
 async fn join(barrier: &CyclicBarrier) -> CyclicMember {
-    with_timeout(barrier.join()).await.unwrap()
+    ok(barrier.join()).await
 }
 
+type WaitTask = JoinHandle<(CyclicMember, Result<PassedGeneration, Error>)>;
+
 /// Runs `wait` on a new task. The task returns the member along with the result.
-fn spawn_wait(
-    mut member: CyclicMember,
-) -> JoinHandle<(CyclicMember, Result<PassedGeneration, Error>)> {
+fn spawn_wait(mut member: CyclicMember) -> WaitTask {
     tokio::spawn(async move {
         let passed = member.wait().await;
         (member, passed)
     })
 }
 
-/// Returns the number of members that have reached the barrier in the current generation.
-async fn arrival_count(barrier: &CyclicBarrier) -> usize {
-    let participants = barrier.participants().await.unwrap();
-    participants
-        .iter()
-        .filter(|participant| !participant.is_holder())
-        .count()
+/// Asserts that the task's member passes `generation`, and returns the member.
+async fn assert_passes(waiting: WaitTask, generation: u64) -> CyclicMember {
+    let (member, passed) = ok(waiting).await;
+    assert_eq!(passed.unwrap().generation, generation);
+    member
 }
 
+/// Waits until `count` members have reached the barrier in the current generation.
 async fn wait_arrivals(barrier: &CyclicBarrier, count: usize) {
-    eventually(
-        &format!("{count} members have arrived"),
-        WAIT_TIMEOUT,
-        async || (arrival_count(barrier).await == count).then_some(()),
-    )
+    wait_for(&format!("{count} members have arrived"), async || {
+        let members = barrier.participants().await.unwrap();
+        members.iter().filter(|member| !member.is_holder()).count() == count
+    })
     .await;
 }
 
 /// Waits until no members or watches remain. Ignores the container nodes, which the server
 /// deletes later.
 async fn wait_empty(fixture: &RecipeFixture, client: &Client) {
-    eventually("no members or watches remain", WAIT_TIMEOUT, async || {
+    wait_for("no members or watches remain", async || {
         let mut is_empty = true;
         for name in fixture.children(client).await {
             let stat = client.exists(format!("{}/{name}", fixture.path)).await;
             is_empty &= ["members", "joiners"].contains(&name.as_str())
                 && stat.unwrap().is_none_or(|stat| stat.num_children == 0);
         }
-        (is_empty && fixture.watches().await == 0).then_some(())
+        is_empty && fixture.watches().await == 0
     })
     .await;
 }
@@ -74,8 +72,7 @@ async fn wait_empty(fixture: &RecipeFixture, client: &Client) {
 /// Unrelated nodes under `members` must neither take a member's slot nor block the barrier.
 #[tokio::test]
 async fn unrelated_child_nodes_are_not_counted_as_members() {
-    let fixture = fixture("foreign-nodes").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("cyclic-foreign-nodes").await;
     let barrier = barrier(&fixture, &client, 2);
     let first = join(&barrier).await;
     let foreign_nodes =
@@ -85,13 +82,9 @@ async fn unrelated_child_nodes_are_not_counted_as_members() {
     }
     let second = join(&barrier).await;
     assert_eq!(barrier.participants().await.unwrap().len(), 2);
-    let full = barrier.join_timeout(SHORT_TIMEOUT).await;
-    assert!(full.unwrap_err().is_timed_out());
-    let waiting = [spawn_wait(first), spawn_wait(second)];
-    for member in waiting {
-        let (member, passed) = with_timeout(member).await.unwrap();
-        assert_eq!(passed.unwrap().generation, 0);
-        member.leave().await.unwrap();
+    assert_times_out(barrier.join_timeout(SHORT_TIMEOUT)).await;
+    for waiting in [spawn_wait(first), spawn_wait(second)] {
+        assert_passes(waiting, 0).await.leave().await.unwrap();
     }
     for node in &foreign_nodes {
         client.delete(node).await.unwrap();
@@ -102,8 +95,7 @@ async fn unrelated_child_nodes_are_not_counted_as_members() {
 #[tokio::test]
 async fn members_advance_through_generations_in_lockstep() {
     const MEMBERS: u32 = 5;
-    let fixture = fixture("together").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("cyclic-together").await;
     let barrier = barrier(&fixture, &client, MEMBERS);
     let mut tasks = JoinSet::new();
     for _ in 0..MEMBERS {
@@ -124,22 +116,16 @@ async fn members_advance_through_generations_in_lockstep() {
     }
     let mut done = with_timeout(tasks.join_all()).await;
     done.sort_unstable();
-    let indexes: Vec<_> = done.iter().map(|(index, _)| *index).collect();
+    let (indexes, times_leader): (Vec<_>, Vec<_>) = done.into_iter().unzip();
     assert_eq!(indexes, [0, 1, 2, 3, 4]);
-    assert_eq!(
-        done.iter()
-            .map(|(_, times_leader)| times_leader)
-            .sum::<usize>(),
-        20
-    );
+    assert_eq!(times_leader.iter().sum::<usize>(), 20);
     wait_empty(&fixture, &client).await;
 }
 
 /// In each generation, a member sends one write and two reads, unless it is the last to arrive.
 #[tokio::test]
 async fn waiting_member_sends_three_requests_per_generation() {
-    let fixture = fixture("cost").await;
-    let (client, (counted, proxy)) = (fixture.client().await, fixture.proxied(LONG_SESSION).await);
+    let (fixture, counted, proxy, client) = setup_proxied_pair("cyclic-cost").await;
     let barrier = barrier(&fixture, &client, 2);
     let mut last = join(&barrier).await;
     // A join that reads from a lagging server has to queue, and cleans up in the background.
@@ -149,22 +135,15 @@ async fn waiting_member_sends_three_requests_per_generation() {
     for _ in 0..3 {
         let before = proxy.requests().len();
         let waiting = spawn_wait(first);
-        eventually(
-            "the first member has set its watch",
-            WAIT_TIMEOUT,
-            async || (fixture.watches().await == 1).then_some(()),
-        )
-        .await;
-        assert!(with_timeout(last.wait()).await.unwrap().is_leader);
-        let (member, passed) = with_timeout(waiting).await.unwrap();
+        wait_watches(&fixture, 1).await;
+        assert!(ok(last.wait()).await.is_leader);
+        let (member, passed) = ok(waiting).await;
         assert!(!passed.unwrap().is_leader);
         first = member;
         let mut requests = proxy.requests().split_off(before);
         requests.retain(|op| *op != OpCode::PING);
-        assert_eq!(
-            requests,
-            [OpCode::MULTI, OpCode::GET_DATA, OpCode::MULTI_READ]
-        );
+        let expected = [OpCode::MULTI, OpCode::GET_DATA, OpCode::MULTI_READ];
+        assert_eq!(requests, expected);
     }
 }
 
@@ -172,18 +151,12 @@ async fn waiting_member_sends_three_requests_per_generation() {
 /// cannot take part again.
 #[tokio::test]
 async fn member_is_replaced_after_its_session_expires() {
-    let fixture = fixture("replaced").await;
-    let (client, victim_client) = (fixture.client().await, fixture.client().await);
+    let (fixture, client, victim_client) = setup_pair("cyclic-replaced").await;
     let barrier = barrier(&fixture, &client, 3);
     let victim = join(&self::barrier(&fixture, &victim_client, 3)).await;
     let index = victim.index();
     let (first, second) = (join(&barrier).await, join(&barrier).await);
-    assert!(
-        with_timeout(barrier.join_timeout(SHORT_TIMEOUT))
-            .await
-            .unwrap_err()
-            .is_timed_out()
-    );
+    assert_times_out(barrier.join_timeout(SHORT_TIMEOUT)).await;
     let spare = tokio::spawn({
         let barrier = barrier.clone();
         async move { barrier.join().await.unwrap() }
@@ -191,21 +164,18 @@ async fn member_is_replaced_after_its_session_expires() {
     let (first, victim) = (spawn_wait(first), spawn_wait(victim));
     wait_arrivals(&barrier, 2).await;
     fixture.kill_session(&victim_client).await;
-    let (dead, lost) = with_timeout(victim).await.unwrap();
+    let (dead, lost) = ok(victim).await;
     assert!(lost.unwrap_err().is_lost());
-    let mut spare = with_timeout(spare).await.unwrap();
+    let mut spare = ok(spare).await;
     assert_eq!((spare.index(), spare.generation()), (index, 0));
     let second = spawn_wait(second);
     wait_arrivals(&barrier, 2).await;
     assert!(!first.is_finished() && !second.is_finished());
-    with_timeout(spare.wait()).await.unwrap();
+    ok(spare.wait()).await;
     for waiting in [first, second] {
-        assert_eq!(
-            with_timeout(waiting).await.unwrap().1.unwrap().generation,
-            0
-        );
+        assert_passes(waiting, 0).await;
     }
-    let (_, lost) = with_timeout(spawn_wait(dead)).await.unwrap();
+    let (_, lost) = ok(spawn_wait(dead)).await;
     assert!(lost.unwrap_err().is_lost());
     drop(spare);
     wait_empty(&fixture, &client).await;
@@ -216,107 +186,72 @@ async fn member_is_replaced_after_its_session_expires() {
 /// member joins.
 #[tokio::test]
 async fn all_members_fail_if_one_is_lost_and_break_on_loss_is_set() {
-    let fixture = fixture("broken").await;
-    let (client, victim_client) = (fixture.client().await, fixture.client().await);
+    let (fixture, client, victim_client) = setup_pair("cyclic-broken").await;
     let barrier = |client: &Client| {
         let barrier = CyclicBarrier::builder(client, &fixture.path, 3);
         barrier.break_on_loss().build().unwrap()
     };
     let (barrier, victim_barrier) = (barrier(&client), barrier(&victim_client));
-    let is_broken = |error: &Error| {
-        matches!(
-            error.kind(),
-            ErrorKind::Barrier(BarrierError::Broken { generation: 1 })
-        )
-    };
+    let assert_broken = |error: Error| assert_kind!(error, Barrier(Broken { generation: 1 }));
     let first = spawn_wait(join(&barrier).await);
     wait_arrivals(&barrier, 1).await;
     // A member that leaves before the barrier has ever been full does not break it.
     join(&barrier).await.leave().await.unwrap();
-    let (second, victim) = (
-        spawn_wait(join(&barrier).await),
-        spawn_wait(join(&victim_barrier).await),
-    );
-    let (first, passed) = with_timeout(first).await.unwrap();
-    assert_eq!(passed.unwrap().generation, 0);
-    let (mut second, passed) = with_timeout(second).await.unwrap();
-    assert_eq!(passed.unwrap().generation, 0);
-    let _victim = with_timeout(victim).await.unwrap();
+    let second = spawn_wait(join(&barrier).await);
+    let victim = spawn_wait(join(&victim_barrier).await);
+    let first = assert_passes(first, 0).await;
+    let mut second = assert_passes(second, 0).await;
+    let _victim = ok(victim).await;
 
     let first = spawn_wait(first);
     wait_arrivals(&barrier, 1).await;
     fixture.kill_session(&victim_client).await;
-    let (mut first, broken) = with_timeout(first).await.unwrap();
-    assert!(is_broken(&broken.unwrap_err()));
-    assert!(is_broken(&with_timeout(second.wait()).await.unwrap_err()));
-    let waited = with_timeout(first.wait_timeout(SHORT_TIMEOUT)).await;
-    assert!(waited.unwrap_err().is_timed_out());
+    let (mut first, broken) = ok(first).await;
+    assert_broken(broken.unwrap_err());
+    assert_broken(fails(second.wait()).await);
+    assert_times_out(first.wait_timeout(SHORT_TIMEOUT)).await;
     let third = spawn_wait(join(&barrier).await);
     let (first, second) = (spawn_wait(first), spawn_wait(second));
     for waiting in [first, second, third] {
-        assert_eq!(
-            with_timeout(waiting).await.unwrap().1.unwrap().generation,
-            2
-        );
+        assert_passes(waiting, 2).await;
     }
     wait_empty(&fixture, &client).await;
 }
 
 #[tokio::test]
 async fn invalid_or_mismatched_config_is_rejected() {
-    let fixture = fixture("terms").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("cyclic-terms").await;
     let error = CyclicBarrier::new(&client, &fixture.path, 0).unwrap_err();
-    assert!(
-        matches!(error.kind(), ErrorKind::InvalidArgument(_)),
-        "{error}"
-    );
+    assert_kind!(error, InvalidArgument(_));
     let member = join(&barrier(&fixture, &client, 2)).await;
     let other_size = barrier(&fixture, &client, 3);
     let other_policy = CyclicBarrier::builder(&client, &fixture.path, 2).break_on_loss();
     for other in [&other_size, &other_policy.build().unwrap()] {
-        let error = with_timeout(other.join()).await.unwrap_err();
-        let kind = error.kind();
-        assert!(
-            matches!(
-                kind,
-                ErrorKind::Barrier(BarrierError::ConfigMismatch { members: 2, .. })
-            ),
-            "{error}"
-        );
+        let error = fails(other.join()).await;
+        assert_kind!(error, Barrier(ConfigMismatch { members: 2, .. }));
     }
     // The old configuration no longer applies once all members have left.
     member.leave().await.unwrap();
     join(&other_size).await.leave().await.unwrap();
     wait_empty(&fixture, &client).await;
     client.set_data(&fixture.path, "mine").await.unwrap();
-    let error = with_timeout(other_size.join()).await.unwrap_err();
-    assert!(
-        matches!(error.kind(), ErrorKind::NodeKindConflict { .. }),
-        "{error}"
-    );
+    assert_kind!(fails(other_size.join()).await, NodeKindConflict { .. });
 }
 
 /// `wait` must fail if the barrier node's data has been overwritten. Otherwise the member would
 /// wait forever for the next generation.
 #[tokio::test]
 async fn wait_fails_when_barrier_node_is_overwritten() {
-    let fixture = fixture("overwritten").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("cyclic-overwritten").await;
     let mut member = join(&barrier(&fixture, &client, 1)).await;
-    assert_eq!(with_timeout(member.wait()).await.unwrap().generation, 0);
+    assert_eq!(ok(member.wait()).await.generation, 0);
     client.set_data(&fixture.path, "").await.unwrap();
-    let error = with_timeout(member.wait()).await.unwrap_err();
-    assert!(
-        matches!(error.kind(), ErrorKind::NodeKindConflict { .. }),
-        "{error}"
-    );
+    assert_kind!(fails(member.wait()).await, NodeKindConflict { .. });
 }
 
 #[tokio::test]
 async fn participant_list_shows_which_member_has_not_arrived() {
-    let fixture = fixture("participants").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("cyclic-participants").await;
     let barrier = barrier(&fixture, &client, 2);
     assert!(barrier.participants().await.unwrap().is_empty());
     let (mut first, second) = (join(&barrier).await, join(&barrier).await);
@@ -325,18 +260,15 @@ async fn participant_list_shows_which_member_has_not_arrived() {
     let participants = barrier.participants().await.unwrap();
     let is_holder: Vec<_> = participants.iter().map(Participant::is_holder).collect();
     assert_eq!(is_holder, [true, false]);
-    assert_eq!(
-        participants[1].waits_for.as_ref(),
-        Some(&participants[0].path)
-    );
-    with_timeout(first.wait()).await.unwrap();
-    with_timeout(second).await.unwrap().1.unwrap();
+    let awaited = participants[1].waits_for.as_ref();
+    assert_eq!(awaited, Some(&participants[0].path));
+    ok(first.wait()).await;
+    ok(second).await.1.unwrap();
 }
 
 #[tokio::test]
 async fn join_and_wait_are_rolled_back_when_cancelled() {
-    let fixture = fixture("dropped").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("cyclic-dropped").await;
     let barrier = barrier(&fixture, &client, 2);
     join(&barrier).await.leave().await.unwrap();
     for point in drop_points(8) {
@@ -349,16 +281,11 @@ async fn join_and_wait_are_rolled_back_when_cancelled() {
         let passed = tokio::time::timeout(SHORT_TIMEOUT, drop_at(first.wait(), point)).await;
         assert!(!matches!(passed, Ok(Some(_))));
         wait_arrivals(&barrier, 0).await;
-        assert!(
-            with_timeout(second.wait_timeout(SHORT_TIMEOUT))
-                .await
-                .unwrap_err()
-                .is_timed_out()
-        );
+        assert_times_out(second.wait_timeout(SHORT_TIMEOUT)).await;
     }
     let second = spawn_wait(second);
-    assert_eq!(with_timeout(first.wait()).await.unwrap().generation, 0);
-    let mut second = with_timeout(second).await.unwrap().0;
+    assert_eq!(ok(first.wait()).await.generation, 0);
+    let mut second = ok(second).await.0;
     // Cancel the last member's `wait` at every await point. Either both members pass or neither
     // does.
     for (point, generation) in drop_points(12).zip(1..) {
@@ -366,14 +293,9 @@ async fn join_and_wait_are_rolled_back_when_cancelled() {
         wait_arrivals(&barrier, 1).await;
         drop(tokio::time::timeout(SHORT_TIMEOUT, drop_at(first.wait(), point)).await);
         if first.generation() == generation {
-            assert_eq!(
-                with_timeout(first.wait()).await.unwrap().generation,
-                generation
-            );
+            assert_eq!(ok(first.wait()).await.generation, generation);
         }
-        let (member, passed) = with_timeout(waiting).await.unwrap();
-        assert_eq!(passed.unwrap().generation, generation);
-        second = member;
+        second = assert_passes(waiting, generation).await;
     }
     drop((first, second));
     wait_empty(&fixture, &client).await;
@@ -384,8 +306,7 @@ async fn join_and_wait_are_rolled_back_when_cancelled() {
 /// step with the others.
 #[tokio::test]
 async fn wait_after_cancellation_returns_missed_generation() {
-    let fixture = fixture("behind").await;
-    let (client, (slow, proxy)) = (fixture.client().await, fixture.proxied(LONG_SESSION).await);
+    let (fixture, slow, proxy, client) = setup_proxied_pair("cyclic-behind").await;
     let barrier = barrier(&fixture, &client, 2);
     let mut member = join(&barrier).await;
     let mut slow_member = join(&self::barrier(&fixture, &slow, 2)).await;
@@ -402,59 +323,45 @@ async fn wait_after_cancellation_returns_missed_generation() {
     proxy.stall(Direction::ToServer, true);
     proxy.stall(Direction::ToClient, true);
     cancel_tx.send(()).unwrap();
-    let mut slow_member = with_timeout(waiting).await.unwrap();
-    with_timeout(member.wait()).await.unwrap();
+    let mut slow_member = ok(waiting).await;
+    ok(member.wait()).await;
     proxy.heal();
-    assert_eq!(
-        with_timeout(slow_member.wait()).await.unwrap().generation,
-        0
-    );
+    assert_eq!(ok(slow_member.wait()).await.generation, 0);
     let waiting = spawn_wait(slow_member);
     wait_arrivals(&barrier, 1).await;
     assert!(!waiting.is_finished());
-    assert_eq!(with_timeout(member.wait()).await.unwrap().generation, 1);
-    with_timeout(waiting).await.unwrap().1.unwrap();
+    assert_eq!(ok(member.wait()).await.generation, 1);
+    ok(waiting).await.1.unwrap();
 }
 
 /// Drops the connection at each request sent by the last arriving member. Each request is tested
 /// twice: once before it reaches the server, and once after.
 #[tokio::test]
 async fn barrier_survives_connection_loss_at_each_request() {
-    let fixture = fixture("lost").await;
-    let (client, (flaky_client, proxy)) =
-        (fixture.client().await, fixture.proxied(LONG_SESSION).await);
-    let (barrier, flaky_barrier) = (
-        barrier(&fixture, &client, 2),
-        barrier(&fixture, &flaky_client, 2),
-    );
+    let (fixture, flaky_client, proxy, client) = setup_proxied_pair("cyclic-lost").await;
+    let flaky_barrier = barrier(&fixture, &flaky_client, 2);
+    let barrier = barrier(&fixture, &client, 2);
     let mut steady = join(&barrier).await;
     let mut generation = 0;
-    for fate in [RequestFate::Withheld, RequestFate::Delivered] {
-        for (op, nth) in [
-            (OpCode::MULTI, 1),
-            (OpCode::MULTI, 2),
-            (OpCode::MULTI, 3),
-            (OpCode::GET_DATA, 1),
-            (OpCode::GET_DATA, 2),
-            (OpCode::MULTI_READ, 1),
-            (OpCode::MULTI_READ, 2),
-            (OpCode::MULTI_READ, 3),
-        ] {
+    let multis = (1..=3).map(|nth| (OpCode::MULTI, nth));
+    let reads = (1..=2).map(|nth| (OpCode::GET_DATA, nth));
+    let multi_reads = (1..=3).map(|nth| (OpCode::MULTI_READ, nth));
+    let requests = multis.chain(reads).chain(multi_reads);
+    for fate in FATES {
+        for (op, nth) in requests.clone() {
             proxy.disconnect_at_request(op, nth, fate);
             let mut member = join(&flaky_barrier).await;
             let waiting = spawn_wait(steady);
             wait_arrivals(&barrier, 1).await;
-            let last = with_timeout(member.wait()).await.unwrap();
-            let (returned, passed) = with_timeout(waiting).await.unwrap();
+            let last = ok(member.wait()).await;
+            let (returned, passed) = ok(waiting).await;
             steady = returned;
             let passed = passed.unwrap();
-            assert_eq!(
-                (last.generation, passed.generation),
-                (generation, generation)
-            );
+            assert_eq!(last.generation, generation);
+            assert_eq!(passed.generation, generation);
             assert!(last.is_leader != passed.is_leader, "{op:?} {nth} {fate:?}");
             generation += 1;
-            with_timeout(member.leave()).await.unwrap();
+            ok(member.leave()).await;
             proxy.heal();
         }
     }

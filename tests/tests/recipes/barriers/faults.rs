@@ -2,51 +2,34 @@
 
 use std::time::Duration;
 
-use testkit::proxy::{Direction, Proxy, RequestFate};
-use testkit::wait::{WAIT_TIMEOUT, eventually, wait_stable, with_timeout};
+use testkit::proxy::Direction;
+use testkit::wait::{wait_stable, with_timeout};
 use tests::recipe::unless_timed_out;
-use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat, wait_state};
-use zk_client::{Client, OpCode};
-use zk_recipes::{DistributedBarrier, DistributedDoubleBarrier};
+use tests::recipe_fixture::{synced_stat, wait_state};
+use zk_client::OpCode;
+use zk_recipes::DistributedBarrier;
 
-async fn fixture(test: &str) -> RecipeFixture {
-    RecipeFixture::new(&format!("gate-{test}")).await
-}
-
-fn double_barrier(
-    fixture: &RecipeFixture,
-    client: &Client,
-    members: u32,
-) -> DistributedDoubleBarrier {
-    DistributedDoubleBarrier::new(client, &fixture.path, members).unwrap()
-}
-
-/// Returns the number of requests that the proxy has seen, excluding pings.
-fn request_count(proxy: &Proxy) -> usize {
-    let requests = proxy.requests();
-    requests.iter().filter(|op| **op != OpCode::PING).count()
-}
+use super::basics::{double_barrier, enter, leave, spawn_enter};
+use crate::support::{
+    FATES, assert_times_out, ok, request_count, setup, setup_pair, setup_proxied,
+    setup_proxied_pair, start_outage, wait_for, wait_watches,
+};
 
 /// `set` and `remove` must not return before their change has taken effect (fs R3).
 #[tokio::test]
 async fn fs_r3_barrier_can_be_set_and_removed_when_replies_are_lost() {
-    let fixture = fixture("replies").await;
-    let observer = fixture.client().await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, client, proxy, observer) = setup_proxied_pair("gate-replies").await;
     let barrier = DistributedBarrier::new(&client, &fixture.path).unwrap();
-    for fate in [RequestFate::Withheld, RequestFate::Delivered] {
+    for fate in FATES {
         let connections = proxy.accepted();
         proxy.disconnect_at_request(OpCode::CREATE2, 1, fate);
-        with_timeout(barrier.set()).await.unwrap();
+        ok(barrier.set()).await;
         assert!(synced_stat(&observer, &fixture.path).await.is_some());
         proxy.disconnect_at_request(OpCode::DELETE, 1, fate);
-        with_timeout(barrier.remove()).await.unwrap();
+        ok(barrier.remove()).await;
         assert!(synced_stat(&observer, &fixture.path).await.is_none());
-        assert_eq!(
-            proxy.accepted(),
-            connections + 2,
-            "{fate:?}: expected both requests to trigger a disconnect"
-        );
+        // Both requests must have triggered a disconnect.
+        assert_eq!(proxy.accepted(), connections + 2, "{fate:?}");
     }
 }
 
@@ -54,31 +37,22 @@ async fn fs_r3_barrier_can_be_set_and_removed_when_replies_are_lost() {
 /// expired in the meantime (fs R16, R17).
 #[tokio::test]
 async fn fs_r16_waiter_proceeds_if_barrier_was_removed_while_disconnected() {
-    let fixture = fixture("removed").await;
-    let other = fixture.client().await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, client, proxy, other) = setup_proxied_pair("gate-removed").await;
     let barrier = DistributedBarrier::new(&other, &fixture.path).unwrap();
     for expire_session in [false, true] {
-        with_timeout(barrier.set()).await.unwrap();
+        ok(barrier.set()).await;
         client.sync(&fixture.path).await.unwrap();
-        let waiting = tokio::spawn({
-            let barrier = DistributedBarrier::new(&client, &fixture.path).unwrap();
-            async move { barrier.wait().await }
-        });
-        eventually("a watch", WAIT_TIMEOUT, async || {
-            (fixture.watches().await == 1).then_some(())
-        })
-        .await;
-        proxy.refuse(true);
-        proxy.disconnect_all();
-        wait_state(&client, |state| !state.is_connected()).await;
+        let ours = DistributedBarrier::new(&client, &fixture.path).unwrap();
+        let waiting = tokio::spawn(async move { ours.wait().await });
+        wait_watches(&fixture, 1).await;
+        start_outage(&client, &proxy).await;
         if expire_session {
             fixture.kill_session(&client).await;
         }
-        with_timeout(barrier.remove()).await.unwrap();
+        ok(barrier.remove()).await;
         assert!(!waiting.is_finished());
         proxy.refuse(false);
-        with_timeout(waiting).await.unwrap().unwrap();
+        ok(waiting).await.unwrap();
     }
     fixture.wait_clean(&other).await;
 }
@@ -87,13 +61,9 @@ async fn fs_r16_waiter_proceeds_if_barrier_was_removed_while_disconnected() {
 /// request (fs R3, R5).
 #[tokio::test]
 async fn fs_r3_enter_and_leave_survive_lost_replies() {
-    let fixture = fixture("members").await;
-    let other = fixture.client().await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let (ours, theirs) = (
-        double_barrier(&fixture, &client, 2),
-        double_barrier(&fixture, &other, 2),
-    );
+    let (fixture, client, proxy, other) = setup_proxied_pair("gate-members").await;
+    let ours = double_barrier(&fixture.path, &client, 2);
+    let theirs = double_barrier(&fixture.path, &other, 2);
     for op in [
         OpCode::EXISTS,
         OpCode::CREATE2,
@@ -101,19 +71,12 @@ async fn fs_r3_enter_and_leave_survive_lost_replies() {
         OpCode::MULTI,
         OpCode::DELETE,
     ] {
-        for fate in [RequestFate::Withheld, RequestFate::Delivered] {
+        for fate in FATES {
             proxy.disconnect_at_request(op, 1, fate);
             // The second member to arrive opens the barrier.
-            let waiting = tokio::spawn({
-                let barrier = theirs.clone();
-                async move { barrier.enter().await }
-            });
+            let waiting = spawn_enter(&theirs);
             fixture.wait_children(&other, 1).await;
-            let ours = with_timeout(ours.enter()).await.unwrap();
-            let theirs = with_timeout(waiting).await.unwrap().unwrap();
-            let (ours, theirs) =
-                tokio::join!(with_timeout(ours.leave()), with_timeout(theirs.leave()));
-            ours.and(theirs).unwrap();
+            leave([ok(ours.enter()).await, ok(waiting).await]).await;
             fixture.wait_clean(&other).await;
             proxy.heal();
         }
@@ -122,59 +85,36 @@ async fn fs_r3_enter_and_leave_survive_lost_replies() {
 
 #[tokio::test]
 async fn fs_r16_member_enters_if_barrier_opened_while_disconnected() {
-    let fixture = fixture("let-in").await;
-    let other = fixture.client().await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let waiting = tokio::spawn({
-        let barrier = double_barrier(&fixture, &client, 2);
-        async move { barrier.enter().await }
-    });
+    let (fixture, client, proxy, other) = setup_proxied_pair("gate-let-in").await;
+    let waiting = spawn_enter(&double_barrier(&fixture.path, &client, 2));
     fixture.wait_children(&other, 1).await;
-    proxy.refuse(true);
-    proxy.disconnect_all();
-    wait_state(&client, |state| !state.is_connected()).await;
-    let second = with_timeout(double_barrier(&fixture, &other, 2).enter())
-        .await
-        .unwrap();
+    start_outage(&client, &proxy).await;
+    let second = ok(double_barrier(&fixture.path, &other, 2).enter()).await;
     assert!(!waiting.is_finished());
     // The second member leaves immediately, so `ready` may be deleted before the first member
     // reconnects.
     drop(second);
     proxy.refuse(false);
-    with_timeout(with_timeout(waiting).await.unwrap().unwrap().leave())
-        .await
-        .unwrap();
+    leave([ok(waiting).await]).await;
     fixture.wait_clean(&other).await;
 }
 
 /// A member must enter only when all members are present, not merely because an event woke it.
 #[tokio::test]
 async fn github_1290_reconnect_does_not_open_barrier() {
-    let fixture = fixture("reconnect").await;
-    let other = fixture.client().await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let waiting = tokio::spawn({
-        let barrier = double_barrier(&fixture, &client, 2);
-        async move { barrier.enter().await }
-    });
+    let (fixture, client, proxy, other) = setup_proxied_pair("gate-reconnect").await;
+    let waiting = spawn_enter(&double_barrier(&fixture.path, &client, 2));
     fixture.wait_children(&other, 1).await;
     for _ in 0..10 {
         let accepted = proxy.accepted();
         proxy.disconnect_all();
-        eventually("a new connection", WAIT_TIMEOUT, async || {
-            (proxy.accepted() > accepted).then_some(())
-        })
-        .await;
+        wait_for("a new connection", async || proxy.accepted() > accepted).await;
         wait_state(&client, |state| state.is_connected()).await;
         client.sync(&fixture.path).await.unwrap();
         assert!(!waiting.is_finished());
     }
-    let second = with_timeout(double_barrier(&fixture, &other, 2).enter())
-        .await
-        .unwrap();
-    let first = with_timeout(waiting).await.unwrap().unwrap();
-    let (first, second) = tokio::join!(with_timeout(first.leave()), with_timeout(second.leave()));
-    first.and(second).unwrap();
+    let second = ok(double_barrier(&fixture.path, &other, 2).enter()).await;
+    leave([ok(waiting).await, second]).await;
     fixture.wait_clean(&other).await;
 }
 
@@ -182,19 +122,15 @@ async fn github_1290_reconnect_does_not_open_barrier() {
 /// of busy-looping.
 #[tokio::test]
 async fn curator_233_waiting_member_does_not_poll() {
-    let fixture = fixture("idle").await;
-    let other = fixture.client().await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let (ours, theirs) = (
-        double_barrier(&fixture, &client, 2),
-        double_barrier(&fixture, &other, 2),
-    );
+    let (fixture, client, proxy, other) = setup_proxied_pair("gate-idle").await;
+    let ours = double_barrier(&fixture.path, &client, 2);
+    let theirs = double_barrier(&fixture.path, &other, 2);
     let (first, second) = tokio::join!(with_timeout(ours.enter()), with_timeout(theirs.enter()));
     let leaving = tokio::spawn(first.unwrap().leave());
     wait_stable("requests", async || request_count(&proxy)).await;
     assert!(!leaving.is_finished());
-    with_timeout(second.unwrap().leave()).await.unwrap();
-    with_timeout(leaving).await.unwrap().unwrap();
+    ok(second.unwrap().leave()).await;
+    ok(leaving).await.unwrap();
     fixture.wait_clean(&other).await;
 }
 
@@ -202,16 +138,13 @@ async fn curator_233_waiting_member_does_not_poll() {
 /// does.
 #[tokio::test]
 async fn curator_318_both_members_or_neither_enter_when_timeout_races_arrival() {
-    let fixture = fixture("agree").await;
-    let (client, other) = (fixture.client().await, fixture.client().await);
+    let (fixture, client, other) = setup_pair("gate-agree").await;
     let seed = testkit::seed();
     let mut rng = fastrand::Rng::with_seed(seed);
-    let (ours, theirs) = (
-        double_barrier(&fixture, &client, 2),
-        double_barrier(&fixture, &other, 2),
-    );
+    let ours = double_barrier(&fixture.path, &client, 2);
+    let theirs = double_barrier(&fixture.path, &other, 2);
     let (mut both, mut neither) = (0, 0);
-    for _ in 0..200 {
+    for _ in 0..testkit::scaled(60, 200) {
         let mut random_duration = || Duration::from_micros(rng.u64(..6_000));
         let (first, delay, second) = (random_duration(), random_duration(), random_duration());
         let entering = async {
@@ -219,21 +152,15 @@ async fn curator_318_both_members_or_neither_enter_when_timeout_races_arrival() 
             theirs.enter_timeout(second).await
         };
         // A member that enters stays inside until both results are known.
-        let (one, two) = tokio::join!(
-            with_timeout(ours.enter_timeout(first)),
-            with_timeout(entering)
-        );
-        match (
-            unless_timed_out(one).unwrap(),
-            unless_timed_out(two).unwrap(),
-        ) {
-            (Some(one), Some(two)) => {
+        let both_results = async { tokio::join!(ours.enter_timeout(first), entering) };
+        let results = <[_; 2]>::from(with_timeout(both_results).await);
+        match results.map(|result| unless_timed_out(result).unwrap()) {
+            [Some(one), Some(two)] => {
                 both += 1;
-                let (one, two) = tokio::join!(with_timeout(one.leave()), with_timeout(two.leave()));
-                one.and(two).unwrap();
+                leave([one, two]).await;
             }
-            (None, None) => neither += 1,
-            (one, two) => panic!("only one member entered: {one:?}, {two:?}"),
+            [None, None] => neither += 1,
+            [one, two] => panic!("only one member entered: {one:?}, {two:?}"),
         }
         fixture.wait_clean(&client).await;
     }
@@ -242,68 +169,40 @@ async fn curator_318_both_members_or_neither_enter_when_timeout_races_arrival() 
 
 #[tokio::test]
 async fn netflix_99_extra_members_can_enter_and_leave_full_barrier() {
-    let fixture = fixture("beyond").await;
-    let client = fixture.client().await;
-    let barrier = double_barrier(&fixture, &client, 2);
+    let (fixture, client) = setup("gate-beyond").await;
+    let barrier = double_barrier(&fixture.path, &client, 2);
     for _ in 0..10 {
-        let (one, two, three) = tokio::join!(
-            with_timeout(barrier.enter()),
-            with_timeout(barrier.enter()),
-            with_timeout(barrier.enter())
-        );
-        let (one, two, three) = tokio::join!(
-            with_timeout(one.unwrap().leave()),
-            with_timeout(two.unwrap().leave()),
-            with_timeout(three.unwrap().leave())
-        );
-        one.and(two).and(three).unwrap();
+        leave(enter(&barrier, 3).await).await;
         fixture.wait_clean(&client).await;
     }
 }
 
 #[tokio::test]
 async fn timed_out_or_cancelled_wait_leaks_no_watch() {
-    let fixture = fixture("in-vain").await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, client, proxy) = setup_proxied("gate-in-vain").await;
     let barrier = DistributedBarrier::new(&client, &fixture.path).unwrap();
-    with_timeout(barrier.set()).await.unwrap();
+    ok(barrier.set()).await;
     for _ in 0..5 {
         let short_wait = Duration::from_millis(10);
-        assert!(
-            with_timeout(barrier.wait_timeout(short_wait))
-                .await
-                .unwrap_err()
-                .is_timed_out()
-        );
+        assert_times_out(barrier.wait_timeout(short_wait)).await;
         proxy.delay(Direction::ToClient, short_wait);
         drop(tokio::time::timeout(short_wait, barrier.wait()).await);
         proxy.heal();
     }
-    eventually("no watches", WAIT_TIMEOUT, async || {
-        (fixture.watches().await == 0).then_some(())
-    })
-    .await;
-    with_timeout(barrier.remove()).await.unwrap();
+    wait_watches(&fixture, 0).await;
+    ok(barrier.remove()).await;
 }
 
 /// An unrelated child node must neither open the barrier early nor block `leave`.
 #[tokio::test]
 async fn curator_43_stray_child_is_not_counted_as_member() {
-    let fixture = fixture("stray").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("gate-stray").await;
     let stray = format!("{}/README", fixture.path);
     client.create(&stray, "").with_parents().await.unwrap();
-    let barrier = double_barrier(&fixture, &client, 2);
+    let barrier = double_barrier(&fixture.path, &client, 2);
     for _ in 0..2 {
-        let early = with_timeout(barrier.enter_timeout(Duration::ZERO)).await;
-        assert!(
-            early.is_err_and(|error| error.is_timed_out()),
-            "barrier opened with only one of two members"
-        );
-        let (one, two) = tokio::join!(with_timeout(barrier.enter()), with_timeout(barrier.enter()));
-        let (one, two) = (one.unwrap(), two.unwrap());
-        let (one, two) = tokio::join!(with_timeout(one.leave()), with_timeout(two.leave()));
-        one.and(two).unwrap();
+        assert_times_out(barrier.enter_timeout(Duration::ZERO)).await;
+        leave(enter(&barrier, 2).await).await;
         assert_eq!(fixture.children(&client).await, ["README"]);
     }
 }

@@ -10,20 +10,17 @@ use std::time::Duration;
 
 use testkit::cancel::drop_after;
 use testkit::proxy::{Direction, Proxy, RequestFate};
-use testkit::scaled;
 use testkit::wait::eventually;
+use testkit::{scaled, seed};
 use tests::server::{Connect as _, TestServer};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use zk_client::{Client, CreateMode, OpCode, Outcome};
-use zk_recipes::{
-    BarrierError, CyclicBarrier, DistributedBarrier, DistributedDoubleBarrier, Error, ErrorKind,
-};
+use zk_recipes::BarrierError::Broken;
+use zk_recipes::{CyclicBarrier, DistributedBarrier, DistributedDoubleBarrier, Error, ErrorKind};
 
-use crate::locks::simulated_chaos::run_time;
-
-use crate::locks::simulated_chaos::{network_faults, random_millis};
-use testkit::seed;
+use crate::locks::simulated_chaos::{network_faults, random_millis, run_time};
+use crate::support::{TICK, assert_kind, assert_times_out, assert_unreachable, child_names, fails};
 
 const PATH: &str = "/barriers/a";
 const TIMEOUT: Duration = Duration::from_secs(9);
@@ -81,10 +78,8 @@ async fn run_member(
                 _ => {
                     // A timeout is expected only once the other members have finished the run.
                     let waited = timeout(STEP_TIMEOUT, member.wait()).await;
-                    assert!(
-                        waited.is_ok() || started.elapsed() > run_time(),
-                        "wait hung; seed {seed}"
-                    );
+                    let is_over = started.elapsed() > run_time();
+                    assert!(waited.is_ok() || is_over, "wait hung; seed {seed}");
                     waited.ok().transpose()
                 }
             };
@@ -93,25 +88,14 @@ async fn run_member(
                 Ok(None) => {}
                 Ok(Some(passage)) => {
                     assert_eq!(passage.generation, generation, "seed {seed}");
-                    let all_arrived = generations.arrived[&generation].len() == MEMBERS as usize;
-                    assert!(
-                        all_arrived,
-                        "generation {generation} passed before all members arrived; seed {seed}"
-                    );
-                    let leader_is_unique =
-                        !passage.is_leader || generations.leaders.insert(generation);
-                    assert!(
-                        leader_is_unique,
-                        "generation {generation} has two leaders; seed {seed}"
-                    );
+                    let context = format!("generation {generation}; seed {seed}");
+                    let arrived = generations.arrived[&generation].len();
+                    assert_eq!(arrived, MEMBERS as usize, "passed early: {context}");
+                    let is_unique = !passage.is_leader || generations.leaders.insert(generation);
+                    assert!(is_unique, "two leaders: {context}");
                     generations.passed.insert(generation);
                 }
-                Err(error)
-                    if matches!(
-                        error.kind(),
-                        ErrorKind::Barrier(BarrierError::Broken { .. })
-                    ) =>
-                {
+                Err(error) if matches!(error.kind(), ErrorKind::Barrier(Broken { .. })) => {
                     generations.broken.insert(generation);
                 }
                 Err(error) => {
@@ -125,7 +109,7 @@ async fn run_member(
 
 async fn run_cyclic_barrier_chaos(break_on_loss: bool) {
     let seed = seed();
-    let server = TestServer::simulated(Duration::from_millis(100));
+    let server = TestServer::simulated(TICK);
     let generations = Arc::new(Mutex::new(Generations::default()));
     let (mut fault_tasks, mut members) = (Vec::new(), JoinSet::new());
     // Start one more member than the barrier needs, as a spare.
@@ -144,54 +128,29 @@ async fn run_cyclic_barrier_chaos(break_on_loss: bool) {
         fault_tasks.push((proxy.clone(), tokio::spawn(network_faults(proxy, rng(1)))));
     }
     // The last members to finish may block in `join` or `wait`, because the others are gone.
-    let join_all = timeout(run_time() + 2 * STEP_TIMEOUT, async {
-        while let Some(result) = members.join_next().await {
-            result.unwrap();
-        }
-    });
-    join_all
-        .await
-        .unwrap_or_else(|_| panic!("a member hung; seed {seed}"));
+    let joined = timeout(run_time() + 2 * STEP_TIMEOUT, members.join_all()).await;
+    assert!(joined.is_ok(), "a member hung; seed {seed}");
     for (proxy, fault_task) in fault_tasks {
         fault_task.abort();
         proxy.heal();
         proxy.disconnect_all();
     }
-    let generations = std::mem::take(&mut *generations.lock().unwrap());
-    println!(
-        "{} passed, {} broken",
-        generations.passed.len(),
-        generations.broken.len()
-    );
-    assert!(
-        generations.passed.len() > scaled(5, 50),
-        "{}; seed {seed}",
-        generations.passed.len()
-    );
-    assert!(
-        generations.passed.is_disjoint(&generations.broken),
-        "seed {seed}"
-    );
-    assert_eq!(generations.broken.is_empty(), !break_on_loss, "seed {seed}");
+    let Generations { passed, broken, .. } = std::mem::take(&mut *generations.lock().unwrap());
+    let summary = format!("{} passed, {} broken", passed.len(), broken.len());
+    assert!(passed.len() > scaled(5, 50), "{summary}; seed {seed}");
+    assert!(passed.is_disjoint(&broken), "seed {seed}");
+    assert_eq!(broken.is_empty(), !break_on_loss, "seed {seed}");
     wait_until_empty(&server, &format!("{PATH}/members"), &[]).await;
 }
 
 /// Waits until the server has no watches and `path` has no children other than `allowed`.
 async fn wait_until_empty(server: &TestServer, path: &str, allowed: &[&str]) {
     let client: Client = server.proxy().client(TIMEOUT).await;
-    eventually(
-        "all nodes and watches are removed",
-        STEP_TIMEOUT,
-        async || {
-            let names = match client.get_children(path).await {
-                Ok(children) => children.names,
-                Err(error) if error.is_no_node() => Vec::new(),
-                Err(error) => panic!("{error}"),
-            };
-            let is_empty = names.iter().all(|name| allowed.contains(&name.as_str()));
-            (is_empty && server.watches() == 0).then_some(())
-        },
-    )
+    eventually("no nodes or watches", STEP_TIMEOUT, async || {
+        let names = child_names(&client, path).await;
+        let is_empty = names.iter().all(|name| allowed.contains(&name.as_str()));
+        (is_empty && server.watches() == 0).then_some(())
+    })
     .await;
 }
 
@@ -209,7 +168,7 @@ async fn cyclic_barrier_breaks_when_member_is_lost_under_chaos() {
 #[tokio::test(start_paused = true)]
 async fn double_barrier_makes_progress_under_chaos() {
     let seed = seed();
-    let server = TestServer::simulated(Duration::from_millis(100));
+    let server = TestServer::simulated(TICK);
     let entered = Arc::new(Mutex::new(0));
     let (mut fault_tasks, mut members) = (Vec::new(), JoinSet::new());
     for index in 0..=u64::from(MEMBERS) {
@@ -220,10 +179,8 @@ async fn double_barrier_makes_progress_under_chaos() {
         let mut rng = fastrand::Rng::with_seed(seed ^ (index << 8));
         let barrier = DistributedDoubleBarrier::new(&client, PATH, MEMBERS).unwrap();
         let entered = Arc::clone(&entered);
-        fault_tasks.push((
-            proxy.clone(),
-            tokio::spawn(network_faults(proxy, rng.fork())),
-        ));
+        let faults = tokio::spawn(network_faults(proxy.clone(), rng.fork()));
+        fault_tasks.push((proxy, faults));
         members.spawn(async move {
             let started = Instant::now();
             while started.elapsed() < run_time() {
@@ -263,9 +220,7 @@ async fn double_barrier_makes_progress_under_chaos() {
             }
         });
     }
-    while let Some(result) = members.join_next().await {
-        result.unwrap();
-    }
+    members.join_all().await;
     for (proxy, fault_task) in fault_tasks {
         fault_task.abort();
         proxy.heal();
@@ -280,11 +235,7 @@ async fn double_barrier_makes_progress_under_chaos() {
     wait_until_empty(&server, PATH, &["ready"]).await;
     let client = server.proxy().client(TIMEOUT).await;
     let barrier = DistributedDoubleBarrier::new(&client, PATH, MEMBERS).unwrap();
-    let alone = barrier.enter_timeout(TIMEOUT).await;
-    assert!(
-        alone.is_err_and(|error| error.is_timed_out()),
-        "a member entered the barrier alone; seed {seed}"
-    );
+    assert_times_out(barrier.enter_timeout(TIMEOUT)).await;
     wait_until_empty(&server, PATH, &[]).await;
 }
 
@@ -300,7 +251,7 @@ async fn connect(server: &TestServer) -> (Client, Proxy) {
 /// The last member creates its node right after the first, and stops responding.
 #[tokio::test(start_paused = true)]
 async fn double_barrier_opens_if_last_arrival_does_not_open_it() {
-    let server = TestServer::simulated(Duration::from_millis(100));
+    let server = TestServer::simulated(TICK);
     let ((client, proxy), (other, _)) = (connect(&server).await, connect(&server).await);
     other.create(PATH, "").with_parents().await.unwrap();
     proxy.delay(Direction::ToClient, SETTLE * 2);
@@ -317,7 +268,7 @@ async fn double_barrier_opens_if_last_arrival_does_not_open_it() {
 
 #[tokio::test(start_paused = true)]
 async fn cyclic_barrier_passes_if_last_arrival_does_not_complete_generation() {
-    let server = TestServer::simulated(Duration::from_millis(100));
+    let server = TestServer::simulated(TICK);
     let ((client, proxy), (other, other_proxy)) = (connect(&server).await, connect(&server).await);
     let join = async |client| CyclicBarrier::new(client, PATH, 2).unwrap().join().await;
     let (mut first, mut last) = (join(&client).await.unwrap(), join(&other).await.unwrap());
@@ -328,23 +279,16 @@ async fn cyclic_barrier_passes_if_last_arrival_does_not_complete_generation() {
         last.wait().await
     });
     let passed = timeout(TIMEOUT, first.wait()).await;
-    assert!(
-        passed
-            .expect("the first member should take over")
-            .unwrap()
-            .is_leader
-    );
+    let passed = passed.expect("the first member should take over");
+    assert!(passed.unwrap().is_leader);
 }
 
 #[tokio::test(start_paused = true)]
 async fn waiting_double_barrier_member_ignores_write_and_replaces_deleted_node() {
-    let server = TestServer::simulated(Duration::from_millis(100));
+    let server = TestServer::simulated(TICK);
     let (client, _proxy) = connect(&server).await;
     let barrier = DistributedDoubleBarrier::new(&client, PATH, 2).unwrap();
-    let waiting = tokio::spawn({
-        let barrier = barrier.clone();
-        async move { barrier.enter().await }
-    });
+    let waiting = super::basics::spawn_enter(&barrier);
     sleep(SETTLE).await;
     let node = barrier.participants().await.unwrap().remove(0).path;
     client.set_data(&node, "edited").await.unwrap();
@@ -353,13 +297,13 @@ async fn waiting_double_barrier_member_ignores_write_and_replaces_deleted_node()
     client.delete(&node).await.unwrap();
     sleep(SETTLE).await;
     let _second = barrier.enter_timeout(Duration::ZERO).await.unwrap();
-    drop(waiting.await.unwrap().unwrap());
+    drop(waiting.await.unwrap());
 }
 
 /// The round opens while the member is disconnected, and ends before its create is retried.
 #[tokio::test(start_paused = true)]
 async fn double_barrier_member_is_not_admitted_by_round_that_ended_before_it_arrived() {
-    let server = TestServer::simulated(Duration::from_millis(100));
+    let server = TestServer::simulated(TICK);
     let ((client, proxy), (other, _)) = (connect(&server).await, connect(&server).await);
     other.create(PATH, "").with_parents().await.unwrap();
     proxy.disconnect_at_request(OpCode::CREATE2, 1, RequestFate::Withheld);
@@ -381,7 +325,7 @@ async fn double_barrier_member_is_not_admitted_by_round_that_ended_before_it_arr
 /// The first member arrives while the barrier is filling up, and does not watch the members yet.
 #[tokio::test(start_paused = true)]
 async fn early_arrival_is_notified_of_loss_after_cyclic_barrier_fills() {
-    let server = TestServer::simulated(Duration::from_millis(100));
+    let server = TestServer::simulated(TICK);
     let (client, _proxy) = connect(&server).await;
     let barrier = CyclicBarrier::builder(&client, PATH, 2).break_on_loss();
     let barrier = barrier.build().unwrap();
@@ -393,19 +337,12 @@ async fn early_arrival_is_notified_of_loss_after_cyclic_barrier_fills() {
         second.leave().await.unwrap();
     };
     let (waited, ()) = tokio::join!(first.wait_timeout(TIMEOUT), lose_member);
-    let error = waited.unwrap_err();
-    assert!(
-        matches!(
-            error.kind(),
-            ErrorKind::Barrier(BarrierError::Broken { .. })
-        ),
-        "{error}"
-    );
+    assert_kind!(waited.unwrap_err(), Barrier(Broken { .. }));
 }
 
 #[tokio::test(start_paused = true)]
 async fn timed_waits_report_outage_as_unreachable() {
-    let server = TestServer::simulated(Duration::from_millis(100));
+    let server = TestServer::simulated(TICK);
     let (client, proxy) = connect(&server).await;
     let single = DistributedBarrier::new(&client, "/single").unwrap();
     let double = DistributedDoubleBarrier::new(&client, "/double", 1).unwrap();
@@ -416,27 +353,12 @@ async fn timed_waits_report_outage_as_unreachable() {
     proxy.disconnect_all();
     sleep(SETTLE).await;
     let started = Instant::now();
-    for (result, outcome) in [
-        (single.wait_timeout(SETTLE).await, Outcome::NotDone),
-        (
-            double.enter_timeout(SETTLE).await.map(drop),
-            Outcome::NotDone,
-        ),
-        (guard.leave_timeout(SETTLE).await, Outcome::Unknown),
-        (
-            cyclic.join_timeout(SETTLE).await.map(drop),
-            Outcome::NotDone,
-        ),
-        (
-            member.wait_timeout(SETTLE).await.map(drop),
-            Outcome::Unknown,
-        ),
-        (member.leave().await, Outcome::Unknown),
-    ] {
-        let error = result.unwrap_err();
-        assert!(error.is_unreachable(), "{error}");
-        assert_eq!(error.outcome(), outcome, "{error}");
-    }
+    assert_unreachable(&fails(single.wait_timeout(SETTLE)).await, Outcome::NotDone);
+    assert_unreachable(&fails(double.enter_timeout(SETTLE)).await, Outcome::NotDone);
+    assert_unreachable(&fails(guard.leave_timeout(SETTLE)).await, Outcome::Unknown);
+    assert_unreachable(&fails(cyclic.join_timeout(SETTLE)).await, Outcome::NotDone);
+    assert_unreachable(&fails(member.wait_timeout(SETTLE)).await, Outcome::Unknown);
+    assert_unreachable(&fails(member.leave()).await, Outcome::Unknown);
     assert!(started.elapsed() < Duration::from_secs(4));
     proxy.heal();
     wait_until_empty(&server, "/cyclic/members", &[]).await;

@@ -2,62 +2,58 @@
 
 use testkit::wait::with_timeout;
 use tests::cache_checker::{ChangeReplayer, server_nodes, snapshot_nodes};
-use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
-use zk_client::{Acl, ErrorCode, Id, OpCode, Perms};
-use zk_recipes::{CacheState, CuratorCache, ErrorKind, Group};
+use tests::recipe_fixture::LONG_SESSION;
+use zk_client::{Acl, Client, ErrorCode};
+use zk_recipes::{CacheState, CuratorCache, Group};
 
-async fn fixture(test: &str) -> RecipeFixture {
-    RecipeFixture::new(&format!("cache-{test}")).await
+use crate::support::{
+    assert_kind, create, fails, ok, request_count, setup, setup_pair, unreadable,
+};
+
+/// Starts a cache and waits until it has loaded.
+pub(super) async fn live_cache(client: &Client, root: &str) -> CuratorCache {
+    let cache = CuratorCache::start(client, root).unwrap();
+    ok(cache.wait_live()).await;
+    cache
+}
+
+fn cached_paths(cache: &CuratorCache) -> Vec<String> {
+    Vec::from_iter(cache.snapshot().iter().map(|node| node.path().to_string()))
 }
 
 /// Regression test for CURATOR-388. The cache must keep working if its root node does not exist
 /// yet, or is deleted and recreated.
 #[tokio::test]
 async fn curator_388_cache_tracks_server_and_reports_each_change() {
-    let fixture = fixture("life").await;
-    let writer = fixture.client().await;
+    let (fixture, writer) = setup("cache-life").await;
     let root = &fixture.path;
     let client = fixture.client().await;
     // Start the cache before the root exists.
-    let cache = CuratorCache::start(&client, root).unwrap();
-    with_timeout(cache.wait_live()).await.unwrap();
+    let cache = live_cache(&client, root).await;
     assert!(cache.snapshot().is_empty() && cache.get(root).is_none());
     let mut reader = ChangeReplayer::new(cache.changes());
     assert_eq!(reader.wait_live().await, ["live"]);
     for _ in 0..2 {
         let (a, b) = (&format!("{root}/a"), &format!("{root}/a/b"));
         writer.create(b, "1").with_parents().await.unwrap();
-        let events = reader
-            .wait_for_nodes(&server_nodes(&writer, root).await)
-            .await;
+        let events = reader.catch_up(&writer, root).await;
         assert_eq!(events, [root, a, b].map(|path| format!("+ {path}")));
-        with_timeout(cache.sync()).await.unwrap();
+        ok(cache.sync()).await;
         let snapshot = cache.snapshot();
-        assert_eq!(
-            (snapshot.len(), snapshot.get(b).unwrap().data()),
-            (3, &b"1"[..])
-        );
+        assert_eq!(snapshot.len(), 3);
+        assert_eq!(snapshot.get(b).unwrap().data(), &b"1"[..]);
         assert_eq!(cache.children(a), [snapshot.get(b).unwrap()]);
-        assert_eq!(
-            (
-                cache.children(a)[0].name(),
-                &*cache.children(a)[0].path().to_string()
-            ),
-            ("b", &**b)
-        );
+        assert_eq!(cache.children(a)[0].name(), "b");
+        assert_eq!(cache.children(a)[0].path().to_string(), *b);
 
         writer.set_data(b, "2").await.unwrap();
-        let events = reader
-            .wait_for_nodes(&server_nodes(&writer, root).await)
-            .await;
+        let events = reader.catch_up(&writer, root).await;
         assert_eq!(events, [format!("= {b}")]);
         assert_eq!(cache.get(b).unwrap().data(), b"2");
         assert_eq!(cache.get(b).unwrap().stat().version, 1);
 
         writer.delete(root).with_children().await.unwrap();
-        let events = reader
-            .wait_for_nodes(&server_nodes(&writer, root).await)
-            .await;
+        let events = reader.catch_up(&writer, root).await;
         assert_eq!(events, [b, a, root].map(|path| format!("- {path}")));
         assert!(cache.snapshot().is_empty() && cache.children(a).is_empty());
         assert_eq!(snapshot.get(b).unwrap().data(), b"1");
@@ -72,14 +68,9 @@ async fn curator_388_cache_tracks_server_and_reports_each_change() {
 /// a namespaced client.
 #[tokio::test]
 async fn cache_honors_max_depth_and_without_data_options() {
-    let fixture = fixture("depth").await;
-    let writer = fixture.client().await;
+    let (fixture, writer) = setup("cache-depth").await;
     let path = |suffix: &str| format!("{}/top{suffix}", fixture.path);
-    writer
-        .create(path("/a/b/c"), "data")
-        .with_parents()
-        .await
-        .unwrap();
+    create(&writer, path("/a/b/c"), "data").await;
     let client = fixture.client().await;
     let client = client.with_namespace(&fixture.path).unwrap();
     let start = |depth| {
@@ -87,74 +78,49 @@ async fn cache_honors_max_depth_and_without_data_options() {
         cache.max_depth(depth).start().unwrap()
     };
     let caches = [start(0), start(1), start(2), start(usize::MAX)];
-    let without_data = CuratorCache::builder(&client, "/top")
-        .without_data()
-        .start()
-        .unwrap();
+    let without_data = CuratorCache::builder(&client, "/top").without_data();
+    let without_data = without_data.start().unwrap();
     let names = ["/top", "/top/a", "/top/a/b", "/top/a/b/c"];
     for round in 0..2 {
         for (cache, len) in caches.iter().zip(1..) {
-            with_timeout(cache.sync()).await.unwrap();
-            let found = cache.snapshot();
-            let found: Vec<_> = found.iter().map(|node| node.path().to_string()).collect();
-            assert_eq!(found, names[..len], "round {round}");
+            ok(cache.sync()).await;
+            assert_eq!(cached_paths(cache), names[..len], "round {round}");
         }
-        with_timeout(without_data.sync()).await.unwrap();
+        ok(without_data.sync()).await;
         let node = without_data.get("/top/a/b/c").unwrap();
         assert_eq!((node.data(), node.stat().data_length), (&[][..], 4));
         // Changes below a cache's maximum depth must not affect it.
         writer.delete(path("/a/b")).with_children().await.unwrap();
-        writer
-            .create(path("/a/b/c"), "data")
-            .with_parents()
-            .await
-            .unwrap();
+        create(&writer, path("/a/b/c"), "data").await;
     }
     assert!(caches.iter().all(|cache| cache.path().as_str() == "/top"));
 }
 
 #[tokio::test]
 async fn unreadable_nodes_are_omitted() {
-    let fixture = fixture("acl").await;
-    let writer = fixture.client().await;
+    let (fixture, writer) = setup("cache-acl").await;
     let root = &fixture.path;
-    let unreadable = || {
-        vec![Acl {
-            perms: Perms(Perms::ALL.0 & !Perms::READ.0),
-            id: Id::anyone(),
-        }]
-    };
+
     let secret = format!("{root}/secret");
     writer.create(root, "").await.unwrap();
-    writer.create(&secret, "").acl(unreadable()).await.unwrap();
+    ok(writer.create(&secret, "").acl([unreadable()])).await;
     writer.create(format!("{secret}/below"), "").await.unwrap();
     let client = fixture.client().await;
-    let cache = CuratorCache::start(&client, root).unwrap();
-    with_timeout(cache.wait_live()).await.unwrap();
-    writer
-        .set_data(format!("{secret}/below"), "")
-        .await
-        .unwrap();
+    let cache = live_cache(&client, root).await;
+    ok(writer.set_data(format!("{secret}/below"), "")).await;
     writer.create(format!("{root}/open"), "").await.unwrap();
-    with_timeout(cache.sync()).await.unwrap();
-    let found = cache.snapshot();
-    let found: Vec<_> = found.iter().map(|node| node.path().to_string()).collect();
-    assert_eq!(found, [root.clone(), format!("{root}/open")]);
+    ok(cache.sync()).await;
+    assert_eq!(cached_paths(&cache), [root.clone(), format!("{root}/open")]);
 
     // A cache with an unreadable root reports the error and keeps retrying.
     let denied = CuratorCache::start(&client, &secret).unwrap();
-    let error = with_timeout(denied.wait_live()).await.unwrap_err();
+    let error = fails(denied.wait_live()).await;
     assert_eq!(error.code(), Some(ErrorCode::NO_AUTH), "{error}");
     assert!(matches!(denied.state(), CacheState::Refused(_)));
     assert!(with_timeout(denied.sync()).await.is_err());
-    writer
-        .set_acl(&secret, vec![Acl::open_unsafe()])
-        .await
-        .unwrap();
+    ok(writer.set_acl(&secret, vec![Acl::open_unsafe()])).await;
     let mut reader = ChangeReplayer::new(denied.changes());
-    reader
-        .wait_for_nodes(&server_nodes(&writer, &secret).await)
-        .await;
+    reader.catch_up(&writer, &secret).await;
     assert!(denied.state().is_live());
     writer.delete(root).with_children().await.unwrap();
 }
@@ -164,27 +130,24 @@ async fn unreadable_nodes_are_omitted() {
 #[tokio::test]
 async fn cache_loads_all_nodes_with_small_reply_limit() {
     const NODE_BYTES: usize = 60_000;
-    let fixture = fixture("small-replies").await;
-    let writer = fixture.client().await;
+    let (fixture, writer) = setup("cache-small-replies").await;
     let path = |number: usize| format!("{}/{number:02}", fixture.path);
     for number in 0..30 {
-        let create = writer.create(path(number), vec![7; NODE_BYTES]);
-        create.with_parents().await.unwrap();
+        create(&writer, path(number), vec![7; NODE_BYTES]).await;
     }
     writer.sync(&fixture.path).await.unwrap();
     let limited = fixture.server.builder(LONG_SESSION);
     let limited = limited.max_reply_bytes(0).connect().await.unwrap();
     limited.sync(&fixture.path).await.unwrap();
-    let cache = CuratorCache::start(&limited, &fixture.path).unwrap();
-    with_timeout(cache.wait_live()).await.unwrap();
+    let cache = live_cache(&limited, &fixture.path).await;
     assert_eq!(cache.snapshot().len(), 31);
     writer.set_data(path(3), "new").await.unwrap();
-    with_timeout(cache.sync()).await.unwrap();
+    ok(cache.sync()).await;
     assert_eq!(cache.get(path(3)).unwrap().data(), b"new");
     assert_eq!(cache.get(path(4)).unwrap().data().len(), NODE_BYTES);
 
     let group = Group::new(&limited, &fixture.path).unwrap();
-    assert_eq!(with_timeout(group.members()).await.unwrap().len(), 30);
+    assert_eq!(ok(group.members()).await.len(), 30);
 }
 
 /// Regression test for CURATOR-690. The cache must handle a node with more than 65,535 children.
@@ -192,8 +155,7 @@ async fn cache_loads_all_nodes_with_small_reply_limit() {
 #[ignore = "slow: 70,000 nodes"]
 async fn curator_690_cache_loads_70000_children_in_batches() {
     const CHILDREN: usize = 70_000;
-    let fixture = fixture("many").await;
-    let writer = fixture.client().await;
+    let (fixture, writer) = setup("cache-many").await;
     let root = &fixture.path;
     writer.create(root, "").await.unwrap();
     for first in (0..CHILDREN).step_by(1000) {
@@ -204,16 +166,14 @@ async fn curator_690_cache_loads_70000_children_in_batches() {
         multi.commit().await.unwrap();
     }
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let cache = CuratorCache::start(&client, root).unwrap();
-    with_timeout(cache.wait_live()).await.unwrap();
+    let cache = live_cache(&client, root).await;
     let found = cache.snapshot();
     assert_eq!(found.len(), 1 + CHILDREN);
     for number in 0..CHILDREN {
         let node = found.get(format!("{root}/{number}")).unwrap();
         assert_eq!(node.data(), number.to_string().as_bytes());
     }
-    let reads = proxy.requests();
-    let reads = reads.iter().filter(|op| **op != OpCode::PING).count();
+    let reads = request_count(&proxy);
     assert!(reads < CHILDREN / 30, "{reads} requests");
     drop(cache);
     writer.delete(root).with_children().await.unwrap();
@@ -221,8 +181,7 @@ async fn curator_690_cache_loads_70000_children_in_batches() {
 
 #[tokio::test]
 async fn slow_reader_receives_coalesced_changes() {
-    let fixture = fixture("slow").await;
-    let (client, writer) = (fixture.client().await, fixture.client().await);
+    let (fixture, client, writer) = setup_pair("cache-slow").await;
     let root = &fixture.path;
     let path = |name: &str| format!("{root}/{name}");
     writer.create(path("a"), "").with_parents().await.unwrap();
@@ -230,17 +189,12 @@ async fn slow_reader_receives_coalesced_changes() {
     // In an ensemble, the cache's server may lag behind the writer's.
     client.sync(root).await.unwrap();
     let cache = CuratorCache::start(&client, root).unwrap();
-    let (mut fast, mut slow) = (
-        ChangeReplayer::new(cache.changes()),
-        ChangeReplayer::new(cache.changes()),
-    );
+    let mut fast = ChangeReplayer::new(cache.changes());
+    let mut slow = ChangeReplayer::new(cache.changes());
     fast.wait_live().await;
     slow.wait_live().await;
-    for number in 0..300 {
-        writer
-            .set_data(path("a"), number.to_string())
-            .await
-            .unwrap();
+    for number in 0..testkit::scaled(50, 300) {
+        ok(writer.set_data(path("a"), number.to_string())).await;
         writer.delete(path("b")).await.unwrap();
         writer.create(path("b"), number.to_string()).await.unwrap();
         writer.create(path("c"), "").await.unwrap();
@@ -248,7 +202,7 @@ async fn slow_reader_receives_coalesced_changes() {
     }
     let expected = server_nodes(&writer, root).await;
     fast.wait_for_nodes(&expected).await;
-    with_timeout(cache.sync()).await.unwrap();
+    ok(cache.sync()).await;
     let [a, b] = ["a", "b"].map(path);
     let events = [format!("- {b}"), format!("= {a}"), format!("+ {b}")];
     assert_eq!(slow.wait_for_nodes(&expected).await, events);
@@ -261,19 +215,18 @@ async fn slow_reader_receives_coalesced_changes() {
 /// Regression test for CURATOR-476. Also checks that a stopped cache leaves no watches behind.
 #[tokio::test]
 async fn curator_476_cache_stops_when_it_or_its_client_is_closed() {
-    let fixture = fixture("end").await;
-    let (client, writer) = (fixture.client().await, fixture.client().await);
+    let (fixture, client, writer) = setup_pair("cache-end").await;
     writer.create(&fixture.path, "on").await.unwrap();
     client.sync(&fixture.path).await.unwrap();
     let error = CuratorCache::start(&client, "a").unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::BadPath(_)), "{error}");
+    assert_kind!(error, BadPath(_));
     let cache = CuratorCache::start(&client, &fixture.path).unwrap();
     let clone = cache.clone();
-    with_timeout(cache.wait_live()).await.unwrap();
+    ok(cache.wait_live()).await;
     let (mut changes, snapshot) = (cache.changes(), cache.snapshot());
     drop(cache);
     assert!(clone.state().is_live());
-    with_timeout(clone.close()).await.unwrap();
+    ok(clone.close()).await;
     assert!(matches!(clone.state(), CacheState::Closed));
     assert!(clone.wait_live().await.unwrap_err().is_closed());
     assert!(clone.sync().await.unwrap_err().is_closed());
@@ -283,8 +236,7 @@ async fn curator_476_cache_stops_when_it_or_its_client_is_closed() {
     while with_timeout(changes.next()).await.is_some() {}
     assert_eq!(snapshot.get(&fixture.path).unwrap().data(), b"on");
 
-    let cache = CuratorCache::start(&client, &fixture.path).unwrap();
-    with_timeout(cache.wait_live()).await.unwrap();
+    let cache = live_cache(&client, &fixture.path).await;
     let mut changes = cache.changes();
     client.close().await.unwrap();
     let last = loop {
@@ -296,7 +248,7 @@ async fn curator_476_cache_stops_when_it_or_its_client_is_closed() {
     assert!(last.is_closed(), "{last}");
     assert!(with_timeout(changes.next()).await.is_none());
     assert!(matches!(cache.state(), CacheState::Closed));
-    assert!(with_timeout(cache.sync()).await.unwrap_err().is_closed());
+    assert!(fails(cache.sync()).await.is_closed());
     assert_eq!(cache.get(&fixture.path).unwrap().data(), b"on");
     writer.delete(&fixture.path).await.unwrap();
     fixture.wait_clean(&writer).await;
@@ -304,33 +256,23 @@ async fn curator_476_cache_stops_when_it_or_its_client_is_closed() {
 
 #[tokio::test]
 async fn change_stream_keeps_cache_running_until_it_is_dropped() {
-    let fixture = fixture("stream-only").await;
-    let client = fixture.client().await;
-    let changes = CuratorCache::start(&client, &fixture.path)
-        .unwrap()
-        .changes();
-    let mut reader = ChangeReplayer::new(changes);
+    let (fixture, client) = setup("cache-stream-only").await;
+    let cache = CuratorCache::start(&client, &fixture.path).unwrap();
+    let mut reader = ChangeReplayer::new(cache.changes());
+    drop(cache);
     reader.wait_live().await;
     client.create(&fixture.path, "").await.unwrap();
-    let nodes = server_nodes(&client, &fixture.path).await;
-    assert_eq!(
-        reader.wait_for_nodes(&nodes).await,
-        [format!("+ {}", fixture.path)]
-    );
+    let events = reader.catch_up(&client, &fixture.path).await;
+    assert_eq!(events, [format!("+ {}", fixture.path)]);
     drop(reader);
     fixture.wait_clean(&client).await;
 }
 
 #[tokio::test]
 async fn oversized_nodes_are_omitted() {
-    let fixture = fixture("oversized").await;
-    let writer = fixture.client().await;
+    let (fixture, writer) = setup("cache-oversized").await;
     let path = |name: &str| format!("{}/{name}", fixture.path);
-    writer
-        .create(path("small"), "")
-        .with_parents()
-        .await
-        .unwrap();
+    create(&writer, path("small"), "").await;
     writer.create(path("large"), vec![7; 10_000]).await.unwrap();
     for number in 0..10 {
         let child = path(&format!("wide/{number:01000}"));
@@ -339,11 +281,8 @@ async fn oversized_nodes_are_omitted() {
     let limited = fixture.server.builder(LONG_SESSION).max_request_bytes(2000);
     let limited = limited.max_reply_bytes(0).connect().await.unwrap();
     limited.sync(&fixture.path).await.unwrap();
-    let cache = CuratorCache::start(&limited, &fixture.path).unwrap();
-    with_timeout(cache.wait_live()).await.unwrap();
+    let cache = live_cache(&limited, &fixture.path).await;
     let children = cache.children(&fixture.path);
-    assert_eq!(
-        Vec::from_iter(children.iter().map(|node| node.name())),
-        ["small"]
-    );
+    let names = Vec::from_iter(children.iter().map(|node| node.name()));
+    assert_eq!(names, ["small"]);
 }

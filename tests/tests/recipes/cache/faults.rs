@@ -2,22 +2,22 @@
 //! the server's state and reports what changed.
 
 use testkit::cancel::{drop_at, drop_points};
-use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::cache_checker::{ChangeReplayer, server_nodes, snapshot_nodes};
-use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, wait_state};
+use tests::recipe_fixture::LONG_SESSION;
 use zk_client::Outcome;
 use zk_recipes::{CacheState, CuratorCache, PersistentWatcher};
 
-async fn fixture(test: &str) -> RecipeFixture {
-    RecipeFixture::new(&format!("cache-{test}")).await
-}
+use super::basics::live_cache;
+use crate::support::{
+    assert_unreachable, create, fails, next_ok, ok, setup, setup_pair, setup_proxied,
+    setup_proxied_pair, start_outage, wait_for,
+};
 
 /// Regression test for CURATOR-391. The cache must detect that a node was deleted and recreated,
 /// even if its version and child count are the same as before.
 #[tokio::test]
 async fn fs_r16_cache_reports_exactly_the_missed_changes_after_reconnect() {
-    let fixture = fixture("gap").await;
-    let writer = fixture.client().await;
+    let (fixture, writer) = setup("cache-gap").await;
     let root = &fixture.path;
     let path = |name: &str| format!("{root}/{name}");
     let create_with_child = async |name: &str| {
@@ -34,16 +34,10 @@ async fn fs_r16_cache_reports_exactly_the_missed_changes_after_reconnect() {
     let mut replayer = ChangeReplayer::new(cache.changes());
     replayer.wait_live().await;
     for is_new_session in [false, true] {
-        proxy.refuse(true);
-        proxy.disconnect_all();
-        wait_state(&client, |state| !state.is_connected()).await;
+        start_outage(&client, &proxy).await;
         assert!(matches!(cache.state(), CacheState::Stale));
         writer.delete(path("gone")).with_children().await.unwrap();
-        writer
-            .delete(path("made-again"))
-            .with_children()
-            .await
-            .unwrap();
+        ok(writer.delete(path("made-again")).with_children()).await;
         create_with_child("made-again").await;
         writer.set_data(path("written"), "now").await.unwrap();
         create_with_child("new").await;
@@ -56,26 +50,17 @@ async fn fs_r16_cache_reports_exactly_the_missed_changes_after_reconnect() {
         assert_eq!(events.first().unwrap(), "stale");
         events.retain(|event| !["stale", "live"].contains(&&**event));
         events.sort();
-        let mut expected = [
-            ["+", "made-again"],
-            ["+", "made-again/child"],
-            ["+", "new"],
-            ["+", "new/child"],
-            ["-", "gone"],
-            ["-", "gone/child"],
-            ["-", "made-again"],
-            ["-", "made-again/child"],
-            ["=", "written"],
-        ]
-        .map(|[op, name]| format!("{op} {}", path(name)));
+        let created = ["made-again", "made-again/child", "new", "new/child"];
+        let deleted = ["gone", "gone/child", "made-again", "made-again/child"];
+        let mut expected = vec![format!("= {}", path("written"))];
+        expected.extend(created.map(|name| format!("+ {}", path(name))));
+        expected.extend(deleted.map(|name| format!("- {}", path(name))));
         expected.sort();
         assert_eq!(events, expected, "new session: {is_new_session}");
         assert!(cache.state().is_live());
         writer.delete(path("new")).with_children().await.unwrap();
         create_with_child("gone").await;
-        replayer
-            .wait_for_nodes(&server_nodes(&writer, root).await)
-            .await;
+        replayer.catch_up(&writer, root).await;
     }
     drop((cache, replayer));
     writer.delete(root).with_children().await.unwrap();
@@ -84,20 +69,14 @@ async fn fs_r16_cache_reports_exactly_the_missed_changes_after_reconnect() {
 
 #[tokio::test]
 async fn curator_328_cache_starts_while_disconnected() {
-    let fixture = fixture("offline").await;
-    let writer = fixture.client().await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    proxy.refuse(true);
-    proxy.disconnect_all();
-    wait_state(&client, |state| !state.is_connected()).await;
+    let (fixture, client, proxy, writer) = setup_proxied_pair("cache-offline").await;
+    start_outage(&client, &proxy).await;
     let cache = CuratorCache::start(&client, &fixture.path).unwrap();
     let mut replayer = ChangeReplayer::new(cache.changes());
     assert!(matches!(cache.state(), CacheState::Loading));
     writer.create(&fixture.path, "on").await.unwrap();
     proxy.refuse(false);
-    replayer
-        .wait_for_nodes(&server_nodes(&writer, &fixture.path).await)
-        .await;
+    replayer.catch_up(&writer, &fixture.path).await;
     writer.delete(&fixture.path).await.unwrap();
 }
 
@@ -107,8 +86,7 @@ async fn curator_328_cache_starts_while_disconnected() {
 async fn fs_r16_cache_converges_after_random_faults() {
     let seed = testkit::seed();
     let mut rng = fastrand::Rng::with_seed(seed);
-    let fixture = fixture("random-faults").await;
-    let writer = fixture.client().await;
+    let (fixture, writer) = setup("cache-random-faults").await;
     let root = &fixture.path;
     let mut paths = vec![root.clone()];
     for parent in 0..7 {
@@ -124,10 +102,7 @@ async fn fs_r16_cache_converges_after_random_faults() {
             let _ = match rng.u8(..5) {
                 0 => writer.delete(path).await,
                 1 | 2 => writer.create(path, "").await.map(drop),
-                _ => writer
-                    .set_data(path, rng.u8(..).to_string())
-                    .await
-                    .map(drop),
+                _ => writer.set_data(path, [rng.u8(..)]).await.map(drop),
             };
             if rng.u8(..15) == 0 {
                 proxy.disconnect_all();
@@ -139,10 +114,8 @@ async fn fs_r16_cache_converges_after_random_faults() {
         let server_state = server_nodes(&writer, root).await;
         // A match does not mean that the cache has caught up. It may reflect an earlier,
         // identical state while events are still in flight.
-        eventually("the cache matches the server", WAIT_TIMEOUT, async || {
-            (snapshot_nodes(&cache.snapshot()) == server_state).then_some(())
-        })
-        .await;
+        let matches = async || snapshot_nodes(&cache.snapshot()) == server_state;
+        wait_for("the cache matches the server", matches).await;
         replayer.wait_for_nodes(&server_state).await;
     }
     drop((cache, replayer));
@@ -156,32 +129,25 @@ async fn fs_r16_cache_converges_after_random_faults() {
 /// the others.
 #[tokio::test]
 async fn caches_sharing_session_are_independent() {
-    let fixture = fixture("several").await;
-    let writer = fixture.client().await;
+    let (fixture, writer) = setup("cache-several").await;
     let root = &fixture.path;
     let client = fixture.client().await;
     let first = CuratorCache::start(&client, root).unwrap();
     let second = CuratorCache::start(&client, root).unwrap();
-    let single_node = CuratorCache::builder(&client, root)
-        .single_node()
-        .start()
-        .unwrap();
+    let single_node = CuratorCache::builder(&client, root).single_node();
+    let single_node = single_node.start().unwrap();
     for cache in [&first, &second, &single_node] {
-        with_timeout(cache.wait_live()).await.unwrap();
+        ok(cache.wait_live()).await;
     }
     drop(first);
-    writer
-        .create(format!("{root}/a"), "")
-        .with_parents()
-        .await
-        .unwrap();
+    create(&writer, format!("{root}/a"), "").await;
     for (cache, len) in [(&second, 2), (&single_node, 1)] {
-        with_timeout(cache.sync()).await.unwrap();
+        ok(cache.sync()).await;
         assert_eq!(cache.snapshot().len(), len);
     }
     drop(second);
     writer.set_data(root, "last").await.unwrap();
-    with_timeout(single_node.sync()).await.unwrap();
+    ok(single_node.sync()).await;
     assert_eq!(single_node.get(root).unwrap().data(), b"last");
     drop(single_node);
     writer.delete(root).with_children().await.unwrap();
@@ -190,8 +156,7 @@ async fn caches_sharing_session_are_independent() {
 
 #[tokio::test]
 async fn no_change_is_lost_when_cache_calls_are_cancelled() {
-    let fixture = fixture("dropped").await;
-    let (client, writer) = (fixture.client().await, fixture.client().await);
+    let (fixture, client, writer) = setup_pair("cache-dropped").await;
     let root = &fixture.path;
     writer.create(root, "").await.unwrap();
     let cache = CuratorCache::start(&client, root).unwrap();
@@ -205,7 +170,7 @@ async fn no_change_is_lost_when_cache_calls_are_cancelled() {
             received.push(change.unwrap().unwrap());
         }
     }
-    with_timeout(cache.sync()).await.unwrap();
+    ok(cache.sync()).await;
     let version = writer.get_data(root).await.unwrap().stat.version;
     assert_eq!(cache.get(root).unwrap().stat().version, version);
     while !received.iter().any(|change| match change {
@@ -213,7 +178,7 @@ async fn no_change_is_lost_when_cache_calls_are_cancelled() {
         zk_recipes::CacheChange::Changed { new, .. } => new.stat().version == version,
         _ => false,
     }) {
-        received.push(with_timeout(changes.next()).await.unwrap().unwrap());
+        received.push(next_ok(changes.next()).await);
     }
     for point in drop_points(6) {
         let cache = CuratorCache::start(&client, root).unwrap();
@@ -226,21 +191,12 @@ async fn no_change_is_lost_when_cache_calls_are_cancelled() {
 
 #[tokio::test]
 async fn sync_and_watcher_start_time_out_during_outage_but_close_succeeds() {
-    let fixture = fixture("outage").await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let cache = CuratorCache::start(&client, &fixture.path).unwrap();
-    with_timeout(cache.wait_live()).await.unwrap();
-    proxy.refuse(true);
-    proxy.disconnect_all();
-    wait_state(&client, |state| !state.is_connected()).await;
-    let timeout = std::time::Duration::from_millis(50);
+    let (fixture, client, proxy) = setup_proxied("cache-outage").await;
+    let cache = live_cache(&client, &fixture.path).await;
+    start_outage(&client, &proxy).await;
+    let limit = std::time::Duration::from_millis(50);
     let watcher = PersistentWatcher::start(&client, &fixture.path);
-    for error in [
-        cache.sync().timeout(timeout).await.unwrap_err(),
-        watcher.timeout(timeout).await.unwrap_err(),
-    ] {
-        assert!(error.is_unreachable(), "{error}");
-        assert_eq!(error.outcome(), Outcome::NotDone);
-    }
+    assert_unreachable(&fails(cache.sync().timeout(limit)).await, Outcome::NotDone);
+    assert_unreachable(&fails(watcher.timeout(limit)).await, Outcome::NotDone);
     cache.close().await.unwrap();
 }

@@ -3,4 +3,4 @@
 mod basics;
 mod faults;
 mod persistent_watcher;
-mod watch_overflow;
+mod simulated_watch_overflow;

@@ -2,27 +2,37 @@
 //! expiry or a slow reader causes it to miss changes, it must emit a `Gap` event.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use testkit::cancel::{drop_at, drop_points};
-use testkit::fake::FakeServer;
 use testkit::wait::with_timeout;
-use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, wait_state};
+use tests::recipe_fixture::RecipeFixture;
 use tests::server::Kind;
-use zk_client::{Acl, Client, ErrorCode, EventKind, Id, OpCode, Perms, WatchedEvent};
-use zk_recipes::{ErrorKind, PersistentWatcher};
+use tokio::time::Instant;
+use zk_client::EventKind::{ChildrenChanged, Created, DataChanged, Deleted, Gap};
+use zk_client::{Client, ErrorCode, EventKind, OpCode, WatchedEvent};
+use zk_recipes::PersistentWatcher;
 
-async fn fixture(test: &str) -> RecipeFixture {
-    RecipeFixture::new(&format!("watcher-{test}")).await
+use crate::support::{
+    assert_kind, assert_message, fails, next_err, next_ok, ok, setup, setup_pair, setup_proxied,
+    setup_proxied_pair, start_outage, unreadable, wait_for,
+};
+
+/// Returns a fixture whose path exists, a client that has seen the path and a client for writes.
+async fn setup_with_root(name: &str) -> (RecipeFixture, Client, Client) {
+    let (fixture, client, writer) = setup_pair(name).await;
+    writer.create(&fixture.path, "").await.unwrap();
+    client.sync(&fixture.path).await.unwrap();
+    (fixture, client, writer)
 }
 
 async fn watch_recursive(client: &Client, path: &str) -> PersistentWatcher {
     let watcher = PersistentWatcher::builder(client, path).recursive().start();
-    with_timeout(watcher).await.unwrap()
+    ok(watcher).await
 }
 
 async fn next_event(watcher: &mut PersistentWatcher) -> WatchedEvent {
-    with_timeout(watcher.next()).await.unwrap().unwrap()
+    next_ok(watcher.next()).await
 }
 
 async fn assert_events(watcher: &mut PersistentWatcher, events: &[(EventKind, &str)]) {
@@ -36,12 +46,9 @@ async fn assert_events(watcher: &mut PersistentWatcher, events: &[(EventKind, &s
 /// be relative to that namespace.
 #[tokio::test]
 async fn github_1259_watcher_keeps_working_when_path_is_created_and_deleted() {
-    let fixture = fixture("life").await;
-    let (client, writer) = (fixture.client().await, fixture.client().await);
+    let (fixture, client, writer) = setup_pair("watcher-life").await;
     let app = client.with_namespace(&fixture.path).unwrap();
-    let mut node = with_timeout(PersistentWatcher::start(&app, "/a"))
-        .await
-        .unwrap();
+    let mut node = ok(PersistentWatcher::start(&app, "/a")).await;
     let mut tree = watch_recursive(&app, "/a").await;
     assert_eq!(tree.path().as_str(), "/a");
     let path = &format!("{}/a", fixture.path);
@@ -50,61 +57,40 @@ async fn github_1259_watcher_keeps_working_when_path_is_created_and_deleted() {
         writer.create(format!("{path}/b"), "").await.unwrap();
         writer.set_data(format!("{path}/b"), "").await.unwrap();
         writer.delete(path).with_children().await.unwrap();
-        let mut node_events = vec![
-            (EventKind::Created, "/a"),
-            (EventKind::ChildrenChanged, "/a"),
-        ];
-        node_events.extend([
-            (EventKind::ChildrenChanged, "/a"),
-            (EventKind::Deleted, "/a"),
-        ]);
-        assert_events(&mut node, &node_events).await;
-        let tree_events = [
-            (EventKind::Created, "/a"),
-            (EventKind::Created, "/a/b"),
-            (EventKind::DataChanged, "/a/b"),
-            (EventKind::Deleted, "/a/b"),
-            (EventKind::Deleted, "/a"),
-        ];
-        assert_events(&mut tree, &tree_events).await;
+        let node_events = [Created, ChildrenChanged, ChildrenChanged, Deleted];
+        assert_events(&mut node, &node_events.map(|kind| (kind, "/a"))).await;
+        assert_events(&mut tree, &[(Created, "/a"), (Created, "/a/b")]).await;
+        assert_events(&mut tree, &[(DataChanged, "/a/b")]).await;
+        assert_events(&mut tree, &[(Deleted, "/a/b"), (Deleted, "/a")]).await;
     }
     client.close().await.unwrap();
-    let closed = with_timeout(tree.next()).await.unwrap().unwrap_err();
+    let closed = next_err(tree.next()).await;
     assert!(closed.is_closed(), "{closed}");
     assert!(with_timeout(tree.next()).await.is_none());
 }
 
 #[tokio::test]
 async fn fs_r17_watcher_emits_gap_after_reconnect_or_session_expiry() {
-    let fixture = fixture("gaps").await;
-    let writer = fixture.client().await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, client, proxy, writer) = setup_proxied_pair("watcher-gaps").await;
     writer.create(&fixture.path, "").await.unwrap();
     client.sync(&fixture.path).await.unwrap();
     let mut tree = watch_recursive(&client, &fixture.path).await;
-    let mut node = PersistentWatcher::start(&client, &fixture.path)
-        .await
-        .unwrap();
-    proxy.refuse(true);
-    proxy.disconnect_all();
-    wait_state(&client, |state| !state.is_connected()).await;
-    writer.set_data(&fixture.path, "unseen").await.unwrap();
-    proxy.refuse(false);
-    for watcher in [&mut tree, &mut node] {
-        assert_eq!(next_event(watcher).await.kind, EventKind::Gap);
-    }
-    writer.set_data(&fixture.path, "").await.unwrap();
-    for watcher in [&mut tree, &mut node] {
-        assert_events(watcher, &[(EventKind::DataChanged, &fixture.path)]).await;
-    }
-
-    fixture.kill_session(&client).await;
-    for watcher in [&mut tree, &mut node] {
-        assert_eq!(next_event(watcher).await.kind, EventKind::Gap);
-    }
-    writer.set_data(&fixture.path, "").await.unwrap();
-    for watcher in [&mut tree, &mut node] {
-        assert_events(watcher, &[(EventKind::DataChanged, &fixture.path)]).await;
+    let mut node = ok(PersistentWatcher::start(&client, &fixture.path)).await;
+    for expire_session in [false, true] {
+        if expire_session {
+            fixture.kill_session(&client).await;
+        } else {
+            start_outage(&client, &proxy).await;
+            writer.set_data(&fixture.path, "unseen").await.unwrap();
+            proxy.refuse(false);
+        }
+        for watcher in [&mut tree, &mut node] {
+            assert_eq!(next_event(watcher).await.kind, Gap);
+        }
+        writer.set_data(&fixture.path, "").await.unwrap();
+        for watcher in [&mut tree, &mut node] {
+            assert_events(watcher, &[(DataChanged, &fixture.path)]).await;
+        }
     }
 }
 
@@ -114,9 +100,7 @@ async fn fs_r17_watcher_emits_gap_after_reconnect_or_session_expiry() {
 async fn fs_r17_reader_converges_under_random_faults() {
     let seed = testkit::seed();
     let mut rng = fastrand::Rng::with_seed(seed);
-    let fixture = fixture("chaos").await;
-    let writer = fixture.client().await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, client, proxy, writer) = setup_proxied_pair("watcher-chaos").await;
     let root = fixture.path.clone();
     writer.create(&root, "").await.unwrap();
     let reader = fixture.client().await;
@@ -124,7 +108,7 @@ async fn fs_r17_reader_converges_under_random_faults() {
     client.sync(&root).await.unwrap();
     // The buffer is small enough to overflow occasionally.
     let watcher = PersistentWatcher::builder(&client, &root).recursive();
-    let mut watcher = with_timeout(watcher.buffer(5).start()).await.unwrap();
+    let mut watcher = ok(watcher.buffer(5).start()).await;
     let mzxid = async |path: &str| {
         // The reader's server may lag behind the watcher's.
         reader.sync(path).await.unwrap();
@@ -156,7 +140,7 @@ async fn fs_r17_reader_converges_under_random_faults() {
         while cached != expected {
             let event = next_event(&mut watcher).await;
             let stale = match event.kind {
-                EventKind::Gap => paths.clone(),
+                Gap => paths.clone(),
                 _ => vec![event.path.to_string()],
             };
             for path in stale {
@@ -170,14 +154,11 @@ async fn fs_r17_reader_converges_under_random_faults() {
 
 #[tokio::test]
 async fn only_slow_reader_receives_gap_when_its_buffer_overflows() {
-    let fixture = fixture("slow").await;
-    let (client, writer) = (fixture.client().await, fixture.client().await);
-    writer.create(&fixture.path, "").await.unwrap();
-    client.sync(&fixture.path).await.unwrap();
+    let (fixture, client, writer) = setup_with_root("watcher-slow").await;
     let slow = PersistentWatcher::builder(&client, &fixture.path).buffer(3);
     let mut slow = slow.start().await.unwrap();
     let mut other = watch_recursive(&client, &fixture.path).await;
-    let changed = (EventKind::DataChanged, &*fixture.path);
+    let changed = (DataChanged, &*fixture.path);
     for _ in 0..2 {
         for _ in 0..10 {
             writer.set_data(&fixture.path, "").await.unwrap();
@@ -185,7 +166,7 @@ async fn only_slow_reader_receives_gap_when_its_buffer_overflows() {
         // The slow reader does not block other watchers.
         assert_events(&mut other, &[changed; 10]).await;
         assert_events(&mut slow, &[changed; 3]).await;
-        assert_eq!(next_event(&mut slow).await.kind, EventKind::Gap);
+        assert_eq!(next_event(&mut slow).await.kind, Gap);
     }
     writer.set_data(&fixture.path, "").await.unwrap();
     assert_events(&mut slow, &[changed]).await;
@@ -193,11 +174,8 @@ async fn only_slow_reader_receives_gap_when_its_buffer_overflows() {
 
 #[tokio::test]
 async fn dropping_watcher_does_not_affect_others_on_same_path() {
-    let fixture = fixture("several").await;
-    let (client, writer) = (fixture.client().await, fixture.client().await);
-    writer.create(&fixture.path, "").await.unwrap();
-    client.sync(&fixture.path).await.unwrap();
-    let changed = [(EventKind::DataChanged, &*fixture.path)];
+    let (fixture, client, writer) = setup_with_root("watcher-several").await;
+    let changed = [(DataChanged, &*fixture.path)];
     let first = watch_recursive(&client, &fixture.path).await;
     let mut second = watch_recursive(&client, &fixture.path).await;
     let third = PersistentWatcher::start(&client, &fixture.path).await;
@@ -215,34 +193,28 @@ async fn dropping_watcher_does_not_affect_others_on_same_path() {
 /// send the removeWatches request.
 #[tokio::test]
 async fn github_1292_no_watch_leaks_if_watcher_is_dropped_while_disconnected() {
-    let fixture = fixture("cut-off").await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, client, proxy) = setup_proxied("watcher-cut-off").await;
     let node = PersistentWatcher::start(&client, &fixture.path).await;
     let tree = watch_recursive(&client, &fixture.path).await;
-    proxy.refuse(true);
-    proxy.disconnect_all();
-    wait_state(&client, |state| !state.is_connected()).await;
+    start_outage(&client, &proxy).await;
     drop((node.unwrap(), tree));
     proxy.refuse(false);
     // The client restores its watches before this request completes.
-    with_timeout(client.exists("/").send()).await.unwrap();
+    ok(client.exists("/").send()).await;
     fixture.wait_clean(&client).await;
 }
 
 /// CURATOR-729: retries must back off, and must stop when the client is closed.
 #[tokio::test]
 async fn curator_729_add_watch_is_not_retried_after_client_is_closed() {
-    let fake = FakeServer::start().await;
-    let client = Client::connect(fake.addr.to_string()).await.unwrap();
-    let mut watcher = with_timeout(PersistentWatcher::start(&client, "/a"))
-        .await
-        .unwrap();
-    fake.set_rejected(Some((OpCode::ADD_WATCH, ErrorCode::THROTTLED_OP)));
-    fake.expire_all();
-    let (start, before) = (Instant::now(), fake.request_count(OpCode::ADD_WATCH));
+    let (fixture, client, proxy) = setup_proxied("watcher-throttled").await;
+    let mut watcher = ok(PersistentWatcher::start(&client, &fixture.path)).await;
+    proxy.reject(OpCode::ADD_WATCH, ErrorCode::THROTTLED_OP);
+    let (start, before) = (Instant::now(), proxy.request_count(OpCode::ADD_WATCH));
+    fixture.kill_session(&client).await;
     let closed = async {
-        let attempts = |fake: &FakeServer| fake.request_count(OpCode::ADD_WATCH) >= before + 5;
-        fake.wait_until("five attempts", attempts).await;
+        let is_retried = async || proxy.request_count(OpCode::ADD_WATCH) >= before + 5;
+        wait_for("five attempts", is_retried).await;
         let elapsed = start.elapsed();
         client.close().await.unwrap();
         elapsed
@@ -255,8 +227,7 @@ async fn curator_729_add_watch_is_not_retried_after_client_is_closed() {
 
 #[tokio::test]
 async fn cancelled_start_leaks_no_watch() {
-    let fixture = fixture("dropped").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("watcher-dropped").await;
     for drop_point in drop_points(8) {
         let builder = PersistentWatcher::builder(&client, &fixture.path).recursive();
         drop(drop_at(builder.start(), drop_point).await);
@@ -266,10 +237,7 @@ async fn cancelled_start_leaks_no_watch() {
 
 #[tokio::test]
 async fn no_event_is_lost_when_next_is_cancelled() {
-    let fixture = fixture("waits").await;
-    let (client, writer) = (fixture.client().await, fixture.client().await);
-    writer.create(&fixture.path, "").await.unwrap();
-    client.sync(&fixture.path).await.unwrap();
+    let (fixture, client, writer) = setup_with_root("watcher-waits").await;
     let mut watcher = watch_recursive(&client, &fixture.path).await;
     // In the second round, the watch must be re-added in a new session.
     for round in 0..2 {
@@ -283,7 +251,7 @@ async fn no_event_is_lost_when_next_is_cancelled() {
                 Some(event) => event.unwrap().unwrap(),
                 None => next_event(&mut watcher).await,
             };
-            let expected = [EventKind::DataChanged, EventKind::Gap][round];
+            let expected = [DataChanged, Gap][round];
             assert_eq!(event.kind, expected, "{drop_point:?}");
         }
     }
@@ -293,58 +261,40 @@ async fn no_event_is_lost_when_next_is_cancelled() {
 
 #[tokio::test]
 async fn unreadable_nodes_produce_no_events() {
-    let fixture = fixture("acl").await;
-    let (client, writer) = (fixture.client().await, fixture.client().await);
-    writer.create(&fixture.path, "").await.unwrap();
-    client.sync(&fixture.path).await.unwrap();
+    let (fixture, client, writer) = setup_with_root("watcher-acl").await;
     let mut watcher = watch_recursive(&client, &fixture.path).await;
     let secret = format!("{}/secret", fixture.path);
-    let unreadable = Acl {
-        perms: Perms(Perms::ALL.0 & !Perms::READ.0),
-        id: Id::anyone(),
-    };
-    let create = writer.create(&secret, "").acl(vec![unreadable]);
-    create.await.unwrap();
+    ok(writer.create(&secret, "").acl([unreadable()])).await;
     writer.delete(&secret).await.unwrap();
     writer.set_data(&fixture.path, "").await.unwrap();
     if Kind::from_env() == Kind::Apache36 {
         // This release does not filter events by ACL (CVE-2024-23944).
-        let leaked = [
-            (EventKind::Created, &*secret),
-            (EventKind::Deleted, &*secret),
-        ];
+        let leaked = [(Created, &*secret), (Deleted, &*secret)];
         assert_events(&mut watcher, &leaked).await;
     }
-    assert_events(&mut watcher, &[(EventKind::DataChanged, &fixture.path)]).await;
+    assert_events(&mut watcher, &[(DataChanged, &fixture.path)]).await;
 }
 
 #[tokio::test]
 async fn watcher_fails_when_server_lacks_persistent_watches() {
-    let fake = FakeServer::start().await;
-    let client = Client::connect(fake.addr.to_string()).await.unwrap();
-    fake.set_rejected(Some((OpCode::ADD_WATCH, ErrorCode::UNIMPLEMENTED)));
-    let error = with_timeout(PersistentWatcher::start(&client, "/a")).await;
-    let error = error.unwrap_err();
+    let (fixture, client, proxy) = setup_proxied("watcher-unsupported").await;
+    proxy.reject(OpCode::ADD_WATCH, ErrorCode::UNIMPLEMENTED);
+    let error = fails(PersistentWatcher::start(&client, &fixture.path)).await;
     assert_eq!(error.code(), Some(ErrorCode::UNIMPLEMENTED));
-    assert!(
-        error.to_string().contains("require ZooKeeper 3.6 or later"),
-        "{error}"
-    );
+    assert_message(&error, "require ZooKeeper 3.6 or later");
     let error = PersistentWatcher::start(&client, "a").await.unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::BadPath(_)), "{error}");
+    assert_kind!(error, BadPath(_));
 
     // If the server rejects the watch in a later session, the stream yields the error and then
     // ends.
-    fake.set_rejected(None);
+    proxy.heal();
     client.sync("/").await.unwrap();
-    fake.disconnect_all();
+    proxy.disconnect_all();
     client.sync("/").await.unwrap();
-    let mut watcher = with_timeout(PersistentWatcher::start(&client, "/a"))
-        .await
-        .unwrap();
-    fake.set_rejected(Some((OpCode::ADD_WATCH, ErrorCode::UNIMPLEMENTED)));
-    fake.expire_all();
-    let error = with_timeout(watcher.next()).await.unwrap().unwrap_err();
+    let mut watcher = ok(PersistentWatcher::start(&client, &fixture.path)).await;
+    proxy.reject(OpCode::ADD_WATCH, ErrorCode::UNIMPLEMENTED);
+    fixture.kill_session(&client).await;
+    let error = next_err(watcher.next()).await;
     assert_eq!(error.code(), Some(ErrorCode::UNIMPLEMENTED));
     assert!(with_timeout(watcher.next()).await.is_none());
 }

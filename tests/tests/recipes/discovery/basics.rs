@@ -5,22 +5,23 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
-use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat, wait_state};
+use testkit::wait::with_timeout;
+use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat};
 use tower::balance::p2c::Balance;
 use tower::load::Constant;
 use tower::{Service as _, ServiceExt as _, service_fn};
-use zk_client::{Acl, Client, CreateMode, Id, Perms};
+use zk_client::{Client, CreateMode};
 use zk_recipes::{
-    DownInstancePolicy, ErrorKind, RandomStrategy, ServiceChange, ServiceChanges, ServiceDiscovery,
-    ServiceInstance, ServiceRegistration, ServiceType, StickyStrategy,
+    DownInstancePolicy, RandomStrategy, ServiceDiscovery, ServiceInstance, ServiceRegistration,
+    ServiceType, StickyStrategy,
+};
+
+use crate::support::{
+    assert_kind, assert_message, create, fails, next_err, next_ok, ok, setup, setup_pair,
+    start_outage, unreadable, wait_disconnected, wait_for,
 };
 
 type Instance = ServiceInstance<String>;
-
-async fn fixture(test: &str) -> RecipeFixture {
-    RecipeFixture::new(&format!("discovery-{test}")).await
-}
 
 fn discovery(fixture: &RecipeFixture, client: &Client) -> ServiceDiscovery<String> {
     let discovery = ServiceDiscovery::new(client, &fixture.path).unwrap();
@@ -41,35 +42,27 @@ async fn register(
     instance: Instance,
 ) -> ServiceRegistration<String> {
     let registration = discovery.register(instance).unwrap();
-    with_timeout(registration.wait_created()).await.unwrap();
+    ok(registration.wait_created()).await;
     registration
 }
 
 fn ids<'a>(instances: impl IntoIterator<Item = &'a Arc<Instance>>) -> Vec<&'a str> {
-    instances
-        .into_iter()
-        .map(|instance| &*instance.id)
-        .collect()
-}
-
-async fn next_change(changes: &mut ServiceChanges<String>) -> ServiceChange<String> {
-    with_timeout(changes.next()).await.unwrap().unwrap()
+    instances.into_iter().map(|found| &*found.id).collect()
 }
 
 #[tokio::test]
 async fn instance_can_be_registered_found_updated_and_unregistered() {
-    let fixture = fixture("life").await;
-    let (client, other) = (fixture.client().await, fixture.client().await);
+    let (fixture, client, other) = setup_pair("discovery-life").await;
     let (ours, theirs) = (discovery(&fixture, &client), discovery(&fixture, &other));
     assert!(theirs.names().await.unwrap().is_empty());
     assert!(theirs.instances("web").await.unwrap().is_empty());
     assert_eq!(theirs.instance("web", "ada").await.unwrap(), None);
     let web = theirs.cache("web").unwrap();
     let mut changes = web.changes();
-    assert!(next_change(&mut changes).await.instances.is_empty());
+    assert!(next_ok(changes.next()).await.instances.is_empty());
 
     let ada = register(&ours, instance("ada")).await;
-    assert_eq!(ids(&next_change(&mut changes).await.added), ["ada"]);
+    assert_eq!(ids(&next_ok(changes.next()).await.added), ["ada"]);
     let path = format!("{}/web/ada", fixture.path);
     assert_eq!(ada.path().as_str(), path);
     let node = synced_stat(&other, &path).await.unwrap();
@@ -81,39 +74,30 @@ async fn instance_can_be_registered_found_updated_and_unregistered() {
 
     let mut second = instance("ada");
     second.payload = Some("second".to_owned());
-    with_timeout(ada.update(second.clone())).await.unwrap();
-    let change = next_change(&mut changes).await;
+    ok(ada.update(second.clone())).await;
+    let change = next_ok(changes.next()).await;
     assert_eq!(*change.changed[0], second);
     assert!(change.added.is_empty() && change.removed.is_empty());
     let ben = register(&ours, instance("ben")).await;
-    assert_eq!(
-        ids(&next_change(&mut changes).await.instances),
-        ["ada", "ben"]
-    );
-    with_timeout(ada.unregister()).await.unwrap();
-    let change = next_change(&mut changes).await;
+    let change = next_ok(changes.next()).await;
+    assert_eq!(ids(&change.instances), ["ada", "ben"]);
+    ok(ada.unregister()).await;
+    let change = next_ok(changes.next()).await;
     assert_eq!(ids(&change.removed), ["ada"]);
     assert_eq!(ids(&change.instances), ["ben"]);
     assert_eq!(ids(&web.instances()), ["ben"]);
     drop(ben);
-    assert_eq!(ids(&next_change(&mut changes).await.removed), ["ben"]);
+    assert_eq!(ids(&next_ok(changes.next()).await.removed), ["ben"]);
 
     other.close().await.unwrap();
-    assert!(
-        with_timeout(changes.next())
-            .await
-            .unwrap()
-            .unwrap_err()
-            .is_closed()
-    );
+    assert!(next_err(changes.next()).await.is_closed());
     assert!(with_timeout(changes.next()).await.is_none());
 }
 
 /// A permanent instance must not be unregistered when the registering process exits.
 #[tokio::test]
 async fn curator_94_instance_lifetime_depends_on_service_type() {
-    let fixture = fixture("types").await;
-    let observer = fixture.client().await;
+    let (fixture, observer) = setup("discovery-types").await;
     let observer_discovery = discovery(&fixture, &observer);
     let mut changes = observer_discovery.cache("web").unwrap().changes();
     for (service_type, survives_by_case) in [
@@ -126,12 +110,10 @@ async fn curator_94_instance_lifetime_depends_on_service_type() {
         for (is_killed, survives) in [false, true].into_iter().zip(survives_by_case) {
             let (client, proxy) = fixture.proxied(LONG_SESSION).await;
             let registration = register(&discovery(&fixture, &client), template.clone()).await;
-            while next_change(&mut changes).await.instances.is_empty() {}
+            while next_ok(changes.next()).await.instances.is_empty() {}
             if is_killed {
                 // Simulate a crash followed by session expiry.
-                proxy.refuse(true);
-                proxy.disconnect_all();
-                wait_state(&client, |state| !state.is_connected()).await;
+                start_outage(&client, &proxy).await;
                 fixture.kill_session(&client).await;
             }
             drop(registration);
@@ -139,10 +121,7 @@ async fn curator_94_instance_lifetime_depends_on_service_type() {
             // cleanup requests.
             drop(client);
             if !is_killed {
-                eventually("the connection is closed", WAIT_TIMEOUT, async || {
-                    (proxy.open() == 0).then_some(())
-                })
-                .await;
+                wait_disconnected(&proxy).await;
             }
             let path = format!("{}/web/ada", fixture.path);
             let left = synced_stat(&observer, &path).await;
@@ -152,58 +131,48 @@ async fn curator_94_instance_lifetime_depends_on_service_type() {
                 // unregistering it.
                 let client = fixture.client().await;
                 let again = discovery(&fixture, &client).register(template.clone());
-                with_timeout(again.unwrap().unregister()).await.unwrap();
+                ok(again.unwrap().unregister()).await;
             }
-            while !next_change(&mut changes).await.instances.is_empty() {}
+            while !next_ok(changes.next()).await.instances.is_empty() {}
         }
     }
 }
 
 #[tokio::test]
 async fn later_registration_takes_over_duplicate_id() {
-    let fixture = fixture("one-id").await;
-    let (early, late) = (fixture.client().await, fixture.client().await);
+    let (fixture, early, late) = setup_pair("discovery-one-id").await;
     let observer = fixture.client().await;
     let web = discovery(&fixture, &observer).cache("web").unwrap();
-    check_takeover(&fixture, &early, &late, web.changes()).await;
-}
-
-async fn check_takeover(
-    fixture: &RecipeFixture,
-    early: &Client,
-    late: &Client,
-    mut changes: ServiceChanges<String>,
-) {
-    let first = register(&discovery(fixture, early), instance("ada")).await;
-    while next_change(&mut changes).await.instances.is_empty() {}
+    let mut changes = web.changes();
+    let first = register(&discovery(&fixture, &early), instance("ada")).await;
+    while next_ok(changes.next()).await.instances.is_empty() {}
     let mut other = instance("ada");
     other.port = Some(9090);
-    let second = register(&discovery(fixture, late), other.clone()).await;
+    let second = register(&discovery(&fixture, &late), other.clone()).await;
     // The takeover appears as a single change, with no removal in between.
-    let change = next_change(&mut changes).await;
+    let change = next_ok(changes.next()).await;
     assert_eq!(*change.changed[0], other);
     assert!(change.added.is_empty() && change.removed.is_empty());
-    with_timeout(second.unregister()).await.unwrap();
-    with_timeout(first.wait_created()).await.unwrap();
-    while next_change(&mut changes).await.instances.to_vec() != [instance("ada").into()] {}
-    with_timeout(first.unregister()).await.unwrap();
+    ok(second.unregister()).await;
+    ok(first.wait_created()).await;
+    while next_ok(changes.next()).await.instances.to_vec() != [instance("ada").into()] {}
+    ok(first.unregister()).await;
 }
 
 /// Simulates a restarted process that takes over its old node and writes the same data.
 #[tokio::test]
 async fn no_change_is_reported_if_instance_reregisters_with_same_data() {
-    let fixture = fixture("same").await;
-    let (old_client, client) = (fixture.client().await, fixture.client().await);
+    let (fixture, old_client, client) = setup_pair("discovery-same").await;
     let _old_registration = register(&discovery(&fixture, &old_client), instance("ada")).await;
     let web = discovery(&fixture, &client).cache("web").unwrap();
     let mut changes = web.changes();
-    while next_change(&mut changes).await.instances.is_empty() {}
+    while next_ok(changes.next()).await.instances.is_empty() {}
     let ada = register(&discovery(&fixture, &client), instance("ada")).await;
     let path = ada.path().as_str().to_owned();
     let owner = synced_stat(&client, &path).await.unwrap().ephemeral_owner;
     assert_eq!(owner, client.session_id());
     let _ben = register(&discovery(&fixture, &client), instance("ben")).await;
-    let change = next_change(&mut changes).await;
+    let change = next_ok(changes.next()).await;
     assert_eq!(ids(&change.added), ["ben"]);
     assert!(change.changed.is_empty() && change.removed.is_empty());
 }
@@ -212,8 +181,7 @@ async fn no_change_is_reported_if_instance_reregisters_with_same_data() {
 /// unreadable, or have a payload of the wrong type.
 #[tokio::test]
 async fn curator_574_invalid_nodes_do_not_hide_valid_instances() {
-    let fixture = fixture("invalid-nodes").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("discovery-invalid-nodes").await;
     let discovery = discovery(&fixture, &client);
     let web = discovery.cache("web").unwrap();
     let _ada = register(&discovery, instance("ada")).await;
@@ -222,26 +190,15 @@ async fn curator_574_invalid_nodes_do_not_hide_valid_instances() {
     client.create(node("text"), "on").await.unwrap();
     let number = r#"{"name":"web","id":"number","payload":5}"#;
     client.create(node("number"), number).await.unwrap();
-    let hidden = vec![Acl {
-        perms: Perms(Perms::ALL.0 & !Perms::READ.0),
-        id: Id::anyone(),
-    }];
-    let create = client.create(node("hidden"), "").acl(hidden);
-    create.await.unwrap();
+    ok(client.create(node("hidden"), "").acl([unreadable()])).await;
     assert_eq!(discovery.instances("web").await.unwrap(), [instance("ada")]);
-    with_timeout(web.sync()).await.unwrap();
+    ok(web.sync()).await;
     assert_eq!(ids(&web.instances()), ["ada"]);
-    let errors: Vec<_> = web
-        .invalid_instances()
-        .iter()
-        .map(ToString::to_string)
-        .collect();
+    let errors = Vec::from_iter(web.invalid_instances().iter().map(ToString::to_string));
     assert_eq!(errors.len(), 2, "{errors:?}");
     for (message, name) in errors.iter().zip(["number", "text"]) {
-        assert!(
-            message.starts_with(&format!("{}: ", node(name))),
-            "{message}"
-        );
+        let prefix = format!("{}: ", node(name));
+        assert!(message.starts_with(&prefix), "{message}");
         let error = discovery.instance("web", name).await.unwrap_err();
         assert_eq!(error.to_string(), *message);
     }
@@ -249,7 +206,7 @@ async fn curator_574_invalid_nodes_do_not_hide_valid_instances() {
     // An invalid node becomes visible once its data is fixed.
     let fixed = r#"{"name":"web","id":"number","payload":"5"}"#;
     client.set_data(node("number"), fixed).await.unwrap();
-    with_timeout(web.sync()).await.unwrap();
+    ok(web.sync()).await;
     assert_eq!(ids(&web.instances()), ["ada", "number"]);
     // Without a payload type, any payload is accepted.
     let untyped = ServiceDiscovery::new(&client, &fixture.path).unwrap();
@@ -258,8 +215,7 @@ async fn curator_574_invalid_nodes_do_not_hide_valid_instances() {
 
 #[tokio::test]
 async fn invalid_registrations_are_rejected() {
-    let fixture = fixture("refused").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("discovery-refused").await;
     let discovery = discovery(&fixture, &client);
     let register_error = |name: &str, id: &str| {
         let instance = ServiceInstance::builder(name).id(id).build();
@@ -267,17 +223,11 @@ async fn invalid_registrations_are_rejected() {
     };
     for (name, id) in [("", "c"), ("a", "b/c")] {
         let error = register_error(name, id);
-        assert!(matches!(error.kind(), ErrorKind::BadName(_)), "{error}");
-        assert!(
-            error
-                .to_string()
-                .contains("must not be empty or contain a slash"),
-            "{error}"
-        );
+        assert_kind!(error, BadName(_));
+        assert_message(&error, "must not be empty or contain a slash");
     }
     for (name, id) in [("a//b", "c"), ("a", ""), ("a", ".."), ("zoo\0", "c")] {
-        let error = register_error(name, id);
-        assert!(matches!(error.kind(), ErrorKind::BadPath(_)), "{error}");
+        assert_kind!(register_error(name, id), BadPath(_));
     }
     assert!(discovery.instances("a/../b").await.is_err());
     assert!(discovery.instance("a", "b/c").await.is_err());
@@ -286,33 +236,19 @@ async fn invalid_registrations_are_rejected() {
     let mut sequential = instance("ada");
     sequential.service_type = ServiceType::DynamicSequential;
     let error = discovery.register(sequential).unwrap_err();
-    assert!(
-        matches!(error.kind(), ErrorKind::InvalidArgument(_)),
-        "{error}"
-    );
-    assert!(
-        error
-            .to_string()
-            .contains("session expiry would create duplicates"),
-        "{error}"
-    );
+    assert_kind!(error, InvalidArgument(_));
+    assert_message(&error, "session expiry would create duplicates");
     let ada = register(&discovery, instance("ada")).await;
-    let error = with_timeout(ada.update(instance("ben"))).await.unwrap_err();
-    assert!(
-        matches!(error.kind(), ErrorKind::InvalidArgument(_)),
-        "{error}"
-    );
-    assert!(
-        error.to_string().contains("an update cannot change"),
-        "{error}"
-    );
+    let error = fails(ada.update(instance("ben"))).await;
+    assert_kind!(error, InvalidArgument(_));
+    assert_message(&error, "an update cannot change");
 
     // JSON cannot represent non-string map keys.
     let untyped = ServiceDiscovery::new(&client, &fixture.path).unwrap();
     let map = BTreeMap::from([((1, 2), 3)]);
     let map = ServiceInstance::builder("web").payload(map).build();
     let error = untyped.with_payload().register(map).unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::Serialize(_)), "{error}");
+    assert_kind!(error, Serialize(_));
     // Java clients can register instances whose node name differs from their id.
     let node = format!("{}/web/eve0000000001", fixture.path);
     let json = r#"{"name":"web","id":"eve","serviceType":"DYNAMIC_SEQUENTIAL"}"#;
@@ -325,7 +261,7 @@ async fn invalid_registrations_are_rejected() {
 /// An instance without an address is registered with the local host's address, as in Curator.
 #[tokio::test]
 async fn address_defaults_to_local_host() {
-    let fixture = fixture("address").await;
+    let fixture = RecipeFixture::new("discovery-address").await;
     let client = fixture.client().await.with_default_data("10.1.2.3");
     let discovery = discovery(&fixture, &client);
     let mut no_address = instance("ada");
@@ -334,20 +270,19 @@ async fn address_defaults_to_local_host() {
     for _ in 0..2 {
         let found = discovery.instance("web", "ada").await.unwrap().unwrap();
         assert_eq!(found.address.as_deref(), Some("10.1.2.3"));
-        with_timeout(ada.update(no_address.clone())).await.unwrap();
+        ok(ada.update(no_address.clone())).await;
     }
 }
 
 /// A provider must not report "no instances" before its cache has loaded.
 #[tokio::test]
 async fn curator_705_first_lookup_waits_for_initial_load() {
-    let fixture = fixture("first").await;
-    let (client, other) = (fixture.client().await, fixture.client().await);
+    let (fixture, client, other) = setup_pair("discovery-first").await;
     let _ada = register(&discovery(&fixture, &client), instance("ada")).await;
     other.sync(&fixture.path).await.unwrap();
     for _ in 0..20 {
         let web = discovery(&fixture, &other).provider("web").start().unwrap();
-        let found = with_timeout(web.instance()).await.unwrap();
+        let found = ok(web.instance()).await;
         assert_eq!(*found.unwrap(), instance("ada"));
     }
 }
@@ -355,44 +290,37 @@ async fn curator_705_first_lookup_waits_for_initial_load() {
 #[tokio::test]
 async fn provider_distributes_lookups_evenly_across_instances_by_default() {
     const CLIENTS: usize = 5;
-    const INSTANCES_PER_CLIENT: usize = 60;
-    let fixture = fixture("many").await;
-    let observer = fixture.client().await;
-    let web = discovery(&fixture, &observer)
-        .provider("web")
-        .start()
-        .unwrap();
+    const INSTANCES: usize = 300;
+    let (fixture, observer) = setup("discovery-many").await;
+    let web = discovery(&fixture, &observer).provider("web");
+    let web = web.start().unwrap();
     let mut changes = web.cache().changes();
     let mut registrations = Vec::new();
     for number in 0..CLIENTS {
         let client = fixture.client().await;
         let discovery = discovery(&fixture, &client);
-        for index in 0..INSTANCES_PER_CLIENT {
+        for index in 0..INSTANCES / CLIENTS {
             let instance = instance(&format!("{number}-{index:02}"));
             registrations.push(discovery.register(instance).unwrap());
         }
     }
-    while next_change(&mut changes).await.instances.len() < CLIENTS * INSTANCES_PER_CLIENT {}
+    while next_ok(changes.next()).await.instances.len() < INSTANCES {}
     let mut picks = BTreeMap::new();
-    for _ in 0..3 * CLIENTS * INSTANCES_PER_CLIENT {
+    for _ in 0..3 * INSTANCES {
         let instance = web.instance().await.unwrap().unwrap();
         *picks.entry(instance.id.clone()).or_insert(0) += 1;
     }
-    assert_eq!(picks.len(), CLIENTS * INSTANCES_PER_CLIENT);
+    assert_eq!(picks.len(), INSTANCES);
     assert!(picks.values().all(|times| *times == 3), "{picks:?}");
     // Unregister half of the instances.
-    registrations.truncate(CLIENTS * INSTANCES_PER_CLIENT / 2);
-    while next_change(&mut changes).await.instances.len() > CLIENTS * INSTANCES_PER_CLIENT / 2 {}
-    assert_eq!(
-        web.instances().await.unwrap().len(),
-        CLIENTS * INSTANCES_PER_CLIENT / 2
-    );
+    registrations.truncate(INSTANCES / 2);
+    while next_ok(changes.next()).await.instances.len() > INSTANCES / 2 {}
+    assert_eq!(web.instances().await.unwrap().len(), INSTANCES / 2);
 }
 
 #[tokio::test]
 async fn provider_skips_disabled_filtered_and_down_instances() {
-    let fixture = fixture("choice").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("discovery-choice").await;
     let discovery = discovery(&fixture, &client);
     let mut registrations = BTreeMap::new();
     for id in ["ada", "ben", "cleo"] {
@@ -404,10 +332,8 @@ async fn provider_skips_disabled_filtered_and_down_instances() {
 
     let policy = DownInstancePolicy::new(2, Duration::from_secs(3_600));
     let web = discovery.provider("web").down_instance_policy(policy);
-    let web = web
-        .filter(|instance| instance.id != "cleo")
-        .start()
-        .unwrap();
+    let web = web.filter(|instance| instance.id != "cleo");
+    let web = web.start().unwrap();
     assert_eq!(ids(&web.instances().await.unwrap()), ["ada", "ben"]);
     assert_eq!(web.cache().instances().len(), 4);
     let ada = instance("ada");
@@ -419,54 +345,42 @@ async fn provider_skips_disabled_filtered_and_down_instances() {
     // process.
     let mut second = ada.clone();
     second.payload = Some("second".to_owned());
-    with_timeout(registrations["ada"].update(second))
-        .await
-        .unwrap();
-    with_timeout(web.cache().sync()).await.unwrap();
+    ok(registrations["ada"].update(second)).await;
+    ok(web.cache().sync()).await;
     assert_eq!(ids(&web.instances().await.unwrap()), ["ben"]);
     // A new registration under the same id is not considered down.
-    let mut again = ada.clone();
-    again.port = Some(9090);
+
     let again = ServiceInstance::builder("web").id("ada").port(9090).build();
     registrations.insert("ada", register(&discovery, again).await);
-    with_timeout(web.cache().sync()).await.unwrap();
+    ok(web.cache().sync()).await;
     assert_eq!(ids(&web.instances().await.unwrap()), ["ada", "ben"]);
 
     let sticky = discovery.provider("web");
-    let sticky = sticky
-        .strategy(StickyStrategy::new(RandomStrategy))
-        .start()
-        .unwrap();
-    let first = with_timeout(sticky.instance()).await.unwrap().unwrap();
+    let sticky = sticky.strategy(StickyStrategy::new(RandomStrategy));
+    let sticky = sticky.start().unwrap();
+    let first = ok(sticky.instance()).await.unwrap();
     for _ in 0..20 {
         let same = sticky.instance().await.unwrap().unwrap();
         assert_eq!(same.id, first.id);
     }
-    with_timeout(registrations.remove(&*first.id).unwrap().unregister())
-        .await
-        .unwrap();
-    with_timeout(sticky.cache().sync()).await.unwrap();
+    ok(registrations.remove(&*first.id).unwrap().unregister()).await;
+    ok(sticky.cache().sync()).await;
     let other = sticky.instance().await.unwrap().unwrap();
     assert_ne!(other.id, first.id);
     // Unregister everything except the disabled instance.
     drop(registrations);
-    eventually("no usable instance remains", WAIT_TIMEOUT, async || {
-        let is_empty = sticky.instance().await.unwrap().is_none();
-        is_empty.then_some(())
-    })
-    .await;
+    let is_empty = async || sticky.instance().await.unwrap().is_none();
+    wait_for("no usable instance remains", is_empty).await;
     assert_eq!(ids(&sticky.cache().instances()), ["dan"]);
 }
 
 /// Spring Cloud allows slashes in service names, and Druid writes -1 for an unused port.
 #[tokio::test]
 async fn instances_of_spring_and_druid_are_found() {
-    let fixture = fixture("foreign").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("discovery-foreign").await;
     let discovery = discovery(&fixture, &client);
     let json = r#"{"address":"10.0.0.8","port":8082,"sslPort":-1,"payload":null}"#;
-    let create = client.create(format!("{}/a/b/c/druid", fixture.path), json);
-    create.with_parents().await.unwrap();
+    create(&client, format!("{}/a/b/c/druid", fixture.path), json).await;
     let mut ada = instance("ada");
     ada.name = "/a/b/c".to_owned();
     let ada = register(&discovery, ada).await;
@@ -476,10 +390,9 @@ async fn instances_of_spring_and_druid_are_found() {
     assert_eq!(ids(&provider.instances().await.unwrap()), ["ada", "druid"]);
     assert_eq!(discovery.instances("a/b/c").await.unwrap().len(), 2);
     let druid = discovery.instance("a/b/c", "druid").await.unwrap().unwrap();
-    assert_eq!(
-        (&*druid.name, druid.port, druid.ssl_port),
-        ("a/b/c", Some(8082), None)
-    );
+    assert_eq!(&*druid.name, "a/b/c");
+    assert_eq!(druid.port, Some(8082));
+    assert_eq!(druid.ssl_port, None);
     // The parent of a nested service is not an instance.
     assert!(discovery.instances("a/b").await.unwrap().is_empty());
     assert_eq!(discovery.names().await.unwrap(), ["a"]);
@@ -487,8 +400,7 @@ async fn instances_of_spring_and_druid_are_found() {
 
 #[tokio::test]
 async fn tower_balancer_follows_added_updated_disabled_and_removed_instances() {
-    let fixture = fixture("tower").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("discovery-tower").await;
     let discovery = discovery(&fixture, &client);
     let at = |id, port, enabled| {
         let mut instance = instance(id);
@@ -502,10 +414,8 @@ async fn tower_balancer_follows_added_updated_disabled_and_removed_instances() {
     // Each service replies with its port. Only the stream keeps the cache running.
     let endpoints = discovery.cache("web").unwrap().discover(|instance| {
         let port = instance.port?;
-        Some(Constant::new(
-            service_fn(move |()| async move { Ok::<_, Infallible>(port) }),
-            0,
-        ))
+        let service = service_fn(move |()| async move { Ok::<_, Infallible>(port) });
+        Some(Constant::new(service, 0))
     });
     let mut balancer = Balance::new(endpoints);
     let mut wait_for_ports = async |expected: &[u16]| loop {

@@ -1,7 +1,5 @@
 //! Tests for handing leadership over to a participant that is not next in the queue.
 
-use std::time::Duration;
-
 use testkit::cancel::{drop_at, drop_points};
 use testkit::proxy::{Proxy, RequestFate};
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
@@ -9,9 +7,12 @@ use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use zk_client::{Client, CreateMode};
 use zk_proto::OpCode;
 use zk_recipes::{
-    ElectionError, Error, ErrorKind, FencingToken, InterProcessMutex, LeaderLatch, LeaderObserver,
-    LeaderSelector, LeaderState, LossReason, Participant,
+    ElectionError, ErrorKind, FencingToken, InterProcessMutex, LeaderLatch, LeaderObserver,
+    LeaderSelector, LeaderState, LossReason,
 };
+
+use super::helpers::{ids, leading_token, new_selector, start_latch};
+use crate::support::{assert_kind, fails, ok, setup, wait_for};
 
 /// Starts a latch for each id, in order, and waits until the first one is the leader. Each latch
 /// uses its own client.
@@ -21,34 +22,20 @@ async fn start_latches<const N: usize>(
 ) -> [(Client, LeaderLatch); N] {
     let mut latches = Vec::new();
     for id in ids {
-        latches.push(start_latch(fixture, fixture.client().await, id).await);
+        latches.push(queue_latch(fixture, fixture.client().await, id).await);
     }
-    drop(with_timeout(latches[0].1.leadership()).await.unwrap());
+    // The leader's server may not have seen the other latches yet.
+    latches[0].0.sync(&fixture.path).await.unwrap();
+    drop(ok(latches[0].1.leadership()).await);
     latches.try_into().expect("one latch was started per id")
 }
 
 /// Starts a latch and waits until it is queued.
-async fn start_latch(fixture: &RecipeFixture, client: Client, id: &str) -> (Client, LeaderLatch) {
-    let builder = LeaderLatch::builder(&client, &fixture.path).id(id);
-    let latch = builder.start().unwrap();
-    eventually("the latch is queued", WAIT_TIMEOUT, async || {
-        latch.position().await.unwrap()
-    })
-    .await;
+async fn queue_latch(fixture: &RecipeFixture, client: Client, id: &str) -> (Client, LeaderLatch) {
+    let latch = start_latch(&client, fixture, id);
+    let is_queued = async || latch.position().await.unwrap().is_some();
+    wait_for("the latch is queued", is_queued).await;
     (client, latch)
-}
-
-async fn wait_participants(latch: &LeaderLatch, expected: &[&str]) {
-    let ids = |participants: Vec<Participant>| -> Vec<_> {
-        let ids = participants
-            .iter()
-            .map(|participant| participant.id().into_owned());
-        ids.collect()
-    };
-    eventually(&format!("{expected:?}"), WAIT_TIMEOUT, async || {
-        (ids(latch.participants().await.unwrap()) == expected).then_some(())
-    })
-    .await;
 }
 
 /// Asserts that every latch eventually becomes leader and that the fencing tokens increase. Each
@@ -61,22 +48,11 @@ async fn assert_all_lead(latches: impl IntoIterator<Item = LeaderLatch>, mut las
         })
         .await;
         let latch = latches.swap_remove(leader);
-        let token = with_timeout(latch.leadership())
-            .await
-            .unwrap()
-            .fencing_token();
+        let token = leading_token(&latch).await;
         assert!(token > last);
         last = token;
-        with_timeout(latch.close()).await.unwrap();
+        ok(latch.close()).await;
     }
-}
-
-fn fails_with<T: std::fmt::Debug>(
-    result: Result<T, Error>,
-    predicate: impl Fn(&ErrorKind) -> bool,
-) -> bool {
-    let error = result.unwrap_err();
-    predicate(error.kind()) || panic!("{error}")
 }
 
 #[tokio::test]
@@ -85,53 +61,46 @@ async fn successor_becomes_leader_and_skipped_latches_are_requeued() {
     let [(_a, first), (_b, second), (_c, third), (_d, successor)] =
         start_latches(&fixture, ["first", "second", "third", "named"]).await;
     let (last_client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let (_e, last) = start_latch(&fixture, last_client, "last").await;
-    wait_participants(&first, &["first", "second", "third", "named", "last"]).await;
+    let (_e, last) = queue_latch(&fixture, last_client, "last").await;
+    let expected = ["first", "second", "third", "named", "last"];
+    let is_complete = async || ids(&first.participants().await.unwrap()) == expected;
+    wait_for("the leader sees all latches", is_complete).await;
     let requests = |proxy: &Proxy| {
         let requests = proxy.requests().into_iter();
         requests.filter(|op| *op != OpCode::PING).count()
     };
     let before = requests(&proxy);
 
-    let term = with_timeout(first.leadership()).await.unwrap();
+    let term = ok(first.leadership()).await;
     let token = term.fencing_token();
     let mut states = first.state_changes();
     assert_eq!(states.next().await, Some(LeaderState::Leading(token)));
     let work = term.run(std::future::pending::<()>());
     let (stopped, next) = tokio::join!(with_timeout(work), with_timeout(first.hand_over("named")));
     assert_eq!(next.unwrap().id(), "named");
-    let loss = LossReason::HandedOver;
-    assert!(fails_with(
-        stopped,
-        |kind| matches!(kind, ErrorKind::Lost(reason) if *reason == loss)
-    ));
+    let reason = LossReason::HandedOver;
+    assert_kind!(stopped.unwrap_err(), Lost(LossReason::HandedOver));
     assert_eq!(
         with_timeout(states.next()).await,
-        Some(LeaderState::Lost {
-            token,
-            reason: loss
-        })
+        Some(LeaderState::Lost { token, reason })
     );
     // The work has stopped, but the guard keeps the old leader's node alive.
     assert!(!successor.is_leading());
     drop(term);
-    let next = with_timeout(successor.leadership()).await.unwrap();
+    let next = ok(successor.leadership()).await;
     assert!(next.fencing_token() > token && !first.is_leading());
     let token = next.fencing_token();
     drop(next);
     // The old leader and the two skipped latches requeue in no particular order.
-    eventually("all latches have requeued", WAIT_TIMEOUT, async || {
+    wait_for("all latches have requeued", async || {
         let all = successor.participants().await.unwrap();
         assert_eq!(all[0].id(), "named");
-        (all.len() == 5 && all[1].id() == "last").then_some(())
+        all.len() == 5 && all[1].id() == "last"
     })
     .await;
-    assert_eq!(
-        requests(&proxy),
-        before,
-        "the latch behind the successor should not have sent any requests"
-    );
-    with_timeout(successor.close()).await.unwrap();
+    // The latch behind the successor has not sent any requests.
+    assert_eq!(requests(&proxy), before);
+    ok(successor.close()).await;
     assert_all_lead([first, second, third, last], token).await;
     fixture.wait_clean(&fixture.client().await).await;
 }
@@ -143,17 +112,17 @@ async fn leader_can_close_immediately_after_hand_over() {
     for holds_guard in [false, true] {
         let [(client, first), (_b, _second), (_c, successor)] =
             start_latches(&fixture, ["first", "second", "named"]).await;
-        let term = with_timeout(first.leadership()).await.unwrap();
+        let term = ok(first.leadership()).await;
         let (token, node) = (term.fencing_token(), term.path().to_owned());
         let term = holds_guard.then_some(term);
-        with_timeout(first.hand_over("named")).await.unwrap();
-        with_timeout(first.close()).await.unwrap();
+        ok(first.hand_over("named")).await;
+        ok(first.close()).await;
         if let Some(term) = term {
             assert!(!successor.is_leading());
-            with_timeout(term.release()).await.unwrap();
+            ok(term.release()).await;
             assert!(client.exists(&node).await.unwrap().is_none());
         }
-        let next = with_timeout(successor.leadership()).await.unwrap();
+        let next = ok(successor.leadership()).await;
         assert!(next.fencing_token() > token);
         drop((next, successor, _second));
         fixture.wait_clean(&client).await;
@@ -164,19 +133,12 @@ async fn leader_can_close_immediately_after_hand_over() {
 async fn selector_requeues_after_hand_over() {
     let fixture = RecipeFixture::new("hand-over-selector").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
-    let selector = |client, id| {
-        let builder = LeaderSelector::builder(client, &fixture.path).id(id);
-        builder.grace_period(Duration::ZERO).build().unwrap()
-    };
-    let [first, second, successor] = [
-        selector(&client, "first"),
-        selector(&other, "second"),
-        selector(&other, "named"),
-    ];
+    let first = new_selector(&client, &fixture, "first");
+    let [second, successor] = ["second", "named"].map(|id| new_selector(&other, &fixture, id));
     let terms = std::sync::Mutex::new(Vec::new());
     let wait_queue_len = async |count| {
-        eventually("the selector is queued", WAIT_TIMEOUT, async || {
-            (first.participants().await.unwrap().len() == count).then_some(())
+        wait_for("the selector is queued", async || {
+            first.participants().await.unwrap().len() == count
         })
         .await;
     };
@@ -227,70 +189,56 @@ async fn rejected_hand_over_leaves_queue_unchanged() {
     let fixture = RecipeFixture::new("hand-over-refused").await;
     let [(client, first), (_b, second)] = start_latches(&fixture, ["first", "second"]).await;
     // Create a latch node with the name format used by Curator and by older versions of this crate.
-    let curator_node = format!(
-        "{}/_c_870f69b4-1c1e-4d0e-8a4b-0d9f7a3f8e11-latch-",
-        fixture.path
-    );
-    let curator_node = client
-        .create(curator_node, "java")
-        .mode(CreateMode::EphemeralSequential);
-    let curator_node = curator_node.send().await.unwrap().path;
-    let (_c, third) = start_latch(&fixture, fixture.client().await, "third").await;
+    let name = "_c_870f69b4-1c1e-4d0e-8a4b-0d9f7a3f8e11-latch-";
+    let create = client.create(format!("{}/{name}", fixture.path), "java");
+    let create = create.mode(CreateMode::EphemeralSequential);
+    let curator_node = create.await.unwrap().path;
+    let (_c, third) = queue_latch(&fixture, fixture.client().await, "third").await;
     let before = fixture.children(&client).await;
-    assert!(fails_with(
-        with_timeout(first.hand_over("third")).await,
-        |kind| matches!(kind, ErrorKind::Election(ElectionError::NotMovable { node }) if curator_node.name() == Some(node))
-    ));
+    let error = fails(first.hand_over("third")).await;
+    assert_kind!(error, Election(ElectionError::NotMovable { node })
+        if curator_node.name() == Some(node));
     for bad_id in ["first", "fourth"] {
-        assert!(fails_with(
-            with_timeout(first.hand_over(bad_id)).await,
-            |kind| matches!(kind, ErrorKind::Election(ElectionError::ParticipantNotFound { id }) if id == bad_id)
-        ));
+        let error = fails(first.hand_over(bad_id)).await;
+        assert_kind!(error, Election(ElectionError::ParticipantNotFound { id })
+            if id == bad_id);
     }
-    assert!(fails_with(
-        with_timeout(second.hand_over("third")).await,
-        |kind| matches!(kind, ErrorKind::Election(ElectionError::NotLeader))
-    ));
+    let error = fails(second.hand_over("third")).await;
+    assert_kind!(error, Election(ElectionError::NotLeader));
     assert!(first.is_leading());
     assert_eq!(fixture.children(&client).await, before);
     // A hand-over cannot skip a Curator latch, but it can choose one as the successor.
-    with_timeout(first.hand_over("java")).await.unwrap();
+    ok(first.hand_over("java")).await;
     // The old leader and the skipped latch requeue in no particular order.
-    eventually("all latches have requeued", WAIT_TIMEOUT, async || {
+    wait_for("all latches have requeued", async || {
         let all = third.participants().await.unwrap();
         let is_next = all.len() == 4 && all[0].id() == "java" && all[1].id() == "third";
-        is_next.then_some(())
+        is_next
     })
     .await;
     client.delete(&curator_node).await.unwrap();
-    drop(with_timeout(third.leadership()).await.unwrap());
+    drop(ok(third.leadership()).await);
 }
 
 /// A hand-over must not skip a mutex that is waiting on the same path. Skipping a waiter deletes
 /// its node, and the mutex may be configured to fail when that happens.
 #[tokio::test]
 async fn set_successor_fails_if_it_would_skip_a_waiting_mutex() {
-    let fixture = RecipeFixture::new("hand-over-mutex").await;
-    let client = fixture.client().await;
-    let guard = with_timeout(fixture.mutex(&client).acquire())
-        .await
-        .unwrap();
+    let (fixture, client) = setup("hand-over-mutex").await;
+    let guard = ok(fixture.mutex(&client).acquire()).await;
     let mutex = InterProcessMutex::builder(&client, &fixture.path).node_data("mutex");
-    let waiting = with_timeout(mutex.build().unwrap().enter()).await.unwrap();
+    let waiting = ok(mutex.build().unwrap().enter()).await;
     let selector = LeaderSelector::builder(&client, &fixture.path).id("selector");
     let selector = selector.build().unwrap();
     let run = selector.run(async |_| Ok::<_, String>(()));
     let set_successor = async {
         let observer = LeaderObserver::new(&client, &fixture.path).unwrap();
-        eventually("the selector is queued", WAIT_TIMEOUT, async || {
-            (selector.position().await.unwrap() == Some(2)).then_some(())
+        wait_for("the selector is queued", async || {
+            selector.position().await.unwrap() == Some(2)
         })
         .await;
-        let result = observer.set_successor("selector").await;
-        assert!(fails_with(result, |kind| matches!(
-            kind,
-            ErrorKind::Election(ElectionError::NotMovable { .. })
-        )));
+        let error = observer.set_successor("selector").await.unwrap_err();
+        assert_kind!(error, Election(ElectionError::NotMovable { .. }));
         observer.set_successor("mutex").await.unwrap();
         drop((guard, waiting));
     };
@@ -306,22 +254,18 @@ async fn hand_over_survives_connection_loss() {
         for fate in [RequestFate::Withheld, RequestFate::Delivered] {
             let fixture = RecipeFixture::new(&format!("hand-over-{op}-{fate:?}")).await;
             let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-            let (_a, first) = start_latch(&fixture, client, "first").await;
-            let token = with_timeout(first.leadership())
-                .await
-                .unwrap()
-                .fencing_token();
-            let (_b, second) = start_latch(&fixture, fixture.client().await, "second").await;
-            let (_c, third) = start_latch(&fixture, fixture.client().await, "third").await;
+            let (client, first) = queue_latch(&fixture, client, "first").await;
+            let token = leading_token(&first).await;
+            let (_b, second) = queue_latch(&fixture, fixture.client().await, "second").await;
+            let (_c, third) = queue_latch(&fixture, fixture.client().await, "third").await;
+            client.sync(&fixture.path).await.unwrap();
             proxy.disconnect_at_request(op, 1, fate);
             let next = with_timeout(first.hand_over("third")).await;
             assert_eq!(next.unwrap().id(), "third", "{op} {fate:?}");
-            let term = with_timeout(third.leadership()).await.unwrap();
-            assert!(term.fencing_token() > token);
-            let token = term.fencing_token();
-            drop(term);
-            with_timeout(third.close()).await.unwrap();
-            assert_all_lead([first, second], token).await;
+            let next_token = leading_token(&third).await;
+            assert!(next_token > token);
+            ok(third.close()).await;
+            assert_all_lead([first, second], next_token).await;
         }
     }
 }
@@ -334,20 +278,20 @@ async fn session_expiry_during_hand_over_does_not_block_election() {
     for victim in 0..4 {
         let fixture = RecipeFixture::new(&format!("hand-over-dies-{victim}")).await;
         let latches = start_latches(&fixture, ["first", "second", "named", "last"]).await;
-        let term = with_timeout(latches[0].1.leadership()).await.unwrap();
+        let term = ok(latches[0].1.leadership()).await;
         let token = term.fencing_token();
-        with_timeout(latches[0].1.hand_over("named")).await.unwrap();
+        ok(latches[0].1.hand_over("named")).await;
         fixture.kill_session(&latches[victim].0).await;
         if victim == 0 {
             // The leader's node expired with its session, even though the guard still exists.
-            let next = with_timeout(latches[2].1.leadership()).await.unwrap();
+            let next = ok(latches[2].1.leadership()).await;
             assert!(next.fencing_token() > token);
         } else {
             assert!(latches.iter().all(|(_, latch)| !latch.is_leading()));
         }
         drop(term);
         if victim == 2 {
-            let next = with_timeout(latches[3].1.leadership()).await.unwrap();
+            let next = ok(latches[3].1.leadership()).await;
             assert!(next.fencing_token() > token);
         }
         let (clients, latches): (Vec<_>, Vec<_>) = latches.into_iter().unzip();
@@ -361,23 +305,16 @@ async fn only_one_of_two_concurrent_hand_overs_succeeds() {
     let fixture = RecipeFixture::new("hand-over-two").await;
     let [(_a, first), (_b, second), (_c, third), (_d, fourth)] =
         start_latches(&fixture, ["first", "second", "third", "fourth"]).await;
-    let token = with_timeout(first.leadership())
-        .await
-        .unwrap()
-        .fencing_token();
+    let token = leading_token(&first).await;
     let both = async { tokio::join!(first.hand_over("fourth"), first.hand_over("third")) };
     let (one, other) = with_timeout(both).await;
     assert_eq!(one.unwrap().id(), "fourth");
-    assert!(fails_with(other, |kind| matches!(
-        kind,
-        ErrorKind::Election(ElectionError::NotLeader)
-    )));
-    let term = with_timeout(fourth.leadership()).await.unwrap();
-    assert!(term.fencing_token() > token);
-    let token = term.fencing_token();
-    drop(term);
-    with_timeout(fourth.close()).await.unwrap();
-    assert_all_lead([first, second, third], token).await;
+    let error = other.unwrap_err();
+    assert_kind!(error, Election(ElectionError::NotLeader));
+    let next_token = leading_token(&fourth).await;
+    assert!(next_token > token);
+    ok(fourth.close()).await;
+    assert_all_lead([first, second, third], next_token).await;
 }
 
 #[tokio::test]
@@ -391,10 +328,7 @@ async fn cancelled_hand_over_does_not_break_election() {
         })
         .await;
         let latch = &latches[leader].1;
-        let token = with_timeout(latch.leadership())
-            .await
-            .unwrap()
-            .fencing_token();
+        let token = leading_token(latch).await;
         assert!(last <= Some(token), "{point:?}");
         last = Some(token);
         let all = eventually("all latches are queued", WAIT_TIMEOUT, async || {
@@ -411,7 +345,7 @@ async fn cancelled_hand_over_does_not_break_election() {
     let latches = latches.into_iter().map(|(_, latch)| latch);
     let latches: Vec<_> = latches.collect();
     for latch in latches {
-        with_timeout(latch.close()).await.unwrap();
+        ok(latch.close()).await;
     }
     fixture.wait_clean(&fixture.client().await).await;
 }

@@ -7,19 +7,18 @@ use std::time::Duration;
 
 use testkit::cancel::drop_after;
 use testkit::proxy::Direction;
-use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
+use testkit::wait::{WAIT_TIMEOUT, with_timeout};
 use tests::recipe_fixture::{RecipeFixture, SHORT_SESSION};
 use tokio::sync::{Notify, mpsc};
+use tokio::task::JoinHandle;
 use zk_client::{BoxFuture, Client};
 use zk_recipes::{
-    ElectionError, ErrorKind, GuardWatcher, HoldState, LeaderLatch, LeaderObserver, LeaderSelector,
-    LeaderState, LeaderTerm, LossReason,
+    ElectionError, Error, ErrorKind, GuardWatcher, HoldState, LeaderSelector, LeaderState,
+    LeaderTerm, LossReason,
 };
 
-fn selector(client: &Client, fixture: &RecipeFixture, id: &str) -> LeaderSelector {
-    let builder = LeaderSelector::builder(client, &fixture.path).id(id);
-    builder.grace_period(Duration::ZERO).build().unwrap()
-}
+use super::helpers::new_selector;
+use crate::support::{assert_kind, fails, ok, setup, wait_for};
 
 fn requeuing_selector(client: &Client, fixture: &RecipeFixture) -> LeaderSelector {
     let builder = LeaderSelector::builder(client, &fixture.path).auto_requeue();
@@ -41,6 +40,15 @@ fn endless_work(
             std::future::pending().await
         })
     }
+}
+
+/// Runs [`endless_work`] on a new task.
+fn spawn_run(
+    selector: &LeaderSelector,
+    terms: &mpsc::UnboundedSender<GuardWatcher>,
+) -> JoinHandle<Result<Result<(), String>, Error>> {
+    let (selector, work) = (selector.clone(), endless_work(terms));
+    tokio::spawn(async move { selector.run(work).await })
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -80,15 +88,11 @@ async fn selectors_take_turns_and_never_run_concurrently() {
 /// CURATOR-671.
 #[tokio::test]
 async fn curator_518_interrupt_ends_only_current_term() {
-    let fixture = RecipeFixture::new("selector-interrupt").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("selector-interrupt").await;
     let selector = requeuing_selector(&client, &fixture);
     assert!(!selector.interrupt_leadership() && !selector.requeue());
     let (sender, mut terms) = mpsc::unbounded_channel();
-    let running = tokio::spawn({
-        let (selector, work) = (selector.clone(), endless_work(&sender));
-        async move { selector.run(work).await }
-    });
+    let running = spawn_run(&selector, &sender);
     let mut last = None;
     for _ in 0..5 {
         let term = with_timeout(terms.recv()).await.unwrap();
@@ -101,7 +105,7 @@ async fn curator_518_interrupt_ends_only_current_term() {
     running.abort();
     fixture.wait_clean(&client).await;
 
-    let once = self::selector(&client, &fixture, "once");
+    let once = new_selector(&client, &fixture, "once");
     let run = once.run(endless_work(&sender));
     let interrupt = async {
         with_timeout(terms.recv()).await.unwrap();
@@ -113,32 +117,23 @@ async fn curator_518_interrupt_ends_only_current_term() {
     };
     let (result, ()) = tokio::join!(with_timeout(run), interrupt);
     let error = result.unwrap_err();
-    assert!(
-        matches!(
-            error.kind(),
-            ErrorKind::Election(ElectionError::Interrupted)
-        ),
-        "{error}"
-    );
+    assert_kind!(error, Election(ElectionError::Interrupted));
     fixture.wait_clean(&client).await;
 }
 
 #[tokio::test]
 async fn pending_requeue_is_discarded_when_run_is_cancelled() {
     let fixture = RecipeFixture::new("selector-asked").await;
-    let selector = selector(&fixture.client().await, &fixture, "one");
+    let selector = new_selector(&fixture.client().await, &fixture, "one");
     let (sender, mut terms) = mpsc::unbounded_channel();
-    let running = tokio::spawn({
-        let (selector, work) = (selector.clone(), endless_work(&sender));
-        async move { selector.run(work).await }
-    });
+    let running = spawn_run(&selector, &sender);
     with_timeout(terms.recv()).await.unwrap();
     assert!(selector.requeue());
     running.abort();
     assert!(running.await.unwrap_err().is_cancelled());
     let terms = AtomicUsize::new(0);
     let done = selector.run(async |_| Ok::<_, String>(terms.fetch_add(1, Ordering::SeqCst)));
-    with_timeout(done).await.unwrap().unwrap();
+    ok(done).await.unwrap();
     assert_eq!(terms.into_inner(), 1);
 }
 
@@ -147,15 +142,12 @@ async fn pending_requeue_is_discarded_when_run_is_cancelled() {
 async fn run_timeout_skips_work_when_leadership_is_not_acquired() {
     let fixture = RecipeFixture::new("selector-limit").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
-    let leader = selector(&other, &fixture, "leader");
+    let leader = new_selector(&other, &fixture, "leader");
     let (sender, mut terms) = mpsc::unbounded_channel();
-    let leading = tokio::spawn({
-        let (leader, work) = (leader.clone(), endless_work(&sender));
-        async move { leader.run(work).await }
-    });
+    let leading = spawn_run(&leader, &sender);
     with_timeout(terms.recv()).await.unwrap();
 
-    let late = selector(&client, &fixture, "late");
+    let late = new_selector(&client, &fixture, "late");
     let timeouts = [0, 30].map(Duration::from_millis);
     // The second case reuses the selector that currently leads.
     for selector in [&late, &leader] {
@@ -171,11 +163,8 @@ async fn run_timeout_skips_work_when_leadership_is_not_acquired() {
     leading.abort();
     fixture.wait_clean(&client).await;
 
-    let (next, terms, is_leading) = (
-        selector(&other, &fixture, "next"),
-        AtomicUsize::new(0),
-        Notify::new(),
-    );
+    let next = new_selector(&other, &fixture, "next");
+    let (terms, is_leading) = (AtomicUsize::new(0), Notify::new());
     let two_terms = late.run_timeout(Duration::ZERO, async |_| {
         if terms.fetch_add(1, Ordering::SeqCst) == 1 {
             return Err("enough");
@@ -188,12 +177,8 @@ async fn run_timeout_skips_work_when_leadership_is_not_acquired() {
     let between = async {
         is_leading.notified().await;
         let run_next = next.run(async |_| {
-            eventually(
-                "the first selector has requeued",
-                WAIT_TIMEOUT,
-                async || (late.position().await.unwrap() == Some(1)).then_some(()),
-            )
-            .await;
+            let has_requeued = async || late.position().await.unwrap() == Some(1);
+            wait_for("the first selector has requeued", has_requeued).await;
             Ok::<_, String>(())
         });
         run_next.await
@@ -207,17 +192,14 @@ async fn run_timeout_skips_work_when_leadership_is_not_acquired() {
 async fn cancelled_run_timeout_leaks_nothing() {
     let fixture = RecipeFixture::new("selector-limit-cancel").await;
     let (client, watcher) = (fixture.client().await, fixture.client().await);
-    let selector = selector(&client, &fixture, "one");
+    let selector = new_selector(&client, &fixture, "one");
     for polls in 1.. {
         let run = selector.run_timeout(Duration::ZERO, async |_| Ok::<_, String>(()));
         let result = with_timeout(drop_after(run, polls)).await;
         fixture.wait_clean(&watcher).await;
         if let Some(result) = result {
             assert_eq!(result.unwrap(), Ok(()));
-            assert!(
-                polls > 1,
-                "the run finished on its first poll, so no cancellation was tested"
-            );
+            assert!(polls > 1, "no cancellation was tested");
             break;
         }
     }
@@ -227,7 +209,7 @@ async fn cancelled_run_timeout_leaks_nothing() {
 async fn fs_r9_leadership_is_released_if_work_fails_or_panics() {
     let fixture = RecipeFixture::new("selector-panic").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
-    let first = selector(&client, &fixture, "first");
+    let first = new_selector(&client, &fixture, "first");
     let failed = with_timeout(first.run(async |_| Err::<(), _>("no disk"))).await;
     assert_eq!(failed.unwrap(), Err("no disk"));
     assert_eq!(fixture.children(&client).await.len(), 0);
@@ -237,9 +219,9 @@ async fn fs_r9_leadership_is_released_if_work_fails_or_panics() {
             .run(async |_| -> Result<(), String> { panic!("intentional panic in the work") })
             .await
     });
-    let panicked = with_timeout(panics).await.unwrap_err();
+    let panicked = fails(panics).await;
     assert!(panicked.is_panic());
-    let second = selector(&other, &fixture, "second");
+    let second = new_selector(&other, &fixture, "second");
     let done = with_timeout(second.run(async |_| Ok::<_, String>(7))).await;
     assert_eq!(done.unwrap(), Ok(7));
     fixture.wait_clean(&client).await;
@@ -256,48 +238,35 @@ async fn work_is_cancelled_when_leader_node_is_deleted() {
     assert_eq!(states.next().await, Some(LeaderState::Closed));
     let mut states = selector.state_changes();
     let (sender, mut terms) = mpsc::unbounded_channel();
-    let running = tokio::spawn({
-        let (selector, work) = (selector.clone(), endless_work(&sender));
-        async move { selector.run(work).await }
-    });
+    let running = spawn_run(&selector, &sender);
     let first = with_timeout(terms.recv()).await.unwrap();
     let token = first.fencing_token();
     assert_eq!(selector.position().await.unwrap(), Some(0));
     while with_timeout(states.next()).await != Some(LeaderState::Leading(token)) {}
     operator.delete(first.path()).await.unwrap();
-    let loss = LossReason::NodeDeleted;
-    assert_eq!(with_timeout(first.ended()).await, HoldState::Lost(loss));
+    let reason = LossReason::NodeDeleted;
+    assert_eq!(with_timeout(first.ended()).await, HoldState::Lost(reason));
     let lost = with_timeout(states.next()).await;
-    assert_eq!(
-        lost,
-        Some(LeaderState::Lost {
-            token,
-            reason: loss
-        })
-    );
+    assert_eq!(lost, Some(LeaderState::Lost { token, reason }));
     let next = with_timeout(terms.recv()).await.unwrap();
     assert!(next.fencing_token() > token);
     running.abort();
     fixture.wait_clean(&client).await;
 
-    let once = self::selector(&client, &fixture, "once");
+    let once = new_selector(&client, &fixture, "once");
     let stopped = with_timeout(once.run(async |term| {
         operator.delete(term.watcher().path()).await.unwrap();
         std::future::pending::<Result<(), String>>().await
     }));
     let stopped = stopped.await.unwrap_err();
-    assert!(
-        matches!(stopped.kind(), ErrorKind::Lost(reason) if *reason == loss),
-        "{stopped}"
-    );
+    assert_kind!(stopped, Lost(actual) if *actual == reason);
 }
 
 /// Regression test for CURATOR-460. Also checks that the old leader requeues once the partition
 /// heals.
 #[tokio::test]
 async fn partitioned_leader_cancels_its_work_before_next_leader_starts() {
-    let fixture = RecipeFixture::new("selector-partition").await;
-    let other = fixture.client().await;
+    let (fixture, other) = setup("selector-partition").await;
     let (client, proxy) = fixture.proxied(SHORT_SESSION).await;
     let (sender, mut terms) = mpsc::unbounded_channel();
     let work_marker = Arc::new(());
@@ -321,13 +290,10 @@ async fn partitioned_leader_cancels_its_work_before_next_leader_starts() {
     assert_eq!(Arc::strong_count(&work_marker), 3);
     proxy.stall(Direction::ToServer, true);
     proxy.stall(Direction::ToClient, true);
-    let second = selector(&other, &fixture, "second");
+    let second = new_selector(&other, &fixture, "second");
     let token = with_timeout(second.run(async |term| {
-        assert_eq!(
-            Arc::strong_count(&work_marker),
-            2,
-            "the old leader's work is still running"
-        );
+        let references = Arc::strong_count(&work_marker);
+        assert_eq!(references, 2, "the old leader's work is still running");
         Ok::<_, String>(term.fencing_token())
     }));
     let token = token.await.unwrap().unwrap();
@@ -341,116 +307,9 @@ async fn partitioned_leader_cancels_its_work_before_next_leader_starts() {
 }
 
 #[tokio::test]
-async fn selector_fails_with_recipe_conflict_if_path_is_used_by_latch() {
-    let fixture = RecipeFixture::new("selector-latch").await;
-    let client = fixture.client().await;
-    let latch = LeaderLatch::start(&client, &fixture.path).unwrap();
-    drop(with_timeout(latch.leadership()).await.unwrap());
-    let selector = selector(&client, &fixture, "late");
-    let result = with_timeout(selector.run(async |_| Ok::<_, String>(()))).await;
-    let error = result.unwrap_err();
-    assert!(
-        matches!(error.kind(), ErrorKind::RecipeConflict { node } if node.contains("latch-")),
-        "{error}"
-    );
-    assert!(latch.is_leading());
-    with_timeout(latch.close()).await.unwrap();
-    fixture.wait_clean(&client).await;
-}
-
-#[tokio::test]
-async fn observer_is_notified_when_leader_data_changes() {
-    let fixture = RecipeFixture::new("selector-data").await;
-    let (client, other) = (fixture.client().await, fixture.client().await);
-    let mut leaders = LeaderObserver::new(&other, &fixture.path)
-        .unwrap()
-        .changes();
-    assert_eq!(with_timeout(leaders.next()).await.unwrap().unwrap(), None);
-    let leaders = tokio::sync::Mutex::new(leaders);
-    let selector = selector(&client, &fixture, "first");
-    let done = selector.run(async |term| {
-        for data in ["first", "second", "third"] {
-            if data != "first" {
-                client.set_data(term.watcher().path(), data).await.unwrap();
-            }
-            let mut leaders = leaders.lock().await;
-            let leader = with_timeout(leaders.next())
-                .await
-                .unwrap()
-                .unwrap()
-                .unwrap();
-            assert_eq!(
-                (leader.path.as_path(), &*leader.id()),
-                (term.watcher().path(), data)
-            );
-        }
-        Ok::<_, String>(())
-    });
-    with_timeout(done).await.unwrap().unwrap();
-    let mut leaders = leaders.into_inner();
-    assert_eq!(with_timeout(leaders.next()).await.unwrap().unwrap(), None);
-}
-
-/// Also checks that the observer's change stream survives session expiry and does not leak a watch.
-#[tokio::test]
-async fn observer_tracks_leaders_without_participating() {
-    let fixture = RecipeFixture::new("selector-observer").await;
-    let (client, other) = (fixture.client().await, fixture.client().await);
-    let observer = LeaderObserver::new(&other, &fixture.path).unwrap();
-    let mut leaders = observer.changes();
-    assert_eq!(with_timeout(leaders.next()).await.unwrap().unwrap(), None);
-    let start = |id: &str| {
-        let latch = LeaderLatch::builder(&client, &fixture.path).id(id);
-        latch.start().unwrap()
-    };
-    let first = start("first");
-    let leader = with_timeout(leaders.next())
-        .await
-        .unwrap()
-        .unwrap()
-        .unwrap();
-    assert_eq!(leader.id(), "first");
-    let second = start("second");
-    eventually("the second latch is queued", WAIT_TIMEOUT, async || {
-        (second.position().await.unwrap() == Some(1)).then_some(())
-    })
-    .await;
-    let no_change = tokio::time::timeout(Duration::from_millis(50), leaders.next());
-    assert!(
-        no_change.await.is_err(),
-        "a new waiter must not be reported as a leader change"
-    );
-    fixture.kill_session(&other).await;
-    with_timeout(first.close()).await.unwrap();
-    let leader = with_timeout(leaders.next())
-        .await
-        .unwrap()
-        .unwrap()
-        .unwrap();
-    assert_eq!(leader.id(), "second");
-    let queried = observer.leader().await.unwrap().unwrap();
-    assert_eq!(queried.path, leader.path);
-    with_timeout(second.close()).await.unwrap();
-    assert_eq!(with_timeout(leaders.next()).await.unwrap().unwrap(), None);
-    drop(leaders);
-    fixture.wait_clean(&client).await;
-    let mut leaders = observer.changes();
-    other.close().await.unwrap();
-    assert!(
-        with_timeout(leaders.next())
-            .await
-            .unwrap()
-            .unwrap_err()
-            .is_closed()
-    );
-    assert!(with_timeout(leaders.next()).await.is_none());
-}
-
-#[tokio::test]
 async fn handle_reports_only_its_own_run() {
-    let fixture = RecipeFixture::new("selector-own-run").await;
-    let client = fixture.client().await;
-    let selector = selector(&client, &fixture, "a");
+    let (fixture, client) = setup("selector-own-run").await;
+    let selector = new_selector(&client, &fixture, "a");
     let (terms, mut started) = mpsc::unbounded_channel();
     let first = selector.spawn(endless_work(&terms));
     with_timeout(started.recv()).await.unwrap();

@@ -8,7 +8,7 @@ use std::time::Duration;
 use testkit::log::{Level, LogCapture};
 use testkit::proxy::{HEARTBEAT, Proxy};
 use testkit::wait::with_timeout;
-use tests::server::{Connect as _, TestServer};
+use tests::server::TestServer;
 use tokio::sync::mpsc;
 use tokio::task::coop;
 use tokio::time::{Instant, sleep};
@@ -20,19 +20,17 @@ use zk_recipes::{
     LossReason,
 };
 
+use crate::locks::helpers::{proxied, simulated_server};
+use crate::support::{assert_kind, fails};
+
 const PATH: &str = "/election";
 const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 const SECOND: Duration = Duration::from_secs(1);
 const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(2);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
-fn server() -> TestServer {
-    TestServer::simulated(Duration::from_millis(100))
-}
-
 async fn connect(server: &TestServer) -> (Client, Proxy) {
-    let proxy = server.proxy();
-    (proxy.client(SESSION_TIMEOUT).await, proxy)
+    proxied(server, SESSION_TIMEOUT).await
 }
 
 fn selector(client: &Client, id: &str) -> LeaderSelectorBuilder {
@@ -108,7 +106,7 @@ async fn polite_job(term: LeaderTerm) -> Result<(), Error> {
 async fn failed_job_is_reported_and_requeued_with_backoff() {
     for panics in [false, true] {
         let (log, _guard) = LogCapture::start(Level::WARN);
-        let (client, _proxy) = connect(&server()).await;
+        let (client, _proxy) = connect(&simulated_server()).await;
         let mut errors = client.background_errors();
         let builder = selector(&client, "a").auto_requeue();
         let handle = builder.build().unwrap().spawn(async move |_| {
@@ -145,7 +143,7 @@ async fn failed_job_is_reported_and_requeued_with_backoff() {
 
 #[tokio::test(start_paused = true)]
 async fn backoff_resets_after_long_term() {
-    let (client, _proxy) = connect(&server()).await;
+    let (client, _proxy) = connect(&simulated_server()).await;
     let (sender, mut starts) = mpsc::unbounded_channel();
     let terms = Arc::new(AtomicUsize::new(0));
     let builder = selector(&client, "a").requeue_delay(SECOND, SECOND * 8);
@@ -169,7 +167,7 @@ async fn backoff_resets_after_long_term() {
 
 #[tokio::test(start_paused = true)]
 async fn job_that_returns_immediately_does_not_spin() {
-    let (client, _proxy) = connect(&server()).await;
+    let (client, _proxy) = connect(&simulated_server()).await;
     let shutdown = CancellationToken::new();
     let builder = selector(&client, "a").shutdown_token(shutdown.clone());
     let selector = builder.auto_requeue().build().unwrap();
@@ -187,23 +185,20 @@ async fn job_that_returns_immediately_does_not_spin() {
 
 #[tokio::test(start_paused = true)]
 async fn invalid_requeue_delay_is_rejected() {
-    let (client, _proxy) = connect(&server()).await;
+    let (client, _proxy) = connect(&simulated_server()).await;
     for min in [Duration::ZERO, SECOND * 2] {
         let error = selector(&client, "a").requeue_delay(min, SECOND).build();
-        assert!(matches!(
-            error.unwrap_err().kind(),
-            ErrorKind::InvalidArgument(_)
-        ));
+        assert_kind!(error.unwrap_err(), InvalidArgument(_));
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn spawned_selector_that_does_not_requeue_reports_failed_job() {
-    let (client, _proxy) = connect(&server()).await;
+    let (client, _proxy) = connect(&simulated_server()).await;
     let mut errors = client.background_errors();
     let selector = selector(&client, "a").build().unwrap();
     let handle = selector.spawn(async |_| -> Result<(), Error> { panic!("no disk") });
-    let error = with_timeout(handle.stopped()).await.unwrap_err();
+    let error = fails(handle.stopped()).await;
     assert_eq!(error.to_string(), "/election: the job panicked: no disk");
     let reported = with_timeout(errors.next()).await.unwrap();
     assert_eq!(reported.error.to_string(), error.to_string());
@@ -213,7 +208,7 @@ async fn spawned_selector_that_does_not_requeue_reports_failed_job() {
 
 #[tokio::test(start_paused = true)]
 async fn job_finishes_before_leadership_is_released_however_shutdown_starts() {
-    let (client, _proxy) = connect(&server()).await;
+    let (client, _proxy) = connect(&simulated_server()).await;
     for trigger in ["handle", "parent token", "drop"] {
         let parent = CancellationToken::new();
         let builder = selector(&client, "a").shutdown_token(parent.clone());
@@ -242,7 +237,7 @@ async fn job_finishes_before_leadership_is_released_however_shutdown_starts() {
 
 #[tokio::test(start_paused = true)]
 async fn job_that_ignores_its_token_is_dropped_after_grace_period() {
-    let (client, _proxy) = connect(&server()).await;
+    let (client, _proxy) = connect(&simulated_server()).await;
     let (handle, job) = spawn_stubborn(selector(&client, "a")).await;
     let waiter = selector(&client, "b").build().unwrap().spawn(polite_job);
     settle().await;
@@ -258,7 +253,7 @@ async fn job_that_ignores_its_token_is_dropped_after_grace_period() {
 
 #[tokio::test(start_paused = true)]
 async fn job_that_exhausts_cooperative_budget_is_still_signaled() {
-    let (client, _proxy) = connect(&server()).await;
+    let (client, _proxy) = connect(&simulated_server()).await;
     let selector = selector(&client, "a").build().unwrap();
     let run = selector.run(async |term| {
         assert!(selector.interrupt_leadership());
@@ -273,14 +268,14 @@ async fn job_that_exhausts_cooperative_budget_is_still_signaled() {
 /// Debug builds copy a future several times on the stack, so a large one can overflow it.
 #[tokio::test(start_paused = true)]
 async fn run_future_is_small() {
-    let (client, _proxy) = connect(&server()).await;
+    let (client, _proxy) = connect(&simulated_server()).await;
     let size = size_of_val(&selector(&client, "a").build().unwrap().run(polite_job));
     assert!(size < 8 << 10, "{size}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn selector_shutdown_is_bounded_during_outage_and_cleanup_continues() {
-    let server = server();
+    let server = simulated_server();
     let (other, _other_proxy) = connect(&server).await;
     let (client, proxy) = connect(&server).await;
     let (handle, job) = spawn_stubborn(selector(&client, "a")).await;
@@ -316,7 +311,7 @@ async fn selector_shutdown_is_bounded_during_outage_and_cleanup_continues() {
 
 #[tokio::test(start_paused = true)]
 async fn grace_period_never_outlasts_safety_deadline() {
-    let (client, proxy) = connect(&server()).await;
+    let (client, proxy) = connect(&simulated_server()).await;
     let builder = selector(&client, "a").grace_period(SESSION_TIMEOUT * 10);
     let (handle, job) = spawn_stubborn(builder).await;
     proxy.blackhole(true);
@@ -331,7 +326,7 @@ async fn grace_period_never_outlasts_safety_deadline() {
 async fn job_is_signaled_ahead_of_safety_deadline() {
     let long = SESSION_TIMEOUT * 10;
     for (grace_period, warning) in [(SECOND, SECOND), (long, SESSION_TIMEOUT / 10)] {
-        let (client, proxy) = connect(&server()).await;
+        let (client, proxy) = connect(&simulated_server()).await;
         let builder = selector(&client, "a").grace_period(grace_period);
         let (handle, job) = spawn_stubborn(builder).await;
         // Neither a healthy session nor a short outage signals the job.
@@ -356,7 +351,7 @@ async fn job_is_signaled_ahead_of_safety_deadline() {
 
 #[tokio::test(start_paused = true)]
 async fn job_gets_no_grace_period_once_leadership_is_lost() {
-    let (client, _proxy) = connect(&server()).await;
+    let (client, _proxy) = connect(&simulated_server()).await;
     let (handle, job) = spawn_stubborn(selector(&client, "a")).await;
     client.delete(job.term.watcher().path()).await.unwrap();
     settle().await;
@@ -366,7 +361,7 @@ async fn job_gets_no_grace_period_once_leadership_is_lost() {
 
 #[tokio::test(start_paused = true)]
 async fn selector_hand_over_lets_job_finish_before_successor_leads() {
-    let (client, _proxy) = connect(&server()).await;
+    let (client, _proxy) = connect(&simulated_server()).await;
     let mut handles = Vec::new();
     for id in ["a", "b", "c"] {
         handles.push(selector(&client, id).build().unwrap().spawn(polite_job));
@@ -393,7 +388,7 @@ async fn selector_hand_over_lets_job_finish_before_successor_leads() {
 
 #[tokio::test(start_paused = true)]
 async fn interrupt_during_grace_period_does_not_undo_hand_over() {
-    let (client, _proxy) = connect(&server()).await;
+    let (client, _proxy) = connect(&simulated_server()).await;
     let (handle, job) = spawn_stubborn(selector(&client, "a")).await;
     let successor = selector(&client, "b").build().unwrap().spawn(polite_job);
     settle().await;
@@ -413,7 +408,7 @@ async fn interrupt_during_grace_period_does_not_undo_hand_over() {
 
 #[tokio::test(start_paused = true)]
 async fn latch_is_closed_through_any_clone_or_by_dropping_all() {
-    let (client, _proxy) = connect(&server()).await;
+    let (client, _proxy) = connect(&simulated_server()).await;
     let (first, second) = (latch(&client, "a").await, latch(&client, "b").await);
     drop(first.clone());
     let mut states = second.state_changes();
@@ -438,7 +433,7 @@ async fn latch_is_closed_through_any_clone_or_by_dropping_all() {
 
 #[tokio::test(start_paused = true)]
 async fn resigning_latch_stops_its_work_and_goes_to_back_of_queue() {
-    let (client, _proxy) = connect(&server()).await;
+    let (client, _proxy) = connect(&simulated_server()).await;
     let first = latch(&client, "a").await;
     let (second, _third) = (latch(&client, "b").await, latch(&client, "c").await);
     let term = first.leadership().await.unwrap();
@@ -454,7 +449,7 @@ async fn resigning_latch_stops_its_work_and_goes_to_back_of_queue() {
 
 #[tokio::test(start_paused = true)]
 async fn latch_close_is_bounded_during_outage_and_cleanup_continues() {
-    let server = server();
+    let server = simulated_server();
     let (other, _other_proxy) = connect(&server).await;
     let (client, proxy) = connect(&server).await;
     let latches = [latch(&client, "a").await, latch(&client, "b").await];
@@ -475,7 +470,7 @@ async fn latch_close_is_bounded_during_outage_and_cleanup_continues() {
 
 #[tokio::test(start_paused = true)]
 async fn timed_waits_distinguish_outage_from_contention() {
-    let (client, proxy) = connect(&server()).await;
+    let (client, proxy) = connect(&simulated_server()).await;
     let (_leader, waiter) = (latch(&client, "a").await, latch(&client, "b").await);
     let selector = || LeaderSelector::new(&client, "/selector").unwrap();
     let _leading_selector = selector().spawn(polite_job);
@@ -483,10 +478,7 @@ async fn timed_waits_distinguish_outage_from_contention() {
     let errors = async || {
         [
             waiter.leadership_timeout(SECOND).await.unwrap_err(),
-            selector()
-                .run_timeout(SECOND, polite_job)
-                .await
-                .unwrap_err(),
+            fails(selector().run_timeout(SECOND, polite_job)).await,
         ]
     };
     assert!(errors().await.iter().all(Error::is_timed_out));
@@ -514,7 +506,7 @@ async fn assert_yields(what: &str, mut step: impl AsyncFnMut()) {
 
 #[tokio::test(start_paused = true)]
 async fn loops_over_ready_methods_let_other_tasks_run() {
-    let (client, _proxy) = connect(&server()).await;
+    let (client, _proxy) = connect(&simulated_server()).await;
     let latch = latch(&client, "a").await;
     assert_yields("leadership", async || {
         let term = latch.leadership().await.unwrap();
@@ -572,7 +564,7 @@ fn assert_terms_logged(log: &LogCapture, id: &str, reasons: &[&str]) {
 async fn each_term_is_logged_once_with_reason_and_without_warnings() {
     const LEFT: &str = "the participant left the election";
     let (log, _guard) = LogCapture::start(Level::INFO);
-    let (client, _proxy) = connect(&server()).await;
+    let (client, _proxy) = connect(&simulated_server()).await;
 
     let first = latch(&client, "a").await;
     let node = first.leader().await.unwrap().unwrap().path;
@@ -582,11 +574,8 @@ async fn each_term_is_logged_once_with_reason_and_without_warnings() {
     drop(first.leadership().await.unwrap());
     first.close().await.unwrap();
     first.close().await.unwrap();
-    assert_terms_logged(
-        &log,
-        "a",
-        &["its node was deleted", "the leader resigned", LEFT],
-    );
+    let reasons = ["its node was deleted", "the leader resigned", LEFT];
+    assert_terms_logged(&log, "a", &reasons);
 
     // A guard keeps the term alive after its latch is dropped.
     let term = latch(&client, "b").await.leadership().await.unwrap();
@@ -597,16 +586,10 @@ async fn each_term_is_logged_once_with_reason_and_without_warnings() {
     assert_terms_logged(&log, "b", &[LEFT]);
 
     let selector = selector(&client, "c").build().unwrap();
-    selector
-        .run(async |_| Ok::<_, Error>(()))
-        .await
-        .unwrap()
-        .unwrap();
-    selector
-        .run(async |_| Err::<(), _>("no disk"))
-        .await
-        .unwrap()
-        .unwrap_err();
+    let completed = selector.run(async |_| Ok::<_, Error>(())).await;
+    completed.unwrap().unwrap();
+    let failed = selector.run(async |_| Err::<(), _>("no disk")).await;
+    failed.unwrap().unwrap_err();
     let canceled = tokio::time::timeout(SECOND, selector.run(polite_job));
     canceled.await.unwrap_err();
     let handle = selector.spawn(polite_job);
@@ -648,7 +631,7 @@ async fn cost<T>(proxies: &[Proxy], action: impl Future<Output = T>) -> usize {
 async fn request_counts_do_not_grow_with_1000_participants() {
     const PARTICIPANTS: usize = 1_000;
     const OBSERVERS: usize = 10;
-    let server = server();
+    let server = simulated_server();
     // Neighbors in the queue use different sessions, as they would in production.
     let (even, odd) = (connect(&server).await, connect(&server).await);
     let (clients, proxies) = ([even.0, odd.0], [even.1, odd.1]);

@@ -1,4 +1,4 @@
-//! Chaos test for leader latches, using the network faults of [`mutex_chaos`](crate::locks::simulated_chaos).
+//! Chaos test for leader latches, using the network faults of [`crate::locks::simulated_chaos`].
 //!
 //! Each seed runs for up to an hour of simulated time. Leaders hand over leadership to random
 //! participants, an operator picks successors, and latches are closed and restarted. There must
@@ -12,12 +12,13 @@ use testkit::cancel::drop_after;
 use testkit::scaled;
 use testkit::sync::Mutex;
 use testkit::wait::eventually;
-use tests::server::{Connect as _, TestServer};
+use tests::server::Connect as _;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use zk_client::{Client, ErrorCode};
 use zk_recipes::{ElectionError, Error, ErrorKind, Guard, LeaderLatch, LeaderObserver, LossReason};
 
+use crate::locks::helpers::simulated_server;
 use crate::locks::simulated_chaos::{
     CriticalSection, History, PATH, STEP_TIMEOUT, TIMEOUT, network_faults, random_millis, run_time,
 };
@@ -64,12 +65,8 @@ impl Candidate {
             let latch = builder.start().unwrap();
             for _ in 0..self.rng.usize(1..6) {
                 let term = tokio::time::timeout(STEP_TIMEOUT, latch.leadership()).await;
-                let term = term.unwrap_or_else(|_| {
-                    panic!(
-                        "candidate {} timed out waiting for leadership; seed {}",
-                        self.id, self.seed
-                    )
-                });
+                let (id, seed) = (&self.id, self.seed);
+                let term = term.unwrap_or_else(|_| panic!("candidate {id} starved; seed {seed}"));
                 self.lead(&latch, term.unwrap()).await;
             }
             if self.rng.bool() {
@@ -84,18 +81,14 @@ impl Candidate {
     }
 
     async fn lead(&mut self, latch: &LeaderLatch, term: Guard) {
-        let (token, duration) = (
-            term.fencing_token().get(),
-            random_millis(&mut self.rng, 15_000),
-        );
+        let token = term.fencing_token().get();
+        let duration = random_millis(&mut self.rng, 15_000);
         let work = term.run(async {
             let _section = CriticalSection::enter(token, 1, &self.history, self.seed);
             tokio::time::sleep(duration).await;
         });
-        let (next, delay) = (
-            random_id(&mut self.rng),
-            random_millis(&mut self.rng, 15_000),
-        );
+        let next = random_id(&mut self.rng);
+        let delay = random_millis(&mut self.rng, 15_000);
         let (action, polls) = (self.rng.u8(..4), self.rng.usize(1..12));
         let hand_over = async {
             tokio::time::sleep(delay).await;
@@ -122,7 +115,7 @@ impl Candidate {
 #[tokio::test(start_paused = true)]
 async fn leader_latch_terms_never_overlap_under_chaos() {
     let seed = testkit::seed();
-    let server = TestServer::simulated(Duration::from_millis(100));
+    let server = simulated_server();
     let (history, handovers) = (Arc::new(Mutex::new(History::new(1))), Arc::default());
     let (mut proxies, mut candidates) = (Vec::new(), JoinSet::new());
     for index in 0..LATCHES {
@@ -151,9 +144,7 @@ async fn leader_latch_terms_never_overlap_under_chaos() {
             check_handover(next.map(drop), seed);
         }
     });
-    while let Some(result) = candidates.join_next().await {
-        result.unwrap();
-    }
+    candidates.join_all().await;
     assert!(!operator_task.is_finished());
     operator_task.abort();
     for (proxy, fault_task) in proxies {

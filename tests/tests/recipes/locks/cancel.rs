@@ -10,10 +10,13 @@ use std::time::Duration;
 
 use testkit::cancel::{DropFlag, drop_after};
 use testkit::proxy::{Direction, Proxy};
-use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
+use testkit::wait::{WAIT_TIMEOUT, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, holder, participant_paths};
 use zk_client::Client;
 use zk_recipes::{InterProcessMutex, Owner, Revoker};
+
+use super::helpers::{alive_tasks, cancel_at_each_poll, completes_within};
+use crate::support::{assert_times_out, ok, setup, start_outage, wait_for, wait_watches};
 
 /// A fixture with two clients. The operations to be canceled run on `client`, which connects
 /// through a slow proxy. `watcher` connects directly and is used to check for leaks.
@@ -26,32 +29,17 @@ struct Scenario {
     idle_tasks: usize,
 }
 
-fn alive_tasks() -> usize {
-    tokio::runtime::Handle::current()
-        .metrics()
-        .num_alive_tasks()
-}
-
 impl Scenario {
     async fn new(name: &str) -> Self {
-        let fixture = RecipeFixture::new(&format!("cancel-{name}")).await;
-        let watcher = fixture.client().await;
+        let (fixture, watcher) = setup(&format!("cancel-{name}")).await;
         let (client, proxy) = fixture.proxied(LONG_SESSION).await;
         // Create the parent nodes up front so that every run sends the same requests.
-        let warm = with_timeout(fixture.mutex(&client).acquire())
-            .await
-            .expect("the lock is uncontended");
+        let warm = ok(fixture.mutex(&client).acquire()).await;
         let tasks_while_held = alive_tasks();
         warm.release().await.expect("the lock is still held");
-        let idle_tasks = eventually(
-            "the guard's background task exits after release",
-            WAIT_TIMEOUT,
-            async || {
-                let now = alive_tasks();
-                (now < tasks_while_held).then_some(now)
-            },
-        )
-        .await;
+        let has_exited = async || alive_tasks() < tasks_while_held;
+        wait_for("the guard's background task exits", has_exited).await;
+        let idle_tasks = alive_tasks();
         proxy.delay(Direction::ToClient, Duration::from_millis(1));
         Self {
             fixture,
@@ -68,45 +56,34 @@ impl Scenario {
 
     async fn wait_no_leaks(&self) {
         self.fixture.wait_clean(&self.watcher).await;
-        eventually(
-            "the task count returns to its baseline",
-            WAIT_TIMEOUT,
-            async || (alive_tasks() == self.idle_tasks).then_some(()),
-        )
-        .await;
+        wait_for("all tasks exit", async || alive_tasks() == self.idle_tasks).await;
     }
 
-    /// Runs `op` repeatedly, canceling it one poll later each time, until it runs to completion.
-    /// After each run, calls `after` with the number of polls.
-    async fn cancel_at_each_poll<T>(
-        &self,
-        mut op: impl AsyncFnMut() -> T,
-        mut after: impl AsyncFnMut(usize),
-    ) {
-        for polls in 1.. {
-            let done = with_timeout(drop_after(op(), polls)).await;
-            let finished = done.is_some();
-            drop(done);
-            after(polls).await;
-            if finished {
-                assert!(
-                    polls > 1,
-                    "the future finished on its first poll, so no cancellation was tested"
-                );
-                return;
-            }
-        }
+    /// Cancels `op` at each await point, and checks that nothing leaks.
+    async fn assert_cancel_safe<T>(&self, op: impl AsyncFnMut() -> T) {
+        cancel_everywhere(op, async || self.wait_no_leaks().await).await;
     }
 }
 
+async fn cancel_everywhere<T>(op: impl AsyncFnMut() -> T, check: impl AsyncFnMut()) {
+    let polls = cancel_at_each_poll(op, check).await;
+    assert!(polls > 1, "no cancellation was tested");
+}
+
 #[tokio::test]
-async fn cancelled_acquire_leaks_nothing() {
+async fn cancelled_acquire_and_try_acquire_leak_nothing() {
     let scenario = Scenario::new("acquire").await;
     let mutex = scenario.mutex();
     let acquire = async || mutex.acquire().await.unwrap();
-    scenario
-        .cancel_at_each_poll(acquire, async |_| scenario.wait_no_leaks().await)
-        .await;
+    scenario.assert_cancel_safe(acquire).await;
+    let attempt = async || mutex.try_acquire().await.unwrap();
+    scenario.assert_cancel_safe(attempt).await;
+    // Right after a guard is dropped, `try_acquire` must first wait for its node to be deleted.
+    let again = async || {
+        drop(mutex.try_acquire().await.unwrap());
+        mutex.try_acquire().await.unwrap()
+    };
+    scenario.assert_cancel_safe(again).await;
 }
 
 #[tokio::test]
@@ -115,17 +92,13 @@ async fn acquire_cancelled_while_creating_parents_leaks_nothing() {
     for polls in 1.. {
         let path = format!("{}-{polls}/a/b", scenario.fixture.path);
         let mutex = InterProcessMutex::new(&scenario.client, &path).unwrap();
-        let done = with_timeout(drop_after(mutex.acquire(), polls)).await;
-        let finished = done.is_some();
-        drop(done);
+        let finished = completes_within(polls, mutex.acquire()).await;
         scenario.wait_no_leaks().await;
+        scenario.watcher.sync(&path).await.unwrap();
         let left = scenario.watcher.get_children(&path).await;
         assert!(left.is_err() || left.unwrap().names.is_empty());
         if finished {
-            assert!(
-                polls > 6,
-                "cancellation during parent creation was not tested"
-            );
+            assert!(polls > 6, "parent creation was not canceled");
             break;
         }
     }
@@ -136,9 +109,7 @@ async fn acquire_cancelled_while_waiting_for_holder_leaks_nothing() {
     let scenario = Scenario::new("hand-over").await;
     let mutex = scenario.mutex();
     for polls in 1.. {
-        let holder = with_timeout(scenario.fixture.mutex(&scenario.watcher).acquire())
-            .await
-            .unwrap();
+        let holder = ok(scenario.fixture.mutex(&scenario.watcher).acquire()).await;
         let (fixture, watcher) = (&scenario.fixture, &scenario.watcher);
         let acquire = drop_after(mutex.acquire(), polls);
         let release_holder = async {
@@ -156,10 +127,7 @@ async fn acquire_cancelled_while_waiting_for_holder_leaks_nothing() {
         drop(done);
         scenario.wait_no_leaks().await;
         if finished {
-            assert!(
-                polls > 3,
-                "cancellation while waiting for the holder was not tested"
-            );
+            assert!(polls > 3, "the wait was not canceled");
             break;
         }
     }
@@ -170,21 +138,13 @@ async fn acquire_timeout_leaks_nothing_if_cancelled_or_timed_out() {
     let scenario = Scenario::new("limited").await;
     let mutex = scenario.mutex();
     let acquire = async || mutex.acquire_timeout(WAIT_TIMEOUT).await.unwrap();
-    scenario
-        .cancel_at_each_poll(acquire, async |_| scenario.wait_no_leaks().await)
-        .await;
+    scenario.assert_cancel_safe(acquire).await;
     // The timeout itself can also cancel the acquire at any point.
     let rival = scenario.fixture.mutex(&scenario.watcher);
-    let holder = with_timeout(rival.acquire()).await.unwrap();
+    let holder = ok(rival.acquire()).await;
     for micros in (0..6_000).step_by(100) {
         let timeout = Duration::from_micros(micros);
-        assert!(
-            mutex
-                .acquire_timeout(timeout)
-                .await
-                .unwrap_err()
-                .is_timed_out()
-        );
+        assert_times_out(mutex.acquire_timeout(timeout)).await;
         assert_eq!(scenario.fixture.children(&scenario.watcher).await.len(), 1);
     }
     holder.release().await.unwrap();
@@ -197,11 +157,11 @@ async fn owner_can_acquire_again_after_cancelled_acquire() {
     let mutex = scenario.mutex();
     let owner = Owner::new();
     let acquire = async || mutex.acquire_as(&owner).await.unwrap();
-    let after = async |_| {
+    let after = async || {
         assert!(!mutex.is_held_by(&owner));
         scenario.wait_no_leaks().await;
     };
-    scenario.cancel_at_each_poll(acquire, after).await;
+    cancel_everywhere(acquire, after).await;
     // A second acquire by the same owner must proceed when the first one is canceled.
     for polls in 1..6 {
         let first = drop_after(mutex.acquire_as(&owner), polls);
@@ -213,25 +173,6 @@ async fn owner_can_acquire_again_after_cancelled_acquire() {
     }
 }
 
-#[tokio::test]
-async fn cancelled_try_acquire_leaks_nothing() {
-    let scenario = Scenario::new("try").await;
-    let mutex = scenario.mutex();
-    let attempt = async || mutex.try_acquire().await.unwrap();
-    scenario
-        .cancel_at_each_poll(attempt, async |_| scenario.wait_no_leaks().await)
-        .await;
-    // Repeat the test right after dropping a guard, when `try_acquire` must first wait for that
-    // guard's node to be deleted.
-    let again = async || {
-        drop(mutex.try_acquire().await.unwrap());
-        mutex.try_acquire().await.unwrap()
-    };
-    scenario
-        .cancel_at_each_poll(again, async |_| scenario.wait_no_leaks().await)
-        .await;
-}
-
 /// When two `try_acquire` calls race, the loser deletes its node. Canceling the loser during that
 /// delete must not leak the node.
 #[tokio::test]
@@ -240,9 +181,7 @@ async fn try_acquire_cancelled_after_losing_race_leaks_nothing() {
     let mutex = scenario.mutex();
     let rival = scenario.fixture.mutex(&scenario.client);
     let both = async || tokio::join!(biased; rival.try_acquire(), mutex.try_acquire());
-    scenario
-        .cancel_at_each_poll(both, async |_| scenario.wait_no_leaks().await)
-        .await;
+    scenario.assert_cancel_safe(both).await;
     let (first, second) = with_timeout(both()).await;
     assert!(first.map(drop).is_ok() && second.unwrap_err().is_timed_out());
     scenario.wait_no_leaks().await;
@@ -253,7 +192,7 @@ async fn lock_is_released_even_if_release_is_cancelled() {
     let scenario = Scenario::new("release").await;
     let mutex = scenario.mutex();
     for polls in 1.. {
-        let guard = with_timeout(mutex.acquire()).await.unwrap();
+        let guard = ok(mutex.acquire()).await;
         let done = with_timeout(drop_after(guard.release(), polls)).await;
         scenario.wait_no_leaks().await;
         if done.is_some() {
@@ -266,37 +205,19 @@ async fn lock_is_released_even_if_release_is_cancelled() {
 async fn lock_stays_held_when_queries_are_cancelled() {
     let scenario = Scenario::new("looks").await;
     let mutex = scenario.mutex();
-    let guard = with_timeout(mutex.acquire()).await.unwrap();
+    let guard = ok(mutex.acquire()).await;
     let tasks_while_held = alive_tasks();
     let node = guard.path().to_owned();
-    let after = async |_| {
+    let after = async || {
         assert!(guard.is_held());
         assert_eq!(scenario.fixture.children(&scenario.watcher).await.len(), 1);
-        eventually(
-            "task and watch counts return to their baseline",
-            WAIT_TIMEOUT,
-            async || {
-                (alive_tasks() == tasks_while_held && scenario.fixture.watches().await == 1)
-                    .then_some(())
-            },
-        )
-        .await;
+        wait_watches(&scenario.fixture, 1).await;
+        wait_for("all tasks exit", async || alive_tasks() == tasks_while_held).await;
     };
-    scenario
-        .cancel_at_each_poll(async || guard.verify().await.unwrap(), after)
-        .await;
-    scenario
-        .cancel_at_each_poll(async || participant_paths(&mutex).await, after)
-        .await;
-    scenario
-        .cancel_at_each_poll(async || holder(&mutex).await, after)
-        .await;
-    scenario
-        .cancel_at_each_poll(
-            async || assert!(mutex.try_acquire().await.unwrap_err().is_timed_out()),
-            after,
-        )
-        .await;
+    cancel_everywhere(async || guard.verify().await.unwrap(), after).await;
+    cancel_everywhere(async || participant_paths(&mutex).await, after).await;
+    cancel_everywhere(async || holder(&mutex).await, after).await;
+    cancel_everywhere(async || assert_times_out(mutex.try_acquire()).await, after).await;
     let work = async || {
         let dropped = Arc::new(AtomicBool::new(false));
         let flag = DropFlag(Arc::clone(&dropped));
@@ -309,26 +230,16 @@ async fn lock_stays_held_when_queries_are_cancelled() {
         steps.await.unwrap();
         assert!(dropped.load(Ordering::SeqCst));
     };
-    scenario.cancel_at_each_poll(work, after).await;
+    cancel_everywhere(work, after).await;
     assert!(drop_after(guard.lost(), 1).await.is_none());
-    after(1).await;
+    after().await;
     // Canceling `next` must not lose a revocation request.
     let mut requests = guard.revocations();
     assert!(drop_after(requests.next(), 1).await.is_none());
-    Revoker::attempt_revoke(&scenario.watcher, &node)
-        .await
-        .unwrap();
+    ok(Revoker::attempt_revoke(&scenario.watcher, &node)).await;
     assert_eq!(with_timeout(requests.next()).await, Some(()));
-    scenario
-        .cancel_at_each_poll(
-            async || {
-                Revoker::attempt_revoke(&scenario.client, &node)
-                    .await
-                    .unwrap();
-            },
-            after,
-        )
-        .await;
+    let revoke = async || ok(Revoker::attempt_revoke(&scenario.client, &node)).await;
+    cancel_everywhere(revoke, after).await;
     drop(requests);
     guard.release().await.unwrap();
     scenario.wait_no_leaks().await;
@@ -340,14 +251,9 @@ async fn lock_stays_held_when_queries_are_cancelled() {
 async fn operations_cancelled_while_disconnected_leak_nothing() {
     let scenario = Scenario::new("doubt").await;
     let mutex = scenario.mutex();
-    let guard = with_timeout(mutex.acquire()).await.unwrap();
+    let guard = ok(mutex.acquire()).await;
     let again = guard.reenter();
-    scenario.proxy.refuse(true);
-    scenario.proxy.disconnect_all();
-    let mut states = scenario.client.state_changes();
-    with_timeout(states.wait_for(|state| !state.is_connected()))
-        .await
-        .unwrap();
+    start_outage(&scenario.client, &scenario.proxy).await;
     assert!(guard.check_held().unwrap_err().is_in_doubt());
     for _ in 0..3 {
         assert!(drop_after(guard.wait_resolved(), 1).await.is_none());

@@ -6,56 +6,35 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
 
-use bytes::Bytes;
 use testkit::cancel::is_pending;
 use testkit::options::Options;
-use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
+use testkit::wait::{WAIT_TIMEOUT, with_timeout};
 use tests::counter_overflow::set_cversion;
 use tests::recipe_fixture::{
-    LONG_SESSION, RecipeFixture, SHORT_SESSION, holder, participant_paths,
+    LONG_SESSION, RecipeFixture, SHORT_SESSION, connect, holder, participant_paths, wait_state,
 };
 use tests::server::{Kind, TestServer};
-use zk_client::{Client, SessionState};
-use zk_proto::{Acl, ErrorCode, OpCode};
-use zk_recipes::{
-    Error, Guard, HoldState, InterProcessMutex, LossReason, Owner, REVOKE_MESSAGE, Revoker,
+use tokio::task::JoinSet;
+use zk_client::{Client, Perms, SessionState};
+use zk_proto::{Acl, OpCode};
+use zk_recipes::{Error, HoldState, InterProcessMutex, LossReason, Owner, REVOKE_MESSAGE, Revoker};
+
+use super::helpers::{
+    acquire_and_release, assert_no_auth, assert_pending_for, join_contenders, release_or_drop,
+    release_when_granted, spawn_acquire, spawn_visitors, spawn_waiter, world_acl,
 };
-
-/// Spawns a task that acquires the mutex, and waits until the queue has `queue_len` nodes,
-/// including the new one.
-async fn spawn_waiter(
-    fixture: &RecipeFixture,
-    watcher: &Client,
-    mutex: &InterProcessMutex,
-    queue_len: usize,
-) -> tokio::task::JoinHandle<Result<Guard, Error>> {
-    let mutex = mutex.clone();
-    let acquiring = tokio::spawn(async move { mutex.acquire().await });
-    fixture.wait_children(watcher, queue_len).await;
-    // The waiter watches its own node and its predecessor, and the holder watches its own node.
-    eventually("the waiter has set its watches", WAIT_TIMEOUT, async || {
-        (fixture.watches().await > queue_len).then_some(())
-    })
-    .await;
-    acquiring
-}
-
-fn code_and_op(error: &Error) -> Option<(ErrorCode, OpCode)> {
-    let source = error.client_error()?;
-    Some((source.code()?, source.op()))
-}
+use crate::support::{assert_times_out, fails, ok, setup, wait_for, wait_watches};
 
 // --- Namespaces and chroots
 
 #[tokio::test]
 async fn namespaced_mutex_uses_paths_relative_to_namespace() {
-    let fixture = RecipeFixture::new("namespace").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("namespace").await;
     let view = client.with_namespace(&fixture.path).unwrap();
     for path in ["/", "/a/b"] {
         let mutex = InterProcessMutex::new(&view, path).unwrap();
         assert_eq!(mutex.path().as_str(), path);
-        let guard = with_timeout(mutex.acquire()).await.unwrap();
+        let guard = ok(mutex.acquire()).await;
         guard.verify().await.unwrap();
         assert_eq!(participant_paths(&mutex).await, [guard.path().to_owned()]);
         assert_eq!(holder(&mutex).await.unwrap().path.as_path(), guard.path());
@@ -64,15 +43,10 @@ async fn namespaced_mutex_uses_paths_relative_to_namespace() {
         // A client outside the namespace contends for the same lock through the full path.
         let outside = format!("{}{}", fixture.path, path.trim_end_matches('/'));
         let outside = InterProcessMutex::new(&client, outside).unwrap();
-        assert!(outside.try_acquire().await.unwrap_err().is_timed_out());
+        assert_times_out(outside.try_acquire()).await;
         drop(guard);
-        with_timeout(outside.acquire())
-            .await
-            .unwrap()
-            .release()
-            .await
-            .unwrap();
-        let guard = with_timeout(mutex.acquire()).await.unwrap();
+        acquire_and_release(&outside).await;
+        let guard = ok(mutex.acquire()).await;
         guard.fenced_multi().commit().await.unwrap();
         guard.release().await.unwrap();
         let gone = participant_paths(&mutex).await;
@@ -86,31 +60,18 @@ async fn namespaced_mutex_uses_paths_relative_to_namespace() {
 async fn acquire_fails_with_no_node_if_chroot_is_missing() {
     let fixture = RecipeFixture::real("chroot").await;
     let admin = fixture.client().await;
-    let client = Client::connect(format!("{}{}", fixture.server.addr(), fixture.path))
-        .await
-        .unwrap();
+    let chrooted = format!("{}{}", fixture.server.addr(), fixture.path);
+    let client = Client::connect(chrooted).await.unwrap();
     let mutex = InterProcessMutex::new(&client, "/a").unwrap();
-    let error = with_timeout(mutex.acquire()).await.unwrap_err();
-    assert_eq!(
-        code_and_op(&error).map(|(code, _)| code),
-        Some(ErrorCode::NO_NODE),
-        "{error:?}"
-    );
+    let error = fails(mutex.acquire()).await;
+    assert!(error.client_error().unwrap().is_no_node(), "{error:?}");
     admin.create(&fixture.path, "").await.unwrap();
-    let guard = with_timeout(mutex.acquire()).await.unwrap();
-    assert!(
-        guard.path().as_str().starts_with("/a/_c_"),
-        "{}",
-        guard.path()
-    );
+    let guard = ok(mutex.acquire()).await;
+    let path = guard.path().as_str();
+    assert!(path.starts_with("/a/_c_"), "{path}");
     guard.verify().await.unwrap();
     drop(guard);
-    with_timeout(mutex.acquire())
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    acquire_and_release(&mutex).await;
 }
 
 // --- Owners, tasks, runtimes
@@ -118,60 +79,35 @@ async fn acquire_fails_with_no_node_if_chroot_is_missing() {
 /// Many tasks share one mutex and two `Owner`s. Every release must succeed, and no task may starve.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn curator_376_lock_is_always_released_when_tasks_share_owners() {
-    let fixture = RecipeFixture::new("hammer").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("hammer").await;
     let mutex = fixture.mutex(&client);
     let owners = [Owner::new(), Owner::new()];
-    let current_holder = Arc::new(std::sync::Mutex::new(None::<(usize, usize)>));
-    let tasks: Vec<_> = (0..8)
-        .map(|number| {
-            let owner_index = number % owners.len();
-            let (mutex, owner, current_holder) = (
-                mutex.clone(),
-                owners[owner_index].clone(),
-                Arc::clone(&current_holder),
-            );
-            tokio::spawn(async move {
-                for round in 0..20 {
-                    let guard = mutex.acquire_as(&owner).await.unwrap();
-                    {
-                        let mut current_holder = current_holder.lock().unwrap();
-                        let (owner, count) = current_holder.unwrap_or((owner_index, 0));
-                        assert_eq!(owner, owner_index, "two owners hold the lock at once");
-                        *current_holder = Some((owner_index, count + 1));
-                    }
-                    tokio::task::yield_now().await;
-                    {
-                        let mut current_holder = current_holder.lock().unwrap();
-                        let (_, count) = current_holder.unwrap();
-                        *current_holder = (count > 1).then_some((owner_index, count - 1));
-                    }
-                    if round % 2 == 0 {
-                        drop(guard);
-                    } else {
-                        guard.release().await.unwrap();
-                    }
-                }
-            })
-        })
-        .collect();
-    for task in tasks {
-        tokio::time::timeout(WAIT_TIMEOUT * 2, task)
-            .await
-            .unwrap()
-            .unwrap();
+    // The number of tasks that hold the lock, for each owner.
+    let holders = Arc::new([AtomicUsize::new(0), AtomicUsize::new(0)]);
+    let mut tasks = JoinSet::new();
+    for index in [0, 1].repeat(4) {
+        let (mutex, owner, holders) = (mutex.clone(), owners[index].clone(), Arc::clone(&holders));
+        tasks.spawn(async move {
+            for round in 0..20 {
+                let guard = mutex.acquire_as(&owner).await.unwrap();
+                holders[index].fetch_add(1, Ordering::SeqCst);
+                let rivals = holders[1 - index].load(Ordering::SeqCst);
+                assert_eq!(rivals, 0, "two owners hold the lock at once");
+                tokio::task::yield_now().await;
+                holders[index].fetch_sub(1, Ordering::SeqCst);
+                release_or_drop(guard, round % 2 == 1).await;
+            }
+        });
     }
+    join_contenders(tasks).await;
     assert!(owners.iter().all(|owner| !mutex.is_held_by(owner)));
     fixture.wait_clean(&client).await;
 }
 
 #[tokio::test]
 async fn lock_stays_held_after_panic_until_guard_is_dropped() {
-    let fixture = RecipeFixture::new("panic").await;
-    let client = fixture.client().await;
-    let guard = with_timeout(fixture.mutex(&client).acquire())
-        .await
-        .unwrap();
+    let (fixture, client) = setup("panic").await;
+    let guard = ok(fixture.mutex(&client).acquire()).await;
     {
         let mut work = std::pin::pin!(guard.run(async { panic!("intentional panic in the work") }));
         let caught = std::future::poll_fn(|cx| {
@@ -184,13 +120,17 @@ async fn lock_stays_held_after_panic_until_guard_is_dropped() {
     guard.verify().await.unwrap();
     // If the panicking task owns the guard, unwinding releases the lock.
     let task = tokio::spawn(async move {
-        guard
-            .run(async { panic!("intentional panic in the work") })
-            .await
-            .map(|()| guard)
+        let work = guard.run(async { panic!("intentional panic in the work") });
+        work.await.map(|()| guard)
     });
-    assert!(with_timeout(task).await.unwrap_err().is_panic());
+    assert!(fails(task).await.is_panic());
     fixture.wait_clean(&client).await;
+}
+
+fn new_runtime(workers: usize) -> tokio::runtime::Runtime {
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    let builder = builder.worker_threads(workers).enable_all();
+    builder.build().unwrap()
 }
 
 /// Simulates `main` returning while a task is doing CPU-bound work under the lock. The runtime
@@ -199,11 +139,7 @@ async fn lock_stays_held_after_panic_until_guard_is_dropped() {
 async fn lock_stays_held_after_runtime_shutdown_until_blocking_work_ends() {
     let fixture = RecipeFixture::real("computing").await;
     let other = fixture.mutex(&fixture.client().await);
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build()
-        .unwrap();
+    let runtime = new_runtime(2);
     let (addr, path) = (fixture.server.addr(), fixture.path.clone());
     let (started_tx, started_rx) = tokio::sync::oneshot::channel();
     let (finish_tx, finish_rx) = std::sync::mpsc::channel::<()>();
@@ -218,19 +154,14 @@ async fn lock_stays_held_after_runtime_shutdown_until_blocking_work_ends() {
         };
         guard.run(work).await
     });
-    let mut states = with_timeout(started_rx).await.unwrap();
+    let mut states = ok(started_rx).await;
     runtime.shutdown_background();
     // The client has shut down, but its session must stay open.
     let closed = with_timeout(states.wait_for(|state| *state == SessionState::Closed));
     closed.await.unwrap();
     // If the client closed its session now, one of these attempts would succeed.
     for _ in 0..200 {
-        assert!(
-            with_timeout(other.try_acquire())
-                .await
-                .unwrap_err()
-                .is_timed_out()
-        );
+        assert_times_out(other.try_acquire()).await;
     }
     finish_tx.send(()).unwrap();
     // The lock must be released well before the session timeout.
@@ -242,19 +173,14 @@ async fn lock_stays_held_after_runtime_shutdown_until_blocking_work_ends() {
 #[tokio::test]
 async fn locks_are_lost_and_waiters_fail_when_runtime_shuts_down() {
     let fixture = RecipeFixture::real("shutdown").await;
-    let watcher = fixture.client().await;
-    let outside = fixture.client().await;
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(1)
-        .enable_all()
-        .build()
-        .unwrap();
+    let (watcher, outside) = (fixture.client().await, fixture.client().await);
+    let runtime = new_runtime(1);
     // The second runtime runs a client, a task that holds a guard, and a waiter. One more guard is
     // returned to the test, so it outlives that runtime.
     let addr = fixture.server.addr();
     let path = fixture.path.clone();
     let inner = runtime.spawn(async move {
-        let client = tests::recipe_fixture::connect(addr, SHORT_SESSION).await;
+        let client = connect(addr, SHORT_SESSION).await;
         let mutex = InterProcessMutex::new(&client, &path).unwrap();
         let guard = mutex.acquire().await.unwrap();
         let again = guard.reenter();
@@ -265,15 +191,13 @@ async fn locks_are_lost_and_waiters_fail_when_runtime_shuts_down() {
         tokio::spawn(async move { drop(mutex.acquire().await) });
         (client, guard)
     });
-    let (inner_client, moved_guard) = with_timeout(inner).await.unwrap();
+    let (inner_client, moved_guard) = ok(inner).await;
     // The guard below uses a client on the test's runtime, but its background task runs on the
     // second runtime.
     let mutex = InterProcessMutex::new(&outside, format!("{}-outside", fixture.path)).unwrap();
     let orphaned_guard = {
         let mutex = mutex.clone();
-        with_timeout(runtime.spawn(async move { mutex.acquire().await.unwrap() }))
-            .await
-            .unwrap()
+        ok(runtime.spawn(async move { mutex.acquire().await.unwrap() })).await
     };
     fixture.wait_children(&watcher, 2).await;
     let loss = tokio::spawn({
@@ -281,50 +205,29 @@ async fn locks_are_lost_and_waiters_fail_when_runtime_shuts_down() {
         async move { again.lost().await }
     });
     // This waiter runs on the test's runtime but uses the client that is about to shut down.
-    let waiting = tokio::spawn({
-        let mutex = fixture.mutex(&inner_client);
-        async move { mutex.acquire().await }
-    });
+    let waiting = spawn_acquire(&fixture.mutex(&inner_client));
     fixture.wait_children(&watcher, 3).await;
     let again = moved_guard.reenter();
     let working = tokio::spawn(async move { again.run(std::future::pending::<()>()).await });
-    tokio::task::spawn_blocking(move || drop(runtime))
-        .await
-        .unwrap();
+    testkit::wait::blocking(move || drop(runtime)).await;
 
     for guard in [&moved_guard, &orphaned_guard] {
-        assert!(
-            matches!(guard.state(), HoldState::Lost(_)),
-            "{:?}",
-            guard.state()
-        );
+        let state = guard.state();
+        assert!(matches!(state, HoldState::Lost(_)), "{state:?}");
         assert!(guard.verify().await.unwrap_err().is_lost());
-        assert!(
-            with_timeout(guard.wait_resolved())
-                .await
-                .unwrap_err()
-                .is_lost()
-        );
+        assert!(fails(guard.wait_resolved()).await.is_lost());
         assert!(guard.run(async {}).await.unwrap_err().is_lost());
     }
-    assert_eq!(
-        with_timeout(loss).await.unwrap(),
-        LossReason::RuntimeShutdown
-    );
-    let waited = with_timeout(waiting).await.unwrap().unwrap_err();
+    assert_eq!(ok(loss).await, LossReason::RuntimeShutdown);
+    let waited = ok(waiting).await.unwrap_err();
     assert!(waited.is_closed(), "{waited}");
-    assert!(with_timeout(working).await.unwrap().unwrap_err().is_lost());
+    assert!(ok(working).await.unwrap_err().is_lost());
     assert!(moved_guard.release().await.unwrap_err().is_lost());
     let late = fixture.mutex(&inner_client);
-    assert!(with_timeout(late.acquire()).await.unwrap_err().is_closed());
+    assert!(fails(late.acquire()).await.is_closed());
     // This lock's client is still alive, so dropping the guard deletes the node.
     drop(orphaned_guard);
-    with_timeout(mutex.acquire())
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    acquire_and_release(&mutex).await;
     // The client on the second runtime never closed its session, so the server expires the session.
     fixture.wait_clean(&watcher).await;
 }
@@ -336,38 +239,23 @@ async fn locks_are_lost_and_waiters_fail_when_runtime_shuts_down() {
 /// be delivered.
 #[tokio::test]
 async fn revocation_flood_is_coalesced_and_keeps_queue_order() {
-    let fixture = RecipeFixture::new("revocation-flood").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("revocation-flood").await;
     let other = fixture.client().await;
-    let guard = with_timeout(fixture.mutex(&client).acquire())
-        .await
-        .unwrap();
-    let waiter = spawn_waiter(&fixture, &client, &fixture.mutex(&other), 2).await;
+    let guard = ok(fixture.mutex(&client).acquire()).await;
+    let waiter = spawn_waiter(&fixture, &client, &fixture.mutex(&other)).await;
     let queue = participant_paths(&fixture.mutex(&client)).await;
     let mut requests = guard.revocations();
-    let flood = async {
-        for _ in 0..20 {
-            let burst: Vec<_> = (0..40)
-                .map(|number| {
-                    let (client, path) = (other.clone(), queue[number % 2].clone());
-                    tokio::spawn(
-                        async move { Revoker::attempt_revoke(&client, &path).await.unwrap() },
-                    )
-                })
-                .collect();
-            for task in burst {
-                task.await.unwrap();
-            }
+    for _ in 0..20 {
+        let mut burst = JoinSet::new();
+        for number in 0..40 {
+            let (client, path) = (other.clone(), queue[number % 2].clone());
+            burst.spawn(async move { Revoker::attempt_revoke(&client, &path).await.unwrap() });
         }
-    };
-    with_timeout(flood).await;
+        with_timeout(burst.join_all()).await;
+    }
     assert_eq!(with_timeout(requests.next()).await, Some(()));
-    eventually(
-        "each watch is re-registered exactly once",
-        WAIT_TIMEOUT,
-        async || (fixture.watches().await == 3).then_some(()),
-    )
-    .await;
+    // Each watch is re-registered exactly once.
+    wait_watches(&fixture, 3).await;
     assert!(guard.is_held() && !waiter.is_finished());
     assert_eq!(participant_paths(&fixture.mutex(&client)).await, queue);
     // Earlier requests are coalesced. Drain them, then check that a new one is still delivered.
@@ -375,13 +263,11 @@ async fn revocation_flood_is_coalesced_and_keeps_queue_order() {
     Revoker::attempt_revoke(&other, &queue[0]).await.unwrap();
     assert_eq!(with_timeout(requests.next()).await, Some(()));
     guard.release().await.unwrap();
-    let guard = with_timeout(waiter).await.unwrap().unwrap();
+    let guard = ok(waiter).await.unwrap();
     assert_eq!(guard.path(), queue[1].as_path());
     assert_eq!(with_timeout(guard.revocations().next()).await, Some(()));
-    assert_eq!(
-        client.get_data(guard.path()).await.unwrap().data,
-        REVOKE_MESSAGE
-    );
+    let node = client.get_data(guard.path()).await.unwrap();
+    assert_eq!(node.data, REVOKE_MESSAGE);
     guard.release().await.unwrap();
     fixture.wait_clean(&client).await;
 }
@@ -392,14 +278,11 @@ async fn revocation_flood_is_coalesced_and_keeps_queue_order() {
 /// under a recreated path.
 #[tokio::test]
 async fn deleted_lock_path_is_recreated_by_waiter() {
-    let fixture = RecipeFixture::new("swept-away").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("swept-away").await;
     let other = fixture.client().await;
-    let guard = with_timeout(fixture.mutex(&client).acquire())
-        .await
-        .unwrap();
+    let guard = ok(fixture.mutex(&client).acquire()).await;
     let token = guard.fencing_token();
-    let waiter = spawn_waiter(&fixture, &client, &fixture.mutex(&other), 2).await;
+    let waiter = spawn_waiter(&fixture, &client, &fixture.mutex(&other)).await;
     // Delete atomically, because separate deletes would race with the requeuing waiter. Delete the
     // waiter's node first. If the waiter saw the holder's node disappear first, it would acquire
     // the lock and lose it immediately.
@@ -410,12 +293,9 @@ async fn deleted_lock_path_is_recreated_by_waiter() {
     }
     multi.commit().await.unwrap();
     assert_eq!(with_timeout(guard.lost()).await, LossReason::NodeDeleted);
-    let next = with_timeout(waiter).await.unwrap().unwrap();
-    assert!(
-        next.fencing_token() > token,
-        "fencing tokens must keep increasing when sequence numbers restart"
-    );
-    assert!(next.is_held());
+    let next = ok(waiter).await.unwrap();
+    // Fencing tokens must keep increasing when sequence numbers restart.
+    assert!(next.fencing_token() > token && next.is_held());
     drop(guard);
     next.verify().await.unwrap();
     // Queries and acquires also work when the lock path does not exist.
@@ -424,12 +304,7 @@ async fn deleted_lock_path_is_recreated_by_waiter() {
     let mutex = fixture.mutex(&client);
     assert_eq!(holder(&mutex).await, None);
     assert_eq!(participant_paths(&mutex).await, []);
-    with_timeout(mutex.try_acquire())
-        .await
-        .expect("the lock is free")
-        .release()
-        .await
-        .unwrap();
+    ok(mutex.try_acquire()).await.release().await.unwrap();
 }
 
 /// Regression test for a bug where two clients held the lock at once after the sequence counter
@@ -442,9 +317,9 @@ async fn queue_order_survives_sequence_counter_overflow() {
     let scratch = tempfile::TempDir::new().unwrap();
     let directory = scratch.path().to_owned();
     let start = move || TestServer::start_in(Kind::from_env(), Options::default(), &directory);
-    let mut server = tokio::task::spawn_blocking(start).await.unwrap().unwrap();
+    let server = tokio::task::spawn_blocking(start).await.unwrap().unwrap();
     let parent = "/locks/aged";
-    let client = tests::recipe_fixture::connect(server.addr(), LONG_SESSION).await;
+    let client = connect(server.addr(), LONG_SESSION).await;
     client.create(parent, "").with_parents().await.unwrap();
     drop(client);
     let directory = scratch.path().to_owned();
@@ -456,85 +331,50 @@ async fn queue_order_survives_sequence_counter_overflow() {
     });
     let server = server.await.unwrap();
 
-    let client = tests::recipe_fixture::connect(server.addr(), LONG_SESSION).await;
-    let other = tests::recipe_fixture::connect(server.addr(), LONG_SESSION).await;
+    let client = connect(server.addr(), LONG_SESSION).await;
+    let other = connect(server.addr(), LONG_SESSION).await;
     let mutexes = [&client, &other].map(|client| InterProcessMutex::new(client, parent).unwrap());
     // Queue the waiters one at a time so that the expected order is known.
     let mut waiting = std::collections::VecDeque::new();
     for position in 0..12 {
         let mutex = mutexes[position % 2].clone();
         waiting.push_back(tokio::spawn(async move { mutex.acquire().await.unwrap() }));
-        eventually("the waiter is queued", WAIT_TIMEOUT, async || {
+        wait_for("the waiter is queued", async || {
             let queue = participant_paths(&mutexes[0]).await;
-            (queue.len() == position + 1).then_some(())
+            queue.len() == position + 1
         })
         .await;
     }
     let queue = participant_paths(&mutexes[0]).await;
     let is_saturated = |path: &zk_proto::ZPathBuf| path.as_str().ends_with("-lock-2147483647");
-    assert!(
-        !is_saturated(&queue[0]) && is_saturated(&queue[3]) && is_saturated(&queue[11]),
-        "{queue:?}"
-    );
+    let saturated = [0, 3, 11].map(|index| is_saturated(&queue[index]));
+    assert_eq!(saturated, [false, true, true], "{queue:?}");
     for path in &queue {
-        assert!(!waiting.is_empty());
-        let guard = with_timeout(waiting.pop_front().unwrap()).await.unwrap();
+        let guard = ok(waiting.pop_front().unwrap()).await;
         assert_eq!(guard.path(), path.as_path(), "{queue:?}");
         let holder = holder(&mutexes[1]).await.unwrap();
         assert_eq!(holder.path, *path);
-        assert!(
-            waiting.iter().all(|waiter| !waiter.is_finished()),
-            "two holders at once"
-        );
+        let is_exclusive = waiting.iter().all(|waiter| !waiter.is_finished());
+        assert!(is_exclusive, "two holders at once");
         guard.release().await.unwrap();
     }
     // Now acquire concurrently so that the creates are pipelined.
-    let highest = Arc::new(std::sync::Mutex::new(None));
-    let (holders, negative) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
-    let tasks: Vec<_> = (0..200)
-        .map(|number| {
-            let mutex = mutexes[number % 2].clone();
-            let (highest, holders, negative) = (
-                Arc::clone(&highest),
-                Arc::clone(&holders),
-                Arc::clone(&negative),
-            );
-            tokio::spawn(async move {
-                let guard = mutex.acquire().await.unwrap();
-                assert_eq!(
-                    holders.fetch_add(1, Ordering::SeqCst),
-                    0,
-                    "two holders at once"
-                );
-                let token = guard.fencing_token();
-                let before = highest.lock().unwrap().replace(token);
-                assert!(before < Some(token), "token {token} after {before:?}");
-                negative.fetch_add(
-                    usize::from(guard.path().as_str().contains("-lock--")),
-                    Ordering::SeqCst,
-                );
-                tokio::task::yield_now().await;
-                holders.fetch_sub(1, Ordering::SeqCst);
-                guard.release().await.unwrap();
-            })
-        })
-        .collect();
-    for task in tasks {
-        with_timeout(task).await.unwrap();
-    }
-    assert!(
-        negative.load(Ordering::SeqCst) > 0,
-        "no negative sequence numbers, so pipelined creates were not tested"
-    );
+    let paths = join_contenders(spawn_visitors(mutexes.iter().cycle().take(200))).await;
+    let has_negative = paths.iter().any(|path| path.as_str().contains("-lock--"));
+    assert!(has_negative, "pipelined creates were not tested");
 }
 
 // --- Unrelated child nodes
 
+/// Regression test for CURATOR-43 and Netflix Curator issue 281.
 #[tokio::test]
-async fn mutex_ignores_children_with_malformed_names() {
-    let fixture = RecipeFixture::new("garbage").await;
-    let client = fixture.client().await;
+async fn curator_43_mutex_ignores_unrelated_and_malformed_children() {
+    let (fixture, client) = setup("garbage").await;
     for name in [
+        "0",
+        "README",
+        "zzz",
+        "batch-0000000000",
         "lock",
         "lock-",
         "lock-5",
@@ -558,115 +398,69 @@ async fn mutex_ignores_children_with_malformed_names() {
         client.create(path, "").with_parents().await.unwrap();
     }
     let mutex = fixture.mutex(&client);
-    let guard = with_timeout(mutex.acquire()).await.unwrap();
-    assert!(
-        fixture
-            .mutex(&client)
-            .try_acquire()
-            .await
-            .unwrap_err()
-            .is_timed_out()
-    );
+    let guard = ok(mutex.acquire()).await;
+    assert_times_out(fixture.mutex(&client).try_acquire()).await;
     let queue = participant_paths(&mutex).await;
     assert_eq!(queue.len(), 3, "{queue:?}");
     assert!(queue.contains(&guard.path().to_owned()));
-    let second = tokio::spawn({
-        let mutex = mutex.clone();
-        async move { mutex.acquire().await }
-    });
-    fixture.wait_children(&client, 19).await;
+    let mut second = spawn_acquire(&mutex);
+    fixture.wait_children(&client, 23).await;
+    assert_pending_for(100, &mut second).await;
+    assert_eq!(participant_paths(&mutex).await.len(), 4);
     guard.release().await.unwrap();
-    with_timeout(second)
-        .await
-        .unwrap()
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
-    fixture.wait_children(&client, 17).await;
+    release_when_granted(second).await;
+    fixture.wait_children(&client, 21).await;
 }
 
 /// As in Curator, a manually created node counts as a contender. It belongs to no session, so it
 /// blocks the lock until it is deleted manually.
 #[tokio::test]
 async fn acquire_waits_until_manually_created_node_is_deleted() {
-    let fixture = RecipeFixture::new("by-hand").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("by-hand").await;
     let stale = format!("{}/stale-lock-0000000000", fixture.path);
-    client
-        .create(&stale, Bytes::new())
-        .with_parents()
-        .await
-        .unwrap();
+    client.create(&stale, "").with_parents().await.unwrap();
     let mutex = fixture.mutex(&client);
-    assert!(mutex.try_acquire().await.unwrap_err().is_timed_out());
+    assert_times_out(mutex.try_acquire()).await;
     assert_eq!(holder(&mutex).await.unwrap().session.0, 0);
     let acquiring = tokio::spawn(async move { mutex.acquire().await });
     fixture.wait_children(&client, 2).await;
     client.delete(&stale).await.unwrap();
-    with_timeout(acquiring)
-        .await
-        .unwrap()
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    release_when_granted(acquiring).await;
 }
 
 // --- ACLs
-
-async fn authenticated_client(fixture: &RecipeFixture, user: &str) -> Client {
-    let client = fixture.client().await;
-    client
-        .add_auth("digest", format!("{user}:secret"))
-        .await
-        .expect("the server accepts digest credentials");
-    client
-}
 
 /// Clients with the same identity as the holder can wait for the lock. Clients with a different
 /// identity get `NoAuth`.
 #[tokio::test]
 async fn creator_only_acl_does_not_block_waiters_with_different_identity() {
-    let fixture = RecipeFixture::new("creator-only").await;
-    let watcher = fixture.client().await;
+    let (fixture, watcher) = setup("creator-only").await;
     // Create the parent up front. Otherwise it would get the first contender's ACL, which denies
     // access to other identities.
     watcher.create(&fixture.path, "").await.unwrap();
     let mut locks = Vec::new();
     for user in ["ann", "ann", "bob"] {
-        let client = authenticated_client(&fixture, user).await;
+        let (client, credentials) = (fixture.client().await, format!("{user}:secret"));
+        client.add_auth("digest", credentials).await.unwrap();
         // Not `Acl::creator_all`, which would include the SASL user that all clients may share.
-        let (perms, id) = (zk_proto::Perms::ALL, zk_client::digest_id(user, "secret"));
+        let (perms, id) = (Perms::ALL, zk_client::digest_id(user, "secret"));
         locks.push(fixture.mutex(&client.with_acl(vec![Acl { perms, id }])));
     }
-    let guard = with_timeout(locks[0].acquire()).await.unwrap();
+    let guard = ok(locks[0].acquire()).await;
     guard.verify().await.unwrap();
-    let same_identity = tokio::spawn({
-        let mutex = locks[1].clone();
-        async move { mutex.acquire().await }
-    });
+    let same_identity = spawn_acquire(&locks[1]);
     fixture.wait_children(&watcher, 2).await;
     // The predecessor cannot be watched, so this waiter watches the parent instead.
-    let other_identity = tokio::spawn({
-        let mutex = locks[2].clone();
-        async move { mutex.acquire().await }
-    });
+    let other_identity = spawn_acquire(&locks[2]);
     fixture.wait_children(&watcher, 3).await;
-    assert!(locks[2].try_acquire().await.unwrap_err().is_timed_out());
-    let participants = with_timeout(locks[2].participants()).await.unwrap();
+    assert_times_out(locks[2].try_acquire()).await;
+    let participants = ok(locks[2].participants()).await;
     assert_eq!(participants[0].path.as_path(), guard.path());
     assert!(participants[0].is_holder() && participants[0].data.is_empty());
     assert!(!participants[1].is_holder());
     guard.release().await.unwrap();
-    with_timeout(same_identity)
-        .await
-        .unwrap()
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
-    let guard = with_timeout(other_identity).await.unwrap().unwrap();
+    release_when_granted(same_identity).await;
+    let guard = ok(other_identity).await.unwrap();
     guard.verify().await.unwrap();
     guard.release().await.unwrap();
     fixture.wait_clean(&watcher).await;
@@ -676,75 +470,42 @@ async fn creator_only_acl_does_not_block_waiters_with_different_identity() {
 /// reconnecting, the client cannot verify the node, so the lock remains suspended.
 #[tokio::test]
 async fn lock_stays_suspended_after_reconnect_if_its_node_is_unreadable() {
-    let fixture = RecipeFixture::new("unreadable").await;
-    let watcher = fixture.client().await;
+    let (fixture, watcher) = setup("unreadable").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let guard = with_timeout(fixture.mutex(&client).acquire())
-        .await
-        .unwrap();
-    let mut unreadable = Acl::open_unsafe();
-    unreadable.perms = zk_proto::Perms::ADMIN;
-    watcher
-        .set_acl(guard.path(), vec![unreadable])
-        .await
-        .unwrap();
-    client.sync(&fixture.path).await.unwrap();
+    let guard = ok(fixture.mutex(&client).acquire()).await;
+    let set_perms = async |perms| {
+        let acl = world_acl(perms);
+        watcher.set_acl(guard.path(), acl).await.unwrap();
+        client.sync(&fixture.path).await.unwrap();
+    };
+    set_perms(Perms::ADMIN).await;
     assert!(guard.is_held());
-    let error = guard.verify().await.unwrap_err();
-    assert_eq!(
-        code_and_op(&error),
-        Some((ErrorCode::NO_AUTH, OpCode::GET_DATA))
-    );
+    assert_no_auth(&fails(guard.verify()).await, OpCode::GET_DATA);
     proxy.disconnect_all();
-    tests::recipe_fixture::wait_state(&client, |state| !state.is_connected()).await;
-    tests::recipe_fixture::wait_state(&client, SessionState::is_connected).await;
-    let error = with_timeout(guard.verify()).await.unwrap_err();
-    assert_eq!(
-        code_and_op(&error),
-        Some((ErrorCode::NO_AUTH, OpCode::GET_DATA))
-    );
+    wait_state(&client, |state| !state.is_connected()).await;
+    wait_state(&client, SessionState::is_connected).await;
+    assert_no_auth(&fails(guard.verify()).await, OpCode::GET_DATA);
     assert_eq!(guard.state(), HoldState::Suspended);
     // Once the node is readable again, `verify` restores the held state.
-    watcher
-        .set_acl(guard.path(), vec![Acl::open_unsafe()])
-        .await
-        .unwrap();
-    client.sync(&fixture.path).await.unwrap();
-    with_timeout(guard.verify()).await.unwrap();
+    set_perms(Perms::ALL).await;
+    ok(guard.verify()).await;
     assert!(guard.is_held());
-    with_timeout(guard.release()).await.unwrap();
+    ok(guard.release()).await;
     fixture.wait_clean(&watcher).await;
 }
 
 #[tokio::test]
 async fn acquire_without_create_permission_fails_with_no_auth() {
-    let fixture = RecipeFixture::new("no-create").await;
-    let client = fixture.client().await;
-    client
-        .create(&fixture.path, "")
-        .acl(vec![Acl::read_unsafe()])
-        .await
-        .unwrap();
+    let (fixture, client) = setup("no-create").await;
+    let parent = client.create(&fixture.path, "");
+    parent.acl(world_acl(Perms::READ)).await.unwrap();
     let mutex = fixture.mutex(&client);
     for error in [
-        with_timeout(mutex.acquire()).await.map(drop).unwrap_err(),
-        with_timeout(mutex.try_acquire())
-            .await
-            .map(drop)
-            .unwrap_err(),
-        with_timeout(mutex.acquire_timeout(WAIT_TIMEOUT))
-            .await
-            .map(drop)
-            .unwrap_err(),
-        with_timeout(mutex.acquire_as(&Owner::new()))
-            .await
-            .map(drop)
-            .unwrap_err(),
+        fails(mutex.acquire()).await,
+        fails(mutex.try_acquire()).await,
+        fails(mutex.acquire_timeout(WAIT_TIMEOUT)).await,
+        fails(mutex.acquire_as(&Owner::new())).await,
     ] {
-        assert_eq!(
-            code_and_op(&error),
-            Some((ErrorCode::NO_AUTH, OpCode::CREATE2)),
-            "{error:?}"
-        );
+        assert_no_auth(&error, OpCode::CREATE2);
     }
 }

@@ -1,14 +1,11 @@
 //! Shared tests for recipes that grant exclusive access in FIFO order.
 //!
 //! They check ordering and mutual exclusion under cancellation, disconnects and session expiry.
-//! Guarantees that also apply to recipes with several holders are tested in `queueing`.
+//! Guarantees that also apply to recipes with several holders are tested in `wait_queue`.
 //! Recipe-specific behavior is tested in each recipe's file.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use tokio::time::Instant;
 
 use testkit::cancel::drop_after;
 use testkit::proxy::Direction;
@@ -20,11 +17,18 @@ use tests::recipe::{
 use tests::recipe_fixture::{LONG_SESSION, SHORT_SESSION, wait_state};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use zk_client::{OpCode, SessionState};
 use zk_recipes::{
     ErrorKind, InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
-    InterProcessSemaphoreMutex, LossReason,
+    InterProcessSemaphoreMutex, LossReason, Participant,
 };
+
+use super::helpers::{
+    Exclusion, count_op, join_contenders, release_or_drop, release_when_granted, setup_for,
+    spawn_acquire,
+};
+use crate::support::{assert_kind, fails, ok, start_outage, wait_for};
 
 /// Instantiates this file's tests for each recipe. Recipes listed under `others` skip the tests
 /// that need a guard.
@@ -88,15 +92,12 @@ check! {
 /// Contenders must acquire the lock in FIFO order, and each one must get a higher fencing token
 /// than the previous holder.
 async fn contenders_acquire_in_fifo_order<R: ExclusiveRecipe>() {
-    let fixture = fixture::<R>("fifo").await;
-    let observer = fixture.client().await;
+    let (fixture, observer) = setup_for::<R>("fifo").await;
     let mut clients = Vec::new();
     for _ in 0..4 {
         clients.push(fixture.client().await);
     }
-    let mut held = with_timeout(R::on(&clients[0], &fixture.path).acquire())
-        .await
-        .unwrap();
+    let mut held = ok(R::on(&clients[0], &fixture.path).acquire()).await;
     let mut waiting = Vec::new();
     for client in &clients[1..] {
         waiting.push(spawn_contender::<R>(client, &fixture.path).await);
@@ -110,18 +111,12 @@ async fn contenders_acquire_in_fifo_order<R: ExclusiveRecipe>() {
         let token = held.fencing_token();
         assert_eq!(queue[position], held.session_id());
         observer.sync(&fixture.path).await.unwrap();
-        let participants = R::on(&observer, &fixture.path)
-            .participants()
-            .await
-            .unwrap();
-        let holders: Vec<_> = participants
-            .iter()
-            .filter(|participant| participant.is_holder())
-            .collect();
-        assert_eq!(holders.len(), 1, "{participants:?}");
+        let mut holders = ok(R::on(&observer, &fixture.path).participants()).await;
+        holders.retain(Participant::is_holder);
+        assert_eq!(holders.len(), 1, "{holders:?}");
         assert_eq!(holders[0].session, held.session_id());
         held.release().await.unwrap();
-        held = with_timeout(waiter).await.unwrap().unwrap();
+        held = ok(waiter).await.unwrap();
         assert!(held.fencing_token() > token && held.is_held());
     }
     held.release().await.unwrap();
@@ -130,24 +125,15 @@ async fn contenders_acquire_in_fifo_order<R: ExclusiveRecipe>() {
 
 async fn timed_out_acquire_deletes_its_node<R: ExclusiveRecipe + TimedRecipe>() {
     let fixture = fixture::<R>("timeout").await;
-    let client = fixture.client().await;
-    let other = fixture.client().await;
-    let guard = with_timeout(R::on(&client, &fixture.path).acquire())
-        .await
-        .unwrap();
+    let (client, other) = (fixture.client().await, fixture.client().await);
+    let guard = ok(R::on(&client, &fixture.path).acquire()).await;
     let recipe = R::on(&other, &fixture.path);
     let waited = recipe.acquire_timeout(Duration::from_millis(100));
-    assert!(with_timeout(waited).await.unwrap().is_none());
+    assert!(ok(waited).await.is_none());
     wait_contenders::<R>(&fixture, &client, 1).await;
     guard.release().await.unwrap();
-    let won = recipe.acquire_timeout(WAIT_TIMEOUT);
-    with_timeout(won)
-        .await
-        .unwrap()
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    let won = ok(recipe.acquire_timeout(WAIT_TIMEOUT)).await;
+    won.unwrap().release().await.unwrap();
     wait_clean::<R>(&fixture, &client).await;
 }
 
@@ -155,26 +141,16 @@ async fn timed_out_acquire_deletes_its_node<R: ExclusiveRecipe + TimedRecipe>() 
 /// requests that determine whether the lock is free.
 async fn acquire_with_zero_timeout_succeeds_if_lock_is_free<R: ExclusiveRecipe + TimedRecipe>() {
     let fixture = fixture::<R>("no-time").await;
-    let client = fixture.client().await;
-    let other = fixture.client().await;
+    let (client, other) = (fixture.client().await, fixture.client().await);
     let recipe = R::on(&client, &fixture.path);
     for round in 0..100 {
-        let guard = with_timeout(recipe.acquire_timeout(Duration::ZERO))
-            .await
-            .unwrap();
+        let guard = ok(recipe.acquire_timeout(Duration::ZERO)).await;
         let guard = guard.unwrap_or_else(|| panic!("round {round}: failed to acquire a free lock"));
-        assert!(
-            with_timeout(R::on(&other, &fixture.path).acquire_timeout(Duration::ZERO))
-                .await
-                .unwrap()
-                .is_none()
-        );
-        if round % 2 == 0 {
-            // The node is still being deleted when the next round starts.
-            drop(guard);
-        } else {
-            guard.release().await.unwrap();
-        }
+        let rival = R::on(&other, &fixture.path);
+        let blocked = ok(rival.acquire_timeout(Duration::ZERO)).await;
+        assert!(blocked.is_none());
+        // A dropped guard's node is still being deleted when the next round starts.
+        release_or_drop(guard, round % 2 == 1).await;
     }
     wait_clean::<R>(&fixture, &client).await;
 }
@@ -189,24 +165,15 @@ async fn concurrent_try_acquire_has_at_most_one_winner_and_leaks_no_nodes<
     }
     let observer = fixture.client().await;
     for _ in 0..10 {
-        let attempts: Vec<_> = recipes
-            .iter()
-            .map(|recipe| {
-                let recipe = recipe.clone();
-                tokio::spawn(async move { recipe.try_acquire().await.unwrap() })
-            })
-            .collect();
-        let mut won = Vec::new();
-        for attempt in attempts {
-            won.extend(with_timeout(attempt).await.unwrap());
+        let mut attempts = JoinSet::new();
+        for recipe in recipes.clone() {
+            attempts.spawn(async move { recipe.try_acquire().await.unwrap() });
         }
+        let results = with_timeout(attempts.join_all()).await;
+        let won: Vec<_> = results.into_iter().flatten().collect();
         assert!(won.len() <= 1);
-        assert_eq!(
-            synced_contender_sessions::<R>(&observer, &fixture.path)
-                .await
-                .len(),
-            won.len()
-        );
+        let queue = synced_contender_sessions::<R>(&observer, &fixture.path).await;
+        assert_eq!(queue.len(), won.len());
         for guard in won {
             guard.release().await.unwrap();
         }
@@ -214,41 +181,27 @@ async fn concurrent_try_acquire_has_at_most_one_winner_and_leaks_no_nodes<
 }
 
 async fn cancelled_waiter_is_skipped<R: ExclusiveRecipe>() {
-    let fixture = fixture::<R>("pass-over").await;
-    let client = fixture.client().await;
-    let guard = with_timeout(R::on(&client, &fixture.path).acquire())
-        .await
-        .unwrap();
+    let (fixture, client) = setup_for::<R>("pass-over").await;
+    let guard = ok(R::on(&client, &fixture.path).acquire()).await;
     let second = spawn_contender::<R>(&client, &fixture.path).await;
     let third = spawn_contender::<R>(&client, &fixture.path).await;
     second.abort();
     wait_contenders::<R>(&fixture, &client, 2).await;
     assert!(!third.is_finished() && guard.is_held());
     guard.release().await.unwrap();
-    with_timeout(third)
-        .await
-        .unwrap()
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    release_when_granted(third).await;
     wait_clean::<R>(&fixture, &client).await;
 }
 
 async fn holder_and_waiters_fail_when_their_client_is_closed<R: ExclusiveRecipe + TimedRecipe>() {
     let fixture = fixture::<R>("closed").await;
-    let client = fixture.client().await;
-    let other = fixture.client().await;
-    let guard = with_timeout(R::on(&client, &fixture.path).acquire())
-        .await
-        .unwrap();
+    let (client, other) = (fixture.client().await, fixture.client().await);
+    let guard = ok(R::on(&client, &fixture.path).acquire()).await;
     let waiting = spawn_contender::<R>(&other, &fixture.path).await;
     other.close().await.unwrap();
-    let error = with_timeout(waiting).await.unwrap().unwrap_err();
+    let error = ok(waiting).await.unwrap_err();
     assert!(error.is_closed(), "{error:?}");
-    let late = with_timeout(R::on(&other, &fixture.path).acquire())
-        .await
-        .unwrap_err();
+    let late = fails(R::on(&other, &fixture.path).acquire()).await;
     assert!(late.is_closed(), "{late:?}");
     wait_contenders::<R>(&fixture, &client, 1).await;
     client.close().await.unwrap();
@@ -267,64 +220,37 @@ async fn holder_and_waiters_fail_when_their_client_is_closed<R: ExclusiveRecipe 
 /// Mutual exclusion must hold when tasks randomly call `acquire`, `try_acquire` and
 /// `acquire_timeout`, cancel those calls, and drop or release their guards.
 async fn random_schedules_preserve_mutual_exclusion<R: ExclusiveRecipe + TimedRecipe>() {
-    let fixture = fixture::<R>("random").await;
-    let observer = fixture.client().await;
-    let seed = testkit::seed();
-    let holders = Arc::new(AtomicUsize::new(0));
-    let last_token = Arc::new(std::sync::Mutex::new(None));
-    let mut tasks = Vec::new();
+    let (fixture, observer) = setup_for::<R>("random").await;
+    let (seed, exclusion) = (testkit::seed(), Exclusion::default());
+    let mut tasks = JoinSet::new();
     for number in 0..8u64 {
         let recipe = R::on(&fixture.client().await, &fixture.path);
-        let (holders, last_token) = (Arc::clone(&holders), Arc::clone(&last_token));
-        tasks.push(tokio::spawn(async move {
+        let exclusion = exclusion.clone();
+        tasks.spawn(async move {
             let mut rng = fastrand::Rng::with_seed(seed.wrapping_add(number));
             for _ in 0..25 {
                 let guard = match rng.u8(..4) {
-                    0 => recipe.try_acquire().await.unwrap(),
+                    0 => recipe.try_acquire().await,
                     1 => {
                         let timeout = Duration::from_micros(rng.u64(..20_000));
-                        recipe.acquire_timeout(timeout).await.unwrap()
+                        recipe.acquire_timeout(timeout).await
                     }
                     2 => {
                         let polls = rng.usize(1..12);
-                        drop_after(recipe.acquire(), polls)
-                            .await
-                            .transpose()
-                            .unwrap()
+                        drop_after(recipe.acquire(), polls).await.transpose()
                     }
-                    _ => Some(recipe.acquire().await.unwrap()),
+                    _ => recipe.acquire().await.map(Some),
                 };
-                let Some(guard) = guard else { continue };
-                assert_eq!(
-                    holders.fetch_add(1, Ordering::SeqCst),
-                    0,
-                    "two concurrent holders; seed {seed}"
-                );
-                let token = guard.fencing_token();
-                let before = last_token.lock().unwrap().replace(token);
-                assert!(
-                    before < Some(token),
-                    "token {token} after {before:?}; seed {seed}"
-                );
-                for _ in 0..rng.u8(..4) {
-                    tokio::task::yield_now().await;
-                }
+                let Some(guard) = guard.unwrap() else {
+                    continue;
+                };
+                exclusion.visit(&guard, rng.u8(..4)).await;
                 assert!(guard.is_held());
-                holders.fetch_sub(1, Ordering::SeqCst);
-                if rng.bool() {
-                    drop(guard);
-                } else {
-                    guard.release().await.unwrap();
-                }
+                release_or_drop(guard, !rng.bool()).await;
             }
-        }));
+        });
     }
-    for task in tasks {
-        tokio::time::timeout(WAIT_TIMEOUT * 4, task)
-            .await
-            .expect("contenders should not deadlock")
-            .unwrap();
-    }
+    join_contenders(tasks).await;
     wait_clean::<R>(&fixture, &observer).await;
 }
 
@@ -333,34 +259,21 @@ async fn random_schedules_preserve_mutual_exclusion<R: ExclusiveRecipe + TimedRe
 async fn curator_206_lock_is_lost_if_partition_outlasts_session_timeout<
     R: ExclusiveRecipe + TimedRecipe,
 >() {
-    let fixture = fixture::<R>("partition").await;
-    let other = fixture.client().await;
+    let (fixture, other) = setup_for::<R>("partition").await;
     let (client, proxy) = fixture.proxied(SHORT_SESSION).await;
-    let guard = with_timeout(R::on(&client, &fixture.path).acquire())
-        .await
-        .unwrap();
+    let guard = ok(R::on(&client, &fixture.path).acquire()).await;
     let token = guard.fencing_token();
-    let (lost, next) = with_timeout(async {
-        proxy.stall(Direction::ToServer, true);
-        proxy.stall(Direction::ToClient, true);
-        let recipe = R::on(&other, &fixture.path);
-        let next = async {
-            let next = recipe.acquire().await.unwrap();
-            // The old guard must already report that it is not held.
-            (next, guard.is_held())
-        };
-        tokio::join!(guard.lost(), next)
-    })
-    .await;
-    let (next, still_held) = next;
+    proxy.stall(Direction::ToServer, true);
+    proxy.stall(Direction::ToClient, true);
+    let recipe = R::on(&other, &fixture.path);
+    // The old guard must already report that it is not held.
+    let next = async { (ok(recipe.acquire()).await, guard.is_held()) };
+    let (lost, (next, still_held)) = tokio::join!(with_timeout(guard.lost()), next);
     assert_eq!(lost, LossReason::SessionEnded);
     assert!(!still_held, "two concurrent holders");
     assert!(next.fencing_token() > token);
     let error = guard.release().await.unwrap_err();
-    assert!(
-        matches!(error.kind(), ErrorKind::Lost(LossReason::SessionEnded)),
-        "{error:?}"
-    );
+    assert_kind!(error, Lost(LossReason::SessionEnded));
     next.release().await.unwrap();
     proxy.disconnect_all();
     proxy.heal();
@@ -372,16 +285,11 @@ async fn curator_206_lock_is_lost_if_partition_outlasts_session_timeout<
 async fn fs_k3_partitioned_holder_stops_work_before_next_holder_starts<
     R: ExclusiveRecipe + TimedRecipe,
 >() {
-    let fixture = fixture::<R>("two-at-work").await;
-    let other = fixture.client().await;
-    for stalled in [
-        &[Direction::ToServer, Direction::ToClient][..],
-        &[Direction::ToClient],
-    ] {
+    let (fixture, other) = setup_for::<R>("two-at-work").await;
+    let both = [Direction::ToServer, Direction::ToClient];
+    for stalled in [&both[..], &[Direction::ToClient]] {
         let (client, proxy) = fixture.proxied(SHORT_SESSION).await;
-        let guard = with_timeout(R::on(&client, &fixture.path).acquire())
-            .await
-            .unwrap();
+        let guard = ok(R::on(&client, &fixture.path).acquire()).await;
         let mut last_step = Instant::now();
         let work = guard.run(async {
             for direction in stalled {
@@ -414,21 +322,12 @@ async fn fs_k3_partitioned_holder_stops_work_before_next_holder_starts<
 /// must create a new node before it can acquire the lock.
 async fn curator_604_waiter_requeues_at_back_after_session_expiry<R: ExclusiveRecipe>() {
     let fixture = fixture::<R>("expired-waiter").await;
-    let client = fixture.client().await;
-    let other = fixture.client().await;
+    let (client, other) = (fixture.client().await, fixture.client().await);
     let holder = fixture.client().await;
-    let guard = with_timeout(R::on(&holder, &fixture.path).acquire())
-        .await
-        .unwrap();
-    let first = tokio::spawn({
-        let recipe = R::on(&client, &fixture.path);
-        async move { recipe.acquire().await }
-    });
+    let guard = ok(R::on(&holder, &fixture.path).acquire()).await;
+    let first = spawn_acquire(&R::on(&client, &fixture.path));
     wait_contenders::<R>(&fixture, &holder, 2).await;
-    let second = tokio::spawn({
-        let recipe = R::on(&other, &fixture.path);
-        async move { recipe.acquire().await }
-    });
+    let second = spawn_acquire(&R::on(&other, &fixture.path));
     wait_contenders::<R>(&fixture, &holder, 3).await;
     let queue = synced_contender_sessions::<R>(&holder, &fixture.path).await;
     fixture.kill_session(&client).await;
@@ -439,58 +338,39 @@ async fn curator_604_waiter_requeues_at_back_after_session_expiry<R: ExclusiveRe
     .await;
     assert!(!queue.contains(&new_session));
     guard.release().await.unwrap();
-    let second = with_timeout(second).await.unwrap().unwrap();
+    let second = ok(second).await.unwrap();
     assert!(!first.is_finished());
     second.release().await.unwrap();
-    let first = with_timeout(first).await.unwrap().unwrap();
-    assert_eq!(
-        (first.session_id(), client.session_id()),
-        (new_session, new_session)
-    );
+    let first = ok(first).await.unwrap();
+    assert_eq!([first.session_id(), client.session_id()], [new_session; 2]);
     first.assert_node_exists(&client).await;
     first.release().await.unwrap();
     wait_clean::<R>(&fixture, &holder).await;
 }
 
 async fn waiter_keeps_position_across_reconnects<R: ExclusiveRecipe>() {
-    let fixture = fixture::<R>("place-kept").await;
-    let holder = fixture.client().await;
+    let (fixture, holder) = setup_for::<R>("place-kept").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let guard = with_timeout(R::on(&holder, &fixture.path).acquire())
-        .await
-        .unwrap();
+    let guard = ok(R::on(&holder, &fixture.path).acquire()).await;
     let waiting = spawn_contender::<R>(&client, &fixture.path).await;
     let next_waiter = spawn_contender::<R>(&holder, &fixture.path).await;
     let queue = synced_contender_sessions::<R>(&holder, &fixture.path).await;
     for _ in 0..5 {
         let accepted = proxy.accepted();
         proxy.disconnect_all();
-        eventually("a new connection", WAIT_TIMEOUT, async || {
-            (proxy.accepted() > accepted).then_some(())
-        })
-        .await;
+        wait_for("a new connection", async || proxy.accepted() > accepted).await;
         wait_state(&client, SessionState::is_connected).await;
     }
-    assert_eq!(
-        synced_contender_sessions::<R>(&holder, &fixture.path).await,
-        queue
-    );
+    let after = synced_contender_sessions::<R>(&holder, &fixture.path).await;
+    assert_eq!(after, queue);
     // Release the lock while the waiter is disconnected.
-    proxy.refuse(true);
-    proxy.disconnect_all();
-    wait_state(&client, |state| !state.is_connected()).await;
+    start_outage(&client, &proxy).await;
     guard.release().await.unwrap();
     proxy.refuse(false);
-    let guard = with_timeout(waiting).await.unwrap().unwrap();
+    let guard = ok(waiting).await.unwrap();
     assert!(!next_waiter.is_finished());
     guard.release().await.unwrap();
-    with_timeout(next_waiter)
-        .await
-        .unwrap()
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    release_when_granted(next_waiter).await;
 }
 
 /// Checks that releasing the lock does not wake all waiters at once (the herd effect, fs R7).
@@ -502,12 +382,11 @@ pub(super) async fn fs_r7_each_release_wakes_one_of_200_waiters<R: TimedRecipe>(
 
 async fn one_release_wakes_one<R: TimedRecipe>(use_timeout: bool) {
     const WAITERS: usize = 200;
-    let fixture = fixture::<R>("herd").await;
-    let observer = fixture.client().await;
+    let (fixture, observer) = setup_for::<R>("herd").await;
     let recipe = R::on(&observer, &fixture.path);
     // Take every lease, since a semaphore has more than one.
     let mut held = VecDeque::new();
-    while let Some(guard) = with_timeout(recipe.try_acquire()).await.unwrap() {
+    while let Some(guard) = ok(recipe.try_acquire()).await {
         held.push_back(guard);
     }
     let (waiter_client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -517,11 +396,8 @@ async fn one_release_wakes_one<R: TimedRecipe>(use_timeout: bool) {
         let (recipe, granted) = (R::on(&waiter_client, &fixture.path), granted.clone());
         waiting.spawn(async move {
             let guard = if use_timeout {
-                recipe
-                    .acquire_timeout(LONG_SESSION * 10)
-                    .await
-                    .unwrap()
-                    .unwrap()
+                let guard = recipe.acquire_timeout(LONG_SESSION * 10).await;
+                guard.unwrap().unwrap()
             } else {
                 recipe.acquire().await.unwrap()
             };
@@ -549,10 +425,7 @@ async fn one_release_wakes_one<R: TimedRecipe>(use_timeout: bool) {
             waiter_client.sync(&fixture.path).await.unwrap();
         }
         let sent = requests() - before;
-        assert!(
-            sent < 30,
-            "one release caused {sent} requests from {WAITERS} waiters"
-        );
+        assert!(sent < 30, "one release caused {sent} requests");
         assert!(grants.try_recv().is_err());
     }
     waiting.shutdown().await;
@@ -565,79 +438,47 @@ async fn one_release_wakes_one<R: TimedRecipe>(use_timeout: bool) {
 async fn curator_527_waiter_proceeds_if_predecessor_is_deleted_before_watch_is_set<
     R: ExclusiveRecipe,
 >() {
-    let fixture = fixture::<R>("gone").await;
-    let holder = fixture.client().await;
+    let (fixture, holder) = setup_for::<R>("gone").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let recipe = R::on(&client, &fixture.path);
     let lists = || {
         let requests = proxy.requests();
-        let is_list = |op: &&OpCode| [OpCode::GET_CHILDREN2, OpCode::MULTI_READ].contains(op);
-        let lists = requests.iter().filter(is_list);
-        lists.count()
+        count_op(&requests, OpCode::GET_CHILDREN2) + count_op(&requests, OpCode::MULTI_READ)
     };
     let mut relisted = 0;
     for _ in 0..10 {
-        let guard = with_timeout(R::on(&holder, &fixture.path).acquire())
-            .await
-            .unwrap();
+        let guard = ok(R::on(&holder, &fixture.path).acquire()).await;
         let before = lists();
         proxy.delay(Direction::ToClient, Duration::from_millis(20));
-        let waiting = tokio::spawn({
-            let recipe = recipe.clone();
-            async move { recipe.acquire().await }
-        });
-        eventually("the waiter lists the children", WAIT_TIMEOUT, async || {
-            (lists() > before).then_some(())
-        })
-        .await;
+        let waiting = spawn_acquire(&recipe);
+        wait_for("the waiter lists the children", async || lists() > before).await;
         guard.release().await.unwrap();
-        let guard = with_timeout(waiting).await.unwrap().unwrap();
+        let guard = ok(waiting).await.unwrap();
         relisted += usize::from(lists() > before + 1);
         proxy.heal();
         guard.release().await.unwrap();
     }
     // Not every round hits the race, since the holder's server may be ahead of the waiter's.
-    assert!(
-        relisted > 0,
-        "the race was not tested: the predecessor was never deleted between getChildren and \
-         setting the watch"
-    );
+    assert!(relisted > 0, "no round hit the race");
     wait_clean::<R>(&fixture, &holder).await;
 }
 
 /// Regression test for CURATOR-376. Mutual exclusion must hold when several tasks use the same
 /// recipe instance concurrently.
 async fn curator_376_shared_instance_is_exclusive_across_tasks<R: ExclusiveRecipe>() {
-    let fixture = fixture::<R>("hammer").await;
-    let client = fixture.client().await;
-    let recipe = R::on(&client, &fixture.path);
-    let holders = Arc::new(AtomicUsize::new(0));
+    let (fixture, client) = setup_for::<R>("hammer").await;
+    let (recipe, exclusion) = (R::on(&client, &fixture.path), Exclusion::default());
     let mut tasks = JoinSet::new();
     for task in 0..8 {
-        let (recipe, holders) = (recipe.clone(), Arc::clone(&holders));
+        let (recipe, exclusion) = (recipe.clone(), exclusion.clone());
         tasks.spawn(async move {
             for round in 0..20 {
                 let guard = recipe.acquire().await.unwrap();
-                assert_eq!(
-                    holders.fetch_add(1, Ordering::SeqCst),
-                    0,
-                    "two concurrent holders"
-                );
-                tokio::task::yield_now().await;
-                holders.fetch_sub(1, Ordering::SeqCst);
-                if (task + round) % 2 == 0 {
-                    drop(guard);
-                } else {
-                    guard.release().await.unwrap();
-                }
+                exclusion.visit(&guard, 1).await;
+                release_or_drop(guard, (task + round) % 2 == 1).await;
             }
         });
     }
-    while let Some(task) = tokio::time::timeout(WAIT_TIMEOUT * 2, tasks.join_next())
-        .await
-        .expect("contenders should not deadlock")
-    {
-        task.unwrap();
-    }
+    join_contenders(tasks).await;
     wait_clean::<R>(&fixture, &client).await;
 }

@@ -1,18 +1,22 @@
 //! Fault tests for `InterProcessMutex`: lost replies, dropped or stalled connections, and session
 //! expiry.
 
-use std::time::Duration;
-use tokio::time::Instant;
-
 use testkit::proxy::{Direction, RequestFate};
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
+use tests::recipe::Held as _;
 use tests::recipe_fixture::{
-    LONG_SESSION, RecipeFixture, SHORT_SESSION, participant_paths, synced_stat, wait_state,
+    LONG_SESSION, RecipeFixture, SHORT_SESSION, participant_paths, wait_state,
 };
 use tests::server::Connect as _;
+use tokio::time::Instant;
 use zk_client::{ExpiryPolicy, SessionState};
 use zk_proto::OpCode;
 use zk_recipes::{ErrorKind, HoldState, InterProcessMutex, LossReason};
+
+use super::helpers::{
+    acquire_and_release, assert_pending_for, count_op, is_read_only, spawn_acquire, spawn_waiter,
+};
+use crate::support::{assert_kind, fails, ok, setup, start_outage, wait_watches};
 
 /// The opcode used to create a lock node.
 const CREATE: OpCode = OpCode::CREATE2;
@@ -21,25 +25,15 @@ const CREATE: OpCode = OpCode::CREATE2;
 /// it orphaned (fs C2, R3). Regression test for CURATOR-45 and CURATOR-62.
 #[tokio::test]
 async fn curator_45_lock_node_is_found_after_lost_create_reply() {
-    let fixture = RecipeFixture::new("lost-reply").await;
-    let watcher = fixture.client().await;
+    let (fixture, watcher) = setup("lost-reply").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     // Create the parent nodes up front so that the lock node's create is the first request.
-    with_timeout(fixture.mutex(&watcher).acquire())
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    acquire_and_release(&fixture.mutex(&watcher)).await;
     for _ in 0..5 {
         proxy.drop_next_reply(CREATE, true);
-        let guard = with_timeout(fixture.mutex(&client).acquire())
-            .await
-            .unwrap();
-        assert_eq!(
-            fixture.children(&watcher).await,
-            [guard.path().name().unwrap()]
-        );
+        let guard = ok(fixture.mutex(&client).acquire()).await;
+        let name = guard.path().name().unwrap();
+        assert_eq!(fixture.children(&watcher).await, [name]);
         assert!(guard.is_held());
         guard.verify().await.unwrap();
         guard.release().await.unwrap();
@@ -49,29 +43,21 @@ async fn curator_45_lock_node_is_found_after_lost_create_reply() {
 
 #[tokio::test]
 async fn curator_190_retried_create_adds_protection_prefix_once() {
-    let fixture = RecipeFixture::new("one-prefix").await;
-    let watcher = fixture.client().await;
+    let (fixture, watcher) = setup("one-prefix").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    with_timeout(fixture.mutex(&watcher).acquire())
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    acquire_and_release(&fixture.mutex(&watcher)).await;
     let before = proxy.requests().len();
     for _ in 0..3 {
         proxy.disconnect_at_request(CREATE, 1, RequestFate::Withheld);
     }
-    let guard = with_timeout(fixture.mutex(&client).acquire())
-        .await
-        .unwrap();
+    let guard = ok(fixture.mutex(&client).acquire()).await;
     let name = guard.path().name().unwrap();
     assert_eq!(name.matches("_c_").count(), 1, "{name}");
     // The mutex must not delete anything after a failed attempt, because the successful attempt
     // uses the same node name.
     client.sync(&fixture.path).await.unwrap();
     let sent = proxy.requests().split_off(before);
-    let count = |op| sent.iter().filter(|seen| **seen == op).count();
+    let count = |op| count_op(&sent, op);
     assert_eq!((count(CREATE), count(OpCode::DELETE)), (4, 0), "{sent:?}");
     assert!(guard.is_held());
     assert_eq!(fixture.children(&watcher).await, [name]);
@@ -80,114 +66,60 @@ async fn curator_190_retried_create_adds_protection_prefix_once() {
 
 /// A canceled `acquire` must delete its node even if the create reply was lost. The session is
 /// still alive, so an orphaned node would block the lock indefinitely.
+///
+/// If the client is also dropped during the disconnect, no task is left to delete the node. The
+/// client must still close its session.
 #[tokio::test]
 async fn curator_45_cancelled_acquire_leaks_no_node_if_create_reply_is_lost() {
-    let fixture = RecipeFixture::new("abandoned").await;
-    let watcher = fixture.client().await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    with_timeout(fixture.mutex(&watcher).acquire())
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
-    let mutex = fixture.mutex(&client);
-    // Cancel the acquire after the server has applied the create but before the reply arrives.
-    proxy.stall(Direction::ToClient, true);
-    let waited = tokio::time::timeout(Duration::from_millis(200), mutex.acquire());
-    assert!(waited.await.is_err());
-    fixture.wait_children(&watcher, 1).await;
-    let started = Instant::now();
-    proxy.disconnect_all();
-    proxy.heal();
-    let guard = with_timeout(fixture.mutex(&watcher).acquire())
-        .await
-        .unwrap();
-    assert!(
-        started.elapsed() < LONG_SESSION / 2,
-        "the lock should be free well before the session timeout"
-    );
-    guard.release().await.unwrap();
-    fixture.wait_clean(&watcher).await;
-}
-
-/// The test cancels `acquire` and drops the client during a disconnect, so no task is left to
-/// delete the lock node. The client must still close its session. Otherwise the node would remain
-/// until the session expires.
-#[tokio::test]
-async fn curator_45_cancelled_acquire_leaks_no_node_if_client_is_dropped() {
-    let fixture = RecipeFixture::new("abandoned-gone").await;
-    let watcher = fixture.client().await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let mutex = fixture.mutex(&client);
-    with_timeout(mutex.acquire())
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
-    proxy.stall(Direction::ToClient, true);
-    let waited = tokio::time::timeout(Duration::from_millis(200), mutex.acquire());
-    assert!(waited.await.is_err());
-    fixture.wait_children(&watcher, 1).await;
-    proxy.disconnect_all();
-    wait_state(&client, |state| !state.is_connected()).await;
-    let started = Instant::now();
-    drop((mutex, client));
-    proxy.heal();
-    let guard = with_timeout(fixture.mutex(&watcher).acquire())
-        .await
-        .unwrap();
-    assert!(
-        started.elapsed() < LONG_SESSION / 2,
-        "the lock should be free well before the session timeout"
-    );
-    guard.release().await.unwrap();
-    fixture.wait_clean(&watcher).await;
+    let (fixture, watcher) = setup("abandoned").await;
+    for drops_client in [false, true] {
+        let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+        let mutex = fixture.mutex(&client);
+        acquire_and_release(&mutex).await;
+        // Cancel the acquire after the server has applied the create but before the reply arrives.
+        proxy.stall(Direction::ToClient, true);
+        assert_pending_for(200, mutex.acquire()).await;
+        fixture.wait_children(&watcher, 1).await;
+        let started = Instant::now();
+        proxy.disconnect_all();
+        if drops_client {
+            wait_state(&client, |state| !state.is_connected()).await;
+            drop((mutex, client));
+        }
+        proxy.heal();
+        acquire_and_release(&fixture.mutex(&watcher)).await;
+        // The lock must be free well before the session timeout.
+        assert!(started.elapsed() < LONG_SESSION / 2, "{drops_client}");
+        fixture.wait_clean(&watcher).await;
+    }
 }
 
 #[tokio::test]
 async fn lock_is_lost_on_reconnect_if_node_was_deleted_while_disconnected() {
-    let fixture = RecipeFixture::new("gone-meanwhile").await;
-    let watcher = fixture.client().await;
+    let (fixture, watcher) = setup("gone-meanwhile").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let guard = with_timeout(fixture.mutex(&client).acquire())
-        .await
-        .unwrap();
-    proxy.refuse(true);
-    proxy.disconnect_all();
-    wait_state(&client, |state| !state.is_connected()).await;
+    let guard = ok(fixture.mutex(&client).acquire()).await;
+    start_outage(&client, &proxy).await;
     watcher.delete(guard.path()).await.unwrap();
     assert_eq!(guard.state(), HoldState::Suspended);
     proxy.refuse(false);
     assert_eq!(with_timeout(guard.lost()).await, LossReason::NodeDeleted);
-    assert!(
-        with_timeout(guard.wait_resolved())
-            .await
-            .unwrap_err()
-            .is_lost()
-    );
+    assert!(fails(guard.wait_resolved()).await.is_lost());
 }
 
 /// While the holder and the waiter are disconnected, another client deletes and recreates their
 /// nodes. Neither of them may mistake a recreated node for its own.
 #[tokio::test]
 async fn recreated_node_with_same_name_is_not_adopted() {
-    let fixture = RecipeFixture::new("impostor").await;
-    let watcher = fixture.client().await;
+    let (fixture, watcher) = setup("impostor").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let mutex = fixture.mutex(&client);
-    let guard = with_timeout(mutex.acquire()).await.unwrap();
+    let guard = ok(mutex.acquire()).await;
     let waiting = tokio::spawn(async move { mutex.acquire().await });
     fixture.wait_children(&watcher, 2).await;
-    eventually("the waiter has set its watches", WAIT_TIMEOUT, async || {
-        (fixture.watches().await == 2).then_some(())
-    })
-    .await;
+    wait_watches(&fixture, 2).await;
     let queue = participant_paths(&fixture.mutex(&watcher)).await;
-    proxy.refuse(true);
-    proxy.disconnect_all();
-    wait_state(&client, |state| !state.is_connected()).await;
+    start_outage(&client, &proxy).await;
     for path in &queue {
         watcher.delete(path).await.unwrap();
         watcher.create(path, "").await.unwrap();
@@ -203,12 +135,10 @@ async fn recreated_node_with_same_name_is_not_adopted() {
     .await;
     drop(guard);
     for path in &queue[..2] {
-        watcher
-            .delete(path)
-            .await
-            .expect("the mutex does not delete nodes that it did not create");
+        let deleted = watcher.delete(path).await;
+        deleted.expect("the mutex does not delete nodes that it did not create");
     }
-    let next = with_timeout(waiting).await.unwrap().unwrap();
+    let next = ok(waiting).await.unwrap();
     assert_eq!(next.path(), queue[2].as_path());
     next.release().await.unwrap();
     fixture.wait_clean(&watcher).await;
@@ -218,28 +148,25 @@ async fn recreated_node_with_same_name_is_not_adopted() {
 /// second node behind the first would deadlock the owner for the rest of the session.
 #[tokio::test]
 async fn owner_reenters_suspended_lock_but_not_lost_lock() {
-    let fixture = RecipeFixture::new("owner-doubt").await;
-    let watcher = fixture.client().await;
+    let (fixture, watcher) = setup("owner-doubt").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let mutex = fixture.mutex(&client);
     let owner = zk_recipes::Owner::new();
-    let guard = with_timeout(mutex.acquire_as(&owner)).await.unwrap();
-    proxy.refuse(true);
-    proxy.disconnect_all();
-    wait_state(&client, |state| !state.is_connected()).await;
+    let guard = ok(mutex.acquire_as(&owner)).await;
+    start_outage(&client, &proxy).await;
     assert!(!mutex.is_held_by(&owner));
-    let again = with_timeout(mutex.acquire_as(&owner)).await.unwrap();
+    let again = ok(mutex.acquire_as(&owner)).await;
     assert_eq!(again.path(), guard.path());
     assert_eq!(again.state(), HoldState::Suspended);
     proxy.refuse(false);
-    with_timeout(again.wait_resolved()).await.unwrap();
+    ok(again.wait_resolved()).await;
     assert!(mutex.is_held_by(&owner));
     // A new node would hide the loss from code that expects to hold the lock without a gap.
     watcher.delete(guard.path()).await.unwrap();
     with_timeout(guard.lost()).await;
     assert!(mutex.acquire_as(&owner).await.unwrap_err().is_lost());
     drop((guard, again));
-    let next = with_timeout(mutex.acquire_as(&owner)).await.unwrap();
+    let next = ok(mutex.acquire_as(&owner)).await;
     assert!(mutex.is_held_by(&owner));
     next.release().await.unwrap();
     fixture.wait_clean(&watcher).await;
@@ -251,39 +178,21 @@ async fn owner_reenters_suspended_lock_but_not_lost_lock() {
 async fn lock_stays_suspended_on_read_only_server() {
     let fixture = RecipeFixture::new("read-only").await;
     let proxy = fixture.server.proxy();
-    let client = proxy
-        .builder(LONG_SESSION)
-        .allow_read_only(true)
-        .connect()
-        .await
-        .unwrap();
-    let guard = with_timeout(fixture.mutex(&client).acquire())
-        .await
-        .unwrap();
+    let builder = proxy.builder(LONG_SESSION).allow_read_only(true);
+    let client = builder.connect().await.unwrap();
+    let guard = ok(fixture.mutex(&client).acquire()).await;
     proxy.emulate_read_only(true);
     proxy.disconnect_all();
-    wait_state(&client, |state| {
-        matches!(
-            state,
-            SessionState::Connected {
-                read_only: true,
-                ..
-            }
-        )
-    })
-    .await;
+    wait_state(&client, is_read_only).await;
     assert_eq!(guard.state(), HoldState::Suspended);
     // The lock must stay suspended even though the node still exists on the read-only server.
-    let resolved = tokio::time::timeout(Duration::from_millis(300), guard.wait_resolved());
-    assert!(resolved.await.is_err());
+    assert_pending_for(300, guard.wait_resolved()).await;
     assert_eq!(guard.state(), HoldState::Suspended);
-    assert_eq!(
-        guard.state_changes().next().await,
-        Some(HoldState::Suspended)
-    );
+    let mut states = guard.state_changes();
+    assert_eq!(states.next().await, Some(HoldState::Suspended));
     proxy.emulate_read_only(false);
     proxy.disconnect_all();
-    with_timeout(guard.wait_resolved()).await.unwrap();
+    ok(guard.wait_resolved()).await;
     assert!(guard.is_held());
     guard.release().await.unwrap();
 }
@@ -293,12 +202,7 @@ async fn curator_604_first_contender_requeues_if_session_expires_before_create_r
     let fixture = RecipeFixture::new("expired-in-front").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let watcher = fixture.client().await;
-    with_timeout(fixture.mutex(&watcher).acquire())
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    acquire_and_release(&fixture.mutex(&watcher)).await;
     let mutex = fixture.mutex(&client);
     // The node is created and first in the queue, but the session is killed before any reply
     // confirms it.
@@ -310,13 +214,10 @@ async fn curator_604_first_contender_requeues_if_session_expires_before_create_r
     fixture.wait_children(&watcher, 0).await;
     proxy.disconnect_all();
     proxy.heal();
-    let guard = with_timeout(acquiring).await.unwrap().unwrap();
+    let guard = ok(acquiring).await.unwrap();
     assert_ne!(guard.path().name(), Some(old[0].as_str()));
     assert_eq!(guard.session_id(), client.session_id());
-    let node = synced_stat(&watcher, guard.path())
-        .await
-        .expect("the lock node exists");
-    assert_eq!(node.ephemeral_owner, guard.session_id());
+    guard.assert_node_exists(&watcher).await;
     guard.release().await.unwrap();
 }
 
@@ -325,17 +226,11 @@ async fn curator_604_first_contender_requeues_if_session_expires_before_create_r
 /// covers CURATOR-498 and fs C3.
 #[tokio::test]
 async fn curator_604_node_from_previous_session_does_not_grant_lock() {
-    let fixture = RecipeFixture::new("last-session").await;
-    let watcher = fixture.client().await;
+    let (fixture, watcher) = setup("last-session").await;
     // Use a longer session timeout. The test needs time to inspect the old node between the client
     // expiring the session and the server expiring it.
     let (client, proxy) = fixture.proxied(SHORT_SESSION * 3).await;
-    with_timeout(fixture.mutex(&watcher).acquire())
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    acquire_and_release(&fixture.mutex(&watcher)).await;
     let mutex = fixture.mutex(&client);
     // Deliver the create reply but drop the getChildren reply. After the stall below, the client
     // receives nothing, but its reconnect attempts keep the session alive on the server.
@@ -346,56 +241,34 @@ async fn curator_604_node_from_previous_session_does_not_grant_lock() {
     // A ping shows that the client is idle, so the create's reply has arrived.
     eventually("the client sends a ping", WAIT_TIMEOUT, async || {
         let requests = proxy.requests();
-        let list = requests
-            .iter()
-            .rposition(|op| *op == OpCode::GET_CHILDREN2)?;
+        let mut ops = requests.iter();
+        let list = ops.rposition(|op| *op == OpCode::GET_CHILDREN2)?;
         requests[list..].contains(&OpCode::PING).then_some(())
     })
     .await;
     proxy.stall(Direction::ToClient, true);
     wait_state(&client, |state| matches!(state, SessionState::Lost { .. })).await;
     let left = fixture.children(&watcher).await;
-    assert_eq!(
-        left.len(),
-        1,
-        "the test requires the old session to still exist on the server"
-    );
+    assert_eq!(left.len(), 1, "the old session must still exist");
     proxy.heal();
-    let guard = with_timeout(acquiring).await.unwrap().unwrap();
+    let guard = ok(acquiring).await.unwrap();
     assert_ne!(guard.session_id(), old);
     assert_eq!(guard.session_id(), client.session_id());
-    let node = synced_stat(&watcher, guard.path())
-        .await
-        .expect("the lock node exists");
-    assert_eq!(node.ephemeral_owner, guard.session_id());
+    guard.assert_node_exists(&watcher).await;
     guard.release().await.unwrap();
     fixture.wait_clean(&watcher).await;
 }
 
 #[tokio::test]
 async fn waiter_fails_on_expiry_if_fail_on_session_loss_is_set() {
-    let fixture = RecipeFixture::new("fail-with-session").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("fail-with-session").await;
     let holder = fixture.client().await;
-    let guard = with_timeout(fixture.mutex(&holder).acquire())
-        .await
-        .unwrap();
-    let mutex = InterProcessMutex::builder(&client, &fixture.path)
-        .fail_on_session_loss()
-        .build()
-        .unwrap();
-    let waiting = tokio::spawn(async move { mutex.acquire().await });
-    fixture.wait_children(&holder, 2).await;
-    eventually("the waiter has set its watches", WAIT_TIMEOUT, async || {
-        (fixture.watches().await >= 3).then_some(())
-    })
-    .await;
+    let guard = ok(fixture.mutex(&holder).acquire()).await;
+    let mutex = InterProcessMutex::builder(&client, &fixture.path).fail_on_session_loss();
+    let waiting = spawn_waiter(&fixture, &holder, &mutex.build().unwrap()).await;
     fixture.kill_session(&client).await;
-    let error = with_timeout(waiting).await.unwrap().unwrap_err();
-    assert!(
-        matches!(error.kind(), ErrorKind::Lost(LossReason::SessionEnded)),
-        "{error:?}"
-    );
+    let error = ok(waiting).await.unwrap_err();
+    assert_kind!(error, Lost(LossReason::SessionEnded));
     fixture.wait_children(&holder, 1).await;
     guard.release().await.unwrap();
 }
@@ -404,28 +277,17 @@ async fn waiter_fails_on_expiry_if_fail_on_session_loss_is_set() {
 /// must fail instead of hanging.
 #[tokio::test]
 async fn waiters_fail_when_client_closes_on_expiry() {
-    let fixture = RecipeFixture::new("end-with-session").await;
-    let holder = fixture.client().await;
-    let client = fixture
-        .server
-        .builder(LONG_SESSION)
-        .on_expiry(ExpiryPolicy::Close)
-        .connect()
-        .await
-        .unwrap();
-    let guard = with_timeout(fixture.mutex(&holder).acquire())
-        .await
-        .unwrap();
+    let (fixture, holder) = setup("end-with-session").await;
+    let builder = fixture.server.builder(LONG_SESSION);
+    let client = ok(builder.on_expiry(ExpiryPolicy::Close).connect()).await;
+    let guard = ok(fixture.mutex(&holder).acquire()).await;
     let mutex = fixture.mutex(&client);
-    let waiting = tokio::spawn({
-        let mutex = mutex.clone();
-        async move { mutex.acquire().await }
-    });
+    let waiting = spawn_acquire(&mutex);
     fixture.wait_children(&holder, 2).await;
     fixture.kill_session(&client).await;
-    let error = with_timeout(waiting).await.unwrap().unwrap_err();
+    let error = ok(waiting).await.unwrap_err();
     assert!(error.is_closed(), "{error:?}");
-    let error = with_timeout(mutex.acquire()).await.unwrap_err();
+    let error = fails(mutex.acquire()).await;
     assert!(error.is_closed(), "{error:?}");
     assert!(with_timeout(mutex.try_acquire()).await.is_err());
     assert!(with_timeout(mutex.participants()).await.is_err());

@@ -1,10 +1,9 @@
 //! Tests for `InterProcessMultiLock`, which acquires all of its locks or none.
 //!
-//! Behavior shared with other locks is tested in `one_at_a_time`.
+//! Behavior shared with other locks is tested in `exclusive`.
 
 use std::time::Duration;
 
-use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe_fixture::RecipeFixture;
 use zk_client::Client;
 use zk_recipes::{
@@ -12,18 +11,26 @@ use zk_recipes::{
     InterProcessSemaphoreV2,
 };
 
-async fn fixture(test: &str) -> RecipeFixture {
-    RecipeFixture::new(&format!("multi-{test}")).await
-}
+use super::helpers::{acquire_and_release, spawn_acquire};
+use crate::support::{assert_kind, assert_times_out, ok, setup, wait_for};
 
 fn mutex(fixture: &RecipeFixture, client: &Client, name: &str) -> InterProcessMutex {
     InterProcessMutex::new(client, format!("{}/{name}", fixture.path)).unwrap()
 }
 
+fn pair(first: &InterProcessMutex, second: &InterProcessMutex) -> InterProcessMultiLock {
+    let builder = InterProcessMultiLock::builder().lock(first).lock(second);
+    builder.build().unwrap()
+}
+
+async fn wait_queue_len(mutex: &InterProcessMutex, len: usize) {
+    let is_queued = async || mutex.participants().await.unwrap().len() == len;
+    wait_for("the multi-lock is queued", is_queued).await;
+}
+
 #[tokio::test]
 async fn multi_lock_can_combine_mutex_with_read_lock_and_semaphore() {
-    let fixture = fixture("kinds").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("multi-kinds").await;
     let mutex = mutex(&fixture, &client, "mutex");
     let rw_lock = InterProcessReadWriteLock::new(&client, format!("{}/rw", fixture.path)).unwrap();
     let semaphore =
@@ -34,7 +41,7 @@ async fn multi_lock_can_combine_mutex_with_read_lock_and_semaphore() {
         .lock(&semaphore)
         .build()
         .unwrap();
-    let guard = with_timeout(multi_lock.acquire()).await.unwrap();
+    let guard = ok(multi_lock.acquire()).await;
     guard.verify().await.unwrap();
     guard.fenced_multi().commit().await.unwrap();
     // Each lock has the fencing token that it would have if acquired separately.
@@ -43,59 +50,36 @@ async fn multi_lock_can_combine_mutex_with_read_lock_and_semaphore() {
     assert!(tokens.is_sorted() && tokens[2] == guard.fencing_token());
     let holder = &mutex.participants().await.unwrap()[0];
     assert_eq!(holder.fencing_token, tokens[0]);
-    assert!(mutex.try_acquire().await.unwrap_err().is_timed_out());
-    assert!(
-        rw_lock
-            .write_lock()
-            .try_acquire()
-            .await
-            .unwrap_err()
-            .is_timed_out()
-    );
+    assert_times_out(mutex.try_acquire()).await;
+    assert_times_out(rw_lock.write_lock().try_acquire()).await;
     assert!(rw_lock.read_lock().try_acquire().await.is_ok());
-    assert!(semaphore.try_acquire().await.unwrap_err().is_timed_out());
+    assert_times_out(semaphore.try_acquire()).await;
     // If any lock is unavailable, the others are released before the call returns.
     let contender = InterProcessMultiLock::builder()
         .lock(&semaphore)
         .lock(&mutex);
-    assert!(
-        contender
-            .build()
-            .unwrap()
-            .try_acquire()
-            .await
-            .unwrap_err()
-            .is_timed_out()
-    );
+    assert_times_out(contender.build().unwrap().try_acquire()).await;
     guard.release().await.unwrap();
-    let lease = with_timeout(semaphore.try_acquire())
-        .await
-        .expect("the lease was released");
-    let waited = multi_lock.acquire_timeout(Duration::from_millis(50));
-    assert!(with_timeout(waited).await.unwrap_err().is_timed_out());
+    let lease = ok(semaphore.try_acquire()).await;
+    assert_times_out(multi_lock.acquire_timeout(Duration::from_millis(50))).await;
     assert!(mutex.try_acquire().await.is_ok());
     lease.release().await.unwrap();
 }
 
 #[tokio::test]
 async fn build_rejects_empty_list_duplicate_locks_and_mixed_namespaces() {
-    let fixture = fixture("refused").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("multi-refused").await;
     let lock = mutex(&fixture, &client, "a");
     let view = client.with_namespace(&fixture.path).unwrap();
     let namespaced = InterProcessMutex::new(&view, "/b").unwrap();
+    let new = InterProcessMultiLock::builder;
     for builder in [
-        InterProcessMultiLock::builder(),
-        InterProcessMultiLock::builder().lock(&lock).lock(&lock),
-        InterProcessMultiLock::builder()
-            .lock(&lock)
-            .lock(&namespaced),
+        new(),
+        new().lock(&lock).lock(&lock),
+        new().lock(&lock).lock(&namespaced),
     ] {
         let error = builder.build().unwrap_err();
-        assert!(
-            matches!(error.kind(), ErrorKind::InvalidArgument(_)),
-            "{error}"
-        );
+        assert_kind!(error, InvalidArgument(_));
     }
 }
 
@@ -103,35 +87,22 @@ async fn build_rejects_empty_list_duplicate_locks_and_mixed_namespaces() {
 /// locks again in the original order.
 #[tokio::test]
 async fn lock_lost_during_acquire_is_reacquired() {
-    let fixture = fixture("lost").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("multi-lost").await;
     let other = fixture.client().await;
     let [first, second] = ["first", "second"].map(|name| mutex(&fixture, &client, name));
-    let blocker = with_timeout(mutex(&fixture, &other, "second").acquire())
-        .await
-        .unwrap();
-    let both = InterProcessMultiLock::builder().lock(&first).lock(&second);
-    let both = both.build().unwrap();
-    let acquiring = tokio::spawn(async move { both.acquire().await });
-    let held = eventually(
-        "the multi-lock holds the first lock and waits for the second",
-        WAIT_TIMEOUT,
-        async || {
-            let queue = second.participants().await.unwrap();
-            let held = first.participants().await.unwrap().into_iter().next()?;
-            (queue.len() == 2).then_some(held)
-        },
-    )
-    .await;
+    let blocker = ok(mutex(&fixture, &other, "second").acquire()).await;
+    let acquiring = spawn_acquire(&pair(&first, &second));
+    wait_queue_len(&second, 2).await;
+    let held = first.participants().await.unwrap().remove(0);
     other.delete(&held.path).await.unwrap();
-    eventually("the first lock is reacquired", WAIT_TIMEOUT, async || {
+    wait_for("the first lock is reacquired", async || {
         let queue = first.participants().await.unwrap();
-        (queue.len() == 1 && queue[0].path != held.path).then_some(())
+        queue.len() == 1 && queue[0].path != held.path
     })
     .await;
     assert!(!acquiring.is_finished());
     blocker.release().await.unwrap();
-    let guard = with_timeout(acquiring).await.unwrap().unwrap();
+    let guard = ok(acquiring).await.unwrap();
     guard.verify().await.unwrap();
     guard.release().await.unwrap();
     assert_eq!(first.participants().await.unwrap(), []);
@@ -141,68 +112,41 @@ async fn lock_lost_during_acquire_is_reacquired() {
 /// yet release the lock that it has already acquired.
 #[tokio::test]
 async fn acquire_times_out_while_disconnected() {
-    let fixture = fixture("time").await;
+    let fixture = RecipeFixture::new("multi-time").await;
     let (client, proxy) = fixture.proxied(Duration::from_secs(120)).await;
     let other = fixture.client().await;
-    let blocker = with_timeout(mutex(&fixture, &other, "second").acquire())
-        .await
-        .unwrap();
+    let blocker = ok(mutex(&fixture, &other, "second").acquire()).await;
     let [first, second] = ["first", "second"].map(|name| mutex(&fixture, &client, name));
-    let both = InterProcessMultiLock::builder().lock(&first).lock(&second);
-    let both = both.build().unwrap();
+    let both = pair(&first, &second);
     let acquiring = tokio::spawn(async move { both.acquire_timeout(Duration::from_secs(2)).await });
-    let queue = mutex(&fixture, &other, "second");
-    eventually(
-        "the multi-lock is queued on the second lock",
-        WAIT_TIMEOUT,
-        async || (queue.participants().await.unwrap().len() == 2).then_some(()),
-    )
-    .await;
+    wait_queue_len(&mutex(&fixture, &other, "second"), 2).await;
     proxy.refuse(true);
     proxy.disconnect_all();
-    assert!(
-        with_timeout(acquiring)
-            .await
-            .unwrap()
-            .unwrap_err()
-            .is_unreachable()
-    );
+    assert!(ok(acquiring).await.unwrap_err().is_unreachable());
     proxy.heal();
     blocker.release().await.unwrap();
     for name in ["first", "second"] {
-        let lock = mutex(&fixture, &other, name);
-        with_timeout(lock.acquire())
-            .await
-            .unwrap()
-            .release()
-            .await
-            .unwrap();
+        acquire_and_release(&mutex(&fixture, &other, name)).await;
     }
 }
 
 #[tokio::test]
 async fn only_the_lost_member_decides_whether_to_fail_on_loss() {
-    let fixture = fixture("strict").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("multi-strict").await;
     let lenient = mutex(&fixture, &client, "lenient");
     let strict = InterProcessMutex::builder(&client, format!("{}/strict", fixture.path));
     let strict = strict.fail_on_session_loss().build().unwrap();
     for (first, second, fails) in [(&lenient, &strict, false), (&strict, &lenient, true)] {
-        let blocker = with_timeout(second.acquire()).await.unwrap();
-        let both = InterProcessMultiLock::builder().lock(first).lock(second);
-        let both = both.build().unwrap();
-        let acquiring = tokio::spawn(async move { both.acquire().await });
-        eventually("the multi-lock is queued", WAIT_TIMEOUT, async || {
-            (second.participants().await.unwrap().len() == 2).then_some(())
-        })
-        .await;
+        let blocker = ok(second.acquire()).await;
+        let acquiring = spawn_acquire(&pair(first, second));
+        wait_queue_len(second, 2).await;
         // One transaction grants the second lock and takes away the first.
         let held = first.participants().await.unwrap().remove(0).path;
         let mut multi = client.multi();
         multi.delete(&held);
         multi.delete(blocker.path());
         multi.commit().await.unwrap();
-        match with_timeout(acquiring).await.unwrap() {
+        match ok(acquiring).await {
             Ok(guard) => {
                 assert!(!fails);
                 guard.verify().await.unwrap();

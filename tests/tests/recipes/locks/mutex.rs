@@ -1,39 +1,27 @@
-//! Tests for `InterProcessMutex` guarantees and cleanup. Fault tests are in `recipe_mutex_faults`.
+//! Tests for `InterProcessMutex` guarantees and cleanup. Fault tests are in `faults`.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use testkit::cancel::is_pending;
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
-use tests::recipe_fixture::{RecipeFixture, participant_paths};
-use zk_client::{Client, CreateMode};
+use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, participant_paths};
+use zk_client::{CreateMode, Perms};
 use zk_proto::{ErrorCode, OpCode};
 use zk_recipes::{
-    Error, ErrorKind, Guard, HoldState, InterProcessMutex, LossReason, Owner, REVOKE_MESSAGE,
-    Revoker,
+    ErrorKind, HoldState, InterProcessMutex, LossReason, Owner, REVOKE_MESSAGE, Revoker,
 };
 
-/// Spawns a task that acquires the mutex, and waits until the task's lock node is in the queue.
-async fn spawn_waiter(
-    fixture: &RecipeFixture,
-    watcher: &Client,
-    mutex: &InterProcessMutex,
-) -> tokio::task::JoinHandle<Result<Guard, Error>> {
-    let before = fixture.children(watcher).await.len();
-    let mutex = mutex.clone();
-    let waiting = tokio::spawn(async move { mutex.acquire().await });
-    fixture.wait_children(watcher, before + 1).await;
-    waiting
-}
+use super::helpers::{
+    acquire_and_release, assert_no_auth, assert_pending_for, count_op, create_contender,
+    join_contenders, release_when_granted, spawn_acquire, spawn_visitors, spawn_waiter, world_acl,
+};
+use crate::support::{assert_kind, assert_times_out, fails, ok, setup, wait_for, wait_watches};
 
 #[tokio::test]
 async fn lock_node_matches_curator_format() {
-    let fixture = RecipeFixture::new("wire").await;
-    let client = fixture.client().await;
-    let guard = with_timeout(fixture.mutex(&client).acquire())
-        .await
-        .unwrap();
+    let (fixture, client) = setup("wire").await;
+    let guard = ok(fixture.mutex(&client).acquire()).await;
     let name = guard.path().name().unwrap().to_owned();
     let (prefix, number) = name.split_at(name.len() - 10);
     assert_eq!(number, "0000000000");
@@ -44,10 +32,8 @@ async fn lock_node_matches_curator_format() {
     assert!(text.parse::<std::net::IpAddr>().is_ok(), "{text}");
     assert_eq!(node.stat.ephemeral_owner, client.session_id());
     assert_eq!(guard.session_id(), client.session_id());
-    assert_eq!(
-        guard.fencing_token().get(),
-        node.stat.czxid.0.cast_unsigned()
-    );
+    let czxid = node.stat.czxid.0.cast_unsigned();
+    assert_eq!(guard.fencing_token().get(), czxid);
     guard.release().await.unwrap();
     fixture.wait_clean(&client).await;
 }
@@ -57,44 +43,31 @@ async fn lock_node_matches_curator_format() {
 #[tokio::test]
 async fn netflix_29_parents_are_containers() {
     let fixture = RecipeFixture::new("containers").await;
-    let (client, proxy) = fixture.proxied(tests::recipe_fixture::LONG_SESSION).await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let mutex = InterProcessMutex::new(&client, format!("{}/a/b", fixture.path)).unwrap();
-    let guard = with_timeout(mutex.acquire()).await.unwrap();
+    let guard = ok(mutex.acquire()).await;
     let requests = proxy.requests();
-    let count = |op| requests.iter().filter(|seen| **seen == op).count();
+    let count = |op| count_op(&requests, op);
     assert!(count(OpCode::CREATE_CONTAINER) >= 3, "{requests:?}");
     // Only the lock node uses a regular create: one attempt that fails with `NoNode`, and one
     // retry.
-    assert_eq!(
-        (count(OpCode::CREATE2), count(OpCode::CREATE)),
-        (2, 0),
-        "{requests:?}"
-    );
+    let creates = [OpCode::CREATE2, OpCode::CREATE].map(count);
+    assert_eq!(creates, [2, 0], "{requests:?}");
     guard.release().await.unwrap();
 }
 
 #[tokio::test]
 async fn reentered_lock_is_held_until_last_guard_is_released() {
-    let fixture = RecipeFixture::new("reenter").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("reenter").await;
     let other = fixture.client().await;
-    let guard = with_timeout(fixture.mutex(&client).acquire())
-        .await
-        .unwrap();
+    let guard = ok(fixture.mutex(&client).acquire()).await;
     let again = guard.reenter();
     let third = again.reenter();
     assert_eq!(guard.path(), third.path());
     assert_eq!(fixture.children(&client).await.len(), 1);
     guard.release().await.unwrap();
     drop(again);
-    assert!(
-        fixture
-            .mutex(&other)
-            .try_acquire()
-            .await
-            .unwrap_err()
-            .is_timed_out()
-    );
+    assert_times_out(fixture.mutex(&other).try_acquire()).await;
     assert!(third.is_held());
     third.verify().await.unwrap();
     third.release().await.unwrap();
@@ -105,35 +78,30 @@ async fn reentered_lock_is_held_until_last_guard_is_released() {
 
 #[tokio::test]
 async fn owner_reenters_through_any_instance_and_excludes_other_owners() {
-    let fixture = RecipeFixture::new("owner").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("owner").await;
     let (mutex, other_instance) = (fixture.mutex(&client), fixture.mutex(&client));
     let (owner, other_owner) = (Owner::new(), Owner::new());
     assert!(!mutex.is_held_by(&owner));
-    let guard = with_timeout(mutex.acquire_as(&owner)).await.unwrap();
-    let again = with_timeout(other_instance.acquire_as(&owner.clone()))
-        .await
-        .unwrap();
+    let guard = ok(mutex.acquire_as(&owner)).await;
+    let again = ok(other_instance.acquire_as(&owner.clone())).await;
     assert_eq!(guard.path(), again.path());
     assert!(mutex.is_held_by(&owner) && !mutex.is_held_by(&other_owner));
     assert!(other_instance.is_held_by(&owner));
 
     let mut by_other_owner = Box::pin(mutex.acquire_as(&other_owner));
-    let wait = tokio::time::timeout(Duration::from_millis(50), &mut by_other_owner);
-    assert!(wait.await.is_err());
+    assert_pending_for(50, &mut by_other_owner).await;
     drop(guard);
     assert!(is_pending(by_other_owner.as_mut()).await && mutex.is_held_by(&owner));
     again.release().await.unwrap();
     assert!(!mutex.is_held_by(&owner));
-    let by_other_owner = with_timeout(by_other_owner).await.unwrap();
+    let by_other_owner = ok(by_other_owner).await;
     by_other_owner.release().await.unwrap();
     fixture.wait_clean(&client).await;
 }
 
 #[tokio::test]
 async fn concurrent_acquires_by_same_owner_share_one_node() {
-    let fixture = RecipeFixture::new("owner-tasks").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("owner-tasks").await;
     let mutex = fixture.mutex(&client);
     let owner = Owner::new();
     let both = async { tokio::join!(mutex.acquire_as(&owner), mutex.acquire_as(&owner)) };
@@ -144,35 +112,22 @@ async fn concurrent_acquires_by_same_owner_share_one_node() {
     two.release().await.unwrap();
     // Once the lock has been released, the next call acquires it from scratch instead of reentering
     // it.
-    let next = with_timeout(mutex.acquire_as(&owner)).await.unwrap();
+    let next = ok(mutex.acquire_as(&owner)).await;
     assert!(next.is_held());
     next.release().await.unwrap();
 }
 
 #[tokio::test]
 async fn try_acquire_sends_no_writes_if_lock_is_held() {
-    let fixture = RecipeFixture::new("try").await;
-    let client = fixture.client().await;
-    let (other, proxy) = fixture.proxied(tests::recipe_fixture::LONG_SESSION).await;
-    let guard = with_timeout(fixture.mutex(&client).acquire())
-        .await
-        .unwrap();
+    let (fixture, client) = setup("try").await;
+    let (other, proxy) = fixture.proxied(LONG_SESSION).await;
+    let guard = ok(fixture.mutex(&client).acquire()).await;
     other.sync(&fixture.path).await.unwrap();
     let before = proxy.requests().len();
-    assert!(
-        fixture
-            .mutex(&other)
-            .try_acquire()
-            .await
-            .unwrap_err()
-            .is_timed_out()
-    );
+    assert_times_out(fixture.mutex(&other).try_acquire()).await;
     let sent = proxy.requests().split_off(before);
-    assert!(
-        sent.iter()
-            .all(|op| [OpCode::GET_CHILDREN2, OpCode::PING].contains(op)),
-        "{sent:?}"
-    );
+    let is_read = |op| [OpCode::GET_CHILDREN2, OpCode::PING].contains(op);
+    assert!(sent.iter().all(is_read), "{sent:?}");
     guard.release().await.unwrap();
     other.sync(&fixture.path).await.unwrap();
     let mine = fixture.mutex(&other).try_acquire().await.unwrap();
@@ -181,105 +136,49 @@ async fn try_acquire_sends_no_writes_if_lock_is_held() {
     fixture.wait_clean(&client).await;
 }
 
-/// Regression test for CURATOR-43 and Netflix Curator issue 281.
-#[tokio::test]
-async fn curator_43_mutex_ignores_unrelated_child_nodes() {
-    let fixture = RecipeFixture::new("stray").await;
-    let client = fixture.client().await;
-    for stray in ["0", "README", "lock-", "zzz", "batch-0000000000"] {
-        let path = format!("{}/{stray}", fixture.path);
-        client.create(path, "").with_parents().await.unwrap();
-    }
-    let guard = with_timeout(fixture.mutex(&client).acquire())
-        .await
-        .unwrap();
-    let mut second = Box::pin(async {
-        let mutex = fixture.mutex(&client);
-        mutex.acquire().await
-    });
-    assert!(
-        tokio::time::timeout(Duration::from_millis(100), &mut second)
-            .await
-            .is_err()
-    );
-    assert_eq!(participant_paths(&fixture.mutex(&client)).await.len(), 2);
-    guard.release().await.unwrap();
-    with_timeout(second).await.unwrap().release().await.unwrap();
-}
-
 #[tokio::test]
 async fn mutex_waits_for_kazoo_node_when_configured_with_extra_lock_name() {
-    let fixture = RecipeFixture::new("respect").await;
-    let client = fixture.client().await;
-    let kazoo = client
-        .create(
-            format!("{}/0123456789abcdef0123456789abcdef__lock__", fixture.path),
-            "",
-        )
-        .mode(CreateMode::EphemeralSequential)
-        .with_parents()
-        .await
-        .unwrap();
-    let mutex = InterProcessMutex::builder(&client, &fixture.path)
-        .extra_lock_name("__lock__")
-        .build()
-        .unwrap();
+    let (fixture, client) = setup("respect").await;
+    let name = "0123456789abcdef0123456789abcdef__lock__";
+    let kazoo = create_contender(&client, &format!("{}/{name}", fixture.path)).await;
+    let mutex = InterProcessMutex::builder(&client, &fixture.path).extra_lock_name("__lock__");
+    let mutex = mutex.build().unwrap();
     let mut waiting = Box::pin(mutex.acquire());
-    assert!(
-        tokio::time::timeout(Duration::from_millis(100), &mut waiting)
-            .await
-            .is_err()
-    );
-    client.delete(&kazoo.path).await.unwrap();
-    with_timeout(waiting)
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    assert_pending_for(100, &mut waiting).await;
+    client.delete(&kazoo).await.unwrap();
+    ok(waiting).await.release().await.unwrap();
 }
 
 /// A waiter must not assume that it holds the lock when its own node is missing from the list of
 /// children.
 #[tokio::test]
 async fn curator_211_waiter_requeues_when_its_node_is_deleted() {
-    let fixture = RecipeFixture::new("vanish").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("vanish").await;
     let other = fixture.client().await;
-    let guard = with_timeout(fixture.mutex(&client).acquire())
-        .await
-        .unwrap();
+    let guard = ok(fixture.mutex(&client).acquire()).await;
     let waiter = spawn_waiter(&fixture, &client, &fixture.mutex(&other)).await;
-    let first = participant_paths(&fixture.mutex(&client))
-        .await
-        .pop()
-        .unwrap();
-    eventually("the waiter has set its watches", WAIT_TIMEOUT, async || {
-        (fixture.watches().await >= 3).then_some(())
-    })
-    .await;
+    let mutex = fixture.mutex(&client);
+    let first = participant_paths(&mutex).await.pop().unwrap();
     // The waiter must keep watching its node after a data change.
     Revoker::attempt_revoke(&client, &first).await.unwrap();
     client.delete(&first).await.unwrap();
     let new_node = eventually("the waiter has a new node", WAIT_TIMEOUT, async || {
-        let queue = participant_paths(&fixture.mutex(&client)).await;
-        queue.get(1).cloned()
+        participant_paths(&mutex).await.get(1).cloned()
     })
     .await;
     assert_ne!(new_node, first);
     assert!(!waiter.is_finished() && guard.is_held());
     guard.release().await.unwrap();
-    let guard = with_timeout(waiter).await.unwrap().unwrap();
+    let guard = ok(waiter).await.unwrap();
     assert_eq!(guard.path(), new_node.as_path());
     guard.release().await.unwrap();
 }
 
 #[tokio::test]
 async fn lock_is_lost_and_work_is_cancelled_when_holder_node_is_deleted() {
-    let fixture = RecipeFixture::new("stolen").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("stolen").await;
     let mutex = fixture.mutex(&client);
-    let guard = with_timeout(mutex.acquire()).await.unwrap();
+    let guard = ok(mutex.acquire()).await;
     let dropped = Arc::new(AtomicBool::new(false));
     let flag = testkit::cancel::DropFlag(Arc::clone(&dropped));
     let work = guard.run(async move {
@@ -289,13 +188,8 @@ async fn lock_is_lost_and_work_is_cancelled_when_holder_node_is_deleted() {
     let steal = client.delete(guard.path()).into_future();
     let (stopped, stolen) = with_timeout(async { tokio::join!(work, steal) }).await;
     stolen.unwrap();
-    assert!(
-        matches!(
-            stopped,
-            Err(ref error) if matches!(error.kind(), ErrorKind::Lost(LossReason::NodeDeleted))
-        ),
-        "{stopped:?}"
-    );
+    let stopped = stopped.unwrap_err();
+    assert_kind!(stopped, Lost(LossReason::NodeDeleted));
     assert!(dropped.load(Ordering::SeqCst), "the work was not dropped");
     assert_eq!(guard.state(), HoldState::Lost(LossReason::NodeDeleted));
     assert!(!guard.is_held() && guard.check_held().is_err());
@@ -304,7 +198,7 @@ async fn lock_is_lost_and_work_is_cancelled_when_holder_node_is_deleted() {
     assert!(!again.is_held());
     drop(again);
     assert!(guard.release().await.unwrap_err().is_lost());
-    let next = with_timeout(mutex.acquire()).await.unwrap();
+    let next = ok(mutex.acquire()).await;
     assert_eq!(next.run(async { 7 }).await.unwrap(), 7);
     next.release().await.unwrap();
     fixture.wait_clean(&client).await;
@@ -312,13 +206,10 @@ async fn lock_is_lost_and_work_is_cancelled_when_holder_node_is_deleted() {
 
 #[tokio::test]
 async fn fenced_write_fails_after_lock_is_lost() {
-    let fixture = RecipeFixture::new("fence").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("fence").await;
     let register = format!("{}-register", fixture.path);
     client.create(&register, "0").await.unwrap();
-    let guard = with_timeout(fixture.mutex(&client).acquire())
-        .await
-        .unwrap();
+    let guard = ok(fixture.mutex(&client).acquire()).await;
     let mut multi = guard.fenced_multi();
     multi.set_data(&register, "1");
     multi.commit().await.unwrap();
@@ -326,58 +217,41 @@ async fn fenced_write_fails_after_lock_is_lost() {
     let mut multi = guard.fenced_multi();
     multi.set_data(&register, "2");
     let error = multi.commit().await.unwrap_err();
-    assert_eq!(
-        (error.code(), error.failed_index()),
-        (Some(ErrorCode::NO_NODE), Some(0))
-    );
+    assert_eq!(error.code(), Some(ErrorCode::NO_NODE));
+    assert_eq!(error.failed_index(), Some(0));
     assert_eq!(client.get_data(&register).await.unwrap().data, "1");
 }
 
 #[tokio::test]
 async fn revocation_requests_reach_holders_and_waiters() {
-    let fixture = RecipeFixture::new("revoke").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("revoke").await;
     let other = fixture.client().await;
     let revocable = |client| {
-        InterProcessMutex::builder(client, &fixture.path)
-            .revocable()
-            .build()
-            .unwrap()
+        let builder = InterProcessMutex::builder(client, &fixture.path);
+        builder.revocable().build().unwrap()
     };
-    let guard = with_timeout(revocable(&client).acquire()).await.unwrap();
+    let guard = ok(revocable(&client).acquire()).await;
     assert!(client.get_data(guard.path()).await.unwrap().data.is_empty());
     let mut requests = guard.revocations();
     let waiter = spawn_waiter(&fixture, &client, &revocable(&other)).await;
     let queue = participant_paths(&revocable(&other)).await;
-    eventually("the waiter has set its watches", WAIT_TIMEOUT, async || {
-        (fixture.watches().await >= 3).then_some(())
-    })
-    .await;
 
     // Send two revocation requests to the waiter, then two to the holder.
     for path in [&queue[1], &queue[1], &queue[0]] {
         Revoker::attempt_revoke(&other, path).await.unwrap();
     }
     assert_eq!(with_timeout(requests.next()).await, Some(()));
-    assert_eq!(
-        client.get_data(guard.path()).await.unwrap().data,
-        REVOKE_MESSAGE
-    );
+    let node = client.get_data(guard.path()).await.unwrap();
+    assert_eq!(node.data, REVOKE_MESSAGE);
     Revoker::attempt_revoke(&other, &queue[0]).await.unwrap();
-    assert_eq!(
-        with_timeout(requests.next()).await,
-        Some(()),
-        "the watch should be re-registered after a revocation request"
-    );
+    // The watch is re-registered after a revocation request.
+    assert_eq!(with_timeout(requests.next()).await, Some(()));
     guard.release().await.unwrap();
     assert_eq!(with_timeout(requests.next()).await, None);
 
-    let guard = with_timeout(waiter).await.unwrap().unwrap();
-    assert_eq!(
-        with_timeout(guard.revocations().next()).await,
-        Some(()),
-        "a request received while waiting should be delivered"
-    );
+    let guard = ok(waiter).await.unwrap();
+    // A request that was received while waiting is delivered.
+    assert_eq!(with_timeout(guard.revocations().next()).await, Some(()));
     let gone = guard.path().to_owned();
     guard.release().await.unwrap();
     Revoker::attempt_revoke(&other, &gone).await.unwrap();
@@ -387,72 +261,32 @@ async fn revocation_requests_reach_holders_and_waiters() {
 /// Releasing the lock must wake only the next waiter, to avoid the herd effect.
 #[tokio::test]
 async fn fs_r7_release_wakes_one_of_200_waiters() {
-    let fixture = RecipeFixture::new("herd").await;
-    let watcher = fixture.client().await;
-    let (waiters_client, proxy) = fixture.proxied(tests::recipe_fixture::LONG_SESSION).await;
-    let guard = with_timeout(fixture.mutex(&watcher).acquire())
-        .await
-        .unwrap();
+    let (fixture, watcher) = setup("herd").await;
+    let (waiters_client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let guard = ok(fixture.mutex(&watcher).acquire()).await;
     let mutex = fixture.mutex(&waiters_client);
-    let holders = Arc::new(AtomicUsize::new(0));
-    let waiting: Vec<_> = (0..200)
-        .map(|_| {
-            let (mutex, holders) = (mutex.clone(), Arc::clone(&holders));
-            tokio::spawn(async move {
-                let guard = mutex.acquire().await.unwrap();
-                assert_eq!(
-                    holders.fetch_add(1, Ordering::SeqCst),
-                    0,
-                    "two holders at once"
-                );
-                holders.fetch_sub(1, Ordering::SeqCst);
-                guard.release().await.unwrap();
-            })
-        })
-        .collect();
+    let waiting = spawn_visitors([&mutex; 200]);
     fixture.wait_children(&watcher, 201).await;
     // Each waiter reads and watches two nodes: its own and its predecessor's.
-    let reads = || {
-        proxy
-            .requests()
-            .iter()
-            .filter(|op| **op == OpCode::GET_DATA)
-            .count()
-    };
-    eventually(
-        "all waiters have sent their reads",
-        WAIT_TIMEOUT,
-        async || (reads() == 400).then_some(()),
-    )
-    .await;
+    let reads = || count_op(&proxy.requests(), OpCode::GET_DATA);
+    wait_for("all reads are sent", async || reads() == 400).await;
     // The waiters share one session, so they add only one server-side watch per node.
-    eventually("all watches are set", WAIT_TIMEOUT, async || {
-        (fixture.watches().await == 202).then_some(())
-    })
-    .await;
+    wait_watches(&fixture, 202).await;
     let before = proxy.requests().len();
     guard.release().await.unwrap();
-    for waiter in waiting {
-        with_timeout(waiter).await.unwrap();
-    }
+    join_contenders(waiting).await;
     let sent = proxy.requests().split_off(before);
-    let count = |op| sent.iter().filter(|seen| **seen == op).count();
+    let count = |op| count_op(&sent, op);
     // Each woken waiter except the first lists the queue once. A herd effect would cause about
     // 20,000 listings. On a slow machine, a waiter that has waited a long time lists the queue once
     // more, to decide whether to log the "possible deadlock" warning.
     let lists = count(OpCode::GET_CHILDREN2);
     assert!((199..400).contains(&lists), "{lists} listings");
     assert_eq!(count(OpCode::DELETE), 200);
-    assert_eq!(
-        count(OpCode::GET_DATA),
-        0,
-        "the guard should reuse the watch that was registered while waiting"
-    );
-    assert_eq!(
-        count(OpCode::EXISTS),
-        0,
-        "exists must not be called on a node that may have been deleted"
-    );
+    // The guard reuses the watch that was registered while waiting.
+    assert_eq!(count(OpCode::GET_DATA), 0);
+    // `exists` must not be called on a node that may have been deleted.
+    assert_eq!(count(OpCode::EXISTS), 0);
     fixture.wait_clean(&watcher).await;
 }
 
@@ -460,116 +294,71 @@ async fn fs_r7_release_wakes_one_of_200_waiters() {
 /// with two nodes ahead of it must list the queue again after a deletion.
 #[tokio::test]
 async fn next_waiter_acquires_lock_without_listing_children_again() {
-    let fixture = RecipeFixture::new("first-in-line").await;
-    let other = fixture.client().await;
-    let (client, proxy) = fixture.proxied(tests::recipe_fixture::LONG_SESSION).await;
+    let (fixture, other) = setup("first-in-line").await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let mutex = fixture.mutex(&other);
-    let guard = with_timeout(mutex.acquire()).await.unwrap();
-    let middle = with_timeout(mutex.enter()).await.unwrap();
-    let waiter = {
-        let mutex = fixture.mutex(&client);
-        tokio::spawn(async move { mutex.acquire().await })
-    };
-    let requests = |opcode| {
-        let sent = proxy.requests();
-        sent.iter().filter(|op| **op == opcode).count()
-    };
+    let guard = ok(mutex.acquire()).await;
+    let middle = ok(mutex.enter()).await;
+    let waiter = spawn_acquire(&fixture.mutex(&client));
+    let requests = |op| count_op(&proxy.requests(), op);
     let wait_reads = async |reads| {
-        eventually(
-            "the waiter watches its predecessor",
-            WAIT_TIMEOUT,
-            async || (requests(OpCode::GET_DATA) == reads).then_some(()),
-        )
-        .await;
+        let is_watching = async || requests(OpCode::GET_DATA) == reads;
+        wait_for("the waiter watches its predecessor", is_watching).await;
         // Once the sync returns, the read has completed and the predecessor can be deleted.
         client.sync(&fixture.path).await.unwrap();
     };
     wait_reads(2).await;
     let lists = requests(OpCode::GET_CHILDREN2);
-    with_timeout(middle.leave()).await.unwrap();
+    ok(middle.leave()).await;
     wait_reads(3).await;
     assert_eq!(requests(OpCode::GET_CHILDREN2), lists + 1);
     assert!(!waiter.is_finished(), "two holders at once");
     guard.release().await.unwrap();
-    with_timeout(waiter)
-        .await
-        .unwrap()
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    release_when_granted(waiter).await;
     assert_eq!(requests(OpCode::GET_CHILDREN2), lists + 1);
     fixture.wait_clean(&other).await;
 }
 
 #[tokio::test]
 async fn curator_41_cleanup_failure_does_not_mask_original_error() {
-    let fixture = RecipeFixture::new("refused").await;
-    let client = fixture.client().await;
-    client
-        .create(&fixture.path, "")
-        .mode(CreateMode::Ephemeral)
-        .await
-        .unwrap();
-    let error = with_timeout(fixture.mutex(&client).acquire())
-        .await
-        .unwrap_err();
+    let (fixture, client) = setup("refused").await;
+    let parent = client.create(&fixture.path, "");
+    parent.mode(CreateMode::Ephemeral).await.unwrap();
+    let error = fails(fixture.mutex(&client).acquire()).await;
     assert_eq!(error.code(), Some(ErrorCode::NO_CHILDREN_FOR_EPHEMERALS));
     client.delete(&fixture.path).await.unwrap();
 
     // Make the lock node unreadable, so that the acquire fails. The parent's ACL then makes the
     // cleanup fail too, because it forbids deletes.
-    use zk_proto::{Acl, Perms};
-    let mut no_delete = Acl::open_unsafe();
-    no_delete.perms = Perms::READ | Perms::CREATE | Perms::ADMIN;
-    client
-        .create(&fixture.path, "")
-        .acl(vec![no_delete])
-        .await
-        .unwrap();
-    let mut unreadable = Acl::open_unsafe();
-    unreadable.perms = Perms::WRITE;
-    let mutex = fixture.mutex(&client.with_acl(vec![unreadable]));
-    let error = with_timeout(mutex.acquire()).await.unwrap_err();
-    let source = error
-        .client_error()
-        .expect("the error comes from the client");
-    assert_eq!(
-        (source.code(), source.op()),
-        (Some(ErrorCode::NO_AUTH), OpCode::GET_DATA)
-    );
+    let no_delete = world_acl(Perms::READ | Perms::CREATE | Perms::ADMIN);
+    let parent = client.create(&fixture.path, "");
+    parent.acl(no_delete).await.unwrap();
+    let mutex = fixture.mutex(&client.with_acl(world_acl(Perms::WRITE)));
+    assert_no_auth(&fails(mutex.acquire()).await, OpCode::GET_DATA);
     client.close().await.unwrap();
 }
 
 #[tokio::test]
 async fn invalid_paths_and_lock_names_are_rejected_locally() {
-    let fixture = RecipeFixture::new("paths").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("paths").await;
     for path in ["", "locks", "/locks/", "/a//b", "/a/../b"] {
         let error = InterProcessMutex::new(&client, path).unwrap_err();
-        assert!(matches!(error.kind(), ErrorKind::BadPath(_)), "{path}");
+        assert_kind!(error, BadPath(_));
     }
     let with_name = |name| {
-        InterProcessMutex::builder(&client, &fixture.path)
-            .lock_name(name)
-            .build()
+        let builder = InterProcessMutex::builder(&client, &fixture.path);
+        builder.lock_name(name).build()
     };
     // Nodes with these names would not be recognized in the listing, so an acquire would hang.
     for name in ["", "-", "a/b/../", "a/b", "/"] {
         let error = with_name(name).unwrap_err();
-        assert!(
-            matches!(error.kind(), ErrorKind::BadName(bad) if bad == name),
-            "{name}: {error:?}"
-        );
+        assert_kind!(error, BadName(bad) if bad == name);
     }
     let error = with_name("\u{1}").unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::BadPath(_)));
+    assert_kind!(error, BadPath(_));
     // All-digit names are valid.
     for name in ["0", "10"] {
-        let guard = with_timeout(with_name(name).unwrap().acquire())
-            .await
-            .unwrap();
-        guard.release().await.unwrap();
+        acquire_and_release(&with_name(name).unwrap()).await;
     }
 }
 
@@ -577,24 +366,17 @@ async fn invalid_paths_and_lock_names_are_rejected_locally() {
 /// connection on every attempt.
 #[tokio::test]
 async fn oversized_node_data_is_rejected_locally() {
-    let fixture = RecipeFixture::new("large").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("large").await;
     let with_data_len = |bytes: usize| {
-        InterProcessMutex::builder(&client, &fixture.path)
-            .node_data(vec![7; bytes])
-            .build()
+        let builder = InterProcessMutex::builder(&client, &fixture.path);
+        builder.node_data(vec![7; bytes]).build()
     };
     let max_len = zk_proto::frame::DEFAULT_MAX_FRAME_BYTES - (64 << 10);
     let error = with_data_len(max_len + 1).unwrap_err();
-    assert!(
-        matches!(error.kind(), ErrorKind::TooLarge { bytes, limit } if (*bytes, *limit) == (max_len + 1, max_len))
-    );
-    let guard = with_timeout(with_data_len(max_len).unwrap().acquire())
-        .await
-        .unwrap();
-    assert_eq!(
-        client.get_data(guard.path()).await.unwrap().data.len(),
-        max_len
-    );
+    let expected = (max_len + 1, max_len);
+    assert_kind!(error, TooLarge { bytes, limit } if (*bytes, *limit) == expected);
+    let guard = ok(with_data_len(max_len).unwrap().acquire()).await;
+    let node = client.get_data(guard.path()).await.unwrap();
+    assert_eq!(node.data.len(), max_len);
     guard.release().await.unwrap();
 }

@@ -5,22 +5,21 @@ use std::time::Duration;
 
 use testkit::cancel::drop_after;
 use testkit::wait::with_timeout;
-use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, participant_paths, wait_state};
+use tests::recipe_fixture::{LONG_SESSION, participant_paths, wait_state};
+use zk_client::Perms;
 use zk_recipes::{HoldState, InterProcessMutex, InterProcessReadWriteLock, LossReason, Revoker};
 
-async fn fixture(test: &str) -> RecipeFixture {
-    RecipeFixture::new(&format!("waiting-{test}")).await
-}
+use super::helpers::{cancel_at_each_poll, world_acl};
+use crate::support::{assert_times_out, ok, setup};
 
 #[tokio::test]
 async fn pending_acquire_keeps_position_when_wait_is_cancelled() {
-    let fixture = fixture("place").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("waiting-place").await;
     let other = fixture.client().await;
     let mutex = fixture.mutex(&client);
-    let held = with_timeout(mutex.acquire()).await.unwrap();
-    let mut first = with_timeout(mutex.enter()).await.unwrap();
-    let mut second = with_timeout(fixture.mutex(&other).enter()).await.unwrap();
+    let held = ok(mutex.acquire()).await;
+    let mut first = ok(mutex.enter()).await;
+    let mut second = ok(fixture.mutex(&other).enter()).await;
     assert_eq!((first.position(), second.position()), (1, 2));
     client.sync(&fixture.path).await.unwrap();
     let queue = participant_paths(&mutex).await;
@@ -32,24 +31,22 @@ async fn pending_acquire_keeps_position_when_wait_is_cancelled() {
         let waited = tokio::time::timeout(Duration::from_millis(20), wait).await;
         assert!(!matches!(waited, Ok(Some(_))));
     }
-    let waited = first.wait_timeout(Duration::from_millis(20));
-    assert!(with_timeout(waited).await.unwrap_err().is_timed_out());
+    assert_times_out(first.wait_timeout(Duration::from_millis(20))).await;
     assert_eq!(participant_paths(&mutex).await, queue);
 
     held.release().await.unwrap();
-    let held = with_timeout(first.wait()).await.unwrap();
+    let held = ok(first.wait()).await;
     assert_eq!(held.path(), queue[1].as_path());
     assert_eq!(first.path(), None);
     // After the lock has been acquired, another call to `wait` creates a new node at the back of
     // the queue.
-    let waited = first.wait_timeout(Duration::from_millis(20));
-    assert!(with_timeout(waited).await.unwrap_err().is_timed_out());
+    assert_times_out(first.wait_timeout(Duration::from_millis(20))).await;
     let now = participant_paths(&mutex).await;
     assert_eq!(now.len(), 3);
     assert_eq!(first.path(), Some(now[2].as_path()));
     held.release().await.unwrap();
-    let held = with_timeout(second.wait()).await.unwrap();
-    with_timeout(first.leave()).await.unwrap();
+    let held = ok(second.wait()).await;
+    ok(first.leave()).await;
     assert_eq!(participant_paths(&mutex).await, [held.path().to_owned()]);
     held.release().await.unwrap();
     fixture.wait_clean(&client).await;
@@ -57,35 +54,24 @@ async fn pending_acquire_keeps_position_when_wait_is_cancelled() {
 
 #[tokio::test]
 async fn cancelled_enter_leaks_no_node_or_watch() {
-    let fixture = fixture("cancel").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("waiting-cancel").await;
     let observer = fixture.client().await;
-    for polls in 1.. {
-        let done = with_timeout(drop_after(fixture.mutex(&client).enter(), polls)).await;
-        let finished = done.is_some();
-        drop(done);
-        fixture.wait_clean(&observer).await;
-        if finished {
-            assert!(polls > 1, "too few await points were exercised");
-            break;
-        }
-    }
+    let enter = async || fixture.mutex(&client).enter().await;
+    let polls = cancel_at_each_poll(enter, async || fixture.wait_clean(&observer).await).await;
+    assert!(polls > 1, "too few await points were exercised");
 }
 
 /// When its session expires, the waiter loses its position and rejoins at the back of the queue.
 #[tokio::test]
 async fn pending_acquire_requeues_after_session_expiry() {
-    let fixture = fixture("expired").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("waiting-expired").await;
     let holder = fixture.client().await;
-    let held = with_timeout(fixture.mutex(&holder).acquire())
-        .await
-        .unwrap();
-    let mut waiting = with_timeout(fixture.mutex(&client).enter()).await.unwrap();
+    let held = ok(fixture.mutex(&holder).acquire()).await;
+    let mut waiting = ok(fixture.mutex(&client).enter()).await;
     let lost = waiting.path().unwrap().to_owned();
     fixture.kill_session(&client).await;
     held.release().await.unwrap();
-    let held = with_timeout(waiting.wait()).await.unwrap();
+    let held = ok(waiting.wait()).await;
     assert_ne!(held.path(), lost.as_path());
     assert_eq!(held.session_id(), client.session_id());
     held.release().await.unwrap();
@@ -94,47 +80,33 @@ async fn pending_acquire_requeues_after_session_expiry() {
 
 #[tokio::test]
 async fn guard_watcher_tracks_state_without_holding_lock() {
-    let fixture = fixture("watcher").await;
-    let other = fixture.client().await;
+    let (fixture, other) = setup("waiting-watcher").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let mutex = fixture.mutex(&client);
-    let guard = with_timeout(mutex.acquire()).await.unwrap();
+    let guard = ok(mutex.acquire()).await;
     let (watcher, mut changes) = (guard.watcher(), guard.state_changes());
-    assert_eq!(
-        (
-            watcher.path(),
-            watcher.fencing_token(),
-            watcher.session_id()
-        ),
-        (guard.path(), guard.fencing_token(), guard.session_id())
-    );
-    assert_eq!(with_timeout(changes.next()).await, Some(HoldState::Held));
+    assert_eq!(watcher.path(), guard.path());
+    assert_eq!(watcher.fencing_token(), guard.fencing_token());
+    assert_eq!(watcher.session_id(), guard.session_id());
+    let mut next_state = async || with_timeout(changes.next()).await;
+    assert_eq!(next_state().await, Some(HoldState::Held));
     proxy.refuse(true);
     proxy.disconnect_all();
-    assert_eq!(
-        with_timeout(changes.next()).await,
-        Some(HoldState::Suspended)
-    );
+    assert_eq!(next_state().await, Some(HoldState::Suspended));
     assert!(!watcher.is_held());
     proxy.refuse(false);
-    assert_eq!(with_timeout(changes.next()).await, Some(HoldState::Held));
+    assert_eq!(next_state().await, Some(HoldState::Held));
     let reentered = guard.reenter();
     guard.release().await.unwrap();
-    assert!(
-        watcher.is_held(),
-        "the reentrant guard should still hold the lock"
-    );
+    assert!(watcher.is_held(), "a reentrant guard remains");
     reentered.release().await.unwrap();
     assert_eq!(with_timeout(watcher.ended()).await, HoldState::Released);
-    assert_eq!(
-        with_timeout(changes.next()).await,
-        Some(HoldState::Released)
-    );
-    assert_eq!(changes.next().await, None);
+    assert_eq!(next_state().await, Some(HoldState::Released));
+    assert_eq!(next_state().await, None);
     // The watcher is still alive but does not block the next acquire.
     assert!(with_timeout(mutex.try_acquire()).await.is_ok());
 
-    let guard = with_timeout(mutex.acquire()).await.unwrap();
+    let guard = ok(mutex.acquire()).await;
     let watcher = guard.watcher();
     other.delete(guard.path()).await.unwrap();
     let lost = HoldState::Lost(LossReason::NodeDeleted);
@@ -147,46 +119,33 @@ async fn guard_watcher_tracks_state_without_holding_lock() {
 
 #[tokio::test]
 async fn revocation_requests_reach_readers_and_downgraded_writers() {
-    let fixture = fixture("revoked").await;
-    let client = fixture.client().await;
-    let lock = InterProcessReadWriteLock::builder(&client, &fixture.path)
-        .revocable()
-        .build()
-        .unwrap();
-    let reader = with_timeout(lock.read_lock().acquire()).await.unwrap();
-    let mut revocations = reader.revocations();
-    Revoker::attempt_revoke(&client, reader.path())
-        .await
-        .unwrap();
-    assert_eq!(with_timeout(revocations.next()).await, Some(()));
-    reader.release().await.unwrap();
-    let writer = with_timeout(lock.write_lock().acquire()).await.unwrap();
-    let reader = with_timeout(lock.downgrade(writer)).await.unwrap();
-    let mut revocations = reader.revocations();
-    Revoker::attempt_revoke(&client, reader.path())
-        .await
-        .unwrap();
-    assert_eq!(with_timeout(revocations.next()).await, Some(()));
-    reader.release().await.unwrap();
+    let (fixture, client) = setup("waiting-revoked").await;
+    let builder = InterProcessReadWriteLock::builder(&client, &fixture.path);
+    let lock = builder.revocable().build().unwrap();
+    for downgraded in [false, true] {
+        let reader = match downgraded {
+            false => ok(lock.read_lock().acquire()).await,
+            true => ok(lock.downgrade(ok(lock.write_lock().acquire()).await)).await,
+        };
+        let mut revocations = reader.revocations();
+        ok(Revoker::attempt_revoke(&client, reader.path())).await;
+        assert_eq!(with_timeout(revocations.next()).await, Some(()));
+        reader.release().await.unwrap();
+    }
     fixture.wait_clean(&client).await;
 }
 
 /// The client's ACL must apply to the lock node and to any parent nodes that the recipe creates.
 #[tokio::test]
 async fn recipe_nodes_use_client_acl() {
-    use zk_client::{Acl, Perms};
-    let fixture = fixture("acl").await;
-    let client = fixture.client().await;
-    let mut acl = Acl::open_unsafe();
-    acl.perms = Perms::READ | Perms::CREATE | Perms::DELETE;
-    let view = client.with_acl(vec![acl.clone()]);
+    let (fixture, client) = setup("waiting-acl").await;
+    let acl = world_acl(Perms::READ | Perms::CREATE | Perms::DELETE);
+    let view = client.with_acl(acl.clone());
     let path = format!("{}/below", fixture.path);
-    let guard = with_timeout(InterProcessMutex::new(&view, &path).unwrap().acquire())
-        .await
-        .unwrap();
+    let guard = ok(InterProcessMutex::new(&view, &path).unwrap().acquire()).await;
     for path in [guard.path().as_str(), &path, &fixture.path] {
         let found = client.get_acl(path).await.unwrap().acl;
-        assert_eq!(found, [acl.clone()], "{path}");
+        assert_eq!(found, acl, "{path}");
     }
     guard.release().await.unwrap();
 }

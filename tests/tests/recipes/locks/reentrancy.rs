@@ -14,6 +14,9 @@ use zk_recipes::{
     InterProcessSemaphoreMutex, LockError, Owner,
 };
 
+use super::helpers::count_op;
+use crate::support::{assert_kind, assert_times_out, fails, ok};
+
 async fn setup(name: &str) -> (RecipeFixture, Client, InterProcessMutex) {
     let fixture = RecipeFixture::new(&format!("reentrant-{name}")).await;
     let client = fixture.client().await;
@@ -82,18 +85,9 @@ async fn every_acquire_method_reenters_through_another_instance_without_requests
         outer.release().await.unwrap();
         assert!(watcher.is_held(), "the lock is held until the work ends");
     });
-    with_timeout(work).await.unwrap();
-    let count = |op| {
-        proxy
-            .requests()
-            .into_iter()
-            .filter(|sent| *sent == op)
-            .count()
-    };
-    assert_eq!(
-        (count(OpCode::GET_CHILDREN2) <= 2, count(OpCode::DELETE)),
-        (true, 1)
-    );
+    ok(work).await;
+    assert!(count_op(&proxy.requests(), OpCode::GET_CHILDREN2) <= 2);
+    assert_eq!(count_op(&proxy.requests(), OpCode::DELETE), 1);
     assert!(!is_blocked(&other).await);
     fixture.wait_clean(&client).await;
 }
@@ -102,13 +96,9 @@ async fn every_acquire_method_reenters_through_another_instance_without_requests
 async fn scope_excludes_siblings_spawned_tasks_other_clients_and_other_lock_names() {
     let (fixture, client, mutex) = setup("outside").await;
     let foreign = fixture.mutex(&fixture.client().await);
-    let renamed = InterProcessMutex::builder(&client, &fixture.path);
-    let renamed = renamed
-        .lock_name("other-")
-        .extra_lock_name("lock-")
-        .build()
-        .unwrap();
-    let guard = with_timeout(mutex.acquire()).await.unwrap();
+    let renamed = InterProcessMutex::builder(&client, &fixture.path).lock_name("other-");
+    let renamed = renamed.extra_lock_name("lock-").build().unwrap();
+    let guard = ok(mutex.acquire()).await;
     let inside = guard.run(async {
         let spawned = mutex.clone();
         let spawned = tokio::spawn(async move { is_blocked(&spawned).await });
@@ -125,20 +115,18 @@ async fn scope_excludes_siblings_spawned_tasks_other_clients_and_other_lock_name
 async fn scope_excludes_local_tasks_that_its_work_polls() {
     let (_fixture, _client, mutex) = setup("local-set").await;
     let (owner, tasks) = (Owner::new(), tokio::task::LocalSet::new());
-    let guard = with_timeout(mutex.acquire_as(&owner)).await.unwrap();
+    let guard = ok(mutex.acquire_as(&owner)).await;
     let task = tasks.spawn_local(async move { is_blocked(&mutex).await });
     let work = owner.scope(guard.run(tasks.run_until(task)));
-    assert!(with_timeout(work).await.unwrap().unwrap());
+    assert!(ok(work).await.unwrap());
 }
 
 #[tokio::test]
 async fn future_that_leaves_the_scope_does_not_reenter() {
     let (fixture, client, mutex) = setup("escape").await;
     let unrelated = InterProcessMutex::new(&client, format!("{}-2", fixture.path)).unwrap();
-    let (guard, unrelated) = (
-        mutex.acquire().await.unwrap(),
-        unrelated.acquire().await.unwrap(),
-    );
+    let guard = mutex.acquire().await.unwrap();
+    let unrelated = unrelated.acquire().await.unwrap();
     let mut escaping = Box::pin(unrelated.run(async {
         assert!(!is_blocked(&mutex).await);
         let () = std::future::poll_fn({
@@ -152,7 +140,7 @@ async fn future_that_leaves_the_scope_does_not_reenter() {
         is_blocked(&mutex).await
     }));
     assert!(guard.run(is_pending(escaping.as_mut())).await.unwrap());
-    assert!(with_timeout(escaping).await.unwrap());
+    assert!(ok(escaping).await);
 }
 
 #[tokio::test]
@@ -164,10 +152,8 @@ async fn guard_reentered_through_a_namespace_uses_that_namespace() {
     let elsewhere = InterProcessMutex::new(&view, absolute.path()).unwrap();
     let work = absolute.with_lock(async |outer| {
         let inner = relative.acquire().await.unwrap();
-        assert_eq!(
-            format!("{}{}", fixture.path, inner.path()),
-            outer.path().as_str()
-        );
+        let full_path = format!("{}{}", fixture.path, inner.path());
+        assert_eq!(full_path, outer.path().as_str());
         assert_eq!(inner.client().root(), view.root());
         let mut multi = inner.fenced_multi();
         multi.create("/data", "");
@@ -175,7 +161,7 @@ async fn guard_reentered_through_a_namespace_uses_that_namespace() {
         let unrelated = elsewhere.acquire().await.unwrap();
         assert_ne!(unrelated.fencing_token(), outer.fencing_token());
     });
-    with_timeout(work).await.unwrap();
+    ok(work).await;
     assert!(synced_stat(&view, "/data").await.is_some());
 }
 
@@ -187,9 +173,8 @@ fn fork<'a>(mutex: &'a InterProcessMutex, section: &'a Section, depth: u32) -> B
             if let Some(depth) = depth.checked_sub(1) {
                 let guard = mutex.acquire().await.unwrap();
                 let indirect = guard.run(fork(mutex, section, depth));
-                tokio::join!(fork(mutex, section, depth), indirect)
-                    .1
-                    .unwrap();
+                let ((), indirect) = tokio::join!(fork(mutex, section, depth), indirect);
+                indirect.unwrap();
             }
             section.visit().await;
         });
@@ -205,7 +190,7 @@ async fn concurrent_nested_with_lock_calls_exclude_each_other_at_every_depth() {
         tokio::join!(fork(&mutex, &section, 3), fork(&mutex, &section, 3));
         section.visits()
     });
-    assert_eq!(with_timeout(task).await.unwrap(), 2 * 15 * 2);
+    assert_eq!(ok(task).await, 2 * 15 * 2);
     fixture.wait_clean(&client).await;
 }
 
@@ -228,7 +213,7 @@ async fn recursive_with_lock_with_borrowed_state_can_be_spawned() {
     let (fixture, client, _) = setup("spawn").await;
     let path = fixture.path.clone();
     let task = tokio::spawn(async move { countdown(&client, &path, 10).await });
-    assert_eq!(with_timeout(task).await.unwrap().unwrap(), 10);
+    assert_eq!(ok(task).await.unwrap(), 10);
 }
 
 #[tokio::test]
@@ -238,14 +223,13 @@ async fn spawned_task_reenters_through_the_guard_that_it_is_given() {
     let work = mutex.with_lock(async |guard| {
         let (shared, shared_section) = (mutex.clone(), Arc::clone(&section));
         let task = tokio::spawn(async move {
-            guard
-                .run(shared.with_lock(|_| shared_section.visit()))
-                .await
+            let visit = shared.with_lock(|_| shared_section.visit());
+            guard.run(visit).await
         });
         mutex.with_lock(|_| section.visit()).await.unwrap();
         task.await.unwrap().unwrap().unwrap();
     });
-    with_timeout(work).await.unwrap();
+    ok(work).await;
     assert_eq!(section.visits(), 2);
 }
 
@@ -260,7 +244,7 @@ async fn guard_that_outlives_with_lock_keeps_the_lock_but_not_the_turn() {
         direct.and_then(|_| indirect.unwrap()).unwrap();
         kept
     });
-    let kept = with_timeout(work).await.unwrap();
+    let kept = ok(work).await;
     assert!(kept.is_held() && is_blocked(&mutex).await);
     kept.release().await.unwrap();
     fixture.wait_clean(&client).await;
@@ -274,7 +258,7 @@ async fn canceled_nested_with_lock_gives_up_its_turn() {
         assert!(drop_after(stuck, 1).await.is_none());
         mutex.with_lock(async |_| ()).await.unwrap();
     });
-    with_timeout(work).await.unwrap();
+    ok(work).await;
 }
 
 #[tokio::test]
@@ -285,7 +269,7 @@ async fn loss_has_unknown_outcome_only_if_the_work_started() {
         client.delete(kept.insert(guard).path()).await.unwrap();
         std::future::pending::<()>().await;
     });
-    let error = with_timeout(work).await.unwrap_err();
+    let error = fails(work).await;
     assert_eq!((error.is_lost(), error.outcome()), (true, Outcome::Unknown));
     let error = kept.unwrap().run(mutex.acquire()).await.unwrap_err();
     assert_eq!((error.is_lost(), error.outcome()), (true, Outcome::NotDone));
@@ -310,16 +294,10 @@ async fn readers_reenter_concurrently_past_a_waiting_writer_and_cannot_upgrade()
             write.with_lock(async |_| ()).await,
         ] {
             let error = result.unwrap_err();
-            assert!(
-                matches!(
-                    error.kind(),
-                    ErrorKind::Lock(LockError::UpgradeWouldDeadlock)
-                ),
-                "{error}"
-            );
+            assert_kind!(error, Lock(LockError::UpgradeWouldDeadlock));
         }
     });
-    with_timeout(work).await.unwrap();
+    ok(work).await;
 }
 
 #[tokio::test]
@@ -340,10 +318,10 @@ async fn writer_reenters_both_locks_and_can_keep_the_read_lock() {
         tokio::try_join!(reading, writing).unwrap();
         read.acquire().await.unwrap()
     });
-    let reader = with_timeout(work).await.unwrap();
+    let reader = ok(work).await;
     assert_eq!(section.visits(), 3);
     read.try_acquire().await.unwrap().release().await.unwrap();
-    assert!(write.try_acquire().await.unwrap_err().is_timed_out());
+    assert_times_out(write.try_acquire()).await;
     reader.release().await.unwrap();
     fixture.wait_clean(&client).await;
 }
@@ -362,15 +340,9 @@ fn pair(
 async fn multi_lock_and_its_members_reenter_each_other_and_are_released_separately() {
     let (fixture, client, _) = setup("multi").await;
     let ([a, b], both) = pair(&fixture, &client);
-    let only_b = with_timeout(both.with_lock(|_| b.try_acquire()))
-        .await
-        .unwrap()
-        .unwrap();
+    let only_b = ok(both.with_lock(|_| b.try_acquire())).await.unwrap();
     assert!(!is_blocked(&a).await && is_blocked(&b).await);
-    let all = with_timeout(only_b.run(both.try_acquire()))
-        .await
-        .unwrap()
-        .unwrap();
+    let all = ok(only_b.run(both.try_acquire())).await.unwrap();
     assert_eq!(all.fencing_tokens()[1], only_b.fencing_token());
     all.release().await.unwrap();
     assert!(!is_blocked(&a).await && is_blocked(&b).await);
@@ -390,7 +362,7 @@ async fn nested_multi_lock_takes_its_turns_in_lock_order() {
         });
         tokio::try_join!(biased; one_by_one, both.with_lock(|_| section.visit())).unwrap();
     });
-    with_timeout(work).await.unwrap();
+    ok(work).await;
     assert_eq!(section.visits(), 3);
 }
 
@@ -401,13 +373,7 @@ async fn semaphore_is_not_reentered() {
     let owner = Owner::new();
     let lease = owner.scope(semaphore.acquire()).await.unwrap();
     let nested = lease.run(owner.scope(semaphore.try_acquire()));
-    assert!(
-        with_timeout(nested)
-            .await
-            .unwrap()
-            .unwrap_err()
-            .is_timed_out()
-    );
+    assert!(ok(nested).await.unwrap_err().is_timed_out());
 }
 
 #[tokio::test]
@@ -436,7 +402,7 @@ async fn owner_times_out_while_its_other_call_is_waiting() {
     let mut waiting = Box::pin(mutex.acquire_as(&owner));
     assert!(is_pending(waiting.as_mut()).await);
     let timed = owner.scope(mutex.acquire_timeout(Duration::from_millis(10)));
-    assert!(with_timeout(timed).await.unwrap_err().is_timed_out());
+    assert_times_out(timed).await;
     assert!(with_timeout(owner.scope(is_blocked(&mutex))).await);
 }
 
@@ -481,7 +447,7 @@ async fn owner_does_not_time_out_while_its_other_call_acquires_a_free_lock() {
         let timed = mutex.acquire_timeout(Duration::ZERO);
         tokio::try_join!(biased; mutex.acquire(), tried, timed)
     });
-    let (first, tried, timed) = with_timeout(owner.scope(work)).await.unwrap();
+    let (first, tried, timed) = ok(owner.scope(work)).await;
     let token = first.fencing_token();
     assert_eq!([tried.fencing_token(), timed.fencing_token()], [token; 2]);
 }
@@ -495,7 +461,7 @@ async fn owner_reports_an_outage_while_its_other_call_is_waiting() {
     let mut waiting = Box::pin(mutex.acquire_as(&owner));
     assert!(is_pending(waiting.as_mut()).await);
     let tried = mutex.try_acquire().timeout(Duration::from_millis(100));
-    let error = with_timeout(owner.scope(tried)).await.unwrap_err();
+    let error = fails(owner.scope(tried)).await;
     assert!(error.is_unreachable(), "{error}");
 }
 
@@ -504,9 +470,7 @@ async fn with_lock_calls_that_share_an_owner_exclude_each_other() {
     let (_fixture, _client, mutex) = setup("owner-turns").await;
     let (owner, section) = (Owner::new(), Section::default());
     let visit = || owner.scope(mutex.with_lock(|_| section.visit()));
-    with_timeout(async { tokio::try_join!(visit(), visit(), visit()) })
-        .await
-        .unwrap();
+    ok(async { tokio::try_join!(visit(), visit(), visit()) }).await;
     assert_eq!(section.visits(), 3);
 }
 
@@ -524,9 +488,7 @@ async fn owner_that_reentered_inside_with_lock_waits_for_it_from_outside() {
         reentered.notified().await;
         mutex.with_lock(|_| section.visit()).await
     });
-    with_timeout(async { tokio::try_join!(first, second) })
-        .await
-        .unwrap();
+    ok(async { tokio::try_join!(first, second) }).await;
     assert_eq!(section.visits(), 2);
 }
 

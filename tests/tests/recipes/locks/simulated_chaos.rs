@@ -15,7 +15,7 @@ use testkit::scaled;
 use testkit::sync::Mutex;
 use testkit::wait::eventually;
 use tests::recipe::{TimedRecipe, node_count};
-use tests::server::{Connect as _, TestServer};
+use tests::server::Connect as _;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use zk_client::Client;
@@ -23,6 +23,8 @@ use zk_recipes::{
     Error, ErrorKind, Guard, InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
     InterProcessSemaphoreMutex, InterProcessSemaphoreV2, Owner, ReadLock, Revoker,
 };
+
+use super::helpers::{alive_tasks, simulated_server};
 
 pub(crate) const PATH: &str = "/locks/a";
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(9);
@@ -44,11 +46,11 @@ pub(crate) struct History {
     highest_token: u64,
     sections: usize,
     overlaps: usize,
-    pub(super) interrupted: usize,
+    pub(crate) interrupted: usize,
 }
 
 impl History {
-    pub(super) fn new(capacity: u32) -> Self {
+    pub(crate) fn new(capacity: u32) -> Self {
         Self {
             capacity,
             in_use: 0,
@@ -65,7 +67,7 @@ impl History {
 pub(crate) struct CriticalSection(u32, Arc<Mutex<History>>);
 
 impl CriticalSection {
-    pub(super) fn enter(token: u64, share: u32, history: &Arc<Mutex<History>>, seed: u64) -> Self {
+    pub(crate) fn enter(token: u64, share: u32, history: &Arc<Mutex<History>>, seed: u64) -> Self {
         let mut state = history.lock();
         assert!(
             state.in_use + share <= state.capacity,
@@ -257,16 +259,11 @@ async fn run_chaos<R: TimedRecipe, Other: TimedRecipe>(
     other_share: u32,
 ) {
     let seed = testkit::seed();
-    let server = TestServer::simulated(Duration::from_millis(100));
+    let server = simulated_server();
     let history = Arc::new(Mutex::new(History::new(capacity)));
     let (mut fault_tasks, mut contenders) = (Vec::new(), JoinSet::new());
     let mut proxies = Vec::new();
-    let tasks = || {
-        tokio::runtime::Handle::current()
-            .metrics()
-            .num_alive_tasks()
-    };
-    let before = tasks();
+    let before = alive_tasks();
     for index in 0..4 {
         let proxy = server.proxy();
         // Add a baseline latency, as on a real network.
@@ -303,13 +300,9 @@ async fn run_chaos<R: TimedRecipe, Other: TimedRecipe>(
         proxies.push(proxy);
     }
     let revoker = server.proxy().client(TIMEOUT).await;
-    let revoker_task = tokio::spawn(revoke_randomly::<R>(
-        revoker,
-        fastrand::Rng::with_seed(seed),
-    ));
-    while let Some(result) = contenders.join_next().await {
-        result.unwrap();
-    }
+    let rng = fastrand::Rng::with_seed(seed);
+    let revoker_task = tokio::spawn(revoke_randomly::<R>(revoker, rng));
+    contenders.join_all().await;
     assert!(!revoker_task.is_finished());
     revoker_task.abort();
     for (proxy, fault_task) in proxies.iter().zip(fault_tasks) {
@@ -331,18 +324,14 @@ async fn run_chaos<R: TimedRecipe, Other: TimedRecipe>(
         );
     }
     let observer = server.proxy().client(TIMEOUT).await;
-    eventually(
-        "all nodes and watches are removed",
-        STEP_TIMEOUT,
-        async || {
-            let nodes = node_count::<R>(&observer, PATH).await;
-            (nodes == 0 && server.watches() == 0).then_some(())
-        },
-    )
+    eventually("nothing is left", STEP_TIMEOUT, async || {
+        let nodes = node_count::<R>(&observer, PATH).await;
+        (nodes == 0 && server.watches() == 0).then_some(())
+    })
     .await;
     drop(observer);
     eventually("all background tasks exit", STEP_TIMEOUT, async || {
-        (tasks() == before).then_some(())
+        (alive_tasks() == before).then_some(())
     })
     .await;
 }

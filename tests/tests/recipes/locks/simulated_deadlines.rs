@@ -7,30 +7,24 @@ use std::time::Duration;
 
 use testkit::cancel::is_pending;
 use testkit::proxy::Proxy;
-use testkit::wait::{eventually, with_timeout};
-use tests::recipe_fixture::wait_state;
-use tests::server::{Connect as _, TestServer};
+use testkit::wait::eventually;
+use tests::recipe_fixture::{holder, wait_state};
+use tests::server::Connect as _;
 use tokio::time::Instant;
 use zk_client::{Client, SessionState};
 use zk_recipes::{Error, ErrorKind, Guard, GuardWatcher, InterProcessMutex, StopWhen};
 
-const SESSION_TIMEOUT: Duration = Duration::from_secs(9);
-const TICK: Duration = Duration::from_millis(100);
-/// Timing tolerance: timers and the client have millisecond resolution.
-const TOLERANCE: Duration = Duration::from_millis(2);
+use super::helpers::{TOLERANCE, is_read_only, new_mutex, simulated_server};
+use crate::support::{assert_kind, ok};
 
-/// Connects a client through a new proxy and acquires the mutex.
-async fn connect_holder(server: &TestServer) -> (Proxy, Client, Guard) {
-    let proxy = server.proxy();
-    let client = proxy
-        .builder(SESSION_TIMEOUT)
-        .allow_read_only(true)
-        .connect();
-    let client = client.await.unwrap();
-    let guard = super::server_faults::mutex(&client)
-        .acquire()
-        .await
-        .unwrap();
+const SESSION_TIMEOUT: Duration = Duration::from_secs(9);
+
+/// Starts a server, connects a client through a proxy and acquires the mutex.
+async fn connect_holder() -> (Proxy, Client, Guard) {
+    let proxy = simulated_server().proxy();
+    let builder = proxy.builder(SESSION_TIMEOUT).allow_read_only(true);
+    let client = builder.connect().await.unwrap();
+    let guard = new_mutex(&client).acquire().await.unwrap();
     (proxy, client, guard)
 }
 
@@ -45,26 +39,20 @@ async fn run_until_stopped(guard: &Guard, when: StopWhen) -> (Duration, Error) {
 #[track_caller]
 fn assert_about(actual: Duration, expected: Duration) {
     let range = expected..=expected + TOLERANCE;
-    assert!(
-        range.contains(&actual),
-        "expected about {expected:?}, got {actual:?}"
-    );
+    assert!(range.contains(&actual), "{actual:?} is not in {range:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn run_until_uses_different_deadline_for_each_stop_condition() {
-    let server = TestServer::simulated(TICK);
-    let (proxy, client, guard) = connect_holder(&server).await;
+    let (proxy, client, guard) = connect_holder().await;
     let age = Duration::from_millis(1_234);
     tokio::time::sleep(age).await;
     client.exists("/").await.unwrap();
     proxy.blackhole(true);
     // The read does not extend the deadline.
     let safe = client.safe_for();
-    assert_eq!(
-        (client.healthy_for(), safe),
-        (SESSION_TIMEOUT * 2 / 3, SESSION_TIMEOUT - age)
-    );
+    assert_eq!(client.healthy_for(), SESSION_TIMEOUT * 2 / 3);
+    assert_eq!(safe, SESSION_TIMEOUT - age);
     // The client sends a heartbeat when half of the session timeout remains, and waits a sixth of
     // the timeout for the reply. The lock is therefore suspended when a third of the timeout
     // remains.
@@ -75,9 +63,9 @@ async fn run_until_uses_different_deadline_for_each_stop_condition() {
         run_until_stopped(&guard, StopWhen::Lost),
     );
     assert_about(at_suspended, suspend_after);
-    assert!(matches!(suspended.kind(), ErrorKind::Suspended));
+    assert_kind!(suspended, Suspended);
     assert_about(at_may_have_expired, safe);
-    assert!(matches!(may_have_expired.kind(), ErrorKind::MayHaveExpired));
+    assert_kind!(may_have_expired, MayHaveExpired);
     assert_about(at_loss, SESSION_TIMEOUT * 4 / 3);
     assert!(lost.is_lost());
 }
@@ -86,8 +74,7 @@ async fn run_until_uses_different_deadline_for_each_stop_condition() {
 /// lock is lost, `safe_for` must stay at zero even if the client starts a new session.
 #[tokio::test(start_paused = true)]
 async fn guard_watcher_reports_remaining_safe_time_to_blocking_work() {
-    let server = TestServer::simulated(TICK);
-    let (proxy, client, guard) = connect_holder(&server).await;
+    let (proxy, client, guard) = connect_holder().await;
     let query_safe_for = async |watcher: GuardWatcher| {
         let query = tokio::task::spawn_blocking(move || watcher.safe_for());
         query.await.unwrap()
@@ -109,10 +96,7 @@ async fn guard_watcher_reports_remaining_safe_time_to_blocking_work() {
     assert!(guard.safe_for().is_zero() && guard.watcher().safe_for().is_zero());
 
     // A released lock is no longer safe, even though the session is alive.
-    let guard = super::server_faults::mutex(&client)
-        .acquire()
-        .await
-        .unwrap();
+    let guard = new_mutex(&client).acquire().await.unwrap();
     let watcher = guard.watcher();
     assert!(!watcher.safe_for().is_zero());
     guard.release().await.unwrap();
@@ -123,8 +107,7 @@ async fn guard_watcher_reports_remaining_safe_time_to_blocking_work() {
 /// before the deadline passes.
 #[tokio::test(start_paused = true)]
 async fn brief_suspensions_do_not_interrupt_work() {
-    let server = TestServer::simulated(TICK);
-    let (proxy, client, guard) = connect_holder(&server).await;
+    let (proxy, client, guard) = connect_holder().await;
     let faults = async {
         for _ in 0..20 {
             proxy.blackhole(true);
@@ -141,33 +124,27 @@ async fn brief_suspensions_do_not_interrupt_work() {
 
 #[tokio::test(start_paused = true)]
 async fn work_stops_earlier_if_reconnect_shortens_session_timeout() {
-    let server = TestServer::simulated(TICK);
-    let (proxy, client, guard) = connect_holder(&server).await;
+    let (proxy, client, guard) = connect_holder().await;
     let shorter = SESSION_TIMEOUT / 3;
     let faults = async {
         proxy.override_session_timeout(shorter);
         proxy.disconnect_all();
-        eventually(
-            "the shorter session timeout takes effect",
-            SESSION_TIMEOUT,
-            async || (client.safe_for() <= shorter).then_some(()),
-        )
-        .await;
+        let is_shorter = async || (client.safe_for() <= shorter).then_some(());
+        eventually("the timeout is shortened", SESSION_TIMEOUT, is_shorter).await;
         proxy.blackhole(true);
         Instant::now() + client.safe_for()
     };
     let ((_, error), safe_until) =
         tokio::join!(run_until_stopped(&guard, StopWhen::MayHaveExpired), faults);
     assert_about(safe_until.elapsed(), Duration::ZERO);
-    assert!(matches!(error.kind(), ErrorKind::MayHaveExpired), "{error}");
+    assert_kind!(error, MayHaveExpired);
 }
 
 /// High latency causes the lock to be suspended even though the connection stays up. The lock
 /// remains suspended until the latency drops.
 #[tokio::test(start_paused = true)]
 async fn lock_is_suspended_while_latency_is_too_high() {
-    let server = TestServer::simulated(TICK);
-    let (proxy, client, guard) = connect_holder(&server).await;
+    let (proxy, client, guard) = connect_holder().await;
     let mut latency = Duration::ZERO;
     while latency < SESSION_TIMEOUT / 5 {
         latency += SESSION_TIMEOUT / 20;
@@ -187,13 +164,13 @@ async fn lock_is_suspended_while_latency_is_too_high() {
     assert!(!acquiring.is_finished() && !guard.is_held());
     proxy.latency(Duration::ZERO);
     let recovered_at = Instant::now();
-    with_timeout(guard.wait_resolved()).await.unwrap();
+    ok(guard.wait_resolved()).await;
     assert!(guard.is_held());
     // Requests that are already in flight still see the old latency. After that, it can take one
     // ping interval before a new reply proves that the session is alive.
     let elapsed = recovered_at.elapsed();
     assert!(elapsed <= latency * 2 + SESSION_TIMEOUT / 3, "{elapsed:?}");
-    assert!(with_timeout(acquiring).await.unwrap());
+    assert!(ok(acquiring).await);
     let mut changed = std::pin::pin!(changes.next());
     assert!(
         is_pending(changed.as_mut()).await,
@@ -205,8 +182,7 @@ async fn lock_is_suspended_while_latency_is_too_high() {
 /// not stop the quorum from expiring the session.
 #[tokio::test(start_paused = true)]
 async fn replies_from_read_only_server_do_not_extend_deadline() {
-    let server = TestServer::simulated(TICK);
-    let (proxy, client, guard) = connect_holder(&server).await;
+    let (proxy, client, guard) = connect_holder().await;
     client.exists("/").await.unwrap();
     let last_reply = Instant::now();
     let faults = async {
@@ -221,7 +197,7 @@ async fn replies_from_read_only_server_do_not_extend_deadline() {
     tokio::select! {
         () = faults => {}
         (_, error) = run_until_stopped(&guard, StopWhen::MayHaveExpired) => {
-            assert!(matches!(error.kind(), ErrorKind::MayHaveExpired), "{error}");
+            assert_kind!(error, MayHaveExpired);
         }
     }
     assert_about(last_reply.elapsed(), SESSION_TIMEOUT);
@@ -237,15 +213,11 @@ async fn replies_from_read_only_server_do_not_extend_deadline() {
 /// writable server instead of failing.
 #[tokio::test(start_paused = true)]
 async fn acquire_and_release_wait_for_writable_server() {
-    let server = TestServer::simulated(TICK);
-    let (proxy, client, guard) = connect_holder(&server).await;
-    let (free, queued) = (
-        InterProcessMutex::new(&client, "/locks/free").unwrap(),
-        super::server_faults::mutex(&client),
-    );
+    let (proxy, client, guard) = connect_holder().await;
+    let free = InterProcessMutex::new(&client, "/locks/free").unwrap();
+    let queued = new_mutex(&client);
     proxy.emulate_read_only(true);
     proxy.disconnect_all();
-    let is_read_only = |state: &SessionState| matches!(state, SessionState::Connected { read_only, .. } if *read_only);
     wait_state(&client, is_read_only).await;
     let recover = async {
         tokio::time::sleep(SESSION_TIMEOUT / 2).await;
@@ -260,22 +232,18 @@ async fn acquire_and_release_wait_for_writable_server() {
     };
     let (timed_acquire, current_holder, (), ()) = tokio::join!(
         free.acquire_timeout(SESSION_TIMEOUT),
-        async { tests::recipe_fixture::holder(&queued).await },
+        holder(&queued),
         both,
         recover,
     );
     timed_acquire.unwrap().release().await.unwrap();
-    assert!(
-        current_holder.is_some(),
-        "reads must succeed on a read-only server"
-    );
+    assert!(current_holder.is_some(), "reads must still succeed");
 }
 
 /// Closing the client must stop the work before the server can grant the lock to another client.
 #[tokio::test(start_paused = true)]
 async fn closing_client_stops_work_without_waiting_for_server() {
-    let server = TestServer::simulated(TICK);
-    let (proxy, client, guard) = connect_holder(&server).await;
+    let (proxy, client, guard) = connect_holder().await;
     proxy.latency(Duration::from_millis(300));
     let closing = async {
         let closed = client.close();
@@ -303,14 +271,14 @@ impl Drop for IntervalRecorder {
 /// Runs three contenders under intermittent network outages and returns the total time that their
 /// work overlapped.
 async fn measure_overlap(when: StopWhen, seed: u64) -> Duration {
-    let server = TestServer::simulated(TICK);
+    let server = simulated_server();
     let intervals = WorkIntervals::default();
     let mut tasks = tokio::task::JoinSet::new();
     for number in 0..3 {
         let mut rng = fastrand::Rng::with_seed(seed.wrapping_add(number));
         let proxy = server.proxy();
         proxy.latency(Duration::from_millis(rng.u64(1..50)));
-        let mutex = super::server_faults::mutex(&proxy.client(SESSION_TIMEOUT).await);
+        let mutex = new_mutex(&proxy.client(SESSION_TIMEOUT).await);
         tasks.spawn(async move {
             loop {
                 tokio::time::sleep(Duration::from_millis(rng.u64(..20_000))).await;
@@ -332,14 +300,11 @@ async fn measure_overlap(when: StopWhen, seed: u64) -> Duration {
             }
         });
     }
-    tokio::time::sleep(crate::locks::simulated_chaos::run_time()).await;
+    tokio::time::sleep(super::simulated_chaos::run_time()).await;
     tasks.shutdown().await;
     let mut intervals = std::mem::take(&mut *intervals.lock().unwrap());
-    assert!(
-        intervals.len() > testkit::scaled(10, 100),
-        "only {} work intervals; seed {seed}",
-        intervals.len()
-    );
+    let count = intervals.len();
+    assert!(count > testkit::scaled(10, 100), "{count}; seed {seed}");
     intervals.sort();
     let mut overlap = Duration::ZERO;
     let mut busy_until = intervals[0].0;
@@ -352,22 +317,14 @@ async fn measure_overlap(when: StopWhen, seed: u64) -> Duration {
 
 #[tokio::test(start_paused = true)]
 async fn work_never_overlaps_unless_stop_condition_is_lock_loss() {
-    let seed = super::server_faults::seed();
-    assert_eq!(
-        measure_overlap(StopWhen::MayHaveExpired, seed).await,
-        Duration::ZERO,
-        "seed {seed}"
-    );
-    assert_eq!(
-        measure_overlap(StopWhen::Suspended, seed).await,
-        Duration::ZERO,
-        "seed {seed}"
-    );
+    let seed = testkit::seed();
+    for when in [StopWhen::MayHaveExpired, StopWhen::Suspended] {
+        let overlap = measure_overlap(when, seed).await;
+        assert_eq!(overlap, Duration::ZERO, "{when:?}; seed {seed}");
+    }
     // `StopWhen::Lost` allows work to overlap, so this case also proves that the test can detect
     // overlap. A short run might not produce any.
-    assert!(
-        measure_overlap(StopWhen::Lost, seed).await
-            >= testkit::scaled(Duration::ZERO, SESSION_TIMEOUT / 3),
-        "seed {seed}"
-    );
+    let overlap = measure_overlap(StopWhen::Lost, seed).await;
+    let expected = testkit::scaled(Duration::ZERO, SESSION_TIMEOUT / 3);
+    assert!(overlap >= expected, "seed {seed}");
 }

@@ -5,19 +5,20 @@
 
 use std::time::Duration;
 
-use testkit::proxy::HEARTBEAT;
-use testkit::wait::with_timeout;
+use testkit::proxy::{HEARTBEAT, Proxy};
 use tests::mixed::Kind::Ours;
 use tests::partitions;
-use tests::server::{Connect as _, TestServer};
+use tests::server::Connect as _;
 use tokio::time::sleep;
 use zk_recipes::{DistributedQueue, InterProcessMutex, InterProcessSemaphoreV2, LeaderLatch};
 
+use super::helpers::{count_op, proxied, simulated_server};
+use crate::support::ok;
+
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-fn heartbeats(proxy: &testkit::proxy::Proxy) -> usize {
-    let requests = proxy.requests().into_iter();
-    requests.filter(|op| *op == HEARTBEAT).count()
+fn heartbeats(proxy: &Proxy) -> usize {
+    count_op(&proxy.requests(), HEARTBEAT)
 }
 
 #[tokio::test]
@@ -39,9 +40,7 @@ async fn work_survives_rolling_restart_but_not_quorum_loss() {
 
 #[tokio::test(start_paused = true)]
 async fn short_lived_lock_sends_heartbeat_only_if_session_was_idle() {
-    let server = TestServer::simulated(Duration::from_millis(100));
-    let proxy = server.proxy();
-    let client = proxy.client(TIMEOUT).await;
+    let (client, proxy) = proxied(&simulated_server(), TIMEOUT).await;
     // Make the parent node persistent. A container would be deleted while empty, and the write that
     // recreates it would extend the safety deadline without a heartbeat.
     client.create("/lock", "").await.unwrap();
@@ -60,9 +59,7 @@ async fn short_lived_lock_sends_heartbeat_only_if_session_was_idle() {
 
 #[tokio::test(start_paused = true)]
 async fn leases_share_one_heartbeat_until_all_are_released() {
-    let server = TestServer::simulated(Duration::from_millis(100));
-    let proxy = server.proxy();
-    let client = proxy.client(TIMEOUT).await;
+    let (client, proxy) = proxied(&simulated_server(), TIMEOUT).await;
     let semaphore = InterProcessSemaphoreV2::new(&client, "/leases", 20).unwrap();
     let leases = semaphore.acquire_many(20).await.unwrap();
     leases.run(sleep(TIMEOUT * 10)).await.unwrap();
@@ -78,7 +75,7 @@ async fn leases_share_one_heartbeat_until_all_are_released() {
 /// session's safety deadline passes. They must still be able to run work afterward.
 #[tokio::test(start_paused = true)]
 async fn consumer_and_leader_can_run_work_after_long_wait() {
-    let server = TestServer::simulated(Duration::from_millis(100));
+    let server = simulated_server();
     let other = server.proxy().client(TIMEOUT).await;
     let client = server.proxy().client(TIMEOUT).await;
 
@@ -106,11 +103,9 @@ async fn consumer_and_leader_can_run_work_after_long_wait() {
 
 #[tokio::test(start_paused = true)]
 async fn outage_stops_work_only_if_it_outlasts_safety_deadline() {
-    let server = TestServer::simulated(Duration::from_millis(100));
-    let proxy = server.proxy();
-    let client = proxy.client(TIMEOUT).await;
+    let (client, proxy) = proxied(&simulated_server(), TIMEOUT).await;
     let mutex = InterProcessMutex::new(&client, "/lock").unwrap();
-    let guard = with_timeout(mutex.acquire()).await.unwrap();
+    let guard = ok(mutex.acquire()).await;
     let outage = async |duration| {
         proxy.blackhole(true);
         sleep(duration).await;
@@ -129,7 +124,7 @@ async fn outage_stops_work_only_if_it_outlasts_safety_deadline() {
 /// notice the failure only when the safety deadline is reached.
 #[tokio::test(start_paused = true)]
 async fn work_survives_silent_connection_failure() {
-    let server = TestServer::simulated(Duration::from_millis(100));
+    let server = simulated_server();
     let proxy = server.proxy();
     proxy.latency(TIMEOUT / 100);
     let client = proxy.client(TIMEOUT).await;
@@ -144,7 +139,7 @@ async fn work_survives_silent_connection_failure() {
 
 #[tokio::test(start_paused = true)]
 async fn safe_for_exceeds_one_third_of_session_timeout_after_acquire() {
-    let server = TestServer::simulated(Duration::from_millis(100));
+    let server = simulated_server();
     let proxy = server.proxy();
     proxy.latency(Duration::from_millis(1));
     let client = proxy.client(TIMEOUT).await;
@@ -159,9 +154,7 @@ async fn safe_for_exceeds_one_third_of_session_timeout_after_acquire() {
 
 #[tokio::test(start_paused = true)]
 async fn safe_for_stays_zero_on_handle_bound_to_expired_session() {
-    let server = TestServer::simulated(Duration::from_millis(100));
-    let proxy = server.proxy();
-    let client = proxy.client(TIMEOUT).await;
+    let (client, proxy) = proxied(&simulated_server(), TIMEOUT).await;
     let session = client.session_id();
     let view = client.with_session(session);
     assert_eq!(view.safe_for(), TIMEOUT);

@@ -6,16 +6,15 @@ use testkit::proxy::{Proxy, RequestFate};
 use tests::server::{Connect as _, TestServer};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
-use zk_client::{Client, CreateMode, OpCode};
+use zk_client::{Client, OpCode};
 use zk_recipes::{Error, ErrorKind, InterProcessMutex, InterProcessSemaphoreV2};
+
+use super::helpers::{create_contender, simulated_server};
+use crate::support::assert_kind;
 
 const PATH: &str = "/semaphore";
 const LATENCY: Duration = Duration::from_millis(5);
 const SESSION_TIMEOUT: Duration = Duration::from_secs(600);
-
-fn server() -> TestServer {
-    TestServer::simulated(Duration::from_millis(100))
-}
 
 async fn connect(server: &TestServer) -> (Client, Proxy) {
     let proxy = server.proxy();
@@ -30,7 +29,7 @@ fn semaphore(client: &Client, leases: u32) -> InterProcessSemaphoreV2 {
 /// Contention for the internal mutex must not fail a call while leases are free.
 #[tokio::test(start_paused = true)]
 async fn simultaneous_calls_with_zero_timeout_take_exactly_the_free_leases() {
-    let server = server();
+    let server = simulated_server();
     let (client, _proxy) = connect(&server).await;
     let mut calls = JoinSet::new();
     for _ in 0..30 {
@@ -47,14 +46,9 @@ async fn simultaneous_calls_with_zero_timeout_take_exactly_the_free_leases() {
 
 #[tokio::test(start_paused = true)]
 async fn stalled_holder_of_internal_mutex_is_reported_as_contention() {
-    let server = server();
+    let server = simulated_server();
     let (client, _proxy) = connect(&server).await;
-    let stalled = client.create(format!("{PATH}/locks/lock-"), "");
-    stalled
-        .mode(CreateMode::EphemeralSequential)
-        .with_parents()
-        .await
-        .unwrap();
+    create_contender(&client, &format!("{PATH}/locks/lock-")).await;
     let semaphore = semaphore(&client, 1);
     let error = semaphore.acquire_timeout(LATENCY).await.unwrap_err();
     assert!(error.is_timed_out(), "{error}");
@@ -64,12 +58,7 @@ async fn stalled_holder_of_internal_mutex_is_reported_as_contention() {
     let started = Instant::now();
     let fill = async {
         sleep(LATENCY * 20).await;
-        let lease = client.create(format!("{PATH}/leases/lease-"), "");
-        lease
-            .mode(CreateMode::EphemeralSequential)
-            .with_parents()
-            .await
-            .unwrap();
+        create_contender(&client, &format!("{PATH}/leases/lease-")).await;
     };
     let (waited, ()) = tokio::join!(semaphore.acquire_timeout(Duration::ZERO), fill);
     assert!(waited.unwrap_err().is_timed_out());
@@ -80,7 +69,7 @@ async fn stalled_holder_of_internal_mutex_is_reported_as_contention() {
 /// client can take the free lease first.
 #[tokio::test(start_paused = true)]
 async fn limit_holds_if_lease_is_created_after_internal_mutex_is_released() {
-    let server = server();
+    let server = simulated_server();
     let ((client, proxy), (other, _)) = (connect(&server).await, connect(&server).await);
     let (ours, theirs) = (semaphore(&client, 1), semaphore(&other, 1));
     ours.acquire().await.unwrap().release().await.unwrap();
@@ -105,17 +94,14 @@ async fn limit_holds_if_lease_is_created_after_internal_mutex_is_released() {
 /// the other's node.
 #[tokio::test(start_paused = true)]
 async fn exactly_one_of_mutex_and_semaphore_is_granted_when_both_start_together() {
-    let server = server();
+    let server = simulated_server();
     let ((client, _), (other, _)) = (connect(&server).await, connect(&server).await);
     let mut mutex_wins = Vec::new();
     for offset in 0..120 {
         let path = format!("{PATH}-{offset}");
         if offset % 2 == 0 {
-            client
-                .create(format!("{path}/leases"), "")
-                .with_parents()
-                .await
-                .unwrap();
+            let leases = client.create(format!("{path}/leases"), "");
+            leases.with_parents().await.unwrap();
         }
         let semaphore = InterProcessSemaphoreV2::new(&client, &path, 1).unwrap();
         let mutex = InterProcessMutex::new(&other, &path).unwrap();
@@ -125,10 +111,7 @@ async fn exactly_one_of_mutex_and_semaphore_is_granted_when_both_start_together(
         };
         match tokio::join!(lock, semaphore.acquire()) {
             (Ok(guard), Err(error)) | (Err(error), Ok(guard)) => {
-                assert!(
-                    matches!(error.kind(), ErrorKind::RecipeConflict { .. }),
-                    "{error}"
-                );
+                assert_kind!(error, RecipeConflict { .. });
                 mutex_wins.push(guard.path().parent().unwrap().as_str() == path);
             }
             results => panic!("offset {offset} ms: {results:?}"),
@@ -141,7 +124,7 @@ async fn exactly_one_of_mutex_and_semaphore_is_granted_when_both_start_together(
 /// it predates the semaphore's nodes.
 #[tokio::test(start_paused = true)]
 async fn mutex_detects_lease_that_was_taken_before_its_create_was_retried() {
-    let server = server();
+    let server = simulated_server();
     let ((client, _proxy), (slow, slow_proxy)) = (connect(&server).await, connect(&server).await);
     slow_proxy.latency(Duration::from_secs(1));
     let mutex = InterProcessMutex::new(&slow, PATH).unwrap();
@@ -150,9 +133,5 @@ async fn mutex_detects_lease_that_was_taken_before_its_create_was_retried() {
         semaphore(&client, 1).acquire().await.unwrap()
     };
     let (locked, _lease) = tokio::join!(mutex.acquire(), lease);
-    let error = locked.unwrap_err();
-    assert!(
-        matches!(error.kind(), ErrorKind::RecipeConflict { .. }),
-        "{error}"
-    );
+    assert_kind!(locked.unwrap_err(), RecipeConflict { .. });
 }

@@ -9,22 +9,33 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use testkit::proxy::Proxy;
-use testkit::wait::{eventually, with_timeout};
+use testkit::wait::eventually;
 use tests::recipe_fixture::{participant_paths, wait_state};
-use tests::server::{Connect as _, TestServer};
+use tests::server::Connect as _;
 use tokio::time::Instant;
 use zk_client::{Client, SessionState};
 use zk_recipes::{Error, ErrorKind, FencingToken, Guard, InterProcessMutex, Owner, StopWhen};
 
+use super::helpers::{
+    LOCK_PATH, TOLERANCE, acquire_and_release, alive_tasks, new_mutex, proxied, simulated_server,
+    spawn_acquire,
+};
+use crate::support::{ok, wait_for};
+
 const SESSION_TIMEOUT: Duration = Duration::from_secs(9);
-/// Timing tolerance: timers and the client have millisecond resolution.
-const TOLERANCE: Duration = Duration::from_millis(2);
 
 /// An operation that has not completed yet, paired with its name.
 type PendingOp = (
     &'static str,
     Pin<Box<dyn Future<Output = Result<(), Error>> + Send>>,
 );
+
+fn op<T>(
+    name: &'static str,
+    future: impl Future<Output = Result<T, Error>> + Send + 'static,
+) -> PendingOp {
+    (name, Box::pin(async move { future.await.map(drop) }))
+}
 
 struct Scenario {
     proxy: Proxy,
@@ -35,16 +46,13 @@ struct Scenario {
 
 impl Scenario {
     async fn new() -> Self {
-        let server = TestServer::simulated(Duration::from_millis(100));
+        let server = simulated_server();
         let proxy = server.proxy();
         let holder = server.proxy().client(SESSION_TIMEOUT).await;
         Self {
             client: proxy.client(SESSION_TIMEOUT).await,
             proxy,
-            _holder: super::server_faults::mutex(&holder)
-                .acquire()
-                .await
-                .unwrap(),
+            _holder: new_mutex(&holder).acquire().await.unwrap(),
         }
     }
 
@@ -57,95 +65,55 @@ impl Scenario {
 
     /// Returns the operations that are tied to the current session.
     async fn session_scoped_ops(&self) -> Vec<PendingOp> {
-        let mut ops: Vec<PendingOp> = Vec::new();
-        let guard = self.acquire_lock("release").await;
-        ops.push(("release", Box::pin(guard.release())));
+        let mut ops = vec![op("release", self.acquire_lock("release").await.release())];
         let guard = self.acquire_lock("verify").await;
-        ops.push(("verify", Box::pin(async move { guard.verify().await })));
+        ops.push(op("verify", async move { guard.verify().await }));
         let guard = self.acquire_lock("settled").await;
-        ops.push((
-            "settled",
-            Box::pin(async move {
-                loop {
-                    guard.wait_resolved().await?;
-                    tokio::time::sleep(TOLERANCE).await;
-                }
-            }),
-        ));
+        ops.push(op::<()>("settled", async move {
+            loop {
+                guard.wait_resolved().await?;
+                tokio::time::sleep(TOLERANCE).await;
+            }
+        }));
         let guard = self.acquire_lock("lost").await;
-        ops.push((
-            "lost",
-            Box::pin(async move {
-                guard.lost().await;
-                guard.check_held()
-            }),
-        ));
+        ops.push(op("lost", async move {
+            guard.lost().await;
+            guard.check_held()
+        }));
         for (name, when) in [
             ("run until suspended", StopWhen::Suspended),
             ("run", StopWhen::MayHaveExpired),
             ("run until lost", StopWhen::Lost),
         ] {
             let guard = self.acquire_lock(name).await;
-            ops.push((
-                name,
-                Box::pin(async move { guard.run_until(when, std::future::pending()).await }),
-            ));
+            let work = async move { guard.run_until(when, std::future::pending::<()>()).await };
+            ops.push(op(name, work));
         }
         let guard = self.acquire_lock("revocations").await;
-        ops.push((
-            "revocations",
-            Box::pin(async move {
-                assert_eq!(guard.revocations().next().await, None);
-                guard.check_held()
-            }),
-        ));
-        let mutex = InterProcessMutex::builder(&self.client, super::server_faults::PATH);
+        ops.push(op("revocations", async move {
+            assert_eq!(guard.revocations().next().await, None);
+            guard.check_held()
+        }));
+        let mutex = InterProcessMutex::builder(&self.client, LOCK_PATH);
         let mutex = mutex.fail_on_session_loss().build().unwrap();
-        let waiting = tokio::spawn({
-            let mutex = mutex.clone();
-            async move { mutex.acquire().await.map(drop) }
-        });
-        eventually("the waiter is queued", SESSION_TIMEOUT, async || {
-            (participant_paths(&mutex).await.len() == 2).then_some(())
-        })
-        .await;
-        ops.push((
-            "acquire or fail",
-            Box::pin(async move { waiting.await.unwrap() }),
-        ));
+        let waiting = spawn_acquire(&mutex);
+        let is_queued = async || participant_paths(&mutex).await.len() == 2;
+        wait_for("the waiter is queued", is_queued).await;
+        ops.push(op("acquire or fail", async move { waiting.await.unwrap() }));
         ops
     }
 
     /// Returns the operations that survive session expiry and continue in the next session.
     fn client_scoped_ops(&self) -> Vec<PendingOp> {
-        let mutex = || super::server_faults::mutex(&self.client);
-        let (one, two, three, four, five, six) =
-            (mutex(), mutex(), mutex(), mutex(), mutex(), mutex());
+        let [a, b, c, d, e, f] = std::array::from_fn(|_| new_mutex(&self.client));
+        let (forever, owner) = (Duration::MAX, Owner::new());
         vec![
-            (
-                "acquire",
-                Box::pin(async move { one.acquire().await.map(drop) }),
-            ),
-            (
-                "acquire for long",
-                Box::pin(async move { two.acquire_timeout(Duration::MAX).await.map(drop) }),
-            ),
-            (
-                "acquire as",
-                Box::pin(async move { three.acquire_as(&Owner::new()).await.map(drop) }),
-            ),
-            (
-                "try acquire",
-                Box::pin(async move { four.try_acquire().await.map(drop) }),
-            ),
-            (
-                "participants",
-                Box::pin(async move { five.participants().await.map(drop) }),
-            ),
-            (
-                "enter",
-                Box::pin(async move { six.enter().await?.wait().await.map(drop) }),
-            ),
+            op("acquire", async move { a.acquire().await }),
+            op("timed", async move { b.acquire_timeout(forever).await }),
+            op("acquire as", async move { c.acquire_as(&owner).await }),
+            op("try acquire", async move { d.try_acquire().await }),
+            op("participants", async move { e.participants().await }),
+            op("enter", async move { f.enter().await?.wait().await }),
         ]
     }
 }
@@ -180,8 +148,7 @@ async fn pending_ops_fail_on_session_expiry_if_server_is_unresponsive() {
     // must delete them once the client reconnects.
     scenario.proxy.blackhole(false);
     let mutex = InterProcessMutex::new(&scenario.client, "/held/release").unwrap();
-    let next = with_timeout(mutex.acquire()).await.unwrap();
-    next.release().await.unwrap();
+    acquire_and_release(&mutex).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -199,10 +166,8 @@ async fn pending_ops_fail_on_client_close_if_server_is_unresponsive() {
             // Wait until all requests are in flight.
             tokio::time::sleep(TOLERANCE).await;
             proxy.blackhole(true);
-            assert!(
-                client.close().await.is_err(),
-                "close must fail when the server does not reply"
-            );
+            // The server does not reply, so the close fails.
+            client.close().await.unwrap_err();
         });
         let errors = expect_all_fail(ops, SESSION_TIMEOUT / 3 + TOLERANCE).await;
         for (name, error) in errors {
@@ -262,7 +227,7 @@ async fn service_shuts_down_in_bounded_time_during_outage() {
         let outage_start = Instant::now();
         tokio::time::sleep(SESSION_TIMEOUT * tenths / 10).await;
         stop.send(()).unwrap();
-        let result = with_timeout(service).await.unwrap();
+        let result = ok(service).await;
         let elapsed = outage_start.elapsed();
         let max_elapsed = (SESSION_TIMEOUT * tenths / 10).max(SESSION_TIMEOUT * 4 / 3);
         assert!(
@@ -283,15 +248,10 @@ async fn service_shuts_down_in_bounded_time_during_outage() {
 /// exit once the session has expired.
 #[tokio::test(start_paused = true)]
 async fn client_dropped_during_outage_leaks_no_tasks() {
-    let tasks = || {
-        let runtime = tokio::runtime::Handle::current();
-        runtime.metrics().num_alive_tasks()
-    };
-    let server = TestServer::simulated(Duration::from_millis(100));
-    let before = tasks();
-    let proxy = server.proxy();
-    let client = proxy.client(SESSION_TIMEOUT).await;
-    let mutex = super::server_faults::mutex(&client);
+    let server = simulated_server();
+    let before = alive_tasks();
+    let (client, proxy) = proxied(&server, SESSION_TIMEOUT).await;
+    let mutex = new_mutex(&client);
     let guard = mutex.acquire().await.unwrap();
     let waiting = tokio::spawn(async move { mutex.acquire().await });
     tokio::time::sleep(TOLERANCE).await;
@@ -301,10 +261,6 @@ async fn client_dropped_during_outage_leaks_no_tasks() {
     // The server does not notice that the connection is closed until the network recovers.
     tokio::time::sleep(SESSION_TIMEOUT * 4 / 3 + Duration::from_secs(1) + TOLERANCE).await;
     proxy.blackhole(false);
-    eventually(
-        "all background tasks have exited",
-        SESSION_TIMEOUT,
-        async || (tasks() == before).then_some(()),
-    )
-    .await;
+    let have_exited = async || (alive_tasks() == before).then_some(());
+    eventually("all background tasks exit", SESSION_TIMEOUT, have_exited).await;
 }

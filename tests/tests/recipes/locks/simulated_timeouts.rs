@@ -7,19 +7,23 @@ use std::time::Duration;
 
 use testkit::log::{Level, LogCapture};
 use tests::recipe_fixture::{participant_paths, wait_state};
-use tests::server::{Connect as _, TestServer};
+use tests::server::Connect as _;
 use tokio::time::Instant;
-use zk_client::{Acl, ErrorKind, OpCode, Outcome};
+use zk_client::{ErrorKind, OpCode, Outcome, Perms};
 use zk_recipes::{
     Error, HoldState, InterProcessMutex, InterProcessReadWriteLock, InterProcessSemaphoreMutex,
     LossReason, Revoker,
 };
 
+use super::helpers::{
+    LOCK_PATH, TOLERANCE, assert_pending_for, new_mutex, proxied, simulated_server, world_acl,
+};
+use crate::support::start_outage;
+
 const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 const LATENCY: Duration = Duration::from_millis(150);
 /// The extra time that in-flight requests are given to complete after the timeout has elapsed.
 const REPLY_GRACE_PERIOD: Duration = Duration::from_secs(5);
-const TOLERANCE: Duration = Duration::from_millis(2);
 
 /// Calls `acquire_timeout` and returns its result and how long the call took.
 async fn timed_acquire(
@@ -33,13 +37,10 @@ async fn timed_acquire(
 
 #[tokio::test(start_paused = true)]
 async fn acquire_timeout_excludes_time_spent_on_round_trips() {
-    let server = TestServer::simulated(Duration::from_millis(100));
+    let server = simulated_server();
     let (proxy, other) = (server.proxy(), server.proxy().client(SESSION_TIMEOUT).await);
     let client = proxy.client(SESSION_TIMEOUT).await;
-    let (mutex, other) = (
-        super::server_faults::mutex(&client),
-        super::server_faults::mutex(&other),
-    );
+    let (mutex, other) = (new_mutex(&client), new_mutex(&other));
     proxy.latency(LATENCY);
     // A call with a zero timeout still acquires a free lock, even if parent nodes must be created
     // or the previous guard's node is still being deleted.
@@ -69,29 +70,23 @@ async fn acquire_timeout_excludes_time_spent_on_round_trips() {
 
 #[tokio::test(start_paused = true)]
 async fn acquire_timeout_does_not_hang_during_outage() {
-    let server = TestServer::simulated(Duration::from_millis(100));
-    let proxy = server.proxy();
-    let client = proxy.client(SESSION_TIMEOUT).await;
-    let mutex = super::server_faults::mutex(&client);
+    let (client, proxy) = proxied(&simulated_server(), SESSION_TIMEOUT).await;
+    let mutex = new_mutex(&client);
     drop(mutex.acquire().await.unwrap());
     for timeout in [Duration::ZERO, Duration::from_secs(3)] {
         // The client still considers itself connected, but no reply will arrive.
         proxy.blackhole(true);
         let (acquired, elapsed) = timed_acquire(&mutex, timeout).await;
-        assert!(
-            acquired.unwrap_err().is_unreachable()
-                && elapsed <= timeout + REPLY_GRACE_PERIOD + TOLERANCE,
-            "{elapsed:?}"
-        );
+        assert!(acquired.unwrap_err().is_unreachable());
+        let limit = timeout + REPLY_GRACE_PERIOD + TOLERANCE;
+        assert!(elapsed <= limit, "{elapsed:?}");
         assert!(client.state().is_connected());
         // The client is disconnected.
         proxy.disconnect_all();
         wait_state(&client, |state| !state.is_connected()).await;
         let (acquired, elapsed) = timed_acquire(&mutex, timeout).await;
-        assert!(
-            acquired.unwrap_err().is_unreachable() && elapsed <= timeout + TOLERANCE,
-            "{elapsed:?}"
-        );
+        assert!(acquired.unwrap_err().is_unreachable());
+        assert!(elapsed <= timeout + TOLERANCE, "{elapsed:?}");
         // The connection recovers before the timeout.
         let recover = async {
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -107,17 +102,13 @@ async fn acquire_timeout_does_not_hang_during_outage() {
 /// for a connection either.
 #[tokio::test(start_paused = true)]
 async fn try_acquire_and_participants_fail_when_no_server_is_reachable() {
-    let server = TestServer::simulated(Duration::from_millis(100));
-    let proxy = server.proxy();
-    let client = proxy.client(SESSION_TIMEOUT).await;
-    let mutex = super::server_faults::mutex(&client);
+    let (client, proxy) = proxied(&simulated_server(), SESSION_TIMEOUT).await;
+    let mutex = new_mutex(&client);
     proxy.blackhole(true);
     proxy.disconnect_all();
     wait_state(&client, |state| !state.is_connected()).await;
     let is_unreachable = |error: Error| {
-        let source = error
-            .client_error()
-            .expect("the error wraps a client error");
+        let source = error.client_error().unwrap();
         matches!(source.kind(), ErrorKind::Unreachable(_))
     };
     assert!(is_unreachable(mutex.try_acquire().await.unwrap_err()));
@@ -126,9 +117,9 @@ async fn try_acquire_and_participants_fail_when_no_server_is_reachable() {
 
 #[tokio::test(start_paused = true)]
 async fn with_lock_returns_the_output_if_the_release_stalls() {
-    let server = TestServer::simulated(Duration::from_millis(100));
+    let server = simulated_server();
     let proxy = server.proxy();
-    let mutex = super::server_faults::mutex(&proxy.client(SESSION_TIMEOUT).await);
+    let mutex = new_mutex(&proxy.client(SESSION_TIMEOUT).await);
     let started = Instant::now();
     let work = mutex.with_lock(async |_| {
         proxy.stall_at_request(&[OpCode::DELETE]);
@@ -137,50 +128,34 @@ async fn with_lock_returns_the_output_if_the_release_stalls() {
     assert_eq!(work.await.unwrap(), "output");
     assert!(started.elapsed() <= Duration::from_secs(1) + TOLERANCE);
     proxy.heal();
-    let other = super::server_faults::mutex(&server.proxy().client(SESSION_TIMEOUT).await);
+    let other = new_mutex(&server.proxy().client(SESSION_TIMEOUT).await);
     drop(other.acquire_timeout(Duration::from_secs(5)).await.unwrap());
 }
 
 #[tokio::test(start_paused = true)]
 async fn outage_bounds_one_shot_calls_and_cleanup_continues() {
-    let server = TestServer::simulated(Duration::from_millis(100));
-    let proxy = server.proxy();
-    let client = proxy.client(SESSION_TIMEOUT).await;
-    let mutex = super::server_faults::mutex(&client);
+    let (client, proxy) = proxied(&simulated_server(), SESSION_TIMEOUT).await;
+    let mutex = new_mutex(&client);
     let other = InterProcessMutex::new(&client, "/locks/other").unwrap();
-    let (guard, dropped) = (
-        mutex.acquire().await.unwrap(),
-        other.acquire().await.unwrap(),
-    );
+    let guard = mutex.acquire().await.unwrap();
+    let dropped = other.acquire().await.unwrap();
     let mut pending = mutex.enter().await.unwrap();
-    proxy.refuse(true);
-    proxy.disconnect_all();
-    wait_state(&client, |state| !state.is_connected()).await;
+    start_outage(&client, &proxy).await;
     drop(dropped);
     let (started, limit) = (Instant::now(), Duration::from_secs(1));
-    for (result, outcome) in [
-        (
-            pending.wait_timeout(limit).await.map(drop),
-            Outcome::NotDone,
-        ),
-        (other.try_acquire().await.map(drop), Outcome::NotDone),
-        (guard.verify().timeout(limit).await, Outcome::NotDone),
-        (
-            Revoker::attempt_revoke(&client, guard.path())
-                .timeout(limit)
-                .await,
-            Outcome::NotDone,
-        ),
-        (pending.leave().await, Outcome::Unknown),
-        (guard.release().timeout(limit).await, Outcome::Unknown),
-    ] {
+    let assert_unreachable = |result: Result<(), Error>, outcome: Outcome| {
         let error = result.unwrap_err();
-        assert_eq!(
-            (error.is_unreachable(), error.outcome()),
-            (true, outcome),
-            "{error}"
-        );
-    }
+        assert!(error.is_unreachable(), "{error}");
+        assert_eq!(error.outcome(), outcome, "{error}");
+    };
+    let waited = pending.wait_timeout(limit).await;
+    assert_unreachable(waited.map(drop), Outcome::NotDone);
+    assert_unreachable(other.try_acquire().await.map(drop), Outcome::NotDone);
+    assert_unreachable(guard.verify().timeout(limit).await, Outcome::NotDone);
+    let revoke = Revoker::attempt_revoke(&client, guard.path());
+    assert_unreachable(revoke.timeout(limit).await, Outcome::NotDone);
+    assert_unreachable(pending.leave().await, Outcome::Unknown);
+    assert_unreachable(guard.release().timeout(limit).await, Outcome::Unknown);
     assert!(started.elapsed() < Duration::from_secs(25));
     proxy.heal();
     drop(
@@ -193,13 +168,8 @@ async fn outage_bounds_one_shot_calls_and_cleanup_continues() {
 
 #[tokio::test(start_paused = true)]
 async fn revocation_interrupted_by_close_has_unknown_outcome() {
-    let server = TestServer::simulated(Duration::from_millis(100));
-    let proxy = server.proxy();
-    let client = proxy.client(SESSION_TIMEOUT).await;
-    let guard = super::server_faults::mutex(&client)
-        .acquire()
-        .await
-        .unwrap();
+    let (client, proxy) = proxied(&simulated_server(), SESSION_TIMEOUT).await;
+    let guard = new_mutex(&client).acquire().await.unwrap();
     proxy.stall_at_request(&[OpCode::SET_DATA]);
     let close = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -212,19 +182,13 @@ async fn revocation_interrupted_by_close_has_unknown_outcome() {
 /// The write consumes the holder's watch, and the read that would set a new one fails.
 #[tokio::test(start_paused = true)]
 async fn holder_of_unreadable_node_is_suspended_and_notices_its_deletion() {
-    let server = TestServer::simulated(Duration::from_millis(100));
-    let client = server.proxy().client(SESSION_TIMEOUT).await;
-    let guard = super::server_faults::mutex(&client)
-        .acquire()
-        .await
-        .unwrap();
+    let client = simulated_server().proxy().client(SESSION_TIMEOUT).await;
+    let guard = new_mutex(&client).acquire().await.unwrap();
     guard.verify().await.unwrap();
-    let mut unreadable = Acl::open_unsafe();
-    unreadable.perms = zk_proto::Perms::ADMIN;
     let (written, restricted) = tokio::join!(
         biased;
         client.set_data(guard.path(), "changed").send(),
-        client.set_acl(guard.path(), vec![unreadable]).send(),
+        client.set_acl(guard.path(), world_acl(Perms::ADMIN)).send(),
     );
     written.and(restricted).unwrap();
     tokio::time::sleep(Duration::from_secs(5)).await;
@@ -237,17 +201,11 @@ async fn holder_of_unreadable_node_is_suspended_and_notices_its_deletion() {
 #[tokio::test(start_paused = true)]
 async fn self_deadlock_is_logged_promptly_with_its_remedy() {
     let (log, _guard) = LogCapture::start(Level::WARN);
-    let server = TestServer::simulated(Duration::from_millis(100));
-    let client = server.proxy().client(SESSION_TIMEOUT).await;
+    let client = simulated_server().proxy().client(SESSION_TIMEOUT).await;
     let limit = Duration::from_secs(2);
 
-    let _held = super::server_faults::mutex(&client)
-        .acquire()
-        .await
-        .unwrap();
-    tokio::time::timeout(limit, super::server_faults::mutex(&client).acquire())
-        .await
-        .unwrap_err();
+    let _held = new_mutex(&client).acquire().await.unwrap();
+    assert_pending_for(2_000, new_mutex(&client).acquire()).await;
 
     let lock = InterProcessReadWriteLock::new(&client, "/rw").unwrap();
     let _reader = lock.read_lock().acquire().await.unwrap();
@@ -255,14 +213,12 @@ async fn self_deadlock_is_logged_promptly_with_its_remedy() {
 
     let semaphore = InterProcessSemaphoreMutex::new(&client, "/semaphore").unwrap();
     let lease = semaphore.acquire().await.unwrap();
-    tokio::time::timeout(limit, lease.run(semaphore.acquire()))
-        .await
-        .unwrap_err();
+    assert_pending_for(2_000, lease.run(semaphore.acquire())).await;
 
     let lines = log.lines_with("possible deadlock");
     assert_eq!(lines.len(), 3, "{lines:?}");
     for (line, (path, remedy)) in lines.iter().zip([
-        (super::server_faults::PATH, "inside with_lock"),
+        (LOCK_PATH, "inside with_lock"),
         ("/rw", "release the read lock"),
         ("/semaphore", "not reentrant"),
     ]) {
@@ -273,8 +229,8 @@ async fn self_deadlock_is_logged_promptly_with_its_remedy() {
 #[tokio::test(start_paused = true)]
 async fn contention_within_one_client_or_task_is_not_logged() {
     let (log, _guard) = LogCapture::start(Level::WARN);
-    let server = TestServer::simulated(Duration::from_millis(100));
-    let mutex = super::server_faults::mutex(&server.proxy().client(SESSION_TIMEOUT).await);
+    let server = simulated_server();
+    let mutex = new_mutex(&server.proxy().client(SESSION_TIMEOUT).await);
     let work = || tokio::time::sleep(Duration::from_secs(30));
     let hold = |mutex: InterProcessMutex| async move {
         let guard = mutex.acquire().await?;

@@ -7,38 +7,30 @@ use std::time::Duration;
 use testkit::options::Options;
 use testkit::proxy::{Direction, Proxy};
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
-use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat, wait_state};
+use tests::recipe_fixture::{LONG_SESSION, synced_stat};
 use tests::server::{Connect as _, TestServer};
 use zk_client::{Client, OpCode};
 use zk_recipes::{Group, GroupMember, NodeState, PersistentNode, PersistentTtlNode};
 
+use crate::support::{
+    next_ok, ok, request_count, setup, setup_pair, setup_proxied_pair, start_node, start_outage,
+    wait_deleted, wait_disconnected, wait_exists, wait_for, wait_request,
+};
+
 /// How long the proxy delays replies, so that a test can act while a request is in flight.
 const REPLY_DELAY: Duration = Duration::from_millis(20);
 
-async fn fixture(test: &str) -> RecipeFixture {
-    RecipeFixture::new(&format!("node-faults-{test}")).await
-}
-
 /// Waits until the proxy has seen `before + count` requests, or gives up after a short timeout.
 async fn wait_for_requests(proxy: &Proxy, before: usize, count: usize) {
-    let sent = eventually("the next request", WAIT_TIMEOUT, async || {
-        (request_count(proxy) >= before + count).then_some(())
-    });
+    let is_sent = async || request_count(proxy) >= before + count;
+    let sent = wait_for("the next request", is_sent);
     drop(tokio::time::timeout(REPLY_DELAY * 5, sent).await);
-}
-
-/// Returns the number of requests sent, excluding pings.
-fn request_count(proxy: &Proxy) -> usize {
-    let requests = proxy.requests();
-    requests.iter().filter(|op| **op != OpCode::PING).count()
 }
 
 /// CURATOR-297: `close` must delete the node even if the create request is still in flight.
 #[tokio::test]
 async fn curator_297_node_is_deleted_if_recipe_is_closed_at_any_point() {
-    let fixture = fixture("closed").await;
-    let observer = fixture.client().await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, client, proxy, observer) = setup_proxied_pair("node-faults-closed").await;
     proxy.delay(Direction::ToClient, REPLY_DELAY);
     let path = &format!("{}/a", fixture.path);
     for persistent in [false, true] {
@@ -48,12 +40,9 @@ async fn curator_297_node_is_deleted_if_recipe_is_closed_at_any_point() {
             let node = if persistent { node.persistent() } else { node };
             let node = node.start().unwrap();
             wait_for_requests(&proxy, before, sent).await;
-            with_timeout(node.close()).await.unwrap();
+            ok(node.close()).await;
             let leaked = synced_stat(&observer, path).await;
-            assert_eq!(
-                leaked, None,
-                "node leaked after {sent} requests (persistent: {persistent})"
-            );
+            assert_eq!(leaked, None, "{sent} requests, persistent: {persistent}");
         }
     }
     fixture.wait_clean(&observer).await;
@@ -79,11 +68,7 @@ async fn curator_545_ttl_node_expires_after_crash_at_any_point() {
         wait_for_requests(&proxy, before, sent).await;
         proxy.refuse(true);
         proxy.disconnect_all();
-        eventually("deletion of the expired node", WAIT_TIMEOUT, async || {
-            let found = observer.exists(&path).await.unwrap();
-            found.is_none().then_some(())
-        })
-        .await;
+        wait_deleted(&observer, &path).await;
         drop(node);
     }
 }
@@ -96,8 +81,7 @@ type StartRecipe = fn(&Client, &str, Duration) -> Box<dyn Any>;
 /// test detects its exit by waiting for the connection to close.
 #[tokio::test]
 async fn github_1263_dropping_recipe_stops_its_background_task() {
-    let fixture = fixture("ended").await;
-    let observer = fixture.client().await;
+    let (fixture, observer) = setup("node-faults-ended").await;
     let path = &format!("{}/a", fixture.path);
     let ttl = Duration::from_millis(50);
     let recipes: [StartRecipe; 3] = [
@@ -109,22 +93,11 @@ async fn github_1263_dropping_recipe_stops_its_background_task() {
         let (client, proxy) = fixture.proxied(LONG_SESSION).await;
         let recipe = start(&client, path, ttl);
         drop(client);
-        eventually("node creation", WAIT_TIMEOUT, async || {
-            observer.exists(path).await.unwrap()
-        })
-        .await;
+        wait_exists(&observer, path).await;
         assert_eq!(proxy.open(), 1, "the recipe should keep the client alive");
         drop(recipe);
-        eventually("connection shutdown", WAIT_TIMEOUT, async || {
-            (proxy.open() == 0).then_some(())
-        })
-        .await;
-        observer
-            .delete(path)
-            .with_children()
-            .quietly()
-            .await
-            .unwrap();
+        wait_disconnected(&proxy).await;
+        ok(observer.delete(path).with_children().quietly()).await;
     }
 }
 
@@ -132,21 +105,15 @@ async fn github_1263_dropping_recipe_stops_its_background_task() {
 /// the original owner must not overwrite the node (fs R1).
 #[tokio::test]
 async fn fs_r1_stale_owner_does_not_overwrite_new_owners_node() {
-    let fixture = fixture("former").await;
-    let other = fixture.client().await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, client, proxy, other) = setup_proxied_pair("node-faults-former").await;
     let path = &format!("{}/a", fixture.path);
-    let former = PersistentNode::start(&client, path, "former").unwrap();
-    with_timeout(former.wait_created()).await.unwrap();
+    let former = start_node(&client, path, "former").await;
     for expire_session in [false, true] {
-        proxy.refuse(true);
-        proxy.disconnect_all();
-        wait_state(&client, |state| !state.is_connected()).await;
+        start_outage(&client, &proxy).await;
         if expire_session {
             fixture.kill_session(&client).await;
         }
-        let current = PersistentNode::start(&other, path, "present").unwrap();
-        with_timeout(current.wait_created()).await.unwrap();
+        let current = start_node(&other, path, "present").await;
         let mut states = former.state_changes();
         let pending_write = former.set_data("late");
         let takeover = async {
@@ -155,11 +122,8 @@ async fn fs_r1_stale_owner_does_not_overwrite_new_owners_node() {
             other.sync(path).await.unwrap();
             let node = other.get_data(path).await.unwrap();
             assert_eq!(&node.data[..], b"present");
-            assert_eq!(
-                node.stat.mzxid, node.stat.czxid,
-                "the node was modified after its creation"
-            );
-            with_timeout(current.close()).await.unwrap();
+            assert_eq!(node.stat.mzxid, node.stat.czxid, "the node was modified");
+            ok(current.close()).await;
         };
         // The original owner gets the node back and applies its pending write.
         let (written, ()) = tokio::join!(with_timeout(pending_write), takeover);
@@ -173,43 +137,33 @@ async fn fs_r1_stale_owner_does_not_overwrite_new_owners_node() {
 /// first client must not take the node back.
 #[tokio::test]
 async fn node_is_not_reclaimed_if_taken_over_before_create_reply_arrives() {
-    let fixture = fixture("overtaken").await;
-    let other = fixture.client().await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, client, proxy, other) = setup_proxied_pair("node-faults-overtaken").await;
     let path = &format!("{}/a", fixture.path);
     other.create(&fixture.path, "").await.unwrap();
     proxy.delay(Direction::ToClient, REPLY_DELAY);
     let early = PersistentNode::start(&client, path, "early").unwrap();
-    eventually("the create request", WAIT_TIMEOUT, async || {
-        proxy.requests().contains(&OpCode::CREATE2).then_some(())
-    })
-    .await;
+    wait_request(&proxy, 0, &[OpCode::CREATE2]).await;
     proxy.stall(Direction::ToClient, true);
-    eventually("node creation", WAIT_TIMEOUT, async || {
-        other.exists(path).await.unwrap().map(drop)
-    })
-    .await;
-    let late = PersistentNode::start(&other, path, "late").unwrap();
-    with_timeout(late.wait_created()).await.unwrap();
+    wait_exists(&other, path).await;
+    let late = start_node(&other, path, "late").await;
     proxy.heal();
     let mut states = early.state_changes();
     while with_timeout(states.next()).await.unwrap() != NodeState::TakenOver {}
     assert_eq!(&other.get_data(path).await.unwrap().data[..], b"late");
-    with_timeout(late.close()).await.unwrap();
-    with_timeout(early.wait_created()).await.unwrap();
+    ok(late.close()).await;
+    ok(early.wait_created()).await;
 }
 
 #[tokio::test]
 async fn fs_r20_deleted_parents_are_recreated() {
-    let fixture = fixture("parents").await;
-    let (client, other) = (fixture.client().await, fixture.client().await);
+    let (fixture, client, other) = setup_pair("node-faults-parents").await;
     let group = format!("{}/deep/group", fixture.path);
     let path = format!("{group}/ada");
     let node = PersistentNode::start(&client, format!("{group}/node"), "").unwrap();
     let member = GroupMember::join(&client, &group, "ada", "").unwrap();
     let mut changes = Group::new(&other, &group).unwrap().changes();
-    with_timeout(member.wait_created()).await.unwrap();
-    with_timeout(node.wait_created()).await.unwrap();
+    ok(member.wait_created()).await;
+    ok(node.wait_created()).await;
     for _ in 0..10 {
         let before = synced_stat(&other, &path).await.expect("a node").czxid;
         // The recursive delete can fail if it races with a node being recreated.
@@ -222,6 +176,5 @@ async fn fs_r20_deleted_parents_are_recreated() {
         })
         .await;
     }
-    with_timeout(async { while changes.next().await.unwrap().unwrap().members.len() != 2 {} })
-        .await;
+    while next_ok(changes.next()).await.members.len() != 2 {}
 }

@@ -3,29 +3,25 @@
 
 use std::time::Duration;
 
-use testkit::cancel::{DropPoint, drop_at, drop_points};
+use testkit::cancel::{drop_after, drop_at, drop_points};
 use testkit::options::Options;
-use testkit::proxy::RequestFate;
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
-use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, SHORT_SESSION, synced_stat, wait_state};
+use tests::recipe_fixture::{LONG_SESSION, SHORT_SESSION, synced_stat, wait_state};
 use tests::server::TestServer;
 use zk_client::{Acl, Client, CreateMode, ErrorCode, EventKind, OpCode, SessionId, Stat};
-use zk_recipes::{ErrorKind, NodeState, PersistentNode, PersistentTtlNode};
+use zk_recipes::{NodeState, PersistentNode, PersistentTtlNode};
 
-async fn fixture(test: &str) -> RecipeFixture {
-    RecipeFixture::new(&format!("persistent-node-{test}")).await
-}
-
-async fn start_node(client: &Client, path: &str) -> PersistentNode {
-    let node = PersistentNode::start(client, path, "data").unwrap();
-    with_timeout(node.wait_created()).await.unwrap();
-    node
-}
+use crate::support::{
+    FATES, assert_kind, assert_message, create, fails, ok, replace_session, setup, setup_pair,
+    setup_proxied_pair, start_node, start_outage, wait_data, wait_exists, wait_for,
+};
 
 async fn stat(client: &Client, path: &str) -> Stat {
-    synced_stat(client, path)
-        .await
-        .expect("the node should exist")
+    synced_stat(client, path).await.unwrap()
+}
+
+async fn owner(client: &Client, path: &str) -> SessionId {
+    stat(client, path).await.ephemeral_owner
 }
 
 /// Waits until `session` is the node's ephemeral owner.
@@ -39,35 +35,32 @@ async fn wait_owned_by(observer: &Client, path: &str, session: impl Fn() -> Sess
 
 #[tokio::test]
 async fn node_exists_until_closed_or_dropped() {
-    let fixture = fixture("life").await;
-    let (client, path) = (fixture.client().await, &format!("{}/a", fixture.path));
-    let node = start_node(&client, path).await;
+    let (fixture, client) = setup("persistent-node-life").await;
+    let path = &format!("{}/a", fixture.path);
+    let node = start_node(&client, path, "data").await;
     assert_eq!(&client.get_data(path).await.unwrap().data[..], b"data");
-    assert_eq!(
-        stat(&client, path).await.ephemeral_owner,
-        client.session_id()
-    );
-    with_timeout(node.close()).await.unwrap();
+    assert_eq!(owner(&client, path).await, client.session_id());
+    ok(node.close()).await;
     assert_eq!(client.exists(path).await.unwrap(), None);
 
-    drop(start_node(&client, path).await);
+    drop(start_node(&client, path, "data").await);
     fixture.wait_clean(&client).await;
 
     let persistent = PersistentNode::builder(&client, path).persistent().start();
     let persistent = persistent.unwrap();
-    with_timeout(persistent.wait_created()).await.unwrap();
+    ok(persistent.wait_created()).await;
     let node = client.get_data(path).await.unwrap();
     assert_eq!(node.stat.ephemeral_owner, SessionId(0));
     assert_eq!(node.data, client.default_data());
-    with_timeout(persistent.close()).await.unwrap();
+    ok(persistent.close()).await;
     fixture.wait_clean(&client).await;
 }
 
 #[tokio::test]
 async fn deleted_node_is_recreated() {
-    let fixture = fixture("deleted").await;
-    let (client, path) = (fixture.client().await, &format!("{}/a", fixture.path));
-    let node = start_node(&client, path).await;
+    let (fixture, client) = setup("persistent-node-deleted").await;
+    let path = &format!("{}/a", fixture.path);
+    let node = start_node(&client, path, "data").await;
     let mut states = node.state_changes();
     let first = states.next().await.unwrap();
     let created = stat(&client, path).await.czxid;
@@ -87,16 +80,15 @@ async fn deleted_node_is_recreated() {
 /// set the watch again after every other event.
 #[tokio::test]
 async fn curator_258_node_is_recreated_after_another_client_updates_and_deletes_it() {
-    let fixture = fixture("written").await;
-    let (client, other) = (fixture.client().await, fixture.client().await);
+    let (fixture, client, other) = setup_pair("persistent-node-written").await;
     let path = &format!("{}/a", fixture.path);
-    let node = start_node(&client, path).await;
+    let node = start_node(&client, path, "data").await;
     let created = stat(&other, path).await.czxid;
     for data in ["one", "two", "three"] {
         other.set_data(path, data).await.unwrap();
     }
     // The version shows that the recipe wrote nothing between the external writes and this one.
-    with_timeout(node.set_data("mine")).await.unwrap();
+    ok(node.set_data("mine")).await;
     let now = stat(&other, path).await;
     assert_eq!((now.czxid, now.version), (created, 4));
     other.set_data(path, "theirs").await.unwrap();
@@ -108,21 +100,17 @@ async fn curator_258_node_is_recreated_after_another_client_updates_and_deletes_
 
 #[tokio::test]
 async fn curator_320_reconnect_does_not_modify_node() {
-    let fixture = fixture("suspended").await;
-    let observer = fixture.client().await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, client, proxy, observer) = setup_proxied_pair("persistent-node-suspended").await;
     let path = &format!("{}/a", fixture.path);
-    let node = start_node(&client, path).await;
+    let node = start_node(&client, path, "data").await;
     let created = stat(&observer, path).await;
     let mut events = observer.watch(path).recursive().await.unwrap();
-    proxy.refuse(true);
-    proxy.disconnect_all();
-    wait_state(&client, |state| !state.is_connected()).await;
+    start_outage(&client, &proxy).await;
     assert_eq!(node.state(), NodeState::Suspended);
     proxy.refuse(false);
     wait_state(&client, |state| state.is_connected()).await;
     // This write is ordered after anything that the reconnect could have triggered.
-    with_timeout(node.set_data("more")).await.unwrap();
+    ok(node.set_data("more")).await;
     assert_eq!(events.next().await.unwrap().kind, EventKind::DataChanged);
     let now = stat(&observer, path).await;
     assert_eq!((now.czxid, now.version), (created.czxid, 1));
@@ -133,8 +121,7 @@ async fn curator_320_reconnect_does_not_modify_node() {
 /// the server may keep a session alive after the client has abandoned it.
 #[tokio::test]
 async fn fs_r19_node_from_previous_session_is_replaced_atomically() {
-    let fixture = fixture("session").await;
-    let observer = fixture.client().await;
+    let (fixture, observer) = setup("persistent-node-session").await;
     let path = &format!("{}/a", fixture.path);
 
     // Simulates a previous process whose session has not expired yet.
@@ -144,15 +131,12 @@ async fn fs_r19_node_from_previous_session_is_replaced_atomically() {
     observer.sync(path).await.unwrap();
     let (client, _proxy) = fixture.proxied(SHORT_SESSION).await;
     let mut events = observer.watch(&fixture.path).recursive().await.unwrap();
-    let node = start_node(&client, path).await;
+    let node = start_node(&client, path, "data").await;
     // The delete and the create share a transaction, so a read triggered by the first event already
     // sees the new node.
     let deleted = with_timeout(events.next()).await.unwrap();
     assert_eq!(deleted.kind, EventKind::Deleted);
-    assert_eq!(
-        stat(&observer, path).await.ephemeral_owner,
-        client.session_id()
-    );
+    assert_eq!(owner(&observer, path).await, client.session_id());
     let created = with_timeout(events.next()).await.unwrap();
     assert_eq!(created.kind, EventKind::Created);
     previous.close().await.unwrap();
@@ -161,50 +145,40 @@ async fn fs_r19_node_from_previous_session_is_replaced_atomically() {
     let first = client.session_id();
     fixture.kill_session(&client).await;
     wait_owned_by(&observer, path, || client.session_id()).await;
-    with_timeout(node.wait_created()).await.unwrap();
+    ok(node.wait_created()).await;
     assert_ne!(client.session_id(), first);
     assert_eq!(&client.get_data(path).await.unwrap().data[..], b"data");
 }
 
 #[tokio::test]
 async fn original_owner_regains_node_after_new_owner_closes() {
-    let fixture = fixture("two").await;
-    let (early, late) = (fixture.client().await, fixture.client().await);
+    let (fixture, early, late) = setup_pair("persistent-node-two").await;
     let path = &format!("{}/a", fixture.path);
-    let first = start_node(&early, path).await;
-    let second = start_node(&late, path).await;
+    let first = start_node(&early, path, "data").await;
+    let second = start_node(&late, path, "data").await;
     let mut states = first.state_changes();
     while with_timeout(states.next()).await.unwrap() != NodeState::TakenOver {}
-    assert_eq!(stat(&late, path).await.ephemeral_owner, late.session_id());
-    with_timeout(second.close()).await.unwrap();
-    with_timeout(first.wait_created()).await.unwrap();
-    assert_eq!(stat(&late, path).await.ephemeral_owner, early.session_id());
+    assert_eq!(owner(&late, path).await, late.session_id());
+    ok(second.close()).await;
+    ok(first.wait_created()).await;
+    assert_eq!(owner(&late, path).await, early.session_id());
 }
 
 #[tokio::test]
 async fn data_is_updated_in_place_and_restored_after_session_expiry() {
-    let fixture = fixture("data").await;
-    let (client, path) = (fixture.client().await, &format!("{}/a", fixture.path));
-    let node = start_node(&client, path).await;
+    let (fixture, client) = setup("persistent-node-data").await;
+    let path = &format!("{}/a", fixture.path);
+    let node = start_node(&client, path, "data").await;
     let created = stat(&client, path).await.czxid;
-    with_timeout(node.set_data("second")).await.unwrap();
+    ok(node.set_data("second")).await;
     let now = client.get_data(path).await.unwrap();
     assert_eq!((&now.data[..], now.stat.czxid), (&b"second"[..], created));
     // A single poll is enough to hand the data to the background task.
-    assert!(
-        drop_at(node.set_data("third"), DropPoint::AfterPoll(1))
-            .await
-            .is_none()
-    );
-    eventually("the updated data", WAIT_TIMEOUT, async || {
-        (client.get_data(path).await.unwrap().data == "third").then_some(())
-    })
-    .await;
+    assert!(drop_after(node.set_data("third"), 1).await.is_none());
+    wait_data(&client, path, "third").await;
     // Rejected data must not prevent the node from being recreated.
-    let error = with_timeout(node.set_data(vec![0; 2 << 20]))
-        .await
-        .unwrap_err();
-    assert!(error.to_string().contains("bytes"), "{error}");
+    let error = fails(node.set_data(vec![0; 2 << 20])).await;
+    assert_message(&error, "bytes");
     fixture.kill_session(&client).await;
     let observer = fixture.client().await;
     wait_owned_by(&observer, path, || client.session_id()).await;
@@ -215,8 +189,7 @@ async fn data_is_updated_in_place_and_restored_after_session_expiry() {
 /// after the server applies the request.
 #[tokio::test]
 async fn create_and_close_survive_lost_requests_and_replies() {
-    let fixture = fixture("replies").await;
-    let observer = fixture.client().await;
+    let (fixture, observer) = setup("persistent-node-replies").await;
     let path = &format!("{}/a", fixture.path);
     for op in [
         OpCode::EXISTS,
@@ -224,31 +197,26 @@ async fn create_and_close_survive_lost_requests_and_replies() {
         OpCode::MULTI,
         OpCode::DELETE,
     ] {
-        for fate in [RequestFate::Delivered, RequestFate::Withheld] {
+        for fate in FATES {
             if op == OpCode::MULTI {
                 let old = observer.create(path, "old").mode(CreateMode::Ephemeral);
                 old.with_container_parents().await.unwrap();
             }
             let (client, proxy) = fixture.proxied(LONG_SESSION).await;
             proxy.disconnect_at_request(op, 1, fate);
-            let node = start_node(&client, path).await;
-            let owner = stat(&observer, path).await.ephemeral_owner;
+            let node = start_node(&client, path, "data").await;
+            let owner = owner(&observer, path).await;
             assert_eq!(owner, client.session_id(), "{op} {fate:?}");
-            with_timeout(node.close()).await.unwrap();
+            ok(node.close()).await;
             assert_eq!(synced_stat(&observer, path).await, None, "{op} {fate:?}");
-            assert_eq!(
-                proxy.accepted(),
-                2,
-                "{op} {fate:?}: expected exactly one reconnect"
-            );
+            assert_eq!(proxy.accepted(), 2, "{op} {fate:?}: connections");
         }
     }
 }
 
 #[tokio::test]
 async fn no_node_or_watch_leaks_if_recipe_is_dropped_at_any_point() {
-    let fixture = fixture("dropped").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("persistent-node-dropped").await;
     for drop_point in drop_points(8) {
         let node = PersistentNode::start(&client, format!("{}/a", fixture.path), "").unwrap();
         drop(drop_at(node.wait_created(), drop_point).await);
@@ -257,69 +225,47 @@ async fn no_node_or_watch_leaks_if_recipe_is_dropped_at_any_point() {
     fixture.wait_clean(&client).await;
     // Drop the client too. Its session closes as soon as the node is deleted.
     let other = fixture.client().await;
-    let node = start_node(&other, &format!("{}/b", fixture.path)).await;
+    let node = start_node(&other, &format!("{}/b", fixture.path), "data").await;
     drop((node, other));
     fixture.wait_clean(&client).await;
 }
 
 #[tokio::test]
 async fn wait_created_fails_on_node_kind_conflict_or_no_auth() {
-    let fixture = fixture("refused").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("persistent-node-refused").await;
     let path = &format!("{}/a", fixture.path);
-    client
-        .create(path, "precious")
-        .with_parents()
-        .await
-        .unwrap();
+    create(&client, path, "precious").await;
     let node = PersistentNode::start(&client, path, "").unwrap();
-    let error = with_timeout(node.wait_created()).await.unwrap_err();
-    assert!(
-        matches!(
-            error.kind(),
-            ErrorKind::NodeKindConflict { ephemeral: false }
-        ),
-        "{error}"
-    );
+    let error = fails(node.wait_created()).await;
+    assert_kind!(error, NodeKindConflict { ephemeral: false });
     // Every `set_data` call reports the conflict too.
     for data in ["one", "two"] {
-        let error = with_timeout(node.set_data(data)).await.unwrap_err();
-        assert!(
-            matches!(error.kind(), ErrorKind::NodeKindConflict { .. }),
-            "{error}"
-        );
+        assert_kind!(fails(node.set_data(data)).await, NodeKindConflict { .. });
     }
     client.delete(path).version(0).await.unwrap();
-    eventually("node creation", WAIT_TIMEOUT, async || {
-        node.wait_created().await.is_ok().then_some(())
-    })
-    .await;
-    with_timeout(node.close()).await.unwrap();
+    let is_created = async || node.wait_created().await.is_ok();
+    wait_for("node creation", is_created).await;
+    ok(node.close()).await;
 
     client.delete(&fixture.path).await.unwrap();
     let read_only = client.create(&fixture.path, "");
     read_only.acl(vec![Acl::read_unsafe()]).await.unwrap();
     let node = PersistentNode::start(&client, path, "").unwrap();
-    let error = with_timeout(node.wait_created()).await.unwrap_err();
+    let error = fails(node.wait_created()).await;
     assert_eq!(error.code(), Some(ErrorCode::NO_AUTH), "{error}");
     assert!(PersistentNode::start(&client, "a", "").is_err());
     client.close().await.unwrap();
-    assert!(
-        with_timeout(node.wait_created())
-            .await
-            .unwrap_err()
-            .is_closed()
-    );
+    assert!(fails(node.wait_created()).await.is_closed());
     assert_eq!(node.state(), NodeState::Closed);
 }
 
 #[tokio::test]
 async fn ttl_node_is_refreshed_periodically_and_recreated_if_deleted() {
-    let fixture = fixture("ttl").await;
-    let (client, path) = (fixture.client().await, &format!("{}/a", fixture.path));
+    let (fixture, client) = setup("persistent-node-ttl").await;
+    let path = &format!("{}/a", fixture.path);
     let ttl = Duration::from_millis(50);
     let node = PersistentTtlNode::start(&client, path, "data", ttl).unwrap();
-    with_timeout(node.wait_created()).await.unwrap();
+    ok(node.wait_created()).await;
     eventually("three touches", WAIT_TIMEOUT, async || {
         let touch = client.exists(format!("{path}/touch")).await.unwrap()?;
         (touch.version > 2).then_some(())
@@ -327,12 +273,7 @@ async fn ttl_node_is_refreshed_periodically_and_recreated_if_deleted() {
     .await;
     assert_eq!(&client.get_data(path).await.unwrap().data[..], b"data");
     client.delete(path).with_children().await.unwrap();
-    eventually(
-        "the node and its `touch` child are recreated",
-        WAIT_TIMEOUT,
-        async || client.exists(format!("{path}/touch")).await.unwrap(),
-    )
-    .await;
+    wait_exists(&client, &format!("{path}/touch")).await;
     drop(node);
     // Dropping the handle does not delete the node. The server deletes it when the TTL expires.
     assert!(client.exists(path).await.unwrap().is_some());
@@ -340,16 +281,14 @@ async fn ttl_node_is_refreshed_periodically_and_recreated_if_deleted() {
 
 #[tokio::test]
 async fn non_ephemeral_nodes_are_unchanged_by_reconnect_and_expiry() {
-    let fixture = fixture("lasting").await;
-    let observer = fixture.client().await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, client, proxy, observer) = setup_proxied_pair("persistent-node-lasting").await;
     let paths = ["ttl", "plain"].map(|name| format!("{}/{name}", fixture.path));
     let hour = Duration::from_secs(3_600);
     let with_ttl = PersistentTtlNode::start(&client, &paths[0], "data", hour).unwrap();
     let plain = PersistentNode::builder(&client, &paths[1]).persistent();
     let plain = plain.start().unwrap();
-    with_timeout(with_ttl.wait_created()).await.unwrap();
-    with_timeout(plain.wait_created()).await.unwrap();
+    ok(with_ttl.wait_created()).await;
+    ok(plain.wait_created()).await;
     let stats = async || {
         [
             stat(&observer, &paths[0]).await,
@@ -359,20 +298,15 @@ async fn non_ephemeral_nodes_are_unchanged_by_reconnect_and_expiry() {
     let before = stats().await.map(|stat| stat.czxid);
     proxy.disconnect_all();
     wait_state(&client, |state| !state.is_connected()).await;
-    let session = client.session_id();
     wait_state(&client, |state| state.is_connected()).await;
-    fixture.kill_session(&client).await;
-    wait_state(&client, |state| {
-        state.is_connected() && state.session_id() != Some(session)
-    })
-    .await;
+    replace_session(&fixture, &client).await;
     // Once these writes complete, both background tasks have seen the new session.
-    with_timeout(with_ttl.set_data("more")).await.unwrap();
-    with_timeout(plain.set_data("more")).await.unwrap();
+    ok(with_ttl.set_data("more")).await;
+    ok(plain.set_data("more")).await;
     let after = stats().await;
     assert_eq!(after.map(|stat| stat.czxid), before);
     assert_eq!(after.map(|stat| stat.version), [1, 1]);
-    with_timeout(plain.close()).await.unwrap();
+    ok(plain.close()).await;
 }
 
 #[tokio::test]
@@ -382,7 +316,7 @@ async fn ttl_node_fails_when_server_has_ttl_disabled() {
     let client = server.client(LONG_SESSION).await;
     let hour = Duration::from_secs(3_600);
     let node = PersistentTtlNode::start(&client, "/a", "", hour).unwrap();
-    let error = with_timeout(node.wait_created()).await.unwrap_err();
+    let error = fails(node.wait_created()).await;
     assert_eq!(error.code(), Some(ErrorCode::UNIMPLEMENTED), "{error}");
-    assert!(error.to_string().contains("extendedTypesEnabled=true"));
+    assert_message(&error, "extendedTypesEnabled=true");
 }

@@ -4,41 +4,40 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
-use testkit::wait::{WAIT_TIMEOUT, eventually, wait_stable, with_timeout};
+use testkit::wait::{wait_stable, with_timeout};
 use tests::queue_workload::item_text;
-use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, stable_request_count};
+use tests::recipe_fixture::{RecipeFixture, stable_request_count};
 use tests::server::Connect as _;
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 use zk_client::Client;
+use zk_recipes::QueueError::{InvalidItem, TooManyItems};
 use zk_recipes::{
     Delivery, DistributedDelayQueue, DistributedIdQueue, DistributedPriorityQueue,
-    DistributedQueue, Error, ErrorKind, QueueConsumer, QueueError,
+    DistributedQueue, QueueConsumer,
+};
+
+use crate::support::{
+    assert_kind, child_names, create, fails, next_err, next_ok, ok, setup, setup_pair,
+    setup_proxied_pair, wait_for,
 };
 
 /// How long to wait before concluding that no item will arrive.
 const SHORT_WAIT: Duration = Duration::from_millis(100);
+/// The at-least-once and the at-most-once way to consume a queue.
+pub(super) const CONSUME_MODES: [fn(&DistributedQueue) -> QueueConsumer; 2] = [
+    DistributedQueue::consume,
+    DistributedQueue::consume_at_most_once,
+];
 /// How long a consumer can be idle before it releases the items that it has prefetched.
 const PREFETCH_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns a fixture whose `path` is the queue path. The queue's auxiliary paths, such as
-/// `{path}-locks`, have the same prefix.
-pub(crate) async fn fixture(test: &str) -> RecipeFixture {
-    RecipeFixture::new(&format!("work-{test}")).await
+pub(crate) fn queue_at(client: &Client, path: &str) -> DistributedQueue {
+    DistributedQueue::new(client, path).unwrap()
 }
 
-pub(crate) async fn next_delivery(consumer: &mut QueueConsumer) -> Delivery {
-    with_timeout(consumer.next())
-        .await
-        .expect("the stream should not end")
-        .unwrap()
-}
-
-/// Returns the consumer's next result, which must be an error.
-pub(crate) async fn next_error(consumer: &mut QueueConsumer) -> Error {
-    with_timeout(consumer.next())
-        .await
-        .expect("the stream should not end")
-        .unwrap_err()
+pub(crate) async fn next_delivery<T: Send + 'static>(from: &mut QueueConsumer<T>) -> Delivery<T> {
+    next_ok(from.next()).await
 }
 
 /// Receives and acknowledges `count` items, and returns their text.
@@ -47,45 +46,34 @@ pub(crate) async fn drain(consumer: &mut QueueConsumer, count: usize) -> Vec<Str
     for _ in 0..count {
         let delivery = next_delivery(consumer).await;
         taken.push(item_text(&delivery));
-        with_timeout(delivery.ack()).await.unwrap();
+        ok(delivery.ack()).await;
     }
     taken
-}
-
-/// Lists the children of `path` after a sync, so that writes made through other servers are
-/// visible.
-pub(crate) async fn child_names(client: &Client, path: &str) -> Vec<String> {
-    client.sync(path).await.unwrap();
-    match client.get_children(path).await {
-        Ok(children) => children.names,
-        Err(error) if error.is_no_node() => Vec::new(),
-        Err(error) => panic!("{error}"),
-    }
 }
 
 /// Waits until the queue holds exactly `items` items, and all claims, commit markers and watches
 /// are gone.
 pub(crate) async fn wait_remaining(fixture: &RecipeFixture, client: &Client, items: usize) {
-    eventually(
-        &format!("{items} items and no claims or watches"),
-        WAIT_TIMEOUT,
-        async || {
-            let locks = format!("{}-locks", fixture.path);
-            for name in child_names(client, &locks).await {
-                // An expired session leaves an empty node, which a later consumer deletes.
-                let is_owner = name.starts_with("owner-");
-                if !is_owner
-                    || !child_names(client, &format!("{locks}/{name}"))
-                        .await
-                        .is_empty()
-                {
-                    return None;
-                }
+    let locks = format!("{}-locks", fixture.path);
+    wait_for(&format!("{items} items and nothing else"), async || {
+        for name in child_names(client, &locks).await {
+            // An expired session leaves an empty node, which a later consumer deletes.
+            let node = format!("{locks}/{name}");
+            if !name.starts_with("owner-") || !child_names(client, &node).await.is_empty() {
+                return false;
             }
-            let is_clean = fixture.watches().await == 0;
-            (is_clean && fixture.children(client).await.len() == items).then_some(())
-        },
-    )
+        }
+        fixture.watches().await == 0 && fixture.children(client).await.len() == items
+    })
+    .await;
+}
+
+/// Waits until only commit markers remain under the lock path of the queue at `path`.
+pub(super) async fn wait_claims_released(client: &Client, path: &str) {
+    wait_for("release of all claims", async || {
+        let names = child_names(client, &format!("{path}-locks")).await;
+        names.iter().all(|name| name.starts_with("receipt"))
+    })
     .await;
 }
 
@@ -93,128 +81,84 @@ pub(crate) async fn wait_remaining(fixture: &RecipeFixture, client: &Client, ite
 /// be processed in any order.
 #[tokio::test(flavor = "multi_thread")]
 async fn each_queue_type_delivers_in_expected_order() {
-    let fixture = fixture("order").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("work-order").await;
     let path = |kind: &str| format!("{}/{kind}", fixture.path);
 
     let plain = DistributedQueue::new(&client, path("plain")).unwrap();
     for item in ["1", "2"] {
-        with_timeout(plain.put(item).send()).await.unwrap();
+        ok(plain.put(item)).await;
     }
-    with_timeout(plain.put_all(["3", "4"]).send())
-        .await
-        .unwrap();
+    ok(plain.put_all(["3", "4"])).await;
     assert_eq!(plain.len().await.unwrap(), 4);
     assert_eq!(drain(&mut plain.consume(), 4).await, ["1", "2", "3", "4"]);
     assert!(plain.is_empty().await.unwrap());
 
     let priority_queue = DistributedPriorityQueue::new(&client, path("priority")).unwrap();
-    for (item, priority) in [
-        ("e", i32::MAX),
-        ("c", 5),
-        ("a", i32::MIN),
-        ("b", -1),
-        ("d", 5),
-    ] {
-        with_timeout(priority_queue.put(item, priority).send())
-            .await
-            .unwrap();
+    let (min, max) = (i32::MIN, i32::MAX);
+    for (item, priority) in [("e", max), ("c", 5), ("a", min), ("b", -1), ("d", 5)] {
+        ok(priority_queue.put(item, priority)).await;
     }
     let mut consumer = priority_queue.consume();
-    for (item, priority) in [
-        ("a", i32::MIN),
-        ("b", -1),
-        ("c", 5),
-        ("d", 5),
-        ("e", i32::MAX),
-    ] {
+    for (item, priority) in [("a", min), ("b", -1), ("c", 5), ("d", 5), ("e", max)] {
         let delivery = next_delivery(&mut consumer).await;
-        assert_eq!(
-            (item_text(&delivery).as_str(), delivery.priority()),
-            (item, Some(priority))
-        );
-        with_timeout(delivery.ack()).await.unwrap();
+        assert_eq!(item_text(&delivery).as_str(), item);
+        assert_eq!(delivery.priority(), Some(priority));
+        ok(delivery.ack()).await;
     }
 
     let delay_queue = DistributedDelayQueue::new(&client, path("delay")).unwrap();
-    with_timeout(delay_queue.put("second", Duration::ZERO).send())
-        .await
-        .unwrap();
+    ok(delay_queue.put("second", Duration::ZERO)).await;
     let due = SystemTime::now() + Duration::from_millis(400);
-    with_timeout(delay_queue.put_at("third", due).send())
-        .await
-        .unwrap();
+    ok(delay_queue.put_at("third", due)).await;
     let past = SystemTime::UNIX_EPOCH + Duration::from_secs(1);
-    with_timeout(delay_queue.put_at("first", past).send())
-        .await
-        .unwrap();
-    assert_eq!(
-        drain(&mut delay_queue.consume(), 3).await,
-        ["first", "second", "third"]
-    );
-    assert!(
-        SystemTime::now() >= due,
-        "item was delivered before it was due"
-    );
+    ok(delay_queue.put_at("first", past)).await;
+    let items = drain(&mut delay_queue.consume(), 3).await;
+    assert_eq!(items, ["first", "second", "third"]);
+    assert!(SystemTime::now() >= due, "an item was delivered early");
 
     let id_queue = DistributedIdQueue::new(&client, path("id")).unwrap();
     for (item, id) in [("1", "z"), ("2", "a"), ("3", "m/n|o")] {
-        with_timeout(id_queue.put(item, id).send()).await.unwrap();
+        ok(id_queue.put(item, id)).await;
     }
     let mut consumer = id_queue.consume();
     for (item, id) in [("1", "z"), ("2", "a"), ("3", "m_n_o")] {
         let delivery = next_delivery(&mut consumer).await;
-        assert_eq!(
-            (item_text(&delivery).as_str(), delivery.id()),
-            (item, Some(id))
-        );
-        with_timeout(delivery.ack()).await.unwrap();
+        assert_eq!(item_text(&delivery).as_str(), item);
+        assert_eq!(delivery.id(), Some(id));
+        ok(delivery.ack()).await;
     }
 }
 
 #[tokio::test]
 async fn higher_priority_item_overtakes_queued_items() {
-    let fixture = fixture("urgent").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("work-urgent").await;
     let queue = DistributedPriorityQueue::new(&client, &fixture.path).unwrap();
     for number in 0..10 {
-        with_timeout(queue.put(number.to_string(), 10).send())
-            .await
-            .unwrap();
+        ok(queue.put(number.to_string(), 10)).await;
     }
     let mut consumer = queue.consume();
     let slow = next_delivery(&mut consumer).await;
-    with_timeout(queue.put("fire", 1).send()).await.unwrap();
+    ok(queue.put("fire", 1)).await;
     assert_eq!(item_text(&next_delivery(&mut consumer).await), "fire");
-    with_timeout(slow.ack()).await.unwrap();
+    ok(slow.ack()).await;
 }
 
 #[tokio::test]
 async fn items_can_be_acked_out_of_order() {
-    let fixture = fixture("any-order").await;
-    let (client, other) = (fixture.client().await, fixture.client().await);
-    let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
-    with_timeout(queue.put_all(["1", "2", "3", "4"]).send())
-        .await
-        .unwrap();
+    let (fixture, client, other) = setup_pair("work-any-order").await;
+    let queue = queue_at(&client, &fixture.path);
+    ok(queue.put_all(["1", "2", "3", "4"])).await;
     let mut consumer = queue.consume();
-    let mut held = Vec::new();
-    for _ in 0..4 {
-        held.push(next_delivery(&mut consumer).await);
-    }
-    let [one, two, three, four] = <[_; 4]>::try_from(held).unwrap();
-    with_timeout(three.ack()).await.unwrap();
-    with_timeout(one.ack()).await.unwrap();
+    let mut next = async || next_delivery(&mut consumer).await;
+    let [one, two, three, four] = [next().await, next().await, next().await, next().await];
+    ok(three.ack()).await;
+    ok(one.ack()).await;
     assert_eq!(queue.len().await.unwrap(), 2);
     // Unacknowledged items are not delivered to another consumer.
-    let other_queue = DistributedQueue::new(&other, &fixture.path).unwrap();
+    let other_queue = queue_at(&other, &fixture.path);
     let mut other = other_queue.consume();
-    assert!(
-        tokio::time::timeout(SHORT_WAIT, other.next())
-            .await
-            .is_err()
-    );
-    with_timeout(four.ack()).await.unwrap();
+    timeout(SHORT_WAIT, other.next()).await.unwrap_err();
+    ok(four.ack()).await;
     drop(two);
     drop(consumer);
     assert_eq!(drain(&mut other, 1).await, ["2"]);
@@ -226,20 +170,16 @@ async fn items_can_be_acked_out_of_order() {
 /// `flush` waits for all background acks and reports any that failed.
 #[tokio::test]
 async fn flush_waits_for_background_acks_and_reports_failures() {
-    let fixture = fixture("background-ack").await;
-    let client = fixture.client().await;
-    let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
-    queue
-        .put_all((0..300).map(|item| item.to_string()))
-        .await
-        .unwrap();
+    let (fixture, client) = setup("work-background-ack").await;
+    let queue = queue_at(&client, &fixture.path);
+    ok(queue.put_all((0..300).map(|item| item.to_string()))).await;
     let mut consumer = queue.consume();
     for item in 0..300 {
         let delivery = next_delivery(&mut consumer).await;
         assert_eq!(item_text(&delivery), item.to_string());
-        with_timeout(delivery.ack_in_background()).await.unwrap();
+        ok(delivery.ack_in_background()).await;
     }
-    with_timeout(queue.flush()).await.unwrap();
+    ok(queue.flush()).await;
     assert!(queue.is_empty().await.unwrap());
     queue.put("another").await.unwrap();
     let delivery = next_delivery(&mut consumer).await;
@@ -247,20 +187,17 @@ async fn flush_waits_for_background_acks_and_reports_failures() {
     let node = format!("{}/{}", fixture.path, delivery.node());
     client.delete(&node).await.unwrap();
     delivery.ack_in_background().await.unwrap();
-    assert!(with_timeout(queue.flush()).await.unwrap_err().is_lost());
-    with_timeout(queue.flush()).await.unwrap();
+    assert!(fails(queue.flush()).await.is_lost());
+    ok(queue.flush()).await;
 }
 
 /// Dropping a `Delivery` returns the item to its original position in the queue. The item is then
 /// redelivered before any later unclaimed items.
 #[tokio::test]
 async fn dropped_delivery_is_redelivered() {
-    let fixture = fixture("dropped").await;
-    let client = fixture.client().await;
-    let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
-    with_timeout(queue.put_all(["1", "2"]).send())
-        .await
-        .unwrap();
+    let (fixture, client) = setup("work-redelivered").await;
+    let queue = queue_at(&client, &fixture.path);
+    ok(queue.put_all(["1", "2"])).await;
     let mut consumer = queue.consume();
     let first = next_delivery(&mut consumer).await;
     let node = first.node().to_owned();
@@ -272,10 +209,10 @@ async fn dropped_delivery_is_redelivered() {
             assert_eq!(delivery.node(), node);
         }
         seen.insert(item_text(&delivery));
-        with_timeout(delivery.ack()).await.unwrap();
+        ok(delivery.ack()).await;
     }
     // A delivery that outlives its consumer is also released on drop.
-    with_timeout(queue.put("3").send()).await.unwrap();
+    ok(queue.put("3")).await;
     let last = next_delivery(&mut consumer).await;
     drop(consumer);
     drop(last);
@@ -289,139 +226,91 @@ async fn dropped_delivery_is_redelivered() {
 /// name or lose its id, priority or due time.
 #[tokio::test]
 async fn curator_56_requeue_preserves_item_attributes() {
-    let fixture = fixture("requeue").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("work-requeue").await;
     let path = |kind: &str| format!("{}/{kind}", fixture.path);
     let requeue_repeatedly = async |mut consumer: QueueConsumer, times: usize| {
         let mut first = None;
         for _ in 0..times {
             let delivery = next_delivery(&mut consumer).await;
             let node = delivery.node();
-            let attributes = (
-                node.split_at(node.len() - 10).0.to_owned(),
-                delivery.id().map(str::to_owned),
-                delivery.priority(),
-                delivery.due(),
-                item_text(&delivery),
-            );
+            let name = node[..node.len() - 10].to_owned();
+            let (id, text) = (delivery.id().map(str::to_owned), item_text(&delivery));
+            let attributes = (name, id, delivery.priority(), delivery.due(), text);
             assert_eq!(*first.get_or_insert_with(|| attributes.clone()), attributes);
-            with_timeout(delivery.requeue()).await.unwrap();
+            ok(delivery.requeue()).await;
         }
         first.unwrap()
     };
-    let plain = DistributedQueue::builder(&client, path("plain"))
-        .redelivery_backoff(Duration::ZERO, Duration::ZERO)
-        .build()
-        .unwrap();
-    with_timeout(plain.put("x").send()).await.unwrap();
+    let zero = Duration::ZERO;
+    let plain = DistributedQueue::builder(&client, path("plain")).redelivery_backoff(zero, zero);
+    let plain = plain.build().unwrap();
+    ok(plain.put("x")).await;
     assert_eq!(requeue_repeatedly(plain.consume(), 20).await.0, "queue-");
-    let id_queue = DistributedIdQueue::builder(&client, path("id"))
-        .redelivery_backoff(Duration::ZERO, Duration::ZERO)
-        .build()
-        .unwrap();
-    with_timeout(id_queue.put("x", "7").send()).await.unwrap();
-    assert_eq!(
-        requeue_repeatedly(id_queue.consume(), testkit::scaled(20, 1000))
-            .await
-            .1
-            .as_deref(),
-        Some("7")
-    );
-    let priority_queue = DistributedPriorityQueue::builder(&client, path("priority"))
-        .redelivery_backoff(Duration::ZERO, Duration::ZERO)
-        .build()
-        .unwrap();
-    with_timeout(priority_queue.put("x", -7).send())
-        .await
-        .unwrap();
-    assert_eq!(
-        requeue_repeatedly(priority_queue.consume(), 20).await.2,
-        Some(-7)
-    );
-    let delay_queue = DistributedDelayQueue::builder(&client, path("delay"))
-        .redelivery_backoff(Duration::ZERO, Duration::ZERO)
-        .build()
-        .unwrap();
+    let id_queue = DistributedIdQueue::builder(&client, path("id")).redelivery_backoff(zero, zero);
+    let id_queue = id_queue.build().unwrap();
+    ok(id_queue.put("x", "7")).await;
+    let (_, id, ..) = requeue_repeatedly(id_queue.consume(), testkit::scaled(20, 1000)).await;
+    assert_eq!(id.as_deref(), Some("7"));
+    let priority_queue =
+        DistributedPriorityQueue::builder(&client, path("priority")).redelivery_backoff(zero, zero);
+    let priority_queue = priority_queue.build().unwrap();
+    ok(priority_queue.put("x", -7)).await;
+    let priority = requeue_repeatedly(priority_queue.consume(), 20).await.2;
+    assert_eq!(priority, Some(-7));
+    let delay_queue =
+        DistributedDelayQueue::builder(&client, path("delay")).redelivery_backoff(zero, zero);
+    let delay_queue = delay_queue.build().unwrap();
     let due = SystemTime::UNIX_EPOCH + Duration::from_millis(1_700_000_000_123);
-    with_timeout(delay_queue.put_at("x", due).send())
-        .await
-        .unwrap();
-    assert_eq!(
-        requeue_repeatedly(delay_queue.consume(), 20).await.3,
-        Some(due)
-    );
+    ok(delay_queue.put_at("x", due)).await;
+    let requeued_due = requeue_repeatedly(delay_queue.consume(), 20).await.3;
+    assert_eq!(requeued_due, Some(due));
 }
 
 #[tokio::test]
 async fn requeued_item_moves_to_back_of_queue() {
-    let fixture = fixture("behind").await;
-    let client = fixture.client().await;
-    let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
-    with_timeout(queue.put_all(["1", "2", "3"]).send())
-        .await
-        .unwrap();
+    let (fixture, client) = setup("work-behind").await;
+    let queue = queue_at(&client, &fixture.path);
+    ok(queue.put_all(["1", "2", "3"])).await;
     let mut consumer = queue.consume();
-    with_timeout(next_delivery(&mut consumer).await.requeue())
-        .await
-        .unwrap();
+    ok(next_delivery(&mut consumer).await.requeue()).await;
     assert_eq!(drain(&mut consumer, 3).await, ["2", "3", "1"]);
 }
 
 /// Dead-lettered items move to a separate queue and keep their id.
 #[tokio::test]
 async fn dead_lettered_item_can_be_consumed_from_dead_letter_queue() {
-    let fixture = fixture("aside").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("work-aside").await;
     let queue = DistributedIdQueue::new(&client, &fixture.path).unwrap();
-    with_timeout(queue.put("bad", "7").send()).await.unwrap();
+    ok(queue.put("bad", "7")).await;
     let mut consumer = queue.consume();
-    with_timeout(next_delivery(&mut consumer).await.dead_letter())
-        .await
-        .unwrap();
+    ok(next_delivery(&mut consumer).await.dead_letter()).await;
     assert!(queue.is_empty().await.unwrap());
     let dead_letters = DistributedIdQueue::new(&client, format!("{}-aside", fixture.path)).unwrap();
     let seen = dead_letters.peek_many(2).await.unwrap();
     assert_eq!(seen.len(), 1);
-    assert_eq!(
-        (&*seen[0].data, seen[0].id.as_deref()),
-        (&b"bad"[..], Some("7"))
-    );
+    assert_eq!(&*seen[0].data, &b"bad"[..]);
+    assert_eq!(seen[0].id.as_deref(), Some("7"));
     let delivery = next_delivery(&mut dead_letters.consume()).await;
-    assert_eq!(
-        (item_text(&delivery).as_str(), delivery.id()),
-        ("bad", Some("7"))
-    );
-    with_timeout(delivery.ack()).await.unwrap();
+    assert_eq!(item_text(&delivery).as_str(), "bad");
+    assert_eq!(delivery.id(), Some("7"));
+    ok(delivery.ack()).await;
 }
 
 /// The consumer must move a malformed item to the dead-letter queue and report an error. It must
 /// ignore nodes whose names do not match the item name format.
 #[tokio::test]
 async fn malformed_item_does_not_block_queue() {
-    let fixture = fixture("unreadable").await;
-    let client = fixture.client().await;
-    let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
-    let (bad, stray) = (
-        format!("{}/queue-0", fixture.path),
-        format!("{}/README", fixture.path),
-    );
-    for consume in [
-        DistributedQueue::consume,
-        DistributedQueue::consume_at_most_once,
-    ] {
-        client
-            .create(&bad, "plain text")
-            .with_parents()
-            .await
-            .unwrap();
+    let (fixture, client) = setup("work-unreadable").await;
+    let queue = queue_at(&client, &fixture.path);
+    let bad = format!("{}/queue-0", fixture.path);
+    let stray = format!("{}/README", fixture.path);
+    for consume in CONSUME_MODES {
+        create(&client, &bad, "plain text").await;
         client.create(&stray, "").await.unwrap();
-        with_timeout(queue.put("good").send()).await.unwrap();
+        ok(queue.put("good")).await;
         let mut consumer = consume(&queue);
-        let error = next_error(&mut consumer).await;
-        let ErrorKind::Queue(QueueError::InvalidItem { node, .. }) = error.kind() else {
-            panic!("{error}");
-        };
-        assert_eq!(node, "queue-0");
+        let error = next_err(consumer.next()).await;
+        assert_kind!(error, Queue(InvalidItem { node, .. }) if node == "queue-0");
         assert_eq!(drain(&mut consumer, 1).await, ["good"]);
         assert_eq!(fixture.children(&client).await, ["README"]);
         let dead_letters = format!("{}-aside", fixture.path);
@@ -438,39 +327,31 @@ const THREE_ITEM_NODE: &[u8] = b"\0\x01\0\x01\x01\0\0\0\x01x\x01\0\0\0\x01y\x01\
 
 #[tokio::test]
 async fn only_unacked_items_of_multi_item_node_are_redelivered() {
-    let fixture = fixture("several").await;
-    let (client, other) = (fixture.client().await, fixture.client().await);
-    let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
+    let (fixture, client, other) = setup_pair("work-several").await;
+    let queue = queue_at(&client, &fixture.path);
     let node = format!("{}/queue-0000000000", fixture.path);
-    client
-        .create(&node, THREE_ITEM_NODE)
-        .with_parents()
-        .await
-        .unwrap();
+    create(&client, &node, THREE_ITEM_NODE).await;
     for (count, expected) in [(0, &[][..]), (2, &["x", "y"]), (9, &["x", "y", "z"])] {
         let seen = queue.peek_many(count).await.unwrap();
         let seen: Vec<_> = seen.into_iter().map(|item| item.data).collect();
         assert_eq!(seen, expected);
     }
     let mut consumer = queue.consume();
-    let (x, y, z) = (
-        next_delivery(&mut consumer).await,
-        next_delivery(&mut consumer).await,
-        next_delivery(&mut consumer).await,
-    );
+    let mut next = async || next_delivery(&mut consumer).await;
+    let [x, y, z] = [next().await, next().await, next().await];
     assert_eq!([&x, &y, &z].map(item_text), ["x", "y", "z"]);
-    with_timeout(y.ack()).await.unwrap();
+    ok(y.ack()).await;
     // Requeuing one of the items moves it to a separate node.
-    with_timeout(x.requeue()).await.unwrap();
+    ok(x.requeue()).await;
     assert_eq!(fixture.children(&client).await.len(), 2);
     // The consumer crashes while it holds the last item.
     fixture.kill_session(&client).await;
-    let other_queue = DistributedQueue::new(&other, &fixture.path).unwrap();
+    let other_queue = queue_at(&other, &fixture.path);
     let mut consumer = other_queue.consume();
     let mut rest = drain(&mut consumer, 2).await;
     rest.sort();
     assert_eq!(rest, ["x", "z"]);
-    assert!(with_timeout(z.ack()).await.unwrap_err().is_lost());
+    assert!(fails(z.ack()).await.is_lost());
     assert!(other_queue.is_empty().await.unwrap());
 }
 
@@ -478,42 +359,31 @@ async fn only_unacked_items_of_multi_item_node_are_redelivered() {
 /// consuming.
 #[tokio::test]
 async fn at_most_once_consumer_loses_no_items_when_idle_or_dropped() {
-    let fixture = fixture("at-most-once").await;
-    let client = fixture.client().await;
-    let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
+    let (fixture, client) = setup("work-at-most-once").await;
+    let queue = queue_at(&client, &fixture.path);
     let node = format!("{}/queue-0000000000", fixture.path);
-    client
-        .create(&node, THREE_ITEM_NODE)
-        .with_parents()
-        .await
-        .unwrap();
+    create(&client, &node, THREE_ITEM_NODE).await;
     let mut consumer = queue.consume_at_most_once();
     let first = next_delivery(&mut consumer).await;
     assert_eq!(item_text(&first), "x");
     assert!(first.watcher().is_none());
-    assert!(
-        queue.is_empty().await.unwrap(),
-        "the item should be deleted before it is delivered"
-    );
+    // The item is deleted before it is delivered.
+    assert!(queue.is_empty().await.unwrap());
     // Sleep past the point where prefetched claims are released.
     tokio::time::sleep(2 * PREFETCH_IDLE_TIMEOUT).await;
     assert_eq!(drain(&mut consumer, 1).await, ["y"]);
     assert_eq!(drain(&mut consumer, 1).await, ["z"]);
     // The next item arrives after this call has been canceled.
-    assert!(
-        tokio::time::timeout(SHORT_WAIT, consumer.next())
-            .await
-            .is_err()
-    );
-    with_timeout(queue.put("late").send()).await.unwrap();
+    timeout(SHORT_WAIT, consumer.next()).await.unwrap_err();
+    ok(queue.put("late")).await;
     drop(consumer);
     let mut consumer = queue.consume_at_most_once();
     let late = next_delivery(&mut consumer).await;
     assert_eq!(item_text(&late), "late");
-    with_timeout(late.requeue()).await.unwrap();
+    ok(late.requeue()).await;
     let late = next_delivery(&mut consumer).await;
-    assert_eq!(with_timeout(late.run(async { 7 })).await.unwrap(), 7);
-    with_timeout(late.ack()).await.unwrap();
+    assert_eq!(ok(late.run(async { 7 })).await, 7);
+    ok(late.ack()).await;
     drop((consumer, queue, first));
     wait_remaining(&fixture, &client, 0).await;
 }
@@ -524,7 +394,7 @@ async fn full_queue_applies_backpressure_to_producers() {
     const LIMIT: usize = 5;
     const PRODUCERS: usize = 4;
     const ITEMS_PER_PRODUCER: usize = 25;
-    let fixture = fixture("full").await;
+    let fixture = RecipeFixture::new("work-full").await;
     let mut producers = JoinSet::new();
     for producer in 0..PRODUCERS {
         let client = fixture.client().await;
@@ -544,118 +414,82 @@ async fn full_queue_applies_backpressure_to_producers() {
         });
     }
     let client = fixture.client().await;
-    let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
-    eventually("a full queue", WAIT_TIMEOUT, async || {
-        (queue.len().await.unwrap() as usize >= LIMIT).then_some(())
-    })
-    .await;
+    let queue = queue_at(&client, &fixture.path);
+    let is_full = async || queue.len().await.unwrap() as usize >= LIMIT;
+    wait_for("a full queue", is_full).await;
     let full = wait_stable("queue length", async || queue.len().await.unwrap()).await as usize;
     // The limit is soft, because separate instances check for room concurrently, and because
     // background puts are sent in batches.
-    assert!(
-        (LIMIT..2 * LIMIT + PRODUCERS).contains(&full),
-        "{full} items"
-    );
+    assert!((LIMIT..2 * LIMIT + PRODUCERS).contains(&full), "{full}");
     let mut consumer = queue.consume();
-    let taken: BTreeSet<_> = drain(&mut consumer, PRODUCERS * ITEMS_PER_PRODUCER)
-        .await
-        .into_iter()
-        .collect();
+    let taken = BTreeSet::from_iter(drain(&mut consumer, PRODUCERS * ITEMS_PER_PRODUCER).await);
     assert_eq!(taken.len(), PRODUCERS * ITEMS_PER_PRODUCER);
-    while let Some(done) = with_timeout(producers.join_next()).await {
-        done.unwrap();
-    }
+    with_timeout(producers.join_all()).await;
     drop((consumer, queue));
     wait_remaining(&fixture, &client, 0).await;
 
-    let small = DistributedQueue::builder(&client, &fixture.path)
-        .max_items(1)
-        .build()
-        .unwrap();
+    let small = DistributedQueue::builder(&client, &fixture.path).max_items(1);
+    let small = small.build().unwrap();
     let error = small.put_all(["1", "2"]).await.unwrap_err();
-    assert!(
-        matches!(
-            error.kind(),
-            ErrorKind::Queue(QueueError::TooManyItems { items: 2, limit: 1 })
-        ),
-        "{error}"
-    );
+    assert_kind!(error, Queue(TooManyItems { items: 2, limit: 1 }));
 }
 
 /// When only part of a batch of background puts fits in the queue, that part must be written. There
 /// may never be room for the whole batch.
 #[tokio::test]
 async fn background_puts_make_progress_when_queue_is_partly_full() {
-    let fixture = fixture("full-background").await;
-    let client = fixture.client().await;
-    let queue = DistributedQueue::builder(&client, &fixture.path)
-        .max_items(4)
-        .build()
-        .unwrap();
-    with_timeout(queue.put("long work").send()).await.unwrap();
+    let (fixture, client) = setup("work-partly-full").await;
+    let queue = DistributedQueue::builder(&client, &fixture.path).max_items(4);
+    let queue = queue.build().unwrap();
+    ok(queue.put("long work")).await;
     let mut consumer = queue.consume();
     let long = next_delivery(&mut consumer).await;
     for number in 0..8 {
-        with_timeout(queue.put(number.to_string()).in_background())
-            .await
-            .unwrap();
+        ok(queue.put(number.to_string()).in_background()).await;
     }
-    assert_eq!(
-        drain(&mut consumer, 8).await,
-        ["0", "1", "2", "3", "4", "5", "6", "7"]
-    );
-    with_timeout(queue.flush()).await.unwrap();
-    with_timeout(long.ack()).await.unwrap();
+    let items = drain(&mut consumer, 8).await;
+    assert_eq!(items, ["0", "1", "2", "3", "4", "5", "6", "7"]);
+    ok(queue.flush()).await;
+    ok(long.ack()).await;
 }
 
 /// Background puts share a transaction, but one invalid item must not make the rest of the batch
 /// fail.
 #[tokio::test]
 async fn rejected_background_put_is_reported_without_failing_batch() {
-    let fixture = fixture("refused").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("work-refused").await;
     let queue = DistributedIdQueue::new(&client, &fixture.path).unwrap();
     for number in 0..20 {
         let id = if number == 7 { "no\0name" } else { "name" };
-        with_timeout(queue.put(number.to_string(), id).in_background())
-            .await
-            .unwrap();
+        ok(queue.put(number.to_string(), id).in_background()).await;
     }
-    let error = with_timeout(queue.flush()).await.unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::Request(_)), "{error}");
-    with_timeout(queue.flush())
-        .await
-        .expect("the error should be reported only once");
-    let expected: Vec<_> = (0..20)
-        .filter(|n| *n != 7)
-        .map(|n: i32| n.to_string())
-        .collect();
+    assert_kind!(fails(queue.flush()).await, Request(_));
+    // The error is reported only once.
+    ok(queue.flush()).await;
+    let expected = Vec::from_iter((0..7).chain(8..20).map(|n: i32| n.to_string()));
     assert_eq!(drain(&mut queue.consume(), 19).await, expected);
     let large = vec![0; 2 << 20];
     let error = queue.put(large, "large").in_background().await.unwrap_err();
-    assert!(
-        matches!(error.kind(), ErrorKind::TooLarge { .. }),
-        "{error}"
-    );
+    assert_kind!(error, TooLarge { .. });
 }
 
 #[tokio::test]
 async fn remove_by_id_skips_claimed_items() {
-    let fixture = fixture("remove").await;
-    let (client, other) = (fixture.client().await, fixture.client().await);
+    let (fixture, client, other) = setup_pair("work-remove").await;
     let queue = DistributedIdQueue::new(&client, &fixture.path).unwrap();
     for (item, id) in [("1", "a"), ("2", "a"), ("3", "b"), ("4", "a")] {
-        with_timeout(queue.put(item, id).send()).await.unwrap();
+        ok(queue.put(item, id)).await;
     }
     let first = queue.peek().await.unwrap().unwrap();
     assert_eq!((&*first.data, first.id.as_deref()), (&b"1"[..], Some("a")));
     let mut consumer = queue.consume();
     let held = next_delivery(&mut consumer).await;
+    other.sync(&fixture.path).await.unwrap();
     let other_queue = DistributedIdQueue::new(&other, &fixture.path).unwrap();
-    assert_eq!(with_timeout(other_queue.remove("a")).await.unwrap(), 2);
-    assert_eq!(with_timeout(other_queue.remove("a")).await.unwrap(), 0);
-    assert_eq!(with_timeout(other_queue.remove("nobody")).await.unwrap(), 0);
-    with_timeout(held.ack()).await.unwrap();
+    assert_eq!(ok(other_queue.remove("a")).await, 2);
+    assert_eq!(ok(other_queue.remove("a")).await, 0);
+    assert_eq!(ok(other_queue.remove("nobody")).await, 0);
+    ok(held.ack()).await;
     assert_eq!(drain(&mut consumer, 1).await, ["3"]);
 }
 
@@ -663,29 +497,16 @@ async fn remove_by_id_skips_claimed_items() {
 /// before it became idle.
 #[tokio::test]
 async fn idle_consumer_releases_claims_and_sends_no_requests() {
-    let fixture = fixture("quiet").await;
-    let client = fixture.client().await;
-    let proxy = fixture.server.proxy();
-    let proxied = proxy.client(LONG_SESSION).await;
-    let queue = DistributedQueue::builder(&proxied, &fixture.path)
-        .prefetch(16)
-        .build()
-        .unwrap();
+    let (fixture, proxied, proxy, client) = setup_proxied_pair("work-quiet").await;
+    let queue = DistributedQueue::builder(&proxied, &fixture.path).prefetch(16);
+    let queue = queue.build().unwrap();
     let items: Vec<_> = (0..300).map(|number| number.to_string()).collect();
-    with_timeout(queue.put_all(&items).send()).await.unwrap();
+    ok(queue.put_all(&items)).await;
     let mut consumer = queue.consume();
     drain(&mut consumer, 100).await;
     stable_request_count(&proxied, &proxy).await;
     // The consumer releases its prefetched claims and makes no new ones.
-    let claims = format!("{}-locks", fixture.path);
-    eventually("release of all claims", WAIT_TIMEOUT, async || {
-        let claims = child_names(&client, &claims).await;
-        claims
-            .iter()
-            .all(|name| name.starts_with("receipt"))
-            .then_some(())
-    })
-    .await;
+    wait_claims_released(&client, &fixture.path).await;
     let before = stable_request_count(&proxied, &proxy).await;
     tokio::time::sleep(2 * PREFETCH_IDLE_TIMEOUT).await;
     let after = stable_request_count(&proxied, &proxy).await;
@@ -698,22 +519,19 @@ async fn idle_consumer_releases_claims_and_sends_no_requests() {
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_consumers_receive_each_item_once() {
     let items: usize = testkit::scaled(300, 1_500);
-    let fixture = fixture("many").await;
-    let client = fixture.client().await;
-    let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
+    let (fixture, client) = setup("work-many").await;
+    let queue = queue_at(&client, &fixture.path);
     for number in 0..items {
-        with_timeout(queue.put(number.to_string()).in_background())
-            .await
-            .unwrap();
+        ok(queue.put(number.to_string()).in_background()).await;
     }
-    with_timeout(queue.flush()).await.unwrap();
+    ok(queue.flush()).await;
     assert_eq!(queue.len().await.unwrap() as usize, items);
     let (done, mut taken) = tokio::sync::mpsc::unbounded_channel();
     let mut consumers = JoinSet::new();
     for consumer_count in [1, 1, 2] {
         let client = fixture.client().await;
         for _ in 0..consumer_count {
-            let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
+            let queue = queue_at(&client, &fixture.path);
             let done = done.clone();
             consumers.spawn(async move {
                 let mut consumer = queue.consume();
@@ -741,32 +559,25 @@ async fn concurrent_consumers_receive_each_item_once() {
 
 #[tokio::test]
 async fn stream_ends_and_claims_are_released_when_client_is_closed() {
-    let fixture = fixture("closed").await;
-    let other = fixture.client().await;
-    let client = fixture.client().await;
-    let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
-    with_timeout(queue.put("held").send()).await.unwrap();
+    let (fixture, other, client) = setup_pair("work-closed").await;
+    let queue = queue_at(&client, &fixture.path);
+    ok(queue.put("held")).await;
     let mut consumer = queue.consume();
     let held = next_delivery(&mut consumer).await;
-    let (ended, closed) = tokio::join!(
-        with_timeout(async {
-            while let Some(next) = consumer.next().await {
-                let error = next.unwrap_err();
-                assert!(matches!(error.kind(), ErrorKind::Closed), "{error}");
-            }
-        }),
-        async {
-            tokio::task::yield_now().await;
-            with_timeout(client.close()).await
+    let consume = async {
+        while let Some(next) = consumer.next().await {
+            assert_kind!(next.unwrap_err(), Closed);
         }
-    );
-    closed.unwrap();
-    let () = ended;
+    };
+    let close = async {
+        tokio::task::yield_now().await;
+        ok(client.close()).await;
+    };
+    tokio::join!(with_timeout(consume), close);
     assert!(with_timeout(held.ack()).await.is_err());
-    assert!(with_timeout(queue.put("late").send()).await.is_err());
-    let error = with_timeout(queue.put("late").in_background()).await;
-    assert!(error.unwrap_err().is_closed());
-    let queue = DistributedQueue::new(&other, &fixture.path).unwrap();
+    assert!(with_timeout(queue.put("late")).await.is_err());
+    assert!(fails(queue.put("late").in_background()).await.is_closed());
+    let queue = queue_at(&other, &fixture.path);
     assert_eq!(drain(&mut queue.consume(), 1).await, ["held"]);
     drop(queue);
     wait_remaining(&fixture, &other, 0).await;

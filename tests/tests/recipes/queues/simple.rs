@@ -4,10 +4,16 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use testkit::proxy::RequestFate;
-use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
-use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
+use testkit::wait::with_timeout;
+use tests::recipe_fixture::RecipeFixture;
+use tokio::task::JoinSet;
 use zk_client::{Client, OpCode};
-use zk_recipes::{DistributedQueue, ErrorKind, QueueError, QueueSharder, SimpleDistributedQueue};
+use zk_recipes::QueueError::TakeOutcomeUnknown;
+use zk_recipes::{DistributedQueue, QueueSharder, SimpleDistributedQueue};
+
+use crate::support::{
+    FATES, assert_kind, next_ok, ok, setup, setup_pair, setup_proxied, setup_proxied_pair, wait_for,
+};
 
 fn simple_queue(fixture: &RecipeFixture, client: &Client) -> SimpleDistributedQueue {
     SimpleDistributedQueue::new(client, &fixture.path).unwrap()
@@ -15,8 +21,7 @@ fn simple_queue(fixture: &RecipeFixture, client: &Client) -> SimpleDistributedQu
 
 #[tokio::test]
 async fn items_are_taken_in_fifo_order() {
-    let fixture = RecipeFixture::new("simple-order").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("simple-order").await;
     let queue = simple_queue(&fixture, &client);
     assert_eq!(queue.poll().await.unwrap(), None);
     assert_eq!(queue.peek().await.unwrap(), None);
@@ -29,30 +34,22 @@ async fn items_are_taken_in_fifo_order() {
     assert_eq!(queue.peek_many(1).await.unwrap()[0].data, "a");
     assert_eq!(queue.len().await.unwrap(), 4);
     for expected in ["a", "b", "c"] {
-        assert_eq!(with_timeout(queue.take()).await.unwrap(), expected);
+        assert_eq!(ok(queue.take()).await, expected);
     }
-    assert_eq!(
-        queue.take_timeout(Duration::from_millis(20)).await.unwrap(),
-        None
-    );
+    let taken = queue.take_timeout(Duration::from_millis(20)).await.unwrap();
+    assert_eq!(taken, None);
     assert_eq!(fixture.children(&client).await, ["stray"]);
 }
 
 #[tokio::test]
 async fn take_on_empty_queue_waits_for_next_item() {
-    let fixture = RecipeFixture::new("simple-wait").await;
-    let (client, other) = (fixture.client().await, fixture.client().await);
+    let (fixture, client, other) = setup_pair("simple-wait").await;
     let queue = simple_queue(&fixture, &client);
-    let waiting = tokio::spawn({
-        let queue = simple_queue(&fixture, &other);
-        async move { queue.take().await }
-    });
-    eventually("a watch on the queue", WAIT_TIMEOUT, async || {
-        (fixture.watches().await > 0).then_some(())
-    })
-    .await;
+    let theirs = simple_queue(&fixture, &other);
+    let waiting = tokio::spawn(async move { theirs.take().await });
+    wait_for("a watch on the queue", async || fixture.watches().await > 0).await;
     queue.put("one").await.unwrap();
-    assert_eq!(with_timeout(waiting).await.unwrap().unwrap(), "one");
+    assert_eq!(ok(waiting).await.unwrap(), "one");
     other.close().await.unwrap();
     let closed = simple_queue(&fixture, &other).take().await;
     assert!(closed.unwrap_err().is_closed());
@@ -69,8 +66,9 @@ async fn concurrent_consumers_take_each_item_once() {
         let queue = simple_queue(&fixture, &fixture.client().await);
         consumers.extend([queue.clone(), queue]);
     }
-    let consumers = consumers.into_iter().map(|queue| {
-        tokio::spawn(async move {
+    let mut tasks = JoinSet::new();
+    for queue in consumers {
+        tasks.spawn(async move {
             let mut taken = Vec::new();
             // Each "end" item stops one consumer.
             loop {
@@ -79,23 +77,16 @@ async fn concurrent_consumers_take_each_item_once() {
                     item => taken.push(item),
                 }
             }
-        })
-    });
-    let consumers: Vec<_> = consumers.collect();
+        });
+    }
     let client = fixture.client().await;
     let queue = simple_queue(&fixture, &client);
     for item in 0..ITEMS {
         queue.put(item.to_string()).in_background().await.unwrap();
     }
     queue.flush().await.unwrap();
-    queue
-        .put_all(consumers.iter().map(|_| "end"))
-        .await
-        .unwrap();
-    let mut all = Vec::new();
-    for consumer in consumers {
-        all.extend(with_timeout(consumer).await.unwrap());
-    }
+    queue.put_all(vec!["end"; tasks.len()]).await.unwrap();
+    let all = with_timeout(tasks.join_all()).await.concat();
     assert_eq!(all.len(), ITEMS);
     let all: BTreeSet<_> = all.into_iter().collect();
     assert_eq!(all.len(), ITEMS, "an item was taken twice");
@@ -104,8 +95,7 @@ async fn concurrent_consumers_take_each_item_once() {
 /// A lost reply must not duplicate a put or lose a taken item.
 #[tokio::test]
 async fn put_and_take_apply_once_despite_connection_loss() {
-    let fixture = RecipeFixture::new("simple-each-request").await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, client, proxy) = setup_proxied("simple-each-request").await;
     let queue = simple_queue(&fixture, &client);
     queue.put("first").await.unwrap();
     assert_eq!(queue.take().await.unwrap(), "first");
@@ -115,40 +105,32 @@ async fn put_and_take_apply_once_despite_connection_loss() {
         OpCode::GET_CHILDREN2,
         OpCode::EXISTS,
     ] {
-        for fate in [RequestFate::Withheld, RequestFate::Delivered] {
+        for fate in FATES {
             let item = format!("{op} {fate:?}");
             proxy.disconnect_at_request(op, 1, fate);
-            with_timeout(queue.put(&item).send()).await.unwrap();
+            ok(queue.put(&item)).await;
             assert_eq!(queue.len().await.unwrap(), 1, "{item}");
             proxy.disconnect_at_request(op, 1, fate);
-            assert_eq!(with_timeout(queue.take()).await.unwrap(), item);
+            assert_eq!(ok(queue.take()).await, item);
             proxy.heal();
-            assert_eq!(with_timeout(queue.poll()).await.unwrap(), None);
+            assert_eq!(ok(queue.poll()).await, None);
         }
     }
 }
 
 #[tokio::test]
 async fn take_error_contains_item_data_if_session_expires() {
-    let fixture = RecipeFixture::new("simple-doubt").await;
-    let observer = fixture.client().await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, client, proxy, observer) = setup_proxied_pair("simple-doubt").await;
     let queue = simple_queue(&fixture, &client);
     queue.put("precious").await.unwrap();
     proxy.disconnect_at_request(OpCode::MULTI, 1, RequestFate::Delivered);
     proxy.refuse(true);
     let taking = tokio::spawn(async move { queue.take().await });
-    eventually("deletion of the item", WAIT_TIMEOUT, async || {
-        fixture.children(&observer).await.is_empty().then_some(())
-    })
-    .await;
+    fixture.wait_children(&observer, 0).await;
     fixture.kill_session(&client).await;
     proxy.heal();
-    let error = with_timeout(taking).await.unwrap().unwrap_err();
-    match error.kind() {
-        ErrorKind::Queue(QueueError::TakeOutcomeUnknown { data }) => assert_eq!(data, "precious"),
-        _ => panic!("{error}"),
-    }
+    let error = ok(taking).await.unwrap_err();
+    assert_kind!(error, Queue(TakeOutcomeUnknown { data }) if data == "precious");
 }
 
 fn sharder(fixture: &RecipeFixture, client: &Client) -> QueueSharder<DistributedQueue> {
@@ -159,42 +141,34 @@ fn sharder(fixture: &RecipeFixture, client: &Client) -> QueueSharder<Distributed
 
 #[tokio::test]
 async fn sharder_adds_shards_and_consumes_from_all() {
-    let fixture = RecipeFixture::new("sharder").await;
-    let (client, other) = (fixture.client().await, fixture.client().await);
+    let (fixture, client, other) = setup_pair("sharder").await;
     let (one, two) = (sharder(&fixture, &client), sharder(&fixture, &other));
-    let first = with_timeout(one.queue()).await.unwrap();
-    eventually(
-        "discovery of the first shard by both sharders",
-        WAIT_TIMEOUT,
-        async || (two.queues().len() == one.queues().len()).then_some(()),
-    )
-    .await;
+    let first = ok(one.queue()).await;
+    let agree = async || two.queues().len() == one.queues().len();
+    wait_for("discovery of the first shard by both sharders", agree).await;
     // Both sharders may race to create an initial shard.
     let initial_shards = one.queues().len();
     assert!(initial_shards <= 2);
     let mut pending = BTreeSet::new();
     while one.queues().len() < 3 {
         let item = format!("item {}", pending.len());
-        let queue = with_timeout(one.queue()).await.unwrap();
-        with_timeout(queue.put(&item).send()).await.unwrap();
+        let queue = ok(one.queue()).await;
+        ok(queue.put(&item)).await;
         pending.insert(item);
         // The sharders check the queue sizes on a timer.
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    with_timeout(first.put("last").send()).await.unwrap();
+    ok(first.put("last")).await;
     pending.insert("last".to_owned());
     let mut consumer = two.consume();
     while !pending.is_empty() {
-        let delivery = with_timeout(consumer.next()).await.unwrap().unwrap();
+        let delivery = next_ok(consumer.next()).await;
         let item = String::from_utf8(delivery.data().to_vec()).unwrap();
         assert!(pending.remove(&item), "{item} was delivered twice");
         delivery.ack().await.unwrap();
     }
-    assert_eq!(
-        fixture.children(&client).await.len(),
-        3,
-        "the shard count should stop at max_queues"
-    );
+    // The shard count stops at `max_queues`.
+    assert_eq!(fixture.children(&client).await.len(), 3);
     other.close().await.unwrap();
     while let Some(end) = with_timeout(consumer.next()).await {
         assert!(end.unwrap_err().is_closed());

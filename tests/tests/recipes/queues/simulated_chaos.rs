@@ -9,19 +9,21 @@ use std::time::Duration;
 
 use testkit::cancel::drop_after;
 use testkit::proxy::Proxy;
-use testkit::scaled;
 use testkit::wait::{eventually, with_timeout};
+use testkit::{scaled, seed};
 use tests::queue_workload::{SharedLedger, run_consumer};
 use tests::server::{Connect as _, TestServer};
+use tokio::runtime::Handle;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
-use zk_client::{Acl, Client, Id, Perms, SessionState};
+use tokio::time::{Instant, sleep, timeout};
+use zk_client::{Client, Perms, SessionState};
 use zk_recipes::{DistributedQueue, ErrorKind, QueueSharder};
 
+use super::basics::queue_at;
 use crate::locks::simulated_chaos::{
     STEP_TIMEOUT, TIMEOUT, network_faults, random_millis, run_time,
 };
-use testkit::seed;
+use crate::support::{TICK, anyone, child_names, create, fails, next_err, next_ok, ok, simulate};
 
 const PATH: &str = "/queues/a";
 const CLIENTS: u64 = 3;
@@ -41,7 +43,7 @@ async fn produce(queue: DistributedQueue, index: u64, mut rng: fastrand::Rng) ->
     let started = Instant::now();
     let mut puts = PutOutcomes::default();
     for item in 0.. {
-        tokio::time::sleep(random_millis(&mut rng, 8_000)).await;
+        sleep(random_millis(&mut rng, 8_000)).await;
         if started.elapsed() > run_time() {
             break;
         }
@@ -73,46 +75,33 @@ async fn produce(queue: DistributedQueue, index: u64, mut rng: fastrand::Rng) ->
 #[tokio::test(start_paused = true)]
 async fn each_item_is_acked_once_under_chaos() {
     let seed = seed();
-    let server = TestServer::simulated(Duration::from_millis(100));
+    let server = TestServer::simulated(TICK);
     let ledger = SharedLedger::default();
-    let (mut fault_tasks, mut workers, mut producers) =
-        (Vec::new(), JoinSet::new(), JoinSet::new());
-    let mut clients = Vec::new();
+    let (mut workers, mut producers) = (JoinSet::new(), JoinSet::new());
+    let (mut clients, mut fault_tasks) = (Vec::new(), Vec::new());
     for index in 0..CLIENTS {
         let proxy = server.proxy();
         proxy.latency(Duration::from_millis(1));
         let client = proxy.builder(TIMEOUT).allow_read_only(true).connect();
         let client = client.await.unwrap();
         let mut rng = fastrand::Rng::with_seed(seed ^ (index << 8));
-        let queue = DistributedQueue::new(&client, PATH).unwrap();
+        let queue = queue_at(&client, PATH);
         clients.push(client);
-        fault_tasks.push((
-            proxy.clone(),
-            tokio::spawn(network_faults(proxy, rng.fork())),
-        ));
+        let faults = tokio::spawn(network_faults(proxy.clone(), rng.fork()));
+        fault_tasks.push((proxy, faults));
         // Two consumers share each session.
         for _ in 0..2 {
-            let (consumer, max_work_time) = (queue.consume(), Duration::from_secs(5));
-            workers.spawn(run_consumer(
-                consumer,
-                ledger.clone(),
-                rng.fork(),
-                max_work_time,
-            ));
+            let (consumer, work) = (queue.consume(), Duration::from_secs(5));
+            workers.spawn(run_consumer(consumer, ledger.clone(), rng.fork(), work));
         }
         producers.spawn(produce(queue, index, rng.fork()));
     }
     let (mut confirmed, mut unknown) = (BTreeSet::new(), BTreeSet::new());
-    let join_all = tokio::time::timeout(run_time() + 2 * STEP_TIMEOUT, async {
-        while let Some(puts) = producers.join_next().await {
-            let puts = puts.unwrap();
-            confirmed.extend(puts.confirmed);
-            unknown.extend(puts.unknown);
-        }
-    });
-    join_all
-        .await
-        .unwrap_or_else(|_| panic!("a producer hung; seed {seed}"));
+    let joined = timeout(run_time() + 2 * STEP_TIMEOUT, producers.join_all()).await;
+    for puts in joined.unwrap_or_else(|_| panic!("a producer hung; seed {seed}")) {
+        confirmed.extend(puts.confirmed);
+        unknown.extend(puts.unknown);
+    }
     for (proxy, fault_task) in fault_tasks {
         fault_task.abort();
         proxy.blackhole(false);
@@ -121,14 +110,10 @@ async fn each_item_is_acked_once_under_chaos() {
         proxy.disconnect_all();
     }
     let observer = server.proxy().client(TIMEOUT).await;
-    let children = async |path: &str| match observer.get_children(path).await {
-        Ok(children) => children.names.len(),
-        Err(error) if error.is_no_node() => 0,
-        Err(error) => panic!("{error}"),
-    };
-    let drained = tokio::time::timeout(STEP_TIMEOUT, async {
+    let children = async |path: &str| child_names(&observer, path).await.len();
+    let drained = timeout(STEP_TIMEOUT, async {
         while children(PATH).await > 0 {
-            tokio::time::sleep(Duration::from_secs(1)).await;
+            sleep(Duration::from_secs(1)).await;
         }
     });
     if drained.await.is_err() {
@@ -146,65 +131,39 @@ async fn each_item_is_acked_once_under_chaos() {
         panic!("a consumer exited early: {result:?}; seed {seed}");
     }
     workers.shutdown().await;
-    {
-        let ledger = ledger.lock();
-        println!(
-            "{} acked, {} confirmed puts, {} acks with an unknown outcome",
-            ledger.acked.len(),
-            confirmed.len(),
-            ledger.in_doubt.len()
-        );
-        assert!(
-            ledger.acked.len() > scaled(50, 500),
-            "{}; seed {seed}",
-            ledger.acked.len()
-        );
-        let lost: Vec<_> = confirmed
-            .iter()
-            .filter(|item| !ledger.may_be_acked(item))
-            .collect();
-        assert!(lost.is_empty(), "items {lost:?} were lost; seed {seed}");
-        assert!(
-            ledger
-                .acked
-                .iter()
-                .all(|item| confirmed.contains(item) || unknown.contains(item))
-        );
-    }
-    eventually(
-        "all claims and watches are removed",
-        STEP_TIMEOUT,
-        async || {
-            // A new consumer deletes what expired sessions left behind for items that are gone.
-            let consumer = DistributedQueue::new(&observer, PATH).unwrap().consume();
-            tokio::time::sleep(Duration::from_secs(1)).await;
-            drop(consumer);
-            tokio::time::sleep(Duration::from_secs(1)).await;
-            let claims = children(&format!("{PATH}-locks")).await;
-            (claims == 0 && server.watches() == 0).then_some(())
-        },
-    )
+    ledger.assert_none_lost(&confirmed);
+    let acked = ledger.lock().acked.clone();
+    let count = acked.len();
+    assert!(count > scaled(50, 500), "{count} acked; seed {seed}");
+    assert!(acked.is_subset(&(&confirmed | &unknown)), "seed {seed}");
+    eventually("no claims or watches", STEP_TIMEOUT, async || {
+        // A new consumer deletes what expired sessions left behind for items that are gone.
+        let consumer = queue_at(&observer, PATH).consume();
+        sleep(Duration::from_secs(1)).await;
+        drop(consumer);
+        sleep(Duration::from_secs(1)).await;
+        let claims = children(&format!("{PATH}-locks")).await;
+        (claims == 0 && server.watches() == 0).then_some(())
+    })
     .await;
 }
 
 /// Starts a simulated server and connects a client that allows read-only mode.
 async fn setup() -> (TestServer, Proxy, Client) {
-    let server = TestServer::simulated(Duration::from_millis(100));
+    let server = TestServer::simulated(TICK);
     let proxy = server.proxy();
     let client = proxy.builder(TIMEOUT).allow_read_only(true).connect();
     let client = client.await.unwrap();
     (server, proxy, client)
 }
 
+pub(super) fn is_read_only(state: &SessionState) -> bool {
+    matches!(state, SessionState::Connected { read_only, .. } if *read_only)
+}
+
 /// Asserts that the client is in read-only mode, then makes it reconnect to a read-write server.
 fn leave_read_only(proxy: &Proxy, client: &Client) {
-    assert!(matches!(
-        client.state(),
-        SessionState::Connected {
-            read_only: true,
-            ..
-        }
-    ));
+    assert!(is_read_only(&client.state()));
     proxy.emulate_read_only(false);
     proxy.disconnect_all();
 }
@@ -215,7 +174,7 @@ fn leave_read_only(proxy: &Proxy, client: &Client) {
 #[tokio::test(start_paused = true)]
 async fn lost_release_request_is_retried_after_read_only_period() {
     let (server, proxy, client) = setup().await;
-    let queue = DistributedQueue::new(&client, PATH).unwrap();
+    let queue = queue_at(&client, PATH);
     queue.put("1").await.unwrap();
     let mut consumer = queue.consume();
     let delivery = consumer.next().await.unwrap().unwrap();
@@ -223,11 +182,11 @@ async fn lost_release_request_is_retried_after_read_only_period() {
 
     proxy.latency(Duration::from_secs(1));
     drop((delivery, consumer));
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    sleep(Duration::from_millis(500)).await;
     proxy.emulate_read_only(true);
     proxy.disconnect_all();
     proxy.latency(Duration::from_millis(1));
-    tokio::time::sleep(TIMEOUT / 3).await;
+    sleep(TIMEOUT / 3).await;
     leave_read_only(&proxy, &client);
 
     let observer = server.proxy().client(TIMEOUT).await;
@@ -246,29 +205,23 @@ async fn lost_release_request_is_retried_after_read_only_period() {
 async fn claim_with_lost_reply_is_recovered_after_read_only_period() {
     let (server, proxy, client) = setup().await;
     let producer = server.proxy().client(TIMEOUT).await;
-    let queue = DistributedQueue::new(&producer, PATH).unwrap();
+    let queue = queue_at(&producer, PATH);
     // Consume one item first, so that the next put triggers exactly one event.
     queue.put("0").await.unwrap();
-    let mut consumer = DistributedQueue::new(&client, PATH).unwrap().consume();
+    let mut consumer = queue_at(&client, PATH).consume();
     consumer.next().await.unwrap().unwrap().ack().await.unwrap();
     let mut next = std::pin::pin!(consumer.next());
-    let idle = tokio::time::timeout(Duration::from_secs(1), &mut next).await;
-    assert!(idle.is_err());
+    fails(timeout(Duration::from_secs(1), &mut next)).await;
     let session = client.session_id();
 
     // Deliver the event for the new item, then drop the connection.
     proxy.disconnect_after_frames(1);
     proxy.emulate_read_only(true);
     queue.put("1").await.unwrap();
-    let pending = tokio::time::timeout(TIMEOUT / 3, &mut next).await;
-    assert!(pending.is_err());
+    timeout(TIMEOUT / 3, &mut next).await.unwrap_err();
     leave_read_only(&proxy, &client);
 
-    let delivery = tokio::time::timeout(STEP_TIMEOUT, next).await;
-    let delivery = delivery
-        .expect("the item should be delivered")
-        .unwrap()
-        .unwrap();
+    let delivery = timeout(STEP_TIMEOUT, next).await.unwrap().unwrap().unwrap();
     assert_eq!(delivery.watcher().unwrap().session_id(), session);
     delivery.ack().await.unwrap();
 }
@@ -277,17 +230,14 @@ async fn claim_with_lost_reply_is_recovered_after_read_only_period() {
 /// when the session expires, without waiting for a server.
 #[tokio::test(start_paused = true)]
 async fn consumer_dropped_during_outage_leaks_no_tasks() {
-    let tasks = || {
-        let runtime = tokio::runtime::Handle::current();
-        runtime.metrics().num_alive_tasks()
-    };
-    let mut leaked = Vec::new();
+    let tasks = || Handle::current().metrics().num_alive_tasks();
+
     for with_consumer in [false, true] {
-        let server = TestServer::simulated(Duration::from_millis(100));
+        let server = TestServer::simulated(TICK);
         let before = tasks();
         let proxy = server.proxy();
         let client = proxy.client(TIMEOUT).await;
-        let queue = DistributedQueue::new(&client, PATH).unwrap();
+        let queue = queue_at(&client, PATH);
         queue.put_all(["1", "2", "3"]).await.unwrap();
         let mut consumer = with_consumer.then(|| queue.consume());
         let mut held = Vec::new();
@@ -297,35 +247,27 @@ async fn consumer_dropped_during_outage_leaks_no_tasks() {
         proxy.blackhole(true);
         if let Some(consumer) = &mut consumer {
             // The consumer tries to claim the next item, and later to restart in a new session.
-            let next = tokio::time::timeout(TIMEOUT * 2, consumer.next());
+            let next = timeout(TIMEOUT * 2, consumer.next());
             assert!(next.await.is_err());
         } else {
-            tokio::time::sleep(TIMEOUT * 2).await;
+            sleep(TIMEOUT * 2).await;
         }
         drop((consumer, held, queue, client, proxy));
-        tokio::time::sleep(TIMEOUT * 2).await;
-        leaked.push(tasks() - before);
+        sleep(TIMEOUT * 2).await;
+        assert_eq!(tasks(), before, "with a consumer: {with_consumer}");
     }
-    assert_eq!(
-        leaked,
-        [0, 0],
-        "tasks were leaked; the first count is without a consumer and the second is with one"
-    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn idle_consumer_releases_last_prefetched_item() {
-    let server = TestServer::simulated(Duration::from_millis(100));
-    let client = server.proxy().client(TIMEOUT).await;
-    let queue = DistributedQueue::builder(&client, "/jobs")
-        .prefetch(4)
-        .build()
-        .unwrap();
+    let (_server, _, client) = simulate(TICK, TIMEOUT).await;
+    let queue = DistributedQueue::builder(&client, "/jobs").prefetch(4);
+    let queue = queue.build().unwrap();
     queue.put("1").await.unwrap();
     let mut idle = queue.consume();
     let _first = idle.next().await.unwrap().unwrap();
     queue.put("2").await.unwrap();
-    tokio::time::sleep(Duration::from_millis(100)).await;
+    sleep(Duration::from_millis(100)).await;
     let claims = client.get_children("/jobs-locks").await.unwrap().names;
     let claims = claims.iter().filter(|name| name.starts_with("queue-"));
     assert_eq!(claims.count(), 2, "the second item was not prefetched");
@@ -336,49 +278,35 @@ async fn idle_consumer_releases_last_prefetched_item() {
 
 #[tokio::test(start_paused = true)]
 async fn oversized_item_does_not_stop_consumer() {
-    let server = TestServer::simulated(Duration::from_millis(100));
-    let client = server.proxy().client(TIMEOUT).await;
-    let queue = DistributedQueue::new(&client, "/jobs").unwrap();
+    let (server, _, client) = simulate(TICK, TIMEOUT).await;
+    let queue = queue_at(&client, "/jobs");
     let narrow = server.proxy().builder(TIMEOUT);
     let narrow = narrow.max_request_bytes(4_096).max_reply_bytes(0);
     let narrow = narrow.connect().await.unwrap();
     let large = "x".repeat(20_000);
     queue.put_all([&large, "small"]).await.unwrap();
-    let mut consumer = DistributedQueue::new(&narrow, "/jobs").unwrap().consume();
-    with_timeout(consumer.next()).await.unwrap().unwrap_err();
-    let small = with_timeout(consumer.next()).await.unwrap().unwrap();
+    let mut consumer = queue_at(&narrow, "/jobs").consume();
+    next_err(consumer.next()).await;
+    let small = next_ok(consumer.next()).await;
     assert_eq!(small.data(), "small");
-    let item = with_timeout(queue.consume().next()).await.unwrap().unwrap();
+    let item = next_ok(queue.consume().next()).await;
     assert_eq!(*item.data(), large);
 }
 
 #[tokio::test(start_paused = true)]
 async fn sharded_consumer_polls_other_shards_after_one_fails() {
-    let server = TestServer::simulated(Duration::from_millis(100));
-    let client = server.proxy().client(TIMEOUT).await;
-    client
-        .create("/jobs/queue-a", "")
-        .with_parents()
-        .await
-        .unwrap();
+    let (_server, _, client) = simulate(TICK, TIMEOUT).await;
+    create(&client, "/jobs/queue-a", "").await;
     for shard in ["/jobs/queue-b", "/jobs/queue-c"] {
         let queue = DistributedQueue::builder(&client, shard).lock_path("/receipts");
         queue.build().unwrap().put_all(["1", "2"]).await.unwrap();
     }
     // Make the lock path of shard `b` read-only, so that its items cannot be claimed.
-    let read_only = vec![Acl {
-        perms: Perms::READ,
-        id: Id::anyone(),
-    }];
+    let read_only = [anyone(Perms::READ)];
     client.create("/jobs-locks", "").await.unwrap();
-    client
-        .create("/jobs-locks/queue-b", "")
-        .acl(read_only)
-        .await
-        .unwrap();
-    let sharder = QueueSharder::<DistributedQueue>::builder(&client, "/jobs")
-        .start()
-        .unwrap();
+    ok(client.create("/jobs-locks/queue-b", "").acl(read_only)).await;
+    let sharder = QueueSharder::<DistributedQueue>::builder(&client, "/jobs");
+    let sharder = sharder.start().unwrap();
     let mut consumer = sharder.consume();
     let (started, mut items, mut errors) = (Instant::now(), Vec::new(), 0);
     for _ in 0..3 {
@@ -392,8 +320,5 @@ async fn sharded_consumer_polls_other_shards_after_one_fails() {
     }
     assert_eq!(errors, 1);
     assert_eq!(items, ["1", "2"]);
-    assert!(
-        started.elapsed() < Duration::from_secs(1),
-        "shard c was skipped"
-    );
+    assert_eq!(started.elapsed().as_secs(), 0, "shard c was skipped");
 }

@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use testkit::proxy::Proxy;
 use testkit::scaled;
-use testkit::wait::with_timeout;
 use tests::server::Connect as _;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -14,15 +12,12 @@ use zk_recipes::{
     QueueSharder, SimpleDistributedQueue,
 };
 
+use super::basics::next_delivery;
+use super::simulated_delivery::{PATH, SECOND, queue};
 use crate::locks::simulated_chaos::TIMEOUT;
-use crate::queues::simulated_delivery::{PATH, SECOND, next, queue, setup};
+use crate::support::{TICK, next_ok, op_count, request_count, simulate};
 
 const CONSUMERS: usize = 50;
-
-fn requests(proxy: &Proxy) -> usize {
-    let requests = proxy.requests();
-    requests.iter().filter(|op| **op != OpCode::PING).count()
-}
 
 /// For each item, every idle Curator consumer lists the queue at least once, and usually also tries
 /// to claim the item and lists the queue again. Ours must not poll while a long job runs.
@@ -35,7 +30,7 @@ async fn idle_consumers_do_not_race_for_new_items() {
         ("at most once", Duration::ZERO, CONSUMERS),
         ("simple", Duration::ZERO, 2 * CONSUMERS),
     ] {
-        let (server, _, producer) = setup().await;
+        let (server, _, producer) = simulate(TICK, TIMEOUT).await;
         let proxy = server.proxy();
         proxy.latency(Duration::from_millis(1));
         let mut consumers = JoinSet::new();
@@ -59,7 +54,7 @@ async fn idle_consumers_do_not_race_for_new_items() {
             });
         }
         sleep(SECOND).await;
-        let (jobs, before) = (queue(&producer), requests(&proxy));
+        let (jobs, before) = (queue(&producer), request_count(&proxy));
         let simple = SimpleDistributedQueue::new(&producer, PATH).unwrap();
         for _ in 0..ITEMS {
             match mode {
@@ -69,7 +64,7 @@ async fn idle_consumers_do_not_race_for_new_items() {
             sleep(work + SECOND).await;
             assert!(jobs.is_empty().await.unwrap());
         }
-        let per_item = (requests(&proxy) - before) / ITEMS;
+        let per_item = (request_count(&proxy) - before) / ITEMS;
         println!("{mode}, {work:?}: {per_item} requests per item");
         assert!(per_item < limit, "{mode}, {work:?}: {per_item}");
     }
@@ -79,7 +74,7 @@ async fn idle_consumers_do_not_race_for_new_items() {
 async fn long_queue_is_listed_once_and_costs_constant_requests_per_item() {
     const TAKEN: usize = 100;
     let items = scaled(3_000, 100_000);
-    let (_server, proxy, client) = setup().await;
+    let (_server, proxy, client) = simulate(TICK, TIMEOUT).await;
     let plain = DistributedQueue::new(&client, "/shards/plain").unwrap();
     let priority = DistributedPriorityQueue::new(&client, "/priority").unwrap();
     let delay = DistributedDelayQueue::new(&client, "/delay").unwrap();
@@ -93,14 +88,8 @@ async fn long_queue_is_listed_once_and_costs_constant_requests_per_item() {
         id.put_all(batch, "id").await.unwrap();
         simple.put_all(batch).await.unwrap();
     }
-    let listings = || {
-        let requests = proxy.requests();
-        requests
-            .iter()
-            .filter(|op| **op == OpCode::GET_CHILDREN2)
-            .count()
-    };
-    let (before, listings_before) = (requests(&proxy), listings());
+    let listings = || op_count(&proxy, OpCode::GET_CHILDREN2);
+    let (before, listings_before) = (request_count(&proxy), listings());
     for mut consumer in [
         plain.consume(),
         priority.consume(),
@@ -109,16 +98,16 @@ async fn long_queue_is_listed_once_and_costs_constant_requests_per_item() {
         simple.consume_at_most_once(),
     ] {
         for _ in 0..TAKEN {
-            next(&mut consumer).await.ack().await.unwrap();
+            next_delivery(&mut consumer).await.ack().await.unwrap();
         }
     }
     let sharder = QueueSharder::<DistributedQueue>::builder(&client, "/shards");
     let mut sharded = sharder.start().unwrap().consume();
     for _ in 0..TAKEN {
-        let job = with_timeout(sharded.next()).await.unwrap().unwrap();
+        let job = next_ok(sharded.next()).await;
         job.ack().await.unwrap();
     }
-    let spent = requests(&proxy) - before;
+    let spent = request_count(&proxy) - before;
     assert!(spent < 6 * TAKEN * 4, "{spent} requests");
     assert!(listings() - listings_before < 20);
 
@@ -135,15 +124,15 @@ async fn long_queue_is_listed_once_and_costs_constant_requests_per_item() {
 #[tokio::test(start_paused = true)]
 async fn simple_queue_consumers_do_not_try_every_item_that_others_took() {
     const ROUNDS: usize = 5;
-    let (_server, proxy, client) = setup().await;
+    let (_server, proxy, client) = simulate(TICK, TIMEOUT).await;
     let open = || SimpleDistributedQueue::new(&client, PATH).unwrap();
     let items = (0..CONSUMERS * ROUNDS).map(|number| number.to_string());
     open().put_all(items.clone()).await.unwrap();
     let consumers: Vec<_> = (0..CONSUMERS).map(|_| open()).collect();
-    let before = requests(&proxy);
+    let before = request_count(&proxy);
     for (expected, consumer) in items.zip(consumers.iter().cycle()) {
         assert_eq!(consumer.take().await.unwrap(), expected);
     }
-    let spent = requests(&proxy) - before;
+    let spent = request_count(&proxy) - before;
     assert!(spent <= 4 * CONSUMERS * ROUNDS, "{spent} requests");
 }

@@ -6,52 +6,41 @@ use std::time::Duration;
 use futures_core::Stream;
 use futures_util::future::try_join_all;
 use testkit::cancel::drop_after;
-use testkit::proxy::{Proxy, RequestFate};
+use testkit::proxy::RequestFate;
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::wait_state;
-use tests::server::{Connect as _, TestServer};
+use tests::server::Connect as _;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::Instrument as _;
 use zk_client::retry::{Retry, RetryOneTime};
-use zk_client::{Acl, Client, Id, OpCode, Outcome, Perms, SessionState};
+use zk_client::{Client, OpCode, Outcome, Perms};
+use zk_recipes::QueueError::{InvalidItem, TakeOutcomeUnknown};
 use zk_recipes::{
-    Delivery, DistributedDelayQueue, DistributedPriorityQueue, DistributedQueue, Error, ErrorKind,
-    QueueConsumer, QueueError, QueueSharder, SimpleDistributedQueue,
+    DistributedDelayQueue, DistributedPriorityQueue, DistributedQueue, Error, ErrorKind,
+    QueueError, QueueSharder, SimpleDistributedQueue,
 };
 
+use super::basics::{CONSUME_MODES, next_delivery, queue_at};
+use super::simulated_chaos::is_read_only;
 use crate::locks::simulated_chaos::TIMEOUT;
+use crate::support::{
+    TICK, anyone, assert_kind, assert_unreachable, child_names, fails, next_err, next_ok, ok,
+    simulate,
+};
 
 pub(super) const PATH: &str = "/jobs";
 const LOCKS: &str = "/jobs-locks";
 const DEAD_LETTERS: &str = "/jobs-aside";
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 
-pub(super) async fn setup() -> (TestServer, Proxy, Client) {
-    let server = TestServer::simulated(Duration::from_millis(100));
-    let proxy = server.proxy();
-    let client = proxy.client(TIMEOUT).await;
-    (server, proxy, client)
-}
-
 pub(super) fn queue(client: &Client) -> DistributedQueue {
     DistributedQueue::new(client, PATH).unwrap()
 }
 
-pub(super) async fn next<T: Send + 'static>(consumer: &mut QueueConsumer<T>) -> Delivery<T> {
-    with_timeout(consumer.next()).await.unwrap().unwrap()
-}
-
 async fn claims(client: &Client, lock_path: &str) -> usize {
-    match client.get_children(lock_path).await {
-        Ok(children) => children
-            .names
-            .iter()
-            .filter(|name| name.starts_with("queue-"))
-            .count(),
-        Err(error) if error.is_no_node() => 0,
-        Err(error) => panic!("{error}"),
-    }
+    let names = child_names(client, lock_path).await.into_iter();
+    names.filter(|name| name.starts_with("queue-")).count()
 }
 
 async fn dead_letters(client: &Client) -> Vec<bytes::Bytes> {
@@ -60,14 +49,9 @@ async fn dead_letters(client: &Client) -> Vec<bytes::Bytes> {
     items.into_iter().map(|item| item.data).collect()
 }
 
-fn acl(perms: Perms) -> Vec<Acl> {
-    let id = Id::anyone();
-    vec![Acl { perms, id }]
-}
-
 #[tokio::test(start_paused = true)]
 async fn concurrent_workers_share_items_evenly_if_one_starts_early() {
-    let (_server, proxy, client) = setup().await;
+    let (_server, proxy, client) = simulate(TICK, TIMEOUT).await;
     queue(&client).put_all(["job"; 60]).await.unwrap();
     let (done, mut finished) = tokio::sync::mpsc::unbounded_channel();
     let mut workers = JoinSet::new();
@@ -80,7 +64,7 @@ async fn concurrent_workers_share_items_evenly_if_one_starts_early() {
                 if jobs.len() == 4 {
                     jobs.join_next().await.unwrap().unwrap();
                 }
-                let (job, done) = (next(&mut consumer).await, done.clone());
+                let (job, done) = (next_delivery(&mut consumer).await, done.clone());
                 jobs.spawn(async move {
                     sleep(2 * SECOND).await;
                     job.ack().await.unwrap();
@@ -99,22 +83,20 @@ async fn concurrent_workers_share_items_evenly_if_one_starts_early() {
 #[tokio::test(start_paused = true)]
 async fn consumer_claims_only_requested_items_unless_prefetch_is_set() {
     for prefetch in [0, 3] {
-        let (_server, _, client) = setup().await;
+        let (_server, _, client) = simulate(TICK, TIMEOUT).await;
         let queue = DistributedPriorityQueue::builder(&client, PATH);
         let queue = queue.prefetch(prefetch).build().unwrap();
         queue.put_all(["routine"; 60], 5).await.unwrap();
         let mut consumer = queue.consume();
-        let _held = next(&mut consumer).await;
+        let _held = next_delivery(&mut consumer).await;
         sleep(SECOND / 2).await;
         let claimed = claims(&client, LOCKS).await;
-        assert!(
-            (1 + prefetch / 2..=1 + prefetch).contains(&claimed),
-            "{claimed}"
-        );
+        let expected = 1 + prefetch / 2..=1 + prefetch;
+        assert!(expected.contains(&claimed), "{claimed}");
         assert_eq!(claimed > 1, prefetch > 0);
         if prefetch == 0 {
             queue.put("urgent", 0).await.unwrap();
-            assert_eq!(next(&mut consumer).await.data(), "urgent");
+            assert_eq!(next_delivery(&mut consumer).await.data(), "urgent");
         }
         assert!(consumer.close().await.unwrap().is_empty());
         assert_eq!(claims(&client, LOCKS).await, 1);
@@ -123,16 +105,12 @@ async fn consumer_claims_only_requested_items_unless_prefetch_is_set() {
 
 #[tokio::test(start_paused = true)]
 async fn sharded_consumer_claims_only_requested_items_in_round_robin_order() {
-    let (_server, _, client) = setup().await;
+    let (_server, _, client) = simulate(TICK, TIMEOUT).await;
     let shards = ["queue-a", "queue-b", "queue-c"];
     for shard in shards {
         let queue = DistributedQueue::builder(&client, format!("{PATH}/{shard}"));
-        let queue = queue
-            .lock_path("/markers")
-            .build()
-            .unwrap()
-            .json::<String>();
-        queue.put_all([&shard.to_owned(); 5]).await.unwrap();
+        let queue = queue.lock_path("/markers").build().unwrap();
+        ok(queue.json::<String>().put_all([&shard.to_owned(); 5])).await;
     }
     let sharder = QueueSharder::<DistributedQueue>::builder(&client, PATH)
         .lock_path("/")
@@ -140,7 +118,7 @@ async fn sharded_consumer_claims_only_requested_items_in_round_robin_order() {
     let mut consumer = sharder.start().unwrap().consume();
     let (mut held, mut shares) = (Vec::new(), BTreeMap::<String, usize>::new());
     for _ in 0..9 {
-        let job = with_timeout(consumer.next()).await.unwrap().unwrap();
+        let job = next_ok(consumer.next()).await;
         *shares.entry(job.item().clone()).or_default() += 1;
         held.push(job);
         sleep(SECOND / 10).await;
@@ -159,22 +137,19 @@ async fn sharded_consumer_claims_only_requested_items_in_round_robin_order() {
 #[tokio::test(start_paused = true)]
 async fn requeues_drops_and_crashes_count_toward_delivery_limit() {
     for last in ["requeue", "drop", "crash"] {
-        let (server, _, observer) = setup().await;
+        let (server, _, observer) = simulate(TICK, TIMEOUT).await;
         queue(&observer).put("poison").await.unwrap();
         let consume = |client: &Client| {
             let builder = DistributedQueue::builder(client, PATH).max_deliveries(5);
-            builder
-                .redelivery_backoff(20 * SECOND, 20 * SECOND)
-                .build()
-                .unwrap()
-                .consume()
+            let builder = builder.redelivery_backoff(20 * SECOND, 20 * SECOND);
+            builder.build().unwrap().consume()
         };
         let mut has_backoff = false;
         for (attempt, failure) in (1..).zip(["crash", "crash", "requeue", "drop", last]) {
             let proxy = server.proxy();
             let client = proxy.client(TIMEOUT).await;
             let (started, mut consumer) = (Instant::now(), consume(&client));
-            let job = next(&mut consumer).await;
+            let job = next_delivery(&mut consumer).await;
             assert_eq!((job.attempt(), &job.data()[..]), (attempt, &b"poison"[..]));
             assert_eq!(started.elapsed() > 10 * SECOND, has_backoff, "{attempt}");
             has_backoff = failure != "crash";
@@ -195,27 +170,27 @@ async fn requeues_drops_and_crashes_count_toward_delivery_limit() {
             .unwrap_err();
         assert!(queue(&observer).is_empty().await.unwrap());
         assert_eq!(dead_letters(&observer).await, ["poison"]);
-        let dead_letters = DistributedQueue::new(&observer, DEAD_LETTERS).unwrap();
-        assert_eq!(next(&mut dead_letters.consume()).await.attempt(), 1);
+        let dead_letters = queue_at(&observer, DEAD_LETTERS);
+        assert_eq!(
+            next_delivery(&mut dead_letters.consume()).await.attempt(),
+            1
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn requeued_poison_item_neither_spins_nor_delays_other_items() {
-    for consume in [
-        DistributedQueue::consume,
-        DistributedQueue::consume_at_most_once,
-    ] {
-        let (_server, _, client) = setup().await;
+    for consume in CONSUME_MODES {
+        let (_server, _, client) = simulate(TICK, TIMEOUT).await;
         let queue = queue(&client);
         queue.put("poison").await.unwrap();
         let (mut consumer, mut attempts) = (consume(&queue), Vec::new());
         let deadline = Instant::now() + 3 * SECOND;
-        while let Ok(job) = tokio::time::timeout_at(deadline, next(&mut consumer)).await {
+        while let Ok(job) = tokio::time::timeout_at(deadline, next_delivery(&mut consumer)).await {
             attempts.push(job.attempt());
             job.requeue().await.unwrap();
             queue.put("good").await.unwrap();
-            let good = next(&mut consumer).await;
+            let good = next_delivery(&mut consumer).await;
             assert_eq!((good.attempt(), &good.data()[..]), (1, &b"good"[..]));
             good.ack().await.unwrap();
         }
@@ -226,52 +201,45 @@ async fn requeued_poison_item_neither_spins_nor_delays_other_items() {
 
 #[tokio::test(start_paused = true)]
 async fn requeue_in_simple_queue_does_not_spin() {
-    let (_server, _, client) = setup().await;
+    let (_server, _, client) = simulate(TICK, TIMEOUT).await;
     let queue = SimpleDistributedQueue::new(&client, PATH).unwrap();
     queue.put("poison").await.unwrap();
     let (mut consumer, started) = (queue.consume_at_most_once(), Instant::now());
     for _ in 0..12 {
-        next(&mut consumer).await.requeue().await.unwrap();
+        next_delivery(&mut consumer).await.requeue().await.unwrap();
     }
     assert!(started.elapsed() >= 3 * SECOND);
 }
 
 #[tokio::test(start_paused = true)]
 async fn released_prefetched_item_does_not_count_as_attempt() {
-    let (_server, _, client) = setup().await;
-    let eager = DistributedQueue::builder(&client, PATH)
-        .prefetch(4)
-        .build()
-        .unwrap();
+    let (_server, _, client) = simulate(TICK, TIMEOUT).await;
+    let eager = DistributedQueue::builder(&client, PATH).prefetch(4);
+    let eager = eager.build().unwrap();
     eager.put_all(["1", "2"]).await.unwrap();
     let mut consumer = eager.consume();
-    next(&mut consumer).await.ack().await.unwrap();
-    let second = next(&mut queue(&client).consume()).await;
+    next_delivery(&mut consumer).await.ack().await.unwrap();
+    let second = next_delivery(&mut queue(&client).consume()).await;
     assert_eq!((second.attempt(), &second.data()[..]), (1, &b"2"[..]));
 }
 
 #[tokio::test(start_paused = true)]
 async fn new_consumer_cleans_up_after_crash_if_item_was_removed() {
-    let (server, proxy, client) = setup().await;
+    let (server, proxy, client) = simulate(TICK, TIMEOUT).await;
     let operator = server.proxy().client(TIMEOUT).await;
     queue(&client).put("1").await.unwrap();
-    let job = next(&mut queue(&client).consume()).await;
+    let job = next_delivery(&mut queue(&client).consume()).await;
     proxy.blackhole(true);
     sleep(2 * TIMEOUT).await;
-    operator
-        .delete(format!("{PATH}/{}", job.node()))
-        .await
-        .unwrap();
+    ok(operator.delete(format!("{PATH}/{}", job.node()))).await;
     assert_eq!(operator.get_children(LOCKS).await.unwrap().names.len(), 1);
-    timeout(SECOND, queue(&operator).consume().next())
-        .await
-        .unwrap_err();
+    fails(timeout(SECOND, queue(&operator).consume().next())).await;
     assert_eq!(operator.get_children(LOCKS).await.unwrap().names, [""; 0]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn item_that_fails_to_deserialize_is_dead_lettered_alone() {
-    let (_server, _, client) = setup().await;
+    let (_server, _, client) = simulate(TICK, TIMEOUT).await;
     // The first node has three items, as written by Curator's `putMulti`.
     let node = &b"\0\x01\0\x01\x01\0\0\0\x011\x01\0\0\0\x01x\x01\0\0\0\x012\x02"[..];
     let create = client.create("/jobs/queue-0000000000", node);
@@ -287,11 +255,7 @@ async fn item_that_fails_to_deserialize_is_dead_lettered_alone() {
                 job.ack().await.unwrap();
             }
             Err(error) => {
-                let kind = error.kind();
-                assert!(matches!(
-                    kind,
-                    ErrorKind::Queue(QueueError::InvalidItem { .. })
-                ));
+                assert_kind!(error, Queue(InvalidItem { .. }));
                 errors += 1;
             }
         }
@@ -303,17 +267,15 @@ async fn item_that_fails_to_deserialize_is_dead_lettered_alone() {
     // JSON object keys must be strings.
     let maps = queue(&client).json::<BTreeMap<(u8, u8), u8>>();
     let error = maps.put(&BTreeMap::from([((1, 2), 3)])).await.unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::Serialize(_)), "{error}");
+    assert_kind!(error, Serialize(_));
 }
 
 #[tokio::test(start_paused = true)]
 async fn waiting_puts_of_one_instance_never_exceed_max_items() {
-    let (_server, proxy, client) = setup().await;
+    let (_server, proxy, client) = simulate(TICK, TIMEOUT).await;
     proxy.latency(Duration::from_millis(1));
-    let queue = DistributedQueue::builder(&client, PATH)
-        .max_items(10)
-        .build()
-        .unwrap();
+    let queue = DistributedQueue::builder(&client, PATH).max_items(10);
+    let queue = queue.build().unwrap();
     let mut puts = JoinSet::new();
     for number in 0..310 {
         let queue = queue.clone();
@@ -326,14 +288,12 @@ async fn waiting_puts_of_one_instance_never_exceed_max_items() {
     }
     sleep(SECOND).await;
     let error = queue.put("late").timeout(SECOND).await.unwrap_err();
-    assert!(
-        error.is_timed_out() && error.outcome() == Outcome::NotDone,
-        "{error}"
-    );
+    assert!(error.is_timed_out(), "{error}");
+    assert_eq!(error.outcome(), Outcome::NotDone, "{error}");
     let (mut consumer, before) = (queue.consume(), proxy.requests().len());
     for acked in 0..310 {
         assert_eq!(queue.len().await.unwrap(), (310 - acked).min(10));
-        next(&mut consumer).await.ack().await.unwrap();
+        next_delivery(&mut consumer).await.ack().await.unwrap();
         sleep(SECOND / 10).await;
     }
     puts.join_all().await;
@@ -343,19 +303,16 @@ async fn waiting_puts_of_one_instance_never_exceed_max_items() {
 
 #[tokio::test(start_paused = true)]
 async fn items_of_another_queue_kind_are_rejected_and_left_in_place() {
-    let (_server, _, client) = setup().await;
+    let (_server, _, client) = simulate(TICK, TIMEOUT).await;
     let delayed = DistributedDelayQueue::new(&client, PATH).unwrap();
-    delayed
-        .put_all(["tomorrow"; 2], 86_400 * SECOND)
-        .await
-        .unwrap();
+    ok(delayed.put_all(["tomorrow"; 2], 86_400 * SECOND)).await;
     let plain = queue(&client);
     let simple = SimpleDistributedQueue::new(&client, PATH).unwrap();
     let mut consumer = plain.consume();
     for error in [
-        with_timeout(consumer.next()).await.unwrap().unwrap_err(),
+        next_err(consumer.next()).await,
         plain.peek().await.unwrap_err(),
-        with_timeout(simple.take()).await.unwrap_err(),
+        fails(simple.take()).await,
     ] {
         let ErrorKind::Queue(QueueError::WrongKind { found, .. }) = error.kind() else {
             panic!("{error}");
@@ -363,7 +320,7 @@ async fn items_of_another_queue_kind_are_rejected_and_left_in_place() {
         assert_eq!(*found, "DistributedDelayQueue");
     }
     plain.put("today").await.unwrap();
-    next(&mut consumer).await.ack().await.unwrap();
+    next_delivery(&mut consumer).await.ack().await.unwrap();
     timeout(SECOND, consumer.next()).await.unwrap_err();
     assert_eq!(delayed.len().await.unwrap(), 2);
 }
@@ -371,30 +328,23 @@ async fn items_of_another_queue_kind_are_rejected_and_left_in_place() {
 #[tokio::test(start_paused = true)]
 async fn producer_needs_permission_only_on_queue_path() {
     for has_lock_path in [false, true] {
-        let (_server, proxy, client) = setup().await;
+        let (_server, proxy, client) = simulate(TICK, TIMEOUT).await;
         client.create(PATH, "").await.unwrap();
         client.create("/hints", "").await.unwrap();
         if has_lock_path {
-            client
-                .create(LOCKS, "")
-                .acl(acl(Perms::READ))
-                .await
-                .unwrap();
+            ok(client.create(LOCKS, "").acl([anyone(Perms::READ)])).await;
         }
-        client.set_acl("/", acl(Perms::READ)).await.unwrap();
+        client.set_acl("/", [anyone(Perms::READ)]).await.unwrap();
         let queue = queue(&client);
         queue.put("1").await.unwrap();
         proxy.disconnect_at_request(OpCode::MULTI, 1, RequestFate::Delivered);
-        assert_eq!(
-            queue.put("2").await.unwrap_err().outcome(),
-            Outcome::Unknown
-        );
+        assert_eq!(fails(queue.put("2")).await.outcome(), Outcome::Unknown);
         assert_eq!(queue.len().await.unwrap(), 2);
 
         let hints = SimpleDistributedQueue::new(&client, "/hints").unwrap();
         hints.put("hint").await.unwrap();
-        assert_eq!(with_timeout(hints.take()).await.unwrap(), "hint");
-        let denied = DistributedQueue::new(&client, "/other").unwrap();
+        assert_eq!(ok(hints.take()).await, "hint");
+        let denied = queue_at(&client, "/other");
         let error = denied.put("1").await.unwrap_err();
         assert_eq!(error.code(), Some(zk_client::ErrorCode::NO_AUTH));
     }
@@ -402,13 +352,10 @@ async fn producer_needs_permission_only_on_queue_path() {
 
 #[tokio::test(start_paused = true)]
 async fn unreadable_item_does_not_affect_peek_or_later_takes() {
-    let (_server, _, client) = setup().await;
+    let (_server, _, client) = simulate(TICK, TIMEOUT).await;
     let queue = SimpleDistributedQueue::new(&client, PATH).unwrap();
     queue.put_all(["secret", "public"]).await.unwrap();
-    client
-        .set_acl("/jobs/qn-0000000000", acl(Perms::WRITE))
-        .await
-        .unwrap();
+    ok(client.set_acl("/jobs/qn-0000000000", [anyone(Perms::WRITE)])).await;
     assert_eq!(queue.peek().await.unwrap().unwrap().data, "public");
     queue.poll().await.unwrap_err();
     assert_eq!(queue.poll().await.unwrap().unwrap(), "public");
@@ -417,7 +364,7 @@ async fn unreadable_item_does_not_affect_peek_or_later_takes() {
 
 #[tokio::test(start_paused = true)]
 async fn operations_fail_during_outage_and_never_take_effect_later() {
-    let (_server, proxy, client) = setup().await;
+    let (_server, proxy, client) = simulate(TICK, TIMEOUT).await;
     let client = client.with_retry(Retry::new(RetryOneTime::new(SECOND)));
     let queue = queue(&client);
     let simple = SimpleDistributedQueue::new(&client, "/hints").unwrap();
@@ -425,8 +372,9 @@ async fn operations_fail_during_outage_and_never_take_effect_later() {
     simple.put_all(["1", "2"]).await.unwrap();
     simple.take().await.unwrap();
     let mut consumer = queue.consume();
-    let (a, b) = (next(&mut consumer).await, next(&mut consumer).await);
-    let c = next(&mut consumer).await;
+    let a = next_delivery(&mut consumer).await;
+    let b = next_delivery(&mut consumer).await;
+    let c = next_delivery(&mut consumer).await;
     proxy.refuse(true);
     proxy.disconnect_all();
     sleep(SECOND).await;
@@ -449,11 +397,7 @@ async fn operations_fail_during_outage_and_never_take_effect_later() {
     ];
     assert!(started.elapsed() < 100 * SECOND);
     for result in results.into_iter().chain(untimed) {
-        let error = result.unwrap_err();
-        assert!(
-            error.is_unreachable() && error.outcome() == Outcome::NotDone,
-            "{error}"
-        );
+        assert_unreachable(&result.unwrap_err(), Outcome::NotDone);
     }
     queue.put("6").in_background().await.unwrap();
     assert_eq!(queue.flush().await.unwrap_err().outcome(), Outcome::Unknown);
@@ -461,32 +405,25 @@ async fn operations_fail_during_outage_and_never_take_effect_later() {
 
     proxy.heal();
     queue.flush().await.unwrap();
-    let items = queue
-        .peek_many(9)
-        .await
-        .unwrap()
-        .into_iter()
-        .map(|item| item.data);
-    assert_eq!(items.collect::<Vec<_>>(), ["1", "2", "3", "6"]);
+    let items = queue.peek_many(9).await.unwrap().into_iter();
+    let items: Vec<_> = items.map(|item| item.data).collect();
+    assert_eq!(items, ["1", "2", "3", "6"]);
     assert_eq!(simple.len().await.unwrap(), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn put_that_times_out_in_flight_has_unknown_outcome() {
-    let (_server, proxy, client) = setup().await;
+    let (_server, proxy, client) = simulate(TICK, TIMEOUT).await;
     let queue = queue(&client);
     queue.put("1").await.unwrap();
     proxy.stall_at_request(&[OpCode::MULTI]);
     let error = queue.put("2").timeout(SECOND).await.unwrap_err();
-    assert!(
-        error.is_unreachable() && error.outcome() == Outcome::Unknown,
-        "{error}"
-    );
+    assert_unreachable(&error, Outcome::Unknown);
 }
 
 #[tokio::test(start_paused = true)]
 async fn put_works_with_future_combinators_and_is_sent_once() {
-    let (_server, _, client) = setup().await;
+    let (_server, _, client) = simulate(TICK, TIMEOUT).await;
     let queue = queue(&client);
     let span = tracing::info_span!("put");
     queue.put("1").instrument(span).await.unwrap();
@@ -501,7 +438,7 @@ async fn put_works_with_future_combinators_and_is_sent_once() {
 
 #[tokio::test(start_paused = true)]
 async fn queued_item_round_trips_through_serde() {
-    let (_server, _, client) = setup().await;
+    let (_server, _, client) = simulate(TICK, TIMEOUT).await;
     let queue = DistributedDelayQueue::new(&client, PATH).unwrap();
     queue.put("later", SECOND).await.unwrap();
     let item = queue.peek().await.unwrap().unwrap();
@@ -512,7 +449,7 @@ async fn queued_item_round_trips_through_serde() {
 
 #[tokio::test(start_paused = true)]
 async fn poll_reports_unknown_outcome_of_canceled_take() {
-    let (_server, proxy, client) = setup().await;
+    let (_server, proxy, client) = simulate(TICK, TIMEOUT).await;
     let queue = SimpleDistributedQueue::new(&client, PATH).unwrap();
     queue.put("1").await.unwrap();
     proxy.disconnect_at_request(OpCode::MULTI, 1, RequestFate::Delivered);
@@ -522,26 +459,20 @@ async fn poll_reports_unknown_outcome_of_canceled_take() {
     proxy.heal();
     sleep(60 * SECOND).await;
     let error = queue.poll().await.unwrap_err();
-    assert!(matches!(
-        error.kind(),
-        ErrorKind::Queue(QueueError::TakeOutcomeUnknown { .. })
-    ));
+    assert_kind!(error, Queue(TakeOutcomeUnknown { .. }));
     assert_eq!(error.outcome(), Outcome::Unknown);
 }
 
 #[tokio::test(start_paused = true)]
 async fn poll_that_times_out_on_read_only_server_removes_nothing_later() {
-    let (_server, proxy, _) = setup().await;
+    let (_server, proxy, _) = simulate(TICK, TIMEOUT).await;
     let client = proxy.builder(TIMEOUT).allow_read_only(true).connect();
     let client = client.await.unwrap();
     let queue = SimpleDistributedQueue::new(&client, PATH).unwrap();
     queue.put("1").await.unwrap();
     proxy.emulate_read_only(true);
     proxy.disconnect_all();
-    let is_read_only = |state: &SessionState| match state {
-        SessionState::Connected { read_only, .. } => *read_only,
-        _ => false,
-    };
+
     wait_state(&client, is_read_only).await;
     let error = queue.poll().timeout(SECOND).await.unwrap_err();
     assert_eq!(error.outcome(), Outcome::NotDone);
@@ -553,7 +484,7 @@ async fn poll_that_times_out_on_read_only_server_removes_nothing_later() {
 
 #[tokio::test(start_paused = true)]
 async fn commit_marker_that_denies_writes_is_deleted() {
-    let (_server, _, client) = setup().await;
+    let (_server, _, client) = simulate(TICK, TIMEOUT).await;
     let queue = queue(&client);
     for _ in 0..3 {
         queue.put("job").await.unwrap();
@@ -561,14 +492,14 @@ async fn commit_marker_that_denies_writes_is_deleted() {
         let markers = client.get_children(LOCKS).await.unwrap().names;
         assert_eq!(markers.len(), 1, "{markers:?}");
         let marker = format!("{LOCKS}/{}", markers[0]);
-        client.set_acl(marker, acl(Perms::READ)).await.unwrap();
+        client.set_acl(marker, [anyone(Perms::READ)]).await.unwrap();
     }
     assert_eq!(queue.len().await.unwrap(), 3);
 }
 
 #[tokio::test(start_paused = true)]
 async fn closed_consumer_yields_to_other_tasks() {
-    let (_server, _, client) = setup().await;
+    let (_server, _, client) = simulate(TICK, TIMEOUT).await;
     let mut consumer = queue(&client).consume();
     consumer.close().await.unwrap();
     let spin = async {

@@ -4,24 +4,26 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use testkit::cancel::{drop_at, drop_points};
 use testkit::proxy::{Direction, RequestFate};
-use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
+use testkit::wait::{WAIT_TIMEOUT, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, stable_request_count};
 use tokio::task::JoinHandle;
+use tokio::time::timeout;
 use zk_client::{Client, CreateMode, OpCode};
 use zk_recipes::{
-    AbortReason, DecidedTransaction, ErrorKind, Transaction, TransactionBuilder,
-    TransactionCoordinator, TransactionDecision, TransactionError, TransactionParticipant,
-    TransactionTask, VoteRequest,
+    AbortReason, DecidedTransaction, Transaction, TransactionBuilder, TransactionCoordinator,
+    TransactionDecision, TransactionError, TransactionParticipant, TransactionTask, VoteRequest,
+};
+
+use crate::support::{
+    FATES, assert_kind, child_names, fails, next_ok, ok, setup, setup_pair, setup_proxied_pair,
+    wait_for, wait_watches,
 };
 
 const SHORT_WAIT: Duration = Duration::from_millis(100);
 const PARTICIPANTS: [&str; 2] = ["orders", "stock"];
-
-async fn fixture(test: &str) -> RecipeFixture {
-    RecipeFixture::new(&format!("transactions-{test}")).await
-}
 
 fn coordinator(fixture: &RecipeFixture, client: &Client) -> TransactionCoordinator {
     TransactionCoordinator::new(client, &fixture.path).unwrap()
@@ -38,27 +40,30 @@ fn participant(fixture: &RecipeFixture, client: &Client, name: &str) -> Transact
     TransactionParticipant::start(client, &fixture.path, name).unwrap()
 }
 
-async fn next_task(participant: &mut TransactionParticipant) -> TransactionTask {
-    with_timeout(participant.next()).await.unwrap().unwrap()
-}
-
-async fn next_vote_request(participant: &mut TransactionParticipant) -> VoteRequest {
-    match next_task(participant).await {
+pub(crate) async fn next_vote_request(participant: &mut TransactionParticipant) -> VoteRequest {
+    match next_ok(participant.next()).await {
         TransactionTask::Vote(vote) => vote,
         TransactionTask::Apply(decided) => panic!("expected a vote request, got {decided:?}"),
     }
 }
 
 async fn next_decision(participant: &mut TransactionParticipant) -> DecidedTransaction {
-    match next_task(participant).await {
+    match next_ok(participant.next()).await {
         TransactionTask::Apply(decided) => decided,
         TransactionTask::Vote(vote) => panic!("expected a decision, got {vote:?}"),
     }
 }
 
+/// Receives a decision, marks it as applied and returns it.
+async fn apply_next(participant: &mut TransactionParticipant) -> TransactionDecision {
+    let decided = next_decision(participant).await;
+    decided.mark_applied().await.unwrap();
+    decided.decision().clone()
+}
+
 /// Asserts that the participant receives no task for a short time.
 async fn assert_idle(participant: &mut TransactionParticipant) {
-    let task = tokio::time::timeout(SHORT_WAIT, participant.next()).await;
+    let task = timeout(SHORT_WAIT, participant.next()).await;
     assert!(task.is_err(), "{task:?}");
 }
 
@@ -101,40 +106,27 @@ fn spawn_yes_voter(mut participant: TransactionParticipant, count: usize) -> Joi
 /// Waits until all watches and nodes have been removed. Empty container nodes are ignored, because
 /// the server deletes them later.
 async fn wait_clean(fixture: &RecipeFixture, client: &Client) {
-    eventually(
-        "removal of all nodes and watches",
-        WAIT_TIMEOUT,
-        async || {
-            for list in ["transactions", "participants/orders", "participants/stock"] {
-                let children = client.get_children(format!("{}/{list}", fixture.path));
-                match children.await {
-                    Ok(children) if !children.names.is_empty() => return None,
-                    Err(error) if !error.is_no_node() => panic!("{error}"),
-                    _ => {}
-                }
-            }
-            (fixture.watches().await == 0).then_some(())
-        },
-    )
-    .await;
+    for list in ["transactions", "participants/orders", "participants/stock"] {
+        let list = format!("{}/{list}", fixture.path);
+        let is_empty = async || child_names(client, &list).await.is_empty();
+        wait_for(&format!("{list} is empty"), is_empty).await;
+    }
+    wait_watches(fixture, 0).await;
 }
 
 async fn run_to_completion(transaction: &Transaction) -> TransactionDecision {
-    let decision = with_timeout(transaction.decision()).await.unwrap();
-    with_timeout(transaction.wait_applied()).await.unwrap();
-    with_timeout(transaction.finish()).await.unwrap();
+    let decision = ok(transaction.decision()).await;
+    ok(transaction.wait_applied()).await;
+    ok(transaction.finish()).await;
     decision
 }
 
 #[tokio::test]
 async fn transaction_commits_only_if_all_participants_vote_yes() {
-    let fixture = fixture("all").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("transactions-all").await;
     let coordinator = coordinator(&fixture, &client);
     let [mut orders, mut stock] = PARTICIPANTS.map(|name| participant(&fixture, &client, name));
-    let first = with_timeout(begin_order(&coordinator, "1").start())
-        .await
-        .unwrap();
+    let first = ok(begin_order(&coordinator, "1").start()).await;
     let votes = [
         next_vote_request(&mut orders).await,
         next_vote_request(&mut stock).await,
@@ -145,24 +137,13 @@ async fn transaction_commits_only_if_all_participants_vote_yes() {
     assert_idle(&mut orders).await;
     votes[1].yes().await.unwrap();
     for participant in [&mut orders, &mut stock] {
-        let decided = next_decision(participant).await;
-        assert!(decided.decision().is_committed());
-        decided.mark_applied().await.unwrap();
+        assert!(apply_next(participant).await.is_committed());
     }
-    assert_eq!(
-        run_to_completion(&first).await,
-        TransactionDecision::Committed
-    );
+    assert!(run_to_completion(&first).await.is_committed());
 
-    let second = with_timeout(begin_order(&coordinator, "2").start())
-        .await
-        .unwrap();
+    let second = ok(begin_order(&coordinator, "2").start()).await;
     let reason = "2 apples\nare left";
-    next_vote_request(&mut stock)
-        .await
-        .no(reason)
-        .await
-        .unwrap();
+    ok(next_vote_request(&mut stock).await.no(reason)).await;
     let aborted = TransactionDecision::Aborted(AbortReason::VotedNo {
         participant: "stock".to_owned(),
         reason: "2 apples are left".to_owned(),
@@ -170,7 +151,7 @@ async fn transaction_commits_only_if_all_participants_vote_yes() {
     // A participant that has not voted still receives the decision, because it may have prepared
     // its change before crashing.
     for participant in [&mut orders, &mut stock] {
-        let decided = match next_task(participant).await {
+        let decided = match next_ok(participant.next()).await {
             TransactionTask::Apply(decided) => decided,
             TransactionTask::Vote(vote) => {
                 vote.yes().await.unwrap();
@@ -189,8 +170,7 @@ async fn transaction_commits_only_if_all_participants_vote_yes() {
 /// decision, a waiting participant enforces the timeout instead.
 #[tokio::test]
 async fn transaction_aborts_after_timeout_if_vote_is_missing() {
-    let fixture = fixture("late").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("transactions-late").await;
     let coordinator = coordinator(&fixture, &client);
     let timed_out = TransactionDecision::Aborted(AbortReason::TimedOut {
         participants: vec!["stock".to_owned()],
@@ -198,18 +178,13 @@ async fn transaction_aborts_after_timeout_if_vote_is_missing() {
     let mut orders = participant(&fixture, &client, "orders");
     for (id, coordinator_waits) in [("1", true), ("2", false)] {
         let builder = begin_order(&coordinator, id).timeout(SHORT_WAIT);
-        let transaction = with_timeout(builder.start()).await.unwrap();
+        let transaction = ok(builder.start()).await;
         // A participant checks the timeout only while it is waiting for its next task.
         next_vote_request(&mut orders).await.yes().await.unwrap();
         if coordinator_waits {
-            assert_eq!(
-                with_timeout(transaction.decision()).await.unwrap(),
-                timed_out
-            );
+            assert_eq!(ok(transaction.decision()).await, timed_out);
         }
-        let decided = next_decision(&mut orders).await;
-        assert_eq!(*decided.decision(), timed_out);
-        decided.mark_applied().await.unwrap();
+        assert_eq!(apply_next(&mut orders).await, timed_out);
     }
     // A participant that starts late receives both decisions and no vote requests.
     let mut stock = participant(&fixture, &client, "stock");
@@ -228,48 +203,39 @@ async fn transaction_aborts_after_timeout_if_vote_is_missing() {
 /// A restarted process needs no state other than what is stored in ZooKeeper.
 #[tokio::test]
 async fn coordinator_and_participants_resume_after_restart() {
-    let fixture = fixture("again").await;
-    let (operator, mut client) = (fixture.client().await, fixture.client().await);
-    let transaction = begin_order(&coordinator(&fixture, &client), "1")
-        .start()
-        .await;
-    transaction.unwrap();
+    let (fixture, operator, mut client) = setup_pair("transactions-again").await;
+    ok(begin_order(&coordinator(&fixture, &client), "1").start()).await;
     // Simulates a crash: the session ends without the process sending anything.
-    macro_rules! restart {
-        () => {
-            fixture.kill_session(&client).await;
-            client = fixture.client().await;
-        };
-    }
+    let restart = async |client: &mut Client| {
+        fixture.kill_session(client).await;
+        *client = fixture.client().await;
+    };
     for _ in 0..2 {
-        restart!();
+        restart(&mut client).await;
         let _ignored = next_vote_request(&mut participant(&fixture, &client, "stock")).await;
     }
     let vote = next_vote_request(&mut participant(&fixture, &client, "stock")).await;
     vote.yes().await.unwrap();
-    restart!();
+    restart(&mut client).await;
     // The participant has already voted, so it receives no second vote request.
     assert_idle(&mut participant(&fixture, &client, "stock")).await;
     let vote = next_vote_request(&mut participant(&fixture, &client, "orders")).await;
     vote.yes().await.unwrap();
     for name in PARTICIPANTS {
         for _ in 0..2 {
-            restart!();
+            restart(&mut client).await;
             let decided = next_decision(&mut participant(&fixture, &client, name)).await;
             assert!(decided.decision().is_committed());
         }
-        let decided = next_decision(&mut participant(&fixture, &client, name)).await;
-        decided.mark_applied().await.unwrap();
+        apply_next(&mut participant(&fixture, &client, name)).await;
         assert_idle(&mut participant(&fixture, &client, name)).await;
     }
     for _ in 0..2 {
-        restart!();
+        restart(&mut client).await;
         let open = coordinator(&fixture, &client).unfinished().await.unwrap();
         assert_eq!(open.len(), 1);
-        assert_eq!(
-            (open[0].id(), open[0].participants()),
-            ("1", &PARTICIPANTS.map(str::to_owned)[..])
-        );
+        assert_eq!(open[0].id(), "1");
+        assert_eq!(open[0].participants(), &PARTICIPANTS.map(str::to_owned)[..]);
         assert!(open[0].decision().await.unwrap().is_committed());
     }
     let coordinator = coordinator(&fixture, &client);
@@ -277,14 +243,8 @@ async fn coordinator_and_participants_resume_after_restart() {
     found.finish().await.unwrap();
     // `finish` is idempotent.
     found.finish().await.unwrap();
-    let not_found = found.decision().await.unwrap_err();
-    assert!(
-        matches!(
-            not_found.kind(),
-            ErrorKind::Transaction(TransactionError::NotFound)
-        ),
-        "{not_found}"
-    );
+    let error = found.decision().await.unwrap_err();
+    assert_kind!(error, Transaction(TransactionError::NotFound));
     assert!(coordinator.resume("1").await.unwrap().is_none());
     assert!(coordinator.unfinished().await.unwrap().is_empty());
     wait_clean(&fixture, &operator).await;
@@ -294,43 +254,35 @@ async fn coordinator_and_participants_resume_after_restart() {
 /// is tested twice. In the first run the request is lost, and in the second run its reply is lost.
 #[tokio::test]
 async fn transaction_commits_despite_disconnect_at_any_request() {
-    let fixture = fixture("lost").await;
-    let (client, (flaky, proxy)) = (fixture.client().await, fixture.proxied(LONG_SESSION).await);
-    let faults = [RequestFate::Withheld, RequestFate::Delivered]
-        .into_iter()
-        .flat_map(|fate| {
-            [
-                (OpCode::MULTI, 3),
-                (OpCode::MULTI_READ, 1),
-                (OpCode::GET_DATA, 6),
-                (OpCode::DELETE, 1),
-                (OpCode::SET_DATA, 1),
-                (OpCode::GET_CHILDREN2, 1),
-            ]
-            .into_iter()
-            .flat_map(move |(op, count)| (1..=count).map(move |nth| (op, nth, fate)))
-        });
-    let faults: Vec<_> = faults.collect();
+    let (fixture, flaky, proxy, client) = setup_proxied_pair("transactions-lost").await;
+    let mut faults = Vec::new();
+    for fate in FATES {
+        for (op, count) in [
+            (OpCode::MULTI, 3),
+            (OpCode::MULTI_READ, 1),
+            (OpCode::GET_DATA, 6),
+            (OpCode::DELETE, 1),
+            (OpCode::SET_DATA, 1),
+            (OpCode::GET_CHILDREN2, 1),
+        ] {
+            faults.extend((1..=count).map(|nth| (op, nth, fate)));
+        }
+    }
     let orders = spawn_yes_voter(participant(&fixture, &client, "orders"), faults.len());
     for (number, (op, nth, fate)) in faults.into_iter().enumerate() {
         let connections = proxy.accepted();
         proxy.disconnect_at_request(op, nth, fate);
         let (id, coordinator) = (number.to_string(), coordinator(&fixture, &flaky));
-        let transaction = with_timeout(begin_order(&coordinator, &id).start())
-            .await
-            .unwrap();
+        let transaction = ok(begin_order(&coordinator, &id).start()).await;
         // The participant lists its inbox only if the inbox is not empty at startup.
         let stock = spawn_yes_voter(participant(&fixture, &flaky, "stock"), 1);
         let decision = run_to_completion(&transaction).await;
         assert!(decision.is_committed(), "{op:?} {nth} {fate:?}: {decision}");
-        assert_eq!(with_timeout(stock).await.unwrap()[&id], decision);
-        assert!(
-            proxy.accepted() > connections,
-            "the connection was not dropped at {op:?} request number {nth}"
-        );
+        assert_eq!(ok(stock).await[&id], decision);
+        assert!(proxy.accepted() > connections, "{op:?} {nth} was not sent");
         proxy.heal();
     }
-    let decisions = with_timeout(orders).await.unwrap();
+    let decisions = ok(orders).await;
     assert!(decisions.values().all(TransactionDecision::is_committed));
     wait_clean(&fixture, &client).await;
 }
@@ -338,54 +290,43 @@ async fn transaction_commits_despite_disconnect_at_any_request() {
 #[tokio::test]
 async fn cancelled_operations_can_be_retried() {
     const DROP_POINTS: usize = 12;
-    let fixture = fixture("dropped").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("transactions-dropped").await;
     let coordinator = coordinator(&fixture, &client);
     let [mut orders, mut stock] = PARTICIPANTS.map(|name| participant(&fixture, &client, name));
-    for (drop_point, id) in drop_points(DROP_POINTS).zip(0..) {
+    for (point, id) in drop_points(DROP_POINTS).zip(0..) {
         let id = id.to_string();
-        drop(with_timeout(drop_at(begin_order(&coordinator, &id).start(), drop_point)).await);
+        drop(with_timeout(drop_at(begin_order(&coordinator, &id).start(), point)).await);
         let transaction = match with_timeout(begin_order(&coordinator, &id).start()).await {
             Ok(transaction) => transaction,
             Err(error) => {
-                assert!(
-                    matches!(
-                        error.kind(),
-                        ErrorKind::Transaction(TransactionError::Exists)
-                    ),
-                    "{error}"
-                );
+                assert_kind!(error, Transaction(TransactionError::Exists));
                 coordinator.resume(&id).await.unwrap().unwrap()
             }
         };
         // There is no decision yet, so the call is either canceled or times out.
-        let waited =
-            tokio::time::timeout(SHORT_WAIT, drop_at(transaction.decision(), drop_point)).await;
+        let waited = timeout(SHORT_WAIT, drop_at(transaction.decision(), point)).await;
         assert!(!matches!(waited, Ok(Some(_))));
         for participant in [&mut orders, &mut stock] {
-            let task =
-                match tokio::time::timeout(WAIT_TIMEOUT, drop_at(participant.next(), drop_point))
-                    .await
-                {
-                    Ok(Some(task)) => task.unwrap().unwrap(),
-                    _ => next_task(participant).await,
-                };
+            let task = match timeout(WAIT_TIMEOUT, drop_at(participant.next(), point)).await {
+                Ok(Some(task)) => task.unwrap().unwrap(),
+                _ => next_ok(participant.next()).await,
+            };
             let TransactionTask::Vote(vote) = task else {
                 panic!("expected a vote request, got {task:?}");
             };
-            drop(with_timeout(drop_at(vote.yes(), drop_point)).await);
-            with_timeout(vote.yes()).await.unwrap();
+            drop(with_timeout(drop_at(vote.yes(), point)).await);
+            ok(vote.yes()).await;
         }
         for participant in [&mut orders, &mut stock] {
             let decided = next_decision(participant).await;
             assert!(decided.decision().is_committed());
-            drop(with_timeout(drop_at(decided.mark_applied(), drop_point)).await);
-            with_timeout(decided.mark_applied()).await.unwrap();
+            drop(with_timeout(drop_at(decided.mark_applied(), point)).await);
+            ok(decided.mark_applied()).await;
         }
-        drop(with_timeout(drop_at(transaction.wait_applied(), drop_point)).await);
-        with_timeout(transaction.wait_applied()).await.unwrap();
-        drop(with_timeout(drop_at(transaction.finish(), drop_point)).await);
-        with_timeout(transaction.finish()).await.unwrap();
+        drop(with_timeout(drop_at(transaction.wait_applied(), point)).await);
+        ok(transaction.wait_applied()).await;
+        drop(with_timeout(drop_at(transaction.finish(), point)).await);
+        ok(transaction.finish()).await;
     }
     drop((orders, stock));
     wait_clean(&fixture, &client).await;
@@ -395,32 +336,23 @@ async fn cancelled_operations_can_be_retried() {
 /// session expired in the meantime (fs R4, fs R16).
 #[tokio::test]
 async fn fs_r16_decision_made_during_outage_is_delivered() {
-    let fixture = fixture("cut").await;
-    let (client, (flaky, proxy)) = (fixture.client().await, fixture.proxied(LONG_SESSION).await);
+    let (fixture, flaky, proxy, client) = setup_proxied_pair("transactions-cut").await;
     let coordinator = coordinator(&fixture, &client);
     let mut orders = participant(&fixture, &client, "orders");
     let mut stock = participant(&fixture, &flaky, "stock");
     for (id, loses_session) in [("1", false), ("2", true)] {
-        let transaction = with_timeout(begin_order(&coordinator, id).start())
-            .await
-            .unwrap();
+        let transaction = ok(begin_order(&coordinator, id).start()).await;
         next_vote_request(&mut stock).await.yes().await.unwrap();
         proxy.stall(Direction::ToServer, true);
         proxy.stall(Direction::ToClient, true);
         next_vote_request(&mut orders).await.yes().await.unwrap();
-        next_decision(&mut orders)
-            .await
-            .mark_applied()
-            .await
-            .unwrap();
+        apply_next(&mut orders).await;
         if loses_session {
             fixture.kill_session(&flaky).await;
         }
         proxy.disconnect_all();
         proxy.heal();
-        let decided = next_decision(&mut stock).await;
-        assert!(decided.decision().is_committed());
-        decided.mark_applied().await.unwrap();
+        assert!(apply_next(&mut stock).await.is_committed());
         assert!(run_to_completion(&transaction).await.is_committed());
     }
     drop((orders, stock));
@@ -432,56 +364,36 @@ async fn fs_r16_decision_made_during_outage_is_delivered() {
 #[tokio::test]
 async fn fs_r15_unrelated_transactions_cause_no_extra_requests() {
     const OTHERS: usize = 300;
-    let fixture = fixture("cost").await;
-    let client = fixture.client().await;
-    let (bystander, bystander_proxy) = fixture.proxied(LONG_SESSION).await;
+    let (fixture, bystander, bystander_proxy, client) =
+        setup_proxied_pair("transactions-cost").await;
     let (involved, proxy) = fixture.proxied(LONG_SESSION).await;
     let coordinator = coordinator(&fixture, &client);
     let mut shipping = participant(&fixture, &bystander, "shipping");
     assert_idle(&mut shipping).await;
     for id in 0..OTHERS {
-        let other = coordinator
-            .begin(&format!("other-{id}"))
-            .timeout(LONG_SESSION * 10);
-        other.participant("orders", "").start().await.unwrap();
+        let other = coordinator.begin(&format!("other-{id}"));
+        let other = other.timeout(LONG_SESSION * 10).participant("orders", "");
+        other.start().await.unwrap();
     }
     let inbox = involved.create(format!("{}/participants/stock", fixture.path), "");
-    inbox
-        .mode(CreateMode::Container)
-        .with_container_parents()
-        .await
-        .unwrap();
+    ok(inbox.mode(CreateMode::Container).with_container_parents()).await;
     let mut stock = participant(&fixture, &involved, "stock");
     assert_idle(&mut stock).await;
     let bystander_before = requests_when_idle(&mut shipping, &bystander, &bystander_proxy).await;
     let before = requests_when_idle(&mut stock, &involved, &proxy).await;
     let builder = coordinator.begin("own").participant("stock", "3");
-    let transaction = with_timeout(builder.start()).await.unwrap();
+    let transaction = ok(builder.start()).await;
     next_vote_request(&mut stock).await.yes().await.unwrap();
-    next_decision(&mut stock)
-        .await
-        .mark_applied()
-        .await
-        .unwrap();
+    apply_next(&mut stock).await;
     assert!(run_to_completion(&transaction).await.is_committed());
     let bystander_after = requests_when_idle(&mut shipping, &bystander, &bystander_proxy).await;
-    assert_eq!(
-        bystander_after, bystander_before,
-        "an unrelated participant was woken"
-    );
+    assert_eq!(bystander_after, bystander_before, "bystander was woken");
     // The participant sends six requests. It reads the vote request, the transaction record and its
     // own node. It then votes, reads the decision, and deletes its own node.
     assert_eq!(stable_request_count(&involved, &proxy).await - before, 6);
     for transaction in coordinator.unfinished().await.unwrap() {
-        client
-            .delete(format!(
-                "{}/transactions/{}",
-                fixture.path,
-                transaction.id()
-            ))
-            .with_children()
-            .await
-            .unwrap();
+        let record = format!("{}/transactions/{}", fixture.path, transaction.id());
+        client.delete(record).with_children().await.unwrap();
     }
 }
 
@@ -489,19 +401,16 @@ async fn fs_r15_unrelated_transactions_cause_no_extra_requests() {
 /// containers.
 #[tokio::test]
 async fn fs_r20_deleted_containers_are_recreated() {
-    let fixture = fixture("collected").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("transactions-collected").await;
     let coordinator = coordinator(&fixture, &client);
     let voters = PARTICIPANTS.map(|name| spawn_yes_voter(participant(&fixture, &client, name), 5));
     for id in 0..5 {
-        let transaction = with_timeout(begin_order(&coordinator, &id.to_string()).start())
-            .await
-            .unwrap();
+        let transaction = ok(begin_order(&coordinator, &id.to_string()).start()).await;
         assert!(run_to_completion(&transaction).await.is_committed());
         client.delete(&fixture.path).with_children().await.unwrap();
     }
     for voter in voters {
-        assert_eq!(with_timeout(voter).await.unwrap().len(), 5);
+        assert_eq!(ok(voter).await.len(), 5);
     }
 }
 
@@ -509,40 +418,26 @@ async fn fs_r20_deleted_containers_are_recreated() {
 /// participant by deleting the participant's nodes.
 #[tokio::test]
 async fn externally_deleted_nodes_do_not_block_transaction() {
-    let fixture = fixture("deleted").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("transactions-deleted").await;
     let coordinator = coordinator(&fixture, &client);
     let mut orders = participant(&fixture, &client, "orders");
     let first = begin_order(&coordinator, "1").timeout(SHORT_WAIT).start();
-    let first = with_timeout(first).await.unwrap();
+    let first = ok(first).await;
     let vote = next_vote_request(&mut orders).await;
-    client
-        .delete(format!("{}/transactions/1", fixture.path))
-        .with_children()
-        .await
-        .unwrap();
+    let record = format!("{}/transactions/1", fixture.path);
+    client.delete(record).with_children().await.unwrap();
     vote.yes().await.unwrap();
-    let decided = next_decision(&mut orders).await;
     let removed = TransactionDecision::Aborted(AbortReason::NodeDeleted);
-    assert_eq!(*decided.decision(), removed);
-    decided.mark_applied().await.unwrap();
-    let not_found = with_timeout(first.decision()).await.unwrap_err();
-    assert!(
-        matches!(
-            not_found.kind(),
-            ErrorKind::Transaction(TransactionError::NotFound)
-        ),
-        "{not_found}"
-    );
+    assert_eq!(apply_next(&mut orders).await, removed);
+    let error = fails(first.decision()).await;
+    assert_kind!(error, Transaction(TransactionError::NotFound));
 
     let second = begin_order(&coordinator, "2").timeout(SHORT_WAIT).start();
-    let second = with_timeout(second).await.unwrap();
+    let second = ok(second).await;
     next_vote_request(&mut orders).await.yes().await.unwrap();
     let list = format!("{}/participants/stock", fixture.path);
     client.delete(list).with_children().await.unwrap();
-    let decided = next_decision(&mut orders).await;
-    assert!(!decided.decision().is_committed());
-    decided.mark_applied().await.unwrap();
+    assert!(!apply_next(&mut orders).await.is_committed());
     run_to_completion(&second).await;
     drop(orders);
     wait_clean(&fixture, &client).await;
@@ -550,163 +445,94 @@ async fn externally_deleted_nodes_do_not_block_transaction() {
 
 #[tokio::test]
 async fn fs_r1_stale_coordinator_cannot_start_transaction() {
-    let fixture = fixture("former").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("transactions-former").await;
     let [former, current] = [(); 2].map(|()| coordinator(&fixture, &client));
-    let first = with_timeout(begin_order(&former, "1").start())
-        .await
-        .unwrap();
+    let first = ok(begin_order(&former, "1").start()).await;
     assert!(current.resume("2").await.unwrap().is_none());
-    let rejected = with_timeout(begin_order(&former, "2").start())
-        .await
-        .unwrap_err();
-    assert!(
-        matches!(
-            rejected.kind(),
-            ErrorKind::Transaction(TransactionError::NotCoordinator)
-        ),
-        "{rejected}"
-    );
-    let second = with_timeout(begin_order(&current, "2").start())
-        .await
-        .unwrap();
+    let error = fails(begin_order(&former, "2").start()).await;
+    assert_kind!(error, Transaction(TransactionError::NotCoordinator));
+    let second = ok(begin_order(&current, "2").start()).await;
     let voters = PARTICIPANTS.map(|name| spawn_yes_voter(participant(&fixture, &client, name), 2));
     // The old coordinator started `first` before it was replaced, so that transaction still
     // completes.
     for transaction in [first, second] {
         assert!(run_to_completion(&transaction).await.is_committed());
     }
-    for voter in voters {
-        with_timeout(voter).await.unwrap();
-    }
+    ok(try_join_all(voters)).await;
     wait_clean(&fixture, &client).await;
 }
 
 #[tokio::test]
 async fn invalid_transactions_and_conflicting_votes_are_rejected() {
-    let fixture = fixture("refused").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("transactions-refused").await;
     let coordinator = coordinator(&fixture, &client);
-    macro_rules! refused {
-        ($attempt:expr, $kind:pat) => {
-            let error = with_timeout($attempt).await.unwrap_err();
-            assert!(matches!(error.kind(), $kind), "{error}");
-        };
-    }
-    refused!(
-        coordinator.begin("1").start(),
-        ErrorKind::InvalidArgument(_)
-    );
+    let begin_error = async |id| fails(begin_order(&coordinator, id).start()).await;
+    let error = fails(coordinator.begin("1").start()).await;
+    assert_kind!(error, InvalidArgument(_));
     let duplicate = begin_order(&coordinator, "1").participant("stock", "");
-    refused!(duplicate.start(), ErrorKind::InvalidArgument(_));
-    refused!(
-        begin_order(&coordinator, "a/b").start(),
-        ErrorKind::BadName(_)
-    );
-    refused!(
-        begin_order(&coordinator, "..").start(),
-        ErrorKind::BadPath(_)
-    );
-    refused!(coordinator.resume(""), ErrorKind::BadName(_));
+    assert_kind!(fails(duplicate.start()).await, InvalidArgument(_));
+    assert_kind!(begin_error("a/b").await, BadName(_));
+    assert_kind!(begin_error("..").await, BadPath(_));
+    assert_kind!(fails(coordinator.resume("")).await, BadName(_));
     let large = begin_order(&coordinator, "1").participant("third", vec![0; 1 << 20]);
-    refused!(large.start(), ErrorKind::TooLarge { .. });
-    let transaction = with_timeout(begin_order(&coordinator, "1").start())
-        .await
-        .unwrap();
-    refused!(
-        begin_order(&coordinator, "1").start(),
-        ErrorKind::Transaction(TransactionError::Exists)
+    assert_kind!(fails(large.start()).await, TooLarge { .. });
+    let transaction = ok(begin_order(&coordinator, "1").start()).await;
+    assert_kind!(
+        begin_error("1").await,
+        Transaction(TransactionError::Exists)
     );
 
     // Two processes use the same participant name.
     let [mut one, mut other] = ["stock"; 2].map(|name| participant(&fixture, &client, name));
-    let (one, other) = (
-        next_vote_request(&mut one).await,
-        next_vote_request(&mut other).await,
-    );
+    let one = next_vote_request(&mut one).await;
+    let other = next_vote_request(&mut other).await;
     one.yes().await.unwrap();
-    refused!(
-        other.no("none left"),
-        ErrorKind::Transaction(TransactionError::ConflictingVote)
-    );
+    let error = fails(other.no("none left")).await;
+    assert_kind!(error, Transaction(TransactionError::ConflictingVote));
 
-    client
-        .set_data(format!("{}/transactions/1", fixture.path), "mine")
-        .await
-        .unwrap();
-    refused!(
-        transaction.decision(),
-        ErrorKind::Transaction(TransactionError::InvalidRecord)
-    );
-    refused!(
-        coordinator.resume("1"),
-        ErrorKind::Transaction(TransactionError::InvalidRecord)
-    );
+    ok(client.set_data(format!("{}/transactions/1", fixture.path), "mine")).await;
+    let error = fails(transaction.decision()).await;
+    assert_kind!(error, Transaction(TransactionError::InvalidRecord));
+    let error = fails(coordinator.resume("1")).await;
+    assert_kind!(error, Transaction(TransactionError::InvalidRecord));
 }
 
 /// `Duration::MAX` means no timeout, and must be stored in a form that participants can parse.
 #[tokio::test]
 async fn transaction_with_max_timeout_commits() {
-    let fixture = fixture("no-limit").await;
-    let client = fixture.client().await;
+    let (fixture, client) = setup("transactions-no-limit").await;
     let voters = PARTICIPANTS.map(|name| spawn_yes_voter(participant(&fixture, &client, name), 1));
     let builder = begin_order(&coordinator(&fixture, &client), "1").timeout(Duration::MAX);
-    let transaction = with_timeout(builder.start()).await.unwrap();
+    let transaction = ok(builder.start()).await;
     assert!(run_to_completion(&transaction).await.is_committed());
-    for voter in voters {
-        with_timeout(voter).await.unwrap();
-    }
+    ok(try_join_all(voters)).await;
     wait_clean(&fixture, &client).await;
 }
 
 /// The reply to `finish` is lost, and a new transaction reuses the id before the client reconnects.
 #[tokio::test]
 async fn retried_finish_does_not_delete_transaction_with_reused_id() {
-    let fixture = fixture("id-again").await;
-    let (client, (flaky, proxy)) = (fixture.client().await, fixture.proxied(LONG_SESSION).await);
+    let (fixture, flaky, proxy, client) = setup_proxied_pair("transactions-id-again").await;
     let former = coordinator(&fixture, &flaky);
     let mut orders = participant(&fixture, &client, "orders");
-    let first = with_timeout(begin_order(&former, "1").start())
-        .await
-        .unwrap();
-    next_vote_request(&mut orders)
-        .await
-        .no("closed")
-        .await
-        .unwrap();
-    next_decision(&mut orders)
-        .await
-        .mark_applied()
-        .await
-        .unwrap();
-    assert!(!with_timeout(first.decision()).await.unwrap().is_committed());
+    let first = ok(begin_order(&former, "1").start()).await;
+    ok(next_vote_request(&mut orders).await.no("closed")).await;
+    apply_next(&mut orders).await;
+    assert!(!ok(first.decision()).await.is_committed());
     proxy.refuse(true);
     proxy.disconnect_at_request(OpCode::MULTI, 1, RequestFate::Delivered);
     let finishing = tokio::spawn(async move { first.finish().await });
     let current = coordinator(&fixture, &client);
-    eventually(
-        "removal of the first transaction",
-        WAIT_TIMEOUT,
-        async || {
-            let found = current.resume("1").await.unwrap();
-            found.is_none().then_some(())
-        },
-    )
-    .await;
-    let second = with_timeout(begin_order(&current, "1").start())
-        .await
-        .unwrap();
+    let is_removed = async || current.resume("1").await.unwrap().is_none();
+    wait_for("removal of the first transaction", is_removed).await;
+    let second = ok(begin_order(&current, "1").start()).await;
     proxy.heal();
-    with_timeout(finishing).await.unwrap().unwrap();
+    ok(finishing).await.unwrap();
     // This participant has not yet seen the decision for the first transaction.
     let mut stock = participant(&fixture, &client, "stock");
-    let decided = next_decision(&mut stock).await;
-    assert!(!decided.decision().is_committed());
-    decided.mark_applied().await.unwrap();
+    assert!(!apply_next(&mut stock).await.is_committed());
     let voters = [orders, stock].map(|participant| spawn_yes_voter(participant, 1));
     assert!(run_to_completion(&second).await.is_committed());
-    for voter in voters {
-        with_timeout(voter).await.unwrap();
-    }
+    ok(try_join_all(voters)).await;
     wait_clean(&fixture, &client).await;
 }

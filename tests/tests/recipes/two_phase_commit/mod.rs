@@ -1,4 +1,4 @@
 //! Two-phase commit.
 
-mod basics;
+pub(crate) mod basics;
 mod simulated;

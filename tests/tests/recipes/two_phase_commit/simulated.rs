@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use testkit::cancel::drop_after;
 use testkit::proxy::{Proxy, RequestFate};
-use testkit::scaled;
-use testkit::wait::{eventually, with_timeout};
+use testkit::wait::eventually;
+use testkit::{scaled, seed};
 use tests::recipe_fixture::stable_request_count;
 use tests::server::{Connect as _, TestServer};
 use tokio::task::JoinSet;
@@ -19,14 +19,12 @@ use tokio::time::Instant;
 use zk_client::retry::RetryForever;
 use zk_client::{Acl, Client, OpCode, Outcome};
 use zk_recipes::{
-    AbortReason, Error, TransactionCoordinator, TransactionDecision, TransactionParticipant,
-    TransactionTask, VoteRequest,
+    Error, TransactionCoordinator, TransactionDecision, TransactionParticipant, TransactionTask,
 };
 
-use crate::locks::simulated_chaos::run_time;
-
-use crate::locks::simulated_chaos::{network_faults, random_millis};
-use testkit::seed;
+use super::basics::next_vote_request;
+use crate::locks::simulated_chaos::{network_faults, random_millis, run_time};
+use crate::support::{TICK, assert_unreachable, child_names, next_ok, ok, simulate};
 
 const PATH: &str = "/shop";
 const NAMES: [&str; 3] = ["bank", "orders", "stock"];
@@ -51,11 +49,8 @@ impl DurableState {
         let recorded = recorded.or_insert_with(|| decision.clone());
         assert_eq!(recorded, decision, "{id}; seed {seed}");
         let prepared = |name| self.prepared.contains(&(name, id.to_owned()));
-        let all_prepared = NAMES.into_iter().all(prepared);
-        assert!(
-            all_prepared || !decision.is_committed(),
-            "{id}; seed {seed}"
-        );
+        let is_valid = !decision.is_committed() || NAMES.into_iter().all(prepared);
+        assert!(is_valid, "{id}; seed {seed}");
     }
 }
 
@@ -169,7 +164,7 @@ impl Service {
 #[tokio::test(start_paused = true)]
 async fn decisions_agree_despite_crashes_and_network_faults() {
     let seed = seed();
-    let server = TestServer::simulated(Duration::from_millis(100));
+    let server = TestServer::simulated(TICK);
     let state = Arc::new(Mutex::new(DurableState::default()));
     let (mut fault_tasks, mut participants) = (JoinSet::new(), JoinSet::new());
     let mut service = |number: u64| {
@@ -187,31 +182,20 @@ async fn decisions_agree_despite_crashes_and_network_faults() {
     for (number, name) in (1..).zip(NAMES) {
         participants.spawn(service(number).run_participant(name));
     }
-    let coordinator =
-        tokio::time::timeout(run_time() + STEP_TIMEOUT, service(0).run_coordinator()).await;
-    assert!(
-        coordinator.is_ok(),
-        "the coordinator did not finish; seed {seed}"
-    );
+    let coordinator = service(0).run_coordinator();
+    let finished = tokio::time::timeout(run_time() + STEP_TIMEOUT, coordinator).await;
+    assert!(finished.is_ok(), "the coordinator hung; seed {seed}");
 
     let watcher: Client = server.proxy().client(SESSION_TIMEOUT).await;
-    eventually(
-        "all participants have applied all decisions",
-        STEP_TIMEOUT,
-        async || {
-            for name in NAMES {
-                match watcher
-                    .get_children(format!("{PATH}/participants/{name}"))
-                    .await
-                {
-                    Ok(list) if !list.names.is_empty() => return None,
-                    Err(error) if !error.is_no_node() => panic!("{error}"),
-                    _ => {}
-                }
+    eventually("all decisions are applied", STEP_TIMEOUT, async || {
+        for name in NAMES {
+            let inbox = format!("{PATH}/participants/{name}");
+            if !child_names(&watcher, &inbox).await.is_empty() {
+                return None;
             }
-            Some(())
-        },
-    )
+        }
+        Some(())
+    })
     .await;
     // Propagate the panic if a participant failed.
     if let Some(result) = participants.try_join_next() {
@@ -220,42 +204,20 @@ async fn decisions_agree_despite_crashes_and_network_faults() {
     participants.shutdown().await;
     fault_tasks.shutdown().await;
     let decided = std::mem::take(&mut state.lock().unwrap().decided);
-    let count = |predicate: fn(&TransactionDecision) -> bool| {
-        decided
-            .values()
-            .filter(|decision| predicate(decision))
-            .count()
-    };
-    let committed = count(TransactionDecision::is_committed);
-    let is_timed_out = |decision: &TransactionDecision| {
-        matches!(
-            decision,
-            TransactionDecision::Aborted(AbortReason::TimedOut { .. })
-        )
-    };
-    let timed_out = count(is_timed_out);
-    println!(
-        "{committed} of {} transactions committed, {timed_out} timed out",
-        decided.len()
-    );
-    assert!(
-        committed > scaled(2, 20),
-        "{committed} committed; seed {seed}"
-    );
+    let committed = decided.values().filter(|decision| decision.is_committed());
+    let committed = committed.count();
+    assert!(committed > scaled(2, 20), "{committed}; seed {seed}");
     assert!(decided.len() > committed, "seed {seed}");
 }
 
-async fn next_vote(tasks: &mut TransactionParticipant) -> VoteRequest {
-    match with_timeout(tasks.next()).await.unwrap().unwrap() {
-        TransactionTask::Vote(vote) => vote,
-        task => panic!("unexpected {task:?}"),
-    }
+async fn unfinished_ids(coordinator: &TransactionCoordinator) -> Vec<String> {
+    let unfinished = coordinator.unfinished().await.unwrap();
+    unfinished.iter().map(|open| open.id().to_owned()).collect()
 }
 
 #[tokio::test(start_paused = true)]
 async fn invalid_or_unreadable_transaction_affects_only_itself() {
-    let proxy = TestServer::simulated(Duration::from_millis(100)).proxy();
-    let client = proxy.client(SESSION_TIMEOUT).await;
+    let (_server, proxy, client) = simulate(TICK, SESSION_TIMEOUT).await;
     let coordinator = TransactionCoordinator::new(&client, PATH).unwrap();
     let begin = |id, seconds| {
         let transaction = coordinator.begin(id).participant("stock", "");
@@ -267,91 +229,61 @@ async fn invalid_or_unreadable_transaction_affects_only_itself() {
     let owner = proxy.client(SESSION_TIMEOUT).await;
     owner.add_auth("digest", "bob:secret").await.unwrap();
     let private = || vec![Acl::creator_all()];
-    owner
-        .set_data("/shop/transactions/invalid", "text")
-        .await
-        .unwrap();
-    owner
-        .set_acl("/shop/transactions/hidden", private())
-        .await
-        .unwrap();
-    owner
-        .create("/shop/participants/stock/text", "text")
-        .await
-        .unwrap();
-    owner
-        .create("/shop/participants/stock/hidden", "")
-        .acl(private())
-        .await
-        .unwrap();
+    ok(owner.set_data("/shop/transactions/invalid", "text")).await;
+    ok(owner.set_acl("/shop/transactions/hidden", private())).await;
+    ok(owner.create("/shop/participants/stock/text", "text")).await;
+    let hidden = owner.create("/shop/participants/stock/hidden", "");
+    hidden.acl(private()).await.unwrap();
 
-    let unfinished = coordinator.unfinished().await.unwrap();
-    assert!(
-        unfinished
-            .iter()
-            .map(|transaction| transaction.id())
-            .eq(["good"])
-    );
+    assert_eq!(unfinished_ids(&coordinator).await, ["good"]);
     let mut tasks = TransactionParticipant::start(&client, PATH, "stock").unwrap();
     for id in ["invalid", "hidden", "good"] {
-        assert_eq!(next_vote(&mut tasks).await.id(), id);
+        assert_eq!(next_vote_request(&mut tasks).await.id(), id);
     }
     // The participant cannot abort the first two transactions, but still aborts the third.
-    let task = with_timeout(tasks.next()).await.unwrap().unwrap();
-    assert!(
-        matches!(&task, TransactionTask::Apply(decided) if decided.id() == "good"),
-        "{task:?}"
-    );
+    let task = next_ok(tasks.next()).await;
+    let is_good = matches!(&task, TransactionTask::Apply(decided) if decided.id() == "good");
+    assert!(is_good, "{task:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn new_transaction_costs_participant_one_request_regardless_of_backlog() {
-    const BACKLOG: usize = 1_000;
-    let server = TestServer::simulated(Duration::from_millis(100));
+    let backlog: usize = scaled(200, 1_000);
+    let server = TestServer::simulated(TICK);
     let (client, proxy) = (server.proxy().client(SESSION_TIMEOUT).await, server.proxy());
     let coordinator = TransactionCoordinator::new(&client, PATH).unwrap();
     let begin = |id: usize| {
-        coordinator
-            .begin(&id.to_string())
-            .participant("stock", "")
-            .start()
+        let transaction = coordinator.begin(&id.to_string());
+        transaction.participant("stock", "").start()
     };
-    for id in 0..BACKLOG {
+    for id in 0..backlog {
         begin(id).await.unwrap();
     }
     let participant = proxy.client(SESSION_TIMEOUT).await;
     let mut tasks = TransactionParticipant::start(&participant, PATH, "stock").unwrap();
-    for id in 0..BACKLOG {
-        assert_eq!(next_vote(&mut tasks).await.id(), id.to_string());
+    for id in 0..backlog {
+        assert_eq!(next_vote_request(&mut tasks).await.id(), id.to_string());
     }
     let before = stable_request_count(&participant, &proxy).await;
-    begin(BACKLOG).await.unwrap();
-    assert_eq!(next_vote(&mut tasks).await.id(), BACKLOG.to_string());
+    begin(backlog).await.unwrap();
+    assert_eq!(
+        next_vote_request(&mut tasks).await.id(),
+        backlog.to_string()
+    );
     assert_eq!(stable_request_count(&participant, &proxy).await - before, 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn start_reports_whether_transaction_may_exist_after_outage() {
-    let proxy = TestServer::simulated(Duration::from_millis(100)).proxy();
-    let client = proxy.client(SESSION_TIMEOUT).await;
+    let (_server, proxy, client) = simulate(TICK, SESSION_TIMEOUT).await;
     let coordinator = TransactionCoordinator::new(&client, PATH).unwrap();
     let begin = |id| coordinator.begin(id).participant("stock", "").start();
     begin("first").await.unwrap();
     proxy.refuse(true);
     proxy.disconnect_at_request(OpCode::MULTI, 1, RequestFate::Delivered);
     for (id, outcome) in [("sent", Outcome::Unknown), ("unsent", Outcome::NotDone)] {
-        let error = begin(id).await.unwrap_err();
-        assert!(
-            error.is_unreachable() && error.outcome() == outcome,
-            "{error}"
-        );
+        assert_unreachable(&begin(id).await.unwrap_err(), outcome);
     }
     proxy.refuse(false);
-    let unfinished = coordinator.unfinished().await.unwrap();
-    assert!(
-        unfinished
-            .iter()
-            .map(|transaction| transaction.id())
-            .eq(["first", "sent"])
-    );
+    assert_eq!(unfinished_ids(&coordinator).await, ["first", "sent"]);
 }

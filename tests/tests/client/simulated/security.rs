@@ -9,13 +9,15 @@ use testkit::raw::{self, Body, RawConnection};
 use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
 use zk_auth::sasl::{Initiator, Login, Port, Service};
 use zk_client::{
-    Acl, Client, ClientBuilder, ClientConfig, CreateMode, ErrorCode, ErrorKind, Id, OpCode, Perms,
-    SaslConfig, SessionState,
+    Acl, Client, ClientBuilder, ClientConfig, ErrorCode, ErrorKind, Id, OpCode, Perms, SaslConfig,
+    SessionState,
 };
 use zk_proto::jute::{Decode as _, Reader};
 use zk_proto::session::{ConnectResponse, SaslRequest, SaslResponse};
 use zk_recipes::InterProcessMutex;
 use zk_server_lite::{TlsMode, ZkEnsemble, ZkServer, ZkServerBuilder};
+
+use crate::support::create_ephemeral;
 
 const AUTH_REQUIRED: ErrorCode = ErrorCode::SESSION_CLOSED_REQUIRE_SASL_AUTH;
 
@@ -23,6 +25,10 @@ fn config(server: &ZkServer) -> ClientConfig {
     ClientConfig::default()
         .with_vars(server.client_env())
         .unwrap()
+}
+
+async fn connect(server: &ZkServer) -> Client {
+    config(server).connect().await.unwrap()
 }
 
 fn with_users() -> ZkServerBuilder {
@@ -40,6 +46,10 @@ fn as_user(server: &ZkServer, user: &str, password: &str) -> ClientBuilder {
 fn acl(scheme: &'static str, id: &'static str) -> Vec<Acl> {
     let (perms, id) = (Perms::ALL, Id::new(scheme, id));
     vec![Acl { perms, id }]
+}
+
+async fn create_with_acl(client: &Client, path: &str, acl: Vec<Acl>) {
+    client.create(path, "").acl(acl).await.unwrap();
 }
 
 async fn identities(client: &Client) -> Vec<String> {
@@ -85,12 +95,8 @@ async fn on_server_and_ensemble(test: fn(&[SocketAddr])) {
     let tick = Duration::from_millis(50);
     let timeouts =
         |config: &mut zk_server_lite::ServerConfig| config.max_session_timeout = Some(60_000);
-    let server = with_users()
-        .tick_time(tick)
-        .configure(timeouts)
-        .start()
-        .await
-        .unwrap();
+    let server = with_users().tick_time(tick).configure(timeouts);
+    let server = server.start().await.unwrap();
     let ensemble = ZkEnsemble::builder().sasl_user("app", "secret");
     let ensemble = ensemble.configure(|config| config.min_session_timeout = Some(100));
     let ensemble = ensemble.configure(timeouts).start().await.unwrap();
@@ -102,24 +108,13 @@ async fn on_server_and_ensemble(test: fn(&[SocketAddr])) {
 
 #[tokio::test]
 async fn lock_watch_and_identities_survive_reconnects_and_a_restart() {
-    let server = ZkServer::builder()
-        .tls()
-        .sasl_user("app", "secret")
-        .start()
-        .await
-        .unwrap();
-    let client = config(&server).connect().await.unwrap();
-    let guard = InterProcessMutex::new(&client, "/lock")
-        .unwrap()
-        .acquire()
-        .await
-        .unwrap();
+    let server = with_users().tls().start().await.unwrap();
+    let client = connect(&server).await;
+    let mutex = InterProcessMutex::new(&client, "/lock").unwrap();
+    let guard = mutex.acquire().await.unwrap();
     let large = vec![7; 900_000];
-    client
-        .create("/a", large.clone())
-        .acl(acl("sasl", "app"))
-        .await
-        .unwrap();
+    let create = client.create("/a", large.clone());
+    create.acl(acl("sasl", "app")).await.unwrap();
     let (_, changed) = client.get_data("/a").watch().await.unwrap();
     let session = client.session_id();
     server.drop_connection(session);
@@ -144,11 +139,7 @@ async fn secured_ensemble_keeps_a_session_through_the_loss_of_each_member() {
         .with_vars(ensemble.client_env())
         .unwrap();
     let client = config.connect().await.unwrap();
-    client
-        .create("/a", "")
-        .mode(CreateMode::Ephemeral)
-        .await
-        .unwrap();
+    create_ephemeral(&client, "/a").await;
     for member in 0..3 {
         ensemble.kill(member).await;
         ensemble.restart(member).await.unwrap();
@@ -162,7 +153,7 @@ async fn secured_ensemble_keeps_a_session_through_the_loss_of_each_member() {
 #[tokio::test]
 async fn pipelined_large_replies_arrive_intact_over_tls() {
     let server = ZkServer::builder().tls().start().await.unwrap();
-    let client = config(&server).connect().await.unwrap();
+    let client = connect(&server).await;
     let data: Vec<_> = (0..500_000_u32).map(|index| (index % 251) as u8).collect();
     client.create("/a", data.clone()).await.unwrap();
     let reads = (0..40).map(|_| client.get_data("/a"));
@@ -186,12 +177,8 @@ async fn rejected_or_missing_credentials_terminate_the_client() {
     }
     let anonymous = Client::connect(server.connect_string()).await.unwrap();
     let error = anonymous.get_data("/").await.unwrap_err();
-    assert!(
-        error
-            .to_string()
-            .contains("the server requires authentication"),
-        "{error}"
-    );
+    let expected = "the server requires authentication";
+    assert!(error.to_string().contains(expected), "{error}");
     assert_eq!(anonymous.state(), SessionState::AuthFailed);
 }
 
@@ -217,25 +204,16 @@ async fn client_with_sasl_never_continues_anonymously() {
 #[tokio::test]
 async fn sasl_acls_admit_only_their_user_and_super_users() {
     let server = with_users().configure(|config| {
-        config
-            .security
-            .access
-            .sasl_super_users
-            .push("root".to_owned());
-        config.security.access.any_sasl_user = Some("everyone".to_owned());
+        let access = &mut config.security.access;
+        access.sasl_super_users.push("root".to_owned());
+        access.any_sasl_user = Some("everyone".to_owned());
     });
     let server = server.start().await.unwrap();
     let app = as_user(&server, "app", "secret").connect().await.unwrap();
-    app.create("/own", "").acl(acl("auth", "")).await.unwrap();
+    create_with_acl(&app, "/own", acl("auth", "")).await;
     assert_eq!(app.get_acl("/own").await.unwrap().acl, acl("sasl", "app"));
-    app.create("/shared", "")
-        .acl(acl("sasl", "everyone"))
-        .await
-        .unwrap();
-    app.create("/remote", "")
-        .acl(acl("ip", "192.0.2.1"))
-        .await
-        .unwrap();
+    create_with_acl(&app, "/shared", acl("sasl", "everyone")).await;
+    create_with_acl(&app, "/remote", acl("ip", "192.0.2.1")).await;
     for invalid in [acl("sasl", "a@b@c"), acl("x509", "CN=app")] {
         let error = app.create("/invalid", "").acl(invalid).await.unwrap_err();
         assert_eq!(error.code(), Some(ErrorCode::INVALID_ACL));
@@ -248,16 +226,9 @@ async fn sasl_acls_admit_only_their_user_and_super_users() {
     ] {
         let client = as_user(&server, user, "secret").connect().await.unwrap();
         for (path, is_allowed) in ["/own", "/shared", "/remote"].into_iter().zip(expected) {
-            assert_eq!(
-                client.get_data(path).await.is_ok(),
-                is_allowed,
-                "{user} {path}"
-            );
-            assert_eq!(
-                client.set_data(path, "").await.is_ok(),
-                is_allowed,
-                "{user} {path}"
-            );
+            let can_read = client.get_data(path).await.is_ok();
+            let can_write = client.set_data(path, "").await.is_ok();
+            assert_eq!([can_read, can_write], [is_allowed; 2], "{user} {path}");
         }
     }
 }
@@ -269,12 +240,8 @@ async fn unified_port_gives_x509_identities_only_to_tls_clients() {
         config.security.access.x509_super_user = Some("CN=root".to_owned());
     });
     let server = server.start().await.unwrap();
-    let owner = config(&server).connect().await.unwrap();
-    owner
-        .create("/a", "")
-        .acl(acl("x509", "CN=client"))
-        .await
-        .unwrap();
+    let owner = connect(&server).await;
+    create_with_acl(&owner, "/a", acl("x509", "CN=client")).await;
     for (name, is_allowed) in [("client", true), ("bob", false), ("root", true)] {
         let mut config = config(&server);
         config.tls.as_mut().unwrap().cert_file = server.certificates().unwrap().issue(name).ok();
@@ -289,39 +256,30 @@ async fn unified_port_gives_x509_identities_only_to_tls_clients() {
 #[tokio::test]
 async fn client_presents_a_renewed_certificate_on_its_next_connection() {
     let server = ZkServer::builder().tls().start().await.unwrap();
-    let client = config(&server).connect().await.unwrap();
+    let client = connect(&server).await;
     let certificates = server.certificates().unwrap();
-    std::fs::rename(
-        certificates.issue("renewed").unwrap(),
-        certificates.client_file(),
-    )
-    .unwrap();
+    let renewed = certificates.issue("renewed").unwrap();
+    std::fs::rename(renewed, certificates.client_file()).unwrap();
     server.drop_connection(client.session_id());
-    let is_renewed = async || {
-        identities(&client)
-            .await
-            .contains(&"x509:CN=renewed".to_owned())
+    let renewed = async || {
+        let mut identities = identities(&client).await.into_iter();
+        identities.find(|identity| identity == "x509:CN=renewed")
     };
-    eventually("the new identity", WAIT_TIMEOUT, async || {
-        is_renewed().await.then_some(())
-    })
-    .await;
+    eventually("the new identity", WAIT_TIMEOUT, renewed).await;
 }
 
 #[tokio::test]
 async fn only_logins_are_served_before_mandatory_authentication() {
     on_server_and_ensemble(|addrs| {
         let session = || RawConnection::session(addrs[0], 10_000).unwrap().0;
-        let ops = [
+        for op in [
             OpCode::PING,
             OpCode::GET_DATA,
             OpCode::CREATE,
             OpCode::SET_WATCHES,
-        ];
-        for op in ops
-            .into_iter()
-            .chain([OpCode::CLOSE_SESSION, OpCode::WHO_AM_I])
-        {
+            OpCode::CLOSE_SESSION,
+            OpCode::WHO_AM_I,
+        ] {
             let mut conn = session();
             // Half a login must not count.
             sasl_round(&mut conn, Vec::new()).unwrap();
@@ -352,14 +310,8 @@ async fn unauthenticated_reconnect_does_not_displace_a_session() {
             let mut thief = resume(*addr, &session).unwrap();
             assert_eq!(log_in(&mut thief, "guess"), Err(AUTH_REQUIRED));
             let mut thief = resume(*addr, &session).unwrap();
-            assert_eq!(
-                thief
-                    .call(OpCode::CLOSE_SESSION, &raw::read("", false))
-                    .unwrap()
-                    .header
-                    .err,
-                AUTH_REQUIRED
-            );
+            let reply = thief.call(OpCode::CLOSE_SESSION, &raw::read("", false));
+            assert_eq!(reply.unwrap().header.err, AUTH_REQUIRED);
             assert_eq!(owner.create(&format!("/{index}"), b"", 1), ErrorCode::OK);
         }
         let mut successor = resume(addrs[addrs.len() - 1], &session).unwrap();
@@ -408,13 +360,8 @@ async fn connection_that_does_not_log_in_is_closed_at_the_handshake_timeout() {
     });
     let server = server.start().await.unwrap();
     let addr = server.addr().unwrap();
-    blocking(move || {
-        RawConnection::session(addr, 600_000)
-            .unwrap()
-            .0
-            .expect_closed()
-    })
-    .await;
+    let (mut conn, _) = RawConnection::session(addr, 600_000).unwrap();
+    blocking(move || conn.expect_closed()).await;
 }
 
 #[tokio::test]
@@ -429,11 +376,5 @@ async fn stalled_tls_handshakes_are_evicted_for_a_new_client() {
         stream.write_all(&[0x16, 3, 1]).map(|()| stream).unwrap()
     };
     let _stalled: Vec<_> = (0..8).map(stall).collect();
-    config(&server)
-        .connect()
-        .await
-        .unwrap()
-        .get_data("/")
-        .await
-        .unwrap();
+    connect(&server).await.get_data("/").await.unwrap();
 }

@@ -2,20 +2,26 @@
 //! random faults and process pauses.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use testkit::cancel::drop_after;
 use testkit::seed;
-use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
-use tests::recipe_fixture::{LONG_SESSION, SHORT_SESSION, connect, wait_state};
+use testkit::wait::{WAIT_TIMEOUT, with_timeout};
+use tests::recipe_fixture::{
+    LONG_SESSION, SHORT_SESSION, connect, stable_request_count, wait_state,
+};
+use tokio::task::JoinHandle;
 use zk_client::{Client, SessionState};
 use zk_proto::{OpCode, SessionId};
-use zk_recipes::{ErrorKind, HoldState, InterProcessMutex, LossReason};
+use zk_recipes::{ErrorKind, HoldState, LossReason};
 use zk_server_lite::{AfterDrop, Operation, ZkServer};
 
-pub(super) const PATH: &str = "/locks/a";
+use super::helpers::{
+    LOCK_PATH, acquire_and_release, count_op, new_mutex, proxied, simulated_server,
+};
+use crate::support::{ok, wait_for};
 
 async fn server() -> ZkServer {
     ZkServer::builder()
@@ -38,23 +44,12 @@ async fn paused_client(server: &ZkServer, timeout: Duration) -> Client {
     connected.unwrap()
 }
 
-pub(super) fn mutex(client: &Client) -> InterProcessMutex {
-    InterProcessMutex::new(client, PATH).unwrap()
-}
-
 async fn child_count(client: &Client) -> usize {
-    match client.get_children(PATH).await {
+    match client.get_children(LOCK_PATH).await {
         Ok(children) => children.names.len(),
         Err(error) if error.is_no_node() => 0,
         Err(error) => panic!("{error}"),
     }
-}
-
-async fn wait_until_clean(client: &Client) {
-    eventually("all lock nodes are removed", WAIT_TIMEOUT, async || {
-        (child_count(client).await == 0).then_some(())
-    })
-    .await;
 }
 
 /// The server creates the lock node, but the reply is lost. The connection then either closes or
@@ -64,21 +59,16 @@ async fn fs_c2_lost_reply_does_not_create_duplicate_node() {
     let server = server().await;
     let observer = paused_client(&server, LONG_SESSION).await;
     let client = paused_client(&server, SHORT_SESSION).await;
-    with_timeout(mutex(&client).acquire())
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    acquire_and_release(&new_mutex(&client)).await;
     for after in [AfterDrop::Close, AfterDrop::Blackhole] {
         server.drop_next_reply(Operation::Create, after);
-        let guard = with_timeout(mutex(&client).acquire()).await.unwrap();
+        let guard = ok(new_mutex(&client).acquire()).await;
         assert_eq!(child_count(&observer).await, 1);
         assert!(guard.is_held());
         guard.release().await.unwrap();
         server.drop_next_reply(Operation::Delete, after);
-        let guard = with_timeout(mutex(&client).acquire()).await.unwrap();
-        with_timeout(guard.release()).await.unwrap();
+        let guard = ok(new_mutex(&client).acquire()).await;
+        ok(guard.release()).await;
         assert_eq!(child_count(&observer).await, 0);
     }
 }
@@ -90,7 +80,7 @@ async fn fs_c2_lost_reply_does_not_create_duplicate_node() {
 async fn fs_k3_guard_reports_loss_immediately_after_process_pause() {
     let server = server().await;
     let holder = paused_client(&server, SHORT_SESSION).await;
-    let guard = with_timeout(mutex(&holder).acquire()).await.unwrap();
+    let guard = ok(new_mutex(&holder).acquire()).await;
     assert!(guard.is_held());
     stall(SHORT_SESSION * 2).await;
     // The session task and the guard's task share this thread, so neither has run since the stall.
@@ -98,10 +88,7 @@ async fn fs_k3_guard_reports_loss_immediately_after_process_pause() {
     let started = AtomicBool::new(false);
     let work = guard.run(async { started.store(true, Ordering::SeqCst) });
     assert!(work.await.unwrap_err().is_lost());
-    assert!(
-        !started.load(Ordering::SeqCst),
-        "work started after the lock was lost"
-    );
+    assert!(!started.load(Ordering::SeqCst), "the work started");
     assert!(guard.release().await.unwrap_err().is_lost());
 }
 
@@ -111,7 +98,7 @@ async fn fs_k3_guard_reports_loss_immediately_after_process_pause() {
 async fn watcher_still_reports_lost_lock_after_guard_is_dropped() {
     let server = server().await;
     let holder = paused_client(&server, SHORT_SESSION).await;
-    let guard = with_timeout(mutex(&holder).acquire()).await.unwrap();
+    let guard = ok(new_mutex(&holder).acquire()).await;
     let watcher = guard.watcher();
     stall(SHORT_SESSION * 2).await;
     // The guard's background task shares this thread, so it has not run since the stall.
@@ -127,14 +114,12 @@ async fn run_fails_if_work_blocks_past_session_timeout() {
     let server = server().await;
     for (pause, is_lost) in [(SHORT_SESSION * 7 / 6, false), (SHORT_SESSION * 2, true)] {
         let holder = paused_client(&server, SHORT_SESSION).await;
-        let guard = with_timeout(mutex(&holder).acquire()).await.unwrap();
+        let guard = ok(new_mutex(&holder).acquire()).await;
         let work = guard.run(stall(pause));
         let error = work.await.unwrap_err();
         assert_eq!(error.is_lost(), is_lost, "{error}");
-        assert!(
-            is_lost || matches!(error.kind(), ErrorKind::MayHaveExpired),
-            "{error}"
-        );
+        let may_have_expired = matches!(error.kind(), ErrorKind::MayHaveExpired);
+        assert!(is_lost || may_have_expired, "{error}");
         drop(guard);
     }
 }
@@ -151,50 +136,34 @@ async fn stall(pause: Duration) {
 async fn lock_is_suspended_then_lost_when_server_is_paused() {
     let server = server().await;
     let holder = paused_client(&server, SHORT_SESSION).await;
-    let guard = with_timeout(mutex(&holder).acquire()).await.unwrap();
+    let guard = ok(new_mutex(&holder).acquire()).await;
     let mut states = guard.state_changes();
     server.pause();
-    with_timeout(states.wait_for(|state| *state == HoldState::Suspended))
-        .await
-        .unwrap();
+    let suspended = states.wait_for(|state| *state == HoldState::Suspended);
+    with_timeout(suspended).await.unwrap();
     assert!(!guard.is_held());
     assert_eq!(with_timeout(guard.lost()).await, LossReason::SessionEnded);
     server.resume();
     wait_state(&holder, SessionState::is_connected).await;
-    let next = with_timeout(mutex(&holder).acquire()).await.unwrap();
+    let next = ok(new_mutex(&holder).acquire()).await;
     assert_ne!(next.session_id(), guard.session_id());
     next.release().await.unwrap();
 }
 
 /// Acquiring the lock takes one write and two reads, and one of the reads is pipelined with the
 /// write. Releasing the lock takes one write.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn uncontended_acquire_and_release_send_four_requests() {
-    let server = server().await;
-    let proxy = testkit::proxy::Proxy::start(server.addr().unwrap());
-    let client = connect(proxy.addr(), LONG_SESSION).await;
-    let mutex = mutex(&client);
-    with_timeout(mutex.acquire())
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    let (client, proxy) = proxied(&simulated_server(), LONG_SESSION).await;
+    let mutex = new_mutex(&client);
+    acquire_and_release(&mutex).await;
     let before = proxy.requests().len();
     for _ in 0..20 {
-        with_timeout(mutex.acquire())
-            .await
-            .unwrap()
-            .release()
-            .await
-            .unwrap();
+        acquire_and_release(&mutex).await;
     }
-    tests::recipe_fixture::stable_request_count(&client, &proxy).await;
-    let requests = proxy.requests().split_off(before);
-    let requests: Vec<_> = requests
-        .into_iter()
-        .filter(|op| ![OpCode::PING, OpCode::GET_ACL].contains(op))
-        .collect();
+    stable_request_count(&client, &proxy).await;
+    let mut requests = proxy.requests().split_off(before);
+    requests.retain(|op| ![OpCode::PING, OpCode::GET_ACL].contains(op));
     let expected = [
         OpCode::CREATE2,
         OpCode::GET_CHILDREN2,
@@ -202,42 +171,8 @@ async fn uncontended_acquire_and_release_send_four_requests() {
         OpCode::DELETE,
     ];
     // The guard reads its node in the background, so that read may come after the delete.
-    let count = |op| requests.iter().filter(|sent| **sent == op).count();
-    assert_eq!(expected.map(count), [20; 4]);
+    assert_eq!(expected.map(|op| count_op(&requests, op)), [20; 4]);
     assert_eq!(requests.len(), 80);
-}
-
-/// Checks that canceling `acquire` between two replies does not leak a node (fs R6). Replies are
-/// delayed so that they arrive one at a time, which lets the test drop the future after each one.
-#[tokio::test]
-async fn curator_79_no_node_is_leaked_if_acquire_is_canceled_between_replies() {
-    let server = server().await;
-    let observer = client(&server, LONG_SESSION).await;
-    let client = client(&server, LONG_SESSION).await;
-    for polls in 1.. {
-        let holder = with_timeout(mutex(&observer).acquire()).await.unwrap();
-        server.delay_replies(Operation::Any, Duration::from_millis(3));
-        let mutex = mutex(&client);
-        let acquire = async {
-            let release = async {
-                eventually("two contenders are queued", WAIT_TIMEOUT, async || {
-                    (child_count(&observer).await == 2).then_some(())
-                })
-                .await;
-                holder.release().await.unwrap();
-            };
-            tokio::join!(mutex.acquire(), release).0
-        };
-        let result = with_timeout(drop_after(acquire, polls)).await;
-        let finished = result.is_some();
-        drop(result);
-        server.clear_faults();
-        wait_until_clean(&observer).await;
-        if finished {
-            assert!(polls > 2, "too few cancellation points were exercised");
-            break;
-        }
-    }
 }
 
 /// A record of which sessions hold the lock, used to check mutual exclusion.
@@ -247,7 +182,6 @@ struct History {
     holders: BTreeMap<u64, SessionId>,
     highest_token: u64,
     grants: usize,
-    losses: usize,
 }
 
 /// Clients contend for the lock while sessions expire, connections drop and replies are lost. No
@@ -258,38 +192,33 @@ async fn two_live_sessions_never_hold_lock_at_once_under_random_faults() {
     let seed = seed();
     let server = Arc::new(server().await);
     let history = Arc::new(Mutex::new(History::default()));
-    let running = Arc::new(AtomicUsize::new(0));
     let mut tasks = Vec::new();
     for index in 0..6u64 {
         // If a client is dropped while disconnected, its lock node remains until the session
         // expires. The session timeout must therefore be shorter than the wait for cleanup at the
         // end of the test.
         let client = client(&server, Duration::from_secs(5)).await;
-        let (server, history, running) = (
-            Arc::clone(&server),
-            Arc::clone(&history),
-            Arc::clone(&running),
-        );
-        running.fetch_add(1, Ordering::SeqCst);
+        let (server, history) = (Arc::clone(&server), Arc::clone(&history));
         tasks.push(tokio::spawn(async move {
             let mut rng = fastrand::Rng::with_seed(seed.wrapping_add(index));
-            let mutex = mutex(&client);
+            let mutex = new_mutex(&client);
             for _ in 0..15 {
                 let guard = match rng.u8(..4) {
-                    0 => drop_after(mutex.acquire(), rng.usize(1..10))
-                        .await
-                        .transpose()
-                        .unwrap(),
+                    0 => {
+                        let done = drop_after(mutex.acquire(), rng.usize(1..10)).await;
+                        done.transpose().unwrap()
+                    }
                     // The attempt may fail if the session expires; count that as not acquired.
                     1 => mutex.try_acquire().await.ok(),
                     _ => Some(mutex.acquire().await.unwrap()),
                 };
                 let Some(guard) = guard else { continue };
                 let token = guard.fencing_token().get();
-                record_grant(&server, &history, token, guard.session_id(), seed);
+                record_grant(&server, &history, token, guard.session_id());
                 // Hold the lock long enough to lose it occasionally.
                 tokio::time::sleep(Duration::from_millis(rng.u64(..25))).await;
-                let lost = record_release(&history, token, guard.state());
+                let lost = matches!(guard.state(), HoldState::Lost(_));
+                history.lock().unwrap().holders.remove(&token);
                 if rng.bool() || lost {
                     drop(guard);
                 } else {
@@ -298,12 +227,11 @@ async fn two_live_sessions_never_hold_lock_at_once_under_random_faults() {
                     assert!(released.is_ok() || released.unwrap_err().is_lost());
                 }
             }
-            running.fetch_sub(1, Ordering::SeqCst);
         }));
     }
     let mut rng = fastrand::Rng::with_seed(seed ^ 0xfa17);
     let started = Instant::now();
-    while running.load(Ordering::SeqCst) > 0 {
+    while !tasks.iter().all(JoinHandle::is_finished) {
         assert!(
             started.elapsed() < WAIT_TIMEOUT * 2,
             "no progress; seed {seed}"
@@ -328,26 +256,16 @@ async fn two_live_sessions_never_hold_lock_at_once_under_random_faults() {
         tokio::time::sleep(Duration::from_millis(rng.u64(1..30))).await;
     }
     for task in tasks {
-        with_timeout(task).await.unwrap();
+        ok(task).await;
     }
-    let (grants, losses) = {
-        let history = history.lock().unwrap();
-        (history.grants, history.losses)
-    };
-    println!("{grants} grants, {losses} losses");
-    assert!(grants > 10, "seed {seed}");
+    assert!(history.lock().unwrap().grants > 10, "seed {seed}");
     let observer = client(&server, LONG_SESSION).await;
-    wait_until_clean(&observer).await;
+    let is_clean = async || child_count(&observer).await == 0;
+    wait_for("all lock nodes are removed", is_clean).await;
 }
 
-fn record_grant(
-    server: &ZkServer,
-    history: &Mutex<History>,
-    token: u64,
-    session: SessionId,
-    seed: u64,
-) {
-    let mut history = history.lock().unwrap();
+fn record_grant(server: &ZkServer, history: &Mutex<History>, token: u64, session: SessionId) {
+    let (mut history, seed) = (history.lock().unwrap(), seed());
     // The server's session list is authoritative: a session that is not in it holds no lock.
     let live = server.sessions();
     if !live.contains(&session) {
@@ -370,19 +288,11 @@ fn record_grant(
     history.holders.insert(token, session);
 }
 
-fn record_release(history: &Mutex<History>, token: u64, state: HoldState) -> bool {
-    let mut history = history.lock().unwrap();
-    history.holders.remove(&token);
-    let lost = matches!(state, HoldState::Lost(_));
-    history.losses += usize::from(lost);
-    lost
-}
-
 #[tokio::test(start_paused = true)]
 async fn error_suggests_spawn_blocking_if_work_blocks_the_runtime() {
     let server = server().await;
     let client = paused_client(&server, SHORT_SESSION).await;
-    let guard = mutex(&client).acquire().await.unwrap();
+    let guard = new_mutex(&client).acquire().await.unwrap();
     let work = stall(client.safe_for());
     let error = guard.run(work).await.unwrap_err();
     let text = error.to_string();

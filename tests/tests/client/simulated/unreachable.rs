@@ -6,13 +6,19 @@
 //! Tests that depend on the OS (refused connections, unresolvable names, dropped packets) use real
 //! sockets. The other tests use paused time.
 
+use std::error::Error as _;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use testkit::fake::FakeServer;
-use tokio::io::DuplexStream;
+use testkit::proxy::Direction;
+use tests::recipe_fixture::wait_state;
 use tokio::time::Instant;
 use zk_client::retry::{Retry, RetryForever, RetryNTimes};
 use zk_client::{Client, Error, ErrorKind, OpCode, Outcome, SessionState};
+
+use super::{builder, children, sent, simulated, start_outage, start_with_timeout};
 
 /// A short connection timeout for the tests that run in real time.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(400);
@@ -33,33 +39,22 @@ fn unreachable_reason(error: &Error) -> &str {
 ///
 /// The errors must mention `host` and `cause`.
 async fn assert_unreachable(host: &str, cause: &str) {
-    let builder = || {
-        Client::builder(host)
-            .unwrap()
-            .connection_timeout(SHORT_TIMEOUT)
-    };
+    let builder = Client::builder(host).unwrap();
+    let builder = builder.connection_timeout(SHORT_TIMEOUT);
     let start = Instant::now();
-    let error = builder().connect().await.unwrap_err();
+    let connect = builder.clone().connect().await.unwrap_err();
+    assert_eq!(connect.op(), OpCode::CREATE_SESSION);
+    let client = builder.start().unwrap();
+    let create = client.create("/a", "").await.unwrap_err();
+    assert_eq!((create.op(), create.path()), (OpCode::CREATE2, Some("/a")));
+    assert!(start.elapsed() >= 2 * SHORT_TIMEOUT);
     let prefix = format!("failed to connect to any server within 400ms: {host}: ");
-    assert!(
-        unreachable_reason(&error).starts_with(&prefix)
-            && unreachable_reason(&error).contains(cause),
-        "{error}"
-    );
-    assert_eq!(error.op(), OpCode::CREATE_SESSION);
-    let client = builder().start().unwrap();
-    let error = client.create("/a", "").send().await.unwrap_err();
-    assert!(
-        unreachable_reason(&error).starts_with(&prefix)
-            && unreachable_reason(&error).contains(cause),
-        "{error}"
-    );
-    assert_eq!((error.op(), error.path()), (OpCode::CREATE2, Some("/a")));
-    let elapsed = start.elapsed();
-    assert!(elapsed >= 2 * SHORT_TIMEOUT, "{elapsed:?}");
+    for reason in [&connect, &create].map(unreachable_reason) {
+        assert!(reason.starts_with(&prefix), "{reason}");
+        assert!(reason.contains(cause), "{reason}");
+    }
     // Later requests time out too.
-    let error = client.exists("/").await.unwrap_err();
-    unreachable_reason(&error);
+    unreachable_reason(&client.exists("/").await.unwrap_err());
 }
 
 #[tokio::test]
@@ -113,28 +108,11 @@ async fn fs_c5_silent_server_is_reported_as_unreachable() {
     );
 }
 
-/// Returns a builder for a client that connects over in-memory streams.
-///
-/// The server end of each new stream is passed to `accept`. The handshake completes only if
-/// `accept` runs a server on that stream.
-fn in_memory(
-    accept: impl Fn(DuplexStream) -> std::io::Result<()> + Send + Sync + 'static,
-) -> zk_client::ClientBuilder {
-    Client::builder("in-memory").unwrap().connector(move |_| {
-        let (client_end, server_end) = tokio::io::duplex(64 * 1024);
-        std::future::ready(accept(server_end).map(|()| client_end))
-    })
-}
-
 #[tokio::test(start_paused = true)]
 async fn connection_timeout_defaults_to_15_seconds() {
-    // Simulate a black hole by keeping the server side of each stream open without reading from it.
-    let server_ends = std::sync::Mutex::new(Vec::new());
-    let builder = in_memory(move |stream| {
-        server_ends.lock().unwrap().push(stream);
-        Ok(())
-    });
-    let client = builder.start().unwrap();
+    let (_server, proxy) = simulated();
+    proxy.stall(Direction::ToServer, true);
+    let client = builder(&proxy).start().unwrap();
     let start = Instant::now();
     let error = client.exists("/").await.unwrap_err();
     assert_eq!(start.elapsed(), DEFAULT_TIMEOUT);
@@ -169,25 +147,23 @@ async fn connection_timeout_defaults_to_15_seconds() {
 
 #[tokio::test(start_paused = true)]
 async fn queued_requests_all_fail_after_one_connection_timeout() {
-    let fake = FakeServer::start().await;
-    let up = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(true));
-    let (server, is_up) = (fake.clone(), up.clone());
-    let builder = in_memory(move |stream| {
-        if !is_up.load(std::sync::atomic::Ordering::SeqCst) {
-            return Err(std::io::Error::other("network down"));
+    let (server, proxy) = simulated();
+    let is_down = Arc::new(AtomicBool::new(false));
+    let network = (proxy.clone(), Arc::clone(&is_down));
+    let builder = builder(&proxy).connector(move |_| {
+        let (proxy, is_down) = network.clone();
+        async move {
+            if is_down.load(Ordering::SeqCst) {
+                return Err(io::Error::other("network down"));
+            }
+            Ok(proxy.connect().await)
         }
-        tokio::spawn(server.clone().serve(stream));
-        Ok(())
     });
-    let client = builder
-        .session_timeout(Duration::from_secs(3600))
-        .connect()
-        .await
-        .unwrap();
+    let client = builder.connect().await.unwrap();
     let session = client.session_id();
-    up.store(false, std::sync::atomic::Ordering::SeqCst);
-    fake.disconnect_all();
-    crate::support::wait_disconnected(&client).await;
+    is_down.store(true, Ordering::SeqCst);
+    proxy.disconnect_all();
+    wait_state(&client, |state| !state.is_connected()).await;
     // Submit more requests than the session task and its request queue can hold.
     let start = Instant::now();
     let requests: Vec<_> = (0..8_000)
@@ -205,29 +181,17 @@ async fn queued_requests_all_fail_after_one_connection_timeout() {
     }
     assert_eq!(start.elapsed(), DEFAULT_TIMEOUT);
     // After the network recovers, a new request succeeds and the failed requests are never sent.
-    up.store(true, std::sync::atomic::Ordering::SeqCst);
+    is_down.store(false, Ordering::SeqCst);
     client.create("/now", "").await.unwrap();
     assert_eq!(client.session_id(), session);
-    assert_eq!(fake.children("/"), ["now"]);
-    assert_eq!(fake.request_count(OpCode::CREATE2), 1);
+    assert_eq!(children(&server, "/").await, ["now"]);
+    assert_eq!(sent(&proxy), [OpCode::CREATE2]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn fs_c6_request_keeps_waiting_for_connection_after_session_expiry() {
-    let fake = FakeServer::start().await;
-    let served = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(true));
-    let (server, is_served) = (fake.clone(), served.clone());
-    let builder = in_memory(move |stream| {
-        if is_served.load(std::sync::atomic::Ordering::SeqCst) {
-            tokio::spawn(server.clone().serve(stream));
-        }
-        Ok(())
-    });
-    let timeout = Duration::from_secs(6);
-    let client = builder.session_timeout(timeout).connect().await.unwrap();
-    served.store(false, std::sync::atomic::Ordering::SeqCst);
-    fake.disconnect_all();
-    crate::support::wait_disconnected(&client).await;
+    let (_server, proxy, client) = start_with_timeout(Duration::from_secs(6)).await;
+    start_outage(&proxy, &client).await;
     // The session expires first, but the caller gets `Unreachable` rather than `SessionExpired`.
     let start = Instant::now();
     let error = client.exists("/").await.unwrap_err();
@@ -237,6 +201,22 @@ async fn fs_c6_request_keeps_waiting_for_connection_after_session_expiry() {
         unreachable_reason(&error).contains("the server closed the connection"),
         "{error}"
     );
-    served.store(true, std::sync::atomic::Ordering::SeqCst);
+    proxy.heal();
     client.exists("/").await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn unreachable_error_has_the_io_error_as_source() {
+    let builder = Client::builder("zk1").unwrap().connector(|_| async {
+        Err::<tokio::io::DuplexStream, _>(io::ErrorKind::HostUnreachable.into())
+    });
+    let client = builder.clone().start().unwrap();
+    let errors = [
+        builder.connect().await.unwrap_err(),
+        client.exists("/").await.unwrap_err(),
+    ];
+    for error in errors {
+        let cause = error.source().unwrap().downcast_ref::<io::Error>();
+        assert_eq!(cause.unwrap().kind(), io::ErrorKind::HostUnreachable);
+    }
 }

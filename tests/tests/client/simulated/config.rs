@@ -4,8 +4,9 @@ use std::error::Error as _;
 use std::io;
 use std::time::Duration;
 
-use testkit::fake::FakeServer;
-use zk_client::{ClientConfig, ConfigError, Credentials, ErrorKind, OpCode, TlsConfig};
+use zk_client::{Client, ClientConfig, ConfigError, Credentials, ErrorKind, OpCode, TlsConfig};
+
+use super::embedded;
 
 const ALL_VARS: [(&str, &str); 17] = [
     ("ZK_SERVERS", "zk1,zk2/app"),
@@ -94,16 +95,17 @@ fn variable_that_is_not_utf8_is_not_ignored() {
 
 #[tokio::test]
 async fn settings_reach_the_client() {
-    let fake = FakeServer::start().await;
+    let server = embedded();
+    let proxy = server.proxy();
     let config = from_vars(&[
-        ("ZK_SERVERS", &fake.addr.to_string()),
+        ("ZK_SERVERS", &proxy.addr().to_string()),
         ("ZK_SESSION_TIMEOUT", "7s"),
         ("ZK_MAX_REQUEST_BYTES", "1000"),
         ("ZK_AUTH", "digest:bob:hunter2"),
     ]);
     let client = config.unwrap().connect().await.unwrap();
     assert_eq!(client.session_timeout(), Duration::from_secs(7));
-    assert_eq!(fake.request_count(OpCode::AUTH), 1);
+    assert_eq!(proxy.request_count(OpCode::AUTH), 1);
     let error = client.create("/a", vec![0; 1000]).await.unwrap_err();
     assert!(matches!(
         error.kind(),
@@ -113,6 +115,10 @@ async fn settings_reach_the_client() {
 
 #[tokio::test]
 async fn unusable_settings_fail_before_connecting() {
+    assert!(Client::connect("").await.is_err());
+    let builder = Client::builder("zk1").unwrap();
+    let no_timeout = builder.session_timeout(Duration::ZERO);
+    assert!(no_timeout.connect().await.is_err());
     let error = ClientConfig::default().connect().await.unwrap_err();
     assert!(error.to_string().contains("set ZK_SERVERS"), "{error}");
 
@@ -127,15 +133,11 @@ async fn unusable_settings_fail_before_connecting() {
     assert!(error.to_string().contains("configured twice"), "{error}");
 
     config.client_configuration = None;
-    let expected = match cfg!(feature = "rustls-no-provider") {
-        true => "/missing.pem: failed to read the trust store",
-        false => "enable the `rustls` feature",
-    };
+    let expected = "/missing.pem: failed to read the trust store";
     let error = config.builder().unwrap_err();
     assert!(error.to_string().contains(expected), "{error}");
 }
 
-#[cfg(feature = "serde")]
 #[test]
 fn serialized_form_round_trips_without_credentials() {
     use serde_json::{from_value, json, to_value};

@@ -4,33 +4,26 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::try_join_all;
-use testkit::fake::FakeServer;
 use testkit::log::{Level, LogCapture};
 use tracing::Instrument as _;
 use zk_client::retry::{Retry, RetryOneTime};
 use zk_client::{CreateMode, OpCode};
 
-use crate::support::connect;
+use super::start;
 
 #[tokio::test(start_paused = true)]
 async fn instrumented_request_is_traced_inside_the_span() {
     let (log, _guard) = LogCapture::start(Level::DEBUG);
-    let fake = FakeServer::start().await;
-    let client = connect(&fake).await;
+    let (_server, _proxy, client) = start().await;
     let span = tracing::info_span!("checkout");
     client.create("/a", "").instrument(span).await.unwrap();
-    assert_eq!(
-        log.lines_with("checkout:zk_request").len(),
-        1,
-        "{}",
-        log.text()
-    );
+    let spans = log.lines_with("checkout:zk_request");
+    assert_eq!(spans.len(), 1, "{}", log.text());
 }
 
 #[tokio::test(start_paused = true)]
 async fn try_join_all_sends_operations_in_order_with_their_options() {
-    let fake = FakeServer::start().await;
-    let client = connect(&fake).await;
+    let (_server, _proxy, client) = start().await;
     let mode = CreateMode::PersistentSequential;
     let creates = (0..200).map(|n| client.create("/n-", n.to_string()).mode(mode));
     let created = try_join_all(creates).await.unwrap();
@@ -43,8 +36,7 @@ async fn try_join_all_sends_operations_in_order_with_their_options() {
 
 #[tokio::test(start_paused = true)]
 async fn operation_that_loses_a_select_continues_without_being_sent_again() {
-    let fake = FakeServer::start().await;
-    let client = connect(&fake).await;
+    let (_server, proxy, client) = start().await;
     client.create("/a", "").await.unwrap();
     let (mut first, mut second) = (client.set_data("/a", "1"), client.set_data("/a", "2"));
     tokio::select! {
@@ -55,19 +47,16 @@ async fn operation_that_loses_a_select_continues_without_being_sent_again() {
     }
     assert_eq!(second.send().await.unwrap().version, 2);
     assert_eq!(first.await.unwrap().version, 1);
-    assert_eq!(fake.request_count(OpCode::SET_DATA), 2);
+    assert_eq!(proxy.request_count(OpCode::SET_DATA), 2);
 }
 
 #[tokio::test(start_paused = true)]
 async fn timeout_retry_and_combinators_accept_operations() {
-    let fake = FakeServer::start().await;
-    let client = connect(&fake).await;
+    let (_server, _proxy, client) = start().await;
     let retry = Retry::new(RetryOneTime::new(Duration::ZERO));
     retry.run(|| client.create("/a", "")).await.unwrap();
-    retry
-        .run_idempotent(|| client.set_data("/a", "1"))
-        .await
-        .unwrap();
+    let set = || client.set_data("/a", "1");
+    retry.run_idempotent(set).await.unwrap();
     let read = tokio::time::timeout(Duration::from_secs(1), client.get_data("/a").watch());
     assert_eq!(read.await.unwrap().unwrap().0.data, "1");
     assert!(client.delete("/a").map(|result| result.is_ok()).await);
@@ -75,8 +64,7 @@ async fn timeout_retry_and_combinators_accept_operations() {
 
 #[tokio::test(start_paused = true)]
 async fn loop_of_operations_that_fail_locally_yields() {
-    let fake = FakeServer::start().await;
-    let client = connect(&fake).await;
+    let (_server, _proxy, client) = start().await;
     client.close().await.unwrap();
     for call in 0..3 {
         let other_task = tokio::spawn(async {});
@@ -93,8 +81,7 @@ async fn loop_of_operations_that_fail_locally_yields() {
 
 #[tokio::test(start_paused = true)]
 async fn loop_over_ended_watch_yields() {
-    let fake = FakeServer::start().await;
-    let client = connect(&fake).await;
+    let (_server, _proxy, client) = start().await;
     let (_, mut oneshot) = client.exists("/a").watch().await.unwrap();
     let mut persistent = client.watch("/b").await.unwrap();
     client.close().await.unwrap();

@@ -9,16 +9,16 @@ use zk_client::{Client, CreateMode, ErrorKind, SessionState};
 use zk_recipes::DistributedDoubleBarrier;
 use zk_server_lite::{Operation, ZkServer};
 
+use crate::support::is_read_only;
+
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 async fn client(server: &ZkServer) -> Client {
-    Client::builder(server.connect_string())
-        .unwrap()
+    let builder = Client::builder(server.connect_string()).unwrap();
+    let builder = builder
         .session_timeout(TIMEOUT)
-        .connector(server.connector())
-        .connect()
-        .await
-        .unwrap()
+        .connector(server.connector());
+    builder.connect().await.unwrap()
 }
 
 #[tokio::test(start_paused = true)]
@@ -125,8 +125,7 @@ async fn double_barrier_waits_for_read_write_server() {
     let enter_read_only = async || {
         proxy.emulate_read_only(true);
         proxy.disconnect_all();
-        let read_only = |state: &SessionState| matches!(state, SessionState::Connected { read_only, .. } if *read_only);
-        wait_state(&client, read_only).await;
+        wait_state(&client, is_read_only).await;
     };
     let leave_read_only = async || {
         sleep(TIMEOUT / 2).await;

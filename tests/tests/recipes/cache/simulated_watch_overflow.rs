@@ -1,11 +1,14 @@
 //! Tests for readers that fall behind by more than the default watch buffer.
+//!
+//! These tests always use an in-process server, whatever `ZK_TEST_SERVER` selects.
 
-use testkit::wait::with_timeout;
 use tests::cache_checker::{ChangeReplayer, server_nodes, snapshot_nodes};
 use tokio::runtime::{Builder, Runtime};
 use zk_client::{Client, EventKind, PersistentWatch};
 use zk_recipes::CuratorCache;
 use zk_server_lite::ZkServer;
+
+use crate::support::ok;
 
 /// Triggers enough events to fill a watch's buffer, then creates `/top/last`.
 async fn overflow(client: &Client) {
@@ -53,7 +56,7 @@ fn cache_resyncs_after_its_watch_overflows() {
     });
     client_runtime.block_on(overflow(&client));
     cache_runtime.block_on(async {
-        with_timeout(cache.sync()).await.unwrap();
+        ok(cache.sync()).await;
         let nodes = server_nodes(&client, "/top").await;
         assert_eq!(snapshot_nodes(&cache.snapshot()), nodes);
         assert_eq!(reader.wait_for_nodes(&nodes).await[0], "stale");
