@@ -115,6 +115,7 @@ mod runtime;
 mod server;
 mod summary;
 mod sync;
+mod sys;
 mod testing;
 
 pub use config::{

@@ -9,7 +9,7 @@ const SOURCES: &str = "zk-server-lite/src";
 /// The top-level modules. Each may use only the ones after it, which rules out import cycles.
 const LAYERS: &[&str] = &[
     "testing", "server", "admin", "net", "runtime", "store", "inspect", "engine", "tree",
-    "session", "storage", "config", "summary", "types", "sync",
+    "session", "storage", "config", "summary", "types", "sync", "sys",
 ];
 
 /// Splits `source` into words and punctuation, without comments and string or character literals.

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use super::VERSION;
+use crate::sys;
 use crate::config::{EnsembleConfig, ServerConfig, TlsMode};
 use crate::runtime::shared::Shared;
 
@@ -107,9 +108,8 @@ pub(super) fn envi() -> String {
 pub(super) fn environment() -> Vec<(&'static str, String)> {
     let mut entries = vec![("zookeeper.version", VERSION.to_owned())];
     let mut line = |key, value: &str| entries.push((key, value.to_owned()));
-    let env = |name: &str| std::env::var(name).unwrap_or_else(|_| "<NA>".to_owned());
-    let host = read_line("/proc/sys/kernel/hostname").unwrap_or_else(|| "<NA>".to_owned());
-    line("host.name", &host);
+    let or_na = |value: Option<String>| value.unwrap_or_else(|| "<NA>".to_owned());
+    line("host.name", &or_na(sys::host_name()));
     line("java.version", "<NA>");
     line("java.vendor", "<NA>");
     line("java.home", "<NA>");
@@ -133,23 +133,15 @@ pub(super) fn environment() -> Vec<(&'static str, String)> {
             std::env::consts::ARCH
         },
     );
-    line(
-        "os.version",
-        &read_line("/proc/sys/kernel/osrelease").unwrap_or_else(|| "<NA>".to_owned()),
-    );
-    line("user.name", &env("USER"));
-    line("user.home", &env("HOME"));
+    line("os.version", &or_na(sys::os_version()));
+    line("user.name", &or_na(sys::user_name()));
+    let home = std::env::home_dir().map(|dir| dir.display().to_string());
+    line("user.home", &or_na(home));
     let dir = std::env::current_dir()
         .map(|dir| dir.to_string_lossy().into_owned())
         .unwrap_or_default();
     line("user.dir", &dir);
     entries
-}
-
-fn read_line(path: &str) -> Option<String> {
-    std::fs::read_to_string(path)
-        .ok()
-        .map(|text| text.trim_end().to_owned())
 }
 
 /// Formats a timestamp in UTC like Java's `Date`, for example `Thu Nov 26 23:09:00 UTC 2026`.

@@ -6,9 +6,9 @@
 //! lowest free number. If a new descriptor falls in the reserved range, all unreserved descriptors
 //! must therefore be in use, either by connections or by the application that embeds the server.
 
-use std::os::fd::{AsFd, AsRawFd};
+use socket2::SockRef;
 
-use rlimit::Resource;
+use crate::sys;
 
 /// The number of file descriptors reserved for the server's own use.
 ///
@@ -30,10 +30,7 @@ impl FdLimit {
     pub(crate) fn current() -> Self {
         // If the limit cannot be read, assume there is none. `has_free_fd` still detects when the
         // process runs out of descriptors.
-        let (soft, _) = Resource::NOFILE
-            .get()
-            .unwrap_or((rlimit::INFINITY, rlimit::INFINITY));
-        Self::new(soft)
+        Self::new(sys::fd_limit().unwrap_or(u64::MAX))
     }
 
     fn new(total: u64) -> Self {
@@ -44,20 +41,9 @@ impl FdLimit {
         }
     }
 
-    fn allows(self, fd: u64) -> bool {
-        fd < self.total - self.reserved
-    }
-
     /// Returns whether a descriptor is available for a new connection.
-    ///
-    /// Finds the next free descriptor by briefly duplicating `probe`.
-    pub(crate) fn has_free_fd(self, probe: &impl AsFd) -> bool {
-        probe
-            .as_fd()
-            .try_clone_to_owned()
-            .ok()
-            .and_then(|next| u64::try_from(next.as_raw_fd()).ok())
-            .is_some_and(|next| self.allows(next))
+    pub(crate) fn has_free_fd(self, probe: SockRef<'_>) -> bool {
+        sys::has_free_fd_below(self.total - self.reserved, &probe)
     }
 }
 
@@ -67,11 +53,8 @@ mod tests {
 
     #[test]
     fn reserve_never_exceeds_a_quarter_of_the_fd_limit() {
-        let limit = FdLimit::new(200);
-        assert!(limit.allows(167) && !limit.allows(168));
-        let low_limit = FdLimit::new(40);
-        assert!(low_limit.allows(29) && !low_limit.allows(30));
-        assert!(FdLimit::new(rlimit::INFINITY).allows(1 << 40));
-        assert!(!FdLimit::new(0).allows(0));
+        for (total, reserved) in [(200, 32), (40, 10), (u64::MAX, 32), (0, 0)] {
+            assert_eq!(FdLimit::new(total), FdLimit { total, reserved });
+        }
     }
 }

@@ -81,9 +81,11 @@ impl QuorumPeer {
     /// Joins the ensemble's network and returns the member's I/O handle and the runtime for
     /// [`run_peer_thread`].
     pub(crate) fn join(&self) -> std::io::Result<(QuorumIo, Runtime)> {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()?;
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        if self.transport.uses_sockets() {
+            runtime.enable_io();
+        }
+        let runtime = runtime.enable_time().build()?;
         let io = QuorumIo {
             inbox: self.transport.join(&runtime),
             peer: self.clone(),

@@ -4,6 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::{fmt, io};
 
+use crate::sys::explain_fd_limit;
+
 /// An error that prevented the server from starting.
 ///
 /// The message includes the underlying cause.
@@ -53,7 +55,15 @@ impl StartError {
     pub(crate) fn system<E: Into<io::Error>>(action: &'static str) -> impl FnOnce(E) -> Self {
         move |reason| Self::System {
             action,
-            reason: Arc::new(reason.into()),
+            reason: Arc::new(explain_fd_limit(reason.into())),
+        }
+    }
+
+    /// Returns a closure for `map_err` that wraps an error in [`StartError::Listen`].
+    pub(crate) fn listen(address: SocketAddr) -> impl FnOnce(io::Error) -> Self {
+        move |reason| Self::Listen {
+            address,
+            reason: Arc::new(explain_fd_limit(reason)),
         }
     }
 }

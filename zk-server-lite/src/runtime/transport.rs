@@ -18,6 +18,9 @@ pub(crate) struct AcceptId(pub(crate) u64);
 
 /// A transport that manages a member's election port, quorum port and peer connections.
 pub(crate) trait PeerTransport: Debug + Send + Sync {
+    /// Returns whether the runtime needs an I/O driver, which takes several file descriptors.
+    fn uses_sockets(&self) -> bool;
+
     /// Starts the transport on `runtime` and returns the inbox that receives peer events.
     fn join(&self, runtime: &Runtime) -> Arc<Inbox>;
 

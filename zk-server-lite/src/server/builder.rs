@@ -1,6 +1,6 @@
 //! The builder for [`ZkServer`].
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,10 +11,11 @@ use super::test_security::TestSecurity;
 use super::{StartError, ZkServer};
 use crate::Secret;
 use crate::config::{ServerConfig, Whitelist};
-use crate::net::client::accept::BoundPort;
+use crate::net::client::accept;
 use crate::net::client::auth::Authenticator;
 use crate::runtime::quorum_peer::QuorumPeer;
 use crate::storage::{DataDir, Disk, RealDisk};
+use crate::sys;
 
 /// A builder for a [`ZkServer`], created by [`ZkServer::builder`].
 ///
@@ -43,6 +44,7 @@ use crate::storage::{DataDir, Disk, RealDisk};
 pub struct ZkServerBuilder {
     config: ServerConfig,
     disk: Arc<dyn Disk>,
+    raise_open_file_limit: bool,
     pub(super) test_security: TestSecurity,
 }
 
@@ -152,6 +154,15 @@ impl ZkServerBuilder {
         self
     }
 
+    /// Sets whether starting raises the process's soft limit on open files to the hard limit.
+    ///
+    /// Enabled by default, because macOS allows only 256 files, and each client in this process
+    /// takes two. Child processes inherit the new limit, so disable this if they use `select`.
+    pub fn raise_open_file_limit(mut self, enabled: bool) -> Self {
+        self.raise_open_file_limit = enabled;
+        self
+    }
+
     /// Modifies the underlying [`ServerConfig`], for settings that have no builder method.
     pub fn configure(mut self, change: impl FnOnce(&mut ServerConfig)) -> Self {
         change(&mut self.config);
@@ -166,6 +177,7 @@ impl ZkServerBuilder {
         Self {
             config,
             disk: Arc::new(RealDisk),
+            raise_open_file_limit: true,
             test_security: TestSecurity::default(),
         }
     }
@@ -184,16 +196,23 @@ impl ZkServerBuilder {
         Duration::from_millis(u64::from(self.config.tick_ms))
     }
 
+    pub(crate) fn prepare_open_file_limit(&self) {
+        if self.raise_open_file_limit
+            && let Err(error) = sys::raise_fd_limit()
+        {
+            tracing::warn!(%error, "failed to raise the open file limit");
+        }
+    }
+
     /// Binds the client port early, for callers that need the port number before the server starts.
     ///
     /// Returns `None` if the client port is disabled.
-    pub(crate) fn bind_port(&self) -> Result<Option<BoundPort>, StartError> {
+    pub(crate) fn bind_port(&self) -> Result<Option<TcpListener>, StartError> {
         let Some(address) = self.config.client_address else {
             return Ok(None);
         };
-        let port = BoundPort::bind(address).map_err(Arc::new);
-        port.map(Some)
-            .map_err(|reason| StartError::Listen { address, reason })
+        let port = accept::listen(address, self.config.backlog);
+        port.map(Some).map_err(StartError::listen(address))
     }
 
     /// Generates the certificates that [`start`](Self::start) would, so that clones share them.
@@ -225,7 +244,7 @@ impl ZkServerBuilder {
         self,
         peer: QuorumPeer,
         disk: Arc<dyn Disk>,
-        port: Option<BoundPort>,
+        port: Option<TcpListener>,
     ) -> Result<ZkServer, StartError> {
         let launch = Launch::new(self.config, disk, Some(peer));
         Launch {
@@ -281,6 +300,7 @@ impl ZkServerBuilder {
     ///
     /// Cancel safe. If the future is dropped, the server stops as soon as it has finished starting.
     pub async fn start(mut self) -> Result<ZkServer, StartError> {
+        self.prepare_open_file_limit();
         self.check_krb5_conf()?;
         let test_security = self.prepare_security()?;
         let mut peer = None;

@@ -16,7 +16,7 @@ use crate::admin::{self, http::HttpServer};
 use crate::config::suspicious::absolute;
 use crate::config::{ServerConfig, TlsMode};
 use crate::engine::{Database, Engine, EngineConfig};
-use crate::net::client::accept::BoundPort;
+use crate::net::client::accept::Listener;
 use crate::net::client::auth::{AuthWorker, Authenticator};
 use crate::net::client::connection::Handlers;
 use crate::net::client::poller::PreparedPoller;
@@ -41,7 +41,7 @@ pub(super) type MemoryState = (Database, Secret);
 pub(super) struct Launch {
     pub(super) config: ServerConfig,
     /// The client port, if it is already reserved.
-    pub(super) port: Option<BoundPort>,
+    pub(super) port: Option<Listener>,
     pub(super) disk: Arc<dyn Disk>,
     pub(super) memory_state: Option<MemoryState>,
     /// `None` for a standalone server.
@@ -128,17 +128,14 @@ impl Launch {
         // Bind the ports first, so that a second server on the same port fails before it touches
         // the data directory.
         let mut listeners = Vec::new();
-        let mut listen = |address, port: Option<BoundPort>, tls_mode| {
-            let port = port.map_or_else(|| BoundPort::bind(address), Ok);
-            let listener = port.and_then(|port| port.listen(self.config.backlog));
+        let mut listen = |address, port: Option<Listener>, tls_mode| {
+            let listener = port.map_or_else(|| Listener::bind(address, self.config.backlog), Ok);
             let bound = listener.and_then(|listener| {
                 let address = listener.local_addr()?;
                 listeners.push((listener, tls_mode));
                 Ok(address)
             });
-            bound
-                .map_err(Arc::new)
-                .map_err(|reason| StartError::Listen { address, reason })
+            bound.map_err(StartError::listen(address))
         };
         let address = (self.config.client_address)
             .map(|address| listen(address, self.port.take(), security.client_tls))
@@ -147,7 +144,8 @@ impl Launch {
             .map(|address| listen(address, None, TlsMode::Required))
             .transpose()?;
         let http = HttpServer::bind(&mut self.config.http)?;
-        let (poller, poll_waker) = PreparedPoller::new(listeners)
+        let opens_files = self.config.data_dir.is_some() && self.disk.is_shared();
+        let (poller, poll_waker) = PreparedPoller::new(listeners, opens_files)
             .map_err(StartError::system("create the socket poller"))?;
 
         let clock = Clock::new();

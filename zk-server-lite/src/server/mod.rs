@@ -30,7 +30,8 @@ use tokio::sync::oneshot;
 use zk_proto::{SessionId, Zxid};
 
 use crate::config::ServerConfig;
-use crate::net::client::accept::BoundPort;
+use crate::net::client::accept::{Listener, connectable};
+use crate::net::client::closed_port::ClosedPort;
 use crate::runtime::paused_time::inhibit_auto_advance;
 use crate::runtime::quorum_peer::QuorumPeer;
 use crate::runtime::shared::Shared;
@@ -96,28 +97,30 @@ impl ZkServer {
         Self::builder().start().await
     }
 
-    /// Returns the address that the server listens on, or `None` if the client port is disabled.
+    /// Returns the address that clients connect to, or `None` if the client port is disabled.
+    ///
+    /// This and the other addresses have the IP 127.0.0.1 if the server listens on a wildcard.
     #[must_use]
     pub fn addr(&self) -> Option<SocketAddr> {
-        self.address
+        self.address.map(connectable)
     }
 
     /// Returns the address of the AdminServer, if it is enabled.
     #[must_use]
     pub fn admin_addr(&self) -> Option<SocketAddr> {
-        self.shared().config.http.admin_address
+        self.shared().config.http.admin_address.map(connectable)
     }
 
     /// Returns the address that serves `/metrics`, if it is enabled.
     #[must_use]
     pub fn metrics_addr(&self) -> Option<SocketAddr> {
-        self.shared().config.http.metrics_address
+        self.shared().config.http.metrics_address.map(connectable)
     }
 
     /// Returns the address of `secureClientPort`, if the server has it in addition to `clientPort`.
     #[must_use]
     pub fn secure_addr(&self) -> Option<SocketAddr> {
-        self.shared().config.security.secure_address
+        self.shared().config.security.secure_address.map(connectable)
     }
 
     /// Returns the `host:port` connect string for clients, or an empty string if the client port is
@@ -125,7 +128,7 @@ impl ZkServer {
     #[must_use]
     #[doc(alias = "getConnectString")]
     pub fn connect_string(&self) -> String {
-        self.address
+        self.addr()
             .map(|address| address.to_string())
             .unwrap_or_default()
     }
@@ -217,8 +220,8 @@ impl ZkServer {
 
     /// Stops the server gracefully.
     ///
-    /// The server finishes and persists the requests it has accepted, closes all connections, and
-    /// stops listening.
+    /// The server finishes and persists the requests it has accepted, and closes all connections.
+    /// Its port then resets new connections until the [`StoppedServer`] is restarted or dropped.
     ///
     /// # Cancellation
     ///
@@ -269,18 +272,18 @@ impl ZkServer {
             .take()
             .and_then(|thread| thread.join().ok().flatten())
             .filter(|_| !crash);
+        let close = |address| Listener::bind(address, config.backlog).and_then(ClosedPort::new);
+        let port = self.address.and_then(|address| close(address).ok());
         let launch = Launch {
             config,
-            port: self
-                .address
-                .and_then(|address| BoundPort::bind(address).ok()),
+            port: None,
             disk: Arc::clone(&self.disk),
             memory_state,
             peer: self.peer.clone(),
             current: self.current.clone(),
             test_security: self.test_security.clone(),
         };
-        StoppedServer { launch, failure }
+        StoppedServer { launch, port, failure }
     }
 
     pub(crate) fn shared(&self) -> &Arc<Shared> {

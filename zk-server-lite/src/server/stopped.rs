@@ -5,12 +5,14 @@ use std::sync::Arc;
 
 use super::launch::Launch;
 use super::{StartError, ZkServer};
+use crate::net::client::closed_port::ClosedPort;
 use crate::runtime::shutdown::Failure;
 use crate::storage::Disk;
 
 /// A stopped server that can be restarted with the same data and port.
 ///
-/// The port stays reserved until this value is dropped.
+/// The port stays reserved until this value is dropped. It resets every connection, so a TCP connect
+/// may succeed, but no data is ever exchanged.
 ///
 /// ```
 /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
@@ -28,6 +30,7 @@ use crate::storage::Disk;
 /// ```
 pub struct StoppedServer {
     pub(super) launch: Launch,
+    pub(super) port: Option<ClosedPort>,
     pub(super) failure: Option<Failure>,
 }
 
@@ -75,7 +78,8 @@ impl StoppedServer {
     ///
     /// Same as for [`ZkServerBuilder::start`](super::ZkServerBuilder::start): if the future is
     /// dropped, the server stops as soon as it has finished starting.
-    pub async fn restart(self) -> Result<ZkServer, StartError> {
+    pub async fn restart(mut self) -> Result<ZkServer, StartError> {
+        self.launch.port = self.port.take().and_then(|mut port| port.reopen());
         self.launch.start().await
     }
 }

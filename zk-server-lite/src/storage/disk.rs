@@ -6,18 +6,13 @@
 //! after [`Disk::sync_dir`].
 
 use std::fmt::Debug;
-use std::fs::{DirBuilder, File, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
 use super::error::StorageError;
-
-/// The permissions for new files. Only the owner has access, because the files contain every node's
-/// data and ACL.
-pub(super) const FILE_MODE: u32 = 0o600;
-const DIRECTORY_MODE: u32 = 0o700;
+use crate::sys;
 
 /// The file system operations that the storage layer needs.
 pub trait Disk: Debug + Send + Sync {
@@ -153,16 +148,13 @@ impl Disk for RealDisk {
     }
 
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
-        DirBuilder::new()
-            .recursive(true)
-            .mode(DIRECTORY_MODE)
-            .create(dir)
+        sys::create_private_dir(dir)
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        let mut options = OpenOptions::new();
+        // The files contain every node's data and ACL.
+        let mut options = sys::private_file();
         options.read(true).write(true).create(true).truncate(true);
-        options.mode(FILE_MODE);
         Ok(Arc::new(RealFile(options.open(path)?)))
     }
 
@@ -180,7 +172,7 @@ impl Disk for RealDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        File::open(dir)?.sync_all()
+        sys::sync_dir(dir)
     }
 }
 
@@ -194,7 +186,7 @@ impl DiskFile for RealFile {
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
         loop {
-            match self.0.read_at(buf, offset) {
+            match sys::read_at(&self.0, buf, offset) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 result => return result,
             }
@@ -202,7 +194,7 @@ impl DiskFile for RealFile {
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.0.write_all_at(bytes, offset)
+        sys::write_all_at(&self.0, bytes, offset)
     }
 
     fn set_size(&self, size: u64) -> io::Result<()> {

@@ -175,7 +175,7 @@ impl StorageError {
         move |source| Self::Io {
             action,
             path,
-            source: Arc::new(source),
+            source: Arc::new(crate::sys::explain_fd_limit(source)),
         }
     }
 

@@ -4,13 +4,12 @@
 //! and is harmless. Apache ZooKeeper does not lock its data directory, so this lock does not stop
 //! an Apache server from using the same directory.
 
-use std::fs::{File, OpenOptions, TryLockError};
+use std::fs::{File, TryLockError};
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use super::disk::FILE_MODE;
 use super::error::StorageError;
+use crate::sys;
 
 /// The name of the lock file, created in both `dataDir` and `dataLogDir`.
 const LOCK_FILE: &str = "zk-server-lite.lock";
@@ -30,12 +29,11 @@ impl DataDirLock {
     /// holds the lock.
     pub fn acquire(dir: &Path) -> Result<Self, StorageError> {
         let path = dir.join(LOCK_FILE);
-        let mut file = OpenOptions::new()
+        let mut file = sys::private_file()
             .read(true)
             .write(true)
             .create(true)
             .truncate(false)
-            .mode(FILE_MODE)
             .open(&path)
             .map_err(StorageError::io("open", &path))?;
         match file.try_lock() {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::TcpListener;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use super::ensemble::{MemberSlot, MemberState, ZkEnsemble};
 use super::memory_transport::{MemberTransport, MemoryTransport, server_id};
 use crate::Secret;
 use crate::config::ServerConfig;
-use crate::net::client::accept::BoundPort;
+use crate::net::client::accept::connectable;
 use crate::runtime::quorum_peer::QuorumPeer;
 use crate::server::{StartError, ZkServer, ZkServerBuilder};
 use crate::storage::memory::MemoryDisk;
@@ -117,6 +118,13 @@ impl ZkEnsembleBuilder {
         self
     }
 
+    /// Sets whether starting raises the process's soft limit on open files. See
+    /// [`ZkServerBuilder::raise_open_file_limit`].
+    pub fn raise_open_file_limit(mut self, enabled: bool) -> Self {
+        self.server = self.server.raise_open_file_limit(enabled);
+        self
+    }
+
     /// Modifies the [`ServerConfig`] used by all members.
     ///
     /// Do not set the data directories here, since each member needs a separate one. Use
@@ -164,6 +172,7 @@ impl ZkEnsembleBuilder {
                 reason,
             ));
         }
+        server.prepare_open_file_limit();
         let secret =
             random_session_secret().map_err(StartError::system("generate the session secret"))?;
         let mut ensemble = ZkEnsemble {
@@ -208,14 +217,14 @@ impl ZkEnsemble {
         &self,
         index: usize,
         is_observer: bool,
-    ) -> Result<(MemberConfig, Option<BoundPort>), StartError> {
+    ) -> Result<(MemberConfig, Option<TcpListener>), StartError> {
         let port = self.template.server.bind_port()?;
-        let address = port.as_ref().map(BoundPort::address).transpose();
+        let address = port.as_ref().map(TcpListener::local_addr).transpose();
         let address = address.map_err(StartError::system("get a member's client address"))?;
         // In-process members have no quorum or election ports.
         let mut line = MemberConfig::without_ports(server_id(index));
         line.is_observer = is_observer;
-        line.client_address = address.flatten().map(|it| (it.ip().to_string(), it.port()));
+        line.client_address = address.map(connectable).map(|it| (it.ip().to_string(), it.port()));
         Ok((line, port))
     }
 
@@ -223,7 +232,7 @@ impl ZkEnsemble {
     pub(super) async fn start_next(
         &mut self,
         membership: Membership,
-        port: Option<BoundPort>,
+        port: Option<TcpListener>,
     ) -> Result<(), StartError> {
         let (index, template) = (self.members.len(), &self.template);
         let id = server_id(index);

@@ -224,6 +224,10 @@ pub(crate) struct MemberTransport {
 }
 
 impl PeerTransport for MemberTransport {
+    fn uses_sockets(&self) -> bool {
+        false
+    }
+
     fn join(&self, _runtime: &Runtime) -> Arc<Inbox> {
         self.transport.join(self.index)
     }

@@ -66,7 +66,7 @@ pub(super) async fn run(listener: TcpListener, port: Port, router: Arc<Router>) 
         let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
         connections.retain(|connection| !connection.task.is_finished());
         // Make room instead of refusing, or idle connections could lock out health probes.
-        let is_out_of_fds = !FdLimit::current().has_free_fd(&socket);
+        let is_out_of_fds = !FdLimit::current().has_free_fd((&socket).into());
         if is_out_of_fds || connections.len() >= MAX_CONNECTIONS {
             if should_log("HTTP connection limit") {
                 tracing::warn!(%peer, is_out_of_fds, "too many HTTP connections; closing one");

@@ -22,7 +22,7 @@ use tokio::runtime::Runtime;
 
 use self::routes::{Port, Router};
 use crate::config::HttpConfig;
-use crate::net::client::accept::BoundPort;
+use crate::net::client::accept;
 use crate::runtime::shared::Shared;
 use crate::runtime::start_error::StartError;
 
@@ -64,10 +64,7 @@ impl HttpServer {
         ] {
             let Some(address) = address else { continue };
             let _context = runtime.enter();
-            let listener = listen(address).map_err(|reason| StartError::Listen {
-                address: *address,
-                reason: Arc::new(reason),
-            })?;
+            let listener = listen(address).map_err(StartError::listen(*address))?;
             listeners.push((listener, port));
         }
         Ok(Some(Self { listeners, runtime }))
@@ -84,7 +81,7 @@ impl HttpServer {
 }
 
 fn listen(address: &mut SocketAddr) -> std::io::Result<TcpListener> {
-    let listener = BoundPort::bind(*address)?.listen_std()?;
+    let listener = accept::listen(*address, None)?;
     address.set_port(listener.local_addr()?.port());
     TcpListener::from_std(listener)
 }

@@ -13,6 +13,7 @@ use crate::engine::Timings;
 use crate::runtime::metrics::CarriedTotals;
 use crate::runtime::shared::{LockedState, Shared};
 use crate::runtime::shutdown::ShuttingDown;
+use crate::sys;
 use crate::types::{Distribution, Time};
 use report::{Detail, Sample};
 pub(crate) use report::{Report, Value};
@@ -27,7 +28,7 @@ pub(super) fn mntr(shared: &Shared) -> Result<String, ShuttingDown> {
 
 /// Collects the metrics, with or without a quorum. Blocks on the engine lock and reads `/proc`.
 pub(crate) fn collect(shared: &Shared) -> Result<Report, ShuttingDown> {
-    let descriptors = open_descriptors();
+    let descriptors = sys::open_fd_count();
     let carried = shared.metrics.carried.lock();
     let snapshot = Snapshot::of(&*shared.lock()?);
     Ok(snapshot.into_report(shared, &carried, descriptors))
@@ -144,7 +145,7 @@ impl Snapshot {
         if let Some(open) = descriptors {
             gauge("open_file_descriptor_count", Value::count(open), "Open file descriptors.");
         }
-        if let Ok((max, _)) = rlimit::Resource::NOFILE.get() {
+        if let Some(max) = sys::fd_limit() {
             gauge("max_file_descriptor_count", Value::count(max), "The file descriptor limit.");
         }
         gauge("uptime", Value::count(now.as_millis()), "Time since startup, in ms.");
@@ -213,11 +214,4 @@ impl Snapshot {
         summary("unavailable_time", recent(engine.unavailable), Basic,
             "Length of a period without a leader, in ms.");
     }
-}
-
-fn open_descriptors() -> Option<usize> {
-    // Exclude the descriptor that `read_dir` itself holds.
-    std::fs::read_dir("/proc/self/fd")
-        .ok()
-        .map(|entries| entries.count().saturating_sub(1))
 }

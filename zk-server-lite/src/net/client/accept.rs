@@ -6,43 +6,34 @@ use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr};
 use mio::net::TcpListener;
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 
+use crate::sys;
+
 /// The listen backlog used if none is configured.
 const DEFAULT_BACKLOG: i32 = 1024;
 
-/// A socket that is bound but not yet listening, used to reserve the server's port.
-#[derive(Debug)]
-pub(crate) struct BoundPort(Socket);
+/// Returns a non-blocking socket that listens on `address`.
+///
+/// As in Java, the IPv4 wildcard address also accepts IPv6 connections if IPv6 is available.
+pub(crate) fn listen(address: SocketAddr, backlog: Option<u32>) -> io::Result<std::net::TcpListener> {
+    let socket = match address.ip() == Ipv4Addr::UNSPECIFIED {
+        true => match bind_socket((Ipv6Addr::UNSPECIFIED, address.port()).into()) {
+            Err(error) if !is_port_error(&error) => bind_socket(address)?,
+            bound => bound?,
+        },
+        false => bind_socket(address)?,
+    };
+    let backlog = backlog.and_then(|backlog| i32::try_from(backlog).ok());
+    socket.listen(backlog.unwrap_or(DEFAULT_BACKLOG))?;
+    Ok(socket.into())
+}
 
-impl BoundPort {
-    /// Binds to `address` with `SO_REUSEADDR`, so that a restarted server does not have to wait for
-    /// old connections to leave `TIME_WAIT`.
-    ///
-    /// As in Java, the IPv4 wildcard address also accepts IPv6 connections if IPv6 is available.
-    pub(crate) fn bind(address: SocketAddr) -> io::Result<Self> {
-        if address.ip() == Ipv4Addr::UNSPECIFIED {
-            match bind_socket((Ipv6Addr::UNSPECIFIED, address.port()).into()) {
-                Err(error) if !is_port_error(&error) => {}
-                bound => return bound.map(Self),
-            }
-        }
-        bind_socket(address).map(Self)
-    }
-
-    pub(crate) fn address(&self) -> io::Result<Option<SocketAddr>> {
-        self.0.local_addr().map(|address| address.as_socket())
-    }
-
-    pub(crate) fn listen(self, backlog: Option<u32>) -> io::Result<Listener> {
-        let backlog = backlog.and_then(|backlog| i32::try_from(backlog).ok());
-        self.0.listen(backlog.unwrap_or(DEFAULT_BACKLOG))?;
-        Ok(Listener(TcpListener::from_std(self.0.into())))
-    }
-
-    /// Starts listening, and returns a non-blocking socket for use outside the poller.
-    #[cfg(feature = "http")]
-    pub(crate) fn listen_std(self) -> io::Result<std::net::TcpListener> {
-        self.0.listen(DEFAULT_BACKLOG)?;
-        Ok(self.0.into())
+/// Returns the address at which this host reaches a socket that [listens](listen) on `address`.
+///
+/// Both wildcards accept IPv4, whereas `::1` does not exist if IPv6 is disabled.
+pub(crate) fn connectable(address: SocketAddr) -> SocketAddr {
+    match address.ip().is_unspecified() {
+        true => (Ipv4Addr::LOCALHOST, address.port()).into(),
+        false => address,
     }
 }
 
@@ -63,7 +54,7 @@ fn bind_socket(address: SocketAddr) -> io::Result<Socket> {
         Type::STREAM,
         Some(Protocol::TCP),
     )?;
-    socket.set_reuse_address(true)?;
+    sys::allow_rebind(&socket)?;
     if address.is_ipv6() {
         socket.set_only_v6(false)?;
     }
@@ -77,6 +68,10 @@ fn bind_socket(address: SocketAddr) -> io::Result<Socket> {
 pub(crate) struct Listener(pub(super) TcpListener);
 
 impl Listener {
+    pub(crate) fn new(socket: std::net::TcpListener) -> Self {
+        Self(TcpListener::from_std(socket))
+    }
+
     pub(crate) fn local_addr(&self) -> io::Result<SocketAddr> {
         self.0.local_addr()
     }

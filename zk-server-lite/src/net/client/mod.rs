@@ -5,6 +5,7 @@
 
 pub(crate) mod accept;
 pub(crate) mod auth;
+pub(crate) mod closed_port;
 pub(crate) mod connection;
 mod deadlines;
 pub(crate) mod poller;

@@ -17,7 +17,7 @@ use mio::{Events, Interest, Poll, Token, Waker};
 use tokio::io::DuplexStream;
 use zk_proto::SessionId;
 
-use super::accept::{BoundPort, Listener, is_connection_error};
+use super::accept::{Listener, is_connection_error, listen};
 use super::connection::{Buffers, Connection, Handlers, NextStep, Stage};
 use super::deadlines::DeadlineQueue;
 use crate::config::TlsMode;
@@ -51,20 +51,22 @@ const WAKER: Token = Token(usize::MAX - 1);
 pub(crate) struct PreparedPoller {
     poll: Poll,
     listeners: Vec<(Listener, TlsMode)>,
+    reserves_fds: bool,
 }
 
 impl PreparedPoller {
     /// Creates a poller and the waker that other threads use to wake it.
     ///
-    /// The poller accepts TCP connections on each of the `listeners`.
-    pub(crate) fn new(mut listeners: Vec<(Listener, TlsMode)>) -> io::Result<(Self, PollWaker)> {
+    /// The poller accepts TCP connections on each of the `listeners`. If `reserves_fds` is set, it
+    /// leaves some [file descriptors](descriptors) for the data directory.
+    pub(crate) fn new(mut listeners: Vec<(Listener, TlsMode)>, reserves_fds: bool) -> io::Result<(Self, PollWaker)> {
         let poll = Poll::new()?;
         let poll_waker = PollWaker::new(Waker::new(poll.registry(), WAKER)?);
         for (listener, _) in &mut listeners {
             poll.registry()
                 .register(&mut listener.0, LISTENER, Interest::READABLE)?;
         }
-        Ok((Self { poll, listeners }, poll_waker))
+        Ok((Self { poll, listeners, reserves_fds }, poll_waker))
     }
 
     /// Runs the event loop until the server shuts down.
@@ -74,6 +76,7 @@ impl PreparedPoller {
             handlers,
             poll: self.poll,
             listeners: self.listeners,
+            reserves_fds: self.reserves_fds,
             accept_ready: true,
             accept_retry_at: None,
             connections: Vec::new(),
@@ -101,6 +104,7 @@ struct Poller<'a> {
     handlers: Handlers,
     poll: Poll,
     listeners: Vec<(Listener, TlsMode)>,
+    reserves_fds: bool,
     /// Whether a listener may have a pending connection.
     accept_ready: bool,
     /// When to retry `accept` after a failure. The poller retries sooner if a connection closes.
@@ -177,8 +181,8 @@ impl Poller<'_> {
         // Close the old socket first, because only the host may have changed.
         let (_, tls_mode) = self.listeners.remove(index);
         for address in [address, old] {
-            let listener = BoundPort::bind(address).and_then(|port| {
-                let mut listener = port.listen(self.shared.config.backlog)?;
+            let listener = listen(address, self.shared.config.backlog).and_then(|socket| {
+let mut listener = Listener::new(socket);
                 (self.poll.registry()).register(&mut listener.0, LISTENER, Interest::READABLE)?;
                 Ok(listener)
             });
@@ -410,7 +414,7 @@ impl Poller<'_> {
         let fd_limit = descriptors::FdLimit::current();
         for _ in 0..MAX_ACCEPTS_PER_POLL {
             let (listener, tls_mode) = (&self.listeners[number].0, self.listeners[number].1);
-            if !fd_limit.has_free_fd(&listener.0) {
+            if self.reserves_fds && !fd_limit.has_free_fd((&listener.0).into()) {
                 self.accept_later();
                 if self.should_log("file descriptor shortage") {
                     tracing::warn!(
@@ -434,6 +438,7 @@ impl Poller<'_> {
                 Err(error) => {
                     self.accept_later();
                     if self.should_log("client accept failure") {
+                        let error = crate::sys::explain_fd_limit(error);
                         tracing::warn!(%error, "failed to accept a client connection; retrying");
                     }
                     return Ok(());

@@ -159,6 +159,10 @@ impl TcpTransport {
 }
 
 impl PeerTransport for TcpTransport {
+    fn uses_sockets(&self) -> bool {
+        true
+    }
+
     fn join(&self, runtime: &Runtime) -> Arc<Inbox> {
         let inbox = Arc::new(Inbox::default());
         let (request_tx, request_rx) = mpsc::unbounded_channel();
@@ -655,7 +659,7 @@ impl EventLoop {
         let stream = configure_stream(stream)
             .inspect_err(|error| tracing::debug!(%from, %error, "failed to set socket options"))
             .ok()?;
-        let has_free_fds = FdLimit::current().has_free_fd(&stream);
+        let has_free_fds = FdLimit::current().has_free_fd((&stream).into());
         let (slot, evicted) = self.pending_handshakes.admit(from.ip(), has_free_fds);
         if evicted {
             self.pending_accepts

@@ -1,11 +1,7 @@
-//! The `zk-server` binary, which runs a standalone server or an ensemble member in the foreground.
-//!
-//! Invoke it as `zk-server <zoo.cfg>` or `zk-server --data-dir <DIR>`. The exit status is 0 after a
-//! requested shutdown, 1 if the server fails during or after startup, and 2 if the command line or
-//! configuration is invalid.
+//! The command line, logging, resource limits and signal handling.
 
 use std::io::Write;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -200,7 +196,7 @@ fn init_logging(format: LogFormat) {
     }
 }
 
-fn main() -> ExitCode {
+pub(crate) fn main() -> ExitCode {
     let arguments = Arguments::parse();
     init_logging(arguments.log_format);
     let Some(config) = arguments.server_config() else {
@@ -262,20 +258,6 @@ fn check_writable(dir: &Path, advice: &str) -> Result<(), String> {
     })
 }
 
-/// Raises the open file limit as far as the OS allows.
-///
-/// The library does not do this itself, because process-wide limits are the responsibility of the
-/// application that embeds it.
-fn raise_descriptor_limit() {
-    match rlimit::increase_nofile_limit(u64::MAX) {
-        Ok(limit) => tracing::info!(
-            limit,
-            "raised the open file limit; each client connection counts toward this limit"
-        ),
-        Err(error) => tracing::warn!(%error, "failed to raise the open file limit"),
-    }
-}
-
 fn warn_if_file_size_is_limited() {
     if let Ok((limit, _)) = Resource::FSIZE.get()
         && limit != rlimit::INFINITY
@@ -289,7 +271,6 @@ fn warn_if_file_size_is_limited() {
 }
 
 async fn serve(arguments: &Arguments, config: ServerConfig) -> Result<ExitCode, String> {
-    raise_descriptor_limit();
     warn_if_file_size_is_limited();
     // Install the handlers first, so that a signal during recovery does not kill the process.
     let handle = |number| {
@@ -302,23 +283,30 @@ async fn serve(arguments: &Arguments, config: ServerConfig) -> Result<ExitCode, 
     // the process. The handler stays installed after the stream is dropped.
     drop(handle(libc::SIGXFSZ)?);
 
-    let server = match ZkServerBuilder::from_config(config).start().await {
+    let server = match ZkServerBuilder::from_config(config.clone()).start().await {
         Err(error @ StartError::Security(_)) => {
             tracing::error!("{}", arguments.describe(&error));
             return Ok(EXIT_INVALID_CONFIG.into());
         }
         started => started.map_err(|error| error.to_string())?,
     };
-    let address = server.connect_string();
+    if let Ok((limit, _)) = Resource::NOFILE.get() {
+        tracing::info!(limit, "each client connection counts toward the open file limit");
+    }
+    // Show the configured IP, because the server reports a wildcard as the loopback address.
+    let bound = |configured: Option<SocketAddr>, actual: Option<SocketAddr>| {
+        Some(SocketAddr::new(configured?.ip(), actual?.port()).to_string())
+    };
+    let address = bound(config.client_address, server.addr()).unwrap_or_default();
     tracing::info!(%address, "listening on the client port");
-    if let Some(address) = server.secure_addr() {
-        tracing::info!(%address, "listening on the secure client port");
-    }
-    if let Some(address) = server.admin_addr() {
-        tracing::info!(%address, "listening on the admin port");
-    }
-    if let Some(address) = server.metrics_addr() {
-        tracing::info!(%address, "listening on the metrics port");
+    for (port, configured, actual) in [
+        ("secure client", config.security.secure_address, server.secure_addr()),
+        ("admin", config.http.admin_address, server.admin_addr()),
+        ("metrics", config.http.metrics_address, server.metrics_addr()),
+    ] {
+        if let Some(address) = bound(configured, actual) {
+            tracing::info!(%address, "listening on the {port} port");
+        }
     }
     let announce_and_wait = async {
         server.wait_serving().await;
