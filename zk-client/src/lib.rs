@@ -110,6 +110,7 @@ mod serde_with;
 mod server_version;
 mod session;
 mod sync;
+mod sys;
 mod view;
 pub mod watch;
 

@@ -14,6 +14,8 @@ pub(crate) struct ConnectAttempts {
     /// The host names, in the order they appear in the connect string.
     hosts: Vec<String>,
     last_failure: Vec<Option<FailureReason>>,
+    /// The open file limit, if the process had almost reached it during the last attempt.
+    pub(super) exhausted_fd_limit: Option<u64>,
 }
 
 impl ConnectAttempts {
@@ -22,6 +24,7 @@ impl ConnectAttempts {
         Self {
             hosts,
             last_failure,
+            exhausted_fd_limit: None,
         }
     }
 
@@ -65,6 +68,12 @@ impl ConnectAttempts {
             let failure = last.as_deref().unwrap_or("not tried");
             // Writing to a `String` cannot fail.
             let _ = write!(text, "{separator}{host}: {failure}");
+        }
+        if let Some(limit) = self.exhausted_fd_limit {
+            let _ = write!(
+                text,
+                "; this process is at or near its open file limit of {limit} (ulimit -n)"
+            );
         }
         text
     }

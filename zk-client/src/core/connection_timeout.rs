@@ -59,6 +59,11 @@ impl<S: ReplyTo> SessionCore<S> {
         }
     }
 
+    /// Sets the open file limit to blame if connecting fails.
+    pub(crate) fn set_exhausted_fd_limit(&mut self, limit: Option<u64>) {
+        self.attempts.exhausted_fd_limit = limit;
+    }
+
     /// Returns the `Unreachable` error message, which lists the result of the last connection
     /// attempt to each host. `waited_ms` is how long the caller has waited for a connection.
     pub(crate) fn unreachable_reason(&self, waited_ms: u64) -> Arc<str> {

@@ -1,0 +1,25 @@
+//! The calls that differ between operating systems.
+
+/// Returns the process's limit on open files if it has almost been reached.
+///
+/// A server in the same process may then be unable to accept a connection, which to the client
+/// looks like an unresponsive server.
+#[cfg(unix)]
+pub(crate) fn exhausted_fd_limit() -> Option<u64> {
+    use std::os::fd::{AsFd as _, AsRawFd as _};
+
+    let (limit, _) = rlimit::Resource::NOFILE.get().ok()?;
+    // `zk-server-lite` keeps this many descriptors for its data directory.
+    let margin = (limit / 4).min(32);
+    // A new descriptor gets the lowest free number.
+    let is_exhausted = match std::io::stderr().as_fd().try_clone_to_owned() {
+        Ok(next) => u64::from(next.as_raw_fd().cast_unsigned()) >= limit - margin,
+        Err(_) => true,
+    };
+    is_exhausted.then_some(limit)
+}
+
+#[cfg(not(unix))]
+pub(crate) fn exhausted_fd_limit() -> Option<u64> {
+    None
+}
