@@ -211,7 +211,7 @@ impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         if error.kind() == io::ErrorKind::BrokenPipe {
             // The reader closed the pipe, as `head` does. Exit silently, as if killed by SIGPIPE.
-            let signal = u8::try_from(nix::sys::signal::Signal::SIGPIPE as i32).unwrap_or_default();
+            let signal = u8::try_from(crate::sys::Signal::SIGPIPE as i32).unwrap_or_default();
             return Self::silent(EXIT_SIGNAL_BASE + signal);
         }
         Self::new(format!("failed to write output: {error}"))

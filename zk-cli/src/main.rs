@@ -24,6 +24,7 @@ mod output;
 mod permissions;
 mod redact;
 mod session;
+mod sys;
 #[cfg(feature = "ui")]
 mod ui;
 mod values;
@@ -40,7 +41,7 @@ use failure::Failure;
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
 
 fn main() -> ExitCode {
-    if let Some(status) = hold::watchdog::run_if_helper() {
+    if let Some(status) = sys::run_if_helper() {
         return status.into();
     }
     match complete::try_complete() {

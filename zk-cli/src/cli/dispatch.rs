@@ -1,5 +1,7 @@
 //! The list of all subcommands, and the dispatch to their `run` methods.
 
+use std::ffi::OsString;
+
 use clap::Subcommand;
 
 use crate::cli::setup;
@@ -13,6 +15,7 @@ use crate::command::recipes::{
 use crate::failure::Failure;
 use crate::output::Output;
 use crate::session::Session;
+use crate::sys;
 
 /// A `zk` subcommand.
 #[derive(Debug, Subcommand)]
@@ -107,8 +110,9 @@ pub(crate) enum TerminalUse {
 }
 
 impl Command {
-    pub(crate) fn terminal_use(&self) -> TerminalUse {
-        let child_command = match self {
+    /// Returns the arguments after `--` if this command holds a resource.
+    fn child_command(&self) -> Option<&[OsString]> {
+        match self {
             Self::Lock(lock) => Some(lock.child_command()),
             Self::Semaphore(semaphore) => Some(semaphore.child_command()),
             Self::SemaphoreMutex(lock) => Some(lock.child_command()),
@@ -125,7 +129,11 @@ impl Command {
                 Some(create.child_command()).filter(|command| !command.is_empty())
             }
             _ => None,
-        };
+        }
+    }
+
+    pub(crate) fn terminal_use(&self) -> TerminalUse {
+        let child_command = self.child_command();
         let reads_stdin = match self {
             Self::Create(create) => create.reads_stdin(),
             Self::Set(set) => set.reads_stdin(),
@@ -150,6 +158,9 @@ impl Command {
 
     /// Runs the command and returns its exit status.
     pub(crate) async fn run(self, session: &Session, output: &mut Output) -> Result<u8, Failure> {
+        if self.child_command().is_some_and(|command| !command.is_empty()) {
+            sys::check_can_supervise()?;
+        }
         match self {
             Self::Ls(ls) => ls.run(session, output).await,
             Self::Tree(tree) => tree.run(session, output).await,

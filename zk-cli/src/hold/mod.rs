@@ -31,20 +31,15 @@
 //! * [`held`] defines a common trait for held resources, and [`term`] implements it for a leader
 //!   selector.
 //! * [`phase`] decides when to stop the work. It does not access clocks or processes.
-//! * [`process_group`] manages CMD and its children, [`terminal`] gives them access to the
-//!   terminal, and [`watchdog`] kills them if `zk` is killed.
 //! * [`wait_progress`] reports which holder `zk` is waiting for.
 //! * [`nested`] detects when a nested `zk` would deadlock with its parent.
 
 mod held;
 pub(crate) mod nested;
 mod phase;
-mod process_group;
 mod signals;
 mod term;
-mod terminal;
 pub(crate) mod wait_progress;
-pub(crate) mod watchdog;
 
 use std::ffi::OsString;
 use std::io::{self, Read};
@@ -53,7 +48,6 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use clap::Args;
-use nix::sys::signal::Signal;
 use tokio::sync::watch;
 use zk_client::Client;
 use zk_recipes::{Guard, HoldState, LossReason};
@@ -61,10 +55,10 @@ use zk_recipes::{Guard, HoldState, LossReason};
 use crate::failure::{EXIT_LOST, EXIT_NOT_ACQUIRED, Failure};
 use crate::output::{Output, View, view};
 use crate::session::Session;
+use crate::sys::{ProcessGroup, Signal};
 use crate::values::parse_duration;
 pub(crate) use held::{GuardHold, Held, SessionHold};
 use phase::{Phase, StopAction};
-use process_group::ProcessGroup;
 pub(crate) use signals::Signals;
 pub(crate) use term::LeaderTerm;
 

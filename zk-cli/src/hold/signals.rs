@@ -6,28 +6,15 @@ use std::ffi::OsString;
 use std::io;
 use std::task::Poll;
 
-use nix::sys::signal::Signal;
-use tokio::signal::unix::{self, SignalKind};
-
 use crate::failure::Failure;
+use crate::sys::{self, FORWARDED_SIGNALS, Signal, SignalStream};
 
 /// Signals that request a shutdown.
 const SHUTDOWN_SIGNALS: [Signal; 3] = [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP];
-/// Signals that are forwarded to the child command, in addition to the shutdown signals.
-///
-/// SIGTSTP is included because it would otherwise stop `zk` and let the session expire. If the
-/// forwarded signal stops the command, `zk` resumes it.
-const FORWARDED_SIGNALS: [Signal; 5] = [
-    Signal::SIGQUIT,
-    Signal::SIGUSR1,
-    Signal::SIGUSR2,
-    Signal::SIGTSTP,
-    Signal::SIGCONT,
-];
 
 /// A set of signal handlers. Once they are installed, the signals no longer terminate the process.
 pub(crate) struct Signals {
-    handled: Vec<(Signal, unix::Signal)>,
+    handled: Vec<(Signal, SignalStream)>,
     /// The most recent shutdown signal received.
     shutdown_signal: Option<Signal>,
 }
@@ -46,14 +33,8 @@ impl Signals {
         } else {
             [&SHUTDOWN_SIGNALS[..], &FORWARDED_SIGNALS].concat()
         };
-        let ignored = ignored_signal_mask();
-        let not_ignored = signals
-            .iter()
-            .filter(|signal| ignored & (1 << (**signal as u32 - 1)) == 0);
-        let handled = not_ignored.map(|signal| {
-            let stream = unix::signal(SignalKind::from_raw(*signal as i32))?;
-            Ok((*signal, stream))
-        });
+        let not_ignored = signals.into_iter().filter(|signal| !sys::is_ignored(*signal));
+        let handled = not_ignored.map(|signal| Ok((signal, sys::listen(signal)?)));
         let handled: io::Result<_> = handled.collect();
         let handled = handled.map_err(|error| {
             Failure::new(format!(
@@ -106,22 +87,4 @@ impl Signals {
         })
         .await
     }
-}
-
-/// Returns a bitmask of the signals that were ignored when this process started. Bit 0 corresponds
-/// to signal 1.
-#[cfg(target_os = "linux")]
-fn ignored_signal_mask() -> u64 {
-    // Without `/proc`, assume that no signal is ignored.
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    ignored.map_or(0, |bits| {
-        u64::from_str_radix(bits.trim(), 16).unwrap_or_default()
-    })
-}
-
-/// Returns an empty mask, because this platform does not expose the ignored signals.
-#[cfg(not(target_os = "linux"))]
-fn ignored_signal_mask() -> u64 {
-    0
 }

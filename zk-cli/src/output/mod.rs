@@ -11,6 +11,8 @@ use clap::ValueEnum;
 use console::{Term, measure_text_width, truncate_str};
 use serde_json::Value;
 
+use crate::sys;
+
 pub(crate) mod view;
 
 /// The output format.
@@ -61,7 +63,7 @@ impl Output {
         let no_color = std::env::var_os("NO_COLOR").is_some_and(|set| !set.is_empty());
         Self {
             format,
-            use_color: io::stdout().is_terminal() && !no_color && !console::is_dumb(),
+            use_color: io::stdout().is_terminal() && !no_color && sys::enable_ansi(),
             frame_line_widths: None,
             quiet,
             ensure_newline: false,
@@ -89,7 +91,7 @@ impl Output {
     /// Returns whether the output can be redrawn in place. This requires the text format and a
     /// capable terminal.
     pub(crate) fn can_refresh_in_place(&self) -> bool {
-        self.format == Format::Text && Term::stdout().is_term() && !console::is_dumb()
+        self.format == Format::Text && Term::stdout().is_term() && sys::enable_ansi()
     }
 
     /// Draws `view` over the previous frame. If the output cannot be redrawn, prints `view` as a

@@ -3,8 +3,7 @@
 //! The editor runs on a dedicated thread, so the session stays alive while the user types and
 //! events can be printed above the prompt.
 
-use std::fs::{self, DirBuilder};
-use std::os::unix::fs::DirBuilderExt as _;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc as blocking;
 
@@ -21,6 +20,7 @@ use tokio::sync::{mpsc, oneshot};
 use zk_client::Client;
 
 use super::{line, tokenizer};
+use crate::sys;
 use crate::cli::complete;
 use crate::failure::Failure;
 
@@ -120,15 +120,10 @@ fn print_events(mut events: mpsc::Receiver<Vec<u8>>, mut printer: impl ExternalP
     }
 }
 
-/// Returns `$XDG_STATE_HOME/zk/history`, defaulting to `~/.local/state/zk/history`.
+/// Returns `$XDG_STATE_HOME/zk/history`, by default under [`sys::state_dir`].
 fn history_file() -> Option<PathBuf> {
-    let variable = |name| {
-        std::env::var_os(name)
-            .filter(|value| !value.is_empty())
-            .map(PathBuf::from)
-    };
-    let state_dir =
-        variable("XDG_STATE_HOME").or_else(|| Some(variable("HOME")?.join(".local/state")))?;
+    let state_dir = std::env::var_os("XDG_STATE_HOME").filter(|dir| !dir.is_empty());
+    let state_dir = state_dir.map(PathBuf::from).or_else(sys::state_dir)?;
     Some(state_dir.join("zk").join("history"))
 }
 
@@ -158,8 +153,7 @@ fn add_to_history(editor: &mut LineEditor, text: &str, file: Option<&PathBuf>) {
     let added = editor.add_history_entry(text);
     if let (Ok(true), Some(file)) = (added, file) {
         // Restrict access to the directory. rustyline already restricts access to the file.
-        let create = |dir| DirBuilder::new().recursive(true).mode(0o700).create(dir);
-        let created_dir = file.parent().map_or(Ok(()), create);
+        let created_dir = file.parent().map_or(Ok(()), sys::create_private_dir);
         let saved = created_dir
             .map_err(ReadlineError::from)
             .and_then(|()| editor.append_history(file));

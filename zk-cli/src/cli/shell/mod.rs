@@ -11,33 +11,30 @@
 
 mod editor;
 pub(crate) mod line;
-mod terminal;
 mod tokenizer;
 
-use std::io::{self, Write as _};
-use std::os::unix::process::ExitStatusExt as _;
+use std::io::{self, IsTerminal as _, Write as _};
 use std::process::Stdio;
 use std::time::Duration;
 
 use clap::Args;
 use futures_util::FutureExt as _;
 use tokio::process::Command as Process;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, LocalSet};
 use zk_client::{Client, ClientConfig, SessionState};
 
 use crate::cli::dispatch::{Command, TerminalUse};
-use crate::failure::{EXIT_FAILURE, EXIT_SIGNAL_BASE, EXIT_UNREACHABLE, Failure};
+use crate::failure::{EXIT_SIGNAL_BASE, EXIT_UNREACHABLE, Failure};
 use crate::input::LineReader;
 use crate::output::{Output, view};
 use crate::session::Session;
+use crate::sys::{self, Signal, SignalStream, TerminalGuard};
 use crate::watches::{Notifier, Watches};
 use editor::{Editor, EditorInput};
 #[cfg(test)]
 pub(crate) use line::definition;
 use line::{Line, Switch};
-use terminal::{TerminalGuard, can_edit};
 
 const GREETING: &str =
     "Type `help` to list commands. Tab completes commands and paths; Ctrl-D exits.";
@@ -47,6 +44,8 @@ const INITIAL_CONNECT_WAIT: Duration = Duration::from_secs(1);
 const HISTORY_LINES_SHOWN: usize = 11;
 /// The maximum number of events waiting to be printed.
 const MAX_QUEUED_EVENTS: usize = 1_024;
+/// Values of `TERM` that do not support line editing.
+const UNSUPPORTED_TERMS: [&str; 3] = ["dumb", "cons25", "emacs"];
 /// The conventional exit status after SIGINT (Ctrl-C).
 const EXIT_INTERRUPTED: u8 = EXIT_SIGNAL_BASE + 2;
 /// The conventional exit status after SIGPIPE.
@@ -96,7 +95,7 @@ struct Repl {
     /// Every line entered so far, indexed by history number.
     history: Vec<String>,
     /// The SIGINT stream. `Some` only in interactive mode.
-    interrupts: Option<Signal>,
+    interrupts: Option<SignalStream>,
 }
 
 /// What the shell does after running a line.
@@ -135,9 +134,9 @@ impl Repl {
         };
         let terminal = TerminalGuard::new().map_err(to_failure)?;
         let editor = Editor::start(events)?;
-        self.interrupts = Some(signal(SignalKind::interrupt()).map_err(to_failure)?);
-        let mut sigterm = signal(SignalKind::terminate()).map_err(to_failure)?;
-        let mut sighup = signal(SignalKind::hangup()).map_err(to_failure)?;
+        self.interrupts = Some(sys::listen(Signal::SIGINT).map_err(to_failure)?);
+        let mut sigterm = sys::listen(Signal::SIGTERM).map_err(to_failure)?;
+        let mut sighup = sys::listen(Signal::SIGHUP).map_err(to_failure)?;
         self.output.print(&view::Note(GREETING))?;
         let status = tokio::select! {
             status = self.read_eval_loop(&editor, stop_on_error) => status,
@@ -466,12 +465,15 @@ impl Repl {
             process.stdin(Stdio::null());
         }
         let exit = process.status().await.map_err(spawn_failure)?;
-        let by_signal = exit
-            .signal()
-            .map(|signal| i32::from(EXIT_SIGNAL_BASE) + signal);
-        let status = exit.code().or(by_signal).unwrap_or_default();
-        Ok(u8::try_from(status).unwrap_or(EXIT_FAILURE))
+        Ok(sys::exit_status(exit))
     }
+}
+
+/// Returns whether stdin and stdout are connected to a terminal that supports line editing.
+pub(crate) fn can_edit() -> bool {
+    let is_unsupported =
+        std::env::var("TERM").is_ok_and(|terminal| UNSUPPORTED_TERMS.contains(&&*terminal));
+    io::stdin().is_terminal() && io::stdout().is_terminal() && !is_unsupported
 }
 
 /// Writes `text` directly to stdout and flushes it.

@@ -7,17 +7,16 @@ use bytes::Bytes;
 use clap::Args;
 use serde_json::Value;
 use tempfile::TempPath;
-use tokio::process::Command;
-use tokio::signal::unix::{SignalKind, signal};
 
+use crate::sys::{self, Signal};
 use crate::failure::Failure;
 use crate::output::{Output, view};
 use crate::session::Session;
 
 /// Edit a node's data in a text editor
 ///
-/// Uses $VISUAL, $EDITOR or vi, in that order. A graphical editor must block until the file is
-/// closed, as "code --wait" does. If the editor adds a trailing newline that the original data did
+/// Uses $VISUAL, $EDITOR or vi (notepad on Windows). A graphical editor must block until the file
+/// is closed, as "code --wait" does. If the editor adds a trailing newline that the original data did
 /// not have, the newline is removed.
 ///
 /// Nothing is written if the data is unchanged. If the editor fails or another client modifies the
@@ -160,19 +159,13 @@ async fn run_editor(file: &Path) -> Result<(), Failure> {
     let variables = ["VISUAL", "EDITOR"].iter().filter_map(std::env::var_os);
     let editor = variables.into_iter().find(|editor| !editor.is_empty());
     let editor = editor.map_or_else(
-        || "vi".to_owned(),
+        || sys::DEFAULT_EDITOR.to_owned(),
         |editor| editor.to_string_lossy().into_owned(),
     );
     // Catch Ctrl-C and Ctrl-\, which are meant for the editor. They would otherwise kill `zk` and
     // leave the editor running.
-    let signal_handlers = [SignalKind::interrupt(), SignalKind::quit()].map(signal);
-    // Run the editor through `sh`, because the setting may include arguments ("code --wait") and
-    // leading variable assignments. Use `exec`, so that Ctrl-C does not kill an intermediate shell.
-    let result = Command::new("sh")
-        .args(["-c", &format!("exec env {editor} \"$@\""), &editor])
-        .arg(file)
-        .status()
-        .await;
+    let signal_handlers = [Signal::SIGINT, Signal::SIGQUIT].map(sys::listen);
+    let result = sys::editor_command(&editor, file).status().await;
     drop(signal_handlers);
     match result {
         Ok(status) if status.success() => Ok(()),
@@ -180,7 +173,7 @@ async fn run_editor(file: &Path) -> Result<(), Failure> {
             "editor {editor:?} failed: {status}; set VISUAL or EDITOR to use a different editor"
         ))),
         Err(error) => Err(Failure::new(format!(
-            "failed to start sh to run the editor: {error}; check the process limit"
+            "failed to start a shell to run the editor: {error}; check the process limit"
         ))),
     }
 }

@@ -2,7 +2,6 @@
 
 use std::ffi::OsString;
 use std::io::{self, Read};
-use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -90,7 +89,7 @@ impl DataArguments {
     /// The file is read with blocking I/O. This is harmless, because no other work has started yet.
     fn read(self) -> Result<Option<Bytes>, Failure> {
         let Some(file) = self.file else {
-            return Ok(self.data.map(|data| data.into_vec().into()));
+            return Ok(self.data.map(|data| data.into_encoded_bytes().into()));
         };
         let result = if file == Path::new(STDIO_PATH) {
             let mut data = Vec::new();

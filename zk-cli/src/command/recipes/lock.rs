@@ -3,17 +3,16 @@
 //! See [`hold`](crate::hold) for how long a lock or lease is held and what happens when it is lost.
 
 use std::ffi::OsString;
-use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
 use clap::Args;
-use nix::unistd::gethostname;
 use zk_client::Client;
 use zk_recipes::{
     InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
     InterProcessSemaphoreMutex, InterProcessSemaphoreV2, RecipeKind,
 };
 
+use crate::sys;
 use crate::failure::{EXIT_NOT_ACQUIRED, Failure};
 use crate::hold::nested::{self, Claim};
 use crate::hold::{HoldArguments, WaitMode, acquire, hold, unless_timed_out};
@@ -33,13 +32,13 @@ impl OwnerArguments {
     fn client(&self, hold: &HoldArguments, session: &Session) -> Result<Client, Failure> {
         let client = hold.client(session)?;
         let data = match &self.data {
-            Some(data) => data.as_bytes().to_vec(),
+            Some(data) => data.as_encoded_bytes().to_vec(),
             None => {
                 // Start with the IP address, as Curator does, and add the hostname and PID to
                 // identify the process.
                 let address = client.default_data();
                 let address = String::from_utf8_lossy(&address);
-                let host = gethostname().unwrap_or_default();
+                let host = sys::host_name();
                 let (host, pid) = (host.to_string_lossy(), std::process::id());
                 format!("{address} {host} pid {pid}").into_bytes()
             }

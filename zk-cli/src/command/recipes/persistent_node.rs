@@ -5,7 +5,6 @@
 //! and the child command keeps running.
 
 use std::ffi::OsString;
-use std::os::unix::ffi::OsStringExt;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -35,7 +34,7 @@ impl NodeArguments {
     }
 
     pub(super) fn data(&self, client: &Client) -> Bytes {
-        let data = self.data.clone().map(|data| data.into_vec().into());
+        let data = self.data.clone().map(|data| data.into_encoded_bytes().into());
         data.unwrap_or_else(|| client.default_data())
     }
 }

@@ -4,19 +4,19 @@
 //! cannot keep running after the resource is released.
 
 use std::ffi::OsString;
-use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
+use rustix::process::{WaitId, WaitIdOptions, waitid};
 use tokio::process::Child;
 use tokio::signal::unix::{self, SignalKind};
 use tokio::time::Instant;
 
-use super::terminal::ForegroundGuard;
+use super::foreground::ForegroundGuard;
 use super::watchdog::{self, Watchdog};
-use crate::failure::{EXIT_FAILURE, EXIT_SIGNAL_BASE, Failure};
+use crate::failure::Failure;
 
 /// How long to wait for the command's children to exit when the process group is being terminated.
 /// The period starts when the command itself exits.
@@ -29,7 +29,7 @@ const ORPHAN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const TERMINAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The child command and its descendants.
-pub(super) struct ProcessGroup {
+pub(crate) struct ProcessGroup {
     child: Child,
     pgid: Pid,
     /// Fires when a child process stops or exits.
@@ -45,7 +45,7 @@ pub(super) struct ProcessGroup {
 
 impl ProcessGroup {
     /// Spawns `command` with `env` added to its environment.
-    pub(super) fn spawn(command: &[OsString], env: &[(&str, String)]) -> Result<Self, Failure> {
+    pub(crate) fn spawn(command: &[OsString], env: &[(&str, String)]) -> Result<Self, Failure> {
         let name = command
             .first()
             .expect("the caller passes a non-empty command");
@@ -67,7 +67,7 @@ impl ProcessGroup {
     }
 
     /// Sends `signal` to every process in the group.
-    pub(super) fn signal(&self, signal: Signal) {
+    pub(crate) fn signal(&self, signal: Signal) {
         // This fails only if the group no longer exists.
         let _no_such_group = killpg(self.pgid, signal);
         // The group may be stopped because it is waiting for the terminal. Resume it, so that it
@@ -83,7 +83,7 @@ impl ProcessGroup {
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub(super) async fn wait(&mut self, with_children: bool) -> Result<u8, Failure> {
+    pub(crate) async fn wait(&mut self, with_children: bool) -> Result<u8, Failure> {
         let (exited_at, status) = loop {
             if let Some(exit) = self.exit {
                 break exit;
@@ -104,28 +104,20 @@ impl ProcessGroup {
             }
             self.signal(Signal::SIGKILL);
         }
-        let code = status
-            .code()
-            .or_else(|| Some(i32::from(EXIT_SIGNAL_BASE) + status.signal()?));
-        Ok(code
-            .and_then(|code| u8::try_from(code).ok())
-            .unwrap_or(EXIT_FAILURE))
+        Ok(super::exit_status(status))
     }
 
     /// Resumes the command if a signal has stopped it. A stopped command would block the clients
     /// that are waiting for it to finish.
     ///
     /// If the command was stopped for accessing the terminal, it is moved to the foreground first.
-    #[cfg(target_os = "linux")]
     fn resume_if_stopped(&mut self) {
-        use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
-
-        // Omit `WEXITED`, so that the exit status is left for `Child::wait` to reap.
-        let stopped = waitid(
-            Id::Pid(self.pgid),
-            WaitPidFlag::WSTOPPED | WaitPidFlag::WNOHANG,
-        );
-        let Ok(WaitStatus::Stopped(_, signal)) = stopped else {
+        // Omit `EXITED`, so that the exit status is left for `Child::wait` to reap. Unlike nix,
+        // rustix has this call on macOS.
+        let options = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG;
+        let stopped = rustix::process::Pid::from_raw(self.pgid.as_raw())
+            .and_then(|pid| waitid(WaitId::Pid(pid), options).ok()??.stopping_signal());
+        let Some(Ok(signal)) = stopped.map(Signal::try_from) else {
             return;
         };
         if matches!(signal, Signal::SIGTTIN | Signal::SIGTTOU) {
@@ -148,11 +140,6 @@ impl ProcessGroup {
             Err(_) => self.wants_terminal = true,
         }
     }
-
-    /// Does nothing, because this platform cannot detect a stopped child without the risk of
-    /// reaping it.
-    #[cfg(not(target_os = "linux"))]
-    fn resume_if_stopped(&mut self) {}
 }
 
 impl Drop for ProcessGroup {

@@ -1,8 +1,7 @@
 //! The `export` command, which writes a subtree as JSON lines.
 
-use std::fs::{File, Metadata, Permissions};
+use std::fs::{File, Metadata};
 use std::io::{self, Write};
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -105,11 +104,10 @@ impl Destination {
         let path = file.canonicalize().unwrap_or_else(|_| file.to_owned());
         let dir = path.parent().filter(|dir| *dir != Path::new(""));
         // The random name cannot collide with a user's file or another export. The export contains
-        // node data and password hashes, so use mode 0600 even when replacing a file that others
-        // can read.
+        // node data and password hashes, so keep the temporary file's mode 0600 even when replacing
+        // a file that others can read.
         let temp = tempfile::Builder::new()
             .prefix("zk-export-")
-            .permissions(Permissions::from_mode(0o600))
             .tempfile_in(dir.unwrap_or_else(|| Path::new(".")))
             .map_err(|error| write_failure(&path, &error))?;
         Ok(Self::File { temp, path })

@@ -7,16 +7,15 @@
 
 use std::ffi::OsString;
 use std::fmt;
-use std::os::unix::ffi::OsStringExt;
 use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use nix::sys::signal::Signal;
 use zk_client::Outcome;
 use zk_recipes::{Error, ErrorKind};
 
 use super::{AnyQueue, Kind, QueueSpec, finish_gracefully};
+use crate::sys::Signal;
 use crate::failure::{EXIT_NOT_ACQUIRED, Failure};
 use crate::hold::Signals;
 use crate::input::LineReader;
@@ -83,7 +82,7 @@ impl Put {
         // Fail before reading any input if no server is reachable.
         client.exists(path).await?;
         let items = if let Some(item) = &self.item {
-            let item = item.clone().into_vec().into();
+            let item = item.clone().into_encoded_bytes().into();
             self.put_batch(&queue, &[item]).await?;
             1
         } else {
