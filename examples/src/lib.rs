@@ -8,6 +8,8 @@ pub mod logging;
 pub mod processes;
 pub mod server;
 pub mod session_killer;
+#[cfg(feature = "full")]
+pub mod sys;
 
 /// Compiles the Rust code in the README and the guide as doctests.
 #[cfg(doctest)]

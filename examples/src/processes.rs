@@ -4,10 +4,10 @@ use std::io::{self, Read as _};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use tokio::process::{Child, ChildStdin, Command};
 use zk_client::Client;
+
+use crate::sys::{self, Signal};
 
 /// Extra time for another process to receive its watch event and take over during failover. The
 /// margin is generous to allow for heavily loaded machines.
@@ -63,22 +63,23 @@ impl Process {
     /// Sends a signal to the process.
     ///
     /// # Errors
-    /// Fails if the process has already exited.
+    /// Fails if the process has already exited, and on Windows.
     pub fn signal(&self, signal: Signal) -> io::Result<()> {
-        // The pid cannot have been reused, because the child has not been reaped.
-        let id = self.child.id().ok_or(io::ErrorKind::NotFound)?;
-        Ok(kill(Pid::from_raw(id.cast_signed()), signal)?)
+        sys::send_signal(&self.child, signal)
     }
 
     /// Sends a signal and waits for the process to exit.
     ///
     /// # Errors
-    /// Fails if the process has already exited.
+    /// Fails if the process has already exited. Windows supports only SIGKILL.
     ///
     /// # Cancellation
     /// Dropping the future kills the process.
     pub async fn stop(mut self, signal: Signal) -> io::Result<ExitStatus> {
-        self.signal(signal)?;
+        match signal {
+            Signal::SIGKILL => self.child.start_kill()?,
+            _ => self.signal(signal)?,
+        }
         self.child.wait().await
     }
 

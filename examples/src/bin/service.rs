@@ -15,7 +15,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
-use tokio::signal::unix::{SignalKind, signal};
+use examples::sys::shutdown_signal;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 use zk_client::Client;
@@ -75,8 +75,7 @@ async fn main() -> ExitCode {
 async fn run(settings: &Settings) -> Result<(), BoxError> {
     // Handle SIGTERM and SIGINT. By default they kill the process, which would delay failover until
     // the session expires.
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
+    let signal = shutdown_signal()?;
 
     // `start` does not wait for a connection, so the replica can start and stop during an outage.
     let client = Client::builder(&settings.connect)?
@@ -95,8 +94,7 @@ async fn run(settings: &Settings) -> Result<(), BoxError> {
     let mut health_result = Ok(());
     let shutdown = async {
         tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
+            () = signal => {}
             result = health => health_result = result,
         }
     };

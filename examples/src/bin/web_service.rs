@@ -28,7 +28,7 @@ use clap::Parser;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
-use tokio::signal::unix::{SignalKind, signal};
+use examples::sys::shutdown_signal;
 use zk_client::retry::{Retry, RetryForever};
 use zk_client::{Client, ClientConfig, Health, Outcome};
 use zk_recipes::{
@@ -154,15 +154,11 @@ async fn main() -> Result<(), BoxError> {
 }
 
 fn cancel_on_signal() -> io::Result<CancellationToken> {
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
+    let signal = shutdown_signal()?;
     let shutdown = CancellationToken::new();
     let token = shutdown.clone();
     tokio::spawn(async move {
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
-        }
+        signal.await;
         token.cancel();
     });
     Ok(shutdown)

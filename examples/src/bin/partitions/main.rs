@@ -3,11 +3,10 @@
 //! The [`worker`] module contains the code to copy into your application. This file is a harness
 //! that starts, pauses, stops and kills worker processes. It checks that no partition is ever
 //! processed by two workers at once, and that every partition is reassigned within the maximum
-//! failover time.
+//! failover time. Windows has no signals, so there it only starts and kills workers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::PipeWriter;
-use std::os::fd::OwnedFd;
+use std::io::{self, BufRead as _, BufReader, PipeWriter};
 use std::process::{Command, ExitCode};
 use std::time::Duration;
 
@@ -15,9 +14,8 @@ use clap::Parser;
 use examples::processes::{Process, exit_with_parent, max_failover_time};
 use examples::server::Server;
 use ledger::Ledger;
-use nix::sys::signal::Signal;
-use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
-use tokio::net::unix::pipe::Receiver;
+use examples::sys::Signal;
+use tokio::sync::mpsc;
 use zk_client::Client;
 use zk_recipes::InterProcessMutex;
 
@@ -95,7 +93,7 @@ struct Fleet {
     /// A pipe shared by all workers as their standard output. Using a single pipe preserves the
     /// order of lines across workers.
     pipe: PipeWriter,
-    lines: Lines<BufReader<Receiver>>,
+    lines: mpsc::UnboundedReceiver<io::Result<String>>,
     ledger: Ledger,
     changes: usize,
 }
@@ -103,14 +101,15 @@ struct Fleet {
 impl Fleet {
     async fn new(hosts: &str) -> Result<Self, BoxError> {
         let client = Client::builder(hosts)?.session_timeout(worker::SESSION_TIMEOUT);
-        let (reader, pipe) = std::io::pipe()?;
-        let reader = Receiver::from_owned_fd(OwnedFd::from(reader))?;
+        let (reader, pipe) = io::pipe()?;
+        let (sender, lines) = mpsc::unbounded_channel();
+        std::thread::spawn(move || BufReader::new(reader).lines().try_for_each(|line| sender.send(line)));
         Ok(Self {
             client: client.connect().await?,
             hosts: hosts.to_owned(),
             workers: BTreeMap::new(),
             pipe,
-            lines: BufReader::new(reader).lines(),
+            lines,
             ledger: Ledger::default(),
             changes: 0,
         })
@@ -137,6 +136,9 @@ impl Fleet {
         name: &'static str,
         paused: &'static str,
     ) -> Result<(), BoxError> {
+        if cfg!(windows) {
+            return self.start(name);
+        }
         println!("{paused} is paused");
         let before = self.names();
         self.workers[paused].signal(Signal::SIGSTOP)?;
@@ -171,6 +173,9 @@ impl Fleet {
     }
 
     async fn stop(&mut self, name: &'static str) -> Result<(), BoxError> {
+        if cfg!(windows) {
+            return self.kill(name).await;
+        }
         println!("{name} leaves");
         let status = self.take(name)?.stop(Signal::SIGTERM).await?;
         if !status.success() {
@@ -204,9 +209,7 @@ impl Fleet {
             while *self.ledger.active() != expected {
                 let line = self
                     .lines
-                    .next_line()
-                    .await?
-                    .ok_or("the workers' output pipe was closed")?;
+                    .recv().await.ok_or("the workers' output pipe was closed")??;
                 println!("  {line}");
                 self.ledger.record(&line)?;
             }

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use examples::follow;
-use tokio::signal::unix::{SignalKind, signal};
+use examples::sys::shutdown_signal;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use zk_client::Client;
@@ -41,9 +41,9 @@ pub(crate) fn owner(partition: usize, workers: &BTreeSet<String>) -> Option<&str
     workers.iter().nth(index).map(String::as_str)
 }
 
-/// Processes this worker's partitions until the process receives SIGTERM.
+/// Processes this worker's partitions until the process receives SIGTERM or SIGINT.
 pub(crate) async fn run(name: &str, hosts: &str) -> Result<(), BoxError> {
-    let mut terminate = signal(SignalKind::terminate())?;
+    let shutdown = shutdown_signal()?;
     let client = Client::builder(hosts)?
         .session_timeout(SESSION_TIMEOUT)
         .connect()
@@ -61,7 +61,7 @@ pub(crate) async fn run(name: &str, hosts: &str) -> Result<(), BoxError> {
         ));
     }
     let result = tokio::select! {
-        _ = terminate.recv() => Ok(()),
+        () = shutdown => Ok(()),
         result = follow::workers(&client, WORKERS, &sender) => result.map_err(BoxError::from),
         Some(result) = partitions.join_next() => result.map_err(BoxError::from).flatten(),
     };

@@ -7,7 +7,6 @@
 //! This file is a harness that kills and restarts each service at every step of the protocol. It
 //! then checks that the two stores agree and that no transaction remains in ZooKeeper.
 
-use std::os::unix::process::ExitStatusExt as _;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 use std::time::Duration;
@@ -15,8 +14,7 @@ use std::time::Duration;
 use clap::{Parser, ValueEnum};
 use examples::processes::{Process, exit_with_parent};
 use examples::server::Server;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::getpid;
+use examples::sys::Signal;
 use store::Store;
 use tempfile::TempDir;
 use zk_client::Client;
@@ -30,6 +28,8 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 const PATH: &str = "/examples/shop";
 /// The environment variable that names the step at which a service simulates a crash.
 const CRASH_AT: &str = "CRASH_AT";
+/// The exit status of a simulated crash.
+const CRASH_STATUS: i32 = 137;
 /// The timeout for each step of the scenario.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The default voting timeout, which leaves enough time to restart a service.
@@ -133,9 +133,8 @@ async fn serve(service: Service, hosts: &str, store: PathBuf, args: &Args) -> Re
 /// Simulates a crash if the `CRASH_AT` environment variable is set to `step`.
 fn crash_point(step: &str) {
     if std::env::var(CRASH_AT).is_ok_and(|last| last == step) {
-        // SIGKILL cannot be handled, so this does not return.
-        let killed = kill(getpid(), Signal::SIGKILL);
-        unreachable!("{killed:?}");
+        // No destructor runs, so the session stays open until it expires.
+        std::process::exit(CRASH_STATUS);
     }
 }
 
@@ -165,7 +164,7 @@ async fn run_demo(connect: Option<String>) -> Result<(), BoxError> {
             let other = shop.start(service.other(), &order, None)?;
             let result = tokio::time::timeout(STEP_TIMEOUT, crashing.wait()).await;
             let status = result.map_err(|_| format!("{service:?} never reached {step}"))??;
-            if status.signal() != Some(Signal::SIGKILL as i32) {
+            if status.code() != Some(CRASH_STATUS) {
                 return Err(format!("{service:?} exited unexpectedly: {status}").into());
             }
             let restarted = shop.start(service, &order, None)?;
