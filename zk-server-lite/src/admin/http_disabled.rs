@@ -1,5 +1,6 @@
 //! Stands in for the HTTP server when the `http` feature is off.
 
+use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
 use crate::config::HttpConfig;
@@ -22,7 +23,10 @@ pub(crate) fn check(config: &HttpConfig) -> Result<(), StartError> {
 }
 
 impl HttpServer {
-    pub(crate) fn bind(config: &mut HttpConfig) -> Result<Option<Self>, StartError> {
+    pub(crate) fn bind(
+        config: &mut HttpConfig,
+        _: impl FnMut(SocketAddr) -> Option<TcpListener>,
+    ) -> Result<Option<Self>, StartError> {
         check(config).map(|()| None)
     }
 

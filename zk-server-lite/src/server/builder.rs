@@ -246,9 +246,10 @@ impl ZkServerBuilder {
         disk: Arc<dyn Disk>,
         port: Option<TcpListener>,
     ) -> Result<ZkServer, StartError> {
+        let ports = Vec::from_iter(self.config.client_address.zip(port));
         let launch = Launch::new(self.config, disk, Some(peer));
         Launch {
-            port,
+            ports,
             test_security: self.test_security,
             ..launch
         }

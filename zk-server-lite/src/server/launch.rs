@@ -1,7 +1,7 @@
 //! Startup and shutdown of the server's threads.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 use std::thread::JoinHandle;
@@ -16,7 +16,7 @@ use crate::admin::{self, http::HttpServer};
 use crate::config::suspicious::absolute;
 use crate::config::{ServerConfig, TlsMode};
 use crate::engine::{Database, Engine, EngineConfig};
-use crate::net::client::accept::Listener;
+use crate::net::client::accept::{self, Listener};
 use crate::net::client::auth::{AuthWorker, Authenticator};
 use crate::net::client::connection::Handlers;
 use crate::net::client::poller::PreparedPoller;
@@ -40,8 +40,8 @@ pub(super) type MemoryState = (Database, Secret);
 /// Everything that a server starts or restarts from.
 pub(super) struct Launch {
     pub(super) config: ServerConfig,
-    /// The client port, if it is already reserved.
-    pub(super) port: Option<Listener>,
+    /// The ports that are already reserved, by their configured addresses.
+    pub(super) ports: Vec<(SocketAddr, TcpListener)>,
     pub(super) disk: Arc<dyn Disk>,
     pub(super) memory_state: Option<MemoryState>,
     /// `None` for a standalone server.
@@ -69,7 +69,7 @@ impl Launch {
     pub(super) fn new(config: ServerConfig, disk: Arc<dyn Disk>, peer: Option<QuorumPeer>) -> Self {
         Self {
             config,
-            port: None,
+            ports: Vec::new(),
             disk,
             memory_state: None,
             peer: peer.map(Box::new),
@@ -127,23 +127,27 @@ impl Launch {
         let auth = Authenticator::load(security).map_err(StartError::Security)?;
         // Bind the ports first, so that a second server on the same port fails before it touches
         // the data directory.
+        let mut take_reserved = |address| {
+            let index = self.ports.iter().position(|it| it.0 == address)?;
+            Some(self.ports.swap_remove(index).1)
+        };
         let mut listeners = Vec::new();
-        let mut listen = |address, port: Option<Listener>, tls_mode| {
-            let listener = port.map_or_else(|| Listener::bind(address, self.config.backlog), Ok);
+        let mut listen = |address, tls_mode| {
+            let listener = take_reserved(address).map_or_else(|| accept::listen(address, self.config.backlog), Ok);
             let bound = listener.and_then(|listener| {
                 let address = listener.local_addr()?;
-                listeners.push((listener, tls_mode));
+                listeners.push((Listener::new(listener), tls_mode));
                 Ok(address)
             });
             bound.map_err(StartError::listen(address))
         };
         let address = (self.config.client_address)
-            .map(|address| listen(address, self.port.take(), security.client_tls))
+            .map(|address| listen(address, security.client_tls))
             .transpose()?;
         security.secure_address = (security.secure_address)
-            .map(|address| listen(address, None, TlsMode::Required))
+            .map(|address| listen(address, TlsMode::Required))
             .transpose()?;
-        let http = HttpServer::bind(&mut self.config.http)?;
+        let http = HttpServer::bind(&mut self.config.http, take_reserved)?;
         let opens_files = self.config.data_dir.is_some() && self.disk.is_shared();
         let (poller, poll_waker) = PreparedPoller::new(listeners, opens_files)
             .map_err(StartError::system("create the socket poller"))?;

@@ -30,7 +30,7 @@ use tokio::sync::oneshot;
 use zk_proto::{SessionId, Zxid};
 
 use crate::config::ServerConfig;
-use crate::net::client::accept::{Listener, connectable};
+use crate::net::client::accept::{connectable, listen};
 use crate::net::client::closed_port::ClosedPort;
 use crate::runtime::paused_time::inhibit_auto_advance;
 use crate::runtime::quorum_peer::QuorumPeer;
@@ -221,7 +221,7 @@ impl ZkServer {
     /// Stops the server gracefully.
     ///
     /// The server finishes and persists the requests it has accepted, and closes all connections.
-    /// Its port then resets new connections until the [`StoppedServer`] is restarted or dropped.
+    /// Its ports then reset new connections until the [`StoppedServer`] is restarted or dropped.
     ///
     /// # Cancellation
     ///
@@ -272,18 +272,27 @@ impl ZkServer {
             .take()
             .and_then(|thread| thread.join().ok().flatten())
             .filter(|_| !crash);
-        let close = |address| Listener::bind(address, config.backlog).and_then(ClosedPort::new);
-        let port = self.address.and_then(|address| close(address).ok());
+        let addresses = [
+            config.client_address,
+            config.security.secure_address,
+            config.http.admin_address,
+            config.http.metrics_address,
+        ];
+        let close = |address| {
+            let port = listen(address, config.backlog).and_then(ClosedPort::new);
+            Some((address, port.ok()?))
+        };
+        let ports = addresses.into_iter().flatten().filter_map(close).collect();
         let launch = Launch {
             config,
-            port: None,
+            ports: Vec::new(),
             disk: Arc::clone(&self.disk),
             memory_state,
             peer: self.peer.clone(),
             current: self.current.clone(),
             test_security: self.test_security.clone(),
         };
-        StoppedServer { launch, port, failure }
+        StoppedServer { launch, ports, failure }
     }
 
     pub(crate) fn shared(&self) -> &Arc<Shared> {

@@ -1,6 +1,7 @@
 //! A stopped server and the state needed to restart it.
 
 use std::fmt;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::launch::Launch;
@@ -11,8 +12,8 @@ use crate::storage::Disk;
 
 /// A stopped server that can be restarted with the same data and port.
 ///
-/// The port stays reserved until this value is dropped. It resets every connection, so a TCP connect
-/// may succeed, but no data is ever exchanged.
+/// Its client and HTTP ports stay reserved until this value is dropped. They reset every
+/// connection, so a TCP connect may succeed, but no data is ever exchanged.
 ///
 /// ```
 /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
@@ -30,7 +31,7 @@ use crate::storage::Disk;
 /// ```
 pub struct StoppedServer {
     pub(super) launch: Launch,
-    pub(super) port: Option<ClosedPort>,
+    pub(super) ports: Vec<(SocketAddr, ClosedPort)>,
     pub(super) failure: Option<Failure>,
 }
 
@@ -79,7 +80,8 @@ impl StoppedServer {
     /// Same as for [`ZkServerBuilder::start`](super::ZkServerBuilder::start): if the future is
     /// dropped, the server stops as soon as it has finished starting.
     pub async fn restart(mut self) -> Result<ZkServer, StartError> {
-        self.launch.port = self.port.take().and_then(|mut port| port.reopen());
+        let reopen = |(address, mut port): (_, ClosedPort)| Some((address, port.reopen()?));
+self.launch.ports = self.ports.into_iter().filter_map(reopen).collect();
         self.launch.start().await
     }
 }

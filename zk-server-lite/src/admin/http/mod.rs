@@ -47,7 +47,12 @@ pub(crate) fn check(config: &HttpConfig) -> Result<(), StartError> {
 
 impl HttpServer {
     /// Binds the configured ports, if any, and stores their actual addresses in `config`.
-    pub(crate) fn bind(config: &mut HttpConfig) -> Result<Option<Self>, StartError> {
+    ///
+    /// `take_reserved` returns the socket that is already bound to an address, if there is one.
+    pub(crate) fn bind(
+        config: &mut HttpConfig,
+        mut take_reserved: impl FnMut(SocketAddr) -> Option<std::net::TcpListener>,
+    ) -> Result<Option<Self>, StartError> {
         check(config)?;
         if !config.is_enabled() {
             return Ok(None);
@@ -64,7 +69,7 @@ impl HttpServer {
         ] {
             let Some(address) = address else { continue };
             let _context = runtime.enter();
-            let listener = listen(address).map_err(StartError::listen(*address))?;
+let listener = listen(address, take_reserved(*address)).map_err(StartError::listen(*address))?;
             listeners.push((listener, port));
         }
         Ok(Some(Self { listeners, runtime }))
@@ -80,8 +85,8 @@ impl HttpServer {
     }
 }
 
-fn listen(address: &mut SocketAddr) -> std::io::Result<TcpListener> {
-    let listener = accept::listen(*address, None)?;
+fn listen(address: &mut SocketAddr, reserved: Option<std::net::TcpListener>) -> std::io::Result<TcpListener> {
+    let listener = reserved.map_or_else(|| accept::listen(*address, None), Ok)?;
     address.set_port(listener.local_addr()?.port());
     TcpListener::from_std(listener)
 }
