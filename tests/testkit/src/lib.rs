@@ -23,6 +23,7 @@
 //! * [`line_process`]: control a child process through a line-based protocol.
 //! * [`java`]: locate Java and compile the programs in `tests/testkit/java`.
 //! * [`python`]: locate a Python interpreter with kazoo installed.
+//! * [`sys`]: signal a process and read its state.
 //! * [`log`]: capture the log output of the code under test.
 
 pub mod apache;
@@ -34,6 +35,7 @@ pub mod http;
 pub mod java;
 pub mod line_process;
 pub mod log;
+#[cfg(unix)]
 pub mod lossy_disk;
 pub mod metrics;
 pub mod options;
@@ -46,6 +48,7 @@ mod scale;
 mod seed;
 pub mod server_launcher;
 pub mod sync;
+pub mod sys;
 #[cfg(feature = "tls")]
 pub mod tls;
 pub mod wait;

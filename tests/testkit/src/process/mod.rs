@@ -14,7 +14,6 @@
 //! ```
 
 mod cluster;
-mod signals;
 
 use std::ffi::OsString;
 use std::fmt::Write as _;
@@ -25,13 +24,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-pub use nix::sys::signal::Signal;
-
 pub use self::cluster::Cluster;
-pub use self::signals::{send_signal, unignore_signals};
 use crate::options::Options;
 use crate::ports::reserve_loopback_port;
 use crate::raw::is_serving;
+pub use crate::sys::{Signal, send_signal, unignore_signals};
 use crate::wait::{self, wait_until};
 
 /// How long to wait for a server to start serving. A JVM starts in about a second on an idle
@@ -308,7 +305,7 @@ impl Server {
     pub fn pause(&self) {
         let pid = self.pid().expect("the server is running");
         send_signal(pid, Signal::SIGSTOP);
-        wait_until("all threads have stopped", || signals::is_stopped(pid));
+        wait_until("all threads have stopped", || crate::sys::is_stopped(pid));
     }
 
     /// Resumes a paused server by sending SIGCONT.

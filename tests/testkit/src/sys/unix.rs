@@ -1,8 +1,10 @@
-//! Helpers for sending signals to child processes.
+//! Signals and process states on Linux and macOS.
 
+use std::process::Command;
 use std::sync::Once;
 
-use nix::sys::signal::{Signal, kill};
+pub use nix::sys::signal::Signal;
+use nix::sys::signal::kill;
 use nix::unistd::Pid;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -30,12 +32,6 @@ pub fn send_signal(pid: u32, signal: Signal) {
 pub fn unignore_signals() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        // Without procfs, assume that no signal is ignored.
-        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let Some(mask) = status.lines().find_map(|line| line.strip_prefix("SigIgn:")) else {
-            return;
-        };
-        let mask = u128::from_str_radix(mask.trim(), 16).expect("SigIgn is hexadecimal");
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime
             .enable_io()
@@ -47,7 +43,7 @@ pub fn unignore_signals() {
             SignalKind::quit(),
             SignalKind::terminate(),
         ] {
-            if mask >> (kind.as_raw_value() - 1) & 1 == 1 {
+            if is_ignored(kind) {
                 let _context = runtime.enter();
                 // The handler stays installed after the signal stream and the runtime are dropped.
                 drop(signal(kind).expect("failed to install a signal handler"));
@@ -58,15 +54,51 @@ pub fn unignore_signals() {
     });
 }
 
-/// Returns whether all threads of the process are stopped or have exited. Always returns `true` if
-/// procfs is not available.
-pub(super) fn is_stopped(pid: u32) -> bool {
+/// Returns whether this process ignores a signal. Without procfs, assumes that it does not.
+fn is_ignored(kind: SignalKind) -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = mask.map_or(Ok(0), |mask| u128::from_str_radix(mask.trim(), 16));
+    mask.expect("SigIgn is hexadecimal") >> (kind.as_raw_value() - 1) & 1 == 1
+}
+
+/// Returns whether the process exists and is not a zombie.
+#[must_use]
+pub fn is_running(pid: u32) -> bool {
+    states(pid).iter().any(|state| *state != 'Z')
+}
+
+/// Returns whether all threads of the process are stopped or have exited.
+#[must_use]
+pub fn is_stopped(pid: u32) -> bool {
+    states(pid).iter().all(|state| matches!(state, 'T' | 'Z'))
+}
+
+/// Returns the state of each thread on Linux, and of the whole process elsewhere.
+fn states(pid: u32) -> Vec<char> {
+    if !cfg!(target_os = "linux") {
+        return ps("state", pid).chars().take(1).collect();
+    }
     let threads = std::fs::read_dir(format!("/proc/{pid}/task"));
-    threads.into_iter().flatten().flatten().all(|thread| {
+    let state = |thread: std::fs::DirEntry| {
         // A thread that has just exited has no `stat` file. The state field follows the
         // parenthesized name.
-        let stat = std::fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
-        let state = stat.rsplit_once(") ");
-        state.is_none_or(|(_, state)| state.starts_with(['T', 'Z']))
-    })
+        let stat = std::fs::read_to_string(thread.path().join("stat")).ok()?;
+        stat.rsplit_once(") ")?.1.chars().next()
+    };
+    threads
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(state)
+        .collect()
+}
+
+fn ps(column: &str, pid: u32) -> String {
+    let output = Command::new("ps")
+        .args(["-o", &format!("{column}="), "-p", &pid.to_string()])
+        .output();
+    String::from_utf8_lossy(&output.expect("failed to run ps").stdout)
+        .trim()
+        .to_owned()
 }
