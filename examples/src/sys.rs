@@ -32,7 +32,10 @@ mod unix {
     pub(crate) fn send_signal(child: &Child, signal: Signal) -> io::Result<()> {
         // The pid cannot have been reused, because the child has not been reaped.
         let id = child.id().ok_or(io::ErrorKind::NotFound)?;
-        Ok(nix::sys::signal::kill(Pid::from_raw(id.cast_signed()), signal)?)
+        Ok(nix::sys::signal::kill(
+            Pid::from_raw(id.cast_signed()),
+            signal,
+        )?)
     }
 }
 

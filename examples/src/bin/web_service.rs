@@ -25,10 +25,10 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, put};
 use axum::{Json, Router};
 use clap::Parser;
+use examples::sys::shutdown_signal;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
-use examples::sys::shutdown_signal;
 use zk_client::retry::{Retry, RetryForever};
 use zk_client::{Client, ClientConfig, Health, Outcome};
 use zk_recipes::{

@@ -158,7 +158,10 @@ impl Command {
 
     /// Runs the command and returns its exit status.
     pub(crate) async fn run(self, session: &Session, output: &mut Output) -> Result<u8, Failure> {
-        if self.child_command().is_some_and(|command| !command.is_empty()) {
+        if self
+            .child_command()
+            .is_some_and(|command| !command.is_empty())
+        {
             sys::check_can_supervise()?;
         }
         match self {

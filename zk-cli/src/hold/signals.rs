@@ -33,7 +33,9 @@ impl Signals {
         } else {
             [&SHUTDOWN_SIGNALS[..], &FORWARDED_SIGNALS].concat()
         };
-        let not_ignored = signals.into_iter().filter(|signal| !sys::is_ignored(*signal));
+        let not_ignored = signals
+            .into_iter()
+            .filter(|signal| !sys::is_ignored(*signal));
         let handled = not_ignored.map(|signal| Ok((signal, sys::listen(signal)?)));
         let handled: io::Result<_> = handled.collect();
         let handled = handled.map_err(|error| {

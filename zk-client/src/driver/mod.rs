@@ -374,7 +374,8 @@ impl Driver {
         let Poll::Ready(result) = connecting.as_mut().poll(cx) else {
             return false;
         };
-        self.core.set_exhausted_fd_limit(crate::sys::exhausted_fd_limit());
+        self.core
+            .set_exhausted_fd_limit(crate::sys::exhausted_fd_limit());
         match result {
             Ok((transport, login)) => {
                 self.connection = Connection::Open(transport);

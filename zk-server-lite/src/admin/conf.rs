@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use super::VERSION;
-use crate::sys;
 use crate::config::{EnsembleConfig, ServerConfig, TlsMode};
 use crate::runtime::shared::Shared;
+use crate::sys;
 
 pub(super) fn conf(shared: &Shared) -> String {
     let config = &shared.config;

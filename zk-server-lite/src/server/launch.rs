@@ -133,7 +133,8 @@ impl Launch {
         };
         let mut listeners = Vec::new();
         let mut listen = |address, tls_mode| {
-            let listener = take_reserved(address).map_or_else(|| accept::listen(address, self.config.backlog), Ok);
+            let listener = take_reserved(address)
+                .map_or_else(|| accept::listen(address, self.config.backlog), Ok);
             let bound = listener.and_then(|listener| {
                 let address = listener.local_addr()?;
                 listeners.push((Listener::new(listener), tls_mode));

@@ -120,7 +120,11 @@ impl ZkServer {
     /// Returns the address of `secureClientPort`, if the server has it in addition to `clientPort`.
     #[must_use]
     pub fn secure_addr(&self) -> Option<SocketAddr> {
-        self.shared().config.security.secure_address.map(connectable)
+        self.shared()
+            .config
+            .security
+            .secure_address
+            .map(connectable)
     }
 
     /// Returns the `host:port` connect string for clients, or an empty string if the client port is
@@ -292,7 +296,11 @@ impl ZkServer {
             current: self.current.clone(),
             test_security: self.test_security.clone(),
         };
-        StoppedServer { launch, ports, failure }
+        StoppedServer {
+            launch,
+            ports,
+            failure,
+        }
     }
 
     pub(crate) fn shared(&self) -> &Arc<Shared> {

@@ -81,7 +81,7 @@ impl StoppedServer {
     /// dropped, the server stops as soon as it has finished starting.
     pub async fn restart(mut self) -> Result<ZkServer, StartError> {
         let reopen = |(address, mut port): (_, ClosedPort)| Some((address, port.reopen()?));
-self.launch.ports = self.ports.into_iter().filter_map(reopen).collect();
+        self.launch.ports = self.ports.into_iter().filter_map(reopen).collect();
         self.launch.start().await
     }
 }

@@ -224,7 +224,9 @@ impl ZkEnsemble {
         // In-process members have no quorum or election ports.
         let mut line = MemberConfig::without_ports(server_id(index));
         line.is_observer = is_observer;
-        line.client_address = address.map(connectable).map(|it| (it.ip().to_string(), it.port()));
+        line.client_address = address
+            .map(connectable)
+            .map(|it| (it.ip().to_string(), it.port()));
         Ok((line, port))
     }
 

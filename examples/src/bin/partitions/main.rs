@@ -13,8 +13,8 @@ use std::time::Duration;
 use clap::Parser;
 use examples::processes::{Process, exit_with_parent, max_failover_time};
 use examples::server::Server;
-use ledger::Ledger;
 use examples::sys::Signal;
+use ledger::Ledger;
 use tokio::sync::mpsc;
 use zk_client::Client;
 use zk_recipes::InterProcessMutex;
@@ -103,7 +103,11 @@ impl Fleet {
         let client = Client::builder(hosts)?.session_timeout(worker::SESSION_TIMEOUT);
         let (reader, pipe) = io::pipe()?;
         let (sender, lines) = mpsc::unbounded_channel();
-        std::thread::spawn(move || BufReader::new(reader).lines().try_for_each(|line| sender.send(line)));
+        std::thread::spawn(move || {
+            BufReader::new(reader)
+                .lines()
+                .try_for_each(|line| sender.send(line))
+        });
         Ok(Self {
             client: client.connect().await?,
             hosts: hosts.to_owned(),
@@ -209,7 +213,9 @@ impl Fleet {
             while *self.ledger.active() != expected {
                 let line = self
                     .lines
-                    .recv().await.ok_or("the workers' output pipe was closed")??;
+                    .recv()
+                    .await
+                    .ok_or("the workers' output pipe was closed")??;
                 println!("  {line}");
                 self.ledger.record(&line)?;
             }

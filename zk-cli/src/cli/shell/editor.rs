@@ -20,9 +20,9 @@ use tokio::sync::{mpsc, oneshot};
 use zk_client::Client;
 
 use super::{line, tokenizer};
-use crate::sys;
 use crate::cli::complete;
 use crate::failure::Failure;
+use crate::sys;
 
 /// The maximum number of lines kept in the history file.
 const MAX_HISTORY_LINES: usize = 1_000;

@@ -8,10 +8,10 @@ use clap::Args;
 use serde_json::Value;
 use tempfile::TempPath;
 
-use crate::sys::{self, Signal};
 use crate::failure::Failure;
 use crate::output::{Output, view};
 use crate::session::Session;
+use crate::sys::{self, Signal};
 
 /// Edit a node's data in a text editor
 ///

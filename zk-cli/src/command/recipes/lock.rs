@@ -12,12 +12,12 @@ use zk_recipes::{
     InterProcessSemaphoreMutex, InterProcessSemaphoreV2, RecipeKind,
 };
 
-use crate::sys;
 use crate::failure::{EXIT_NOT_ACQUIRED, Failure};
 use crate::hold::nested::{self, Claim};
 use crate::hold::{HoldArguments, WaitMode, acquire, hold, unless_timed_out};
 use crate::output::Output;
 use crate::session::Session;
+use crate::sys;
 
 /// Options that identify a lock holder or waiter to other clients.
 #[derive(Debug, Args)]

@@ -34,7 +34,10 @@ impl NodeArguments {
     }
 
     pub(super) fn data(&self, client: &Client) -> Bytes {
-        let data = self.data.clone().map(|data| data.into_encoded_bytes().into());
+        let data = self
+            .data
+            .clone()
+            .map(|data| data.into_encoded_bytes().into());
         data.unwrap_or_else(|| client.default_data())
     }
 }

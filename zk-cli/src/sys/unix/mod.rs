@@ -62,7 +62,8 @@ pub(crate) fn check_can_supervise() -> Result<(), Failure> {
 pub(crate) fn exit_status(status: ExitStatus) -> u8 {
     let by_signal = || Some(i32::from(EXIT_SIGNAL_BASE) + status.signal()?);
     let code = status.code().or_else(by_signal);
-    code.and_then(|code| u8::try_from(code).ok()).unwrap_or(EXIT_FAILURE)
+    code.and_then(|code| u8::try_from(code).ok())
+        .unwrap_or(EXIT_FAILURE)
 }
 
 /// Returns a command that opens `file` in `editor`.

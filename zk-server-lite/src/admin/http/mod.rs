@@ -69,7 +69,8 @@ impl HttpServer {
         ] {
             let Some(address) = address else { continue };
             let _context = runtime.enter();
-let listener = listen(address, take_reserved(*address)).map_err(StartError::listen(*address))?;
+            let listener =
+                listen(address, take_reserved(*address)).map_err(StartError::listen(*address))?;
             listeners.push((listener, port));
         }
         Ok(Some(Self { listeners, runtime }))
@@ -85,7 +86,10 @@ let listener = listen(address, take_reserved(*address)).map_err(StartError::list
     }
 }
 
-fn listen(address: &mut SocketAddr, reserved: Option<std::net::TcpListener>) -> std::io::Result<TcpListener> {
+fn listen(
+    address: &mut SocketAddr,
+    reserved: Option<std::net::TcpListener>,
+) -> std::io::Result<TcpListener> {
     let listener = reserved.map_or_else(|| accept::listen(*address, None), Ok)?;
     address.set_port(listener.local_addr()?.port());
     TcpListener::from_std(listener)

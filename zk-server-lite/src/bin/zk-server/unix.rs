@@ -291,7 +291,10 @@ async fn serve(arguments: &Arguments, config: ServerConfig) -> Result<ExitCode, 
         started => started.map_err(|error| error.to_string())?,
     };
     if let Ok((limit, _)) = Resource::NOFILE.get() {
-        tracing::info!(limit, "each client connection counts toward the open file limit");
+        tracing::info!(
+            limit,
+            "each client connection counts toward the open file limit"
+        );
     }
     // Show the configured IP, because the server reports a wildcard as the loopback address.
     let bound = |configured: Option<SocketAddr>, actual: Option<SocketAddr>| {
@@ -300,9 +303,17 @@ async fn serve(arguments: &Arguments, config: ServerConfig) -> Result<ExitCode, 
     let address = bound(config.client_address, server.addr()).unwrap_or_default();
     tracing::info!(%address, "listening on the client port");
     for (port, configured, actual) in [
-        ("secure client", config.security.secure_address, server.secure_addr()),
+        (
+            "secure client",
+            config.security.secure_address,
+            server.secure_addr(),
+        ),
         ("admin", config.http.admin_address, server.admin_addr()),
-        ("metrics", config.http.metrics_address, server.metrics_addr()),
+        (
+            "metrics",
+            config.http.metrics_address,
+            server.metrics_addr(),
+        ),
     ] {
         if let Some(address) = bound(configured, actual) {
             tracing::info!(%address, "listening on the {port} port");

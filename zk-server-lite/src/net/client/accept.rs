@@ -14,7 +14,10 @@ const DEFAULT_BACKLOG: i32 = 1024;
 /// Returns a non-blocking socket that listens on `address`.
 ///
 /// As in Java, the IPv4 wildcard address also accepts IPv6 connections if IPv6 is available.
-pub(crate) fn listen(address: SocketAddr, backlog: Option<u32>) -> io::Result<std::net::TcpListener> {
+pub(crate) fn listen(
+    address: SocketAddr,
+    backlog: Option<u32>,
+) -> io::Result<std::net::TcpListener> {
     let socket = match address.ip() == Ipv4Addr::UNSPECIFIED {
         true => match bind_socket((Ipv6Addr::UNSPECIFIED, address.port()).into()) {
             Err(error) if !is_port_error(&error) => bind_socket(address)?,

@@ -26,7 +26,7 @@ pub(crate) struct ClosedPort {
 
 impl ClosedPort {
     pub(crate) fn new(listener: TcpListener) -> io::Result<Self> {
-let mut listener = mio::net::TcpListener::from_std(listener);
+        let mut listener = mio::net::TcpListener::from_std(listener);
         let poll = Poll::new()?;
         let stop = Waker::new(poll.registry(), STOP)?;
         (poll.registry()).register(&mut listener, LISTENER, Interest::READABLE)?;
@@ -46,11 +46,14 @@ let mut listener = mio::net::TcpListener::from_std(listener);
 impl Drop for ClosedPort {
     fn drop(&mut self) {
         // `Listener` stops listening even if a child process holds a copy of the socket.
-drop(self.reopen().map(Listener::new));
+        drop(self.reopen().map(Listener::new));
     }
 }
 
-fn reset_connections(mut poll: Poll, mut listener: mio::net::TcpListener) -> io::Result<TcpListener> {
+fn reset_connections(
+    mut poll: Poll,
+    mut listener: mio::net::TcpListener,
+) -> io::Result<TcpListener> {
     let mut events = Events::with_capacity(2);
     while !events.iter().any(|event| event.token() == STOP) {
         let timeout = match listener.accept() {

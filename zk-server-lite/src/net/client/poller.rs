@@ -59,14 +59,24 @@ impl PreparedPoller {
     ///
     /// The poller accepts TCP connections on each of the `listeners`. If `reserves_fds` is set, it
     /// leaves some [file descriptors](descriptors) for the data directory.
-    pub(crate) fn new(mut listeners: Vec<(Listener, TlsMode)>, reserves_fds: bool) -> io::Result<(Self, PollWaker)> {
+    pub(crate) fn new(
+        mut listeners: Vec<(Listener, TlsMode)>,
+        reserves_fds: bool,
+    ) -> io::Result<(Self, PollWaker)> {
         let poll = Poll::new()?;
         let poll_waker = PollWaker::new(Waker::new(poll.registry(), WAKER)?);
         for (listener, _) in &mut listeners {
             poll.registry()
                 .register(&mut listener.0, LISTENER, Interest::READABLE)?;
         }
-        Ok((Self { poll, listeners, reserves_fds }, poll_waker))
+        Ok((
+            Self {
+                poll,
+                listeners,
+                reserves_fds,
+            },
+            poll_waker,
+        ))
     }
 
     /// Runs the event loop until the server shuts down.
@@ -182,7 +192,7 @@ impl Poller<'_> {
         let (_, tls_mode) = self.listeners.remove(index);
         for address in [address, old] {
             let listener = listen(address, self.shared.config.backlog).and_then(|socket| {
-let mut listener = Listener::new(socket);
+                let mut listener = Listener::new(socket);
                 (self.poll.registry()).register(&mut listener.0, LISTENER, Interest::READABLE)?;
                 Ok(listener)
             });

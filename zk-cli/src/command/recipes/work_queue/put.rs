@@ -15,12 +15,12 @@ use zk_client::Outcome;
 use zk_recipes::{Error, ErrorKind};
 
 use super::{AnyQueue, Kind, QueueSpec, finish_gracefully};
-use crate::sys::Signal;
 use crate::failure::{EXIT_NOT_ACQUIRED, Failure};
 use crate::hold::Signals;
 use crate::input::LineReader;
 use crate::output::{Output, view};
 use crate::session::Session;
+use crate::sys::Signal;
 use crate::values::parse_duration;
 
 /// Add an item, or each line of standard input, to the queue
