@@ -4,21 +4,309 @@
 //! requested shutdown, 1 if the server fails during or after startup, and 2 if the command line or
 //! configuration is invalid.
 
-#[cfg(unix)]
-mod unix;
+mod sys;
 
+use std::io::Write;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-#[cfg(unix)]
-fn main() -> ExitCode {
-    unix::main()
+use clap::{CommandFactory as _, Parser, ValueEnum};
+use tracing_subscriber::EnvFilter;
+use zk_server_lite::{AUDIT_TARGET, ServerConfig, StartError, ZkServerBuilder, zoo_cfg};
+
+const EXIT_INVALID_CONFIG: u8 = 2;
+const PANIC_TARGET: &str = "panic";
+
+/// Run a server compatible with Apache ZooKeeper's client protocol and on-disk formats.
+///
+/// For a quick start, run `zk-server --data-dir zk-data`. This is equivalent to a configuration
+/// file that sets only dataDir and clientPort, except that the server listens only on the loopback
+/// address.
+///
+/// Pass a zoo.cfg file to run the server in the foreground, like `zkServer.sh start-foreground`. If
+/// the file has multiple server.N lines, the server joins an ensemble. To set one of Apache
+/// ZooKeeper's `zookeeper.X` JVM properties, add the key `X` to the file or pass it with -D. Keys
+/// for unsupported features, such as throttling, produce a warning. If such a key restricts
+/// access, the server refuses to start instead.
+///
+/// SIGTERM and SIGINT shut the server down cleanly. Acknowledged writes survive SIGKILL unless
+/// forceSync=no is set.
+///
+/// Logs go to stderr. Set RUST_LOG to change the log level (default: info), for example
+/// RUST_LOG=zk_server_lite=debug. The server prints `ready on <address>` to stdout once it serves
+/// clients. An ensemble member does so only after a leader has been elected.
+#[derive(Debug, Parser)]
+#[command(name = "zk-server", version)]
+struct Arguments {
+    /// Path to the configuration file.
+    #[arg(value_name = "zoo.cfg", conflicts_with_all = ["data_dir", "port", "bind"])]
+    config: Option<PathBuf>,
+
+    /// Add a setting as a JVM flag would, such as -Djava.security.auth.login.config=jaas.conf.
+    /// Other users can see the command line, so keep passwords in files.
+    #[arg(short = 'D', value_name = "KEY=VALUE", requires = "config")]
+    flags: Vec<String>,
+
+    /// Validate the configuration, myid, directories, stores and host names, then exit with status
+    /// 0 or 2. Starts nothing and changes no file.
+    #[arg(long)]
+    check: bool,
+
+    /// Store data in this directory (created if missing) instead of reading a configuration file.
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+
+    /// Listen on this address; 0.0.0.0 exposes the server to every host that can reach it.
+    #[arg(
+        long,
+        value_name = "ADDRESS",
+        default_value = "127.0.0.1",
+        requires = "data_dir"
+    )]
+    bind: IpAddr,
+
+    /// Listen for clients on this port; 0 picks a free port.
+    #[arg(
+        long,
+        value_name = "PORT",
+        default_value_t = 2181,
+        requires = "data_dir"
+    )]
+    port: u16,
+
+    /// The format of the log.
+    #[arg(
+        long,
+        value_name = "FORMAT",
+        env = "ZK_LOG_FORMAT",
+        default_value = "text"
+    )]
+    log_format: LogFormat,
 }
 
-#[cfg(not(unix))]
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum LogFormat {
+    /// Plain text.
+    Text,
+    /// One JSON object per line.
+    Json,
+}
+
+impl Arguments {
+    /// Builds the server configuration, and logs its warnings and errors.
+    fn server_config(&self) -> Option<ServerConfig> {
+        if let Some(dir) = self.data_dir.clone() {
+            let mut config = ServerConfig::default();
+            config.data_dir = Some(dir);
+            config.client_address = Some((self.bind, self.port).into());
+            return Some(config);
+        }
+        let Some(path) = &self.config else {
+            let message = "no data directory or configuration file given; run `zk-server \
+                --data-dir zk-data` or `zk-server zoo.cfg`";
+            let missing = clap::error::ErrorKind::MissingRequiredArgument;
+            Self::command().error(missing, message).exit();
+        };
+        let flags = self.flags.iter().map(|flag| {
+            let (key, value) = flag.split_once('=').unwrap_or((flag, ""));
+            (key.to_owned(), value.to_owned())
+        });
+        let parsed = zoo_cfg::read_with(path, &flags.collect::<Vec<_>>())
+            .inspect_err(|error| tracing::error!("{}", self.locate(error)))
+            .ok()?;
+        if let Ok(config) = &parsed.config {
+            use_krb5_conf(config);
+        }
+        for warning in parsed.warnings {
+            tracing::warn!("{}", self.locate(warning));
+        }
+        for error in parsed
+            .config
+            .as_ref()
+            .err()
+            .map_or(&[][..], |errors| errors.errors())
+        {
+            tracing::error!("{}", self.locate(error));
+        }
+        parsed.config.ok()
+    }
+
+    /// Prefixes a message about the configuration with its file, and refers to flags as such.
+    fn locate(&self, message: impl ToString) -> String {
+        let lines = (zoo_cfg::FIRST_FLAG_LINE..).take(self.flags.len());
+        let message = lines.fold(message.to_string(), |message, line| {
+            message.replace(&format!("line {line}"), "option -D")
+        });
+        match &self.config {
+            Some(file) => format!("{}: {message}", file.display()),
+            None => message,
+        }
+    }
+
+    fn describe(&self, error: &StartError) -> String {
+        match error {
+            StartError::Security(message) => self.locate(message),
+            _ => error.to_string(),
+        }
+    }
+}
+
+/// Restarts the process with `KRB5_CONFIG` set, the only way to tell the library about the file.
+fn use_krb5_conf(config: &ServerConfig) {
+    if let Some(file) = &config.security.krb5_conf
+        && std::env::var_os("KRB5_CONFIG").is_none_or(|var| var != *file)
+    {
+        let error = std::env::current_exe().map(|program| {
+            let mut command = std::process::Command::new(program);
+            command
+                .args(std::env::args_os().skip(1))
+                .env("KRB5_CONFIG", file);
+            sys::exec(command)
+        });
+        // Startup then fails, because the variable does not match.
+        let (Ok(error) | Err(error)) = error;
+        tracing::error!(%error, "failed to restart with KRB5_CONFIG set");
+    }
+}
+
+fn init_logging(format: LogFormat) {
+    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
+    // RUST_LOG must not hide the audit log or panics.
+    let filter = [AUDIT_TARGET, PANIC_TARGET]
+        .iter()
+        .fold(filter, |filter, target| {
+            let directive = format!("{target}=info").parse();
+            filter.add_directive(directive.expect("the directive is valid"))
+        });
+    let builder = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(std::io::stderr)
+        .with_ansi(false);
+    match format {
+        LogFormat::Text => builder.init(),
+        LogFormat::Json => {
+            builder.json().flatten_event(true).init();
+            // The default hook writes plain text.
+            std::panic::set_hook(Box::new(|panic| {
+                let backtrace = std::backtrace::Backtrace::capture();
+                let thread = std::thread::current();
+                tracing::error!(target: PANIC_TARGET, thread = thread.name(), %backtrace, "{panic}");
+            }));
+        }
+    }
+}
+
 fn main() -> ExitCode {
-    eprintln!(
-        "zk-server does not run on this platform, where it cannot fsync directories and so could \
-         lose acknowledged writes; run it in WSL or a container, or embed ZkServer in your tests"
-    );
-    ExitCode::FAILURE
+    let arguments = Arguments::parse();
+    init_logging(arguments.log_format);
+    let Some(config) = arguments.server_config() else {
+        return EXIT_INVALID_CONFIG.into();
+    };
+    if arguments.check {
+        return check(&arguments, config);
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    let result = runtime
+        .map_err(|error| format!("failed to create the tokio runtime: {error}"))
+        .and_then(|runtime| runtime.block_on(serve(&arguments, config)));
+    result.unwrap_or_else(|error| {
+        tracing::error!("{error}");
+        ExitCode::FAILURE
+    })
+}
+
+fn check(arguments: &Arguments, config: ServerConfig) -> ExitCode {
+    let dirs = config.data_dir.iter().chain(&config.data_log_dir);
+    let dirs = dirs.flat_map(|dir| [dir.clone(), dir.join("version-2")]);
+    let advice = "correct dataDir and dataLogDir, or the directory's owner";
+    let mut errors: Vec<_> = dirs
+        .filter_map(|dir| check_writable(&dir, advice).err())
+        .collect();
+    errors.dedup();
+    if config.reconfig_enabled
+        && config.ensemble.is_some()
+        && let Some(dir) = config.config_file.as_deref().and_then(Path::parent)
+    {
+        let advice = "reconfigEnabled needs to replace zoo.cfg and create files next to it";
+        errors.extend(check_writable(dir, advice).err());
+    }
+    let checked = ZkServerBuilder::from_config(config).check();
+    errors.extend(checked.err().map(|error| arguments.describe(&error)));
+    for error in &errors {
+        tracing::error!("{error}");
+    }
+    if !errors.is_empty() {
+        return EXIT_INVALID_CONFIG.into();
+    }
+    tracing::info!("the configuration is valid");
+    ExitCode::SUCCESS
+}
+
+/// Checks that this user can write to the directory `dir`, or create it.
+fn check_writable(dir: &Path, advice: &str) -> Result<(), String> {
+    let existing = dir.ancestors().find(|path| path.exists());
+    let existing = existing.unwrap_or_else(|| Path::new("."));
+    sys::check_writable(existing)
+        .map_err(|reason| format!("cannot write to {}: {reason}; {advice}", existing.display()))
+}
+
+async fn serve(arguments: &Arguments, config: ServerConfig) -> Result<ExitCode, String> {
+    // Install the handlers first, so that a signal during recovery does not kill the process.
+    let signal = sys::shutdown_signal()
+        .map_err(|error| format!("failed to install signal handlers: {error}"))?;
+
+    let server = match ZkServerBuilder::from_config(config.clone()).start().await {
+        Err(error @ StartError::Security(_)) => {
+            tracing::error!("{}", arguments.describe(&error));
+            return Ok(EXIT_INVALID_CONFIG.into());
+        }
+        started => started.map_err(|error| error.to_string())?,
+    };
+    sys::log_limits();
+    // Show the configured IP, because the server reports a wildcard as the loopback address.
+    let bound = |configured: Option<SocketAddr>, actual: Option<SocketAddr>| {
+        Some(SocketAddr::new(configured?.ip(), actual?.port()).to_string())
+    };
+    let address = bound(config.client_address, server.addr()).unwrap_or_default();
+    tracing::info!(%address, "listening on the client port");
+    for (port, configured, actual) in [
+        (
+            "secure client",
+            config.security.secure_address,
+            server.secure_addr(),
+        ),
+        ("admin", config.http.admin_address, server.admin_addr()),
+        (
+            "metrics",
+            config.http.metrics_address,
+            server.metrics_addr(),
+        ),
+    ] {
+        if let Some(address) = bound(configured, actual) {
+            tracing::info!(%address, "listening on the {port} port");
+        }
+    }
+    let announce_and_wait = async {
+        server.wait_serving().await;
+        tracing::info!(%address, "ready to serve clients");
+        // Ignore write errors, since stdout may be closed.
+        let _ = writeln!(std::io::stdout(), "ready on {address}");
+        std::future::pending().await
+    };
+    let signal = tokio::select! {
+        biased;
+        _ = server.failed() => Err("the server stopped unexpectedly"),
+        signal = signal => signal,
+        never = announce_and_wait => never,
+    };
+    if let Ok(signal) = signal {
+        tracing::info!("received {signal}; shutting down");
+    }
+    match server.stop().await.failure() {
+        Some(failure) => Err(format!("exiting after a fatal server error: {failure}")),
+        None => signal.map(|_| ExitCode::SUCCESS).map_err(str::to_owned),
+    }
 }
