@@ -23,6 +23,7 @@ pub(crate) const EXIT_LOST: u8 = 76;
 /// The child command exists but could not be executed (shell convention).
 pub(crate) const EXIT_CANNOT_EXECUTE: u8 = 126;
 /// The child command was not found (shell convention).
+#[cfg(unix)]
 pub(crate) const EXIT_NOT_FOUND: u8 = 127;
 /// The base exit status for a command killed by a signal. By shell convention, the signal number is
 /// added to it.

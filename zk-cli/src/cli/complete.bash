@@ -1,4 +1,4 @@
-# Bash completion for zk, including node paths. Enable with: source <(zk completion bash)
+# Bash completion for zk, including node paths. Enable with: eval "$(zk completion bash)"
 
 # Readline splits words at colons and equals signs, which occur in server addresses and node paths.
 # Rejoin the fragments before completing, then strip the preceding fragments from each candidate.
@@ -16,9 +16,10 @@ _zk() {
     done
     current=${words[${#words[@]} - 1]}
     if ((COMP_CWORD > 0)) && [[ ${COMP_WORDS[COMP_CWORD - 1]} == [\<\>]* ]]; then
-        compopt -o filenames
-        mapfile -t COMPREPLY < <(compgen -f -- "$2")
-        return
+        # macOS ships Bash 3.2, which lacks `compopt` and `mapfile`.
+        compopt -o filenames 2>/dev/null
+        IFS=$'\n' read -r -d '' -a COMPREPLY < <(compgen -f -- "$2")
+        return 0
     fi
 
     IFS=$'\013' read -r -d '' -a found < <(

@@ -23,7 +23,7 @@ enum Shell {
 /// The script completes commands, options and node paths. Paths are looked up on the servers given
 /// by -s or ZK_SERVERS. To install the script:
 ///
-/// * bash: add "source <(zk completion bash)" to ~/.bashrc
+/// * bash: add 'eval "$(zk completion bash)"' to ~/.bashrc
 /// * zsh: add "source <(zk completion zsh)" to ~/.zshrc, after compinit
 /// * fish: run "zk completion fish > ~/.config/fish/completions/zk.fish"
 #[derive(Debug, Args)]

@@ -182,6 +182,7 @@ async fn run_editor(file: &Path) -> Result<(), Failure> {
 fn strip_added_newline(before: &[u8], mut after: Vec<u8>) -> Vec<u8> {
     if !before.ends_with(b"\n") && after.ends_with(b"\n") {
         after.pop();
+        after.pop_if(|byte| cfg!(windows) && *byte == b'\r');
     }
     after
 }
