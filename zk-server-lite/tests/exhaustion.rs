@@ -5,6 +5,8 @@
 //! clients), so the tests run one at a time. A test whose child processes hold copies of every
 //! socket is here too.
 
+// The measurements read `/proc`.
+#![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used, reason = "tests may panic on failure")]
 
 #[allow(dead_code, reason = "these tests never restart a server")]

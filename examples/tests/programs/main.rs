@@ -5,8 +5,10 @@
 
 mod follow;
 mod migration;
+#[cfg(unix)]
 mod service;
 mod test_your_service;
+#[cfg(unix)]
 mod web_service;
 
 use std::process::Command;

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use examples::processes::{Process, max_failover_time};
-use nix::sys::signal::Signal;
+use examples::sys::Signal;
 use tempfile::TempDir;
 use testkit::options::Options;
 use testkit::wait::{WAIT_TIMEOUT, eventually};

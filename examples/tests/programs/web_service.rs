@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader};
 use std::process::Command;
 
 use examples::processes::Process;
-use nix::sys::signal::Signal;
+use examples::sys::Signal;
 use serde_json::Value;
 use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
 use zk_server_lite::ZkEnsemble;

@@ -35,7 +35,6 @@ pub mod http;
 pub mod java;
 pub mod line_process;
 pub mod log;
-#[cfg(unix)]
 pub mod lossy_disk;
 pub mod metrics;
 pub mod options;

@@ -11,8 +11,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File};
-use std::io;
-use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::io::{self, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -228,7 +227,7 @@ fn index_by_inode(directory: &Path, files: &mut HashMap<u64, PathBuf>) -> io::Re
         let (path, metadata) = entry.and_then(|entry| Ok((entry.path(), entry.metadata()?)))?;
         match metadata.is_dir() {
             true => index_by_inode(&path, files)?,
-            false => drop(files.insert(metadata.ino(), path)),
+            false => drop(files.insert(crate::sys::inode(&metadata), path)),
         }
     }
     Ok(())
@@ -289,7 +288,8 @@ fn undo(file: &File, changes: &[UndoRecord], rng: Option<&mut fastrand::Rng>) ->
                 let start = change.bytes.len().min((from - change.offset) as usize);
                 let kept = old.len().min(change.bytes.len() - start);
                 old[..kept].copy_from_slice(&change.bytes[start..start + kept]);
-                file.write_all_at(&old, from)?;
+                (&file).seek(SeekFrom::Start(from))?;
+                (&file).write_all(&old)?;
             }
             from = to;
         }
@@ -308,7 +308,7 @@ mod tests {
     /// second uses `0x03` bytes.
     fn overwritten_file() -> (tempfile::NamedTempFile, Vec<UndoRecord>) {
         let file = tempfile::NamedTempFile::new().unwrap();
-        file.as_file().write_all_at(&[3; 2000], 0).unwrap();
+        file.as_file().write_all(&[3; 2000]).unwrap();
         let first = UndoRecord {
             offset: 500,
             length: 1000,

@@ -1,6 +1,7 @@
 //! Tests of dynamic reconfiguration with server processes, the test kit and the simulator.
 
 use std::fs;
+#[cfg(unix)]
 use std::os::unix::fs::PermissionsExt as _;
 
 use testkit::ports::reserve_loopback_port;
@@ -80,6 +81,7 @@ async fn client_port_moves_and_zoo_cfg_keeps_its_comments_and_mode() {
         format!("# caf\u{e9}\npeerType=\\\n  participant\n{text}"),
     )
     .unwrap();
+    #[cfg(unix)]
     fs::set_permissions(&file, fs::Permissions::from_mode(0o640)).unwrap();
 
     let (_, watch) = dynamic
@@ -112,6 +114,7 @@ async fn client_port_moves_and_zoo_cfg_keeps_its_comments_and_mode() {
         text.ends_with(&format!("zoo.cfg.dynamic.{version:x}\n")),
         "{text}"
     );
+    #[cfg(unix)]
     assert_eq!(
         fs::metadata(&file).unwrap().permissions().mode() & 0o777,
         0o640

@@ -3,6 +3,8 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a test failure")]
 
 mod golden;
+#[cfg(unix)]
+mod open_file_limit;
 mod peak_memory;
 mod prometheus;
 mod security;

@@ -1,6 +1,8 @@
 //! End-to-end tests for the `zk-bench` binary. They run it against a real server and against a
 //! server that sends incorrect replies.
 
+// The benchmarks read `/proc`.
+#![cfg(target_os = "linux")]
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use std::process::Command;

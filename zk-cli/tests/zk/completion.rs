@@ -44,11 +44,12 @@ fn populated_fixture() -> Fixture {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs setsid")]
 fn bash_completes_commands_and_paths() {
     let fixture = populated_fixture();
     let mut bash = start_shell("bash", &["--norc", "--noprofile", "-i"], &fixture);
     bash.send_keys(
-        "bind 'set show-all-if-ambiguous on'; source <(zk completion bash); echo read$((1))\r",
+        "bind 'set show-all-if-ambiguous on'; eval \"$(zk completion bash)\"; echo read$((1))\r",
     );
     bash.wait_for_text("read1\n");
     assert_completes_command_and_path(&mut bash);
@@ -56,6 +57,7 @@ fn bash_completes_commands_and_paths() {
 
 /// Node names are untrusted input, so the shell must never execute them as commands.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs setsid")]
 fn bash_quotes_node_names_and_handles_servers_with_ports() {
     let fixture = Fixture::start();
     for name in [
@@ -72,7 +74,7 @@ fn bash_quotes_node_names_and_handles_servers_with_ports() {
     // `clear` is part of ncurses, which may not be installed.
     bash.send_keys("clear() { printf '\\033[H\\033[2J'; }\r");
     let prepare = format!(
-        "cd {}; source <(zk completion bash); unset ZK_SERVERS; clear",
+        "cd {}; eval \"$(zk completion bash)\"; unset ZK_SERVERS; clear",
         dir.path().display()
     );
     bash.send_keys(&format!("{prepare}; echo read$((1))\r"));

@@ -61,9 +61,9 @@ fn edit_writes_node_only_when_data_changed() {
     let fixture = Fixture::start();
     fixture.zk_ok(&["create", "/config", r#"{"a":1}"#]);
     let check_draft =
-        r#"test "$(stat -c %a "$1")" = 600 && case $1 in *-config.json) ;; *) exit 3;; esac && "#;
+        r#"test "$(find "$1" -perm 600)" && case $1 in *-config.json) ;; *) exit 3;; esac && "#;
     let editor = FakeEditor::new(&format!(
-        r#"{check_draft} sed -i 's/1/2/' "$1" && echo >> "$1""#
+        r#"{check_draft} text=$(sed 's/1/2/' "$1") && echo "$text" > "$1""#
     ));
     let written = "/config: written as version 1\n".to_owned();
     assert_eq!(editor.run_edit(&fixture, "/config"), (0, written));
@@ -123,6 +123,7 @@ fn edit_keeps_temp_file_after_conflict_or_editor_failure() {
 
 /// Many editors treat Ctrl-C as an ordinary key, so `zk` must not exit when the user presses it.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs setsid")]
 fn ctrl_c_reaches_editor_without_aborting_edit() {
     let fixture = Fixture::start();
     fixture.zk_ok(&["create", "/config", "before"]);

@@ -56,6 +56,7 @@ fn wait_for_line(terminal: &Terminal, prefix: &str, suffix: &str) {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs setsid")]
 fn terminal_shows_member_count_at_double_barrier() {
     let fixture = Fixture::start();
     fixture.zk_ok(&["create", "/a"]);
@@ -78,6 +79,7 @@ fn terminal_shows_member_count_at_double_barrier() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs setsid")]
 fn terminal_shows_holder_while_waiting_for_lock() {
     let fixture = Fixture::start();
     let mut first = fixture.spawn_zk(&["lock", "/a", "--data", "Ada"]);

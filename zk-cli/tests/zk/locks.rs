@@ -67,6 +67,7 @@ fn lock_resumes_its_command_after_sigstop() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs setsid")]
 fn lock_gives_terminal_to_its_command_and_takes_it_back() {
     let fixture = Fixture::start();
     let script = "\"$0\" lock /a -- sh -c 'read line; echo one-$line'; read line; echo two-$line";

@@ -1,5 +1,8 @@
 //! End-to-end tests that run the `zk` binary against the server selected by `ZK_TEST_SERVER`.
 
+// The tests rely on `sh` and signals. The `windows` target covers that platform.
+#![cfg(unix)]
+
 mod barriers;
 mod caches;
 mod completion;

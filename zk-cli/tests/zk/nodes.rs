@@ -306,6 +306,7 @@ fn output_of_get_acl_is_accepted_by_set_acl() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs setsid")]
 fn get_prints_data_to_terminal() {
     let fixture = Fixture::start();
     fixture.zk_ok(&["create", "/a", "x"]);
@@ -315,6 +316,7 @@ fn get_prints_data_to_terminal() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs setsid")]
 fn ctrl_c_stops_watch_in_terminal() {
     let fixture = Fixture::start();
     let mut terminal = Terminal::start(&zk(fixture.addr, &["watch", "/a"]));

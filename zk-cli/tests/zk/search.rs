@@ -166,6 +166,7 @@ async fn large_tree_is_walked_in_order() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs setsid")]
 fn output_is_colored_only_on_terminal_and_honors_no_color_variable() {
     let fixture = Fixture::start();
     fixture.zk_ok(&["create", "/app", "on"]);

@@ -29,6 +29,7 @@ fn after_prompt(screen: &str) -> &str {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs setsid")]
 fn tab_completes_commands_and_paths() {
     let fixture = Fixture::start();
     for path in ["/app", "/app/config", "/app/my file", "/other"] {
@@ -58,6 +59,7 @@ fn tab_completes_commands_and_paths() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs setsid")]
 fn events_are_printed_above_input_line() {
     let fixture = Fixture::start();
     let home = TempDir::new().unwrap();
@@ -83,6 +85,7 @@ fn events_are_printed_above_input_line() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs setsid")]
 fn ctrl_c_cancels_command_without_exiting_shell() {
     let fixture = Fixture::start();
     let home = TempDir::new().unwrap();
@@ -113,6 +116,7 @@ fn ctrl_c_cancels_command_without_exiting_shell() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs setsid")]
 fn history_supports_redo_and_persists_across_runs() {
     let fixture = Fixture::start();
     let home = TempDir::new().unwrap();
@@ -136,6 +140,7 @@ fn history_supports_redo_and_persists_across_runs() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs setsid")]
 fn history_file_is_private_and_has_no_passwords() {
     let (fixture, home) = (Fixture::start(), TempDir::new().unwrap());
     let mut terminal = start_shell(&fixture, &home);
@@ -291,6 +296,7 @@ fn script_produces_same_tree_as_zkcli() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs setsid")]
 fn session_survives_when_addauth_is_rejected() {
     let fixture = Fixture::start();
     let home = TempDir::new().unwrap();
@@ -331,6 +337,7 @@ fn session_stays_alive_while_stdout_is_blocked() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs setsid")]
 fn shell_restores_terminal_settings_on_sigterm() {
     let fixture = Fixture::start();
     let home = TempDir::new().unwrap();

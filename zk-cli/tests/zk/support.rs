@@ -335,6 +335,5 @@ pub(crate) fn expect_acquired(line: &str, path: &str) -> u64 {
 
 /// Returns whether the process is alive. Zombies count as dead.
 pub(crate) fn is_running(pid: &str) -> bool {
-    std::fs::read_to_string(format!("/proc/{pid}/stat"))
-        .is_ok_and(|stat| !stat.contains(") Z ") && !stat.contains(") X "))
+    testkit::sys::is_running(pid.trim().parse().expect("the pid is a number"))
 }

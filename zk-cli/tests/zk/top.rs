@@ -49,6 +49,7 @@ fn top_reports_which_four_letter_words_are_not_whitelisted() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs setsid")]
 fn top_shows_server_as_down_until_it_restarts() {
     let fixture = Fixture::start();
     let addr = fixture.addr.to_string();

@@ -126,8 +126,8 @@ fn export_supports_devices_fifos_and_symlinks() {
     let fixture = Fixture::start();
     fixture.zk_ok(&["create", "/app", "on"]);
     let exported = fixture.zk_ok(&["export", "/app"]);
-    // `/proc/self/fd/1` is the target of `/dev/stdout`.
-    assert_eq!(fixture.run_ok("export /app /proc/self/fd/1"), exported);
+    // `/dev/fd/1` is the target of `/dev/stdout`.
+    assert_eq!(fixture.run_ok("export /app /dev/fd/1"), exported);
     let dir = tempfile::tempdir().unwrap();
     let pipe = dir.path().join("pipe");
     let mkfifo_status = Command::new("mkfifo").arg(&pipe).status();

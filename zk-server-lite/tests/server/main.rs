@@ -10,7 +10,7 @@ mod engine;
 mod fixture;
 #[path = "../common/modes.rs"]
 mod modes;
-#[cfg(feature = "bin")]
+#[cfg(all(unix, feature = "bin"))]
 mod process;
 #[path = "../common/request.rs"]
 mod request;

@@ -74,7 +74,8 @@ impl Program {
         let mut directories = this.ancestors().skip(1);
         // Test binaries are in the `deps` directory, and `zk-server` is one level up.
         let directory = directories.find(|directory| !directory.ends_with("deps"));
-        let path = directory.unwrap_or(&this).join("zk-server");
+        let name = format!("zk-server{}", std::env::consts::EXE_SUFFIX);
+        let path = directory.unwrap_or(&this).join(name);
         if !path.is_file() {
             return Err(format!(
                 "{} not found; run `cargo build --workspace --bins` with the same profile",
@@ -368,7 +369,12 @@ fn write_config<'a>(
 ) -> Result<PathBuf, String> {
     let mut text = format!(
         "dataDir={}\nclientPortAddress={}\nclientPort={}\nadmin.enableServer=false\n",
-        directory.join("data").display(),
+        // A backslash starts an escape sequence.
+        directory
+            .join("data")
+            .display()
+            .to_string()
+            .replace('\\', "/"),
         addr.ip(),
         addr.port(),
     );

@@ -94,6 +94,10 @@ fn states(pid: u32) -> Vec<char> {
         .collect()
 }
 
+pub(crate) fn inode(metadata: &std::fs::Metadata) -> u64 {
+    std::os::unix::fs::MetadataExt::ino(metadata)
+}
+
 fn ps(column: &str, pid: u32) -> String {
     let output = Command::new("ps")
         .args(["-o", &format!("{column}="), "-p", &pid.to_string()])

@@ -25,3 +25,7 @@ pub fn unignore_signals() {}
 pub fn is_stopped(_pid: u32) -> bool {
     false
 }
+
+pub(crate) fn inode(_metadata: &std::fs::Metadata) -> u64 {
+    unreachable!("a `LossyDisk` cannot be created on Windows")
+}

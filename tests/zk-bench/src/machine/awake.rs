@@ -45,7 +45,9 @@ impl Drop for IdleLoops {
 
 /// Runs a busy loop until the parent process exits or is killed.
 pub(crate) fn spin() {
+    #[cfg(unix)]
     let parent = std::os::unix::process::parent_id();
+    #[cfg(unix)]
     while std::os::unix::process::parent_id() == parent {
         for _ in 0..100_000 {
             std::hint::spin_loop();

@@ -2,8 +2,8 @@
 //! share one disk.
 
 use std::fs::{self, File};
+use std::io::{Seek as _, SeekFrom, Write as _};
 use std::ops::Range;
-use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,10 +19,10 @@ const PREALLOC_BYTES: u64 = 16 << 20;
 
 fn preallocate(path: &Path) -> BenchResult<File> {
     let action = || format!("preallocate {}", path.display());
-    let file = File::create(path).with_context(action)?;
+    let mut file = File::create(path).with_context(action)?;
     let zeroes = vec![0; 1 << 20];
-    for offset in (0..PREALLOC_BYTES).step_by(zeroes.len()) {
-        file.write_all_at(&zeroes, offset).with_context(action)?;
+    for _ in (0..PREALLOC_BYTES).step_by(zeroes.len()) {
+        file.write_all(&zeroes).with_context(action)?;
     }
     file.sync_all().with_context(action)?;
     Ok(file)
@@ -50,8 +50,9 @@ pub(crate) fn floor_us(dir: &Path, files: usize, duration: Duration) -> BenchRes
             // After an error, skip the write but still wait on both barriers, or the other threads
             // would deadlock.
             if result.is_ok() {
+                let sought = (&file).seek(SeekFrom::Start(offset));
                 let start = Instant::now();
-                let written = file.write_all_at(&[b'x'; LOG_ENTRY_BYTES], offset);
+                let written = sought.and_then(|_| (&file).write_all(&[b'x'; LOG_ENTRY_BYTES]));
                 result = written.and_then(|()| file.sync_data());
                 intervals.push(start..Instant::now());
             }

@@ -104,6 +104,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg(target_os = "linux")]
     fn memory_and_cpu_time_of_current_process_can_be_read() {
         assert!(resident_bytes(std::process::id()).unwrap() > 0);
         process_cpu_time(std::process::id()).unwrap();

@@ -301,7 +301,11 @@ fn invalid_ensemble_config_is_rejected_with_reason() {
         (
             "1",
             "dynamicConfigFile=/no/such/file",
-            "/no/such/file: No such file",
+            if cfg!(unix) {
+                "/no/such/file: No such file"
+            } else {
+                "/no/such/file: "
+            },
         ),
     ] {
         let error = parse_as_member(my_id, &format!("{two_servers}\n{extra}"))

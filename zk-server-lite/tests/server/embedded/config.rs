@@ -23,6 +23,7 @@ use crate::wire::{Calls, assert_contains, word};
 
 in_every_mode! {
     default_session_timeout_limits_are_derived_from_tick_time,
+    #[cfg_attr(target_os = "macos", ignore = "needs 127.0.0.9")]
     server_binds_only_to_configured_client_port_and_address,
     wildcard_address_accepts_ipv4_and_ipv6_clients,
     pending_connections_are_limited_by_listen_backlog #[ignore = "slow"],
@@ -30,6 +31,7 @@ in_every_mode! {
     connection_is_closed_if_handshake_times_out,
     jute_maxbuffer_limits_request_size,
     jute_maxbuffer_extrasize_limits_transaction_size,
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
     client_sockets_use_tcp_keepalive_only_if_configured,
     whitelist_restricts_four_letter_words,
     snapshot_is_taken_when_snap_count_or_size_limit_is_reached,

@@ -89,7 +89,7 @@ impl TestDataDir {
         });
         let stopped = server.stop();
         assert_eq!(stopped.failure(), failure.as_ref());
-        assert!(std::net::TcpStream::connect(address).is_err());
+        super::port::assert_resets_connections(address);
         failure.expect("the server should report a failure")
     }
 

@@ -1,10 +1,11 @@
-//! Tests that a server's port stays reserved between stop and restart.
+//! Tests of a server's addresses, and of its ports between stop and restart.
 
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Read as _};
 use std::net::{SocketAddr, TcpStream};
 
 use socket2::{Domain, Socket, Type};
-use testkit::wait::wait_until;
+use testkit::raw::four_letter;
+use testkit::wait::{WAIT_TIMEOUT, wait_until};
 
 use crate::modes::{Mode, in_every_mode};
 
@@ -17,6 +18,17 @@ fn try_bind(address: SocketAddr) -> std::io::Result<()> {
     Socket::new(Domain::for_address(address), Type::STREAM, None)?.bind(&address.into())
 }
 
+/// A refusal is not good enough: macOS never sends one from a bound port, and Windows delays it.
+#[track_caller]
+pub(super) fn assert_resets_connections(address: SocketAddr) {
+    let read = TcpStream::connect(address).and_then(|mut stream| {
+        // This fails on macOS if the reset has already arrived.
+        let _ = stream.set_read_timeout(Some(WAIT_TIMEOUT));
+        stream.read(&mut [0])
+    });
+    assert_eq!(read.unwrap_err().kind(), ErrorKind::ConnectionReset);
+}
+
 fn stopped_server_keeps_port_reserved_until_dropped(mode: Mode) {
     let mut server = mode.start(|_| ());
     let address = server.addr().unwrap();
@@ -25,11 +37,10 @@ fn stopped_server_keeps_port_reserved_until_dropped(mode: Mode) {
             0 => server.stop(),
             _ => server.crash(),
         };
-        let refused = TcpStream::connect(address).unwrap_err();
-        assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
+        assert_resets_connections(address);
         assert_eq!(try_bind(address).unwrap_err().kind(), ErrorKind::AddrInUse);
         server = stopped.restart();
-        TcpStream::connect(address).unwrap();
+        assert_eq!(four_letter(address, "ruok").unwrap(), "imok");
     }
     drop(server.crash());
     // A child process of another test holds a copy of the socket until it calls `exec`.
@@ -47,10 +58,39 @@ fn stopped_server_keeps_http_ports_reserved() {
     let addresses = [server.admin_addr(), server.metrics_addr()].map(Option::unwrap);
     let stopped = server.crash();
     for address in addresses {
+        assert_resets_connections(address);
         assert_eq!(try_bind(address).unwrap_err().kind(), ErrorKind::AddrInUse);
     }
     let _server = stopped.restart();
     for address in addresses {
         assert_eq!(testkit::http::get(address, "/health/live").unwrap().0, 200);
+    }
+}
+
+/// `[::]` is unreachable if IPv6 is disabled, and Windows cannot connect to any wildcard.
+#[cfg(feature = "http")]
+#[tokio::test]
+async fn wildcard_is_reported_as_ipv4_loopback() {
+    let wildcard = "0.0.0.0:0".parse().unwrap();
+    let configure = |config: &mut zk_server_lite::ServerConfig| {
+        config.client_address = Some(wildcard);
+        config.http.admin_address = Some(wildcard);
+        config.http.metrics_address = Some(wildcard);
+    };
+    let server = zk_server_lite::ZkServer::builder().configure(configure);
+    let server = server.start().await.unwrap();
+    let ensemble = zk_server_lite::ZkEnsemble::builder().configure(configure);
+    let ensemble = ensemble.start().await.unwrap();
+    let own = [server.addr(), server.admin_addr(), server.metrics_addr()];
+    let mut addresses = own.map(Option::unwrap).to_vec();
+    let hosts = [server.connect_string(), ensemble.connect_string()].join(",");
+    addresses.extend(
+        hosts
+            .split(',')
+            .map(|host| host.parse::<SocketAddr>().unwrap()),
+    );
+    for address in addresses {
+        assert_eq!(address.ip(), std::net::Ipv4Addr::LOCALHOST);
+        TcpStream::connect(address).unwrap();
     }
 }

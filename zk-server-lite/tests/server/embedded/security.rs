@@ -4,7 +4,6 @@
 //! files. They also include regression tests for CVEs.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use testkit::raw::{RawConnection, four_letter};
@@ -79,12 +78,16 @@ async fn debug_output_has_no_secrets_or_node_data() {
 /// Asserts that only the owner can access `path` and its contents, and returns the file names.
 fn assert_private(path: &Path) -> Vec<String> {
     let metadata = fs::metadata(path).unwrap();
-    let mode = format!("{:o}", metadata.permissions().mode() & 0o777);
+    #[cfg(unix)]
+    assert_eq!(
+        std::os::unix::fs::MetadataExt::mode(&metadata) & 0o777,
+        if metadata.is_file() { 0o600 } else { 0o700 },
+        "{}",
+        path.display()
+    );
     if metadata.is_file() {
-        assert_eq!(mode, "600", "{}", path.display());
         return vec![path.file_name().unwrap().to_str().unwrap().to_owned()];
     }
-    assert_eq!(mode, "700", "{}", path.display());
     let entries = fs::read_dir(path).unwrap();
     let file_names = entries.flat_map(|entry| assert_private(&entry.unwrap().path()));
     file_names.collect()

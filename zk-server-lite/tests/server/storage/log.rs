@@ -336,7 +336,6 @@ fn epoch_files_are_durable_and_validated() {
 
 #[test]
 fn fs_d13_data_dir_holds_lock_persists_secret_and_rejects_misplaced_files() {
-    use std::os::unix::fs::PermissionsExt;
     let root = tempfile::tempdir().unwrap();
     let (data, logs) = (root.path().join("data"), root.path().join("logs"));
     let dir = DataDir::open(&RealDisk, &data, Some(&logs)).unwrap();
@@ -345,11 +344,12 @@ fn fs_d13_data_dir_holds_lock_persists_secret_and_rejects_misplaced_files() {
     let secret = open_session_secret(&RealDisk, dir.snap_dir()).unwrap();
     assert_eq!(format!("{secret:?}"), "<hidden>");
     assert!(open_session_secret(&RealDisk, dir.snap_dir()).unwrap() == secret);
-    let mode = std::fs::metadata(dir.snap_dir().join("session-secret"))
-        .unwrap()
-        .permissions()
-        .mode();
-    assert_eq!(mode & 0o777, 0o600);
+    #[cfg(unix)]
+    {
+        use std::os::unix::fs::MetadataExt as _;
+        let file = std::fs::metadata(dir.snap_dir().join("session-secret")).unwrap();
+        assert_eq!(file.mode() & 0o777, 0o600);
+    }
     let (snap_dir, log_dir) = (dir.snap_dir().to_owned(), dir.log_dir().to_owned());
     drop(dir);
     let assert_misplaced = |path: PathBuf| {

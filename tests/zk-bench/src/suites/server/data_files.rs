@@ -5,7 +5,7 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt as _;
+use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -114,7 +114,7 @@ fn replay_bytes(logs: &[(u64, PathBuf)], from: u64) -> io::Result<u64> {
 }
 
 fn is_sealed(snapshot: &Path) -> io::Result<bool> {
-    let file = File::open(snapshot)?;
+    let mut file = File::open(snapshot)?;
     let Some(offset) = file
         .metadata()?
         .len()
@@ -123,19 +123,21 @@ fn is_sealed(snapshot: &Path) -> io::Result<bool> {
         return Ok(false);
     };
     let mut tail = [0; SNAPSHOT_SEAL.len()];
-    file.read_exact_at(&mut tail, offset)?;
+    file.seek(SeekFrom::Start(offset))?;
+    file.read_exact(&mut tail)?;
     Ok(tail == SNAPSHOT_SEAL)
 }
 
 /// Returns the length of a log without its preallocated zeros, rounded up to a block.
 fn written_len(log: &Path) -> io::Result<u64> {
-    let file = File::open(log)?;
+    let mut file = File::open(log)?;
     let block_len = BLOCK_BYTES as u64;
     let (mut low, mut high) = (0, file.metadata()?.len().div_ceil(block_len));
     while low < high {
         let middle = low.midpoint(high);
         let mut block = [0; BLOCK_BYTES];
-        let len = file.read_at(&mut block, middle * block_len)?;
+        file.seek(SeekFrom::Start(middle * block_len))?;
+        let len = file.read(&mut block)?;
         if block[..len].iter().all(|byte| *byte == 0) {
             high = middle;
         } else {
