@@ -38,3 +38,18 @@ jobs:
       - uses: actions/checkout@v5
       - run: rustup component add clippy rustfmt
       - run: .ci/run ${{ matrix.steps }}
+
+  # `.ci/run` needs Debian, so these run the README's two commands directly.
+  platforms:
+    name: ${{ matrix.os }}
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [macos-latest, windows-latest]
+    steps:
+      - uses: actions/checkout@v5
+      - run: rustup update stable
+      - run: cargo run --locked -p examples --bin lock
+      - run: cargo test --locked --workspace --no-fail-fast

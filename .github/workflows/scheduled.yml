@@ -20,7 +20,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        step: [soak, long_soak, other_clients, install, fuzz, deny, aws_lc, apache_releases]
+        step: [soak, long_soak, other_clients, install, fuzz, deny, aws_lc, apache_releases, platforms]
     steps:
       - uses: actions/checkout@v5
       - run: .ci/run ${{ matrix.step }}

@@ -261,7 +261,7 @@ fn parse_undo_records(journal: &[u8]) -> (Vec<UndoRecord>, u64) {
 }
 
 /// Rolls back a random subset of `changes`, or all of them if `rng` is `None`.
-fn undo(file: &File, changes: &[UndoRecord], rng: Option<&mut fastrand::Rng>) -> io::Result<()> {
+fn undo(mut file: &File, changes: &[UndoRecord], rng: Option<&mut fastrand::Rng>) -> io::Result<()> {
     let mut sectors = BTreeMap::new();
     let mut persisted_changes: Box<dyn FnMut(u64) -> usize> = match rng {
         None => Box::new(|_| 0),
@@ -288,8 +288,8 @@ fn undo(file: &File, changes: &[UndoRecord], rng: Option<&mut fastrand::Rng>) ->
                 let start = change.bytes.len().min((from - change.offset) as usize);
                 let kept = old.len().min(change.bytes.len() - start);
                 old[..kept].copy_from_slice(&change.bytes[start..start + kept]);
-                (&file).seek(SeekFrom::Start(from))?;
-                (&file).write_all(&old)?;
+                file.seek(SeekFrom::Start(from))?;
+                file.write_all(&old)?;
             }
             from = to;
         }
