@@ -23,6 +23,7 @@ pub(crate) const EXIT_LOST: u8 = 76;
 /// The child command exists but could not be executed (shell convention).
 pub(crate) const EXIT_CANNOT_EXECUTE: u8 = 126;
 /// The child command was not found (shell convention).
+#[cfg(unix)]
 pub(crate) const EXIT_NOT_FOUND: u8 = 127;
 /// The base exit status for a command killed by a signal. By shell convention, the signal number is
 /// added to it.
@@ -211,7 +212,7 @@ impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         if error.kind() == io::ErrorKind::BrokenPipe {
             // The reader closed the pipe, as `head` does. Exit silently, as if killed by SIGPIPE.
-            let signal = u8::try_from(nix::sys::signal::Signal::SIGPIPE as i32).unwrap_or_default();
+            let signal = u8::try_from(crate::sys::Signal::SIGPIPE as i32).unwrap_or_default();
             return Self::silent(EXIT_SIGNAL_BASE + signal);
         }
         Self::new(format!("failed to write output: {error}"))

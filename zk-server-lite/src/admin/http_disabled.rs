@@ -1,10 +1,9 @@
 //! Stands in for the HTTP server when the `http` feature is off.
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
 use crate::config::HttpConfig;
-use crate::net::client::accept::BoundPort;
 use crate::runtime::shared::Shared;
 use crate::runtime::start_error::StartError;
 
@@ -26,7 +25,7 @@ pub(crate) fn check(config: &HttpConfig) -> Result<(), StartError> {
 impl HttpServer {
     pub(crate) fn bind(
         config: &mut HttpConfig,
-        _: impl FnMut(SocketAddr) -> Option<BoundPort>,
+        _: impl FnMut(SocketAddr) -> Option<TcpListener>,
     ) -> Result<Option<Self>, StartError> {
         check(config).map(|()| None)
     }

@@ -1,16 +1,19 @@
 //! A stopped server and the state needed to restart it.
 
 use std::fmt;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::launch::Launch;
 use super::{StartError, ZkServer};
+use crate::net::client::closed_port::ClosedPort;
 use crate::runtime::shutdown::Failure;
 use crate::storage::Disk;
 
 /// A stopped server that can be restarted with the same data and port.
 ///
-/// Its client and HTTP ports stay reserved until this value is dropped.
+/// Its client and HTTP ports stay reserved until this value is dropped. They reset every
+/// connection, so a TCP connect may succeed, but no data is ever exchanged.
 ///
 /// ```
 /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
@@ -28,6 +31,7 @@ use crate::storage::Disk;
 /// ```
 pub struct StoppedServer {
     pub(super) launch: Launch,
+    pub(super) ports: Vec<(SocketAddr, ClosedPort)>,
     pub(super) failure: Option<Failure>,
 }
 
@@ -75,7 +79,9 @@ impl StoppedServer {
     ///
     /// Same as for [`ZkServerBuilder::start`](super::ZkServerBuilder::start): if the future is
     /// dropped, the server stops as soon as it has finished starting.
-    pub async fn restart(self) -> Result<ZkServer, StartError> {
+    pub async fn restart(mut self) -> Result<ZkServer, StartError> {
+        let reopen = |(address, mut port): (_, ClosedPort)| Some((address, port.reopen()?));
+        self.launch.ports = self.ports.into_iter().filter_map(reopen).collect();
         self.launch.start().await
     }
 }

@@ -14,7 +14,6 @@
 //! ```
 
 mod cluster;
-mod signals;
 
 use std::ffi::OsString;
 use std::fmt::Write as _;
@@ -25,13 +24,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-pub use nix::sys::signal::Signal;
-
 pub use self::cluster::Cluster;
-pub use self::signals::{send_signal, unignore_signals};
 use crate::options::Options;
 use crate::ports::reserve_loopback_port;
 use crate::raw::is_serving;
+pub use crate::sys::{Signal, send_signal, unignore_signals};
 use crate::wait::{self, wait_until};
 
 /// How long to wait for a server to start serving. A JVM starts in about a second on an idle
@@ -77,7 +74,8 @@ impl Program {
         let mut directories = this.ancestors().skip(1);
         // Test binaries are in the `deps` directory, and `zk-server` is one level up.
         let directory = directories.find(|directory| !directory.ends_with("deps"));
-        let path = directory.unwrap_or(&this).join("zk-server");
+        let name = format!("zk-server{}", std::env::consts::EXE_SUFFIX);
+        let path = directory.unwrap_or(&this).join(name);
         if !path.is_file() {
             return Err(format!(
                 "{} not found; run `cargo build --workspace --bins` with the same profile",
@@ -308,7 +306,7 @@ impl Server {
     pub fn pause(&self) {
         let pid = self.pid().expect("the server is running");
         send_signal(pid, Signal::SIGSTOP);
-        wait_until("all threads have stopped", || signals::is_stopped(pid));
+        wait_until("all threads have stopped", || crate::sys::is_stopped(pid));
     }
 
     /// Resumes a paused server by sending SIGCONT.
@@ -371,7 +369,12 @@ fn write_config<'a>(
 ) -> Result<PathBuf, String> {
     let mut text = format!(
         "dataDir={}\nclientPortAddress={}\nclientPort={}\nadmin.enableServer=false\n",
-        directory.join("data").display(),
+        // A backslash starts an escape sequence.
+        directory
+            .join("data")
+            .display()
+            .to_string()
+            .replace('\\', "/"),
         addr.ip(),
         addr.port(),
     );

@@ -22,7 +22,7 @@ use tokio::runtime::Runtime;
 
 use self::routes::{Port, Router};
 use crate::config::HttpConfig;
-use crate::net::client::accept::BoundPort;
+use crate::net::client::accept;
 use crate::runtime::shared::Shared;
 use crate::runtime::start_error::StartError;
 
@@ -51,7 +51,7 @@ impl HttpServer {
     /// `take_reserved` returns the socket that is already bound to an address, if there is one.
     pub(crate) fn bind(
         config: &mut HttpConfig,
-        mut take_reserved: impl FnMut(SocketAddr) -> Option<BoundPort>,
+        mut take_reserved: impl FnMut(SocketAddr) -> Option<std::net::TcpListener>,
     ) -> Result<Option<Self>, StartError> {
         check(config)?;
         if !config.is_enabled() {
@@ -69,11 +69,8 @@ impl HttpServer {
         ] {
             let Some(address) = address else { continue };
             let _context = runtime.enter();
-            let reserved = take_reserved(*address);
-            let listener = listen(address, reserved).map_err(|reason| StartError::Listen {
-                address: *address,
-                reason: Arc::new(reason),
-            })?;
+            let listener =
+                listen(address, take_reserved(*address)).map_err(StartError::listen(*address))?;
             listeners.push((listener, port));
         }
         Ok(Some(Self { listeners, runtime }))
@@ -89,9 +86,11 @@ impl HttpServer {
     }
 }
 
-fn listen(address: &mut SocketAddr, reserved: Option<BoundPort>) -> std::io::Result<TcpListener> {
-    let port = reserved.map_or_else(|| BoundPort::bind(*address), Ok)?;
-    let listener = port.listen_std()?;
+fn listen(
+    address: &mut SocketAddr,
+    reserved: Option<std::net::TcpListener>,
+) -> std::io::Result<TcpListener> {
+    let listener = reserved.map_or_else(|| accept::listen(*address, None), Ok)?;
     address.set_port(listener.local_addr()?.port());
     TcpListener::from_std(listener)
 }

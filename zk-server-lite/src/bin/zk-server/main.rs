@@ -4,17 +4,14 @@
 //! requested shutdown, 1 if the server fails during or after startup, and 2 if the command line or
 //! configuration is invalid.
 
+mod sys;
+
 use std::io::Write;
-use std::net::IpAddr;
-use std::os::unix::process::CommandExt as _;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser, ValueEnum};
-use nix::libc;
-use nix::unistd::{AccessFlags, access};
-use rlimit::Resource;
-use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 use zk_server_lite::{AUDIT_TARGET, ServerConfig, StartError, ZkServerBuilder, zoo_cfg};
 
@@ -164,8 +161,8 @@ fn use_krb5_conf(config: &ServerConfig) {
             let mut command = std::process::Command::new(program);
             command
                 .args(std::env::args_os().skip(1))
-                .env("KRB5_CONFIG", file)
-                .exec()
+                .env("KRB5_CONFIG", file);
+            sys::exec(command)
         });
         // Startup then fails, because the variable does not match.
         let (Ok(error) | Err(error)) = error;
@@ -252,73 +249,45 @@ fn check(arguments: &Arguments, config: ServerConfig) -> ExitCode {
 fn check_writable(dir: &Path, advice: &str) -> Result<(), String> {
     let existing = dir.ancestors().find(|path| path.exists());
     let existing = existing.unwrap_or_else(|| Path::new("."));
-    // The trailing `.` makes the call fail for anything but a directory.
-    access(&existing.join("."), AccessFlags::W_OK | AccessFlags::X_OK).map_err(|error| {
-        format!(
-            "cannot write to {}: {}; {advice}",
-            existing.display(),
-            error.desc()
-        )
-    })
-}
-
-/// Raises the open file limit as far as the OS allows.
-///
-/// The library does not do this itself, because process-wide limits are the responsibility of the
-/// application that embeds it.
-fn raise_descriptor_limit() {
-    match rlimit::increase_nofile_limit(u64::MAX) {
-        Ok(limit) => tracing::info!(
-            limit,
-            "raised the open file limit; each client connection counts toward this limit"
-        ),
-        Err(error) => tracing::warn!(%error, "failed to raise the open file limit"),
-    }
-}
-
-fn warn_if_file_size_is_limited() {
-    if let Ok((limit, _)) = Resource::FSIZE.get()
-        && limit != rlimit::INFINITY
-    {
-        tracing::warn!(
-            limit,
-            "a file size limit is set (ulimit -f); writes will fail if a transaction log or \
-             snapshot file reaches this size"
-        );
-    }
+    sys::check_writable(existing)
+        .map_err(|reason| format!("cannot write to {}: {reason}; {advice}", existing.display()))
 }
 
 async fn serve(arguments: &Arguments, config: ServerConfig) -> Result<ExitCode, String> {
-    raise_descriptor_limit();
-    warn_if_file_size_is_limited();
     // Install the handlers first, so that a signal during recovery does not kill the process.
-    let handle = |number| {
-        signal(SignalKind::from_raw(number))
-            .map_err(|error| format!("failed to install signal handlers: {error}"))
-    };
-    let (mut terminate, mut interrupt) = (handle(libc::SIGTERM)?, handle(libc::SIGINT)?);
-    let mut cpu_limit = handle(libc::SIGXCPU)?;
-    // With a SIGXFSZ handler, a write past the file size limit returns an error instead of killing
-    // the process. The handler stays installed after the stream is dropped.
-    drop(handle(libc::SIGXFSZ)?);
+    let signal = sys::shutdown_signal()
+        .map_err(|error| format!("failed to install signal handlers: {error}"))?;
 
-    let server = match ZkServerBuilder::from_config(config).start().await {
+    let server = match ZkServerBuilder::from_config(config.clone()).start().await {
         Err(error @ StartError::Security(_)) => {
             tracing::error!("{}", arguments.describe(&error));
             return Ok(EXIT_INVALID_CONFIG.into());
         }
         started => started.map_err(|error| error.to_string())?,
     };
-    let address = server.connect_string();
+    sys::log_limits();
+    // Show the configured IP, because the server reports a wildcard as the loopback address.
+    let bound = |configured: Option<SocketAddr>, actual: Option<SocketAddr>| {
+        Some(SocketAddr::new(configured?.ip(), actual?.port()).to_string())
+    };
+    let address = bound(config.client_address, server.addr()).unwrap_or_default();
     tracing::info!(%address, "listening on the client port");
-    if let Some(address) = server.secure_addr() {
-        tracing::info!(%address, "listening on the secure client port");
-    }
-    if let Some(address) = server.admin_addr() {
-        tracing::info!(%address, "listening on the admin port");
-    }
-    if let Some(address) = server.metrics_addr() {
-        tracing::info!(%address, "listening on the metrics port");
+    for (port, configured, actual) in [
+        (
+            "secure client",
+            config.security.secure_address,
+            server.secure_addr(),
+        ),
+        ("admin", config.http.admin_address, server.admin_addr()),
+        (
+            "metrics",
+            config.http.metrics_address,
+            server.metrics_addr(),
+        ),
+    ] {
+        if let Some(address) = bound(configured, actual) {
+            tracing::info!(%address, "listening on the {port} port");
+        }
     }
     let announce_and_wait = async {
         server.wait_serving().await;
@@ -330,9 +299,7 @@ async fn serve(arguments: &Arguments, config: ServerConfig) -> Result<ExitCode, 
     let signal = tokio::select! {
         biased;
         _ = server.failed() => Err("the server stopped unexpectedly"),
-        _ = terminate.recv() => Ok("SIGTERM"),
-        _ = interrupt.recv() => Ok("SIGINT"),
-        _ = cpu_limit.recv() => Err("CPU time limit exceeded (ulimit -t); shutting down"),
+        signal = signal => signal,
         never = announce_and_wait => never,
     };
     if let Ok(signal) = signal {
