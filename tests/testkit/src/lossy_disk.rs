@@ -261,7 +261,11 @@ fn parse_undo_records(journal: &[u8]) -> (Vec<UndoRecord>, u64) {
 }
 
 /// Rolls back a random subset of `changes`, or all of them if `rng` is `None`.
-fn undo(mut file: &File, changes: &[UndoRecord], rng: Option<&mut fastrand::Rng>) -> io::Result<()> {
+fn undo(
+    mut file: &File,
+    changes: &[UndoRecord],
+    rng: Option<&mut fastrand::Rng>,
+) -> io::Result<()> {
     let mut sectors = BTreeMap::new();
     let mut persisted_changes: Box<dyn FnMut(u64) -> usize> = match rng {
         None => Box::new(|_| 0),

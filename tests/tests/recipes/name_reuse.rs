@@ -376,7 +376,7 @@ async fn recipes_work_when_acl_forbids_fencing_writes() {
 
     let path = format!("{}/node", fixture.path);
     ok(other.create(&path, "old").mode(CreateMode::Ephemeral)).await;
-    let node = start_node(&client.with_acl(acl), &path, "new").await;
+    let _node = start_node(&client.with_acl(acl), &path, "new").await;
     assert_eq!(client.get_data(&path).await.unwrap().data, "new");
 }
 

@@ -206,7 +206,7 @@ async fn fs_r18_multi_key_updates_apply_atomically_and_once() {
     const CLIENTS: i64 = 3;
     const UPDATES: i64 = 12;
     let (fixture, client) = setup("typed-together").await;
-    let config = initialized(&client, &fixture.path, range(0, 0)).await;
+    let _config = initialized(&client, &fixture.path, range(0, 0)).await;
     let mut tasks = JoinSet::new();
     for _ in 0..CLIENTS {
         let (client, proxy) = fixture.proxied(LONG_SESSION).await;

@@ -173,7 +173,7 @@ async fn member_is_replaced_after_its_session_expires() {
     assert!(!first.is_finished() && !second.is_finished());
     ok(spare.wait()).await;
     for waiting in [first, second] {
-        assert_passes(waiting, 0).await;
+        drop(assert_passes(waiting, 0).await);
     }
     let (_, lost) = ok(spawn_wait(dead)).await;
     assert!(lost.unwrap_err().is_lost());
@@ -213,7 +213,7 @@ async fn all_members_fail_if_one_is_lost_and_break_on_loss_is_set() {
     let third = spawn_wait(join(&barrier).await);
     let (first, second) = (spawn_wait(first), spawn_wait(second));
     for waiting in [first, second, third] {
-        assert_passes(waiting, 2).await;
+        drop(assert_passes(waiting, 2).await);
     }
     wait_empty(&fixture, &client).await;
 }

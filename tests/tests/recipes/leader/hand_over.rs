@@ -7,8 +7,8 @@ use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use zk_client::{Client, CreateMode};
 use zk_proto::OpCode;
 use zk_recipes::{
-    ElectionError, ErrorKind, FencingToken, InterProcessMutex, LeaderLatch, LeaderObserver,
-    LeaderSelector, LeaderState, LossReason,
+    ElectionError, FencingToken, InterProcessMutex, LeaderLatch, LeaderObserver, LeaderSelector,
+    LeaderState, LossReason,
 };
 
 use super::helpers::{ids, leading_token, new_selector, start_latch};
@@ -212,8 +212,7 @@ async fn rejected_hand_over_leaves_queue_unchanged() {
     // The old leader and the skipped latch requeue in no particular order.
     wait_for("all latches have requeued", async || {
         let all = third.participants().await.unwrap();
-        let is_next = all.len() == 4 && all[0].id() == "java" && all[1].id() == "third";
-        is_next
+        all.len() == 4 && all[0].id() == "java" && all[1].id() == "third"
     })
     .await;
     client.delete(&curator_node).await.unwrap();

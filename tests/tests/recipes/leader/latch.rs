@@ -10,8 +10,8 @@ use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, SHORT_SESSION, wait_sta
 use zk_client::SessionState;
 use zk_proto::{CreateMode, OpCode, Perms};
 use zk_recipes::{
-    ErrorKind, InterProcessMutex, InterProcessReadWriteLock, LeaderLatch, LeaderObserver,
-    LeaderState, LeaderStateChanges, LockError, LossReason, Revoker,
+    InterProcessMutex, InterProcessReadWriteLock, LeaderLatch, LeaderObserver, LeaderState,
+    LeaderStateChanges, LockError, LossReason, Revoker,
 };
 
 use super::helpers::{ids, join_at, leading_token, new_selector, start_latch, wait_position};

@@ -13,8 +13,8 @@ use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 use zk_client::{BoxFuture, Client};
 use zk_recipes::{
-    ElectionError, Error, ErrorKind, GuardWatcher, HoldState, LeaderSelector, LeaderState,
-    LeaderTerm, LossReason,
+    ElectionError, Error, GuardWatcher, HoldState, LeaderSelector, LeaderState, LeaderTerm,
+    LossReason,
 };
 
 use super::helpers::new_selector;

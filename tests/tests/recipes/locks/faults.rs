@@ -11,7 +11,7 @@ use tests::server::Connect as _;
 use tokio::time::Instant;
 use zk_client::{ExpiryPolicy, SessionState};
 use zk_proto::OpCode;
-use zk_recipes::{ErrorKind, HoldState, InterProcessMutex, LossReason};
+use zk_recipes::{HoldState, InterProcessMutex, LossReason};
 
 use super::helpers::{
     acquire_and_release, assert_pending_for, count_op, is_read_only, spawn_acquire, spawn_waiter,

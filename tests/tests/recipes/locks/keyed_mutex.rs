@@ -1,7 +1,7 @@
 //! Tests for `KeyedMutex`.
 
 use tests::recipe_fixture::{RecipeFixture, synced_stat};
-use zk_recipes::{ErrorKind, InterProcessMutex, KeyedMutex};
+use zk_recipes::{InterProcessMutex, KeyedMutex};
 
 use super::helpers::completes_within;
 use crate::support::{assert_kind, assert_times_out, ok, setup};

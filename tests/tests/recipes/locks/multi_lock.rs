@@ -7,8 +7,7 @@ use std::time::Duration;
 use tests::recipe_fixture::RecipeFixture;
 use zk_client::Client;
 use zk_recipes::{
-    ErrorKind, InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
-    InterProcessSemaphoreV2,
+    InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock, InterProcessSemaphoreV2,
 };
 
 use super::helpers::{acquire_and_release, spawn_acquire};

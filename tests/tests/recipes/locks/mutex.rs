@@ -8,9 +8,7 @@ use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, participant_paths};
 use zk_client::{CreateMode, Perms};
 use zk_proto::{ErrorCode, OpCode};
-use zk_recipes::{
-    ErrorKind, HoldState, InterProcessMutex, LossReason, Owner, REVOKE_MESSAGE, Revoker,
-};
+use zk_recipes::{HoldState, InterProcessMutex, LossReason, Owner, REVOKE_MESSAGE, Revoker};
 
 use super::helpers::{
     acquire_and_release, assert_no_auth, assert_pending_for, count_op, create_contender,

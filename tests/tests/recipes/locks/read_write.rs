@@ -13,8 +13,8 @@ use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use tokio::task::{JoinHandle, JoinSet};
 use zk_client::{Client, OpCode};
 use zk_recipes::{
-    Error, ErrorKind, Guard, InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
-    LockError, Owner, Participant,
+    Error, Guard, InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock, LockError,
+    Owner, Participant,
 };
 
 use super::helpers::{acquire_and_release, completes_within, join_contenders, release_or_drop};

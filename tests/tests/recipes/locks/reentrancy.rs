@@ -10,7 +10,7 @@ use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat};
 use tokio::task::yield_now;
 use zk_client::{BoxFuture, Client, OpCode, Outcome};
 use zk_recipes::{
-    Error, ErrorKind, InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
+    Error, InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
     InterProcessSemaphoreMutex, LockError, Owner,
 };
 

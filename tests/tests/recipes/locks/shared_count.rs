@@ -3,7 +3,7 @@
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use zk_client::{OpCode, Outcome};
-use zk_recipes::{ErrorKind, SharedCount, ValueError};
+use zk_recipes::{SharedCount, ValueError};
 
 use crate::support::{assert_kind, fails, setup, wait_watches};
 

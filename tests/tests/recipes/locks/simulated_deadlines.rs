@@ -12,7 +12,7 @@ use tests::recipe_fixture::{holder, wait_state};
 use tests::server::Connect as _;
 use tokio::time::Instant;
 use zk_client::{Client, SessionState};
-use zk_recipes::{Error, ErrorKind, Guard, GuardWatcher, InterProcessMutex, StopWhen};
+use zk_recipes::{Error, Guard, GuardWatcher, InterProcessMutex, StopWhen};
 
 use super::helpers::{TOLERANCE, is_read_only, new_mutex, simulated_server};
 use crate::support::{assert_kind, ok};

@@ -7,7 +7,6 @@ use std::time::{Duration, SystemTime};
 use testkit::wait::{wait_stable, with_timeout};
 use tests::queue_workload::item_text;
 use tests::recipe_fixture::{RecipeFixture, stable_request_count};
-use tests::server::Connect as _;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use zk_client::Client;

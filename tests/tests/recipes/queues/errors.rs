@@ -114,7 +114,7 @@ async fn maximum_size_items_can_be_requeued_and_acked() {
 /// its lock node, or a dead-lettered item could be redelivered to the same consumer forever.
 #[tokio::test]
 async fn builder_rejects_equal_paths_and_invalid_limits() {
-    let (fixture, client) = setup("work-paths").await;
+    let (_fixture, client) = setup("work-paths").await;
     let builder = || DistributedQueue::builder(&client, "/jobs");
     for builder in [
         builder().lock_path("/jobs"),

@@ -38,7 +38,7 @@ pub(crate) fn floor_us(dir: &Path, files: usize, duration: Duration) -> BenchRes
     let opened: Vec<_> = opened.collect::<BenchResult<_>>()?;
     let (start_barrier, end_barrier) = (Barrier::new(files + 1), Barrier::new(files + 1));
     let stop = AtomicBool::new(false);
-    let sync_loop = |file: &File| {
+    let sync_loop = |mut file: &File| {
         let mut result = Ok(());
         let mut intervals = Vec::new();
         let mut offset = 0;
@@ -50,9 +50,9 @@ pub(crate) fn floor_us(dir: &Path, files: usize, duration: Duration) -> BenchRes
             // After an error, skip the write but still wait on both barriers, or the other threads
             // would deadlock.
             if result.is_ok() {
-                let sought = (&file).seek(SeekFrom::Start(offset));
+                let sought = file.seek(SeekFrom::Start(offset));
                 let start = Instant::now();
-                let written = sought.and_then(|_| (&file).write_all(&[b'x'; LOG_ENTRY_BYTES]));
+                let written = sought.and_then(|_| file.write_all(&[b'x'; LOG_ENTRY_BYTES]));
                 result = written.and_then(|()| file.sync_data());
                 intervals.push(start..Instant::now());
             }
