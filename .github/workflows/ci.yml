@@ -28,10 +28,10 @@ jobs:
       matrix:
         steps:
           - format lint docs package
-          - readme full
-          - apache ensemble leader_churn
+          - readme slow
+          - apache ensemble secure
           - sim chaos
-          - security
+          - kerberos
           - deny
           - msrv
     steps:

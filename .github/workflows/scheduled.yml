@@ -1,4 +1,5 @@
-# Checks that can fail without a change: random seeds, fuzzing and new advisories. They gate nothing.
+# Checks that take long, or that can fail without a change: random seeds, fuzzing and new advisories.
+# They gate nothing.
 name: Scheduled
 
 on:
@@ -20,7 +21,18 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        step: [soak, long_soak, other_clients, install, fuzz, deny, aws_lc, apache_releases, platforms]
+        step:
+          - full
+          - matrix
+          - soak
+          - long_soak
+          - platforms
+          - other_clients
+          - install
+          - fuzz
+          - deny
+          - aws_lc
+          - apache_releases
     steps:
       - uses: actions/checkout@v5
       - run: .ci/run ${{ matrix.step }}

@@ -1,9 +1,9 @@
 //! Traits that let one test suite cover every lock and election recipe.
 //!
 //! * [`LockRecipe`] is implemented by every recipe with a wait queue. The tests in
-//!   `conformance/queueing.rs` use it.
+//!   `recipes/locks/wait_queue.rs` use it.
 //! * [`ExclusiveRecipe`] is implemented by recipes with a single holder. The tests in
-//!   `conformance/one_at_a_time.rs` use it.
+//!   `recipes/locks/exclusive.rs` use it.
 //! * [`TimedRecipe`] is implemented by recipes that return guards.
 
 use std::convert::Infallible;

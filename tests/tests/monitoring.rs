@@ -212,7 +212,11 @@ async fn start_recipes(client: &Client, base: &str) -> Box<dyn Any> {
     let leader = LeaderLatch::start(client, path("leader")).unwrap();
     drop(leader.leadership().await.unwrap());
     let follower = LeaderLatch::start(client, path("leader")).unwrap();
-    let selector = LeaderSelector::new(client, path("job")).unwrap();
+    let selector = LeaderSelector::builder(client, path("job"));
+    let selector = selector
+        .grace_period(Duration::from_millis(100))
+        .build()
+        .unwrap();
     let job = selector.spawn(|_| std::future::pending::<io::Result<()>>());
 
     let node = PersistentNode::start(client, path("node"), "").unwrap();

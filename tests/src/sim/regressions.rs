@@ -153,6 +153,7 @@ fn lose_disk_and_power(scenario: &mut Scenario, steps: u64) -> Result<(), String
 /// Tests the staleness bound (I14) explicitly, because partitions in random runs rarely last long
 /// enough to exceed it.
 #[test]
+#[ignore = "slow: simulates minutes of traffic"]
 fn isolated_members_do_not_serve_stale_reads_during_long_partition() {
     // Isolate each of these in turn: a follower, an observer, the leader, and the leader together
     // with the observer.

@@ -1,7 +1,7 @@
 //! Workload scaling for long-running tests.
 
-/// Returns `full` if `ZK_TEST_FULL` is set, and `quick` otherwise. The `full` CI step sets this
-/// variable.
+/// Returns `full` if `ZK_TEST_FULL` is set, and `quick` otherwise. The scheduled `full` CI step
+/// sets this variable.
 ///
 /// Use this to scale iteration counts, data sizes and simulated durations. Do not use it for
 /// timeouts.

@@ -139,6 +139,7 @@ async fn run_child(server: SocketAddr, flavor: &str, mode: &str) {
             .args([
                 "exit::fs_c16_process_exit_without_close_releases_lock",
                 "--exact",
+                "--ignored",
             ])
             .env(CHILD_ENV, &spec);
         let output = command
@@ -159,6 +160,7 @@ async fn run_child(server: SocketAddr, flavor: &str, mode: &str) {
 }
 
 #[test]
+#[ignore = "slow: waits for real timeouts"]
 fn fs_c16_process_exit_without_close_releases_lock() {
     match std::env::var(CHILD_ENV) {
         Ok(spec) => child_main(&spec),

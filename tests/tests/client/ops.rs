@@ -142,8 +142,9 @@ async fn multi_returns_typed_result_for_each_handle() {
         let results = multi.commit().await.unwrap();
         assert_eq!(results.len(), 6);
         assert_eq!(results[plain].path.as_str(), "/m/n-0000000000");
-        // Servers before 3.9 return no stat for a plain create in a multi.
-        assert!(results[plain].stat.is_none() || server.kind() == Kind::Apache39);
+        // Apache ZooKeeper before 3.9 returns no stat for a plain create in a multi.
+        let is_old = matches!(server.kind(), Kind::Apache | Kind::Apache36);
+        assert_eq!(results[plain].stat.is_none(), is_old);
         assert_eq!(results[container].stat.unwrap().czxid, results.zxid());
         assert!(results[with_ttl].stat.is_some());
         assert_eq!(results[set].version, 1);

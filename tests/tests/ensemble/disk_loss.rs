@@ -54,6 +54,7 @@ async fn assert_no_quorum(ensemble: &MixedEnsemble) {
 /// Altinity's manifest starts each pod once the previous one serves. The first pod's weight makes
 /// it a quorum on its own.
 #[tokio::test]
+#[ignore = "slow: waits for real timeouts"]
 async fn members_that_start_one_after_another_form_an_ensemble() {
     let settings =
         "skipACL=true\ninitLimit=300\ngroup.1=1:2:3\nweight.1=10\nweight.2=1\nweight.3=1\n";
@@ -67,6 +68,7 @@ async fn members_that_start_one_after_another_form_an_ensemble() {
 }
 
 #[tokio::test]
+#[ignore = "slow: waits for real timeouts"]
 async fn survivor_keeps_its_files_after_empty_majority_starts_a_new_ensemble() {
     let mut ensemble = lone_survivor("").await;
     let files = data_files(&ensemble.data_dir(0));
@@ -94,6 +96,7 @@ async fn lone_survivor_leads_when_all_voters_are_present() {
 }
 
 #[tokio::test]
+#[ignore = "slow: waits for real timeouts"]
 async fn strict_bootstrap_waits_for_initialize_file_after_majority_is_lost() {
     let mut ensemble = lone_survivor(STRICT).await;
     start(&mut ensemble, &[0, 1, 2]).await;
@@ -106,6 +109,7 @@ async fn strict_bootstrap_waits_for_initialize_file_after_majority_is_lost() {
 }
 
 #[tokio::test]
+#[ignore = "slow: waits for real timeouts"]
 async fn member_that_lost_one_directory_does_not_form_quorum_with_lagging_member() {
     for lost in ["logs", "."] {
         let mut ensemble = MixedEnsemble::prepare("", None, 3, 0);
@@ -221,6 +225,7 @@ async fn in_process_ensemble_recovers_from_wiped_majority() {
 }
 
 #[test]
+#[ignore = "slow: simulates minutes of traffic"]
 fn simulated_ensembles_survive_empty_partly_lost_and_foreign_disks() {
     for seed in (0..testkit::scaled(4, 8)).map(disk_loss_seed) {
         assert_eq!(run(seed, None).1, Ok(()));

@@ -17,6 +17,7 @@ fn simulate(fault: LivenessFault, seeds: u64) {
 }
 
 #[test]
+#[ignore = "slow: simulates minutes of traffic"]
 fn simulated_large_write_on_slow_links_causes_no_election() {
     simulate(LivenessFault::LargeWriteOnSlowLinks, scaled(4, 20));
 }
@@ -27,6 +28,7 @@ fn simulated_slow_disks_cause_no_election_and_allow_failover() {
 }
 
 #[test]
+#[ignore = "slow: simulates minutes of traffic"]
 fn simulated_leader_with_hung_disk_is_replaced() {
     simulate(LivenessFault::HungLeaderDisk, scaled(2, 10));
 }
@@ -38,11 +40,13 @@ fn simulated_leader_with_one_way_links_is_replaced() {
 }
 
 #[test]
+#[ignore = "slow: simulates minutes of traffic"]
 fn simulated_partial_partition_leaves_a_leader() {
     simulate(LivenessFault::PartialPartition, scaled(10, 200));
 }
 
 #[test]
+#[ignore = "slow: simulates minutes of traffic"]
 fn simulated_simultaneous_start_leaves_no_member_out() {
     simulate(LivenessFault::SimultaneousStart, scaled(10, 200));
 }

@@ -184,6 +184,7 @@ async fn test_ensemble_adds_observer_and_rejects_invalid_changes() {
 }
 
 #[test]
+#[ignore = "slow: simulates minutes of traffic"]
 fn simulated_reconfigurations_are_safe_under_faults() {
     for index in 0..testkit::scaled(2, 12) {
         let (summary, result) = run(reconfig_seed(index), None);

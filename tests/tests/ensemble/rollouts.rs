@@ -45,6 +45,7 @@ async fn member_is_replaced_by_an_empty_one_at_another_address() {
 }
 
 #[test]
+#[ignore = "slow: simulates minutes of traffic"]
 fn simulated_rollouts_are_safe_and_serve_between_steps() {
     for index in 0..scaled(2, 40) {
         assert_eq!(run(rollout_seed(index), None).1, Ok(()));

@@ -561,6 +561,7 @@ fn table() -> Vec<Case> {
 }
 
 #[test]
+#[ignore = "slow: simulates hundreds of outages"]
 fn every_async_method_behaves_as_documented_in_an_outage() {
     let mut failures = Vec::new();
     for case in table() {

@@ -121,6 +121,7 @@ async fn persistent_nodes_are_created_with_two_requests() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: hundreds of participants"]
 async fn simple_queue_takers_do_not_retry_in_lockstep() {
     let costs = measure(async |client, index, takers| {
         // A taker recognizes a lost race by the error's path, which must not include the namespace.
@@ -190,6 +191,7 @@ async fn double_barrier_round_has_linear_cost() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: hundreds of participants"]
 async fn cyclic_barrier_has_linear_cost() {
     for break_on_loss in [false, true] {
         let costs = measure(move |client, index, members| async move {
@@ -213,6 +215,7 @@ async fn cyclic_barrier_has_linear_cost() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: hundreds of participants"]
 async fn free_slot_of_cyclic_barrier_wakes_one_spare() {
     let costs = measure(async |client, index, _| {
         create_parents(&client, index, &["", "/members", "/joiners"]).await?;

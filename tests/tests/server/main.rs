@@ -1,4 +1,4 @@
-//! Tests of the standalone server that need the client or the `zk-server` binary.
+//! Tests of the server that need the client or the `zk-server` binary.
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a test failure")]
 

@@ -74,6 +74,7 @@ fn member_retries_a_busy_port_as_often_as_configured() {
 }
 
 #[test]
+#[ignore = "slow: waits for real timeouts"]
 fn member_is_ready_only_with_a_quorum_and_names_unreachable_peers() {
     let (mut cluster, _directory) = cluster(2);
     let election = cluster.peer_addrs(1)[1];
@@ -149,6 +150,7 @@ fn wrong_peer_addresses_are_logged() {
 }
 
 #[test]
+#[ignore = "slow: waits for real timeouts"]
 fn unreachable_quorum_port_of_the_leader_is_logged() {
     let (mut cluster, _directory) = cluster(2);
     let election = cluster.peer_addrs(1)[1];

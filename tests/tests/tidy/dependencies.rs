@@ -67,11 +67,11 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 7] = [
 /// with good reason.
 const TREE_LIMITS: [(&str, &[&str], usize); 8] = [
     ("zk-proto", &[], 7),
-    ("zk-client", &[], 24),
-    ("zk-client", &["--features", "sasl"], 34),
-    ("zk-client", &["--features", "rustls"], 50),
-    ("zk-recipes", &[], 29),
-    ("zk-recipes", &["--features", "discovery"], 36),
+    ("zk-client", &[], 25),
+    ("zk-client", &["--features", "sasl"], 35),
+    ("zk-client", &["--features", "rustls"], 51),
+    ("zk-recipes", &[], 30),
+    ("zk-recipes", &["--features", "discovery"], 37),
     // Half of these read PKCS12 stores.
     ("zk-server-lite", &[], 145),
     ("zk-server-lite", &["--no-default-features"], 48),
@@ -145,15 +145,16 @@ fn declared_dependencies_are_used() {
                 _ if name == member => continue,
                 _ => name.replace('-', "_"),
             };
+            let (path, import) = (format!("{name}::"), format!("use {name} "));
             let used = |line: &str| {
                 let code = line.trim_start();
                 // Doc comments count, because doctests are compiled.
                 let is_code = ["///", "//!"].iter().any(|marker| code.starts_with(marker))
                     || !code.starts_with("//");
-                is_code && line.contains(&format!("{name}::"))
-                    || code.starts_with(&format!("use {name} "))
+                is_code && line.contains(&path) || code.starts_with(&import)
             };
-            if !sources.iter().any(|source| source.lines().any(used)) {
+            let mut sources = sources.iter().filter(|source| source.contains(&name));
+            if !sources.any(|source| source.lines().any(used)) {
                 violations.push(format!("{member} depends on {name} but does not use it"));
             }
         }

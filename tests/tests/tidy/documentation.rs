@@ -116,6 +116,10 @@ fn methods_mentioned_in_markdown_exist() {
         .into_iter()
         .flat_map(|member| find_files(&member, &[".rs"]));
     let sources: String = sources.map(|path| read(&path)).collect();
+    let names = sources
+        .split("fn ")
+        .map(|rest| rest.split(['(', '<']).next());
+    let functions: BTreeSet<_> = names.flatten().collect();
     let (mut count, mut violations) = (0, Vec::new());
     for page in find_files(".", &[".md"]) {
         let text = read(&page);
@@ -137,9 +141,7 @@ fn methods_mentioned_in_markdown_exist() {
                 continue;
             }
             count += 1;
-            if !sources.contains(&format!("fn {method}("))
-                && !sources.contains(&format!("fn {method}<"))
-            {
+            if !functions.contains(method) {
                 violations.push(format!("{page}: {owner}::{method}"));
             }
         }

@@ -105,6 +105,7 @@ fn successor_can_be_chosen_with_next_option() {
 }
 
 #[test]
+#[ignore = "slow: waits for real timeouts"]
 fn next_candidate_takes_over_when_leader_is_killed() {
     let fixture = Fixture::start();
     for command in COMMANDS {

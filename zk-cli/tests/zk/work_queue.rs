@@ -285,6 +285,7 @@ fn take_fails_if_item_is_deleted_while_being_printed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits for real timeouts"]
 async fn item_is_redelivered_when_consumer_is_partitioned() {
     let fixture = with_large_item();
     let proxy = Proxy::start(fixture.addr);

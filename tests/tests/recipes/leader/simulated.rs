@@ -628,6 +628,7 @@ async fn cost<T>(proxies: &[Proxy], action: impl Future<Output = T>) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: 1,000 participants"]
 async fn request_counts_do_not_grow_with_1000_participants() {
     const PARTICIPANTS: usize = 1_000;
     const OBSERVERS: usize = 10;

@@ -95,7 +95,7 @@ impl Drop for CriticalSection {
     }
 }
 
-/// Returns the simulated duration of a run: an hour in CI, and a tenth of that otherwise.
+/// Returns the simulated duration of a run: an hour at full length, and a tenth of that otherwise.
 pub(crate) fn run_time() -> Duration {
     Duration::from_secs(scaled(360, 3_600))
 }

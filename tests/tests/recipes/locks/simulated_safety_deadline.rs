@@ -22,6 +22,7 @@ fn heartbeats(proxy: &Proxy) -> usize {
 }
 
 #[tokio::test]
+#[ignore = "slow: waits for real timeouts"]
 async fn partitioned_lock_holders_stop_work_before_session_expiry() {
     partitions::isolated_holders_stop_in_time(None, Ours, 200).await;
 }

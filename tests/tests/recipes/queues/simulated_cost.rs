@@ -22,6 +22,7 @@ const CONSUMERS: usize = 50;
 /// For each item, every idle Curator consumer lists the queue at least once, and usually also tries
 /// to claim the item and lists the queue again. Ours must not poll while a long job runs.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: 50 consumers"]
 async fn idle_consumers_do_not_race_for_new_items() {
     const ITEMS: usize = 10;
     for (mode, work, limit) in [
@@ -71,6 +72,7 @@ async fn idle_consumers_do_not_race_for_new_items() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: thousands of items"]
 async fn long_queue_is_listed_once_and_costs_constant_requests_per_item() {
     const TAKEN: usize = 100;
     let items = scaled(3_000, 100_000);

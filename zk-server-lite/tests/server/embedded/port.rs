@@ -1,9 +1,8 @@
 //! Tests of a server's addresses, and of its ports between stop and restart.
 
 use std::io::{ErrorKind, Read as _};
-use std::net::{SocketAddr, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 
-use socket2::{Domain, Socket, Type};
 use testkit::raw::four_letter;
 use testkit::wait::{WAIT_TIMEOUT, wait_until};
 
@@ -11,11 +10,6 @@ use crate::modes::{Mode, in_every_mode};
 
 in_every_mode! {
     stopped_server_keeps_port_reserved_until_dropped,
-}
-
-/// Tries to bind `address` without `SO_REUSEADDR`. This succeeds only if the port is free.
-fn try_bind(address: SocketAddr) -> std::io::Result<()> {
-    Socket::new(Domain::for_address(address), Type::STREAM, None)?.bind(&address.into())
 }
 
 /// A refusal is not good enough: macOS never sends one from a bound port, and Windows delays it.
@@ -38,13 +32,16 @@ fn stopped_server_keeps_port_reserved_until_dropped(mode: Mode) {
             _ => server.crash(),
         };
         assert_resets_connections(address);
-        assert_eq!(try_bind(address).unwrap_err().kind(), ErrorKind::AddrInUse);
+        assert_eq!(
+            TcpListener::bind(address).unwrap_err().kind(),
+            ErrorKind::AddrInUse
+        );
         server = stopped.restart();
         assert_eq!(four_letter(address, "ruok").unwrap(), "imok");
     }
     drop(server.crash());
     // A child process of another test holds a copy of the socket until it calls `exec`.
-    wait_until("the port is free", || try_bind(address).is_ok());
+    wait_until("the port is free", || TcpListener::bind(address).is_ok());
 }
 
 /// Another test that binds port 0 could otherwise take one of them, and the restart would fail.
@@ -59,7 +56,10 @@ fn stopped_server_keeps_http_ports_reserved() {
     let stopped = server.crash();
     for address in addresses {
         assert_resets_connections(address);
-        assert_eq!(try_bind(address).unwrap_err().kind(), ErrorKind::AddrInUse);
+        assert_eq!(
+            TcpListener::bind(address).unwrap_err().kind(),
+            ErrorKind::AddrInUse
+        );
     }
     let _server = stopped.restart();
     for address in addresses {
