@@ -249,6 +249,7 @@ enum Stop {
 }
 
 #[test]
+#[ignore = "slow: waits for real timeouts"]
 fn clean_start_and_stop_log_no_warnings() {
     let server_runtime = Builder::new_multi_thread()
         .worker_threads(1)

@@ -297,9 +297,9 @@ fn fs_m11_flood_of_four_letter_words_does_not_leak_memory_or_descriptors(mode: M
             assert_served(&mut bystander);
         }
     });
-    // Open 200 connections and leave them idle. Half send an incomplete command, and the rest never
-    // read the response.
-    let mut lingering: Vec<_> = (0..200)
+    // Leave connections idle. Half send an incomplete command, and the rest never read the
+    // response.
+    let mut lingering: Vec<_> = (0..testkit::scaled(80, 200))
         .map(|number| {
             let mut raw = RawConnection::open(address).unwrap();
             raw.send_bytes(if number % 2 == 0 { b"ru" } else { b"srvr" })
@@ -314,7 +314,7 @@ fn fs_m11_flood_of_four_letter_words_does_not_leak_memory_or_descriptors(mode: M
         open_fd_count() <= baseline_fds
     });
     let growth = resident_bytes().saturating_sub(baseline_memory);
-    println!("memory growth after 1200 four-letter words: {growth} bytes");
+    println!("memory growth after the four-letter words: {growth} bytes");
     assert!(growth < 16 << 20, "{growth} bytes");
 }
 

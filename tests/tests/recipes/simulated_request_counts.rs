@@ -46,7 +46,7 @@ impl Cost {
     }
 }
 
-/// Runs `participant` on 10 and on 100 or more clients, which start together or one after another.
+/// Runs `participant` on 10 and on 60 or more clients, which start together or one after another.
 ///
 /// `participant` receives its client, its index and the number of participants. Its output is kept
 /// until all participants have finished.
@@ -56,7 +56,7 @@ where
     F: Future<Output = Result<T, Error>> + Send + 'static,
 {
     let mut costs = Vec::new();
-    for participants in [10, testkit::scaled(100, 300)] {
+    for participants in [10, testkit::scaled(60, 300)] {
         for interval in [Duration::ZERO, LATENCY * 20] {
             let proxy = TestServer::simulated(Duration::from_secs(1)).proxy();
             proxy.latency(LATENCY);

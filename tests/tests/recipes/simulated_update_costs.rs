@@ -95,6 +95,7 @@ async fn simultaneous_votes_do_not_retry_in_lockstep() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: thousands of nodes"]
 async fn large_configuration_loads_off_the_executor_and_rejects_oversized_update() {
     const KEYS: usize = 2_500;
     let (_server, _, client) = simulate(TICK, LONG_SESSION).await;

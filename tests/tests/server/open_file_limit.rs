@@ -1,44 +1,18 @@
 //! Tests of embedded servers under the open file limit that macOS has by default.
 
-use std::process::Command;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use testkit::process::isolate;
 use zk_client::Client;
 use zk_server_lite::{ZkEnsemble, ZkServer};
 
-const CHILD_ENV: &str = "ZK_TEST_OPEN_FILE_LIMIT";
 const HINT: &str = "open file limit of 256 (ulimit -n)";
-
-/// Reruns the calling test in a process of its own, with the limit that `ulimit FLAGS 256` sets.
-/// Returns `true` in that process.
-fn is_limited_child(flags: &str) -> bool {
-    if std::env::var_os(CHILD_ENV).is_some() {
-        return true;
-    }
-    let thread = std::thread::current();
-    let output = Command::new("sh")
-        .args(["-c", &format!("ulimit {flags} 256 && exec \"$@\""), "sh"])
-        .arg(std::env::current_exe().unwrap())
-        .args([thread.name().unwrap(), "--exact"])
-        .env(CHILD_ENV, "1")
-        .output()
-        .unwrap();
-    let stdout = String::from_utf8_lossy(&output.stdout);
-    assert!(stdout.contains("ok. 1 passed"), "{stdout}{output:?}");
-    false
-}
 
 /// Returns `count`, or as much of it as the hard limit allows at `fds_each` descriptors apiece.
 fn within_hard_limit(count: usize, fds_each: usize) -> usize {
-    let output = Command::new("sh")
-        .args(["-c", "ulimit -Hn"])
-        .output()
-        .unwrap();
-    let limit = String::from_utf8_lossy(&output.stdout)
-        .trim()
-        .parse::<usize>();
-    limit.map_or(count, |limit| count.min((limit - 16) / fds_each))
+    let limit = usize::try_from(testkit::sys::hard_fd_limit()).unwrap_or(usize::MAX);
+    count.min((limit - 16) / fds_each)
 }
 
 async fn connect(hosts: &str, count: usize) -> Vec<Client> {
@@ -68,7 +42,7 @@ async fn connect_until_failure(hosts: &str) -> String {
 
 #[tokio::test]
 async fn parallel_ensembles_raise_the_soft_limit() {
-    if is_limited_child("-Sn") {
+    if isolate(Some("-Sn 256")) {
         let start = |_| async {
             let ensemble = ZkEnsemble::start(3).await.unwrap();
             (connect(&ensemble.connect_string(), 2).await, ensemble)
@@ -80,7 +54,7 @@ async fn parallel_ensembles_raise_the_soft_limit() {
 
 #[tokio::test]
 async fn server_raises_the_soft_limit() {
-    if is_limited_child("-Sn") {
+    if isolate(Some("-Sn 256")) {
         let server = ZkServer::start().await.unwrap();
         connect(&server.connect_string(), within_hard_limit(150, 2)).await;
     }
@@ -88,7 +62,7 @@ async fn server_raises_the_soft_limit() {
 
 #[tokio::test]
 async fn in_memory_server_serves_120_clients_within_the_hard_limit() {
-    if is_limited_child("-n") {
+    if isolate(Some("-n 256")) {
         let server = ZkServer::start().await.unwrap();
         connect(&server.connect_string(), 120).await;
     }
@@ -97,7 +71,7 @@ async fn in_memory_server_serves_120_clients_within_the_hard_limit() {
 /// The server keeps some descriptors for its files, so only the handshake fails.
 #[tokio::test]
 async fn client_error_names_the_hard_limit() {
-    if is_limited_child("-n") {
+    if isolate(Some("-n 256")) {
         let dir = tempfile::tempdir().unwrap();
         let server = ZkServer::builder().data_dir(dir.path()).force_sync(false);
         let server = server.start().await.unwrap();
@@ -108,7 +82,7 @@ async fn client_error_names_the_hard_limit() {
 
 #[tokio::test]
 async fn errors_name_the_soft_limit_if_raising_it_is_disabled() {
-    if is_limited_child("-Sn") {
+    if isolate(Some("-Sn 256")) {
         let mut ensembles = Vec::new();
         let error = loop {
             match ZkEnsemble::builder()

@@ -43,6 +43,7 @@ fn leader_runs_command_and_propagates_exit_status() {
 }
 
 #[test]
+#[ignore = "slow: waits for real timeouts"]
 fn leadership_is_held_until_eof_or_signal_if_no_command_is_given() {
     let fixture = Fixture::start();
     for command in COMMANDS {

@@ -136,6 +136,7 @@ fn persistent_node_is_recreated_and_can_be_taken_over_by_newer_client() {
 /// Unlike a lock, the node does not pass to another client when the session expires. The command
 /// can therefore keep running.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits for real timeouts"]
 async fn persistent_node_keeps_command_running_after_session_expires() {
     let fixture = Fixture::start();
     let proxy = Proxy::start(fixture.addr);

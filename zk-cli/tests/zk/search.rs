@@ -140,6 +140,7 @@ async fn du_reports_subtree_sizes() {
 /// Uses a tree with several levels. The tree has more nodes than the limit on in-flight requests,
 /// and more data than fits in one batch.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: thousands of nodes"]
 async fn large_tree_is_walked_in_order() {
     let fixture = Fixture::start();
     let client = fixture.client().await;

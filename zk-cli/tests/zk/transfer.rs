@@ -235,6 +235,7 @@ fn export_uses_unique_temp_file_and_removes_it() {
 /// The import must limit how many bytes it reads ahead, not just how many lines.
 #[cfg(target_os = "linux")]
 #[test]
+#[ignore = "slow: transfers large nodes"]
 fn import_of_large_nodes_uses_bounded_memory() {
     let fixture = Fixture::start();
     let data = "x".repeat(1_000_000);

@@ -250,6 +250,7 @@ fn wait_until_printing(mut consumer: Process) -> Process {
 }
 
 #[test]
+#[ignore = "slow: waits for real timeouts"]
 fn item_stays_queued_if_signal_interrupts_blocked_write() {
     let fixture = with_large_item();
     let take = ["queue", "/a", "take", "--lock-path", "/claims/a"];

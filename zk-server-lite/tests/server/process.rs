@@ -379,21 +379,24 @@ fn write_until_log_rolls(client: &mut RawConnection, dir: &Path) {
 
 #[test]
 fn new_connections_cannot_use_file_descriptors_reserved_for_log() {
+    if !testkit::process::isolate(None) {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     // Set both the soft and the hard limit so that the server cannot raise its own limit.
     let mut process = start_with_ulimit(
         dir.path(),
-        "ulimit -n 200",
+        "ulimit -n 160",
         &format!("{ALLOW_IDLE_CONNECTIONS}snapCount=100\n"),
     );
     let mut client = connect(&process);
     client.create_ok("/a", b"", 0);
-    let mut idle_conns: Vec<_> = (0..260)
+    let mut idle_conns: Vec<_> = (0..200)
         .map(|_| RawConnection::open(process.addr()).unwrap())
         .collect();
     wait_until("the server logs the file descriptor shortage", || {
         let text = process.log();
-        text.contains("not accepting new connections") && text.contains("limit=200")
+        text.contains("not accepting new connections") && text.contains("limit=160")
     });
     write_until_log_rolls(&mut client, dir.path());
     assert!(process.exit_status().is_none());
@@ -407,9 +410,12 @@ fn new_connections_cannot_use_file_descriptors_reserved_for_log() {
 
 #[test]
 fn server_raises_soft_open_file_limit() {
+    if !testkit::process::isolate(None) {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
-    let process = start_with_ulimit(dir.path(), "ulimit -S -n 200", ALLOW_IDLE_CONNECTIONS);
-    let mut idle_conns: Vec<_> = (0..260)
+    let process = start_with_ulimit(dir.path(), "ulimit -S -n 160", ALLOW_IDLE_CONNECTIONS);
+    let mut idle_conns: Vec<_> = (0..200)
         .map(|_| RawConnection::open(process.addr()).unwrap())
         .collect();
     let last = idle_conns.last_mut().unwrap();

@@ -14,6 +14,7 @@
 //! ```
 
 mod cluster;
+mod isolate;
 
 use std::ffi::OsString;
 use std::fmt::Write as _;
@@ -25,6 +26,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 pub use self::cluster::Cluster;
+pub use self::isolate::isolate;
 use crate::options::Options;
 use crate::ports::reserve_loopback_port;
 use crate::raw::is_serving;

@@ -62,6 +62,12 @@ fn is_ignored(kind: SignalKind) -> bool {
     mask.expect("SigIgn is hexadecimal") >> (kind.as_raw_value() - 1) & 1 == 1
 }
 
+/// Returns the hard limit on this process's open files.
+#[must_use]
+pub fn hard_fd_limit() -> u64 {
+    rlimit::Resource::NOFILE.get_hard().unwrap_or(u64::MAX)
+}
+
 /// Returns whether the process exists and is not a zombie.
 #[must_use]
 pub fn is_running(pid: u32) -> bool {

@@ -20,6 +20,12 @@ pub fn send_signal(pid: u32, signal: Signal) {
 /// Does nothing.
 pub fn unignore_signals() {}
 
+/// Returns `u64::MAX`, because handles have no practical limit.
+#[must_use]
+pub fn hard_fd_limit() -> u64 {
+    u64::MAX
+}
+
 /// Always returns `false`.
 #[must_use]
 pub fn is_stopped(_pid: u32) -> bool {

@@ -235,6 +235,9 @@ fn anonymous_client_cannot_authorize_itself_through_an_open_root() {
 
 #[test]
 fn idle_connections_do_not_evict_an_upload() {
+    if !testkit::process::isolate(None) {
+        return;
+    }
     let (server, backup) = (start(|_| ()), small_backup());
     let (admin, length) = (server.admin_addr().unwrap(), backup.len());
     let mut upload = testkit::http::connect(admin).unwrap();

@@ -85,6 +85,9 @@ fn in_memory_server_reuses_port_on_restart_and_loses_data_only_on_crash(mode: Mo
 }
 
 fn servers_in_one_process_are_isolated_and_release_their_ports_on_drop(mode: Mode) {
+    if !testkit::process::isolate(None) {
+        return;
+    }
     let servers: Vec<_> = (0..4).map(|_| mode.start(|_| ())).collect();
     for (number, server) in servers.iter().enumerate() {
         let (mut client, _) = RawConnection::session(server.addr().unwrap(), 5000).unwrap();

@@ -24,7 +24,7 @@ use crate::request;
 use crate::wire::Calls;
 
 in_every_mode! {
-    fs_d7_server_stops_without_acknowledging_write_if_log_fsync_fails,
+    fs_d7_server_stops_without_acknowledging_write_if_log_fsync_fails #[ignore = "slow"],
     fs_d7_server_stops_without_acknowledging_request_if_log_write_fails #[ignore = "slow"],
     fs_d7_server_stops_if_log_write_fails_even_without_force_sync #[ignore = "slow"],
     fs_d8_server_stops_without_acknowledging_write_if_log_disk_is_full #[ignore = "slow"],

@@ -26,7 +26,7 @@ in_every_mode! {
     pipelined_large_reads_and_writes_all_complete_in_order #[ignore = "slow"],
     #[ignore = "slow: waits for real timeouts"]
     session_survives_if_client_reads_slowly_but_expires_if_it_never_reads,
-    fs_m10_client_cannot_prevent_disconnect_by_not_reading #[ignore = "slow"],
+    #[ignore = "slow"] fs_m10_client_cannot_prevent_disconnect_by_not_reading,
     fs_m10_out_of_range_session_timeouts_are_clamped,
     fs_m6_wrong_password_cannot_hijack_or_disrupt_session,
     fs_m11_four_letter_word_flood_does_not_affect_sessions,

@@ -184,6 +184,9 @@ fn requests_from_web_pages_are_refused() {
 
 #[test]
 fn stalled_connections_displace_neither_probes_nor_clients() {
+    if !testkit::process::isolate(None) {
+        return;
+    }
     let hour = Duration::from_secs(3600);
     let (server, admin) = start(Mode::Standalone, |it| it.http.idle_timeout = hour);
     let stall = |_| {

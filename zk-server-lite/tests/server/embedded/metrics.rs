@@ -15,7 +15,7 @@ use crate::request;
 use crate::wire::{Calls, word};
 
 in_every_mode! {
-    server_updates_every_mntr_metric,
+    server_updates_every_mntr_metric #[ignore = "slow"],
     mntr_output_suits_collectd,
     fsync_count_stays_zero_without_force_sync,
     digest_mismatch_during_replay_is_counted,

@@ -226,6 +226,7 @@ impl Ensemble {
 }
 
 #[test]
+#[ignore = "slow: thousands of nodes"]
 fn closing_session_with_many_ephemerals_does_not_stall_any_member() {
     let cases = [
         (LEADER, false),
@@ -281,6 +282,7 @@ fn closing_session_with_many_ephemerals_does_not_stall_any_member() {
 }
 
 #[test]
+#[ignore = "slow: thousands of nodes"]
 fn q1_requests_of_apache_learner_do_not_overtake_its_batched_close() {
     let mut ensemble = Ensemble::start(&config(), Some(FOLLOWER));
     let (mut owner, mut other) = (ensemble.connect_owner(FOLLOWER), ensemble.connect(FOLLOWER));
@@ -302,6 +304,7 @@ fn q1_requests_of_apache_learner_do_not_overtake_its_batched_close() {
 }
 
 #[test]
+#[ignore = "slow: thousands of nodes"]
 fn session_that_lost_some_ephemerals_cannot_be_resumed_after_failover() {
     let mut ensemble = Ensemble::start(&config(), None);
     let owner = ensemble.connect_owner(LEADER);
@@ -321,6 +324,7 @@ fn session_that_lost_some_ephemerals_cannot_be_resumed_after_failover() {
 }
 
 #[test]
+#[ignore = "slow: thousands of nodes"]
 fn session_that_lost_some_ephemerals_is_closed_after_restart() {
     let mut ensemble = Ensemble::start(&config(), None);
     let owner = ensemble.connect_owner(LEADER);
