@@ -63,6 +63,7 @@ impl MixedEnsemble {
         voters: usize,
         observers: usize,
     ) -> Self {
+        testkit::reserve_fds(48 * (voters + observers) as u64);
         let options = Options::empty()
             .set("tickTime", 1000)
             .set("initLimit", 20)

@@ -7,6 +7,7 @@
 //! * [`wait`]: wait for a condition or a future, with a deadline.
 //! * [`cancel`]: drop a future at each of its await points.
 //! * [`scaled`]: shorten a long test outside CI.
+//! * [`reserve_fds`]: wait until a test fits within the limit on open files.
 //! * [`seed()`]: seed a randomized test.
 //! * [`raw`]: send arbitrary bytes to a server, including invalid requests.
 //! * [`proxy`]: delay, stall or drop traffic between a client and a server.
@@ -28,6 +29,7 @@
 pub mod apache;
 pub mod cancel;
 pub mod curator;
+mod descriptors;
 pub mod dump;
 pub mod http;
 pub mod java;
@@ -50,5 +52,6 @@ pub mod sys;
 pub mod tls;
 pub mod wait;
 
+pub use descriptors::reserve_fds;
 pub use scale::scaled;
 pub use seed::seed;

@@ -234,6 +234,7 @@ async fn every_error_mentions_missing_chroot() {
     let read = reads.get_data("/x");
     let messages = [
         error_message(chrooted.create("/x", "").await),
+        error_message(chrooted.create("/x", "").with_parents().await),
         error_message(chrooted.create("/x/y", "").with_parents().await),
         error_message(chrooted.get_data("/x").await),
         error_message(chrooted.get_data("/").watch().await),

@@ -281,4 +281,5 @@ async fn namespace_is_stripped_from_paths_at_its_root() {
     let create = deep.create("/a/b", "").with_container_parents();
     create.await.unwrap();
     assert!(client.exists("/other/y/a/b").await.unwrap().is_some());
+    assert_eq!(deep.get_all_children_number("/").await.unwrap(), 2);
 }

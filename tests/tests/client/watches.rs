@@ -17,6 +17,7 @@ async fn fs_c8_watch_fires_once_if_node_changed_while_disconnected() {
     let (client, proxy, direct) = (&fixture.client, &fixture.proxy, &fixture.direct);
     client.create("/same", "").await.unwrap();
     let (_, data) = client.get_data("/a").watch().await.unwrap();
+    let (_, mut children) = client.get_children("/a").watch().await.unwrap();
     let (_, created) = client.exists("/b").watch().await.unwrap();
     let (_, root) = client.get_children("/").watch().await.unwrap();
     let (_, same_data) = client.get_data("/same").watch().await.unwrap();
@@ -29,6 +30,11 @@ async fn fs_c8_watch_fires_once_if_node_changed_while_disconnected() {
     assert_fires(data, EventKind::DataChanged, "/a").await;
     assert_fires(created, EventKind::Created, "/b").await;
     assert_fires(root, EventKind::ChildrenChanged, "/").await;
+    // A child watch ignores a data change that it missed.
+    client.sync("/").await.unwrap();
+    assert_eq!(poll_once(&mut children), None);
+    direct.create("/a/child", "").await.unwrap();
+    assert_fires(children, EventKind::ChildrenChanged, "/a").await;
     assert!(!client.check_watches("/a", WatcherType::Any).await.unwrap());
     // The other watches were restored too, and the child watch ignores data changes.
     direct.set_data("/same", "2").await.unwrap();

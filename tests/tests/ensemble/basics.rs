@@ -12,9 +12,9 @@ use tokio::task::JoinSet;
 use zk_client::{Client, CreateMode, ErrorKind};
 use zk_proto::session::Request;
 use zk_proto::{ErrorCode, OpCode, Xid};
-use zk_server_lite::{AfterDrop, Operation, ZkEnsemble};
+use zk_server_lite::{AfterDrop, Operation};
 
-use crate::support::{connect_to, wait_deleted, wait_for, word};
+use crate::support::{connect_to, ensemble_builder, start_ensemble, wait_deleted, wait_for, word};
 
 /// Creates or overwrites a node, retrying if a connection loss leaves the outcome unknown.
 async fn write(client: &Client, path: &str, data: impl ToString) {
@@ -36,7 +36,7 @@ async fn write(client: &Client, path: &str, data: impl ToString) {
 
 #[tokio::test]
 async fn writes_are_visible_on_all_members_after_sync() {
-    let ensemble = ZkEnsemble::start(3).await.unwrap();
+    let ensemble = start_ensemble(3).await;
     let mut clients = Vec::new();
     for member in 0..3 {
         clients.push(connect_to(&ensemble, member).await);
@@ -52,7 +52,7 @@ async fn writes_are_visible_on_all_members_after_sync() {
 
 #[tokio::test]
 async fn writes_resume_after_leader_is_killed() {
-    let mut ensemble = ZkEnsemble::start(3).await.unwrap();
+    let mut ensemble = start_ensemble(3).await;
     let client = Client::connect(ensemble.connect_string()).await.unwrap();
     client.create("/before", "").await.unwrap();
     for round in 0..5 {
@@ -66,7 +66,7 @@ async fn writes_resume_after_leader_is_killed() {
 
 #[tokio::test]
 async fn paused_leader_is_replaced_and_catches_up_when_resumed() {
-    let ensemble = ZkEnsemble::start(3).await.unwrap();
+    let ensemble = start_ensemble(3).await;
     let client = Client::connect(ensemble.connect_string()).await.unwrap();
     client.create("/before", "").await.unwrap();
     let old = with_timeout(ensemble.wait_for_leader()).await;
@@ -86,7 +86,7 @@ async fn paused_leader_is_replaced_and_catches_up_when_resumed() {
 
 #[tokio::test]
 async fn isolated_leader_is_replaced_and_catches_up_when_partition_heals() {
-    let ensemble = ZkEnsemble::start(3).await.unwrap();
+    let ensemble = start_ensemble(3).await;
     let old = with_timeout(ensemble.wait_for_leader()).await;
     let others: Vec<_> = (0..3).filter(|member| *member != old).collect();
     ensemble.partition(&[&[old], &others]);
@@ -105,7 +105,7 @@ async fn isolated_leader_is_replaced_and_catches_up_when_partition_heals() {
 
 #[tokio::test]
 async fn wiped_member_resyncs_all_data() {
-    let mut ensemble = ZkEnsemble::builder().observers(1).start().await.unwrap();
+    let mut ensemble = ensemble_builder().observers(1).start().await.unwrap();
     let client = Client::connect(ensemble.connect_string()).await.unwrap();
     let client = retrying(&client);
     for member in 0..4 {
@@ -126,7 +126,7 @@ async fn wiped_member_resyncs_all_data() {
 /// Observers accept writes from their clients, but never lead or count toward a quorum.
 #[tokio::test]
 async fn observers_serve_clients_but_do_not_vote() {
-    let builder = ZkEnsemble::builder().observers(2);
+    let builder = ensemble_builder().observers(2);
     let mut ensemble = with_timeout(builder.start()).await.unwrap();
     assert_eq!(ensemble.len(), 5);
     let client = retrying(&connect_to(&ensemble, 4).await);
@@ -142,7 +142,7 @@ async fn observers_serve_clients_but_do_not_vote() {
 
 #[tokio::test]
 async fn session_and_ephemerals_survive_member_failover() {
-    let mut ensemble = ZkEnsemble::start(3).await.unwrap();
+    let mut ensemble = start_ensemble(3).await;
     let reader = retrying(&Client::connect(ensemble.connect_string()).await.unwrap());
     let client = retrying(&Client::connect(ensemble.connect_string()).await.unwrap());
     let session = client.session_id();
@@ -165,7 +165,7 @@ async fn session_and_ephemerals_survive_member_failover() {
 /// expires. The test triggers expiry from each member in turn.
 #[tokio::test]
 async fn ephemerals_are_deleted_on_all_members_when_session_ends() {
-    let ensemble = ZkEnsemble::start(3).await.unwrap();
+    let ensemble = start_ensemble(3).await;
     let mut readers = Vec::new();
     for member in 0..3 {
         readers.push(connect_to(&ensemble, member).await);
@@ -199,7 +199,7 @@ async fn ephemerals_are_deleted_on_all_members_when_session_ends() {
 #[tokio::test]
 async fn close_session_takes_effect_despite_leader_change() {
     let ensemble =
-        ZkEnsemble::builder().configure(|config| config.max_session_timeout = Some(600_000));
+        ensemble_builder().configure(|config| config.max_session_timeout = Some(600_000));
     let ensemble = ensemble.start().await.unwrap();
     let old = with_timeout(ensemble.wait_for_leader()).await;
     let others: Vec<_> = (0..3).filter(|member| *member != old).collect();
@@ -222,7 +222,7 @@ async fn close_session_takes_effect_despite_leader_change() {
 /// Read-your-writes consistency holds on every member, without calling `sync`.
 #[tokio::test]
 async fn client_reads_its_own_writes_in_order() {
-    let ensemble = ZkEnsemble::start(3).await.unwrap();
+    let ensemble = start_ensemble(3).await;
     let mut tasks = JoinSet::new();
     for member in 0..3 {
         let client = connect_to(&ensemble, member).await;
@@ -246,7 +246,7 @@ async fn client_reads_its_own_writes_in_order() {
 async fn on_disk_ensemble_keeps_data_across_restarts() {
     let dir = tempfile::TempDir::new().unwrap();
     for start in 0..3 {
-        let builder = ZkEnsemble::builder().data_dir(dir.path());
+        let builder = ensemble_builder().data_dir(dir.path());
         let ensemble = with_timeout(builder.start()).await.unwrap();
         let client = Client::connect(ensemble.connect_string()).await.unwrap();
         for earlier in 0..start {
@@ -261,7 +261,7 @@ async fn on_disk_ensemble_keeps_data_across_restarts() {
 /// Members use their own clocks, so elections proceed while the test's clock is paused.
 #[tokio::test(start_paused = true)]
 async fn ensemble_fails_over_while_time_is_paused() {
-    let mut ensemble = ZkEnsemble::start(3).await.unwrap();
+    let mut ensemble = start_ensemble(3).await;
     let client = Client::builder(ensemble.connect_string())
         .unwrap()
         .connector(ensemble.connector())
@@ -284,7 +284,7 @@ async fn ensemble_fails_over_while_time_is_paused() {
 /// would expire.
 #[tokio::test(start_paused = true)]
 async fn paused_clock_does_not_advance_during_election() {
-    let mut ensemble = ZkEnsemble::start(3).await.unwrap();
+    let mut ensemble = start_ensemble(3).await;
     for round in 0..10 {
         let path = format!("/{round}");
         let leader = with_timeout(ensemble.wait_for_leader()).await;
@@ -311,7 +311,7 @@ async fn paused_clock_does_not_advance_during_election() {
 
 #[tokio::test]
 async fn members_support_same_fault_injection_as_standalone_server() {
-    let ensemble = ZkEnsemble::start(3).await.unwrap();
+    let ensemble = start_ensemble(3).await;
     // Members 1 and 2 are a follower and the leader.
     for member in testkit::scaled(1, 0)..3 {
         let server = ensemble.member(member).unwrap();
@@ -351,7 +351,7 @@ async fn members_support_same_fault_injection_as_standalone_server() {
 #[tokio::test]
 async fn faults_on_one_member_do_not_affect_clients_of_other_members() {
     const DELAY: Duration = Duration::from_millis(100);
-    let ensemble = ZkEnsemble::start(3).await.unwrap();
+    let ensemble = start_ensemble(3).await;
     // Members 1 and 2 are a follower and the leader.
     for member in testkit::scaled(1, 0)..3 {
         let server = ensemble.member(member).unwrap();
@@ -411,7 +411,7 @@ async fn faults_on_one_member_do_not_affect_clients_of_other_members() {
 /// reply, and the later connection takes over the session.
 #[tokio::test]
 async fn concurrent_reconnects_to_same_session_both_get_replies() {
-    let ensemble = ZkEnsemble::start(3).await.unwrap();
+    let ensemble = start_ensemble(3).await;
     let leader = with_timeout(ensemble.wait_for_leader()).await;
     let addr = ensemble.member((leader + 1) % 3).unwrap().addr().unwrap();
     let open_session = move || RawConnection::session(addr, 10_000).unwrap();
@@ -449,7 +449,7 @@ async fn concurrent_reconnects_to_same_session_both_get_replies() {
 /// Tests can poll `last_zxid` to wait for a write to reach a particular member.
 #[tokio::test]
 async fn last_zxid_tracks_applied_writes() {
-    let ensemble = ZkEnsemble::start(3).await.unwrap();
+    let ensemble = start_ensemble(3).await;
     let client = Client::connect(ensemble.connect_string()).await.unwrap();
     let written = client.create("/a", "").await.unwrap().stat.mzxid;
     for member in 0..3 {
@@ -464,6 +464,7 @@ async fn last_zxid_tracks_applied_writes() {
 /// `recipes` suite relies on this when it runs with `ZK_TEST_SERVER=leader-churn`.
 #[tokio::test]
 async fn leader_churn_is_invisible_to_clients_of_surviving_members() {
+    testkit::reserve_fds(96);
     let ensemble = TestServer::of_kind(Kind::LeaderChurn, Options::default());
     let client = Client::connect(ensemble.addr().to_string()).await.unwrap();
     let client = client.without_retries();
@@ -479,7 +480,7 @@ async fn leader_churn_is_invisible_to_clients_of_surviving_members() {
 
 #[tokio::test]
 async fn restart_fails_if_previous_restart_was_canceled() {
-    let mut ensemble = ZkEnsemble::start(3).await.unwrap();
+    let mut ensemble = start_ensemble(3).await;
     loop {
         ensemble.kill(0).await;
         tokio::select! {
@@ -497,7 +498,7 @@ async fn restart_fails_if_previous_restart_was_canceled() {
 async fn start_fails_if_members_share_data_log_dir() {
     let log = tempfile::tempdir().unwrap();
     let log_dir = log.path().to_owned();
-    let builder = ZkEnsemble::builder().configure(|config| config.data_log_dir = Some(log_dir));
+    let builder = ensemble_builder().configure(|config| config.data_log_dir = Some(log_dir));
     let error = builder.start().await.unwrap_err().to_string();
     assert!(error.contains("data_dir"), "{error}");
 }
@@ -506,7 +507,7 @@ async fn start_fails_if_members_share_data_log_dir() {
 /// monitoring scripts parse the output.
 #[tokio::test]
 async fn four_letter_words_report_member_roles() {
-    let mut ensemble = ZkEnsemble::builder().observers(1).start().await.unwrap();
+    let mut ensemble = ensemble_builder().observers(1).start().await.unwrap();
     // Poll, because leadership can change between queries on a loaded machine.
     let check_roles = async || {
         let leader = ensemble.wait_for_leader().await;
@@ -540,12 +541,12 @@ async fn four_letter_words_report_member_roles() {
 #[tokio::test]
 #[should_panic(expected = "member index 3 is out of range; valid indices are 0 to 2")]
 async fn pause_panics_on_unknown_member() {
-    ZkEnsemble::start(3).await.unwrap().pause(3);
+    start_ensemble(3).await.pause(3);
 }
 
 #[tokio::test]
 #[should_panic(expected = "member index 3 is out of range; valid indices are 0 to 2")]
 async fn partition_panics_on_unknown_member() {
-    let ensemble = ZkEnsemble::start(3).await.unwrap();
+    let ensemble = start_ensemble(3).await;
     ensemble.partition(&[&[1, 2, 3]]);
 }

@@ -8,7 +8,8 @@ use tests::mixed::{Kind, MixedEnsemble};
 use tests::sim::disk_loss::disk_loss_seed;
 use tests::sim::run::run;
 use zk_client::Client;
-use zk_server_lite::ZkEnsemble;
+
+use crate::support::start_ensemble;
 
 const STRICT: &str = "zkServerLite.strictBootstrap=true\n";
 
@@ -209,7 +210,7 @@ async fn backup_of_running_member_is_restored_in_strict_mode() {
 
 #[tokio::test]
 async fn in_process_ensemble_recovers_from_wiped_majority() {
-    let mut ensemble = ZkEnsemble::start(3).await.unwrap();
+    let mut ensemble = start_ensemble(3).await;
     // With one member stopped, the survivor must log the write before it commits.
     ensemble.wipe(1).await.unwrap();
     with_timeout(ensemble.wait_until_serving()).await;

@@ -8,7 +8,8 @@ use tests::mixed::MixedEnsemble;
 use zk_client::Client;
 use zk_proto::session::Request;
 use zk_proto::{ErrorCode, OpCode};
-use zk_server_lite::ZkEnsemble;
+
+use crate::support::start_ensemble;
 
 #[tokio::test]
 async fn delayed_write_does_not_commit_after_leader_change() {
@@ -49,7 +50,7 @@ async fn stale_write_is_rejected_when_two_handshakes_race_on_one_member() {
 /// requests must not commit.
 #[tokio::test]
 async fn requests_sent_to_partitioned_member_do_not_commit_after_session_moves() {
-    let ensemble = ZkEnsemble::start(3).await.unwrap();
+    let ensemble = start_ensemble(3).await;
     let leader = with_timeout(ensemble.wait_for_leader()).await;
     let (stale, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let addr = |member| ensemble.member(member).unwrap().addr().unwrap();

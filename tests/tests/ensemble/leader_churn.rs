@@ -15,7 +15,8 @@ use zk_recipes::{
     InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
     InterProcessSemaphoreMutex, InterProcessSemaphoreV2, ReadLock,
 };
-use zk_server_lite::ZkEnsemble;
+
+use crate::support::start_ensemble;
 
 const CONTENDERS: usize = 4;
 
@@ -41,7 +42,7 @@ check! {
 }
 
 async fn contend_under_leader_churn<R: LockRecipe>(max_holders: usize) {
-    let mut ensemble = with_timeout(ZkEnsemble::start(3)).await.unwrap();
+    let mut ensemble = start_ensemble(3).await;
     let holders = Arc::new(AtomicUsize::new(0));
     let stop = Arc::new(AtomicBool::new(false));
     let mut tasks = JoinSet::new();

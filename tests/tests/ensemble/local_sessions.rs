@@ -5,10 +5,10 @@ use zk_client::{Client, CreateMode, ErrorCode};
 use zk_recipes::InterProcessMutex;
 use zk_server_lite::{Whitelist, ZkEnsemble};
 
-use crate::support::word;
+use crate::support::{ensemble_builder, word};
 
 async fn start(upgrading: bool) -> ZkEnsemble {
-    let builder = ZkEnsemble::builder().configure(|config| {
+    let builder = ensemble_builder().configure(|config| {
         config.local_sessions = true;
         config.local_sessions_upgrading = upgrading;
         config.four_letter_words = Whitelist::All;

@@ -5,9 +5,9 @@ use std::time::Duration;
 use testkit::wait::with_timeout;
 use zk_client::{Client, ErrorCode, SessionState};
 use zk_recipes::{InterProcessMutex, LeaderLatch};
-use zk_server_lite::{ZkEnsemble, ZkServer};
+use zk_server_lite::ZkServer;
 
-use crate::support::{wait_for, word};
+use crate::support::{ensemble_builder, wait_for, word};
 
 const SESSION_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -28,7 +28,7 @@ async fn wait_connected(client: &Client, read_only: bool) {
 
 #[tokio::test]
 async fn client_reads_from_isolated_leader_until_it_finds_a_writable_member() {
-    let builder = ZkEnsemble::builder().read_only_mode();
+    let builder = ensemble_builder().read_only_mode();
     let ensemble = builder.start().await.unwrap();
     let leader = ensemble.wait_for_leader().await;
     let others = [(leader + 1) % 3, (leader + 2) % 3];
@@ -59,7 +59,7 @@ async fn client_reads_from_isolated_leader_until_it_finds_a_writable_member() {
 
 #[tokio::test]
 async fn read_only_connection_keeps_no_guard_valid_while_majority_expires_its_session() {
-    let builder = ZkEnsemble::builder().read_only_mode();
+    let builder = ensemble_builder().read_only_mode();
     let ensemble = builder.start().await.unwrap();
     let leader = ensemble.wait_for_leader().await;
     let minority = (leader + 1) % 3;

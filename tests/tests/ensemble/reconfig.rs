@@ -13,9 +13,9 @@ use tests::sim::reconfig::reconfig_seed;
 use tests::sim::run::run;
 use zk_client::Client;
 use zk_recipes::InterProcessMutex;
-use zk_server_lite::{MembershipError, ReconfigError, ZkEnsemble};
+use zk_server_lite::{MembershipError, ReconfigError};
 
-use crate::support::{connect_to, wait_for};
+use crate::support::{connect_to, ensemble_builder, start_ensemble, wait_for};
 
 #[tokio::test]
 async fn ensemble_grows_shrinks_and_changes_roles_and_ports() {
@@ -124,7 +124,7 @@ async fn client_port_moves_and_zoo_cfg_keeps_its_comments_and_mode() {
 
 #[tokio::test]
 async fn client_follows_configuration_and_keeps_its_lock_while_every_member_is_replaced() {
-    let builder = ZkEnsemble::builder().reconfig_enabled();
+    let builder = ensemble_builder().reconfig_enabled();
     let mut ensemble = builder.start().await.unwrap();
     let builder = Client::builder(ensemble.connect_string()).unwrap();
     let client = builder.follow_ensemble(true).connect().await.unwrap();
@@ -152,13 +152,13 @@ async fn client_follows_configuration_and_keeps_its_lock_while_every_member_is_r
 
 #[tokio::test]
 async fn test_ensemble_adds_observer_and_rejects_invalid_changes() {
-    let mut fixed = ZkEnsemble::start(1).await.unwrap();
+    let mut fixed = start_ensemble(1).await;
     assert!(matches!(
         fixed.add_member().await,
         Err(MembershipError::Disabled)
     ));
 
-    let builder = ZkEnsemble::builder().reconfig_enabled();
+    let builder = ensemble_builder().reconfig_enabled();
     let mut ensemble = builder.start().await.unwrap();
     let observer = with_timeout(ensemble.add_observer()).await.unwrap();
     let client = connect_to(&ensemble, observer).await;

@@ -2,11 +2,9 @@
 
 use std::path::Path;
 
-use testkit::wait::with_timeout;
 use zk_client::Client;
-use zk_server_lite::ZkEnsemble;
 
-use crate::support::connect_to;
+use crate::support::{connect_to, ensemble_builder, start_ensemble};
 
 fn snapshot_count(dir: &Path, member: usize) -> usize {
     let dir = dir.join((member + 1).to_string()).join("version-2");
@@ -18,7 +16,7 @@ fn snapshot_count(dir: &Path, member: usize) -> usize {
 #[tokio::test]
 async fn members_take_snapshots_and_recover_from_them() {
     let dir = tempfile::tempdir().unwrap();
-    let builder = ZkEnsemble::builder().data_dir(dir.path());
+    let builder = ensemble_builder().data_dir(dir.path());
     let builder = builder.configure(|config| {
         config.snap_count = 100;
         config.pre_alloc_kb = 64;
@@ -50,7 +48,7 @@ async fn members_take_snapshots_and_recover_from_them() {
 #[tokio::test]
 async fn frequently_restarted_member_still_takes_snapshots() {
     let dir = tempfile::tempdir().unwrap();
-    let builder = ZkEnsemble::builder().members(1).data_dir(dir.path());
+    let builder = ensemble_builder().members(1).data_dir(dir.path());
     let builder = builder.configure(|config| {
         config.snap_count = 100;
         config.pre_alloc_kb = 0;
@@ -77,7 +75,7 @@ async fn frequently_restarted_member_still_takes_snapshots() {
 
 #[tokio::test]
 async fn single_member_ensemble_elects_itself() {
-    let ensemble = with_timeout(ZkEnsemble::start(1)).await.unwrap();
+    let ensemble = start_ensemble(1).await;
     let client = Client::connect(ensemble.connect_string()).await.unwrap();
     client.create("/alone", "").await.unwrap();
     assert_eq!(ensemble.leader(), Some(0));
@@ -86,7 +84,7 @@ async fn single_member_ensemble_elects_itself() {
 /// Each member computes quota usage locally, including after log replay or a sync from the leader.
 #[tokio::test]
 async fn quota_usage_matches_on_all_members_after_restarts() {
-    let mut ensemble = ZkEnsemble::start(3).await.unwrap();
+    let mut ensemble = start_ensemble(3).await;
     let client = Client::connect(ensemble.connect_string()).await.unwrap();
     let quota = "/zookeeper/quota/q";
     let stats = format!("{quota}/zookeeper_stats");

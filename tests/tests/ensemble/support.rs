@@ -1,9 +1,19 @@
 //! Helpers for tests of an in-process `ZkEnsemble`.
 
 use testkit::raw::four_letter;
-use testkit::wait::{WAIT_TIMEOUT, blocking, eventually};
+use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
 use zk_client::Client;
-use zk_server_lite::{ZkEnsemble, ZkServer};
+use zk_server_lite::{ZkEnsemble, ZkEnsembleBuilder, ZkServer};
+
+pub(crate) fn ensemble_builder() -> ZkEnsembleBuilder {
+    testkit::reserve_fds(48);
+    ZkEnsemble::builder()
+}
+
+pub(crate) async fn start_ensemble(members: usize) -> ZkEnsemble {
+    let started = with_timeout(ensemble_builder().members(members).start());
+    started.await.unwrap()
+}
 
 /// Connects a client that knows only `member`.
 pub(crate) async fn connect_to(ensemble: &ZkEnsemble, member: usize) -> Client {

@@ -8,14 +8,13 @@
 use std::net::SocketAddr;
 use std::ops::Deref;
 use std::path::Path;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use testkit::ports::reserve_loopback_port;
 use testkit::raw::{RawConnection, four_letter};
 use testkit::sync::Mutex;
 use testkit::wait::{wait_until, with_timeout};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::sync::{Semaphore, SemaphorePermit};
 use zk_server_lite::storage::Disk;
 use zk_server_lite::storage::memory::MemoryDisk;
 use zk_server_lite::{
@@ -52,7 +51,7 @@ impl Mode {
 
     /// Starts a server and waits until it serves clients in this mode, or fails.
     pub(crate) fn try_start(self, builder: ZkServerBuilder) -> Result<Server, StartError> {
-        wait_for_turn();
+        testkit::reserve_fds(if self == Self::Standalone { 32 } else { 64 });
         if self == Self::Standalone {
             return Server::join(block_on(builder.start())?, None);
         }
@@ -78,23 +77,6 @@ impl Mode {
         };
         Server::join(block_on(builder.start())?, Some(partner))
     }
-}
-
-/// Waits until the process has enough file descriptors for another test, and keeps them until this
-/// test's thread exits.
-fn wait_for_turn() {
-    const FDS_PER_TEST: u64 = 80;
-    static TURNS: LazyLock<Semaphore> = LazyLock::new(|| {
-        let turns = testkit::sys::hard_fd_limit() / FDS_PER_TEST;
-        Semaphore::new(turns.clamp(1, 1_000) as usize)
-    });
-    thread_local! {
-        static TURN: SemaphorePermit<'static> = {
-            let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-            runtime.block_on(TURNS.acquire()).unwrap()
-        };
-    }
-    TURN.with(|_| ());
 }
 
 fn in_memory(builder: ZkServerBuilder, disk: MemoryDisk) -> ZkServerBuilder {

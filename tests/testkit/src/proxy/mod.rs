@@ -25,7 +25,7 @@
 //! * [`disconnect_at_request`](Proxy::disconnect_at_request): the connection closes before or after
 //!   a request is applied.
 //! * [`drop_next_reply`](Proxy::drop_next_reply): a request is applied, but its reply is lost.
-//! * [`discard`](Proxy::discard): requests are neither applied nor answered.
+//! * [`discard`](Proxy::discard): requests are not applied and get no reply.
 //! * [`reject`](Proxy::reject): requests fail with a given error code.
 //! * [`before_request`](Proxy::before_request): another client acts just before a request arrives.
 //! * [`close_after_handshake`](Proxy::close_after_handshake): sessions resume, then disconnect.
@@ -338,8 +338,8 @@ impl Proxy {
         self.set(|control| control.pre_3_6 = pre_3_6);
     }
 
-    /// Makes the server answer every attempt to resume a session as if it had expired. The session
-    /// and its ephemeral nodes remain until it really expires.
+    /// Makes the server reply to every attempt to resume a session as if it had expired. The
+    /// session and its ephemeral nodes remain until it really expires.
     pub fn emulate_expiry(&self) {
         self.set(|control| control.expired = true);
     }

@@ -286,7 +286,7 @@ impl<'a> Connection<'a> {
                 .expect("session timeout in milliseconds fits in an i32");
         }
         if control.expired {
-            // A server answers a wrong password as it does an expired session.
+            // A server reports a wrong password as an expired session.
             request.passwd = Password::zero();
         }
         Some(Verdict::Forward(raw::frame(&request)))

@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
+use testkit::proxy::Proxy;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use zk_client::retry::RetryNTimes;
 use zk_client::{Acl, Client, Create, CreateMode, ErrorCode, OpCode, Outcome, Perms, protected};
 
 use super::{
-    children, direct, lose_reply, lose_requests, sent, start, start_retrying, wait_children,
+    builder, children, direct, lose_reply, lose_requests, sent, simulated, start, start_retrying,
+    wait_children,
 };
 use crate::support::assert_code;
 
@@ -118,6 +121,42 @@ async fn nodes_and_parents_get_the_acl_of_the_call_or_else_of_the_view() {
             assert_eq!(client.get_acl(*path).await.unwrap().acl, expected, "{path}");
         }
     }
+}
+
+/// Relays a connection, and turns a `create2` at the start of a multi into a `create`.
+async fn relay_without_create2(client: DuplexStream, proxy: Proxy) -> std::io::Result<()> {
+    let (mut requests, mut to_client) = tokio::io::split(client);
+    let (mut replies, mut to_server) = tokio::io::split(proxy.connect().await);
+    tokio::spawn(async move { tokio::io::copy(&mut replies, &mut to_client).await });
+    loop {
+        let length = requests.read_u32().await?;
+        let mut frame = vec![0_u8; length as usize];
+        requests.read_exact(&mut frame).await?;
+        // The xid is followed by the opcodes of the request and of its first operation.
+        if let [_, _, _, _, 0, 0, 0, 14, 0, 0, 0, first @ 15, ..] = frame.as_mut_slice() {
+            *first = 1;
+        }
+        to_server.write_u32(length).await?;
+        to_server.write_all(&frame).await?;
+    }
+}
+
+/// Servers before 3.9 reply to a `create2` in a multi as if it were a `create`.
+#[tokio::test(start_paused = true)]
+async fn create_in_multi_has_no_stat_if_server_returns_only_the_path() {
+    let (_server, proxy) = simulated();
+    let builder = builder(&proxy).connector(move |_| {
+        let (client_end, relayed) = tokio::io::duplex(1024);
+        tokio::spawn(relay_without_create2(relayed, proxy.clone()));
+        std::future::ready(Ok(client_end))
+    });
+    let client = builder.connect().await.unwrap();
+    let mut multi = client.multi();
+    let create = multi.create("/n-", "");
+    let create = create.mode(CreateMode::PersistentSequential).handle();
+    let results = multi.commit().await.unwrap();
+    assert_eq!(results[create].path.as_str(), "/n-0000000000");
+    assert_eq!(results[create].stat, None);
 }
 
 #[tokio::test(start_paused = true)]

@@ -134,16 +134,16 @@ fn watch_state(client: &Client) -> impl Future<Output = ()> + use<> {
 #[derive(Clone, Copy, Debug)]
 enum Outage {
     NoConnection,
-    OnlyPingsAnswered,
+    PingRepliesOnly,
 }
 
 impl Outage {
-    const ALL: [Self; 2] = [Self::NoConnection, Self::OnlyPingsAnswered];
+    const ALL: [Self; 2] = [Self::NoConnection, Self::PingRepliesOnly];
 
     async fn start(self, proxy: &Proxy, client: &Client) {
         match self {
             Self::NoConnection => start_outage(proxy, client).await,
-            Self::OnlyPingsAnswered => proxy.discard(|op| op != OpCode::PING),
+            Self::PingRepliesOnly => proxy.discard(|op| op != OpCode::PING),
         }
     }
 }
@@ -210,7 +210,7 @@ async fn calls_and_streams_terminate_when_their_session_expires() {
     for (outage, is_local) in [
         (Outage::NoConnection, true),
         (Outage::NoConnection, false),
-        (Outage::OnlyPingsAnswered, false),
+        (Outage::PingRepliesOnly, false),
     ] {
         let (server, proxy) = simulated();
         let client = patient(&proxy).connect().await.unwrap();

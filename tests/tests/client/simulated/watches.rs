@@ -162,7 +162,7 @@ async fn fs_c8_no_event_is_lost_or_duplicated_under_random_faults() {
         .builder(Duration::from_secs(3_000))
         .max_request_bytes(300);
     let client = builder.connect().await.unwrap();
-    let (seen, patience) = (Seen::default(), Duration::from_secs(600));
+    let (seen, timeout) = (Seen::default(), Duration::from_secs(600));
     let mut watchers = JoinSet::new();
     for number in 0..20 {
         let parent = format!("/parent-{number}");
@@ -216,7 +216,7 @@ async fn fs_c8_no_event_is_lost_or_duplicated_under_random_faults() {
             expected.insert((path, false), stat.map(|stat| stat.mzxid));
         }
         let is_current = async || (*seen.lock() == expected).then_some(());
-        let all_seen = eventually("the watchers catch up", patience, is_current);
+        let all_seen = eventually("the watchers catch up", timeout, is_current);
         tokio::select! {
             () = all_seen => {}
             result = watchers.join_next() => panic!("watcher task exited: {result:?}"),
@@ -224,5 +224,5 @@ async fn fs_c8_no_event_is_lost_or_duplicated_under_random_faults() {
     }
     watchers.shutdown().await;
     let no_watches = async || (server.watches() == 0).then_some(());
-    eventually("all watches are removed", patience, no_watches).await;
+    eventually("all watches are removed", timeout, no_watches).await;
 }
