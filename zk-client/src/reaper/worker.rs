@@ -134,6 +134,8 @@ async fn run_job(pending: PendingJob, client: WeakClient) {
         };
         match result {
             Some(Ok(())) => return pending.complete(),
+            // As between attempts, dropping the job logs that it was abandoned.
+            Some(Err(error)) if matches!(error.kind(), ErrorKind::Closed) => return,
             Some(Err(error)) if !is_retryable(&error) => {
                 strong.report_background_error("background delete failed permanently", error);
                 return pending.complete();
