@@ -30,7 +30,7 @@ jobs:
           - format lint docs package
           - readme slow
           - apache ensemble secure
-          - sim chaos
+          - sim chaos bench
           - kerberos
           - deny
           - msrv

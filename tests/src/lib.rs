@@ -9,7 +9,6 @@
 //! * [`fencing`]: checks that a session's requests stay ordered across connections.
 //! * [`partitions`]: checks of lock safety during partitions and elections.
 //! * [`chaos`]: fault injection against three `zk-server` processes.
-//! * [`sim`]: deterministic, single-threaded simulation of an ensemble and its clients.
 //! * [`counter_overflow`]: helpers that fast-forward a node's version counters.
 //! * [`cache_checker`]: helpers that compare a cache and its change stream with the server.
 //! * [`recipe_fixture`]: the fixture for recipe tests.
@@ -35,4 +34,3 @@ pub mod recipe_fixture;
 pub mod reconfig;
 pub mod server;
 pub mod session_fixture;
-pub mod sim;

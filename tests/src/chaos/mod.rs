@@ -10,7 +10,7 @@
 //! * [`soak`]: long runs of every recipe that look for resource leaks.
 //!
 //! The seed determines the faults and their timing, but not the order in which members and clients
-//! run. For fully deterministic runs, see [`sim`](crate::sim).
+//! run. For fully deterministic runs, see the `sim` crate.
 
 use std::net::SocketAddr;
 use std::path::Path;

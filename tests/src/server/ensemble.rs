@@ -31,7 +31,6 @@ pub(super) struct Ensemble {
     state: Arc<Mutex<State>>,
     /// The thread that kills leaders.
     churn: Option<JoinHandle<()>>,
-    #[cfg(feature = "secure")]
     _gateways: Vec<super::gateway::Gateway>,
 }
 
@@ -61,10 +60,7 @@ impl Ensemble {
         builder = builder.configure(|settings| *settings = config);
         builder = match kind {
             Kind::LeaderChurn => builder.observers(OBSERVERS),
-            #[cfg(feature = "secure")]
             Kind::Secure => builder.tls().sasl_user("app", "secret"),
-            #[cfg(not(feature = "secure"))]
-            Kind::Secure => return Err("enable the `secure` feature of `tests`".to_owned()),
             _ => builder,
         };
         let members = block_on(builder.start()).map_err(|error| error.to_string())?;
@@ -85,7 +81,6 @@ impl Ensemble {
             (addr, config)
         });
         let endpoints: Vec<_> = endpoints.collect();
-        #[cfg(feature = "secure")]
         let (endpoints, gateways) = match kind {
             Kind::Secure => super::gateway::in_front_of(endpoints)?,
             _ => (endpoints, Vec::new()),
@@ -104,7 +99,6 @@ impl Ensemble {
         let ensemble = Self {
             state,
             churn,
-            #[cfg(feature = "secure")]
             _gateways: gateways,
         };
         Ok((ensemble, endpoints))

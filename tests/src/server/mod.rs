@@ -17,7 +17,6 @@
 //! another's write immediately. Tests must wait for the write or call `sync`.
 
 mod ensemble;
-#[cfg(feature = "secure")]
 mod gateway;
 mod simulated;
 

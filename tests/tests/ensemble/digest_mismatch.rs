@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
-use tests::sim::World;
-use tests::sim::clients::{Client, REGISTER, SharedState};
-use tests::sim::tamper::Tamper;
+use sim::World;
+use sim::clients::{Client, REGISTER, SharedState};
+use sim::tamper::Tamper;
 use zk_server_lite::types::Time;
 
 /// A simulated three-member ensemble with active clients.

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use sim::disk_loss::disk_loss_seed;
+use sim::run::run;
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::disk_loss::{self, create, data_files, foreign_volume, nodes, restore, wait_for_log};
 use tests::mixed::{Kind, MixedEnsemble};
-use tests::sim::disk_loss::disk_loss_seed;
-use tests::sim::run::run;
 use zk_client::Client;
 
 use crate::support::start_ensemble;

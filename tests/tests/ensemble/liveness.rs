@@ -1,11 +1,11 @@
 //! Tests that an ensemble stays available on slow or partly failed networks and disks.
 
+use sim::liveness::{LivenessFault, run_scenario};
 use testkit::proxy::Direction;
 use testkit::raw::four_letter;
 use testkit::scaled;
 use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
 use tests::mixed::{Kind, MixedEnsemble};
-use tests::sim::liveness::{LivenessFault, run_scenario};
 use zk_client::Client;
 
 fn simulate(fault: LivenessFault, seeds: u64) {

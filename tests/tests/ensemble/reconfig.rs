@@ -4,13 +4,13 @@ use std::fs;
 #[cfg(unix)]
 use std::os::unix::fs::PermissionsExt as _;
 
+use sim::reconfig::reconfig_seed;
+use sim::run::run;
 use testkit::ports::reserve_loopback_port;
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::mixed::Kind::Process;
 use tests::mixed::MixedEnsemble;
 use tests::reconfig::DynamicEnsemble;
-use tests::sim::reconfig::reconfig_seed;
-use tests::sim::run::run;
 use zk_client::Client;
 use zk_recipes::InterProcessMutex;
 use zk_server_lite::{MembershipError, ReconfigError};

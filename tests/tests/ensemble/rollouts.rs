@@ -1,12 +1,12 @@
 //! Tests of the membership procedures in `docs/operations/server.md`, with server processes and in
 //! the simulator.
 
+use sim::rollout::rollout_seed;
+use sim::run::run;
 use testkit::scaled;
 use tests::mixed::Kind::Process;
 use tests::procedures::LeaderOrder::{First, Last};
 use tests::procedures::Procedure;
-use tests::sim::rollout::rollout_seed;
-use tests::sim::run::run;
 
 #[tokio::test]
 async fn rolling_restart_keeps_writes_and_sessions() {

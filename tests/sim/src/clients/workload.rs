@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use fastrand::Rng;
 
-use crate::sim::checks::{Read, Request, Write};
+use crate::checks::{Read, Request, Write};
 
 /// The path of a node that all clients share. Clients write to the node and read it after a `sync`.
 pub const REGISTER: &str = "/register";

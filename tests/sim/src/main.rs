@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use clap::builder::PossibleValuesParser;
+use sim::bugs::Bug;
+use sim::crash_points::{CRASH_CASES, CrashCase, run_all_crash_points};
+use sim::liveness::{LivenessFault, run_scenario};
+use sim::run::{REGRESSION_SEEDS, Summary, run, run_traced};
 use testkit::sync::Mutex;
-use tests::sim::bugs::Bug;
-use tests::sim::crash_points::{CRASH_CASES, CrashCase, run_all_crash_points};
-use tests::sim::liveness::{LivenessFault, run_scenario};
-use tests::sim::run::{REGRESSION_SEEDS, Summary, run, run_traced};
 
 /// The number of lines to print from the end of the transcript when a run fails.
 const TRANSCRIPT_TAIL_LINES: usize = 100;

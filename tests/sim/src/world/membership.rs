@@ -10,18 +10,18 @@ use super::{Host, MemberIndex, World};
 /// The `server.N` lines of one member. The voters have the lowest indices, followed by the
 /// observers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::sim) struct Layout {
-    pub(in crate::sim) voters: usize,
-    pub(in crate::sim) observers: usize,
+pub(crate) struct Layout {
+    pub(crate) voters: usize,
+    pub(crate) observers: usize,
 }
 
 impl Layout {
-    pub(in crate::sim) fn len(self) -> usize {
+    pub(crate) fn len(self) -> usize {
         self.voters + self.observers
     }
 
     /// Returns the role in the line of `member`, or `None` if it has no line.
-    pub(in crate::sim) fn role(self, member: usize) -> Option<&'static str> {
+    pub(crate) fn role(self, member: usize) -> Option<&'static str> {
         let role = if member < self.voters {
             "participant"
         } else {
@@ -30,7 +30,7 @@ impl Layout {
         (member < self.len()).then_some(role)
     }
 
-    pub(in crate::sim) fn quorum_config(self) -> QuorumConfig {
+    pub(crate) fn quorum_config(self) -> QuorumConfig {
         let roles = (0..).map_while(|member| self.role(member));
         let lines: Vec<_> = roles
             .enumerate()
@@ -41,24 +41,24 @@ impl Layout {
 }
 
 /// Returns the line of `member`. The simulated network ignores ports, but the protocol does not.
-pub(in crate::sim) fn server_line(member: usize, role: &str, port_offset: u16) -> String {
+pub(crate) fn server_line(member: usize, role: &str, port_offset: u16) -> String {
     let (id, port) = (member + 1, 2888 + port_offset);
     format!("server.{id}=zk{id}:{port}:3888:{role};2181")
 }
 
-pub(in crate::sim) fn index_of(id: ServerId) -> MemberIndex {
+pub(crate) fn index_of(id: ServerId) -> MemberIndex {
     usize::try_from(id.0 - 1).expect("server ids start at 1")
 }
 
 impl World {
     /// Adds a host with an empty disk. It does not start until it is [configured](Self::configure).
-    pub(in crate::sim) fn add_host(&mut self) {
+    pub(crate) fn add_host(&mut self) {
         self.hosts.push(Host::new(self.hosts.len(), None));
         self.recorder.logs.add_member();
     }
 
     /// Sets the configuration for the next start of `member`. With `None`, it never starts again.
-    pub(in crate::sim) fn configure(&mut self, member: usize, config: Option<Layout>) {
+    pub(crate) fn configure(&mut self, member: usize, config: Option<Layout>) {
         self.recorder.trace(self.now, || {
             format!("member {member} is configured with {config:?}")
         });
@@ -66,7 +66,7 @@ impl World {
     }
 
     /// Starts a new host that lists the first `voters` members and itself, as a joiner does.
-    pub(in crate::sim) fn start_joiner(&mut self, voters: usize) {
+    pub(crate) fn start_joiner(&mut self, voters: usize) {
         let member = self.hosts.len();
         self.add_host();
         let lines = (0..voters)
@@ -81,7 +81,7 @@ impl World {
     }
 
     /// Returns the membership that `member` had when it last ran.
-    pub(in crate::sim) fn membership(&self, member: usize) -> Option<&Membership> {
+    pub(crate) fn membership(&self, member: usize) -> Option<&Membership> {
         self.hosts[member].membership.as_ref()
     }
 
@@ -104,11 +104,7 @@ impl World {
     }
 
     /// Submits a reconfiguration to `leader`, and returns whether it was proposed.
-    pub(in crate::sim) fn reconfigure(
-        &mut self,
-        leader: usize,
-        request: &ReconfigRequest<'_>,
-    ) -> bool {
+    pub(crate) fn reconfigure(&mut self, leader: usize, request: &ReconfigRequest<'_>) -> bool {
         let (now, wall_ms) = (self.now, self.wall_ms());
         let host = &mut self.hosts[leader];
         let Some(running) = host.running.as_mut().filter(|_| host.paused_until <= now) else {
@@ -123,7 +119,7 @@ impl World {
     }
 
     /// Returns whether `member` is meant to be running.
-    pub(in crate::sim) fn is_configured(&self, member: usize) -> bool {
+    pub(crate) fn is_configured(&self, member: usize) -> bool {
         self.hosts[member].config.is_some()
     }
 }

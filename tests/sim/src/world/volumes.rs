@@ -9,11 +9,11 @@ use zk_server_lite::storage::{Disk, VERSION_DIR};
 use zk_zab::{Epoch, Write};
 
 use super::World;
-use crate::sim::member::{DATA_DIR, RunningMember};
+use crate::member::{DATA_DIR, RunningMember};
 
 /// The files that a member loses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::sim) enum Loss {
+pub(crate) enum Loss {
     Everything,
     /// The files that belong in `dataDir`.
     DataDir,
@@ -23,7 +23,7 @@ pub(in crate::sim) enum Loss {
 }
 
 impl Loss {
-    pub(in crate::sim) fn random(rng: &mut Rng) -> Self {
+    pub(crate) fn random(rng: &mut Rng) -> Self {
         [
             Self::Everything,
             Self::DataDir,
@@ -35,7 +35,7 @@ impl Loss {
 
 impl World {
     /// Crashes `member` and deletes some of its files.
-    pub(in crate::sim) fn lose(&mut self, member: usize, loss: Loss) {
+    pub(crate) fn lose(&mut self, member: usize, loss: Loss) {
         self.crash(member, CrashMode::KeepAll);
         let disk = self.hosts[member].disk.crash(CrashMode::KeepAll);
         self.wipe(member);
@@ -65,7 +65,7 @@ impl World {
     }
 
     /// Crashes `member` and gives it the disk of another installation with a much later epoch.
-    pub(in crate::sim) fn mount_foreign_volume(&mut self, member: usize) {
+    pub(crate) fn mount_foreign_volume(&mut self, member: usize) {
         self.wipe(member);
         let disk = Arc::new(self.hosts[member].disk.clone());
         let (mut store, ..) = RunningMember::open(disk).expect("an empty disk can be opened");
@@ -84,7 +84,7 @@ impl World {
     }
 
     /// Authorizes a stopped member to vote with the data that it has.
-    pub(in crate::sim) fn create_initialize_file(&mut self, member: usize) {
+    pub(crate) fn create_initialize_file(&mut self, member: usize) {
         let path = Path::new(DATA_DIR).join("initialize");
         self.hosts[member].disk.put(&path, b"");
     }

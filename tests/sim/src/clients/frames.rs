@@ -10,7 +10,7 @@ use zk_proto::session::{
 };
 use zk_proto::{Acl, CreateMode, DecodeError, ErrorCode, OpCode, Xid};
 
-use crate::sim::checks::{Read, ReplyBody, Request, Write, hash_name};
+use crate::checks::{Read, ReplyBody, Request, Write, hash_name};
 
 /// Encodes `request` with its header.
 pub(super) fn encode(xid: Xid, request: &Request) -> Bytes {

@@ -14,9 +14,9 @@ use zk_server_lite::types::Time;
 use zk_zab::QuorumConnId;
 
 use super::{Event, MemberIndex, World, index_of};
-use crate::sim::bugs::Bug;
-use crate::sim::member::SyncPhase;
-use crate::sim::tamper::Tamper;
+use crate::bugs::Bug;
+use crate::member::SyncPhase;
+use crate::tamper::Tamper;
 
 /// How often the receiver sees part of a message that is crossing a throttled link.
 const PARTIAL_MESSAGE_INTERVAL: Duration = Duration::from_millis(25);
@@ -175,7 +175,7 @@ impl World {
         }
     }
 
-    pub(in crate::sim) fn close_quorum_conns(&mut self, member: MemberIndex) {
+    pub(crate) fn close_quorum_conns(&mut self, member: MemberIndex) {
         self.close_where(|conn| conn.ends.iter().any(|(end, ..)| *end == member));
     }
 

@@ -9,7 +9,7 @@ use zk_server_lite::store::Job;
 use zk_zab::{Ticket, Write};
 
 use super::{DEFAULT_FSYNC_TIME, Event, MemberIndex, World};
-use crate::sim::member::DiskJob;
+use crate::member::DiskJob;
 
 impl World {
     /// Crashes `member` and replaces its disk with an empty one.

@@ -19,12 +19,12 @@ use zk_server_lite::store::Job;
 use zk_zab::{QuorumConnId, Ticket, Write};
 
 use super::{Event, MemberIndex, World};
-use crate::sim::bugs::Bug;
-use crate::sim::member::{DATA_DIR, DiskJob, RunningMember, SyncPhase};
+use crate::bugs::Bug;
+use crate::member::{DATA_DIR, DiskJob, RunningMember, SyncPhase};
 
 /// Per-member state used by the injected bugs.
 #[derive(Debug, Default)]
-pub(in crate::sim) struct BugState {
+pub(crate) struct BugState {
     /// Writes held back until NEWLEADER arrives.
     deferred: Vec<(Ticket, Write)>,
     /// Whether the log was truncated or replaced during the current sync.
