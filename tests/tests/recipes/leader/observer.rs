@@ -6,7 +6,7 @@ use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use zk_client::OpCode;
 use zk_recipes::LeaderObserver;
 
-use super::helpers::{REPLY_DELAY, join_at, new_selector, start_latch};
+use super::helpers::{REPLY_DELAY, ids, join_at, new_selector, start_latch};
 use crate::locks::helpers::{assert_pending_for, count_op};
 use crate::support::{ok, setup, start_outage, wait_for};
 
@@ -56,26 +56,28 @@ async fn leader_lookup_finds_leader_that_joined_after_listing() {
     let (fixture, client) = setup("election-came-later").await;
     let (observer_client, proxy) = fixture.proxied(LONG_SESSION).await;
     let observer = LeaderObserver::new(&observer_client, &fixture.path).unwrap();
+    let idle = new_selector(&observer_client, &fixture, "idle");
     let first = join_at(&client, &fixture, "first", 0).await;
     observer_client.sync(&fixture.path).await.unwrap();
     proxy.stall(Direction::ToClient, true);
     let before = listing_count(&proxy);
-    let (leader, _next) = tokio::join!(with_timeout(observer.leader()), async {
-        wait_listing(&proxy, before).await;
-        let next = join_at(&client, &fixture, "next", 1).await;
-        ok(first.close()).await;
-        // The observer's server may lag. A read that follows a sync sees the change.
-        let syncs = || count_op(&proxy.requests(), OpCode::SYNC);
-        let before = syncs();
-        let (synced, ()) = tokio::join!(observer_client.sync(&fixture.path), async {
-            wait_for("the sync is sent", async || syncs() > before).await;
-            proxy.heal();
+    let (leader, all, _next) =
+        tokio::join!(ok(observer.leader()), ok(idle.participants()), async {
+            wait_listing(&proxy, before + 1).await;
+            let next = join_at(&client, &fixture, "next", 1).await;
+            ok(first.close()).await;
+            // The observer's server may lag. A read that follows a sync sees the change.
+            let syncs = || count_op(&proxy.requests(), OpCode::SYNC);
+            let before = syncs();
+            let (synced, ()) = tokio::join!(observer_client.sync(&fixture.path), async {
+                wait_for("the sync is sent", async || syncs() > before).await;
+                proxy.heal();
+            });
+            synced.unwrap();
+            next
         });
-        synced.unwrap();
-        next
-    });
-    let leader = leader.unwrap().expect("there is always a leader");
-    assert_eq!(leader.id(), "next");
+    assert_eq!(leader.expect("there is always a leader").id(), "next");
+    assert_eq!(ids(&all), ["next"]);
 }
 
 /// After reconnecting, the observer reports only the current leader, not the leaders that came and

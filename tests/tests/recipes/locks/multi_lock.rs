@@ -5,6 +5,8 @@
 use std::time::Duration;
 
 use tests::recipe_fixture::RecipeFixture;
+use tests::server::Kind;
+use tokio::time::Instant;
 use zk_client::Client;
 use zk_recipes::{
     InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock, InterProcessSemaphoreV2,
@@ -117,11 +119,16 @@ async fn acquire_times_out_while_disconnected() {
     let blocker = ok(mutex(&fixture, &other, "second").acquire()).await;
     let [first, second] = ["first", "second"].map(|name| mutex(&fixture, &client, name));
     let both = pair(&first, &second);
+    let started = Instant::now();
     let acquiring = tokio::spawn(async move { both.acquire_timeout(Duration::from_secs(2)).await });
     wait_queue_len(&mutex(&fixture, &other, "second"), 2).await;
     proxy.refuse(true);
     proxy.disconnect_all();
     assert!(ok(acquiring).await.unwrap_err().is_unreachable());
+    if fixture.server.kind() == Kind::Simulated {
+        // Releasing the first lock must not wait for a connection.
+        assert!(started.elapsed() < Duration::from_secs(3));
+    }
     proxy.heal();
     blocker.release().await.unwrap();
     for name in ["first", "second"] {
