@@ -67,8 +67,8 @@ fn lock_exits_with_status_69_after_timeout_if_servers_are_unreachable() {
     assert!(!long_timeout.has_exited());
 }
 
-#[cfg(target_os = "linux")]
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "verified only on Linux")]
 fn killing_zk_kills_command_and_its_children() {
     let fixture = Fixture::start();
     let script = "trap '' TERM HUP; echo $$; sh -c 'echo $$; while :; do sleep 0.01; done'; true";

@@ -1,6 +1,5 @@
 //! Tests for `zk export` and `zk import`.
 
-use std::io::Write;
 use std::net::TcpListener;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::process::{Command, Stdio};
@@ -242,10 +241,8 @@ fn import_of_large_nodes_uses_bounded_memory() {
     let acl = r#"[{"scheme":"world","id":"anyone","perms":"cdrwa"}]"#;
     let node = format!("{{\"path\":\"\",\"data\":\"{data}\",\"acl\":{acl}}}\n");
     // Import from a file, which can be read faster than the server replies.
-    let mut file = tempfile::NamedTempFile::new().unwrap();
-    for _ in 0..150 {
-        file.write_all(node.as_bytes()).unwrap();
-    }
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, node.repeat(150)).unwrap();
     let script = "ulimit -d 131072 && exec \"$0\" import /a \"$1\"";
     let mut import = Command::new("sh");
     import.args(["-c", script, env!("CARGO_BIN_EXE_zk")]);
