@@ -28,7 +28,7 @@
 )]
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::{MAIN_SEPARATOR, Path, PathBuf};
 
 mod cores;
 mod dependencies;
@@ -47,7 +47,7 @@ fn workspace_root() -> PathBuf {
 
 /// Lists the files under `dir` that end in one of `extensions`, skipping build output.
 ///
-/// The paths are sorted and relative to the workspace root.
+/// The paths are sorted, relative to the workspace root, and separated by `/` on every platform.
 fn find_files(dir: &str, extensions: &[&str]) -> Vec<String> {
     fn walk(dir: &Path, paths: &mut Vec<PathBuf>) {
         let Ok(entries) = fs::read_dir(dir) else {
@@ -79,7 +79,7 @@ fn find_files(dir: &str, extensions: &[&str]) -> Vec<String> {
                 .unwrap()
                 .to_str()
                 .unwrap()
-                .to_owned()
+                .replace(MAIN_SEPARATOR, "/")
         })
         .filter(|path| extensions.iter().any(|extension| path.ends_with(extension)))
         .collect();
