@@ -29,7 +29,7 @@ const LOGGABLE_KEYS: [&str; 5] = [
 pub(super) fn check(property: &Property, key: &str, is_non_ascii: bool) -> Option<ConfigWarning> {
     let value = property.value.trim();
     let is_directory = DIRECTORY_KEYS.contains(&key);
-    let is_relative = is_directory && !value.is_empty() && !Path::new(value).is_absolute();
+    let is_relative = is_directory && !value.is_empty() && !Path::new(value).has_root();
     let reason =
         if value.len() > 1 && value.starts_with(['"', '\'']) && value.ends_with(['"', '\'']) {
             "the quotes are part of the value"
