@@ -10,7 +10,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 use testkit::apache::Distribution;
 use testkit::dump::SUPER_DIGEST;
-use testkit::options::Options;
+use testkit::options::{Options, config_path};
 use testkit::process::{Cluster, Program};
 use testkit::proxy::Proxy;
 use testkit::raw::four_letter;
@@ -87,7 +87,7 @@ impl MixedEnsemble {
     pub fn separate_log_dirs(&mut self) {
         for member in &mut self.cluster.members {
             let dir = member.data_dir().join("logs");
-            member.options = member.options.clone().set("dataLogDir", dir.display());
+            member.options = member.options.clone().set("dataLogDir", config_path(dir));
         }
     }
 

@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 use testkit::apache::Distribution;
-use testkit::options::Options;
+use testkit::options::{Options, config_path};
 use testkit::process::{self, Program};
 use testkit::proxy::Proxy;
 use testkit::raw::{four_letter, kill_session};
@@ -497,7 +497,7 @@ fn pause_clock() {
 fn parse_config(options: &Options, data: &Path) -> Result<ServerConfig, String> {
     let mut text = format!(
         "dataDir={}\nclientPortAddress=127.0.0.1\nclientPort=0\n",
-        data.display()
+        config_path(data)
     );
     for (key, value) in options.iter() {
         text.push_str(&format!("{key}={value}\n"));

@@ -1,6 +1,13 @@
 //! Test server configuration, shared by all server implementations.
 
 use std::collections::BTreeMap;
+use std::path::Path;
+
+/// Formats `path` as a `zoo.cfg` value, in which a backslash starts an escape sequence.
+#[must_use]
+pub fn config_path(path: impl AsRef<Path>) -> String {
+    path.as_ref().display().to_string().replace('\\', r"\\")
+}
 
 /// The `zoo.cfg` settings of a test server.
 #[derive(Debug, Clone)]

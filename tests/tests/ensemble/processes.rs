@@ -3,6 +3,7 @@
 use std::io::Write as _;
 use std::net::TcpStream;
 
+use testkit::options::config_path;
 use testkit::raw::four_letter;
 use testkit::wait::{blocking, with_timeout};
 use tests::guarantees;
@@ -18,6 +19,7 @@ async fn follower_clients_stay_connected_when_leader_is_killed() {
 }
 
 #[tokio::test]
+#[cfg_attr(windows, ignore = "needs SIGSTOP")]
 async fn paused_leader_is_replaced() {
     guarantees::paused_leader_is_replaced(None, &THREE_PROCESSES).await;
 }
@@ -70,7 +72,7 @@ async fn fs_m9_garbage_on_peer_ports_does_not_disrupt_ensemble() {
 async fn converting_standalone_server_to_ensemble_preserves_data() {
     let mut ensemble = MixedEnsemble::prepare("", None, 3, 0);
     let data = ensemble.data_dir(0);
-    let config = format!("dataDir={}\nclientPort=0\n", data.display());
+    let config = format!("dataDir={}\nclientPort=0\n", config_path(&data));
     let builder = ZkServerBuilder::from_config(zoo_cfg::parse(&config).config.unwrap());
     let standalone: ZkServer = builder.start().await.unwrap();
     let client = Client::connect(standalone.connect_string()).await.unwrap();

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::time::Duration;
 
-use testkit::options::Options;
+use testkit::options::{Options, config_path};
 use testkit::ports::reserve_loopback_port;
 use testkit::process::{Cluster, Program, Server};
 use testkit::raw::{self, RawConnection};
@@ -38,11 +38,11 @@ fn options(directory: &Path, certificates: &Certificates, secure: SocketAddr) ->
         )
         .set(
             "java.security.auth.login.config",
-            directory.join("jaas.conf").display(),
+            config_path(directory.join("jaas.conf")),
         )
         .set("secureClientPort", secure.port())
-        .set("ssl.keyStore.location", certificates.server().display())
-        .set("ssl.trustStore.location", certificates.ca().display())
+        .set("ssl.keyStore.location", config_path(certificates.server()))
+        .set("ssl.trustStore.location", config_path(certificates.ca()))
 }
 
 fn client(
@@ -141,10 +141,7 @@ fn unusable_security_settings_exit_with_status_2_and_name_the_line() {
     let (directory, certificates, _, options) = secured();
     let garbage = directory.path().join("garbage");
     std::fs::write(&garbage, "Server { a required user_app=hunter2 hunter2 };").unwrap();
-    let (garbage, ca) = (
-        garbage.display().to_string(),
-        certificates.ca().display().to_string(),
-    );
+    let (garbage, ca) = (config_path(garbage), config_path(certificates.ca()));
     for (key, value, expected) in [
         (
             "ssl.keyStore.location",
@@ -257,6 +254,7 @@ async fn assert_writes_are_audited(server: &Server) {
 }
 
 #[tokio::test]
+#[cfg_attr(windows, ignore = "needs SIGTERM")]
 async fn cve_2026_84439_audit_log_records_each_write_once_with_escaped_fields() {
     let (directory, certificates) = (tempfile::tempdir().unwrap(), Certificates::generate());
     let program = Program::built().unwrap();

@@ -4,7 +4,7 @@ use std::fs;
 use std::net::TcpListener;
 
 use tempfile::TempDir;
-use testkit::options::Options;
+use testkit::options::{Options, config_path};
 use testkit::process::{Cluster, Program, Server, Signal};
 use testkit::raw::four_letter;
 use testkit::wait::wait_until;
@@ -41,6 +41,7 @@ fn check(server: &Server) -> (i32, String) {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "needs SIGTERM")]
 fn member_without_its_address_keeps_retrying_and_stops_on_sigterm() {
     // The first is not a valid host name, so no DNS server is involved. The second is TEST-NET-1.
     for host in ["not..resolvable", "192.0.2.1"] {
@@ -231,7 +232,7 @@ fn check_reports_warnings_and_errors_without_changing_files() {
     fs::write(data_dir.join("log.1"), "").unwrap();
     server
         .options
-        .put("dataLogDir", data_dir.join("myid/logs").display());
+        .put("dataLogDir", config_path(data_dir.join("myid/logs")));
     let (status, output) = check(server);
     assert_eq!(status, 2, "{output}");
     assert!(

@@ -10,6 +10,7 @@ use std::ops::Deref;
 use std::path::Path;
 use std::sync::Arc;
 
+use testkit::options::config_path;
 use testkit::ports::reserve_loopback_port;
 use testkit::raw::{RawConnection, four_letter};
 use testkit::sync::Mutex;
@@ -225,7 +226,7 @@ impl Ports {
              zkServerLite.peerTimeout=60000\n\
              server.1=127.0.0.1:{quorum_1}:{election_1}\n\
              server.2=127.0.0.1:{quorum_2}:{election_2}\n",
-            dir.path().display()
+            config_path(dir.path())
         ));
         parsed.config.unwrap().ensemble.unwrap()
     }

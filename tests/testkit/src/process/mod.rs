@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 
 pub use self::cluster::Cluster;
 pub use self::isolate::isolate;
-use crate::options::Options;
+use crate::options::{Options, config_path};
 use crate::ports::reserve_loopback_port;
 use crate::raw::is_serving;
 pub use crate::sys::{Signal, send_signal, unignore_signals};
@@ -371,12 +371,7 @@ fn write_config<'a>(
 ) -> Result<PathBuf, String> {
     let mut text = format!(
         "dataDir={}\nclientPortAddress={}\nclientPort={}\nadmin.enableServer=false\n",
-        // A backslash starts an escape sequence.
-        directory
-            .join("data")
-            .display()
-            .to_string()
-            .replace('\\', "/"),
+        config_path(directory.join("data")),
         addr.ip(),
         addr.port(),
     );

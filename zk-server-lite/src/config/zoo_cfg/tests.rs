@@ -1,5 +1,7 @@
 //! Tests for `zoo.cfg` parsing and its errors and warnings.
 
+use testkit::options::config_path;
+
 use super::*;
 
 const BASE: &str = "tickTime=2000\ndataDir=/data\nclientPort=2181\n";
@@ -29,7 +31,7 @@ fn read_only_mode_and_local_sessions_warn_only_where_they_have_no_effect() {
     std::fs::write(dir.path().join("myid"), "1").unwrap();
     let member = format!(
         "dataDir={}\ninitLimit=10\nsyncLimit=5\nserver.1=a:1:2\nserver.2=b:1:2\nserver.3=c:1:2\n",
-        dir.path().display()
+        config_path(&dir)
     );
     let upgrading = "localSessionsUpgradingEnabled=true\n";
     let all = format!("readonlymode.enabled=true\nlocalSessionsEnabled=true\n{upgrading}");
@@ -172,7 +174,7 @@ fn container_config(my_id: Option<&str>) -> (tempfile::TempDir, String) {
     }
     let text = format!(
         "dataDir={}\ntickTime=2000\nstandaloneEnabled=true\n",
-        dir.path().display()
+        config_path(&dir)
     );
     (dir, text)
 }
@@ -233,7 +235,7 @@ fn server_is_standalone_if_config_has_one_server_line() {
 fn parse_as_member(my_id: &str, lines: &str) -> ParsedConfig {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("myid"), my_id).unwrap();
-    let dir = dir.path().display();
+    let dir = config_path(&dir);
     parse(&format!(
         "dataDir={dir}\ninitLimit=10\nsyncLimit=5\n{lines}"
     ))
@@ -328,7 +330,7 @@ fn members_are_read_from_dynamic_config_file() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("zoo.cfg.dynamic");
     std::fs::write(&file, "server.1=a:1:2;5\nserver.2=b:1:2;6\nversion=0\n").unwrap();
-    let config = parse_as_member("2", &format!("dynamicConfigFile={}", file.display()));
+    let config = parse_as_member("2", &format!("dynamicConfigFile={}", config_path(&file)));
     let config = config.config.unwrap();
     assert_eq!(config.client_address.unwrap().port(), 6);
     assert_eq!(config.ensemble.unwrap().membership.members().count(), 2);
@@ -343,7 +345,7 @@ fn committed_configuration_is_accepted_as_it_is_and_has_a_version_only_if_dynami
     for (is_enabled, version) in [(true, 0x1a), (false, 0)] {
         let text = format!(
             "reconfigEnabled={is_enabled}\ndynamicConfigFile={}",
-            file.display()
+            config_path(&file)
         );
         let ensemble = parse_as_member("1", &text)
             .config
@@ -435,6 +437,7 @@ fn malformed_server_lines_are_rejected() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "expects Unix paths")]
 fn suspicious_values_are_used_verbatim_with_warning() {
     let cwd = std::env::current_dir().unwrap();
     let cwd = cwd.display();
@@ -678,7 +681,7 @@ fn quorum_tls_or_required_sasl_in_dynamic_config_file_is_rejected() {
     for key in ["sslQuorum", "sessionRequireClientSASLAuth"] {
         let text = format!("server.1=a:1:2;5\nserver.2=b:1:2;6\n{key}=true");
         std::fs::write(&dynamic, text).unwrap();
-        let line = format!("dynamicConfigFile={}", dynamic.path().display());
+        let line = format!("dynamicConfigFile={}", config_path(&dynamic));
         let error = parse_as_member("1", &line).config.unwrap_err().to_string();
         assert!(error.contains(&format!("line 3: {key}")), "{error}");
     }
@@ -694,7 +697,7 @@ fn unused_security_settings_only_produce_warnings() {
         "quorum.auth.enableSasl=false",
         "sslQuorum=false",
         "DigestAuthenticationProvider.digestAlg=SHA1",
-        &format!("ssl.keyStore.location={}", readable.path().display()),
+        &format!("ssl.keyStore.location={}", config_path(&readable)),
     ] {
         let (_, warnings) = parse_with_base(lines).expect(lines);
         let no_effect = |warning: &ConfigWarning| warning.to_string().contains("has no effect");

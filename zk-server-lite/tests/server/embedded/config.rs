@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use testkit::options::config_path;
 use testkit::raw::{self, RawConnection, create, four_letter};
 use testkit::wait::wait_until;
 use zk_proto::session::{AddWatchMode, MultiOp, MultiRequest};
@@ -80,7 +81,7 @@ impl TestServer {
         self.inner = None;
         let text = format!(
             "tickTime=500\ndataDir={}\nclientPort=0\nclientPortAddress=127.0.0.1\n4lw.commands.whitelist=*\n{lines}\n",
-            self.dir.path().display()
+            config_path(self.dir.path())
         );
         let parsed = zoo_cfg::parse(&text);
         let mut warnings = parsed.warnings.iter();
@@ -350,7 +351,7 @@ fn force_sync_controls_whether_writes_are_fsynced(mode: Mode) {
 
 fn data_log_dir_separates_logs_from_snapshots(mode: Mode) {
     let logs = tempfile::tempdir().unwrap();
-    let server = TestServer::new(mode, &format!("dataLogDir={}", logs.path().display()));
+    let server = TestServer::new(mode, &format!("dataLogDir={}", config_path(&logs)));
     server.client();
     assert_eq!(server.file_sizes("log."), []);
     assert_eq!(server.file_sizes("snapshot.").len(), 1);

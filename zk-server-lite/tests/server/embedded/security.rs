@@ -6,6 +6,7 @@
 use std::fs;
 use std::path::Path;
 
+use testkit::options::config_path;
 use testkit::raw::{RawConnection, four_letter};
 use testkit::wait::wait_until;
 use zk_proto::session::SetWatches;
@@ -49,7 +50,7 @@ async fn debug_output_has_no_secrets_or_node_data() {
         "dataDir={}\nclientPort=0\ninitLimit=5\nsyncLimit=5\nserver.1=a:1:2\nserver.2=b:1:2\n\
          zkServerLite.sessionSecret=hunter2-hunter2-hunter2\n\
          DigestAuthenticationProvider.superDigest=super:{SUPER_HASH}",
-        dir.path().display()
+        config_path(&dir)
     ));
     assert!(parsed.config.is_ok());
     let builder = ZkServer::builder().super_digest(format!("super:{SUPER_HASH}"));
