@@ -69,6 +69,10 @@ fn write(path: &Path, entries: &BTreeMap<String, String>) -> io::Result<()> {
     }
     file.sync_all()?;
     fs::rename(&next, path)?;
+    // Windows cannot open a directory as a file.
+    if cfg!(windows) {
+        return Ok(());
+    }
     let directory = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     File::open(directory)?.sync_all()
 }
