@@ -41,6 +41,10 @@ use failure::Failure;
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
 
 fn main() -> ExitCode {
+    sys::with_large_stack(parse_and_run)
+}
+
+fn parse_and_run() -> ExitCode {
     if let Some(status) = sys::run_if_helper() {
         return status.into();
     }

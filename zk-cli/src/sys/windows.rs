@@ -2,9 +2,9 @@
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::process::ExitStatus;
+use std::process::{ExitCode, ExitStatus};
 use std::task::{Context, Poll};
-use std::{fmt, io};
+use std::{fmt, io, panic, thread};
 
 use tokio::process::Command;
 use tokio::signal::windows::{self, CtrlBreak, CtrlC, CtrlClose};
@@ -53,6 +53,14 @@ impl SignalStream {
 
     pub(crate) async fn recv(&mut self) -> Option<()> {
         std::future::poll_fn(|cx| self.poll_recv(cx)).await
+    }
+}
+
+/// Runs `main` with a stack of 8 MiB. The main thread has 1 or 2 MiB, which a debug build overflows.
+pub(crate) fn with_large_stack(main: fn() -> ExitCode) -> ExitCode {
+    match thread::Builder::new().stack_size(8 << 20).spawn(main) {
+        Ok(thread) => thread.join().unwrap_or_else(|it| panic::resume_unwind(it)),
+        Err(_) => main(),
     }
 }
 

@@ -14,7 +14,7 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
-use std::process::ExitStatus;
+use std::process::{ExitCode, ExitStatus};
 
 pub(crate) use nix::sys::signal::Signal;
 use tokio::process::Command;
@@ -39,6 +39,11 @@ pub(crate) const FORWARDED_SIGNALS: [Signal; 5] = [
     Signal::SIGTSTP,
     Signal::SIGCONT,
 ];
+
+/// Runs `main` with a stack of 8 MiB, which the main thread has by default.
+pub(crate) fn with_large_stack(main: fn() -> ExitCode) -> ExitCode {
+    main()
+}
 
 /// Installs a handler for `signal`, which then no longer terminates the process.
 pub(crate) fn listen(signal: Signal) -> io::Result<SignalStream> {
