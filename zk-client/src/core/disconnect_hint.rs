@@ -20,8 +20,8 @@ impl<S: ReplyTo> SessionCore<S> {
                 Some("the SASL login was in progress; check the server's log".to_owned())
             }
             Phase::Handshaking { .. } => {
-                let reasons = "the server may not be serving yet, may require TLS or a client \
-                    certificate, or may have too many connections from this address \
+                let reasons = "the server may be stopped or not serving yet, may require TLS or a \
+                    client certificate, or may have too many connections from this address \
                     (maxClientCnxns)";
                 Some(if self.last_zxid.0 > 0 {
                     let last_zxid = self.last_zxid;
