@@ -56,7 +56,8 @@ async fn leader_lookup_finds_leader_that_joined_after_listing() {
     let (fixture, client) = setup("election-came-later").await;
     let (observer_client, proxy) = fixture.proxied(LONG_SESSION).await;
     let observer = LeaderObserver::new(&observer_client, &fixture.path).unwrap();
-    let idle = new_selector(&observer_client, &fixture, "idle");
+    let idle = join_at(&observer_client, &fixture, "idle", 0).await;
+    ok(idle.close()).await;
     let first = join_at(&client, &fixture, "first", 0).await;
     observer_client.sync(&fixture.path).await.unwrap();
     proxy.stall(Direction::ToClient, true);
