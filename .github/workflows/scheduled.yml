@@ -35,6 +35,7 @@ jobs:
           - apache_releases
     steps:
       - uses: actions/checkout@v5
+      - run: rustup component add clippy
       - run: .ci/run ${{ matrix.step }}
       - if: failure() && matrix.step == 'fuzz'
         uses: actions/upload-artifact@v4
