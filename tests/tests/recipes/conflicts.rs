@@ -11,7 +11,7 @@ use zk_recipes::{
 };
 
 use crate::support::{
-    assert_kind, assert_message, fails, ok, op_count, setup, setup_pair, setup_proxied_pair,
+    assert_kind, assert_message, fails, ok, setup, setup_pair, setup_proxied_pair,
 };
 
 /// Pairs of a node name marker used by Curator or kazoo, and the recipe description expected in the
@@ -101,7 +101,7 @@ async fn later_conflicting_nodes_do_not_affect_holder_or_waiter() {
 async fn mutex_acquire_fails_while_semaphore_leases_are_held() {
     let (fixture, other, proxy, client) = setup_proxied_pair("leases-there").await;
     let mutex = fixture.mutex(&other);
-    let list_count = || op_count(&proxy, OpCode::GET_CHILDREN2);
+    let list_count = || proxy.request_count(OpCode::GET_CHILDREN2);
     // The first acquire also creates the path.
     drop(ok(mutex.acquire()).await);
     fixture.wait_clean(&client).await;

@@ -12,7 +12,7 @@ use zk_recipes::{
     TransactionCoordinator, TransactionParticipant, TransactionTask,
 };
 
-use crate::support::{assert_kind, ok, op_count, simulate};
+use crate::support::{assert_kind, ok, simulate};
 
 const TICK: Duration = Duration::from_secs(2);
 const CONTENDERS: usize = 60;
@@ -66,7 +66,7 @@ async fn simultaneous_increments_do_not_retry_in_lockstep() {
         .collect();
     let total = increments.join_all().await.into_iter().max().unwrap();
     assert_eq!(usize::try_from(total).unwrap(), CONTENDERS);
-    let attempts = op_count(&proxy, OpCode::MULTI);
+    let attempts = proxy.request_count(OpCode::MULTI);
     assert!(attempts < MAX_ATTEMPTS, "{attempts} attempts");
 }
 
@@ -90,7 +90,7 @@ async fn simultaneous_votes_do_not_retry_in_lockstep() {
     let transaction = builder.start().await.unwrap();
     voters.join_all().await;
     assert!(transaction.decision().await.unwrap().is_committed());
-    let attempts = op_count(&proxy, OpCode::MULTI);
+    let attempts = proxy.request_count(OpCode::MULTI);
     assert!(attempts < MAX_ATTEMPTS, "{attempts} attempts");
 }
 

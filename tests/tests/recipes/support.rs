@@ -175,11 +175,6 @@ pub(crate) fn request_count(proxy: &Proxy) -> usize {
     requests.iter().filter(|op| **op != OpCode::PING).count()
 }
 
-/// Returns the number of `op` requests that the proxy has seen.
-pub(crate) fn op_count(proxy: &Proxy, op: OpCode) -> usize {
-    proxy.requests().iter().filter(|sent| **sent == op).count()
-}
-
 /// Disconnects the client until the proxy accepts connections again, and waits until it notices.
 pub(crate) async fn start_outage(client: &Client, proxy: &Proxy) {
     proxy.refuse(true);

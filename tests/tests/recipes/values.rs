@@ -21,7 +21,7 @@ use zk_recipes::{
 };
 
 use crate::support::{
-    FATES, assert_kind, fails, next_ok, ok, op_count, setup, setup_proxied, setup_proxied_pair,
+    FATES, assert_kind, fails, next_ok, ok, setup, setup_proxied, setup_proxied_pair,
     wait_disconnected, wait_for,
 };
 
@@ -224,7 +224,7 @@ async fn contended_update_falls_back_to_locking() {
     let counter = atomic_long(&fixture, &client).promote_to(&lock);
     assert_eq!(counter.increment().await.unwrap(), 1);
     let other_lock = InterProcessMutex::new(&other, lock.path()).unwrap();
-    let writes = || op_count(&proxy, OpCode::MULTI);
+    let writes = || proxy.request_count(OpCode::MULTI);
     let mut seen = writes();
     proxy.stall_at_request(&[OpCode::MULTI]);
     let adding = tokio::spawn(async move { counter.increment().await });
@@ -309,7 +309,7 @@ async fn cached_atomics_return_each_number_once() {
     let mut numbers = with_timeout(tasks.join_all()).await;
     numbers.sort_unstable();
     assert_eq!(numbers, (1..=100).collect::<Vec<_>>());
-    assert_eq!(op_count(&proxy, OpCode::MULTI), 10);
+    assert_eq!(proxy.request_count(OpCode::MULTI), 10);
 }
 
 /// `next` keeps returning numbers as long as a whole block fits in the integer type. When the next

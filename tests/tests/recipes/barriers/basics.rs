@@ -12,7 +12,7 @@ use zk_client::{Client, CreateMode, OpCode, Perms};
 use zk_recipes::{DistributedBarrier, DistributedDoubleBarrier, DoubleBarrierGuard, Participant};
 
 use crate::support::{
-    anyone, assert_kind, assert_times_out, create, fails, ok, op_count, setup, setup_pair,
+    anyone, assert_kind, assert_times_out, create, fails, ok, setup, setup_pair,
     setup_proxied_pair, wait_for, wait_request, wait_watches,
 };
 
@@ -118,7 +118,7 @@ async fn fs_r21_slow_member_enters_after_others_have_left() {
     let barrier = double_barrier(&fixture.path, &client, 2);
     let late = double_barrier(&fixture.path, &slow, 2);
     let entering = tokio::spawn(async move { late.enter().await });
-    let has_counted = async || op_count(&proxy, OpCode::EXISTS) == 2;
+    let has_counted = async || proxy.request_count(OpCode::EXISTS) == 2;
     wait_for("the slow member counts the children", has_counted).await;
     proxy.stall(Direction::ToClient, true);
     let first = enter(&barrier, 1).await;

@@ -7,7 +7,7 @@ use zk_client::OpCode;
 use zk_recipes::LeaderObserver;
 
 use super::helpers::{REPLY_DELAY, ids, join_at, new_selector, start_latch};
-use crate::locks::helpers::{assert_pending_for, count_op};
+use crate::locks::helpers::assert_pending_for;
 use crate::support::{ok, setup, start_outage, wait_for};
 
 async fn wait_listing(proxy: &Proxy, count_before: usize) {
@@ -18,7 +18,7 @@ async fn wait_listing(proxy: &Proxy, count_before: usize) {
 }
 
 fn listing_count(proxy: &Proxy) -> usize {
-    count_op(&proxy.requests(), OpCode::GET_CHILDREN2)
+    proxy.request_count(OpCode::GET_CHILDREN2)
 }
 
 /// The observer must skip a leader whose node is deleted between the getChildren and getData
@@ -68,7 +68,7 @@ async fn leader_lookup_finds_leader_that_joined_after_listing() {
             let next = join_at(&client, &fixture, "next", 1).await;
             ok(first.close()).await;
             // The observer's server may lag. A read that follows a sync sees the change.
-            let syncs = || count_op(&proxy.requests(), OpCode::SYNC);
+            let syncs = || proxy.request_count(OpCode::SYNC);
             let before = syncs();
             let (synced, ()) = tokio::join!(observer_client.sync(&fixture.path), async {
                 wait_for("the sync is sent", async || syncs() > before).await;

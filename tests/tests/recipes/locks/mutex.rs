@@ -266,7 +266,7 @@ async fn fs_r7_release_wakes_one_of_200_waiters() {
     let waiting = spawn_visitors([&mutex; 200]);
     fixture.wait_children(&watcher, 201).await;
     // Each waiter reads and watches two nodes: its own and its predecessor's.
-    let reads = || count_op(&proxy.requests(), OpCode::GET_DATA);
+    let reads = || proxy.request_count(OpCode::GET_DATA);
     wait_for("all reads are sent", async || reads() == 400).await;
     // The waiters share one session, so they add only one server-side watch per node.
     wait_watches(&fixture, 202).await;
@@ -298,7 +298,7 @@ async fn next_waiter_acquires_lock_without_listing_children_again() {
     let guard = ok(mutex.acquire()).await;
     let middle = ok(mutex.enter()).await;
     let waiter = spawn_acquire(&fixture.mutex(&client));
-    let requests = |op| count_op(&proxy.requests(), op);
+    let requests = |op| proxy.request_count(op);
     let wait_reads = async |reads| {
         let is_watching = async || requests(OpCode::GET_DATA) == reads;
         wait_for("the waiter watches its predecessor", is_watching).await;

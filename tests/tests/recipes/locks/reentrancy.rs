@@ -14,7 +14,6 @@ use zk_recipes::{
     InterProcessSemaphoreMutex, LockError, Owner,
 };
 
-use super::helpers::count_op;
 use crate::support::{assert_kind, assert_times_out, fails, ok};
 
 async fn setup(name: &str) -> (RecipeFixture, Client, InterProcessMutex) {
@@ -86,8 +85,8 @@ async fn every_acquire_method_reenters_through_another_instance_without_requests
         assert!(watcher.is_held(), "the lock is held until the work ends");
     });
     ok(work).await;
-    assert!(count_op(&proxy.requests(), OpCode::GET_CHILDREN2) <= 2);
-    assert_eq!(count_op(&proxy.requests(), OpCode::DELETE), 1);
+    assert!(proxy.request_count(OpCode::GET_CHILDREN2) <= 2);
+    assert_eq!(proxy.request_count(OpCode::DELETE), 1);
     assert!(!is_blocked(&other).await);
     fixture.wait_clean(&client).await;
 }

@@ -12,13 +12,13 @@ use tests::server::Connect as _;
 use tokio::time::sleep;
 use zk_recipes::{DistributedQueue, InterProcessMutex, InterProcessSemaphoreV2, LeaderLatch};
 
-use super::helpers::{count_op, proxied, simulated_server};
+use super::helpers::{proxied, simulated_server};
 use crate::support::ok;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 fn heartbeats(proxy: &Proxy) -> usize {
-    count_op(&proxy.requests(), HEARTBEAT)
+    proxy.request_count(HEARTBEAT)
 }
 
 #[tokio::test]

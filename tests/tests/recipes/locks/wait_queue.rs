@@ -25,7 +25,7 @@ use zk_recipes::{
 };
 
 use super::helpers::{
-    acquire_and_release, assert_pending_for, cancel_at_each_poll, completes_within, count_op,
+    acquire_and_release, assert_pending_for, cancel_at_each_poll, completes_within,
     release_or_drop, setup_for, spawn_acquire,
 };
 use crate::support::{ok, start_outage, wait_for, wait_watches};
@@ -306,7 +306,7 @@ async fn fs_r2_lock_is_suspended_after_disconnect_until_node_is_verified<R: Time
     assert_eq!(guard.state(), HoldState::Suspended);
     assert!(!guard.is_held());
     assert!(guard.check_held().unwrap_err().is_in_doubt());
-    let reads = || count_op(&proxy.requests(), OpCode::GET_DATA);
+    let reads = || proxy.request_count(OpCode::GET_DATA);
     let before = reads();
     // A suspended lock is not lost, so the work keeps running.
     let work = guard.run(async {

@@ -9,8 +9,8 @@ use zk_client::{Acl, Client, CreateMode, ErrorCode, OpCode, Perms, digest_id};
 use zk_recipes::{ErrorKind, Group, GroupChange, GroupChanges, GroupMember, Member, NodeState};
 
 use crate::support::{
-    next_err, next_ok, ok, op_count, request_count, setup, setup_pair, setup_proxied_pair,
-    start_outage, wait_for,
+    next_err, next_ok, ok, request_count, setup, setup_pair, setup_proxied_pair, start_outage,
+    wait_for,
 };
 
 async fn join(fixture: &RecipeFixture, client: &Client, id: &str) -> GroupMember {
@@ -144,7 +144,7 @@ async fn member_does_not_reclaim_its_id_after_takeover() {
     while with_timeout(states.next()).await.unwrap() != NodeState::TakenOver {}
     let node = format!("{}/ada", fixture.path);
     let before = late.exists(&node).await.unwrap();
-    let exists_count = || op_count(&proxy, OpCode::EXISTS);
+    let exists_count = || proxy.request_count(OpCode::EXISTS);
     let count_before = exists_count();
     proxy.disconnect_all();
     let has_rechecked = async || exists_count() > count_before;

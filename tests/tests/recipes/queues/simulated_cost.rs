@@ -15,7 +15,7 @@ use zk_recipes::{
 use super::basics::next_delivery;
 use super::simulated_delivery::{PATH, SECOND, queue};
 use crate::locks::simulated_chaos::TIMEOUT;
-use crate::support::{TICK, next_ok, op_count, request_count, simulate};
+use crate::support::{TICK, next_ok, request_count, simulate};
 
 const CONSUMERS: usize = 50;
 
@@ -90,7 +90,7 @@ async fn long_queue_is_listed_once_and_costs_constant_requests_per_item() {
         id.put_all(batch, "id").await.unwrap();
         simple.put_all(batch).await.unwrap();
     }
-    let listings = || op_count(&proxy, OpCode::GET_CHILDREN2);
+    let listings = || proxy.request_count(OpCode::GET_CHILDREN2);
     let (before, listings_before) = (request_count(&proxy), listings());
     for mut consumer in [
         plain.consume(),
