@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use zk_proto::Zxid;
-use zk_proto::quorum::{LearnerInfo, QuorumMessage};
+use zk_proto::quorum::{LearnerInfo, PeerState, QuorumMessage};
 use zk_zab::{Epoch, RecoveredState, Role};
 
 use crate::harness::{Harness, TIMEOUTS, proposal, recovered, zxid};
@@ -54,9 +54,13 @@ fn p7_p8_epoch_is_accepted_once_and_persisted_before_ackepoch() {
 }
 
 #[test]
-fn p10_learner_tries_five_times_to_connect_to_leader() {
+fn p10_learner_tries_for_four_seconds_to_connect_to_leader() {
     let mut harness = Harness::follower(recovered(1..4));
-    for _ in 1..5 {
+    for attempt in 1..40 {
+        // A busy Apache member takes a second to notice that it has won, and longer to listen.
+        if attempt >= 10 {
+            harness.notify(3, PeerState::Leading, 3, 0);
+        }
         harness.member.on_disconnect(harness.now, harness.conn_id);
         assert!(harness.drain_outputs().is_empty());
         assert_eq!(
@@ -242,7 +246,8 @@ fn h11_member_with_digest_mismatch_rebuilds_tree_before_leading() {
     harness.member.on_digest_mismatch(harness.now);
     harness.drain_outputs();
     // The leader becomes unreachable before it can send a snapshot.
-    for _ in 0..5 {
+    harness.end_reason = None;
+    while harness.end_reason.is_none() {
         harness.member.on_disconnect(harness.now, harness.conn_id);
         harness.advance_ms(100);
     }

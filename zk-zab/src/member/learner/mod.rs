@@ -25,7 +25,10 @@ use crate::history::{Txn, is_successor};
 use crate::origin::{EnsembleId, Extension};
 
 /// The maximum number of attempts to connect to a leader that is not accepting learners yet.
-const MAX_CONNECT_ATTEMPTS: u32 = 5;
+///
+/// The attempts span four seconds, as in Apache ZooKeeper. An Apache leader opens its port only after
+/// its own election has ended, and waits out `initLimit` if its learners have given up by then.
+const MAX_CONNECT_ATTEMPTS: u32 = 40;
 const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
