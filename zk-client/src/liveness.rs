@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::clock::Clock;
 use crate::session::SessionState;
 
 /// How late the session task may run before it is reported as stalled. This allows for scheduling
@@ -23,11 +24,11 @@ const DECLARED_EXPIRED: u64 = 0;
 /// Session deadlines and counters that handles can read without involving the session task.
 ///
 /// The task may not have run recently, for example after the process was paused, so handles compare
-/// the deadlines with the clock themselves. Times are in milliseconds since `origin`, and
+/// the deadlines with the clock themselves. Times are in milliseconds on `clock`, and
 /// `u64::MAX` means no deadline.
 #[derive(Debug)]
 pub(crate) struct Liveness {
-    origin: Instant,
+    pub(crate) clock: Clock,
     /// The time at which the client will consider the session expired.
     expiry_ms: AtomicU64,
     /// The earliest time at which the ensemble could expire the session.
@@ -66,7 +67,7 @@ pub(crate) struct Liveness {
 impl Liveness {
     pub(crate) fn new(origin: Instant) -> Self {
         Self {
-            origin,
+            clock: Clock::new(origin),
             expiry_ms: AtomicU64::new(u64::MAX),
             safety_deadline_ms: AtomicU64::new(u64::MAX),
             health_deadline_ms: AtomicU64::new(u64::MAX),
@@ -110,7 +111,7 @@ impl Liveness {
 
     /// Returns true if the session task should have woken up by now but has not.
     pub(crate) fn is_overdue(&self) -> bool {
-        self.origin.elapsed() > Duration::from_millis(self.next_wake_ms.load(Ordering::Relaxed))
+        self.clock.elapsed() > Duration::from_millis(self.next_wake_ms.load(Ordering::Relaxed))
     }
 
     /// Records how long the session task was stalled. The task passes `None` if the connection is
@@ -124,7 +125,7 @@ impl Liveness {
     /// Returns `None` if there has been no stall that could explain why replies are missing.
     pub(crate) fn stall_ms(&self) -> Option<u64> {
         let next_wake = Duration::from_millis(self.next_wake_ms.load(Ordering::Relaxed));
-        let late = self.origin.elapsed().saturating_sub(next_wake);
+        let late = self.clock.elapsed().saturating_sub(next_wake);
         let late_ms = u64::try_from(late.as_millis()).unwrap_or(u64::MAX);
         let late_ms = if late < SCHEDULING_TOLERANCE {
             0
@@ -214,7 +215,7 @@ impl Liveness {
     pub(crate) fn expires_in(&self) -> Option<Duration> {
         match self.expiry_ms.load(Ordering::Acquire) {
             DECLARED_EXPIRED | u64::MAX => None,
-            ms => Some(Duration::from_millis(ms).saturating_sub(self.origin.elapsed())),
+            ms => Some(Duration::from_millis(ms).saturating_sub(self.clock.elapsed())),
         }
     }
 
@@ -233,7 +234,7 @@ impl Liveness {
     fn time_until(&self, deadline_ms: &AtomicU64) -> Duration {
         match deadline_ms.load(Ordering::Acquire) {
             u64::MAX => Duration::ZERO,
-            ms => Duration::from_millis(ms).saturating_sub(self.origin.elapsed()),
+            ms => Duration::from_millis(ms).saturating_sub(self.clock.elapsed()),
         }
     }
 
@@ -264,7 +265,7 @@ impl Liveness {
     }
 
     fn has_passed(&self, ms: u64) -> bool {
-        ms != u64::MAX && self.origin.elapsed() >= Duration::from_millis(ms)
+        ms != u64::MAX && self.clock.elapsed() >= Duration::from_millis(ms)
     }
 }
 

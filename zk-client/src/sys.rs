@@ -1,5 +1,7 @@
 //! The calls that differ between operating systems.
 
+use std::time::Duration;
+
 /// Returns the process's limit on open files if it has almost been reached.
 ///
 /// A server in the same process may then be unable to accept a connection, which to the client
@@ -8,7 +10,7 @@
 pub(crate) fn exhausted_fd_limit() -> Option<u64> {
     use std::os::fd::{AsFd as _, AsRawFd as _};
 
-    let (limit, _) = rlimit::Resource::NOFILE.get().ok()?;
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current?;
     // `zk-server-lite` keeps this many descriptors for its data directory.
     let margin = (limit / 4).min(32);
     // A new descriptor gets the lowest free number.
@@ -22,4 +24,22 @@ pub(crate) fn exhausted_fd_limit() -> Option<u64> {
 #[cfg(not(unix))]
 pub(crate) fn exhausted_fd_limit() -> Option<u64> {
     None
+}
+
+/// Reads a monotonic clock that keeps running while the machine is suspended.
+#[cfg(any(target_os = "linux", target_os = "android", target_vendor = "apple"))]
+pub(crate) fn time_since_boot() -> Duration {
+    use rustix::time::{ClockId, clock_gettime};
+
+    #[cfg(target_vendor = "apple")]
+    let clock = ClockId::Monotonic;
+    #[cfg(not(target_vendor = "apple"))]
+    let clock = ClockId::Boottime;
+    clock_gettime(clock).try_into().unwrap_or_default()
+}
+
+/// Always returns zero, so that the client relies on `Instant` alone.
+#[cfg(not(any(target_os = "linux", target_os = "android", target_vendor = "apple")))]
+pub(crate) fn time_since_boot() -> Duration {
+    Duration::ZERO
 }

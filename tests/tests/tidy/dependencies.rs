@@ -67,11 +67,11 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 7] = [
 /// with good reason.
 const TREE_LIMITS: [(&str, &[&str], usize); 8] = [
     ("zk-proto", &[], 7),
-    ("zk-client", &[], 25),
-    ("zk-client", &["--features", "sasl"], 35),
-    ("zk-client", &["--features", "rustls"], 51),
-    ("zk-recipes", &[], 30),
-    ("zk-recipes", &["--features", "discovery"], 37),
+    ("zk-client", &[], 27),
+    ("zk-client", &["--features", "sasl"], 37),
+    ("zk-client", &["--features", "rustls"], 53),
+    ("zk-recipes", &[], 32),
+    ("zk-recipes", &["--features", "discovery"], 39),
     // Half of these read PKCS12 stores.
     ("zk-server-lite", &[], 145),
     ("zk-server-lite", &["--no-default-features"], 48),

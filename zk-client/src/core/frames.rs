@@ -289,6 +289,15 @@ impl<S: ReplyTo> SessionCore<S> {
         // Any reply implies that the credentials were accepted, since a rejection would have
         // arrived first.
         self.publish_pending_state();
+        if matches!(sent.purpose, Purpose::User(_)) {
+            let reply_bytes = match &body {
+                Body::Complete(body) => body.len(),
+                Body::TooLarge(bytes) => *bytes,
+            };
+            let timeout_ms = self.timeout_ms();
+            self.window
+                .on_reply(now, timeout_ms, sent.op, sent.bytes, reply_bytes);
+        }
         if let Some(fingerprint) = sent.fingerprint {
             self.poison.on_reply(fingerprint);
         }

@@ -133,7 +133,7 @@ impl<S> InFlight<S> {
         xid
     }
 
-    /// Writes an application request to `out` and tracks it as in flight.
+    /// Writes an application request to `out`, tracks it as in flight and returns its size.
     ///
     /// If `replacement` is set, its opcode and body are sent in place of the request's own.
     pub(crate) fn send(
@@ -144,7 +144,7 @@ impl<S> InFlight<S> {
         fingerprint: Option<Fingerprint>,
         slot: S,
         out: &mut BytesMut,
-    ) {
+    ) -> usize {
         let xid = self.take_xid();
         let bytes = match &replacement {
             Some((op, body)) => write_frame(out, xid, *op, body),
@@ -161,6 +161,7 @@ impl<S> InFlight<S> {
             stamp: Stamp::default(),
             fingerprint,
         });
+        bytes
     }
 
     /// Writes an internal request to `out` and tracks it as in flight.

@@ -15,6 +15,7 @@
 //! | `inflight` | assigning xids and matching replies to requests |
 //! | `keepalive` | pings, dead connection detection and local session expiry |
 //! | `quorum` | the safety deadline, and the heartbeats that extend it |
+//! | `window` | limiting the bytes in flight ahead of a heartbeat |
 //! | `watches` | dispatching events, and restoring and removing watches |
 //! | `reconnect` | host selection and backoff |
 //! | `rebalance` | moving to another server after the server list changes |
@@ -65,6 +66,7 @@ mod teardown;
 #[cfg(test)]
 mod tests;
 mod watches;
+mod window;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -97,6 +99,7 @@ pub(crate) use sasl::{LoginError, SaslLogin};
 pub(crate) use stall::stall_reason;
 use teardown::EndReason;
 use watches::{Delivery, WatchRegistry};
+use window::Window;
 
 /// The initial interval between probes for a read-write server (client-protocol, 15.7).
 ///
@@ -180,6 +183,8 @@ pub(crate) struct SessionCore<S> {
     /// The host that timed out most recently, and the time until which it should be avoided. The
     /// client skips this host when reconnecting, but only while `holding` is set.
     silent_host: Option<(usize, Time)>,
+    /// The number of connection attempts in a row that have timed out.
+    connect_timeouts: u32,
     rotation: HostRotation,
     attempts: ConnectAttempts,
     /// When the pending requests started waiting for a connection.
@@ -194,6 +199,7 @@ pub(crate) struct SessionCore<S> {
     /// after the stall.
     stall_ms: Option<u64>,
     requests: InFlight<S>,
+    window: Window,
     capabilities: Capabilities,
     poison: PoisonDetector,
     watches: WatchRegistry,
@@ -234,6 +240,7 @@ impl<S: ReplyTo> SessionCore<S> {
             evidence: Evidence::default(),
             holding: false,
             silent_host: None,
+            connect_timeouts: 0,
             rotation: HostRotation::new(hosts.len(), config.jitter_ms, config.seed),
             attempts: ConnectAttempts::new(hosts),
             waiting_since: None,
@@ -242,6 +249,7 @@ impl<S: ReplyTo> SessionCore<S> {
             last_input_at: now,
             stall_ms: None,
             requests: InFlight::new(config.max_in_flight),
+            window: Window::default(),
             capabilities: Capabilities::new(),
             poison: PoisonDetector::default(),
             watches: WatchRegistry::default(),
@@ -281,6 +289,8 @@ impl<S: ReplyTo> SessionCore<S> {
             Input::LoginFailed(error) => self.on_login_failed(now, error),
             Input::Received(bytes) => self.on_received(now, bytes),
             Input::Disconnected(reason) => {
+                // A peer has responded in time, so the hosts that timed out are frozen, not slow.
+                self.connect_timeouts = 0;
                 let reason = match self.disconnect_hint() {
                     Some(hint) => format!("{reason}; {hint}"),
                     None => reason,
@@ -526,6 +536,7 @@ impl<S: ReplyTo> SessionCore<S> {
     /// Sends the credentials, restores the watches, and then sends the queued requests
     /// (client-protocol, 15.4).
     fn on_attached(&mut self, now: Time, attached: Attached) {
+        (self.window, self.connect_timeouts) = (Window::default(), 0);
         let Attached {
             session,
             timeout_ms,

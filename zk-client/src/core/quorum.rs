@@ -169,10 +169,13 @@ impl Evidence {
     /// heartbeat is in flight.
     ///
     /// The normal read timeout is too long for this. It would leave no time to reach another server
-    /// before the safety deadline.
+    /// before the safety deadline. Switching fails the writes in flight, so it is put off for as
+    /// long as that still leaves a sixth of the session timeout to reconnect.
     pub(super) fn failover_at(&self, last_recv: Time) -> Option<Time> {
+        let sixth = self.timeout_ms.div_ceil(6);
         let silent_since = self.heartbeat_sent?.max(last_recv);
-        Some(silent_since.plus(self.timeout_ms.div_ceil(6))).filter(|at| *at < self.confirmed)
+        let latest = Time(self.confirmed.0.saturating_sub(sixth));
+        Some(silent_since.plus(sixth).max(latest)).filter(|at| *at < self.confirmed)
     }
 }
 
@@ -242,7 +245,7 @@ impl<S: ReplyTo> SessionCore<S> {
     ///
     /// The timeout is shortened while the application relies on the safety deadline. Otherwise, a
     /// single attempt on a frozen server, which accepts connections but never replies, could use up
-    /// all the remaining time.
+    /// all the remaining time. It doubles after each timeout, because the network may just be slow.
     pub(super) fn next_attempt(&mut self, now: Time) -> (usize, u64) {
         let hosts = self.rotation.host_count();
         let (host, default_timeout_ms) = (
@@ -257,7 +260,8 @@ impl<S: ReplyTo> SessionCore<S> {
             Some((silent, until)) if silent == host && now < until => self.rotation.next_host(),
             _ => host,
         };
-        (host, default_timeout_ms.min(self.timeout_ms().div_ceil(10)))
+        let timeout_ms = self.timeout_ms().div_ceil(10) << self.connect_timeouts.min(4);
+        (host, default_timeout_ms.min(timeout_ms))
     }
 
     /// Drops a connection that has timed out, and marks its host as temporarily unresponsive so
@@ -268,6 +272,9 @@ impl<S: ReplyTo> SessionCore<S> {
         | Phase::Connected { host, .. } = self.phase
         {
             self.silent_host = Some((host, now.plus(self.timeout_ms() / 4)));
+        }
+        if !matches!(self.phase, Phase::Connected { .. }) {
+            self.connect_timeouts = self.connect_timeouts.saturating_add(1);
         }
         self.drop_connection(now, reason.into());
     }

@@ -44,7 +44,7 @@ impl<S: ReplyTo> SessionCore<S> {
             _ if self.close_deadline.is_some() => {
                 self.fail_submission(submission, slot, ErrorKind::Closed);
             }
-            Phase::Connected { .. } if !self.requests.has_unsent() && self.requests.can_send() => {
+            Phase::Connected { .. } if !self.requests.has_unsent() && self.can_send(now) => {
                 self.admit(now, submission, slot);
             }
             _ => {
@@ -56,6 +56,11 @@ impl<S: ReplyTo> SessionCore<S> {
                 self.requests.enqueue(submission, slot);
             }
         }
+    }
+
+    /// Returns whether backpressure allows another application request to be sent.
+    fn can_send(&self, now: Time) -> bool {
+        self.requests.can_send() && (!self.holding || self.window.is_open(now, self.timeout_ms()))
     }
 
     /// Sends, rejects or requeues the next request. Returns `false` if it was requeued.
@@ -152,7 +157,9 @@ impl<S: ReplyTo> SessionCore<S> {
             }
         };
         let (requests, out) = (&mut self.requests, &mut self.out);
-        requests.send(now, submission, replacement, fingerprint, slot, out);
+        let op = submission.op;
+        let bytes = requests.send(now, submission, replacement, fingerprint, slot, out);
+        self.window.on_send(op, bytes);
         requests.stamp_last(self.evidence.stamp(now));
         self.keepalive.on_send(now);
     }
@@ -160,7 +167,7 @@ impl<S: ReplyTo> SessionCore<S> {
     pub(super) fn send_unsent(&mut self, now: Time) {
         // When closing, ignore the in-flight limit so that all queued requests are sent before
         // `closeSession`.
-        while (self.requests.can_send() || self.close_deadline.is_some())
+        while (self.can_send(now) || self.close_deadline.is_some())
             && let Some((submission, slot)) = self.requests.next_unsent()
         {
             if !slot.is_abandoned() && !self.admit(now, submission, slot) {

@@ -33,7 +33,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, Sleep};
+use tokio::time::Sleep;
 
 use crate::core::{Input, LoginError, SaslLogin, SessionCore, Submission, Time};
 use crate::error::Error;
@@ -75,7 +75,6 @@ pub(crate) struct Driver {
     hosts: Arc<[Host]>,
     connector: Connector,
     sasl: Option<Sasl>,
-    origin: Instant,
     connection: Connection,
     probe: Option<BoxFuture<(usize, bool)>>,
     /// The number of connection attempts so far. It selects which address to try first when a host
@@ -114,14 +113,11 @@ pub(crate) struct DriverChannels {
 }
 
 impl Driver {
-    /// Creates a driver for `core`. All timestamps passed to the core are in milliseconds since
-    /// `origin`.
     pub(crate) fn new(
         core: SessionCore<ReplySlot>,
         hosts: Arc<[Host]>,
         connector: Connector,
         sasl: Option<Sasl>,
-        origin: Instant,
         channels: DriverChannels,
     ) -> Self {
         Self {
@@ -129,7 +125,6 @@ impl Driver {
             hosts,
             connector,
             sasl,
-            origin,
             connection: Connection::None,
             probe: None,
             attempts: 0,
@@ -151,7 +146,7 @@ impl Driver {
     /// Runs the session until the core terminates, for example because the client is closed or
     /// authentication fails.
     pub(crate) async fn run(mut self) {
-        let mut timer = pin!(tokio::time::sleep_until(self.origin));
+        let mut timer = pin!(tokio::time::sleep(Duration::ZERO));
         self.handle(Input::Tick);
         while !self.core.is_terminated() {
             self.set_timer(timer.as_mut());
@@ -167,8 +162,9 @@ impl Driver {
 
     fn set_timer(&self, timer: Pin<&mut Sleep>) {
         if let Some(deadline) = self.core.next_deadline() {
-            self.publisher.liveness.set_next_wake(deadline.0);
-            let at = self.origin + Duration::from_millis(deadline.0);
+            let liveness = &self.publisher.liveness;
+            liveness.set_next_wake(deadline.0);
+            let at = liveness.clock.instant_at(Duration::from_millis(deadline.0));
             if timer.deadline() != at {
                 timer.reset(at);
             }
@@ -205,7 +201,7 @@ impl Driver {
     }
 
     fn now(&self) -> Time {
-        let elapsed = self.origin.elapsed().as_millis();
+        let elapsed = self.publisher.liveness.clock.elapsed().as_millis();
         Time(u64::try_from(elapsed).unwrap_or(u64::MAX))
     }
 

@@ -153,7 +153,7 @@ fn client_disconnects_before_safety_deadline_if_heartbeat_times_out() {
         script.states(),
         [SessionState::Suspended { session: SESSION }]
     );
-    assert!(script.safe_ms() > T / 5, "{}", script.safe_ms());
+    assert!(script.safe_ms() > T / 7, "{}", script.safe_ms());
 }
 
 #[test]

@@ -1,0 +1,69 @@
+//! The client's clock, which keeps running while the machine is suspended.
+//!
+//! `Instant` stops during a suspend on Linux and macOS, but the servers' session timers do not.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::sys;
+
+#[derive(Debug)]
+pub(crate) struct Clock {
+    origin: Instant,
+    /// Readings of a clock that stops during a suspend, and of one that does not. The first is not
+    /// `origin`, because tests can pause tokio's clock.
+    system_origin: (std::time::Instant, Duration),
+    suspended_ms: AtomicU64,
+}
+
+impl Clock {
+    pub(crate) fn new(origin: Instant) -> Self {
+        Self {
+            origin,
+            system_origin: (std::time::Instant::now(), sys::time_since_boot()),
+            suspended_ms: AtomicU64::new(0),
+        }
+    }
+
+    /// Returns the time since the origin.
+    pub(crate) fn elapsed(&self) -> Duration {
+        // With the clocks read in this order, a delay between the reads only lowers the result.
+        let total = sys::time_since_boot().saturating_sub(self.system_origin.1);
+        let suspended = total.saturating_sub(self.system_origin.0.elapsed());
+        let suspended_ms = u64::try_from(suspended.as_millis()).unwrap_or(u64::MAX);
+        if suspended_ms > self.suspended_ms.load(Ordering::Relaxed) {
+            self.suspended_ms.fetch_max(suspended_ms, Ordering::Relaxed);
+        }
+        self.origin.elapsed() + self.suspended()
+    }
+
+    /// Returns the instant at which [`elapsed`](Self::elapsed) reaches `elapsed`, unless the
+    /// machine is suspended before then.
+    pub(crate) fn instant_at(&self, elapsed: Duration) -> Instant {
+        self.origin + elapsed.saturating_sub(self.suspended())
+    }
+
+    fn suspended(&self) -> Duration {
+        Duration::from_millis(self.suspended_ms.load(Ordering::Relaxed))
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn suspended_time_counts_as_elapsed() {
+        let (start, second) = (Instant::now(), Duration::from_secs(1));
+        let mut clock = Clock::new(start);
+        tokio::time::advance(second).await;
+        assert_eq!(clock.elapsed(), second);
+
+        // The time since boot has advanced by ten seconds more than `Instant` has.
+        clock.system_origin.1 -= 10 * second;
+        assert!((10 * second..=11 * second).contains(&clock.elapsed()));
+        assert_eq!(clock.instant_at(clock.elapsed()), start + second);
+    }
+}
