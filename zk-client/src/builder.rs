@@ -5,7 +5,6 @@
 use std::fmt;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -31,6 +30,7 @@ use crate::driver::transport::{Connector, Transport, time_is_paused};
 use crate::driver::{Driver, DriverChannels, watchdog};
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::error_context::ErrorContext;
+use crate::extensions::Extensions;
 use crate::health::SessionMonitor;
 use crate::hosts::ensemble;
 use crate::hosts::list::ServerList;
@@ -39,10 +39,9 @@ use crate::liveness::Liveness;
 use crate::reaper::queue::Reaper;
 use crate::reaper::worker;
 use crate::retry::{Retry, RetryMode};
+use crate::safety::CloseGate;
 use crate::session::{SessionState, StateHistory};
 use crate::view::View;
-
-static NEXT_INSTANCE_ID: AtomicU64 = AtomicU64::new(0);
 
 /// The default session timeout. This and the default connection timeout are the same as in Curator.
 const DEFAULT_SESSION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -393,7 +392,9 @@ impl ClientBuilder {
 
     /// Sets the maximum number of in-flight requests. Defaults to 4096.
     ///
-    /// Additional requests wait until earlier ones complete.
+    /// Additional requests wait until earlier ones complete. While a
+    /// [quorum heartbeat](Client::quorum_heartbeat) is running, large requests and replies are also
+    /// limited by the connection's throughput.
     pub fn max_in_flight(mut self, requests: usize) -> Self {
         self.max_in_flight = requests;
         self
@@ -713,7 +714,8 @@ impl ClientBuilder {
         let guards = Arc::default();
         let monitor = Arc::new(SessionMonitor::new());
         let shared = Arc::new(Shared {
-            instance_id: NEXT_INSTANCE_ID.fetch_add(1, Ordering::Relaxed),
+            extensions: Extensions::default(),
+            close_gate: CloseGate::default(),
             request_queue,
             control: control.clone(),
             reaper,
@@ -756,7 +758,7 @@ impl ClientBuilder {
             guards,
         };
         let core = SessionCore::new(Time(0), config);
-        let driver = Driver::new(core, hosts, self.connector, sasl, origin, channels);
+        let driver = Driver::new(core, hosts, self.connector, sasl, channels);
         let (done_sender, done) = oneshot::channel::<()>();
         let session = async move {
             driver.run().await;

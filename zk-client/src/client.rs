@@ -22,11 +22,13 @@ use crate::driver::request_queue::RequestSender;
 use crate::driver::shutdown::{GuardRegistry, SessionGuard};
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::error_context::ErrorContext;
+use crate::extensions::Extensions;
 use crate::health::SessionMonitor;
 use crate::hosts::list::ServerList;
 use crate::liveness::{Liveness, read_consistent};
 use crate::reaper::queue::Reaper;
 use crate::retry::RetryBudget;
+use crate::safety::CloseGate;
 use crate::session::{SessionState, StateChanges, StateHistory};
 use crate::view::View;
 
@@ -127,7 +129,8 @@ pub struct Client {
 
 #[derive(Debug)]
 pub(crate) struct Shared {
-    pub(crate) instance_id: u64,
+    pub(crate) extensions: Extensions,
+    pub(crate) close_gate: CloseGate,
     pub(crate) request_queue: RequestSender,
     pub(crate) control: mpsc::UnboundedSender<Control>,
     pub(crate) reaper: Reaper,
@@ -259,8 +262,8 @@ impl Client {
     ///   timeout late.
     /// * Observers connect directly to the leader, not to an `observerMasterPort`.
     /// * The process is not paused, and the work does not block its thread.
-    /// * The client's clock does not run slower than the servers' clocks, and its machine is not
-    ///   suspended.
+    /// * The client's clock does not run slower than the servers' clocks. It counts the time for
+    ///   which a Linux or macOS machine is suspended, but a paused virtual machine may stop it.
     /// * No operator or other client deletes the lock node or closes the session.
     ///
     /// If an action must never happen twice, also use a fencing token and have the target resource
@@ -305,14 +308,6 @@ impl Client {
             || self.shared.states.borrow().latest(),
             || read(&self.shared.liveness),
         )
-    }
-
-    /// Returns a number that identifies this client within the process.
-    ///
-    /// Clones and views have the same id. Unlike the [session id](Self::session_id), it never
-    /// changes and is never reused.
-    pub fn instance_id(&self) -> u64 {
-        self.shared.instance_id
     }
 
     /// Returns the id of the current or most recently lost session, or 0 if there is none.
@@ -406,6 +401,9 @@ impl Client {
     /// disconnected, it first tries to reconnect. The call takes at most three seconds, or a third
     /// of the session timeout if that is shorter. Calling `close` again returns the same result.
     ///
+    /// Before all that, the call waits for blocking work that runs under a lock. See
+    /// [`defer_close`](Self::defer_close).
+    ///
     /// # Errors
     ///
     /// Returns [`ConnectionLost`](ErrorKind::ConnectionLost) with an unknown outcome if no server
@@ -418,8 +416,12 @@ impl Client {
     #[doc(alias = "stop")]
     pub async fn close(&self) -> Result<(), Error> {
         let Shared {
-            liveness, control, ..
+            liveness,
+            control,
+            close_gate,
+            ..
         } = &*self.shared;
+        close_gate.close(control).await;
         let stalled = liveness.stalled().notified();
         let (close_waiter, closed) = oneshot::channel();
         if control.send(Control::Close(close_waiter)).is_ok() {
@@ -447,9 +449,9 @@ impl Client {
     /// other processes don't have to wait for it to time out. However, a task on another thread
     /// keeps running until its next await point. If that task relies on a lock, the lock must stay
     /// held until then. The client therefore defers the close until the last guard is dropped. An
-    /// explicit [`close`](Self::close) does not wait for guards.
+    /// explicit [`close`](Self::close) waits only for a [`CloseGuard`](crate::CloseGuard).
     ///
-    /// The lock guards in `zk-recipes` hold a session guard while they run a critical section.
+    /// The lock guards and queue deliveries in `zk-recipes` hold a session guard.
     pub fn session_guard(&self) -> SessionGuard {
         SessionGuard::new(&self.shared.guards)
     }

@@ -85,6 +85,7 @@
 mod background;
 mod builder;
 mod client;
+mod clock;
 mod config;
 mod core;
 #[cfg(feature = "digest")]
@@ -92,6 +93,7 @@ mod digest;
 mod driver;
 mod error;
 mod error_context;
+mod extensions;
 #[cfg(feature = "gzip")]
 mod gzip;
 mod health;
@@ -128,7 +130,7 @@ pub use error::{Error, ErrorKind, Outcome};
 pub use health::Health;
 pub use hosts::{DEFAULT_PORT, Host, HostsError};
 pub use ops::*;
-pub use safety::QuorumHeartbeat;
+pub use safety::{CloseGuard, QuorumHeartbeat};
 pub use schema::{Allowance, Schema, SchemaSet, SchemaViolation};
 pub use session::{SessionState, StateChanges};
 #[cfg(feature = "rustls-no-provider")]

@@ -337,7 +337,9 @@ impl Client {
     }
 
     /// Returns a view with no chroot, namespace or retries.
-    pub(crate) fn bare_view(&self) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn bare_view(&self) -> Self {
         self.with_view(View::default().with_retries(RetryMode::Off))
     }
 }

@@ -1,8 +1,11 @@
-//! The public API for quorum heartbeats. The algorithm is in `core::quorum`.
+//! The guards that keep a session alive for work that depends on it.
+//!
+//! The algorithm behind quorum heartbeats is in `core::quorum`.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::{mpsc, oneshot, watch};
 use zk_proto::SessionId;
 
 use crate::Client;
@@ -50,7 +53,84 @@ impl Drop for QuorumHeartbeat {
     }
 }
 
+/// A guard that makes [`Client::close`] wait, created by [`Client::defer_close`].
+#[derive(Debug)]
+#[must_use = "`close` waits only until the guard is dropped"]
+pub struct CloseGuard(CloseGate);
+
+impl Drop for CloseGuard {
+    fn drop(&mut self) {
+        self.0.0.send_modify(|state| {
+            state.guards -= 1;
+            if let (0, Some(control)) = (state.guards, &state.closing) {
+                // `close` may have been canceled. This fails only if the client is already closed.
+                drop(control.send(Control::Close(oneshot::channel().0)));
+            }
+        });
+    }
+}
+
+/// Counts the [`CloseGuard`]s of a client.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct CloseGate(watch::Sender<GateState>);
+
+#[derive(Debug, Default)]
+struct GateState {
+    guards: usize,
+    /// The channel through which the last guard closes the client, once `close` has been called.
+    closing: Option<mpsc::UnboundedSender<Control>>,
+}
+
+impl CloseGate {
+    /// Refuses new guards, and waits until the existing ones have been dropped.
+    pub(crate) async fn close(&self, control: &mpsc::UnboundedSender<Control>) {
+        self.0
+            .send_modify(|state| state.closing = Some(control.clone()));
+        if self.0.borrow().guards > 0 {
+            // This cannot fail, because `self` is the sender.
+            drop(self.0.subscribe().wait_for(|state| state.guards == 0).await);
+        }
+    }
+}
+
 impl Client {
+    /// Returns a guard that makes [`close`](Self::close) wait until it is dropped, or `None` if
+    /// `close` has already been called.
+    ///
+    /// Closing the session releases its locks, so hold this guard during work that needs a lock and
+    /// cannot be canceled. The client keeps working while `close` waits. The work should finish
+    /// early once [`is_closing`](Self::is_closing) returns `true`.
+    ///
+    /// The `spawn_blocking` methods in `zk-recipes` hold this guard for you.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = zk_server_lite::ZkServer::start().await?;
+    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
+    /// let guard = client.defer_close().ok_or("the client is closing")?;
+    /// std::thread::spawn(move || {
+    ///     println!("the session is still open");
+    ///     drop(guard);
+    /// });
+    /// client.close().await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn defer_close(&self) -> Option<CloseGuard> {
+        let gate = &self.shared().close_gate;
+        let is_open = gate.0.send_if_modified(|state| {
+            state.guards += usize::from(state.closing.is_none());
+            state.closing.is_none()
+        });
+        is_open.then(|| CloseGuard(gate.clone()))
+    }
+
+    /// Returns `true` once [`close`](Self::close) has been called, even if it is still waiting for
+    /// a [`CloseGuard`].
+    pub fn is_closing(&self) -> bool {
+        self.shared().close_gate.0.borrow().closing.is_some()
+    }
+
     /// Starts sending quorum heartbeats, and keeps sending them until the returned guard is
     /// dropped.
     ///

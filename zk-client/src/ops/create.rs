@@ -320,6 +320,9 @@ impl<'a> Create<'a> {
             let error = match create.step(&mut budget).await {
                 Ok(Step::Created(created)) => {
                     create.disarm_cleanup();
+                    if let Some(cleanup) = create.container_cleanup.take() {
+                        cleanup.disarm();
+                    }
                     return Ok(created);
                 }
                 Ok(Step::Continue) => continue,
@@ -380,6 +383,9 @@ struct CreateOperation<'b> {
     /// A guard that deletes the protected node if the operation is dropped after the node may have
     /// been created.
     cleanup: Option<CleanupGuard>,
+    /// A guard that lets the server delete a container that was created for the protected node, if
+    /// that node is never created.
+    container_cleanup: Option<CleanupGuard>,
     rounds: u32,
 }
 
@@ -423,6 +429,7 @@ impl<'b> CreateOperation<'b> {
             id: builder.protection,
             maybe_applied: false,
             cleanup: None,
+            container_cleanup: None,
             rounds: 0,
         })
     }
@@ -522,6 +529,11 @@ impl<'b> CreateOperation<'b> {
         match (error.code(), self.builder.parents) {
             (Some(ErrorCode::NO_NODE), Some(mode)) if self.rounds < MAX_ROUNDS => {
                 self.rounds += 1;
+                if mode == CreateMode::Container && self.id.is_some() {
+                    let job = || Job::TouchContainer(format!("{}-touch", path.server_path()));
+                    self.container_cleanup
+                        .get_or_insert_with(|| client.reaper().cleanup_guard(job()));
+                }
                 let acl = self.builder.parents_acl.as_deref();
                 let created = parents::make_path(client, self.parent(), mode, acl, budget).await?;
                 if created {

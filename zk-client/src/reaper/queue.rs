@@ -3,7 +3,9 @@
 //! The queue is unbounded because `Drop` cannot wait for capacity. It holds at most one job per
 //! node that this client created, plus one per guaranteed delete.
 
-use tokio::sync::mpsc;
+use std::collections::BTreeSet;
+
+use tokio::sync::{mpsc, watch};
 use uuid::Uuid;
 use zk_proto::{ErrorCode, SessionId};
 
@@ -48,6 +50,9 @@ pub(crate) enum Job {
         /// The UUID in the node's protection prefix.
         id: Uuid,
     },
+    /// Creates and deletes a uniquely named node in one transaction. The server never deletes a
+    /// container that has not had a child.
+    TouchContainer(String),
 }
 
 impl Job {
@@ -66,21 +71,56 @@ impl Job {
     pub(crate) fn delete_protected(parent: String, id: Uuid) -> Self {
         Self::DeleteProtected { parent, id }
     }
+
+    /// Returns the parent's path if the job deletes a uniquely named node that this client created.
+    pub(super) fn parent_of_own_node(&self) -> Option<&str> {
+        match self {
+            Self::Delete {
+                path,
+                identity: None,
+                ..
+            } => path.rfind('/').map(|slash| &path[..slash.max(1)]),
+            Self::DeleteProtected { parent, .. } => Some(parent),
+            _ => None,
+        }
+    }
 }
 
 /// A wrapper that logs its job if dropped before completion, as happens when the client shuts down.
 #[derive(Debug)]
-pub(crate) struct PendingJob(pub(super) Option<Job>);
+pub(crate) struct PendingJob {
+    pub(super) job: Option<Job>,
+    /// Present until the server has accepted or refused the delete of one of this client's nodes.
+    pub(super) ticket: Option<Ticket>,
+}
 
 impl PendingJob {
     pub(super) fn complete(mut self) {
-        self.0 = None;
+        self.job = None;
+    }
+}
+
+/// The deletes that [`Reaper::flush`] waits for, each as its parent's path and a serial number.
+#[derive(Debug, Default)]
+struct Unanswered {
+    deletes: BTreeSet<(String, u64)>,
+    last_serial: u64,
+}
+
+/// An entry in [`Unanswered`], which is removed on drop.
+#[derive(Debug)]
+pub(super) struct Ticket(watch::Sender<Unanswered>, (String, u64));
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        self.0
+            .send_if_modified(|unanswered| unanswered.deletes.remove(&self.1));
     }
 }
 
 impl Drop for PendingJob {
     fn drop(&mut self) {
-        if let Some(job) = self.0.take() {
+        if let Some(job) = self.job.take() {
             tracing::debug!(
                 ?job,
                 "client closed before a background delete finished; the node remains unless it is \
@@ -94,6 +134,7 @@ impl Drop for PendingJob {
 #[derive(Clone, Debug)]
 pub(crate) struct Reaper {
     queue: mpsc::UnboundedSender<PendingJob>,
+    unanswered: watch::Sender<Unanswered>,
 }
 
 impl Reaper {
@@ -102,13 +143,36 @@ impl Reaper {
     /// Pass the receiver to the [worker](super::worker::run).
     pub(crate) fn new() -> (Self, mpsc::UnboundedReceiver<PendingJob>) {
         let (queue, jobs) = mpsc::unbounded_channel();
-        (Self { queue }, jobs)
+        let unanswered = watch::Sender::default();
+        (Self { queue, unanswered }, jobs)
     }
 
     /// Enqueues a job without blocking. If the client has shut down, the job is logged and
     /// discarded.
     pub(crate) fn push(&self, job: Job) {
-        drop(self.queue.send(PendingJob(Some(job))));
+        let ticket = job.parent_of_own_node().map(|parent| {
+            let mut key = (parent.to_owned(), 0);
+            self.unanswered.send_if_modified(|unanswered| {
+                unanswered.last_serial += 1;
+                key.1 = unanswered.last_serial;
+                unanswered.deletes.insert(key.clone());
+                false
+            });
+            Ticket(self.unanswered.clone(), key)
+        });
+        let job = Some(job);
+        drop(self.queue.send(PendingJob { job, ticket }));
+    }
+
+    /// Waits for the server's answer to the jobs, enqueued so far, that delete this client's own
+    /// children of `parent`.
+    pub(super) async fn flush(&self, parent: &str) {
+        let mut unanswered = self.unanswered.subscribe();
+        let last_serial = unanswered.borrow().last_serial;
+        let range = (parent.to_owned(), 0)..=(parent.to_owned(), last_serial);
+        let is_flushed = |now: &Unanswered| now.deletes.range(range.clone()).next().is_none();
+        // This cannot fail, because `self` has the sender.
+        drop(unanswered.wait_for(is_flushed).await);
     }
 
     /// Returns a guard that enqueues `job` on drop unless it is disarmed first.

@@ -1,10 +1,11 @@
 //! The worker task that runs background deletes, and the `Client` methods that enqueue jobs for it.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use zk_proto::ZPath;
+use zk_proto::{ErrorCode, ZPath, Zxid};
 
 use super::queue::{Job, PendingJob, is_quarantined, is_retryable};
 use crate::client::{Client, WeakClient};
@@ -14,7 +15,6 @@ use crate::ops::{ANY_VERSION, join, protected};
 use crate::retry::{BoundedExponentialBackoff, RetryPolicy as _};
 use crate::view::View;
 
-const MAX_CONCURRENT_JOBS: usize = 32;
 /// Initial delay of the exponential backoff between attempts. The backoff is for errors that occur
 /// while the client stays connected, such as throttling or a moved session.
 const BASE_BACKOFF: Duration = Duration::from_millis(50);
@@ -37,8 +37,8 @@ impl Client {
     /// recreated after that, the new node is not deleted.
     ///
     /// If the node is ephemeral and other clients reuse its path, call this method on a view that
-    /// is [pinned to the node's session](Self::with_session). The worker then stops when that
-    /// session ends.
+    /// is [pinned to the node's session](Self::with_session). The worker then also retries a delete
+    /// that the server refuses, and stops when that session ends.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -50,6 +50,13 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub fn delete_in_background(&self, path: ZPath<'_>) {
+        self.delete_node_in_background(path, None);
+    }
+
+    /// Like [`delete_in_background`](Self::delete_in_background), but only deletes the node with
+    /// this `czxid`, if one is given.
+    #[doc(hidden)]
+    pub fn delete_node_in_background(&self, path: ZPath<'_>, czxid: Option<Zxid>) {
         let path = self
             .view()
             .server_path(path.as_str().into(), false)
@@ -58,7 +65,7 @@ impl Client {
             path,
             version: ANY_VERSION,
             pinned_session: self.view().pinned_session(),
-            identity: Some(NodeIdentity::default()),
+            identity: Some(czxid.map_or_else(NodeIdentity::default, |it| Arc::new(it.into()))),
         });
     }
 
@@ -67,6 +74,9 @@ impl Client {
     ///
     /// The worker does not read the node before deleting it. The delete also continues after the
     /// session ends, even if this view is pinned to that session.
+    ///
+    /// Such a node typically blocks other clients, so a delete that the server refuses is
+    /// [reported](Self::background_errors) and retried with backoff until the session ends.
     pub fn delete_unique_in_background(&self, path: ZPath<'_>) {
         let path = self
             .view()
@@ -74,11 +84,30 @@ impl Client {
             .into_owned();
         self.reaper().push(Job::delete_unique(path));
     }
+
+    /// Waits until the server has accepted or refused the pending background deletes of uniquely
+    /// named children of `parent`.
+    ///
+    /// This covers [`delete_unique_in_background`](Self::delete_unique_in_background) and the
+    /// cleanup after a canceled [protected](crate::Create::protected) create. It keeps waiting while
+    /// the client is disconnected, and returns when the client is closed.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    #[doc(hidden)]
+    pub async fn flush_background_deletes(&self, parent: ZPath<'_>) {
+        let parent = self.view().server_path(parent.as_str().into(), false);
+        self.reaper().flush(&parent).await;
+    }
 }
 
 /// Runs the worker until the client is closed or its last handle is dropped.
 ///
 /// While idle, the worker holds only a weak reference so that it does not keep the client alive.
+///
+/// Jobs start at once. With a limit on concurrency, the application could abandon nodes faster than
+/// the worker deletes them, and a dropped lock would wait behind that backlog.
 pub(crate) async fn run(mut jobs: mpsc::UnboundedReceiver<PendingJob>, client: WeakClient) {
     let mut running = JoinSet::new();
     loop {
@@ -90,7 +119,7 @@ pub(crate) async fn run(mut jobs: mpsc::UnboundedReceiver<PendingJob>, client: W
                     tracing::error!(%error, "background delete task panicked");
                 }
             }
-            job = jobs.recv(), if running.len() < MAX_CONCURRENT_JOBS => match job {
+            job = jobs.recv() => match job {
                 Some(job) => drop(running.spawn(run_job(job, client.clone()))),
                 None => return,
             },
@@ -99,11 +128,11 @@ pub(crate) async fn run(mut jobs: mpsc::UnboundedReceiver<PendingJob>, client: W
 }
 
 /// Retries a job until the job succeeds, the job fails permanently, or the client shuts down.
-async fn run_job(pending: PendingJob, client: WeakClient) {
+async fn run_job(mut pending: PendingJob, client: WeakClient) {
     let backoff = BoundedExponentialBackoff::new(BASE_BACKOFF, MAX_BACKOFF, u32::MAX);
     let mut failures = 0u32;
-    let mut is_reported = false;
-    while let Some(job) = &pending.0 {
+    let (mut refusals, mut refused_in) = (0u32, None);
+    while let Some(job) = &pending.job {
         let mut states = match client.upgrade() {
             Some(client) => client.state_changes(),
             None => return,
@@ -136,13 +165,29 @@ async fn run_job(pending: PendingJob, client: WeakClient) {
             Some(Ok(())) => return pending.complete(),
             // As between attempts, dropping the job logs that it was abandoned.
             Some(Err(error)) if matches!(error.kind(), ErrorKind::Closed) => return,
-            Some(Err(error)) if !is_retryable(&error) => {
-                strong.report_background_error("background delete failed permanently", error);
-                return pending.complete();
-            }
-            Some(Err(error)) if is_quarantined(&error) && !is_reported => {
-                is_reported = true;
-                strong.report_background_error("background delete failed; retrying later", error);
+            Some(Err(error)) if !is_retryable(&error) || is_quarantined(&error) => {
+                // An ephemeral node ends with its session, but the server may keep refusing.
+                let session = strong.session_id();
+                let is_pinned = matches!(
+                    job,
+                    Job::Delete {
+                        pinned_session: Some(_),
+                        ..
+                    }
+                );
+                let may_block_others = (is_pinned || job.parent_of_own_node().is_some())
+                    && !error.is_bad_version()
+                    && error.code() != Some(ErrorCode::NOT_EMPTY)
+                    && *refused_in.get_or_insert(session) == session;
+                if !may_block_others && !is_quarantined(&error) {
+                    strong.report_background_error("background delete failed permanently", error);
+                    return pending.complete();
+                }
+                pending.ticket = None;
+                refusals = refusals.saturating_add(1);
+                if refusals.is_power_of_two() {
+                    strong.report_background_error("background delete failed; retrying", error);
+                }
             }
             Some(Err(error)) => {
                 tracing::debug!(?job, %error, "background delete failed; retrying");
@@ -211,6 +256,16 @@ async fn attempt(client: &Client, job: &Job) -> Result<(), Error> {
                 client.delete(join(parent, name)).quietly().send().await?;
             }
             Ok(())
+        }
+        Job::TouchContainer(child) => {
+            let mut multi = client.multi();
+            multi.create(child, "");
+            multi.delete(child);
+            match multi.commit().await.map_err(Error::from) {
+                Err(error) if is_retryable(&error) => Err(error),
+                // The container does not exist, or the caller's create was refused too.
+                _ => Ok(()),
+            }
         }
     }
 }
