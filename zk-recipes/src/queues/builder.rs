@@ -90,6 +90,9 @@ impl<Q: RawQueue> QueueBuilder<Q> {
     /// change the queue, so they do not notice a released item until the next change. Consumers
     /// from this crate do not have this limitation. All consumers notice an item that is
     /// [requeued](super::Delivery::requeue).
+    ///
+    /// To resolve lost replies, producers keep ephemeral *commit markers* in a container node. Its
+    /// path is this path, if it is set, or else the queue's path, followed by `-commits`.
     #[doc(alias = "lockPath")]
     pub fn lock_path(mut self, path: impl Into<String>) -> Self {
         self.lock_path = Some(path.into());
@@ -178,7 +181,12 @@ impl<Q: RawQueue> QueueBuilder<Q> {
         // Validate the queue path first, so that an error names the path that the caller passed
         // rather than a default derived from it.
         let path = parse_path(self.path.clone())?;
+        let marker_path = self
+            .lock_path
+            .as_ref()
+            .map(|path| format!("{path}-commits"));
         let lock_path = path_or_sibling(self.lock_path, "-locks")?;
+        let marker_path = path_or_sibling(marker_path, "-commits")?;
         let dead_letter_path = path_or_sibling(self.dead_letter_path, "-aside")?;
         // If two paths were equal, an item and its claim could be the same node, or an item could
         // be dead-lettered in an endless loop.
@@ -203,7 +211,7 @@ impl<Q: RawQueue> QueueBuilder<Q> {
             path,
             acks: BackgroundAcks::default(),
             failures: Failures::default(),
-            commit_markers: CommitMarkers::new(client.clone(), lock_path.clone()),
+            commit_markers: CommitMarkers::new(client.clone(), marker_path),
             client,
             lock_path,
             dead_letter_path,

@@ -10,7 +10,9 @@ use std::sync::atomic::AtomicUsize;
 use bytes::Bytes;
 use tokio::sync::{Mutex, mpsc, watch};
 
-use zk_client::{CreateMode, ErrorCode, Multi, OneshotWatch, Outcome, QuorumHeartbeat, Stat};
+use zk_client::{
+    CreateMode, ErrorCode, Multi, OneshotWatch, Outcome, QuorumHeartbeat, SessionGuard, Stat,
+};
 use zk_proto::{SessionId, ZPathBuf, Zxid};
 
 use super::backlog::Candidate;
@@ -29,6 +31,7 @@ use crate::kit::hold::HoldWatcher;
 use crate::kit::hold::state::{HoldState, LossReason};
 use crate::kit::node::ANY_VERSION;
 use crate::kit::session::attempt_error::AttemptError;
+use crate::kit::session::backoff;
 use crate::kit::session::connection::ConnectionMonitor;
 use crate::operation::WriteFlag;
 use crate::telemetry;
@@ -165,7 +168,7 @@ impl Claimer {
             return Err(connection.state().into());
         }
         let mut claim = Claim {
-            _heartbeat: Some(heartbeat),
+            _session_guards: Some((heartbeat, client.session_guard())),
             nodes,
             claimer: self,
             key: candidate.key.clone(),
@@ -237,7 +240,7 @@ impl Claimer {
             }
         }
         let mut claim = Claim {
-            _heartbeat: None,
+            _session_guards: None,
             nodes: ClaimNodes::new(self.store.lock_path.as_path(), &candidate.key.name),
             claimer: self,
             key: candidate.key.clone(),
@@ -299,22 +302,44 @@ impl Claimer {
         Ok(commit(&client, write, proof).await?.is_some())
     }
 
+    /// Deletes the claim. If the server refuses, a background task keeps retrying for as long as the
+    /// queue has a handle or a consumer.
     async fn delete_claim(&self, release: &ClaimRelease) {
-        let client = self.store.client.with_session(release.session);
-        let Err(failed) = release.nodes.release(&client, release.token).await else {
+        let (nodes, session, token) = (release.nodes.clone(), release.session, release.token);
+        if try_delete_claim(&self.store, &nodes, session, token).await {
             return;
-        };
-        match failed.into() {
-            // The claim is ephemeral, so it disappears with the session.
-            AttemptError::SessionEnded | AttemptError::Closed => {}
-            cause => {
-                let context =
-                    "failed to release a queue claim; its item is blocked until the session ends";
-                let error = Error::from_attempt(&release.nodes.claim, cause);
-                self.store.client.report_background_error(context, error);
-            }
         }
+        let (store, mut backoff) = (Arc::downgrade(&self.store), backoff::Backoff::new());
+        tokio::spawn(async move {
+            loop {
+                tokio::time::sleep(backoff.next_delay()).await;
+                let Some(store) = store.upgrade() else { return };
+                if try_delete_claim(&store, &nodes, session, token).await {
+                    return;
+                }
+            }
+        });
     }
+}
+
+/// Deletes a claim's nodes. Reports the error and returns `false` if the server refuses.
+async fn try_delete_claim(
+    store: &ItemStore,
+    nodes: &ClaimNodes,
+    session: SessionId,
+    token: Zxid,
+) -> bool {
+    let released = nodes
+        .release(&store.client.with_session(session), token)
+        .await;
+    // Otherwise the session has ended, and the claim with it.
+    let Err(cause @ AttemptError::Request(_)) = released.map_err(AttemptError::from) else {
+        return true;
+    };
+    let context = "failed to release a queue claim, which blocks its item; retrying";
+    let error = Error::from_attempt(&nodes.claim, cause);
+    store.client.report_background_error(context, error);
+    false
 }
 
 /// Logs that an item's history could not be written, unless the claim or the item is simply gone.
@@ -361,31 +386,21 @@ pub(super) async fn take_item(
     version: i32,
     data: &Bytes,
 ) -> Result<TakeResult, AttemptError> {
-    loop {
-        let taken = store.commit(|multi| {
-            multi.delete(item_path).version(version);
-        });
-        let Err(error) = taken.await else {
-            return Ok(TakeResult::Taken);
-        };
-        if error.is_bad_version() {
-            return Ok(TakeResult::Gone);
-        }
-        if error.outcome() == Outcome::Unknown {
-            let data = data.clone();
-            return Ok(TakeResult::InDoubt(Error::new(
+    let taken = store.commit(|multi| {
+        multi.delete(item_path).version(version);
+    });
+    match taken.await {
+        Ok(()) => Ok(TakeResult::Taken),
+        Err(error) if error.is_bad_version() => Ok(TakeResult::Gone),
+        Err(error) if error.outcome() == Outcome::Unknown => {
+            let kind = QueueError::TakeOutcomeUnknown { data: data.clone() };
+            Ok(TakeResult::InDoubt(Error::new(
                 item_path,
-                ErrorKind::Queue(QueueError::TakeOutcomeUnknown { data }),
-            )));
+                ErrorKind::Queue(kind),
+            )))
         }
-        if !error.is_no_node() {
-            return Err(error.into());
-        }
-        // `NoNode` means that either the item or the parent node of the commit markers is missing.
-        if error.path() == Some(item_path) {
-            return Ok(TakeResult::Gone);
-        }
-        store.create_marker_parent().await?;
+        Err(error) if error.is_no_node() && error.path() == Some(item_path) => Ok(TakeResult::Gone),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -411,8 +426,8 @@ pub(super) struct Claim {
     /// The failed deliveries before this claim.
     pub(super) history: History,
     node: Mutex<ItemNode>,
-    /// Keeps the quorum heartbeat running while the claim exists. `None` in at-most-once mode.
-    _heartbeat: Option<QuorumHeartbeat>,
+    /// Keeps the session open and its heartbeat running. `None` in at-most-once mode.
+    _session_guards: Option<(QuorumHeartbeat, SessionGuard)>,
 }
 
 /// The expected state of a claimed item node.

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinError, JoinSet, coop};
-use zk_client::{EventKind, WatchedEvent};
+use zk_client::{ErrorCode, EventKind, WatchedEvent};
 use zk_proto::SessionId;
 
 use super::backlog::{Availability, Backlog, Candidate, Now};
@@ -30,6 +30,7 @@ use crate::error::Error;
 use crate::kit::cache::children::child_path;
 use crate::kit::cache::persistent_watch::{ManagedWatch, WatchScope};
 use crate::kit::session::attempt_error::AttemptError;
+use crate::kit::session::backoff;
 use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
 use crate::kit::session::quarantine::{self, is_quarantined};
 use crate::operation::Operation;
@@ -85,10 +86,10 @@ impl<T> Source<T> {
 /// * [`Request`](crate::ErrorKind::Request) if an item cannot be read, for example because of its
 ///   ACL or size.
 ///
-/// The stream ends after a fatal error, which occurs when the client is closed or the server
-/// rejects a request that the consumer depends on. A
-/// [`PoisonRequest`](zk_client::ErrorKind::PoisonRequest) is not fatal. The consumer reports it as
-/// a [background error](zk_client::Client::background_errors), and retries after a delay.
+/// If the server rejects a request that the consumer depends on, the stream yields the error and
+/// retries with backoff. A [`PoisonRequest`](zk_client::ErrorKind::PoisonRequest) is retried too, but
+/// reported as a [background error](zk_client::Client::background_errors). The stream ends after a
+/// fatal error: the client is closed, the server is too old, or the queue is too long to list.
 ///
 /// # Concurrency
 ///
@@ -305,13 +306,13 @@ impl<T: Send + 'static> ConsumerTask<T> {
         while !buffer.state().is_dropped {
             let next_idle_check = release_idle(&buffer, at_most_once);
             tokio::select! {
-                            biased;
-                            Some(release) = release_rx.recv() => {
-            release_all(&claimer, release, &mut release_rx).await;
+                biased;
+                Some(release) = release_rx.recv() => {
+                    release_all(&claimer, release, &mut release_rx).await;
+                }
+                () = buffer.wake_task.notified() => {}
+                () = sleep(next_idle_check) => {}
             }
-                            () = buffer.wake_task.notified() => {}
-                            () = sleep(next_idle_check) => {}
-                        }
         }
         for error in buffer
             .take_errors()
@@ -332,17 +333,32 @@ impl<T: Send + 'static> ConsumerTask<T> {
         }
     }
 
-    /// Runs the event loop, and restarts it if the watch or the listing is quarantined.
+    /// Runs the event loop, and restarts it with backoff after the server refuses a request.
     async fn run_with_recovery(&mut self) -> Result<(), AttemptError> {
-        let store = Arc::clone(&self.claimer.store);
+        let (store, mut backoff) = (Arc::clone(&self.claimer.store), backoff::Backoff::new());
         loop {
+            let started = tokio::time::Instant::now();
             match self.run_loop().await {
                 Err(AttemptError::Request(error)) if is_quarantined(&error) => {
                     quarantine::report(&store.client, store.path.as_str(), error);
                 }
+                // One unread error is enough, and keeps the buffer bounded.
+                Err(AttemptError::Request(error))
+                    if error
+                        .code()
+                        .is_some_and(|code| code != ErrorCode::UNIMPLEMENTED) =>
+                {
+                    if self.buffer.state().errors.is_empty() {
+                        self.buffer.push_error(store.request_error(error));
+                    }
+                }
                 result => return result,
             }
-            let pause = quarantine::pause(&store.client, quarantine::RETRY_DELAY);
+            self.buffer.set_has_candidates(false);
+            if started.elapsed() > backoff::MAX_DELAY {
+                backoff.reset();
+            }
+            let pause = quarantine::pause(&store.client, backoff.next_delay());
             self.buffer.unless_closed(pause).await?;
             let scope = WatchScope::recursive(store.path.clone());
             self.watch = ManagedWatch::new(store.client.clone(), scope);
@@ -609,7 +625,10 @@ impl<T: Send + 'static> ConsumerTask<T> {
                 }
                 // Let the other attempts finish before failing. Abandoning an attempt could leak
                 // its claim until the session ends.
-                Err(error) => failure = Some(error),
+                Err(error) => {
+                    self.backlog.on_released(key, None, now);
+                    failure = Some(error);
+                }
             }
         }
         self.backlog.on_batch_done(contended, missed);

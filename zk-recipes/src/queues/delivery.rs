@@ -3,9 +3,10 @@
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use tokio::task::JoinHandle;
 use tracing::{Instrument as _, Span};
 
 use super::claim::{Claim, REDELIVERY_HINT};
@@ -14,7 +15,7 @@ use super::names::ItemKey;
 use super::redelivery::{History, wall_ms};
 use super::serializer::Deserializer;
 use crate::error::{Error, ErrorKind};
-use crate::guard::GuardWatcher;
+use crate::guard::{GuardWatcher, Owning};
 use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::background_result::BackgroundResult;
 use crate::operation::{Operation, WriteFlag};
@@ -244,22 +245,93 @@ impl<T> Delivery<T> {
     ///
     /// Cancel safe if `work` is. Dropping the future drops `work`.
     pub async fn run<F: IntoFuture>(&self, work: F) -> Result<F::Output, Error> {
-        let span = self
-            .activity
-            .as_deref()
-            .map_or_else(Span::none, Activity::span);
-        let work = work.into_future().instrument(span);
-        if self.claim.is_at_least_once() {
-            let result = self.claim.watcher().run(work).await;
-            result.map_err(|error| error.with_hint(REDELIVERY_HINT))
-        } else {
-            tokio::task::coop::consume_budget().await;
-            Ok(work.await)
+        let work = work.into_future().instrument(self.span());
+        run_claimed(&self.claim, work).await
+    }
+
+    fn span(&self) -> Span {
+        let activity = self.activity.as_deref();
+        activity.map_or_else(Span::none, Activity::span)
+    }
+
+    /// Moves the delivery to a new task, which keeps the claim and runs `work` as
+    /// [`run`](Self::run) does. See [`Guard::spawn`](crate::Guard::spawn).
+    ///
+    /// `work` can acknowledge the item, or return the delivery.
+    ///
+    /// # Panics
+    ///
+    /// Panics if called outside a tokio runtime.
+    pub fn spawn<F>(self, work: impl FnOnce(Self) -> F) -> JoinHandle<Result<F::Output, Error>>
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        let (owner, span) = (Arc::clone(&self.claim), self.span());
+        let work = Box::pin(work(self).instrument(span));
+        let task = Owning { work, owner };
+        tokio::spawn(async move {
+            let mut task = task;
+            run_claimed(&task.owner, task.work.as_mut()).await
+        })
+    }
+
+    /// Moves the delivery to tokio's blocking thread pool, and keeps the claim until `work` returns.
+    /// See [`Guard::spawn_blocking`](crate::Guard::spawn_blocking).
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = zk_server_lite::ZkServer::start().await?;
+    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
+    /// # fn resize(_picture: &[u8]) {}
+    /// # let jobs = zk_recipes::DistributedQueue::new(&client, "/jobs")?;
+    /// # jobs.put("17.png").await?;
+    /// # let mut consumer = jobs.consume();
+    /// let job = consumer.next().await.ok_or("the client is closed")??;
+    /// let task = job.spawn_blocking(|job| {
+    ///     // Resizing takes less than a second. A dropped job is redelivered.
+    ///     (job.safe_for() > std::time::Duration::from_secs(1)).then(|| {
+    ///         resize(job.data());
+    ///         job
+    ///     })
+    /// });
+    /// if let Some(job) = task.await?? {
+    ///     job.ack().await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Panics
+    ///
+    /// Panics if called outside a tokio runtime.
+    pub fn spawn_blocking<R: Send + 'static>(
+        self,
+        work: impl FnOnce(Self) -> R + Send + 'static,
+    ) -> JoinHandle<Result<R, Error>>
+    where
+        T: Send + 'static,
+    {
+        let (claim, span, watcher) = (Arc::clone(&self.claim), self.span(), self.watcher());
+        let work = move || {
+            let _claim = claim;
+            span.in_scope(|| work(self))
+        };
+        match watcher {
+            Some(watcher) => watcher.spawn_blocking(work),
+            None => tokio::task::spawn_blocking(|| Ok(work())),
         }
     }
 
-    /// Returns a watcher that other tasks or blocking code can use to monitor the claim on this
-    /// item.
+    /// Returns how much longer no other consumer can receive the item. See
+    /// [`Guard::safe_for`](crate::Guard::safe_for).
+    ///
+    /// Returns `Duration::MAX` for an item from an at-most-once consumer.
+    pub fn safe_for(&self) -> Duration {
+        self.watcher()
+            .map_or(Duration::MAX, |claim| claim.safe_for())
+    }
+
+    /// Returns a watcher that other tasks can use to monitor the claim on this item.
     ///
     /// Returns `None` for an [at-most-once](super::DistributedQueue::consume_at_most_once)
     /// consumer. The watcher does not notice if an operator deletes the claim; the loss is detected
@@ -396,6 +468,17 @@ impl<T> Delivery<T> {
                 || Error::new(path, ErrorKind::Closed).with_outcome(zk_client::Outcome::Unknown);
             join_output(task.await).ok_or_else(closed)?.into_result()
         })
+    }
+}
+
+/// Runs `work`, canceling it before another consumer can claim the item.
+async fn run_claimed<F: Future>(claim: &Claim, work: F) -> Result<F::Output, Error> {
+    if claim.is_at_least_once() {
+        let result = claim.watcher().run(work).await;
+        result.map_err(|error| error.with_hint(REDELIVERY_HINT))
+    } else {
+        tokio::task::coop::consume_budget().await;
+        Ok(work.await)
     }
 }
 

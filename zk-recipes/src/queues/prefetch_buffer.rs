@@ -31,7 +31,7 @@ pub(super) struct PrefetchBuffer<T> {
 
 pub(super) struct State<T> {
     ready: BTreeMap<(ItemKey, usize), Delivery<T>>,
-    errors: VecDeque<Error>,
+    pub(super) errors: VecDeque<Error>,
     /// How many items to claim before they are requested.
     prefetch: usize,
     /// Whether the background task knows of an item that it could claim.

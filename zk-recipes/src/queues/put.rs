@@ -118,7 +118,7 @@ impl<'q> Put<'q> {
     /// * [`Request`](ErrorKind::Request) if the server rejects the items or is
     ///   [unreachable](Error::is_unreachable). The [`outcome`](Error::outcome) is unknown if a
     ///   reply was lost and the put ran out of time, the session ended, or the client has no
-    ///   permission to write to the [lock path](super::QueueBuilder::lock_path).
+    ///   permission to create a [commit marker](super::QueueBuilder::lock_path).
     ///
     /// # Cancellation
     ///
@@ -133,6 +133,9 @@ impl<'q> Put<'q> {
     /// task sends buffered items in order, batching many items into each transaction. Call the
     /// queue's `flush` method to wait for the items to be committed and to check for errors.
     /// The task keeps retrying during an outage. Buffered items are lost if the process exits.
+    ///
+    /// If the session expires while a batch is in flight, its outcome cannot be determined. The task
+    /// then sends the batch again, as Curator does, so those items may be added twice.
     ///
     /// # Errors
     ///
@@ -413,8 +416,7 @@ impl Batch {
 
     /// Commits the batch. If any put fails, returns the first error.
     async fn put(self, store: &ItemStore) -> Result<(), Error> {
-        let written = WriteFlag::default();
-        let put = store.put_ignoring_capacity(&self.items, &written).await;
+        let put = put_at_least_once(store, &self.items).await;
         let is_rejected = |error: &Error| {
             let outcome = error.client_error().map(zk_client::Error::outcome);
             outcome == Some(Outcome::NotDone) && !error.is_closed()
@@ -426,9 +428,27 @@ impl Batch {
         let (mut rest, mut result) = (&self.items[..], Ok(()));
         for count in self.put_sizes {
             let (put, others) = rest.split_at(count);
-            result = result.and(store.put_ignoring_capacity(put, &written).await);
+            result = result.and(put_at_least_once(store, put).await);
             rest = others;
         }
         result
+    }
+}
+
+/// Adds `items`, and sends them again if their session ends before the reply arrives. There is no
+/// caller who could decide, and a duplicate is better than a lost item.
+async fn put_at_least_once(store: &ItemStore, items: &[NewItem]) -> Result<(), Error> {
+    let mut connection = ConnectionMonitor::new(&store.client);
+    loop {
+        let session = connection.wait_connected().await.session();
+        let put = store
+            .put_ignoring_capacity(items, &WriteFlag::default())
+            .await;
+        let is_unknown = |error: &Error| error.outcome() == Outcome::Unknown;
+        if !put.as_ref().is_err_and(is_unknown)
+            || [None, session].contains(&connection.wait_connected().await.session())
+        {
+            return put;
+        }
     }
 }

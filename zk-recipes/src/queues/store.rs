@@ -22,9 +22,8 @@ use super::names::{self, ItemKey, Kind};
 use super::redelivery::{History, RedeliveryPolicy};
 use crate::error::{Error, ErrorKind, QueueError};
 use crate::kit::cache::children::{child_path, is_unreadable};
-use crate::kit::commit_marker::CommitMarkers;
+use crate::kit::commit_marker::{CommitMarkers, commit_unmarked};
 use crate::kit::node::MAX_DATA_BYTES;
-use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
 use crate::operation::WriteFlag;
 
 /// The estimated size that each item adds to a multi request, excluding the item's data and path.
@@ -74,7 +73,7 @@ pub(super) struct ItemStore {
     pub(super) options: Options,
     pub(super) capacity: Capacity,
     pub(super) commit_markers: CommitMarkers,
-    /// Whether the lock path's ACL has prevented this client from writing a commit marker.
+    /// Whether an ACL has prevented this client from writing a commit marker.
     pub(super) are_markers_denied: AtomicBool,
     pub(super) acks: BackgroundAcks,
     pub(super) failures: Failures,
@@ -120,44 +119,40 @@ impl ItemStore {
 
     /// Commits a transaction exactly once.
     ///
-    /// Curator's producers need no permission on the lock path. If this client has none, the
-    /// transaction is sent without a commit marker, and a lost reply leaves its outcome unknown.
+    /// Curator's producers need permissions only on the queue's path. If this client may not create
+    /// a commit marker, the transaction is sent without one, and a lost reply leaves its outcome
+    /// unknown.
     pub(super) async fn commit(
         &self,
         build: impl Fn(&mut Multi<'_>),
     ) -> Result<(), zk_client::Error> {
         if !self.are_markers_denied.load(Ordering::Relaxed) {
-            match self.commit_markers.commit(&build).await {
+            match self.commit_with_marker(&build).await {
                 Err(error) if is_no_auth(&error) => {}
                 result => return result,
             }
         }
-        let mut connection = ConnectionMonitor::new(&self.client);
-        loop {
-            let is_closed = connection.wait_connected().await == ConnectionState::Closed;
-            let mut multi = self.client.multi();
-            build(&mut multi);
-            let Err(failed) = multi.commit().await else {
-                self.are_markers_denied.store(true, Ordering::Relaxed);
-                return Ok(());
-            };
-            let error = zk_client::Error::from(failed);
-            let is_transient =
-                error.is_transient() || error.code() == Some(ErrorCode::NOT_READ_ONLY);
-            if is_closed || !is_transient || error.outcome() != Outcome::NotDone {
-                return Err(error);
-            }
-        }
+        commit_unmarked(&self.client, build).await?;
+        self.are_markers_denied.store(true, Ordering::Relaxed);
+        Ok(())
     }
 
-    /// Creates the parent of the commit markers, if this client is allowed to.
-    pub(super) async fn create_marker_parent(&self) -> Result<(), zk_client::Error> {
-        match create_path(&self.client, &self.lock_path).await {
-            Err(error) if is_no_auth(&error) => {
-                self.are_markers_denied.store(true, Ordering::Relaxed);
-                Ok(())
+    /// Commits a transaction with a commit marker, creating the marker's parent if necessary.
+    async fn commit_with_marker(
+        &self,
+        build: impl Fn(&mut Multi<'_>),
+    ) -> Result<(), zk_client::Error> {
+        let parent = self.commit_markers.parent();
+        let is_marker = |path: &str| {
+            path.rsplit_once('/')
+                .is_some_and(|(it, _)| parent.as_str() == it)
+        };
+        loop {
+            match self.commit_markers.commit(&build).await {
+                Err(error) if error.is_no_node() && error.path().is_some_and(is_marker) => {}
+                result => return result,
             }
-            result => result,
+            create_missing(&self.client, parent, CreateMode::Container).await?;
         }
     }
 
@@ -232,8 +227,8 @@ impl ItemStore {
             return Ok(());
         }
         loop {
-            written.set();
             let put = self.commit(|multi| {
+                written.set();
                 for (name, data) in nodes {
                     let path = child_path(parent.as_path(), name);
                     let _ = multi
@@ -247,7 +242,6 @@ impl ItemStore {
             }
             let not_put = |error| Error::from_client(parent, error).with_outcome(Outcome::NotDone);
             create_path(&self.client, parent).await.map_err(not_put)?;
-            self.create_marker_parent().await.map_err(not_put)?;
         }
     }
 
@@ -306,7 +300,7 @@ impl ItemStore {
                 // Claim the item as part of the multi, so that the removal fails if a consumer has
                 // already claimed it. The same multi deletes the claim node, so other clients never
                 // see that node.
-                let commit = self.commit_markers.commit(|multi| {
+                let commit = self.commit(|multi| {
                     let _ = multi
                         .create(claim_path.as_str(), Bytes::new())
                         .mode(CreateMode::Ephemeral);
@@ -372,7 +366,15 @@ impl ItemStore {
 /// Creates a persistent node if it does not already exist. Missing parents are created as container
 /// nodes.
 pub(super) async fn create_path(client: &Client, path: &ZPathBuf) -> Result<(), zk_client::Error> {
-    let create = client.create(path, client.default_data());
+    create_missing(client, path, CreateMode::Persistent).await
+}
+
+async fn create_missing(
+    client: &Client,
+    path: &ZPathBuf,
+    mode: CreateMode,
+) -> Result<(), zk_client::Error> {
+    let create = client.create(path, client.default_data()).mode(mode);
     match create.with_container_parents().idempotent().send().await {
         // The server checks the parent's ACL before it checks whether the node exists.
         Err(error) if is_no_auth(&error) => match client.exists(path).send().await? {

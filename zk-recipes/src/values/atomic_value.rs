@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::Mutex;
-use zk_client::{Client, CreateMode, ErrorCode, IntoData, IntoPath, NodeData, Outcome};
+use zk_client::{Client, CreateMode, ErrorCode, IntoData, IntoPath, Multi, NodeData, Outcome};
 use zk_proto::{ZPath, ZPathBuf, Zxid};
 
 use super::{ANY_VERSION, check_size, parse_path};
 use crate::error::{Error, ErrorKind, ValueError};
 use crate::kit::cache::children::child_path;
-use crate::kit::commit_marker::{CommitMarkers, is_commit_marker};
+use crate::kit::commit_marker::{CommitMarkers, commit_unmarked, is_commit_marker};
 use crate::kit::session::backoff::ConflictBackoff;
 use crate::kit::session::client_views::with_unlimited_retry;
 use crate::kit::session::connection::ConnectionMonitor;
@@ -64,8 +64,9 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// can remain unknown only if the session ends, the client is closed or the [operation](Operation)
 /// gives up before that check completes.
 ///
-/// The check relies on a *commit marker*, which is an ephemeral child node named `receipt-<uuid>`.
-/// The marker exists until this value and its clones are dropped. This has three consequences:
+/// The check relies on a *commit marker*, which is an ephemeral child node named `commit-<uuid>`.
+/// The marker exists until this value and its clones are dropped, or until the client needs it
+/// elsewhere: a client has at most 128. This has three consequences:
 ///
 /// * The client needs permission to create children of the value's node.
 /// * The markers must be deleted before the value's node can be deleted. [`delete`](Self::delete)
@@ -84,7 +85,8 @@ struct Inner {
     /// The user's client, whose retry policy bounds each operation.
     user_client: Client,
     path: ZPathBuf,
-    commit_markers: CommitMarkers,
+    /// `None` if the value must not have children.
+    commit_markers: Option<CommitMarkers>,
     /// Serializes writes from clones of this value. Concurrent writes would conflict with each
     /// other and have to be retried.
     update_mutex: Mutex<()>,
@@ -107,10 +109,23 @@ impl DistributedAtomicValue {
     ///
     /// Returns [`BadPath`](ErrorKind::BadPath) if the path is malformed.
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
-        let (path, user_client) = (parse_path(path)?, client.clone());
-        let client = with_unlimited_retry(client);
-        let commit_markers = CommitMarkers::new(client.clone(), path.clone());
-        Ok(Self {
+        Ok(Self::at(client, parse_path(path)?, true))
+    }
+
+    /// Like [`new`](Self::new), for a node that other programs manage too. It never gets a child, so
+    /// a lost reply can leave the outcome of a write unknown.
+    #[cfg(feature = "serde")]
+    pub(crate) fn without_markers<'p>(
+        client: &Client,
+        path: impl IntoPath<'p>,
+    ) -> Result<Self, Error> {
+        Ok(Self::at(client, parse_path(path)?, false))
+    }
+
+    fn at(client: &Client, path: ZPathBuf, uses_markers: bool) -> Self {
+        let (user_client, client) = (client.clone(), with_unlimited_retry(client));
+        let commit_markers = uses_markers.then(|| CommitMarkers::new(client.clone(), path.clone()));
+        Self {
             inner: Arc::new(Inner {
                 client,
                 user_client,
@@ -119,7 +134,7 @@ impl DistributedAtomicValue {
                 update_mutex: Mutex::default(),
             }),
             lock: None,
-        })
+        }
     }
 
     /// Sets a lock that updates fall back to after repeated conflicts. The lock makes contending
@@ -295,23 +310,24 @@ impl DistributedAtomicValue {
             Precondition::Absent | Precondition::Exists => None,
         };
         let mut unknown_outcome = None;
-        flag.set();
-        let written = loop {
-            let written = self.inner.commit_markers.commit_fenced(czxid, |multi| {
-                let new = new.clone();
-                match precondition {
-                    Precondition::Absent => {
-                        multi.create(path, new);
-                    }
-                    Precondition::Version(version, _) => {
-                        multi.set_data(path, new).version(version);
-                    }
-                    Precondition::Exists => {
-                        multi.set_data(path, new);
-                    }
+        let build = |multi: &mut Multi<'_>| {
+            flag.set();
+            match precondition {
+                Precondition::Absent => _ = multi.create(path, &new),
+                Precondition::Version(version, _) => {
+                    drop(multi.set_data(path, &new).version(version))
                 }
-            });
-            let error = match (written.await, &unknown_outcome) {
+                Precondition::Exists => drop(multi.set_data(path, &new)),
+            }
+        };
+        let written = loop {
+            let written = match &self.inner.commit_markers {
+                Some(markers) => markers.commit_fenced(czxid, build).await,
+                None => commit_unmarked(&self.inner.client, build)
+                    .await
+                    .map(|()| true),
+            };
+            let error = match (written, &unknown_outcome) {
                 (Ok(false), Some(unknown_outcome)) => {
                     return Err(Error::from_write(path, Clone::clone(unknown_outcome)));
                 }
@@ -324,7 +340,7 @@ impl DistributedAtomicValue {
                 Precondition::Exists => error.is_no_node(),
             };
             match precondition {
-                // The session ended, so the outcome is unknown. It is safe to retry. If the first
+                // The outcome is unknown. It is safe to retry. If the first
                 // attempt was applied, the node has changed, so the retry will fail its
                 // precondition check.
                 Precondition::Absent | Precondition::Version(..)
@@ -338,6 +354,7 @@ impl DistributedAtomicValue {
                     }
                 }
                 _ if is_conflict && unknown_outcome.is_none() => break false,
+                _ if is_conflict && self.was_overtaken(precondition, &new).await => break false,
                 _ => return Err(Error::from_write(path, unknown_outcome.unwrap_or(error))),
             }
         };
@@ -345,6 +362,18 @@ impl DistributedAtomicValue {
             flag.clear();
         }
         Ok(written)
+    }
+
+    /// Returns whether the only write since `precondition` held is known to be another client's.
+    ///
+    /// Equal data proves nothing, because two clients can both increment 5 to 6.
+    async fn was_overtaken(&self, precondition: Precondition, new: &Bytes) -> bool {
+        let (Precondition::Version(version, czxid), Ok(Some(node))) =
+            (precondition, self.read().await)
+        else {
+            return false;
+        };
+        (node.stat.version, node.stat.czxid) == (version.wrapping_add(1), czxid) && node.data != new
     }
 
     async fn create_parent(&self) -> Result<(), zk_client::Error> {

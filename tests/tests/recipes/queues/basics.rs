@@ -67,11 +67,11 @@ pub(crate) async fn wait_remaining(fixture: &RecipeFixture, client: &Client, ite
     .await;
 }
 
-/// Waits until only commit markers remain under the lock path of the queue at `path`.
+/// Waits until nothing remains under the lock path of the queue at `path`.
 pub(super) async fn wait_claims_released(client: &Client, path: &str) {
     wait_for("release of all claims", async || {
         let names = child_names(client, &format!("{path}-locks")).await;
-        names.iter().all(|name| name.starts_with("receipt"))
+        names.is_empty()
     })
     .await;
 }

@@ -298,7 +298,7 @@ async fn sharded_consumer_polls_other_shards_after_one_fails() {
     let (_server, _, client) = simulate(TICK, TIMEOUT).await;
     create(&client, "/jobs/queue-a", "").await;
     for shard in ["/jobs/queue-b", "/jobs/queue-c"] {
-        let queue = DistributedQueue::builder(&client, shard).lock_path("/receipts");
+        let queue = DistributedQueue::builder(&client, shard).lock_path("/unused");
         queue.build().unwrap().put_all(["1", "2"]).await.unwrap();
     }
     // Make the lock path of shard `b` read-only, so that its items cannot be claimed.

@@ -489,9 +489,9 @@ async fn commit_marker_that_denies_writes_is_deleted() {
     for _ in 0..3 {
         queue.put("job").await.unwrap();
         sleep(SECOND).await;
-        let markers = client.get_children(LOCKS).await.unwrap().names;
+        let markers = client.get_children("/jobs-commits").await.unwrap().names;
         assert_eq!(markers.len(), 1, "{markers:?}");
-        let marker = format!("{LOCKS}/{}", markers[0]);
+        let marker = format!("/jobs-commits/{}", markers[0]);
         client.set_acl(marker, [anyone(Perms::READ)]).await.unwrap();
     }
     assert_eq!(queue.len().await.unwrap(), 3);

@@ -1,0 +1,98 @@
+//! Checks that what the SDK creates on its own stays bounded. See `docs/recipes/README.md`.
+//!
+//! Apache ZooKeeper cannot restart after closing a session with about 1 MB of ephemeral paths.
+
+use std::time::Duration;
+
+use futures_util::future::{join_all, try_join_all};
+use testkit::cancel::drop_after;
+use tests::recipe_fixture::RecipeFixture;
+use zk_client::Client;
+use zk_recipes::{DistributedAtomicLong, DistributedQueue, InterProcessMutex, KeyedMutex};
+
+use crate::support::{ok, setup_proxied, wait_for};
+
+const MAX_MARKERS: usize = 128;
+const BURST: usize = 300;
+
+async fn setup(name: &str) -> (RecipeFixture, Client) {
+    let (fixture, client, proxy) = setup_proxied(&format!("bounds-{name}")).await;
+    proxy.latency(Duration::from_millis(5));
+    // The proxy stops when its last handle is dropped.
+    tokio::spawn(async move { (std::future::pending::<()>().await, proxy) });
+    (fixture, client)
+}
+
+async fn ephemerals(client: &Client) -> usize {
+    client.get_ephemerals("/").await.unwrap().len()
+}
+
+#[tokio::test]
+async fn commit_markers_are_bounded_for_any_concurrency_and_number_of_handles() {
+    let (fixture, client) = setup("markers").await;
+    let path = |name: &str| format!("{}/{name}", fixture.path);
+    let queue = || DistributedQueue::new(&client, path("jobs")).unwrap();
+    let counters: Vec<_> = (0..BURST)
+        .map(|n| DistributedAtomicLong::new(&client, path(&n.to_string())).unwrap())
+        .collect();
+    let shared = queue();
+    let bursts = async {
+        ok(try_join_all((0..BURST).map(|_| shared.put("x")))).await;
+        ok(try_join_all(
+            (0..BURST).map(async |_| queue().put("x").await),
+        ))
+        .await;
+        ok(try_join_all(counters.iter().map(|it| it.increment()))).await;
+        join_all((0..BURST).map(|_| drop_after(shared.put("x"), 1))).await;
+        ok(try_join_all(counters.iter().map(|it| it.increment()))).await
+    };
+    let sample = async {
+        loop {
+            let count = ephemerals(&client).await;
+            assert!(count <= MAX_MARKERS, "{count} ephemeral nodes");
+        }
+    };
+    tokio::select! {
+        sums = bursts => assert_eq!(sums, [2; BURST]),
+        () = sample => {}
+    }
+    assert!(shared.len().await.unwrap() as usize >= 2 * BURST);
+    let locks = client.exists(path("jobs-locks")).await.unwrap();
+    assert_eq!(locks, None, "a producer's ACL could lock the consumers out");
+}
+
+#[tokio::test]
+async fn cleanup_keeps_up_with_dropped_guards_and_canceled_acquires() {
+    let (fixture, client) = setup("cleanup").await;
+    let keys = KeyedMutex::new(&client, &fixture.path).unwrap();
+    let mutexes: Vec<_> = (0..BURST)
+        .map(|n| keys.key(n.to_string()).unwrap())
+        .collect();
+    for _ in 0..3 {
+        // The guards that the last round dropped do not make these attempts fail.
+        let guards = ok(try_join_all(
+            mutexes.iter().map(InterProcessMutex::try_acquire),
+        ))
+        .await;
+        assert_eq!(ephemerals(&client).await, guards.len());
+    }
+    for _ in 0..6 {
+        let mut attempts = Box::pin(join_all(mutexes.iter().map(|mutex| mutex.enter())));
+        tokio::select! {
+            biased;
+            _ = &mut attempts => {}
+            _ = client.exists("/") => {}
+        }
+        drop(attempts);
+        let count = ephemerals(&client).await;
+        assert!(count <= 3 * BURST, "{count} ephemeral nodes");
+    }
+    wait_for("all nodes are deleted", async || {
+        ephemerals(&client).await == 0
+    })
+    .await;
+    wait_for("all watches are removed", async || {
+        fixture.watches().await == 0
+    })
+    .await;
+}
