@@ -7,7 +7,7 @@ use testkit::apache::Distribution;
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tokio::task::{JoinHandle, JoinSet};
 use zk_client::Client;
-use zk_recipes::{Error, GuardWatcher, InterProcessMutex};
+use zk_recipes::{Error, Guard, InterProcessMutex};
 
 use crate::mixed::{Kind, MixedEnsemble};
 
@@ -20,14 +20,13 @@ async fn connect(hosts: String, timeout: Duration) -> Client {
 /// Acquires a lock and spawns a task that runs a never-ending future under the lock's guard.
 ///
 /// The task returns an error once the lock is no longer guaranteed to be held.
-async fn hold(client: &Client, path: &str) -> (GuardWatcher, JoinHandle<Result<(), Error>>) {
+async fn hold(client: &Client, path: &str) -> (Guard, JoinHandle<Result<(), Error>>) {
     let mutex = InterProcessMutex::new(client, path).expect("the path should be valid");
     let guard = with_timeout(mutex.acquire())
         .await
         .expect("acquire should succeed");
-    let watcher = guard.watcher();
-    let work = async move { guard.run(std::future::pending()).await };
-    (watcher, tokio::spawn(work))
+    let work = guard.spawn(std::future::pending());
+    (guard, work)
 }
 
 /// Checks that a lock holder stops working before it loses the lock when its server is partitioned.
@@ -63,7 +62,7 @@ pub async fn isolated_holders_stop_in_time(
         for ticks in [2, 3, 5] {
             let path = format!("/{role}-{ticks}");
             let holder = connect(ensemble.addr(isolated), tick * ticks).await;
-            let (watcher, work) = hold(&holder, &path).await;
+            let (guard, work) = hold(&holder, &path).await;
             holders.push(holder);
             let next = connect(ensemble.addr((leader + 2) % 3), tick * 20).await;
             contenders.spawn(async move {
@@ -71,7 +70,7 @@ pub async fn isolated_holders_stop_in_time(
                 let _guard = mutex.acquire().await.expect("acquire should succeed");
                 // `Guard::run` checks `safe_for` before each poll. Once `safe_for` is zero, the old
                 // holder's work cannot continue, even if its task has not woken up yet.
-                assert!(watcher.safe_for().is_zero(), "{path} has two holders");
+                assert!(guard.safe_for().is_zero(), "{path} has two holders");
                 assert!(work.await.expect("the task should not panic").is_err());
             });
         }

@@ -8,22 +8,22 @@
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use tokio::task::coop;
+use tokio::task::{JoinHandle, coop};
 use zk_client::{Client, Multi, Outcome};
 use zk_proto::{SessionId, ZPath, ZPathBuf, Zxid};
 
 use crate::error::{Error, ErrorKind};
 use crate::kit::hold::set::HoldSet;
 use crate::kit::hold::state::{HoldState, LossReason};
-use crate::kit::hold::stop::StopWhen;
+use crate::kit::hold::stop::{StopReason, StopWhen};
 use crate::kit::hold::{Hold, HoldWatcher};
 use crate::kit::node::ANY_VERSION;
 use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::stream::{Unfold, stream};
-use crate::locks::{Share, with_guard};
+use crate::locks::{Running, Share, is_in_reentrant};
 use crate::operation::Operation;
 use crate::revocation::Revocations;
 
@@ -121,8 +121,8 @@ impl fmt::Display for FencingToken {
 ///   a connection loss. Dropping never blocks, but waiters may get the lock slightly later.
 /// * If the process crashes, the server deletes the node when the session expires.
 ///
-/// If the lock has been [reentered](crate::InterProcessMutex#reentrancy), it stays held until all
-/// of its guards are released or dropped.
+/// Cloning a guard is cheap. The lock stays held until all clones, and all guards that
+/// [reentered](crate::InterProcessMutex#reentrancy) it, are released or dropped.
 ///
 /// # Detecting a lost lock
 ///
@@ -133,22 +133,23 @@ impl fmt::Display for FencingToken {
 /// * [`state`](Self::state) returns `Held`, `Suspended` (disconnected, so ownership cannot be
 ///   confirmed) or `Lost` (permanent).
 /// * [`run`](Self::run) cancels your work before another client can acquire the lock.
-/// * [`safe_for`](Self::safe_for) returns how much longer the lock is guaranteed to be held.
-///   Blocking code should check it before each step.
+/// * [`spawn`](Self::spawn) does the same on a new task.
+/// * [`spawn_blocking`](Self::spawn_blocking) runs code that cannot be canceled, and keeps the lock
+///   until it returns. Such code checks [`safe_for`](Self::safe_for) before each step.
 /// * [`lost`](Self::lost) completes once the lock is known to be lost. By then, another client may
 ///   already have acquired the lock.
 /// * [`fencing_token`](Self::fencing_token) lets the protected resource reject requests from a
 ///   former holder. This is the only protection against a paused process. For writes to ZooKeeper,
 ///   use [`fenced_multi`](Self::fenced_multi).
 ///
-/// Tasks that do not own the guard can use a [`watcher`](Self::watcher).
+/// To observe the lock without keeping it held, use a [`watcher`](Self::watcher).
 ///
 /// # Panics
 ///
 /// [`release`](Self::release), [`verify`](Self::verify) and [`wait_resolved`](Self::wait_resolved)
 /// sleep before retrying after a connection loss. The sleep panics unless it runs in a tokio
 /// runtime that has timers enabled. Dropping a guard does not require a runtime.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 #[must_use = "dropping the guard releases the lock immediately"]
 #[doc(alias = "MutexGuard")]
 #[doc(alias = "Lease")]
@@ -156,22 +157,33 @@ pub struct Guard {
     inner: Arc<GuardInner>,
 }
 
-/// State shared by a guard and its copies from [`Guard::reenter`].
+/// A reference to a guard that does not keep the lock held.
+#[derive(Clone, Debug)]
+pub(crate) struct WeakGuard(Weak<GuardInner>);
+
+impl WeakGuard {
+    pub(crate) fn upgrade(&self) -> Option<Guard> {
+        self.0.upgrade().map(|inner| Guard { inner })
+    }
+}
+
+/// State shared by a guard and its clones.
 #[derive(Debug)]
 struct GuardInner {
-    shares: Vec<Share>,
+    shares: Vec<Arc<Share>>,
     watcher: GuardWatcher,
 }
 
 impl Guard {
     /// Creates a guard for the recipe at `path`. `holds` must not be empty.
-    pub(crate) fn from_holds(path: impl AsRef<str>, holds: Vec<Hold>) -> Self {
-        Self::from_shares(path, holds.into_iter().map(Share::new).collect())
+    pub(crate) fn from_holds(path: ZPath<'_>, holds: Vec<Hold>) -> Self {
+        let shares = holds.into_iter().map(|hold| Share::new(path, hold));
+        Self::from_shares(path, shares.collect())
     }
 
     /// Like [`from_holds`](Self::from_holds), for nodes that other guards may hold too.
-    pub(crate) fn from_shares(path: impl AsRef<str>, shares: Vec<Share>) -> Self {
-        let hold_set = HoldSet::new(shares.iter().map(Share::watcher));
+    pub(crate) fn from_shares(path: impl AsRef<str>, shares: Vec<Arc<Share>>) -> Self {
+        let hold_set = HoldSet::new(shares.iter().map(|share| share.watcher()));
         let holds = hold_set.holds();
         let last = holds.last().expect("a guard holds at least one node");
         let checks = holds.iter().map(|hold| (hold.path.clone(), ANY_VERSION));
@@ -190,18 +202,16 @@ impl Guard {
         Self::from_shares(path, [self.shares(), next.shares()].concat())
     }
 
-    pub(crate) fn shares(&self) -> &[Share] {
+    pub(crate) fn shares(&self) -> &[Arc<Share>] {
         &self.inner.shares
     }
 
-    /// Returns the shares of a guard that has not been handed to the user yet.
-    pub(crate) fn shares_mut(&mut self) -> &mut [Share] {
-        let inner = Arc::get_mut(&mut self.inner);
-        &mut inner.expect("a new guard has no copies").shares
+    pub(crate) fn downgrade(&self) -> WeakGuard {
+        WeakGuard(Arc::downgrade(&self.inner))
     }
 
     fn holds(&self) -> impl Iterator<Item = &Hold> {
-        self.shares().iter().map(Share::hold)
+        self.shares().iter().map(|share| share.hold())
     }
 
     /// Cancels any work started with [`run`](Self::run), in preparation for a leadership handover.
@@ -212,23 +222,24 @@ impl Guard {
         self.holds().for_each(Hold::hand_over);
     }
 
-    /// Returns whether other guards from the same acquisition exist.
-    pub(crate) fn is_shared(&self) -> bool {
-        Arc::strong_count(&self.inner) > 1
+    /// Returns the guard if no other one holds its nodes, after which none can appear. Otherwise
+    /// [stops](Self::hand_over) the work under the others, which would block the successor.
+    pub(crate) fn into_last(self) -> Option<Self> {
+        // Unwrapping invalidates the weak references.
+        let (is_unique, inner) = match Arc::try_unwrap(self.inner) {
+            Ok(inner) => (true, Arc::new(inner)),
+            Err(inner) => (false, inner),
+        };
+        let guard = Self { inner };
+        if is_unique && guard.shares().iter().all(Share::is_last) {
+            return Some(guard);
+        }
+        guard.hand_over();
+        None
     }
 
     fn hold_set(&self) -> &HoldSet {
         &self.inner.watcher.hold_set
-    }
-
-    /// Reenters the lock, returning another guard for the same acquisition.
-    ///
-    /// This does not contact the server. The lock is released when the last guard is released or
-    /// dropped. If the lock has been lost, the new guard also reports it as lost.
-    pub fn reenter(&self) -> Self {
-        Self {
-            inner: Arc::clone(&self.inner),
-        }
     }
 
     /// Returns a handle that observes this guard's state without keeping the lock held.
@@ -288,35 +299,8 @@ impl Guard {
     /// above a third of the session timeout. Call this again before each step of the work.
     ///
     /// This method does not contact the server, never blocks, and can be called from any thread.
-    /// Use it to stop blocking work, which [`run`](Self::run) cannot cancel. `is_held` is stricter:
-    /// it returns `false` after any connection loss.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let server = zk_server_lite::ZkServer::start().await?;
-    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-    /// # let mutex = zk_recipes::InterProcessMutex::new(&client, "/locks/report")?;
-    /// # fn write_page(_page: u32) {}
-    /// use std::time::Duration;
-    ///
-    /// let guard = mutex.acquire().await?;
-    /// let watcher = guard.watcher();
-    /// let written = tokio::task::spawn_blocking(move || {
-    ///     for page in 0..100 {
-    ///         // Writing a page takes less than a second.
-    ///         if watcher.safe_for() < Duration::from_secs(1) {
-    ///             return page;
-    ///         }
-    ///         write_page(page);
-    ///     }
-    ///     100
-    /// })
-    /// .await?;
-    /// assert_eq!(written, 100);
-    /// guard.release().await?;
-    /// # Ok(()) }
-    /// ```
+    /// Use it to stop [blocking work](Self::spawn_blocking), which `run` cannot cancel. It is also
+    /// zero once the work should stop because leadership has ended or the client is closing.
     ///
     /// The result refers to the session that acquired this guard, even if the client has since
     /// opened a new one. The caveats of [`run`](Self::run) apply.
@@ -473,10 +457,8 @@ impl Guard {
     /// output is discarded and an error is returned, because another client may have held the lock
     /// in the meantime.
     ///
-    /// Tasks that the work spawns, including `spawn_blocking` tasks, are not canceled. To abort
-    /// them together with the work, spawn them on a `JoinSet` or a similar type that the work owns.
-    /// Alternatively, give them a [`watcher`](Self::watcher) and check [`safe_for`](Self::safe_for)
-    /// before each step.
+    /// Tasks that the work starts with `tokio::spawn`, `spawn_blocking` or a `JoinSet` can outlive
+    /// the lock. Use [`spawn`](Self::spawn) and [`spawn_blocking`](Self::spawn_blocking) instead.
     ///
     /// The deadline is valid under any network partition, subject to the assumptions listed in
     /// [`Client::safe_for`]. Operations that must never happen twice also need a [fencing
@@ -564,10 +546,126 @@ impl Guard {
         when: StopWhen,
         work: Pin<&mut F>,
     ) -> Result<F::Output, Error> {
-        self.inner
-            .watcher
-            .run_until(when, with_guard(self, work))
-            .await
+        if !is_in_reentrant() {
+            return self.run_here(when, work).await;
+        }
+        // The scope's guards do not exclude each other, so their work must take turns.
+        let take_turns = Box::pin(async {
+            let mut shares = Vec::new();
+            for share in self.shares() {
+                shares.push(share.take_turn().await);
+            }
+            Self::from_shares(self.recipe_path(), shares)
+        });
+        let guard = self.inner.watcher.run_until(when, take_turns).await;
+        let guard = guard.map_err(|error| error.with_outcome(Outcome::NotDone))?;
+        guard.run_here(when, work).await
+    }
+
+    /// Runs `work` at this guard's own level, without waiting for a turn.
+    pub(crate) async fn run_here<F: Future>(
+        &self,
+        when: StopWhen,
+        work: Pin<&mut F>,
+    ) -> Result<F::Output, Error> {
+        let running = Running::new(self.clone());
+        self.inner.watcher.run_until(when, running.poll(work)).await
+    }
+
+    /// Spawns a task that keeps the lock held, and runs `work` as [`run`](Self::run) does.
+    ///
+    /// The task watches the safety deadline itself, so it stops in time whatever happens to its
+    /// parent. Dropping the handle does not stop it. Call [`abort`](JoinHandle::abort) to do so.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = zk_server_lite::ZkServer::start().await?;
+    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
+    /// # let mutex = zk_recipes::InterProcessMutex::new(&client, "/locks/report")?;
+    /// # async fn upload(_part: u32) {}
+    /// let guard = mutex.acquire().await?;
+    /// let uploads: Vec<_> = (0..3).map(|part| guard.spawn(upload(part))).collect();
+    /// drop(guard); // held until the last upload ends
+    /// for upload in uploads {
+    ///     // The outer error comes from tokio, the inner error from the lock.
+    ///     upload.await??;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// The task's result has the errors of [`run`](Self::run).
+    ///
+    /// # Panics
+    ///
+    /// Panics if called outside a tokio runtime.
+    pub fn spawn<F>(&self, work: F) -> JoinHandle<Result<F::Output, Error>>
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        let guard = self.for_spawned_task();
+        let task = Owning {
+            work: Box::pin(work),
+            owner: guard,
+        };
+        tokio::spawn(async move {
+            let mut task = task;
+            let work = task.work.as_mut();
+            task.owner.run_here(StopWhen::default(), work).await
+        })
+    }
+
+    /// Runs `work` on tokio's blocking thread pool, and keeps the lock held until it returns.
+    ///
+    /// That holds even if the caller is canceled, leadership ends, [`Client::close`] is called or
+    /// the runtime shuts down. Nothing can keep the lock during a network partition, so split the
+    /// work into steps, and start a step only if [`safe_for`](Self::safe_for) is long enough.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = zk_server_lite::ZkServer::start().await?;
+    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
+    /// # let mutex = zk_recipes::InterProcessMutex::new(&client, "/locks/report")?;
+    /// # fn write_page(_page: u32) {}
+    /// use std::time::Duration;
+    ///
+    /// let guard = mutex.acquire().await?;
+    /// let task = guard.spawn_blocking(|guard| {
+    ///     for page in 0..100 {
+    ///         // Writing a page takes less than a second.
+    ///         if guard.safe_for() < Duration::from_secs(1) {
+    ///             return page;
+    ///         }
+    ///         write_page(page);
+    ///     }
+    ///     100
+    /// });
+    /// assert_eq!(task.await??, 100);
+    /// guard.release().await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// The task's result has the errors of [`run`](Self::run). If the lock is already lost or the
+    /// client is closing, `work` is not called. If the lock may have been lost by the time `work`
+    /// returns, its output is discarded.
+    ///
+    /// # Panics
+    ///
+    /// Panics if called outside a tokio runtime.
+    pub fn spawn_blocking<R: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self) -> R + Send + 'static,
+    ) -> JoinHandle<Result<R, Error>> {
+        let guard = self.for_spawned_task();
+        let running = Running::new(guard.clone());
+        let work = move || running.call(|| work(&guard));
+        self.inner.watcher.spawn_blocking(work)
+    }
+
+    fn for_spawned_task(&self) -> Self {
+        let shares = self.shares().iter().map(Share::for_spawned_task);
+        Self::from_shares(self.recipe_path(), shares.collect())
     }
 
     /// Starts a multi that commits only if the holder's node still exists.
@@ -600,8 +698,8 @@ impl Guard {
 
     /// Releases the lock and waits for the server to confirm the release.
     ///
-    /// The call fails once the client's retry policy gives up, but the delete is retried in the
-    /// background until the session ends. If the guard holds several nodes, they are released in
+    /// The call waits for up to three seconds by [default](Operation#shutdown), but the delete is
+    /// retried in the background until the session ends. If the guard holds several nodes, they are released in
     /// reverse order of acquisition.
     ///
     /// A node that other guards still hold is not deleted, so its lock stays held.
@@ -615,8 +713,8 @@ impl Guard {
     ///   server confirmed the delete. Another client may have held the lock before this call. No
     ///   cleanup is needed: the node is deleted when its session expires, or by the background
     ///   worker if the client reconnects first.
-    /// * [`Request`](ErrorKind::Request) if the server rejects the delete. The node then blocks
-    ///   other contenders until the session ends.
+    /// * [`Request`](ErrorKind::Request) if the server rejects the delete. The node blocks other
+    ///   contenders until a retry in the background succeeds.
     /// * An [unreachable](Error::is_unreachable) error if no server confirms the delete in time. No
     ///   cleanup is needed.
     ///
@@ -625,7 +723,7 @@ impl Guard {
     /// Cancel safe. If the future is dropped, the background worker completes the release.
     pub fn release(self) -> Operation<'static, ()> {
         let (client, path) = (self.client().clone(), self.recipe_path().to_owned());
-        Operation::detached(&client, path, self.release_nodes())
+        Operation::shutdown(&client, path, self.release_nodes())
     }
 
     /// Like [`release`](Self::release), but waits until the delete is confirmed or the session
@@ -656,7 +754,16 @@ impl Guard {
     }
 }
 
+/// Work and the value that holds its lock. The field order drops the work first, even if its task is
+/// aborted or never polled.
+pub(crate) struct Owning<W, T> {
+    pub(crate) work: W,
+    pub(crate) owner: T,
+}
+
 /// A handle that observes a [`Guard`] without keeping the lock held.
+///
+/// The lock can be released at any moment, so use a watcher for monitoring, not to protect work.
 ///
 /// Watchers are created by [`Guard::watcher`] and are cheap to clone. The lock is released when its
 /// last guard is released or dropped, even if watchers remain.
@@ -672,13 +779,7 @@ impl Guard {
 /// # let mutex = zk_recipes::InterProcessMutex::new(&client, "/locks/report")?;
 /// let guard = mutex.acquire().await?;
 /// let watcher = guard.watcher();
-/// let helper = tokio::spawn(async move {
-///     while watcher.is_held() {
-///         // Do one step of the work.
-///         tokio::task::yield_now().await;
-///     }
-///     watcher.state()
-/// });
+/// let helper = tokio::spawn(async move { watcher.ended().await });
 /// guard.release().await?;
 /// assert_eq!(helper.await?, zk_recipes::HoldState::Released);
 /// # Ok(()) }
@@ -744,11 +845,48 @@ impl GuardWatcher {
         self.state() == HoldState::Held
     }
 
-    /// Returns how much longer the lock is guaranteed to be held. See [`Guard::safe_for`].
-    ///
-    /// The result is zero after all guards have been released or dropped.
-    pub fn safe_for(&self) -> Duration {
+    /// Implements [`Guard::safe_for`]. Only a value that keeps the node alive may expose this.
+    pub(crate) fn safe_for(&self) -> Duration {
+        let mut holds = self.hold_set.holds().iter();
+        match holds.any(|hold| hold.client.is_closing()) {
+            true => Duration::ZERO,
+            false => self.hold_set.safe_for(),
+        }
+    }
+
+    /// Like [`safe_for`](Self::safe_for), but not cut short while `close` waits for blocking work.
+    pub(crate) fn time_until_deadline(&self) -> Duration {
         self.hold_set.safe_for()
+    }
+
+    pub(crate) fn recipe_path(&self) -> &str {
+        &self.path
+    }
+
+    /// Implements [`Guard::spawn_blocking`]. `work` must keep the node alive.
+    pub(crate) fn spawn_blocking<R: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> R + Send + 'static,
+    ) -> JoinHandle<Result<R, Error>> {
+        let holds = self.hold_set.holds().iter();
+        let close_guards: Option<Vec<_>> = holds.map(|hold| hold.client.defer_close()).collect();
+        let watcher = self.clone();
+        tokio::task::spawn_blocking(move || {
+            let Some(_close_guards) = close_guards else {
+                return Err(Error::lost(&watcher.path, LossReason::ClientClosed));
+            };
+            let check = |outcome| {
+                let checked = watcher.hold_set.time_until_stop(StopWhen::default());
+                checked.map_err(|stop| watcher.stop_error(stop, outcome))
+            };
+            check(Outcome::NotDone)?;
+            let output = work();
+            check(Outcome::Unknown).map(|_| output)
+        })
+    }
+
+    fn stop_error(&self, stop: StopReason, outcome: Outcome) -> Error {
+        self.add_loss_detail(Error::from_stop(&self.path, stop).with_outcome(outcome))
     }
 
     /// Returns a stream of changes to the lock's state. See [`Guard::state_changes`].
@@ -775,9 +913,7 @@ impl GuardWatcher {
             work.as_mut().poll(cx)
         });
         let result = self.hold_set.run(when, tracked).await;
-        result.map_err(|stop| {
-            self.add_loss_detail(Error::from_stop(&self.path, stop).with_outcome(outcome))
-        })
+        result.map_err(|stop| self.stop_error(stop, outcome))
     }
 
     /// Waits until the state differs from `from`, and returns the new state.

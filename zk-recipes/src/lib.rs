@@ -35,8 +35,8 @@
 //!   and [`try_acquire`](InterProcessMutex::try_acquire) does not wait.
 //!   [`enter`](InterProcessMutex::enter) reports your queue position before you wait.
 //! * Code inside [`with_lock`](InterProcessMutex::with_lock) or [`Guard::run`] can acquire the same
-//!   lock again, at any depth. Elsewhere, a second `acquire` waits like any other contender, unless
-//!   both calls have the same [`Owner`]. See [Reentrancy](InterProcessMutex#reentrancy).
+//!   lock again, at any depth. [`reentrant`] lets code that is ported from Curator call `acquire`
+//!   twice in a row. See [Reentrancy](InterProcessMutex#reentrancy).
 //! * [`KeyedMutex`] provides one mutex for each account, file name or other key.
 //! * [`InterProcessReadWriteLock`] admits many readers or one writer. Its read and write locks have
 //!   the same methods as the mutex.
@@ -152,7 +152,8 @@
 //!
 //! The job must not block its thread. Unlike the Java client, which has its own threads, this
 //! client keeps the session alive from a task on your runtime, and the session expires if that task
-//! is starved. Move long computations to `tokio::task::spawn_blocking`.
+//! is starved. Move long computations to [`LeaderTerm::spawn_blocking`], which keeps leadership
+//! until they have stopped.
 //!
 //! # Connection loss
 //!
@@ -261,8 +262,8 @@ pub use leader::{
 pub use locks::{
     InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
     InterProcessSemaphoreMutex, InterProcessSemaphoreV2, KeyedMutex, LeaseCount, LockMember,
-    MultiLockBuilder, MutexBuilder, Owner, PendingAcquire, ReadLock, ReadWriteLockBuilder,
-    SemaphoreBuilder, WriteLock,
+    MultiLockBuilder, MutexBuilder, PendingAcquire, ReadLock, ReadWriteLockBuilder,
+    SemaphoreBuilder, WriteLock, reentrant,
 };
 pub use nodes::{
     CacheChange, CacheChanges, CacheSnapshot, CuratorCache, CuratorCacheBuilder, Group,

@@ -96,7 +96,7 @@ async fn run_scenario(scenario: &Scenario) -> Result<(), BoxError> {
 
     // Reentering the lock does not contact the server. The lock is released when the last guard is
     // dropped.
-    let reentered = held.reenter();
+    let reentered = held.run(ada.mutex.acquire()).await??;
     drop(held);
     recorder.log("ada", "reenters the lock and drops the first guard");
     reentered.verify().await?;

@@ -66,7 +66,7 @@ async fn worker_is_listed_until_its_client_closes() -> Result<(), BoxError> {
     create.with_parents().await?;
 
     let client = Client::connect(server.connect_string()).await?;
-    let worker = GroupMember::join(&client, "/workers", "ada", "new")?;
+    let worker = GroupMember::take_over(&client, "/workers", "ada", "new")?;
     let is_there = |now: &BTreeSet<String>| now.contains("ada");
     // In each case, the current session must end up owning the node.
     for case in ["a former process", "an expired session", "a deleted node"] {

@@ -83,6 +83,11 @@ fn discovery_example_succeeds() -> Result<(), BoxError> {
 }
 
 #[test]
+fn reentrant_lock_example_succeeds() -> Result<(), BoxError> {
+    runs(env!("CARGO_BIN_EXE_reentrant_lock"))
+}
+
+#[test]
 fn multi_lock_example_succeeds() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_multi_lock"))
 }

@@ -15,6 +15,11 @@ pub enum ConfigurationError {
     },
     /// The configuration's root node, or every key under it, was deleted.
     Deleted,
+    /// The update edits a list whose elements have keys that the application's type does not know,
+    /// and it is unclear which elements should keep them. Nothing was written.
+    ///
+    /// Adding, removing and moving elements is possible, unless the type reorders them itself.
+    AmbiguousListEdit,
 }
 
 impl fmt::Display for ConfigurationError {
@@ -23,6 +28,11 @@ impl fmt::Display for ConfigurationError {
             Self::Rejected { reason } => write!(
                 f,
                 "the validator rejected the configuration: {reason}; write a valid value"
+            ),
+            Self::AmbiguousListEdit => write!(
+                f,
+                "the update would lose unknown keys inside a list; add them to the element type, \
+                 for example with #[serde(flatten)], or remove the element in a separate update"
             ),
             Self::Deleted => write!(
                 f,

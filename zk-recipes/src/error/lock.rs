@@ -20,6 +20,14 @@ pub enum LockError {
     /// No request was sent. Release the read lock first.
     #[doc(alias = "upgrade")]
     UpgradeWouldDeadlock,
+    /// The task has waited five seconds for a lock whose guard it acquired itself, and no work has
+    /// run under that guard in the meantime.
+    ///
+    /// See [Reentrancy](crate::InterProcessMutex#reentrancy). The earlier guard is not affected.
+    WouldDeadlock,
+    /// The caller has waited five seconds for its own guard, which cannot be reentered. The guard
+    /// holds semaphore leases, or a mutex with other [lock names](crate::MutexBuilder::lock_name).
+    NotReentrant,
     /// The given guard was not acquired from the write lock of this read-write lock. No request was
     /// sent.
     WriteLockNotHeld,
@@ -44,6 +52,18 @@ impl fmt::Display for LockError {
                 f,
                 "acquiring the write lock would deadlock because the caller holds the read lock; \
                  release the read lock first"
+            ),
+            Self::WouldDeadlock => write!(
+                f,
+                "this task is waiting for a lock that it already holds; to reenter the lock, acquire \
+                 it inside with_lock or Guard::run, or wrap both calls in zk_recipes::reentrant; if \
+                 other code will release the guard, have it use Guard::run, or wait with \
+                 acquire_timeout"
+            ),
+            Self::NotReentrant => write!(
+                f,
+                "this task is waiting for its own guard, which cannot be reentered; release the \
+                 guard first, or use an InterProcessMutex with the same lock names for both calls"
             ),
             Self::WriteLockNotHeld => write!(
                 f,

@@ -7,30 +7,12 @@
 use std::sync::Arc;
 
 use zk_client::Client;
-use zk_proto::{ZPath, ZPathBuf};
 
-use super::deadlock::Holder;
-use super::keyed::KeyUse;
-use super::lock::QueueLock;
-use super::turn::Level;
+use super::level::{Level, Location, Position};
+use super::lock::{LockKind, QueueLock};
+use super::scope;
 use crate::kit::contention::queue::Queue;
 use crate::kit::hold::{Hold, HoldWatcher};
-
-/// A client and a server-side path. All views of a client agree on it, whatever their namespace.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Location {
-    client: u64,
-    pub(super) path: ZPathBuf,
-}
-
-impl Location {
-    pub(super) fn new(client: &Client, path: ZPath<'_>) -> Arc<Self> {
-        Arc::new(Self {
-            client: client.instance_id(),
-            path: path.prepend_chroot(client.root().as_path()),
-        })
-    }
-}
 
 /// A granted node.
 #[derive(Debug)]
@@ -38,44 +20,84 @@ pub(super) struct Grant {
     pub(super) hold: Hold,
     /// The lock that acquired the node, or `None` if the recipe is not reentrant.
     pub(super) lock: Option<QueueLock>,
-    pub(super) holder: Option<Holder>,
-    pub(super) _key_use: Option<KeyUse>,
 }
 
 /// A guard's reference to a granted node.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(crate) struct Share {
     pub(super) grant: Arc<Grant>,
-    /// The level at which nested `with_lock` calls take turns, or `None` if they need not.
-    pub(super) level: Option<Arc<Level>>,
+    pub(super) level: Arc<Level>,
     /// The queue of the lock instance that reentered the node. Its client may have a different
     /// namespace than the client that acquired the node.
-    pub(super) view: Option<Arc<Queue>>,
+    view: Option<Arc<Queue>>,
 }
 
 impl Share {
-    /// Creates the first share of a node that cannot be reentered by path.
-    pub(crate) fn new(hold: Hold) -> Self {
-        let grant = Grant {
-            hold,
-            lock: None,
-            holder: None,
-            _key_use: None,
-        };
-        Self {
+    /// Creates the first share of a node that cannot be reentered.
+    pub(crate) fn new(path: zk_proto::ZPath<'_>, hold: Hold) -> Arc<Self> {
+        let location = Location::new(hold.user_client(), path);
+        Self::first(&location, Grant { hold, lock: None }, Position::default())
+    }
+
+    pub(super) fn first(location: &Location, grant: Grant, position: Position) -> Arc<Self> {
+        Arc::new(Self {
+            level: Level::new(location, &grant.hold, position),
             grant: Arc::new(grant),
-            level: None,
             view: None,
+        })
+    }
+
+    /// Returns another share of the same node. `view` replaces this share's view, if given.
+    pub(super) fn nested(&self, position: Position, view: Option<&Arc<Queue>>) -> Arc<Self> {
+        Arc::new(Self {
+            grant: Arc::clone(&self.grant),
+            level: Level::new(&self.level.location, self.hold(), position),
+            view: view.or(self.view.as_ref()).cloned(),
+        })
+    }
+
+    /// Returns this share and the caller's other shares of the same acquisition.
+    fn with_related(self: &Arc<Self>) -> Vec<Arc<Self>> {
+        let mut related = scope::held(|other| {
+            other.level.location == self.level.location
+                && other.hold().token() == self.hold().token()
+        });
+        related.shares.push(Arc::clone(self));
+        related.shares
+    }
+
+    /// Returns a share for a task that the caller spawns. It excludes what the caller excludes.
+    pub(crate) fn for_spawned_task(self: &Arc<Self>) -> Arc<Self> {
+        self.nested(Position::beside(deepest(&self.with_related())), None)
+    }
+
+    /// Waits until no concurrent work runs at the caller's level, and returns a share that keeps it
+    /// that way.
+    pub(crate) async fn take_turn(self: &Arc<Self>) -> Arc<Self> {
+        let related = self.with_related();
+        if !related.iter().any(|share| share.is_exclusive()) {
+            return Arc::clone(self);
         }
+        self.nested(Position::inside(deepest(&related)).await, None)
+    }
+
+    /// Returns whether the node is a reentrant lock that excludes all other holders.
+    pub(super) fn is_exclusive(&self) -> bool {
+        let lock = self.grant.lock.as_ref();
+        lock.is_some_and(|lock| lock.kind != LockKind::Read)
     }
 
     pub(crate) fn hold(&self) -> &Hold {
         &self.grant.hold
     }
 
+    pub(crate) fn is_last(self: &Arc<Self>) -> bool {
+        Arc::strong_count(self) == 1 && Arc::strong_count(&self.grant) == 1
+    }
+
     /// Returns the node if this is its last share. Of several concurrent calls, exactly one does.
-    pub(crate) fn into_hold(self) -> Option<Hold> {
-        Arc::into_inner(self.grant).map(|grant| grant.hold)
+    pub(crate) fn into_hold(self: Arc<Self>) -> Option<Hold> {
+        Some(Arc::into_inner(Arc::into_inner(self)?.grant)?.hold)
     }
 
     /// Returns the client that the caller passed to the recipe.
@@ -96,4 +118,11 @@ impl Share {
         }
         watcher
     }
+}
+
+/// Returns the innermost level of `shares`, which must not be empty.
+pub(super) fn deepest(shares: &[Arc<Share>]) -> &Arc<Level> {
+    let levels = shares.iter().map(|share| &share.level);
+    let level = levels.max_by_key(|level| level.depth);
+    level.expect("the caller holds the lock")
 }

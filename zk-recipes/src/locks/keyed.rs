@@ -3,28 +3,18 @@
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
-use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
 use zk_client::{Client, IntoPath};
 use zk_proto::{ZPath, ZPathBuf};
 
 use super::lock::{LockKind, QueueLock};
 use super::mutex::{InterProcessMutex, MutexBuilder};
 use crate::error::{Error, ErrorKind};
-use crate::kit::contention::queue::{PendingReleases, Queue};
 use crate::sync::Mutex;
 
 /// The maximum length of a key. Escaping can triple it, and the path must fit in a request.
 const MAX_KEY_BYTES: usize = 64 << 10;
-
-/// How long after its last use a key's node is deleted.
-///
-/// The delay saves a busy key from recreating its node for every acquisition, and gives the
-/// client time to delete the node of a dropped guard.
-const IDLE_DELAY: Duration = Duration::from_secs(1);
-
-type Keys = Mutex<BTreeMap<String, Weak<Key>>>;
 
 /// A family of mutexes, with one lock for each account, file name or other key.
 ///
@@ -51,17 +41,23 @@ type Keys = Mutex<BTreeMap<String, Weak<Key>>>;
 /// byte becomes `%XX`, in uppercase hexadecimal, and the empty key becomes `%`. Different keys
 /// therefore never share a lock, and keys may come from untrusted input.
 ///
+/// # Busy keys
+///
+/// The tasks of one client wait for a key locally, in FIFO order, so the client has one node in the
+/// key's queue at a time. Each grant gets a new node, so other clients take turns with this one.
+/// [`enter`](InterProcessMutex::enter) skips the local queue.
+///
 /// # Idle keys
 ///
-/// An idle key uses no memory, and its node is deleted within about a second. If the client stops
-/// or is disconnected before then, the server deletes the node in its periodic check for empty
-/// containers. By default, that check skips a container that never had a child, which can remain if
-/// the client fails between creating the key's node and joining its queue.
+/// An idle key uses no memory. Its node is a container, which the server deletes in its periodic
+/// check. By default, Apache ZooKeeper checks once a minute and deletes up to 10,000 containers per
+/// minute, so hash keys into buckets if you use new ones faster than that. The check skips a
+/// container that never had a child, which can remain if the client fails between creating the
+/// key's node and joining its queue.
 #[derive(Clone)]
 pub struct KeyedMutex {
     path: ZPathBuf,
     template: MutexBuilder,
-    keys: Arc<Keys>,
 }
 
 impl KeyedMutex {
@@ -78,7 +74,6 @@ impl KeyedMutex {
         Ok(Self {
             path: template.clone().build()?.path().to_owned(),
             template,
-            keys: Arc::default(),
         })
     }
 
@@ -103,28 +98,9 @@ impl KeyedMutex {
         }
         let path = self.path.join(&escape(key.as_ref()));
         let path = path.expect("an escaped key is a valid node name");
-        let mut queue = self.template.queue(path.as_str())?;
-        let key = self.state_of(&queue);
-        queue.pending_releases = Arc::clone(&key.pending_releases);
-        let mut lock = QueueLock::new(queue, LockKind::Mutex);
-        lock.key = Some(key);
+        let mut lock = QueueLock::new(self.template.queue(path.as_str())?, LockKind::Mutex);
+        lock.is_keyed = true;
         Ok(InterProcessMutex { lock })
-    }
-
-    fn state_of(&self, queue: &Queue) -> Arc<Key> {
-        let mut keys = self.keys.lock();
-        let entry = keys.entry(queue.path.to_string()).or_default();
-        entry.upgrade().unwrap_or_else(|| {
-            let key = Arc::new(Key {
-                keys: Arc::downgrade(&self.keys),
-                client: queue.user_client.clone(),
-                path: queue.path.clone(),
-                pending_releases: Arc::default(),
-                usage: Mutex::default(),
-            });
-            *entry = Arc::downgrade(&key);
-            key
-        })
     }
 }
 
@@ -152,100 +128,68 @@ fn escape(key: &[u8]) -> String {
     name
 }
 
-/// The state shared by the mutexes for one key. It removes itself from the map when dropped.
-#[derive(Debug)]
-pub(super) struct Key {
-    keys: Weak<Keys>,
-    client: Client,
-    path: ZPathBuf,
-    pending_releases: Arc<PendingReleases>,
-    usage: Mutex<Usage>,
-}
-
+/// The local queues of a client's busy keys, by server-side path.
 #[derive(Debug, Default)]
-struct Usage {
-    /// The number of holders and waiters.
-    users: usize,
-    /// Whether the key has been used since the last attempt to delete its node.
-    may_have_node: bool,
-    is_cleaning: bool,
-}
+struct LocalQueues(Mutex<BTreeMap<Arc<ZPathBuf>, Weak<LocalQueue>>>);
 
-impl Key {
-    /// Marks the key as used until the result is dropped.
-    pub(super) fn start_use(self: &Arc<Self>) -> KeyUse {
-        let runtime = Handle::current();
-        let mut usage = self.usage.lock();
-        usage.users += 1;
-        usage.may_have_node = true;
-        KeyUse {
-            key: Arc::clone(self),
-            runtime,
-        }
-    }
-
-    /// Deletes the key's node unless the key is in use again. The server rejects the delete if any
-    /// contender has a node, so it never affects a holder or a waiter.
-    async fn clean(self: Arc<Self>) {
-        loop {
-            tokio::time::sleep(IDLE_DELAY).await;
-            let is_idle = {
-                let mut usage = self.usage.lock();
-                usage.may_have_node = usage.users > 0;
-                !usage.may_have_node
-            };
-            if is_idle {
-                // A retry may delete a newer node at this path, which is harmless if it is empty.
-                let delete = self.client.delete(&self.path).unique_name().idempotent();
-                if let Err(error) = delete.quietly().send().await {
-                    tracing::debug!(path = %self.path, %error, "kept the node of an idle key");
-                }
-            }
-            let mut usage = self.usage.lock();
-            usage.is_cleaning = usage.users == 0 && usage.may_have_node;
-            if !usage.is_cleaning {
-                return;
-            }
-        }
-    }
-}
-
-impl Drop for Key {
-    fn drop(&mut self) {
-        let Some(keys) = self.keys.upgrade() else {
-            return;
-        };
-        let (mut keys, path) = (keys.lock(), self.path.as_str());
-        // The entry may already refer to a newer `Key`.
-        if keys.get(path).is_some_and(|key| key.strong_count() == 0) {
-            keys.remove(path);
-        }
-    }
-}
-
-/// A holder or waiter of a key. Dropping the last one schedules the deletion of the key's node.
+/// The tasks of one client that hold or wait for one key. It removes itself from the map on drop.
 #[derive(Debug)]
-pub(super) struct KeyUse {
-    key: Arc<Key>,
-    /// Guards can be dropped outside a runtime.
-    runtime: Handle,
+struct LocalQueue {
+    queues: Arc<LocalQueues>,
+    path: Arc<ZPathBuf>,
+    turn: Semaphore,
 }
 
-impl Drop for KeyUse {
+impl Drop for LocalQueue {
     fn drop(&mut self) {
-        let mut usage = self.key.usage.lock();
-        usage.users -= 1;
-        if usage.users == 0 && !std::mem::replace(&mut usage.is_cleaning, true) {
-            drop(usage);
-            self.runtime.spawn(Arc::clone(&self.key).clean());
+        let mut queues = self.queues.0.lock();
+        // The entry may already refer to a newer queue.
+        if queues
+            .get(&self.path)
+            .is_some_and(|queue| queue.strong_count() == 0)
+        {
+            queues.remove(&self.path);
         }
+    }
+}
+
+/// The right to have a node in a key's queue on the server.
+#[derive(Debug)]
+pub(crate) struct LocalTurn(Arc<LocalQueue>);
+
+impl LocalTurn {
+    /// Waits until the client's earlier holders and waiters of the key at `path` are done.
+    pub(super) async fn wait(client: &Client, path: &Arc<ZPathBuf>) -> Self {
+        let queues = client.extension::<LocalQueues>();
+        let queue = {
+            let mut by_path = queues.0.lock();
+            let entry = by_path.entry(Arc::clone(path)).or_default();
+            entry.upgrade().unwrap_or_else(|| {
+                let queue = Arc::new(LocalQueue {
+                    queues: Arc::clone(&queues),
+                    path: Arc::clone(path),
+                    turn: Semaphore::new(1),
+                });
+                *entry = Arc::downgrade(&queue);
+                queue
+            })
+        };
+        // An exhausted cooperative budget must not make a free key look taken.
+        let permit = tokio::task::coop::unconstrained(queue.turn.acquire()).await;
+        permit.expect("the semaphore is never closed").forget();
+        Self(queue)
+    }
+}
+
+impl Drop for LocalTurn {
+    fn drop(&mut self) {
+        self.0.turn.add_permits(1);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use testkit::wait::{WAIT_TIMEOUT, eventually};
     use zk_server_lite::ZkServer;
 
     use super::*;
@@ -282,9 +226,6 @@ mod tests {
             drop(locks.key([key]).unwrap().acquire().await.unwrap());
             drop(locks.key([key, key]).unwrap());
         }
-        eventually("only the held key remains", WAIT_TIMEOUT, async || {
-            (locks.keys.lock().len() == 1).then_some(())
-        })
-        .await;
+        assert_eq!(client.extension::<LocalQueues>().0.lock().len(), 1);
     }
 }

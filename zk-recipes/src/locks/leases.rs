@@ -12,6 +12,7 @@
 //!   limit. This alone enforces the limit. The mutex provides fairness and prevents deadlocks.
 //! * Only the mutex holder waits with a lease node, or watches the list of leases.
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +21,8 @@ use tokio::time::{Instant, sleep_until};
 use zk_client::{Client, CreateMode, ErrorCode};
 use zk_proto::{ZPath, ZPathBuf};
 
-use super::deadlock::watch_lease;
+use super::level::{DEADLOCK_TIMEOUT, Location};
+use super::scope;
 use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::Guard;
 use crate::inspect::participant::Explanation;
@@ -171,7 +173,6 @@ impl Semaphore {
             options,
         )?;
         locks.leases_path = Some(leases.path.clone());
-        locks.pending_releases = Arc::clone(&leases.pending_releases);
         Ok(Self {
             inner: Arc::new(Inner {
                 path,
@@ -194,11 +195,36 @@ impl Semaphore {
     pub(super) async fn acquire_many(&self, requested: u32) -> Result<Guard, Error> {
         self.validate_count(requested)?;
         let timeout = WaitTimeout::default();
-        loop {
-            if let Some(guard) = self.acquire_with_retry(requested, &timeout).await? {
-                return Ok(guard);
+        let guard = tokio::select! {
+            biased;
+            guard = Box::pin(self.acquire_with_retry(requested, &timeout)) => guard?,
+            error = self.deadlock(requested) => {
+                return Err(Error::new(self.path().as_str(), ErrorKind::Lock(error)));
             }
+        };
+        Ok(guard.expect("an untimed wait does not time out"))
+    }
+
+    /// Completes if the caller's own leases leave too few for `requested` more.
+    async fn deadlock(&self, requested: u32) -> LockError {
+        let location = Location::new(&self.inner.leases.client, self.path());
+        let enclosing = scope::held(|share| share.level.location == location).shares;
+        let held = BTreeSet::from_iter(enclosing.into_iter().map(|share| share.hold().token()));
+        match self.inner.count.fixed() {
+            Some(limit) if held.len() > (limit - requested) as usize => {
+                tokio::time::sleep(DEADLOCK_TIMEOUT).await;
+            }
+            // With more leases, it is common for one task to acquire them all for its workers.
+            Some(1) => location.own_guard_is_idle().await,
+            _ => std::future::pending().await,
         }
+        LockError::NotReentrant
+    }
+
+    /// Waits for the deletes of the nodes that this client has dropped.
+    async fn flush_deletes(&self) {
+        self.inner.leases.flush_deletes().await;
+        self.inner.locks.flush_deletes().await;
     }
 
     pub(super) async fn acquire_many_timeout(
@@ -210,11 +236,7 @@ impl Semaphore {
         let client = &self.inner.locks.client;
         let wait_timeout = WaitTimeout::new(timeout);
         let acquire = async {
-            self.inner
-                .leases
-                .pending_releases
-                .wait_deleted(client)
-                .await;
+            self.flush_deletes().await;
             self.acquire_with_retry(requested, &wait_timeout).await
         };
         wait_timeout
@@ -528,11 +550,7 @@ impl Semaphore {
     }
 
     pub(super) async fn acquire(&self) -> Result<Guard, Error> {
-        let acquire = Box::pin(self.acquire_many(1));
-        match self.inner.count.0 {
-            Count::Fixed(1) => watch_lease(&self.inner.leases.client, self.path(), acquire).await,
-            _ => acquire.await,
-        }
+        self.acquire_many(1).await
     }
 
     pub(super) async fn acquire_timeout(&self, timeout: Duration) -> Result<Guard, Error> {
@@ -543,7 +561,7 @@ impl Semaphore {
         let (leases, count) = (&self.inner.leases, &self.inner.count);
         Operation::read(&leases.user_client, self.inner.path.as_str(), async {
             let unavailable = || Error::timed_out(self.path(), Duration::ZERO);
-            leases.pending_releases.wait_deleted(&leases.client).await;
+            self.flush_deletes().await;
             // Check availability with a read first, which saves four writes if the semaphore is
             // full.
             let taken = leases.fetch_count().await?;

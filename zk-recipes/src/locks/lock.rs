@@ -15,29 +15,28 @@ use tokio::task::coop;
 use zk_client::Outcome;
 use zk_proto::ZPath;
 
-use super::deadlock::{self, Holder, Wanted};
-use super::grant::{Grant, Location, Share};
-use super::keyed::{Key, KeyUse};
-use super::owner::{Owner, Slot};
-use super::scope;
-use super::turn::Level;
+use super::grant::{Grant, Share, deepest};
+use super::keyed::LocalTurn;
+use super::level::{DEADLOCK_TIMEOUT, Location, Position};
+use super::scope::{self, reentrant};
 use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::Guard;
 use crate::inspect::participant::Explanation;
-use crate::kit::contention::acquisition::{self, Acquisition};
-use crate::kit::contention::contender::NodeTag;
+use crate::kit::contention::acquisition;
 use crate::kit::contention::queue::Queue;
 use crate::kit::hold::Hold;
 use crate::kit::hold::state::HoldState;
+use crate::kit::hold::stop::StopWhen;
 use crate::kit::session::attempt_error::AttemptError;
-use crate::kit::session::connection::ConnectionMonitor;
 use crate::kit::session::wait_timeout::WaitTimeout;
 use crate::operation::Operation;
 use crate::telemetry::LockInfo;
 
-/// How often an expired call checks the queue while its owner is acquiring a free lock. The delay
-/// between checks doubles from 1 ms, and adds up to about two seconds.
-const MAX_QUEUE_CHECKS: u32 = 11;
+/// How long `with_lock` waits for the server to confirm the release.
+///
+/// The wait is short because the work's output is ready, and the release continues in the
+/// background anyway.
+const RELEASE_WAIT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LockKind {
@@ -50,10 +49,10 @@ pub(super) enum LockKind {
 #[derive(Clone, Debug)]
 pub(super) struct QueueLock {
     pub(super) queue: Arc<Queue>,
-    location: Arc<Location>,
-    kind: LockKind,
-    /// Set if the lock belongs to a [`KeyedMutex`](crate::KeyedMutex).
-    pub(super) key: Option<Arc<Key>>,
+    location: Location,
+    pub(super) kind: LockKind,
+    /// Whether the lock belongs to a [`KeyedMutex`](crate::KeyedMutex).
+    pub(super) is_keyed: bool,
 }
 
 impl QueueLock {
@@ -62,7 +61,7 @@ impl QueueLock {
             location: Location::new(&queue.client, queue.path()),
             queue: Arc::new(queue),
             kind,
-            key: None,
+            is_keyed: false,
         }
     }
 
@@ -78,7 +77,7 @@ impl QueueLock {
                 LockKind::Write => "write",
             },
             path: self.path(),
-            is_keyed: self.key.is_some(),
+            is_keyed: self.is_keyed,
         }
     }
 
@@ -87,16 +86,15 @@ impl QueueLock {
     }
 
     pub(super) async fn acquire(&self) -> Result<Guard, Error> {
-        let join_queue =
-            |tag| async move { acquisition::acquire(&self.queue, tag).await.map(Some) };
-        let guard = self.attempt(&WaitTimeout::default(), join_queue).await?;
+        let timeout = WaitTimeout::default();
+        let join_queue = || acquisition::acquire(&self.queue, &timeout);
+        let guard = self.attempt(&timeout, join_queue).await?;
         Ok(guard.expect("an untimed wait does not time out"))
     }
 
     pub(super) async fn acquire_timeout(&self, timeout: Duration) -> Result<Guard, Error> {
         let (queue, timeout) = (&self.queue, WaitTimeout::new(timeout));
-        let join_queue = |tag| acquisition::acquire_timeout(queue, tag, &timeout);
-        let attempt = self.attempt(&timeout, join_queue);
+        let attempt = self.attempt(&timeout, || acquisition::acquire(queue, &timeout));
         timeout
             .wait(&queue.client, queue.path.as_str(), attempt)
             .await
@@ -104,11 +102,10 @@ impl QueueLock {
 
     pub(super) fn try_acquire(&self) -> Operation<'_, Guard> {
         Operation::read(&self.queue.user_client, self.queue.path.as_str(), async {
-            let join_queue = |tag| acquisition::try_acquire(&self.queue, tag);
-            let guard = self
-                .attempt(&WaitTimeout::new(Duration::ZERO), join_queue)
-                .await?;
-            guard.ok_or_else(|| Error::timed_out(self.path(), Duration::ZERO))
+            let timeout = WaitTimeout::new(Duration::ZERO);
+            let guard = self.attempt(&timeout, || acquisition::try_acquire(&self.queue));
+            let timed_out = || Error::timed_out(self.path(), Duration::ZERO);
+            guard.await?.ok_or_else(timed_out)
         })
     }
 
@@ -117,124 +114,66 @@ impl QueueLock {
     async fn attempt<F>(
         &self,
         timeout: &WaitTimeout,
-        join_queue: impl FnOnce(Option<NodeTag>) -> F,
+        join_queue: impl FnOnce() -> F,
     ) -> Result<Option<Guard>, Error>
     where
         F: Future<Output = Result<Option<Hold>, AttemptError>>,
     {
         coop::consume_budget().await;
-        let slot = self.owner_slot();
-        let slot = slot.as_deref();
-        if let Some(guard) = self.reenter(slot).await? {
-            return Ok(Some(guard));
+        if self.can_reenter() {
+            return Box::pin(self.reenter(timeout)).await;
         }
-        let _acquiring = match slot {
-            Some(slot) => {
-                let acquiring = tokio::select! {
-                    biased;
-                    acquiring = slot.acquiring.lock() => acquiring,
-                    blocked = Box::pin(self.wait_blocked(slot.tag, timeout)) => {
-                        blocked.map_err(|error| {
-                            Error::from_client(self.path(), error).with_outcome(Outcome::NotDone)
-                        })?;
-                        return self.reenter(Some(slot)).await;
-                    }
-                };
-                // Another call by this owner may have acquired the lock in the meantime.
-                if let Some(guard) = self.reenter(Some(slot)).await? {
-                    return Ok(Some(guard));
-                }
-                Some(acquiring)
-            }
-            None => None,
-        };
-        let _key_use = self.use_key();
         // The wait is large. Boxing it keeps deeply nested calls from overflowing the stack.
-        let wait = Box::pin(join_queue(slot.map(|slot| slot.tag)));
-        self.wait_in_queue(slot, wait).await
-    }
-
-    /// Waits until `timeout` has expired and another contender blocks the owner whose nodes have
-    /// `tag`. The caller must bound the wait for a connection.
-    ///
-    /// This also returns after [`MAX_QUEUE_CHECKS`], because the owner's call that is acquiring the
-    /// lock may no longer be polled.
-    async fn wait_blocked(
-        &self,
-        tag: NodeTag,
-        timeout: &WaitTimeout,
-    ) -> Result<(), zk_client::Error> {
-        timeout.expired().await;
-        let queue = &self.queue;
-        queue.pending_releases.wait_deleted(&queue.client).await;
-        for check in 0..MAX_QUEUE_CHECKS {
-            ConnectionMonitor::new(&queue.client).wait_connected().await;
-            let nodes = queue.ordered().await?;
-            let names: Vec<_> = nodes.iter().filter_map(|node| node.name()).collect();
-            let end = match names.iter().position(|name| tag.matches(name)) {
-                Some(0) => 0,
-                // Include the owner's node, because a waiting writer blocks this reader too.
-                Some(own) => own + 1,
-                None => names.len(),
-            };
-            if queue.rules.would_block(names[..end].iter().copied()) {
-                break;
+        let wait = Box::pin(async {
+            if !self.is_keyed {
+                return join_queue().await;
             }
-            tokio::time::sleep(Duration::from_millis(1 << check)).await;
-        }
-        Ok(())
-    }
-
-    /// Returns a new acquisition on behalf of the owner of `slot`.
-    pub(super) fn acquisition(&self, slot: Option<&Slot>) -> Acquisition {
-        Acquisition::tagged(&self.queue, slot.map(|slot| slot.tag))
+            let turn = tokio::select! {
+                biased;
+                turn = LocalTurn::wait(&self.queue.client, &self.location.path) => turn,
+                () = timeout.expired() => return Ok(None),
+            };
+            let hold = join_queue().await?;
+            Ok(hold.inspect(|hold| hold.keep_until_ended(turn)))
+        });
+        self.wait_in_queue(timeout, wait).await
     }
 
     /// Runs `wait`, which waits for a node of this lock, and returns a guard for that node.
-    ///
-    /// If the owner of `slot` acquires the lock through another node first, this drops `wait` and
-    /// reenters the lock.
     pub(super) async fn wait_in_queue(
         &self,
-        slot: Option<&Slot>,
+        timeout: &WaitTimeout,
         wait: impl Future<Output = Result<Option<Hold>, AttemptError>>,
     ) -> Result<Option<Guard>, Error> {
-        let wanted = match self.kind {
-            LockKind::Mutex | LockKind::Write => Wanted::Exclusive,
-            LockKind::Read => Wanted::Shared,
+        // The caller can be nested in a guard that it cannot reenter, if their lock names differ.
+        let is_nested = || {
+            !scope::held(|it| it.level.location == self.location)
+                .shares
+                .is_empty()
         };
         let wait = pin!(wait);
-        let wait = pin!(deadlock::watch(&self.location, wanted, wait));
-        let mut wait = pin!(self.info().wait(wait));
-        let hold = loop {
-            let Some(slot) = slot else {
-                break wait.as_mut().await;
-            };
-            // Subscribe before the check, so that no notification is missed.
-            let inserted = slot.inserted.notified();
-            if let Some(guard) = self.reenter(Some(slot)).await? {
-                return Ok(Some(guard));
-            }
-            tokio::select! {
-                biased;
-                () = inserted => {}
-                hold = wait.as_mut() => break hold,
+        let hold = tokio::select! {
+            biased;
+            hold = self.info().wait(wait) => hold,
+            error = self.deadlock(), if timeout.is_unlimited() => return Err(error),
+            () = async { tokio::time::sleep(DEADLOCK_TIMEOUT).await }, if timeout.is_unlimited() && is_nested() => {
+                return Err(self.error(LockError::NotReentrant));
             }
         };
         let hold = hold.map_err(|error| {
             Error::from_attempt(self.path(), error).with_outcome(Outcome::NotDone)
         })?;
-        let level = (self.kind != LockKind::Read).then(Arc::default);
-        Ok(hold.map(|hold| self.guard(self.first_share(hold, level), slot)))
+        Ok(hold.map(|hold| self.first_guard(hold, Position::default())))
     }
 
-    /// Returns the state for this lock of the owner that the caller runs as, if any.
-    pub(super) fn owner_slot(&self) -> Option<Arc<Slot>> {
-        scope::owner().map(|owner| owner.slot(&self.location))
+    /// Completes if the current task appears to be waiting for its own guard.
+    async fn deadlock(&self) -> Error {
+        self.location.own_guard_is_idle().await;
+        self.error(LockError::WouldDeadlock)
     }
 
-    pub(super) fn use_key(&self) -> Option<KeyUse> {
-        self.key.as_ref().map(Key::start_use)
+    fn error(&self, error: LockError) -> Error {
+        Error::new(self.queue.path.as_str(), ErrorKind::Lock(error))
     }
 
     /// Returns which side of this lock `share` holds, or `None` if it holds a different lock.
@@ -248,25 +187,38 @@ impl QueueLock {
         (self.location == held.location && is_same_lock).then_some(held.kind)
     }
 
-    /// Returns a guard if an enclosing guard or the owner of `slot` already holds the lock.
+    /// Returns whether an enclosing guard or [`reentrant`] scope holds either side of this lock.
+    pub(super) fn can_reenter(&self) -> bool {
+        let held = scope::held(|share| self.held_kind(share).is_some());
+        !held.shares.is_empty()
+    }
+
+    /// Reenters the lock, after waiting for concurrent nested acquisitions. Returns `None` on
+    /// timeout.
     ///
     /// A suspended lock is reentered too. Its node may still exist, and would block a new one.
-    pub(super) async fn reenter(&self, slot: Option<&Slot>) -> Result<Option<Guard>, Error> {
-        let mut held = scope::shares(|share| self.held_kind(share).is_some());
-        held.extend(slot.into_iter().flat_map(Slot::shares));
-        let find = |kind| {
-            held.iter()
-                .find(|share| self.held_kind(share) == Some(kind))
+    pub(super) async fn reenter(&self, timeout: &WaitTimeout) -> Result<Option<Guard>, Error> {
+        let held = scope::held(|share| self.held_kind(share).is_some());
+        let mut shares = held.shares.iter();
+        let same_side = shares.find(|share| self.held_kind(share) == Some(self.kind));
+        let exclusive = held.shares.iter().find(|share| share.is_exclusive());
+        let Some(share) = same_side.or(exclusive) else {
+            return Err(self.error(LockError::UpgradeWouldDeadlock));
         };
-        let exclusive = find(LockKind::Mutex).or_else(|| find(LockKind::Write));
-        let Some(share) = find(self.kind).or(exclusive) else {
-            return match find(LockKind::Read) {
-                Some(_) => {
-                    let kind = ErrorKind::Lock(LockError::UpgradeWouldDeadlock);
-                    Err(Error::new(self.queue.path.as_str(), kind))
-                }
-                None => Ok(None),
-            };
+        let level = deepest(&held.shares);
+        // Readers exclude each other only while they are nested in the write lock.
+        let must_wait = exclusive.is_some() && !held.is_counted;
+        let outer = Guard::from_shares(self.path(), vec![Arc::clone(share)]);
+        let position = match must_wait {
+            false => Position::beside(level),
+            true => tokio::select! {
+                biased;
+                position = Position::inside(level) => position,
+                // The error is returned below.
+                _ = outer.lost() => Position::default(),
+                () = timeout.expired() => return Ok(None),
+                error = self.deadlock(), if timeout.is_unlimited() => return Err(error),
+            },
         };
         let watcher = share.hold().watcher();
         if let HoldState::Lost(loss) = watcher.state() {
@@ -274,69 +226,140 @@ impl QueueLock {
             let error = error.with_loss_detail(&watcher.client, watcher.session);
             return Err(error.with_hint("drop its guards, then acquire it again"));
         }
-        // Readers take turns only while they are nested in the write lock.
-        let level = exclusive.and_then(|_| {
-            let levels = held.iter().filter_map(|share| share.level.as_ref());
-            levels.max_by_key(|level| level.depth()).cloned()
-        });
-        if self.held_kind(share) != Some(self.kind)
-            && let Some(reader) = Box::pin(self.downgrade(share, level.clone(), slot)).await?
+        if same_side.is_none()
+            && let Some(reader) = Box::pin(self.downgrade(share)).await?
         {
-            return Ok(Some(reader));
+            return Ok(Some(self.first_guard(reader, position)));
         }
-        let share = Share {
-            grant: Arc::clone(&share.grant),
-            level,
-            view: Some(Arc::clone(&self.queue)),
-        };
-        Ok(Some(self.guard(share, slot)))
+        let share = share.nested(position, Some(&self.queue));
+        if !held.is_counted {
+            scope::record(&share);
+        }
+        Ok(Some(Guard::from_shares(self.path(), vec![share])))
     }
 
     /// Acquires this read lock at the queue position of `writer`. Returns `None` if the position
     /// cannot be shared.
     ///
     /// The reader has its own node, so that it admits other readers once the writer is released.
-    pub(super) async fn downgrade(
-        &self,
-        writer: &Share,
-        level: Option<Arc<Level>>,
-        slot: Option<&Slot>,
-    ) -> Result<Option<Guard>, Error> {
+    pub(super) async fn downgrade(&self, writer: &Share) -> Result<Option<Hold>, Error> {
         let hold = acquisition::downgrade(&self.queue, writer.hold()).await;
-        let hold = hold.map_err(|error| Error::from_attempt(self.path(), error))?;
-        Ok(hold.map(|hold| self.guard(self.first_share(hold, level), slot)))
+        hold.map_err(|error| Error::from_attempt(self.path(), error))
     }
 
-    fn first_share(&self, hold: Hold, level: Option<Arc<Level>>) -> Share {
+    /// Returns the first guard for a node of this lock.
+    pub(super) fn first_guard(&self, hold: Hold, position: Position) -> Guard {
         hold.report_as(self.info());
-        let holder = Holder::new(&self.location, &hold, self.kind == LockKind::Read);
-        let grant = Grant {
-            hold,
-            lock: Some(self.clone()),
-            holder: Some(holder),
-            _key_use: self.use_key(),
-        };
-        Share {
-            grant: Arc::new(grant),
-            level,
-            view: None,
-        }
-    }
-
-    fn guard(&self, share: Share, slot: Option<&Slot>) -> Guard {
-        if let Some(slot) = slot {
-            slot.insert(&share);
-        }
+        let lock = Some(self.clone());
+        let share = Share::first(&self.location, Grant { hold, lock }, position);
+        scope::record(&share);
         Guard::from_shares(self.path(), vec![share])
     }
-
-    pub(super) fn is_held_by(&self, owner: &Owner) -> bool {
-        owner.slot(&self.location).shares().iter().any(|share| {
-            self.held_kind(share) == Some(self.kind)
-                && share.hold().watcher().state() == HoldState::Held
-        })
-    }
 }
+
+/// Awaits `acquire`, runs `work` under the guard, and releases the guard.
+pub(super) async fn with_lock<W: IntoFuture>(
+    acquire: impl Future<Output = Result<Guard, Error>>,
+    work: impl FnOnce(Guard) -> W,
+) -> Result<W::Output, Error> {
+    // In a scope of its own, the acquisition is never counted, so it excludes concurrent calls.
+    let guard = Box::pin(reentrant(acquire)).await?;
+    // Without the box, the size of the future would multiply with each nested call.
+    let mut work = Box::pin(async { work(guard.clone()).await });
+    let output = guard.run_here(StopWhen::default(), work.as_mut()).await;
+    drop(work);
+    if guard.is_held()
+        && let Err(error) = guard.release().timeout(RELEASE_WAIT).await
+    {
+        let path = error.path();
+        if error.is_unreachable() {
+            tracing::debug!(path, %error, "releasing the lock in the background");
+        } else {
+            tracing::warn!(path, %error, "failed to release the lock after its work ended");
+        }
+    }
+    output
+}
+
+/// Implements `with_lock` and its variants in terms of the type's `acquire` methods.
+macro_rules! scoped_locking {
+    ($type:ty) => {
+        impl $type {
+            /// Calls [`acquire`](Self::acquire), runs `work` as [`Guard::run`](crate::Guard::run)
+            /// does, and releases the guard.
+            ///
+            /// `work` receives a clone of the guard, so releasing that early has no effect. Use it
+            /// to [spawn](crate::Guard::spawn) tasks or to run
+            /// [blocking code](crate::Guard::spawn_blocking).
+            ///
+            /// Once `work` has finished, its output is returned even if the release fails. The call
+            /// waits up to a second for the release, which then continues in the background.
+            ///
+            /// # Errors
+            ///
+            /// The errors of [`acquire`](Self::acquire) and [`Guard::run`](crate::Guard::run). The
+            /// [outcome](crate::Error::outcome) is `NotDone` if `work` was not called, and
+            /// `Unknown` otherwise.
+            ///
+            /// # Cancellation
+            ///
+            /// Dropping the future drops `work` or its output. The guard is released in the
+            /// background, once any work spawned through it has stopped.
+            pub async fn with_lock<F, W>(&self, work: F) -> Result<W::Output, crate::Error>
+            where
+                F: FnOnce(crate::Guard) -> W,
+                W: IntoFuture,
+            {
+                super::lock::with_lock(self.acquire(), work).await
+            }
+
+            /// Like [`with_lock`](Self::with_lock), but waits only as long as
+            /// [`acquire_timeout`](Self::acquire_timeout).
+            ///
+            /// The timeout never applies to `work`. In contrast, `tokio::time::timeout` around
+            /// `with_lock` can cut the work short.
+            ///
+            /// # Errors
+            ///
+            /// The errors of [`acquire_timeout`](Self::acquire_timeout) and
+            /// [`Guard::run`](crate::Guard::run).
+            ///
+            /// # Cancellation
+            ///
+            /// Same as [`with_lock`](Self::with_lock).
+            pub async fn with_lock_timeout<F, W>(
+                &self,
+                timeout: std::time::Duration,
+                work: F,
+            ) -> Result<W::Output, crate::Error>
+            where
+                F: FnOnce(crate::Guard) -> W,
+                W: IntoFuture,
+            {
+                super::lock::with_lock(self.acquire_timeout(timeout), work).await
+            }
+
+            /// Like [`with_lock`](Self::with_lock), but does not wait for other contenders.
+            ///
+            /// # Errors
+            ///
+            /// The errors of [`try_acquire`](Self::try_acquire) and
+            /// [`Guard::run`](crate::Guard::run).
+            ///
+            /// # Cancellation
+            ///
+            /// Same as [`with_lock`](Self::with_lock).
+            pub async fn try_with_lock<F, W>(&self, work: F) -> Result<W::Output, crate::Error>
+            where
+                F: FnOnce(crate::Guard) -> W,
+                W: IntoFuture,
+            {
+                super::lock::with_lock(self.try_acquire(), work).await
+            }
+        }
+    };
+}
+pub(super) use scoped_locking;
 
 /// Implements the methods common to all locks and semaphores.
 ///
@@ -344,6 +367,8 @@ impl QueueLock {
 /// acquired, such as "a lease". `$who` begins the summary line of the `participants` method.
 macro_rules! acquiring {
     ($type:ty, $what:literal, $who:literal) => {
+        $crate::locks::lock::scoped_locking!($type);
+
         impl $type {
             /// Returns the path under which contenders create their nodes.
             pub fn path(&self) -> zk_proto::ZPath<'_> {
@@ -369,6 +394,9 @@ macro_rules! acquiring {
             ///   [reenter](crate::InterProcessMutex#reentrancy) a lock that has been lost.
             /// * [`UpgradeWouldDeadlock`](crate::LockError::UpgradeWouldDeadlock) if the call is
             ///   for a write lock and the caller holds only the read lock.
+            /// * [`WouldDeadlock`](crate::LockError::WouldDeadlock) or
+            ///   [`NotReentrant`](crate::LockError::NotReentrant) if the caller has been waiting
+            ///   for its own guard for five seconds.
             ///
             /// # Panics
             ///
@@ -480,64 +508,6 @@ macro_rules! queueing_lock {
         );
 
         impl $type {
-            /// Acquires the lock, runs `work` as [`Guard::run`](crate::Guard::run) does, and
-            /// releases the lock.
-            ///
-            /// `work` can [reenter](crate::InterProcessMutex#reentrancy) the lock. Nested
-            /// `with_lock` calls that run concurrently exclude each other, unless they are all
-            /// nested in a read lock only.
-            ///
-            /// `work` receives a guard of its own. The lock is held until `work` has finished *and*
-            /// that guard is gone, so releasing it early has no effect.
-            ///
-            /// Once `work` has finished, its output is returned even if the release fails. The call
-            /// waits up to a second for the release, which then continues in the background.
-            ///
-            /// # Errors
-            ///
-            /// The errors of [`acquire`](Self::acquire) and [`Guard::run`](crate::Guard::run). The
-            /// [outcome](crate::Error::outcome) is `NotDone` if `work` was not called, and
-            /// `Unknown` otherwise.
-            ///
-            /// # Cancellation
-            ///
-            /// Dropping the future drops `work` or its output, and releases the lock in the
-            /// background.
-            pub async fn with_lock<F, W>(&self, work: F) -> Result<W::Output, crate::Error>
-            where
-                F: FnOnce(crate::Guard) -> W,
-                W: IntoFuture,
-            {
-                let mut guard = self.lock.acquire().await?;
-                let turn = super::turn::take_turn(&mut guard).await?;
-                super::turn::run_and_release(guard, turn, work).await
-            }
-
-            /// Acquires the lock on behalf of `owner`, reentering it if `owner` already holds it.
-            ///
-            /// This is short for `owner.scope(lock.acquire())`. Use
-            /// [`Owner::scope`](crate::Owner::scope) for the other ways to acquire the lock.
-            ///
-            /// # Errors
-            ///
-            /// Same as [`acquire`](Self::acquire).
-            ///
-            /// # Cancellation
-            ///
-            /// Same as [`acquire`](Self::acquire).
-            pub async fn acquire_as(
-                &self,
-                owner: &crate::Owner,
-            ) -> Result<crate::Guard, crate::Error> {
-                owner.scope(self.lock.acquire()).await
-            }
-
-            /// Returns `true` if `owner` holds the lock, through any instance, and the lock is
-            /// neither suspended nor lost.
-            pub fn is_held_by(&self, owner: &crate::Owner) -> bool {
-                self.lock.is_held_by(owner)
-            }
-
             /// Joins the queue without waiting for the lock.
             ///
             /// Returns as soon as the caller has a place in the queue. Call
@@ -545,8 +515,7 @@ macro_rules! queueing_lock {
             /// that can [reenter](crate::InterProcessMutex#reentrancy) the lock does not join the
             /// queue.
             ///
-            /// Until `wait` is called, the place blocks later contenders, even those of the same
-            /// [`Owner`](crate::Owner).
+            /// Until `wait` is called, the place blocks later contenders.
             ///
             /// # Errors
             ///

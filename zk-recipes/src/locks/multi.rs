@@ -11,11 +11,10 @@ use tokio::time::Instant;
 use zk_proto::ZPath;
 
 use super::leases::Semaphore;
-use super::lock::QueueLock;
+use super::lock::{QueueLock, scoped_locking};
 use super::mutex::InterProcessMutex;
 use super::read_write::{ReadLock, WriteLock};
 use super::semaphore::{InterProcessSemaphoreMutex, InterProcessSemaphoreV2};
-use super::turn::{self, Turn};
 use crate::error::{Error, ErrorKind};
 use crate::guard::Guard;
 use crate::inspect::participant::Participant;
@@ -168,6 +167,8 @@ pub struct InterProcessMultiLock {
     members: Arc<[LockMember]>,
 }
 
+scoped_locking!(InterProcessMultiLock);
+
 /// A builder for an [`InterProcessMultiLock`], created by [`InterProcessMultiLock::builder`].
 #[derive(Clone, Debug, Default)]
 #[must_use = "a builder does nothing until `build` is called"]
@@ -252,29 +253,7 @@ impl InterProcessMultiLock {
     ///
     /// Cancel safe. The locks acquired so far are released in the background.
     pub async fn acquire(&self) -> Result<Guard, Error> {
-        self.acquire_all(WaitMode::Forever, None).await
-    }
-
-    /// Acquires all the locks, runs `work` and releases them, like
-    /// [`InterProcessMutex::with_lock`].
-    ///
-    /// # Errors
-    ///
-    /// The errors of [`acquire`](Self::acquire) and [`Guard::run`].
-    ///
-    /// # Cancellation
-    ///
-    /// Dropping the future drops `work` or its output, and releases the locks in the background.
-    pub async fn with_lock<F, W>(&self, work: F) -> Result<W::Output, Error>
-    where
-        F: FnOnce(Guard) -> W,
-        W: IntoFuture,
-    {
-        let mut turns = Vec::new();
-        let guard = self
-            .acquire_all(WaitMode::Forever, Some(&mut turns))
-            .await?;
-        turn::run_and_release(guard, turns, work).await
+        self.acquire_all(WaitMode::Forever).await
     }
 
     /// Like [`acquire`](Self::acquire), but fails if the locks are not all acquired within
@@ -296,7 +275,7 @@ impl InterProcessMultiLock {
         // Treat a timeout that overflows `Instant` as unlimited.
         let deadline = Instant::now().checked_add(timeout);
         let mode = deadline.map_or(WaitMode::Forever, WaitMode::Until);
-        match self.acquire_all(mode, None).await {
+        match self.acquire_all(mode).await {
             // The member's error contains only the time that was left.
             Err(error) if error.is_timed_out() => Err(Error::timed_out(error.path(), timeout)),
             result => result,
@@ -316,33 +295,16 @@ impl InterProcessMultiLock {
     /// Same as [`acquire`](Self::acquire).
     pub fn try_acquire(&self) -> Operation<'_, Guard> {
         let client = &self.members[0].queue().user_client;
-        Operation::read(
-            client,
-            self.paths(),
-            self.acquire_all(WaitMode::NoWait, None),
-        )
+        Operation::read(client, self.paths(), self.acquire_all(WaitMode::NoWait))
     }
 
     /// Acquires the member locks in order, and starts over if an already acquired lock is lost.
-    ///
-    /// If `turns` is given, this also takes a turn for each member before it acquires the next.
-    /// Taking the turns afterward would break the lock order, and could deadlock.
-    async fn acquire_all(
-        &self,
-        mode: WaitMode,
-        mut turns: Option<&mut Vec<Arc<Turn>>>,
-    ) -> Result<Guard, Error> {
+    async fn acquire_all(&self, mode: WaitMode) -> Result<Guard, Error> {
         let paths = self.paths();
         loop {
             let mut held = None::<Guard>;
             for member in &*self.members {
-                let acquire = async {
-                    let mut guard = Box::pin(member.acquire(mode)).await?;
-                    if let Some(turns) = &mut turns {
-                        turns.extend(turn::take_turn(&mut guard).await?);
-                    }
-                    Ok::<_, Error>(guard)
-                };
+                let acquire = Box::pin(member.acquire(mode));
                 let next = match &held {
                     None => acquire.await,
                     Some(held) => tokio::select! {
@@ -373,9 +335,6 @@ impl InterProcessMultiLock {
             }
             if !is_lost {
                 return Ok(held);
-            }
-            if let Some(turns) = &mut turns {
-                turns.clear();
             }
         }
     }

@@ -46,8 +46,8 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 ///
 /// # Reentrancy
 ///
-/// Code that runs inside [`with_lock`](Self::with_lock) or [`Guard::run`](crate::Guard::run) holds
-/// the lock. If it acquires the lock again, the call succeeds at once, without a request:
+/// **A guard excludes everything except the code inside its [`run`](crate::Guard::run) or
+/// [`with_lock`](Self::with_lock).** That code can acquire the lock again, without a request:
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -76,16 +76,36 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 ///   with the same client, server-side path and lock names. Clones and namespace views of a client
 ///   count as the same client.
 /// * It applies only while the work is being polled. Other futures in the same task wait for the
-///   lock, and so do tasks that the work spawns. To let such a task in, pass it a guard from
-///   [`Guard::reenter`](crate::Guard::reenter) and have it call `run`.
-/// * Nested `with_lock` calls that run concurrently, as in `join!`, exclude each other. **Nested
-///   `acquire` calls do not**: they share the lock with all other code in the scope.
+///   lock, and so do tasks from `tokio::spawn`. Use [`Guard::spawn`](crate::Guard::spawn) to let a
+///   task in.
+/// * The rule also applies to the nested guard, so concurrent nested acquisitions, as in `join!`,
+///   exclude each other.
 /// * The lock is released when its last guard is released or dropped, in any order.
 /// * Reentering a lost lock fails with [`Lost`](crate::ErrorKind::Lost).
 ///
-/// Merely owning a guard is not enough. Outside `with_lock` and `run`, a second `acquire` waits for
-/// the first guard, unless both calls have the same [`Owner`](crate::Owner). If a task appears to
-/// wait for itself, a warning is logged after one second.
+/// Merely owning a guard is not enough, because two calls in a row look the same as two branches of
+/// a `join!`. To call `acquire` twice in a row, as Java code does, declare that the calls belong to
+/// one thread with [`reentrant`](crate::reentrant):
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let server = zk_server_lite::ZkServer::start().await?;
+/// # let client = zk_client::Client::connect(server.connect_string()).await?;
+/// # let mutex = zk_recipes::InterProcessMutex::new(&client, "/locks/report")?;
+/// zk_recipes::reentrant(async {
+///     let outer = mutex.acquire().await?;
+///     let inner = mutex.acquire().await?;
+///     inner.release().await?;
+///     outer.release().await
+/// })
+/// .await?;
+/// # Ok(()) }
+/// ```
+///
+/// Without it, the second call fails with [`WouldDeadlock`](crate::LockError::WouldDeadlock) after
+/// five seconds. That happens whenever a task waits without a timeout for a guard that it acquired
+/// itself, and no work has run under that guard for as long.
 ///
 /// # Other recipes on the same path
 ///

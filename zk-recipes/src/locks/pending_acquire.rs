@@ -6,9 +6,7 @@ use std::time::Duration;
 use tokio::task::coop;
 use zk_proto::ZPath;
 
-use super::keyed::KeyUse;
 use super::lock::QueueLock;
-use super::owner::Slot;
 use crate::error::Error;
 use crate::guard::Guard;
 use crate::kit::contention::acquisition::Acquisition;
@@ -41,29 +39,18 @@ use crate::operation::Operation;
 pub struct PendingAcquire {
     lock: QueueLock,
     acquisition: Acquisition,
-    /// The guard for the next `wait`, if `enter` reentered the lock.
-    reentered: Option<Guard>,
-    /// The state of the owner that called `enter`.
-    slot: Option<Arc<Slot>>,
-    _key_use: Option<KeyUse>,
 }
 
 impl PendingAcquire {
     pub(super) async fn enter(lock: &QueueLock) -> Result<Self, Error> {
         coop::consume_budget().await;
-        let slot = lock.owner_slot();
-        let mut pending = Self {
-            lock: lock.clone(),
-            acquisition: lock.acquisition(slot.as_deref()),
-            reentered: lock.reenter(slot.as_deref()).await?,
-            slot,
-            _key_use: lock.use_key(),
-        };
-        if pending.reentered.is_none() {
-            let result = pending.acquisition.enqueue().await;
+        let mut acquisition = Acquisition::new(&lock.queue);
+        if !lock.can_reenter() {
+            let result = acquisition.enqueue().await;
             result.map_err(|error| Error::from_attempt(lock.path(), error))?;
         }
-        Ok(pending)
+        let lock = lock.clone();
+        Ok(Self { lock, acquisition })
     }
 
     /// Returns the number of contenders that were ahead of the caller when the queue was last read.
@@ -130,27 +117,12 @@ impl PendingAcquire {
 
     async fn wait_within(&mut self, timeout: &WaitTimeout) -> Result<Option<Guard>, Error> {
         coop::consume_budget().await;
-        if let Some(guard) = self.reentered.take() {
-            return match guard.check_held() {
-                Err(error) if error.is_lost() => Err(error),
-                _ => Ok(Some(guard)),
-            };
+        if self.lock.can_reenter() {
+            self.acquisition = Acquisition::new(&self.lock.queue);
+            return self.lock.reenter(timeout).await;
         }
-        let slot = self.lock.owner_slot().or_else(|| self.slot.clone());
-        if let Some(guard) = self.lock.reenter(slot.as_deref()).await? {
-            self.acquisition = self.lock.acquisition(slot.as_deref());
-            return Ok(Some(guard));
-        }
-        // Make the owner's later calls wait for this one. Waiting for the mutex could deadlock,
-        // because the call that holds it may be queued after our node.
-        let _acquiring = slot.as_ref().map(|slot| slot.acquiring.try_lock());
         let wait = self.acquisition.acquire(timeout);
-        let guard = self.lock.wait_in_queue(slot.as_deref(), wait).await?;
-        if guard.is_some() {
-            // If the wait ended by reentering the lock, our node is still in the queue.
-            self.acquisition = self.lock.acquisition(slot.as_deref());
-        }
-        Ok(guard)
+        self.lock.wait_in_queue(timeout, wait).await
     }
 
     /// Leaves the queue and waits until this contender's node is deleted.

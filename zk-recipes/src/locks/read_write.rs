@@ -3,11 +3,10 @@
 //! This module defines the node names and the ordering rules. The rest of the implementation is
 //! shared with the other [locks](super::lock).
 
-use std::sync::Arc;
-
 use zk_client::{Client, IntoPath};
 use zk_proto::ZPath;
 
+use super::level::Position;
 use super::lock::{LockKind, QueueLock, queueing_lock, queueing_options};
 use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::Guard;
@@ -58,7 +57,7 @@ use crate::operation::Operation;
 /// would deadlock. Release the read lock first. Wherever the read lock could be reentered, an
 /// attempt to upgrade fails at once with
 /// [`UpgradeWouldDeadlock`](crate::LockError::UpgradeWouldDeadlock). Elsewhere, it waits like any
-/// other writer.
+/// other writer, or fails with [`WouldDeadlock`](crate::LockError::WouldDeadlock).
 ///
 /// # Fencing tokens
 ///
@@ -118,9 +117,8 @@ impl ReadWriteLockBuilder {
             let rules = QueueRules::new(own).with_role(other).reject_other_recipes();
             Queue::new(&self.client, &self.path, rules, self.options.clone())
         };
-        let mut read = side(Role::shared(READER_NAME), Role::exclusive(WRITER_NAME))?;
+        let read = side(Role::shared(READER_NAME), Role::exclusive(WRITER_NAME))?;
         let write = side(Role::exclusive(WRITER_NAME), Role::shared(READER_NAME))?;
-        read.pending_releases = Arc::clone(&write.pending_releases);
         let read = QueueLock::new(read, LockKind::Read);
         let write = QueueLock::new(write, LockKind::Write);
         Ok(InterProcessReadWriteLock {
@@ -221,13 +219,11 @@ impl InterProcessReadWriteLock {
                 ErrorKind::Lock(LockError::WriteLockNotHeld),
             ));
         }
-        let (lock, slot) = (&self.read.lock, self.read.lock.owner_slot());
-        let Some(reader) = lock
-            .downgrade(&writer.shares()[0], None, slot.as_deref())
-            .await?
-        else {
+        let (lock, share) = (&self.read.lock, &writer.shares()[0]);
+        let Some(reader) = lock.downgrade(share).await? else {
             return Ok(writer);
         };
+        let reader = lock.first_guard(reader, Position::beside(&share.level));
         writer.release().await?;
         Ok(reader)
     }

@@ -1,6 +1,6 @@
-//! The guards and owners that the running code is nested in.
+//! The guards and [`reentrant`] scopes that the running code is nested in.
 //!
-//! [`Guard::run`] and [`Owner::scope`] push a frame before each poll of their work and pop it
+//! [`Guard::run`] and [`reentrant`] push a frame before each poll of their work and pop it
 //! afterward. The stack therefore mirrors the futures that are being polled right now. A sibling
 //! future or a spawned task never sees a frame, and a future that moves out of a scope keeps
 //! nothing from it. Each frame records its task, because work that drives a `LocalSet` polls other
@@ -8,14 +8,14 @@
 
 use std::cell::RefCell;
 use std::future::poll_fn;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
+use std::sync::{Arc, Weak};
 
 use tokio::task;
 
-use super::deadlock::Running;
 use super::grant::Share;
-use super::owner::Owner;
 use crate::guard::Guard;
+use crate::sync::Mutex;
 
 thread_local! {
     static FRAMES: RefCell<Vec<TaskFrame>> = const { RefCell::new(Vec::new()) };
@@ -24,64 +24,153 @@ thread_local! {
 /// A frame and the task that pushed it, or `None` for a future in `block_on`.
 type TaskFrame = (Option<task::Id>, Frame);
 
+#[derive(Clone)]
 enum Frame {
     Guard(Guard),
-    Owner(Owner),
+    /// The scope's first share of each lock that it holds.
+    Reentrant(Arc<Mutex<Vec<Weak<Share>>>>),
 }
 
-/// Pops a frame when dropped, even if the work panics.
-struct Pop;
+impl Frame {
+    /// Calls `work` with this frame on the stack.
+    fn enter<R>(&self, work: impl FnOnce() -> R) -> R {
+        /// Pops the frame even if the work panics.
+        struct Pop;
 
-impl Drop for Pop {
-    fn drop(&mut self) {
-        FRAMES.with_borrow_mut(Vec::pop);
+        impl Drop for Pop {
+            fn drop(&mut self) {
+                FRAMES.with_borrow_mut(Vec::pop);
+            }
+        }
+
+        FRAMES.with_borrow_mut(|frames| frames.push((task::try_id(), self.clone())));
+        let _pop = Pop;
+        work()
     }
 }
 
-async fn run_in<F: Future>(frame: impl Fn() -> Frame, mut work: Pin<&mut F>) -> F::Output {
-    poll_fn(|cx| {
-        FRAMES.with_borrow_mut(|frames| frames.push((task::try_id(), frame())));
-        let _pop = Pop;
-        work.as_mut().poll(cx)
-    })
-    .await
+/// Runs `work` as if it were one Java thread, so that it can acquire a lock that it already holds.
+///
+/// Use this to port code from Curator line by line, including recursion. Inside the scope,
+/// acquisitions of a mutex, a read lock or a write lock are counted, and the last release frees the
+/// lock:
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let server = zk_server_lite::ZkServer::start().await?;
+/// # let client = zk_client::Client::connect(server.connect_string()).await?;
+/// use zk_recipes::{InterProcessMutex, reentrant};
+///
+/// let mutex = InterProcessMutex::new(&client, "/locks/report")?;
+/// reentrant(async {
+///     let outer = mutex.acquire().await?;
+///     let inner = mutex.acquire().await?; // reenters without a request
+///     inner.release().await?; // still held
+///     outer.release().await
+/// })
+/// .await?;
+/// # Ok(()) }
+/// ```
+///
+/// New code does not need it, because code inside [`with_lock`](crate::InterProcessMutex::with_lock)
+/// or [`Guard::run`] can [reenter](crate::InterProcessMutex#reentrancy) anyway.
+///
+/// * The scope can reenter a lock until the *first* of its guards for that lock is released. Later
+///   acquisitions join the queue, so overlapping guards cannot keep other clients waiting forever.
+/// * Tasks that `work` spawns are not in the scope.
+/// * A thread does one thing at a time. If `work` runs futures concurrently, as with `join!`, their
+///   `with_lock` and [`run`](Guard::run) calls still exclude each other. **Guards that they merely
+///   hold do not.**
+///
+/// # Cancellation
+///
+/// Cancel safe if `work` is.
+#[doc(alias("Owner", "thread"))]
+pub async fn reentrant<F: IntoFuture>(work: F) -> F::Output {
+    let (frame, mut work) = (Frame::Reentrant(Arc::default()), pin!(work.into_future()));
+    poll_fn(|cx| frame.enter(|| work.as_mut().poll(cx))).await
 }
 
-/// Runs `work`, letting it reenter the locks of `guard`.
-pub(crate) async fn with_guard<F: Future>(guard: &Guard, work: Pin<&mut F>) -> F::Output {
-    let _running = Running::new(guard);
-    run_in(|| Frame::Guard(guard.reenter()), work).await
+/// Work that is running under a guard, and that can reenter the guard's locks.
+pub(crate) struct Running(Guard);
+
+impl Running {
+    pub(crate) fn new(guard: Guard) -> Self {
+        for share in guard.shares() {
+            share.level.count_run(1);
+        }
+        Self(guard)
+    }
+
+    pub(crate) fn call<R>(&self, work: impl FnOnce() -> R) -> R {
+        Frame::Guard(self.0.clone()).enter(work)
+    }
+
+    pub(crate) async fn poll<F: Future>(&self, mut work: Pin<&mut F>) -> F::Output {
+        poll_fn(|cx| self.call(|| work.as_mut().poll(cx))).await
+    }
 }
 
-/// Runs `work`, which acquires locks on behalf of `owner`.
-pub(super) async fn with_owner<F: Future>(owner: &Owner, work: Pin<&mut F>) -> F::Output {
-    run_in(|| Frame::Owner(owner.clone()), work).await
+impl Drop for Running {
+    fn drop(&mut self) {
+        for share in self.0.shares() {
+            share.level.count_run(-1);
+        }
+    }
 }
 
 /// Returns the frames of the current task, innermost first.
-fn own_frames(frames: &[TaskFrame]) -> impl Iterator<Item = &Frame> {
+fn own_frames() -> Vec<Frame> {
     let current = task::try_id();
-    let own = frames.iter().rev().filter(move |(id, _)| *id == current);
-    own.map(|(_, frame)| frame)
-}
-
-/// Returns the innermost owner.
-pub(super) fn owner() -> Option<Owner> {
     FRAMES.with_borrow(|frames| {
-        own_frames(frames).find_map(|frame| match frame {
-            Frame::Owner(owner) => Some(owner.clone()),
-            Frame::Guard(_) => None,
-        })
+        let own = frames.iter().rev().filter(|(id, _)| *id == current);
+        own.map(|(_, frame)| frame.clone()).collect()
     })
 }
 
-/// Returns the shares of the enclosing guards that match `filter`, innermost first.
-pub(super) fn shares(filter: impl Fn(&Share) -> bool) -> Vec<Share> {
-    FRAMES.with_borrow(|frames| {
-        let shares = own_frames(frames).flat_map(|frame| match frame {
-            Frame::Guard(guard) => guard.shares(),
-            Frame::Owner(_) => &[],
-        });
-        shares.filter(|share| filter(share)).cloned().collect()
-    })
+/// Returns whether the caller is inside a [`reentrant`] scope.
+pub(crate) fn is_in_reentrant() -> bool {
+    let is_reentrant = |frame: &Frame| matches!(frame, Frame::Reentrant(_));
+    own_frames().iter().any(is_reentrant)
+}
+
+/// The caller's shares of one lock.
+pub(super) struct Held {
+    /// The shares, innermost first.
+    pub(super) shares: Vec<Arc<Share>>,
+    /// Whether the innermost [`reentrant`] scope holds the lock itself, as opposed to being nested
+    /// in a guard for it.
+    pub(super) is_counted: bool,
+}
+
+/// Returns the shares that match `filter`, of the enclosing guards and `reentrant` scopes.
+pub(super) fn held(filter: impl Fn(&Share) -> bool) -> Held {
+    let (mut shares, mut is_counted) = (Vec::new(), None);
+    for frame in own_frames() {
+        match frame {
+            Frame::Guard(guard) => {
+                shares.extend(guard.shares().iter().filter(|it| filter(it)).cloned());
+            }
+            Frame::Reentrant(acquired) => {
+                let acquired = acquired.lock();
+                let live = acquired.iter().filter_map(Weak::upgrade);
+                shares.extend(live.filter(|it| filter(it)));
+                is_counted.get_or_insert(!shares.is_empty());
+            }
+        }
+    }
+    let is_counted = is_counted.unwrap_or(false);
+    Held { shares, is_counted }
+}
+
+/// Lets the innermost [`reentrant`] scope, if any, reenter `share` for as long as it exists.
+pub(super) fn record(share: &Arc<Share>) {
+    for frame in own_frames() {
+        if let Frame::Reentrant(acquired) = frame {
+            let mut acquired = acquired.lock();
+            acquired.retain(|share| share.strong_count() > 0);
+            return acquired.push(Arc::downgrade(share));
+        }
+    }
 }

@@ -54,8 +54,8 @@ use crate::kit::contention::queue::QueueOptions;
 /// acquire waits for that mutex for up to four seconds beyond its timeout.
 ///
 /// Clones refer to the same semaphore instance. The semaphore handles ACLs and session loss in the
-/// same way as [`InterProcessMutex`](crate::InterProcessMutex). Leases are not reentrant, but
-/// [`Guard::reenter`] returns another guard for the same lease.
+/// same way as [`InterProcessMutex`](crate::InterProcessMutex). Leases are not reentrant, but a
+/// [`Guard`] can be cloned.
 #[derive(Clone, Debug)]
 #[doc(alias = "Semaphore")]
 pub struct InterProcessSemaphoreV2 {

@@ -13,7 +13,7 @@ use testkit::proxy::{Direction, Proxy};
 use testkit::wait::{WAIT_TIMEOUT, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, holder, participant_paths};
 use zk_client::Client;
-use zk_recipes::{InterProcessMutex, Owner, Revoker};
+use zk_recipes::{InterProcessMutex, Revoker, reentrant};
 
 use super::helpers::{alive_tasks, cancel_at_each_poll, completes_within};
 use crate::support::{assert_times_out, ok, setup, start_outage, wait_for, wait_watches};
@@ -152,25 +152,14 @@ async fn acquire_timeout_leaks_nothing_if_cancelled_or_timed_out() {
 }
 
 #[tokio::test]
-async fn owner_can_acquire_again_after_cancelled_acquire() {
-    let scenario = Scenario::new("owner").await;
+async fn reentrant_scope_can_acquire_again_after_canceled_acquire() {
+    let scenario = Scenario::new("scope").await;
     let mutex = scenario.mutex();
-    let owner = Owner::new();
-    let acquire = async || mutex.acquire_as(&owner).await.unwrap();
-    let after = async || {
-        assert!(!mutex.is_held_by(&owner));
-        scenario.wait_no_leaks().await;
-    };
-    cancel_everywhere(acquire, after).await;
-    // A second acquire by the same owner must proceed when the first one is canceled.
-    for polls in 1..6 {
-        let first = drop_after(mutex.acquire_as(&owner), polls);
-        let (first, second) =
-            with_timeout(async { tokio::join!(biased; first, mutex.acquire_as(&owner)) }).await;
-        assert!(second.unwrap().is_held());
-        drop(first);
-        scenario.wait_no_leaks().await;
-    }
+    let acquire = async || mutex.acquire().await.unwrap();
+    reentrant(cancel_everywhere(acquire, async || {
+        scenario.wait_no_leaks().await
+    }))
+    .await;
 }
 
 /// When two `try_acquire` calls race, the loser deletes its node. Canceling the loser during that
@@ -252,7 +241,7 @@ async fn operations_cancelled_while_disconnected_leak_nothing() {
     let scenario = Scenario::new("doubt").await;
     let mutex = scenario.mutex();
     let guard = ok(mutex.acquire()).await;
-    let again = guard.reenter();
+    let again = guard.clone();
     start_outage(&scenario.client, &scenario.proxy).await;
     assert!(guard.check_held().unwrap_err().is_in_doubt());
     for _ in 0..3 {

@@ -2,8 +2,6 @@
 //! shutdown, floods of revocation requests, deleted parents, unrelated child nodes and ACLs.
 
 use std::panic::AssertUnwindSafe;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
 
 use testkit::cancel::is_pending;
@@ -17,11 +15,13 @@ use tests::server::{Kind, TestServer};
 use tokio::task::JoinSet;
 use zk_client::{Client, Perms, SessionState};
 use zk_proto::{Acl, OpCode};
-use zk_recipes::{Error, HoldState, InterProcessMutex, LossReason, Owner, REVOKE_MESSAGE, Revoker};
+use zk_recipes::{
+    Error, HoldState, InterProcessMutex, LossReason, REVOKE_MESSAGE, Revoker, reentrant,
+};
 
 use super::helpers::{
-    acquire_and_release, assert_no_auth, assert_pending_for, join_contenders, release_or_drop,
-    release_when_granted, spawn_acquire, spawn_visitors, spawn_waiter, world_acl,
+    Exclusion, acquire_and_release, assert_no_auth, assert_pending_for, join_contenders,
+    release_or_drop, release_when_granted, spawn_acquire, spawn_visitors, spawn_waiter, world_acl,
 };
 use crate::support::{assert_times_out, fails, ok, setup, wait_for, wait_watches};
 
@@ -74,33 +74,27 @@ async fn acquire_fails_with_no_node_if_chroot_is_missing() {
     acquire_and_release(&mutex).await;
 }
 
-// --- Owners, tasks, runtimes
+// --- Tasks and runtimes
 
-/// Many tasks share one mutex and two `Owner`s. Every release must succeed, and no task may starve.
+/// Many tasks share one mutex. Every release must succeed, and no task may starve.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn curator_376_lock_is_always_released_when_tasks_share_owners() {
+async fn curator_376_lock_is_always_released_when_tasks_share_an_instance() {
     let (fixture, client) = setup("hammer").await;
+    let (exclusion, mut tasks) = (Exclusion::default(), JoinSet::new());
     let mutex = fixture.mutex(&client);
-    let owners = [Owner::new(), Owner::new()];
-    // The number of tasks that hold the lock, for each owner.
-    let holders = Arc::new([AtomicUsize::new(0), AtomicUsize::new(0)]);
-    let mut tasks = JoinSet::new();
-    for index in [0, 1].repeat(4) {
-        let (mutex, owner, holders) = (mutex.clone(), owners[index].clone(), Arc::clone(&holders));
-        tasks.spawn(async move {
-            for round in 0..20 {
-                let guard = mutex.acquire_as(&owner).await.unwrap();
-                holders[index].fetch_add(1, Ordering::SeqCst);
-                let rivals = holders[1 - index].load(Ordering::SeqCst);
-                assert_eq!(rivals, 0, "two owners hold the lock at once");
-                tokio::task::yield_now().await;
-                holders[index].fetch_sub(1, Ordering::SeqCst);
-                release_or_drop(guard, round % 2 == 1).await;
+    for _ in 0..8 {
+        let (mutex, exclusion) = (mutex.clone(), exclusion.clone());
+        tasks.spawn(reentrant(async move {
+            for round in 0..10 {
+                let outer = mutex.acquire().await.unwrap();
+                let inner = mutex.acquire().await.unwrap();
+                drop(outer);
+                exclusion.visit(&inner, 1).await;
+                release_or_drop(inner, round % 2 == 1).await;
             }
-        });
+        }));
     }
     join_contenders(tasks).await;
-    assert!(owners.iter().all(|owner| !mutex.is_held_by(owner)));
     fixture.wait_clean(&client).await;
 }
 
@@ -183,7 +177,7 @@ async fn locks_are_lost_and_waiters_fail_when_runtime_shuts_down() {
         let client = connect(addr, SHORT_SESSION).await;
         let mutex = InterProcessMutex::new(&client, &path).unwrap();
         let guard = mutex.acquire().await.unwrap();
-        let again = guard.reenter();
+        let again = guard.clone();
         tokio::spawn(async move {
             std::future::pending::<()>().await;
             drop(again);
@@ -201,13 +195,13 @@ async fn locks_are_lost_and_waiters_fail_when_runtime_shuts_down() {
     };
     fixture.wait_children(&watcher, 2).await;
     let loss = tokio::spawn({
-        let again = orphaned_guard.reenter();
+        let again = orphaned_guard.clone();
         async move { again.lost().await }
     });
     // This waiter runs on the test's runtime but uses the client that is about to shut down.
     let waiting = spawn_acquire(&fixture.mutex(&inner_client));
     fixture.wait_children(&watcher, 3).await;
-    let again = moved_guard.reenter();
+    let again = moved_guard.clone();
     let working = tokio::spawn(async move { again.run(std::future::pending::<()>()).await });
     testkit::wait::blocking(move || drop(runtime)).await;
 
@@ -504,7 +498,7 @@ async fn acquire_without_create_permission_fails_with_no_auth() {
         fails(mutex.acquire()).await,
         fails(mutex.try_acquire()).await,
         fails(mutex.acquire_timeout(WAIT_TIMEOUT)).await,
-        fails(mutex.acquire_as(&Owner::new())).await,
+        fails(mutex.with_lock(async |guard| guard)).await,
     ] {
         assert_no_auth(&error, OpCode::CREATE2);
     }

@@ -11,7 +11,7 @@ use tests::server::Connect as _;
 use tokio::time::Instant;
 use zk_client::{ExpiryPolicy, SessionState};
 use zk_proto::OpCode;
-use zk_recipes::{HoldState, InterProcessMutex, LossReason};
+use zk_recipes::{HoldState, InterProcessMutex, LossReason, reentrant};
 
 use super::helpers::{
     acquire_and_release, assert_pending_for, count_op, is_read_only, spawn_acquire, spawn_waiter,
@@ -144,32 +144,31 @@ async fn recreated_node_with_same_name_is_not_adopted() {
     fixture.wait_clean(&watcher).await;
 }
 
-/// When an owner acquires its own suspended lock, the call must be treated as reentrant. Creating a
-/// second node behind the first would deadlock the owner for the rest of the session.
+/// When a scope acquires its own suspended lock, the call must be treated as reentrant. Creating a
+/// second node behind the first would deadlock it for the rest of the session.
 #[tokio::test]
-async fn owner_reenters_suspended_lock_but_not_lost_lock() {
+async fn scope_reenters_suspended_lock_but_not_lost_lock() {
     let (fixture, watcher) = setup("owner-doubt").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let mutex = fixture.mutex(&client);
-    let owner = zk_recipes::Owner::new();
-    let guard = ok(mutex.acquire_as(&owner)).await;
-    start_outage(&client, &proxy).await;
-    assert!(!mutex.is_held_by(&owner));
-    let again = ok(mutex.acquire_as(&owner)).await;
-    assert_eq!(again.path(), guard.path());
-    assert_eq!(again.state(), HoldState::Suspended);
-    proxy.refuse(false);
-    ok(again.wait_resolved()).await;
-    assert!(mutex.is_held_by(&owner));
-    // A new node would hide the loss from code that expects to hold the lock without a gap.
-    watcher.delete(guard.path()).await.unwrap();
-    with_timeout(guard.lost()).await;
-    assert!(mutex.acquire_as(&owner).await.unwrap_err().is_lost());
-    drop((guard, again));
-    let next = ok(mutex.acquire_as(&owner)).await;
-    assert!(mutex.is_held_by(&owner));
-    next.release().await.unwrap();
-    fixture.wait_clean(&watcher).await;
+    reentrant(async {
+        let guard = ok(mutex.acquire()).await;
+        start_outage(&client, &proxy).await;
+        let again = ok(mutex.acquire()).await;
+        assert_eq!(again.path(), guard.path());
+        assert_eq!(again.state(), HoldState::Suspended);
+        proxy.refuse(false);
+        ok(again.wait_resolved()).await;
+        // A new node would hide the loss from code that expects to hold the lock without a gap.
+        watcher.delete(guard.path()).await.unwrap();
+        with_timeout(guard.lost()).await;
+        assert!(mutex.acquire().await.unwrap_err().is_lost());
+        drop((guard, again));
+        let next = ok(mutex.acquire()).await;
+        next.release().await.unwrap();
+        fixture.wait_clean(&watcher).await;
+    })
+    .await;
 }
 
 /// A read-only server cannot confirm that the lock is still held. It is partitioned from the

@@ -1,13 +1,17 @@
 //! Tests for `KeyedMutex`.
 
-use tests::recipe_fixture::{RecipeFixture, synced_stat};
+use std::time::Duration;
+
+use tests::recipe_fixture::LONG_SESSION;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
 use zk_recipes::{InterProcessMutex, KeyedMutex};
 
-use super::helpers::completes_within;
-use crate::support::{assert_kind, assert_times_out, ok, setup};
+use super::helpers::{Exclusion, completes_within, join_contenders, simulated_server};
+use crate::support::{assert_kind, assert_times_out, child_names, create, ok, setup};
 
 #[tokio::test]
-async fn arbitrary_keys_have_separate_locks_and_leave_no_nodes() {
+async fn arbitrary_keys_have_separate_locks() {
     let (fixture, client) = setup("keyed-keys").await;
     let locks = KeyedMutex::new(&client, &fixture.path).unwrap();
     let long = "/".repeat(64 << 10);
@@ -39,23 +43,24 @@ async fn arbitrary_keys_have_separate_locks_and_leave_no_nodes() {
     }
     let error = locks.key(format!("{long}/")).unwrap_err();
     assert_kind!(error, TooLarge { .. });
-    guards.pop().unwrap().release().await.unwrap();
-    drop(guards);
-    fixture.wait_clean(&client).await;
+    for guard in guards {
+        guard.release().await.unwrap();
+    }
 }
 
 /// The server never deletes a container that had no child.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn acquire_canceled_at_any_await_point_leaves_no_node() {
-    let (fixture, client) = setup("keyed-cancel").await;
-    let locks = KeyedMutex::new(&client, &fixture.path).unwrap();
+    let client = simulated_server().client(LONG_SESSION).await;
+    let locks = KeyedMutex::new(&client, "/keys").unwrap();
     for polls in 1.. {
         let mutex = locks.key(polls.to_string()).unwrap();
         if completes_within(polls, mutex.acquire()).await {
             break;
         }
     }
-    fixture.wait_clean(&client).await;
+    sleep(Duration::from_secs(600)).await;
+    assert_eq!(child_names(&client, "/keys").await, [""; 0]);
 }
 
 #[tokio::test]
@@ -72,16 +77,44 @@ async fn key_is_reentrant_and_free_right_after_its_guard_is_dropped() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn data_node_with_the_name_of_a_key_is_kept() {
+    let client = simulated_server().client(LONG_SESSION).await;
+    create(&client, "/jobs/17", "data").await;
+    let mutex = KeyedMutex::new(&client, "/jobs").unwrap().key("17");
+    ok(mutex.unwrap().with_lock(async |_| ())).await;
+    sleep(Duration::from_secs(600)).await;
+    assert_eq!(client.get_data("/jobs/17").await.unwrap().data, "data");
+}
+
 #[tokio::test]
-async fn cleanup_of_an_idle_key_does_not_affect_another_holder() {
-    let fixture = RecipeFixture::new("keyed-shared").await;
-    let (client, other) = (fixture.client().await, fixture.client().await);
-    let locks = KeyedMutex::new(&client, &fixture.path).unwrap();
-    ok(locks.key("shared").unwrap().with_lock(async |_| ())).await;
-    let theirs = InterProcessMutex::new(&other, format!("{}/shared", fixture.path)).unwrap();
-    let guard = ok(theirs.acquire()).await;
-    // This key is cleaned up after the shared one.
-    ok(locks.key("later").unwrap().with_lock(async |_| ())).await;
-    fixture.wait_children(&client, 1).await;
-    assert!(synced_stat(&client, guard.path()).await.is_some());
+async fn tasks_of_one_client_queue_locally_and_take_turns_with_other_clients() {
+    let (fixture, client) = setup("keyed-local").await;
+    let key = |client| KeyedMutex::new(client, &fixture.path).unwrap().key("a");
+    let first = ok(key(&client).unwrap().acquire()).await;
+    let (exclusion, mut tasks) = (Exclusion::default(), JoinSet::new());
+    for _ in 0..30 {
+        let (mutex, exclusion) = (key(&client).unwrap(), exclusion.clone());
+        tasks.spawn(async move { exclusion.visit(&mutex.acquire().await.unwrap(), 1).await });
+    }
+    let other = fixture.client().await;
+    let mut remote = ok(key(&other).unwrap().enter()).await;
+    assert_eq!(remote.position(), 1);
+    drop(first);
+    let remote = ok(remote.wait()).await;
+    assert!(tasks.try_join_next().is_none());
+    drop(remote);
+    join_contenders(tasks).await;
+}
+
+#[tokio::test]
+async fn lost_guard_does_not_block_the_local_queue() {
+    let (fixture, client) = setup("keyed-lost").await;
+    let mutex = KeyedMutex::new(&client, &fixture.path)
+        .unwrap()
+        .key("a")
+        .unwrap();
+    let lost = ok(mutex.acquire()).await;
+    client.delete(lost.path()).await.unwrap();
+    assert!(ok(mutex.acquire()).await.fencing_token() > lost.fencing_token());
 }

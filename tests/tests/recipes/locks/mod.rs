@@ -20,4 +20,5 @@ mod simulated_semaphore;
 mod simulated_server_faults;
 mod simulated_termination;
 mod simulated_timeouts;
+mod spawned_work;
 mod wait_queue;

@@ -3,12 +3,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use testkit::cancel::is_pending;
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, participant_paths};
 use zk_client::{CreateMode, Perms};
 use zk_proto::{ErrorCode, OpCode};
-use zk_recipes::{HoldState, InterProcessMutex, LossReason, Owner, REVOKE_MESSAGE, Revoker};
+use zk_recipes::{HoldState, InterProcessMutex, LossReason, REVOKE_MESSAGE, Revoker};
 
 use super::helpers::{
     acquire_and_release, assert_no_auth, assert_pending_for, count_op, create_contender,
@@ -59,8 +58,8 @@ async fn reentered_lock_is_held_until_last_guard_is_released() {
     let (fixture, client) = setup("reenter").await;
     let other = fixture.client().await;
     let guard = ok(fixture.mutex(&client).acquire()).await;
-    let again = guard.reenter();
-    let third = again.reenter();
+    let again = guard.clone();
+    let third = again.clone();
     assert_eq!(guard.path(), third.path());
     assert_eq!(fixture.children(&client).await.len(), 1);
     guard.release().await.unwrap();
@@ -72,47 +71,6 @@ async fn reentered_lock_is_held_until_last_guard_is_released() {
     other.sync(&fixture.path).await.unwrap();
     let guard = fixture.mutex(&other).try_acquire().await.unwrap();
     guard.release().await.unwrap();
-}
-
-#[tokio::test]
-async fn owner_reenters_through_any_instance_and_excludes_other_owners() {
-    let (fixture, client) = setup("owner").await;
-    let (mutex, other_instance) = (fixture.mutex(&client), fixture.mutex(&client));
-    let (owner, other_owner) = (Owner::new(), Owner::new());
-    assert!(!mutex.is_held_by(&owner));
-    let guard = ok(mutex.acquire_as(&owner)).await;
-    let again = ok(other_instance.acquire_as(&owner.clone())).await;
-    assert_eq!(guard.path(), again.path());
-    assert!(mutex.is_held_by(&owner) && !mutex.is_held_by(&other_owner));
-    assert!(other_instance.is_held_by(&owner));
-
-    let mut by_other_owner = Box::pin(mutex.acquire_as(&other_owner));
-    assert_pending_for(50, &mut by_other_owner).await;
-    drop(guard);
-    assert!(is_pending(by_other_owner.as_mut()).await && mutex.is_held_by(&owner));
-    again.release().await.unwrap();
-    assert!(!mutex.is_held_by(&owner));
-    let by_other_owner = ok(by_other_owner).await;
-    by_other_owner.release().await.unwrap();
-    fixture.wait_clean(&client).await;
-}
-
-#[tokio::test]
-async fn concurrent_acquires_by_same_owner_share_one_node() {
-    let (fixture, client) = setup("owner-tasks").await;
-    let mutex = fixture.mutex(&client);
-    let owner = Owner::new();
-    let both = async { tokio::join!(mutex.acquire_as(&owner), mutex.acquire_as(&owner)) };
-    let (one, two) = with_timeout(both).await;
-    let (one, two) = (one.unwrap(), two.unwrap());
-    assert_eq!(one.path(), two.path());
-    drop(one);
-    two.release().await.unwrap();
-    // Once the lock has been released, the next call acquires it from scratch instead of reentering
-    // it.
-    let next = ok(mutex.acquire_as(&owner)).await;
-    assert!(next.is_held());
-    next.release().await.unwrap();
 }
 
 #[tokio::test]
@@ -192,7 +150,7 @@ async fn lock_is_lost_and_work_is_cancelled_when_holder_node_is_deleted() {
     assert_eq!(guard.state(), HoldState::Lost(LossReason::NodeDeleted));
     assert!(!guard.is_held() && guard.check_held().is_err());
     assert!(guard.verify().await.unwrap_err().is_lost());
-    let again = guard.reenter();
+    let again = guard.clone();
     assert!(!again.is_held());
     drop(again);
     assert!(guard.release().await.unwrap_err().is_lost());

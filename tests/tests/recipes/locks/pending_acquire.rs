@@ -96,7 +96,7 @@ async fn guard_watcher_tracks_state_without_holding_lock() {
     assert!(!watcher.is_held());
     proxy.refuse(false);
     assert_eq!(next_state().await, Some(HoldState::Held));
-    let reentered = guard.reenter();
+    let reentered = guard.clone();
     guard.release().await.unwrap();
     assert!(watcher.is_held(), "a reentrant guard remains");
     reentered.release().await.unwrap();

@@ -14,7 +14,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use zk_client::{Client, OpCode};
 use zk_recipes::{
     Error, Guard, InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock, LockError,
-    Owner, Participant,
+    Participant, reentrant,
 };
 
 use super::helpers::{acquire_and_release, completes_within, join_contenders, release_or_drop};
@@ -292,25 +292,23 @@ async fn downgrade_fails_after_session_expiry() {
 async fn writer_can_acquire_read_lock_but_reader_cannot_upgrade() {
     let (fixture, client) = setup("read-write-owner").await;
     let lock = lock(&fixture, &client);
-    let owner = Owner::new();
-    let writer = ok(lock.write_lock().acquire_as(&owner)).await;
-    let mut reader = Box::pin(lock.read_lock().acquire_as(&owner));
-    assert!(is_pending(reader.as_mut()).await);
-    // The write lock stays held while its owner acquires the read lock.
-    assert!(lock.write_lock().is_held_by(&owner));
-    let reader = ok(reader).await;
-    let reentered = ok(lock.read_lock().acquire_as(&owner)).await;
-    assert_eq!(reader.path(), reentered.path());
-    assert_eq!(reader.fencing_token(), writer.fencing_token());
-    assert!(lock.write_lock().is_held_by(&owner) && lock.read_lock().is_held_by(&owner));
-    writer.release().await.unwrap();
-    assert!(!lock.write_lock().is_held_by(&owner) && lock.read_lock().is_held_by(&owner));
-    let error = fails(lock.write_lock().acquire_as(&owner)).await;
-    assert_kind!(error, Lock(LockError::UpgradeWouldDeadlock));
-    drop((reader, reentered));
-    let writer = ok(lock.write_lock().acquire_as(&owner)).await;
-    writer.release().await.unwrap();
-    fixture.wait_clean(&client).await;
+    reentrant(async {
+        let writer = ok(lock.write_lock().acquire()).await;
+        let mut reader = Box::pin(lock.read_lock().acquire());
+        assert!(is_pending(reader.as_mut()).await);
+        let reader = ok(reader).await;
+        let reentered = ok(lock.read_lock().acquire()).await;
+        assert_eq!(reader.path(), reentered.path());
+        assert_eq!(reader.fencing_token(), writer.fencing_token());
+        writer.release().await.unwrap();
+        let error = fails(lock.write_lock().acquire()).await;
+        assert_kind!(error, Lock(LockError::UpgradeWouldDeadlock));
+        drop((reader, reentered));
+        let writer = ok(lock.write_lock().acquire()).await;
+        writer.release().await.unwrap();
+        fixture.wait_clean(&client).await;
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,20 +1,23 @@
-//! Tests for reentrancy through scopes and owners, and for `with_lock`.
+//! Tests for reentrancy through guards and `reentrant` scopes, and for `with_lock`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use testkit::cancel::{drop_after, is_pending};
-use testkit::wait::with_timeout;
+use testkit::wait::{WAIT_TIMEOUT, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat};
 use tokio::task::yield_now;
+use tokio::time::sleep;
 use zk_client::{BoxFuture, Client, OpCode, Outcome};
 use zk_recipes::{
-    Error, InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
-    InterProcessSemaphoreMutex, LockError, Owner,
+    Error, Guard, InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
+    InterProcessSemaphoreMutex, InterProcessSemaphoreV2, KeyedMutex, LockError, reentrant,
 };
 
-use crate::support::{assert_kind, assert_times_out, fails, ok};
+use super::helpers::{new_mutex, simulated_server};
+use crate::support::{assert_kind, assert_message, assert_times_out, fails, ok};
 
 async fn setup(name: &str) -> (RecipeFixture, Client, InterProcessMutex) {
     let fixture = RecipeFixture::new(&format!("reentrant-{name}")).await;
@@ -66,20 +69,24 @@ async fn every_acquire_method_reenters_through_another_instance_without_requests
     let work = mutex.with_lock(async |outer| {
         let mut pending = other.enter().await.unwrap();
         assert_eq!((pending.position(), pending.path()), (0, None));
-        let guards = [
-            other.acquire().await,
-            other.acquire_timeout(Duration::ZERO).await,
-            other.try_acquire().await,
-            other.acquire_as(&Owner::new()).await,
-            other.with_lock(async |inner| inner).await,
-            pending.wait().await,
-            pending.wait_timeout(Duration::ZERO).await,
-        ];
-        for guard in guards {
+        let check = async |guard: Result<Guard, Error>| {
             let guard = guard.unwrap();
             assert_eq!(guard.fencing_token(), outer.fencing_token());
             guard.release().await.unwrap();
-        }
+        };
+        check(other.acquire().await).await;
+        check(other.acquire_timeout(Duration::ZERO).await).await;
+        check(other.try_acquire().await).await;
+        check(other.with_lock(async |inner| inner).await).await;
+        check(
+            other
+                .with_lock_timeout(Duration::ZERO, async |inner| inner)
+                .await,
+        )
+        .await;
+        check(other.try_with_lock(async |inner| inner).await).await;
+        check(pending.wait().await).await;
+        check(pending.wait_timeout(Duration::ZERO).await).await;
         let watcher = outer.watcher();
         outer.release().await.unwrap();
         assert!(watcher.is_held(), "the lock is held until the work ends");
@@ -113,10 +120,12 @@ async fn scope_excludes_siblings_spawned_tasks_other_clients_and_other_lock_name
 #[tokio::test]
 async fn scope_excludes_local_tasks_that_its_work_polls() {
     let (_fixture, _client, mutex) = setup("local-set").await;
-    let (owner, tasks) = (Owner::new(), tokio::task::LocalSet::new());
-    let guard = ok(mutex.acquire_as(&owner)).await;
-    let task = tasks.spawn_local(async move { is_blocked(&mutex).await });
-    let work = owner.scope(guard.run(tasks.run_until(task)));
+    let (tasks, other) = (tokio::task::LocalSet::new(), mutex.clone());
+    let work = reentrant(async {
+        let guard = mutex.acquire().await?;
+        let task = tasks.spawn_local(async move { is_blocked(&other).await });
+        guard.run(tasks.run_until(task)).await
+    });
     assert!(ok(work).await.unwrap());
 }
 
@@ -170,8 +179,13 @@ fn fork<'a>(mutex: &'a InterProcessMutex, section: &'a Section, depth: u32) -> B
         let work = mutex.with_lock(async |_| {
             section.visit().await;
             if let Some(depth) = depth.checked_sub(1) {
-                let guard = mutex.acquire().await.unwrap();
-                let indirect = guard.run(fork(mutex, section, depth));
+                let indirect = async {
+                    mutex
+                        .acquire()
+                        .await?
+                        .run(fork(mutex, section, depth))
+                        .await
+                };
                 let ((), indirect) = tokio::join!(fork(mutex, section, depth), indirect);
                 indirect.unwrap();
             }
@@ -233,20 +247,49 @@ async fn spawned_task_reenters_through_the_guard_that_it_is_given() {
 }
 
 #[tokio::test]
-async fn guard_that_outlives_with_lock_keeps_the_lock_but_not_the_turn() {
+async fn guard_that_outlives_with_lock_keeps_excluding_its_siblings() {
     let (fixture, client, mutex) = setup("outlive").await;
-    let section = Section::default();
     let work = mutex.with_lock(async |_| {
-        let kept = mutex.with_lock(async |guard| guard).await.unwrap();
-        let visit = || mutex.with_lock(|_| section.visit());
-        let (direct, indirect) = tokio::join!(visit(), kept.run(visit()));
-        direct.and_then(|_| indirect.unwrap()).unwrap();
+        let kept = mutex.with_lock(|_| mutex.acquire()).await.unwrap().unwrap();
+        assert!(is_blocked(&mutex).await);
+        assert_times_out(mutex.acquire_timeout(Duration::from_millis(1))).await;
+        assert!(!kept.run(is_blocked(&mutex)).await.unwrap());
         kept
     });
     let kept = ok(work).await;
     assert!(kept.is_held() && is_blocked(&mutex).await);
     kept.release().await.unwrap();
     fixture.wait_clean(&client).await;
+}
+
+#[tokio::test]
+async fn concurrent_nested_acquisitions_exclude_each_other() {
+    let (_fixture, _client, mutex) = setup("nested").await;
+    let section = Section::default();
+    let visit = async |method| {
+        let guard = match method % 3 {
+            0 => mutex.acquire().await?,
+            1 => mutex.acquire_timeout(WAIT_TIMEOUT).await?,
+            _ => return mutex.with_lock(|_| section.visit()).await,
+        };
+        yield_now().await;
+        guard.run(section.visit()).await
+    };
+    let visit_all = || try_join_all((0..20).map(&visit));
+    ok(mutex.with_lock(|_| visit_all())).await.unwrap();
+    ok(mutex.with_lock(|_| reentrant(visit_all())))
+        .await
+        .unwrap();
+    ok(reentrant(mutex.with_lock(|_| visit_all())))
+        .await
+        .unwrap();
+    ok(reentrant(visit_all())).await;
+    let under_bare_guard = async {
+        let _outer = mutex.acquire().await?;
+        visit_all().await
+    };
+    ok(reentrant(under_bare_guard)).await;
+    assert_eq!(section.visits(), 5 * 20);
 }
 
 #[tokio::test]
@@ -289,7 +332,7 @@ async fn readers_reenter_concurrently_past_a_waiting_writer_and_cannot_upgrade()
         for result in [
             write.acquire().await.map(drop),
             write.try_acquire().await.map(drop),
-            write.enter().await.map(drop),
+            write.enter().await.unwrap().wait().await.map(drop),
             write.with_lock(async |_| ()).await,
         ] {
             let error = result.unwrap_err();
@@ -309,11 +352,7 @@ async fn writer_reenters_both_locks_and_can_keep_the_read_lock() {
             section.visit().await;
             write.with_lock(|_| section.visit()).await.unwrap();
         });
-        let writing = write.with_lock(async |_| {
-            // Stay in the section while the reader's node is created.
-            while fixture.children(&client).await.len() < 2 {}
-            section.visit().await;
-        });
+        let writing = write.with_lock(|_| section.visit());
         tokio::try_join!(reading, writing).unwrap();
         read.acquire().await.unwrap()
     });
@@ -369,126 +408,128 @@ async fn nested_multi_lock_takes_its_turns_in_lock_order() {
 async fn semaphore_is_not_reentered() {
     let (fixture, client, _) = setup("semaphore").await;
     let semaphore = InterProcessSemaphoreMutex::new(&client, &fixture.path).unwrap();
-    let owner = Owner::new();
-    let lease = owner.scope(semaphore.acquire()).await.unwrap();
-    let nested = lease.run(owner.scope(semaphore.try_acquire()));
-    assert!(ok(nested).await.unwrap_err().is_timed_out());
+    let work = reentrant(semaphore.with_lock(|_| semaphore.try_acquire()));
+    assert!(ok(work).await.unwrap_err().is_timed_out());
+}
+
+/// Acquires the lock once per level, as recursive Java code does.
+async fn recurse(mutex: &InterProcessMutex, depth: u32) -> Result<(), Error> {
+    let guard = mutex.acquire().await?;
+    if depth > 0 {
+        Box::pin(recurse(mutex, depth - 1)).await?;
+    }
+    guard.release().await
 }
 
 #[tokio::test]
-async fn owner_scope_covers_every_acquire_method_until_the_lock_is_released() {
-    let (fixture, client, mutex) = setup("owner").await;
-    let (other, owner) = (fixture.mutex(&client), Owner::new());
-    let work = owner.scope(async {
+async fn reentrant_scope_counts_acquisitions_like_a_java_thread() {
+    let (fixture, client, mutex) = setup("counted").await;
+    let other = fixture.mutex(&client);
+    let work = async || {
         let first = mutex.enter().await.unwrap().wait().await.unwrap();
-        let token = first.fencing_token();
         let timed = other.acquire_timeout(Duration::ZERO).await.unwrap();
         let tried = other.try_acquire().await.unwrap();
-        assert_eq!([timed.fencing_token(), tried.fencing_token()], [token; 2]);
-        assert!(Owner::new().scope(is_blocked(&mutex)).await);
-        drop((first, timed));
-        tried.release().await.unwrap();
-        assert!(other.try_acquire().await.unwrap().fencing_token() > token);
-    });
-    with_timeout(work).await;
+        assert_eq!([timed.path(), tried.path()], [first.path(); 2]);
+        recurse(&other, 5).await.unwrap();
+        let nested = other.with_lock(|_| recurse(&mutex, 2));
+        timed.run(nested).await.unwrap().unwrap().unwrap();
+        drop((timed, tried));
+        assert!(first.is_held());
+        first.release().await.unwrap();
+    };
+    with_timeout(reentrant(work())).await;
+    ok(mutex.with_lock(|_| reentrant(work()))).await;
     fixture.wait_clean(&client).await;
 }
 
-#[tokio::test]
-async fn owner_times_out_while_its_other_call_is_waiting() {
-    let (_fixture, _client, mutex) = setup("owner-timeout").await;
-    let (_held, owner) = (mutex.acquire().await.unwrap(), Owner::new());
-    let mut waiting = Box::pin(mutex.acquire_as(&owner));
-    assert!(is_pending(waiting.as_mut()).await);
-    let timed = owner.scope(mutex.acquire_timeout(Duration::from_millis(10)));
-    assert_times_out(timed).await;
-    assert!(with_timeout(owner.scope(is_blocked(&mutex))).await);
-}
-
-#[tokio::test]
-async fn owner_with_two_queued_nodes_reenters_through_the_first() {
-    let (fixture, client, mutex) = setup("owner-two-nodes").await;
-    for enters_first in [true, false] {
-        let (held, owner) = (mutex.acquire().await.unwrap(), Owner::new());
-        let two_step = async {
-            if !enters_first {
-                fixture.wait_children(&client, 2).await;
-            }
-            let mut pending = mutex.enter().await.unwrap();
-            fixture.wait_children(&client, 3).await;
-            let (guard, released) = tokio::join!(biased; pending.wait(), held.release());
-            released.unwrap();
-            assert_eq!(pending.path(), None);
-            guard.unwrap()
-        };
-        let direct = async {
-            if enters_first {
-                fixture.wait_children(&client, 2).await;
-            }
-            mutex.acquire().await.unwrap()
-        };
-        let both = Box::pin(async { tokio::join!(two_step, direct) });
-        let guards = with_timeout(owner.scope(both)).await;
-        assert_eq!(guards.0.fencing_token(), guards.1.fencing_token());
-        drop(guards);
-        fixture.wait_children(&client, 0).await;
+#[tokio::test(start_paused = true)]
+async fn overlapping_guards_in_one_scope_do_not_starve_another_client() {
+    let server = simulated_server();
+    let [mutex, remote] = [0, 1].map(|_| async { new_mutex(&server.client(LONG_SESSION).await) });
+    let (mutex, remote) = (mutex.await, remote.await);
+    let hold_repeatedly = async |millis| loop {
+        let _guard = mutex.acquire().await.unwrap();
+        sleep(Duration::from_millis(millis)).await;
+    };
+    let local = reentrant(async {
+        let first = mutex.acquire().await.unwrap();
+        let loops = async { tokio::join!(hold_repeatedly(7), hold_repeatedly(11)) };
+        tokio::join!(biased; loops, async { drop(first) });
+    });
+    let remote = async {
+        sleep(Duration::from_millis(50)).await;
+        remote.acquire_timeout(Duration::from_millis(50)).await
+    };
+    tokio::select! {
+        () = local => unreachable!(),
+        guard = remote => drop(guard.unwrap()),
     }
 }
 
-#[tokio::test]
-async fn owner_does_not_time_out_while_its_other_call_acquires_a_free_lock() {
-    let fixture = RecipeFixture::new("reentrant-owner-free").await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let (mutex, owner) = (fixture.mutex(&client), Owner::new());
-    proxy.latency(Duration::from_millis(10));
-    let work = Box::pin(async {
-        let tried = async { mutex.try_acquire().await };
-        let timed = mutex.acquire_timeout(Duration::ZERO);
-        tokio::try_join!(biased; mutex.acquire(), tried, timed)
-    });
-    let (first, tried, timed) = ok(owner.scope(work)).await;
-    let token = first.fencing_token();
-    assert_eq!([tried.fencing_token(), timed.fencing_token()], [token; 2]);
+#[tokio::test(start_paused = true)]
+async fn waiting_for_own_guard_fails_and_names_the_remedy() {
+    let client = simulated_server().client(LONG_SESSION).await;
+    let mutex = new_mutex(&client);
+    let keyed = KeyedMutex::new(&client, "/keyed").unwrap();
+    let lock = InterProcessReadWriteLock::new(&client, "/read-write").unwrap();
+    let twice = async |mutex: &InterProcessMutex| {
+        let first = mutex.acquire().await.unwrap();
+        let error = mutex.acquire().await.unwrap_err();
+        assert!(first.is_held());
+        error
+    };
+    let joined = async { tokio::try_join!(mutex.acquire(), mutex.acquire()).unwrap_err() };
+    let upgrade = async {
+        let _reader = lock.read_lock().acquire().await.unwrap();
+        lock.write_lock().acquire().await.unwrap_err()
+    };
+    for error in [
+        with_timeout(twice(&mutex)).await,
+        with_timeout(twice(&keyed.key("a").unwrap())).await,
+        with_timeout(joined).await,
+        with_timeout(upgrade).await,
+        ok(mutex.with_lock(|_| twice(&mutex))).await,
+    ] {
+        assert_kind!(error, Lock(LockError::WouldDeadlock));
+        assert_message(&error, "wrap both calls in zk_recipes::reentrant");
+    }
+
+    let one = InterProcessSemaphoreMutex::new(&client, "/one").unwrap();
+    let two = InterProcessSemaphoreV2::new(&client, "/two", 2).unwrap();
+    let renamed = InterProcessMutex::builder(&client, mutex.path()).lock_name("other-");
+    let renamed = renamed.extra_lock_name("lock-").build().unwrap();
+    let _lease = one.acquire().await.unwrap();
+    for error in [
+        fails(one.acquire()).await,
+        ok(two.with_lock(|_| two.acquire_many(2)))
+            .await
+            .unwrap_err(),
+        ok(mutex.with_lock(|_| renamed.acquire()))
+            .await
+            .unwrap_err(),
+    ] {
+        assert_kind!(error, Lock(LockError::NotReentrant));
+    }
 }
 
-#[tokio::test]
-async fn owner_reports_an_outage_while_its_other_call_is_waiting() {
-    let fixture = RecipeFixture::new("reentrant-owner-outage").await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let (mutex, owner) = (fixture.mutex(&client), Owner::new());
-    proxy.blackhole(true);
-    let mut waiting = Box::pin(mutex.acquire_as(&owner));
-    assert!(is_pending(waiting.as_mut()).await);
-    let tried = mutex.try_acquire().timeout(Duration::from_millis(100));
-    let error = fails(owner.scope(tried)).await;
-    assert!(error.is_unreachable(), "{error}");
-}
+#[tokio::test(start_paused = true)]
+async fn waiting_for_running_work_of_the_same_task_is_not_a_deadlock() {
+    let client = simulated_server().client(LONG_SESSION).await;
+    let (mutex, minute) = (new_mutex(&client), Duration::from_secs(60));
+    let both = || try_join_all([0, 1].map(|_| mutex.with_lock(|_| sleep(minute))));
+    both().await.unwrap();
+    mutex.with_lock(|_| both()).await.unwrap().unwrap();
 
-#[tokio::test]
-async fn with_lock_calls_that_share_an_owner_exclude_each_other() {
-    let (_fixture, _client, mutex) = setup("owner-turns").await;
-    let (owner, section) = (Owner::new(), Section::default());
-    let visit = || owner.scope(mutex.with_lock(|_| section.visit()));
-    ok(async { tokio::try_join!(visit(), visit(), visit()) }).await;
-    assert_eq!(section.visits(), 3);
-}
+    let task = mutex.acquire().await.unwrap().spawn(sleep(minute));
+    let guard = mutex.acquire().await.unwrap();
+    task.await.unwrap().unwrap();
+    let timed = mutex.acquire_timeout(minute).await;
+    assert!(timed.unwrap_err().is_timed_out() && guard.is_held());
 
-#[tokio::test]
-async fn owner_that_reentered_inside_with_lock_waits_for_it_from_outside() {
-    let (_fixture, _client, mutex) = setup("owner-outside").await;
-    let (owner, section) = (Owner::new(), Section::default());
-    let reentered = tokio::sync::Notify::new();
-    let first = mutex.with_lock(async |_| {
-        drop(mutex.acquire_as(&owner).await.unwrap());
-        reentered.notify_one();
-        section.visit().await;
-    });
-    let second = owner.scope(async {
-        reentered.notified().await;
-        mutex.with_lock(|_| section.visit()).await
-    });
-    ok(async { tokio::try_join!(first, second) }).await;
-    assert_eq!(section.visits(), 2);
+    let other_task = tokio::spawn(async move { mutex.acquire().await });
+    sleep(minute).await;
+    drop(guard);
+    drop(other_task.await.unwrap().unwrap());
 }
 
 #[tokio::test]

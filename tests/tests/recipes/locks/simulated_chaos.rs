@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use zk_client::Client;
 use zk_recipes::{
     Error, ErrorKind, Guard, InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
-    InterProcessSemaphoreMutex, InterProcessSemaphoreV2, Owner, ReadLock, Revoker,
+    InterProcessSemaphoreMutex, InterProcessSemaphoreV2, ReadLock, Revoker,
 };
 
 use super::helpers::{alive_tasks, simulated_server};
@@ -170,7 +170,7 @@ async fn acquire_randomly<R: TimedRecipe>(
         // Recipe-specific methods.
         4 => {
             if let Some(mutex) = any.downcast_ref::<InterProcessMutex>() {
-                Some(mutex.acquire_as(&Owner::new()).await?)
+                Some(mutex.enter().await?.wait().await?)
             } else if let Some(semaphore) = any.downcast_ref::<InterProcessSemaphoreV2>() {
                 let leases = rng.u32(1..=3);
                 let guard = semaphore.acquire_many(leases).await?;

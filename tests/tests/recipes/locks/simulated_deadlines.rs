@@ -12,7 +12,7 @@ use tests::recipe_fixture::{holder, wait_state};
 use tests::server::Connect as _;
 use tokio::time::Instant;
 use zk_client::{Client, SessionState};
-use zk_recipes::{Error, Guard, GuardWatcher, InterProcessMutex, StopWhen};
+use zk_recipes::{Error, Guard, InterProcessMutex, StopWhen};
 
 use super::helpers::{TOLERANCE, is_read_only, new_mutex, simulated_server};
 use crate::support::{assert_kind, ok};
@@ -53,10 +53,9 @@ async fn run_until_uses_different_deadline_for_each_stop_condition() {
     let safe = client.safe_for();
     assert_eq!(client.healthy_for(), SESSION_TIMEOUT * 2 / 3);
     assert_eq!(safe, SESSION_TIMEOUT - age);
-    // The client sends a heartbeat when half of the session timeout remains, and waits a sixth of
-    // the timeout for the reply. The lock is therefore suspended when a third of the timeout
-    // remains.
-    let suspend_after = safe - SESSION_TIMEOUT / 3;
+    // The client gives up on the connection when a sixth of the timeout remains, unless the read
+    // timeout comes first.
+    let suspend_after = (safe - SESSION_TIMEOUT / 6).min(SESSION_TIMEOUT * 2 / 3);
     let ((at_suspended, suspended), (at_may_have_expired, may_have_expired), (at_loss, lost)) = tokio::join!(
         run_until_stopped(&guard, StopWhen::Suspended),
         run_until_stopped(&guard, StopWhen::MayHaveExpired),
@@ -73,14 +72,14 @@ async fn run_until_uses_different_deadline_for_each_stop_condition() {
 /// Blocking work cannot be canceled, so it has to poll `safe_for` to know when to stop. Once the
 /// lock is lost, `safe_for` must stay at zero even if the client starts a new session.
 #[tokio::test(start_paused = true)]
-async fn guard_watcher_reports_remaining_safe_time_to_blocking_work() {
+async fn guard_reports_remaining_safe_time_to_blocking_work() {
     let (proxy, client, guard) = connect_holder().await;
-    let query_safe_for = async |watcher: GuardWatcher| {
-        let query = tokio::task::spawn_blocking(move || watcher.safe_for());
+    let query_safe_for = async |guard: Guard| {
+        let query = tokio::task::spawn_blocking(move || guard.safe_for());
         query.await.unwrap()
     };
     client.exists("/").await.unwrap();
-    assert_eq!(query_safe_for(guard.watcher()).await, SESSION_TIMEOUT);
+    assert_eq!(query_safe_for(guard.clone()).await, SESSION_TIMEOUT);
     proxy.blackhole(true);
     wait_state(&client, |state| !state.is_connected()).await;
     // The lock is suspended but still safe, because no other client can acquire it yet.
@@ -88,19 +87,12 @@ async fn guard_watcher_reports_remaining_safe_time_to_blocking_work() {
     let remaining = guard.safe_for();
     assert_about(remaining, SESSION_TIMEOUT / 3);
     tokio::time::sleep(remaining).await;
-    assert_eq!(query_safe_for(guard.watcher()).await, Duration::ZERO);
+    assert_eq!(query_safe_for(guard.clone()).await, Duration::ZERO);
     tokio::time::sleep(SESSION_TIMEOUT).await;
     proxy.blackhole(false);
     wait_state(&client, SessionState::is_connected).await;
     assert!(!client.safe_for().is_zero());
-    assert!(guard.safe_for().is_zero() && guard.watcher().safe_for().is_zero());
-
-    // A released lock is no longer safe, even though the session is alive.
-    let guard = new_mutex(&client).acquire().await.unwrap();
-    let watcher = guard.watcher();
-    assert!(!watcher.safe_for().is_zero());
-    guard.release().await.unwrap();
-    assert!(watcher.safe_for().is_zero() && !client.safe_for().is_zero());
+    assert!(guard.safe_for().is_zero());
 }
 
 /// Work must keep running through short outages, because each reconnect extends the safety deadline
@@ -226,7 +218,8 @@ async fn acquire_and_release_wait_for_writable_server() {
         proxy.disconnect_all();
     };
     let both = async {
-        let (released, acquired) = tokio::join!(guard.release(), queued.acquire());
+        let (released, acquired) =
+            tokio::join!(guard.release().timeout(SESSION_TIMEOUT), queued.acquire());
         released.unwrap();
         acquired.unwrap().release().await.unwrap();
     };

@@ -14,7 +14,7 @@ use tests::recipe_fixture::{participant_paths, wait_state};
 use tests::server::Connect as _;
 use tokio::time::Instant;
 use zk_client::{Client, SessionState};
-use zk_recipes::{Error, ErrorKind, FencingToken, Guard, InterProcessMutex, Owner, StopWhen};
+use zk_recipes::{Error, ErrorKind, FencingToken, Guard, InterProcessMutex, StopWhen};
 
 use super::helpers::{
     LOCK_PATH, TOLERANCE, acquire_and_release, alive_tasks, new_mutex, proxied, simulated_server,
@@ -65,7 +65,8 @@ impl Scenario {
 
     /// Returns the operations that are tied to the current session.
     async fn session_scoped_ops(&self) -> Vec<PendingOp> {
-        let mut ops = vec![op("release", self.acquire_lock("release").await.release())];
+        let release = self.acquire_lock("release").await.release();
+        let mut ops = vec![op("release", release.timeout(Duration::MAX))];
         let guard = self.acquire_lock("verify").await;
         ops.push(op("verify", async move { guard.verify().await }));
         let guard = self.acquire_lock("settled").await;
@@ -106,11 +107,11 @@ impl Scenario {
     /// Returns the operations that survive session expiry and continue in the next session.
     fn client_scoped_ops(&self) -> Vec<PendingOp> {
         let [a, b, c, d, e, f] = std::array::from_fn(|_| new_mutex(&self.client));
-        let (forever, owner) = (Duration::MAX, Owner::new());
+        let forever = Duration::MAX;
         vec![
             op("acquire", async move { a.acquire().await }),
             op("timed", async move { b.acquire_timeout(forever).await }),
-            op("acquire as", async move { c.acquire_as(&owner).await }),
+            op("with lock", async move { c.with_lock(async |_| ()).await }),
             op("try acquire", async move { d.try_acquire().await }),
             op("participants", async move { e.participants().await }),
             op("enter", async move { f.enter().await?.wait().await }),
@@ -229,14 +230,18 @@ async fn service_shuts_down_in_bounded_time_during_outage() {
         stop.send(()).unwrap();
         let result = ok(service).await;
         let elapsed = outage_start.elapsed();
-        let max_elapsed = (SESSION_TIMEOUT * tenths / 10).max(SESSION_TIMEOUT * 4 / 3);
+        let max_elapsed = SESSION_TIMEOUT * tenths / 10 + Duration::from_secs(3);
         assert!(
             elapsed <= max_elapsed + TOLERANCE,
             "the service took {elapsed:?} to exit when shut down {tenths}/10 of a session timeout \
              into the outage"
         );
         // The lock may have been lost before it was released.
-        assert!(result.is_ok() || result.unwrap_err().is_lost());
+        assert!(
+            result
+                .err()
+                .is_none_or(|error| error.is_lost() || error.is_unreachable())
+        );
         wait_state(&scenario.client, |state| {
             !matches!(state, SessionState::Connected { .. })
         })

@@ -5,19 +5,13 @@
 
 use std::time::Duration;
 
-use testkit::log::{Level, LogCapture};
 use tests::recipe_fixture::{participant_paths, wait_state};
 use tests::server::Connect as _;
 use tokio::time::Instant;
 use zk_client::{ErrorKind, OpCode, Outcome, Perms};
-use zk_recipes::{
-    Error, HoldState, InterProcessMutex, InterProcessReadWriteLock, InterProcessSemaphoreMutex,
-    LossReason, Revoker,
-};
+use zk_recipes::{Error, HoldState, InterProcessMutex, LossReason, Revoker};
 
-use super::helpers::{
-    LOCK_PATH, TOLERANCE, assert_pending_for, new_mutex, proxied, simulated_server, world_acl,
-};
+use super::helpers::{TOLERANCE, new_mutex, proxied, simulated_server, world_acl};
 use crate::support::start_outage;
 
 const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -196,60 +190,4 @@ async fn holder_of_unreadable_node_is_suspended_and_notices_its_deletion() {
     client.delete(guard.path()).await.unwrap();
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(guard.state(), HoldState::Lost(LossReason::NodeDeleted));
-}
-
-#[tokio::test(start_paused = true)]
-async fn self_deadlock_is_logged_promptly_with_its_remedy() {
-    let (log, _guard) = LogCapture::start(Level::WARN);
-    let client = simulated_server().proxy().client(SESSION_TIMEOUT).await;
-    let limit = Duration::from_secs(2);
-
-    let _held = new_mutex(&client).acquire().await.unwrap();
-    assert_pending_for(2_000, new_mutex(&client).acquire()).await;
-
-    let lock = InterProcessReadWriteLock::new(&client, "/rw").unwrap();
-    let _reader = lock.read_lock().acquire().await.unwrap();
-    lock.write_lock().acquire_timeout(limit).await.unwrap_err();
-
-    let semaphore = InterProcessSemaphoreMutex::new(&client, "/semaphore").unwrap();
-    let lease = semaphore.acquire().await.unwrap();
-    assert_pending_for(2_000, lease.run(semaphore.acquire())).await;
-
-    let lines = log.lines_with("possible deadlock");
-    assert_eq!(lines.len(), 3, "{lines:?}");
-    for (line, (path, remedy)) in lines.iter().zip([
-        (LOCK_PATH, "inside with_lock"),
-        ("/rw", "release the read lock"),
-        ("/semaphore", "not reentrant"),
-    ]) {
-        assert!(line.contains(path) && line.contains(remedy), "{line}");
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn contention_within_one_client_or_task_is_not_logged() {
-    let (log, _guard) = LogCapture::start(Level::WARN);
-    let server = simulated_server();
-    let mutex = new_mutex(&server.proxy().client(SESSION_TIMEOUT).await);
-    let work = || tokio::time::sleep(Duration::from_secs(30));
-    let hold = |mutex: InterProcessMutex| async move {
-        let guard = mutex.acquire().await?;
-        tokio::time::sleep(Duration::from_secs(30)).await;
-        guard.release().await
-    };
-
-    let guard = mutex.acquire().await.unwrap();
-    let other_task = tokio::spawn(hold(mutex.clone()));
-    work().await;
-    guard.release().await.unwrap();
-    other_task.await.unwrap().unwrap();
-
-    tokio::try_join!(hold(mutex.clone()), hold(mutex.clone())).unwrap();
-
-    let late = async {
-        tokio::time::sleep(Duration::from_secs(5)).await;
-        mutex.with_lock(|_| work()).await
-    };
-    tokio::try_join!(mutex.with_lock(|_| work()), late).unwrap();
-    assert_eq!(log.text(), "");
 }

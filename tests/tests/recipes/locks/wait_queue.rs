@@ -115,7 +115,7 @@ async fn node_is_deleted_when_reentrant_guards_are_released_concurrently<R: Time
     let runtime = tokio::runtime::Handle::current();
     for _ in 0..testkit::scaled(20, 300) {
         let guard = ok(recipe.acquire()).await;
-        let guards = [guard.reenter(), guard];
+        let guards = [guard.clone(), guard];
         let (runtime, waiting) = (runtime.clone(), AtomicUsize::new(guards.len()));
         let release = move || {
             std::thread::scope(|scope| {

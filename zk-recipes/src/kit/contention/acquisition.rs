@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use zk_client::CreateMode;
 
-use crate::kit::contention::contender::{Contender, LastRead, NodeTag};
+use crate::kit::contention::contender::{Contender, LastRead};
 use crate::kit::contention::queue::Queue;
 use crate::kit::hold::Hold;
 use crate::kit::hold::state::{HoldState, LossReason};
@@ -33,7 +33,6 @@ pub(crate) struct Acquisition {
     /// The in-flight request that creates the contender's node. It is stored here so that it
     /// survives cancellation, and so that `leave` can wait for it to complete.
     pending: Option<PendingContender>,
-    tag: Option<NodeTag>,
 }
 
 type CreateFuture = Pin<Box<dyn Future<Output = Result<Contender, AttemptError>> + Send>>;
@@ -43,10 +42,10 @@ type CreateFuture = Pin<Box<dyn Future<Output = Result<Contender, AttemptError>>
 struct PendingContender(Mutex<CreateFuture>);
 
 impl PendingContender {
-    fn start(queue: &Arc<Queue>, tag: Option<NodeTag>) -> Self {
+    fn start(queue: &Arc<Queue>) -> Self {
         let queue = Arc::clone(queue);
         Self(Mutex::new(Box::pin(async move {
-            Contender::enqueue_tagged(&queue, tag).await
+            Contender::enqueue(&queue).await
         })))
     }
 
@@ -69,16 +68,10 @@ impl fmt::Debug for PendingContender {
 
 impl Acquisition {
     pub(crate) fn new(queue: &Arc<Queue>) -> Self {
-        Self::tagged(queue, None)
-    }
-
-    /// Creates an acquisition that includes `tag` in the names of its nodes.
-    pub(crate) fn tagged(queue: &Arc<Queue>, tag: Option<NodeTag>) -> Self {
         Self {
             queue: Arc::clone(queue),
             contender: None,
             pending: None,
-            tag,
         }
     }
 
@@ -119,7 +112,7 @@ impl Acquisition {
     /// Cancel safe. The next call continues to wait for the same request.
     async fn create_contender(&mut self) -> Result<(), AttemptError> {
         let is_resumed = self.pending.is_some();
-        let start = || PendingContender::start(&self.queue, self.tag);
+        let start = || PendingContender::start(&self.queue);
         let created = self.pending.get_or_insert_with(start).wait().await;
         self.pending = None;
         let mut contender = created?;
@@ -197,6 +190,19 @@ impl Acquisition {
         }
     }
 
+    /// Deletes the contender's node, if there is one. If the server refuses, the contender remains.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    pub(crate) async fn delete_node(&mut self) -> Result<(), AttemptError> {
+        if let Some(contender) = &self.contender {
+            contender.leave().await?;
+        }
+        self.contender = None;
+        Ok(())
+    }
+
     /// Drops the current contender after `error`. Returns `Ok` if the caller should rejoin the
     /// queue.
     ///
@@ -226,9 +232,7 @@ impl Queue {
         last_read: LastRead,
         connection: ConnectionMonitor,
     ) -> Hold {
-        let hold = Hold::start(&self.client, node, last_read, connection);
-        self.pending_releases.track(hold.watcher().state.clone());
-        hold.with_user_client(&self.user_client)
+        Hold::start(&self.client, node, last_read, connection).with_user_client(&self.user_client)
     }
 
     /// Waits until the client can rejoin the queue after `error`. Returns `error` if it is not
@@ -304,59 +308,22 @@ pub(crate) async fn downgrade(
     Ok(Some(hold.with_token(held.token())))
 }
 
-/// Joins `queue` and waits indefinitely until the lock is acquired.
+/// Joins `queue` and waits until the lock is acquired. Leaves the queue and returns `None` if other
+/// contenders block the attempt until `timeout` expires.
+///
+/// The caller must bound the wait for a connection.
 ///
 /// # Cancellation
 ///
-/// Cancel safe, as are [`acquire_timeout`] and [`try_acquire`]. The contender's node is deleted in
-/// the background.
+/// Cancel safe, as is [`try_acquire`]. The contender's node is deleted in the background.
 pub(crate) async fn acquire(
     queue: &Arc<Queue>,
-    tag: Option<NodeTag>,
-) -> Result<Hold, AttemptError> {
-    let (mut acquisition, timeout) = (Acquisition::tagged(queue, tag), WaitTimeout::default());
-    loop {
-        if let Some(hold) = acquisition.acquire(&timeout).await? {
-            return Ok(hold);
-        }
-    }
-}
-
-/// Tries to acquire the lock without waiting for other contenders. Returns `None` if one of them
-/// blocks the attempt.
-///
-/// The caller must bound the wait for a connection.
-pub(crate) async fn try_acquire(
-    queue: &Arc<Queue>,
-    tag: Option<NodeTag>,
-) -> Result<Option<Hold>, AttemptError> {
-    queue.pending_releases.wait_deleted(&queue.client).await;
-    // Check first, to avoid creating and deleting a node when the lock is contended.
-    if queue.would_block().await? {
-        return Ok(None);
-    }
-    acquire_or_leave(queue, tag, &WaitTimeout::new(Duration::ZERO)).await
-}
-
-/// Like [`acquire`], but leaves the queue and returns `None` if other contenders block the attempt
-/// until `timeout` expires.
-///
-/// The caller must bound the wait for a connection.
-pub(crate) async fn acquire_timeout(
-    queue: &Arc<Queue>,
-    tag: Option<NodeTag>,
     timeout: &WaitTimeout,
 ) -> Result<Option<Hold>, AttemptError> {
-    queue.pending_releases.wait_deleted(&queue.client).await;
-    acquire_or_leave(queue, tag, timeout).await
-}
-
-async fn acquire_or_leave(
-    queue: &Arc<Queue>,
-    tag: Option<NodeTag>,
-    timeout: &WaitTimeout,
-) -> Result<Option<Hold>, AttemptError> {
-    let mut acquisition = Acquisition::tagged(queue, tag);
+    if !timeout.is_unlimited() {
+        queue.flush_deletes().await;
+    }
+    let mut acquisition = Acquisition::new(queue);
     let hold = acquisition.acquire(timeout).await?;
     if hold.is_none() {
         // Wait until our node is deleted. Otherwise it could block other clients or our next
@@ -364,4 +331,15 @@ async fn acquire_or_leave(
         acquisition.leave().await?;
     }
     Ok(hold)
+}
+
+/// Tries to acquire the lock without waiting for other contenders. Returns `None` if one of them
+/// blocks the attempt.
+pub(crate) async fn try_acquire(queue: &Arc<Queue>) -> Result<Option<Hold>, AttemptError> {
+    queue.flush_deletes().await;
+    // Check first, to avoid creating and deleting a node when the lock is contended.
+    if queue.would_block().await? {
+        return Ok(None);
+    }
+    acquire(queue, &WaitTimeout::new(Duration::ZERO)).await
 }

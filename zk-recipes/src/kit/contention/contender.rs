@@ -22,8 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use uuid::Uuid;
-use zk_client::{CreateMode, EventKind, NodeData, OneshotWatch, WatchedEvent, protected};
+use zk_client::{CreateMode, EventKind, NodeData, OneshotWatch, WatchedEvent};
 use zk_proto::{SessionId, ZPath, ZPathBuf};
 
 use crate::kit::cache::children::is_unreadable;
@@ -71,29 +70,6 @@ pub(crate) struct LastRead {
     pub(crate) data: Option<(i32, Bytes)>,
 }
 
-/// A random prefix for the UUIDs in node names, which identifies a group of contenders even before
-/// the replies to their creates arrive.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct NodeTag(u32);
-
-impl Default for NodeTag {
-    fn default() -> Self {
-        Self(protected::random_id().as_fields().0)
-    }
-}
-
-impl NodeTag {
-    fn apply(self, id: Uuid) -> Uuid {
-        let (_, second, third, rest) = id.as_fields();
-        Uuid::from_fields(self.0, second, third, rest)
-    }
-
-    /// Returns whether the node `name` has this tag.
-    pub(crate) fn matches(self, name: &str) -> bool {
-        protected::id(name).is_some_and(|id| id.as_fields().0 == self.0)
-    }
-}
-
 impl Contender {
     /// Joins the queue by creating our node.
     ///
@@ -101,14 +77,6 @@ impl Contender {
     ///
     /// Cancel safe. The node is deleted in the background.
     pub(crate) async fn enqueue(queue: &Arc<Queue>) -> Result<Self, AttemptError> {
-        Self::enqueue_tagged(queue, None).await
-    }
-
-    /// Like [`enqueue`](Self::enqueue), but includes `tag` in the node's name.
-    pub(crate) async fn enqueue_tagged(
-        queue: &Arc<Queue>,
-        tag: Option<NodeTag>,
-    ) -> Result<Self, AttemptError> {
         let client = &queue.client;
         let connection = ConnectionMonitor::new(client);
         let data = queue.data();
@@ -117,7 +85,6 @@ impl Contender {
         let create = || {
             let (marker, mode) = (queue.rules.marker(), CreateMode::EphemeralSequential);
             let id = queue.new_id();
-            let id = tag.map_or(id, |tag| tag.apply(id));
             OwnedNode::create(client, queue.path(), id, marker, mode, data.clone())
         };
         let (node, prefetched) =
@@ -218,8 +185,8 @@ impl Contender {
     ///
     /// # Cancellation
     ///
-    /// Cancel safe. The client's background worker completes the delete.
-    pub(crate) async fn leave(self) -> Result<(), AttemptError> {
+    /// Cancel safe. The node is deleted in the background when the contender is dropped.
+    pub(crate) async fn leave(&self) -> Result<(), AttemptError> {
         match self.node.delete(&self.connection).await {
             Ok(()) | Err(AttemptError::SessionEnded | AttemptError::NodeGone) => Ok(()),
             Err(error) => Err(error),

@@ -4,12 +4,10 @@
 //! the order, and [`contender`](crate::kit::contention::contender) implements waiting.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::task::Poll;
 
 use bytes::Bytes;
-use tokio::sync::watch;
 use uuid::Uuid;
 use zk_client::Client;
 use zk_proto::{ErrorCode, Stat, ZPath, ZPathBuf, Zxid};
@@ -22,14 +20,10 @@ use crate::kit::contention::movable::new_id;
 use crate::kit::contention::names::{LEASE_NAME, SEMAPHORE_CHILDREN};
 use crate::kit::contention::order::{Czxids, MissingCzxids, QueueRules};
 use crate::kit::contention::sequence;
-use crate::kit::hold::state::HoldState;
 use crate::kit::node::MAX_DATA_BYTES;
 use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::client_views::with_unlimited_retry;
-use crate::kit::session::connection::ConnectionMonitor;
-use crate::kit::session::wait_timeout::REPLY_TIMEOUT;
 use crate::operation::Operation;
-use crate::sync::Mutex;
 
 /// The maximum number of pipelined node reads.
 const MAX_CONCURRENT_READS: usize = 256;
@@ -48,7 +42,6 @@ pub(crate) struct Queue {
     /// Whether a waiter fails instead of requeueing when its session or node is lost.
     pub(crate) fail_on_session_loss: bool,
     movable: bool,
-    pub(crate) pending_releases: Arc<PendingReleases>,
     /// The parent of the lease nodes, if this queue is a semaphore's internal mutex.
     pub(crate) leases_path: Option<ZPathBuf>,
     /// Whether a contender has read its own node, which shows that the client's ACL allows it.
@@ -114,7 +107,6 @@ impl Queue {
             data: options.data,
             fail_on_session_loss: options.fail_on_session_loss,
             movable: options.movable,
-            pending_releases: Arc::default(),
             leases_path: None,
             can_read_own_nodes: AtomicBool::new(false),
         })
@@ -133,6 +125,16 @@ impl Queue {
     /// Returns a fresh UUID for a contender node's name.
     pub(crate) fn new_id(&self) -> Uuid {
         new_id(self.movable)
+    }
+
+    /// Waits for the deletes of the contenders that this client has dropped, so that they do not
+    /// make its next attempt time out.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    pub(crate) async fn flush_deletes(&self) {
+        self.client.flush_background_deletes(self.path()).await;
     }
 
     /// Returns whether a new contender would have to wait.
@@ -410,51 +412,6 @@ pub(crate) async fn find_older(
         }
     }
     Ok(None)
-}
-
-/// Tracks released locks whose nodes may not have been deleted yet.
-///
-/// A recipe waits for these nodes to be deleted before it tries to acquire the lock again.
-/// Otherwise its own previous node could block the attempt.
-#[derive(Debug, Default)]
-pub(crate) struct PendingReleases(Mutex<Vec<watch::Receiver<HoldState>>>);
-
-impl PendingReleases {
-    /// Starts tracking a lock. `state` is the lock's state channel, which closes once its node is
-    /// gone.
-    pub(crate) fn track(&self, state: watch::Receiver<HoldState>) {
-        let mut states = self.0.lock();
-        states.retain(|state| state.has_changed().is_ok());
-        states.push(state);
-    }
-
-    /// Waits until the nodes of all released locks are deleted.
-    ///
-    /// # Cancellation
-    ///
-    /// Cancel safe.
-    pub(crate) async fn wait_deleted(&self, client: &Client) {
-        let released: Vec<_> = self
-            .0
-            .lock()
-            .iter()
-            .filter(|state| *state.borrow() == HoldState::Released)
-            .cloned()
-            .collect();
-        let deleted = async {
-            for mut state in released {
-                while state.changed().await.is_ok() {}
-            }
-        };
-        let mut connection = ConnectionMonitor::new(client);
-        tokio::select! {
-            biased;
-            () = deleted => {}
-            // If the server rejects the delete, the node stays until the session ends. Do not wait
-            // that long.
-            () = connection.wait_connected_for(REPLY_TIMEOUT) => {}
-        }
-    }
 }
 
 /// Runs `requests` concurrently and returns their results. The requests are sent in iteration

@@ -27,7 +27,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::watch;
-use zk_client::{Client, Error, ErrorKind, EventKind, NodeData, OneshotWatch, QuorumHeartbeat};
+use zk_client::{
+    Client, Error, ErrorKind, EventKind, NodeData, OneshotWatch, QuorumHeartbeat, SessionGuard,
+};
 use zk_proto::{ErrorCode, SessionId, Stat, ZPath, ZPathBuf, Zxid};
 
 use crate::kit::contention::contender::LastRead;
@@ -35,6 +37,7 @@ use crate::kit::hold::state::{HoldEvent, HoldState, LossReason};
 use crate::kit::node::{OwnedNode, is_same_node};
 use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
+use crate::locks::LocalTurn;
 use crate::sync::Mutex;
 use crate::telemetry::{Activity, LockInfo};
 
@@ -50,6 +53,8 @@ pub(crate) struct Hold {
     node: OwnedNode,
     /// The client whose retry policy bounds one-shot operations on the guard.
     user_client: Client,
+    /// Keeps a runtime shutdown from closing the session while another thread relies on the node.
+    _session: SessionGuard,
 }
 
 /// The state shared by a [`Hold`] and its [`HoldTask`]. The channels close once both are dropped.
@@ -63,6 +68,8 @@ struct Shared {
     data: watch::Sender<(i32, Bytes)>,
     /// Set for a lock or lease, until the state is final.
     activity: Mutex<Option<Activity>>,
+    /// Set for the lock of a key, until the state is final.
+    local_turn: Mutex<Option<LocalTurn>>,
 }
 
 /// A handle that observes the state of a [`Hold`] without keeping the lock held.
@@ -97,6 +104,7 @@ impl Hold {
             state: watch::Sender::new(HoldState::Held),
             data: watch::Sender::new(last_read.data.unwrap_or_default()),
             activity: Mutex::new(None),
+            local_turn: Mutex::new(None),
         });
         let task = HoldTask {
             shared: Arc::clone(&shared),
@@ -120,6 +128,7 @@ impl Hold {
             watcher,
             node,
             user_client: client.clone(),
+            _session: client.session_guard(),
         }
     }
 
@@ -147,6 +156,15 @@ impl Hold {
         let mut activity = self.shared.activity.lock();
         if !self.shared.state.borrow().is_final() {
             *activity = Some(lock.hold(self.token()));
+        }
+    }
+
+    /// Keeps `turn` until the lock is released or lost. A lost guard that has not been dropped then
+    /// blocks this client's waiters no more than it blocks other clients.
+    pub(crate) fn keep_until_ended(&self, turn: LocalTurn) {
+        let mut local_turn = self.shared.local_turn.lock();
+        if !self.shared.state.borrow().is_final() {
+            *local_turn = Some(turn);
         }
     }
 
@@ -281,6 +299,7 @@ impl Shared {
             }
             changed
         });
+        drop(self.local_turn.lock().take_if(|_| next.is_final()));
         if let Some(activity) = self.activity.lock().take_if(|_| next.is_final()) {
             activity.finish(if next == HoldState::Released {
                 "released"

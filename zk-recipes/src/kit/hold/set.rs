@@ -29,6 +29,10 @@ use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
 /// unresponsive server starts responding again.
 const SUSPENDED_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// How often to recheck the deadline of running work. Timers stop while the machine is suspended,
+/// so one that is set for the deadline itself would fire late.
+const DEADLINE_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
 /// One or more locks or leases that must all be held. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct HoldSet(Arc<[HoldWatcher]>);
@@ -84,15 +88,12 @@ impl HoldSet {
         when: StopWhen,
         work: F,
     ) -> Result<F::Output, StopReason> {
-        let mut stopped = pin!(self.wait_until(|| self.time_until_stop(when)));
+        let mut stopped = pin!(self.wait_until(|| {
+            let remaining = self.time_until_stop(when)?;
+            Ok(remaining.map(|remaining| remaining.min(DEADLINE_POLL_INTERVAL)))
+        }));
         let mut work = pin!(work);
         std::future::poll_fn(|cx| {
-            // The session guards prevent a runtime shutdown from closing the session during a poll.
-            // Shutdown marks the client as closed and then checks for guards. This code takes the
-            // guards and then checks the state. Either shutdown sees the guards, or this code sees
-            // that the client is closed.
-            let mut session_guards = self.0.iter().map(|hold| hold.client.session_guard());
-            let _guards = (session_guards.next(), session_guards.collect::<Vec<_>>());
             if let Poll::Ready(stop) = stopped.as_mut().poll(cx) {
                 return Poll::Ready(Err(stop));
             }
@@ -108,7 +109,7 @@ impl HoldSet {
     ///
     /// Returns `Ok(None)` if there is no deadline, or the reason to stop if the condition is
     /// already met.
-    fn time_until_stop(&self, when: StopWhen) -> CheckResult<StopReason> {
+    pub(crate) fn time_until_stop(&self, when: StopWhen) -> CheckResult<StopReason> {
         let mut earliest = None;
         for hold in &*self.0 {
             // Read the deadlines before the state. If the state shows that our session is still

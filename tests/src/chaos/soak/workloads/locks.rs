@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use tokio::try_join;
+use zk_client::Client;
 use zk_recipes::{
     Error, Guard, GuardWatcher, InterProcessMultiLock, InterProcessMutex,
     InterProcessReadWriteLock, InterProcessSemaphoreV2, KeyedMutex, LeaderLatch, LeaderSelector,
@@ -19,8 +20,8 @@ const HOLD_DURATION: Duration = Duration::from_millis(20);
 /// A resource that holders share, up to its capacity.
 struct Resource {
     capacity: u32,
-    /// The holders and their shares.
-    holders: RefCell<Vec<(GuardWatcher, u32)>>,
+    /// The holders, their sessions and their shares.
+    holders: RefCell<Vec<(GuardWatcher, Client, u32)>>,
 }
 
 impl Resource {
@@ -33,12 +34,14 @@ impl Resource {
 
     /// Uses `share` of the resource, and checks that the holders whose safety deadline has not
     /// passed stay within the capacity.
-    async fn occupy(&self, holder: GuardWatcher, share: u32) -> Checked {
+    async fn occupy(&self, holder: &Guard, share: u32) -> Checked {
         {
             let mut holders = self.holders.borrow_mut();
-            holders.push((holder, share));
-            holders.retain(|(holder, _)| !holder.safe_for().is_zero());
-            let used: u32 = holders.iter().map(|(_, share)| share).sum();
+            let session = holder.client().with_session(holder.session_id());
+            holders.push((holder.watcher(), session, share));
+            holders
+                .retain(|(it, session, _)| !it.state().is_final() && !session.safe_for().is_zero());
+            let used: u32 = holders.iter().map(|(_, _, share)| share).sum();
             check!(
                 used <= self.capacity,
                 "too many holders at once: {holders:?}"
@@ -54,7 +57,7 @@ impl Resource {
         share: u32,
     ) -> Checked {
         let guard = acquire.await?;
-        self.occupy(guard.watcher(), share).await?;
+        self.occupy(&guard, share).await?;
         Ok(guard.release().await?)
     }
 }
@@ -71,7 +74,7 @@ pub(super) async fn mutex(scope: &Scope<'_>) -> Checked {
         );
         // The outer guard must still exclude the other contender afterward.
         inner.release().await?;
-        resource.occupy(outer.watcher(), 1).await?;
+        resource.occupy(&outer, 1).await?;
         Ok(outer.release().await?)
     };
     scope
@@ -156,7 +159,7 @@ pub(super) async fn latch(scope: &Scope<'_>) -> Checked {
                 term = one.leadership() => (&one, term?),
                 term = other.leadership() => (&other, term?),
             };
-            resource.occupy(term.watcher(), 1).await?;
+            resource.occupy(&term, 1).await?;
             check!(
                 [&one, &other]
                     .iter()
@@ -176,7 +179,10 @@ pub(super) async fn selector(scope: &Scope<'_>) -> Checked {
     let resource = &Resource::new(1);
     let lead = async |selector: &LeaderSelector| {
         let job = |term: LeaderTerm| async move {
-            Ok::<_, String>(resource.occupy(term.watcher().clone(), 1).await)
+            Ok::<_, String>(match term.guard() {
+                Some(guard) => resource.occupy(&guard, 1).await,
+                None => Ok(()),
+            })
         };
         selector.run(job).await?.map_err(Failure::Violation)?
     };

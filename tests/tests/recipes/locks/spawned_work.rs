@@ -1,0 +1,246 @@
+//! Checks that work which is spawned as the guide advises never outlives its lock.
+
+use std::convert::Infallible;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use testkit::cancel::is_pending;
+use testkit::wait::with_timeout;
+use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
+use tokio::sync::oneshot;
+use tokio::time::sleep;
+use zk_client::{Client, Outcome};
+use zk_recipes::{
+    DistributedQueue, Guard, InterProcessMutex, LeaderLatch, LeaderSelector, LeaderTerm,
+};
+
+use super::helpers::{completes_within, new_mutex, proxied, simulated_server};
+use crate::support::{assert_times_out, child_names, fails, next_ok, ok, wait_for};
+
+/// Paused time does not advance while blocking work runs, so these tests use a real clock.
+async fn setup(name: &str) -> (RecipeFixture, Client, Client) {
+    let fixture = RecipeFixture::real(&format!("spawned-{name}")).await;
+    let (client, other) = (fixture.client().await, fixture.client().await);
+    (fixture, client, other)
+}
+
+/// The test's end of a blocking step. The step ends when this is dropped.
+struct Step {
+    started: oneshot::Receiver<()>,
+    _running: mpsc::Sender<Infallible>,
+}
+
+fn blocking_step() -> (Step, impl FnOnce() + Send + 'static) {
+    let ((start, started), (running, end)) = (oneshot::channel(), mpsc::channel());
+    let step = Step {
+        started,
+        _running: running,
+    };
+    (step, move || {
+        let _ = start.send(());
+        let _ = end.recv();
+    })
+}
+
+/// Asserts that the holder's node remains under `path` until `step` ends.
+async fn assert_held_until_end(step: Step, other: &Client, path: &str) {
+    // Each round trip gives a wrong release time to reach the server.
+    for _ in 0..10 {
+        assert!(!child_names(other, path).await.is_empty(), "released early");
+    }
+    drop(step);
+    let is_released = async || child_names(other, path).await.is_empty();
+    wait_for("the node is deleted", is_released).await;
+}
+
+#[tokio::test]
+async fn blocking_step_keeps_the_lock_when_with_lock_is_canceled_at_any_await_point() {
+    let (fixture, client, other) = setup("cancel").await;
+    let mutex = fixture.mutex(&client);
+    for polls in 1.. {
+        let ((mut step, work), mut is_spawned) = (blocking_step(), false);
+        let locked = mutex.with_lock(|guard| {
+            is_spawned = true;
+            guard.spawn_blocking(|_| work())
+        });
+        assert!(!completes_within(polls, locked).await);
+        if is_spawned {
+            ok(&mut step.started).await;
+            return assert_held_until_end(step, &other, &fixture.path).await;
+        }
+        fixture.wait_clean(&other).await;
+    }
+}
+
+#[tokio::test]
+async fn blocking_step_of_a_canceled_nested_call_excludes_its_siblings() {
+    let (fixture, client, _) = setup("nested").await;
+    let mutex = fixture.mutex(&client);
+    let outer = mutex.with_lock(async |_| {
+        let (step, work) = blocking_step();
+        let nested = mutex.with_lock(|guard| guard.spawn_blocking(|_| work()));
+        assert!(!completes_within(1, nested).await);
+        assert_times_out(mutex.try_acquire()).await;
+        drop(step);
+        mutex.with_lock(async |_| ()).await
+    });
+    ok(outer).await.unwrap();
+}
+
+#[tokio::test]
+async fn close_waits_for_blocking_step_even_if_it_is_canceled() {
+    let (fixture, client, other) = setup("close").await;
+    let guard = ok(fixture.mutex(&client).acquire()).await;
+    let (mut step, work) = blocking_step();
+    let task = guard.spawn_blocking(|guard| {
+        work();
+        guard.safe_for()
+    });
+    ok(&mut step.started).await;
+    assert!(is_pending(std::pin::pin!(client.close())).await);
+    let late = ok(guard.spawn_blocking(|_| ())).await;
+    assert_eq!(late.unwrap_err().outcome(), Outcome::NotDone);
+    assert_held_until_end(step, &other, &fixture.path).await;
+    assert_eq!(ok(task).await.unwrap(), Duration::ZERO);
+}
+
+#[tokio::test]
+async fn runtime_shutdown_keeps_the_lock_for_every_thread_that_has_a_guard() {
+    let (fixture, _, other) = setup("runtime").await;
+    for is_own_thread in [false, true] {
+        let builder = fixture.server.builder(LONG_SESSION);
+        let (path, (mut step, work)) = (fixture.path.clone(), blocking_step());
+        let (start, started) = (oneshot::channel(), &mut step.started);
+        let (exit, exited) = oneshot::channel();
+        let main = async move {
+            let client = builder.connect().await.unwrap();
+            let mutex = InterProcessMutex::new(&client, path).unwrap();
+            let guard = mutex.acquire().await.unwrap();
+            if is_own_thread {
+                std::thread::spawn(move || (work(), drop(guard)));
+            } else {
+                drop(guard.spawn_blocking(|_| work()));
+            }
+            start.1.await.unwrap();
+        };
+        std::thread::spawn(move || {
+            let runtime = tokio::runtime::Runtime::new().unwrap();
+            runtime.block_on(main);
+            runtime.shutdown_timeout(Duration::from_millis(50));
+            exit.send(()).unwrap();
+        });
+        ok(started).await;
+        start.0.send(()).unwrap();
+        ok(exited).await;
+        assert_held_until_end(step, &other, &fixture.path).await;
+    }
+}
+
+#[tokio::test]
+async fn next_leader_waits_for_blocking_step_but_not_for_a_forgotten_term() {
+    let (fixture, client, other) = setup("selector").await;
+    let selector = LeaderSelector::builder(&client, &fixture.path).grace_period(Duration::ZERO);
+    let (terms, mut elected) = tokio::sync::mpsc::unbounded_channel();
+    let handle = selector.build().unwrap().spawn(move |term: LeaderTerm| {
+        terms.send(term).unwrap();
+        std::future::pending::<Result<(), Infallible>>()
+    });
+    let term = with_timeout(elected.recv()).await.unwrap();
+    let (mut step, work) = blocking_step();
+    let blocking = term.spawn_blocking(|guard| {
+        work();
+        assert_eq!(guard.safe_for(), Duration::ZERO);
+    });
+    let endless = term.spawn(std::future::pending::<()>());
+    ok(&mut step.started).await;
+    ok(handle.shutdown()).await;
+    assert!(ok(endless).await.unwrap_err().is_lost() && term.guard().is_none());
+    assert_held_until_end(step, &other, &fixture.path).await;
+    assert!(ok(blocking).await.unwrap_err().is_lost());
+    let late = ok(term.spawn_blocking(|_| ())).await.unwrap_err();
+    assert_eq!((late.is_lost(), late.outcome()), (true, Outcome::NotDone));
+}
+
+#[tokio::test]
+async fn closed_latch_keeps_leadership_for_blocking_step() {
+    let (fixture, client, other) = setup("latch").await;
+    let latch = LeaderLatch::start(&client, &fixture.path).unwrap();
+    let (mut step, work) = blocking_step();
+    drop(ok(latch.leadership()).await.spawn_blocking(|_| work()));
+    ok(&mut step.started).await;
+    ok(latch.close()).await;
+    assert_held_until_end(step, &other, &fixture.path).await;
+}
+
+#[tokio::test]
+async fn delivery_keeps_its_claim_for_spawned_work() {
+    let (fixture, client, other) = setup("delivery").await;
+    let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
+    ok(queue.put_all(["async", "blocking"])).await;
+    let mut consumer = queue.consume();
+    let job = next_ok(consumer.next()).await;
+    ok(job.spawn(zk_recipes::Delivery::ack))
+        .await
+        .unwrap()
+        .unwrap();
+
+    let (mut step, work) = blocking_step();
+    drop(next_ok(consumer.next()).await.spawn_blocking(|job| {
+        drop(job);
+        work();
+    }));
+    ok(&mut step.started).await;
+    drop(consumer);
+    assert!(is_pending(std::pin::pin!(client.close())).await);
+    let locks = format!("{}-locks", fixture.path);
+    let is_claimed = async || {
+        let names = child_names(&other, &locks).await;
+        names.iter().any(|name| name.starts_with("queue-"))
+    };
+    for _ in 0..10 {
+        assert!(is_claimed().await, "released early");
+    }
+    drop(step);
+    wait_for("the claim is released", async || !is_claimed().await).await;
+}
+
+/// Spawns a task that counts its steps until it is canceled.
+fn spawn_counter(guard: &Guard, steps: &Arc<AtomicUsize>) {
+    let steps = Arc::clone(steps);
+    drop(guard.spawn(async move {
+        loop {
+            steps.fetch_add(1, Ordering::SeqCst);
+            sleep(Duration::from_millis(10)).await;
+        }
+    }));
+}
+
+#[tokio::test(start_paused = true)]
+async fn spawned_task_stops_before_session_expiry_although_its_parent_is_not_polled() {
+    let (server, timeout) = (simulated_server(), Duration::from_secs(4));
+    let ((client, proxy), steps) = (proxied(&server, timeout).await, Arc::default());
+    let guard = ok(new_mutex(&client).acquire()).await;
+    let mut parent = Box::pin(guard.run(async {
+        spawn_counter(&guard, &steps);
+        std::future::pending::<()>().await;
+    }));
+    assert!(is_pending(parent.as_mut()).await);
+    proxy.blackhole(true);
+    let _next = ok(new_mutex(&server.client(timeout).await).acquire()).await;
+    let before = steps.load(Ordering::SeqCst);
+    sleep(timeout).await;
+    assert!(before > 0 && steps.load(Ordering::SeqCst) == before);
+    let late = ok(guard.spawn_blocking(|_| ())).await.unwrap_err();
+    assert_eq!(late.outcome(), Outcome::NotDone);
+}
+
+#[tokio::test(start_paused = true)]
+async fn with_lock_timeout_bounds_only_the_wait() {
+    let (server, second) = (simulated_server(), Duration::from_secs(1));
+    let mutex = new_mutex(&server.client(LONG_SESSION).await);
+    drop(ok(mutex.acquire()).await.spawn(sleep(second * 19 / 10)));
+    let refused = fails(mutex.try_with_lock(async |_| ())).await;
+    assert!(refused.is_timed_out() && refused.outcome() == Outcome::NotDone);
+    ok(mutex.with_lock_timeout(second * 2, |_| sleep(second))).await;
+}
