@@ -10,7 +10,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
-use zk_client::SessionId;
+use zk_client::{Client, SessionId};
 use zk_recipes::{Error, FencingToken, GuardWatcher, HoldState, HoldStateChanges, LeaderSelector};
 
 use super::held::{Held, RELEASE_TIMEOUT};
@@ -19,6 +19,8 @@ use super::{WaitMode, unless_timed_out};
 /// A term of leadership, which lasts until it is released or dropped.
 pub(crate) struct LeaderTerm {
     path: String,
+    /// A view that is pinned to the term's session.
+    client: Client,
     watcher: GuardWatcher,
     changes: HoldStateChanges,
     /// Dropping this sender ends the term by completing the future that the selector runs.
@@ -38,6 +40,7 @@ impl LeaderTerm {
     ///
     /// Cancel safe. If the future is dropped, the selector leaves the election in the background.
     pub(crate) async fn acquire(
+        client: &Client,
         selector: LeaderSelector,
         wait_mode: WaitMode,
     ) -> Result<Option<Self>, Error> {
@@ -70,6 +73,7 @@ impl LeaderTerm {
         };
         Ok(Some(Self {
             path,
+            client: client.with_session(watcher.session_id()),
             changes: watcher.state_changes(),
             watcher,
             release_tx,
@@ -92,7 +96,7 @@ impl Held for LeaderTerm {
     }
 
     fn safe_for(&self) -> Duration {
-        self.watcher.safe_for()
+        self.client.safe_for()
     }
 
     fn state(&self) -> HoldState {

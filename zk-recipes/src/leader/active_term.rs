@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use super::candidate::Candidate;
-use crate::guard::GuardWatcher;
+use crate::guard::{GuardWatcher, WeakGuard};
 use crate::kit::hold::state::{HoldState, LossReason};
 use crate::telemetry::Activity;
 
@@ -58,6 +58,7 @@ impl fmt::Display for TermEnd {
 #[derive(Debug)]
 pub(super) struct ActiveTerm {
     candidate: Arc<Candidate>,
+    pub(super) guard: WeakGuard,
     pub(super) watcher: GuardWatcher,
     /// The reason to report, unless the term was lost or the candidate was asked to step down.
     pub(super) end: TermEnd,
@@ -65,7 +66,11 @@ pub(super) struct ActiveTerm {
 }
 
 impl ActiveTerm {
-    pub(super) fn start(candidate: &Arc<Candidate>, watcher: GuardWatcher) -> Self {
+    pub(super) fn start(
+        candidate: &Arc<Candidate>,
+        guard: WeakGuard,
+        watcher: GuardWatcher,
+    ) -> Self {
         tracing::info!(
             path = %candidate.queue.path,
             id = candidate.id,
@@ -79,6 +84,7 @@ impl ActiveTerm {
                 watcher.fencing_token(),
             ),
             candidate: Arc::clone(candidate),
+            guard,
             watcher,
             end: TermEnd::Closed,
         }

@@ -4,6 +4,7 @@
 //! state machine in [`state`](super::state). The latch or selector decides when to step down.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -19,10 +20,12 @@ use crate::kit::contention::contender::Contender;
 use crate::kit::contention::queue::Queue;
 use crate::kit::hold::state::HoldState;
 use crate::kit::session::attempt_error::AttemptError;
+use crate::kit::session::backoff::Backoff;
 use crate::kit::session::quarantine::{self, is_quarantined};
 use crate::kit::session::wait_timeout::WaitTimeout;
 use crate::kit::stream::{Unfold, stream};
 use crate::operation::Operation;
+use crate::sync::Mutex;
 
 /// The delay before rejoining after a request was quarantined. It is long because a new node has a
 /// new name, so the client does not recognize its create and may lose the connection again.
@@ -45,6 +48,11 @@ pub(super) struct Candidate {
     step_down: watch::Sender<Option<(FencingToken, TermEnd)>>,
     /// Serializes handovers, so that the second of two concurrent calls fails with `NotLeader`.
     handover_lock: tokio::sync::Mutex<()>,
+    /// Whether the candidate rejoins the election after the server has refused a request.
+    retries_refusals: bool,
+    has_joined: AtomicBool,
+    /// The latest refusal, if the candidate has never joined the election.
+    pub(super) join_error: Mutex<Option<Error>>,
 }
 
 /// The progress of one run of a selector, whose candidate is shared with its other runs.
@@ -88,7 +96,7 @@ impl Term for GuardWatcher {
 }
 
 impl Candidate {
-    pub(super) fn new(recipe: Recipe, id: String, queue: Queue) -> Self {
+    pub(super) fn new(recipe: Recipe, id: String, queue: Queue, retries_refusals: bool) -> Self {
         let state = match recipe {
             Recipe::Latch => CandidateState::Enqueuing,
             Recipe::Selector => CandidateState::Closed(None),
@@ -100,6 +108,9 @@ impl Candidate {
             state: watch::Sender::new(state),
             step_down: watch::Sender::new(None),
             handover_lock: tokio::sync::Mutex::default(),
+            retries_refusals,
+            has_joined: AtomicBool::new(false),
+            join_error: Mutex::new(None),
         }
     }
 
@@ -119,7 +130,7 @@ impl Candidate {
     ///
     /// Stores the leadership guard in `self.state` and returns the term. Returns `None` if
     /// `timeout` expires while other participants are ahead. If there is no timeout, this also
-    /// rejoins after a request was quarantined.
+    /// rejoins after a request was refused or quarantined.
     ///
     /// # Cancellation
     ///
@@ -129,29 +140,62 @@ impl Candidate {
         acquisition: &mut Acquisition,
         timeout: &WaitTimeout,
     ) -> Result<Option<ActiveTerm>, AttemptError> {
+        let mut backoff = Backoff::new();
         loop {
             match self.acquire_once(acquisition, timeout).await {
                 Ok(Some(guard)) => {
-                    let watcher = guard.watcher();
+                    self.on_joined();
+                    let (weak, watcher) = (guard.downgrade(), guard.watcher());
                     if self.apply(CandidateEvent::Elected(guard)).is_some() {
                         // The candidate was closed in the meantime, so the term never starts.
                         return Err(AttemptError::Closed);
                     }
-                    return Ok(Some(ActiveTerm::start(self, watcher)));
+                    return Ok(Some(ActiveTerm::start(self, weak, watcher)));
                 }
                 Ok(None) => return Ok(None),
-                Err(error) => match acquisition.recover(error).await {
-                    Err(AttemptError::Request(error))
-                        if is_quarantined(&error) && timeout.is_unlimited() =>
-                    {
-                        drop(self.apply(CandidateEvent::Enqueuing));
-                        quarantine::report(&self.queue.client, self.queue.path.as_str(), error);
-                        quarantine::pause(&self.queue.client, QUARANTINE_REJOIN_DELAY).await;
-                    }
-                    result => result?,
-                },
+                Err(AttemptError::Request(error))
+                    if timeout.is_unlimited()
+                        && (self.retries_refusals || is_quarantined(&error)) =>
+                {
+                    self.back_off(acquisition, error, &mut backoff).await;
+                }
+                Err(error) => acquisition.recover(error).await?,
             }
         }
+    }
+
+    /// Leaves the queue after a refused request, reports it, and waits before the next attempt.
+    ///
+    /// This does not return while deletes are refused too, or the attempts would pile up nodes.
+    async fn back_off(
+        &self,
+        acquisition: &mut Acquisition,
+        error: zk_client::Error,
+        backoff: &mut Backoff,
+    ) {
+        let (client, mut refusal) = (&self.queue.client, Some(error));
+        while let Some(error) = refusal.take() {
+            let (delay, is_refused) = match is_quarantined(&error) {
+                true => (QUARANTINE_REJOIN_DELAY, false),
+                false => (backoff.next_delay(), true),
+            };
+            let error = Error::from_client(self.queue.path(), error);
+            let context = "failed to take part in an election; retrying after a delay";
+            client.report_background_error(context, error.clone());
+            if is_refused && !self.has_joined.load(Ordering::Relaxed) {
+                *self.join_error.lock() = Some(error);
+            }
+            drop(self.apply(CandidateEvent::Enqueuing));
+            if let Err(AttemptError::Request(error)) = acquisition.delete_node().await {
+                refusal = Some(error);
+            }
+            quarantine::pause(client, delay).await;
+        }
+    }
+
+    fn on_joined(&self) {
+        self.has_joined.store(true, Ordering::Relaxed);
+        *self.join_error.lock() = None;
     }
 
     async fn acquire_once(
@@ -163,6 +207,7 @@ impl Candidate {
         acquisition.enqueue().await?;
         let is_waiting = |contender: &&Contender| contender.position() > 0;
         if let Some(contender) = acquisition.contender().filter(is_waiting) {
+            self.on_joined();
             drop(self.apply(CandidateEvent::Queued(contender.path().as_str().to_owned())));
         }
         let acquired = acquisition.acquire_once(timeout).await?;
@@ -179,7 +224,7 @@ impl Candidate {
         // If the candidate was elected while closing, its node is being deleted in the background.
         // Wait for that delete too.
         let queue = &self.queue;
-        queue.pending_releases.wait_deleted(&queue.client).await;
+        queue.flush_deletes().await;
         match result {
             // Closing the client's session deletes the node.
             Ok(()) | Err(AttemptError::Closed) => Ok(()),

@@ -11,6 +11,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::task::Poll;
 use std::time::Duration;
 
+use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use zk_client::Multi;
@@ -18,7 +19,8 @@ use zk_client::Multi;
 use super::active_term::{ActiveTerm, TermEnd};
 use super::candidate::Candidate;
 use crate::error::{ElectionError, Error, ErrorKind};
-use crate::guard::{FencingToken, GuardWatcher};
+use crate::guard::{FencingToken, Guard, GuardWatcher, WeakGuard};
+use crate::kit::hold::state::{HoldState, LossReason};
 
 /// Limits the advance warning of the safety deadline to this fraction of the session timeout.
 ///
@@ -65,8 +67,16 @@ const WARNING_DIVISOR: u32 = 10;
 /// The job is dropped at the end of the [grace period](crate::LeaderSelectorBuilder::grace_period)
 /// or at the safety deadline, whichever comes first. If leadership is lost without warning, for
 /// example because the leader's node is deleted, the job is dropped immediately.
+///
+/// # Spawned work
+///
+/// Start tasks with [`spawn`](Self::spawn) and blocking code with
+/// [`spawn_blocking`](Self::spawn_blocking). The next leader then waits until they have stopped,
+/// even after the grace period. A `LeaderTerm` itself does not hold leadership, so a forgotten
+/// clone cannot block a failover.
 #[derive(Clone, Debug)]
 pub struct LeaderTerm {
+    guard: WeakGuard,
     watcher: GuardWatcher,
     cancellation: CancellationToken,
 }
@@ -77,10 +87,57 @@ impl LeaderTerm {
         self.watcher.fencing_token()
     }
 
-    /// Returns how much longer leadership is guaranteed to be held. See
-    /// [`Guard::safe_for`](crate::Guard::safe_for).
-    pub fn safe_for(&self) -> Duration {
-        self.watcher.safe_for()
+    /// Returns a guard that holds leadership until it is dropped, or `None` if the term has ended.
+    ///
+    /// Use it to call [`safe_for`](Guard::safe_for), or to protect work on a thread of your own.
+    /// When the term ends, the guard reports [`HandedOver`](LossReason::HandedOver).
+    pub fn guard(&self) -> Option<Guard> {
+        self.guard
+            .upgrade()
+            .filter(|guard| !guard.state().is_final())
+    }
+
+    /// Spawns a task that is canceled when the job is, and that the next leader waits for. See
+    /// [`Guard::spawn`].
+    ///
+    /// # Panics
+    ///
+    /// Panics if called outside a tokio runtime.
+    pub fn spawn<F>(&self, work: F) -> JoinHandle<Result<F::Output, Error>>
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        match self.guard() {
+            Some(guard) => guard.spawn(work),
+            None => self.ended(),
+        }
+    }
+
+    /// Runs blocking code that the next leader waits for. See [`Guard::spawn_blocking`].
+    ///
+    /// Once the job has ended, the guard's [`safe_for`](Guard::safe_for) is zero.
+    ///
+    /// # Panics
+    ///
+    /// Panics if called outside a tokio runtime.
+    pub fn spawn_blocking<R: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Guard) -> R + Send + 'static,
+    ) -> JoinHandle<Result<R, Error>> {
+        match self.guard() {
+            Some(guard) => guard.spawn_blocking(work),
+            None => self.ended(),
+        }
+    }
+
+    /// Returns a task that reports why the term has ended.
+    fn ended<R: Send + 'static>(&self) -> JoinHandle<Result<R, Error>> {
+        let loss = match self.watcher.state() {
+            HoldState::Lost(loss) => loss,
+            _ => LossReason::HandedOver,
+        };
+        let error = Error::lost(self.watcher.recipe_path(), loss);
+        tokio::spawn(async { Err(error) })
     }
 
     /// Starts a multi that commits only if the leader's node still exists. See
@@ -149,6 +206,7 @@ where
 {
     let (watcher, cancellation) = (&term.watcher, shutdown.child_token());
     let job_term = LeaderTerm {
+        guard: term.guard.clone(),
         watcher: watcher.clone(),
         cancellation: cancellation.clone(),
     };
@@ -205,7 +263,7 @@ where
 /// Completes when the term's safety deadline is at most `warning` away.
 async fn deadline_within(term: &GuardWatcher, warning: Duration) {
     loop {
-        match term.safe_for().saturating_sub(warning) {
+        match term.time_until_deadline().saturating_sub(warning) {
             // The term is lost, and `run` reports the reason.
             Duration::ZERO if term.state().is_final() => std::future::pending().await,
             Duration::ZERO => return,

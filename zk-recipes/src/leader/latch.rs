@@ -177,7 +177,7 @@ impl LeaderLatchBuilder {
         };
         let rules = QueueRules::new(Role::exclusive(LATCH_NAME)).reject_other_recipes();
         let queue = Queue::new(&self.client, &self.path, rules, options)?;
-        let candidate = Arc::new(Candidate::new(Recipe::Latch, self.id, queue));
+        let candidate = Arc::new(Candidate::new(Recipe::Latch, self.id, queue, true));
         let (left_tx, left) = watch::channel(None);
         let closer = Arc::new(Closer {
             candidate: Arc::clone(&candidate),
@@ -244,11 +244,13 @@ impl LeaderLatch {
     ///
     /// # Errors
     ///
-    /// All errors are permanent. Start a new latch to rejoin the election.
+    /// [`Request`](crate::ErrorKind::Request) if the latch has not been able to join the election
+    /// yet, for example because of an ACL or a quota. The latch keeps retrying with backoff. Once it
+    /// has joined, such errors are only reported to [`Client::background_errors`].
+    ///
+    /// The other errors are permanent. Start a new latch to rejoin the election.
     ///
     /// * A [closed](Error::is_closed) error if the latch or the client is closed.
-    /// * [`Request`](crate::ErrorKind::Request) if the server rejects a request, for example
-    ///   because of an ACL or a quota, or because the path is an ephemeral node.
     /// * [`RecipeConflict`](crate::ErrorKind::RecipeConflict) if another kind of recipe is using
     ///   the path.
     /// * [`Lost`](crate::ErrorKind::Lost) if the tokio runtime that started the latch has shut
@@ -279,7 +281,7 @@ impl LeaderLatch {
     ///
     /// * [`TimedOut`](crate::ErrorKind::TimedOut) if other participants are still ahead.
     /// * An [unreachable](Error::is_unreachable) error if no server responds in time.
-    /// * The permanent errors of [`leadership`](Self::leadership).
+    /// * The errors of [`leadership`](Self::leadership).
     ///
     /// # Cancellation
     ///
@@ -300,11 +302,14 @@ impl LeaderLatch {
             let (term, is_queued) = match &*state.borrow_and_update() {
                 CandidateState::Closed(error) => return Err(self.closed_error(error.as_ref())),
                 CandidateState::Leading(guard) if guard.is_held() => {
-                    return Ok(Some(guard.reenter()));
+                    return Ok(Some(guard.clone()));
                 }
                 CandidateState::Leading(guard) => (Some(guard.watcher()), false),
                 CandidateState::Queued(_) => (None, true),
-                CandidateState::Enqueuing => (None, false),
+                CandidateState::Enqueuing => match &*self.candidate.join_error.lock() {
+                    Some(error) => return Err(error.clone()),
+                    None => (None, false),
+                },
             };
             let held_again = async {
                 let resolved = match term {
@@ -384,7 +389,7 @@ impl LeaderLatch {
     /// * An [unreachable](Error::is_unreachable) error if no server confirms the delete in time. It
     ///   is retried in the background until the session ends.
     /// * [`Request`](crate::ErrorKind::Request) if the server refuses to delete the node. The node
-    ///   then blocks other participants until the session ends.
+    ///   blocks other participants until a retry in the background succeeds.
     ///
     /// # Cancellation
     ///
@@ -401,11 +406,7 @@ impl Closer {
             // Lock first, so that the task cannot see the new state before the guard is stored.
             let mut unreleased = self.unreleased.lock();
             if let Some(guard) = self.candidate.apply(CandidateEvent::Closed(None)) {
-                if guard.is_shared() {
-                    // Otherwise the work under the other guards would block the successor.
-                    guard.hand_over();
-                }
-                *unreleased = Some(guard);
+                *unreleased = guard.into_last();
             }
         }
         let mut left = self.left.clone();

@@ -28,8 +28,7 @@ use crate::kit::contention::names::LOCK_NAME;
 use crate::kit::contention::order::{QueueRules, Role};
 use crate::kit::contention::queue::{Queue, QueueOptions};
 use crate::kit::hold::state::LossReason;
-use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
-use crate::kit::session::quarantine::is_quarantined;
+use crate::kit::session::quarantine;
 use crate::kit::session::wait_timeout::WaitTimeout;
 use crate::operation::SHUTDOWN_TIMEOUT;
 
@@ -133,6 +132,9 @@ impl LeaderSelectorBuilder {
     /// reported to [`Client::background_errors`] as [`JobFailed`](ElectionError::JobFailed) or
     /// [`JobPanicked`](ElectionError::JobPanicked). The selector releases leadership, and rejoins
     /// after a [delay](Self::requeue_delay).
+    ///
+    /// A request that the server refuses, for example because of an ACL or a quota, is reported in
+    /// the same way and retried with backoff.
     #[doc(alias = "autoRequeue")]
     pub fn auto_requeue(mut self) -> Self {
         self.options.auto_requeue = true;
@@ -202,7 +204,12 @@ impl LeaderSelectorBuilder {
         let rules = QueueRules::new(Role::exclusive(LOCK_NAME)).reject_other_recipes();
         let queue = Queue::new(&self.client, &self.path, rules, options)?;
         Ok(LeaderSelector {
-            candidate: Arc::new(Candidate::new(Recipe::Selector, self.id, queue)),
+            candidate: Arc::new(Candidate::new(
+                Recipe::Selector,
+                self.id,
+                queue,
+                self.options.auto_requeue,
+            )),
             control: Arc::new(Control {
                 options: self.options,
                 requeue: watch::Sender::new(None),
@@ -365,8 +372,8 @@ impl LeaderSelector {
     /// * [`RecipeConflict`](ErrorKind::RecipeConflict) if the path is in use by a latch, or by a
     ///   kind of lock that is not mutually exclusive with a selector.
     ///
-    /// A selector that requeues does so instead of returning the job's error or the first two
-    /// errors above.
+    /// A selector that requeues does so instead of returning the job's error, `MayHaveExpired`,
+    /// `Lost` or `Interrupted`. With `auto_requeue`, it also retries rejected requests.
     ///
     /// # Panics
     ///
@@ -576,14 +583,11 @@ impl Run {
                 return result;
             }
             match released {
-                // The background worker deletes the node once the quarantine ends.
-                Err(error)
-                    if should_requeue && error.client_error().is_some_and(is_quarantined) =>
-                {
+                // The background worker keeps retrying, and the next node queues behind the old one.
+                Err(error) if should_requeue && error.client_error().is_some() => {
                     let context = "failed to release leadership; retrying in the background";
                     self.selector.report(context, error);
                 }
-                // A node that cannot be deleted blocks every participant, including this selector.
                 released => released?,
             }
             match result {
@@ -627,7 +631,7 @@ impl Run {
             let elected = Box::pin(async {
                 // If an earlier call to `run` was canceled, its node may still exist. Wait until
                 // that node is deleted, so that this call does not queue behind it.
-                queue.pending_releases.wait_deleted(&queue.client).await;
+                queue.flush_deletes().await;
                 candidate
                     .wait_for_term(&mut acquisition, &self.timeout)
                     .await
@@ -650,7 +654,8 @@ impl Run {
             .await
     }
 
-    /// Leaves the `Leading` state, and returns the guard to release.
+    /// Leaves the `Leading` state, and returns the guard to release. Returns `None` if work that
+    /// the job has spawned still holds the node.
     fn end_term(&self, term: ActiveTerm) -> Option<Guard> {
         let candidate = &self.selector.candidate;
         if let CandidateState::Leading(guard) = &*candidate.state.borrow()
@@ -659,6 +664,7 @@ impl Run {
             guard.hand_over();
         }
         let guard = candidate.apply(CandidateEvent::Enqueuing);
+        let guard = guard.and_then(Guard::into_last);
         drop(term);
         guard
     }
@@ -679,21 +685,9 @@ impl Run {
 
     /// Sleeps for `delay`, unless the selector is shut down or the client is closed first.
     async fn pause(&self, delay: Duration) {
-        if delay.is_zero() {
-            return;
-        }
-        let mut connection = ConnectionMonitor::new(&self.selector.candidate.queue.client);
-        let client_closed = async {
-            let mut state = connection.state();
-            while state != ConnectionState::Closed {
-                state = connection.changed().await;
-            }
-        };
-        tokio::select! {
-            biased;
-            () = self.shutdown.cancelled() => {}
-            () = client_closed => {}
-            () = sleep(delay) => {}
+        if !delay.is_zero() {
+            let pause = quarantine::pause(&self.selector.candidate.queue.client, delay);
+            self.shutdown.run_until_cancelled(pause).await;
         }
     }
 }
@@ -734,6 +728,7 @@ impl Participation {
 
 impl Drop for Participation {
     fn drop(&mut self) {
-        drop(self.candidate.apply(CandidateEvent::Closed(None)));
+        let guard = self.candidate.apply(CandidateEvent::Closed(None));
+        drop(guard.and_then(Guard::into_last));
     }
 }

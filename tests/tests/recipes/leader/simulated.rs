@@ -316,7 +316,7 @@ async fn grace_period_never_outlasts_safety_deadline() {
     let (handle, job) = spawn_stubborn(builder).await;
     proxy.blackhole(true);
     settle().await;
-    let (started, safe_for) = (Instant::now(), job.term.safe_for());
+    let (started, safe_for) = (Instant::now(), client.safe_for());
     drop(handle);
     job.dropped.cancelled().await;
     assert_eq!(started.elapsed().as_millis(), safe_for.as_millis());

@@ -135,7 +135,7 @@ impl Elect {
                     // A leader selector uses the same queue nodes as a mutex.
                     acquire_exclusive(&client, &[path], RecipeKind::Mutex, async || {
                         let selector = LeaderSelector::builder(&client, path).id(&self.id);
-                        Ok(LeaderTerm::acquire(selector.build()?, wait_mode).await?)
+                        Ok(LeaderTerm::acquire(&client, selector.build()?, wait_mode).await?)
                     })
                     .await
                 });

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use zk_client::retry::{BoundedExponentialBackoff, RetryPolicy as _};
 
 const BASE_DELAY: Duration = Duration::from_millis(250);
-const MAX_DELAY: Duration = Duration::from_secs(10);
+pub(crate) const MAX_DELAY: Duration = Duration::from_secs(10);
 const MAX_CONFLICT_DELAY: Duration = Duration::from_secs(1);
 /// The longest delay after a conflict, as a multiple of the slowest attempt. It keeps a client from
 /// falling far behind one that updates the node in a tight loop.

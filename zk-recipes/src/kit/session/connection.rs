@@ -257,21 +257,6 @@ impl ConnectionMonitor {
         }
     }
 
-    /// Waits until the client has been connected for `duration` without interruption, or is closed.
-    ///
-    /// # Cancellation
-    ///
-    /// Cancel safe.
-    pub(crate) async fn wait_connected_for(&mut self, duration: Duration) {
-        while self.wait_connected().await != ConnectionState::Closed {
-            let disconnected =
-                async { while matches!(self.changed().await, ConnectionState::Connected(_)) {} };
-            if tokio::time::timeout(duration, disconnected).await.is_err() {
-                return;
-            }
-        }
-    }
-
     /// Waits until the client is connected or closed. The connection may belong to a new session.
     ///
     /// # Cancellation
