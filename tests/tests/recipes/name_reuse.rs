@@ -17,7 +17,7 @@ use zk_recipes::{
 use crate::queues::basics::{drain, next_delivery, queue_at, wait_remaining};
 use crate::support::{
     anyone, child_names, create, fails, ok, replace_session, setup, setup_pair, setup_proxied,
-    setup_proxied_pair, start_node, start_outage, wait_deleted, wait_request,
+    setup_proxied_pair, start_node, start_outage, take_over, wait_deleted, wait_request,
 };
 use crate::two_phase_commit::basics::next_vote_request;
 
@@ -340,7 +340,7 @@ async fn persistent_node_does_not_modify_or_delete_node_after_takeover() {
             }
         };
         let replace = async {
-            let new = start_node(&other, &path, "new").await;
+            let new = take_over(&other, &path, "new").await;
             (new, synced_stat(&other, &path).await)
         };
         let ((), (_new, created)) = race(&proxy, &[op], call, replace).await;
@@ -376,7 +376,7 @@ async fn recipes_work_when_acl_forbids_fencing_writes() {
 
     let path = format!("{}/node", fixture.path);
     ok(other.create(&path, "old").mode(CreateMode::Ephemeral)).await;
-    let _node = start_node(&client.with_acl(acl), &path, "new").await;
+    let _node = take_over(&client.with_acl(acl), &path, "new").await;
     assert_eq!(client.get_data(&path).await.unwrap().data, "new");
 }
 

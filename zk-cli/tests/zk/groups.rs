@@ -115,7 +115,7 @@ fn persistent_node_is_recreated_and_can_be_taken_over_by_newer_client() {
     first.expect_line("present /services/web");
     fixture.zk_ok(&["delete", "/services/web"]);
     skip_to_line(&mut first, "present /services/web");
-    let mut second = fixture.spawn_zk(&[&args[..], &["2"]].concat());
+    let mut second = fixture.spawn_zk(&[&args[..], &["2", "--take-over"]].concat());
     second.expect_line("present /services/web");
     skip_to_line(&mut first, "taken /services/web");
     fixture.assert_prints("get /services/web", "2");

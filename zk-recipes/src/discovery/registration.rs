@@ -21,7 +21,8 @@ use crate::operation::Operation;
 /// lost. The instance stays registered while the client is disconnected, and after a session expiry
 /// it is registered again with its latest data. If two running processes use the same id, the later
 /// registration replaces the earlier one. The earlier process registers again once the later
-/// process's node has been deleted.
+/// process's node has been deleted. A static or permanent instance that another process has written
+/// since is left registered, so the old process in a rolling restart cannot remove its successor.
 ///
 /// Dropping the handle unregisters the instance in the background, unless it is
 /// [permanent](ServiceType::Permanent). The registration holds a clone of the client, so the client
@@ -60,7 +61,7 @@ impl<T: Serialize> ServiceRegistration<T> {
         let data = instance::serialize(path.as_path(), &instance)?;
         Ok(Self {
             client: client.clone(),
-            node: ManagedNode::start(client, path, kind, data),
+            node: ManagedNode::start(client, path, kind, true, data),
             name: instance.name,
             service_type: instance.service_type,
             payload: PhantomData,

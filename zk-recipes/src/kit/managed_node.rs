@@ -9,10 +9,11 @@
 //!
 //! * A node owned by the current session is never deleted and re-created. Other clients therefore
 //!   see no change after a mere connection loss.
-//! * A node from an earlier session is replaced in a single transaction, so other clients never see
+//! * A node from this client's earlier session is replaced in a single transaction, so other clients never see
 //!   it missing.
-//! * If two running clients use the same path, they do not keep replacing each other's node. The
-//!   client that started later keeps the path.
+//! * Another client's ephemeral node is replaced only on request, and only at startup. Two running
+//!   clients therefore do not keep replacing each other's node.
+//! * A persistent node is deleted only if this client was the last to write it.
 //! * Every write and delete checks a version that was read over the same connection. After a
 //!   connection loss, the node may belong to another client.
 //! * A replacement has a different version than the node it replaces, so an in-flight write or
@@ -63,7 +64,7 @@ pub enum NodeState {
     /// The connection is lost. An ephemeral node continues to exist until its session expires.
     /// Other kinds of nodes are not affected.
     Suspended,
-    /// Another client took over the path. This client re-creates its node once the other client's
+    /// Another client's ephemeral node is at the path. This client creates its node once the other client's
     /// node is gone.
     TakenOver,
     /// The server refused to create or update the node, or a node of a different kind exists at the
@@ -135,7 +136,7 @@ enum Action {
     Keep,
     /// Delete and re-create the node in one transaction.
     Replace,
-    /// Wait for the existing node to be deleted, because a newer client has taken over the path.
+    /// Wait for the existing node to be deleted, because it belongs to another client.
     Yield,
     /// Wait for the existing node to be deleted. It is a different kind of node, so replacing it
     /// could destroy data.
@@ -147,8 +148,8 @@ enum Action {
 struct Ownership {
     /// The ids of this client's sessions that may own the existing node.
     sessions: Vec<SessionId>,
-    /// Whether this client has created or adopted the node at least once.
-    was_present: bool,
+    /// Whether another client's node may be replaced. This ends once our node has been created.
+    take_over: bool,
 }
 
 impl Ownership {
@@ -159,9 +160,7 @@ impl Ownership {
         match (kind, owner) {
             (NodeKind::Ephemeral, SessionId(0)) => Action::Conflict,
             (NodeKind::Ephemeral, owner) if owner == session => Action::Keep,
-            // Until our first node has been created, assume that any existing node was left by an
-            // earlier process.
-            (NodeKind::Ephemeral, owner) if !self.was_present || self.sessions.contains(&owner) => {
+            (NodeKind::Ephemeral, owner) if self.take_over || self.sessions.contains(&owner) => {
                 Action::Replace
             }
             (NodeKind::Ephemeral, _) => Action::Yield,
@@ -180,7 +179,7 @@ impl Ownership {
     /// Records that the node exists in `session`, and forgets all earlier sessions.
     fn confirm(&mut self, session: SessionId) {
         self.sessions = vec![session];
-        self.was_present = true;
+        self.take_over = false;
     }
 }
 
@@ -243,7 +242,15 @@ pub(crate) struct ManagedNodeWatcher {
 impl ManagedNode {
     /// Spawns the task that creates the node and keeps it alive. Must be called within a tokio
     /// runtime.
-    pub(crate) fn start(client: &Client, path: ZPathBuf, kind: NodeKind, data: Bytes) -> Self {
+    ///
+    /// If `take_over` is set, an ephemeral node that another client has at the path is replaced.
+    pub(crate) fn start(
+        client: &Client,
+        path: ZPathBuf,
+        kind: NodeKind,
+        take_over: bool,
+        data: Bytes,
+    ) -> Self {
         let (desired, desired_rx) = watch::channel(Desired {
             generation: 1,
             data: data.clone(),
@@ -261,12 +268,17 @@ impl ManagedNode {
             desired: desired_rx,
             status,
             pending_writes: Arc::new(Mutex::new(VecDeque::new())),
-            // The cleanup of the other kinds would delete another client's node if the handle were
-            // dropped before this create has failed.
+            // The other kinds often exist already, and their cleanup could mistake that node for the
+            // result of this create.
             create_first: matches!(kind, NodeKind::Ephemeral | NodeKind::Ttl(_)),
             czxid: None,
-            ownership: Ownership::default(),
+            ownership: Ownership {
+                sessions: Vec::new(),
+                take_over,
+            },
             written: None,
+            last_write: None,
+            unconfirmed: None,
             last_data: data,
             interrupted_generation: 0,
             refused_generation: 0,
@@ -455,6 +467,10 @@ struct NodeTask {
     ownership: Ownership,
     /// The node's czxid and the data generation at the time of the last write.
     written: Option<(Zxid, u64)>,
+    /// The zxid of this client's last confirmed write to the node.
+    last_write: Option<Zxid>,
+    /// The data of a write that was sent and has not been confirmed.
+    unconfirmed: Option<Bytes>,
     /// The last data that was successfully written, or else the initial data.
     last_data: Bytes,
     /// The data generation at the last connection loss. A write up to this generation may have been
@@ -494,10 +510,16 @@ impl NodeTask {
                 }
             }
         }
-        let delete_result = self.delete_node().await;
-        let delete_result = delete_result.map_err(|error| Error::from_write(&self.path, error));
+        let deleted = self.delete_node().await;
+        let is_refused = deleted.as_ref().is_err_and(|error| error.code().is_some());
+        let deleted = deleted.map_err(|error| Error::from_write(&self.path, error));
         let context = "failed to delete a managed node during cleanup";
-        drop(delete_result_tx.send(BackgroundResult::new(&self.client, context, delete_result)));
+        drop(delete_result_tx.send(BackgroundResult::new(&self.client, context, deleted)));
+        if is_refused && self.kind == NodeKind::Ephemeral && self.czxid.is_some() {
+            let session = self.ownership.sessions.last().copied().unwrap_or_default();
+            let client = self.client.with_session(session);
+            client.delete_node_in_background(self.path.as_path(), self.czxid);
+        }
     }
 
     fn publish(&self, status: TaskStatus) {
@@ -586,7 +608,7 @@ impl NodeTask {
             (Action::Yield, _) => {
                 tracing::warn!(
                     path = %self.path,
-                    "another client took over the path; waiting for its node to be deleted"
+                    "another session has a node at the path; waiting for it to be deleted"
                 );
                 self.publish(TaskStatus::TakenOver);
                 changed.await;
@@ -625,7 +647,10 @@ impl NodeTask {
             NodeKind::Ttl(ttl) => create.mode(CreateMode::PersistentWithTtl).ttl(ttl),
         };
         let sent_at = Instant::now();
-        let created = create.with_container_parents().send().await?;
+        self.unconfirmed = Some(desired.data.clone());
+        let created = create.with_container_parents().send().await;
+        self.unconfirmed.take_if(|_| has_known_outcome(&created));
+        let created = created?;
         // Creating a TTL node starts its first period.
         self.last_touch = Some(sent_at);
         self.on_created(session, created.stat.czxid, desired);
@@ -680,7 +705,7 @@ impl NodeTask {
         self.ownership.confirm(session);
         self.written = Some((czxid, desired.generation));
         self.last_data = desired.data;
-        self.czxid = Some(czxid);
+        (self.czxid, self.last_write) = (Some(czxid), Some(czxid));
         self.complete_writes(desired.generation, &Ok(()));
     }
 
@@ -696,11 +721,14 @@ impl NodeTask {
             let desired = self.desired_data();
             if self.written != Some((czxid, desired.generation)) {
                 let write = client.set_data(&self.path, desired.data.clone());
-                let result = match write.version(version).send().await {
+                self.unconfirmed = Some(desired.data.clone());
+                let result = write.version(version).send().await;
+                self.unconfirmed.take_if(|_| has_known_outcome(&result));
+                let result = match result {
                     // The node was replaced by one with the same version.
                     Ok(stat) if stat.czxid != czxid => return Ok(()),
                     Ok(stat) => {
-                        version = stat.version;
+                        (version, self.last_write) = (stat.version, Some(stat.mzxid));
                         self.last_data = desired.data;
                         Ok(())
                     }
@@ -782,28 +810,15 @@ impl NodeTask {
             NodeKind::Ttl(_) => Ok(()),
             NodeKind::Permanent if !is_closed => Ok(()),
             NodeKind::Persistent | NodeKind::Permanent => {
-                if self.ownership.sessions.is_empty() {
-                    // We never created or adopted the node. If the handle was explicitly closed,
-                    // still delete any node that already existed at the path.
-                    let found = match is_closed {
-                        true => self.client.exists(&self.path).send().await?,
-                        false => None,
-                    };
-                    match found.filter(|stat| stat.ephemeral_owner == SessionId(0)) {
-                        Some(stat) => self.czxid = Some(stat.czxid),
-                        None => return Ok(()),
-                    }
+                if self.last_write.is_none() && self.unconfirmed.is_none() {
+                    return Ok(());
                 }
-                let client = if is_closed {
+                self.delete_if_last_writer(if is_closed {
                     &self.client
                 } else {
                     &self.user_client
-                };
-                let mut delete = client.delete(&self.path);
-                if let Some(czxid) = self.czxid {
-                    delete = delete.czxid(czxid);
-                }
-                delete.quietly().guaranteed().send().await
+                })
+                .await
             }
             // No create was ever sent.
             NodeKind::Ephemeral if self.ownership.sessions.is_empty() => Ok(()),
@@ -832,6 +847,33 @@ impl NodeTask {
         }
     }
 
+    /// Deletes a persistent node, unless another client has written it and may now depend on it.
+    async fn delete_if_last_writer(&self, client: &Client) -> Result<(), zk_client::Error> {
+        // Sync first, because a canceled write may still be in flight on another server.
+        self.connection.sync(client, self.path.as_path()).await?;
+        let node = match client.get_data(&self.path).send().await {
+            Err(error) if error.is_no_node() => return Ok(()),
+            node => node?,
+        };
+        let is_ours = self.last_write == Some(node.stat.mzxid)
+            || self.unconfirmed.as_ref() == Some(&node.data);
+        if !is_ours || node.stat.ephemeral_owner != SessionId(0) {
+            tracing::info!(path = %self.path, "keeping a node that another client has written");
+            return Ok(());
+        }
+        let delete = client.delete(&self.path).czxid(node.stat.czxid);
+        match delete
+            .version(node.stat.version)
+            .quietly()
+            .guaranteed()
+            .send()
+            .await
+        {
+            Err(error) if error.is_bad_version() => Ok(()),
+            deleted => deleted,
+        }
+    }
+
     async fn delete_own(&self, client: &Client) -> Result<(), zk_client::Error> {
         // Sync first, because a canceled create request may still be in flight on another server.
         client.sync(&self.path).await?;
@@ -843,6 +885,12 @@ impl NodeTask {
             _ => Ok(()),
         }
     }
+}
+
+fn has_known_outcome<T>(result: &Result<T, zk_client::Error>) -> bool {
+    !result
+        .as_ref()
+        .is_err_and(|error| error.outcome() == Outcome::Unknown)
 }
 
 /// Returns whether a retry may succeed, for example after connection loss or after losing a race
@@ -873,7 +921,7 @@ mod tests {
     }
 
     #[test]
-    fn node_owned_by_another_client_is_replaced_only_at_startup() {
+    fn node_owned_by_another_client_is_replaced_only_on_request_at_startup() {
         let mut ownership = Ownership::default();
         let decide = |ownership: &Ownership, owner| {
             ownership.decide(
@@ -886,6 +934,8 @@ mod tests {
             ownership.decide(NodeKind::Ephemeral, CURRENT_SESSION, None),
             Action::Create
         );
+        assert_eq!(decide(&ownership, OTHER_SESSION), Action::Yield);
+        ownership.take_over = true;
         assert_eq!(decide(&ownership, OTHER_SESSION), Action::Replace);
         ownership.record_attempt(OLD_SESSION);
         ownership.confirm(OLD_SESSION);

@@ -51,7 +51,7 @@ use crate::operation::Operation;
 /// Java programs is decompressed if the client has compression enabled (`Client::with_gzip`).
 ///
 /// The atomic counter, typed node and configuration recipes create an ephemeral child named
-/// `receipt-<uuid>` for each client that has modified the value. The client uses this node to find
+/// `commit-<uuid>` for each client that has modified the value. The client uses this node to find
 /// out whether a write committed. These nodes appear in the cache like any other node.
 ///
 /// # Curator equivalents

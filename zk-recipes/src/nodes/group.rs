@@ -224,8 +224,9 @@ async fn next_change(source: Source) -> Option<(Result<GroupChange, Error>, Sour
 /// ```
 ///
 /// The member's node behaves like a [`PersistentNode`](crate::PersistentNode), so other clients do
-/// not see the member disappear when the connection is lost or the process restarts. If two running
-/// clients join with the same id, the one that joined later replaces the other.
+/// not see the member disappear when the connection is lost. If another session has a member with
+/// the same id, such as a crashed process whose session has not expired yet, this one waits for it
+/// to leave. Use [`take_over`](Self::take_over) to replace it instead.
 ///
 /// When this value is dropped, the member leaves the group in the background. The value holds a
 /// client handle, which keeps the client open.
@@ -257,9 +258,51 @@ impl GroupMember {
         id: &str,
         data: impl IntoData,
     ) -> Result<Self, Error> {
-        let group = Group::new(client, path)?;
-        let node_path = validate_child_path(group.path(), id)?;
-        let node = ManagedNode::start(client, node_path, NodeKind::Ephemeral, data.into_data());
+        Self::start(
+            client,
+            Group::new(client, path)?,
+            id,
+            false,
+            data.into_data(),
+        )
+    }
+
+    /// Like [`join`](Self::join), but replaces another session's member that has the same id.
+    ///
+    /// Other clients then see a restart as a change of data. The other member may still be running,
+    /// in which case it waits until this one has left.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`join`](Self::join).
+    ///
+    /// # Panics
+    ///
+    /// Same as [`join`](Self::join).
+    pub fn take_over<'p>(
+        client: &Client,
+        path: impl IntoPath<'p>,
+        id: &str,
+        data: impl IntoData,
+    ) -> Result<Self, Error> {
+        Self::start(
+            client,
+            Group::new(client, path)?,
+            id,
+            true,
+            data.into_data(),
+        )
+    }
+
+    fn start(
+        client: &Client,
+        group: Group,
+        id: &str,
+        take_over: bool,
+        data: Bytes,
+    ) -> Result<Self, Error> {
+        let path = validate_child_path(group.path(), id)?;
+        let node = ManagedNode::start(client, path, NodeKind::Ephemeral, take_over, data);
         Ok(Self { group, node })
     }
 

@@ -31,10 +31,10 @@ use crate::operation::Operation;
 /// # Ok(()) }
 /// ```
 ///
-/// A connection loss does not affect the node. If an earlier session or process left a node at the
+/// A connection loss does not affect the node. If this client's earlier session left a node at the
 /// path, that node is replaced in a single transaction, so other clients never see it disappear. If
-/// two running clients use the same path, the one that started later owns the node. The other
-/// client waits until that node is gone, and then recreates its own.
+/// another client has a node there, this one waits until it is gone, unless
+/// [`take_over`](PersistentNodeBuilder::take_over) is set.
 ///
 /// Data written by other clients is kept until the node has to be recreated. Missing parents are
 /// created as container nodes. Each instance needs a unique path; to register several similar
@@ -71,6 +71,7 @@ pub struct PersistentNodeBuilder {
     path: String,
     data: Option<bytes::Bytes>,
     kind: NodeKind,
+    take_over: bool,
 }
 
 impl PersistentNode {
@@ -101,6 +102,7 @@ impl PersistentNode {
             path: path.into_path().into_owned(),
             data: None,
             kind: NodeKind::Ephemeral,
+            take_over: false,
         }
     }
 
@@ -166,8 +168,8 @@ impl PersistentNode {
     ///
     /// # Errors
     ///
-    /// * [`Request`](ErrorKind::Request) if the server rejects the delete. An ephemeral node then
-    ///   remains until the session ends.
+    /// * [`Request`](ErrorKind::Request) if the server rejects the delete. The delete of an
+    ///   ephemeral node is retried in the background until the session ends.
     /// * An [unreachable](Error::is_unreachable) error after the [shutdown
     ///   timeout](Operation#shutdown). The node is still deleted in the background.
     /// * [`Closed`](ErrorKind::Closed) if the node is not ephemeral and the client is closed.
@@ -194,8 +196,21 @@ impl PersistentNodeBuilder {
     ///
     /// The node is deleted when the [`PersistentNode`] is [closed](PersistentNode::close) or
     /// dropped. If the process exits without doing either, the node remains indefinitely.
+    ///
+    /// An existing node is adopted by writing the data to it. The node is not deleted if another
+    /// client was the last to write it, because that client may have adopted it in turn.
     pub fn persistent(mut self) -> Self {
         self.kind = NodeKind::Persistent;
+        self
+    }
+
+    /// Replaces another session's ephemeral node at the path, instead of waiting for it to go.
+    ///
+    /// Use this if the path identifies this process, so that a restart does not have to wait for the
+    /// old session to expire. The other session may still be alive. If it runs a `PersistentNode`,
+    /// that one waits until this one is closed.
+    pub fn take_over(mut self) -> Self {
+        self.take_over = true;
         self
     }
 
@@ -212,7 +227,7 @@ impl PersistentNodeBuilder {
         let path = validate_path(&self.path)?;
         let data = self.data.unwrap_or_else(|| self.client.default_data());
         Ok(PersistentNode {
-            node: ManagedNode::start(&self.client, path, self.kind, data),
+            node: ManagedNode::start(&self.client, path, self.kind, self.take_over, data),
         })
     }
 }

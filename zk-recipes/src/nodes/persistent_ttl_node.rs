@@ -64,7 +64,7 @@ impl PersistentTtlNode {
     ) -> Result<Self, Error> {
         let path = validate_path(&path.into_path())?;
         Ok(Self {
-            node: ManagedNode::start(client, path, NodeKind::Ttl(ttl), data.into_data()),
+            node: ManagedNode::start(client, path, NodeKind::Ttl(ttl), false, data.into_data()),
         })
     }
 

@@ -388,8 +388,8 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
     ///   using a [`Node`](super::Node).
     /// * [`Serialize`](ErrorKind::Serialize) if the new value cannot be serialized as JSON, or if
     ///   that JSON cannot be deserialized back into a `T`.
-    /// * [`Configuration`](ErrorKind::Configuration) if a validator rejects the new value, or the
-    ///   configuration was deleted.
+    /// * [`Configuration`](ErrorKind::Configuration) if a validator rejects the new value, the
+    ///   configuration was deleted, or the update would lose unknown keys inside a list.
     /// * [`BadName`](ErrorKind::BadName) or [`BadPath`](ErrorKind::BadPath) if a key is not a valid
     ///   node name.
     /// * [`TooLarge`](ErrorKind::TooLarge) if the update does not fit into one multi. The multi

@@ -4,7 +4,7 @@
 //!   node's own data is ignored.
 //! * Any other node holds JSON. A node without data is read as an empty struct.
 //! * Ephemeral nodes are ignored, because they belong to running processes rather than to the
-//!   configuration. For example, a [`Node`](super::Node) creates ephemeral commit markers.
+//!   configuration. For example, an update creates ephemeral commit markers.
 //!
 //! Keys that are unknown to the target type are ignored. Each error includes the path of the node
 //! that has invalid JSON or lacks a field.
@@ -344,7 +344,7 @@ pub(super) mod tests {
     use crate::kit::cache::tree_cache::record::Record;
 
     /// Builds a tree rooted at `/app` from `(path, data)` pairs. Nodes whose names start with
-    /// `receipt` are ephemeral.
+    /// `commit-` are ephemeral.
     pub(crate) fn tree(nodes: &[(&str, &str)]) -> Tree {
         let mut tree = Tree::new(ZPath::new("/app").unwrap());
         for (path, data) in nodes {
@@ -352,7 +352,7 @@ pub(super) mod tests {
                 czxid: Zxid(1),
                 mzxid: Zxid(1),
                 version: 3,
-                ephemeral_owner: SessionId(path.contains("/receipt").into()),
+                ephemeral_owner: SessionId(path.contains("/commit-").into()),
                 ..Stat::default()
             };
             tree.set(path, |name| Record::new(name, &stat, data.as_bytes()));
@@ -395,9 +395,9 @@ pub(super) mod tests {
             ("/app/colour/mixed", r#"{"red": 7}"#),
             ("/app/limits", "not read"),
             ("/app/limits/1", " 10 "),
-            ("/app/limits/1/receipt-a", ""),
+            ("/app/limits/1/commit-a", ""),
             ("/app/limits/20", "null"),
-            ("/app/receipt-b", ""),
+            ("/app/commit-b", ""),
             ("/app/unknown", "not JSON"),
         ];
         assert_eq!(from_tree::<Settings>(&tree(&split)).unwrap(), expected);

@@ -1,7 +1,4 @@
 //! `Node`: a typed value stored in a single node.
-//!
-//! `Node` is built on [`DistributedAtomicValue`], so it can determine whether a write was applied
-//! even if the reply is lost.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -49,9 +46,15 @@ use crate::values::DistributedAtomicValue;
 /// Clones share the same state. The value is not cached, so every read goes to the server. For a
 /// value that spans several nodes, use a [`Configuration`](super::Configuration).
 ///
-/// A write is applied exactly once even if its reply is lost, as described for
-/// [`DistributedAtomicValue`](DistributedAtomicValue#lost-replies). This relies on ephemeral child
-/// nodes named `receipt-<uuid>`.
+/// # Lost replies
+///
+/// A write is never applied twice. If its reply is lost, a conditional write is sent again while
+/// the node's version shows that it was not applied. Otherwise the call fails with an unknown
+/// [outcome](Error::outcome), and you can read the node to decide what to do.
+///
+/// A [`DistributedAtomicValue`] can also resolve that case, but needs a child node to do so. A
+/// `Node` creates no children, so the node can be ephemeral and any client can delete it. As in
+/// Curator, an update checks only the version, which a re-created node may share with the old one.
 #[derive(Debug)]
 #[doc(alias("ModeledFramework", "VersionedModeledFramework", "ModelSpec", "ZNode"))]
 pub struct Node<T, F = Json> {
@@ -100,7 +103,7 @@ impl<T, F: Format<T>> Node<T, F> {
         format: F,
     ) -> Result<Self, Error> {
         Ok(Self {
-            value: DistributedAtomicValue::new(client, path)?,
+            value: DistributedAtomicValue::without_markers(client, path)?,
             client: client.clone(),
             format,
             value_type: PhantomData,
@@ -138,7 +141,7 @@ impl<T, F: Format<T>> Node<T, F> {
     /// # Errors
     ///
     /// Same as [`try_update`](Self::try_update), except that the outcome is always unknown if the
-    /// session ends while the write is in flight.
+    /// reply is lost.
     ///
     /// # Cancellation
     ///
@@ -205,7 +208,7 @@ impl<T, F: Format<T>> Node<T, F> {
     ///   -1, which happens once every 2^32 writes.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     /// * [`Request`](ErrorKind::Request) if a request fails, or the [`Operation`] gives up. The
-    ///   error's [outcome](DistributedAtomicValue#lost-replies) indicates whether the update may
+    ///   error's [outcome](Self#lost-replies) indicates whether the update may
     ///   have been applied.
     ///
     /// # Cancellation

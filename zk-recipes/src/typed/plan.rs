@@ -3,7 +3,7 @@
 //! Only changed keys are written, and the existing layout is preserved. A key that has its own node
 //! is written to that node, and a key inside a JSON document is patched in place. A new key is
 //! stored as a single node. Keys that are unknown to the application's type are preserved, because
-//! a newer version of the application may need them.
+//! a newer version of the application may need them. That includes keys inside list elements.
 //!
 //! A root node without keys or data looks like a recursive delete in progress. An update that
 //! removes the last key therefore writes `{}` to the root node, and the next key clears it again.
@@ -17,7 +17,7 @@ use serde_json::{Map, Value};
 use zk_client::{Multi, ZPathBuf};
 
 use super::deserializer::{Content, is_key};
-use crate::error::{Error, ErrorKind, ValueError};
+use crate::error::{ConfigurationError, Error, ErrorKind, ValueError};
 use crate::kit::cache::tree_cache::record::Record;
 use crate::kit::cache::tree_cache::tree::{Entry, Tree, child_path};
 
@@ -182,7 +182,12 @@ impl Planner {
             }
             (Content::Json(data), Some(new)) => {
                 let mut value = serde_json::from_slice(data).unwrap_or_default();
-                patch(&mut value, old, new);
+                patch(&mut value, old, new).map_err(|AmbiguousEdit| {
+                    Error::new(
+                        path,
+                        ErrorKind::Configuration(ConfigurationError::AmbiguousListEdit),
+                    )
+                })?;
                 self.set(path, entry, Value::to_string(&value))?;
             }
             (Content::Empty | Content::Keys(_), Some(Value::Object(new))) => {
@@ -246,21 +251,89 @@ impl Planner {
     }
 }
 
+/// An edit of a list after which its unknown keys can no longer be matched to elements.
+#[derive(Debug, PartialEq, Eq)]
+struct AmbiguousEdit;
+
 /// Updates `value` with the changes between `old` and `new`.
 ///
 /// Keys that exist only in `value` are preserved.
-fn patch(value: &mut Value, old: Option<&Value>, new: &Value) {
+fn patch(value: &mut Value, old: Option<&Value>, new: &Value) -> Result<(), AmbiguousEdit> {
     match (&mut *value, old, new) {
         (Value::Object(value), Some(Value::Object(old)), Value::Object(new)) => {
             value.retain(|name, _| new.contains_key(name) || !old.contains_key(name));
             for (name, new) in new {
                 let old = old.get(name);
                 if old != Some(new) {
-                    patch(value.entry(name.clone()).or_insert(Value::Null), old, new);
+                    patch(value.entry(name.clone()).or_insert(Value::Null), old, new)?;
                 }
             }
         }
+        (Value::Array(stored), Some(Value::Array(old)), Value::Array(new))
+            if has_unknown_keys_in(stored, old) =>
+        {
+            *stored = patch_list(stored, old, new)?;
+        }
         _ => *value = new.clone(),
+    }
+    Ok(())
+}
+
+/// Returns the elements to store for `new`, given that `stored` was read as `old`.
+///
+/// Unchanged elements keep their stored form, even if they have moved. A changed element looks like
+/// a removal and an insertion, and guessing could attach its unknown keys to a different element.
+/// So an edit that both removes such an element and inserts another is refused.
+fn patch_list(stored: &[Value], old: &[Value], new: &[Value]) -> Result<Vec<Value>, AmbiguousEdit> {
+    // A set type may have reordered or deduplicated the elements.
+    let mut pairs: Vec<_> = stored.iter().zip(old).collect();
+    if stored.len() != old.len() || !pairs.iter().all(|(stored, old)| agrees(stored, old)) {
+        return Err(AmbiguousEdit);
+    }
+    let (mut patched, mut has_inserted) = (Vec::new(), false);
+    for new in new {
+        let unchanged = pairs.iter().position(|(_, old)| *old == new);
+        has_inserted |= unchanged.is_none();
+        patched.push(unchanged.map_or(new, |index| pairs.remove(index).0).clone());
+    }
+    // `pairs` now holds the removed elements. If one has a twin, either might have been removed.
+    let has_twin = |removed: &Value| new.contains(removed);
+    let is_ambiguous = pairs.iter().any(|(stored, old)| {
+        has_inserted && has_unknown_keys(stored, old) || has_twin(old) && old.is_object()
+    });
+    if is_ambiguous {
+        Err(AmbiguousEdit)
+    } else {
+        Ok(patched)
+    }
+}
+
+/// Returns whether `stored` has keys, at any depth, that `read` lacks.
+fn has_unknown_keys(stored: &Value, read: &Value) -> bool {
+    match (stored, read) {
+        (Value::Object(stored), Value::Object(read)) => stored.iter().any(|(name, stored)| {
+            read.get(name)
+                .is_none_or(|read| has_unknown_keys(stored, read))
+        }),
+        (Value::Array(stored), Value::Array(read)) => has_unknown_keys_in(stored, read),
+        _ => false,
+    }
+}
+
+fn has_unknown_keys_in(stored: &[Value], read: &[Value]) -> bool {
+    let mut pairs = stored.iter().zip(read);
+    pairs.any(|(stored, read)| has_unknown_keys(stored, read))
+}
+
+/// Returns whether two values are equal wherever both have a scalar.
+fn agrees(stored: &Value, read: &Value) -> bool {
+    match (stored, read) {
+        (Value::Object(stored), Value::Object(read)) => stored
+            .iter()
+            .all(|(name, stored)| read.get(name).is_none_or(|read| agrees(stored, read))),
+        (Value::Array(_), Value::Array(_)) => true,
+        (Value::Number(stored), Value::Number(read)) => stored.as_f64() == read.as_f64(),
+        _ => stored == read,
     }
 }
 
@@ -290,7 +363,7 @@ mod tests {
             ("/app/limits", ""),
             ("/app/limits/a", "1"),
             ("/app/limits/b", "2"),
-            ("/app/limits/b/receipt-1", ""),
+            ("/app/limits/b/commit-1", ""),
             ("/app/newer", "not for this version"),
             ("/app/web", r#"{"port": 80, "newer": true, "host": "a"}"#),
         ]);
@@ -301,7 +374,7 @@ mod tests {
             [
                 "check /app/colour 3",
                 "set /app/limits/a 3 3",
-                "delete /app/limits/b/receipt-1 -1",
+                "delete /app/limits/b/commit-1 -1",
                 "delete /app/limits/b 3",
                 r#"create /app/limits/c {"d":4}"#,
                 r#"set /app/web 3 {"newer":true,"port":81}"#,
@@ -309,6 +382,29 @@ mod tests {
         );
         let ops = plan(&tree, Some(&old), &old).unwrap();
         assert!(ops.len() == 4 && !ops.iter().any(Op::is_write), "{ops:?}");
+    }
+
+    #[test]
+    fn list_edits_keep_unknown_keys_or_fail() {
+        let (a, b, c) = (json!({"n": 1}), json!({"n": 2}), json!({"n": 3}));
+        let a_tls = json!({"n": 1, "tls": true});
+        for (old, new, expected) in [
+            (json!([a, b]), json!([a, b, c]), Ok(json!([a_tls, b, c]))),
+            (json!([a, b]), json!([c, b, a]), Ok(json!([c, b, a_tls]))),
+            (json!([a, b]), json!([a, c]), Ok(json!([a_tls, c]))),
+            (json!([a, b]), json!([b]), Ok(json!([b]))),
+            // Either an edit of the first element, or its replacement.
+            (json!([a, b]), json!([c, b]), Err(AmbiguousEdit)),
+            // The type has sorted the elements.
+            (json!([b, a]), json!([b, a, c]), Err(AmbiguousEdit)),
+        ] {
+            let mut value = json!([a_tls, b]);
+            let patched = patch(&mut value, Some(&old), &new).map(|()| value);
+            assert_eq!(patched, expected, "{old} to {new}");
+        }
+        let mut twins = json!([a_tls, a]);
+        let patched = patch(&mut twins, Some(&json!([a, a])), &json!([a]));
+        assert_eq!(patched, Err(AmbiguousEdit));
     }
 
     #[test]
@@ -328,12 +424,12 @@ mod tests {
 
     #[test]
     fn plan_rejects_keys_that_are_invalid_or_conflict_with_ephemeral_nodes() {
-        let tree = tree(&[("/app", ""), ("/app/receipt-1", "")]);
+        let tree = tree(&[("/app", ""), ("/app/commit-1", "")]);
         for (name, expected) in [
             ("a/b", r#"BadName("a/b")"#),
             ("", r#"BadName("")"#),
             ("..", "BadPath"),
-            ("receipt-1", "NodeKindConflict"),
+            ("commit-1", "NodeKindConflict"),
         ] {
             let error = plan(&tree, None, &json!({ name: 1 })).unwrap_err();
             let kind = format!("{:?}", error.kind());

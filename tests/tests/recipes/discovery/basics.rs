@@ -130,8 +130,8 @@ async fn curator_94_instance_lifetime_depends_on_service_type() {
                 // Another client can remove the leftover instance by registering it again and then
                 // unregistering it.
                 let client = fixture.client().await;
-                let again = discovery(&fixture, &client).register(template.clone());
-                ok(again.unwrap().unregister()).await;
+                let again = register(&discovery(&fixture, &client), template.clone()).await;
+                ok(again.unregister()).await;
             }
             while !next_ok(changes.next()).await.instances.is_empty() {}
         }
@@ -439,4 +439,29 @@ async fn tower_balancer_follows_added_updated_disabled_and_removed_instances() {
     let _dan = register(&discovery, at("dan", Some(4), true)).await;
     ada.unregister().await.unwrap();
     with_timeout(wait_for_ports(&[4])).await;
+}
+
+#[tokio::test]
+async fn old_process_does_not_unregister_its_successor() {
+    let (fixture, old) = setup("discovery-rolling").await;
+    let (new, path) = (fixture.client().await, format!("{}/web/ada", fixture.path));
+    for service_type in [
+        ServiceType::Static,
+        ServiceType::Permanent,
+        ServiceType::Dynamic,
+    ] {
+        let mut template = instance("ada");
+        template.service_type = service_type;
+        let first = register(&discovery(&fixture, &old), template.clone()).await;
+        let second = register(&discovery(&fixture, &new), template).await;
+        let registered = synced_stat(&new, &path).await;
+        ok(first.unregister()).await;
+        assert_eq!(
+            synced_stat(&new, &path).await,
+            registered,
+            "{service_type:?}"
+        );
+        ok(second.unregister()).await;
+        assert_eq!(synced_stat(&old, &path).await, None, "{service_type:?}");
+    }
 }

@@ -14,7 +14,7 @@ use zk_recipes::{Group, GroupMember, NodeState, PersistentNode, PersistentTtlNod
 
 use crate::support::{
     next_ok, ok, request_count, setup, setup_pair, setup_proxied_pair, start_node, start_outage,
-    wait_deleted, wait_disconnected, wait_exists, wait_for, wait_request,
+    take_over, wait_deleted, wait_disconnected, wait_exists, wait_for, wait_request,
 };
 
 /// How long the proxy delays replies, so that a test can act while a request is in flight.
@@ -113,7 +113,7 @@ async fn fs_r1_stale_owner_does_not_overwrite_new_owners_node() {
         if expire_session {
             fixture.kill_session(&client).await;
         }
-        let current = start_node(&other, path, "present").await;
+        let current = take_over(&other, path, "present").await;
         let mut states = former.state_changes();
         let pending_write = former.set_data("late");
         let takeover = async {
@@ -145,7 +145,7 @@ async fn node_is_not_reclaimed_if_taken_over_before_create_reply_arrives() {
     wait_request(&proxy, 0, &[OpCode::CREATE2]).await;
     proxy.stall(Direction::ToClient, true);
     wait_exists(&other, path).await;
-    let late = start_node(&other, path, "late").await;
+    let late = take_over(&other, path, "late").await;
     proxy.heal();
     let mut states = early.state_changes();
     while with_timeout(states.next()).await.unwrap() != NodeState::TakenOver {}

@@ -90,7 +90,7 @@ async fn member_restart_is_reported_as_a_change_instead_of_a_leave() {
     let create = old_client.create(node, "old").mode(CreateMode::Ephemeral);
     create.with_parents().await.unwrap();
     while next_ok(changes.next()).await.members.is_empty() {}
-    let _ada = join(&fixture, &client, "ada").await;
+    let _ada = GroupMember::take_over(&client, &fixture.path, "ada", "data").unwrap();
     let change = next_ok(changes.next()).await;
     assert_eq!(ids(&change.changed), ["ada"]);
     assert!(change.left.is_empty() && change.joined.is_empty());
@@ -139,7 +139,8 @@ async fn curator_320_member_survives_reconnect_and_rejoins_after_expiry() {
 async fn member_does_not_reclaim_its_id_after_takeover() {
     let (fixture, early, proxy, late) = setup_proxied_pair("group-one-id").await;
     let first = join(&fixture, &early, "ada").await;
-    let second = join(&fixture, &late, "ada").await;
+    let second = GroupMember::take_over(&late, &fixture.path, "ada", "data").unwrap();
+    ok(second.wait_created()).await;
     let mut states = first.state_changes();
     while with_timeout(states.next()).await.unwrap() != NodeState::TakenOver {}
     let node = format!("{}/ada", fixture.path);

@@ -13,7 +13,7 @@ use zk_recipes::{NodeState, PersistentNode, PersistentTtlNode};
 
 use crate::support::{
     FATES, assert_kind, assert_message, create, fails, ok, replace_session, setup, setup_pair,
-    setup_proxied_pair, start_node, start_outage, wait_data, wait_exists, wait_for,
+    setup_proxied_pair, start_node, start_outage, take_over, wait_data, wait_exists, wait_for,
 };
 
 async fn stat(client: &Client, path: &str) -> Stat {
@@ -131,7 +131,7 @@ async fn fs_r19_node_from_previous_session_is_replaced_atomically() {
     observer.sync(path).await.unwrap();
     let (client, _proxy) = fixture.proxied(SHORT_SESSION).await;
     let mut events = observer.watch(&fixture.path).recursive().await.unwrap();
-    let node = start_node(&client, path, "data").await;
+    let node = take_over(&client, path, "data").await;
     // The delete and the create share a transaction, so a read triggered by the first event already
     // sees the new node.
     let deleted = with_timeout(events.next()).await.unwrap();
@@ -155,7 +155,7 @@ async fn original_owner_regains_node_after_new_owner_closes() {
     let (fixture, early, late) = setup_pair("persistent-node-two").await;
     let path = &format!("{}/a", fixture.path);
     let first = start_node(&early, path, "data").await;
-    let second = start_node(&late, path, "data").await;
+    let second = take_over(&late, path, "data").await;
     let mut states = first.state_changes();
     while with_timeout(states.next()).await.unwrap() != NodeState::TakenOver {}
     assert_eq!(owner(&late, path).await, late.session_id());
@@ -204,7 +204,7 @@ async fn create_and_close_survive_lost_requests_and_replies() {
             }
             let (client, proxy) = fixture.proxied(LONG_SESSION).await;
             proxy.disconnect_at_request(op, 1, fate);
-            let node = start_node(&client, path, "data").await;
+            let node = take_over(&client, path, "data").await;
             let owner = owner(&observer, path).await;
             assert_eq!(owner, client.session_id(), "{op} {fate:?}");
             ok(node.close()).await;
@@ -319,4 +319,19 @@ async fn ttl_node_fails_when_server_has_ttl_disabled() {
     let error = fails(node.wait_created()).await;
     assert_eq!(error.code(), Some(ErrorCode::UNIMPLEMENTED), "{error}");
     assert_message(&error, "extendedTypesEnabled=true");
+}
+
+#[tokio::test]
+async fn node_of_another_live_session_is_left_alone() {
+    let (fixture, early, late) = setup_pair("persistent-node-waits").await;
+    let path = &format!("{}/a", fixture.path);
+    let first = start_node(&early, path, "first").await;
+    let before = synced_stat(&late, path).await;
+    let second = PersistentNode::start(&late, path, "second").unwrap();
+    let mut states = second.state_changes();
+    while with_timeout(states.next()).await.unwrap() != NodeState::TakenOver {}
+    assert_eq!(synced_stat(&late, path).await, before);
+    ok(first.close()).await;
+    ok(second.wait_created()).await;
+    assert_eq!(owner(&late, path).await, late.session_id());
 }

@@ -107,7 +107,8 @@ async fn join_and_leave_cost_observer_one_request_regardless_of_group_size() {
         let first = next().await;
         assert_eq!((first.joined.len(), first.members.len()), (count, count));
         let loaded = stable_request_count(&client, &proxy).await;
-        assert!(loaded <= 4 + count / 32, "{loaded} requests");
+        // The first reads are not batched, because the size of the nodes is unknown.
+        assert!(loaded <= 32 + count / 32, "{loaded} requests");
 
         let ada = GroupMember::join(&other, PATH, "ada", "").unwrap();
         let second = next().await;

@@ -73,7 +73,10 @@ impl Join {
         let mut signals = self.node.signals()?;
         // Fail if no server is reachable, because the recipe would retry forever.
         client.exists(path).await?;
-        let member = GroupMember::join(client, path, &self.id, self.node.data(client))?;
+        let member = match (self.node.take_over, self.node.data(client)) {
+            (true, data) => GroupMember::take_over(client, path, &self.id, data)?,
+            (false, data) => GroupMember::join(client, path, &self.id, data)?,
+        };
         let node_path = format!("{}/{}", path.trim_end_matches('/'), self.id);
         let changes = member.state_changes();
         supervise_node(

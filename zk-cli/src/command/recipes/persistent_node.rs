@@ -23,6 +23,9 @@ pub(super) struct NodeArguments {
     /// Data to store in the node [default: this host's address]
     #[arg(long, allow_hyphen_values = true)]
     data: Option<OsString>,
+    /// Replace another session's node at the path, instead of waiting for it to be deleted
+    #[arg(long)]
+    pub(super) take_over: bool,
     /// Command to run while the node exists [default: wait for EOF on stdin]
     #[arg(last = true, value_name = "CMD")]
     pub(super) command: Vec<OsString>,
@@ -49,7 +52,7 @@ impl NodeArguments {
 ///
 /// * suspended: the connection was lost, but other clients still see the node
 /// * absent: the node does not exist
-/// * taken: a client that started later has taken over the path
+/// * taken: another session's node is at the path
 /// * refused: the server rejected the request, which will be retried
 ///
 /// The command keeps running in all of these states.
@@ -75,7 +78,11 @@ impl PersistentNodeCommand {
         let mut signals = self.node.signals()?;
         // Fail if no server is reachable, because the recipe would retry forever.
         client.exists(path).await?;
-        let node = PersistentNode::start(client, path, self.node.data(client))?;
+        let mut node = PersistentNode::builder(client, path).data(self.node.data(client));
+        if self.node.take_over {
+            node = node.take_over();
+        }
+        let node = node.start()?;
         let changes = node.state_changes();
         supervise_node(path, changes, &self.node.command, &mut signals, output).await
     }

@@ -40,9 +40,11 @@ use super::tree::{Tree, child_path};
 
 /// The maximum number of node reads in flight.
 const MAX_NODES_IN_FLIGHT: usize = 512;
-/// The reply size above which pipelining is disabled. After a larger reply, the planner keeps only
-/// one request in flight.
-const LARGE_REPLY_BYTES: usize = 1 << 20;
+/// The expected size of the node data in flight. The session's other requests, including its
+/// heartbeats, wait behind this much.
+const MAX_BYTES_IN_FLIGHT: usize = 2 << 20;
+/// The expected size of the node data in one reply, unless a single node is larger.
+const MAX_BATCH_BYTES: usize = 128 << 10;
 
 const SCAN_ROUND: u64 = 0;
 
@@ -84,8 +86,9 @@ pub(crate) struct ReadPlanner {
     /// The sync requests that [`mark`](Self::mark) has queued but that have not been sent yet.
     unsent_marks: VecDeque<u64>,
     in_flight: VecDeque<InFlight>,
-    /// The total size of the node data in the last reply.
-    last_reply_bytes: usize,
+    /// The expected size of a node's data. It starts high, halves with each small node that is read,
+    /// and jumps to the size of a larger one.
+    node_bytes: usize,
     /// The number of queued or in-flight operations, keyed by round number. The module docs explain
     /// rounds.
     outstanding: BTreeMap<u64, usize>,
@@ -151,7 +154,7 @@ impl ReadPlanner {
             scan_queue: VecDeque::new(),
             unsent_marks: VecDeque::new(),
             in_flight: VecDeque::new(),
-            last_reply_bytes: 0,
+            node_bytes: MAX_BYTES_IN_FLIGHT,
             outstanding: BTreeMap::new(),
             round: SCAN_ROUND + 1,
             live_after: None,
@@ -236,10 +239,9 @@ impl ReadPlanner {
     /// Returns the next request to send, or `None` if nothing is queued or too many requests are in
     /// flight.
     pub(crate) fn next_request(&mut self) -> Option<ReadRequest> {
-        let max_in_flight = match self.last_reply_bytes > LARGE_REPLY_BYTES {
-            true => 1,
-            false => MAX_NODES_IN_FLIGHT / self.batch_size,
-        };
+        let batch_size = (MAX_BATCH_BYTES / self.node_bytes).clamp(1, self.batch_size);
+        let max_in_flight = (MAX_BYTES_IN_FLIGHT / (batch_size * self.node_bytes))
+            .clamp(1, MAX_NODES_IN_FLIGHT / self.batch_size);
         if self.in_flight.len() >= max_in_flight {
             return None;
         }
@@ -248,7 +250,7 @@ impl ReadPlanner {
             return Some(ReadRequest::Sync);
         }
         let mut node_reads = Vec::new();
-        while node_reads.len() < self.batch_size {
+        while node_reads.len() < batch_size {
             let tasks = match self.event_queue.is_empty() {
                 true => &mut self.scan_queue,
                 false => &mut self.event_queue,
@@ -358,8 +360,10 @@ impl ReadPlanner {
     pub(crate) fn on_reply(&mut self, tree: &mut Tree, reply: ReadReply) -> bool {
         match (self.in_flight.pop_front(), reply) {
             (Some(InFlight::Nodes(node_reads)), ReadReply::Nodes(found)) => {
-                let data = found.iter().flatten().map(|(_, data)| data.len());
-                self.last_reply_bytes = data.sum();
+                for (stat, _) in found.iter().flatten() {
+                    let bytes = usize::try_from(stat.data_length).unwrap_or_default();
+                    self.node_bytes = bytes.max(self.node_bytes.div_ceil(2));
+                }
                 let mut has_changed = false;
                 for (node_read, found) in node_reads.into_iter().zip(found) {
                     let round = node_read.round;
@@ -490,6 +494,7 @@ mod tests {
     fn curator_153_load_completes_if_child_is_deleted_before_it_is_read() {
         let mut tree = Tree::new(ZPath::new("/top").unwrap());
         let mut planner = ReadPlanner::new(usize::MAX, false, 10);
+        planner.node_bytes = 1;
         planner.rescan(&tree);
         let node = |num_children| {
             let stat = Stat {
