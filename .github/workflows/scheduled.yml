@@ -27,6 +27,7 @@ jobs:
           - soak
           - long_soak
           - platforms
+          - slow_networks
           - other_clients
           - install
           - fuzz

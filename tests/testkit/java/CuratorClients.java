@@ -27,6 +27,7 @@
 //   consume <queue> <path> <lock path>       -> consuming
 //   take <path> <ms>                         -> took <item> | timeout   (simple queue)
 //   remove <path> <id>                       -> removed <count>   (id queue)
+//   read-all <path>                          -> read <count>      (all children, pipelined)
 //   recovered                                -> recovered         (once per replaced session)
 //   close                                    -> closed
 //
@@ -220,6 +221,20 @@ public final class CuratorClients {
             case "decompress":
                 byte[] plain = client.getData().decompressed().forPath(args[3]);
                 return "decompressed " + new String(plain, StandardCharsets.UTF_8);
+            case "read-all":
+                List<String> children = client.getChildren().forPath(args[3]);
+                CountDownLatch replies = new CountDownLatch(children.size());
+                java.util.Set<String> read = java.util.concurrent.ConcurrentHashMap.newKeySet();
+                for (String child : children) {
+                    client.getData().inBackground((ignored, event) -> {
+                        if (event.getResultCode() == 0) {
+                            read.add(child);
+                        }
+                        replies.countDown();
+                    }).forPath(args[3] + "/" + child);
+                }
+                replies.await();
+                return "read " + read.size();
             case "create":
                 client.create().withMode(CreateMode.EPHEMERAL).forPath(args[3]);
                 return "created";

@@ -643,6 +643,20 @@ impl CuratorClient {
         self.call(&format!("create {path}"), "created").await;
     }
 
+    /// Reads all children of `path` at once, and returns how many reads succeeded. This has no
+    /// timeout.
+    ///
+    /// # Panics
+    /// If the command fails.
+    ///
+    /// # Cancellation
+    /// The command runs even if the future is dropped.
+    pub async fn read_all(&self, path: &str) -> usize {
+        let reply = self.send_and_wait(&format!("read-all {path}")).await;
+        let count = reply.strip_prefix("read ").and_then(|it| it.parse().ok());
+        count.unwrap_or_else(|| panic!("{}: unexpected reply `{reply}`", self.name))
+    }
+
     /// Deletes a node.
     ///
     /// # Panics

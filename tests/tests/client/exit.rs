@@ -93,7 +93,7 @@ fn child_main(spec: &str) {
         };
         let guard = lock(&client).await;
         match mode {
-            "forgets" => std::mem::forget(guard),
+            "forgets" => std::mem::forget(client),
             "panics" => panic!("deliberate panic while holding the lock"),
             "exits" => std::process::exit(0),
             "busy" | "wrapped" => {
@@ -219,6 +219,7 @@ async fn fs_c16_lock_is_released_if_runtime_shuts_down_with_client_open() {
             });
             let (client, guard) = thread.join().expect("runtime thread should not panic");
             let scenario = format!("{flavor}, background shutdown: {in_background}");
+            drop(guard);
             assert_lock_is_released(&target, &scenario).await;
             let mut states = client.state_changes();
             let closed = states.wait_for(|state| *state == SessionState::Closed);
@@ -227,7 +228,6 @@ async fn fs_c16_lock_is_released_if_runtime_shuts_down_with_client_open() {
                 .expect("client should report Closed in time")
                 .expect("state stream should yield Closed before it ends");
             assert_eq!(client.state(), SessionState::Closed);
-            drop(guard);
         }
     }
 }

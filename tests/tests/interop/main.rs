@@ -34,4 +34,5 @@ mod members;
 mod migration_guides;
 mod reconfig;
 mod rollouts;
+mod slow_networks;
 mod support;

@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a test failure")]
 
 mod barriers;
+mod bounds;
 mod cache;
 mod cancel;
 mod cancel_results;
@@ -16,6 +17,7 @@ mod locks;
 mod name_reuse;
 mod nodes;
 mod queues;
+mod simulated_availability;
 mod simulated_outage;
 mod simulated_request_counts;
 mod simulated_update_costs;

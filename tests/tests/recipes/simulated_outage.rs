@@ -245,9 +245,9 @@ impl Calls {
         queue_at(&self.0, PATH).put("x").in_background().await
     }
 
-    async fn scope(&self) -> impl Report {
+    async fn reentrant(&self) -> impl Report {
         let mutex = InterProcessMutex::new(&self.0, PATH).unwrap();
-        Owner::new().scope(mutex.acquire()).await
+        reentrant(mutex.acquire()).await
     }
 }
 
@@ -366,8 +366,9 @@ fn table() -> Vec<Case> {
         }
         "": held c, r = c => r { close() => Shutdown, }
         "locks/lock": handle c, r = InterProcessMutex::new(c, PATH)? => r {
-            acquire() => Waits, acquire_as(&Owner::new()) => Waits, enter() => Waits,
+            acquire() => Waits, enter() => Waits,
             with_lock(async |_| ()) => Waits, acquire_timeout(SECOND) => Timed,
+            with_lock_timeout(SECOND, async |_| ()) => Timed, try_with_lock(async |_| ()) => Read,
             try_acquire() => Read, participants() => Read, explain() => Read,
         }
         "locks/lock": handle c, r = InterProcessReadWriteLock::new(c, PATH)?.read_lock().clone() => r {
@@ -396,12 +397,12 @@ fn table() -> Vec<Case> {
         "locks/pending_acquire": held c, (mut r, _holder) = pending_acquire(c).await? => r {
             wait() => Waits, wait_timeout(SECOND) => Timed, leave() => Shutdown,
         }
-        "locks/owner": handle c, r = Calls(c.clone()) => r { scope() => Waits, }
+        "locks/scope": handle c, r = Calls(c.clone()) => r { reentrant() => Waits, }
         "inspect/contenders": handle c, r = Calls(c.clone()) => r { detect() => Read, read() => Read, }
         "revocation": handle c, r = Calls(c.clone()) => r { attempt_revoke() => Write, }
         "guard": held c, r = InterProcessMutex::new(c, PATH)?.acquire().await? => r {
             run(endless()) => Returns, run_until(StopWhen::Lost, endless()) => Returns,
-            wait_resolved() => Returns, lost() => Returns, verify() => Read, release() => Detached,
+            wait_resolved() => Returns, lost() => Returns, verify() => Read, release() => Shutdown,
         }
         "guard": held c, (r, _guard) = {
             let guard = InterProcessMutex::new(c, PATH)?.acquire().await?;

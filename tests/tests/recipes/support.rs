@@ -158,6 +158,14 @@ pub(crate) async fn start_node(client: &Client, path: &str, data: &'static str) 
     node
 }
 
+/// Like [`start_node`], but replaces another session's node.
+pub(crate) async fn take_over(client: &Client, path: &str, data: &'static str) -> PersistentNode {
+    let builder = PersistentNode::builder(client, path).data(data);
+    let node = builder.take_over().start().unwrap();
+    ok(node.wait_created()).await;
+    node
+}
+
 /// Lists the children of `path` after a sync, so that writes made through other servers are
 /// visible. A missing node has no children.
 pub(crate) async fn child_names(client: &Client, path: &str) -> Vec<String> {

@@ -1,0 +1,190 @@
+//! Checks that holders keep working on slow networks, and that recipes outlast refused requests.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use testkit::proxy::Direction;
+use tests::server::TestServer;
+use tokio::time::sleep;
+use zk_client::{Acl, Client, Perms};
+use zk_recipes::{CuratorCache, DistributedQueue, InterProcessMutex, LeaderLatch, LeaderSelector};
+
+use crate::support::{
+    TICK, anyone, child_names, create, next_err, next_ok, ok, simulate, start_node,
+};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+fn mutex(client: &Client) -> InterProcessMutex {
+    InterProcessMutex::new(client, "/lock").unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn holder_survives_a_reset_when_new_connections_are_slow() {
+    let (server, timeout) = (TestServer::simulated(TICK), SECOND * 40);
+    let proxy = server.proxy();
+    let connector = proxy.clone();
+    let builder = Client::builder("a,b,c").unwrap().session_timeout(timeout);
+    let builder = builder.connector(move |_| {
+        let proxy = connector.clone();
+        async move {
+            sleep(SECOND * 5).await;
+            Ok(proxy.connect().await)
+        }
+    });
+    let client = builder.connect().await.unwrap();
+    let guard = ok(mutex(&client).acquire()).await;
+    for phase in 0..10 {
+        guard.run(sleep(timeout + SECOND * phase)).await.unwrap();
+        proxy.reset_all();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn pause_in_replies_does_not_fail_a_holders_writes() {
+    let (_server, proxy, client) = simulate(TICK, SECOND * 15).await;
+    proxy.latency(Duration::from_millis(1));
+    let guard = ok(mutex(&client).acquire()).await;
+    for phase in 0..40 {
+        sleep(SECOND * 15 + SECOND * phase / 8).await;
+        proxy.stall(Direction::ToClient, true);
+        let resume = async {
+            sleep(Duration::from_millis(3_600)).await;
+            proxy.stall(Direction::ToClient, false);
+        };
+        let (written, ()) = tokio::join!(guard.run(client.set_data("/lock", "x")), resume);
+        written.unwrap().unwrap();
+    }
+    assert_eq!(proxy.accepted(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn bulk_transfers_on_a_slow_link_do_not_cost_leadership() {
+    let (nodes, session) = testkit::scaled((400, SECOND * 4), (1_500, SECOND * 10));
+    let (_server, proxy, client) = simulate(TICK, session).await;
+    proxy.latency(Duration::from_millis(10));
+    proxy.throttle(1_250_000);
+    create(&client, "/data", "").await;
+    let latch = LeaderLatch::start(&client, "/leader").unwrap();
+    let term = ok(latch.leadership()).await;
+    let paths = || (0..nodes).map(|n| format!("/data/{n}"));
+    let work = term.run(async {
+        let writes = paths().map(|path| client.create(path, vec![7; 20_000]).into_future());
+        try_join_all(writes).await.unwrap();
+        let reads = paths().map(|path| client.get_data(path).into_future());
+        try_join_all(reads).await.unwrap();
+        let cache = CuratorCache::start(&client, "/data").unwrap();
+        cache.sync().await.unwrap();
+        assert_eq!(cache.snapshot().len(), nodes + 1);
+    });
+    work.await.unwrap();
+    assert_eq!(proxy.accepted(), 1);
+}
+
+/// Denies `perms` on `path` for three seconds, starting before this returns.
+async fn deny(client: &Client, path: &'static str, perms: Perms) {
+    let acl = anyone(Perms(Perms::ALL.0 & !perms.0));
+    client.set_acl(path, [acl]).await.unwrap();
+    let client = client.clone();
+    tokio::spawn(async move {
+        sleep(SECOND * 3).await;
+        client.set_acl(path, [Acl::open_unsafe()]).await.unwrap();
+    });
+}
+
+#[tokio::test(start_paused = true)]
+async fn refused_deletes_are_reported_and_retried() {
+    let (_server, _proxy, client) = simulate(TICK, SECOND * 30).await;
+    create(&client, "/lock", "").await;
+    for kind in [
+        "dropped guard",
+        "released guard",
+        "latch",
+        "persistent node",
+    ] {
+        let mut errors = client.background_errors();
+        let refuse = deny(&client, "/lock", Perms::DELETE);
+        match kind {
+            "dropped guard" => drop((ok(mutex(&client).acquire()).await, refuse.await)),
+            "released guard" => {
+                let guard = ok(mutex(&client).acquire()).await;
+                refuse.await;
+                guard.release().await.unwrap_err();
+            }
+            "latch" => {
+                let latch = LeaderLatch::start(&client, "/lock").unwrap();
+                drop((ok(latch.leadership()).await, refuse.await));
+            }
+            _ => drop((start_node(&client, "/lock/node", "").await, refuse.await)),
+        }
+        let error = errors.next().await.unwrap().to_string();
+        assert!(error.contains("/lock"), "{kind}: {error}");
+        sleep(SECOND * 10).await;
+        assert_eq!(child_names(&client, "/lock").await, [""; 0], "{kind}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn elections_outlast_refused_creates_and_deletes() {
+    let (_server, _proxy, client) = simulate(TICK, SECOND * 30).await;
+    create(&client, "/selector", "").await;
+    create(&client, "/latch", "").await;
+    let latch = LeaderLatch::start(&client, "/latch").unwrap();
+    let terms = Arc::new(AtomicU32::new(0));
+    let selector = LeaderSelector::builder(&client, "/selector").auto_requeue();
+    let counter = Arc::clone(&terms);
+    let _handle = selector.build().unwrap().spawn(async move |_| {
+        counter.fetch_add(1, Ordering::SeqCst);
+        Ok::<_, Infallible>(())
+    });
+    for perms in [Perms::CREATE, Perms::DELETE] {
+        let mut errors = client.background_errors();
+        let token = ok(latch.leadership()).await.fencing_token();
+        deny(&client, "/selector", perms).await;
+        deny(&client, "/latch", perms).await;
+        assert!(latch.resign());
+        assert!(ok(latch.leadership()).await.fencing_token() > token);
+        errors.next().await.unwrap();
+        let before = terms.load(Ordering::SeqCst);
+        sleep(SECOND * 15).await;
+        assert!(terms.load(Ordering::SeqCst) > before + 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn consumer_outlasts_refused_claims_and_releases() {
+    let (_server, _proxy, client) = simulate(TICK, SECOND * 30).await;
+    create(&client, "/jobs-locks", "").await;
+    let queue = DistributedQueue::new(&client, "/jobs").unwrap();
+    ok(queue.put("job")).await;
+    deny(&client, "/jobs-locks", Perms::CREATE).await;
+    let mut consumer = queue.consume();
+    next_err(consumer.next()).await;
+    let job = loop {
+        if let Ok(job) = consumer.next().await.unwrap() {
+            break job;
+        }
+    };
+    deny(&client, "/jobs-locks", Perms::DELETE).await;
+    drop(job);
+    ok(next_ok(consumer.next()).await.ack()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn background_puts_survive_session_expiry() {
+    let (_server, proxy, client) = simulate(TICK, SECOND * 4).await;
+    let queue = DistributedQueue::new(&client, "/jobs").unwrap();
+    ok(queue.put("first")).await;
+    proxy.stall_open_connections();
+    proxy.refuse(true);
+    for _ in 0..200 {
+        queue.put("job").in_background().await.unwrap();
+    }
+    sleep(SECOND * 9).await;
+    proxy.heal();
+    ok(queue.flush()).await;
+    assert_eq!(queue.len().await.unwrap(), 201);
+}
