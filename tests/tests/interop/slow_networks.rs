@@ -44,8 +44,8 @@ impl Point {
     fn is_supported(self) -> bool {
         let delay = match self.load {
             Load::Stall(percent) => self.session * percent / 100,
-            // The first 16 replies, and then the minimum window.
-            Load::Bulk(megabits) => Duration::from_secs_f64(2.6 / f64::from(megabits)),
+            // The first replies are larger than the client expects.
+            Load::Bulk(megabits) => self.session / 5 / megabits,
         };
         delay + self.round_trip * 4 <= self.session * 2 / 5
     }

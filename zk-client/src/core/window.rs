@@ -11,9 +11,9 @@ use zk_proto::OpCode;
 
 use super::event::Time;
 
-/// The window of a connection that has delivered nothing recently.
-const MIN_WINDOW_BYTES: u64 = 128 << 10;
-/// The assumed size of the replies to a new burst of reads, which allows 16 of them.
+/// The assumed throughput of a connection that has delivered nothing recently: 0.5 Mbit/s.
+const MIN_BYTES_PER_MS: u64 = 64;
+/// The assumed size of the replies to a new burst of reads.
 const UNKNOWN_REPLY_BYTES: u64 = 8 << 10;
 /// The queueing delay to aim for, as a fraction of the session timeout.
 const DELAY_DIVISOR: u64 = 16;
@@ -42,7 +42,8 @@ fn is_read(op: OpCode) -> bool {
 impl Window {
     pub(super) fn is_open(&self, now: Time, timeout_ms: u64) -> bool {
         let in_flight = self.request_bytes + self.reads * self.reply_bytes;
-        in_flight < MIN_WINDOW_BYTES + self.recently_delivered(now, timeout_ms)
+        let min_window = MIN_BYTES_PER_MS * timeout_ms.div_ceil(DELAY_DIVISOR);
+        in_flight <= min_window + self.recently_delivered(now, timeout_ms)
     }
 
     fn recently_delivered(&self, now: Time, timeout_ms: u64) -> u64 {
