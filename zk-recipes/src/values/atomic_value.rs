@@ -315,9 +315,9 @@ impl DistributedAtomicValue {
             match precondition {
                 Precondition::Absent => _ = multi.create(path, &new),
                 Precondition::Version(version, _) => {
-                    drop(multi.set_data(path, &new).version(version))
+                    _ = multi.set_data(path, &new).version(version)
                 }
-                Precondition::Exists => drop(multi.set_data(path, &new)),
+                Precondition::Exists => _ = multi.set_data(path, &new),
             }
         };
         let written = loop {
