@@ -82,10 +82,15 @@ struct GateState {
 }
 
 impl CloseGate {
-    /// Refuses new guards, and waits until the existing ones have been dropped.
+    /// Refuses new guards. If any exist, stops the client and waits until they have been dropped.
     pub(crate) async fn close(&self, control: &mpsc::UnboundedSender<Control>) {
-        self.0
-            .send_modify(|state| state.closing = Some(control.clone()));
+        self.0.send_modify(|state| {
+            state.closing = Some(control.clone());
+            if state.guards > 0 {
+                // This fails only if the client is already closed.
+                drop(control.send(Control::Stop));
+            }
+        });
         if self.0.borrow().guards > 0 {
             // This cannot fail, because `self` is the sender.
             drop(self.0.subscribe().wait_for(|state| state.guards == 0).await);
@@ -98,8 +103,8 @@ impl Client {
     /// `close` has already been called.
     ///
     /// Closing the session releases its locks, so hold this guard during work that needs a lock and
-    /// cannot be canceled. The client keeps working while `close` waits. The work should finish
-    /// early once [`is_closing`](Self::is_closing) returns `true`.
+    /// cannot be canceled. `close` still changes the state to `Closed` at once, so requests fail and
+    /// recipes stop. Only the session stays alive, with all of its ephemeral nodes.
     ///
     /// The `spawn_blocking` methods in `zk-recipes` hold this guard for you.
     ///
@@ -123,12 +128,6 @@ impl Client {
             state.closing.is_none()
         });
         is_open.then(|| CloseGuard(gate.clone()))
-    }
-
-    /// Returns `true` once [`close`](Self::close) has been called, even if it is still waiting for
-    /// a [`CloseGuard`].
-    pub fn is_closing(&self) -> bool {
-        self.shared().close_gate.0.borrow().closing.is_some()
     }
 
     /// Starts sending quorum heartbeats, and keeps sending them until the returned guard is

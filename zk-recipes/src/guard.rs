@@ -300,11 +300,13 @@ impl Guard {
     ///
     /// This method does not contact the server, never blocks, and can be called from any thread.
     /// Use it to stop [blocking work](Self::spawn_blocking), which `run` cannot cancel. It is also
-    /// zero once the work should stop because leadership has ended or the client is closing.
+    /// zero once the work should stop because leadership has ended or the client is closed.
     ///
     /// The result refers to the session that acquired this guard, even if the client has since
     /// opened a new one. The caveats of [`run`](Self::run) apply.
     pub fn safe_for(&self) -> Duration {
+        // A thread that checks the deadline is working, so its guard is not a deadlock.
+        self.shares().iter().for_each(|share| share.touch());
         self.inner.watcher.safe_for()
     }
 
@@ -646,9 +648,9 @@ impl Guard {
     /// # Ok(()) }
     /// ```
     ///
-    /// The task's result has the errors of [`run`](Self::run). If the lock is already lost or the
-    /// client is closing, `work` is not called. If the lock may have been lost by the time `work`
-    /// returns, its output is discarded.
+    /// The task's result has the errors of [`run`](Self::run). If the lock is already lost, `work`
+    /// is not called. If the lock may have been lost or the client has been closed by the time
+    /// `work` returns, its output is discarded.
     ///
     /// # Panics
     ///
@@ -699,8 +701,8 @@ impl Guard {
     /// Releases the lock and waits for the server to confirm the release.
     ///
     /// The call waits for up to three seconds by [default](Operation#shutdown), but the delete is
-    /// retried in the background until the session ends. If the guard holds several nodes, they are released in
-    /// reverse order of acquisition.
+    /// retried in the background until the session ends. If the guard holds several nodes, they are
+    /// released in reverse order of acquisition.
     ///
     /// A node that other guards still hold is not deleted, so its lock stays held.
     ///
@@ -847,15 +849,6 @@ impl GuardWatcher {
 
     /// Implements [`Guard::safe_for`]. Only a value that keeps the node alive may expose this.
     pub(crate) fn safe_for(&self) -> Duration {
-        let mut holds = self.hold_set.holds().iter();
-        match holds.any(|hold| hold.client.is_closing()) {
-            true => Duration::ZERO,
-            false => self.hold_set.safe_for(),
-        }
-    }
-
-    /// Like [`safe_for`](Self::safe_for), but not cut short while `close` waits for blocking work.
-    pub(crate) fn time_until_deadline(&self) -> Duration {
         self.hold_set.safe_for()
     }
 
@@ -875,13 +868,16 @@ impl GuardWatcher {
             let Some(_close_guards) = close_guards else {
                 return Err(Error::lost(&watcher.path, LossReason::ClientClosed));
             };
-            let check = |outcome| {
-                let checked = watcher.hold_set.time_until_stop(StopWhen::default());
-                checked.map_err(|stop| watcher.stop_error(stop, outcome))
-            };
-            check(Outcome::NotDone)?;
+            let check = || watcher.hold_set.time_until_stop(StopWhen::default());
+            check().map_err(|stop| watcher.stop_error(stop, Outcome::NotDone))?;
             let output = work();
-            check(Outcome::Unknown).map(|_| output)
+            let is_session_safe = !watcher.fence.client.safe_for().is_zero();
+            match check() {
+                Ok(_) => Ok(output),
+                // The successor has waited for the work.
+                Err(StopReason::Lost(LossReason::HandedOver)) if is_session_safe => Ok(output),
+                Err(stop) => Err(watcher.stop_error(stop, Outcome::Unknown)),
+            }
         })
     }
 

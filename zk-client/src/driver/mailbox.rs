@@ -28,6 +28,8 @@ pub(crate) enum Control {
     Holding,
     /// Replaces the host list.
     UpdateHosts(Arc<[Host]>),
+    /// Closes the client for the application, but keeps the session alive until `Close`.
+    Stop,
     /// Closes the client. The sender is dropped once the client has terminated.
     Close(oneshot::Sender<Infallible>),
     /// Requests a summary of the failed connection attempts. The `u64` is how long the caller has

@@ -39,6 +39,7 @@ use crate::core::{Input, LoginError, SaslLogin, SessionCore, Submission, Time};
 use crate::error::Error;
 use crate::hosts::Host;
 use crate::liveness::Liveness;
+use crate::session::SessionState;
 use mailbox::{Control, RawReply};
 use publisher::Publisher;
 use request_queue::{Command, ReplySlot, Request, RequestReceiver};
@@ -304,6 +305,11 @@ impl Driver {
                     self.hosts = hosts;
                     self.core.handle(now, Input::UpdateHosts(names));
                     self.dispatch();
+                }
+                Control::Stop => {
+                    self.close_and_drain_requests();
+                    self.accepting_requests = false;
+                    self.publisher.publish(SessionState::Closed, None, None);
                 }
                 Control::Close(waiter) => {
                     self.close_waiters.push(waiter);

@@ -33,6 +33,10 @@ impl Publisher {
         credentials: Option<(SessionId, Password)>,
         reason: Option<Arc<str>>,
     ) {
+        // A session that is kept alive for blocking work goes on changing state after `close`.
+        if self.states.borrow().latest() == SessionState::Closed && state != SessionState::Closed {
+            return;
+        }
         self.credentials.send_replace(credentials);
         self.monitor.on_state(state, reason.as_ref());
         self.states.send_if_modified(|states| {

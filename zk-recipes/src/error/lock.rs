@@ -55,8 +55,8 @@ impl fmt::Display for LockError {
             ),
             Self::WouldDeadlock => write!(
                 f,
-                "this task is waiting for a lock that it already holds; to reenter the lock, acquire \
-                 it inside with_lock or Guard::run, or wrap both calls in zk_recipes::reentrant; if \
+                "this task is waiting for its own guard; to reenter the lock, wrap both calls in \
+                 zk_recipes::reentrant, or make this call inside that guard's run or with_lock; if \
                  other code will release the guard, have it use Guard::run, or wait with \
                  acquire_timeout"
             ),

@@ -415,7 +415,10 @@ impl fmt::Display for Error {
                  session recovers or expires"
             ),
             ErrorKind::TimedOut(Duration::ZERO) => {
-                write!(f, "{path}: blocked by another client; try again later")
+                write!(
+                    f,
+                    "{path}: blocked by another holder or waiter; try again later"
+                )
             }
             ErrorKind::TimedOut(timeout) => write!(
                 f,

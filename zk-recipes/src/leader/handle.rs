@@ -103,7 +103,9 @@ impl LeaderSelectorHandle {
     ///
     /// This cancels the job's [token](crate::LeaderTerm#cancellation-token). The job is dropped
     /// after the [grace period](crate::LeaderSelectorBuilder::grace_period) or at the safety
-    /// deadline, whichever comes first. Leadership is released only after that.
+    /// deadline, whichever comes first. Leadership is released only after that. If work that the
+    /// term has [spawned](crate::LeaderTerm#spawned-work) is still running, this call returns, and
+    /// the node is deleted once that work has stopped.
     ///
     /// The default [timeout](Operation::timeout) is the grace period plus three seconds.
     ///

@@ -90,6 +90,7 @@ impl LeaderTerm {
     /// Returns a guard that holds leadership until it is dropped, or `None` if the term has ended.
     ///
     /// Use it to call [`safe_for`](Guard::safe_for), or to protect work on a thread of your own.
+    /// Such a thread also needs [`Client::defer_close`](zk_client::Client::defer_close).
     /// When the term ends, the guard reports [`HandedOver`](LossReason::HandedOver).
     pub fn guard(&self) -> Option<Guard> {
         self.guard
@@ -115,7 +116,8 @@ impl LeaderTerm {
 
     /// Runs blocking code that the next leader waits for. See [`Guard::spawn_blocking`].
     ///
-    /// Once the job has ended, the guard's [`safe_for`](Guard::safe_for) is zero.
+    /// Once the job has ended, the guard's [`safe_for`](Guard::safe_for) is zero. To finish within
+    /// the grace period, also check [`is_cancelled`](Self::is_cancelled) on a clone of the term.
     ///
     /// # Panics
     ///
@@ -263,7 +265,7 @@ where
 /// Completes when the term's safety deadline is at most `warning` away.
 async fn deadline_within(term: &GuardWatcher, warning: Duration) {
     loop {
-        match term.time_until_deadline().saturating_sub(warning) {
+        match term.safe_for().saturating_sub(warning) {
             // The term is lost, and `run` reports the reason.
             Duration::ZERO if term.state().is_final() => std::future::pending().await,
             Duration::ZERO => return,

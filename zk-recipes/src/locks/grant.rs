@@ -91,6 +91,11 @@ impl Share {
         &self.grant.hold
     }
 
+    /// Records that the share is in use.
+    pub(crate) fn touch(&self) {
+        self.level.count_run(0);
+    }
+
     pub(crate) fn is_last(self: &Arc<Self>) -> bool {
         Arc::strong_count(self) == 1 && Arc::strong_count(&self.grant) == 1
     }

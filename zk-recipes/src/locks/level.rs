@@ -152,7 +152,7 @@ impl Level {
         level
     }
 
-    /// Records that work has started (1) or stopped (-1) under this level.
+    /// Records that work has started (1), continues (0) or has stopped (-1) under this level.
     pub(super) fn count_run(&self, change: isize) {
         for level in std::iter::successors(Some(self), |level| level.parent.as_deref()) {
             let mut runs = level.runs.lock();

@@ -73,9 +73,10 @@ impl Frame {
 /// # Ok(()) }
 /// ```
 ///
-/// New code does not need it, because code inside [`with_lock`](crate::InterProcessMutex::with_lock)
-/// or [`Guard::run`] can [reenter](crate::InterProcessMutex#reentrancy) anyway.
+/// In new code, prefer [`with_lock`](crate::InterProcessMutex::with_lock), whose calls
+/// [nest](crate::InterProcessMutex#reentrancy) without a scope.
 ///
+/// * As in Java, `work` continues if the lock is lost. Call this inside `with_lock` to stop it.
 /// * The scope can reenter a lock until the *first* of its guards for that lock is released. Later
 ///   acquisitions join the queue, so overlapping guards cannot keep other clients waiting forever.
 /// * Tasks that `work` spawns are not in the scope.

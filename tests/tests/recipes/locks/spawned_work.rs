@@ -10,7 +10,7 @@ use testkit::wait::with_timeout;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
-use zk_client::{Client, Outcome};
+use zk_client::{Client, Outcome, SessionState};
 use zk_recipes::{
     DistributedQueue, Guard, InterProcessMutex, LeaderLatch, LeaderSelector, LeaderTerm,
 };
@@ -95,14 +95,18 @@ async fn close_waits_for_blocking_step_even_if_it_is_canceled() {
     let (mut step, work) = blocking_step();
     let task = guard.spawn_blocking(|guard| {
         work();
-        guard.safe_for()
+        assert_eq!(guard.safe_for(), Duration::ZERO);
     });
+    let endless = guard.spawn(std::future::pending::<()>());
     ok(&mut step.started).await;
     assert!(is_pending(std::pin::pin!(client.close())).await);
+    // The step could be waiting for async work, or for a recipe, to stop.
+    assert!(ok(endless).await.unwrap_err().is_lost());
+    assert!(fails(fixture.mutex(&client).acquire()).await.is_closed());
     let late = ok(guard.spawn_blocking(|_| ())).await;
     assert_eq!(late.unwrap_err().outcome(), Outcome::NotDone);
     assert_held_until_end(step, &other, &fixture.path).await;
-    assert_eq!(ok(task).await.unwrap(), Duration::ZERO);
+    assert!(ok(task).await.unwrap_err().is_lost());
 }
 
 #[tokio::test]
@@ -157,7 +161,7 @@ async fn next_leader_waits_for_blocking_step_but_not_for_a_forgotten_term() {
     ok(handle.shutdown()).await;
     assert!(ok(endless).await.unwrap_err().is_lost() && term.guard().is_none());
     assert_held_until_end(step, &other, &fixture.path).await;
-    assert!(ok(blocking).await.unwrap_err().is_lost());
+    ok(blocking).await.unwrap();
     let late = ok(term.spawn_blocking(|_| ())).await.unwrap_err();
     assert_eq!((late.is_lost(), late.outcome()), (true, Outcome::NotDone));
 }
@@ -233,6 +237,41 @@ async fn spawned_task_stops_before_session_expiry_although_its_parent_is_not_pol
     assert!(before > 0 && steps.load(Ordering::SeqCst) == before);
     let late = ok(guard.spawn_blocking(|_| ())).await.unwrap_err();
     assert_eq!(late.outcome(), Outcome::NotDone);
+}
+
+#[tokio::test(start_paused = true)]
+async fn deferred_close_keeps_the_session_alive_through_reconnects() {
+    let (server, timeout) = (simulated_server(), Duration::from_secs(4));
+    let (client, proxy) = proxied(&server, timeout).await;
+    let _held = ok(new_mutex(&client).acquire()).await;
+    let (deferred, rival) = (
+        client.defer_close(),
+        new_mutex(&server.client(timeout).await),
+    );
+    let mut close = std::pin::pin!(client.close());
+    assert!(is_pending(close.as_mut()).await);
+    for _ in 0..3 {
+        assert_times_out(rival.acquire_timeout(timeout)).await;
+        assert_eq!(client.state(), SessionState::Closed);
+        proxy.reset_all();
+    }
+    drop(deferred);
+    ok(close).await;
+    drop(ok(rival.try_acquire()).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn guard_whose_deadline_is_checked_is_not_a_deadlock() {
+    let server = simulated_server();
+    let mutex = new_mutex(&server.client(LONG_SESSION).await);
+    let guard = ok(mutex.acquire()).await;
+    tokio::spawn(async move {
+        for _ in 0..10 {
+            assert!(!guard.safe_for().is_zero());
+            sleep(Duration::from_secs(1)).await;
+        }
+    });
+    drop(ok(mutex.acquire()).await);
 }
 
 #[tokio::test(start_paused = true)]
