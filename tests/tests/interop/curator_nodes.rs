@@ -37,18 +37,15 @@ fn shared_persistent_node_exists_until_both_libraries_close() {
         };
         for ours_first in [false, true] {
             for ours_leaves_first in [false, true] {
-                let start = async || {
-                    let node = PersistentNode::start(&ours, PATH, "ours").unwrap();
-                    with_timeout(node.wait_created()).await.unwrap();
-                    node
-                };
+                let start = || PersistentNode::start(&ours, PATH, "ours").unwrap();
                 let node = if ours_first {
-                    let node = start().await;
+                    let node = start();
+                    with_timeout(node.wait_created()).await.unwrap();
                     hold(&theirs, recipe, PATH).await;
                     node
                 } else {
                     hold(&theirs, recipe, PATH).await;
-                    start().await
+                    start()
                 };
                 wait_node_stable().await;
                 if ours_leaves_first {

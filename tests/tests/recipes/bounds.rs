@@ -5,14 +5,16 @@
 use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
+use futures_util::{StreamExt as _, stream};
 use testkit::cancel::drop_after;
+use testkit::wait::with_timeout;
 use tests::recipe_fixture::RecipeFixture;
-use zk_client::Client;
+use zk_client::{Client, OpCode, Perms};
 use zk_recipes::{DistributedAtomicLong, DistributedQueue, InterProcessMutex, KeyedMutex};
 
-use crate::support::{ok, setup_proxied, wait_for};
+use crate::support::{anyone, ok, setup_proxied, wait_for};
 
-const MAX_MARKERS: usize = 128;
+const MAX_MARKERS: usize = 256;
 const BURST: usize = 300;
 
 async fn setup(name: &str) -> (RecipeFixture, Client) {
@@ -95,4 +97,58 @@ async fn cleanup_keeps_up_with_dropped_guards_and_canceled_acquires() {
         fixture.watches().await == 0
     })
     .await;
+}
+
+#[tokio::test]
+async fn puts_that_are_not_being_polled_do_not_block_other_transactions() {
+    let (fixture, client) = setup("unpolled").await;
+    let queue = DistributedQueue::new(&client, format!("{}/jobs", fixture.path)).unwrap();
+    let counter = DistributedAtomicLong::new(&client, format!("{}/count", fixture.path)).unwrap();
+    let puts = stream::iter(0..2 * BURST).map(|_| queue.put("x").send());
+    let mut puts = puts.buffer_unordered(BURST);
+    for _ in 0..3 {
+        with_timeout(puts.next()).await.unwrap().unwrap();
+        ok(counter.increment()).await;
+        ok(queue.put("x")).await;
+    }
+}
+
+#[tokio::test]
+async fn markers_that_cannot_be_deleted_are_bounded_and_fail_nothing() {
+    let (fixture, client, _proxy) = setup_proxied("bounds-undeletable").await;
+    let create = client.create(&fixture.path, 0i64.to_be_bytes().to_vec());
+    let acl = anyone(Perms(Perms::ALL.0 & !Perms::DELETE.0));
+    create.with_parents().await.unwrap();
+    client.set_acl(&fixture.path, [acl]).await.unwrap();
+    for _ in 0..BURST {
+        ok(DistributedAtomicLong::new(&client, &fixture.path)
+            .unwrap()
+            .increment())
+        .await;
+    }
+    assert_eq!(ephemerals(&client).await, MAX_MARKERS);
+}
+
+#[tokio::test]
+async fn cleanup_after_canceled_waiters_does_not_list_their_queue() {
+    let (fixture, client, proxy) = setup_proxied("bounds-listings").await;
+    let mutex = fixture.mutex(&client);
+    let _holder = ok(mutex.acquire()).await;
+    let before = proxy.requests().len();
+    for _ in 0..20 {
+        let create = client.create(format!("{}/lock-", fixture.path), "");
+        let create = create
+            .mode(zk_client::CreateMode::EphemeralSequential)
+            .protected();
+        drop_after(create.into_future(), 1).await;
+    }
+    let count = |op| {
+        proxy.requests()[before..]
+            .iter()
+            .filter(|it| **it == op)
+            .count()
+    };
+    wait_for("every cleanup has run", async || count(OpCode::SYNC) >= 20).await;
+    fixture.wait_children(&fixture.client().await, 1).await;
+    assert_eq!(count(OpCode::GET_CHILDREN2), 0);
 }

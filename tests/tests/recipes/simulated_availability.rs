@@ -5,12 +5,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
+use testkit::cancel::drop_after;
 use testkit::proxy::Direction;
 use tests::server::TestServer;
 use tokio::time::sleep;
 use zk_client::{Acl, Client, Perms};
-use zk_recipes::{CuratorCache, DistributedQueue, InterProcessMutex, LeaderLatch, LeaderSelector};
+use zk_recipes::{
+    CuratorCache, DistributedQueue, InterProcessMutex, LeaderLatch, LeaderSelector, PersistentNode,
+};
 
 use crate::support::{
     TICK, anyone, child_names, create, next_err, next_ok, ok, simulate, start_node,
@@ -84,6 +87,54 @@ async fn bulk_transfers_on_a_slow_link_do_not_cost_leadership() {
     assert_eq!(proxy.accepted(), 1);
 }
 
+#[tokio::test(start_paused = true)]
+async fn cache_load_does_not_cost_leadership_when_small_nodes_precede_large_ones() {
+    let nodes = testkit::scaled(500, 1_500);
+    for is_nested in [true, false] {
+        let (server, proxy, client) = simulate(TICK, SECOND * 10).await;
+        let writer = server.client(SECOND * 10).await;
+        for n in 0..nodes {
+            let (path, bytes) = match is_nested {
+                true => (format!("/data/{n:04}/blob"), 20_000),
+                false => (format!("/data/{n:04}"), usize::from(n % 33 == 32) * 500_000),
+            };
+            create(&writer, path, vec![7; bytes]).await;
+        }
+        proxy.latency(Duration::from_millis(10));
+        proxy.throttle(1_250_000);
+        let latch = LeaderLatch::start(&client, "/leader").unwrap();
+        let term = ok(latch.leadership()).await;
+        let cache = CuratorCache::start(&client, "/data").unwrap();
+        term.run(cache.sync()).await.unwrap().unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn puts_that_share_markers_are_added_once_despite_resets_and_cancellation() {
+    let (_server, proxy, client) = simulate(TICK, SECOND * 30).await;
+    proxy.latency(Duration::from_millis(10));
+    for millis in (5..125).step_by(testkit::scaled(20, 2)) {
+        let queue = DistributedQueue::new(&client, format!("/jobs-{millis}")).unwrap();
+        let puts = (0..200u8).map(async |n| match n % 50 {
+            0 => drop(drop_after(queue.put(vec![n]).send(), 1).await),
+            _ => ok(queue.put(vec![n])).await,
+        });
+        let reset = async {
+            sleep(Duration::from_millis(millis)).await;
+            proxy.reset_all();
+        };
+        tokio::join!(join_all(puts), reset);
+        let items = ok(queue.peek_many(400)).await;
+        for n in 0..200u8 {
+            let count = items.iter().filter(|item| item.data[..] == [n]).count();
+            assert!(
+                count == 1 || (count, n % 50) == (0, 0),
+                "{count} of {n}; reset at {millis} ms"
+            );
+        }
+    }
+}
+
 /// Denies `perms` on `path` for three seconds, starting before this returns.
 async fn deny(client: &Client, path: &'static str, perms: Perms) {
     let acl = anyone(Perms(Perms::ALL.0 & !perms.0));
@@ -104,6 +155,7 @@ async fn refused_deletes_are_reported_and_retried() {
         "released guard",
         "latch",
         "persistent node",
+        "static node",
     ] {
         let mut errors = client.background_errors();
         let refuse = deny(&client, "/lock", Perms::DELETE);
@@ -117,6 +169,12 @@ async fn refused_deletes_are_reported_and_retried() {
             "latch" => {
                 let latch = LeaderLatch::start(&client, "/lock").unwrap();
                 drop((ok(latch.leadership()).await, refuse.await));
+            }
+            "static node" => {
+                let node = PersistentNode::builder(&client, "/lock/node");
+                let node = node.persistent().start().unwrap();
+                ok(node.wait_created()).await;
+                refuse.await;
             }
             _ => drop((start_node(&client, "/lock/node", "").await, refuse.await)),
         }

@@ -349,7 +349,10 @@ async fn term(client: &Client) -> Result<(LeaderTerm, LeaderSelectorHandle), Err
 
 async fn pending_acquire(client: &Client) -> Result<(PendingAcquire, Guard), Error> {
     let mutex = InterProcessMutex::new(client, PATH)?;
-    let holder = mutex.acquire().await?;
+    // In another task, or waiting for it would be reported as a deadlock.
+    let other = mutex.clone();
+    let holder = tokio::spawn(async move { other.acquire().await });
+    let holder = holder.await.unwrap()?;
     Ok((mutex.enter().await?, holder))
 }
 

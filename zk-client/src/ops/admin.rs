@@ -107,17 +107,27 @@ impl Client {
         path: impl IntoPath<'p>,
     ) -> Result<Vec<ZPathBuf>, Error> {
         let path = ViewPath::new(self, OpCode::GET_EPHEMERALS, path.into_path())?;
+        let mut found = self.ephemerals_with_prefix(path.client_path()).await?;
+        found.retain(|found| {
+            let rest = found.as_str().strip_prefix(path.client_path());
+            path.client_path() == "/" || rest.is_some_and(|it| it.is_empty() || it.starts_with('/'))
+        });
+        Ok(found)
+    }
+
+    /// Returns this session's ephemeral nodes whose paths start with `prefix`.
+    pub(crate) async fn ephemerals_with_prefix(
+        &self,
+        prefix: &str,
+    ) -> Result<Vec<ZPathBuf>, Error> {
+        let path = ViewPath::new(self, OpCode::GET_EPHEMERALS, prefix.into())?;
         let call = Call::read(self, OpCode::GET_EPHEMERALS, Some(&path));
         let reply = await_reply!(self, call.send(&path.request()));
         let EphemeralsResponse { ephemerals } = reply.decode("EphemeralsResponse")?;
         let paths = ephemerals.unwrap_or_default();
         let inside = paths.iter().filter_map(|found| {
             let found = self.view().try_strip_root(found.or_empty())?;
-            let below = path.client_path() == "/"
-                || found
-                    .strip_prefix(path.client_path())
-                    .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
-            below.then(|| reply.checked_path(found))
+            Some(reply.checked_path(found))
         });
         inside.collect()
     }

@@ -493,11 +493,14 @@ impl<'b> CreateOperation<'b> {
                 .view()
                 .server_path(self.parent().into(), false)
                 .into_owned();
-            self.cleanup = Some(
-                client
-                    .reaper()
-                    .cleanup_guard(Job::delete_protected(parent, id)),
-            );
+            let is_ephemeral = self.builder.options.mode().is_ephemeral();
+            let session = is_ephemeral.then(|| client.session_id());
+            let job = Job::DeleteProtected {
+                parent,
+                id,
+                session,
+            };
+            self.cleanup = Some(client.reaper().cleanup_guard(job));
         }
         // The cleanup guard must exist before the request is sent. Otherwise, dropping this future
         // could leak a protected node.

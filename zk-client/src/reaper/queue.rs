@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
 use uuid::Uuid;
 use zk_proto::{ErrorCode, SessionId};
 
@@ -49,6 +49,8 @@ pub(crate) enum Job {
         parent: String,
         /// The UUID in the node's protection prefix.
         id: Uuid,
+        /// If the node is ephemeral, the client's session at the first attempt to create it.
+        session: Option<SessionId>,
     },
     /// Creates and deletes a uniquely named node in one transaction. The server never deletes a
     /// container that has not had a child.
@@ -66,10 +68,6 @@ impl Job {
             pinned_session: None,
             identity: None,
         }
-    }
-
-    pub(crate) fn delete_protected(parent: String, id: Uuid) -> Self {
-        Self::DeleteProtected { parent, id }
     }
 
     /// Returns the parent's path if the job deletes a uniquely named node that this client created.
@@ -92,6 +90,7 @@ pub(crate) struct PendingJob {
     pub(super) job: Option<Job>,
     /// Present until the server has accepted or refused the delete of one of this client's nodes.
     pub(super) ticket: Option<Ticket>,
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl PendingJob {
@@ -150,6 +149,11 @@ impl Reaper {
     /// Enqueues a job without blocking. If the client has shut down, the job is logged and
     /// discarded.
     pub(crate) fn push(&self, job: Job) {
+        self.push_with_permit(job, None);
+    }
+
+    /// Like [`push`](Self::push), and keeps `permit` until the job has ended.
+    pub(super) fn push_with_permit(&self, job: Job, permit: Option<OwnedSemaphorePermit>) {
         let ticket = job.parent_of_own_node().map(|parent| {
             let mut key = (parent.to_owned(), 0);
             self.unanswered.send_if_modified(|unanswered| {
@@ -160,8 +164,11 @@ impl Reaper {
             });
             Ticket(self.unanswered.clone(), key)
         });
-        let job = Some(job);
-        drop(self.queue.send(PendingJob { job, ticket }));
+        drop(self.queue.send(PendingJob {
+            job: Some(job),
+            ticket,
+            _permit: permit,
+        }));
     }
 
     /// Waits for the server's answer to the jobs, enqueued so far, that delete this client's own

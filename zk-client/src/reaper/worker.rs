@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::task::JoinSet;
 use zk_proto::{ErrorCode, ZPath, Zxid};
 
@@ -50,20 +50,20 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub fn delete_in_background(&self, path: ZPath<'_>) {
-        self.delete_node_in_background(path, None);
+        self.delete_node_in_background(path, None, ANY_VERSION);
     }
 
     /// Like [`delete_in_background`](Self::delete_in_background), but only deletes the node with
-    /// this `czxid`, if one is given.
+    /// this `czxid`, if one is given, and this `version`.
     #[doc(hidden)]
-    pub fn delete_node_in_background(&self, path: ZPath<'_>, czxid: Option<Zxid>) {
+    pub fn delete_node_in_background(&self, path: ZPath<'_>, czxid: Option<Zxid>, version: i32) {
         let path = self
             .view()
             .server_path(path.as_str().into(), false)
             .into_owned();
         self.reaper().push(Job::Delete {
             path,
-            version: ANY_VERSION,
+            version,
             pinned_session: self.view().pinned_session(),
             identity: Some(czxid.map_or_else(NodeIdentity::default, |it| Arc::new(it.into()))),
         });
@@ -78,11 +78,19 @@ impl Client {
     /// Such a node typically blocks other clients, so a delete that the server refuses is
     /// [reported](Self::background_errors) and retried with backoff until the session ends.
     pub fn delete_unique_in_background(&self, path: ZPath<'_>) {
+        self.delete_unique_with_permit(path, None);
+    }
+
+    /// Like [`delete_unique_in_background`](Self::delete_unique_in_background), and keeps `permit`
+    /// for as long as the node may exist.
+    #[doc(hidden)]
+    pub fn delete_unique_with_permit(&self, path: ZPath<'_>, permit: Option<OwnedSemaphorePermit>) {
         let path = self
             .view()
             .server_path(path.as_str().into(), false)
             .into_owned();
-        self.reaper().push(Job::delete_unique(path));
+        self.reaper()
+            .push_with_permit(Job::delete_unique(path), permit);
     }
 
     /// Waits until the server has accepted or refused the pending background deletes of uniquely
@@ -242,16 +250,28 @@ async fn attempt(client: &Client, job: &Job) -> Result<(), Error> {
                 .await;
             ignore_pinned_expiry(deleted, view.pinned_session().is_some())
         }
-        Job::DeleteProtected { parent, id } => {
+        Job::DeleteProtected {
+            parent,
+            id,
+            session,
+        } => {
             // The create may have been committed through the previous server. Sync first, so that
             // the current server has the node.
             client.sync(parent).await?;
+            let prefix = protected::prefix(*id);
+            if let Some(session) = session.filter(|session| *session == client.session_id()) {
+                // Listing the parent would make canceling a queue of waiters quadratic.
+                let (pinned, prefix) = (client.with_session(session), join(parent, &prefix));
+                for path in pinned.ephemerals_with_prefix(&prefix).await? {
+                    client.delete(path).unique_name().quietly().send().await?;
+                }
+                return Ok(());
+            }
             let children = match client.get_children(parent).send().await {
                 Ok(children) => children.names,
                 Err(error) if error.is_no_node() => return Ok(()),
                 Err(error) => return Err(error),
             };
-            let prefix = protected::prefix(*id);
             for name in children.iter().filter(|name| name.starts_with(&prefix)) {
                 client.delete(join(parent, name)).quietly().send().await?;
             }

@@ -15,15 +15,12 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use uuid::Uuid;
 use zk_client::protected::random_id;
 use zk_client::{Client, CreateMode, Error, ErrorCode, Multi, MultiError, Outcome};
-use zk_proto::{SessionId, ZPath, ZPathBuf, Zxid};
+use zk_proto::{SessionId, Stat, ZPathBuf, Zxid};
 
-use crate::kit::session::attempt_error::AttemptError;
-use crate::kit::session::client_views::with_unlimited_retry;
 use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
 use crate::sync::Mutex;
 
@@ -36,8 +33,12 @@ pub(crate) fn is_commit_marker(name: &str) -> bool {
     id.is_some_and(|id| id.is_ok())
 }
 
-/// The maximum number of markers per client, and therefore of concurrent transactions that use one.
-const MAX_MARKERS: usize = 128;
+/// The maximum number of markers per client.
+const MAX_MARKERS: usize = 256;
+/// The number of markers under one parent beyond which concurrent transactions share them.
+const MAX_MARKERS_PER_PARENT: usize = 32;
+/// The version at which a marker is replaced, long before it could overflow.
+const MAX_MARKER_VERSION: i32 = 1 << 30;
 
 /// Describes how to check whether a transaction committed after its reply was lost.
 ///
@@ -50,22 +51,28 @@ pub(crate) enum CommitProof<'p> {
     /// The transaction writes to the node. Contains the node's version before the transaction, or
     /// `None` if the transaction creates the node.
     Version(&'p ZPathBuf, Option<i32>),
+    /// The transaction gives a [`Marker`] this version. The flag is set if the node is known to have
+    /// been created.
+    Marker(&'p ZPathBuf, i32, bool),
 }
 
 impl CommitProof<'_> {
     /// Returns whether the transaction committed, or `None` if that can no longer be determined.
     async fn is_committed(self, client: &Client) -> Result<Option<bool>, Error> {
         match self {
+            // Another task in this session may have re-created the node.
             Self::Deletes(path, czxid) => {
-                Ok(Some(!node_exists(client, path.as_path(), czxid).await?))
+                let found = synced_stat(client, path).await?;
+                Ok(Some(found.is_none_or(|stat| stat.czxid != czxid)))
             }
+            // If another client deleted the node, the outcome cannot be determined.
             Self::Version(path, before) => {
-                ConnectionMonitor::new(client)
-                    .sync(client, path.as_path())
-                    .await?;
-                let found = client.exists(path).send().await?.map(|stat| stat.version);
-                // If another client deleted the node, the outcome cannot be determined.
+                let found = synced_stat(client, path).await?.map(|stat| stat.version);
                 Ok((found.is_some() || before.is_none()).then_some(found != before))
+            }
+            Self::Marker(path, version, is_created) => {
+                let found = synced_stat(client, path).await?.map(|stat| stat.version);
+                Ok((found.is_some() || !is_created).then_some(found >= Some(version)))
             }
         }
     }
@@ -135,132 +142,114 @@ pub(crate) async fn commit_unmarked(
     }
 }
 
-/// Returns whether the node at `path` exists and has the given `czxid`.
-///
-/// Comparing the path and owner is not enough, because another task in this session may have
-/// re-created the node.
-async fn node_exists(client: &Client, path: ZPath<'_>, czxid: Zxid) -> Result<bool, Error> {
-    // Sync first, because the lost request may have gone through another server.
-    ConnectionMonitor::new(client).sync(client, path).await?;
-    let found = client.exists(path).send().await?;
-    Ok(found.is_some_and(|stat| stat.czxid == czxid))
+/// Syncs before it reads, because the lost request may have gone through another server.
+async fn synced_stat(client: &Client, path: &ZPathBuf) -> Result<Option<Stat>, Error> {
+    let connection = ConnectionMonitor::new(client);
+    connection.sync(client, path.as_path()).await?;
+    client.exists(path).send().await
 }
 
-/// The markers of one client. Each occupies a slot until it is known to be deleted.
+/// The markers of one client.
 #[derive(Debug)]
 struct Pool {
-    /// One permit for each idle slot.
-    permits: Semaphore,
-    /// The idle slots, least recently used first.
-    idle: Mutex<VecDeque<Option<Marker>>>,
+    /// One permit for each marker that may still be created. A marker keeps its permit until it is
+    /// known to be deleted.
+    permits: Arc<Semaphore>,
+    /// The reusable markers, least recently used first, each with the id of the [`CommitMarkers`]
+    /// that used it last. That handle removes the marker on drop.
+    markers: Mutex<VecDeque<(Arc<Marker>, Uuid)>>,
 }
 
 impl Default for Pool {
     fn default() -> Self {
         Self {
-            permits: Semaphore::new(MAX_MARKERS),
-            idle: Mutex::new((0..MAX_MARKERS).map(|_| None).collect()),
+            permits: Arc::new(Semaphore::new(MAX_MARKERS)),
+            markers: Mutex::default(),
         }
     }
 }
 
-impl Pool {
-    /// Waits for a slot. Prefers one with a reusable marker under `parent`, and then an empty one.
-    async fn take(&self, parent: &ZPathBuf) -> Slot<'_> {
-        let permit = self.permits.acquire().await;
-        let mut idle = self.idle.lock();
-        let is_reusable = |slot: &Option<Marker>| slot.as_ref().is_some_and(|it| it.serves(parent));
-        let index = idle.iter().rposition(is_reusable);
-        let index = index.or_else(|| idle.iter().position(Option::is_none));
-        let marker = idle.remove(index.unwrap_or(0));
-        Slot {
-            pool: self,
-            marker: marker.expect("each permit has a slot"),
-            _permit: permit.expect("the semaphore is never closed"),
-        }
-    }
-}
-
-/// A slot that a transaction is using. It returns to the pool on drop.
-struct Slot<'p> {
-    pool: &'p Pool,
-    marker: Option<Marker>,
-    _permit: SemaphorePermit<'p>,
-}
-
-impl Slot<'_> {
-    /// Deletes the slot's marker, unless it can be reused under `parent` in `session`.
-    async fn prepare(
-        &mut self,
-        client: &Client,
-        session: SessionId,
-        parent: &ZPathBuf,
-    ) -> Result<(), Error> {
-        // The markers of earlier sessions end with those sessions.
-        if let Some(marker) = self.marker.as_mut().filter(|it| it.session == session) {
-            if marker.serves(parent) {
-                return Ok(());
-            }
-            let client = with_unlimited_retry(&client.bare_view()).with_session(session);
-            let is_abandoned = marker.state == MarkerState::Abandoned;
-            if !is_abandoned || client.exists(&marker.path).send().await?.is_some() {
-                if !is_abandoned {
-                    marker.state = MarkerState::Unusable;
-                }
-                let delete = || {
-                    let delete = client.delete(&marker.path).unique_name();
-                    delete.idempotent().quietly().send()
-                };
-                let connection = ConnectionMonitor::new(&client);
-                connection.retry_on_read_only(delete).await?;
-            }
-        }
-        self.marker = None;
-        Ok(())
-    }
-}
-
-impl Drop for Slot<'_> {
-    fn drop(&mut self) {
-        let marker = self.marker.take();
-        let marker = marker.filter(|marker| marker.state != MarkerState::Absent);
-        self.pool.idle.lock().push_back(marker);
-    }
-}
-
+/// An ephemeral node whose version counts the transactions that have committed with it.
+///
+/// Transaction 0 creates the node, and transaction `n` requires version `n - 1`. No two of them get
+/// the same number, so `n` has committed if and only if the version has reached `n`. Concurrent
+/// transactions can therefore share a marker. If one of them fails or is canceled, those after it
+/// fail too, and are retried with another marker.
 #[derive(Debug)]
 struct Marker {
-    /// The path on the server, because views with different namespaces share the pool.
+    /// A view without a namespace, because views with different namespaces share the pool.
+    client: Client,
     path: ZPathBuf,
     session: SessionId,
-    state: MarkerState,
-    /// The czxid of the marker's parent, once it has been read.
-    parent_czxid: Option<Zxid>,
-    /// The id of the [`CommitMarkers`] that last used the marker, and that deletes it on drop.
-    user: Uuid,
+    state: Mutex<MarkerState>,
+    permit: Option<OwnedSemaphorePermit>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum MarkerState {
-    Absent,
-    /// The node exists and has this version.
-    Version(i32),
-    /// The node may exist, but its version is unknown or it cannot be written.
-    Unusable,
-    /// The node is being deleted in the background.
-    Abandoned,
+#[derive(Debug, Default)]
+struct MarkerState {
+    next_number: i32,
+    /// Whether no further transaction should use the marker.
+    is_retired: bool,
+    /// Whether the node is known to have been created.
+    is_created: bool,
+    /// The czxid of the node's parent, once it has been read.
+    parent_czxid: Option<Zxid>,
 }
 
 impl Marker {
-    fn serves(&self, parent: &ZPathBuf) -> bool {
-        matches!(self.state, MarkerState::Version(_))
-            && self.path.parent() == Some(parent.as_path())
+    /// Commits a transaction together with a write to the marker, which is at `path` for `client`.
+    /// Returns `false` if nothing was committed, and the caller should try again.
+    async fn commit(
+        &self,
+        client: &Client,
+        path: &ZPathBuf,
+        build: impl Fn(&mut Multi<'_>),
+    ) -> Result<bool, Error> {
+        let (number, is_created) = {
+            let mut state = self.state.lock();
+            state.next_number += 1;
+            state.is_retired |= state.next_number >= MAX_MARKER_VERSION;
+            (state.next_number - 1, state.is_created)
+        };
+        let with_marker = |multi: &mut Multi<'_>| {
+            // The caller's operations go first, because they may create the marker's parent.
+            build(multi);
+            match number {
+                0 => _ = multi.create(path, "").mode(CreateMode::Ephemeral),
+                _ => _ = multi.set_data(path, "").version(number - 1),
+            }
+        };
+        let proof = CommitProof::Marker(path, number, is_created);
+        let result = commit(client, with_marker, proof).await;
+        let mut state = self.state.lock();
+        let Err(failed) = result else {
+            state.is_created = true;
+            return Ok(true);
+        };
+        let error = failed.error();
+        let is_not_done = error.outcome() == Outcome::NotDone;
+        // The marker's operation is the last one.
+        let is_last = |index| index + 1 == failed.codes().len();
+        let is_unusable = number > 0 && failed.failed_index().is_some_and(is_last);
+        if is_not_done && !is_unusable && state.next_number == number + 1 {
+            // Nothing depends on this number, so it can be used again.
+            state.next_number = number;
+        } else {
+            state.is_retired = true;
+        }
+        match is_not_done && (is_unusable || error.is_transient()) {
+            true => Ok(false),
+            false => Err(error.clone()),
+        }
     }
+}
 
-    fn version(&self) -> Option<i32> {
-        match self.state {
-            MarkerState::Version(version) => Some(version),
-            _ => None,
+impl Drop for Marker {
+    fn drop(&mut self) {
+        // The marker of an earlier session ends with that session.
+        if self.state.lock().next_number > 0 && self.session == self.client.session_id() {
+            let (path, permit) = (self.path.as_path(), self.permit.take());
+            self.client.delete_unique_with_permit(path, permit);
         }
     }
 }
@@ -294,14 +283,14 @@ impl CommitMarkers {
         &self.parent
     }
 
-    /// Commits a transaction in the current session. Waits for a session and a marker first.
+    /// Commits a transaction in the current session. Waits for a session first.
     ///
     /// `build` is called just before each attempt is sent. All required parent nodes must already
     /// exist or be created by the transaction. This includes the parent of the marker nodes.
     ///
     /// # Errors
     ///
-    /// Same as [`commit`].
+    /// Same as [`commit`], or as [`commit_unmarked`] if the client has run out of markers.
     ///
     /// # Cancellation
     ///
@@ -318,131 +307,100 @@ impl CommitMarkers {
     ///
     /// The check is atomic with the commit, because the transaction writes to a marker under that
     /// parent. If the parent has been deleted, the marker has been deleted too, so the write fails.
+    /// A transaction that gets no marker is not checked.
     pub(crate) async fn commit_fenced(
         &self,
         parent_czxid: Option<Zxid>,
         build: impl Fn(&mut Multi<'_>),
     ) -> Result<bool, Error> {
         let mut connection = ConnectionMonitor::new(&self.client);
-        let mut slot = self.pool.take(&self.server_parent).await;
-        let has_session_ended =
-            |error: &Error| matches!(error.clone().into(), AttemptError::SessionEnded);
         loop {
-            let ConnectionState::Connected(session) = connection.wait_connected().await else {
-                // The client is closed. Submit the transaction anyway, because the resulting error
-                // explains why the client closed.
-                let mut multi = self.client.multi();
-                build(&mut multi);
-                multi.commit().await?;
-                return Ok(true);
+            // If the client is closed, the transaction fails with an error that explains why.
+            let session = connection.wait_connected().await.session();
+            let Some(marker) = session.and_then(|session| self.marker(session)) else {
+                return commit_unmarked(&self.client, build).await.map(|()| true);
             };
-            let client = self.client.with_session(session);
-            match slot.prepare(&client, session, &self.server_parent).await {
-                Err(error) if has_session_ended(&error) => continue,
-                result => result?,
-            }
-            let marker = slot.marker.get_or_insert_with(|| self.new_marker(session));
-            marker.user = self.id;
+            let client = self.client.with_session(marker.session);
             let path = self.parent.join(marker.path.name().unwrap_or_default());
             let path = path.expect("the name comes from a valid path");
-            if parent_czxid.is_some() && marker.parent_czxid != parent_czxid {
-                match self.attach(&client, marker, &path).await {
-                    Ok(()) if marker.parent_czxid == parent_czxid => {}
-                    Ok(()) => return Ok(false),
+            if parent_czxid.is_some() && marker.state.lock().parent_czxid != parent_czxid {
+                match self.attach(&client, &marker, &path).await {
+                    Ok(true) if marker.state.lock().parent_czxid == parent_czxid => {}
+                    Ok(true) => return Ok(false),
+                    Ok(false) => continue,
                     Err(error) if error.is_no_node() => return Ok(false),
-                    Err(error) if has_session_ended(&error) => continue,
+                    Err(error) if error.is_transient() => continue,
                     Err(error) => return Err(error),
                 }
             }
-            let version = marker.version();
-            let with_marker = |multi: &mut Multi<'_>| {
-                // The caller's operations go first, because they may create the marker's parent.
-                build(multi);
-                match version {
-                    Some(version) => drop(multi.set_data(&path, Bytes::new()).version(version)),
-                    None => drop(
-                        multi
-                            .create(&path, Bytes::new())
-                            .mode(CreateMode::Ephemeral),
-                    ),
-                }
-            };
-            // This state remains if the future is dropped.
-            let before = std::mem::replace(&mut marker.state, MarkerState::Unusable);
-            let proof = CommitProof::Version(&path, version);
-            let Err(failed) = commit(&client, with_marker, proof).await else {
-                marker.state = MarkerState::Version(version.map_or(0, |old| old.wrapping_add(1)));
+            if marker.commit(&client, &path, &build).await? {
                 return Ok(true);
-            };
-            let error = failed.error();
-            if error.outcome() != Outcome::NotDone {
-                return Err(error.clone());
-            }
-            // The marker's operation is the last one. If it failed, the marker may still exist, for
-            // example if its ACL denies writes.
-            let is_last = |index| index + 1 == failed.codes().len();
-            let is_unusable = version.is_some() && failed.failed_index().is_some_and(is_last);
-            if version.is_none() || (is_unusable && error.is_no_node()) {
-                slot.marker = None;
-            } else if !is_unusable {
-                marker.state = before;
-            }
-            // Retry with another marker if this one is unusable or the session ended.
-            if !is_unusable && !error.is_transient() {
-                return Err(error.clone());
             }
         }
     }
 
-    fn new_marker(&self, session: SessionId) -> Marker {
+    /// Returns a marker for one transaction, or `None` if the client has run out of markers.
+    ///
+    /// This never waits for other transactions, whose futures the caller may not be polling.
+    fn marker(&self, session: SessionId) -> Option<Arc<Marker>> {
+        let mut markers = self.pool.markers.lock();
+        markers.retain(|(it, _)| it.session == session && !it.state.lock().is_retired);
+        let is_ours =
+            |&index: &usize| markers[index].0.path.parent() == Some(self.server_parent.as_path());
+        let ours: Vec<_> = (0..markers.len()).filter(is_ours).collect();
+        let is_idle = |&&index: &&usize| Arc::strong_count(&markers[index].0) == 1;
+        let idle = ours.iter().rfind(is_idle);
+        let permit = (idle.is_none() && ours.len() < MAX_MARKERS_PER_PARENT)
+            .then(|| Arc::clone(&self.pool.permits).try_acquire_owned().ok());
+        let marker = match permit.flatten() {
+            Some(permit) => self.new_marker(session, permit),
+            // Sharing the least recently used marker keeps its transactions far apart, so that
+            // threads rarely send them out of order.
+            None => markers.remove(*idle.or_else(|| ours.first())?)?.0,
+        };
+        markers.push_back((Arc::clone(&marker), self.id));
+        // The other half of the permits covers the time that it takes to delete markers.
+        if markers.len() > MAX_MARKERS / 2 {
+            markers.pop_front();
+        }
+        Some(marker)
+    }
+
+    fn new_marker(&self, session: SessionId, permit: OwnedSemaphorePermit) -> Arc<Marker> {
         let name = format!("{MARKER_PREFIX}{}", random_id());
         let path = self.server_parent.join(&name);
-        Marker {
+        Arc::new(Marker {
+            client: self.client.bare_view(),
             path: path.expect("a UUID is a valid node name"),
             session,
-            state: MarkerState::Absent,
-            parent_czxid: None,
-            user: self.id,
-        }
+            state: Mutex::default(),
+            permit: Some(permit),
+        })
     }
 
-    /// Creates the marker at `path` if necessary, then reads its parent's czxid.
+    /// Creates the marker at `path` if necessary, then reads its parent's czxid. Returns `false` if
+    /// the caller should try again.
     async fn attach(
         &self,
         client: &Client,
-        marker: &mut Marker,
+        marker: &Marker,
         path: &ZPathBuf,
-    ) -> Result<(), Error> {
-        if marker.state == MarkerState::Absent {
-            let create = || {
-                let create = client.create(path, Bytes::new());
-                create.mode(CreateMode::Ephemeral).idempotent().send()
-            };
-            marker.state = MarkerState::Unusable;
-            let connection = ConnectionMonitor::new(client);
-            let created = connection.retry_on_read_only(create).await;
-            marker.state = match &created {
-                Ok(_) => MarkerState::Version(0),
-                Err(error) if error.outcome() == Outcome::NotDone => MarkerState::Absent,
-                Err(_) => MarkerState::Unusable,
-            };
-            created?;
+    ) -> Result<bool, Error> {
+        let is_created = marker.state.lock().is_created;
+        if !is_created && !marker.commit(client, path, |_| {}).await? {
+            return Ok(false);
         }
         let parent = client.exists(&self.parent).send().await?;
-        marker.parent_czxid = parent.map(|stat| stat.czxid);
-        Ok(())
+        marker.state.lock().parent_czxid = parent.map(|stat| stat.czxid);
+        Ok(true)
     }
 }
 
 impl Drop for CommitMarkers {
     fn drop(&mut self) {
-        let session = self.client.session_id();
-        for marker in self.pool.idle.lock().iter_mut().flatten() {
-            if marker.user == self.id && marker.session == session {
-                marker.state = MarkerState::Abandoned;
-                let client = self.client.bare_view();
-                client.delete_unique_in_background(marker.path.as_path());
-            }
-        }
+        self.pool
+            .markers
+            .lock()
+            .retain(|(_, user)| *user != self.id);
     }
 }

@@ -37,7 +37,7 @@ use zk_client::{
 };
 
 use crate::error::{Error, ErrorKind};
-use crate::kit::node::MAX_DATA_BYTES;
+use crate::kit::node::{ANY_VERSION, MAX_DATA_BYTES};
 use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::background_result::BackgroundResult;
 use crate::kit::session::backoff::Backoff;
@@ -518,7 +518,7 @@ impl NodeTask {
         if is_refused && self.kind == NodeKind::Ephemeral && self.czxid.is_some() {
             let session = self.ownership.sessions.last().copied().unwrap_or_default();
             let client = self.client.with_session(session);
-            client.delete_node_in_background(self.path.as_path(), self.czxid);
+            client.delete_node_in_background(self.path.as_path(), self.czxid, ANY_VERSION);
         }
     }
 
@@ -870,6 +870,15 @@ impl NodeTask {
             .await
         {
             Err(error) if error.is_bad_version() => Ok(()),
+            Err(error) if error.code().is_some() && error.code() != Some(ErrorCode::NOT_EMPTY) => {
+                let (pinned, stat) = (client.with_session(client.session_id()), node.stat);
+                pinned.delete_node_in_background(
+                    self.path.as_path(),
+                    Some(stat.czxid),
+                    stat.version,
+                );
+                Err(error)
+            }
             deleted => deleted,
         }
     }

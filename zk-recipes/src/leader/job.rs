@@ -8,6 +8,7 @@
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ use super::candidate::Candidate;
 use crate::error::{ElectionError, Error, ErrorKind};
 use crate::guard::{FencingToken, Guard, GuardWatcher, WeakGuard};
 use crate::kit::hold::state::{HoldState, LossReason};
+use crate::locks::Running;
 
 /// Limits the advance warning of the safety deadline to this fraction of the session timeout.
 ///
@@ -212,17 +214,21 @@ where
         watcher: watcher.clone(),
         cancellation: cancellation.clone(),
     };
+    let running = term.guard.upgrade().map(Running::new);
     let job = async {
         let mut job = Box::pin(async move { job(job_term).await });
         // Declared after the job, so that it is dropped first.
         let _cancel_on_drop = cancellation.drop_guard_ref();
-        std::future::poll_fn(
-            |cx| match catch_unwind(AssertUnwindSafe(|| job.as_mut().poll(cx))) {
+        let job = pin!(std::future::poll_fn(|cx| {
+            match catch_unwind(AssertUnwindSafe(|| job.as_mut().poll(cx))) {
                 Ok(poll) => poll.map(Ok),
                 Err(panic) => Poll::Ready(Err(panic)),
-            },
-        )
-        .await
+            }
+        },));
+        match &running {
+            Some(running) => running.poll(job).await,
+            None => job.await,
+        }
     };
     let client = &candidate.queue.client;
     let warning = grace_period.min(client.session_timeout() / WARNING_DIVISOR);

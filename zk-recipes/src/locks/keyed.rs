@@ -13,8 +13,9 @@ use super::mutex::{InterProcessMutex, MutexBuilder};
 use crate::error::{Error, ErrorKind};
 use crate::sync::Mutex;
 
-/// The maximum length of a key. Escaping can triple it, and the path must fit in a request.
-const MAX_KEY_BYTES: usize = 64 << 10;
+/// The maximum length of a key. Escaping can triple it, and Apache ZooKeeper cannot restart after
+/// closing a session whose ephemeral paths add up to 1 MB.
+const MAX_KEY_BYTES: usize = 256;
 
 /// A family of mutexes, with one lock for each account, file name or other key.
 ///
@@ -88,8 +89,8 @@ impl KeyedMutex {
     ///
     /// # Errors
     ///
-    /// Returns [`TooLarge`](ErrorKind::TooLarge) if the key is longer than 64 KiB. Lock a hash of
-    /// such a key instead.
+    /// Returns [`TooLarge`](ErrorKind::TooLarge) if the key is longer than 256 bytes. Lock a hash
+    /// of such a key instead.
     pub fn key(&self, key: impl AsRef<[u8]>) -> Result<InterProcessMutex, Error> {
         let (bytes, limit) = (key.as_ref().len(), MAX_KEY_BYTES);
         if bytes > limit {

@@ -87,7 +87,7 @@ pub(super) struct Level {
     gate: Arc<tokio::sync::Mutex<()>>,
     /// The number of gates that this level and its ancestors have locked.
     pub(super) depth: usize,
-    _permit: Option<OwnedMutexGuard<()>>,
+    permit: Option<OwnedMutexGuard<()>>,
     /// Keeps the ancestors' gates locked, even if this guard outlives their guards.
     parent: Option<Arc<Self>>,
     pub(super) location: Location,
@@ -109,8 +109,10 @@ pub(super) struct Position {
 impl Position {
     /// Returns a position that shares the gate of `level`, and so does not exclude its siblings.
     pub(super) fn beside(level: &Arc<Level>) -> Self {
+        // Skipping a level without a permit keeps a chain of spawned tasks from growing.
+        let parent = level.parent.as_ref().filter(|_| level.permit.is_none());
         Self {
-            parent: Some(Arc::clone(level)),
+            parent: Some(Arc::clone(parent.unwrap_or(level))),
             permit: None,
         }
     }
@@ -139,7 +141,7 @@ impl Level {
         let level = Arc::new(Self {
             gate,
             depth,
-            _permit: permit,
+            permit,
             parent,
             location: location.clone(),
             key: location.key(registry.next_serial.fetch_add(1, Ordering::Relaxed)),

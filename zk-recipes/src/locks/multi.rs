@@ -14,6 +14,7 @@ use super::leases::Semaphore;
 use super::lock::{QueueLock, scoped_locking};
 use super::mutex::InterProcessMutex;
 use super::read_write::{ReadLock, WriteLock};
+use super::scope::Running;
 use super::semaphore::{InterProcessSemaphoreMutex, InterProcessSemaphoreV2};
 use crate::error::{Error, ErrorKind};
 use crate::guard::Guard;
@@ -305,6 +306,8 @@ impl InterProcessMultiLock {
             let mut held = None::<Guard>;
             for member in &*self.members {
                 let acquire = Box::pin(member.acquire(mode));
+                // A concurrent call that waits for these members is not deadlocked.
+                let running = held.clone().map(Running::new);
                 let next = match &held {
                     None => acquire.await,
                     Some(held) => tokio::select! {
@@ -313,6 +316,7 @@ impl InterProcessMultiLock {
                         next = acquire => next,
                     },
                 };
+                drop(running);
                 held = Some(match (held, next) {
                     (None, Ok(next)) => next,
                     (Some(held), Ok(next)) => held.merge(next, &paths),

@@ -134,8 +134,8 @@ impl<'q> Put<'q> {
     /// queue's `flush` method to wait for the items to be committed and to check for errors.
     /// The task keeps retrying during an outage. Buffered items are lost if the process exits.
     ///
-    /// If the session expires while a batch is in flight, its outcome cannot be determined. The task
-    /// then sends the batch again, as Curator does, so those items may be added twice.
+    /// If a batch's outcome cannot be determined, as when the session expires while it is in flight,
+    /// the task sends it again, as Curator does. Those items may then be added twice.
     ///
     /// # Errors
     ///
@@ -435,18 +435,15 @@ impl Batch {
     }
 }
 
-/// Adds `items`, and sends them again if their session ends before the reply arrives. There is no
-/// caller who could decide, and a duplicate is better than a lost item.
+/// Adds `items`, and sends them again if their outcome is unknown. There is no caller who could
+/// decide, and a duplicate is better than a lost item.
 async fn put_at_least_once(store: &ItemStore, items: &[NewItem]) -> Result<(), Error> {
-    let mut connection = ConnectionMonitor::new(&store.client);
+    let (mut connection, written) = (ConnectionMonitor::new(&store.client), WriteFlag::default());
     loop {
-        let session = connection.wait_connected().await.session();
-        let put = store
-            .put_ignoring_capacity(items, &WriteFlag::default())
-            .await;
-        let is_unknown = |error: &Error| error.outcome() == Outcome::Unknown;
-        if !put.as_ref().is_err_and(is_unknown)
-            || [None, session].contains(&connection.wait_connected().await.session())
+        let put = store.put_ignoring_capacity(items, &written).await;
+        let is_lost = |error: &Error| error.outcome() == Outcome::Unknown && error.is_transient();
+        if !put.as_ref().is_err_and(is_lost)
+            || connection.wait_connected().await.session().is_none()
         {
             return put;
         }

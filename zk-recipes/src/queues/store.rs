@@ -152,7 +152,7 @@ impl ItemStore {
                 Err(error) if error.is_no_node() && error.path().is_some_and(is_marker) => {}
                 result => return result,
             }
-            create_missing(&self.client, parent, CreateMode::Container).await?;
+            create_missing(&self.client, parent, Bytes::new(), CreateMode::Container).await?;
         }
     }
 
@@ -366,15 +366,16 @@ impl ItemStore {
 /// Creates a persistent node if it does not already exist. Missing parents are created as container
 /// nodes.
 pub(super) async fn create_path(client: &Client, path: &ZPathBuf) -> Result<(), zk_client::Error> {
-    create_missing(client, path, CreateMode::Persistent).await
+    create_missing(client, path, client.default_data(), CreateMode::Persistent).await
 }
 
 async fn create_missing(
     client: &Client,
     path: &ZPathBuf,
+    data: Bytes,
     mode: CreateMode,
 ) -> Result<(), zk_client::Error> {
-    let create = client.create(path, client.default_data()).mode(mode);
+    let create = client.create(path, data).mode(mode);
     match create.with_container_parents().idempotent().send().await {
         // The server checks the parent's ACL before it checks whether the node exists.
         Err(error) if is_no_auth(&error) => match client.exists(path).send().await? {

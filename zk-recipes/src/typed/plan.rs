@@ -332,7 +332,11 @@ fn agrees(stored: &Value, read: &Value) -> bool {
             .iter()
             .all(|(name, stored)| read.get(name).is_none_or(|read| agrees(stored, read))),
         (Value::Array(_), Value::Array(_)) => true,
-        (Value::Number(stored), Value::Number(read)) => stored.as_f64() == read.as_f64(),
+        (Value::Number(stored), Value::Number(read)) => {
+            // The type may have rounded the number to an `f32`.
+            let rounded = stored.as_f64().map(|number| f64::from(number as f32));
+            [stored.as_f64(), rounded].contains(&read.as_f64())
+        }
         _ => stored == read,
     }
 }

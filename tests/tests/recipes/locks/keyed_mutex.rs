@@ -14,7 +14,7 @@ use crate::support::{assert_kind, assert_times_out, child_names, create, ok, set
 async fn arbitrary_keys_have_separate_locks() {
     let (fixture, client) = setup("keyed-keys").await;
     let locks = KeyedMutex::new(&client, &fixture.path).unwrap();
-    let long = "/".repeat(64 << 10);
+    let long = "/".repeat(256);
     let keys = [
         "",
         "%",

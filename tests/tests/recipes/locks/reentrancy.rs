@@ -13,7 +13,8 @@ use tokio::time::sleep;
 use zk_client::{BoxFuture, Client, OpCode, Outcome};
 use zk_recipes::{
     Error, Guard, InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
-    InterProcessSemaphoreMutex, InterProcessSemaphoreV2, KeyedMutex, LockError, reentrant,
+    InterProcessSemaphoreMutex, InterProcessSemaphoreV2, KeyedMutex, LeaderSelector, LockError,
+    reentrant,
 };
 
 use super::helpers::{new_mutex, simulated_server};
@@ -519,6 +520,27 @@ async fn waiting_for_running_work_of_the_same_task_is_not_a_deadlock() {
     let both = || try_join_all([0, 1].map(|_| mutex.with_lock(|_| sleep(minute))));
     both().await.unwrap();
     mutex.with_lock(|_| both()).await.unwrap().unwrap();
+
+    let selector = LeaderSelector::builder(&client, mutex.path())
+        .build()
+        .unwrap();
+    let job = selector.run(async |_| {
+        sleep(minute).await;
+        Ok::<_, Error>(())
+    });
+    let queued = async {
+        sleep(minute / 2).await;
+        mutex.with_lock(async |_| ()).await
+    };
+    tokio::try_join!(job, queued).unwrap().0.unwrap();
+
+    // Each multi-lock holds its first member while it waits for the second.
+    let second = InterProcessMutex::new(&client, "/second").unwrap();
+    let multi = InterProcessMultiLock::builder().lock(&mutex).lock(&second);
+    let multi = multi.build().unwrap();
+    drop(second.acquire().await.unwrap().spawn(sleep(minute)));
+    let both = try_join_all([0, 1].map(|_| multi.with_lock(async |_| ())));
+    both.await.unwrap();
 
     let task = mutex.acquire().await.unwrap().spawn(sleep(minute));
     let guard = mutex.acquire().await.unwrap();

@@ -275,6 +275,19 @@ async fn guard_whose_deadline_is_checked_is_not_a_deadlock() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn long_chain_of_spawned_tasks_keeps_no_history() {
+    fn step(guard: Guard, left: u32) {
+        // Each task spawns the next one from inside the guard.
+        let next = guard.clone();
+        drop(guard.spawn(async move { left.checked_sub(1).map(|left| step(next, left)) }));
+    }
+    let server = simulated_server();
+    let mutex = new_mutex(&server.client(LONG_SESSION).await);
+    step(ok(mutex.acquire()).await, 20_000);
+    drop(ok(mutex.acquire()).await);
+}
+
+#[tokio::test(start_paused = true)]
 async fn with_lock_timeout_bounds_only_the_wait() {
     let (server, second) = (simulated_server(), Duration::from_secs(1));
     let mutex = new_mutex(&server.client(LONG_SESSION).await);

@@ -42,9 +42,9 @@ use super::tree::{Tree, child_path};
 const MAX_NODES_IN_FLIGHT: usize = 512;
 /// The expected size of the node data in flight. The session's other requests, including its
 /// heartbeats, wait behind this much.
-const MAX_BYTES_IN_FLIGHT: usize = 2 << 20;
-/// The expected size of the node data in one reply, unless a single node is larger.
-const MAX_BATCH_BYTES: usize = 128 << 10;
+const MAX_BYTES_IN_FLIGHT: u64 = 1 << 20;
+/// The expected size of node data at which a request is full.
+const MAX_BATCH_BYTES: u64 = 128 << 10;
 
 const SCAN_ROUND: u64 = 0;
 
@@ -86,9 +86,7 @@ pub(crate) struct ReadPlanner {
     /// The sync requests that [`mark`](Self::mark) has queued but that have not been sent yet.
     unsent_marks: VecDeque<u64>,
     in_flight: VecDeque<InFlight>,
-    /// The expected size of a node's data. It starts high, halves with each small node that is read,
-    /// and jumps to the size of a larger one.
-    node_bytes: usize,
+    sizes: SizeEstimates,
     /// The number of queued or in-flight operations, keyed by round number. The module docs explain
     /// rounds.
     outstanding: BTreeMap<u64, usize>,
@@ -98,6 +96,27 @@ pub(crate) struct ReadPlanner {
     /// The number of the last round of reads that must complete before the tree is up to date. This
     /// is `None` if no watch is active.
     live_after: Option<u64>,
+}
+
+/// The number and total size of the nodes read so far, by depth. Directories are usually empty, so
+/// one depth says nothing about the next.
+#[derive(Debug, Default)]
+struct SizeEstimates(BTreeMap<usize, (u64, u64)>);
+
+impl SizeEstimates {
+    fn record(&mut self, path: &str, stat: &Stat) {
+        let (count, bytes) = self.0.entry(path.matches('/').count()).or_default();
+        *count += 1;
+        *bytes += u64::try_from(stat.data_length).unwrap_or_default();
+    }
+
+    /// Returns the mean size, plus a margin that acts as a slow start: it allows one read in flight,
+    /// and two more for each node that has been read.
+    fn expected_bytes(&self, path: &str) -> u64 {
+        let seen = self.0.get(&path.matches('/').count());
+        let (count, bytes) = seen.copied().unwrap_or_default();
+        (2 * bytes + MAX_BYTES_IN_FLIGHT) / (2 * count + 1)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -126,6 +145,7 @@ enum InFlight {
 struct NodeRead {
     path: String,
     round: u64,
+    expected_bytes: u64,
     /// Whether the node was deleted while the read was in flight.
     is_deleted: bool,
     /// Records whether the node was created or written while the read was in flight.
@@ -154,7 +174,7 @@ impl ReadPlanner {
             scan_queue: VecDeque::new(),
             unsent_marks: VecDeque::new(),
             in_flight: VecDeque::new(),
-            node_bytes: MAX_BYTES_IN_FLIGHT,
+            sizes: SizeEstimates::default(),
             outstanding: BTreeMap::new(),
             round: SCAN_ROUND + 1,
             live_after: None,
@@ -239,18 +259,21 @@ impl ReadPlanner {
     /// Returns the next request to send, or `None` if nothing is queued or too many requests are in
     /// flight.
     pub(crate) fn next_request(&mut self) -> Option<ReadRequest> {
-        let batch_size = (MAX_BATCH_BYTES / self.node_bytes).clamp(1, self.batch_size);
-        let max_in_flight = (MAX_BYTES_IN_FLIGHT / (batch_size * self.node_bytes))
-            .clamp(1, MAX_NODES_IN_FLIGHT / self.batch_size);
-        if self.in_flight.len() >= max_in_flight {
+        let bytes_in_flight = self.in_flight.iter().map(|request| match request {
+            InFlight::Nodes(reads) => reads.iter().map(|read| read.expected_bytes).sum(),
+            _ => 0,
+        });
+        if self.in_flight.len() >= MAX_NODES_IN_FLIGHT / self.batch_size
+            || bytes_in_flight.sum::<u64>() >= MAX_BYTES_IN_FLIGHT
+        {
             return None;
         }
         if let Some(mark) = self.unsent_marks.pop_front() {
             self.in_flight.push_back(InFlight::Sync(mark));
             return Some(ReadRequest::Sync);
         }
-        let mut node_reads = Vec::new();
-        while node_reads.len() < batch_size {
+        let (mut node_reads, mut batch_bytes) = (Vec::new(), 0);
+        while node_reads.len() < self.batch_size && batch_bytes < MAX_BATCH_BYTES {
             let tasks = match self.event_queue.is_empty() {
                 true => &mut self.scan_queue,
                 false => &mut self.event_queue,
@@ -279,9 +302,12 @@ impl ReadPlanner {
                     }
                 }
             };
+            let expected_bytes = self.sizes.expected_bytes(&path);
+            batch_bytes += expected_bytes;
             node_reads.push(NodeRead {
                 path,
                 round,
+                expected_bytes,
                 is_deleted: false,
                 written: None,
                 has_child: false,
@@ -360,12 +386,11 @@ impl ReadPlanner {
     pub(crate) fn on_reply(&mut self, tree: &mut Tree, reply: ReadReply) -> bool {
         match (self.in_flight.pop_front(), reply) {
             (Some(InFlight::Nodes(node_reads)), ReadReply::Nodes(found)) => {
-                for (stat, _) in found.iter().flatten() {
-                    let bytes = usize::try_from(stat.data_length).unwrap_or_default();
-                    self.node_bytes = bytes.max(self.node_bytes.div_ceil(2));
-                }
                 let mut has_changed = false;
                 for (node_read, found) in node_reads.into_iter().zip(found) {
+                    if let Some((stat, _)) = &found {
+                        self.sizes.record(&node_read.path, stat);
+                    }
                     let round = node_read.round;
                     has_changed |= self.apply_node(tree, node_read, found);
                     self.complete_one(round);
@@ -494,7 +519,7 @@ mod tests {
     fn curator_153_load_completes_if_child_is_deleted_before_it_is_read() {
         let mut tree = Tree::new(ZPath::new("/top").unwrap());
         let mut planner = ReadPlanner::new(usize::MAX, false, 10);
-        planner.node_bytes = 1;
+        planner.sizes.0.insert(2, (1_000, 0));
         planner.rescan(&tree);
         let node = |num_children| {
             let stat = Stat {
