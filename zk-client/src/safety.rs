@@ -17,7 +17,8 @@ use crate::liveness::Liveness;
 /// The heartbeat extends the session's [safety deadline](Client::safe_for), which is the earliest
 /// time at which the ensemble could expire the session.
 ///
-/// The locks, elections and queue deliveries in `zk-recipes` hold this guard for you. Use it
+/// The locks, elections and queue deliveries in `zk-recipes`
+    /// hold it for you. Use it
 /// directly if you build your own recipe on top of ephemeral nodes:
 ///
 /// ```
@@ -106,7 +107,7 @@ impl Client {
     /// cannot be canceled. `close` still changes the state to `Closed` at once, so requests fail and
     /// recipes stop. Only the session stays alive, with all of its ephemeral nodes.
     ///
-    /// The `spawn_blocking` methods in `zk-recipes` hold this guard for you.
+    /// Do not wait for `close` while holding the guard. The `spawn_blocking` methods in `zk-recipes` hold this guard for you.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

@@ -66,7 +66,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// The check relies on a *commit marker*, which is an ephemeral child node named `commit-<uuid>`.
 /// The marker exists until this value and its clones are dropped, or until the client needs it
-/// elsewhere: a client has at most 128. This has three consequences:
+/// elsewhere: a client has at most 256. This has three consequences:
 ///
 /// * The client needs permission to create children of the value's node.
 /// * The markers must be deleted before the value's node can be deleted. [`delete`](Self::delete)
