@@ -18,7 +18,7 @@ use crate::liveness::Liveness;
 /// time at which the ensemble could expire the session.
 ///
 /// The locks, elections and queue deliveries in `zk-recipes`
-    /// hold it for you. Use it
+/// hold it for you. Use it
 /// directly if you build your own recipe on top of ephemeral nodes:
 ///
 /// ```

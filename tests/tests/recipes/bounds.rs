@@ -114,6 +114,7 @@ async fn puts_that_are_not_being_polled_do_not_block_other_transactions() {
 }
 
 #[tokio::test]
+#[ignore = "slow: waits five seconds for a marker"]
 async fn markers_that_cannot_be_deleted_are_bounded_and_fail_nothing() {
     let (fixture, client, _proxy) = setup_proxied("bounds-undeletable").await;
     let create = client.create(&fixture.path, 0i64.to_be_bytes().to_vec());

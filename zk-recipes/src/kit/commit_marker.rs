@@ -13,9 +13,12 @@
 //! `jute.maxbuffer` (ZOOKEEPER-4306).
 
 use std::collections::VecDeque;
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
 use uuid::Uuid;
 use zk_client::protected::random_id;
 use zk_client::{Client, CreateMode, Error, ErrorCode, Multi, MultiError, Outcome};
@@ -37,6 +40,10 @@ pub(crate) fn is_commit_marker(name: &str) -> bool {
 const MAX_MARKERS: usize = 256;
 /// The number of markers under one parent beyond which concurrent transactions share them.
 const MAX_MARKERS_PER_PARENT: usize = 32;
+/// The number of concurrent transactions beyond which further ones wait. More would overflow the
+/// client's request queue, whose waiters can overtake each other and so break a shared marker.
+const MAX_TRANSACTIONS: usize = 1_000;
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The version at which a marker is replaced, long before it could overflow.
 const MAX_MARKER_VERSION: i32 = 1 << 30;
 
@@ -149,12 +156,52 @@ async fn synced_stat(client: &Client, path: &ZPathBuf) -> Result<Option<Stat>, E
     client.exists(path).send().await
 }
 
+/// A semaphore whose waiters give up once nobody has got a permit for [`STALL_TIMEOUT`].
+///
+/// The permits may belong to futures that are not being polled, as in a `buffer_unordered` whose
+/// loop body is the waiter, or to markers that cannot be deleted.
+#[derive(Debug)]
+struct Limit {
+    permits: Arc<Semaphore>,
+    last_grant: Mutex<Instant>,
+}
+
+impl Limit {
+    fn new(permits: usize) -> Self {
+        Self {
+            permits: Arc::new(Semaphore::new(permits)),
+            last_grant: Mutex::new(Instant::now()),
+        }
+    }
+
+    fn try_acquire(&self) -> Option<OwnedSemaphorePermit> {
+        let permit = Arc::clone(&self.permits).try_acquire_owned().ok()?;
+        *self.last_grant.lock() = Instant::now();
+        Some(permit)
+    }
+
+    async fn acquire(&self) -> Option<OwnedSemaphorePermit> {
+        if let Some(permit) = self.try_acquire() {
+            return Some(permit);
+        }
+        let mut permit = pin!(Arc::clone(&self.permits).acquire_owned());
+        loop {
+            let remaining = STALL_TIMEOUT.checked_sub(self.last_grant.lock().elapsed());
+            let remaining = remaining.filter(|remaining| !remaining.is_zero())?;
+            if let Ok(permit) = tokio::time::timeout(remaining, permit.as_mut()).await {
+                *self.last_grant.lock() = Instant::now();
+                return permit.ok();
+            }
+        }
+    }
+}
+
 /// The markers of one client.
 #[derive(Debug)]
 struct Pool {
-    /// One permit for each marker that may still be created. A marker keeps its permit until it is
-    /// known to be deleted.
-    permits: Arc<Semaphore>,
+    /// A marker keeps its permit until it is known to be deleted.
+    nodes: Limit,
+    transactions: Limit,
     /// The reusable markers, least recently used first, each with the id of the [`CommitMarkers`]
     /// that used it last. That handle removes the marker on drop.
     markers: Mutex<VecDeque<(Arc<Marker>, Uuid)>>,
@@ -163,7 +210,8 @@ struct Pool {
 impl Default for Pool {
     fn default() -> Self {
         Self {
-            permits: Arc::new(Semaphore::new(MAX_MARKERS)),
+            nodes: Limit::new(MAX_MARKERS),
+            transactions: Limit::new(MAX_TRANSACTIONS),
             markers: Mutex::default(),
         }
     }
@@ -313,11 +361,10 @@ impl CommitMarkers {
         parent_czxid: Option<Zxid>,
         build: impl Fn(&mut Multi<'_>),
     ) -> Result<bool, Error> {
-        let mut connection = ConnectionMonitor::new(&self.client);
+        let _permit = self.pool.transactions.acquire().await;
         loop {
-            // If the client is closed, the transaction fails with an error that explains why.
-            let session = connection.wait_connected().await.session();
-            let Some(marker) = session.and_then(|session| self.marker(session)) else {
+            let Some(marker) = self.wait_for_marker().await else {
+                // If the client is closed, this fails with an error that explains why.
                 return commit_unmarked(&self.client, build).await.map(|()| true);
             };
             let client = self.client.with_session(marker.session);
@@ -339,10 +386,25 @@ impl CommitMarkers {
         }
     }
 
-    /// Returns a marker for one transaction, or `None` if the client has run out of markers.
-    ///
-    /// This never waits for other transactions, whose futures the caller may not be polling.
-    fn marker(&self, session: SessionId) -> Option<Arc<Marker>> {
+    /// Returns a marker for one transaction, or `None` if the client is closed or has run out of
+    /// markers.
+    async fn wait_for_marker(&self) -> Option<Arc<Marker>> {
+        let (mut connection, mut permit) = (ConnectionMonitor::new(&self.client), None);
+        loop {
+            let session = connection.wait_connected().await.session()?;
+            if let Some(marker) = self.take_marker(session, permit) {
+                return Some(marker);
+            }
+            permit = Some(self.pool.nodes.acquire().await?);
+        }
+    }
+
+    /// Picks a marker from the pool, or adds one if `permit` or another permit is available.
+    fn take_marker(
+        &self,
+        session: SessionId,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> Option<Arc<Marker>> {
         let mut markers = self.pool.markers.lock();
         markers.retain(|(it, _)| it.session == session && !it.state.lock().is_retired);
         let is_ours =
@@ -351,7 +413,7 @@ impl CommitMarkers {
         let is_idle = |&&index: &&usize| Arc::strong_count(&markers[index].0) == 1;
         let idle = ours.iter().rfind(is_idle);
         let permit = (idle.is_none() && ours.len() < MAX_MARKERS_PER_PARENT)
-            .then(|| Arc::clone(&self.pool.permits).try_acquire_owned().ok());
+            .then(|| permit.or_else(|| self.pool.nodes.try_acquire()));
         let marker = match permit.flatten() {
             Some(permit) => self.new_marker(session, permit),
             // Sharing the least recently used marker keeps its transactions far apart, so that

@@ -62,7 +62,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// If the reply to an update is lost, the client checks whether the update was applied and retries
 /// only if it was not. The update is therefore applied exactly once. The [outcome](Error::outcome)
 /// can remain unknown only if the session ends, the client is closed or the [operation](Operation)
-/// gives up before that check completes.
+/// gives up before that check completes, or if the client has been out of markers for five seconds.
 ///
 /// The check relies on a *commit marker*, which is an ephemeral child node named `commit-<uuid>`.
 /// The marker exists until this value and its clones are dropped, or until the client needs it
