@@ -104,10 +104,11 @@ impl Client {
     /// `close` has already been called.
     ///
     /// Closing the session releases its locks, so hold this guard during work that needs a lock and
-    /// cannot be canceled. `close` still changes the state to `Closed` at once, so requests fail and
-    /// recipes stop. Only the session stays alive, with all of its ephemeral nodes.
+    /// cannot be canceled. `close` still changes the state to `Closed` at once, so requests fail
+    /// and recipes stop. Only the session stays alive, with all of its ephemeral nodes.
     ///
-    /// Do not wait for `close` while holding the guard. The `spawn_blocking` methods in `zk-recipes` hold this guard for you.
+    /// Do not wait for `close` while holding the guard. The `spawn_blocking` methods in
+    /// `zk-recipes` hold this guard for you.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

@@ -756,8 +756,8 @@ impl Guard {
     }
 }
 
-/// Work and the value that holds its lock. The field order drops the work first, even if its task is
-/// aborted or never polled.
+/// Work and the value that holds its lock. The field order drops the work first, even if its task
+/// is aborted or never polled.
 pub(crate) struct Owning<W, T> {
     pub(crate) work: W,
     pub(crate) owner: T,

@@ -1,7 +1,7 @@
 //! Acquiring an `InterProcessMutex` again while holding it.
 //!
-//! Code inside `with_lock` can always reenter. Code that calls `acquire` twice in a row, as is usual
-//! with Curator, goes inside `reentrant`.
+//! Code inside `with_lock` can always reenter. Code that calls `acquire` twice in a row, as is
+//! usual with Curator, goes inside `reentrant`.
 
 use examples::server::Server;
 use zk_recipes::{Error, InterProcessMutex, reentrant};

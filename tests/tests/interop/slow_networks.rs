@@ -1,4 +1,5 @@
-//! Sweeps latency, bandwidth, stall length and session timeout with a lock holder from each library.
+//! Sweeps latency, bandwidth, stall length and session timeout with a lock holder from each
+//! library.
 //!
 //! Our holder keeps working if `run` is never canceled. Curator has no such signal, and advises
 //! stopping on `SUSPENDED`, so its holder keeps working if it never loses its connection.

@@ -33,7 +33,7 @@ impl Publisher {
         credentials: Option<(SessionId, Password)>,
         reason: Option<Arc<str>>,
     ) {
-        // A session that is kept alive for blocking work goes on changing state after `close`.
+        // A session that is kept alive for blocking work still changes state after `close`.
         if self.states.borrow().latest() == SessionState::Closed && state != SessionState::Closed {
             return;
         }

@@ -101,19 +101,19 @@ impl PendingJob {
 
 /// The deletes that [`Reaper::flush`] waits for, each as its parent's path and a serial number.
 #[derive(Debug, Default)]
-struct Unanswered {
+struct InProgress {
     deletes: BTreeSet<(String, u64)>,
     last_serial: u64,
 }
 
-/// An entry in [`Unanswered`], which is removed on drop.
+/// An entry in [`InProgress`], which is removed on drop.
 #[derive(Debug)]
-pub(super) struct Ticket(watch::Sender<Unanswered>, (String, u64));
+pub(super) struct Ticket(watch::Sender<InProgress>, (String, u64));
 
 impl Drop for Ticket {
     fn drop(&mut self) {
         self.0
-            .send_if_modified(|unanswered| unanswered.deletes.remove(&self.1));
+            .send_if_modified(|in_progress| in_progress.deletes.remove(&self.1));
     }
 }
 
@@ -133,7 +133,7 @@ impl Drop for PendingJob {
 #[derive(Clone, Debug)]
 pub(crate) struct Reaper {
     queue: mpsc::UnboundedSender<PendingJob>,
-    unanswered: watch::Sender<Unanswered>,
+    in_progress: watch::Sender<InProgress>,
 }
 
 impl Reaper {
@@ -142,8 +142,8 @@ impl Reaper {
     /// Pass the receiver to the [worker](super::worker::run).
     pub(crate) fn new() -> (Self, mpsc::UnboundedReceiver<PendingJob>) {
         let (queue, jobs) = mpsc::unbounded_channel();
-        let unanswered = watch::Sender::default();
-        (Self { queue, unanswered }, jobs)
+        let in_progress = watch::Sender::default();
+        (Self { queue, in_progress }, jobs)
     }
 
     /// Enqueues a job without blocking. If the client has shut down, the job is logged and
@@ -156,13 +156,13 @@ impl Reaper {
     pub(super) fn push_with_permit(&self, job: Job, permit: Option<OwnedSemaphorePermit>) {
         let ticket = job.parent_of_own_node().map(|parent| {
             let mut key = (parent.to_owned(), 0);
-            self.unanswered.send_if_modified(|unanswered| {
-                unanswered.last_serial += 1;
-                key.1 = unanswered.last_serial;
-                unanswered.deletes.insert(key.clone());
+            self.in_progress.send_if_modified(|in_progress| {
+                in_progress.last_serial += 1;
+                key.1 = in_progress.last_serial;
+                in_progress.deletes.insert(key.clone());
                 false
             });
-            Ticket(self.unanswered.clone(), key)
+            Ticket(self.in_progress.clone(), key)
         });
         drop(self.queue.send(PendingJob {
             job: Some(job),
@@ -171,15 +171,15 @@ impl Reaper {
         }));
     }
 
-    /// Waits for the server's answer to the jobs, enqueued so far, that delete this client's own
+    /// Waits for the server's replies to the jobs, enqueued so far, that delete this client's own
     /// children of `parent`.
     pub(super) async fn flush(&self, parent: &str) {
-        let mut unanswered = self.unanswered.subscribe();
-        let last_serial = unanswered.borrow().last_serial;
+        let mut in_progress = self.in_progress.subscribe();
+        let last_serial = in_progress.borrow().last_serial;
         let range = (parent.to_owned(), 0)..=(parent.to_owned(), last_serial);
-        let is_flushed = |now: &Unanswered| now.deletes.range(range.clone()).next().is_none();
+        let is_flushed = |now: &InProgress| now.deletes.range(range.clone()).next().is_none();
         // This cannot fail, because `self` has the sender.
-        drop(unanswered.wait_for(is_flushed).await);
+        drop(in_progress.wait_for(is_flushed).await);
     }
 
     /// Returns a guard that enqueues `job` on drop unless it is disarmed first.

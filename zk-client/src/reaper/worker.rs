@@ -97,8 +97,8 @@ impl Client {
     /// named children of `parent`.
     ///
     /// This covers [`delete_unique_in_background`](Self::delete_unique_in_background) and the
-    /// cleanup after a canceled [protected](crate::Create::protected) create. It keeps waiting while
-    /// the client is disconnected, and returns when the client is closed.
+    /// cleanup after a canceled [protected](crate::Create::protected) create. It keeps waiting
+    /// while the client is disconnected, and returns when the client is closed.
     ///
     /// # Cancellation
     ///

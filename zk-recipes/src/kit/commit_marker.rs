@@ -58,8 +58,8 @@ pub(crate) enum CommitProof<'p> {
     /// The transaction writes to the node. Contains the node's version before the transaction, or
     /// `None` if the transaction creates the node.
     Version(&'p ZPathBuf, Option<i32>),
-    /// The transaction gives a [`Marker`] this version. The flag is set if the node is known to have
-    /// been created.
+    /// The transaction gives a [`Marker`] this version. The flag is set if the node is known to
+    /// have been created.
     Marker(&'p ZPathBuf, i32, bool),
 }
 

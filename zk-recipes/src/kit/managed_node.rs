@@ -9,8 +9,8 @@
 //!
 //! * A node owned by the current session is never deleted and re-created. Other clients therefore
 //!   see no change after a mere connection loss.
-//! * A node from this client's earlier session is replaced in a single transaction, so other clients never see
-//!   it missing.
+//! * A node from this client's earlier session is replaced in a single transaction, so other
+//!   clients never see it missing.
 //! * Another client's ephemeral node is replaced only on request, and only at startup. Two running
 //!   clients therefore do not keep replacing each other's node.
 //! * A persistent node is deleted only if this client was the last to write it.
@@ -64,8 +64,8 @@ pub enum NodeState {
     /// The connection is lost. An ephemeral node continues to exist until its session expires.
     /// Other kinds of nodes are not affected.
     Suspended,
-    /// Another client's ephemeral node is at the path. This client creates its node once the other client's
-    /// node is gone.
+    /// Another client's ephemeral node is at the path. This client creates its node once the other
+    /// client's node is gone.
     TakenOver,
     /// The server refused to create or update the node, or a node of a different kind exists at the
     /// path.
@@ -268,8 +268,8 @@ impl ManagedNode {
             desired: desired_rx,
             status,
             pending_writes: Arc::new(Mutex::new(VecDeque::new())),
-            // The other kinds often exist already, and their cleanup could mistake that node for the
-            // result of this create.
+            // The other kinds often exist already, and their cleanup could mistake that node for
+            // the result of this create.
             create_first: matches!(kind, NodeKind::Ephemeral | NodeKind::Ttl(_)),
             czxid: None,
             ownership: Ownership {

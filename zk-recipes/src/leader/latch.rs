@@ -245,8 +245,8 @@ impl LeaderLatch {
     /// # Errors
     ///
     /// [`Request`](crate::ErrorKind::Request) if the latch has not been able to join the election
-    /// yet, for example because of an ACL or a quota. The latch keeps retrying with backoff. Once it
-    /// has joined, such errors are only reported to [`Client::background_errors`].
+    /// yet, for example because of an ACL or a quota. The latch keeps retrying with backoff. Once
+    /// it has joined, such errors are only reported to [`Client::background_errors`].
     ///
     /// The other errors are permanent. Start a new latch to rejoin the election.
     ///

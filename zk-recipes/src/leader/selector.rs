@@ -583,7 +583,8 @@ impl Run {
                 return result;
             }
             match released {
-                // The background worker keeps retrying, and the next node queues behind the old one.
+                // The background worker keeps retrying, and the next node queues behind the old
+                // one.
                 Err(error) if should_requeue && error.client_error().is_some() => {
                     let context = "failed to release leadership; retrying in the background";
                     self.selector.report(context, error);

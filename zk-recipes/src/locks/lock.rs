@@ -146,17 +146,14 @@ impl QueueLock {
         wait: impl Future<Output = Result<Option<Hold>, AttemptError>>,
     ) -> Result<Option<Guard>, Error> {
         // The caller can be nested in a guard that it cannot reenter, if their lock names differ.
-        let is_nested = || {
-            !scope::held(|it| it.level.location == self.location)
-                .shares
-                .is_empty()
-        };
+        let enclosing = || scope::held(|it| it.level.location == self.location).shares;
+        let is_stuck = timeout.is_unlimited() && !enclosing().is_empty();
         let wait = pin!(wait);
         let hold = tokio::select! {
             biased;
             hold = self.info().wait(wait) => hold,
             error = self.deadlock(), if timeout.is_unlimited() => return Err(error),
-            () = async { tokio::time::sleep(DEADLOCK_TIMEOUT).await }, if timeout.is_unlimited() && is_nested() => {
+            () = async { tokio::time::sleep(DEADLOCK_TIMEOUT).await }, if is_stuck => {
                 return Err(self.error(LockError::NotReentrant));
             }
         };

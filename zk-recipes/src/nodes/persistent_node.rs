@@ -206,9 +206,9 @@ impl PersistentNodeBuilder {
 
     /// Replaces another session's ephemeral node at the path, instead of waiting for it to go.
     ///
-    /// Use this if the path identifies this process, so that a restart does not have to wait for the
-    /// old session to expire. The other session may still be alive. If it runs a `PersistentNode`,
-    /// that one waits until this one is closed.
+    /// Use this if the path identifies this process, so that a restart does not have to wait for
+    /// the old session to expire. The other session may still be alive. If it runs a
+    /// `PersistentNode`, that recipe waits until this node is closed.
     pub fn take_over(mut self) -> Self {
         self.take_over = true;
         self

@@ -302,8 +302,8 @@ impl Claimer {
         Ok(commit(&client, write, proof).await?.is_some())
     }
 
-    /// Deletes the claim. If the server refuses, a background task keeps retrying for as long as the
-    /// queue has a handle or a consumer.
+    /// Deletes the claim. If the server refuses, a background task keeps retrying for as long as
+    /// the queue has a handle or a consumer.
     async fn delete_claim(&self, release: &ClaimRelease) {
         let (nodes, session, token) = (release.nodes.clone(), release.session, release.token);
         if try_delete_claim(&self.store, &nodes, session, token).await {

@@ -87,9 +87,10 @@ impl<T> Source<T> {
 ///   ACL or size.
 ///
 /// If the server rejects a request that the consumer depends on, the stream yields the error and
-/// retries with backoff. A [`PoisonRequest`](zk_client::ErrorKind::PoisonRequest) is retried too, but
-/// reported as a [background error](zk_client::Client::background_errors). The stream ends after a
-/// fatal error: the client is closed, the server is too old, or the queue is too long to list.
+/// retries with backoff. A [`PoisonRequest`](zk_client::ErrorKind::PoisonRequest) is retried too,
+/// but reported as a [background error](zk_client::Client::background_errors). The stream ends
+/// after a fatal error: the client is closed, the server is too old, or the queue is too long to
+/// list.
 ///
 /// # Concurrency
 ///

@@ -275,8 +275,8 @@ impl<T> Delivery<T> {
         })
     }
 
-    /// Moves the delivery to tokio's blocking thread pool, and keeps the claim until `work` returns.
-    /// See [`Guard::spawn_blocking`](crate::Guard::spawn_blocking).
+    /// Moves the delivery to tokio's blocking thread pool, and keeps the claim until `work`
+    /// returns. See [`Guard::spawn_blocking`](crate::Guard::spawn_blocking).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

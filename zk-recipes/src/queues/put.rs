@@ -134,8 +134,8 @@ impl<'q> Put<'q> {
     /// queue's `flush` method to wait for the items to be committed and to check for errors.
     /// The task keeps retrying during an outage. Buffered items are lost if the process exits.
     ///
-    /// If a batch's outcome cannot be determined, as when the session expires while it is in flight,
-    /// the task sends it again, as Curator does. Those items may then be added twice.
+    /// If a batch's outcome cannot be determined, as when the session expires while it is in
+    /// flight, the task sends it again, as Curator does. Those items may then be added twice.
     ///
     /// # Errors
     ///

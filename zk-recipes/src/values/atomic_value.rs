@@ -112,8 +112,8 @@ impl DistributedAtomicValue {
         Ok(Self::at(client, parse_path(path)?, true))
     }
 
-    /// Like [`new`](Self::new), for a node that other programs manage too. It never gets a child, so
-    /// a lost reply can leave the outcome of a write unknown.
+    /// Like [`new`](Self::new), for a node that other programs manage too. It never gets a child,
+    /// so a lost reply can leave the outcome of a write unknown.
     #[cfg(feature = "serde")]
     pub(crate) fn without_markers<'p>(
         client: &Client,

@@ -64,7 +64,7 @@ impl Resource {
     fn blocking_work(&self, safe_for: impl Fn() -> Duration) {
         for _ in (0..STEPS).take_while(|_| safe_for() > STEP) {
             let (_user, runtime) = (self.enter(), Handle::current());
-            // Paused time stands still during blocking work, so the step advances it.
+            // Paused time does not advance during blocking work, so the step advances it.
             let clock = runtime.spawn(async {
                 for _ in 0..100 {
                     advance(STEP / 100).await;

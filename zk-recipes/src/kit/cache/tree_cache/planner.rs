@@ -110,8 +110,8 @@ impl SizeEstimates {
         *bytes += u64::try_from(stat.data_length).unwrap_or_default();
     }
 
-    /// Returns the mean size, plus a margin that acts as a slow start: it allows one read in flight,
-    /// and two more for each node that has been read.
+    /// Returns the mean size, plus a margin that acts as a slow start: it allows one read in
+    /// flight, and two more for each node that has been read.
     fn expected_bytes(&self, path: &str) -> u64 {
         let seen = self.0.get(&path.matches('/').count());
         let (count, bytes) = seen.copied().unwrap_or_default();
