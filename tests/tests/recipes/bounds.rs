@@ -12,7 +12,7 @@ use tests::recipe_fixture::RecipeFixture;
 use zk_client::{Client, OpCode, Perms};
 use zk_recipes::{DistributedAtomicLong, DistributedQueue, InterProcessMutex, KeyedMutex};
 
-use crate::support::{anyone, ok, setup_proxied, wait_for};
+use crate::support::{TICK, anyone, ok, setup_proxied, simulate, wait_for};
 
 const MAX_MARKERS: usize = 256;
 const BURST: usize = 300;
@@ -113,19 +113,15 @@ async fn puts_that_are_not_being_polled_do_not_block_other_transactions() {
     }
 }
 
-#[tokio::test]
-#[ignore = "slow: waits five seconds for a marker"]
-async fn markers_that_cannot_be_deleted_are_bounded_and_fail_nothing() {
-    let (fixture, client, _proxy) = setup_proxied("bounds-undeletable").await;
-    let create = client.create(&fixture.path, 0i64.to_be_bytes().to_vec());
+#[tokio::test(start_paused = true)]
+async fn simulated_markers_that_cannot_be_deleted_are_bounded_and_fail_nothing() {
+    let (_server, _proxy, client) = simulate(TICK, Duration::from_secs(30)).await;
+    let counter = || DistributedAtomicLong::new(&client, "/count").unwrap();
+    ok(counter().increment()).await;
     let acl = anyone(Perms(Perms::ALL.0 & !Perms::DELETE.0));
-    create.with_parents().await.unwrap();
-    client.set_acl(&fixture.path, [acl]).await.unwrap();
+    client.set_acl("/count", [acl]).await.unwrap();
     for _ in 0..BURST {
-        ok(DistributedAtomicLong::new(&client, &fixture.path)
-            .unwrap()
-            .increment())
-        .await;
+        ok(counter().increment()).await;
     }
     assert_eq!(ephemerals(&client).await, MAX_MARKERS);
 }
