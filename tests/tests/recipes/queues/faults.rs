@@ -348,7 +348,10 @@ async fn fs_r14_each_item_is_acked_once_under_random_faults() {
     let (mut workers, mut clients) = (JoinSet::new(), Vec::new());
     for _ in 0..3 {
         let (client, proxy) = fixture.proxied(SHORT_SESSION).await;
-        let queue = queue_at(&client, &fixture.path);
+        // With the default backoff, an item that fails seven times outlasts the test.
+        let backoff = Duration::from_millis(250);
+        let queue = DistributedQueue::builder(&client, &fixture.path);
+        let queue = queue.redelivery_backoff(backoff, backoff).build().unwrap();
         for _ in 0..2 {
             let (consumer, work) = (queue.consume(), Duration::from_millis(20));
             workers.spawn(run_consumer(consumer, ledger.clone(), rng.fork(), work));
