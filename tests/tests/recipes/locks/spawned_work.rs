@@ -113,7 +113,9 @@ async fn close_waits_for_blocking_step_even_if_it_is_canceled() {
 async fn runtime_shutdown_keeps_the_lock_for_every_thread_that_has_a_guard() {
     let (fixture, _, other) = setup("runtime").await;
     for is_own_thread in [false, true] {
-        let builder = fixture.server.builder(LONG_SESSION);
+        // Plain TCP, because TLS cannot send the close request once the runtime is gone.
+        let builder = Client::builder(fixture.server.addr().to_string()).unwrap();
+        let builder = builder.session_timeout(LONG_SESSION);
         let (path, (mut step, work)) = (fixture.path.clone(), blocking_step());
         let (start, started) = (oneshot::channel(), &mut step.started);
         let (exit, exited) = oneshot::channel();
