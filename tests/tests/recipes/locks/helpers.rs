@@ -179,7 +179,8 @@ pub(crate) fn spawn_visitors<'a>(
             let guard = mutex.acquire().await.unwrap();
             let path = guard.path().to_owned();
             exclusion.visit(&guard, 1).await;
-            guard.release().await.unwrap();
+            // After a sequence overflow, the delete queues behind thousands of czxid reads.
+            guard.release().timeout(WAIT_TIMEOUT).await.unwrap();
             path
         });
     }
