@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use testkit::apache::Distribution;
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::JoinSet;
 use zk_client::Client;
-use zk_recipes::{Error, Guard, InterProcessMutex};
+use zk_recipes::{Guard, GuardTask, InterProcessMutex};
 
 use crate::mixed::{Kind, MixedEnsemble};
 
@@ -20,7 +20,7 @@ async fn connect(hosts: String, timeout: Duration) -> Client {
 /// Acquires a lock and spawns a task that runs a never-ending future under the lock's guard.
 ///
 /// The task returns an error once the lock is no longer guaranteed to be held.
-async fn hold(client: &Client, path: &str) -> (Guard, JoinHandle<Result<(), Error>>) {
+async fn hold(client: &Client, path: &str) -> (Guard, GuardTask<()>) {
     let mutex = InterProcessMutex::new(client, path).expect("the path should be valid");
     let guard = with_timeout(mutex.acquire())
         .await

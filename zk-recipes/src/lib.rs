@@ -246,7 +246,7 @@ pub use error::{
     BarrierError, ConfigurationError, ElectionError, Error, ErrorKind, LockError, QueueError,
     TransactionError, ValueError,
 };
-pub use guard::{FencingToken, Guard, GuardWatcher, HoldStateChanges};
+pub use guard::{FencingToken, Guard, GuardTask, GuardWatcher, HoldStateChanges};
 pub use inspect::contenders::{Contenders, RecipeKind};
 pub use inspect::participant::{Explanation, Participant};
 pub use kit::cache::roster::{Roster, RosterIter};

@@ -403,15 +403,17 @@ fn table() -> Vec<Case> {
         "locks/scope": handle c, r = Calls(c.clone()) => r { reentrant() => Waits, }
         "inspect/contenders": handle c, r = Calls(c.clone()) => r { detect() => Read, read() => Read, }
         "revocation": handle c, r = Calls(c.clone()) => r { attempt_revoke() => Write, }
-        "guard": held c, r = InterProcessMutex::new(c, PATH)?.acquire().await? => r {
+        "guard/work": held c, r = InterProcessMutex::new(c, PATH)?.acquire().await? => r {
             run(endless()) => Returns, run_until(StopWhen::Lost, endless()) => Returns,
+        }
+        "guard/mod": held c, r = InterProcessMutex::new(c, PATH)?.acquire().await? => r {
             wait_resolved() => Returns, lost() => Returns, verify() => Read, release() => Shutdown,
         }
-        "guard": held c, (r, _guard) = {
+        "guard/mod": held c, (r, _guard) = {
             let guard = InterProcessMutex::new(c, PATH)?.acquire().await?;
             (guard.watcher(), guard)
         } => r { ended() => Returns, }
-        "guard": held c, (mut r, _guard) = {
+        "guard/mod": held c, (mut r, _guard) = {
             let guard = InterProcessMutex::new(c, PATH)?.acquire().await?;
             (guard.state_changes(), guard)
         } => r { wait_for(|_| false) => Returns, }

@@ -20,13 +20,14 @@ pub enum LockError {
     /// No request was sent. Release the read lock first.
     #[doc(alias = "upgrade")]
     UpgradeWouldDeadlock,
-    /// The task has waited five seconds for a lock whose guard it acquired itself, and no work has
-    /// run under that guard in the meantime.
+    /// The task has waited about five seconds for itself: for an idle guard that it acquired, for a
+    /// guard whose work needs a lock that the caller holds, or behind a future that it no longer
+    /// polls.
     ///
     /// See [Reentrancy](crate::InterProcessMutex#reentrancy). The earlier guard is not affected.
     WouldDeadlock,
-    /// The caller has waited five seconds for its own guard, which cannot be reentered. The guard
-    /// holds semaphore leases, or a mutex with other [lock names](crate::MutexBuilder::lock_name).
+    /// Like [`WouldDeadlock`](Self::WouldDeadlock), for a guard that cannot be reentered. It holds
+    /// semaphore leases, or a mutex with other [lock names](crate::MutexBuilder::lock_name).
     NotReentrant,
     /// The given guard was not acquired from the write lock of this read-write lock. No request was
     /// sent.
@@ -58,12 +59,15 @@ impl fmt::Display for LockError {
                 "this task is waiting for its own guard; to reenter the lock, wrap both calls in \
                  zk_recipes::reentrant, or make this call inside that guard's run or with_lock; if \
                  other code will release the guard, have it use Guard::run, or wait with \
-                 acquire_timeout"
+                 acquire_timeout; also check for locks taken in opposite orders, and for lock \
+                 futures that are no longer polled"
             ),
             Self::NotReentrant => write!(
                 f,
                 "this task is waiting for its own guard, which cannot be reentered; release the \
-                 guard first, or use an InterProcessMutex with the same lock names for both calls"
+                 guard first, or use an InterProcessMutex with the same lock names for both calls; \
+                 if other code will release the guard, have it use Guard::run, or wait with \
+                 acquire_timeout"
             ),
             Self::WriteLockNotHeld => write!(
                 f,

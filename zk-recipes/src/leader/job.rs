@@ -12,7 +12,6 @@ use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use zk_client::Multi;
@@ -20,9 +19,9 @@ use zk_client::Multi;
 use super::active_term::{ActiveTerm, TermEnd};
 use super::candidate::Candidate;
 use crate::error::{ElectionError, Error, ErrorKind};
-use crate::guard::{FencingToken, Guard, GuardWatcher, WeakGuard};
+use crate::guard::{FencingToken, Guard, GuardTask, GuardWatcher, WeakGuard};
 use crate::kit::hold::state::{HoldState, LossReason};
-use crate::locks::Running;
+use crate::locks::poll_under;
 
 /// Limits the advance warning of the safety deadline to this fraction of the session timeout.
 ///
@@ -106,7 +105,7 @@ impl LeaderTerm {
     /// # Panics
     ///
     /// Panics if called outside a tokio runtime.
-    pub fn spawn<F>(&self, work: F) -> JoinHandle<Result<F::Output, Error>>
+    pub fn spawn<F>(&self, work: F) -> GuardTask<F::Output>
     where
         F: Future<Output: Send> + Send + 'static,
     {
@@ -127,7 +126,7 @@ impl LeaderTerm {
     pub fn spawn_blocking<R: Send + 'static>(
         &self,
         work: impl FnOnce(&Guard) -> R + Send + 'static,
-    ) -> JoinHandle<Result<R, Error>> {
+    ) -> GuardTask<R> {
         match self.guard() {
             Some(guard) => guard.spawn_blocking(work),
             None => self.ended(),
@@ -135,13 +134,13 @@ impl LeaderTerm {
     }
 
     /// Returns a task that reports why the term has ended.
-    fn ended<R: Send + 'static>(&self) -> JoinHandle<Result<R, Error>> {
+    fn ended<R: Send + 'static>(&self) -> GuardTask<R> {
         let loss = match self.watcher.state() {
             HoldState::Lost(loss) => loss,
             _ => LossReason::HandedOver,
         };
         let error = Error::lost(self.watcher.recipe_path(), loss);
-        tokio::spawn(async { Err(error) })
+        GuardTask::failed(error)
     }
 
     /// Starts a multi that commits only if the leader's node still exists. See
@@ -214,7 +213,7 @@ where
         watcher: watcher.clone(),
         cancellation: cancellation.clone(),
     };
-    let running = term.guard.upgrade().map(Running::new);
+    let guard = term.guard.upgrade();
     let job = async {
         let mut job = Box::pin(async move { job(job_term).await });
         // Declared after the job, so that it is dropped first.
@@ -225,8 +224,8 @@ where
                 Err(panic) => Poll::Ready(Err(panic)),
             }
         },));
-        match &running {
-            Some(running) => running.poll(job).await,
+        match &guard {
+            Some(guard) => poll_under(guard, job).await,
             None => job.await,
         }
     };

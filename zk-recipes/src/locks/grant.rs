@@ -4,13 +4,18 @@
 //! holds, and the node is deleted when the last share is released. Counting per node lets a
 //! multi-lock and its members reenter each other and be released in any order.
 
-use std::sync::Arc;
+use std::cmp::max_by_key;
+use std::pin::pin;
+use std::sync::{Arc, Weak};
 
+use tokio::sync::watch;
 use zk_client::Client;
 
-use super::level::{Level, Location, Position};
+use super::deadlock::{Location, Usage, Wait};
+use super::level::Level;
 use super::lock::{LockKind, QueueLock};
 use super::scope;
+use crate::error::LockError;
 use crate::kit::contention::queue::Queue;
 use crate::kit::hold::{Hold, HoldWatcher};
 
@@ -27,6 +32,7 @@ pub(super) struct Grant {
 pub(crate) struct Share {
     pub(super) grant: Arc<Grant>,
     pub(super) level: Arc<Level>,
+    pub(super) usage: Arc<Usage>,
     /// The queue of the lock instance that reentered the node. Its client may have a different
     /// namespace than the client that acquired the node.
     view: Option<Arc<Queue>>,
@@ -36,49 +42,92 @@ impl Share {
     /// Creates the first share of a node that cannot be reentered.
     pub(crate) fn new(path: zk_proto::ZPath<'_>, hold: Hold) -> Arc<Self> {
         let location = Location::new(hold.user_client(), path);
-        Self::first(&location, Grant { hold, lock: None }, Position::default())
+        let grant = Arc::new(Grant { hold, lock: None });
+        Self::acquired(&location, grant, Arc::default(), None)
     }
 
-    pub(super) fn first(location: &Location, grant: Grant, position: Position) -> Arc<Self> {
+    /// Creates the share of a guard that the current task has acquired.
+    pub(super) fn acquired(
+        location: &Location,
+        grant: Arc<Grant>,
+        level: Arc<Level>,
+        view: Option<Arc<Queue>>,
+    ) -> Arc<Self> {
+        let mut usage = Usage::new(location, &grant.hold, &level);
+        // The guards of a `reentrant` scope share a level, so their work must take turns.
+        usage.turn = (grant.lock.is_some() && scope::is_counting()).then(watch::Sender::default);
         Arc::new(Self {
-            level: Level::new(location, &grant.hold, position),
-            grant: Arc::new(grant),
-            view: None,
+            grant,
+            level,
+            usage: usage.register(),
+            view,
         })
     }
 
-    /// Returns another share of the same node. `view` replaces this share's view, if given.
-    pub(super) fn nested(&self, position: Position, view: Option<&Arc<Queue>>) -> Arc<Self> {
-        Arc::new(Self {
-            grant: Arc::clone(&self.grant),
-            level: Level::new(&self.level.location, self.hold(), position),
-            view: view.or(self.view.as_ref()).cloned(),
-        })
+    pub(super) fn location(&self) -> &Location {
+        &self.usage.location
     }
 
-    /// Returns this share and the caller's other shares of the same acquisition.
-    fn with_related(self: &Arc<Self>) -> Vec<Arc<Self>> {
-        let mut related = scope::held(|other| {
-            other.level.location == self.level.location
-                && other.hold().token() == self.hold().token()
-        });
-        related.shares.push(Arc::clone(self));
-        related.shares
+    /// Returns whether this share's work must call [`for_work`](Self::for_work) first.
+    pub(crate) fn takes_turns(&self) -> bool {
+        self.usage.turn.is_some()
     }
 
-    /// Returns a share for a task that the caller spawns. It excludes what the caller excludes.
-    pub(crate) fn for_spawned_task(self: &Arc<Self>) -> Arc<Self> {
-        self.nested(Position::beside(deepest(&self.with_related())), None)
-    }
-
-    /// Waits until no concurrent work runs at the caller's level, and returns a share that keeps it
-    /// that way.
-    pub(crate) async fn take_turn(self: &Arc<Self>) -> Arc<Self> {
-        let related = self.with_related();
-        if !related.iter().any(|share| share.is_exclusive()) {
-            return Arc::clone(self);
+    /// Returns the share that this one's work runs under, once it is this share's turn.
+    ///
+    /// The work excludes what the caller excludes, wherever the future is polled.
+    pub(crate) fn for_work(
+        self: &Arc<Self>,
+        is_spawned: bool,
+    ) -> impl Future<Output = Result<Arc<Self>, LockError>> + use<> {
+        let is_related = |other: &Self| {
+            other.location() == self.location() && other.hold().token() == self.hold().token()
+        };
+        let mut related = scope::held(is_related).shares;
+        related.push(Arc::clone(self));
+        let is_exclusive = related.iter().any(|share| share.is_exclusive());
+        let (share, mut level) = (Arc::clone(self), Arc::clone(deepest(&related)));
+        async move {
+            if is_exclusive && let Some(turn) = &share.usage.turn {
+                level = share.take_turn(turn, level).await?;
+            }
+            let usage = match is_spawned {
+                // The spawned task is not the caller, and may run without anyone waiting for it.
+                true => Arc::new(Usage::new(share.location(), share.hold(), &level)),
+                false => Arc::clone(&share.usage),
+            };
+            Ok(Arc::new(Self {
+                grant: Arc::clone(&share.grant),
+                level,
+                usage,
+                view: share.view.clone(),
+            }))
         }
-        self.nested(Position::inside(deepest(&related)).await, None)
+    }
+
+    /// Enters `outer`, or joins this share's other work if that has already entered a level.
+    async fn take_turn(
+        &self,
+        turn: &watch::Sender<Weak<Level>>,
+        outer: Arc<Level>,
+    ) -> Result<Arc<Level>, LockError> {
+        let mut current = turn.subscribe();
+        let wait = Wait::for_turn(&self.usage, &outer);
+        let (mut enter, mut stuck) = (pin!(outer.enter()), pin!(wait.stuck()));
+        loop {
+            if let Some(level) = current.borrow_and_update().upgrade() {
+                return Ok(max_by_key(level, Arc::clone(&outer), |it| it.depth));
+            }
+            tokio::select! {
+                biased;
+                level = &mut enter => {
+                    turn.send_replace(Arc::downgrade(&level));
+                    return Ok(level);
+                }
+                _ = current.changed() => {}
+                _ = &mut stuck => return Err(LockError::WouldDeadlock),
+            }
+        }
     }
 
     /// Returns whether the node is a reentrant lock that excludes all other holders.
@@ -89,11 +138,6 @@ impl Share {
 
     pub(crate) fn hold(&self) -> &Hold {
         &self.grant.hold
-    }
-
-    /// Records that the share is in use.
-    pub(crate) fn touch(&self) {
-        self.level.count_run(0);
     }
 
     pub(crate) fn is_last(self: &Arc<Self>) -> bool {

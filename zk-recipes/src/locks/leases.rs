@@ -12,7 +12,6 @@
 //!   limit. This alone enforces the limit. The mutex provides fairness and prevents deadlocks.
 //! * Only the mutex holder waits with a lease node, or watches the list of leases.
 
-use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,8 +20,7 @@ use tokio::time::{Instant, sleep_until};
 use zk_client::{Client, CreateMode, ErrorCode};
 use zk_proto::{ZPath, ZPathBuf};
 
-use super::level::{DEADLOCK_TIMEOUT, Location};
-use super::scope;
+use super::deadlock::{Location, Wait};
 use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::Guard;
 use crate::inspect::participant::Explanation;
@@ -195,30 +193,26 @@ impl Semaphore {
     pub(super) async fn acquire_many(&self, requested: u32) -> Result<Guard, Error> {
         self.validate_count(requested)?;
         let timeout = WaitTimeout::default();
-        let guard = tokio::select! {
-            biased;
-            guard = Box::pin(self.acquire_with_retry(requested, &timeout)) => guard?,
-            error = self.deadlock(requested) => {
-                return Err(Error::new(self.path().as_str(), ErrorKind::Lock(error)));
-            }
-        };
+        let guard = Box::pin(self.acquire_with_retry(requested, &timeout)).await?;
         Ok(guard.expect("an untimed wait does not time out"))
     }
 
     /// Completes if the caller's own leases leave too few for `requested` more.
-    async fn deadlock(&self, requested: u32) -> LockError {
+    async fn deadlock(&self, requested: u32, timeout: &WaitTimeout) -> Error {
         let location = Location::new(&self.inner.leases.client, self.path());
-        let enclosing = scope::held(|share| share.level.location == location).shares;
-        let held = BTreeSet::from_iter(enclosing.into_iter().map(|share| share.hold().token()));
-        match self.inner.count.fixed() {
-            Some(limit) if held.len() > (limit - requested) as usize => {
-                tokio::time::sleep(DEADLOCK_TIMEOUT).await;
+        let is_semaphore = self.inner.count.fixed() != Some(1);
+        let wait = Wait::for_node(&location, !timeout.is_unlimited(), is_semaphore);
+        loop {
+            let own = i64::try_from(wait.stuck().await).unwrap_or(i64::MAX);
+            match self.inner.count.get().await {
+                Ok(limit) if own <= limit - i64::from(requested) => {}
+                Ok(_) => {
+                    let kind = ErrorKind::Lock(LockError::NotReentrant);
+                    return Error::new(self.path().as_str(), kind);
+                }
+                Err(error) => return error,
             }
-            // With more leases, it is common for one task to acquire them all for its workers.
-            Some(1) => location.own_guard_is_idle().await,
-            _ => std::future::pending().await,
         }
-        LockError::NotReentrant
     }
 
     /// Waits for the deletes of the nodes that this client has dropped.
@@ -268,9 +262,12 @@ impl Semaphore {
             path: self.path(),
             is_keyed: false,
         };
-        let holds = info
-            .wait(pin!(self.wait_for_leases(requested, timeout)))
-            .await?;
+        let wait = pin!(self.wait_for_leases(requested, timeout));
+        let holds = tokio::select! {
+            biased;
+            holds = info.wait(wait) => holds?,
+            error = self.deadlock(requested, timeout) => return Err(error),
+        };
         holds.iter().flatten().for_each(|hold| hold.report_as(info));
         Ok(holds.map(|holds| Guard::from_holds(self.path(), holds)))
     }

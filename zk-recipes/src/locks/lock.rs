@@ -15,10 +15,11 @@ use tokio::task::coop;
 use zk_client::Outcome;
 use zk_proto::ZPath;
 
+use super::deadlock::{Location, Wait};
 use super::grant::{Grant, Share, deepest};
 use super::keyed::LocalTurn;
-use super::level::{DEADLOCK_TIMEOUT, Location, Position};
-use super::scope::{self, reentrant};
+use super::level::Level;
+use super::scope;
 use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::Guard;
 use crate::inspect::participant::Explanation;
@@ -145,28 +146,24 @@ impl QueueLock {
         timeout: &WaitTimeout,
         wait: impl Future<Output = Result<Option<Hold>, AttemptError>>,
     ) -> Result<Option<Guard>, Error> {
-        // The caller can be nested in a guard that it cannot reenter, if their lock names differ.
-        let enclosing = || scope::held(|it| it.level.location == self.location).shares;
-        let is_stuck = timeout.is_unlimited() && !enclosing().is_empty();
-        let wait = pin!(wait);
+        let (wait, is_timed) = (pin!(wait), !timeout.is_unlimited());
+        let registered = Wait::for_node(&self.location, is_timed, false);
         let hold = tokio::select! {
             biased;
             hold = self.info().wait(wait) => hold,
-            error = self.deadlock(), if timeout.is_unlimited() => return Err(error),
-            () = async { tokio::time::sleep(DEADLOCK_TIMEOUT).await }, if is_stuck => {
-                return Err(self.error(LockError::NotReentrant));
+            _ = registered.stuck() => {
+                // An enclosing guard was not reentered if its lock names differ.
+                let enclosing = scope::held(|it| *it.location() == self.location).shares;
+                return Err(self.error(match enclosing.is_empty() {
+                    true => LockError::WouldDeadlock,
+                    false => LockError::NotReentrant,
+                }));
             }
         };
         let hold = hold.map_err(|error| {
             Error::from_attempt(self.path(), error).with_outcome(Outcome::NotDone)
         })?;
-        Ok(hold.map(|hold| self.first_guard(hold, Position::default())))
-    }
-
-    /// Completes if the current task appears to be waiting for its own guard.
-    async fn deadlock(&self) -> Error {
-        self.location.own_guard_is_idle().await;
-        self.error(LockError::WouldDeadlock)
+        Ok(hold.map(|hold| self.first_guard(hold, Arc::default())))
     }
 
     fn error(&self, error: LockError) -> Error {
@@ -206,15 +203,16 @@ impl QueueLock {
         // Readers exclude each other only while they are nested in the write lock.
         let must_wait = exclusive.is_some() && !held.is_counted;
         let outer = Guard::from_shares(self.path(), vec![Arc::clone(share)]);
-        let position = match must_wait {
-            false => Position::beside(level),
-            true => tokio::select! {
+        let wait = must_wait.then(|| Wait::inside(&self.location, level, !timeout.is_unlimited()));
+        let level = match wait {
+            None => Arc::clone(level),
+            Some(wait) => tokio::select! {
                 biased;
-                position = Position::inside(level) => position,
+                inner = level.enter() => inner,
                 // The error is returned below.
-                _ = outer.lost() => Position::default(),
+                _ = outer.lost() => Arc::default(),
                 () = timeout.expired() => return Ok(None),
-                error = self.deadlock(), if timeout.is_unlimited() => return Err(error),
+                _ = wait.stuck() => return Err(self.error(LockError::WouldDeadlock)),
             },
         };
         let watcher = share.hold().watcher();
@@ -226,9 +224,10 @@ impl QueueLock {
         if same_side.is_none()
             && let Some(reader) = Box::pin(self.downgrade(share)).await?
         {
-            return Ok(Some(self.first_guard(reader, position)));
+            return Ok(Some(self.first_guard(reader, level)));
         }
-        let share = share.nested(position, Some(&self.queue));
+        let (grant, view) = (Arc::clone(&share.grant), Arc::clone(&self.queue));
+        let share = Share::acquired(&self.location, grant, level, Some(view));
         if !held.is_counted {
             scope::record(&share);
         }
@@ -245,10 +244,10 @@ impl QueueLock {
     }
 
     /// Returns the first guard for a node of this lock.
-    pub(super) fn first_guard(&self, hold: Hold, position: Position) -> Guard {
+    pub(super) fn first_guard(&self, hold: Hold, level: Arc<Level>) -> Guard {
         hold.report_as(self.info());
         let lock = Some(self.clone());
-        let share = Share::first(&self.location, Grant { hold, lock }, position);
+        let share = Share::acquired(&self.location, Arc::new(Grant { hold, lock }), level, None);
         scope::record(&share);
         Guard::from_shares(self.path(), vec![share])
     }
@@ -259,8 +258,7 @@ pub(super) async fn with_lock<W: IntoFuture>(
     acquire: impl Future<Output = Result<Guard, Error>>,
     work: impl FnOnce(Guard) -> W,
 ) -> Result<W::Output, Error> {
-    // In a scope of its own, the acquisition is never counted, so it excludes concurrent calls.
-    let guard = Box::pin(reentrant(acquire)).await?;
+    let guard = scope::uncounted(Box::pin(acquire)).await?;
     // Without the box, the size of the future would multiply with each nested call.
     let mut work = Box::pin(async { work(guard.clone()).await });
     let output = guard.run_here(StopWhen::default(), work.as_mut()).await;
@@ -393,7 +391,7 @@ macro_rules! acquiring {
             ///   for a write lock and the caller holds only the read lock.
             /// * [`WouldDeadlock`](crate::LockError::WouldDeadlock) or
             ///   [`NotReentrant`](crate::LockError::NotReentrant) if the caller has been waiting
-            ///   for its own guard for five seconds.
+            ///   for its own guard for about five seconds.
             ///
             /// # Panics
             ///

@@ -7,8 +7,10 @@
 //! |---|---|
 //! | [`grant`] | Sharing a granted node between guards |
 //! | [`scope`] | Finding the guards that the caller is nested in |
-//! | [`level`] | Excluding concurrent nested acquisitions, and detecting self-deadlock |
+//! | [`level`] | Excluding concurrent nested acquisitions |
+//! | [`deadlock`] | Detecting a task that waits for itself |
 
+mod deadlock;
 mod grant;
 mod keyed;
 mod leases;
@@ -21,6 +23,7 @@ mod read_write;
 mod scope;
 mod semaphore;
 
+pub(crate) use deadlock::{InUse, WeakUsage};
 pub(crate) use grant::Share;
 pub use keyed::KeyedMutex;
 pub(crate) use keyed::LocalTurn;
@@ -30,5 +33,5 @@ pub use mutex::{InterProcessMutex, MutexBuilder};
 pub use pending_acquire::PendingAcquire;
 pub use read_write::{InterProcessReadWriteLock, ReadLock, ReadWriteLockBuilder, WriteLock};
 pub use scope::reentrant;
-pub(crate) use scope::{Running, is_in_reentrant};
+pub(crate) use scope::{call_under, poll_under};
 pub use semaphore::{InterProcessSemaphoreMutex, InterProcessSemaphoreV2, SemaphoreBuilder};

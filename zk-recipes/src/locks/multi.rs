@@ -14,7 +14,7 @@ use super::leases::Semaphore;
 use super::lock::{QueueLock, scoped_locking};
 use super::mutex::InterProcessMutex;
 use super::read_write::{ReadLock, WriteLock};
-use super::scope::Running;
+use super::scope::poll_under;
 use super::semaphore::{InterProcessSemaphoreMutex, InterProcessSemaphoreV2};
 use crate::error::{Error, ErrorKind};
 use crate::guard::Guard;
@@ -305,18 +305,16 @@ impl InterProcessMultiLock {
         loop {
             let mut held = None::<Guard>;
             for member in &*self.members {
-                let acquire = Box::pin(member.acquire(mode));
-                // A concurrent call that waits for these members is not deadlocked.
-                let running = held.clone().map(Running::new);
+                let mut acquire = Box::pin(member.acquire(mode));
                 let next = match &held {
                     None => acquire.await,
                     Some(held) => tokio::select! {
                         biased;
                         _ = held.lost() => break,
-                        next = acquire => next,
+                        // To deadlock detection, this wait is the work of the earlier members.
+                        next = poll_under(held, acquire.as_mut()) => next,
                     },
                 };
-                drop(running);
                 held = Some(match (held, next) {
                     (None, Ok(next)) => next,
                     (Some(held), Ok(next)) => held.merge(next, &paths),

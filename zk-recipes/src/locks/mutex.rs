@@ -104,8 +104,9 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 /// ```
 ///
 /// Without it, the second call fails with [`WouldDeadlock`](crate::LockError::WouldDeadlock) after
-/// five seconds. That happens whenever a task waits without a timeout for a guard that it acquired
-/// itself, and no work has run under that guard for as long.
+/// about five seconds. That happens whenever a task waits without a timeout for a guard that it
+/// acquired itself and that is not in use. A guard is in use while its `run` is being polled, or a
+/// task that it spawned is being awaited.
 ///
 /// # Other recipes on the same path
 ///

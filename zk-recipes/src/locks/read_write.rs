@@ -3,10 +3,11 @@
 //! This module defines the node names and the ordering rules. The rest of the implementation is
 //! shared with the other [locks](super::lock).
 
+use std::sync::Arc;
+
 use zk_client::{Client, IntoPath};
 use zk_proto::ZPath;
 
-use super::level::Position;
 use super::lock::{LockKind, QueueLock, queueing_lock, queueing_options};
 use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::Guard;
@@ -223,7 +224,7 @@ impl InterProcessReadWriteLock {
         let Some(reader) = lock.downgrade(share).await? else {
             return Ok(writer);
         };
-        let reader = lock.first_guard(reader, Position::beside(&share.level));
+        let reader = lock.first_guard(reader, Arc::clone(&share.level));
         writer.release().await?;
         Ok(reader)
     }

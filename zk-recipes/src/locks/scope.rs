@@ -13,6 +13,7 @@ use std::sync::{Arc, Weak};
 
 use tokio::task;
 
+use super::deadlock::{Usage, WeakUsage};
 use super::grant::Share;
 use crate::guard::Guard;
 use crate::sync::Mutex;
@@ -29,6 +30,8 @@ enum Frame {
     Guard(Guard),
     /// The scope's first share of each lock that it holds.
     Reentrant(Arc<Mutex<Vec<Weak<Share>>>>),
+    /// Hides the enclosing `reentrant` scope from an acquisition, which is then never counted.
+    Uncounted,
 }
 
 impl Frame {
@@ -80,9 +83,10 @@ impl Frame {
 /// * The scope can reenter a lock until the *first* of its guards for that lock is released. Later
 ///   acquisitions join the queue, so overlapping guards cannot keep other clients waiting forever.
 /// * Tasks that `work` spawns are not in the scope.
-/// * A thread does one thing at a time. If `work` runs futures concurrently, as with `join!`, their
-///   `with_lock` and [`run`](Guard::run) calls still exclude each other. **Guards that they merely
-///   hold do not.**
+/// * The work of different guards never overlaps, even if `work` starts it concurrently, as with
+///   `join!`. [`run`](Guard::run), [`spawn`](Guard::spawn),
+///   [`spawn_blocking`](Guard::spawn_blocking) and `with_lock` wait for their turn. **Guards that
+///   are merely held do not exclude each other.**
 ///
 /// # Cancellation
 ///
@@ -93,32 +97,20 @@ pub async fn reentrant<F: IntoFuture>(work: F) -> F::Output {
     poll_fn(|cx| frame.enter(|| work.as_mut().poll(cx))).await
 }
 
-/// Work that is running under a guard, and that can reenter the guard's locks.
-pub(crate) struct Running(Guard);
-
-impl Running {
-    pub(crate) fn new(guard: Guard) -> Self {
-        for share in guard.shares() {
-            share.level.count_run(1);
-        }
-        Self(guard)
-    }
-
-    pub(crate) fn call<R>(&self, work: impl FnOnce() -> R) -> R {
-        Frame::Guard(self.0.clone()).enter(work)
-    }
-
-    pub(crate) async fn poll<F: Future>(&self, mut work: Pin<&mut F>) -> F::Output {
-        poll_fn(|cx| self.call(|| work.as_mut().poll(cx))).await
-    }
+/// Runs `acquire` so that it excludes the other guards of an enclosing [`reentrant`] scope.
+pub(super) async fn uncounted<F: Future>(mut acquire: Pin<Box<F>>) -> F::Output {
+    poll_fn(|cx| Frame::Uncounted.enter(|| acquire.as_mut().poll(cx))).await
 }
 
-impl Drop for Running {
-    fn drop(&mut self) {
-        for share in self.0.shares() {
-            share.level.count_run(-1);
-        }
-    }
+/// Calls `work` under `guard`, so that it can reenter the guard's locks.
+pub(crate) fn call_under<R>(guard: &Guard, work: impl FnOnce() -> R) -> R {
+    let _in_use = WeakUsage::of(guard).start();
+    Frame::Guard(guard.clone()).enter(work)
+}
+
+/// Like [`call_under`], for a future.
+pub(crate) async fn poll_under<F: Future>(guard: &Guard, mut work: Pin<&mut F>) -> F::Output {
+    poll_fn(|cx| call_under(guard, || work.as_mut().poll(cx))).await
 }
 
 /// Returns the frames of the current task, innermost first.
@@ -130,10 +122,29 @@ fn own_frames() -> Vec<Frame> {
     })
 }
 
-/// Returns whether the caller is inside a [`reentrant`] scope.
-pub(crate) fn is_in_reentrant() -> bool {
-    let is_reentrant = |frame: &Frame| matches!(frame, Frame::Reentrant(_));
-    own_frames().iter().any(is_reentrant)
+/// Returns the first shares of the [`reentrant`] scope that counts the caller's acquisitions.
+fn counting_scope() -> Option<Arc<Mutex<Vec<Weak<Share>>>>> {
+    let is_scope = |frame: &Frame| !matches!(frame, Frame::Guard(_));
+    match own_frames().into_iter().find(is_scope)? {
+        Frame::Reentrant(acquired) => Some(acquired),
+        _ => None,
+    }
+}
+
+/// Returns whether a [`reentrant`] scope counts the caller's acquisitions.
+pub(super) fn is_counting() -> bool {
+    counting_scope().is_some()
+}
+
+/// Returns the usage of each guard whose work is the caller.
+pub(super) fn running() -> Vec<Arc<Usage>> {
+    let mut usages = Vec::new();
+    for frame in own_frames() {
+        if let Frame::Guard(guard) = frame {
+            usages.extend(guard.shares().iter().map(|it| Arc::clone(&it.usage)));
+        }
+    }
+    usages
 }
 
 /// The caller's shares of one lock.
@@ -159,6 +170,7 @@ pub(super) fn held(filter: impl Fn(&Share) -> bool) -> Held {
                 shares.extend(live.filter(|it| filter(it)));
                 is_counted.get_or_insert(!shares.is_empty());
             }
+            Frame::Uncounted => _ = is_counted.get_or_insert(false),
         }
     }
     let is_counted = is_counted.unwrap_or(false);
@@ -167,11 +179,9 @@ pub(super) fn held(filter: impl Fn(&Share) -> bool) -> Held {
 
 /// Lets the innermost [`reentrant`] scope, if any, reenter `share` for as long as it exists.
 pub(super) fn record(share: &Arc<Share>) {
-    for frame in own_frames() {
-        if let Frame::Reentrant(acquired) = frame {
-            let mut acquired = acquired.lock();
-            acquired.retain(|share| share.strong_count() > 0);
-            return acquired.push(Arc::downgrade(share));
-        }
+    if let Some(acquired) = counting_scope() {
+        let mut acquired = acquired.lock();
+        acquired.retain(|share| share.strong_count() > 0);
+        acquired.push(Arc::downgrade(share));
     }
 }

@@ -15,6 +15,7 @@ mod semaphore;
 mod shared_count;
 pub(crate) mod simulated_chaos;
 mod simulated_deadlines;
+mod simulated_deadlock;
 mod simulated_overlap;
 mod simulated_safety_deadline;
 mod simulated_semaphore;

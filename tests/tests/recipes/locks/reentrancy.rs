@@ -8,17 +8,18 @@ use futures_util::future::try_join_all;
 use testkit::cancel::{drop_after, is_pending};
 use testkit::wait::{WAIT_TIMEOUT, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat};
+use tokio::runtime::Handle;
+use tokio::sync::Barrier;
 use tokio::task::yield_now;
 use tokio::time::sleep;
 use zk_client::{BoxFuture, Client, OpCode, Outcome};
 use zk_recipes::{
     Error, Guard, InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
-    InterProcessSemaphoreMutex, InterProcessSemaphoreV2, KeyedMutex, LeaderSelector, LockError,
-    reentrant,
+    InterProcessSemaphoreMutex, LockError, reentrant,
 };
 
 use super::helpers::{new_mutex, simulated_server};
-use crate::support::{assert_kind, assert_message, assert_times_out, fails, ok};
+use crate::support::{assert_kind, assert_times_out, fails, ok};
 
 async fn setup(name: &str) -> (RecipeFixture, Client, InterProcessMutex) {
     let fixture = RecipeFixture::new(&format!("reentrant-{name}")).await;
@@ -266,15 +267,22 @@ async fn guard_that_outlives_with_lock_keeps_excluding_its_siblings() {
 #[tokio::test]
 async fn concurrent_nested_acquisitions_exclude_each_other() {
     let (_fixture, _client, mutex) = setup("nested").await;
-    let section = Section::default();
-    let visit = async |method| {
-        let guard = match method % 3 {
+    let section = Arc::new(Section::default());
+    let visit = async |n| {
+        let guard = match n % 3 {
             0 => mutex.acquire().await?,
             1 => mutex.acquire_timeout(WAIT_TIMEOUT).await?,
             _ => return mutex.with_lock(|_| section.visit()).await,
         };
         yield_now().await;
-        guard.run(section.visit()).await
+        let (section, runtime) = (Arc::clone(&section), Handle::current());
+        let visit = async move { section.visit().await };
+        let task = match n / 3 % 3 {
+            0 => return guard.run(visit).await,
+            1 => guard.spawn(visit),
+            _ => guard.spawn_blocking(move |_| runtime.block_on(visit)),
+        };
+        task.await.unwrap()
     };
     let visit_all = || try_join_all((0..20).map(&visit));
     ok(mutex.with_lock(|_| visit_all())).await.unwrap();
@@ -291,6 +299,34 @@ async fn concurrent_nested_acquisitions_exclude_each_other() {
     };
     ok(reentrant(under_bare_guard)).await;
     assert_eq!(section.visits(), 5 * 20);
+}
+
+#[tokio::test]
+async fn work_under_one_guard_of_a_reentrant_scope_is_concurrent_and_reenters() {
+    let (_fixture, _client, mutex) = setup("one-guard").await;
+    let work = async || {
+        let (guard, barrier) = (mutex.acquire().await.unwrap(), Arc::new(Barrier::new(3)));
+        let tasks = [0, 1].map(|_| {
+            let (mutex, barrier) = (mutex.clone(), Arc::clone(&barrier));
+            guard.spawn(async move {
+                barrier.wait().await;
+                mutex.with_lock(async |_| ()).await.unwrap();
+            })
+        });
+        let wait_for_tasks = guard.run(async {
+            barrier.wait().await;
+            for task in tasks {
+                task.await.unwrap().unwrap();
+            }
+        });
+        wait_for_tasks.await.unwrap();
+    };
+    with_timeout(reentrant(async {
+        work().await;
+        let _outer = mutex.acquire().await.unwrap();
+        tokio::join!(work(), work(), work());
+    }))
+    .await;
 }
 
 #[tokio::test]
@@ -326,7 +362,7 @@ async fn readers_reenter_concurrently_past_a_waiting_writer_and_cannot_upgrade()
     let reader = outer.read_lock().acquire().await.unwrap();
     let _writer = outer.write_lock().enter().await.unwrap();
     let work = reader.run(async {
-        let barrier = tokio::sync::Barrier::new(2);
+        let barrier = Barrier::new(2);
         let read = || inner.read_lock().with_lock(|_| barrier.wait());
         tokio::try_join!(read(), read()).unwrap();
         let write = inner.write_lock();
@@ -465,93 +501,6 @@ async fn overlapping_guards_in_one_scope_do_not_starve_another_client() {
         () = local => unreachable!(),
         guard = remote => drop(guard.unwrap()),
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn waiting_for_own_guard_fails_and_names_the_remedy() {
-    let client = simulated_server().client(LONG_SESSION).await;
-    let mutex = new_mutex(&client);
-    let keyed = KeyedMutex::new(&client, "/keyed").unwrap();
-    let lock = InterProcessReadWriteLock::new(&client, "/read-write").unwrap();
-    let twice = async |mutex: &InterProcessMutex| {
-        let first = mutex.acquire().await.unwrap();
-        let error = mutex.acquire().await.unwrap_err();
-        assert!(first.is_held());
-        error
-    };
-    let joined = async { tokio::try_join!(mutex.acquire(), mutex.acquire()).unwrap_err() };
-    let upgrade = async {
-        let _reader = lock.read_lock().acquire().await.unwrap();
-        lock.write_lock().acquire().await.unwrap_err()
-    };
-    for error in [
-        with_timeout(twice(&mutex)).await,
-        with_timeout(twice(&keyed.key("a").unwrap())).await,
-        with_timeout(joined).await,
-        with_timeout(upgrade).await,
-        ok(mutex.with_lock(|_| twice(&mutex))).await,
-    ] {
-        assert_kind!(error, Lock(LockError::WouldDeadlock));
-        assert_message(&error, "wrap both calls in zk_recipes::reentrant");
-    }
-
-    let one = InterProcessSemaphoreMutex::new(&client, "/one").unwrap();
-    let two = InterProcessSemaphoreV2::new(&client, "/two", 2).unwrap();
-    let renamed = InterProcessMutex::builder(&client, mutex.path()).lock_name("other-");
-    let renamed = renamed.extra_lock_name("lock-").build().unwrap();
-    let _lease = one.acquire().await.unwrap();
-    for error in [
-        fails(one.acquire()).await,
-        ok(two.with_lock(|_| two.acquire_many(2)))
-            .await
-            .unwrap_err(),
-        ok(mutex.with_lock(|_| renamed.acquire()))
-            .await
-            .unwrap_err(),
-    ] {
-        assert_kind!(error, Lock(LockError::NotReentrant));
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn waiting_for_running_work_of_the_same_task_is_not_a_deadlock() {
-    let client = simulated_server().client(LONG_SESSION).await;
-    let (mutex, minute) = (new_mutex(&client), Duration::from_secs(60));
-    let both = || try_join_all([0, 1].map(|_| mutex.with_lock(|_| sleep(minute))));
-    both().await.unwrap();
-    mutex.with_lock(|_| both()).await.unwrap().unwrap();
-
-    let selector = LeaderSelector::builder(&client, mutex.path())
-        .build()
-        .unwrap();
-    let job = selector.run(async |_| {
-        sleep(minute).await;
-        Ok::<_, Error>(())
-    });
-    let queued = async {
-        sleep(minute / 2).await;
-        mutex.with_lock(async |_| ()).await
-    };
-    tokio::try_join!(job, queued).unwrap().0.unwrap();
-
-    // Each multi-lock holds its first member while it waits for the second.
-    let second = InterProcessMutex::new(&client, "/second").unwrap();
-    let multi = InterProcessMultiLock::builder().lock(&mutex).lock(&second);
-    let multi = multi.build().unwrap();
-    drop(second.acquire().await.unwrap().spawn(sleep(minute)));
-    let both = try_join_all([0, 1].map(|_| multi.with_lock(async |_| ())));
-    both.await.unwrap();
-
-    let task = mutex.acquire().await.unwrap().spawn(sleep(minute));
-    let guard = mutex.acquire().await.unwrap();
-    task.await.unwrap().unwrap();
-    let timed = mutex.acquire_timeout(minute).await;
-    assert!(timed.unwrap_err().is_timed_out() && guard.is_held());
-
-    let other_task = tokio::spawn(async move { mutex.acquire().await });
-    sleep(minute).await;
-    drop(guard);
-    drop(other_task.await.unwrap().unwrap());
 }
 
 #[tokio::test]

@@ -30,7 +30,8 @@ use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
 const SUSPENDED_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How often to recheck the deadline of running work. Timers stop while the machine is suspended,
-/// so one that is set for the deadline itself would fire late.
+/// so one that is set for the deadline itself would fire late. The polls also show deadlock
+/// detection that the work has not been abandoned.
 const DEADLINE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// One or more locks or leases that must all be held. Cheap to clone.
@@ -90,7 +91,8 @@ impl HoldSet {
     ) -> Result<F::Output, StopReason> {
         let mut stopped = pin!(self.wait_until(|| {
             let remaining = self.time_until_stop(when)?;
-            Ok(remaining.map(|remaining| remaining.min(DEADLINE_POLL_INTERVAL)))
+            let remaining = remaining.unwrap_or(Duration::MAX);
+            Ok(Some(remaining.min(DEADLINE_POLL_INTERVAL)))
         }));
         let mut work = pin!(work);
         std::future::poll_fn(|cx| {

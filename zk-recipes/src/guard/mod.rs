@@ -5,9 +5,11 @@
 //! its last guard is released or dropped. A [`GuardWatcher`] observes the same state without
 //! keeping the lock held. This module does not depend on which recipe created the nodes.
 
+mod work;
+
 use std::fmt;
 use std::future::poll_fn;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -15,6 +17,8 @@ use tokio::task::{JoinHandle, coop};
 use zk_client::{Client, Multi, Outcome};
 use zk_proto::{SessionId, ZPath, ZPathBuf, Zxid};
 
+pub use self::work::GuardTask;
+pub(crate) use self::work::Owning;
 use crate::error::{Error, ErrorKind};
 use crate::kit::hold::set::HoldSet;
 use crate::kit::hold::state::{HoldState, LossReason};
@@ -23,7 +27,7 @@ use crate::kit::hold::{Hold, HoldWatcher};
 use crate::kit::node::ANY_VERSION;
 use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::stream::{Unfold, stream};
-use crate::locks::{Running, Share, is_in_reentrant};
+use crate::locks::{Share, WeakUsage};
 use crate::operation::Operation;
 use crate::revocation::Revocations;
 
@@ -306,7 +310,7 @@ impl Guard {
     /// opened a new one. The caveats of [`run`](Self::run) apply.
     pub fn safe_for(&self) -> Duration {
         // A thread that checks the deadline is working, so its guard is not a deadlock.
-        self.shares().iter().for_each(|share| share.touch());
+        drop(WeakUsage::of(self).start());
         self.inner.watcher.safe_for()
     }
 
@@ -429,247 +433,6 @@ impl Guard {
         self.hold_set().wait_for_state(loss).await
     }
 
-    /// Runs `work`, canceling it before another client can acquire the lock.
-    ///
-    /// If `work` is canceled, it is dropped at its current await point, and the returned error
-    /// explains why. `work` can be any [`IntoFuture`], including a client request.
-    ///
-    /// If this guard holds a mutex, a read lock or a write lock, `work` can
-    /// [acquire it again](crate::InterProcessMutex#reentrancy) without waiting.
-    ///
-    /// A connection loss alone does not interrupt the work. The work is canceled at the session's
-    /// [safety deadline](Client::safe_for), the earliest time at which the ensemble could expire
-    /// the session. Use [`run_until`](Self::run_until) to cancel earlier or later.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let server = zk_server_lite::ZkServer::start().await?;
-    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-    /// # let mutex = zk_recipes::InterProcessMutex::new(&client, "/locks/report")?;
-    /// let guard = mutex.acquire().await?;
-    /// let token = guard.fencing_token();
-    /// let report = guard.run(async { format!("written under {token}") }).await?;
-    /// guard.release().await?;
-    /// # assert!(report.starts_with("written"));
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// Work can only be canceled at an await point. If it blocks its thread past the deadline, its
-    /// output is discarded and an error is returned, because another client may have held the lock
-    /// in the meantime.
-    ///
-    /// Tasks that the work starts with `tokio::spawn`, `spawn_blocking` or a `JoinSet` can outlive
-    /// the lock. Use [`spawn`](Self::spawn) and [`spawn_blocking`](Self::spawn_blocking) instead.
-    ///
-    /// The deadline is valid under any network partition, subject to the assumptions listed in
-    /// [`Client::safe_for`]. Operations that must never happen twice also need a [fencing
-    /// token](Self::fencing_token).
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let server = zk_server_lite::ZkServer::start().await?;
-    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-    /// # let mutex = zk_recipes::InterProcessMutex::new(&client, "/locks/report")?;
-    /// # client.create("/config", "on").await?;
-    /// # let guard = mutex.acquire().await?;
-    /// // The outer error comes from the lock, the inner error from the request.
-    /// let config = guard.run(client.get_data("/config")).await??;
-    /// assert_eq!(&config.data[..], b"on");
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// The error's [outcome](Error::outcome) is `Unknown`, because operations that the work had
-    /// already started may have taken effect. It is `NotDone` only if `work` was never polled.
-    ///
-    /// * [`MayHaveExpired`](ErrorKind::MayHaveExpired) if the safety deadline passed, so another
-    ///   client may now hold the lock. Call [`wait_resolved`](Self::wait_resolved) and, if it
-    ///   succeeds, resume the work under this guard. Alternatively, drop the guard and acquire the
-    ///   lock again.
-    /// * [`Lost`](ErrorKind::Lost) if the lock is no longer held. Acquire it again.
-    ///
-    /// # Panics
-    ///
-    /// Panics unless called within a tokio runtime that has timers enabled.
-    ///
-    /// # Cancellation
-    ///
-    /// Cancel safe if `work` is. Dropping the future drops `work`.
-    pub async fn run<F: IntoFuture>(&self, work: F) -> Result<F::Output, Error> {
-        self.run_pinned(StopWhen::default(), pin!(work.into_future()))
-            .await
-    }
-
-    /// Runs `work` like [`run`](Self::run), but lets you choose when it is canceled.
-    ///
-    /// Depending on `when`, the work is canceled as soon as the lock is suspended, at the safety
-    /// deadline, or only once the lock is known to be lost.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let server = zk_server_lite::ZkServer::start().await?;
-    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-    /// # let mutex = zk_recipes::InterProcessMutex::new(&client, "/locks/report")?;
-    /// use zk_recipes::StopWhen;
-    ///
-    /// let guard = mutex.acquire().await?;
-    /// // The store rejects stale tokens, so the work can continue until the loss is certain.
-    /// guard.run_until(StopWhen::Lost, async { /* write, with the token */ }).await?;
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// Same as [`run`](Self::run). With [`StopWhen::Suspended`], this also returns
-    /// [`Suspended`](ErrorKind::Suspended) as soon as the guard is suspended.
-    ///
-    /// # Panics
-    ///
-    /// Panics unless called within a tokio runtime that has timers enabled.
-    ///
-    /// # Cancellation
-    ///
-    /// Cancel safe if `work` is. Dropping the future drops `work`.
-    pub async fn run_until<F: IntoFuture>(
-        &self,
-        when: StopWhen,
-        work: F,
-    ) -> Result<F::Output, Error> {
-        self.run_pinned(when, pin!(work.into_future())).await
-    }
-
-    /// Takes `work` by reference, because every async layer that owned it would double its size.
-    async fn run_pinned<F: Future>(
-        &self,
-        when: StopWhen,
-        work: Pin<&mut F>,
-    ) -> Result<F::Output, Error> {
-        if !is_in_reentrant() {
-            return self.run_here(when, work).await;
-        }
-        // The scope's guards do not exclude each other, so their work must take turns.
-        let take_turns = Box::pin(async {
-            let mut shares = Vec::new();
-            for share in self.shares() {
-                shares.push(share.take_turn().await);
-            }
-            Self::from_shares(self.recipe_path(), shares)
-        });
-        let guard = self.inner.watcher.run_until(when, take_turns).await;
-        let guard = guard.map_err(|error| error.with_outcome(Outcome::NotDone))?;
-        guard.run_here(when, work).await
-    }
-
-    /// Runs `work` at this guard's own level, without waiting for a turn.
-    pub(crate) async fn run_here<F: Future>(
-        &self,
-        when: StopWhen,
-        work: Pin<&mut F>,
-    ) -> Result<F::Output, Error> {
-        let running = Running::new(self.clone());
-        self.inner.watcher.run_until(when, running.poll(work)).await
-    }
-
-    /// Spawns a task that keeps the lock held, and runs `work` as [`run`](Self::run) does.
-    ///
-    /// The task watches the safety deadline itself, so it stops in time whatever happens to its
-    /// parent. Dropping the handle does not stop it. Call [`abort`](JoinHandle::abort) to do so.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let server = zk_server_lite::ZkServer::start().await?;
-    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-    /// # let mutex = zk_recipes::InterProcessMutex::new(&client, "/locks/report")?;
-    /// # async fn upload(_part: u32) {}
-    /// let guard = mutex.acquire().await?;
-    /// let uploads: Vec<_> = (0..3).map(|part| guard.spawn(upload(part))).collect();
-    /// drop(guard); // held until the last upload ends
-    /// for upload in uploads {
-    ///     // The outer error comes from tokio, the inner error from the lock.
-    ///     upload.await??;
-    /// }
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// The task's result has the errors of [`run`](Self::run).
-    ///
-    /// # Panics
-    ///
-    /// Panics if called outside a tokio runtime.
-    pub fn spawn<F>(&self, work: F) -> JoinHandle<Result<F::Output, Error>>
-    where
-        F: Future<Output: Send> + Send + 'static,
-    {
-        let guard = self.for_spawned_task();
-        let task = Owning {
-            work: Box::pin(work),
-            owner: guard,
-        };
-        tokio::spawn(async move {
-            let mut task = task;
-            let work = task.work.as_mut();
-            task.owner.run_here(StopWhen::default(), work).await
-        })
-    }
-
-    /// Runs `work` on tokio's blocking thread pool, and keeps the lock held until it returns.
-    ///
-    /// That holds even if the caller is canceled, leadership ends, [`Client::close`] is called or
-    /// the runtime shuts down. Nothing can keep the lock during a network partition, so split the
-    /// work into steps, and start a step only if [`safe_for`](Self::safe_for) is long enough.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let server = zk_server_lite::ZkServer::start().await?;
-    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-    /// # let mutex = zk_recipes::InterProcessMutex::new(&client, "/locks/report")?;
-    /// # fn write_page(_page: u32) {}
-    /// use std::time::Duration;
-    ///
-    /// let guard = mutex.acquire().await?;
-    /// let task = guard.spawn_blocking(|guard| {
-    ///     for page in 0..100 {
-    ///         // Writing a page takes less than a second.
-    ///         if guard.safe_for() < Duration::from_secs(1) {
-    ///             return page;
-    ///         }
-    ///         write_page(page);
-    ///     }
-    ///     100
-    /// });
-    /// assert_eq!(task.await??, 100);
-    /// guard.release().await?;
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// The task's result has the errors of [`run`](Self::run). If the lock is already lost, `work`
-    /// is not called. If the lock may have been lost or the client has been closed by the time
-    /// `work` returns, its output is discarded.
-    ///
-    /// # Panics
-    ///
-    /// Panics if called outside a tokio runtime.
-    pub fn spawn_blocking<R: Send + 'static>(
-        &self,
-        work: impl FnOnce(&Self) -> R + Send + 'static,
-    ) -> JoinHandle<Result<R, Error>> {
-        let guard = self.for_spawned_task();
-        let running = Running::new(guard.clone());
-        let work = move || running.call(|| work(&guard));
-        self.inner.watcher.spawn_blocking(work)
-    }
-
-    fn for_spawned_task(&self) -> Self {
-        let shares = self.shares().iter().map(Share::for_spawned_task);
-        Self::from_shares(self.recipe_path(), shares.collect())
-    }
-
     /// Starts a multi that commits only if the holder's node still exists.
     ///
     /// This makes writes to ZooKeeper safe even if the process has been paused. The multi begins
@@ -754,13 +517,6 @@ impl Guard {
         }
         released.map_err(|error| inner.watcher.add_loss_detail(error))
     }
-}
-
-/// Work and the value that holds its lock. The field order drops the work first, even if its task
-/// is aborted or never polled.
-pub(crate) struct Owning<W, T> {
-    pub(crate) work: W,
-    pub(crate) owner: T,
 }
 
 /// A handle that observes a [`Guard`] without keeping the lock held.

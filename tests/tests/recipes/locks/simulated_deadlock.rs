@@ -1,0 +1,235 @@
+//! Checks that a task that waits for itself gets an error, and that other long waits do not.
+
+use std::future::pending;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use futures_util::{StreamExt as _, stream};
+use testkit::wait::with_timeout;
+use tests::recipe_fixture::LONG_SESSION;
+use tokio::time::{advance, sleep, timeout};
+use zk_client::Client;
+use zk_recipes::{
+    Error, InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
+    InterProcessSemaphoreMutex, InterProcessSemaphoreV2, KeyedMutex, LeaderSelector, LockError,
+    SharedCount, StopWhen, reentrant,
+};
+
+use super::helpers::simulated_server;
+use crate::support::{assert_kind, assert_message, fails, ok};
+
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_secs(60);
+
+async fn setup() -> (Client, InterProcessMutex, InterProcessMutex) {
+    let client = simulated_server().client(LONG_SESSION).await;
+    let [a, b] = ["/a", "/b"].map(|path| InterProcessMutex::new(&client, path).unwrap());
+    (client, a, b)
+}
+
+fn multi(first: &InterProcessMutex, second: &InterProcessMutex) -> InterProcessMultiLock {
+    let builder = InterProcessMultiLock::builder();
+    builder.lock(first).lock(second).build().unwrap()
+}
+
+#[track_caller]
+fn assert_deadlock(error: &Error) {
+    assert_kind!(error, Lock(LockError::WouldDeadlock));
+    assert_message(error, "wrap both calls in zk_recipes::reentrant");
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_for_own_guard_fails_and_names_the_remedy() {
+    let (client, mutex, _) = setup().await;
+    let keyed = KeyedMutex::new(&client, "/keyed").unwrap();
+    let lock = InterProcessReadWriteLock::new(&client, "/read-write").unwrap();
+    let twice = async |mutex: &InterProcessMutex| {
+        let first = mutex.acquire().await.unwrap();
+        let error = mutex.acquire().await.unwrap_err();
+        assert!(first.is_held());
+        error
+    };
+    assert_deadlock(&with_timeout(twice(&mutex)).await);
+    assert_deadlock(&with_timeout(twice(&keyed.key("a").unwrap())).await);
+    assert_deadlock(&ok(mutex.with_lock(|_| twice(&mutex))).await);
+    assert_deadlock(&fails(async { tokio::try_join!(mutex.acquire(), mutex.acquire()) }).await);
+    let _reader = ok(lock.read_lock().acquire()).await;
+    assert_deadlock(&fails(lock.write_lock().acquire()).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_for_own_guard_that_cannot_be_reentered_fails() {
+    let (client, mutex, _) = setup().await;
+    let count = SharedCount::new(&client, "/count", 2).unwrap();
+    let one = InterProcessSemaphoreMutex::new(&client, "/one").unwrap();
+    let two = InterProcessSemaphoreV2::new(&client, "/two", 2).unwrap();
+    let shared = InterProcessSemaphoreV2::new(&client, "/shared", &count).unwrap();
+    let renamed = InterProcessMutex::builder(&client, mutex.path()).lock_name("other-");
+    let renamed = renamed.extra_lock_name("lock-").build().unwrap();
+    let one_too_many = async |semaphore: &InterProcessSemaphoreV2| {
+        let _leases = (semaphore.acquire().await?, semaphore.acquire().await?);
+        semaphore.acquire().await
+    };
+    let _lease = ok(one.acquire()).await;
+    for error in [
+        fails(one.acquire()).await,
+        fails(one_too_many(&two)).await,
+        fails(one_too_many(&shared)).await,
+        fails(async { two.with_lock(|_| two.acquire_many(2)).await? }).await,
+        fails(async { mutex.with_lock(|_| renamed.acquire()).await? }).await,
+    ] {
+        assert_kind!(error, Lock(LockError::NotReentrant));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn background_task_does_not_hide_a_wait_for_own_guard() {
+    let (_client, mutex, _) = setup().await;
+    let with_heartbeat = async || {
+        let guard = mutex.acquire().await.unwrap();
+        let nested = mutex.clone();
+        let heartbeat = guard.spawn(async move {
+            loop {
+                nested.with_lock(|_| sleep(SECOND)).await.unwrap();
+            }
+        });
+        let result = mutex.with_lock(async |_| ()).await;
+        heartbeat.abort();
+        result
+    };
+    assert_deadlock(&fails(with_heartbeat()).await);
+    assert_deadlock(&fails(reentrant(with_heartbeat())).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_behind_own_future_that_is_no_longer_polled_fails() {
+    let (_client, mutex, _) = setup().await;
+    let behind_holder = async || {
+        let mut holder = pin!(mutex.with_lock(|_| pending::<()>()));
+        timeout(SECOND, &mut holder).await.unwrap_err();
+        mutex.acquire().await
+    };
+    let behind_waiter = async || {
+        let calls = stream::iter(0..2).map(|_| mutex.with_lock(|_| sleep(SECOND)));
+        let mut calls = calls.buffer_unordered(2);
+        calls.next().await.unwrap().unwrap();
+        mutex.acquire().await
+    };
+    assert_deadlock(&fails(behind_holder()).await);
+    assert_deadlock(&fails(behind_waiter()).await);
+    assert_deadlock(&fails(async { mutex.with_lock(|_| behind_holder()).await? }).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_task_taking_two_locks_in_opposite_orders_fails() {
+    let (_client, a, b) = setup().await;
+    let nest = async |outer: &InterProcessMutex, inner: &InterProcessMutex| {
+        let work = outer.with_lock(async |_| {
+            sleep(SECOND).await;
+            inner.with_lock(async |_| ()).await
+        });
+        work.await?
+    };
+    let crossed = async || tokio::try_join!(nest(&a, &b), nest(&b, &a));
+    let (ab, ba) = (multi(&a, &b), multi(&b, &a));
+    assert_deadlock(&fails(crossed()).await);
+    assert_deadlock(&fails(async { ab.with_lock(|_| crossed()).await? }).await);
+    assert_deadlock(&fails(async { tokio::try_join!(ab.acquire(), ba.acquire()) }).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_for_running_work_of_the_same_task_is_not_a_deadlock() {
+    let (client, mutex, _) = setup().await;
+    let work = async |method| match method {
+        0 => mutex.with_lock(|_| sleep(MINUTE)).await,
+        1 => mutex.acquire().await?.spawn(sleep(MINUTE)).await.unwrap(),
+        2 => mutex.acquire().await?.run(sleep(MINUTE)).await,
+        _ => {
+            let guard = mutex.acquire_timeout(10 * MINUTE).await?;
+            guard.run_until(StopWhen::Lost, sleep(MINUTE)).await
+        }
+    };
+    let all = || try_join_all([0, 1, 2, 3, 0].map(&work));
+    all().await.unwrap();
+    mutex.with_lock(|_| all()).await.unwrap().unwrap();
+    let under_idle_guards = async {
+        let _guards = (mutex.acquire().await?, mutex.acquire().await?);
+        all().await
+    };
+    reentrant(under_idle_guards).await.unwrap();
+
+    let selector = LeaderSelector::builder(&client, mutex.path());
+    let selector = selector.build().unwrap();
+    let job = selector.run(async |_| {
+        sleep(MINUTE).await;
+        Ok::<_, Error>(())
+    });
+    let queued = async {
+        sleep(MINUTE / 2).await;
+        mutex.with_lock(async |_| ()).await
+    };
+    tokio::try_join!(job, queued).unwrap().0.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn chain_of_waits_without_a_cycle_is_not_a_deadlock() {
+    let (client, a, b) = setup().await;
+    drop(ok(b.acquire()).await.spawn(sleep(MINUTE)));
+    let both = multi(&a, &b);
+    let calls = [0, 1].map(|_| both.with_lock(|_| sleep(MINUTE)));
+    try_join_all(calls).await.unwrap();
+
+    // The lease that the first call waits for is not the one that the second call holds.
+    let semaphore = InterProcessSemaphoreV2::new(&client, "/two", 2).unwrap();
+    drop(ok(semaphore.acquire()).await.spawn(sleep(MINUTE)));
+    let first = a.with_lock(async |_| {
+        sleep(SECOND).await;
+        semaphore.with_lock(async |_| ()).await.unwrap();
+    });
+    let second = semaphore.with_lock(async |_| {
+        sleep(SECOND).await;
+        a.with_lock(async |_| ()).await.unwrap();
+    });
+    tokio::try_join!(first, second).unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_for_another_task_or_with_a_timeout_is_not_a_deadlock() {
+    let (client, mutex, _) = setup().await;
+    let semaphore = InterProcessSemaphoreV2::new(&client, "/two", 2).unwrap();
+    for job in 0..6 {
+        let lease = semaphore.acquire().await.unwrap();
+        match job % 2 {
+            0 => drop(lease.spawn(sleep(MINUTE))),
+            _ => drop(tokio::spawn(async move { lease.run(sleep(MINUTE)).await })),
+        }
+    }
+
+    let task = ok(mutex.acquire()).await.spawn(sleep(MINUTE));
+    let guard = mutex.acquire().await.unwrap();
+    task.await.unwrap().unwrap();
+    let timed = mutex.acquire_timeout(MINUTE).await;
+    assert!(timed.unwrap_err().is_timed_out() && guard.is_held());
+
+    let other_task = tokio::spawn(async move { mutex.acquire().await });
+    sleep(MINUTE).await;
+    drop(guard);
+    drop(ok(other_task).await.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn process_pause_is_not_a_deadlock() {
+    let (_client, mutex, _) = setup().await;
+    let waiter = async {
+        sleep(SECOND).await;
+        mutex.with_lock(async |_| ()).await
+    };
+    let pause = async {
+        sleep(2 * SECOND).await;
+        advance(6 * SECOND).await;
+        Ok(())
+    };
+    let holder = mutex.with_lock(|_| sleep(MINUTE));
+    tokio::try_join!(biased; waiter, pause, holder).unwrap();
+}

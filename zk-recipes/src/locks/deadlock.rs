@@ -1,0 +1,324 @@
+//! Detection of a task that waits for itself.
+//!
+//! Each guard has a [`Usage`] and each acquisition a [`Wait`], registered under the task that made
+//! the call. A wait is stuck if one of these of the same task is in its way:
+//!
+//! * A node whose guards are all idle.
+//! * A guard whose work cannot end before this wait does.
+//! * An earlier wait that is no longer polled.
+//!
+//! Failing at once would be wrong, because a guard may belong to another branch of a `join!` or may
+//! be on its way to another task. A wait therefore fails only after several checks in a row, which
+//! also keeps a process pause from looking like idleness.
+//!
+//! This module never affects exclusion. A wrong verdict costs an error.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ptr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::task;
+use tokio::time::{Instant, sleep};
+use zk_client::Client;
+use zk_proto::{ZPath, ZPathBuf};
+
+use super::level::Level;
+use super::scope;
+use crate::guard::Guard;
+use crate::kit::hold::Hold;
+use crate::kit::hold::state::HoldState;
+use crate::sync::Mutex;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Waits and running work are polled well within this time, because both have timers.
+const IDLE_AFTER: Duration = Duration::from_secs(2);
+/// The number of checks in a row that must find a wait stuck.
+const CHECKS: usize = 4;
+
+static NEXT_SERIAL: AtomicU64 = AtomicU64::new(0);
+
+thread_local! {
+    static THREAD: u64 = NEXT_SERIAL.fetch_add(1, Ordering::Relaxed);
+}
+
+/// A client and a server-side path. All views of a client agree on it, whatever their namespace.
+#[derive(Clone, Debug)]
+pub(super) struct Location {
+    registry: Arc<Registry>,
+    pub(super) path: Arc<ZPathBuf>,
+}
+
+/// One client's guards and waits.
+#[derive(Debug, Default)]
+struct Registry {
+    guards: Mutex<BTreeMap<Key, Weak<Usage>>>,
+    waits: Mutex<BTreeMap<Key, Weak<Wait>>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
+    path: Arc<ZPathBuf>,
+    caller: Caller,
+    /// The depth of the level that a wait is for. Zero for a node, and for all guards.
+    depth: usize,
+    serial: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Caller {
+    Task(task::Id),
+    /// A future in `block_on`, which has no task id.
+    Thread(u64),
+}
+
+impl Key {
+    fn at(&self, depth: usize, serial: u64) -> Self {
+        Self {
+            depth,
+            serial,
+            ..self.clone()
+        }
+    }
+}
+
+impl PartialEq for Location {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.registry, &other.registry) && self.path == other.path
+    }
+}
+
+impl Location {
+    pub(super) fn new(client: &Client, path: ZPath<'_>) -> Self {
+        Self {
+            registry: client.extension(),
+            path: Arc::new(path.prepend_chroot(client.root().as_path())),
+        }
+    }
+
+    fn new_key(&self, depth: usize) -> Key {
+        let thread = || Caller::Thread(THREAD.with(|id| *id));
+        Key {
+            path: Arc::clone(&self.path),
+            caller: task::try_id().map_or_else(thread, Caller::Task),
+            depth,
+            serial: NEXT_SERIAL.fetch_add(1, Ordering::Relaxed),
+        }
+    }
+}
+
+/// What one guard is doing with one node.
+#[derive(Debug)]
+pub(super) struct Usage {
+    pub(super) location: Location,
+    key: Key,
+    level: Arc<Level>,
+    /// For a guard that takes turns, the level at which its work is running.
+    pub(super) turn: Option<watch::Sender<Weak<Level>>>,
+    state: watch::Receiver<HoldState>,
+    /// The number of [`InUse`] values, and when it last changed.
+    uses: Mutex<(usize, Instant)>,
+    /// The untimed waits, for any lock, in the guard's work.
+    waits: Mutex<Vec<Weak<Wait>>>,
+}
+
+impl Usage {
+    pub(super) fn new(location: &Location, hold: &Hold, level: &Arc<Level>) -> Self {
+        Self {
+            location: location.clone(),
+            key: location.new_key(0),
+            level: Arc::clone(level),
+            turn: None,
+            state: hold.watcher().state.clone(),
+            uses: Mutex::new((0, Instant::now())),
+            waits: Mutex::default(),
+        }
+    }
+
+    /// Records that the current task has acquired the guard.
+    pub(super) fn register(self) -> Arc<Self> {
+        let usage = Arc::new(self);
+        let (key, entry) = (usage.key.clone(), Arc::downgrade(&usage));
+        usage.location.registry.guards.lock().insert(key, entry);
+        usage
+    }
+
+    fn is_idle(&self) -> bool {
+        let (count, since) = *self.uses.lock();
+        count == 0 && since.elapsed() >= IDLE_AFTER
+    }
+
+    /// Returns whether the guard's work waits for `target`, directly or through other guards.
+    fn depends_on(&self, target: &Wait, visited: &mut BTreeSet<u64>) -> bool {
+        let waits = self.waits.lock().clone();
+        waits.iter().filter_map(Weak::upgrade).any(|wait| {
+            wait.key.serial == target.key.serial
+                || (wait.needs_every_node && visited.insert(wait.key.serial))
+                    && (wait.blockers().values().flatten()).any(|it| it.depends_on(target, visited))
+        })
+    }
+}
+
+impl Drop for Usage {
+    fn drop(&mut self) {
+        self.location.registry.guards.lock().remove(&self.key);
+    }
+}
+
+/// A reference to a guard's usage that does not keep its lock held.
+#[derive(Debug, Default)]
+pub(crate) struct WeakUsage(Vec<Weak<Usage>>);
+
+/// Marks a guard as in use until it is dropped.
+#[derive(Debug)]
+pub(crate) struct InUse(WeakUsage);
+
+impl WeakUsage {
+    pub(crate) fn of(guard: &Guard) -> Self {
+        let shares = guard.shares().iter();
+        Self(shares.map(|share| Arc::downgrade(&share.usage)).collect())
+    }
+
+    pub(crate) fn start(self) -> InUse {
+        self.count(1);
+        InUse(self)
+    }
+
+    fn count(&self, change: isize) {
+        for usage in self.0.iter().filter_map(Weak::upgrade) {
+            let mut uses = usage.uses.lock();
+            *uses = (uses.0.saturating_add_signed(change), Instant::now());
+        }
+    }
+}
+
+impl Drop for InUse {
+    fn drop(&mut self) {
+        self.0.count(-1);
+    }
+}
+
+/// An acquisition that is waiting for a node, or for the level inside another guard.
+#[derive(Debug)]
+pub(super) struct Wait {
+    location: Location,
+    key: Key,
+    /// The guards whose work is waiting. Empty for a timed wait, which ends by itself.
+    enclosing: Vec<Weak<Usage>>,
+    is_timed: bool,
+    /// False if other holders may make room, as in a semaphore.
+    needs_every_node: bool,
+    polled: Mutex<Instant>,
+}
+
+impl Wait {
+    /// Registers the current task's wait for one of the nodes at `location`.
+    pub(super) fn for_node(location: &Location, is_timed: bool, is_semaphore: bool) -> Arc<Self> {
+        Self::register(location, location.new_key(0), is_timed, !is_semaphore)
+    }
+
+    /// Registers the current task's wait for the level inside `level`.
+    pub(super) fn inside(location: &Location, level: &Level, is_timed: bool) -> Arc<Self> {
+        Self::register(location, location.new_key(level.depth + 1), is_timed, true)
+    }
+
+    /// Like [`inside`](Self::inside), but on behalf of the task that acquired a guard.
+    pub(super) fn for_turn(guard: &Usage, level: &Level) -> Arc<Self> {
+        let mut key = guard.location.new_key(level.depth + 1);
+        key.caller = guard.key.caller;
+        Self::register(&guard.location, key, false, true)
+    }
+
+    fn register(at: &Location, key: Key, is_timed: bool, needs_every_node: bool) -> Arc<Self> {
+        let mut enclosing = scope::running();
+        enclosing.retain(|_| !is_timed);
+        let wait = Arc::new(Self {
+            location: at.clone(),
+            key: key.clone(),
+            enclosing: enclosing.iter().map(Arc::downgrade).collect(),
+            is_timed,
+            needs_every_node,
+            polled: Mutex::new(Instant::now()),
+        });
+        for usage in enclosing {
+            let mut waits = usage.waits.lock();
+            // Pruning only before the vector grows keeps this linear overall.
+            if waits.len() == waits.capacity() {
+                waits.retain(|wait| wait.strong_count() > 0);
+            }
+            waits.push(Arc::downgrade(&wait));
+        }
+        at.registry.waits.lock().insert(key, Arc::downgrade(&wait));
+        wait
+    }
+
+    /// Completes once the wait has been stuck for a few seconds, and returns the number of nodes
+    /// that will never make room for it. Never completes for a timed wait.
+    ///
+    /// Poll this for as long as the wait lasts, or later waits take it for abandoned.
+    pub(super) async fn stuck(&self) -> usize {
+        let (mut checks, mut least) = (0, usize::MAX);
+        while checks < CHECKS {
+            sleep(CHECK_INTERVAL).await;
+            *self.polled.lock() = Instant::now();
+            (checks, least) = match self.check() {
+                0 => (0, usize::MAX),
+                nodes => (checks + 1, least.min(nodes)),
+            };
+        }
+        least
+    }
+
+    fn check(&self) -> usize {
+        if self.is_timed {
+            return 0;
+        }
+        if (self.previous()).is_some_and(|wait| wait.polled.lock().elapsed() >= IDLE_AFTER) {
+            return usize::MAX;
+        }
+        let is_stuck = |guards: &Vec<Arc<Usage>>| {
+            let visited = &mut BTreeSet::new();
+            guards.iter().all(|it| it.is_idle())
+                || guards.iter().any(|it| it.depends_on(self, visited))
+        };
+        self.blockers().into_values().filter(is_stuck).count()
+    }
+
+    /// Returns the caller's latest earlier wait for the same thing, which checks the one before it.
+    fn previous(&self) -> Option<Arc<Self>> {
+        let waits = self.location.registry.waits.lock();
+        let mut earlier = waits.range(self.key.at(self.key.depth, 0)..self.key.clone());
+        earlier.next_back()?.1.upgrade()
+    }
+
+    /// Returns the caller's guards that are in the way, by the address of the level they occupy.
+    fn blockers(&self) -> BTreeMap<usize, Vec<Arc<Usage>>> {
+        // Upgrade after unlocking, because dropping a usage locks the registry.
+        let mut guards = self.enclosing.clone();
+        let own = self.key.at(0, 0)..=self.key.at(0, u64::MAX);
+        let registry = &self.location.registry;
+        guards.extend(registry.guards.lock().range(own).map(|it| it.1.clone()));
+
+        let mut blockers = BTreeMap::<_, Vec<_>>::new();
+        for guard in guards.iter().filter_map(Weak::upgrade) {
+            let turn = guard.turn.as_ref().and_then(|turn| turn.borrow().upgrade());
+            let level = turn.unwrap_or_else(|| Arc::clone(&guard.level));
+            if guard.location == self.location
+                && *guard.state.borrow() == HoldState::Held
+                && let Some(level) = level.occupied_at(self.key.depth)
+            {
+                let address = ptr::from_ref(level).addr();
+                blockers.entry(address).or_default().push(guard);
+            }
+        }
+        blockers
+    }
+}
+
+impl Drop for Wait {
+    fn drop(&mut self) {
+        self.location.registry.waits.lock().remove(&self.key);
+    }
+}
