@@ -295,6 +295,12 @@ impl Client {
         })
     }
 
+    /// Makes this client believe that the machine has just been suspended for `time`.
+    #[doc(hidden)]
+    pub fn simulate_suspend(&self, time: Duration) {
+        self.shared.liveness.clock.add_suspended(time);
+    }
+
     pub(crate) fn shared(&self) -> &Shared {
         &self.shared
     }

@@ -45,6 +45,11 @@ impl Clock {
         self.origin + elapsed.saturating_sub(self.suspended())
     }
 
+    pub(crate) fn add_suspended(&self, time: Duration) {
+        let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        self.suspended_ms.fetch_add(millis, Ordering::Relaxed);
+    }
+
     fn suspended(&self) -> Duration {
         Duration::from_millis(self.suspended_ms.load(Ordering::Relaxed))
     }

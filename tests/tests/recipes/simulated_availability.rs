@@ -9,8 +9,8 @@ use futures_util::future::{join_all, try_join_all};
 use testkit::cancel::drop_after;
 use testkit::proxy::Direction;
 use tests::server::TestServer;
-use tokio::time::sleep;
-use zk_client::{Acl, Client, Perms};
+use tokio::time::{sleep, timeout};
+use zk_client::{Acl, Client, Outcome, Perms};
 use zk_recipes::{
     CuratorCache, DistributedQueue, InterProcessMutex, LeaderLatch, LeaderSelector, PersistentNode,
 };
@@ -62,6 +62,23 @@ async fn pause_in_replies_does_not_fail_a_holders_writes() {
         written.unwrap().unwrap();
     }
     assert_eq!(proxy.accepted(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn work_stops_promptly_after_the_machine_resumes() {
+    for suspended in [SECOND * 10, SECOND * 45] {
+        let (_server, proxy, client) = simulate(TICK, SECOND * 40).await;
+        let guard = ok(mutex(&client).acquire()).await;
+        let work = guard.spawn(std::future::pending::<()>());
+        sleep(SECOND).await;
+        // No timer fires during a suspend, and no packet announces its end.
+        proxy.blackhole(true);
+        let left = guard.safe_for().saturating_sub(suspended);
+        client.simulate_suspend(suspended);
+        assert_eq!(guard.safe_for(), left);
+        let stopped = timeout(left + SECOND / 4, work).await.unwrap();
+        assert_eq!(stopped.unwrap().unwrap_err().outcome(), Outcome::Unknown);
+    }
 }
 
 #[tokio::test(start_paused = true)]
