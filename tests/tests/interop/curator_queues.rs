@@ -4,9 +4,12 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
+use futures_util::future::try_join_all;
 use testkit::curator::Queue;
 use testkit::wait::{WAIT_TIMEOUT, with_timeout};
 use tests::queue_workload::item_text;
+use tests::recipe_fixture::LONG_SESSION;
+use tests::server::Connect as _;
 use tokio::sync::mpsc;
 use zk_client::Client;
 use zk_recipes::{
@@ -291,5 +294,28 @@ fn simple_queue_is_fifo_across_libraries() {
         assert_eq!(theirs.take(PATH, WAIT_TIMEOUT).await.as_deref(), Some("4"));
         assert_eq!(theirs.take(PATH, Duration::from_millis(50)).await, None);
         assert_eq!(with_timeout(queue.poll()).await.unwrap(), None);
+    });
+}
+
+/// Apache ZooKeeper logs a session's ephemeral paths in one record, and cannot read back more than
+/// 1 MB. With this path, that is 1,000 commit markers.
+#[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
+fn server_restarts_after_a_producer_of_large_bursts_has_closed() {
+    on_both_servers(async |_, target| {
+        let (proxy, path) = (target.proxy(), format!("/{}", "q".repeat(1_000)));
+        let producer = proxy.client(LONG_SESSION).await;
+        proxy.latency(Duration::from_millis(50));
+        let queue = DistributedQueue::new(&producer, &path).unwrap();
+        for _ in 0..3 {
+            let burst = try_join_all((0..1_000).map(|_| queue.put("x").send()));
+            with_timeout(burst).await.unwrap();
+        }
+        producer.close().await.unwrap();
+        // A damaged last record would be ignored.
+        client(&target).await.create("/later", "").await.unwrap();
+        tokio::task::block_in_place(|| target.restart());
+        let stat = client(&target).await.exists(&path).await.unwrap();
+        assert_eq!(stat.unwrap().num_children, 3_000);
     });
 }

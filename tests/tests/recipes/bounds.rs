@@ -10,9 +10,11 @@ use testkit::cancel::drop_after;
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::RecipeFixture;
 use zk_client::{Client, OpCode, Perms};
-use zk_recipes::{DistributedAtomicLong, DistributedQueue, InterProcessMutex, KeyedMutex};
+use zk_recipes::{
+    CuratorCache, DistributedAtomicLong, DistributedQueue, InterProcessMutex, KeyedMutex,
+};
 
-use crate::support::{TICK, anyone, ok, setup_proxied, simulate, wait_for};
+use crate::support::{TICK, anyone, create, ok, setup_proxied, simulate, wait_for};
 
 const MAX_MARKERS: usize = 256;
 const BURST: usize = 300;
@@ -148,4 +150,36 @@ async fn cleanup_after_canceled_waiters_does_not_list_their_queue() {
     wait_for("every cleanup has run", async || count(OpCode::SYNC) >= 20).await;
     fixture.wait_children(&fixture.client().await, 1).await;
     assert_eq!(count(OpCode::GET_CHILDREN2), 0);
+}
+
+#[tokio::test]
+async fn cache_reads_about_128_kb_per_reply() {
+    const NODE_BYTES: usize = 20_000;
+    let (fixture, client, proxy) = setup_proxied("bounds-replies").await;
+    let paths = (0..100).map(|n| format!("{}/{}/{n}", fixture.path, n % 3));
+    join_all(paths.map(|path| create(&client, path, vec![7; NODE_BYTES]))).await;
+    let cache = CuratorCache::start(&client, &fixture.path).unwrap();
+    ok(cache.sync()).await;
+    assert_eq!(cache.snapshot().len(), 104);
+    let bytes = proxy.largest_reply();
+    assert!(bytes <= (128 << 10) + NODE_BYTES, "{bytes} bytes");
+    assert!(bytes > 2 * NODE_BYTES, "reads are not batched");
+}
+
+#[tokio::test(start_paused = true)]
+async fn simulated_cleanup_takes_a_few_round_trips_for_any_number_of_nodes() {
+    const ROUND_TRIP: Duration = Duration::from_millis(100);
+    let (server, proxy, client) = simulate(TICK, Duration::from_secs(30)).await;
+    let observer = server.client(Duration::from_secs(30)).await;
+    let mutex = InterProcessMutex::new(&client, "/lock").unwrap();
+    ok(mutex.with_lock(async |_| ())).await;
+    let _keeps_the_container = ok(observer.create("/lock/other", "").into_future()).await;
+    proxy.latency(ROUND_TRIP / 2);
+    for (count, canceled_after) in [(1, 1), (BURST, 1), (BURST, 3), (BURST, 100)] {
+        let waiters = join_all((0..count).map(|_| mutex.acquire()));
+        let _ = tokio::time::timeout(ROUND_TRIP * canceled_after / 2, waiters).await;
+        tokio::time::sleep(ROUND_TRIP * 4).await;
+        let left = observer.get_children("/lock").await.unwrap().names;
+        assert_eq!(left.len(), 1, "{count} canceled after {canceled_after}");
+    }
 }

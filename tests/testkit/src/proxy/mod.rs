@@ -157,6 +157,7 @@ struct Faults {
     accepted: usize,
     open: usize,
     requests: Vec<OpCode>,
+    largest_reply: usize,
 }
 
 impl Proxy {
@@ -437,6 +438,12 @@ impl Proxy {
     pub fn request_count(&self, op: OpCode) -> usize {
         let requests = &self.faults().requests;
         requests.iter().filter(|other| **other == op).count()
+    }
+
+    /// Returns the size in bytes of the largest reply so far.
+    #[must_use]
+    pub fn largest_reply(&self) -> usize {
+        self.faults().largest_reply
     }
 
     /// Forgets the recorded requests, which would otherwise grow for as long as the proxy runs.

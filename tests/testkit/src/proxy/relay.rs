@@ -366,6 +366,9 @@ impl<'a> Connection<'a> {
     }
 
     fn on_reply(&self, frame: &Bytes) -> Option<Verdict> {
+        let mut faults = self.shared.faults();
+        faults.largest_reply = faults.largest_reply.max(frame.len());
+        drop(faults);
         let mut header = ReplyHeader::decode(&mut Reader::new(frame, "ReplyHeader")).ok()?;
         let mut faults = self.reply_faults();
         let index = faults.iter().position(|(xid, _)| *xid == header.xid)?;
