@@ -6,6 +6,8 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
 
 use tokio::task::{AbortHandle, JoinError, JoinHandle, coop};
+#[cfg(doc)]
+use zk_client::Client;
 use zk_client::{BoxFuture, Outcome};
 
 use super::Guard;

@@ -181,7 +181,7 @@ impl QueueLock {
         (self.location == held.location && is_same_lock).then_some(held.kind)
     }
 
-    /// Returns whether an enclosing guard or [`reentrant`] scope holds either side of this lock.
+    /// Returns whether an enclosing guard or `reentrant` scope holds either side of this lock.
     pub(super) fn can_reenter(&self) -> bool {
         let held = scope::held(|share| self.held_kind(share).is_some());
         !held.shares.is_empty()
