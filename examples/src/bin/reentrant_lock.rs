@@ -1,6 +1,6 @@
 //! Acquiring an `InterProcessMutex` again while holding it.
 //!
-//! Code inside `with_lock` can always reenter. Code that calls `acquire` twice in a row, as is
+//! Calls to `with_lock` nest at any depth. Code that calls `acquire` twice in a row, as is
 //! usual with Curator, goes inside `reentrant`.
 
 use examples::server::Server;

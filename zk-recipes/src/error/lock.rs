@@ -21,14 +21,11 @@ pub enum LockError {
     #[doc(alias = "upgrade")]
     UpgradeWouldDeadlock,
     /// The task has waited about five seconds for itself: for an idle guard that it acquired, for a
-    /// guard whose work needs a lock that the caller holds, or behind a future that it no longer
-    /// polls.
+    /// guard whose work cannot end before this call does, or behind a future that it no longer
+    /// polls. The error's message says which, and names the remedy.
     ///
     /// See [Reentrancy](crate::InterProcessMutex#reentrancy). The earlier guard is not affected.
     WouldDeadlock,
-    /// Like [`WouldDeadlock`](Self::WouldDeadlock), for a guard that cannot be reentered. It holds
-    /// semaphore leases, or a mutex with other [lock names](crate::MutexBuilder::lock_name).
-    NotReentrant,
     /// The given guard was not acquired from the write lock of this read-write lock. No request was
     /// sent.
     WriteLockNotHeld,
@@ -54,21 +51,7 @@ impl fmt::Display for LockError {
                 "acquiring the write lock would deadlock because the caller holds the read lock; \
                  release the read lock first"
             ),
-            Self::WouldDeadlock => write!(
-                f,
-                "this task is waiting for its own guard; to reenter the lock, wrap both calls in \
-                 zk_recipes::reentrant, or make this call inside that guard's run or with_lock; if \
-                 other code will release the guard, have it use Guard::run, or wait with \
-                 acquire_timeout; also check for locks taken in opposite orders, and for lock \
-                 futures that are no longer polled"
-            ),
-            Self::NotReentrant => write!(
-                f,
-                "this task is waiting for its own guard, which cannot be reentered; release the \
-                 guard first, or use an InterProcessMutex with the same lock names for both calls; \
-                 if other code will release the guard, have it use Guard::run, or wait with \
-                 acquire_timeout"
-            ),
+            Self::WouldDeadlock => write!(f, "this task would deadlock waiting for itself"),
             Self::WriteLockNotHeld => write!(
                 f,
                 "the guard was not acquired from this lock's write_lock()"

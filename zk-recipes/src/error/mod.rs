@@ -422,8 +422,8 @@ impl fmt::Display for Error {
             }
             ErrorKind::TimedOut(timeout) => write!(
                 f,
-                "{path}: timed out after {timeout:?} waiting for other clients; try again, or use \
-                 a longer timeout"
+                "{path}: timed out after {timeout:?} waiting for other holders or participants; \
+                 try again, or use a longer timeout"
             ),
             ErrorKind::Closed => write!(f, "{path}: the client is closed; use a new client"),
             ErrorKind::Request(error) => write!(f, "{path}: {error}"),
@@ -466,7 +466,10 @@ impl fmt::Display for Error {
                 Ok(())
             }
             ErrorKind::BadPath(error) => write!(f, "{error}"),
-            ErrorKind::Lock(error) => write!(f, "{path}: {error}"),
+            ErrorKind::Lock(error) => match self.hint {
+                Some(hint) => write!(f, "{path}: {error}: {hint}"),
+                None => write!(f, "{path}: {error}"),
+            },
             ErrorKind::Election(error) => write!(f, "{path}: {error}"),
             ErrorKind::Barrier(error) => write!(f, "{path}: {error}"),
             ErrorKind::Transaction(error) => write!(f, "{path}: {error}"),

@@ -11,7 +11,9 @@ use zk_client::Client;
 use zk_client::{BoxFuture, Outcome};
 
 use super::Guard;
-use crate::error::{Error, ErrorKind};
+use crate::error::Error;
+#[cfg(doc)]
+use crate::error::ErrorKind;
 use crate::kit::hold::state::LossReason;
 use crate::kit::hold::stop::StopWhen;
 use crate::locks::{InUse, WeakUsage, call_under, poll_under};
@@ -274,8 +276,7 @@ impl Guard {
         let mut turn: BoxFuture<'static, _> = Box::pin(coop::unconstrained(async move {
             let mut shares = Vec::new();
             for turn in turns {
-                let share = turn.await.map_err(ErrorKind::Lock);
-                shares.push(share.map_err(|kind| Error::new(&path, kind))?);
+                shares.push(turn.await.map_err(|cause| cause.into_error(&path))?);
             }
             Ok(Self::from_shares(path, shares))
         }));

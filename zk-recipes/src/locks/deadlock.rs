@@ -3,7 +3,8 @@
 //! Each guard has a [`Usage`] and each acquisition a [`Wait`], registered under the task that made
 //! the call. A wait is stuck if one of these of the same task is in its way:
 //!
-//! * A node whose guards are all idle.
+//! * A node whose guards are all idle. This does not apply to a semaphore with several leases,
+//!   because one task usually acquires them all for its workers.
 //! * A guard whose work cannot end before this wait does.
 //! * An earlier wait that is no longer polled.
 //!
@@ -27,6 +28,7 @@ use zk_proto::{ZPath, ZPathBuf};
 
 use super::level::Level;
 use super::scope;
+use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::Guard;
 use crate::kit::hold::Hold;
 use crate::kit::hold::state::HoldState;
@@ -155,7 +157,7 @@ impl Usage {
         let waits = self.waits.lock().clone();
         waits.iter().filter_map(Weak::upgrade).any(|wait| {
             wait.key.serial == target.key.serial
-                || (wait.needs_every_node && visited.insert(wait.key.serial))
+                || (!wait.is_semaphore && visited.insert(wait.key.serial))
                     && (wait.blockers().values().flatten()).any(|it| it.depends_on(target, visited))
         })
     }
@@ -200,6 +202,40 @@ impl Drop for InUse {
     }
 }
 
+/// Why a wait is stuck.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Cause {
+    Idle,
+    NotReentrant,
+    Cycle,
+    Abandoned,
+}
+
+impl Cause {
+    pub(crate) fn into_error(self, path: &str) -> Error {
+        let hint = match self {
+            Self::Idle => {
+                "its guard is not in use; use with_lock for both calls, or make this call inside \
+                 that guard's run; code without concurrency can instead wrap both calls in \
+                 zk_recipes::reentrant; if another task will release the guard, have it use \
+                 Guard::run, or wait with acquire_timeout"
+            }
+            Self::NotReentrant => {
+                "its guard cannot be reentered; release the guard first, or use an \
+                 InterProcessMutex with the same lock names for both calls; if another task will \
+                 release the guard, have it use Guard::run, or wait with acquire_timeout"
+            }
+            Self::Cycle => {
+                "its futures need each other's locks; take the locks in the same order everywhere"
+            }
+            Self::Abandoned => {
+                "the future of its earlier call is no longer polled; poll or drop that future"
+            }
+        };
+        Error::new(path, ErrorKind::Lock(LockError::WouldDeadlock)).with_hint(hint)
+    }
+}
+
 /// An acquisition that is waiting for a node, or for the level inside another guard.
 #[derive(Debug)]
 pub(super) struct Wait {
@@ -208,30 +244,30 @@ pub(super) struct Wait {
     /// The guards whose work is waiting. Empty for a timed wait, which ends by itself.
     enclosing: Vec<Weak<Usage>>,
     is_timed: bool,
-    /// False if other holders may make room, as in a semaphore.
-    needs_every_node: bool,
+    /// Whether the wait is for one of several leases, so that any holder can make room.
+    is_semaphore: bool,
     polled: Mutex<Instant>,
 }
 
 impl Wait {
     /// Registers the current task's wait for one of the nodes at `location`.
     pub(super) fn for_node(location: &Location, is_timed: bool, is_semaphore: bool) -> Arc<Self> {
-        Self::register(location, location.new_key(0), is_timed, !is_semaphore)
+        Self::register(location, location.new_key(0), is_timed, is_semaphore)
     }
 
     /// Registers the current task's wait for the level inside `level`.
     pub(super) fn inside(location: &Location, level: &Level, is_timed: bool) -> Arc<Self> {
-        Self::register(location, location.new_key(level.depth + 1), is_timed, true)
+        Self::register(location, location.new_key(level.depth + 1), is_timed, false)
     }
 
     /// Like [`inside`](Self::inside), but on behalf of the task that acquired a guard.
     pub(super) fn for_turn(guard: &Usage, level: &Level) -> Arc<Self> {
         let mut key = guard.location.new_key(level.depth + 1);
         key.caller = guard.key.caller;
-        Self::register(&guard.location, key, false, true)
+        Self::register(&guard.location, key, false, false)
     }
 
-    fn register(at: &Location, key: Key, is_timed: bool, needs_every_node: bool) -> Arc<Self> {
+    fn register(at: &Location, key: Key, is_timed: bool, is_semaphore: bool) -> Arc<Self> {
         let mut enclosing = scope::running();
         enclosing.retain(|_| !is_timed);
         let wait = Arc::new(Self {
@@ -239,7 +275,7 @@ impl Wait {
             key: key.clone(),
             enclosing: enclosing.iter().map(Arc::downgrade).collect(),
             is_timed,
-            needs_every_node,
+            is_semaphore,
             polled: Mutex::new(Instant::now()),
         });
         for usage in enclosing {
@@ -254,36 +290,53 @@ impl Wait {
         wait
     }
 
-    /// Completes once the wait has been stuck for a few seconds, and returns the number of nodes
-    /// that will never make room for it. Never completes for a timed wait.
+    /// Completes once the wait has been stuck for a few seconds, and returns why, and the number
+    /// of nodes that will never make room for it. Never completes for a timed wait.
     ///
     /// Poll this for as long as the wait lasts, or later waits take it for abandoned.
-    pub(super) async fn stuck(&self) -> usize {
+    pub(super) async fn stuck(&self) -> (Cause, usize) {
         let (mut checks, mut least) = (0, usize::MAX);
-        while checks < CHECKS {
+        loop {
             sleep(CHECK_INTERVAL).await;
             *self.polled.lock() = Instant::now();
-            (checks, least) = match self.check() {
-                0 => (0, usize::MAX),
-                nodes => (checks + 1, least.min(nodes)),
+            let Some((cause, nodes)) = self.check() else {
+                (checks, least) = (0, usize::MAX);
+                continue;
             };
+            (checks, least) = (checks + 1, least.min(nodes));
+            if checks == CHECKS {
+                return (cause, least);
+            }
         }
-        least
     }
 
-    fn check(&self) -> usize {
+    fn check(&self) -> Option<(Cause, usize)> {
         if self.is_timed {
-            return 0;
+            return None;
         }
         if (self.previous()).is_some_and(|wait| wait.polled.lock().elapsed() >= IDLE_AFTER) {
-            return usize::MAX;
+            return Some((Cause::Abandoned, usize::MAX));
         }
-        let is_stuck = |guards: &Vec<Arc<Usage>>| {
-            let visited = &mut BTreeSet::new();
-            guards.iter().all(|it| it.is_idle())
-                || guards.iter().any(|it| it.depends_on(self, visited))
+        // Nothing else applies, and a semaphore may have many holders to look at.
+        if self.is_semaphore && self.enclosing.is_empty() {
+            return None;
+        }
+        let encloses = |guard: &Arc<Usage>| {
+            let mut enclosing = self.enclosing.iter();
+            enclosing.any(|it| it.as_ptr() == Arc::as_ptr(guard))
         };
-        self.blockers().into_values().filter(is_stuck).count()
+        let cause = |guards: Vec<Arc<Usage>>| {
+            let visited = &mut BTreeSet::new();
+            if guards.iter().any(encloses) {
+                Some(Cause::NotReentrant)
+            } else if guards.iter().any(|it| it.depends_on(self, visited)) {
+                Some(Cause::Cycle)
+            } else {
+                (!self.is_semaphore && guards.iter().all(|it| it.is_idle())).then_some(Cause::Idle)
+            }
+        };
+        let causes: Vec<_> = self.blockers().into_values().filter_map(cause).collect();
+        Some((*causes.first()?, causes.len()))
     }
 
     /// Returns the caller's latest earlier wait for the same thing, which checks the one before it.

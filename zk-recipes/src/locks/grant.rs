@@ -11,11 +11,10 @@ use std::sync::{Arc, Weak};
 use tokio::sync::watch;
 use zk_client::Client;
 
-use super::deadlock::{Location, Usage, Wait};
+use super::deadlock::{Cause, Location, Usage, Wait};
 use super::level::Level;
 use super::lock::{LockKind, QueueLock};
 use super::scope;
-use crate::error::LockError;
 use crate::kit::contention::queue::Queue;
 use crate::kit::hold::{Hold, HoldWatcher};
 
@@ -79,7 +78,7 @@ impl Share {
     pub(crate) fn for_work(
         self: &Arc<Self>,
         is_spawned: bool,
-    ) -> impl Future<Output = Result<Arc<Self>, LockError>> + use<> {
+    ) -> impl Future<Output = Result<Arc<Self>, Cause>> + use<> {
         let is_related = |other: &Self| {
             other.location() == self.location() && other.hold().token() == self.hold().token()
         };
@@ -110,7 +109,7 @@ impl Share {
         &self,
         turn: &watch::Sender<Weak<Level>>,
         outer: Arc<Level>,
-    ) -> Result<Arc<Level>, LockError> {
+    ) -> Result<Arc<Level>, Cause> {
         let mut current = turn.subscribe();
         let wait = Wait::for_turn(&self.usage, &outer);
         let (mut enter, mut stuck) = (pin!(outer.enter()), pin!(wait.stuck()));
@@ -125,7 +124,7 @@ impl Share {
                     return Ok(level);
                 }
                 _ = current.changed() => {}
-                _ = &mut stuck => return Err(LockError::WouldDeadlock),
+                (cause, _) = &mut stuck => return Err(cause),
             }
         }
     }

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep_until};
 use zk_client::{Client, CreateMode, ErrorCode};
 use zk_proto::{ZPath, ZPathBuf};
 
-use super::deadlock::{Location, Wait};
+use super::deadlock::{Cause, Location, Wait};
 use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::Guard;
 use crate::inspect::participant::Explanation;
@@ -203,13 +203,15 @@ impl Semaphore {
         let is_semaphore = self.inner.count.fixed() != Some(1);
         let wait = Wait::for_node(&location, !timeout.is_unlimited(), is_semaphore);
         loop {
-            let own = i64::try_from(wait.stuck().await).unwrap_or(i64::MAX);
+            let (cause, own) = wait.stuck().await;
+            let own = i64::try_from(own).unwrap_or(i64::MAX);
+            let cause = match cause {
+                Cause::Idle => Cause::NotReentrant,
+                cause => cause,
+            };
             match self.inner.count.get().await {
                 Ok(limit) if own <= limit - i64::from(requested) => {}
-                Ok(_) => {
-                    let kind = ErrorKind::Lock(LockError::NotReentrant);
-                    return Error::new(self.path().as_str(), kind);
-                }
+                Ok(_) => return cause.into_error(self.path().as_str()),
                 Err(error) => return error,
             }
         }

@@ -151,14 +151,7 @@ impl QueueLock {
         let hold = tokio::select! {
             biased;
             hold = self.info().wait(wait) => hold,
-            _ = registered.stuck() => {
-                // An enclosing guard was not reentered if its lock names differ.
-                let enclosing = scope::held(|it| *it.location() == self.location).shares;
-                return Err(self.error(match enclosing.is_empty() {
-                    true => LockError::WouldDeadlock,
-                    false => LockError::NotReentrant,
-                }));
-            }
+            (cause, _) = registered.stuck() => return Err(cause.into_error(self.path().as_str())),
         };
         let hold = hold.map_err(|error| {
             Error::from_attempt(self.path(), error).with_outcome(Outcome::NotDone)
@@ -212,7 +205,7 @@ impl QueueLock {
                 // The error is returned below.
                 _ = outer.lost() => Arc::default(),
                 () = timeout.expired() => return Ok(None),
-                _ = wait.stuck() => return Err(self.error(LockError::WouldDeadlock)),
+                (cause, _) = wait.stuck() => return Err(cause.into_error(self.path().as_str())),
             },
         };
         let watcher = share.hold().watcher();
@@ -389,9 +382,8 @@ macro_rules! acquiring {
             ///   [reenter](crate::InterProcessMutex#reentrancy) a lock that has been lost.
             /// * [`UpgradeWouldDeadlock`](crate::LockError::UpgradeWouldDeadlock) if the call is
             ///   for a write lock and the caller holds only the read lock.
-            /// * [`WouldDeadlock`](crate::LockError::WouldDeadlock) or
-            ///   [`NotReentrant`](crate::LockError::NotReentrant) if the caller has been waiting
-            ///   for its own guard for about five seconds.
+            /// * [`WouldDeadlock`](crate::LockError::WouldDeadlock) if the task has been waiting
+            ///   for itself for about five seconds.
             ///
             /// # Panics
             ///

@@ -106,7 +106,7 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 /// Without it, the second call fails with [`WouldDeadlock`](crate::LockError::WouldDeadlock) after
 /// about five seconds. That happens whenever a task waits without a timeout for a guard that it
 /// acquired itself and that is not in use. A guard is in use while its `run` is being polled, or a
-/// task that it spawned is being awaited.
+/// task that it spawned is being awaited. Calling `safe_for` also counts as use.
 ///
 /// # Other recipes on the same path
 ///

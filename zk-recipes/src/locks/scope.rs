@@ -80,13 +80,14 @@ impl Frame {
 /// [nest](crate::InterProcessMutex#reentrancy) without a scope.
 ///
 /// * As in Java, `work` continues if the lock is lost. Call this inside `with_lock` to stop it.
-/// * The scope can reenter a lock until the *first* of its guards for that lock is released. Later
-///   acquisitions join the queue, so overlapping guards cannot keep other clients waiting forever.
+/// * The scope can reenter a lock until its outermost guard for that lock is released, so release
+///   guards in reverse order. Later acquisitions join the queue, which keeps overlapping guards
+///   from starving other clients.
 /// * Tasks that `work` spawns are not in the scope.
 /// * The work of different guards never overlaps, even if `work` starts it concurrently, as with
 ///   `join!`. [`run`](Guard::run), [`spawn`](Guard::spawn),
 ///   [`spawn_blocking`](Guard::spawn_blocking) and `with_lock` wait for their turn. **Guards that
-///   are merely held do not exclude each other.**
+///   are merely held may not exclude each other.**
 ///
 /// # Cancellation
 ///

@@ -56,10 +56,6 @@ use crate::kit::contention::queue::QueueOptions;
 /// Clones refer to the same semaphore instance. The semaphore handles ACLs and session loss in the
 /// same way as [`InterProcessMutex`](crate::InterProcessMutex). Leases are not reentrant, but a
 /// [`Guard`] can be cloned.
-///
-/// To give leases to workers, use [`Guard::spawn`] or have the workers call [`Guard::run`]. A task
-/// that waits while the leases that it acquired sit idle gets
-/// [`NotReentrant`](crate::LockError::NotReentrant) after about five seconds.
 #[derive(Clone, Debug)]
 #[doc(alias = "Semaphore")]
 pub struct InterProcessSemaphoreV2 {

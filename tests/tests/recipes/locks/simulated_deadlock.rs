@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, stream};
-use testkit::wait::with_timeout;
 use tests::recipe_fixture::LONG_SESSION;
 use tokio::time::{advance, sleep, timeout};
 use zk_client::Client;
@@ -33,10 +32,16 @@ fn multi(first: &InterProcessMutex, second: &InterProcessMutex) -> InterProcessM
     builder.lock(first).lock(second).build().unwrap()
 }
 
-#[track_caller]
-fn assert_deadlock(error: &Error) {
+const IDLE: &str = "wrap both calls in zk_recipes::reentrant";
+const NOT_REENTRANT: &str = "release the guard first";
+const CYCLE: &str = "take the locks in the same order";
+const ABANDONED: &str = "poll or drop that future";
+
+/// Asserts that `call` fails with `WouldDeadlock`, and that the error names `remedy`.
+async fn deadlocks<T>(remedy: &str, call: impl Future<Output = Result<T, Error>>) {
+    let error = fails(call).await;
     assert_kind!(error, Lock(LockError::WouldDeadlock));
-    assert_message(error, "wrap both calls in zk_recipes::reentrant");
+    assert_message(&error, remedy);
 }
 
 #[tokio::test(start_paused = true)]
@@ -46,16 +51,18 @@ async fn waiting_for_own_guard_fails_and_names_the_remedy() {
     let lock = InterProcessReadWriteLock::new(&client, "/read-write").unwrap();
     let twice = async |mutex: &InterProcessMutex| {
         let first = mutex.acquire().await.unwrap();
-        let error = mutex.acquire().await.unwrap_err();
+        let second = mutex.acquire().await;
         assert!(first.is_held());
-        error
+        second
     };
-    assert_deadlock(&with_timeout(twice(&mutex)).await);
-    assert_deadlock(&with_timeout(twice(&keyed.key("a").unwrap())).await);
-    assert_deadlock(&ok(mutex.with_lock(|_| twice(&mutex))).await);
-    assert_deadlock(&fails(async { tokio::try_join!(mutex.acquire(), mutex.acquire()) }).await);
+    let joined = async || tokio::try_join!(mutex.acquire(), mutex.acquire());
+    deadlocks(IDLE, twice(&mutex)).await;
+    deadlocks(IDLE, twice(&keyed.key("a").unwrap())).await;
+    deadlocks(IDLE, async { mutex.with_lock(|_| twice(&mutex)).await? }).await;
+    deadlocks(IDLE, joined()).await;
+    deadlocks(IDLE, reentrant(joined())).await;
     let _reader = ok(lock.read_lock().acquire()).await;
-    assert_deadlock(&fails(lock.write_lock().acquire()).await);
+    deadlocks(IDLE, lock.write_lock().acquire()).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -67,19 +74,13 @@ async fn waiting_for_own_guard_that_cannot_be_reentered_fails() {
     let shared = InterProcessSemaphoreV2::new(&client, "/shared", &count).unwrap();
     let renamed = InterProcessMutex::builder(&client, mutex.path()).lock_name("other-");
     let renamed = renamed.extra_lock_name("lock-").build().unwrap();
-    let one_too_many = async |semaphore: &InterProcessSemaphoreV2| {
-        let _leases = (semaphore.acquire().await?, semaphore.acquire().await?);
-        semaphore.acquire().await
-    };
     let _lease = ok(one.acquire()).await;
-    for error in [
-        fails(one.acquire()).await,
-        fails(one_too_many(&two)).await,
-        fails(one_too_many(&shared)).await,
-        fails(async { two.with_lock(|_| two.acquire_many(2)).await? }).await,
-        fails(async { mutex.with_lock(|_| renamed.acquire()).await? }).await,
-    ] {
-        assert_kind!(error, Lock(LockError::NotReentrant));
+    deadlocks(NOT_REENTRANT, one.acquire()).await;
+    let other_name = async { mutex.with_lock(|_| renamed.acquire()).await? };
+    deadlocks(NOT_REENTRANT, other_name).await;
+    for semaphore in [two, shared] {
+        let both = async { semaphore.with_lock(|_| semaphore.acquire_many(2)).await? };
+        deadlocks(NOT_REENTRANT, both).await;
     }
 }
 
@@ -98,8 +99,8 @@ async fn background_task_does_not_hide_a_wait_for_own_guard() {
         heartbeat.abort();
         result
     };
-    assert_deadlock(&fails(with_heartbeat()).await);
-    assert_deadlock(&fails(reentrant(with_heartbeat())).await);
+    deadlocks(IDLE, with_heartbeat()).await;
+    deadlocks(IDLE, reentrant(with_heartbeat())).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -116,9 +117,9 @@ async fn waiting_behind_own_future_that_is_no_longer_polled_fails() {
         calls.next().await.unwrap().unwrap();
         mutex.acquire().await
     };
-    assert_deadlock(&fails(behind_holder()).await);
-    assert_deadlock(&fails(behind_waiter()).await);
-    assert_deadlock(&fails(async { mutex.with_lock(|_| behind_holder()).await? }).await);
+    deadlocks(IDLE, behind_holder()).await;
+    deadlocks(ABANDONED, behind_waiter()).await;
+    deadlocks(IDLE, async { mutex.with_lock(|_| behind_holder()).await? }).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -133,9 +134,12 @@ async fn one_task_taking_two_locks_in_opposite_orders_fails() {
     };
     let crossed = async || tokio::try_join!(nest(&a, &b), nest(&b, &a));
     let (ab, ba) = (multi(&a, &b), multi(&b, &a));
-    assert_deadlock(&fails(crossed()).await);
-    assert_deadlock(&fails(async { ab.with_lock(|_| crossed()).await? }).await);
-    assert_deadlock(&fails(async { tokio::try_join!(ab.acquire(), ba.acquire()) }).await);
+    deadlocks(CYCLE, crossed()).await;
+    deadlocks(CYCLE, async { ab.with_lock(|_| crossed()).await? }).await;
+    deadlocks(CYCLE, async {
+        tokio::try_join!(ab.acquire(), ba.acquire())
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -198,15 +202,17 @@ async fn chain_of_waits_without_a_cycle_is_not_a_deadlock() {
 async fn waiting_for_another_task_or_with_a_timeout_is_not_a_deadlock() {
     let (client, mutex, _) = setup().await;
     let semaphore = InterProcessSemaphoreV2::new(&client, "/two", 2).unwrap();
-    for job in 0..6 {
+    for _ in 0..6 {
         let lease = semaphore.acquire().await.unwrap();
-        match job % 2 {
-            0 => drop(lease.spawn(sleep(MINUTE))),
-            _ => drop(tokio::spawn(async move { lease.run(sleep(MINUTE)).await })),
-        }
+        tokio::spawn(async move {
+            sleep(MINUTE).await;
+            drop(lease);
+        });
     }
 
-    let task = ok(mutex.acquire()).await.spawn(sleep(MINUTE));
+    let guard = ok(mutex.acquire()).await;
+    tokio::spawn(async move { guard.run(sleep(MINUTE)).await });
+    let task = mutex.acquire().await.unwrap().spawn(sleep(MINUTE));
     let guard = mutex.acquire().await.unwrap();
     task.await.unwrap().unwrap();
     let timed = mutex.acquire_timeout(MINUTE).await;
