@@ -9,7 +9,7 @@ use futures_util::future::{join_all, try_join_all};
 use testkit::cancel::drop_after;
 use testkit::proxy::Direction;
 use tests::server::TestServer;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use zk_client::{Acl, Client, Outcome, Perms};
 use zk_recipes::{
     CuratorCache, DistributedQueue, InterProcessMutex, LeaderLatch, LeaderSelector, PersistentNode,
@@ -150,6 +150,39 @@ async fn puts_that_share_markers_are_added_once_despite_resets_and_cancellation(
             );
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_puts_keep_flowing_through_repeated_resets() {
+    let (_server, proxy, client) = simulate(TICK, SECOND * 40).await;
+    let queue = DistributedQueue::new(&client, "/jobs").unwrap();
+    ok(queue.put("first")).await;
+    proxy.latency(Duration::from_millis(50));
+    let start = Instant::now();
+    let produce = async |n: u64| {
+        let (mut puts, mut slowest) = (0, Duration::ZERO);
+        while start.elapsed() < SECOND * 7 {
+            sleep(Duration::from_millis((n * 37 + puts * 611) % 700)).await;
+            let sent = Instant::now();
+            queue.put("x").await.unwrap();
+            (puts, slowest) = (puts + 1, slowest.max(sent.elapsed()));
+        }
+        (puts, slowest)
+    };
+    let reset = async {
+        loop {
+            sleep(SECOND * 2).await;
+            proxy.reset_all();
+        }
+    };
+    let results = tokio::select! {
+        results = join_all((0..400).map(produce)) => results,
+        () = reset => unreachable!(),
+    };
+    let puts: u64 = results.iter().map(|it| it.0).sum();
+    assert_eq!(u64::from(queue.len().await.unwrap()), puts + 1);
+    let slowest = results.iter().map(|it| it.1).max().unwrap();
+    assert!(slowest < SECOND * 2, "a put took {slowest:?}");
 }
 
 /// Denies `perms` on `path` for three seconds, starting before this returns.

@@ -6,8 +6,10 @@
 //!
 //! 1. After a connection is closed with requests in flight, requests are fingerprinted for a while.
 //!    A healthy client does not pay for hashing.
-//! 2. A fingerprinted request that is lost becomes a *suspect*, and is sent alone from then on. Any
-//!    reply clears the suspicion, so requests that were merely in flight beside it recover.
+//! 2. A fingerprinted request that is lost twice becomes a *suspect*, and is sent alone from then
+//!    on. Any reply clears the suspicion, so requests that were merely in flight beside it recover.
+//!    One loss is not enough: every reset would then reduce a busy client to one request per round
+//!    trip.
 //! 3. A suspect gets a *strike* each time the connection is closed while it is alone in flight.
 //!    After its first strike, it is sent only once the connection has survived a few pings. A
 //!    connection that is closed with no request in flight shows that the network is at fault, and
@@ -23,19 +25,19 @@
 //! An attempt that was sent always fails with an ordinary connection loss, so callers resolve its
 //! outcome as usual.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use super::event::{Submission, Time};
 
 /// How long requests are fingerprinted after a connection was closed or a quarantine ended.
 const SUSPICION_MS: u64 = 120_000;
-/// The number of strikes that quarantine a request. Together with the two losses that make it a
+/// The number of strikes that quarantine a request. Together with the three losses that make it a
 /// suspect, this stays below the ten retries of the default policy.
 const MAX_STRIKES: u32 = 5;
 /// The number of strikes for a request that is too small to exceed any realistic `jute.maxbuffer`.
 /// A run of bad luck is then the more likely cause, so it takes more evidence.
-const MAX_STRIKES_IF_SMALL: u32 = 18;
+const MAX_STRIKES_IF_SMALL: u32 = 17;
 const SMALL_REQUEST_BYTES: usize = 1024;
 /// The number of sequential pings per strike that precede a suspect. The total varies between
 /// attempts, so that a connection with a fixed lifetime cannot always end at the suspect.
@@ -79,6 +81,8 @@ pub(super) enum Verdict {
 
 #[derive(Debug, Default)]
 struct Suspect {
+    /// False after the first loss, when the request is only remembered.
+    is_lost_again: bool,
     strikes: u32,
     quarantined_until: Time,
 }
@@ -123,7 +127,9 @@ impl PoisonDetector {
         else {
             return Verdict::Innocent;
         };
-        if now < suspect.quarantined_until {
+        if !suspect.is_lost_again {
+            Verdict::Innocent
+        } else if now < suspect.quarantined_until {
             Verdict::Quarantined
         } else if self.pings < suspect.strikes.min(request.max_strikes()) * PINGS_PER_STRIKE {
             Verdict::NeedsPing
@@ -161,8 +167,12 @@ impl PoisonDetector {
         if self.suspects.len() > MAX_SUSPECTS {
             self.suspects.retain(|_, suspect| suspect.strikes > 0);
         }
-        for request in in_flight.iter().flatten() {
-            self.suspects.entry(*request).or_default();
+        // Identical requests that are lost together count once.
+        for request in BTreeSet::from_iter(in_flight.iter().flatten()) {
+            let suspect = self.suspects.entry(*request);
+            suspect
+                .and_modify(|it| it.is_lost_again = true)
+                .or_default();
         }
         let is_prompt = now <= self.isolated_at.plus(STRIKE_WINDOW_MS);
         let Some(request) = self.isolated.filter(|_| is_prompt && in_flight.len() == 1) else {

@@ -32,7 +32,7 @@
 //! Only [transient](crate::Error::is_transient) errors, such as connection loss or a moved session,
 //! are retried. Errors such as `NO_NODE` and `BAD_VERSION` are never retried.
 //!
-//! No policy retries a request forever if it closes the connection at once every time. After seven
+//! No policy retries a request forever if it closes the connection at once every time. After eight
 //! such attempts, or twenty if it is smaller than 1 KiB, it fails with
 //! [`PoisonRequest`](crate::ErrorKind::PoisonRequest).
 //!

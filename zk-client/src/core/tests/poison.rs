@@ -80,7 +80,7 @@ fn large_poison_request_fails_after_fewer_attempts() {
     let path = format!("/{}/bad", "x".repeat(1024));
     assert_eq!(
         read_all(&mut script, &[&path], is_poison),
-        (vec![&*path], 7)
+        (vec![&*path], 8)
     );
 }
 
