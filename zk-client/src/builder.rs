@@ -711,11 +711,11 @@ impl ClientBuilder {
         liveness.set_timeout(u64::try_from(timeout_ms).unwrap_or(0));
         let (credentials_sender, credentials) = watch::channel(None);
         let (reaper, jobs) = Reaper::new();
-        let guards = Arc::default();
+        let (guards, close_gate) = (Arc::default(), CloseGate::default());
         let monitor = Arc::new(SessionMonitor::new());
         let shared = Arc::new(Shared {
             extensions: Extensions::default(),
-            close_gate: CloseGate::default(),
+            close_gate: close_gate.clone(),
             request_queue,
             control: control.clone(),
             reaper,
@@ -756,6 +756,7 @@ impl ClientBuilder {
             control_sender: control,
             publisher: Arc::clone(&publisher),
             guards,
+            close_gate,
         };
         let core = SessionCore::new(Time(0), config);
         let driver = Driver::new(core, hosts, self.connector, sasl, channels);

@@ -83,6 +83,10 @@ struct GateState {
 }
 
 impl CloseGate {
+    pub(crate) fn has_guards(&self) -> bool {
+        self.0.borrow().guards > 0
+    }
+
     /// Refuses new guards. If any exist, stops the client and waits until they have been dropped.
     pub(crate) async fn close(&self, control: &mpsc::UnboundedSender<Control>) {
         self.0.send_modify(|state| {
@@ -92,7 +96,7 @@ impl CloseGate {
                 drop(control.send(Control::Stop));
             }
         });
-        if self.0.borrow().guards > 0 {
+        if self.has_guards() {
             // This cannot fail, because `self` is the sender.
             drop(self.0.subscribe().wait_for(|state| state.guards == 0).await);
         }

@@ -88,6 +88,7 @@ pub(crate) use event::{
 pub(crate) use frame_limits::check_credentials;
 use handshake::{Attached, Session};
 use inflight::InFlight;
+pub(crate) use inflight::write_frame;
 use keepalive::Keepalive;
 use poison::PoisonDetector;
 use quorum::Evidence;

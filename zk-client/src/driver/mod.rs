@@ -39,6 +39,7 @@ use crate::core::{Input, LoginError, SaslLogin, SessionCore, Submission, Time};
 use crate::error::Error;
 use crate::hosts::Host;
 use crate::liveness::Liveness;
+use crate::safety::CloseGate;
 use crate::session::SessionState;
 use mailbox::{Control, RawReply};
 use publisher::Publisher;
@@ -99,6 +100,7 @@ pub(crate) struct Driver {
     close_waiters: Vec<oneshot::Sender<Infallible>>,
     publisher: Arc<Publisher>,
     guards: Arc<GuardRegistry>,
+    close_gate: CloseGate,
     unwritten_turns: u32,
     /// Whether the runtime is shutting down. No new connections can be opened once this is set.
     shutting_down: bool,
@@ -111,6 +113,7 @@ pub(crate) struct DriverChannels {
     pub(crate) control_sender: mpsc::UnboundedSender<Control>,
     pub(crate) publisher: Arc<Publisher>,
     pub(crate) guards: Arc<GuardRegistry>,
+    pub(crate) close_gate: CloseGate,
 }
 
 impl Driver {
@@ -139,6 +142,7 @@ impl Driver {
             close_waiters: Vec::new(),
             publisher: channels.publisher,
             guards: channels.guards,
+            close_gate: channels.close_gate,
             unwritten_turns: 0,
             shutting_down: false,
         }
@@ -188,7 +192,11 @@ impl Driver {
             let replies_outstanding = self.core.has_multiple_outstanding();
             let bytes = std::mem::take(self.core.outgoing());
             match FinalWrite::new(stream, bytes, replies_outstanding) {
-                Ok(final_write) => self.guards.send_when_unguarded(final_write),
+                Ok(final_write) => {
+                    self.guards.send_when_unguarded(final_write);
+                    let interval = Duration::from_millis(self.core.timeout_ms() / 4);
+                    self.guards.keep_alive(self.close_gate.clone(), interval);
+                }
                 Err(error) => {
                     tracing::warn!(
                         %error,

@@ -5,7 +5,8 @@
 //!
 //! Closing the session releases its ephemeral nodes and locks. However, other tasks keep running
 //! until their next await point and may still rely on those locks. The write is therefore deferred
-//! until the last [`SessionGuard`] is dropped.
+//! until the last [`SessionGuard`] is dropped. Blocking work can outlast the session timeout, so a
+//! thread pings the server for as long as there is any.
 //!
 //! The server may never read the close request if the connection closes too early. Apache ZooKeeper
 //! reads requests one at a time and drops a connection as soon as it fails to deliver a reply. In a
@@ -24,8 +25,11 @@ use std::time::{Duration, Instant};
 
 use bytes::{Buf, BytesMut};
 use tokio::io::AsyncWrite;
+use zk_proto::{OpCode, Xid};
 
 use super::transport::{Stream, Transport};
+use crate::core::write_frame;
+use crate::safety::CloseGate;
 use crate::sync::Mutex;
 
 /// How long connections are kept open at runtime shutdown. All clients in the process share this
@@ -34,6 +38,9 @@ const GRACE_PERIOD: Duration = Duration::from_millis(100);
 /// How long after the start of a grace period other runtime shutdowns still share that period. A
 /// later shutdown starts a new grace period.
 const GRACE_PERIOD_REUSE_WINDOW: Duration = Duration::from_secs(1);
+
+/// The size of the `closeSession` request: a length, an xid and an opcode.
+const CLOSE_FRAME_BYTES: usize = 12;
 
 /// The last bytes to send before disconnecting, and the connection to send them on. The bytes end
 /// with the `closeSession` request.
@@ -71,6 +78,24 @@ impl FinalWrite {
             bytes,
             replies_outstanding,
         })
+    }
+
+    /// Writes everything before the close request, and a ping. Only plain TCP works without a
+    /// runtime, and there is no close request unless a session was attached.
+    fn ping(&mut self) -> io::Result<()> {
+        let has_close = self.bytes.ends_with(&OpCode::CLOSE_SESSION.0.to_be_bytes());
+        let (DetachedStream::Tcp(stream), true) = (&mut self.stream, has_close) else {
+            return Err(io::ErrorKind::Unsupported.into());
+        };
+        let mut bytes = (self.bytes).split_to(self.bytes.len().saturating_sub(CLOSE_FRAME_BYTES));
+        write_frame(&mut bytes, Xid::PING, OpCode::PING, &[]);
+        self.replies_outstanding = true;
+        // A server stops reading from a client that leaves its replies unread.
+        while matches!(stream.read(&mut [0; 4096]), Ok(1..)) {}
+        let result = write_nonblocking(stream, &mut bytes);
+        bytes.unsplit(std::mem::take(&mut self.bytes));
+        self.bytes = bytes;
+        result
     }
 
     /// Writes the bytes and closes the connection.
@@ -126,6 +151,33 @@ impl GuardRegistry {
         final_write.send();
     }
 
+    /// Pings every `interval` while the close request is deferred and `gate` has guards.
+    pub(super) fn keep_alive(self: &Arc<Self>, gate: CloseGate, interval: Duration) {
+        if !gate.has_guards() {
+            return;
+        }
+        let registry = Arc::clone(self);
+        let warn = |error: io::Error| {
+            tracing::warn!(
+                %error,
+                "cannot keep the session alive after runtime shutdown; its locks may be lost \
+                 before the blocking work ends"
+            );
+        };
+        let run = move || {
+            while gate.has_guards() {
+                let pinged = registry.lock().final_write.as_mut().map(FinalWrite::ping);
+                match pinged {
+                    Some(Ok(())) => std::thread::park_timeout(interval),
+                    Some(Err(error)) => return warn(error),
+                    None => return,
+                }
+            }
+        };
+        let thread = std::thread::Builder::new().name("zk-keepalive".into());
+        thread.spawn(run).map_or_else(warn, drop);
+    }
+
     fn lock(&self) -> MutexGuard<'_, RegistryState> {
         self.0.lock()
     }
@@ -169,11 +221,7 @@ impl Drop for SessionGuard {
     }
 }
 
-fn write_tcp(
-    mut stream: std::net::TcpStream,
-    bytes: &mut BytesMut,
-    grace_deadline: impl FnOnce() -> Option<Instant>,
-) -> io::Result<()> {
+fn write_nonblocking(stream: &mut std::net::TcpStream, bytes: &mut BytesMut) -> io::Result<()> {
     // Tokio leaves the socket in non-blocking mode, so these writes do not block.
     while !bytes.is_empty() {
         match stream.write(bytes)? {
@@ -181,6 +229,15 @@ fn write_tcp(
             count => bytes.advance(count),
         }
     }
+    Ok(())
+}
+
+fn write_tcp(
+    mut stream: std::net::TcpStream,
+    bytes: &mut BytesMut,
+    grace_deadline: impl FnOnce() -> Option<Instant>,
+) -> io::Result<()> {
+    write_nonblocking(&mut stream, bytes)?;
     stream.shutdown(Shutdown::Write)?;
     // Drain the receive buffer: closing a socket with unread data resets the connection.
     let mut unread = [0; 4096];
