@@ -3,6 +3,7 @@
 use std::future::ready;
 use std::panic::resume_unwind;
 use std::pin::{Pin, pin};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 
 use tokio::task::{AbortHandle, JoinError, JoinHandle, coop};
@@ -17,6 +18,7 @@ use crate::error::ErrorKind;
 use crate::kit::hold::state::LossReason;
 use crate::kit::hold::stop::StopWhen;
 use crate::locks::{InUse, WeakUsage, call_under, poll_under};
+use crate::sync::Mutex;
 
 impl Guard {
     /// Runs `work`, canceling it before another client can acquire the lock.
@@ -194,7 +196,7 @@ impl Guard {
             work: Box::pin(work),
             owner: self.take_turn(StopWhen::default(), true),
         };
-        let handle = tokio::spawn(async move {
+        let run = async move |_awaited| {
             // Moves the whole value into the task, instead of its fields.
             let task = task;
             let owner = task.owner.wait().await?;
@@ -202,14 +204,17 @@ impl Guard {
             let mut task = Owning { work, owner };
             let work = task.work.as_mut();
             task.owner.run_here(StopWhen::default(), work).await
-        });
-        GuardTask::new(handle, Some(self))
+        };
+        GuardTask::new(Some(self), |awaited| tokio::spawn(run(awaited)))
     }
 
     /// Runs `work` on tokio's blocking thread pool, and keeps the lock held until it returns.
     ///
     /// That holds even if the caller is canceled, leadership ends, [`Client::close`] is called or
-    /// the runtime shuts down. Nothing can keep the lock during a network partition, so split the
+    /// the runtime shuts down. After a runtime shutdown, though, the session times out if it uses
+    /// TLS or loses its connection, so prefer to await `close`.
+    ///
+    /// Nothing can keep the lock during a network partition, so split the
     /// work into steps, and start a step only if [`safe_for`](Self::safe_for) is long enough.
     ///
     /// ```
@@ -248,24 +253,28 @@ impl Guard {
         &self,
         work: impl FnOnce(&Self) -> R + Send + 'static,
     ) -> GuardTask<R> {
-        let start = |guard: Self| {
+        let start = |guard: Self, awaited| {
             let watcher = guard.watcher();
-            watcher.spawn_blocking(move || call_under(&guard, || work(&guard)))
+            watcher.spawn_blocking(move || {
+                let _awaited = awaited;
+                call_under(&guard, || work(&guard))
+            })
         };
-        let handle = match self.take_turn(StopWhen::default(), true) {
-            Turn::Ready(guard) => start(guard),
+        let turn = self.take_turn(StopWhen::default(), true);
+        GuardTask::new(Some(self), |awaited| match turn {
+            Turn::Ready(guard) => start(guard, awaited),
             Turn::Waiting(turn) => {
                 let path = self.recipe_path().to_owned();
                 tokio::spawn(async move {
-                    match start(turn.await?).await.map_err(JoinError::try_into_panic) {
+                    let result = start(turn.await?, awaited).await;
+                    match result.map_err(JoinError::try_into_panic) {
                         Ok(result) => result,
                         Err(Ok(panic)) => resume_unwind(panic),
                         Err(Err(_)) => Err(Error::lost(&path, LossReason::RuntimeShutdown)),
                     }
                 })
             }
-        };
-        GuardTask::new(handle, Some(self))
+        })
     }
 
     /// Queues for this guard's turn. Only the guards of a `reentrant` scope ever have to wait.
@@ -323,15 +332,23 @@ pub(crate) struct Owning<W, T> {
 pub struct GuardTask<T> {
     handle: JoinHandle<Result<T, Error>>,
     usage: Option<WeakUsage>,
-    in_use: Option<InUse>,
+    awaited: Weak<Awaited>,
 }
 
+/// Set while a task's handle is being awaited. The task owns it, so the use ends with the task.
+type Awaited = Mutex<Option<InUse>>;
+
 impl<T> GuardTask<T> {
-    fn new(handle: JoinHandle<Result<T, Error>>, guard: Option<&Guard>) -> Self {
+    /// Calls `spawn`, whose task must keep its argument until it ends.
+    fn new(
+        guard: Option<&Guard>,
+        spawn: impl FnOnce(Arc<Awaited>) -> JoinHandle<Result<T, Error>>,
+    ) -> Self {
+        let awaited = Arc::default();
         Self {
-            handle,
             usage: guard.map(WeakUsage::of),
-            in_use: None,
+            awaited: Arc::downgrade(&awaited),
+            handle: spawn(awaited),
         }
     }
 
@@ -339,7 +356,7 @@ impl<T> GuardTask<T> {
     where
         T: Send + 'static,
     {
-        Self::new(tokio::spawn(ready(Err(error))), None)
+        Self::new(None, |_| tokio::spawn(ready(Err(error))))
     }
 
     /// Cancels the task. Blocking work that has started runs to completion, and keeps the lock.
@@ -362,11 +379,17 @@ impl<T> Future for GuardTask<T> {
     type Output = Result<Result<T, Error>, JoinError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        if let Some(usage) = self.usage.take() {
-            self.in_use = Some(usage.start());
+        if let Some((usage, awaited)) = self.usage.take().zip(self.awaited.upgrade()) {
+            *awaited.lock() = Some(usage.start());
         }
-        let result = std::task::ready!(Pin::new(&mut self.handle).poll(cx));
-        self.in_use = None;
-        Poll::Ready(result)
+        Pin::new(&mut self.handle).poll(cx)
+    }
+}
+
+impl<T> Drop for GuardTask<T> {
+    fn drop(&mut self) {
+        if let Some(awaited) = self.awaited.upgrade() {
+            *awaited.lock() = None;
+        }
     }
 }

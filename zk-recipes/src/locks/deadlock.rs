@@ -3,10 +3,13 @@
 //! Each guard has a [`Usage`] and each acquisition a [`Wait`], registered under the task that made
 //! the call. A wait is stuck if one of these of the same task is in its way:
 //!
-//! * A node whose guards are all idle. This does not apply to a semaphore with several leases,
-//!   because one task usually acquires them all for its workers.
-//! * A guard whose work cannot end before this wait does.
+//! * A node whose guards are all idle.
+//! * A guard whose work needs a lock that the caller holds.
+//! * An enclosing guard that cannot be reentered.
 //! * An earlier wait that is no longer polled.
+//!
+//! The first two do not apply to a semaphore with several leases. One task usually acquires them
+//! all for its workers, and any holder can make room.
 //!
 //! Failing at once would be wrong, because a guard may belong to another branch of a `join!` or may
 //! be on its way to another task. A wait therefore fails only after several checks in a row, which
@@ -147,19 +150,16 @@ impl Usage {
         usage
     }
 
-    fn is_idle(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         let (count, since) = *self.uses.lock();
         count == 0 && since.elapsed() >= IDLE_AFTER
     }
 
-    /// Returns whether the guard's work waits for `target`, directly or through other guards.
-    fn depends_on(&self, target: &Wait, visited: &mut BTreeSet<u64>) -> bool {
-        let waits = self.waits.lock().clone();
-        waits.iter().filter_map(Weak::upgrade).any(|wait| {
-            wait.key.serial == target.key.serial
-                || (!wait.is_semaphore && visited.insert(wait.key.serial))
-                    && (wait.blockers().values().flatten()).any(|it| it.depends_on(target, visited))
-        })
+    /// Returns the address of the level at `depth` that the guard or its work occupies.
+    fn occupied_at(&self, depth: usize) -> Option<usize> {
+        let turn = self.turn.as_ref().and_then(|turn| turn.borrow().upgrade());
+        let level = turn.as_ref().unwrap_or(&self.level).occupied_at(depth)?;
+        (*self.state.borrow() == HoldState::Held).then(|| ptr::from_ref(level).addr())
     }
 }
 
@@ -247,6 +247,17 @@ pub(super) struct Wait {
     /// Whether the wait is for one of several leases, so that any holder can make room.
     is_semaphore: bool,
     polled: Mutex<Instant>,
+    /// The first of a task's waits for the same thing keeps this for the others.
+    findings: Mutex<Option<Arc<Findings>>>,
+}
+
+/// What is known about the guards that block a task's waits for one thing.
+#[derive(Debug)]
+struct Findings {
+    at: Instant,
+    has_idle_node: bool,
+    /// The serials of the waits that must end before the guards' work can.
+    prerequisites: BTreeSet<u64>,
 }
 
 impl Wait {
@@ -277,6 +288,7 @@ impl Wait {
             is_timed,
             is_semaphore,
             polled: Mutex::new(Instant::now()),
+            findings: Mutex::default(),
         });
         for usage in enclosing {
             let mut waits = usage.waits.lock();
@@ -314,56 +326,74 @@ impl Wait {
         if self.is_timed {
             return None;
         }
-        if (self.previous()).is_some_and(|wait| wait.polled.lock().elapsed() >= IDLE_AFTER) {
+        let (first, previous) = {
+            let waits = self.location.registry.waits.lock();
+            let earlier = waits.range(self.key.at(self.key.depth, 0)..self.key.clone());
+            let mut earlier = earlier.map(|(_, wait)| wait);
+            (
+                earlier.clone().next().cloned(),
+                earlier.next_back().cloned(),
+            )
+        };
+        let [first, previous] = [first, previous].map(|wait| wait?.upgrade());
+        // The previous wait checks the one before it.
+        if previous.is_some_and(|wait| wait.polled.lock().elapsed() >= IDLE_AFTER) {
             return Some((Cause::Abandoned, usize::MAX));
         }
-        // Nothing else applies, and a semaphore may have many holders to look at.
-        if self.is_semaphore && self.enclosing.is_empty() {
+        let enclosing = self.enclosing.iter().filter_map(Weak::upgrade);
+        let enclosing = enclosing.filter(|guard| guard.location == self.location);
+        let nodes = BTreeSet::from_iter(enclosing.filter_map(|it| it.occupied_at(self.key.depth)));
+        if !nodes.is_empty() {
+            return Some((Cause::NotReentrant, nodes.len()));
+        }
+        if self.is_semaphore {
             return None;
         }
-        let encloses = |guard: &Arc<Usage>| {
-            let mut enclosing = self.enclosing.iter();
-            enclosing.any(|it| it.as_ptr() == Arc::as_ptr(guard))
-        };
-        let cause = |guards: Vec<Arc<Usage>>| {
-            let visited = &mut BTreeSet::new();
-            if guards.iter().any(encloses) {
-                Some(Cause::NotReentrant)
-            } else if guards.iter().any(|it| it.depends_on(self, visited)) {
-                Some(Cause::Cycle)
-            } else {
-                (!self.is_semaphore && guards.iter().all(|it| it.is_idle())).then_some(Cause::Idle)
+        let findings = first.as_deref().unwrap_or(self).findings();
+        if findings.prerequisites.contains(&self.key.serial) {
+            return Some((Cause::Cycle, 1));
+        }
+        findings.has_idle_node.then_some((Cause::Idle, 1))
+    }
+
+    /// Examines the caller's guards, unless that was just done. Sharing the result keeps the cost
+    /// of a round of checks linear in the number of waits.
+    fn findings(&self) -> Arc<Findings> {
+        let recent = self.findings.lock().clone();
+        if let Some(recent) = recent.filter(|it| it.at.elapsed() < CHECK_INTERVAL / 2) {
+            return recent;
+        }
+        let nodes = self.blockers();
+        let has_idle_node = (nodes.values()).any(|guards| guards.iter().all(|it| it.is_idle()));
+        let mut guards: Vec<_> = nodes.into_values().flatten().collect();
+        let (mut prerequisites, mut visited) = (BTreeSet::new(), BTreeSet::new());
+        while let Some(guard) = guards.pop() {
+            let waits = guard.waits.lock().clone();
+            for wait in waits.iter().filter_map(Weak::upgrade) {
+                prerequisites.insert(wait.key.serial);
+                if !wait.is_semaphore && visited.insert(wait.key.at(wait.key.depth, 0)) {
+                    guards.extend(wait.blockers().into_values().flatten());
+                }
             }
-        };
-        let causes: Vec<_> = self.blockers().into_values().filter_map(cause).collect();
-        Some((*causes.first()?, causes.len()))
+        }
+        let findings = Arc::new(Findings {
+            at: Instant::now(),
+            has_idle_node,
+            prerequisites,
+        });
+        Arc::clone(self.findings.lock().insert(findings))
     }
 
-    /// Returns the caller's latest earlier wait for the same thing, which checks the one before it.
-    fn previous(&self) -> Option<Arc<Self>> {
-        let waits = self.location.registry.waits.lock();
-        let mut earlier = waits.range(self.key.at(self.key.depth, 0)..self.key.clone());
-        earlier.next_back()?.1.upgrade()
-    }
-
-    /// Returns the caller's guards that are in the way, by the address of the level they occupy.
+    /// Returns the caller's guards that are in the way, grouped by the level that they occupy.
     fn blockers(&self) -> BTreeMap<usize, Vec<Arc<Usage>>> {
         // Upgrade after unlocking, because dropping a usage locks the registry.
-        let mut guards = self.enclosing.clone();
         let own = self.key.at(0, 0)..=self.key.at(0, u64::MAX);
         let registry = &self.location.registry;
-        guards.extend(registry.guards.lock().range(own).map(|it| it.1.clone()));
-
+        let guards = Vec::from_iter(registry.guards.lock().range(own).map(|it| it.1.clone()));
         let mut blockers = BTreeMap::<_, Vec<_>>::new();
         for guard in guards.iter().filter_map(Weak::upgrade) {
-            let turn = guard.turn.as_ref().and_then(|turn| turn.borrow().upgrade());
-            let level = turn.unwrap_or_else(|| Arc::clone(&guard.level));
-            if guard.location == self.location
-                && *guard.state.borrow() == HoldState::Held
-                && let Some(level) = level.occupied_at(self.key.depth)
-            {
-                let address = ptr::from_ref(level).addr();
-                blockers.entry(address).or_default().push(guard);
+            if let Some(level) = guard.occupied_at(self.key.depth) {
+                blockers.entry(level).or_default().push(guard);
             }
         }
         blockers

@@ -42,7 +42,7 @@ impl Share {
     pub(crate) fn new(path: zk_proto::ZPath<'_>, hold: Hold) -> Arc<Self> {
         let location = Location::new(hold.user_client(), path);
         let grant = Arc::new(Grant { hold, lock: None });
-        Self::acquired(&location, grant, Arc::default(), None)
+        Self::acquired(&location, grant, Level::outermost(false), None)
     }
 
     /// Creates the share of a guard that the current task has acquired.
@@ -54,7 +54,7 @@ impl Share {
     ) -> Arc<Self> {
         let mut usage = Usage::new(location, &grant.hold, &level);
         // The guards of a `reentrant` scope share a level, so their work must take turns.
-        usage.turn = (grant.lock.is_some() && scope::is_counting()).then(watch::Sender::default);
+        usage.turn = (level.is_exclusive && scope::is_counting()).then(watch::Sender::default);
         Arc::new(Self {
             grant,
             level,
@@ -84,11 +84,10 @@ impl Share {
         };
         let mut related = scope::held(is_related).shares;
         related.push(Arc::clone(self));
-        let is_exclusive = related.iter().any(|share| share.is_exclusive());
         let (share, mut level) = (Arc::clone(self), Arc::clone(deepest(&related)));
         async move {
-            if is_exclusive && let Some(turn) = &share.usage.turn {
-                level = share.take_turn(turn, level).await?;
+            if let Some(turn) = &share.usage.turn {
+                level = share.take_turn(turn, level, is_spawned).await?;
             }
             let usage = match is_spawned {
                 // The spawned task is not the caller, and may run without anyone waiting for it.
@@ -109,12 +108,16 @@ impl Share {
         &self,
         turn: &watch::Sender<Weak<Level>>,
         outer: Arc<Level>,
+        is_spawned: bool,
     ) -> Result<Arc<Level>, Cause> {
         let mut current = turn.subscribe();
         let wait = Wait::for_turn(&self.usage, &outer);
         let (mut enter, mut stuck) = (pin!(outer.enter()), pin!(wait.stuck()));
         loop {
-            if let Some(level) = current.borrow_and_update().upgrade() {
+            // A deeper level lies inside other work, which the caller must wait for.
+            if let Some(level) = current.borrow_and_update().upgrade()
+                && level.depth <= outer.depth + 1
+            {
                 return Ok(max_by_key(level, Arc::clone(&outer), |it| it.depth));
             }
             tokio::select! {
@@ -124,7 +127,13 @@ impl Share {
                     return Ok(level);
                 }
                 _ = current.changed() => {}
-                (cause, _) = &mut stuck => return Err(cause),
+                (cause, _) = &mut stuck => {
+                    // A task that nobody awaits blocks nobody, and its error would go unseen.
+                    if !is_spawned || !self.usage.is_idle() {
+                        return Err(cause);
+                    }
+                    stuck.set(wait.stuck());
+                }
             }
         }
     }

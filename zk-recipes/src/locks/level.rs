@@ -9,18 +9,29 @@ use std::sync::Arc;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::task::coop;
 
-/// A position among the nested acquisitions of a lock. The default is the outermost one.
-#[derive(Debug, Default)]
+/// A position among the nested acquisitions of a lock.
+#[derive(Debug)]
 pub(super) struct Level {
     /// The mutex that nested acquisitions lock.
     gate: Arc<Mutex<()>>,
     /// The number of ancestors.
     pub(super) depth: usize,
+    /// Whether the outermost guard is of a mutex or a write lock.
+    pub(super) is_exclusive: bool,
     /// Keeps the ancestors' gates locked, even if this level outlives their guards.
     parent: Option<(OwnedMutexGuard<()>, Arc<Self>)>,
 }
 
 impl Level {
+    pub(super) fn outermost(is_exclusive: bool) -> Arc<Self> {
+        Arc::new(Self {
+            gate: Arc::default(),
+            depth: 0,
+            is_exclusive,
+            parent: None,
+        })
+    }
+
     /// Waits for the exclusive position inside this level.
     pub(super) async fn enter(self: &Arc<Self>) -> Arc<Self> {
         // An exhausted cooperative budget must not make a free gate look taken.
@@ -28,6 +39,7 @@ impl Level {
         Arc::new(Self {
             gate: Arc::default(),
             depth: self.depth + 1,
+            is_exclusive: self.is_exclusive,
             parent: Some((permit, Arc::clone(self))),
         })
     }
@@ -36,5 +48,15 @@ impl Level {
     pub(super) fn occupied_at(&self, depth: usize) -> Option<&Self> {
         let mut levels = std::iter::successors(Some(self), |it| Some(&it.parent.as_ref()?.1));
         levels.find(|level| level.depth == depth)
+    }
+}
+
+impl Drop for Level {
+    /// Unlinks the ancestors in a loop, because a chain of spawned tasks can nest without limit.
+    fn drop(&mut self) {
+        let mut next = self.parent.take();
+        while let Some((_permit, parent)) = next {
+            next = Arc::into_inner(parent).and_then(|mut parent| parent.parent.take());
+        }
     }
 }

@@ -156,7 +156,8 @@ impl QueueLock {
         let hold = hold.map_err(|error| {
             Error::from_attempt(self.path(), error).with_outcome(Outcome::NotDone)
         })?;
-        Ok(hold.map(|hold| self.first_guard(hold, Arc::default())))
+        let level = Level::outermost(self.kind != LockKind::Read);
+        Ok(hold.map(|hold| self.first_guard(hold, level)))
     }
 
     fn error(&self, error: LockError) -> Error {
@@ -203,7 +204,7 @@ impl QueueLock {
                 biased;
                 inner = level.enter() => inner,
                 // The error is returned below.
-                _ = outer.lost() => Arc::default(),
+                _ = outer.lost() => Level::outermost(false),
                 () = timeout.expired() => return Ok(None),
                 (cause, _) = wait.stuck() => return Err(cause.into_error(self.path().as_str())),
             },

@@ -10,6 +10,7 @@ use testkit::wait::{WAIT_TIMEOUT, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat};
 use tokio::runtime::Handle;
 use tokio::sync::Barrier;
+use tokio::sync::oneshot::{self, Sender};
 use tokio::task::yield_now;
 use tokio::time::sleep;
 use zk_client::{BoxFuture, Client, OpCode, Outcome};
@@ -327,6 +328,59 @@ async fn work_under_one_guard_of_a_reentrant_scope_is_concurrent_and_reenters() 
         tokio::join!(work(), work(), work());
     }))
     .await;
+}
+
+#[tokio::test]
+async fn guard_of_a_reentrant_scope_does_not_follow_its_own_work_into_other_work() {
+    let (_fixture, _client, mutex) = setup("follow").await;
+    let section = Section::default();
+    let work = async {
+        let guard = mutex.acquire().await?;
+        let nested = mutex.with_lock(async |_| {
+            guard.run(yield_now()).await.unwrap();
+            section.visit().await;
+        });
+        tokio::try_join!(biased; nested, guard.run(section.visit()))
+    };
+    ok(reentrant(work)).await;
+    assert_eq!(section.visits(), 2);
+}
+
+#[tokio::test]
+async fn reader_in_a_reentrant_scope_waits_for_the_work_of_a_released_writer() {
+    let (fixture, client, _) = setup("released-writer").await;
+    let lock = InterProcessReadWriteLock::new(&client, &fixture.path).unwrap();
+    let work = async {
+        let writer = lock.write_lock().acquire().await?;
+        let task = writer.spawn(std::future::pending::<()>());
+        let reader = lock.read_lock().acquire().await?;
+        writer.release().await?;
+        let mut read = std::pin::pin!(reader.run(async {}));
+        assert!(is_pending(read.as_mut()).await);
+        task.abort();
+        read.await
+    };
+    ok(reentrant(work)).await;
+}
+
+/// Acquires the lock and spawns itself, `depth` times. Sends the last guard.
+fn respawn(mutex: InterProcessMutex, depth: u32, last: Sender<Guard>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let guard = mutex.acquire().await.unwrap();
+        match depth {
+            0 => last.send(guard).unwrap(),
+            _ => drop(guard.spawn(respawn(mutex, depth - 1, last))),
+        }
+    })
+}
+
+#[tokio::test]
+async fn long_chain_of_nested_tasks_is_released_without_overflowing_the_stack() {
+    let (fixture, client, mutex) = setup("chain").await;
+    let (send, last) = oneshot::channel();
+    respawn(mutex, testkit::scaled(100, 20_000), send).await;
+    drop(ok(last).await);
+    fixture.wait_clean(&client).await;
 }
 
 #[tokio::test]

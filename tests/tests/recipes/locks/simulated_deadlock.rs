@@ -101,6 +101,11 @@ async fn background_task_does_not_hide_a_wait_for_own_guard() {
     };
     deadlocks(IDLE, with_heartbeat()).await;
     deadlocks(IDLE, reentrant(with_heartbeat())).await;
+
+    let guard = ok(mutex.acquire()).await;
+    let mut task = guard.spawn(sleep(2 * SECOND));
+    timeout(SECOND, &mut task).await.unwrap_err();
+    deadlocks(IDLE, mutex.acquire()).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -238,4 +243,16 @@ async fn process_pause_is_not_a_deadlock() {
     };
     let holder = mutex.with_lock(|_| sleep(MINUTE));
     tokio::try_join!(biased; waiter, pause, holder).unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn task_that_nobody_awaits_keeps_waiting_for_its_turn() {
+    let (_client, mutex, _) = setup().await;
+    let work = async {
+        let guards = [mutex.acquire().await?, mutex.acquire().await?];
+        let [_first, second] = guards.each_ref().map(|guard| guard.spawn(sleep(MINUTE)));
+        sleep(3 * MINUTE).await;
+        second.await.unwrap()
+    };
+    reentrant(work).await.unwrap();
 }
