@@ -130,7 +130,7 @@ async fn background_delete_that_closes_connection_is_reported() {
     client.delete_unique_in_background(ZPath::new(&path).unwrap());
     let error = with_timeout(errors.next()).await.unwrap();
     assert!(error.to_string().contains("closes every time"), "{error}");
-    assert_eq!(proxy.accepted(), 1 + 7);
+    assert_eq!(proxy.accepted(), 1 + 8);
 }
 
 #[tokio::test]

@@ -178,6 +178,9 @@ impl InterProcessReadWriteLock {
     /// From then on, a read node cannot take over the write node's position in the queue, so the
     /// returned guard still holds the write lock.
     ///
+    /// Work that was spawned through `writer` continues, and keeps the write lock until it ends.
+    /// The returned guard takes the place of `writer`, so its work can run alongside that work.
+    ///
     /// # Errors
     ///
     /// On error, `writer` is dropped, which releases the lock if it is still held.
