@@ -5,8 +5,10 @@ use std::panic::resume_unwind;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use tokio::task::{AbortHandle, JoinError, JoinHandle, coop};
+use tokio::time::sleep;
 #[cfg(doc)]
 use zk_client::Client;
 use zk_client::{BoxFuture, Outcome};
@@ -17,8 +19,12 @@ use crate::error::Error;
 use crate::error::ErrorKind;
 use crate::kit::hold::state::LossReason;
 use crate::kit::hold::stop::StopWhen;
-use crate::locks::{InUse, WeakUsage, call_under, poll_under};
+use crate::locks::{Cause, InUse, WeakUsage, call_under, poll_under};
 use crate::sync::Mutex;
+
+/// How long a multi-lock's guard waits for its turn. It keeps its other locks meanwhile, so the
+/// work that it waits for may be waiting for it, in a task that deadlock detection cannot see.
+const MULTI_LOCK_TURN_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Guard {
     /// Runs `work`, canceling it before another client can acquire the lock.
@@ -85,7 +91,7 @@ impl Guard {
     ///   lock again.
     /// * [`Lost`](ErrorKind::Lost) if the lock is no longer held. Acquire it again.
     /// * [`WouldDeadlock`](crate::LockError::WouldDeadlock) if the guard's turn in a `reentrant`
-    ///   scope cannot come.
+    ///   scope cannot come, or takes more than five seconds for a multi-lock.
     ///
     /// # Panics
     ///
@@ -289,12 +295,22 @@ impl Guard {
             }
             Ok(Self::from_shares(path, shares))
         }));
+        let is_multi_lock = self.shares().len() > 1;
         // Polling now gives turns in call order, whenever the spawned tasks start.
         match turn.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(Ok(guard)) => Turn::Ready(guard),
             Poll::Ready(Err(error)) => Turn::Waiting(Box::pin(ready(Err(error)))),
             Poll::Pending => Turn::Waiting(Box::pin(async move {
-                let turn = watcher.run_until(when, turn).await;
+                let turn = tokio::select! {
+                    biased;
+                    turn = watcher.run_until(when, turn) => turn,
+                    () = async { sleep(MULTI_LOCK_TURN_TIMEOUT).await }, if is_multi_lock => {
+                        let error = Cause::MultiLockTurn.into_error(watcher.recipe_path());
+                        // Nobody sees the result of a detached task.
+                        tracing::warn!(%error, "not starting work under a multi-lock");
+                        Err(error)
+                    }
+                };
                 turn.map_err(|error| error.with_outcome(Outcome::NotDone))?
             })),
         }

@@ -223,7 +223,7 @@ where
                 Ok(poll) => poll.map(Ok),
                 Err(panic) => Poll::Ready(Err(panic)),
             }
-        },));
+        }));
         match &guard {
             Some(guard) => poll_under(guard, job).await,
             None => job.await,

@@ -209,6 +209,7 @@ pub(crate) enum Cause {
     NotReentrant,
     Cycle,
     Abandoned,
+    MultiLockTurn,
 }
 
 impl Cause {
@@ -227,6 +228,10 @@ impl Cause {
             }
             Self::Cycle => {
                 "its futures need each other's locks; take the locks in the same order everywhere"
+            }
+            Self::MultiLockTurn => {
+                "other work in its reentrant scope has one of these locks and may need another; \
+                 use the multi-lock's with_lock, which takes its turns in lock order"
             }
             Self::Abandoned => {
                 "the future of its earlier call is no longer polled; poll or drop that future"

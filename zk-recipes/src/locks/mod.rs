@@ -23,7 +23,7 @@ mod read_write;
 mod scope;
 mod semaphore;
 
-pub(crate) use deadlock::{InUse, WeakUsage};
+pub(crate) use deadlock::{Cause, InUse, WeakUsage};
 pub(crate) use grant::Share;
 pub use keyed::KeyedMutex;
 pub(crate) use keyed::LocalTurn;

@@ -258,13 +258,7 @@ impl GroupMember {
         id: &str,
         data: impl IntoData,
     ) -> Result<Self, Error> {
-        Self::start(
-            client,
-            Group::new(client, path)?,
-            id,
-            false,
-            data.into_data(),
-        )
+        Self::start(client, path, id, false, data.into_data())
     }
 
     /// Like [`join`](Self::join), but replaces another session's member that has the same id.
@@ -285,22 +279,17 @@ impl GroupMember {
         id: &str,
         data: impl IntoData,
     ) -> Result<Self, Error> {
-        Self::start(
-            client,
-            Group::new(client, path)?,
-            id,
-            true,
-            data.into_data(),
-        )
+        Self::start(client, path, id, true, data.into_data())
     }
 
-    fn start(
+    fn start<'p>(
         client: &Client,
-        group: Group,
+        path: impl IntoPath<'p>,
         id: &str,
         take_over: bool,
         data: Bytes,
     ) -> Result<Self, Error> {
+        let group = Group::new(client, path)?;
         let path = validate_child_path(group.path(), id)?;
         let node = ManagedNode::start(client, path, NodeKind::Ephemeral, take_over, data);
         Ok(Self { group, node })

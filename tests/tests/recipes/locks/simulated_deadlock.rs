@@ -148,6 +148,37 @@ async fn one_task_taking_two_locks_in_opposite_orders_fails() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn multi_lock_does_not_wait_forever_for_work_that_needs_its_other_lock() {
+    let (_client, a, b) = setup().await;
+    let both = multi(&a, &b);
+    let in_order = async || {
+        let b = b.clone();
+        let task = a.acquire().await?.spawn(async move {
+            sleep(2 * SECOND).await;
+            b.with_lock(async |_| ()).await
+        });
+        task.await.unwrap()?
+    };
+    let with_guard = async {
+        sleep(SECOND).await;
+        let run = async { both.acquire().await?.run(async {}).await };
+        deadlocks("use the multi-lock's with_lock", run).await;
+        Ok(())
+    };
+    let with_lock = async {
+        sleep(SECOND).await;
+        both.with_lock(async |_| ()).await
+    };
+    let held = async { tokio::try_join!(in_order(), with_guard) };
+    ok(reentrant(async {
+        let _outer = a.acquire().await?;
+        held.await?;
+        tokio::try_join!(in_order(), with_lock)
+    }))
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn waiting_for_running_work_of_the_same_task_is_not_a_deadlock() {
     let (client, mutex, _) = setup().await;
     let work = async |method| match method {
