@@ -11,6 +11,7 @@ pub mod bugs;
 pub mod checks;
 pub mod clients;
 pub mod crash_points;
+pub mod damage;
 pub mod disk_loss;
 pub mod liveness;
 mod member;

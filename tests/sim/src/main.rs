@@ -1,5 +1,6 @@
 //! Runner for the deterministic ensemble simulator. See `--help`.
 
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -9,6 +10,7 @@ use clap::Parser;
 use clap::builder::PossibleValuesParser;
 use sim::bugs::Bug;
 use sim::crash_points::{CRASH_CASES, CrashCase, run_all_crash_points};
+use sim::damage::DamageCase;
 use sim::liveness::{LivenessFault, run_scenario};
 use sim::run::{REGRESSION_SEEDS, Summary, run, run_traced};
 use testkit::sync::Mutex;
@@ -48,6 +50,9 @@ struct Args {
     /// syncing a learner. If TEXT is given, only the cases whose name contains TEXT are run.
     #[arg(long, value_name = "TEXT", num_args = 0..=1, default_missing_value = "", conflicts_with_all = ["seeds", "minutes"])]
     crash_points: Option<String>,
+    /// Damage one file of one member in every way, or in every Nth
+    #[arg(long, value_name = "N", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["seeds", "minutes", "bug", "crash_points"])]
+    damage: Option<NonZeroUsize>,
     /// Inject one class of fault into a healthy ensemble, and check that it stays available
     #[arg(long, value_name = "FAULT", conflicts_with_all = ["minutes", "bug", "crash_points"])]
     liveness: Option<LivenessFault>,
@@ -77,6 +82,9 @@ fn main() -> ExitCode {
         };
     }
     let first_seed = args.seed.unwrap_or(0);
+    if let Some(stride) = args.damage {
+        return run_damage_matrix(stride, first_seed);
+    }
     if let Some(fault) = args.liveness {
         let mut seeds = (0..args.seeds.unwrap_or(1)).map(|run| first_seed.wrapping_add(run));
         let Err(lines) = seeds.try_for_each(|seed| run_scenario(fault, seed)) else {
@@ -190,6 +198,21 @@ fn find_bugs(
     }
 }
 
+/// Runs every `stride`th damage case, and prints those that fail.
+fn run_damage_matrix(stride: NonZeroUsize, seed: u64) -> ExitCode {
+    let cases: Vec<_> = DamageCase::all().into_iter().step_by(stride.get()).collect();
+    let failures = AtomicUsize::new(0);
+    on_all_cores(&cases, |case| {
+        if let Err(error) = case.run(seed) {
+            println!("FAILED: {error}");
+            failures.fetch_add(1, Ordering::Relaxed);
+        }
+    });
+    let failures = failures.into_inner();
+    println!("{} damage cases, {failures} failed", cases.len());
+    ExitCode::from(u8::from(failures > 0))
+}
+
 /// Tests every crash point of each case.
 fn run_crash_points(cases: &[&CrashCase], seed: u64, transcript: Option<&Path>) -> ExitCode {
     let failed = Mutex::new(None);
@@ -238,7 +261,7 @@ fn find_bugs_at_crash_points(name: &str, cases: &[&CrashCase], seed: u64) -> Exi
     }
 }
 
-fn on_all_cores(cases: &[&CrashCase], work: impl Fn(&CrashCase) + Sync) {
+fn on_all_cores<T: Sync>(cases: &[T], work: impl Fn(&T) + Sync) {
     let next = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         for _ in 0..cores() {

@@ -62,7 +62,7 @@ impl Recorder {
         self.violation.take().map_or(Ok(()), Err)
     }
 
-    fn record_result<T>(&mut self, result: Result<T, String>) -> Option<T> {
+    pub(super) fn record_result<T>(&mut self, result: Result<T, String>) -> Option<T> {
         result
             .map_err(|error| self.violation.get_or_insert(error).len())
             .ok()

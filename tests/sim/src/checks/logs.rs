@@ -194,6 +194,13 @@ impl LogChecker {
         self.members[index].is_tampered_with = true;
     }
 
+    /// Records that a file of a stopped member was damaged. What it had logged still counts toward
+    /// a majority, as after a wipe.
+    pub fn on_damage(&mut self, index: usize) {
+        self.on_wipe(index);
+        self.on_partial_loss(index);
+    }
+
     /// Records that a wiped member got another installation's disk. Until its next wipe, it must
     /// neither write nor serve.
     pub fn on_foreign_volume(&mut self, index: usize) {

@@ -26,6 +26,10 @@
 //! * I17: there is no election while a quorum makes progress ([`liveness`](super::liveness)).
 //! * I18: committed configurations form one chain, each durable on an old and a new quorum
 //!   ([`LogChecker`]), and every member publishes the latest one ([`Checks`]).
+//! * I19: damage on one member loses no acknowledged write ([`damage`](super::damage)).
+//! * I20: no startup, truncation or SNAP destroys a transaction or a snapshot ([`DiskContents`]).
+//! * I21: a damaged member advertises and sends only a gapless part of the true history
+//!   ([`damage`](super::damage), [`LogChecker`]).
 //!
 //! Each checker depends only on the events that it receives, so it can be tested with a short,
 //! scripted sequence of events.
@@ -34,6 +38,7 @@ mod client;
 mod expiry;
 mod history;
 mod logs;
+mod retention;
 #[cfg(test)]
 mod tests;
 mod timeliness;
@@ -49,6 +54,7 @@ pub use client::{ClientChecker, Observation, Read, Reply, ReplyBody, Request, Wr
 pub use expiry::ExpiryChecker;
 pub use history::{Change, ChangeKind, Children, History, Node, hash_name};
 pub use logs::{DiskState, LogChecker};
+pub use retention::DiskContents;
 pub use timeliness::TimelinessChecker;
 pub use watches::{Event, Watches};
 

@@ -9,6 +9,7 @@ use zk_server_lite::store::Job;
 use zk_zab::{Ticket, Write};
 
 use super::{DEFAULT_FSYNC_TIME, Event, MemberIndex, World};
+use crate::checks::DiskContents;
 use crate::member::DiskJob;
 
 impl World {
@@ -189,7 +190,14 @@ impl World {
         let disk = self.hosts[member].disk.clone();
         let count_fsyncs = || disk.sync_count() + disk.dir_sync_count();
         let fsyncs_before = count_fsyncs();
+        let rewrites = |job: &Job| {
+            matches!(job, Job::Write(_, Write::Truncate(_) | Write::InstallSnapshot(_)))
+        };
+        let contents = jobs.iter().any(rewrites).then(|| DiskContents::read(&disk));
         let result = self.run_next_job(member, &mut jobs);
+        if let Some(contents) = contents {
+            (self.recorder).record_result(contents.check_retained(member, &disk));
+        }
         if let Some(running) = self.running(member, incarnation) {
             for job in jobs.into_iter().rev() {
                 running.jobs.push_front(DiskJob::Run(job));

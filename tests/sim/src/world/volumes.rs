@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use fastrand::Rng;
-use zk_server_lite::storage::memory::CrashMode;
+use zk_server_lite::storage::memory::{CrashMode, MemoryDisk};
 use zk_server_lite::storage::{Disk, VERSION_DIR};
 use zk_zab::{Epoch, Write};
 
@@ -81,6 +81,21 @@ impl World {
         (self.recorder).trace(self.now, || {
             format!("member {member} gets a foreign volume")
         });
+    }
+
+    /// Returns a handle to the disk of `member`.
+    pub(crate) fn disk(&self, member: usize) -> MemoryDisk {
+        self.hosts[member].disk.clone()
+    }
+
+    /// Stops `member` and closes its log cleanly.
+    pub(crate) fn stop(&mut self, member: usize) {
+        if let Some(running) = &mut self.hosts[member].running {
+            let (spare, ..) = RunningMember::open(Arc::new(MemoryDisk::new())).expect("it is empty");
+            let store = std::mem::replace(&mut running.store, spare);
+            store.close().expect("the disk has no faults");
+        }
+        self.crash(member, CrashMode::KeepAll);
     }
 
     /// Authorizes a stopped member to vote with the data that it has.
