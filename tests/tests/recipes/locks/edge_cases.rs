@@ -304,8 +304,8 @@ async fn deleted_lock_path_is_recreated_by_waiter() {
 /// Regression test for a bug where two clients held the lock at once after the sequence counter
 /// overflowed.
 ///
-/// The parent's counter saturates after 2^31 - 1 creates. New nodes then share a sequence number,
-/// and pipelined creates get negative numbers, so the nodes can no longer be ordered by name.
+/// The parent's counter saturates after 2^31 - 1 creates. New nodes then share a sequence number, and
+/// on Apache ZooKeeper pipelined creates get negative ones, so they cannot be ordered by name.
 #[tokio::test]
 async fn queue_order_survives_sequence_counter_overflow() {
     let scratch = tempfile::TempDir::new().unwrap();
@@ -354,8 +354,9 @@ async fn queue_order_survives_sequence_counter_overflow() {
     }
     // Now acquire concurrently so that the creates are pipelined.
     let paths = join_contenders(spawn_visitors(mutexes.iter().cycle().take(200))).await;
-    let has_negative = paths.iter().any(|path| path.as_str().contains("-lock--"));
-    assert!(has_negative, "pipelined creates were not tested");
+    let is_negative = |path: &zk_proto::ZPathBuf| path.as_str().contains("-lock--");
+    let has_overflowed = |path| is_saturated(path) || is_negative(path);
+    assert!(paths.iter().all(has_overflowed), "{paths:?}");
 }
 
 // --- Unrelated child nodes

@@ -97,9 +97,8 @@ impl Prep {
         }
         let length = data.as_ref().map_or(0, |data| data.len() as i64);
         self.check_quota(ctx.tree, final_path, 1, length)?;
-        let parent_cversion = parent.cversion.wrapping_add(1);
-        // On overflow, this value wraps around and no longer matches the tree. The tree never
-        // decreases a cversion, so its value stays at `i32::MAX`.
+        // The tree never decreases a cversion, so it does not wrap around.
+        let parent_cversion = parent.cversion.saturating_add(1);
         parent.cversion = parent_cversion;
         parent.children += 1;
         let zxid = ctx.zxid;

@@ -498,7 +498,7 @@ impl Prep {
             let (path, hash) = self.changes.path(*slot);
             let actual = checks::applied_view(tree, path, hash);
             let expected = self.changes.view(*slot).cloned();
-            let comparable = |view: Option<NodeView>| view.map(NodeView::without_counters);
+            let comparable = |view: Option<NodeView>| view.map(NodeView::without_data_length);
             (comparable(expected) != comparable(actual.clone())).then(|| (path.to_owned(), actual))
         })
     }

@@ -145,15 +145,11 @@ pub(crate) struct NodeView {
 }
 
 impl NodeView {
-    /// Returns this view with `cversion` and `data_length` set to zero, so that it can be compared
-    /// with the tree.
+    /// Returns this view with `data_length` set to zero, so that it can be compared with the tree.
     ///
-    /// These two fields may legitimately differ from the tree. As in Apache ZooKeeper, the tree's
-    /// `cversion` saturates instead of wrapping. The data length can differ because writes to other
-    /// nodes also update a quota's stats node.
-    pub(crate) fn without_counters(self) -> Self {
+    /// The data length can differ because writes to other nodes also update a quota's stats node.
+    pub(crate) fn without_data_length(self) -> Self {
         Self {
-            cversion: 0,
             data_length: 0,
             ..self
         }

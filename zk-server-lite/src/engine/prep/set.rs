@@ -9,6 +9,15 @@ use super::Prep;
 use super::checks::{PrepContext, check_version};
 use super::outstanding::{PreparedOp, UndoLog};
 
+/// Increments a version, but skips -1, which a client cannot check because it matches any version
+/// (ZOOKEEPER-4743).
+fn next_version(version: i32) -> i32 {
+    match version.wrapping_add(1) {
+        -1 => 0,
+        next => next,
+    }
+}
+
 impl Prep {
     pub(crate) fn prepare_set_data(
         &mut self,
@@ -25,7 +34,7 @@ impl Prep {
         let length = request.data.as_ref().map_or(0, |data| data.len() as i64);
         self.check_quota(ctx.tree, path, 0, length - node.data_length)?;
         check_version(node.version, request.version)?;
-        node.version = node.version.wrapping_add(1);
+        node.version = next_version(node.version);
         node.data_length = length;
         let version = node.version;
         let slot = self.changes.set(entry, path, ctx.zxid, Some(node), undo);
@@ -55,7 +64,7 @@ impl Prep {
         let mut node = node.ok_or(ErrorCode::NO_NODE)?;
         self.check_acl(&node, Perms::ADMIN, ctx.ids)?;
         check_version(node.aversion, request.version)?;
-        node.aversion = node.aversion.wrapping_add(1);
+        node.aversion = next_version(node.aversion);
         node.acl = shared_acl.clone();
         let version = node.aversion;
         let slot = self.changes.set(entry, path, ctx.zxid, Some(node), undo);
@@ -86,7 +95,7 @@ impl Prep {
         // Like Apache ZooKeeper, log the current version plus one, as if the check were a write.
         self.encode_op(&Txn::Check(CheckTxn {
             path: request.path,
-            version: node.version.wrapping_add(1),
+            version: next_version(node.version),
         }));
         Ok(PreparedOp::Check)
     }

@@ -27,7 +27,8 @@ in_every_mode! {
     sequence_number_increases_with_each_child_created,
     emptied_containers_and_expired_ttl_nodes_are_deleted,
     container_deletion_rate_limit_applies_across_sweeps,
-    sequence_number_overflow_matches_apache,
+    sequence_number_saturates,
+    versions_skip_minus_one,
 }
 
 fn open_acl() -> Option<Vec<Acl>> {
@@ -490,16 +491,11 @@ fn container_deletion_rate_limit_applies_across_sweeps(mode: Mode) {
     assert!(!exists(&harness, "/two"));
 }
 
-/// The stored sequence counter saturates at `i32::MAX`, so later creates reuse the same suffix. The
-/// suffix wraps around to a negative number only if creates are pipelined (client-protocol, 7.2).
-fn sequence_number_overflow_matches_apache(mode: Mode) {
-    let database_with_cversion = |cversion| {
+/// Starts a server on which `/p` has `stat`.
+fn harness_with_stat(mode: Mode, stat: StatPersisted) -> Harness {
+    Harness::restart(mode, config(), || {
         let mut database = Database::for_restore(true);
-        for (path, cversion) in [("", 0), ("/p", cversion)] {
-            let stat = StatPersisted {
-                cversion,
-                ..StatPersisted::default()
-            };
+        for (path, stat) in [("", StatPersisted::default()), ("/p", stat)] {
             let entry = NodeEntry {
                 path: path.into(),
                 acl_id: -1,
@@ -510,9 +506,34 @@ fn sequence_number_overflow_matches_apache(mode: Mode) {
         }
         database.on_snapshot_loaded(Zxid(1), None);
         database
+    })
+}
+
+fn versions_skip_minus_one(mode: Mode) {
+    let stat = StatPersisted {
+        version: -3,
+        aversion: -3,
+        ..StatPersisted::default()
     };
-    let harness_with_cversion =
-        |cversion| Harness::restart(mode, config(), || database_with_cversion(cversion));
+    let mut harness = harness_with_stat(mode, stat);
+    let mut client = harness.connect();
+    for version in [-3, -2, 0, 1] {
+        harness.ok(&mut client, OpCode::SET_DATA, &set_data("/p", version));
+        let set_acl = request::set_acl("/p", open_acl(), version);
+        harness.ok(&mut client, OpCode::SET_ACL, &set_acl);
+    }
+}
+
+/// The sequence counter saturates at `i32::MAX`, so later creates reuse the same suffix, even if
+/// they are pipelined (client-protocol, 7.2).
+fn sequence_number_saturates(mode: Mode) {
+    let harness_with_cversion = |cversion| {
+        let stat = StatPersisted {
+            cversion,
+            ..StatPersisted::default()
+        };
+        harness_with_stat(mode, stat)
+    };
     let sequential = create("/p/a-", 2);
     let mut harness = harness_with_cversion(i32::MAX - 1);
     let mut client = harness.connect();
@@ -526,10 +547,12 @@ fn sequence_number_overflow_matches_apache(mode: Mode) {
 
     let mut harness = harness_with_cversion(i32::MAX);
     let mut client = harness.connect();
-    harness.send(&mut client, OpCode::CREATE, &sequential);
-    harness.send(&mut client, OpCode::CREATE, &sequential);
+    for prefix in ["/p/a-", "/p/b-", "/p/c-"] {
+        harness.send_create(&mut client, prefix, 2);
+    }
     harness.commit();
     let tree = harness.engine.tree();
     let names: Vec<_> = tree.children(tree.find("/p").unwrap()).collect();
-    assert_eq!(names, ["a-2147483647", "a--2147483648"]);
+    assert_eq!(names, ["a-2147483647", "b-2147483647", "c-2147483647"]);
+    assert_eq!(harness.engine.counters().digest_mismatches, 0);
 }
