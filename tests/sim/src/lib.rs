@@ -21,7 +21,7 @@ mod regressions;
 pub mod rollout;
 pub mod run;
 mod scenario;
-pub mod tamper;
+mod tamper;
 mod trace;
 mod world;
 

@@ -192,12 +192,6 @@ pub(super) fn command(from: usize, to: Option<usize>, command: &Command) -> Opti
         Command::RoleChanged(Role::Following { epoch, leader }) => {
             format!("member {from} follows {} in epoch {epoch}", leader.0 - 1)
         }
-        Command::DigestMismatch(zxid) => {
-            format!(
-                "member {from} detects a digest mismatch at {}",
-                format_zxid(*zxid)
-            )
-        }
         Command::Discard(_) | Command::SetMembership(_) => return None,
         Command::LogReason(reason, _) => format!("member {from}: {reason}"),
     })

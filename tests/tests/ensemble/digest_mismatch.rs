@@ -1,13 +1,10 @@
-//! Tests for recovery from data tree digest mismatches.
-//!
-//! The simulator corrupts a follower's tree. The follower must detect the mismatch when it applies
-//! the next transaction, and then resync from a snapshot.
+//! Tests that a data tree digest mismatch is counted, but changes no files and no roles.
 
 use std::time::Duration;
 
 use sim::World;
-use sim::clients::{Client, REGISTER, SharedState};
-use sim::tamper::Tamper;
+use sim::clients::{Client, SharedState};
+use zk_server_lite::storage::memory::CrashMode;
 use zk_server_lite::types::Time;
 
 /// A simulated three-member ensemble with active clients.
@@ -92,51 +89,29 @@ impl Cluster {
 }
 
 #[test]
-fn diverged_follower_resyncs_without_leader_change() {
-    for seed in 0..testkit::scaled(3, 20) {
-        let mut cluster = Cluster::start(seed);
-        let leader = cluster.world.leader().unwrap();
-        let follower = (leader + 1) % 3;
-        cluster.world.tampered = Some((follower, Tamper::Data));
-        cluster.run_until("the follower detects the mismatch", |cluster| {
-            cluster.mismatches(follower) > 0
-        });
-        let replies = cluster.shared.replies;
-        cluster.run_until(
-            "the follower has resynced and clients make progress",
-            |cluster| {
-                let made_progress = cluster.shared.replies > replies;
-                cluster.all_serving() && cluster.state_generation(follower) > 1 && made_progress
-            },
-        );
-        assert_eq!(cluster.world.leader(), Some(leader), "seed {seed}");
-        cluster.wait_for_convergence();
-        let tree = cluster.world.engine(follower).unwrap().tree();
-        let register = tree.find(REGISTER).unwrap();
-        assert!(tree.node(register).data().is_some());
-    }
-}
-
-/// If the leader's own digests are wrong, a SNAP sync cannot fix the mismatch, so the follower must
-/// not resync in a loop.
-#[test]
-fn fs_s35_follower_resyncs_only_once_when_leader_digests_are_wrong() {
-    let mut cluster = Cluster::start(1);
+fn members_with_wrong_digests_keep_serving_and_form_a_quorum_after_restart() {
+    let mut cluster = Cluster::start(testkit::seed());
     let leader = cluster.world.leader().unwrap();
-    let follower = (leader + 1) % 3;
-    cluster.world.tampered = Some((follower, Tamper::Digests));
-    cluster.run_until("mismatches persist after a SNAP sync", |cluster| {
-        cluster.all_serving()
-            && cluster.state_generation(follower) > 1
-            && cluster.mismatches(follower) > 100
+    let followers = [1, 2].map(|offset| (leader + offset) % 3);
+    let states = |cluster: &Cluster| {
+        followers.map(|member| (cluster.world.role(member), cluster.state_generation(member)))
+    };
+    let before = states(&cluster);
+    cluster.world.tampered = followers.into();
+    cluster.run_until("the followers count mismatches", |cluster| {
+        followers.iter().all(|it| cluster.mismatches(*it) > 100)
     });
-    let generation = cluster.state_generation(follower);
-    let mismatches = cluster.mismatches(follower);
-    cluster.run_until("the follower applies more transactions", |cluster| {
-        cluster.mismatches(follower) > mismatches + 100
+    assert_eq!(states(&cluster), before);
+
+    cluster.world.tampered.clear();
+    (0..3).for_each(|member| cluster.world.crash(member, CrashMode::KeepAll));
+    followers.iter().for_each(|it| cluster.world.start(*it));
+    assert_eq!(followers.map(|it| cluster.mismatches(it)), [1, 1]);
+    cluster.run_until("the followers elect a leader", |cluster| {
+        cluster.world.leader().is_some()
     });
-    assert!(cluster.all_serving());
-    assert_eq!(cluster.state_generation(follower), generation);
-    assert_eq!(cluster.world.leader(), Some(leader));
+    assert_eq!(followers.map(|it| cluster.state_generation(it)), [0, 0]);
+    cluster.world.start(leader);
+    cluster.run_until("all members serve", Cluster::all_serving);
     cluster.wait_for_convergence();
 }

@@ -213,12 +213,10 @@ impl Database {
         self.tree.last_zxid().max(end.unwrap_or_default())
     }
 
-    /// Returns whether replay has reached the end of the fuzzy snapshot, and all digests matched.
+    /// Returns whether replay has reached the end of the fuzzy snapshot.
     pub(super) fn is_consistent(&self) -> bool {
         let last_zxid = self.tree.last_zxid();
-        self.first_mismatch.is_none()
-            && self.expected_digest.is_none_or(|(end, _)| end <= last_zxid)
-            && !self.tree.is_ahead_of_log()
+        self.expected_digest.is_none_or(|(end, _)| end <= last_zxid) && !self.tree.is_ahead_of_log()
     }
 
     fn verify_digest(&mut self, zxid: Zxid, digest: u64) {

@@ -120,13 +120,6 @@ impl QuorumIo {
                         "entering LOOKING; starting leader election"
                     );
                 }
-                Command::DigestMismatch(zxid) => {
-                    tracing::error!(
-                        sid = self.peer.id.0,
-                        %zxid,
-                        "data tree digest mismatch; resyncing from the leader"
-                    );
-                }
                 Command::RoleChanged(role) => self.log_role(*role),
                 Command::SetMembership(membership) => self.set_membership(membership),
                 _ => {}

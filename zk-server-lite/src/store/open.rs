@@ -107,12 +107,6 @@ impl Store {
         }
         let last_zxid = database.tree.last_zxid();
         let epochs = EpochFiles::open(Arc::clone(&disk), store.snap_dir(), last_zxid)?;
-        // Only the digest reveals a gap that ends with an epoch. Such a member must not lead, or
-        // the others would replace their trees with its own.
-        if database.digest_mismatch().is_some() {
-            log_state.is_lost = true;
-            log_state.store(&*disk, &store.files.dir)?;
-        }
         log_state.apply_initialize_file(&*disk, &store.files.dir)?;
         let state = RecoveredState {
             accepted_epoch: Epoch(epochs.accepted()),
@@ -120,7 +114,6 @@ impl Store {
             base_zxid,
             txns: tail.into_iter().map(entry_to_txn).collect(),
             log_start: store.log_start,
-            has_digest_mismatch: database.digest_mismatch().is_some(),
             may_have_lost_log: log_state.is_lost,
             ensemble_id: read_value(store.disk(), &id_path, "a hexadecimal ensemble id")?,
             ensemble_id_seed: random()?,

@@ -306,8 +306,7 @@ impl NetworkState {
             Command::Write(..)
             | Command::Rebuild
             | Command::LogReason(..)
-            | Command::Discard(_)
-            | Command::DigestMismatch(_) => {}
+            | Command::Discard(_) => {}
         }
     }
 

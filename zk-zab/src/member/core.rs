@@ -21,9 +21,6 @@ use crate::quorum_config::QuorumConfig;
 /// better votes, so more frequent probes would keep it from ending its election.
 pub(super) const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The minimum interval between leader step-downs caused by a digest mismatch.
-const DIGEST_STEP_DOWN_COOLDOWN: Duration = Duration::from_secs(60);
-
 #[derive(Debug)]
 pub(super) struct Core {
     pub(super) my_id: ServerId,
@@ -54,10 +51,8 @@ pub(super) struct Core {
     pub(super) ensemble_id_seed: u64,
     /// The highest zxid counter to use within an epoch.
     pub(super) max_zxid_counter: u32,
-    /// Whether the next sync must be a SNAP because the local log or data tree is unusable.
+    /// Whether the next sync must be a SNAP because the local log is unusable.
     pub(super) needs_snapshot: bool,
-    /// When this member last stepped down as leader because of a digest mismatch.
-    pub(super) last_digest_step_down: Option<Duration>,
     /// The epoch in which this member last received a snapshot.
     pub(super) last_snap_epoch: Epoch,
     /// If set, the member skips the next election and accepts this leader (H10, R5).
@@ -242,25 +237,6 @@ impl Core {
         self.outputs.extend(committed.cloned().map(Output::Deliver));
         self.last_applied = self.last_applied.max(up_to);
         self.history.trim(self.last_applied);
-    }
-
-    /// Handles a digest mismatch on the leader by stepping down (H15).
-    ///
-    /// The leader's data tree does not match the digest in its own proposal, so the leader must not
-    /// prepare more transactions from that tree. The log is intact. The tree is later rebuilt from
-    /// the log or replaced by the next leader's snapshot.
-    ///
-    /// The leader steps down at most once per minute. Without this limit, incorrectly computed
-    /// digests would trigger an election on every transaction.
-    pub(super) fn on_leader_digest_mismatch(&mut self, now: Duration) -> Result<(), EndReason> {
-        let cooldown_end = self
-            .last_digest_step_down
-            .map(|stepped_down_at| stepped_down_at.saturating_add(DIGEST_STEP_DOWN_COOLDOWN));
-        if cooldown_end.is_some_and(|until| now < until) {
-            return Ok(());
-        }
-        self.last_digest_step_down = Some(now);
-        Err(EndReason::LeaderDigestMismatch)
     }
 
     pub(super) fn is_voter(&self, id: Option<ServerId>) -> bool {

@@ -211,15 +211,6 @@ pub enum EndReason {
         /// The zxid in the packet.
         zxid: Zxid,
     },
-    /// This learner's replica has diverged from the leader's.
-    #[error("data tree digest mismatch with leader {leader}; reconnecting to request a SNAP")]
-    LearnerDigestMismatch {
-        /// The leader's server id.
-        leader: ServerId,
-    },
-    /// This leader's replica has diverged from its own log.
-    #[error("data tree digest does not match this leader's own PROPOSAL; stepping down")]
-    LeaderDigestMismatch,
     /// This leader is replacing the ensemble's state with a backup.
     #[error("restoring a backup, which needs a new epoch")]
     Restoring,

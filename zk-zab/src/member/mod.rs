@@ -19,7 +19,6 @@
 //! * Disk: complete [`Output::Write`] with [`Member::on_persisted`], and [`Output::ReadLog`] with
 //!   [`Member::on_log_read`] or [`Member::on_log_unavailable`].
 //! * Replica: execute [`Output::Deliver`], [`Output::Rebuild`] and [`Output::InstallSnapshot`].
-//!   Report divergence with [`Member::on_digest_mismatch`].
 //! * Client writes, including session creation and close: call [`Member::forward`]. The resulting
 //!   transaction arrives as an [`Output::Deliver`].
 //! * Client syncs: call [`Member::sync`] and wait for [`Output::Synced`].
@@ -196,8 +195,7 @@ impl Member {
                 ensemble_id: recovered.ensemble_id,
                 ensemble_id_seed: recovered.ensemble_id_seed,
                 max_zxid_counter: u32::MAX - 1,
-                needs_snapshot: recovered.has_digest_mismatch || has_partial_history,
-                last_digest_step_down: None,
+                needs_snapshot: has_partial_history,
                 last_snap_epoch: Epoch(0),
                 next_leader: None,
                 last_conn_id: 0,
@@ -735,30 +733,6 @@ impl Member {
         self.advance(now);
     }
 
-    /// Reports that the replica's digest does not match the digest in the last delivered
-    /// transaction.
-    ///
-    /// A learner disconnects and requests a snapshot from its leader. A leader steps down and
-    /// starts a new election. There are two exceptions:
-    ///
-    /// * A learner keeps serving if it has already received a snapshot in this epoch, since a
-    ///   second snapshot would not help.
-    /// * A leader keeps serving if it stepped down for the same reason within the last minute.
-    ///
-    /// Returns `true` if the member stopped serving as a result of this call.
-    pub fn on_digest_mismatch(&mut self, now: Duration) -> bool {
-        // Replace the replica at the next opportunity, even if the current role continues.
-        self.core.needs_snapshot = true;
-        let result = match &self.phase {
-            Phase::Learning(learner) => learner.on_digest_mismatch(&mut self.core),
-            Phase::Leading(_) => self.core.on_leader_digest_mismatch(now),
-            _ => Ok(()),
-        };
-        let ends_role = result.is_err();
-        self.advance_or_end_role(now, result);
-        ends_role
-    }
-
     /// Replaces the ensemble's state with a backup, and returns the zxid of the new state (H17).
     ///
     /// The member steps down, emits [`InstallSnapshot`](Output::InstallSnapshot) for the backup and
@@ -969,10 +943,8 @@ impl Member {
             self.phase = Phase::Learning(Learner::new(&mut self.core, now, vote.leader));
             return;
         }
-        if std::mem::take(&mut self.core.needs_snapshot) {
-            // H11: a leader cannot receive a snapshot, so rebuild the tree from disk instead.
-            self.core.rebuild();
-        }
+        // This member's history is now the ensemble's.
+        self.core.needs_snapshot = false;
         self.phase = Phase::Leading(Leader::new(&self.core, now));
         for (conn_id, first_message) in pending_learners {
             self.on_connect(now, conn_id);

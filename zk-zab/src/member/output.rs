@@ -189,8 +189,6 @@ pub struct RecoveredState {
     /// The disk must contain a snapshot that ends at or before this zxid. The log must have no gaps
     /// after that snapshot.
     pub log_start: Zxid,
-    /// Whether a digest mismatch was detected while replaying the log.
-    pub has_digest_mismatch: bool,
     /// Whether the member may have lost transactions that it acknowledged.
     ///
     /// Set this if the disk was empty, part of the log is missing, or the [`Write::MayHaveLostLog`]

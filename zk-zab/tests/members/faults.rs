@@ -27,12 +27,6 @@ impl World {
                 self.start(a);
             }
             4 => self.set_partitioned(a, b, true),
-            5 if self.rng.u8(..4) == 0 => {
-                // Report a corrupted replica.
-                self.with_member(a, |member, now| {
-                    member.on_digest_mismatch(now);
-                });
-            }
             5 => self.servers[a].is_paused = true,
             6 => self.servers[a].is_paused = false,
             7..=9 => self.set_partitioned(a, b, false),

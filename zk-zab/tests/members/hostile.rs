@@ -166,7 +166,6 @@ proptest! {
                     body: Bytes::new(),
                     authinfo: None,
                 });
-                member.on_digest_mismatch(now);
             }
             if leads && conn_id.is_none() {
                 let new_conn_id = member.next_conn_id();

@@ -1,7 +1,5 @@
 //! Tests of the leader's protocol rules. The leader is member 2, and the test acts as its learners.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use zk_proto::quorum::{ForwardedRequest, LearnerInfo, QuorumMessage, ServerId};
 use zk_proto::{OpCode, SessionId, Xid};
@@ -604,20 +602,6 @@ fn q6_request_from_closed_connection_does_not_block_sync() {
     ]
     .concat();
     assert_eq!(outputs, ["PING 1:3", "completes sync 7"]);
-}
-
-/// A leader with a corrupt data tree must step down so that it does not prepare more transactions.
-/// Step-downs are rate limited, because incorrectly computed digests would otherwise trigger an
-/// election on every transaction.
-#[test]
-fn h15_leader_steps_down_on_digest_mismatch_at_most_once_per_minute() {
-    let mut harness = leader_with(recovered(1..4));
-    assert!(harness.member.on_digest_mismatch(harness.now));
-    assert_eq!(harness.drain_outputs().last().unwrap(), "enters LOOKING");
-    assert_eq!(harness.elect(2)[0], "rebuilds tree from disk");
-    assert!(!harness.member.on_digest_mismatch(harness.now));
-    harness.now += Duration::from_secs(60);
-    assert!(harness.member.on_digest_mismatch(harness.now));
 }
 
 /// Sending a large snapshot takes a long time, and clients keep writing in the meantime.

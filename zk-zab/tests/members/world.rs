@@ -334,7 +334,6 @@ impl World {
             base_zxid: before.last().map_or(disk.snapshot.0, |txn| txn.zxid),
             txns: txns.to_vec(),
             log_start: disk.snapshot.0,
-            has_digest_mismatch: false,
             may_have_lost_log: disk.may_have_lost_log,
             ensemble_id: disk.ensemble_id,
             ensemble_id_seed: u64::from(server.incarnation) << 16 | (index as u64 + 1) << 8,

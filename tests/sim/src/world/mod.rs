@@ -28,7 +28,6 @@ use zk_zab::{EndReason, Membership, QuorumConnId, Role};
 use super::Recorder;
 use super::bugs::Bug;
 use super::member::{DiskJob, RunningMember, SyncPhase};
-use super::tamper::Tamper;
 pub use client_conns::ClientConnId;
 use client_conns::ClientConns;
 pub(super) use injected_bugs::BugState;
@@ -146,8 +145,8 @@ pub struct World {
     pub bug: Option<Bug>,
     /// The number of times that the injected bug was triggered.
     pub bug_triggers: u64,
-    /// The member whose incoming transactions are corrupted, if any, and how they are corrupted.
-    pub tampered: Option<(usize, Tamper)>,
+    /// The members that receive transactions with wrong digests.
+    pub tampered: Vec<usize>,
     /// The recorder that receives every event.
     pub recorder: Recorder,
     /// Whether members that start from now on use strict bootstrap.
@@ -181,7 +180,7 @@ impl World {
         let mut world = Self {
             bug: None,
             bug_triggers: 0,
-            tampered: None,
+            tampered: Vec::new(),
             strict_bootstrap: false,
             reconfig_enabled,
             recorder: Recorder::new(members, layout.voters),
@@ -584,7 +583,7 @@ impl World {
                 }
             }
             Command::SetMembership(membership) => self.on_membership(member, membership),
-            Command::RoleChanged(_) | Command::DigestMismatch(_) | Command::Discard(_) => {}
+            Command::RoleChanged(_) | Command::Discard(_) => {}
         }
     }
 

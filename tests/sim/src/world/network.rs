@@ -16,7 +16,7 @@ use zk_zab::QuorumConnId;
 use super::{Event, MemberIndex, World, index_of};
 use crate::bugs::Bug;
 use crate::member::SyncPhase;
-use crate::tamper::Tamper;
+use crate::tamper::corrupt_digest;
 
 /// How often the receiver sees part of a message that is crossing a throttled link.
 const PARTIAL_MESSAGE_INTERVAL: Duration = Duration::from_millis(25);
@@ -442,11 +442,8 @@ impl World {
         {
             return;
         }
-        if let Some((_, tamper)) = self.tampered.filter(|(target, _)| *target == member)
-            && tamper.apply(&mut message)
-            && tamper == Tamper::Data
-        {
-            self.tampered = None;
+        if self.tampered.contains(&member) {
+            corrupt_digest(&mut message);
         }
         if self.bug.is_some() {
             self.on_message_with_bug(member, &message);

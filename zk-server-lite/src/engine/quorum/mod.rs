@@ -120,10 +120,6 @@ pub enum Command {
     RoleChanged(zk_zab::Role),
     /// Log the reason for starting a leader election, together with the last applied zxid.
     LogReason(EndReason, Zxid),
-    /// Log that the tree's digest differs from the leader's after this transaction.
-    ///
-    /// Further mismatches are not reported until the tree has been replaced.
-    DigestMismatch(Zxid),
     /// Drop a replaced state without holding the engine lock, since freeing a large tree is slow.
     Discard(Box<Database>),
 }
@@ -147,8 +143,6 @@ enum Service {
     Serving(Serving),
     /// This member is the leader and is configured not to serve clients.
     Dedicated,
-    /// The tree has diverged, and the role is about to end.
-    Diverged,
 }
 
 /// The clients that are waiting for the current leader.
@@ -200,11 +194,11 @@ pub(crate) struct Quorum {
     /// The outputs that wait for the state to be replaced.
     blocked_outputs: VecDeque<Output>,
     /// A counter used to invalidate snapshots that are in progress. It is incremented when the log
-    /// is truncated, the tree is replaced or a digest mismatch is detected.
+    /// is truncated or the tree is replaced.
     state_generation: u64,
     /// The latest truncation or snapshot installation, until it is durable.
     pending_rewrite: Option<Ticket>,
-    /// Whether the tree is known to differ from the leader's.
+    /// Whether a digest mismatch has been logged for this tree.
     has_digest_mismatch: bool,
     /// Whether the tree was loaded from a fuzzy snapshot and replay has not finished yet.
     ///
@@ -758,9 +752,7 @@ impl Quorum {
             for state in replica.clients.conns.values_mut() {
                 state.queue.mark_all_unsent();
             }
-            if !self.has_digest_mismatch {
-                self.read_only = ReadOnly::scheduled(&replica.config, now);
-            }
+            self.read_only = ReadOnly::scheduled(&replica.config, now);
             return;
         };
         let mut changes = Vec::new();
@@ -785,7 +777,7 @@ impl Quorum {
             Role::Following(service)
         };
         if !digest_matches {
-            self.on_digest_mismatch(replica, now);
+            self.on_digest_mismatch(replica);
         }
     }
 
@@ -879,28 +871,22 @@ impl Quorum {
             replica.clients.timings.propagation.add(latency, now);
         }
         if !digest_matches {
-            self.on_digest_mismatch(replica, now);
+            self.on_digest_mismatch(replica);
         }
     }
 
-    /// Handles a digest mismatch after the last applied transaction.
+    /// Counts a digest mismatch after the last applied transaction, and logs the first one.
     ///
-    /// The leader's digest is authoritative, so a learner resyncs from a snapshot (H11).
-    fn on_digest_mismatch(&mut self, replica: &mut Replica, now: Time) {
+    /// A mismatch does not show which tree is right, or even that the trees differ, so the member
+    /// keeps serving.
+    fn on_digest_mismatch(&mut self, replica: &mut Replica) {
         replica.clients.counters.digest_mismatches += 1;
         if !std::mem::replace(&mut self.has_digest_mismatch, true) {
-            self.commands
-                .push(Command::DigestMismatch(replica.tree.last_zxid()));
-            // Invalidate any snapshot in progress, which would persist the diverged tree.
-            self.state_generation += 1;
-        }
-        // The role change takes effect only after earlier ZAB outputs have been processed. Stop
-        // serving now so that no client reads the diverged tree in the meantime.
-        if self.zab.on_digest_mismatch(zab_time(now))
-            && let Role::Following(service) | Role::Leading(service, _) = &mut self.role
-        {
-            *service = Service::Diverged;
-            self.not_serving_since = now;
+            tracing::error!(
+                zxid = %replica.tree.last_zxid(),
+                "data tree digest mismatch with the leader's transaction; this server keeps \
+                 serving. Compare the members' data, and wipe any member whose data is wrong"
+            );
         }
     }
 

@@ -80,16 +80,6 @@ impl IsolatedMember {
                             .expect("writing to the in-memory disk should succeed");
                         PeerEvent::Persisted(ticket)
                     }
-                    Command::Rebuild => {
-                        // A snapshot taken now would contain the corrupt tree, and the rebuild
-                        // would load it.
-                        assert!(self.engine.is_state_being_replaced());
-                        let database = self
-                            .store
-                            .rebuild()
-                            .expect("rebuilding from the in-memory disk should succeed");
-                        PeerEvent::Rebuilt(Box::new(database))
-                    }
                     _ => continue,
                 };
                 self.engine.on_peer_event(event, self.now, 0);
@@ -143,7 +133,7 @@ impl IsolatedMember {
 }
 
 #[test]
-fn leader_with_corrupt_tree_steps_down_and_rebuilds_from_log() {
+fn leader_counts_digest_mismatch_and_keeps_serving() {
     let mut member = IsolatedMember::start(EngineConfig::default());
     assert_eq!(member.engine.role(), Some(Role::Leading(Epoch(1))));
     member.connect();
@@ -166,19 +156,9 @@ fn leader_with_corrupt_tree_steps_down_and_rebuilds_from_log() {
     assert_ne!(member.engine.tree().digest(), intact_digest);
     member.set_root_data("as it is");
     assert_eq!(member.engine.counters().digest_mismatches, 1);
-    assert_eq!(member.engine.role(), Some(Role::Leading(Epoch(2))));
-    assert_eq!(member.engine.tree().find("/never-agreed-on"), None);
+    assert_eq!(member.engine.role(), Some(Role::Leading(Epoch(1))));
     assert_eq!(member.root_data(), b"as it is");
-    // The client is disconnected, and can write normally after reconnecting.
-    assert_eq!(
-        member.engine.close_reason(CONN),
-        Some(CloseReason::StateReplaced)
-    );
-    member.engine.detach(CONN);
-    member.connect();
-    member.set_root_data("as it will be");
-    assert_eq!(member.root_data(), b"as it will be");
-    assert_eq!(member.engine.counters().digest_mismatches, 1);
+    assert_eq!(member.engine.close_reason(CONN), None);
 }
 
 #[test]

@@ -139,7 +139,7 @@ fn restarted_member_serves_only_a_consistent_tree() {
         ("lost log", restored(1, None), true, false),
         ("node ahead of the log", restored(2, None), false, false),
         ("digest ahead of the log", restored(1, ahead), false, false),
-        ("digest mismatch", restored(1, wrong), false, false),
+        ("digest mismatch", restored(1, wrong), false, true),
     ] {
         let config = read_only_config();
         let zab = Member::start(

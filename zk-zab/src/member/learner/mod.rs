@@ -665,17 +665,6 @@ impl Learner {
         reason
     }
 
-    pub(super) fn on_digest_mismatch(&self, core: &mut Core) -> Result<(), EndReason> {
-        // H11: a digest mismatch triggers a SNAP, at most once per epoch.
-        if self.stage != SyncStage::Following || core.last_snap_epoch == self.epoch {
-            return Ok(());
-        }
-        let reason = EndReason::LearnerDigestMismatch {
-            leader: self.leader,
-        };
-        Err(self.schedule_snap_sync(core, reason))
-    }
-
     /// Handles NEWLEADER.
     ///
     /// The learner persists the leader's history and then the new epoch. It sends the ACK once both
