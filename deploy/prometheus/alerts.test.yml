@@ -235,6 +235,21 @@ tests:
             exp_annotations:
               summary: A snapshot failed; check the free space in dataDir.
 
+  - name: ZooKeeperStorageDamaged
+    interval: 1m
+    input_series:
+      - series: storage_damage_count{job="zookeeper", instance="bad"}
+        values: 1x20
+      - series: storage_damage_count{job="zookeeper", instance="good"}
+        values: 0x20
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: ZooKeeperStorageDamaged
+        exp_alerts:
+          - exp_labels: {job: zookeeper, instance: bad, severity: warning}
+            exp_annotations:
+              summary: A log, snapshot or metadata file was damaged; check the log and the disk.
+
   - name: ZooKeeperDigestMismatch
     interval: 1m
     input_series:

@@ -109,6 +109,13 @@ groups:
         annotations:
           summary: A snapshot failed; check the free space in dataDir.
 
+      - alert: ZooKeeperStorageDamaged
+        # Not an increase, which would miss damage found at startup. A restart clears it.
+        expr: storage_damage_count{job=~"zookeeper.*"} > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A log, snapshot or metadata file was damaged; check the log and the disk.
+
       - alert: ZooKeeperDigestMismatch
         # Not an increase, which would miss a mismatch found at startup. A restart clears it.
         expr: digest_mismatches_count{job=~"zookeeper.*"} > 0

@@ -1,6 +1,6 @@
 //! Scenarios for lost and foreign data directories, which also run with Apache ZooKeeper members.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use testkit::apache::Distribution;
 use testkit::wait::{WAIT_TIMEOUT, eventually};
@@ -127,4 +127,74 @@ pub async fn foreign_volume_stays_out(apache: Option<&Distribution>, kinds: &[Ki
     ensemble.wait_all_serving().await;
     assert_eq!(nodes(&ensemble, 0).await, ["ours"]);
     assert_eq!(epoch(), epoch_before, "the leader was unseated");
+}
+
+/// What happens to the log file that has a given node.
+#[derive(Debug, Clone, Copy)]
+pub enum Damage {
+    /// A bit of the node's transaction flips.
+    Flip,
+    /// The file ends before that transaction.
+    Cut,
+    /// The file is removed.
+    Remove,
+}
+
+/// Waits until `member` has logged the creation of `path`, and returns the file and the offset.
+async fn find_logged(ensemble: &MixedEnsemble, member: usize, path: &str) -> (PathBuf, usize) {
+    let dir = ensemble.data_dir(member).join("version-2");
+    let find = async || {
+        let files = std::fs::read_dir(&dir).ok()?.flatten();
+        let mut logs = files.filter(|it| it.file_name().to_string_lossy().starts_with("log."));
+        logs.find_map(|log| {
+            let bytes = std::fs::read(log.path()).ok()?;
+            let mut windows = bytes.windows(path.len());
+            Some((log.path(), windows.position(|it| it == path.as_bytes())?))
+        })
+    };
+    eventually("the node is logged", WAIT_TIMEOUT, find).await
+}
+
+/// Checks that damage to the middle one of a member's three logs loses no node, although that
+/// member would win the election. The other two members are of kind `others`.
+///
+/// # Panics
+/// If the guarantee is violated.
+pub async fn damaged_member_resyncs(apache: Option<&Distribution>, others: Kind, damage: Damage) {
+    let (kinds, victim) = ([others, others, Kind::Process], 2);
+    let mut ensemble = MixedEnsemble::prepare("preAllocSize=64\n", apache, 3, 0);
+    let names = ["epoch-1", "epoch-2", "epoch-3"];
+    for member in 0..victim {
+        ensemble.start_member(member, others).await;
+    }
+    for name in names {
+        ensemble.start_member(victim, kinds[victim]).await;
+        ensemble.wait_all_serving().await;
+        create(&ensemble, victim, &format!("/{name}")).await;
+        find_logged(&ensemble, victim, name).await;
+        ensemble.kill(victim).await;
+    }
+    for member in 0..victim {
+        ensemble.kill(member).await;
+    }
+    let (log, offset) = find_logged(&ensemble, victim, names[1]).await;
+    let mut bytes = std::fs::read(&log).expect("the log should be readable");
+    match damage {
+        Damage::Flip => bytes[offset] ^= 1,
+        Damage::Cut => bytes.truncate(offset),
+        Damage::Remove => bytes.clear(),
+    }
+    let damaged = match bytes.is_empty() {
+        true => std::fs::remove_file(log),
+        false => std::fs::write(log, bytes),
+    };
+    damaged.expect("the log should be writable");
+    for member in (0..3).rev() {
+        ensemble.start_member(member, kinds[member]).await;
+    }
+    assert_ne!(ensemble.wait_all_serving().await, victim, "{damage:?}");
+    for member in 0..3 {
+        assert_eq!(nodes(&ensemble, member).await, names, "{damage:?}");
+    }
+    wait_for_log(&ensemble, victim, "the data directory is damaged").await;
 }

@@ -1,7 +1,7 @@
-//! Read-only access to transaction logs and snapshots, for offline tools.
+//! Access to transaction logs and snapshots, for offline tools.
 //!
 //! [`DataFiles`] uses the server's own readers, so it accepts and rejects what a server does at
-//! startup. It takes no locks and never modifies a file. All I/O is blocking.
+//! startup. It takes no locks and never modifies a file; only [`repair`] does. All I/O is blocking.
 //!
 //! ```no_run
 //! use zk_server_lite::inspect::{DataFiles, Record};
@@ -20,15 +20,52 @@
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use zk_proto::txn::{FileHeader, NodeEntry, Txn, TxnDigest, TxnHeader, decode_txn};
 use zk_proto::{Acl, SessionId, Zxid};
 
+use crate::config::ServerConfig;
 use crate::engine::Database;
+pub use crate::storage::Loss;
+use crate::storage::manifest::{MANIFEST_FILE, TOKEN_FILE};
 use crate::storage::{
-    Compression, Corruption, LogReader, RealDisk, RecoverOptions, Restore, RestoreError,
-    StorageError, VERSION_DIR, entry, names, recover, snapshot_read,
+    Compression, Corruption, Discard, LogReader, RealDisk, Recovery, Restore, RestoreError,
+    StorageError, VERSION_DIR, entry, names, snapshot_read,
 };
+use crate::store::Store;
+
+/// Finds the damage that keeps a server from starting, and what a repair loses. Returns `None` if
+/// there is none.
+///
+/// With `apply`, this also cuts the history to its intact part, and moves the rest to a
+/// `displaced-*` directory. `data_log_dir` is needed if the server has a separate one.
+///
+/// # Errors
+///
+/// Returns an error if a file cannot be read or moved, or if `apply` is set and a server is using
+/// the directory. An interrupted repair can be run again.
+pub fn repair(
+    data_dir: &Path,
+    data_log_dir: Option<&Path>,
+    apply: bool,
+) -> Result<Option<(StorageError, Loss)>, StorageError> {
+    let snap_dir = data_dir.join(VERSION_DIR);
+    let log_dir = data_log_dir.unwrap_or(data_dir).join(VERSION_DIR);
+    let recovery = Recovery::scan(&RealDisk, &snap_dir, &log_dir, false, &mut Discard(drop))?;
+    let Some(damage) = recovery.damage.clone() else {
+        return Ok(None);
+    };
+    let config = ServerConfig {
+        data_log_dir: data_log_dir.map(Path::to_owned),
+        ..ServerConfig::default()
+    };
+    let loss = match apply {
+        true => Store::repair(Arc::new(RealDisk), data_dir, &config)?,
+        false => Some(recovery.loss()?),
+    };
+    Ok(loss.map(|loss| (damage, loss)))
+}
 
 /// A record of a transaction log or a snapshot.
 #[derive(Debug)]
@@ -172,15 +209,18 @@ impl DataFiles {
         let dir = if nested.is_dir() { &nested } else { path };
         let snapshots = names::list_snapshots(&RealDisk, dir)?;
         let logs = names::list_logs(&RealDisk, dir)?;
-        if snapshots.is_empty() && logs.is_empty() {
+        // A directory that has lost all its data files must still be checked.
+        let has_snapshots = !snapshots.is_empty() || dir.join(MANIFEST_FILE).exists();
+        let has_logs = !logs.is_empty() || dir.join(TOKEN_FILE).exists();
+        if !has_snapshots && !has_logs {
             return Err(StorageError::Malformed {
                 file: dir.to_owned(),
                 expected: "a directory with snapshot.* or log.* files",
             });
         }
         for (slot, is_used) in [
-            (&mut self.snap_dir, !snapshots.is_empty()),
-            (&mut self.log_dir, !logs.is_empty()),
+            (&mut self.snap_dir, has_snapshots),
+            (&mut self.log_dir, has_logs),
         ] {
             // Mixing the files of two servers would look like corruption.
             if is_used && slot.get_or_insert_with(|| dir.to_owned()) != dir {
@@ -248,13 +288,13 @@ impl DataFiles {
             reports.push(report);
         }
         let mut last_zxid = None;
-        for (index, (_, path)) in self.logs.iter().enumerate() {
+        for (_, path) in &self.logs {
             let mut scan = LogScan {
                 report: FileReport::new(path),
                 newest_snapshot,
                 last_zxid,
             };
-            match scan.run(index + 1 == self.logs.len(), |record| visit(path, record)) {
+            match scan.run(|record| visit(path, record)) {
                 Ok(visited) => visited?,
                 Err(error) => {
                     let damage = Damage::from_error(&error, scan.last_zxid);
@@ -265,6 +305,25 @@ impl DataFiles {
             reports.push(scan.report);
         }
         Ok(reports)
+    }
+
+    /// Checks that the history is complete as a starting server does, but with bounded memory, and
+    /// returns its last zxid. Returns `None` unless both snapshots and logs were found in
+    /// directories.
+    ///
+    /// # Errors
+    ///
+    /// Returns the damage that a server would find at startup.
+    pub fn check_history(&self) -> Result<Option<Zxid>, StorageError> {
+        self.recover(&mut Discard(drop))
+    }
+
+    fn recover(&self, restore: &mut impl Restore) -> Result<Option<Zxid>, StorageError> {
+        let (Some(snap_dir), Some(log_dir)) = (&self.snap_dir, &self.log_dir) else {
+            return Ok(None);
+        };
+        let recovery = Recovery::scan(&RealDisk, snap_dir, log_dir, false, restore)?;
+        (recovery.damage).map_or(Ok(Some(recovery.report.last_zxid)), Err)
     }
 
     /// Rebuilds the tree in memory as a starting server does, and checks its digests.
@@ -280,12 +339,8 @@ impl DataFiles {
             return Ok(None);
         };
         let mut database = Database::for_restore(true);
-        let last_zxid = if let (Some(snap_dir), Some(log_dir)) = (&self.snap_dir, &self.log_dir) {
-            let options = RecoverOptions {
-                trust_empty: false,
-                repair: false,
-            };
-            recover(&RealDisk, snap_dir, log_dir, &options, &mut database)?.last_zxid
+        let last_zxid = if let Some(last_zxid) = self.recover(&mut database)? {
+            last_zxid
         } else {
             snapshot_read::read(&RealDisk, snapshot, *zxid, *compression, &mut database)?;
             // The name of a backup file has no zxid.
@@ -337,15 +392,28 @@ struct LogScan {
 }
 
 impl LogScan {
-    /// Reads the file. The inner error is the visitor's.
+    /// Reads the file, including the entries after any damage. The inner error is the visitor's.
     fn run(
         &mut self,
-        is_last: bool,
         mut visit: impl FnMut(Record<'_>) -> io::Result<()>,
     ) -> Result<io::Result<()>, StorageError> {
         let path = self.report.path.clone();
         let mut reader = LogReader::open(&RealDisk, &path)?;
-        while let Some(entry) = reader.next_entry()? {
+        loop {
+            let Some(entry) = reader.next_entry()? else {
+                let end = reader.end().expect("there are no more entries");
+                if let Err(error) = end.check(&path) {
+                    (self.report.damage).push(Damage::from_error(&error, self.last_zxid));
+                } else if end.torn {
+                    let bytes = end.data_end - end.offset;
+                    let reason = format!("the log ends with {bytes} bytes of an incomplete write");
+                    self.add(DamageKind::TornTail, end.offset, reason);
+                }
+                match reader.skip_damage() {
+                    true => continue,
+                    false => return Ok(Ok(())),
+                }
+            };
             let (offset, zxid) = (entry.offset, entry.zxid);
             let (header, txn, digest) = decode_txn(&entry.payload)
                 .map_err(|error| StorageError::corrupt(&path, offset, error))?;
@@ -363,15 +431,6 @@ impl LogScan {
                 return Ok(visited);
             }
         }
-        if let Some(end) = reader.end() {
-            end.check(&path, is_last)?;
-            if end.torn {
-                let bytes = end.data_end - end.offset;
-                let reason = format!("the log ends with {bytes} bytes of an incomplete write");
-                self.add(DamageKind::TornTail, end.offset, reason);
-            }
-        }
-        Ok(Ok(()))
     }
 
     /// Reports the file's first break in the sequence of zxids.

@@ -245,7 +245,9 @@ impl DamageCase {
         let last = database.tree.last_zxid();
         if last < expected.tree.last_zxid() {
             if !recovered.may_have_lost_log {
-                return Err(format!("I21: the member takes {last} for its whole history"));
+                return Err(format!(
+                    "I21: the member takes {last} for its whole history"
+                ));
             }
             // Without its only snapshot, the member has no history to compare.
             if last < complete.log_start {

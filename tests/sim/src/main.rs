@@ -200,7 +200,10 @@ fn find_bugs(
 
 /// Runs every `stride`th damage case, and prints those that fail.
 fn run_damage_matrix(stride: NonZeroUsize, seed: u64) -> ExitCode {
-    let cases: Vec<_> = DamageCase::all().into_iter().step_by(stride.get()).collect();
+    let cases: Vec<_> = DamageCase::all()
+        .into_iter()
+        .step_by(stride.get())
+        .collect();
     let failures = AtomicUsize::new(0);
     on_all_cores(&cases, |case| {
         if let Err(error) = case.run(seed) {

@@ -5,7 +5,9 @@ use std::time::Duration;
 use sim::disk_loss::disk_loss_seed;
 use sim::run::run;
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
-use tests::disk_loss::{self, create, data_files, foreign_volume, nodes, restore, wait_for_log};
+use tests::disk_loss::{
+    self, Damage, create, data_files, foreign_volume, nodes, restore, wait_for_log,
+};
 use tests::mixed::{Kind, MixedEnsemble};
 use zk_client::Client;
 
@@ -231,4 +233,38 @@ fn simulated_ensembles_survive_empty_partly_lost_and_foreign_disks() {
     for seed in (0..testkit::scaled(4, 8)).map(disk_loss_seed) {
         assert_eq!(run(seed, None).1, Ok(()));
     }
+}
+
+#[tokio::test]
+#[ignore = "slow: restarts processes"]
+async fn damaged_member_resyncs_from_the_others() {
+    for damage in [Damage::Flip, Damage::Cut, Damage::Remove] {
+        disk_loss::damaged_member_resyncs(None, Kind::Process, damage).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow: waits for real timeouts"]
+async fn l2_damaged_majority_waits_for_the_operator_if_no_voter_has_what_it_logged() {
+    let mut ensemble = MixedEnsemble::prepare("", None, 3, 0);
+    start(&mut ensemble, &[0, 1, 2]).await;
+    ensemble.wait_all_serving().await;
+    create(&ensemble, 0, "/a").await;
+    kill(&mut ensemble, &[0, 1, 2]).await;
+    start(&mut ensemble, &[1, 2]).await;
+    ensemble.wait_all_serving().await;
+    create(&ensemble, 1, "/b").await;
+    kill(&mut ensemble, &[1, 2]).await;
+    for dir in [1, 2].map(|member| ensemble.data_dir(member)) {
+        let mut files = data_files(&dir);
+        files.retain(|(_, bytes)| !bytes.windows(6).any(|it| it == b"\0\0\0\x02/b"));
+        restore(&dir, &files);
+    }
+    start(&mut ensemble, &[0, 1, 2]).await;
+    assert_no_quorum(&ensemble).await;
+    wait_for_log(&ensemble, 1, "which the next leader must have").await;
+    kill(&mut ensemble, &[1]).await;
+    std::fs::write(ensemble.data_dir(1).join("initialize"), "").unwrap();
+    start(&mut ensemble, &[1]).await;
+    assert_all_serve(&ensemble, &["a"]).await;
 }

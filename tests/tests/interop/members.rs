@@ -535,3 +535,10 @@ async fn ensemble_id_survives_bootstrap_with_apache_and_migration() {
         );
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Apache ZooKeeper"]
+async fn our_damaged_member_resyncs_from_apache_members() {
+    let apache = Distribution::from_env().unwrap();
+    disk_loss::damaged_member_resyncs(Some(&apache), Apache, disk_loss::Damage::Flip).await;
+}

@@ -71,6 +71,7 @@ pub(crate) enum Command {
     Edit(edit::Edit),
     Dump(data_files::Dump),
     Verify(data_files::Verify),
+    Repair(data_files::Repair),
     #[command(name = "4lw", alias = "word")]
     FourLetterWord(four_letter_word::FourLetterWord),
     Status(status::Status),
@@ -204,6 +205,7 @@ impl Command {
             Self::Edit(edit) => edit.run(session, output).await,
             Self::Dump(dump) => dump.run(output),
             Self::Verify(verify) => verify.run(output),
+            Self::Repair(repair) => repair.run(output),
             Self::Status(status) => status.run(session, output).await,
             Self::FourLetterWord(word) => word.run(session, output).await,
             Self::Top(top) => top.run(session, output).await,

@@ -1,4 +1,4 @@
-//! Tests for `zk dump` and `zk verify`, on files written by Apache ZooKeeper.
+//! Tests for `zk dump`, `verify` and `repair`, on files written by Apache ZooKeeper.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -105,11 +105,11 @@ fn forge(zxids: &[i64]) -> std::io::Result<tempfile::TempDir> {
 #[test]
 fn verify_reports_digest_mismatch_and_zxid_gap() {
     let dir = forge(&[1]).unwrap();
-    let output = run(dir.path(), "verify .");
+    let output = run(dir.path(), "verify --digests .");
     output.assert_status(1);
     let expected = "log.1: digest-mismatch at byte 16";
     output.assert_stderr_has(expected);
-    assert_eq!(run(dir.path(), "verify --no-replay .").status, 0);
+    assert_eq!(run(dir.path(), "verify .").status, 0);
 
     let output = run(forge(&[1, 3]).unwrap().path(), "verify log.1");
     output.assert_error(1, "zxid-gap at byte");
@@ -138,4 +138,35 @@ fn verify_leaves_torn_log_unchanged() {
     assert_eq!(run(dir.path(), "verify .").status, 3);
     assert_eq!(fs::read(&path).unwrap(), torn);
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 2);
+}
+
+#[test]
+fn repair_reports_the_loss_and_keeps_the_dropped_transactions() {
+    let dir = tempfile::tempdir().unwrap();
+    let files = dir.path().join("version-2");
+    fs::create_dir(&files).unwrap();
+    for file in fs::read_dir(data_dir().join("crc-flip/version-2")).unwrap() {
+        let file = file.unwrap();
+        fs::write(files.join(file.file_name()), fs::read(file.path()).unwrap()).unwrap();
+    }
+    let report = run(dir.path(), "repair .");
+    report.assert_status(1);
+    assert!(report.stdout_text().contains("up to zxid 0x19 or later"));
+    assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
+
+    run(dir.path(), "repair --apply .").assert_status(0);
+    run(dir.path(), "verify .").assert_status(0);
+    run(dir.path(), "repair .").assert_status(0);
+    let names = fs::read_dir(&dir)
+        .unwrap()
+        .map(|it| it.unwrap().file_name());
+    let displaced = names.min().unwrap().into_string().unwrap();
+    let dump = run(dir.path(), &format!("dump {displaced}")).stdout_text();
+    assert!(dump.contains("0x19"), "{dump}");
+
+    // Only the manifest shows that the last log is missing.
+    for log in ["log.1", "log.14"] {
+        fs::remove_file(files.join(log)).unwrap();
+    }
+    run(dir.path(), "verify .").assert_stderr_has("but had reached zxid");
 }

@@ -147,6 +147,9 @@ pub struct ServerConfig {
     pub snap_retain_count: usize,
     /// The interval between purges in hours (`autopurge.purgeInterval`), or 0 to disable purging.
     pub purge_interval_hours: u64,
+    /// The interval between background checks of the logs and the newest snapshot
+    /// (`zkServerLite.scrubIntervalMs`). It must not be zero.
+    pub scrub_interval: Duration,
     /// Whether an ensemble member without a leader serves reads to clients that accept stale data
     /// (`readonlymode.enabled`).
     ///
@@ -250,6 +253,7 @@ impl Default for ServerConfig {
             snapshot_compression: SnapshotCompression::None,
             snap_retain_count: 3,
             purge_interval_hours: 0,
+            scrub_interval: Duration::from_secs(3600),
             read_only_mode: false,
             local_sessions: false,
             local_sessions_upgrading: false,

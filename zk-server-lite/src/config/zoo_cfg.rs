@@ -267,6 +267,10 @@ impl ConfigBuilder {
                 config.purge_interval_hours =
                     value.non_negative_with_hint("a number of hours, or 0 to disable purging")?
             }
+            "zkServerLite.scrubIntervalMs" => {
+                let millis: u32 = value.positive("a positive number of milliseconds")?;
+                config.scrub_interval = Duration::from_millis(millis.into());
+            }
             "extendedTypesEnabled" => config.extended_types = value.boolean()?,
             "readonlymode.enabled" | "localSessionsEnabled" | UPGRADING_KEY => {
                 let is_enabled = value.boolean()?;

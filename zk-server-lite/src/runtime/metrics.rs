@@ -52,6 +52,7 @@ impl Metrics {
             &self.rejected_connections,
             &self.handshake_timeouts,
             &self.store.snapshot_errors,
+            &self.store.damage,
         ] {
             counter.store(0, Ordering::Relaxed);
         }

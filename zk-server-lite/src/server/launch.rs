@@ -28,7 +28,7 @@ use crate::runtime::paused_time::inhibit_auto_advance;
 use crate::runtime::quorum_peer::{QuorumPeer, run_peer_thread};
 use crate::runtime::shared::Shared;
 use crate::runtime::shutdown::ShuttingDown;
-use crate::runtime::{backlog, purge, ticker};
+use crate::runtime::{backlog, maintenance, ticker};
 use crate::storage::{Disk, random_session_secret};
 use crate::store::{Files, SnapshotJob, Store};
 use crate::sync::Mutex;
@@ -310,11 +310,11 @@ impl Prepared {
         runtime.block_on(async {
             tokio::spawn(ticker::run(Arc::clone(&shared)));
             tokio::spawn(backlog::run(Arc::clone(&shared)));
-            if let Some(files) = files
-                .clone()
-                .filter(|_| shared.config.purge_interval_hours > 0)
-            {
-                tokio::spawn(purge::run(Arc::clone(&shared), files));
+            if let Some(files) = &files {
+                tokio::spawn(maintenance::scrub(Arc::clone(&shared), Arc::clone(files)));
+                if shared.config.purge_interval_hours > 0 {
+                    tokio::spawn(maintenance::purge(Arc::clone(&shared), Arc::clone(files)));
+                }
             }
             if poller_thread.is_err() || !on_ready((Arc::clone(&shared), address)) {
                 shared.shutdown.trigger();

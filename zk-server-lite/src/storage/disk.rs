@@ -14,6 +14,8 @@ use std::sync::Arc;
 use super::error::StorageError;
 use crate::sys;
 
+const MAX_METADATA_BYTES: usize = 16 << 20;
+
 /// The file system operations that the storage layer needs.
 pub trait Disk: Debug + Send + Sync {
     /// Returns `true` if other processes can access this disk, in which case data directories must
@@ -61,6 +63,13 @@ pub trait Disk: Debug + Send + Sync {
     ///
     /// Returns an error if the file cannot be removed.
     fn remove(&self, path: &Path) -> io::Result<()>;
+
+    /// Removes an empty directory.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the directory cannot be removed.
+    fn remove_dir(&self, dir: &Path) -> io::Result<()>;
 
     /// Gives the file `to` the permissions of `from`, if `from` exists and the disk has any.
     ///
@@ -171,6 +180,10 @@ impl Disk for RealDisk {
         std::fs::remove_file(path)
     }
 
+    fn remove_dir(&self, dir: &Path) -> io::Result<()> {
+        std::fs::remove_dir(dir)
+    }
+
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         sys::sync_dir(dir)
     }
@@ -218,53 +231,70 @@ pub(crate) fn read_full(file: &dyn DiskFile, buf: &mut [u8], offset: u64) -> io:
     Ok(filled)
 }
 
+/// Returns the length of a file in bytes.
+pub(crate) fn file_len(disk: &dyn Disk, path: &Path) -> Result<u64, StorageError> {
+    let size = disk.open(path, false).and_then(|file| file.size());
+    size.map_err(StorageError::io("get the size of", path))
+}
+
 /// Reads a small file into memory, ignoring anything past the first `limit` bytes.
 pub(crate) fn read_small_file(disk: &dyn Disk, path: &Path, limit: usize) -> io::Result<Vec<u8>> {
     let file = disk.open(path, false)?;
-    let mut bytes = vec![0; limit];
+    let mut bytes = vec![0; file.size()?.min(limit as u64) as usize];
     let filled = read_full(&*file, &mut bytes, 0)?;
     bytes.truncate(filled);
     Ok(bytes)
 }
 
-/// Parses the first line of a small text file. Returns `None` if the file does not exist.
+/// Parses the first line of a metadata file, and verifies the checksum on its second line if there
+/// is one. Returns `None` if the file does not exist.
 pub(crate) fn read_value<T: std::str::FromStr>(
     disk: &dyn Disk,
     path: &Path,
     expected: &'static str,
 ) -> Result<Option<T>, StorageError> {
-    let bytes = match read_small_file(disk, path, 64) {
+    let bytes = match read_small_file(disk, path, MAX_METADATA_BYTES) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         read => read.map_err(StorageError::io("read", path))?,
     };
     let text = String::from_utf8_lossy(&bytes);
-    let value = text
-        .lines()
-        .next()
-        .and_then(|line| line.trim().parse().ok());
+    let (line, rest) = text.split_once('\n').unwrap_or((&text, ""));
+    let is_intact = rest.trim().is_empty() || rest.trim() == checksum(line);
+    let value = line.trim().parse().ok().filter(|_| is_intact);
     let file = path.to_owned();
     value
         .map(Some)
         .ok_or(StorageError::Malformed { file, expected })
 }
 
-/// Atomically replaces the contents of a small text file with `value`.
+/// Atomically replaces the contents of a metadata file with `value`, unless it has them already.
+///
+/// In that case, the file is durable once its directory has been fsynced, which recovery does.
 pub(crate) fn write_value(
     disk: &dyn Disk,
     path: &Path,
     value: impl ToString,
 ) -> Result<(), StorageError> {
-    let content = value.to_string();
-    let write = || match disk.open(path, true) {
-        // Overwriting within one sector is atomic too, and saves the directory's fsync. Every
-        // failover waits for two of these writes.
-        Ok(file) if file.size()? == content.len() as u64 => {
-            file.write_at(content.as_bytes(), 0)?;
-            file.sync()
-        }
-        _ => write_atomically(disk, path, &path.with_extension("tmp"), content.as_bytes()),
-    };
-    write().map_err(StorageError::io("write", path))
+    let content = value.to_string().into_bytes();
+    if read_small_file(disk, path, content.len() + 1).is_ok_and(|stored| stored == content) {
+        return Ok(());
+    }
+    write_atomically(disk, path, &path.with_extension("tmp"), &content)
+        .map_err(StorageError::io("write", path))
+}
+
+/// Like [`write_value`], but adds a checksum. For files that Apache ZooKeeper does not use.
+pub(crate) fn write_checksummed(
+    disk: &dyn Disk,
+    path: &Path,
+    value: impl ToString,
+) -> Result<(), StorageError> {
+    let line = value.to_string();
+    write_value(disk, path, format!("{line}\n{}\n", checksum(&line)))
+}
+
+fn checksum(line: &str) -> String {
+    format!("crc32={:08x}", crc32fast::hash(line.as_bytes()))
 }
 
 /// Replaces a small file atomically, so that a crash leaves either the old or the new content.

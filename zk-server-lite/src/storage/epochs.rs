@@ -27,49 +27,58 @@ pub struct EpochFiles {
 impl EpochFiles {
     /// Reads the epoch files in `dir` and validates them against the last recovered zxid.
     ///
-    /// `dir` is the `version-2` directory that holds the snapshots. A missing file is created with
-    /// the epoch of `last_zxid`.
+    /// `dir` is the `version-2` directory that holds the snapshots. If both files are missing, they
+    /// are created with the epoch of `last_zxid`. A current epoch that is missing, unreadable or
+    /// too low is replaced with that epoch too, after a call to `on_damage`.
     ///
     /// # Errors
     ///
-    /// Returns an error if:
-    ///
-    /// * a file cannot be read or created, or does not contain a number;
-    /// * the epoch of `last_zxid` is greater than the current epoch; or
-    /// * the current epoch is greater than the accepted epoch.
-    pub fn open(disk: Arc<dyn Disk>, dir: &Path, last_zxid: Zxid) -> Result<Self, StorageError> {
+    /// Returns an error if a file cannot be read or created, or if the accepted epoch is missing,
+    /// unreadable or too low.
+    pub fn open(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        last_zxid: Zxid,
+        on_damage: impl FnOnce() -> Result<(), StorageError>,
+    ) -> Result<Self, StorageError> {
+        let log_epoch = last_zxid.epoch();
         let mut epochs = Self {
             disk,
             dir: dir.to_owned(),
-            accepted: 0,
-            current: 0,
+            accepted: log_epoch,
+            current: log_epoch,
         };
-        let log_epoch = last_zxid.epoch();
-        epochs.current = epochs.read(CURRENT_EPOCH_FILE)?.unwrap_or(log_epoch);
-        if log_epoch > epochs.current {
-            // The server may have crashed after saving a new leader's snapshot but before renaming
-            // the staged epoch file into place.
-            match epochs.read(&temp_name(CURRENT_EPOCH_FILE))? {
-                Some(epoch) if epoch >= log_epoch => epochs.commit_current(epoch)?,
-                _ => {
-                    return Err(epochs.order_error(
-                        (CURRENT_EPOCH_FILE, epochs.current),
-                        ("the last zxid's epoch", log_epoch),
-                    ));
-                }
-            }
+        let current = epochs.read(CURRENT_EPOCH_FILE)?;
+        let lowest = log_epoch.max(current.flatten().unwrap_or(0));
+        let lost = |problem| StorageError::AcceptedEpochLost {
+            file: dir.join(ACCEPTED_EPOCH_FILE),
+            problem,
+        };
+        epochs.accepted = match epochs.read(ACCEPTED_EPOCH_FILE)? {
+            Some(Some(accepted)) if accepted >= lowest => accepted,
+            Some(Some(_)) => return Err(lost("is below currentEpoch or the log's epoch")),
+            Some(None) => return Err(lost("does not hold a number")),
+            None if current.flatten() > Some(0) => return Err(lost("is missing")),
+            None => log_epoch,
+        };
+        // The server may have crashed after saving a new leader's snapshot but before renaming the
+        // staged epoch file into place.
+        let staged = epochs.read(&temp_name(CURRENT_EPOCH_FILE))?.flatten();
+        match (current.flatten(), staged) {
+            (Some(current), _) if current >= log_epoch => epochs.current = current,
+            (Some(_), Some(staged)) if staged == log_epoch => epochs.commit_current(staged)?,
+            // The current epoch can only have been that of the log.
+            _ if epochs.accepted == log_epoch && current.is_none() => {}
+            _ => on_damage()?,
         }
-        epochs.accepted = epochs.read(ACCEPTED_EPOCH_FILE)?.unwrap_or(log_epoch);
-        if epochs.accepted < epochs.current {
-            return Err(epochs.order_error(
-                (ACCEPTED_EPOCH_FILE, epochs.accepted),
-                (CURRENT_EPOCH_FILE, epochs.current),
-            ));
-        }
-        // After a crash or a failed fsync, the values may exist only in the page cache.
         epochs.write(ACCEPTED_EPOCH_FILE, epochs.accepted)?;
         epochs.write(CURRENT_EPOCH_FILE, epochs.current)?;
         Ok(epochs)
+    }
+
+    /// Returns whether a member has ever been started in `dir`.
+    pub(crate) fn exist(disk: &dyn Disk, dir: &Path) -> bool {
+        disk.open(&dir.join(CURRENT_EPOCH_FILE), false).is_ok()
     }
 
     /// Returns the accepted epoch: the latest epoch that this server promised to follow.
@@ -149,26 +158,16 @@ impl EpochFiles {
         Ok(())
     }
 
-    fn read(&self, name: &str) -> Result<Option<u32>, StorageError> {
-        disk::read_value(&*self.disk, &self.dir.join(name), "a decimal epoch number")
+    /// Returns `None` if the file is missing, and `Some(None)` if it does not hold a number.
+    fn read(&self, name: &str) -> Result<Option<Option<u32>>, StorageError> {
+        match disk::read_value(&*self.disk, &self.dir.join(name), "an epoch") {
+            Err(StorageError::Malformed { .. }) => Ok(Some(None)),
+            read => Ok(read?.map(Some)),
+        }
     }
 
     fn write(&self, name: &str, epoch: u32) -> Result<u32, StorageError> {
         disk::write_value(&*self.disk, &self.dir.join(name), epoch).map(|()| epoch)
-    }
-
-    fn order_error(
-        &self,
-        smaller: (&'static str, u32),
-        larger: (&'static str, u32),
-    ) -> StorageError {
-        StorageError::EpochOrder {
-            dir: self.dir.clone(),
-            smaller_name: smaller.0,
-            smaller: smaller.1,
-            larger_name: larger.0,
-            larger: larger.1,
-        }
     }
 }
 

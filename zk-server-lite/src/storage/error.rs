@@ -24,8 +24,6 @@ pub enum StorageError {
         source: Arc<io::Error>,
     },
     /// A file is corrupt, and the damage cannot have been caused by a crash.
-    ///
-    /// The server refuses to start, because skipping the corrupt record would lose data.
     #[error("{} is corrupt at byte {offset}: {corruption}", file.display())]
     Corrupt {
         /// The corrupt file.
@@ -49,6 +47,40 @@ pub enum StorageError {
         previous: Zxid,
         /// The first zxid after the gap.
         found: Zxid,
+    },
+    /// The log ends before a transaction that is known to have been logged.
+    #[error("the log in {} ends at zxid {last}, but had reached zxid {expected}", dir.display())]
+    ShortLog {
+        /// The log directory.
+        dir: PathBuf,
+        /// The last zxid that was found.
+        last: Zxid,
+        /// A zxid that the log had reached.
+        expected: Zxid,
+    },
+    /// The log file that the server was writing is missing.
+    #[error("{} is missing", file.display())]
+    MissingLog {
+        /// The missing file.
+        file: PathBuf,
+    },
+    /// The log directory was written together with other snapshots.
+    #[error("{} does not belong to the snapshots; check dataDir and dataLogDir", dir.display())]
+    UnrelatedLog {
+        /// The log directory.
+        dir: PathBuf,
+    },
+    /// Part of the history is damaged or missing, and the server may not drop it by itself.
+    #[error(
+        "{}. No file was changed. Restore a backup, or run `{command}` to see what a repair would \
+         lose",
+        cause.chain()
+    )]
+    Damaged {
+        /// The first problem that was found.
+        cause: Box<Self>,
+        /// The `zk repair` command for this directory.
+        command: String,
     },
     /// The newest snapshot is corrupt, and the log lacks transactions needed to recover from an
     /// older snapshot.
@@ -119,42 +151,32 @@ pub enum StorageError {
         /// The second directory with snapshots, or with logs.
         dir: PathBuf,
     },
-    /// An epoch file or the session secret file is malformed.
-    #[error("{} is malformed: expected {expected}", file.display())]
+    /// A metadata file is malformed, or does not match its checksum.
+    #[error("{} is damaged or malformed: expected {expected}", file.display())]
     Malformed {
         /// The malformed file.
         file: PathBuf,
         /// A description of the expected contents.
         expected: &'static str,
     },
-    /// The epoch files are inconsistent with each other or with the log.
-    #[error("inconsistent epochs in {}: {smaller_name} ({smaller}) is less than {larger_name} \
-        ({larger})", dir.display())]
-    EpochOrder {
-        /// The snapshot directory, which holds the epoch files.
-        dir: PathBuf,
-        /// The name of the epoch that is too low.
-        smaller_name: &'static str,
-        /// The value of the epoch named by `smaller_name`.
-        smaller: u32,
-        /// The name of the epoch that `smaller` must not be less than.
-        larger_name: &'static str,
-        /// The value of the epoch named by `larger_name`.
-        larger: u32,
+    /// The member cannot tell which epoch it has promised to follow.
+    #[error(
+        "{} {problem}, so this member could break its promise to a leader. Write the highest \
+         acceptedEpoch or currentEpoch of any member to that file, and delete currentEpoch beside \
+         it; the member then resyncs",
+        file.display()
+    )]
+    AcceptedEpochLost {
+        /// The `acceptedEpoch` file.
+        file: PathBuf,
+        /// What is wrong with it.
+        problem: &'static str,
     },
     /// An earlier write or fsync of the log failed, so further appends would be unsafe.
     #[error("transaction log in {} is unusable after an earlier write or fsync failure", dir.display())]
     LogFailed {
         /// The log directory.
         dir: PathBuf,
-    },
-    /// The log cannot be truncated because it has no transaction at or before the target zxid.
-    #[error("cannot truncate the log in {}: it has no transaction at or before zxid {zxid}", dir.display())]
-    TruncateBeforeLogStart {
-        /// The log directory.
-        dir: PathBuf,
-        /// The zxid that the caller tried to truncate the log to.
-        zxid: Zxid,
     },
 }
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use super::disk::Disk;
 use super::error::StorageError;
 use super::lock::DataDirLock;
-use super::log_state::LogState;
+use super::manifest::Manifest;
 use super::names::{self, VERSION_DIR};
 
 /// A server's data directories, which stay locked until this value is dropped.
@@ -79,7 +79,18 @@ impl DataDir {
     ) -> Result<(), StorageError> {
         let data_log_dir = data_log_dir.unwrap_or(data_dir);
         let [snap_dir, log_dir] = [data_dir, data_log_dir].map(|dir| dir.join(VERSION_DIR));
-        LogState::warn_if_log_is_missing(disk, &snap_dir, &log_dir);
+        // Startup reports unreadable files.
+        let open = Manifest::read(disk, &snap_dir)
+            .ok()
+            .flatten()
+            .and_then(|it| it.open);
+        let newest_log = names::list_logs(disk, &log_dir).unwrap_or_default().pop();
+        if newest_log.map(|(first, _)| first) < open.map(|(first, _)| first) {
+            tracing::warn!(
+                path = %log_dir.display(),
+                "transaction logs are missing; check dataDir and dataLogDir"
+            );
+        }
         // A directory that does not exist yet has no files to compare.
         let is_same = is_same_dir(data_dir, data_log_dir).unwrap_or(false);
         check_no_misplaced_files(disk, data_dir, data_log_dir, is_same)

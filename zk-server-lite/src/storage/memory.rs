@@ -193,7 +193,7 @@ impl MemoryDisk {
     pub fn put(&self, path: &Path, bytes: &[u8]) {
         let mut state = self.lock();
         if let Some(dir) = path.parent() {
-            state.dirs.insert(dir.to_owned());
+            state.dirs.extend(dir.ancestors().map(Path::to_owned));
         }
         let id = state.files.len();
         state.files.push(FileState {
@@ -313,12 +313,13 @@ impl Disk for MemoryDisk {
         if !state.dirs.contains(dir) {
             return Err(io::ErrorKind::NotFound.into());
         }
-        Ok(state
-            .names
-            .keys()
+        let paths = state.names.keys().chain(&state.dirs);
+        let mut names: Vec<_> = paths
             .filter(|path| path.parent() == Some(dir))
             .filter_map(|path| path.file_name()?.to_str().map(str::to_owned))
-            .collect())
+            .collect();
+        names.sort_unstable();
+        Ok(names)
     }
 
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
@@ -366,6 +367,11 @@ impl Disk for MemoryDisk {
         state.count_op()?;
         state.find(path)?;
         state.change_names(path, Some(path.to_owned()), None);
+        Ok(())
+    }
+
+    fn remove_dir(&self, dir: &Path) -> io::Result<()> {
+        self.lock().dirs.remove(dir);
         Ok(())
     }
 

@@ -17,44 +17,44 @@
 
 mod compression;
 mod disk;
+mod displace;
 pub(crate) mod entry;
 mod epochs;
 mod error;
+mod history;
 mod layout;
 mod lock;
-mod log_state;
+pub(crate) mod manifest;
 pub mod memory;
 pub(crate) mod names;
 mod preallocate;
 mod purge;
 mod reader;
 mod recover;
-mod replay;
 mod secret;
 pub(crate) mod snapshot_read;
 pub(crate) mod snapshot_write;
-mod tail;
-mod truncate;
 mod txn_log;
 
 pub use crate::types::RestoreError;
 pub use compression::Compression;
 pub use disk::{Disk, DiskFile, RealDisk};
-pub(crate) use disk::{read_value, write_value};
+pub(crate) use disk::{file_len, read_value, write_checksummed};
+pub use displace::DisplacedSet;
+pub(crate) use displace::expire_displaced;
 pub use epochs::EpochFiles;
 pub use error::{Corruption, StorageError};
+pub(crate) use history::HistoryReader;
 pub use layout::DataDir;
 pub use lock::DataDirLock;
-pub(crate) use log_state::LogState;
 pub use names::VERSION_DIR;
 pub(crate) use names::list_logs;
 pub use purge::{MIN_RETAIN_COUNT, purge};
-pub use reader::{LogEnd, LogEntry, LogReader};
-pub use recover::{RecoverOptions, RecoveryReport, RecoveryWarning, recover};
+pub use reader::{LogEnd, LogEntry, LogReader, log_bytes_after};
+pub(crate) use recover::Recovery;
+pub use recover::{Loss, RecoverOptions, RecoveryReport, RecoveryWarning, recover};
 pub use secret::{open_session_secret, random_session_secret};
 pub use snapshot_write::SnapshotWriter;
-pub use tail::{LogChunkReader, file_len, log_bytes_after, read_log_tail};
-pub use truncate::truncate;
 pub use txn_log::{LogOptions, TxnLog};
 
 use zk_proto::txn::{NodeEntry, Txn, TxnDigest, TxnHeader};
@@ -115,4 +115,34 @@ pub trait Restore {
         txn: &Txn<'_>,
         digest: Option<TxnDigest>,
     ) -> Result<(), RestoreError>;
+}
+
+/// A [`Restore`] implementation that keeps nothing, for checking files with bounded memory. It
+/// reports the approximate size of each node.
+pub(crate) struct Discard<F>(pub(crate) F);
+
+impl<F: FnMut(usize)> Restore for Discard<F> {
+    fn reset(&mut self) {}
+
+    fn restore_session(&mut self, _: SessionId, _: i32) {}
+
+    fn restore_acl(&mut self, _: i64, _: Vec<Acl>) {}
+
+    fn restore_node(&mut self, entry: NodeEntry<'_>) -> Result<(), RestoreError> {
+        const FIXED_BYTES: usize = 76;
+        let data = entry.data.map_or(0, |data| data.len());
+        self.0(FIXED_BYTES + entry.path.or_empty().len() + data);
+        Ok(())
+    }
+
+    fn on_snapshot_loaded(&mut self, _: Zxid, _: Option<(Zxid, u64)>) {}
+
+    fn replay_txn(
+        &mut self,
+        _: &TxnHeader,
+        _: &Txn<'_>,
+        _: Option<TxnDigest>,
+    ) -> Result<(), RestoreError> {
+        Ok(())
+    }
 }

@@ -1,9 +1,7 @@
 //! A reader for a single transaction log file.
 //!
 //! The reader yields the valid entries in order, and then reports whether any invalid data follows
-//! them. A torn write at the end of a file is not treated as an error here.
-//! [`recover`](mod@super::recover) makes that decision, because it knows whether the file is the
-//! last one.
+//! them. Whether that loses a transaction is for [`history`](super::history) to decide.
 //!
 //! Memory use depends on the data actually present, not on lengths declared in the file.
 
@@ -24,6 +22,9 @@ const READ_BLOCK_BYTES: usize = 1 << 20;
 /// The size of a disk sector in bytes. If a write is lost, at least one aligned sector reads back
 /// as zeros.
 const SECTOR_BYTES: u64 = 512;
+
+/// The most data that can follow the start of a torn write.
+const MAX_TORN_BYTES: u64 = 2 * MAX_UNSYNCED_BYTES;
 
 /// The maximum number of bytes to checksum while searching for a valid entry after a torn one.
 ///
@@ -51,29 +52,32 @@ pub struct LogEnd {
     pub torn: bool,
     /// The offset of the first valid entry after the torn one, if any.
     pub next_valid_offset: Option<u64>,
-    /// The offset just past the last nonzero byte, or `offset` if only zeros follow.
+    /// The offset just past the last nonzero byte, or `offset` if only zeros follow. It may be too
+    /// low if a valid entry follows.
     pub data_end: u64,
-    /// Whether there is an all-zero sector between `offset` and `next_valid_offset`. Such a sector
-    /// indicates that a write was lost.
+    /// Whether the invalid data has an all-zero sector, which is what a lost write leaves.
     pub has_zeroed_sector: bool,
+    /// Whether the invalid data is all there, as opposed to the start of an entry or header.
+    pub is_complete: bool,
 }
 
 impl LogEnd {
-    /// Returns an error if a crash cannot explain what follows the valid entries of `path`.
-    pub(crate) fn check(&self, path: &Path, is_last: bool) -> Result<(), StorageError> {
-        // A power failure can lose any sector of the last, unsynced batch while keeping later
-        // sectors. That batch was never acknowledged, so it is safe to discard. Earlier batches
-        // must be kept.
-        let is_unsynced_tail = is_last
-            && self.has_zeroed_sector
-            && self.data_end - self.offset <= 2 * MAX_UNSYNCED_BYTES;
-        match self.next_valid_offset {
-            Some(next) if !is_unsynced_tail => {
-                let corruption = Corruption::TornEntry { next };
-                Err(StorageError::corrupt(path, self.offset, corruption))
-            }
-            _ => Ok(()),
-        }
+    /// Returns an error unless the valid entries of `path` are followed by nothing, or only by a
+    /// torn write.
+    pub(crate) fn check(&self, path: &Path) -> Result<(), StorageError> {
+        let corruption = match self.next_valid_offset {
+            None if !self.is_complete || self.has_zeroed_sector => return Ok(()),
+            _ if self.offset == 0 => Corruption::BadMagic,
+            Some(next) => Corruption::TornEntry { next },
+            None => Corruption::ChecksumMismatch,
+        };
+        Err(StorageError::corrupt(path, self.offset, corruption))
+    }
+
+    /// Returns whether a power failure could have lost a sector of the last batch and kept later
+    /// ones. Damage to acknowledged entries can look the same.
+    pub(super) fn may_be_unsynced(&self) -> bool {
+        self.has_zeroed_sector && self.data_end - self.offset <= MAX_TORN_BYTES
     }
 }
 
@@ -117,13 +121,11 @@ pub struct LogReader {
 impl LogReader {
     /// Opens a log file for reading.
     ///
-    /// A file that has no header, because the server crashed before writing it, is treated as
-    /// empty.
+    /// A file without a valid header [ends](Self::end) at offset 0.
     ///
     /// # Errors
     ///
-    /// Returns an error if the file cannot be read or starts with something other than a log
-    /// header.
+    /// Returns an error if the file cannot be read.
     pub fn open(disk: &dyn Disk, path: &Path) -> Result<Self, StorageError> {
         let file = disk
             .open(path, false)
@@ -152,11 +154,10 @@ impl LogReader {
         let is_zeroed = leading.iter().all(|byte| *byte == 0);
         let is_truncated = leading.len() < header_len
             && leading[..leading.len().min(4)] == magic[..leading.len().min(4)];
-        let end = reader.scan_tail(0)?;
-        if (!is_zeroed && !is_truncated) || end.next_valid_offset.is_some() {
-            return Err(StorageError::corrupt(path, 0, Corruption::BadMagic));
-        }
-        reader.end = Some(end);
+        reader.end = Some(LogEnd {
+            is_complete: !is_zeroed && !is_truncated,
+            ..reader.scan_tail(0)?
+        });
         Ok(reader)
     }
 
@@ -164,12 +165,6 @@ impl LogReader {
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
-    }
-
-    /// Returns the file's length in bytes.
-    #[must_use]
-    pub fn size(&self) -> u64 {
-        self.size
     }
 
     /// Returns information about the end of the log file, or `None` if
@@ -211,6 +206,15 @@ impl LogReader {
         }))
     }
 
+    /// Continues at the valid entry after the invalid data, and returns whether there is one.
+    pub fn skip_damage(&mut self) -> bool {
+        let Some(next) = self.end.and_then(|end| end.next_valid_offset) else {
+            return false;
+        };
+        (self.position, self.buffer, self.end) = (next, Bytes::new(), None);
+        true
+    }
+
     /// Buffers the entry at `position` and returns its payload length, or `None` if the entry is
     /// invalid.
     fn peek_valid_entry(&mut self) -> Result<Option<usize>, StorageError> {
@@ -223,7 +227,10 @@ impl LogReader {
             return Ok(None);
         }
         let length = prefix.length as usize;
-        // The length was checked above, so this allocation cannot exceed the file size.
+        // Do not allocate for a corrupt length.
+        if length > READ_BLOCK_BYTES && !self.has_end_marker(self.position, prefix)? {
+            return Ok(None);
+        }
         if !self.fill(length + OVERHEAD_BYTES)?
             || self.buffer[PREFIX_LEN + length] != entry::END_OF_RECORD
         {
@@ -232,6 +239,15 @@ impl LogReader {
         Ok(prefix
             .checksum_matches(&self.buffer[PREFIX_LEN..PREFIX_LEN + length])
             .then_some(length))
+    }
+
+    fn has_end_marker(&self, offset: u64, prefix: EntryPrefix) -> Result<bool, StorageError> {
+        let mut marker = [0];
+        self.read_at(
+            &mut marker,
+            offset + PREFIX_LEN as u64 + u64::from(prefix.length),
+        )?;
+        Ok(marker[0] == entry::END_OF_RECORD)
     }
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<usize, StorageError> {
@@ -278,6 +294,7 @@ impl LogReader {
             next_valid_offset: None,
             data_end: offset,
             has_zeroed_sector: false,
+            is_complete: false,
         };
         let remaining = usize::try_from(self.size.saturating_sub(offset)).unwrap_or(usize::MAX);
         let mut block = vec![0; remaining.min(READ_BLOCK_BYTES + PREFIX_LEN)];
@@ -298,14 +315,20 @@ impl LogReader {
                     end.next_valid_offset = self.find_valid_entry(bytes, start, &mut torn)?;
                 }
             }
-            if filled < READ_BLOCK_BYTES + PREFIX_LEN {
+            let is_decided =
+                end.next_valid_offset.is_some() && end.data_end > offset + MAX_TORN_BYTES;
+            if is_decided || filled < READ_BLOCK_BYTES + PREFIX_LEN {
                 break;
             }
             start += READ_BLOCK_BYTES as u64;
         }
         end.torn = end.data_end > offset;
-        if let Some(next) = end.next_valid_offset {
-            end.has_zeroed_sector = self.has_zeroed_sector(offset, next)?;
+        if end.torn {
+            let invalid_end = end.next_valid_offset.unwrap_or(end.data_end);
+            end.has_zeroed_sector = self.has_zeroed_sector(offset, invalid_end)?;
+            end.is_complete = end.next_valid_offset.is_some()
+                || invalid_end - offset >= (OVERHEAD_BYTES + entry::TXN_HEADER_LEN) as u64
+                    && self.is_past_torn_entry(&mut torn, invalid_end)?;
         }
         Ok(end)
     }
@@ -361,9 +384,7 @@ impl LogReader {
             }
             // Check the end marker before reading the payload, because this cheap check rules out
             // nearly all candidates.
-            let mut marker = [0];
-            self.read_at(&mut marker, offset + PREFIX_LEN as u64 + length)?;
-            if marker[0] != entry::END_OF_RECORD || !self.is_past_torn_entry(torn, offset)? {
+            if !self.has_end_marker(offset, prefix)? || !self.is_past_torn_entry(torn, offset)? {
                 continue;
             }
             torn.scanned_bytes += length;
@@ -389,15 +410,20 @@ impl LogReader {
         }
         // If the torn entry ends at `offset`, the preceding byte is its end marker, which the
         // checksum does not cover.
-        let Some(end) = (offset - 1).checked_sub(torn.checksummed_to) else {
+        let Some(unread) = (offset - 1).checked_sub(torn.checksummed_to) else {
             return Ok(false);
         };
-        let mut bytes = vec![0; end as usize + 1];
-        self.read_at(&mut bytes, torn.checksummed_to)?;
-        let marker = bytes.pop();
-        torn.checksum.write(&bytes);
-        torn.checksummed_to = offset - 1;
-        Ok(marker == Some(entry::END_OF_RECORD)
+        let mut block = vec![0; unread.min(READ_BLOCK_BYTES as u64) as usize];
+        while torn.checksummed_to < offset - 1 {
+            let length = (offset - 1 - torn.checksummed_to).min(block.len() as u64);
+            let part = &mut block[..length as usize];
+            self.read_at(part, torn.checksummed_to)?;
+            torn.checksum.write(part);
+            torn.checksummed_to += length;
+        }
+        let mut marker = [0];
+        self.read_at(&mut marker, offset - 1)?;
+        Ok(marker[0] == entry::END_OF_RECORD
             && u64::from(torn.checksum.finish()) == torn.prefix.checksum)
     }
 
@@ -423,4 +449,37 @@ impl LogReader {
         }
         Ok(false)
     }
+}
+
+/// Returns the total number of bytes written to all log files whose first zxid is greater than
+/// `last`.
+///
+/// # Errors
+///
+/// Returns an error if the log files cannot be listed or read.
+pub fn log_bytes_after(disk: &dyn Disk, log_dir: &Path, last: Zxid) -> Result<u64, StorageError> {
+    let logs = super::names::list_logs(disk, log_dir)?;
+    let newer = logs.iter().filter(|(first_zxid, _)| *first_zxid > last);
+    newer.map(|(_, path)| written_len(disk, path)).sum()
+}
+
+/// Returns the length of a log file, excluding trailing preallocated zeros.
+fn written_len(disk: &dyn Disk, path: &Path) -> Result<u64, StorageError> {
+    let file = disk
+        .open(path, false)
+        .map_err(StorageError::io("open", path))?;
+    let mut end = file
+        .size()
+        .map_err(StorageError::io("get the size of", path))?;
+    let mut block = vec![0; READ_BLOCK_BYTES];
+    while end > 0 {
+        let start = end.saturating_sub(READ_BLOCK_BYTES as u64);
+        let part = &mut block[..(end - start) as usize];
+        let filled = read_full(&*file, part, start).map_err(StorageError::io("read", path))?;
+        if let Some(last) = part[..filled].iter().rposition(|byte| *byte != 0) {
+            return Ok(start + last as u64 + 1);
+        }
+        end = start;
+    }
+    Ok(0)
 }

@@ -1,22 +1,34 @@
 //! Startup recovery, which loads the newest valid snapshot and replays the log (disk-formats, 6).
 //!
-//! If a crash could have caused the damage to a file, recovery repairs it and logs a warning. For
-//! any other corruption, it returns an error that includes the file and offset. Recovered data is
-//! fsynced before the server continues. Recovery also checks that there are no gaps in the zxids
-//! after the snapshot.
+//! Recovery first reads everything and changes nothing. It either proves the history complete, or
+//! finds the prefix that it can vouch for. Only then does it clean up after a crash.
 
+use std::collections::VecDeque;
+use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::sync_channel;
 
 use zk_proto::Zxid;
+use zk_proto::txn::decode_txn;
 
 use super::Restore;
-use super::disk::Disk;
+use super::disk::{Disk, read_full, read_value};
+use super::entry::OVERHEAD_BYTES;
 use super::error::{Corruption, StorageError};
+use super::history::HistoryReader;
+use super::manifest::{Manifest, TOKEN_FILE};
 use super::names;
-use super::reader::LogReader;
-use super::replay::Replay;
+use super::reader::{LogEnd, LogEntry, LogReader};
 use super::snapshot_read::{self, looks_complete};
+use super::txn_log::MAX_UNSYNCED_BYTES;
 
+/// The size at which the reader thread hands a batch of entries to the replaying thread.
+const BATCH_BYTES: usize = 256 << 10;
+const MAX_QUEUED_BATCHES: usize = 4;
+/// The number of recent transactions that a member keeps in memory for syncing learners.
+const RECENT_TXNS: usize = 500;
+/// The size limit for those transactions.
+const RECENT_BYTES: u64 = 16 << 20;
 /// The maximum number of snapshots to try, as in Apache ZooKeeper.
 const MAX_SNAPSHOT_CANDIDATES: usize = 100;
 
@@ -28,7 +40,7 @@ pub struct RecoverOptions {
     ///
     /// Corresponds to `snapshot.trust.empty` in `zoo.cfg`. Defaults to `false`.
     pub trust_empty: bool,
-    /// Whether to truncate incomplete log entries, remove temporary files and fsync the recovered
+    /// Whether to erase incomplete log entries, remove temporary files and fsync the recovered
     /// data.
     ///
     /// Defaults to `true`. If `false`, recovery does not modify the directory.
@@ -45,7 +57,7 @@ impl Default for RecoverOptions {
 }
 
 /// A summary of a successful recovery.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct RecoveryReport {
     /// The zxid of the last transaction in the database, or 0 if there is none.
     pub last_zxid: Zxid,
@@ -62,8 +74,6 @@ pub struct RecoveryReport {
 }
 
 /// A non-fatal problem found during recovery, most likely caused by a crash.
-///
-/// These warnings have already been logged by the time they are returned.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecoveryWarning {
@@ -90,6 +100,12 @@ pub enum RecoveryWarning {
         /// The log file.
         file: PathBuf,
     },
+    /// A log file is damaged, but no transaction after the snapshot is affected.
+    #[error("ignoring damage that the snapshot covers: {error}")]
+    CoveredDamage {
+        /// The damage.
+        error: StorageError,
+    },
     /// A snapshot is corrupt, so recovery loaded an older snapshot and replayed more of the log.
     #[error("falling back to an older snapshot: {error}")]
     CorruptSnapshot {
@@ -115,128 +131,416 @@ pub fn recover(
     options: &RecoverOptions,
     restore: &mut (impl Restore + ?Sized),
 ) -> Result<RecoveryReport, StorageError> {
-    if options.repair {
-        remove_temp_files(disk, snap_dir)?;
-        remove_temp_files(disk, log_dir)?;
+    let recovery = Recovery::scan(disk, snap_dir, log_dir, options.trust_empty, restore)?;
+    if let Some(damage) = recovery.damage {
+        return Err(damage);
     }
-    let logs = names::list_logs(disk, log_dir)?;
-    let (loaded, corrupt) = load_snapshot(disk, snap_dir, restore)?;
-    let (snapshot, snapshot_bytes) = loaded.unzip();
-    if snapshot.is_none() {
-        restore.reset();
-        restore.on_snapshot_loaded(Zxid(0), None);
-        if let Some(log) = first_nonempty_log(disk, &logs)?.filter(|_| !options.trust_empty) {
-            return Err(StorageError::NoSnapshot { log });
+    if options.repair {
+        recovery.clean_up()?;
+    }
+    Ok(recovery.report)
+}
+
+/// What a repair of a damaged history loses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Loss {
+    /// The zxid up to which the history is intact. Everything after it is lost.
+    pub last_good_zxid: Zxid,
+    /// The highest zxid that the server is known to have logged.
+    pub last_known_zxid: Zxid,
+    /// The number of lost transactions that can still be read from the files.
+    pub readable_txns: u64,
+}
+
+/// The result of reading a data directory.
+#[derive(Debug)]
+pub(crate) struct Recovery<'a> {
+    disk: &'a dyn Disk,
+    snap_dir: &'a Path,
+    log_dir: &'a Path,
+    /// Describes the verified prefix if there is damage.
+    pub(crate) report: RecoveryReport,
+    /// The reason why the history may be incomplete.
+    pub(crate) damage: Option<StorageError>,
+    /// The stored manifest, or else an empty one.
+    pub(crate) manifest: Manifest,
+    /// Whether the directories have a manifest or a token, even an unreadable one.
+    pub(crate) has_manifest: bool,
+    /// Whether the logs belong to another server.
+    pub(crate) is_unrelated: bool,
+    /// The last transactions, and the zxid that precedes them.
+    pub(crate) recent: (Zxid, VecDeque<LogEntry>),
+    logs: Vec<(Zxid, PathBuf)>,
+    history: Option<HistoryReader>,
+}
+
+impl<'a> Recovery<'a> {
+    /// Loads as much of the history into `restore` as can be verified. Changes no file.
+    ///
+    /// Fails on I/O errors, and on intact transactions that this server cannot decode.
+    pub(crate) fn scan(
+        disk: &'a dyn Disk,
+        snap_dir: &'a Path,
+        log_dir: &'a Path,
+        trust_empty: bool,
+        restore: &mut (impl Restore + ?Sized),
+    ) -> Result<Self, StorageError> {
+        let mut recovery = Self {
+            disk,
+            snap_dir,
+            log_dir,
+            report: RecoveryReport::default(),
+            damage: None,
+            manifest: Manifest::default(),
+            has_manifest: false,
+            is_unrelated: false,
+            recent: Default::default(),
+            logs: names::list_logs(disk, log_dir)?,
+            history: None,
+        };
+        let manifest = Manifest::read(disk, snap_dir);
+        let token = read_value::<u64>(disk, &log_dir.join(TOKEN_FILE), "a number");
+        // Without its manifest, a log cannot be told from one that lacks its first epochs.
+        let trust_empty =
+            trust_empty && (matches!(manifest, Ok(Some(_))) || matches!(token, Ok(None)));
+        recovery.has_manifest = !matches!((&manifest, &token), (Ok(None), Ok(None)));
+        let token = recovery.note_damage(token)?.flatten();
+        match recovery.note_damage(manifest)?.flatten() {
+            Some(manifest) => recovery.manifest = manifest,
+            None => recovery.manifest.token = token.unwrap_or(0),
+        }
+        recovery.is_unrelated = token.is_some_and(|token| token != recovery.manifest.token);
+        let replayed = recovery.load(trust_empty, restore);
+        recovery.note_damage(replayed)?;
+        Ok(recovery)
+    }
+
+    /// Records an error that describes damage, and returns any other.
+    fn note_damage<T>(
+        &mut self,
+        result: Result<T, StorageError>,
+    ) -> Result<Option<T>, StorageError> {
+        match result {
+            Ok(value) => Ok(Some(value)),
+            Err(
+                error @ (StorageError::Io { .. }
+                | StorageError::Corrupt {
+                    corruption: Corruption::Decode(_) | Corruption::InvalidContent(_),
+                    ..
+                }),
+            ) => Err(error),
+            Err(damage) => {
+                self.damage = Some(damage);
+                Ok(None)
+            }
         }
     }
-    let base = snapshot.unwrap_or_default();
-    // Start with the log file that would contain the first transaction after the snapshot.
-    let next_zxid = Zxid(base.0.saturating_add(1));
-    let from = logs
-        .iter()
-        .rposition(|(first_zxid, _)| *first_zxid <= next_zxid)
-        .unwrap_or(0);
-    let files: Vec<_> = logs[from..].iter().map(|(_, path)| path.clone()).collect();
-    let mut replay = Replay {
-        disk,
-        files: &files,
-        options,
-        snapshot_zxid: base,
-        restore,
-        last_zxid: base,
-        count: 0,
-        bytes: 0,
-        last_entry_offset: 0,
-        required_zxids: corrupt.iter().map(|(zxid, _)| *zxid).collect(),
-        warnings: Vec::new(),
-    };
-    replay.run()?;
-    // Falling back to an older snapshot is safe only if the log contains every transaction up to
-    // the corrupt snapshot's zxid (disk-formats, 2).
-    if let Some(unreached) = replay.required_zxids.first() {
-        return Err(StorageError::CannotFallBack {
-            dir: snap_dir.to_owned(),
-            corrupt: *unreached,
-            fallback: base,
-        });
+
+    fn load(
+        &mut self,
+        trust_empty: bool,
+        restore: &mut (impl Restore + ?Sized),
+    ) -> Result<(), StorageError> {
+        let corrupt = self.load_snapshot(restore)?;
+        let base = self.report.snapshot.unwrap_or_default();
+        (self.report.last_zxid, self.recent.0) = (base, base);
+        if self.is_unrelated {
+            let dir = self.log_dir.to_owned();
+            return Err(StorageError::UnrelatedLog { dir });
+        }
+        if self.report.snapshot.is_none() {
+            restore.reset();
+            restore.on_snapshot_loaded(Zxid(0), None);
+            if let Some(log) = self.first_nonempty_log()?.filter(|_| !trust_empty) {
+                return Err(StorageError::NoSnapshot { log });
+            }
+        }
+        // Falling back to an older snapshot is safe only if the log contains the zxids of the
+        // corrupt ones (disk-formats, 2).
+        let mut manifest = self.manifest.clone();
+        manifest.checkpoints.extend(&corrupt);
+        let mut history = HistoryReader::new(self.log_dir, self.logs.clone(), base, manifest);
+        let replayed = self.replay(&mut history, restore);
+        let replayed = replayed.and_then(|()| history.check_end(self.disk));
+        for (file, end) in &history.finished {
+            let (file, offset, bytes) = (file.clone(), end.offset, end.data_end - end.offset);
+            self.report.warnings.push(match end.check(&file) {
+                Err(error) => RecoveryWarning::CoveredDamage { error },
+                Ok(()) if offset == 0 => RecoveryWarning::MissingHeader { file },
+                Ok(()) if end.torn => RecoveryWarning::TornTail {
+                    file,
+                    offset,
+                    bytes,
+                },
+                Ok(()) => continue,
+            });
+        }
+        self.history = Some(history);
+        match (replayed, corrupt.first()) {
+            (Err(error @ StorageError::Io { .. }), _) => Err(error),
+            (_, Some(&corrupt)) if corrupt > self.report.last_zxid => {
+                Err(StorageError::CannotFallBack {
+                    dir: self.snap_dir.to_owned(),
+                    corrupt,
+                    fallback: base,
+                })
+            }
+            (replayed, _) => replayed,
+        }
     }
-    if options.repair {
-        // Like file contents, a directory entry can be visible without being durable (see
-        // `Replay::make_durable`).
-        let both = [snap_dir, log_dir];
-        for dir in &both[usize::from(snap_dir == log_dir)..] {
+
+    /// Loads the newest valid snapshot, and returns the zxids of the corrupt ones after it.
+    fn load_snapshot(
+        &mut self,
+        restore: &mut (impl Restore + ?Sized),
+    ) -> Result<Vec<Zxid>, StorageError> {
+        let candidates = names::list_snapshots(self.disk, self.snap_dir)?;
+        let count = candidates.len();
+        let mut corrupt = Vec::new();
+        for (zxid, compression, path) in candidates.into_iter().take(MAX_SNAPSHOT_CANDIDATES) {
+            restore.reset();
+            let loaded = if looks_complete(self.disk, &path, compression)? {
+                snapshot_read::read(self.disk, &path, zxid, compression, restore)
+            } else {
+                Err(StorageError::corrupt(&path, 0, Corruption::Truncated))
+            };
+            match loaded {
+                Ok(bytes) => {
+                    (self.report.snapshot, self.report.snapshot_bytes) = (Some(zxid), bytes);
+                    // A valid copy with another extension is not a fallback.
+                    corrupt.retain(|(other, _)| *other != zxid);
+                    let (zxids, errors): (_, Vec<_>) = corrupt.into_iter().unzip();
+                    let warn = |error| RecoveryWarning::CorruptSnapshot { error };
+                    self.report.warnings.extend(errors.into_iter().map(warn));
+                    return Ok(zxids);
+                }
+                Err(error @ StorageError::Corrupt { .. }) => corrupt.push((zxid, error)),
+                Err(error) => return Err(error),
+            }
+        }
+        match corrupt.into_iter().next() {
+            None => Ok(Vec::new()),
+            Some((_, error)) => Err(StorageError::NoValidSnapshot {
+                dir: self.snap_dir.to_owned(),
+                count,
+                source: Box::new(error),
+            }),
+        }
+    }
+
+    fn first_nonempty_log(&self) -> Result<Option<PathBuf>, StorageError> {
+        for (_, path) in &self.logs {
+            if LogReader::open(self.disk, path)?.next_entry()?.is_some() {
+                return Ok(Some(path.clone()));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Applies the log. A helper thread reads and verifies it, unless it is short.
+    fn replay(
+        &mut self,
+        history: &mut HistoryReader,
+        restore: &mut (impl Restore + ?Sized),
+    ) -> Result<(), StorageError> {
+        let disk = self.disk;
+        // Each batch comes with whether more follow.
+        let mut next_batch = || {
+            let (mut batch, mut bytes) = (Vec::new(), 0);
+            while bytes < BATCH_BYTES {
+                match history.next(disk) {
+                    Ok(Some(entry)) => {
+                        bytes += entry.payload.len();
+                        batch.push(entry);
+                    }
+                    end => return (batch, end.map(|_| false)),
+                }
+            }
+            (batch, Ok(true))
+        };
+        let (batch, has_more) = next_batch();
+        self.apply(batch, restore)?;
+        if !has_more? {
+            return Ok(());
+        }
+        let (sender, batches) = sync_channel(MAX_QUEUED_BATCHES);
+        std::thread::scope(|scope| {
+            let thread = std::thread::Builder::new().name("zk-log-read".to_owned());
+            let spawned = thread.spawn_scoped(scope, move || {
+                loop {
+                    let batch = next_batch();
+                    let has_more = matches!(batch.1, Ok(true));
+                    if sender.send(batch).is_err() || !has_more {
+                        break;
+                    }
+                }
+            });
+            spawned.map_err(StorageError::io("spawn a reader thread for", self.log_dir))?;
+            // An early return drops the receiver, which stops the reader thread.
+            let mut batches = batches.into_iter();
+            batches.try_for_each(|(batch, has_more)| {
+                self.apply(batch, restore)?;
+                has_more.map(drop)
+            })
+        })
+    }
+
+    fn apply(
+        &mut self,
+        batch: Vec<LogEntry>,
+        restore: &mut (impl Restore + ?Sized),
+    ) -> Result<(), StorageError> {
+        for entry in &batch {
+            let corrupt = |corruption: Corruption| {
+                let log = self.logs.iter().rfind(|(first, _)| *first <= entry.zxid);
+                let file = log.map_or(self.log_dir, |(_, path)| path);
+                StorageError::corrupt(file, entry.offset, corruption)
+            };
+            let (header, txn, digest) =
+                decode_txn(&entry.payload).map_err(|error| corrupt(error.into()))?;
+            (restore.replay_txn(&header, &txn, digest)).map_err(|error| corrupt(error.into()))?;
+            self.report.last_zxid = entry.zxid;
+            self.report.replayed += 1;
+            self.report.replayed_bytes += (entry.payload.len() + OVERHEAD_BYTES) as u64;
+        }
+        let (base, recent) = &mut self.recent;
+        recent.extend(batch);
+        let sizes = recent
+            .iter()
+            .rev()
+            .take(RECENT_TXNS)
+            .scan(0, |bytes, entry| {
+                let before = *bytes;
+                *bytes += entry.payload.len() as u64;
+                (before < RECENT_BYTES).then_some(())
+            });
+        let excess = recent.len() - sizes.count();
+        *base = (recent.drain(..excess).next_back()).map_or(*base, |entry| entry.zxid);
+        Ok(())
+    }
+
+    /// Returns what is lost if the history is cut to the verified prefix.
+    pub(crate) fn loss(&self) -> Result<Loss, StorageError> {
+        let last_good_zxid = self.report.last_zxid;
+        let (mut last, mut readable_txns) = (last_good_zxid.max(self.manifest.last), 0);
+        match self.damage {
+            Some(StorageError::CannotFallBack { corrupt, .. }) => last = last.max(corrupt),
+            // A whole entry is unreadable, as opposed to preallocated space.
+            Some(StorageError::Corrupt {
+                corruption: Corruption::ChecksumMismatch,
+                ..
+            }) => last = last.max(Zxid(last_good_zxid.0.saturating_add(1))),
+            _ => {}
+        }
+        let from = (self.logs.iter()).rposition(|(first, _)| *first <= last_good_zxid);
+        for (_, path) in self.logs[from.unwrap_or(0)..]
+            .iter()
+            .filter(|_| !self.is_unrelated)
+        {
+            let mut reader = LogReader::open(self.disk, path)?;
+            loop {
+                match reader.next_entry()? {
+                    Some(entry) => {
+                        readable_txns += u64::from(entry.zxid > last_good_zxid);
+                        last = last.max(entry.zxid);
+                    }
+                    None if reader.skip_damage() => {}
+                    None => break,
+                }
+            }
+        }
+        Ok(Loss {
+            last_good_zxid,
+            last_known_zxid: last,
+            readable_txns,
+        })
+    }
+
+    /// Returns whether a power failure can explain the damage, in which case nothing after it was
+    /// acknowledged.
+    pub(crate) fn may_be_unsynced(&self) -> bool {
+        let is_torn = self.history.as_ref().is_some_and(|it| it.may_be_unsynced);
+        is_torn && self.manifest.last <= self.report.last_zxid
+    }
+
+    /// Returns the manifest for the history that was verified, once it is durable.
+    pub(crate) fn sealed_manifest(&self) -> Result<Manifest, StorageError> {
+        let snapshots = names::list_snapshots(self.disk, self.snap_dir)?;
+        let oldest = snapshots.iter().take(MAX_SNAPSHOT_CANDIDATES).next_back();
+        let (oldest, last) = (oldest.map_or(Zxid(0), |it| it.0), self.report.last_zxid);
+        let mut manifest = self.manifest.clone();
+        let checkpoints = &mut manifest.checkpoints;
+        // The log before the snapshot is not verified, so an older one must not skip this zxid.
+        checkpoints.extend(self.report.snapshot);
+        checkpoints.extend(self.history.iter().flat_map(|it| &it.epoch_ends));
+        checkpoints.retain(|zxid| (oldest.max(Zxid(1))..=last).contains(zxid));
+        manifest.seal(last);
+        Ok(manifest)
+    }
+
+    /// Removes what a crash left behind, and makes everything that was replayed durable.
+    pub(crate) fn clean_up(&self) -> Result<(), StorageError> {
+        let disk = self.disk;
+        for warning in &self.report.warnings {
+            tracing::warn!("{warning}");
+        }
+        if let Some(history) = &self.history {
+            for (index, (path, end)) in history.finished.iter().enumerate() {
+                let is_last = index + 1 == history.finished.len();
+                let cleaned = if is_last && end.offset == 0 && end.check(path).is_ok() {
+                    disk.remove(path)
+                } else {
+                    let is_open = is_last && !history.is_sealed();
+                    let recent = self.recent.1.back().map(|entry| entry.offset);
+                    make_durable(disk, path, is_last, is_open.then_some((end, recent)))
+                };
+                cleaned.map_err(StorageError::io("fsync", path))?;
+            }
+        }
+        // Like file contents, a directory entry can be visible without being durable.
+        let both = [self.snap_dir, self.log_dir];
+        for dir in &both[usize::from(self.snap_dir == self.log_dir)..] {
+            remove_temp_files(disk, dir)?;
             disk.sync_dir(dir).map_err(StorageError::io("fsync", dir))?;
         }
+        Ok(())
     }
-    let mut warnings = replay.warnings;
-    let (last_zxid, replayed, replayed_bytes) = (replay.last_zxid, replay.count, replay.bytes);
-    for (_, error) in corrupt {
-        let warning = RecoveryWarning::CorruptSnapshot { error };
-        tracing::warn!("{warning}");
-        warnings.push(warning);
-    }
-    Ok(RecoveryReport {
-        last_zxid,
-        snapshot,
-        snapshot_bytes: snapshot_bytes.unwrap_or_default(),
-        replayed,
-        replayed_bytes,
-        warnings,
-    })
 }
 
-/// The corrupt snapshots that recovery skipped, newest first.
-type SkippedSnapshots = Vec<(Zxid, StorageError)>;
-
-/// Loads the newest valid snapshot.
+/// Makes a replayed log file durable before any new transactions are logged.
 ///
-/// Returns its zxid and uncompressed size, along with the corrupt snapshots that were skipped.
-fn load_snapshot(
+/// After a kill or a failed fsync, its end may exist only in the page cache. A power failure could
+/// then lose those entries but keep the next file, or undo a truncation. A failed fsync marks the
+/// pages clean, so an unsealed `tail` is written again, with zeros in place of a torn write. It
+/// comes with the offset of the last entry.
+fn make_durable(
     disk: &dyn Disk,
-    dir: &Path,
-    restore: &mut (impl Restore + ?Sized),
-) -> Result<(Option<(Zxid, u64)>, SkippedSnapshots), StorageError> {
-    let candidates = names::list_snapshots(disk, dir)?;
-    let count = candidates.len();
-    let mut corrupt = SkippedSnapshots::new();
-    for (zxid, compression, path) in candidates.into_iter().take(MAX_SNAPSHOT_CANDIDATES) {
-        restore.reset();
-        let loaded = if looks_complete(disk, &path, compression)? {
-            snapshot_read::read(disk, &path, zxid, compression, restore)
-        } else {
-            Err(StorageError::corrupt(&path, 0, Corruption::Truncated))
-        };
-        match loaded {
-            Ok(bytes) => {
-                // Ignore corrupt files that have the same zxid but a different extension. This
-                // valid copy replaces them, so recovery has not fallen back to an older snapshot.
-                corrupt.retain(|(other, _)| *other != zxid);
-                return Ok((Some((zxid, bytes)), corrupt));
-            }
-            Err(error @ StorageError::Corrupt { .. }) => corrupt.push((zxid, error)),
-            Err(error) => return Err(error),
+    path: &Path,
+    is_last: bool,
+    tail: Option<(&LogEnd, Option<u64>)>,
+) -> io::Result<()> {
+    let file = disk.open(path, true)?;
+    // Overwrite nothing on a disk that is failing.
+    file.sync()?;
+    if !is_last {
+        return Ok(());
+    }
+    // Setting the current size again would be a no-op, so grow the file by one byte first.
+    let size = file.size()?;
+    file.set_size(size + 1)?;
+    file.set_size(size)?;
+    if let Some((end, last_entry)) = tail {
+        let from = end.offset.saturating_sub(MAX_UNSYNCED_BYTES);
+        let from = from.min(last_entry.unwrap_or(from));
+        let mut tail = vec![0; (end.data_end - from) as usize];
+        let valid = &mut tail[..(end.offset - from) as usize];
+        if read_full(&*file, valid, from)? < valid.len() {
+            return Err(io::ErrorKind::UnexpectedEof.into());
         }
+        file.write_at(&tail, from)?;
     }
-    if corrupt.is_empty() {
-        return Ok((None, corrupt));
-    }
-    Err(StorageError::NoValidSnapshot {
-        dir: dir.to_owned(),
-        count,
-        source: Box::new(corrupt.remove(0).1),
-    })
-}
-
-fn first_nonempty_log(
-    disk: &dyn Disk,
-    logs: &[(Zxid, PathBuf)],
-) -> Result<Option<PathBuf>, StorageError> {
-    for (_, path) in logs {
-        if LogReader::open(disk, path)?.next_entry()?.is_some() {
-            return Ok(Some(path.clone()));
-        }
-    }
-    Ok(None)
+    file.sync()
 }
 
 /// Removes temporary files left by a crash.

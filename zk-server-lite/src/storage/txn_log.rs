@@ -27,6 +27,7 @@ use zk_proto::txn::FileHeader;
 use super::disk::{Disk, DiskFile};
 use super::entry;
 use super::error::StorageError;
+use super::manifest::ManifestFile;
 use super::names;
 use super::preallocate::Preallocator;
 use crate::summary::Summary;
@@ -70,6 +71,7 @@ impl Default for LogOptions {
 struct Segment {
     path: PathBuf,
     file: Arc<dyn DiskFile>,
+    last_zxid: Zxid,
     /// The offset of the next entry.
     position: u64,
     /// The file size, including preallocated zeros. Writes below this offset do not grow the file.
@@ -99,8 +101,10 @@ pub struct TxnLog {
     options: LogOptions,
     preallocator: Option<Preallocator>,
     segment: Option<Segment>,
-    /// The first zxid of the last file that this writer created.
-    pub(crate) newest_file: Option<Zxid>,
+    /// The manifest to keep up to date, if any.
+    pub(crate) manifest: Option<Arc<ManifestFile>>,
+    /// The zxid of the last transaction in `batch_buf`.
+    batch_end: Zxid,
     batch_buf: Vec<u8>,
     bytes_since_roll: u64,
     failed: bool,
@@ -136,7 +140,8 @@ impl TxnLog {
             options,
             preallocator,
             segment: None,
-            newest_file: None,
+            manifest: None,
+            batch_end: Zxid(0),
             batch_buf: Vec::new(),
             bytes_since_roll: 0,
             failed: false,
@@ -173,6 +178,7 @@ impl TxnLog {
                 self.fail_on_error(|log| log.write_batch(first_zxid.take()))?;
             }
             first_zxid.get_or_insert(zxid);
+            self.batch_end = zxid;
             entry::encode(&mut self.batch_buf, payload);
         }
         self.fail_on_error(|log| log.write_batch(first_zxid))
@@ -300,6 +306,7 @@ impl TxnLog {
                     .file
                     .write_at(&self.batch_buf, segment.position)
                     .map_err(StorageError::io("append to", &segment.path))?;
+                segment.last_zxid = self.batch_end;
                 segment.position += length;
                 segment.unsynced += length;
                 segment.allocated = segment.allocated.max(segment.position);
@@ -339,7 +346,6 @@ impl TxnLog {
             timed_fsync(&*file, &self.fsync_times)
                 .map_err(StorageError::io("fsync", &temp_path))?;
         }
-        self.newest_file = Some(first_zxid);
         let path = self.dir.join(names::log(first_zxid));
         self.disk
             .rename(&temp_path, &path)
@@ -353,11 +359,17 @@ impl TxnLog {
             preallocator.request_next(self.bytes_since_roll);
         }
         let position = buf.len() as u64;
+        let allocated = allocated.max(position);
+        // Record the file before its contents are acknowledged, so that its loss is always noticed.
+        if let Some(manifest) = &self.manifest {
+            manifest.update(|manifest| manifest.open_log(first_zxid, allocated))?;
+        }
         self.segment = Some(Segment {
             path,
             file,
+            last_zxid: self.batch_end,
             position,
-            allocated: allocated.max(position),
+            allocated,
             unsynced: 0,
         });
         Ok(())
@@ -376,9 +388,12 @@ impl TxnLog {
         Ok(())
     }
 
-    /// Fsyncs the current file, trims unused preallocated space, and closes it.
+    /// Fsyncs the current file, seals it in the manifest, trims unused space, and closes it.
     fn finish_segment(&mut self) -> Result<(), StorageError> {
         self.fsync_segment()?;
+        if let (Some(manifest), Some(segment)) = (&self.manifest, &self.segment) {
+            manifest.update(|manifest| manifest.seal(segment.last_zxid))?;
+        }
         if let Some(segment) = self.segment.take()
             && segment.allocated > segment.position
             && let Err(error) = segment.file.set_size(segment.position)

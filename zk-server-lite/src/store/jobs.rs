@@ -27,6 +27,8 @@ pub enum Job {
     ReadLog(QuorumConnId, Zxid, bool),
     /// Keeps a snapshot from the leader or a backup for the next [`Write::InstallSnapshot`].
     StageSnapshot(Vec<Bytes>),
+    /// Makes a snapshot due.
+    ForceSnapshot,
 }
 
 impl Job {
@@ -66,6 +68,10 @@ impl Store {
             )),
             Some(Job::StageSnapshot(chunks)) => {
                 self.staged_snapshot = chunks;
+                None
+            }
+            Some(Job::ForceSnapshot) => {
+                self.policy.force();
                 None
             }
             Some(Job::Write(..)) | None => None,

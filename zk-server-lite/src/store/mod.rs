@@ -6,7 +6,9 @@
 mod config_files;
 mod jobs;
 mod open;
+mod repair;
 mod restore;
+mod scrub;
 mod snapshot;
 mod snapshot_policy;
 
@@ -15,19 +17,20 @@ pub(crate) use jobs::next_batch;
 pub(crate) use snapshot::CHUNK_LIMIT;
 pub use snapshot::SnapshotJob;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use zk_proto::Zxid;
 use zk_zab::{Txn, Write};
 
 use crate::engine::Database;
+use crate::storage::manifest::ManifestFile;
 use crate::storage::{
-    Compression, DataDir, Disk, EpochFiles, LogChunkReader, LogEntry, LogOptions, LogState,
-    MIN_RETAIN_COUNT, SnapshotWriter, StorageError, TxnLog, file_len, list_logs, log_bytes_after,
-    names, purge, truncate, write_value,
+    Compression, DataDir, Disk, DisplacedSet, EpochFiles, HistoryReader, LogEntry, LogOptions,
+    MIN_RETAIN_COUNT, Recovery, Restore, SnapshotWriter, StorageError, TxnLog, expire_displaced,
+    file_len, list_logs, log_bytes_after, names, purge, write_checksummed,
 };
 use crate::summary::Summary;
 use crate::sync::Mutex;
@@ -53,6 +56,9 @@ pub(crate) struct StoreMetrics {
     pub(crate) snapshot: Summary,
     pub(crate) snapshot_errors: AtomicU64,
     pub(crate) recovery: Summary,
+    /// The number of times that damage was found in a file.
+    pub(crate) damage: AtomicU64,
+    pub(crate) displaced_bytes: AtomicU64,
 }
 
 /// The part of a store that snapshots and purges share with it. It keeps the directory locked.
@@ -62,8 +68,11 @@ pub(crate) struct Files {
     dir: DataDir,
     compression: Compression,
     /// Excludes purges while the history is rewritten. Otherwise a purge could delete the older
-    /// snapshots while a truncation deletes the newer ones.
-    purge_lock: Mutex<()>,
+    /// snapshots while a truncation displaces the newer ones. It counts the rewrites.
+    rewrite_lock: Mutex<u64>,
+    manifest: Arc<ManifestFile>,
+    /// The zxid of the last durable transaction.
+    last_logged: AtomicI64,
     /// The unfinished file of the running [`SnapshotJob`].
     snapshot_writer: Mutex<Option<SnapshotWriter>>,
     is_snapshot_running: AtomicBool,
@@ -77,10 +86,12 @@ pub(crate) struct Files {
 impl Files {
     fn new(disk: Arc<dyn Disk>, dir: DataDir, compression: Compression) -> Self {
         Self {
+            manifest: Arc::new(ManifestFile::new(Arc::clone(&disk), dir.snap_dir())),
+            last_logged: AtomicI64::new(0),
             disk,
             dir,
             compression,
-            purge_lock: Mutex::default(),
+            rewrite_lock: Mutex::default(),
             snapshot_writer: Mutex::default(),
             is_snapshot_running: AtomicBool::new(false),
             snapshot_bytes: AtomicU64::new(0),
@@ -92,11 +103,38 @@ impl Files {
     /// Deletes all but the newest `retain` snapshots and the logs that they need. Errors are
     /// logged.
     pub(crate) fn purge(&self, retain: usize) {
-        let _guard = self.purge_lock.lock();
+        let _guard = self.rewrite_lock.lock();
         match purge(&*self.disk, self.dir.snap_dir(), self.dir.log_dir(), retain) {
             Ok(removed) => tracing::info!(files = removed.len(), "purged old snapshots and logs"),
             Err(error) => tracing::warn!(%error, "failed to purge old snapshots and logs"),
         }
+    }
+
+    /// Deletes the displaced files that need not be kept, and measures the rest. Errors are logged.
+    ///
+    /// The caller must hold `rewrite_lock`, or be the only user of the files.
+    fn expire_displaced(&self) {
+        let dirs = [self.dir.snap_dir(), self.dir.log_dir()];
+        let sizes = dirs[usize::from(dirs[0] == dirs[1])..].iter();
+        match sizes.map(|dir| expire_displaced(&*self.disk, dir)).sum() {
+            Ok(bytes) => self.metrics.displaced_bytes.store(bytes, Ordering::Relaxed),
+            Err(error) => tracing::warn!(error = error.chain(), "failed to expire displaced files"),
+        }
+    }
+
+    /// Expires displaced files while the server is running.
+    pub(crate) fn maintain_displaced(&self) {
+        let _guard = self.rewrite_lock.lock();
+        self.expire_displaced();
+    }
+
+    fn scan(
+        &self,
+        trust_empty: bool,
+        restore: &mut impl Restore,
+    ) -> Result<Recovery<'_>, StorageError> {
+        let (snap_dir, log_dir) = (self.dir.snap_dir(), self.dir.log_dir());
+        Recovery::scan(&*self.disk, snap_dir, log_dir, trust_empty, restore)
     }
 
     fn create_snapshot(&self, zxid: Zxid) -> Result<SnapshotWriter, StorageError> {
@@ -123,8 +161,6 @@ pub struct Store {
     policy: SnapshotPolicy,
     /// `None` on a standalone server.
     epochs: Option<EpochFiles>,
-    /// `None` on a standalone server.
-    log_state: Option<LogState>,
     /// `None` until [`open_config`](Self::open_config) is called.
     config_files: Option<ConfigFiles>,
     /// The snapshot from a leader or a backup that is awaiting installation.
@@ -132,7 +168,8 @@ pub struct Store {
     pending_appends: Vec<Txn>,
     /// The log is known to be complete from this zxid onward.
     log_start: Zxid,
-    chunk_reader: LogChunkReader,
+    /// The reader of the last chunk for a learner, and the zxid up to which it may read.
+    chunk_reader: Option<(HistoryReader, Zxid)>,
 }
 
 impl Store {
@@ -160,13 +197,13 @@ impl Store {
                 Write::InstallSnapshot(zxid) => {
                     self.rewrite(|store| store.install_snapshot(zxid))?
                 }
-                Write::MayHaveLostLog(is_lost) => {
-                    self.update_log_state(|state| state.is_lost = is_lost)?;
-                }
+                Write::MayHaveLostLog(is_lost) => self.files.manifest.update(|manifest| {
+                    manifest.lost = is_lost.then(|| manifest.lost.unwrap_or_default());
+                })?,
                 Write::PendingConfig(config) => self.config_files().set_pending(config)?,
                 Write::CommittedConfig(config) => self.config_files().set_committed(&config)?,
                 Write::EnsembleId(id) => {
-                    write_value(self.disk(), &self.snap_dir().join(ENSEMBLE_ID_FILE), id)?;
+                    write_checksummed(self.disk(), &self.snap_dir().join(ENSEMBLE_ID_FILE), id)?;
                 }
             }
         }
@@ -204,17 +241,22 @@ impl Store {
     /// log may have gaps after `last_zxid`, or if `allow_snapshot` is set and a snapshot would be
     /// smaller than the rest of the log.
     ///
-    /// If reading fails, this logs the error and returns `None`. Read errors are not fatal, because
-    /// old log files can be purged at any time and are needed only to sync learners.
+    /// If reading fails, this logs the error and returns `None`, also for later requests for the
+    /// same part of the log. The learners then receive a snapshot.
     pub fn read_log(&mut self, last_zxid: Zxid, allow_snapshot: bool) -> Option<(Zxid, Vec<Txn>)> {
         self.try_read_log(last_zxid, allow_snapshot)
             .unwrap_or_else(|error| {
-                let error = error.chain();
                 tracing::error!(
                     zxid = %last_zxid,
-                    error,
+                    error = error.chain(),
                     "failed to read the transaction log for a learner; falling back to a SNAP sync"
                 );
+                // A purge can remove an old file at any time.
+                if !matches!(error, StorageError::Io { .. }) {
+                    self.files.metrics.damage.fetch_add(1, Ordering::Relaxed);
+                    self.policy.force();
+                }
+                self.log_start = self.files.last_logged();
                 None
             })
     }
@@ -227,12 +269,34 @@ impl Store {
         if last_zxid < self.log_start || allow_snapshot && self.is_snapshot_smaller(last_zxid)? {
             return Ok(None);
         }
-        let (disk, log_dir) = (&*self.files.disk, self.files.dir.log_dir());
-        let chunk = self
-            .chunk_reader
-            .next_chunk(disk, log_dir, last_zxid, MAX_LOG_CHUNK_BYTES)?;
-        let chunk = chunk.filter(|(_, entries)| !entries.is_empty());
-        Ok(chunk.map(|(floor, entries)| (floor, entries.into_iter().map(entry_to_txn).collect())))
+        let resumed = self.chunk_reader.take();
+        let resumed = resumed.filter(|(it, end)| it.last == last_zxid && last_zxid < *end);
+        let (mut history, end) = match resumed {
+            Some(resumed) => resumed,
+            None => {
+                // If no file starts this early, a purge may have removed a whole epoch.
+                let logs = list_logs(self.disk(), self.log_dir())?;
+                let Some((first, _)) = logs.iter().rfind(|(first, _)| *first <= last_zxid) else {
+                    return Ok(None);
+                };
+                let (base, manifest) = (self.log_start.max(*first), self.files.manifest.get());
+                let history = HistoryReader::new(self.log_dir(), logs, base, manifest);
+                (history, self.files.last_logged())
+            }
+        };
+        let (mut floor, mut txns, mut bytes) = (history.last, Vec::new(), 0);
+        while bytes < MAX_LOG_CHUNK_BYTES
+            && let Some(entry) = history.next_until(self.disk(), end)?
+        {
+            if entry.zxid <= last_zxid {
+                floor = entry.zxid;
+            } else {
+                bytes += entry.payload.len();
+                txns.push(entry_to_txn(entry));
+            }
+        }
+        self.chunk_reader = (history.last < end).then_some((history, end));
+        Ok((!txns.is_empty()).then_some((floor, txns)))
     }
 
     fn is_snapshot_smaller(&self, last_zxid: Zxid) -> Result<bool, StorageError> {
@@ -253,7 +317,7 @@ impl Store {
     ///
     /// Returns an error if the files cannot be read or are corrupt.
     pub fn rebuild(&mut self) -> Result<Database, StorageError> {
-        Ok(self.rewrite(Self::recover)?.0)
+        Ok(self.rewrite(|store| store.recover(false))?.0)
     }
 
     /// Closes the transaction log cleanly.
@@ -284,10 +348,11 @@ impl Store {
         growth.transactions += self.pending_appends.len() as u64;
         growth.bytes += log.size() - size_before;
         self.files.log_bytes.store(growth.bytes, Ordering::Relaxed);
+        if let Some(txn) = self.pending_appends.last() {
+            self.files.last_logged.store(txn.zxid.0, Ordering::Release);
+        }
         self.pending_appends.clear();
-        // Record a new file before acknowledging its contents, so that its loss is always noticed.
-        let newest_file = log.newest_file;
-        self.update_log_state(|state| state.newest_log = newest_file.unwrap_or(state.newest_log))
+        Ok(())
     }
 
     /// Runs `change` with the log closed, after canceling any snapshot in progress.
@@ -296,34 +361,35 @@ impl Store {
         change: impl FnOnce(&mut Self) -> Result<T, StorageError>,
     ) -> Result<T, StorageError> {
         let files = Arc::clone(&self.files);
-        let _no_purge = files.purge_lock.lock();
+        let mut rewrites = files.rewrite_lock.lock();
+        *rewrites += 1;
         let mut snapshot_writer = files.snapshot_writer.lock();
         *snapshot_writer = None;
-        self.chunk_reader = LogChunkReader::default();
+        self.chunk_reader = None;
         self.log.take().map_or(Ok(()), TxnLog::close)?;
         let result = change(self)?;
         self.open_log()?;
         Ok(result)
     }
 
-    /// Discards all transactions after `last_zxid`.
-    ///
-    /// Snapshots newer than `last_zxid` are deleted first. If such a snapshot survived a crash,
-    /// recovery would restore the truncated transactions from it.
+    /// Displaces all transactions after `last_zxid`, which may be the start of an epoch.
     fn truncate(&mut self, last_zxid: Zxid) -> Result<(), StorageError> {
-        self.remove_snapshots(|zxid| zxid > last_zxid)?;
-        self.log_start = self.log_start.min(last_zxid);
-        let logs = list_logs(self.disk(), self.log_dir())?.into_iter();
-        let newest_kept = logs.map(|(zxid, _)| zxid).rfind(|zxid| *zxid <= last_zxid);
-        self.update_log_state(|state| state.newest_log = newest_kept.unwrap_or_default())?;
-        match truncate(self.disk(), self.log_dir(), last_zxid) {
-            // Every transaction in the log is newer than `last_zxid`, so delete the whole log. The
-            // earlier transactions are stored in a snapshot.
-            Err(StorageError::TruncateBeforeLogStart { .. }) => self.remove_logs()?,
-            result => drop(result?),
+        // Verify what stays, or the new end of the log would hide any damage to it.
+        let snapshots = names::list_snapshots(self.disk(), self.snap_dir())?.into_iter();
+        let base = snapshots.map(|it| it.0).find(|zxid| *zxid <= last_zxid);
+        let (mut kept, end) = (base.unwrap_or_default(), self.files.last_logged());
+        let logs = list_logs(self.disk(), self.log_dir())?;
+        let mut history = HistoryReader::new(self.log_dir(), logs, kept, self.files.manifest.get());
+        while kept < last_zxid
+            && let Some(entry) = history.next_until(self.disk(), end)?
+            && entry.zxid <= last_zxid
+        {
+            kept = entry.zxid;
         }
+        self.displace(kept, kept, |zxid| zxid > last_zxid)?;
+        self.log_start = self.log_start.min(last_zxid);
         if last_zxid == Zxid(0) {
-            // A SNAP sync may have removed `snapshot.0`, and recovery rejects a log without one.
+            // A SNAP sync may have displaced `snapshot.0`, and recovery rejects a log without one.
             self.write_snapshot(&Database::empty(self.extended_types))?;
         }
         Ok(())
@@ -341,11 +407,19 @@ impl Store {
         self.files
             .snapshot_bytes
             .store(writer.bytes_written(), Ordering::Release);
+        let (disk, snap_dir, log_dir) = (self.disk(), self.snap_dir(), self.log_dir());
+        let set = DisplacedSet::new(disk, [snap_dir, log_dir])?;
+        let (same, others): (Vec<_>, Vec<_>) = (names::list_snapshots(disk, snap_dir)?.into_iter())
+            .partition(|(zxid, ..)| *zxid == last_zxid);
+        for (.., overwritten) in same {
+            set.copy(snap_dir, &overwritten, 0)?;
+        }
         writer.finish(None)?;
         // The existing logs and snapshots belong to the history that is being replaced.
-        self.update_log_state(|state| state.newest_log = Zxid(0))?;
-        self.remove_logs()?;
-        self.remove_snapshots(|zxid| zxid != last_zxid)?;
+        self.end_history_at(last_zxid, || {
+            set.truncate_log(log_dir, Zxid(0))?;
+            set.move_files(snap_dir, &Vec::from_iter(others.into_iter().map(|it| it.2)))
+        })?;
         self.log_start = last_zxid;
         self.policy.reset();
         match &mut self.epochs {
@@ -354,10 +428,48 @@ impl Store {
         }
     }
 
+    /// Displaces the matching snapshots and then the log after `kept_log`, which leaves a history
+    /// that ends at `last`. A snapshot that outlived its log would restore the displaced writes.
+    fn displace(
+        &self,
+        last: Zxid,
+        kept_log: Zxid,
+        is_displaced: impl Fn(Zxid) -> bool,
+    ) -> Result<(), StorageError> {
+        let (disk, snap_dir, log_dir) = (self.disk(), self.snap_dir(), self.log_dir());
+        let set = DisplacedSet::new(disk, [snap_dir, log_dir])?;
+        let snapshots = names::list_snapshots(disk, snap_dir)?.into_iter();
+        let snapshots = snapshots.filter_map(|(zxid, _, path)| is_displaced(zxid).then_some(path));
+        self.end_history_at(last, || {
+            set.move_files(snap_dir, &Vec::from_iter(snapshots))?;
+            set.truncate_log(log_dir, kept_log)
+        })
+    }
+
+    /// Runs `displace`, after which the history ends at `last`.
+    ///
+    /// The later checkpoints stay until then, so that recovery notices if a crash leaves a hole.
+    fn end_history_at(
+        &self,
+        last: Zxid,
+        displace: impl FnOnce() -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
+        let manifest = &self.files.manifest;
+        manifest.update(|manifest| manifest.seal(last))?;
+        displace()?;
+        manifest.update(|manifest| manifest.checkpoints.retain(|zxid| *zxid <= last))?;
+        self.files.last_logged.store(last.0, Ordering::Release);
+        self.files.expire_displaced();
+        Ok(())
+    }
+
     fn open_log(&mut self) -> Result<(), StorageError> {
         let (disk, dir) = (Arc::clone(&self.files.disk), self.log_dir().to_owned());
         let log = self.log.insert(TxnLog::open(disk, dir, self.log_options)?);
         log.record_fsyncs(Arc::clone(&self.files.metrics.fsync));
+        // Without fsyncs, a standalone server must start on whatever a power failure leaves.
+        let is_recorded = self.log_options.force_sync || self.epochs.is_some();
+        log.manifest = is_recorded.then(|| Arc::clone(&self.files.manifest));
         Ok(())
     }
 
@@ -381,45 +493,6 @@ impl Store {
 
     fn log_dir(&self) -> &Path {
         self.files.dir.log_dir()
-    }
-
-    fn update_log_state(&mut self, change: impl FnOnce(&mut LogState)) -> Result<(), StorageError> {
-        if let Some(state) = &mut self.log_state {
-            let before = *state;
-            change(state);
-            if *state != before {
-                state.store(&*self.files.disk, &self.files.dir)?;
-            }
-        }
-        Ok(())
-    }
-
-    fn remove_logs(&self) -> Result<(), StorageError> {
-        let logs = list_logs(self.disk(), self.log_dir())?.into_iter();
-        self.remove_files(self.log_dir(), logs.rev().map(|(_, path)| path))
-    }
-
-    fn remove_snapshots(&self, matches: impl Fn(Zxid) -> bool) -> Result<(), StorageError> {
-        let all = names::list_snapshots(self.disk(), self.snap_dir())?.into_iter();
-        let paths = all.filter_map(|(zxid, _, path)| matches(zxid).then_some(path));
-        self.remove_files(self.snap_dir(), paths)
-    }
-
-    /// Deletes files in order. Pass the newest first, so that a crash cannot leave a gap.
-    fn remove_files(
-        &self,
-        dir: &Path,
-        paths: impl Iterator<Item = PathBuf>,
-    ) -> Result<(), StorageError> {
-        for path in paths {
-            self.disk()
-                .remove(&path)
-                .map_err(StorageError::io("remove", &path))?;
-            self.disk()
-                .sync_dir(dir)
-                .map_err(StorageError::io("fsync", dir))?;
-        }
-        Ok(())
     }
 }
 

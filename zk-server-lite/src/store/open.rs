@@ -1,5 +1,7 @@
 //! Locking and recovery of the data directory at startup.
 
+use std::collections::VecDeque;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,17 +17,18 @@ use super::{CHUNK_LIMIT, ConfigFiles, ENSEMBLE_ID_FILE, Files, Store, entry_to_t
 use crate::Secret;
 use crate::config::ServerConfig;
 use crate::engine::{Database, SnapshotEncoder};
+use crate::storage::manifest::{Manifest, TOKEN_FILE};
 use crate::storage::{
-    DataDir, Disk, EpochFiles, LogChunkReader, LogOptions, LogState, RecoverOptions,
-    RecoveryReport, StorageError, open_session_secret, read_log_tail, read_value, recover,
+    DataDir, Disk, EpochFiles, LogEntry, LogOptions, RecoveryReport, RecoveryWarning, StorageError,
+    open_session_secret, read_value, write_checksummed,
 };
 
 /// The maximum zxid that the server accepts from recovery. A higher value would leave too few zxids
 /// for new transactions.
 const MAX_STARTUP_ZXID: Zxid = Zxid(i64::MAX - (1 << 56));
 
-/// Number of recent transactions kept in memory for syncing learners.
-const COMMITTED_LOG_TXNS: usize = 500;
+/// The last transactions of the log, and the zxid that precedes them.
+type Recent = (Zxid, VecDeque<LogEntry>);
 
 impl Store {
     /// Opens a standalone server's data directory, and returns its database and session secret.
@@ -51,16 +54,19 @@ impl Store {
                  missing by mistake, stop now, because the ensemble will not keep these writes"
             );
         }
+        let (mut database, report, _) = store.recover(false)?;
         let secret = open_session_secret(store.disk(), store.snap_dir())?;
-        let (mut database, report) = store.recover()?;
-        let was_repaired = database.finish_standalone_recovery();
+        // Clients may have seen the zxids that `zk repair` dropped, so do not reuse them.
+        let lost = store.files.manifest.get().lost;
+        database.tree.advance_last_zxid(lost.unwrap_or_default());
+        let was_repaired = database.finish_standalone_recovery() || lost.is_some();
         let last_zxid = database.tree.last_zxid();
         if last_zxid > report.last_zxid {
             tracing::warn!(
                 zxid = %last_zxid,
                 last_logged_zxid = %report.last_zxid,
-                "latest snapshot is ahead of the transaction log, so some transactions are lost; \
-                 continuing from the snapshot's highest zxid"
+                "some transactions are lost, because the log was repaired or ends before the latest \
+                 snapshot; continuing from the highest zxid that is known"
             );
         }
         if last_zxid > MAX_STARTUP_ZXID {
@@ -74,6 +80,11 @@ impl Store {
         if was_repaired || report.snapshot.is_none() {
             store.write_snapshot(&database)?;
             store.policy.reset();
+            store.end_history_at(last_zxid, || Ok(()))?;
+            store
+                .files
+                .manifest
+                .update(|manifest| manifest.lost = None)?;
         }
         store.open_log()?;
         Ok((store, database, secret))
@@ -90,35 +101,54 @@ impl Store {
         config: &ServerConfig,
     ) -> Result<(Self, Database, RecoveredState), StorageError> {
         let mut store = Self::lock(Arc::clone(&disk), data_dir, config)?;
-        let id_path = store.snap_dir().join(ENSEMBLE_ID_FILE);
-        let random = || {
-            let number = getrandom::u64().map_err(std::io::Error::other);
-            number.map_err(StorageError::io("generate a random id for", data_dir))
+        let has_run = EpochFiles::exist(&*disk, store.snap_dir());
+        let (database, report, (base_zxid, recent)) = store.recover(true)?;
+        let last_zxid = database.tree.last_zxid();
+        let manifest = &store.files.manifest;
+        let mark_lost = || manifest.update(|it| it.lost = it.lost.max(Some(last_zxid)));
+        let on_damage = |name: &str| {
+            tracing::error!(
+                path = %store.snap_dir().join(name).display(),
+                "this file is damaged; this member does not vote until it has synced with a leader"
+            );
+            store.files.metrics.damage.fetch_add(1, Ordering::Relaxed);
+            mark_lost()
         };
-        let mut log_state = LogState::open(&*disk, &store.files.dir, random()?)?;
-        let (database, report) = store.recover()?;
-        store.log_start = report.snapshot.unwrap_or_default();
-        let (base_zxid, tail) =
-            read_log_tail(&*disk, store.log_dir(), store.log_start, COMMITTED_LOG_TXNS)?;
+        // A new member looks like one that has lost everything.
+        if last_zxid == Zxid(0) && !has_run {
+            mark_lost()?;
+        }
         if report.snapshot.is_none() {
             // Use zxid 0 even if a log was just replayed because of `snapshot.trust.empty`. A
             // snapshot at a later zxid would prevent truncating the log to an earlier point.
             store.write_snapshot(&Database::empty(config.extended_types))?;
         }
-        let last_zxid = database.tree.last_zxid();
-        let epochs = EpochFiles::open(Arc::clone(&disk), store.snap_dir(), last_zxid)?;
-        log_state.apply_initialize_file(&*disk, &store.files.dir)?;
+        let epochs = EpochFiles::open(Arc::clone(&disk), store.snap_dir(), last_zxid, || {
+            on_damage("currentEpoch")
+        })?;
+        let id_path = store.snap_dir().join(ENSEMBLE_ID_FILE);
+        let ensemble_id = match read_value(&*disk, &id_path, "a hexadecimal ensemble id") {
+            Err(StorageError::Malformed { .. }) => {
+                on_damage(ENSEMBLE_ID_FILE)?;
+                None
+            }
+            read => read?,
+        };
+        store.apply_initialize_file()?;
+        let lost = manifest.get().lost;
+        store.log_start = report.snapshot.unwrap_or_default();
         let state = RecoveredState {
             accepted_epoch: Epoch(epochs.accepted()),
             current_epoch: Epoch(epochs.current()),
             base_zxid,
-            txns: tail.into_iter().map(entry_to_txn).collect(),
+            txns: recent.into_iter().map(entry_to_txn).collect(),
             log_start: store.log_start,
-            may_have_lost_log: log_state.is_lost,
-            ensemble_id: read_value(store.disk(), &id_path, "a hexadecimal ensemble id")?,
-            ensemble_id_seed: random()?,
+            may_have_lost_log: lost.is_some(),
+            last_known_zxid: lost.unwrap_or_default(),
+            ensemble_id,
+            ensemble_id_seed: random(data_dir)?,
         };
-        (store.epochs, store.log_state) = (Some(epochs), Some(log_state));
+        store.epochs = Some(epochs);
         store.open_log()?;
         Ok((store, database, state))
     }
@@ -142,7 +172,7 @@ impl Store {
         Ok(membership)
     }
 
-    fn lock(
+    pub(super) fn lock(
         disk: Arc<dyn Disk>,
         data_dir: &Path,
         config: &ServerConfig,
@@ -159,31 +189,89 @@ impl Store {
             trust_empty: config.trust_empty,
             policy: SnapshotPolicy::new(config),
             epochs: None,
-            log_state: None,
             config_files: None,
             log: None,
             staged_snapshot: Vec::new(),
             pending_appends: Vec::new(),
             log_start: Zxid(0),
-            chunk_reader: LogChunkReader::default(),
+            chunk_reader: None,
         })
     }
 
+    /// Consumes the `initialize` file, with which the operator lets the member vote with the data
+    /// that it has (disk-formats, 8.3).
+    fn apply_initialize_file(&self) -> Result<(), StorageError> {
+        let (disk, dirs) = (self.disk(), [self.snap_dir(), self.log_dir()]);
+        for parent in dirs.into_iter().filter_map(Path::parent) {
+            let path = parent.join("initialize");
+            match disk.open(&path, false) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                opened => opened.map_err(StorageError::io("open", &path))?,
+            };
+            tracing::info!(path = %path.display(), "this server may vote with the data that it has");
+            self.files
+                .manifest
+                .update(|manifest| manifest.lost = None)?;
+            let removed = disk.remove(&path).and_then(|()| disk.sync_dir(parent));
+            removed.map_err(StorageError::io("remove", &path))?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn assign_token(&self, manifest: &mut Manifest) -> Result<(), StorageError> {
+        if manifest.token == 0 {
+            manifest.token = random(self.snap_dir())?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn write_token(&self) -> Result<(), StorageError> {
+        let token = self.files.manifest.get().token;
+        write_checksummed(self.disk(), &self.log_dir().join(TOKEN_FILE), token)
+    }
+
     /// Loads the newest snapshot and replays the log, which must be closed.
-    pub(super) fn recover(&mut self) -> Result<(Database, RecoveryReport), StorageError> {
+    ///
+    /// Fails if the history is damaged, unless this is the start of a member that can resync.
+    pub(super) fn recover(
+        &mut self,
+        can_resync: bool,
+    ) -> Result<(Database, RecoveryReport, Recent), StorageError> {
         let start = Instant::now();
         let mut database = Database::empty(self.extended_types);
-        let options = RecoverOptions {
-            trust_empty: self.trust_empty,
-            ..RecoverOptions::default()
-        };
-        let report = recover(
-            self.disk(),
-            self.snap_dir(),
-            self.log_dir(),
-            &options,
-            &mut database,
-        )?;
+        let files = Arc::clone(&self.files);
+        let mut recovery = files.scan(self.trust_empty, &mut database)?;
+        // Files that only Apache ZooKeeper has used may be unusual rather than damaged, on every
+        // member at once.
+        if let Some(damage) =
+            (recovery.damage.as_ref()).filter(|_| can_resync && recovery.has_manifest)
+        {
+            self.repair_member(&recovery, damage)?;
+            recovery = files.scan(self.trust_empty, &mut database)?;
+        }
+        if let Some(damage) = recovery.damage {
+            return Err(self.refusal(damage));
+        }
+        recovery.clean_up()?;
+        let mut manifest = recovery.sealed_manifest()?;
+        self.assign_token(&mut manifest)?;
+        let report = recovery.report;
+        // Nothing shows that an empty directory, or a log without a snapshot, is complete.
+        let is_unproven = report.last_zxid == Zxid(0) || report.snapshot.is_none();
+        if can_resync && !recovery.has_manifest && is_unproven {
+            manifest.lost = Some(report.last_zxid);
+        }
+        files.manifest.update(|stored| *stored = manifest)?;
+        self.write_token()?;
+        files
+            .last_logged
+            .store(report.last_zxid.0, Ordering::Release);
+        files.expire_displaced();
+        if (report.warnings.iter()).any(|it| matches!(it, RecoveryWarning::CorruptSnapshot { .. }))
+        {
+            files.metrics.damage.fetch_add(1, Ordering::Relaxed);
+            self.policy.force();
+        }
         if let Some(zxid) = database.digest_mismatch() {
             tracing::warn!(
                 %zxid,
@@ -207,7 +295,7 @@ impl Store {
             took_ms = start.elapsed().as_millis() as u64,
             "recovered state from the data directory"
         );
-        Ok((database, report))
+        Ok((database, report, recovery.recent))
     }
 
     pub(super) fn write_snapshot(&self, database: &Database) -> Result<(), StorageError> {
@@ -224,4 +312,9 @@ impl Store {
             .finish(Some(database.tree.snapshot_digest()))
             .map(drop)
     }
+}
+
+fn random(dir: &Path) -> Result<u64, StorageError> {
+    let number = getrandom::u64().map_err(io::Error::other);
+    number.map_err(StorageError::io("generate a random id for", dir))
 }

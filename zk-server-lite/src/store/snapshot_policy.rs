@@ -40,6 +40,7 @@ pub(super) struct SnapshotPolicy {
     /// The limits set by `snapCount` and `snapSizeLimitInKb`.
     configured_limit: LogSize,
     limit: LogSize,
+    is_forced: bool,
     /// The log's growth since the last snapshot started.
     ///
     /// Transactions replayed at startup are included, so that a server that restarts often still
@@ -55,6 +56,7 @@ impl SnapshotPolicy {
                 bytes: config.snap_size_limit_kb.saturating_mul(1024),
             },
             limit: LogSize::default(),
+            is_forced: false,
             since_snapshot: LogSize::default(),
         };
         policy.reset();
@@ -67,7 +69,7 @@ impl SnapshotPolicy {
     /// time.
     pub(super) fn reset(&mut self) {
         let jitter = |max: u64| max / 2 + fastrand::u64(0..=max / 2);
-        self.since_snapshot = LogSize::default();
+        (self.since_snapshot, self.is_forced) = (LogSize::default(), false);
         self.limit = LogSize {
             transactions: jitter(self.configured_limit.transactions),
             bytes: jitter(self.configured_limit.bytes),
@@ -76,7 +78,12 @@ impl SnapshotPolicy {
 
     /// Returns whether a snapshot is due, given the size of the last one.
     pub(super) fn is_due(&self, snapshot_bytes: u64) -> bool {
-        is_due(self.since_snapshot, self.limit, snapshot_bytes)
+        self.is_forced || is_due(self.since_snapshot, self.limit, snapshot_bytes)
+    }
+
+    /// Makes a snapshot due, however little the log has grown.
+    pub(super) fn force(&mut self) {
+        self.is_forced = true;
     }
 }
 

@@ -69,6 +69,8 @@ pub struct Candidate {
     /// This is `true` if the member's log is missing or incomplete and no operator has authorized a
     /// fresh start. In that case, the member normally abstains from voting (E13).
     pub may_have_lost_log: bool,
+    /// The highest zxid that the member is known to have logged before it lost its log, or 0.
+    pub last_known_zxid: Zxid,
     /// Where the member's history comes from.
     pub origin: Origin,
 }
@@ -523,9 +525,10 @@ impl Election {
             return Some(own.vote(self.my_id));
         }
         // E13: abstain, except under L2 and L3. Starting from the newest history ensures that this
-        // member never helps to elect an older one.
+        // member never helps to elect an older one. Only the operator gives up what is known lost.
         (has_waited || reports.is_vote_needed(&self.membership, own))
             .then(|| reports.newest_history(quorum, own.vote(self.my_id)))?
+            .filter(|newest| newest.zxid >= own.last_known_zxid)
     }
 
     /// Replies to a non-voter, unless it has just received the same reply.
@@ -650,6 +653,11 @@ impl Election {
         let remedy = match (absent.is_empty(), self.membership.strict_bootstrap) {
             (false, _) => format!("start the voters {absent:?}. If they cannot return"),
             (true, true) => "zkServerLite.strictBootstrap is enabled. If the data is gone".into(),
+            (true, false) if self.candidate.last_known_zxid > Zxid(0) => format!(
+                "it had logged zxid {}, which the next leader must have. If no voter has it, \
+                 restore a backup, or accept the loss",
+                self.candidate.last_known_zxid
+            ),
             (true, false) => "the other voters must elect a leader. If they cannot".into(),
         };
         tracing::warn!(

@@ -47,6 +47,8 @@ pub(super) struct Core {
     /// Whether this member may have lost transactions that it acknowledged. Cleared when a sync
     /// with a leader completes.
     pub(super) may_have_lost_log: bool,
+    /// See [`RecoveredState::last_known_zxid`](super::RecoveredState::last_known_zxid).
+    pub(super) last_known_zxid: Zxid,
     pub(super) ensemble_id: Option<EnsembleId>,
     pub(super) ensemble_id_seed: u64,
     /// The highest zxid counter to use within an epoch.
@@ -101,6 +103,7 @@ impl Core {
             accepted_epoch: durable.accepted_epoch,
             last_zxid: durable.last_zxid,
             may_have_lost_log: self.may_have_lost_log,
+            last_known_zxid: self.last_known_zxid,
             origin: self.origin(),
         }
     }

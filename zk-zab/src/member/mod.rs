@@ -192,6 +192,7 @@ impl Member {
                 last_applied: history.last_zxid(),
                 history,
                 may_have_lost_log: recovered.may_have_lost_log,
+                last_known_zxid: recovered.last_known_zxid,
                 ensemble_id: recovered.ensemble_id,
                 ensemble_id_seed: recovered.ensemble_id_seed,
                 max_zxid_counter: u32::MAX - 1,

@@ -194,6 +194,9 @@ pub struct RecoveredState {
     /// Set this if the disk was empty, part of the log is missing, or the [`Write::MayHaveLostLog`]
     /// marker is set, unless an operator has authorized the member to vote.
     pub may_have_lost_log: bool,
+    /// The highest zxid that a member that may have lost its log is known to have logged, or 0. It
+    /// helps to elect no history that ends earlier (L2).
+    pub last_known_zxid: Zxid,
     /// The id that was stored by [`Write::EnsembleId`], if any.
     pub ensemble_id: Option<EnsembleId>,
     /// A fresh random number, which is used if this member has to create the ensemble id.

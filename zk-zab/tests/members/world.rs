@@ -335,6 +335,7 @@ impl World {
             txns: txns.to_vec(),
             log_start: disk.snapshot.0,
             may_have_lost_log: disk.may_have_lost_log,
+            last_known_zxid: Zxid(0),
             ensemble_id: disk.ensemble_id,
             ensemble_id_seed: u64::from(server.incarnation) << 16 | (index as u64 + 1) << 8,
         };

@@ -46,7 +46,7 @@ impl DiskContents {
         loop {
             match reader.next_entry() {
                 Ok(Some(entry)) => drop(self.txns.insert((entry.zxid, entry.payload))),
-                // RESUME
+                Ok(None) if reader.skip_damage() => {}
                 _ => return,
             }
         }

@@ -191,7 +191,10 @@ impl World {
         let count_fsyncs = || disk.sync_count() + disk.dir_sync_count();
         let fsyncs_before = count_fsyncs();
         let rewrites = |job: &Job| {
-            matches!(job, Job::Write(_, Write::Truncate(_) | Write::InstallSnapshot(_)))
+            matches!(
+                job,
+                Job::Write(_, Write::Truncate(_) | Write::InstallSnapshot(_))
+            )
         };
         let contents = jobs.iter().any(rewrites).then(|| DiskContents::read(&disk));
         let result = self.run_next_job(member, &mut jobs);

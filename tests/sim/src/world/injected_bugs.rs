@@ -456,6 +456,10 @@ impl Disk for NoFsyncDisk {
         self.disk.remove(path)
     }
 
+    fn remove_dir(&self, dir: &Path) -> io::Result<()> {
+        self.disk.remove_dir(dir)
+    }
+
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         if self.fsync_enabled.load(Ordering::Relaxed) {
             return self.disk.sync_dir(dir);

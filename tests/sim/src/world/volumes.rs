@@ -91,7 +91,8 @@ impl World {
     /// Stops `member` and closes its log cleanly.
     pub(crate) fn stop(&mut self, member: usize) {
         if let Some(running) = &mut self.hosts[member].running {
-            let (spare, ..) = RunningMember::open(Arc::new(MemoryDisk::new())).expect("it is empty");
+            let (spare, ..) =
+                RunningMember::open(Arc::new(MemoryDisk::new())).expect("it is empty");
             let store = std::mem::replace(&mut running.store, spare);
             store.close().expect("the disk has no faults");
         }

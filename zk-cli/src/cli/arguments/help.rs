@@ -27,7 +27,7 @@ const GROUPS: &[(&str, &str)] = &[
         "getAcl setAcl addauth whoami setquota listquota delquota",
     ),
     ("Servers", "status top 4lw config reconfig"),
-    ("Data files", "dump verify"),
+    ("Data files", "dump verify repair"),
     #[cfg(feature = "ui")]
     ("Web console", "ui"),
     (

@@ -1,4 +1,4 @@
-//! The `dump` and `verify` commands, which read transaction logs and snapshots without a server.
+//! The `dump`, `verify` and `repair` commands, which work on data files without a server.
 
 use std::error::Error;
 use std::io::{self, BufWriter, Write};
@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use zk_server_lite::StorageError;
-use zk_server_lite::inspect::{Damage, DamageKind, DataFiles, FileReport};
+use zk_server_lite::inspect::{self, Damage, DamageKind, DataFiles, FileReport};
 
 use crate::failure::{EXIT_FAILURE, EXIT_TORN_TAIL, Failure};
 use crate::output::{Output, view};
@@ -49,9 +49,9 @@ impl Dump {
 
 /// Check transaction logs and snapshots for damage
 ///
-/// Checks checksums and zxid gaps in every file. Then loads the newest snapshot into memory,
-/// replays the log and compares digests, as a starting server does. Needs no server and modifies
-/// nothing. If dataLogDir is separate, pass both directories.
+/// Checks the checksums of every file, and that the history is complete, as a starting server does.
+/// Needs no server and little memory, and modifies nothing. If dataLogDir is separate, pass both
+/// directories.
 ///
 /// Exit status: 1 if a file is corrupt, 3 if a log only ends with an incomplete write, which a
 /// server discards at startup.
@@ -61,25 +61,27 @@ pub(crate) struct Verify {
     /// Files or data directories of one server
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
-    /// Skip the digest check, which needs memory for the whole tree
+    /// Also rebuild the tree and compare its digests, which needs memory for the whole tree
     #[arg(long)]
-    no_replay: bool,
+    digests: bool,
 }
 
 impl Verify {
     pub(crate) fn run(self, output: &mut Output) -> Result<(), Failure> {
         let files = DataFiles::find(&self.files).map_err(|error| Failure::new(describe(&error)))?;
         let mut reports = files.scan(|_, _| Ok(()))?;
-        let replay = match self.no_replay {
-            true => Ok(None),
-            false => files.replay(),
+        let replay = match self.digests {
+            true => files
+                .replay()
+                .map(|it| it.map(|it| (it.last_zxid, it.mismatch))),
+            false => files.check_history().map(|zxid| zxid.zip(Some(None))),
         };
         let (replay, replay_error) = match replay {
             Ok(replay) => (replay, None),
             Err(error) => (None, Some(describe(&error))),
         };
-        let last_zxid = replay.as_ref().map(|replay| replay.last_zxid);
-        if let Some((path, damage)) = replay.and_then(|replay| replay.mismatch) {
+        let (last_zxid, mismatch) = replay.unzip();
+        if let Some((path, damage)) = mismatch.flatten() {
             let Some(report) = reports.iter_mut().find(|report| report.path == path) else {
                 return Err(Failure::new(view::describe_damage(&path, &damage)));
             };
@@ -91,6 +93,44 @@ impl Verify {
         let error = replay_error.as_deref();
         output.print(&view::Replay { last_zxid, error })?;
         conclude(&reports, replay_error)
+    }
+}
+
+/// Report or drop the damaged part of a stopped server's history
+///
+/// Reports why the server refuses to start, and which transactions a repair loses. With --apply,
+/// keeps the history up to the damage and moves the rest to a displaced-* directory, which `zk dump`
+/// can read for seven days. Run it as the server's user.
+///
+/// Exit status: 1 if there is damage and --apply is not given.
+#[derive(Debug, Args)]
+#[command(verbatim_doc_comment, after_help = "Example: zk repair zk-data")]
+pub(crate) struct Repair {
+    /// The server's dataDir
+    #[arg(value_name = "DIR")]
+    data_dir: PathBuf,
+    /// The server's dataLogDir, if it has a separate one
+    #[arg(long, value_name = "DIR")]
+    log_dir: Option<PathBuf>,
+    /// Accept the loss and repair the directory
+    #[arg(long)]
+    apply: bool,
+}
+
+impl Repair {
+    pub(crate) fn run(self, output: &mut Output) -> Result<(), Failure> {
+        let found = inspect::repair(&self.data_dir, self.log_dir.as_deref(), self.apply)
+            .map_err(|error| Failure::new(describe(&error)))?;
+        let damage = found.map(|(error, loss)| (describe(&error), loss));
+        let is_pending = damage.is_some() && !self.apply;
+        let is_applied = damage.is_some() && self.apply;
+        output.print(&view::Repair { damage, is_applied })?;
+        match is_pending {
+            true => Err(Failure::new(
+                "nothing was changed; restore a backup, or add --apply to accept this loss",
+            )),
+            false => Ok(()),
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Output formatting for `zk dump` and `zk verify`. Everything in a file is untrusted text.
+//! Output formatting for `zk dump`, `verify` and `repair`. All text in a file is untrusted.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use zk_proto::jute::Ustring;
 use zk_proto::txn::{NodeEntry, Txn};
 use zk_proto::{Acl, Zxid};
-use zk_server_lite::inspect::{Damage, DamageKind, FileReport, Record};
+use zk_server_lite::inspect::{Damage, DamageKind, FileReport, Loss, Record};
 
 use super::timestamp::Timestamp;
 use super::{View, escape_line, with_bytes};
@@ -216,7 +216,7 @@ impl View for VerifiedFile<'_> {
     }
 }
 
-/// The result of rebuilding the tree. Both fields are `None` if that step was skipped.
+/// The result of checking the history. Both fields are `None` if that step was skipped.
 #[derive(Debug)]
 pub(crate) struct Replay<'a> {
     pub(crate) last_zxid: Option<Zxid>,
@@ -228,7 +228,9 @@ impl View for Replay<'_> {
         let text = match (self.error, self.last_zxid) {
             (Some(error), _) => format!("replay failed: {error}\n"),
             (None, Some(zxid)) => format!("the data is at zxid {zxid}\n"),
-            (None, None) => "not replayed, so digests were not checked\n".to_owned(),
+            (None, None) => {
+                "the history was not checked; that needs both dataDir and dataLogDir\n".to_owned()
+            }
         };
         text.into_bytes()
     }
@@ -236,6 +238,44 @@ impl View for Replay<'_> {
     fn json(&self) -> Value {
         let last_zxid = self.last_zxid.map(|zxid| zxid.to_string());
         json!({ "type": "replay", "last_zxid": last_zxid, "error": self.error })
+    }
+}
+
+/// The damage that `zk repair` found, if any, and what repairing it loses.
+#[derive(Debug)]
+pub(crate) struct Repair {
+    pub(crate) damage: Option<(String, Loss)>,
+    pub(crate) is_applied: bool,
+}
+
+impl View for Repair {
+    fn text(&self) -> Vec<u8> {
+        let Some((damage, loss)) = &self.damage else {
+            return b"the history is complete; there is nothing to repair\n".to_vec();
+        };
+        let (good, known) = (loss.last_good_zxid, loss.last_known_zxid);
+        let lost = match known > good {
+            true => format!(
+                "everything after it, up to zxid {known} or later; {} of these transactions are \
+                 still readable with `zk dump`",
+                loss.readable_txns
+            ),
+            false => "no known transaction, but later ones cannot be ruled out".to_owned(),
+        };
+        let done = if self.is_applied { "repaired\n" } else { "" };
+        format!("damage: {damage}\nkept: the history up to zxid {good}\nlost: {lost}\n{done}")
+            .into()
+    }
+
+    fn json(&self) -> Value {
+        let loss = self.damage.as_ref().map(|(_, loss)| loss);
+        json!({
+            "damage": self.damage.as_ref().map(|(damage, _)| damage),
+            "last_good_zxid": loss.map(|it| it.last_good_zxid.to_string()),
+            "last_known_zxid": loss.map(|it| it.last_known_zxid.to_string()),
+            "readable_txns": loss.map(|it| it.readable_txns),
+            "applied": self.is_applied,
+        })
     }
 }
 

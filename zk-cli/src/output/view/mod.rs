@@ -31,7 +31,7 @@ mod work_queue;
 
 #[cfg(feature = "ui")]
 pub(crate) use console::ConsoleUrl;
-pub(crate) use data_file::{DataRecord, Replay, VerifiedFile, describe_damage};
+pub(crate) use data_file::{DataRecord, Repair, Replay, VerifiedFile, describe_damage};
 pub(crate) use difference::{Difference, DifferenceKind};
 pub(crate) use event::{CacheEvent, Event};
 pub(crate) use file::File;

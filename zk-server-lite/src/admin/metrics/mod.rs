@@ -76,6 +76,13 @@ impl Snapshot {
         self.add_states(&mut report);
         self.add_gauges(&mut report, now, descriptors);
         self.add_counters(&mut report, shared);
+        let displaced = shared.metrics.store.displaced_bytes.load(Ordering::Relaxed);
+        let help = "Bytes of logs and snapshots that a sync, restore or repair displaced.";
+        report.add(
+            "displaced_bytes",
+            help,
+            Sample::Gauge(Value::count(displaced)),
+        );
         self.add_summaries(&mut report, shared, now);
         report
     }
@@ -173,6 +180,7 @@ impl Snapshot {
             "Connections that did not open a session in time.");
         counter("digest_mismatches_count", engine.digest_mismatches, "Tree digest mismatches.");
         counter("snapshot_error_count", read(&io.store.snapshot_errors), "Failed snapshots.");
+        counter("storage_damage_count", read(&io.store.damage), "Damage found in data files.");
         // A member reports these in every role, so that no series disappears with an election.
         if let Some((_, zab)) = self.status.member {
             counter("looking_count", zab.elections, "Elections started.");

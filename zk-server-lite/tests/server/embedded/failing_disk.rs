@@ -242,6 +242,10 @@ impl Disk for FailingDisk {
         self.memory.remove(path)
     }
 
+    fn remove_dir(&self, dir: &Path) -> io::Result<()> {
+        self.memory.remove_dir(dir)
+    }
+
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         self.memory.sync_dir(dir)
     }

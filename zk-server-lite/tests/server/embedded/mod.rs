@@ -17,4 +17,5 @@ mod overload;
 mod port;
 mod purge;
 mod restart;
+mod scrub;
 mod security;

@@ -139,21 +139,13 @@ fn fs_d8_log_fails_but_keeps_acknowledged_writes_when_disk_is_full() {
     assert_eq!(disk.list(Path::new(SNAP)).unwrap(), ["snapshot.0"]);
     assert_eq!(recover_model(&disk).unwrap().0.last_zxid, Zxid(1));
     // If writing an epoch file fails, the file keeps the old epoch.
-    let shared: Arc<dyn Disk> = Arc::new(disk.clone());
     disk.set_capacity(None);
-    let mut epochs =
-        EpochFiles::open(Arc::clone(&shared), Path::new(SNAP), Zxid::new(3, 1)).unwrap();
+    let (mut epochs, _) = open_epochs(&disk, 3).unwrap();
     disk.set_capacity(Some(0));
-    // Only a longer number needs a new file, and therefore space.
-    assert!(epochs.set_accepted(10).is_err());
+    assert!(epochs.set_accepted(4).is_err());
     assert_eq!(epochs.accepted(), 3);
     disk.set_capacity(None);
-    assert_eq!(
-        EpochFiles::open(shared, Path::new(SNAP), Zxid::new(3, 1))
-            .unwrap()
-            .accepted(),
-        3
-    );
+    assert_eq!(open_epochs(&disk, 3).unwrap().0.accepted(), 3);
 }
 
 #[test]
@@ -293,45 +285,51 @@ fn purge_makes_retained_snapshots_durable_before_deleting_old_files() {
     );
 }
 
+/// Opens the epoch files for a log that ends in `epoch`, and returns whether they were damaged.
+fn open_epochs(disk: &MemoryDisk, epoch: u32) -> Result<(EpochFiles, bool), StorageError> {
+    let (disk, mut is_damaged) = (Arc::new(disk.clone()), false);
+    let epochs = EpochFiles::open(disk, Path::new(SNAP), Zxid::new(epoch, 1), || {
+        is_damaged = true;
+        Ok(())
+    })?;
+    Ok((epochs, is_damaged))
+}
+
 #[test]
 fn epoch_files_are_durable_and_validated() {
     let disk = empty_disk();
-    let shared: Arc<dyn Disk> = Arc::new(disk.clone());
-    let open = |last| EpochFiles::open(Arc::clone(&shared), Path::new(SNAP), last);
-    let mut epochs = open(Zxid::new(2, 7)).unwrap();
-    assert_eq!((epochs.accepted(), epochs.current()), (2, 2));
+    let (mut epochs, _) = open_epochs(&disk, 2).unwrap();
     epochs.set_accepted(5).unwrap();
-    epochs.set_current(4).unwrap();
+    let accepted = Path::new("/snap/acceptedEpoch");
     assert_eq!(
-        disk.crash(CrashMode::LoseAll)
-            .content(&Path::new(SNAP).join("acceptedEpoch"))
-            .unwrap(),
+        disk.crash(CrashMode::LoseAll).content(accepted).unwrap(),
         b"5"
     );
-    let error = open(Zxid::new(5, 1)).unwrap_err();
-    assert!(matches!(
-        error,
-        StorageError::EpochOrder {
-            smaller: 4,
-            larger: 5,
-            ..
+    // The accepted, current and staged epochs beside a log in epoch 5, and the resulting accepted
+    // epoch, current epoch and damage.
+    for (files, expected) in [
+        (["", "", ""], Some((5, 5, false))),
+        (["7", "6\n", ""], Some((7, 6, false))),
+        (["7", "4", "5"], Some((7, 5, false))),
+        (["7", "4", ""], Some((7, 5, true))),
+        (["7", "\0", ""], Some((7, 5, true))),
+        (["7", "", ""], Some((7, 5, true))),
+        (["5", "6", ""], None),
+        (["five", "5", ""], None),
+        (["", "5", ""], None),
+    ] {
+        let disk = empty_disk();
+        let names = ["acceptedEpoch", "currentEpoch", "currentEpoch.tmp"];
+        for (name, text) in names.into_iter().zip(files).filter(|it| !it.1.is_empty()) {
+            disk.put(&Path::new(SNAP).join(name), text.as_bytes());
         }
-    ));
-    disk.put(&Path::new(SNAP).join("currentEpoch.tmp"), b"5");
-    assert_eq!(open(Zxid::new(5, 1)).unwrap().current(), 5);
-    disk.put(&Path::new(SNAP).join("acceptedEpoch"), b"3");
-    let error = open(Zxid::new(5, 1)).unwrap_err();
-    assert!(matches!(
-        error,
-        StorageError::EpochOrder {
-            smaller: 3,
-            larger: 5,
-            ..
-        }
-    ));
-    disk.put(&Path::new(SNAP).join("acceptedEpoch"), b"five");
-    let error = open(Zxid::new(5, 1)).unwrap_err();
-    assert!(matches!(error, StorageError::Malformed { .. }));
+        let opened = match open_epochs(&disk, 5) {
+            Ok((epochs, is_damaged)) => Some((epochs.accepted(), epochs.current(), is_damaged)),
+            Err(StorageError::AcceptedEpochLost { .. }) => None,
+            Err(error) => panic!("{files:?}: {error}"),
+        };
+        assert_eq!(opened, expected, "{files:?}");
+    }
 }
 
 #[test]

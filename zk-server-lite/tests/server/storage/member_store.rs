@@ -52,7 +52,7 @@ fn open_with(disk: &MemoryDisk, preallocate: u64) -> Result<(Store, State), Stor
 /// Returns an empty tree, serialized as the leader would send it in a SNAP sync.
 ///
 /// The result is a snapshot file with the header, checksums and digest removed.
-fn empty_snapshot() -> Bytes {
+pub(super) fn empty_snapshot() -> Bytes {
     let disk = MemoryDisk::new();
     open(&disk).unwrap();
     let file = disk.content(Path::new("/version-2/snapshot.0")).unwrap();
@@ -276,7 +276,7 @@ fn read_log_continues_where_previous_chunk_ended() {
 
 /// Returns a store whose log spans three epochs. Each epoch has two transactions in a separate log
 /// file.
-fn three_epochs(disk: &MemoryDisk) -> Store {
+pub(super) fn three_epochs(disk: &MemoryDisk) -> Store {
     let (mut store, _) = open(disk).unwrap();
     for epoch in 1..=3 {
         store.write(begin_epoch(epoch)).unwrap();
@@ -289,17 +289,17 @@ fn three_epochs(disk: &MemoryDisk) -> Store {
     store
 }
 
-fn begin_epoch(epoch: u32) -> [Write; 2] {
+pub(super) fn begin_epoch(epoch: u32) -> [Write; 2] {
     [Write::AcceptedEpoch, Write::CurrentEpoch].map(|write| write(Epoch(epoch)))
 }
 
-fn append(epoch: u32, counter: u32, name: &str) -> Write {
+pub(super) fn append(epoch: u32, counter: u32, name: &str) -> Write {
     let zxid = Zxid::new(epoch, counter);
     let bytes = create(zxid.0, &format!("/{epoch}-{counter}{name}"), b"data");
     Write::Append(Txn { zxid, bytes })
 }
 
-fn log_path(epoch: u32) -> PathBuf {
+pub(super) fn log_path(epoch: u32) -> PathBuf {
     format!("/version-2/log.{:x}", Zxid::new(epoch, 1).0).into()
 }
 
@@ -325,18 +325,6 @@ fn h6_purged_log_is_not_treated_as_complete() {
     }
     let read = store.read_log(at(3, 1), false).map(zxids_of);
     assert_eq!(read, Some((at(3, 1), vec![at(3, 2)])));
-}
-
-/// An unreadable old log file is not a fatal error. The member does not need the file for its own
-/// recovery, and it can sync learners with a snapshot instead.
-#[test]
-fn h6_unreadable_old_log_is_not_fatal() {
-    let disk = MemoryDisk::new();
-    let mut store = three_epochs(&disk);
-    disk.put(&log_path(2), &[0xff; 100]);
-    assert_eq!(store.read_log(Zxid::new(1, 1), false), None);
-    assert!(store.read_log(Zxid::new(3, 1), false).is_some());
-    store.write([append(3, 3, "")]).unwrap();
 }
 
 /// When Apache ZooKeeper 3.9 cannot decode a request, it logs an entry with the same zxid as the
@@ -418,10 +406,12 @@ fn member_recovery_respects_log_dir_and_trust_empty_settings() {
 
     disk.remove(Path::new("/data/version-2/snapshot.0"))
         .unwrap();
-    assert!(matches!(
-        open(&config),
-        Err(StorageError::NoSnapshot { .. })
-    ));
+    disk.remove(Path::new("/data/version-2/txnLogState"))
+        .unwrap();
+    disk.remove(Path::new("/logs/version-2/txnLogToken"))
+        .unwrap();
+    let error = open(&config).unwrap_err().to_string();
+    assert!(error.contains("snapshot.trust.empty=true"), "{error}");
     // Recovery writes a snapshot, so `snapshot.trust.empty` is needed only once.
     for trust_empty in [true, false] {
         config.trust_empty = trust_empty;
@@ -506,9 +496,8 @@ fn log_directory_of_another_member_is_kept_but_not_replayed() {
     }
     assert_recovers_despite_crashes(&disk, (Zxid(0), true));
     open_split(&disk).unwrap();
-    let names = disk.list(Path::new(LOG_DIR)).unwrap();
-    let kept = names.iter().filter(|name| name.starts_with("unrelated-"));
-    assert_eq!(kept.count(), 2);
+    let displaced = Path::new("/logs").join(&disk.list(Path::new("/logs")).unwrap()[0]);
+    assert_eq!(disk.list(&displaced).unwrap().len(), 2);
 }
 
 /// Apache ZooKeeper writes neither file, and a backup or a moved log may lack either.
@@ -553,6 +542,7 @@ fn truncation_fails_instead_of_cutting_at_an_earlier_corrupt_entry() {
     for (corrupt, target) in [(1, 2), (2, 2), (2, 3)] {
         let disk = MemoryDisk::new();
         let (mut store, _) = open(&disk).unwrap();
+        store.write(begin_epoch(1)).unwrap();
         let appends = (1..=target).map(|counter| append(1, counter, "x"));
         store.write(appends).unwrap();
         let mut log = disk.content(&log_path(1)).unwrap();

@@ -2,6 +2,7 @@
 //! by Apache ZooKeeper.
 
 mod corruption;
+mod damage;
 mod log;
 mod member_store;
 mod restart;

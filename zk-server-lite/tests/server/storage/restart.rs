@@ -4,14 +4,13 @@
 //! machine keeps running. A restarted server can therefore read it. Once the server has recovered
 //! this data, the data must survive a later power loss.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use zk_proto::Zxid;
 use zk_server_lite::storage::memory::{CrashMode, MemoryDisk};
-use zk_server_lite::storage::{LogOptions, StorageError, TxnLog, truncate};
+use zk_server_lite::storage::{LogOptions, StorageError, TxnLog};
 
-use super::support::{LOG, create, initialized_disk, recover_model};
+use super::support::{LOG, create, initialized_disk, recover_model, truncate};
 
 fn open_log(disk: &MemoryDisk, force_sync: bool) -> TxnLog {
     let options = LogOptions {
@@ -85,8 +84,9 @@ fn fs_d7_truncated_entries_do_not_reappear_after_failed_fsync() {
         append_and_fsync(&mut log, zxid).unwrap();
     }
     drop(log);
-    disk.fail_sync_after(0);
-    truncate(&disk, Path::new(LOG), Zxid(1)).unwrap_err();
+    // The first fsync is that of the displaced copy.
+    disk.fail_sync_after(1);
+    truncate(&disk, Zxid(1)).unwrap_err();
     assert_eq!(recover_model(&disk).unwrap().0.last_zxid, Zxid(1));
     let mut log = open_log(&disk, true);
     append_and_fsync(&mut log, 2).unwrap();

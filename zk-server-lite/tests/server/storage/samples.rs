@@ -13,11 +13,11 @@ use zk_proto::{ErrorCode, OpCode, SessionId, Xid, Zxid};
 use zk_server_lite::storage::memory::MemoryDisk;
 use zk_server_lite::storage::{
     Corruption, Disk, EpochFiles, LogOptions, LogReader, RecoverOptions, RecoveryReport,
-    RecoveryWarning, StorageError, truncate,
+    RecoveryWarning, StorageError,
 };
 
 use super::support::{
-    Model, create, initialized_disk, load_sample, open_log, recover_model, recover_with,
+    Model, create, initialized_disk, load_sample, open_log, recover_model, recover_with, truncate,
 };
 
 fn load(sample: &str) -> MemoryDisk {
@@ -242,8 +242,13 @@ fn recovery_restores_epochs_from_member_data_dirs() {
             "{node}: {:?}",
             recovered.warnings
         );
-        let epochs = EpochFiles::open(Arc::new(disk), Path::new("/snap"), recovered.last_zxid)
-            .unwrap_or_else(|error| panic!("{node}: {error}"));
+        let epochs = EpochFiles::open(
+            Arc::new(disk),
+            Path::new("/snap"),
+            recovered.last_zxid,
+            || panic!("{node} is damaged"),
+        )
+        .unwrap_or_else(|error| panic!("{node}: {error}"));
         assert!(epochs.current() <= epochs.accepted());
         assert!(recovered.last_zxid.epoch() <= epochs.current(), "{node}");
         if last != 0 {
@@ -259,8 +264,7 @@ fn log_truncation_produces_same_bytes_as_apache() {
         "ensemble/node2/data/version-2",
         "ensemble/node2-before-trunc/version-2",
     );
-    let last = truncate(&disk, Path::new("/log"), Zxid(0x2_0000_024a)).unwrap();
-    assert_eq!(last, Zxid(0x2_0000_024a));
+    truncate(&disk, Zxid(0x2_0000_024a)).unwrap();
     let java = load_sample(
         "ensemble/node2/data/version-2",
         "ensemble/node2/log/version-2",
@@ -272,10 +276,6 @@ fn log_truncation_produces_same_bytes_as_apache() {
         ours == java.content(path).unwrap(),
         "the truncated log differs from the one written by Apache ZooKeeper"
     );
-    assert!(matches!(
-        truncate(&disk, Path::new("/log"), Zxid(5)).unwrap_err(),
-        StorageError::TruncateBeforeLogStart { .. }
-    ));
 }
 
 /// When Apache ZooKeeper 3.9 cannot decode a request, it logs an error transaction with the same

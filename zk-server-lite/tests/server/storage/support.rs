@@ -13,8 +13,8 @@ use zk_proto::txn::{
 use zk_proto::{Acl, OpCode, SessionId, StatPersisted, Xid, Zxid};
 use zk_server_lite::storage::memory::MemoryDisk;
 use zk_server_lite::storage::{
-    Compression, Disk, LogOptions, RecoverOptions, RecoveryReport, Restore, RestoreError,
-    SnapshotWriter, StorageError, TxnLog, recover,
+    Compression, Disk, DisplacedSet, LogOptions, RecoverOptions, RecoveryReport, Restore,
+    RestoreError, SnapshotWriter, StorageError, TxnLog, recover,
 };
 
 pub(crate) const SNAP: &str = "/snap";
@@ -402,6 +402,11 @@ pub(crate) fn load_sample(snap: &str, log: &str) -> MemoryDisk {
         }
     }
     disk
+}
+
+/// Truncates the log in [`LOG`] after `zxid`.
+pub(crate) fn truncate(disk: &MemoryDisk, zxid: Zxid) -> Result<(), StorageError> {
+    DisplacedSet::new(disk, [SNAP, LOG].map(Path::new))?.truncate_log(Path::new(LOG), zxid)
 }
 
 /// Recovers `/snap` and `/log` into a fresh model.

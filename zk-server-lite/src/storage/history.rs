@@ -1,0 +1,186 @@
+//! The one reader of the history, which recovery, DIFF syncs, truncation and scrubbing share.
+//!
+//! It returns consecutive transactions or fails. Invalid bytes are an error only if they may hide a
+//! transaction that the caller needs, so a snapshot makes the damage before it harmless.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::path::{Path, PathBuf};
+
+use zk_proto::Zxid;
+
+use super::disk::{Disk, file_len};
+use super::entry::is_successor;
+use super::error::{Corruption, StorageError};
+use super::manifest::Manifest;
+use super::names;
+use super::reader::{LogEnd, LogEntry, LogReader};
+
+/// A reader of the transactions after a given zxid, across log files.
+#[derive(Debug)]
+pub(crate) struct HistoryReader {
+    dir: PathBuf,
+    /// The files that have not been opened yet.
+    files: VecDeque<(Zxid, PathBuf)>,
+    reader: Option<LogReader>,
+    /// The zxid in the name of the last file that was opened.
+    first_in_file: Zxid,
+    manifest: Manifest,
+    base: Zxid,
+    /// The zxid up to which the history is verified.
+    pub(crate) last: Zxid,
+    /// The invalid data since the last entry, unless a crash explains it.
+    hole: Option<StorageError>,
+    /// The last zxid of each epoch that was found to end with its file.
+    pub(super) epoch_ends: BTreeSet<Zxid>,
+    /// The files that have been read to their end.
+    pub(super) finished: Vec<(PathBuf, LogEnd)>,
+    /// Whether a power failure can explain the last invalid data that was found.
+    pub(super) may_be_unsynced: bool,
+}
+
+impl HistoryReader {
+    /// Starts reading after `base`. `logs` are all log files in `dir`, oldest first.
+    pub(crate) fn new(
+        dir: &Path,
+        mut logs: Vec<(Zxid, PathBuf)>,
+        base: Zxid,
+        manifest: Manifest,
+    ) -> Self {
+        let next = Zxid(base.0.saturating_add(1));
+        let from = logs.iter().rposition(|(first, _)| *first <= next);
+        Self {
+            dir: dir.to_owned(),
+            files: logs.split_off(from.unwrap_or(0)).into(),
+            reader: None,
+            first_in_file: Zxid(0),
+            manifest,
+            base,
+            last: base,
+            hole: None,
+            epoch_ends: BTreeSet::new(),
+            finished: Vec::new(),
+            may_be_unsynced: false,
+        }
+    }
+
+    /// Returns the next transaction of a log that is known to reach `end`, or `None` from there on.
+    ///
+    /// This reads nothing after `end`, so the log may be written concurrently.
+    pub(crate) fn next_until(
+        &mut self,
+        disk: &dyn Disk,
+        end: Zxid,
+    ) -> Result<Option<LogEntry>, StorageError> {
+        if self.last >= end {
+            return Ok(None);
+        }
+        let entry = self.next(disk)?;
+        entry.map(Some).ok_or_else(|| self.missing(end))
+    }
+
+    /// Returns the next transaction, or `None` after the last file. Call
+    /// [`check_end`](Self::check_end) then.
+    pub(super) fn next(&mut self, disk: &dyn Disk) -> Result<Option<LogEntry>, StorageError> {
+        loop {
+            let Some(reader) = &mut self.reader else {
+                let Some((first, path)) = self.files.pop_front() else {
+                    return Ok(None);
+                };
+                (self.first_in_file, self.reader) = (first, Some(LogReader::open(disk, &path)?));
+                continue;
+            };
+            if let Some(entry) = reader.next_entry()? {
+                if self.accept(&entry)? {
+                    return Ok(Some(entry));
+                }
+            } else if let Some(end) = reader.end() {
+                if let (None, Err(error)) = (&self.hole, end.check(reader.path())) {
+                    self.may_be_unsynced = self.files.is_empty() && end.may_be_unsynced();
+                    self.hole = Some(error);
+                }
+                if !reader.skip_damage() {
+                    self.finished.push((reader.path().to_owned(), end));
+                    self.reader = None;
+                }
+            }
+        }
+    }
+
+    /// Checks that `entry` continues the history, and returns whether it is a new transaction.
+    fn accept(&mut self, entry: &LogEntry) -> Result<bool, StorageError> {
+        let (previous, zxid) = (self.last, entry.zxid);
+        // The log before a snapshot may have gaps. ZooKeeper 3.9 logs an undecodable request as an
+        // error with the previous transaction's zxid.
+        if zxid == previous || zxid < previous && previous == self.base {
+            self.hole = None;
+            return Ok(false);
+        }
+        if previous.0.checked_add(1) != Some(zxid.0) {
+            let file = self.reader.as_ref().map_or(&*self.dir, LogReader::path);
+            if zxid < previous {
+                let corruption = Corruption::ZxidOutOfOrder { previous };
+                return Err(StorageError::corrupt(file, entry.offset, corruption));
+            }
+            let (manifest, starts_file) = (&self.manifest, zxid == self.first_in_file);
+            let is_skipped = |known: &Zxid| previous < *known && *known < zxid;
+            let known = || manifest.checkpoints.iter().chain([&manifest.last]);
+            let is_proven = starts_file && known().any(|known| *known == previous);
+            if !is_successor(previous, zxid)
+                || known().any(is_skipped)
+                || self.hole.is_some() && !is_proven
+            {
+                return Err(self.hole.take().unwrap_or_else(|| StorageError::ZxidGap {
+                    file: file.to_owned(),
+                    offset: entry.offset,
+                    previous,
+                    found: zxid,
+                }));
+            }
+            if starts_file {
+                self.epoch_ends.insert(previous);
+            }
+        }
+        (self.last, self.hole) = (zxid, None);
+        Ok(true)
+    }
+
+    /// Checks that nothing is missing after the last transaction.
+    pub(super) fn check_end(&mut self, disk: &dyn Disk) -> Result<(), StorageError> {
+        if self.last < self.manifest.last {
+            return Err(self.missing(self.manifest.last));
+        }
+        if let Some(error) = self.hole.take().filter(|_| !self.is_sealed()) {
+            return Err(error);
+        }
+        // A later file means that Apache ZooKeeper has used the directory since.
+        let open = self.manifest.open;
+        let Some((first, min_size)) = open.filter(|(first, _)| self.first_in_file <= *first) else {
+            return Ok(());
+        };
+        let file = self.dir.join(names::log(first));
+        if self.first_in_file < first {
+            return Err(StorageError::MissingLog { file });
+        }
+        match file_len(disk, &file)? {
+            size if size < min_size => {
+                Err(StorageError::corrupt(&file, size, Corruption::Truncated))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns whether the manifest says that nothing was logged after the last transaction.
+    pub(super) fn is_sealed(&self) -> bool {
+        let manifest = &self.manifest;
+        let is_listed = self.first_in_file <= manifest.last;
+        manifest.open.is_none() && is_listed && self.last == manifest.last.max(self.base)
+    }
+
+    fn missing(&mut self, expected: Zxid) -> StorageError {
+        self.hole.take().unwrap_or_else(|| StorageError::ShortLog {
+            dir: self.dir.clone(),
+            last: self.last,
+            expected,
+        })
+    }
+}

@@ -1,0 +1,296 @@
+//! Tests for damaged data directories: refusal, repair, displaced files and metadata.
+//!
+//! The simulator's `damage` module checks whole ensembles.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use testkit::wait::wait_until;
+use zk_proto::Zxid;
+use zk_server_lite::ServerConfig;
+use zk_server_lite::storage::memory::{CrashMode, MemoryDisk};
+use zk_server_lite::storage::{Disk, LogReader, StorageError};
+use zk_server_lite::store::{Job, Store};
+use zk_zab::{RecoveredState, Txn, Write};
+
+use super::member_store::{append, begin_epoch, empty_snapshot, log_path, three_epochs};
+use super::support::create;
+
+const LOG: &str = "/version-2/log.1";
+const MANIFEST: &str = "/version-2/txnLogState";
+
+fn config() -> ServerConfig {
+    let mut config = ServerConfig::default();
+    config.pre_alloc_kb = 0;
+    config
+}
+
+/// Opens a standalone server, and returns its last zxid and the number of nodes that it created.
+fn open_standalone(disk: &MemoryDisk) -> Result<(Store, (Zxid, usize)), StorageError> {
+    let (store, database, _) =
+        Store::open_standalone(Arc::new(disk.clone()), Path::new("/"), &config())?;
+    let tree = database.tree;
+    Ok((store, (tree.last_zxid(), tree.node_count() - 4)))
+}
+
+fn open_member(disk: &MemoryDisk) -> Result<(Store, RecoveredState), StorageError> {
+    let (store, _, state) = Store::open_member(Arc::new(disk.clone()), Path::new("/"), &config())?;
+    Ok((store, state))
+}
+
+fn last_zxid(state: &RecoveredState) -> Zxid {
+    state.txns.last().map_or(state.base_zxid, |txn| txn.zxid)
+}
+
+fn log_creates(store: &mut Store, count: i64, size: usize) {
+    for zxid in 1..=count {
+        let bytes = create(zxid, &format!("/n{zxid}"), &vec![7; size]);
+        let zxid = Zxid(zxid);
+        store.write([Write::Append(Txn { zxid, bytes })]).unwrap();
+    }
+}
+
+fn edit(disk: &MemoryDisk, path: impl AsRef<Path>, change: impl FnOnce(&mut Vec<u8>)) {
+    let mut bytes = disk.content(path.as_ref()).unwrap();
+    change(&mut bytes);
+    disk.put(path.as_ref(), &bytes);
+}
+
+fn flip_last_entry(log: &mut Vec<u8>) {
+    *log.iter_mut()
+        .rev()
+        .skip_while(|it| **it == 0)
+        .nth(9)
+        .unwrap() ^= 1;
+}
+
+/// Returns the contents of the files in the directories whose names start with `prefix`.
+fn files(disk: &MemoryDisk, prefix: &str) -> BTreeMap<PathBuf, Vec<u8>> {
+    let dirs = disk.list(Path::new("/")).unwrap().into_iter();
+    let dirs = dirs.filter(|name| name.starts_with(prefix));
+    let paths = dirs.map(|name| Path::new("/").join(name)).flat_map(|dir| {
+        let names = disk.list(&dir).unwrap().into_iter();
+        names.map(move |name| dir.join(name))
+    });
+    (paths.map(|path| (path.clone(), disk.content(&path).unwrap()))).collect()
+}
+
+fn displaced_txns(disk: &MemoryDisk) -> u64 {
+    let mut count = 0;
+    for path in files(disk, "displaced-").into_keys() {
+        let mut reader = LogReader::open(disk, &path).unwrap();
+        loop {
+            match reader.next_entry().unwrap() {
+                Some(_) => count += 1,
+                None if reader.skip_damage() => {}
+                None => break,
+            }
+        }
+    }
+    count
+}
+
+#[test]
+fn standalone_server_refuses_a_zeroed_sector_until_it_is_repaired() {
+    for (size, is_clean_stop) in [(1500, true), (1500, false), (100, true), (100, false)] {
+        let disk = MemoryDisk::new();
+        let (mut store, _) = open_standalone(&disk).unwrap();
+        log_creates(&mut store, 500, size);
+        if is_clean_stop {
+            store.close().unwrap();
+        }
+        edit(&disk, LOG, |log| log[8192..8704].fill(0));
+        let before = files(&disk, "");
+        let error = open_standalone(&disk).unwrap_err().to_string();
+        assert!(error.contains("log.1 is corrupt"), "{error}");
+        assert!(error.contains("`zk repair /`"), "{error}");
+        assert!(files(&disk, "") == before, "a refusal changed files");
+
+        let repair = || Store::repair(Arc::new(disk.clone()), Path::new("/"), &config()).unwrap();
+        let loss = repair().unwrap();
+        assert_eq!(loss.last_known_zxid, Zxid(500));
+        assert!(loss.readable_txns > 450, "{loss:?}");
+        assert_eq!(displaced_txns(&disk), loss.readable_txns);
+        assert_eq!(repair(), None);
+        // The lost zxids are not used again, even after another restart.
+        for _ in 0..2 {
+            let kept = loss.last_good_zxid.0 as usize;
+            assert_eq!(open_standalone(&disk).unwrap().1, (Zxid(500), kept));
+        }
+    }
+}
+
+#[test]
+fn standalone_server_notices_any_lost_end_after_a_clean_stop() {
+    let original = MemoryDisk::new();
+    let (mut store, _) = open_standalone(&original).unwrap();
+    log_creates(&mut store, 4, 10);
+    store.close().unwrap();
+    let len = original.content(Path::new(LOG)).unwrap().len();
+    for (kept, padded) in (0..len).flat_map(|kept| [(kept, kept), (kept, len)]) {
+        let disk = original.crash(CrashMode::KeepAll);
+        edit(&disk, LOG, |log| {
+            log.truncate(kept);
+            log.resize(padded, 0);
+        });
+        let result = open_standalone(&disk);
+        assert!(
+            matches!(result, Err(StorageError::Damaged { .. })),
+            "{kept}"
+        );
+    }
+}
+
+#[test]
+fn cut_in_a_preallocated_log_is_not_taken_for_a_torn_write() {
+    let (disk, mut config) = (MemoryDisk::new(), config());
+    config.pre_alloc_kb = 16;
+    let (mut store, ..) =
+        Store::open_standalone(Arc::new(disk.clone()), Path::new("/"), &config).unwrap();
+    // The first file may have been started before its successor was preallocated.
+    let (mut zxid, is_preallocated) = (0, |log: &Vec<u8>| log.len() == 16 << 10);
+    let mut newest = None;
+    wait_until("a preallocated log has several entries", || {
+        zxid += 1;
+        let bytes = create(zxid, &format!("/n{zxid}"), b"");
+        let zxid = Zxid(zxid);
+        store.write([Write::Append(Txn { zxid, bytes })]).unwrap();
+        let path = PathBuf::from(format!("/version-2/log.{:x}", zxid.0 - 3));
+        newest = disk.content(&path).filter(is_preallocated).map(|_| path);
+        newest.is_some()
+    });
+    drop(store);
+    edit(&disk, newest.unwrap(), |log| log.truncate(200));
+    let result = open_standalone(&disk);
+    assert!(matches!(result, Err(StorageError::Damaged { .. })));
+}
+
+#[test]
+fn member_keeps_only_its_verified_prefix_wherever_its_repair_is_interrupted() {
+    let original = MemoryDisk::new();
+    let mut store = three_epochs(&original);
+    store.write([Write::MayHaveLostLog(false)]).unwrap();
+    edit(&original, log_path(2), flip_last_entry);
+    for steps in 0.. {
+        let disk = original.crash(CrashMode::KeepAll);
+        disk.power_off_after(steps);
+        let is_done = open_member(&disk).is_ok();
+        for crash in [
+            CrashMode::LoseAll,
+            CrashMode::KeepAll,
+            CrashMode::Tear(steps),
+        ] {
+            let disk = disk.crash(crash);
+            let (_, state) = open_member(&disk).unwrap();
+            let found = (last_zxid(&state), state.last_known_zxid);
+            assert_eq!(found, (Zxid::new(2, 1), Zxid::new(3, 2)), "{steps}");
+            assert!(state.may_have_lost_log, "{crash:?} after {steps} steps");
+            assert_eq!(displaced_txns(&disk), 2, "{crash:?} after {steps} steps");
+        }
+        if is_done {
+            break;
+        }
+    }
+}
+
+/// The same files may be unusual on every member, and the operator may want to go back.
+#[test]
+fn member_does_not_repair_files_that_only_apache_has_used() {
+    let disk = MemoryDisk::new();
+    drop(three_epochs(&disk));
+    for file in [MANIFEST, "/version-2/txnLogToken"] {
+        disk.remove(Path::new(file)).unwrap();
+    }
+    edit(&disk, log_path(2), flip_last_entry);
+    let before = files(&disk, "");
+    let result = open_member(&disk);
+    assert!(matches!(result, Err(StorageError::Damaged { .. })));
+    assert!(files(&disk, "") == before);
+}
+
+#[test]
+fn first_manifest_format_is_upgraded_in_place() {
+    for (text, is_lost) in [
+        ("7 0000000012884901889 0", false),
+        ("7 0000000012884901889 1", true),
+        ("7 0000000017179869185 0", true),
+    ] {
+        let disk = MemoryDisk::new();
+        drop(three_epochs(&disk));
+        disk.put(Path::new(MANIFEST), text.as_bytes());
+        disk.put(Path::new("/version-2/txnLogToken"), b"7");
+        let (_, state) = open_member(&disk).unwrap();
+        let found = (last_zxid(&state), state.may_have_lost_log);
+        assert_eq!(found, (Zxid::new(3, 2), is_lost), "{text}");
+        // The upgrade recorded where each epoch ends.
+        disk.remove(&log_path(2)).unwrap();
+        assert_eq!(last_zxid(&open_member(&disk).unwrap().1), Zxid::new(1, 2));
+    }
+}
+
+#[test]
+fn restart_replaces_no_unchanged_metadata_and_a_failing_disk_overwrites_nothing() {
+    let disk = MemoryDisk::new();
+    let mut store = three_epochs(&disk);
+    store.write([append(3, 3, "")]).unwrap();
+    drop(store);
+    let (before, writes) = (files(&disk, ""), disk.write_count());
+    disk.fail_sync_after(0);
+    open_member(&disk).unwrap_err();
+    assert_eq!((files(&disk, ""), disk.write_count()), (before, writes));
+
+    open_member(&disk).unwrap();
+    let writes = disk.write_count();
+    open_member(&disk).unwrap();
+    assert_eq!(disk.write_count(), writes);
+}
+
+#[test]
+fn leader_serves_no_diff_across_damage() {
+    let cut_last_entry = |log: &mut Vec<u8>| log.truncate(16 + (log.len() - 16) / 2);
+    for damage in [flip_last_entry, cut_last_entry, Vec::clear] {
+        let disk = MemoryDisk::new();
+        let mut store = three_epochs(&disk);
+        edit(&disk, log_path(2), damage);
+        assert_eq!(store.read_log(Zxid::new(1, 1), false), None);
+        // A learner that got part of a DIFF must not be offered the same again.
+        assert_eq!(store.read_log(Zxid::new(3, 1), false), None);
+    }
+}
+
+#[test]
+fn snapshot_install_displaces_many_logs_with_few_fsyncs() {
+    let (disk, mut config) = (MemoryDisk::new(), config());
+    config.txn_log_size_limit_kb = 1;
+    let (mut store, ..) =
+        Store::open_standalone(Arc::new(disk.clone()), Path::new("/"), &config).unwrap();
+    log_creates(&mut store, 100, 1100);
+    let fsyncs = || disk.sync_count() + disk.dir_sync_count();
+    let before = fsyncs();
+    let stage = Job::StageSnapshot(vec![empty_snapshot()]);
+    store.run_next(&mut [stage].into()).unwrap();
+    store.write([Write::InstallSnapshot(Zxid(101))]).unwrap();
+    assert!(fsyncs() - before < 15, "{}", fsyncs() - before);
+    assert_eq!(files(&disk, "displaced-").len(), 101);
+}
+
+#[test]
+fn displaced_files_expire_after_a_week() {
+    let disk = MemoryDisk::new();
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+    let [old, recent] = [8, 6].map(|days| format!("/displaced-{}", now.as_secs() - days * 86_400));
+    for set in [&old, &recent] {
+        disk.put(&Path::new(set).join("log.1"), b"x");
+    }
+    let (mut store, _) = open_member(&disk).unwrap();
+    // Later syncs do not evict the first copy.
+    store.write(begin_epoch(1)).unwrap();
+    for _ in 0..20 {
+        (store.write([append(1, 1, ""), Write::Truncate(Zxid(0))])).unwrap();
+    }
+    assert!(disk.list(Path::new(&old)).is_err());
+    assert_eq!(disk.list(Path::new(&recent)).unwrap(), ["log.1"]);
+    assert_eq!(displaced_txns(&disk), 20);
+}
