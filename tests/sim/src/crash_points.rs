@@ -37,11 +37,10 @@ enum Failure {
 }
 
 /// The failures tried at each step. A crash keeps all, none or some of the unsynced data.
-const FAILURES: [Failure; 6] = [
+const FAILURES: [Failure; 5] = [
     Failure::Disk(CrashMode::KeepAll),
     Failure::Disk(CrashMode::LoseAll),
     Failure::Disk(CrashMode::Tear(1)),
-    Failure::Disk(CrashMode::Tear(2)),
     Failure::Connection,
     Failure::Leader,
 ];
@@ -197,7 +196,11 @@ pub const CRASH_CASES: [CrashCase; 16] = [
 pub fn run_all_crash_points(case: &CrashCase, seed: u64, bug: Option<Bug>) -> Result<u64, String> {
     let mut steps = 0;
     for failure in FAILURES {
-        for step in 0.. {
+        for step in 0_u32.. {
+            let failure = match failure {
+                Failure::Disk(CrashMode::Tear(_)) => Failure::Disk(CrashMode::Tear(step.into())),
+                failure => failure,
+            };
             let layout = Layout {
                 voters: MEMBERS,
                 observers: 0,

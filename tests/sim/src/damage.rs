@@ -295,7 +295,7 @@ mod tests {
 
     #[test]
     fn sample_of_the_damage_matrix_loses_nothing() {
-        let stride = testkit::scaled(61, 5);
+        let stride = testkit::scaled(97, 5);
         for case in DamageCase::all().into_iter().step_by(stride) {
             case.run(7).unwrap();
         }

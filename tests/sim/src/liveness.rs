@@ -26,6 +26,8 @@ const PARTIAL_PARTITION_FAILOVER: Duration = Duration::from_millis(5 * 3 * 1200)
 /// The time allowed to replace a leader whose disk hangs: `syncLimit` and one election.
 const HUNG_DISK_FAILOVER: Duration = Duration::from_millis(3500);
 const SLOW_FSYNC: Duration = Duration::from_millis(1500);
+/// Each of the two epoch files takes one fsync, and its directory another.
+const FAILOVER_FSYNCS: u32 = 4;
 /// The time allowed to replace a dead leader, apart from its fsyncs.
 const ELECTION_TIME: Duration = Duration::from_millis(500);
 /// 4 Mbit/s.
@@ -82,15 +84,6 @@ fn serving_epoch(world: &World, member: usize) -> Option<Epoch> {
         Role::Leading(epoch) | Role::Following { epoch, .. } => Some(epoch),
         Role::Looking => None,
     }
-}
-
-/// Returns the number of consecutive fsyncs that establish the epoch after `epoch`.
-///
-/// Each of the two epoch files takes one. A file that grows by a digit is replaced instead of
-/// overwritten, which also fsyncs its directory.
-fn failover_fsyncs(epoch: Epoch) -> u32 {
-    let grows = epoch.0.checked_ilog10() != (epoch.0 + 1).checked_ilog10();
-    if grows { 4 } else { 2 }
 }
 
 /// Returns the leader if every member is serving in its epoch.
@@ -150,9 +143,8 @@ impl Scenario {
                         .all(|member| world.is_disk_idle(member))
                         .then_some(())
                 })?;
-                let epoch = serving_epoch(&self.world, leader).unwrap_or_default();
                 self.world.crash(leader, CrashMode::KeepAll);
-                let timeout = ELECTION_TIME + SLOW_FSYNC * failover_fsyncs(epoch);
+                let timeout = ELECTION_TIME + SLOW_FSYNC * FAILOVER_FSYNCS;
                 self.wait_for("a new leader", timeout, new_leader).map(drop)
             }
             LivenessFault::HungLeaderDisk => {

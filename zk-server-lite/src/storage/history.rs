@@ -30,6 +30,8 @@ pub(crate) struct HistoryReader {
     pub(crate) last: Zxid,
     /// The invalid data since the last entry, unless a crash explains it.
     hole: Option<StorageError>,
+    /// The first invalid data that turned out to hide no transaction after `base`.
+    pub(super) harmless: Option<StorageError>,
     /// The last zxid of each epoch that was found to end with its file.
     pub(super) epoch_ends: BTreeSet<Zxid>,
     /// The files that have been read to their end.
@@ -47,7 +49,9 @@ impl HistoryReader {
         manifest: Manifest,
     ) -> Self {
         let next = Zxid(base.0.saturating_add(1));
-        let from = logs.iter().rposition(|(first, _)| *first <= next);
+        let starts_at = |zxid| logs.iter().position(|(first, _)| *first == zxid);
+        // The next file may start with a repeated zxid, so prefer one that is known to be needed.
+        let from = starts_at(base).or_else(|| logs.iter().rposition(|(first, _)| *first <= next));
         Self {
             dir: dir.to_owned(),
             files: logs.split_off(from.unwrap_or(0)).into(),
@@ -57,6 +61,7 @@ impl HistoryReader {
             base,
             last: base,
             hole: None,
+            harmless: None,
             epoch_ends: BTreeSet::new(),
             finished: Vec::new(),
             may_be_unsynced: false,
@@ -112,7 +117,7 @@ impl HistoryReader {
         // The log before a snapshot may have gaps. ZooKeeper 3.9 logs an undecodable request as an
         // error with the previous transaction's zxid.
         if zxid == previous || zxid < previous && previous == self.base {
-            self.hole = None;
+            self.close_hole();
             return Ok(false);
         }
         if previous.0.checked_add(1) != Some(zxid.0) {
@@ -140,8 +145,15 @@ impl HistoryReader {
                 self.epoch_ends.insert(previous);
             }
         }
-        (self.last, self.hole) = (zxid, None);
+        self.last = zxid;
+        self.close_hole();
         Ok(true)
+    }
+
+    fn close_hole(&mut self) {
+        if let Some(error) = self.hole.take() {
+            self.harmless.get_or_insert(error);
+        }
     }
 
     /// Checks that nothing is missing after the last transaction.
@@ -149,7 +161,9 @@ impl HistoryReader {
         if self.last < self.manifest.last {
             return Err(self.missing(self.manifest.last));
         }
-        if let Some(error) = self.hole.take().filter(|_| !self.is_sealed()) {
+        if self.is_sealed() {
+            self.close_hole();
+        } else if let Some(error) = self.hole.take() {
             return Err(error);
         }
         // A later file means that Apache ZooKeeper has used the directory since.

@@ -29,7 +29,7 @@ const MAX_TORN_BYTES: u64 = 2 * MAX_UNSYNCED_BYTES;
 /// The maximum number of bytes to checksum while searching for a valid entry after a torn one.
 ///
 /// Without a limit, node data crafted to look like many log entries could make the search very
-/// slow. Once the limit is exceeded, the next candidate entry is assumed to be valid.
+/// slow. Once the limit is exceeded, the rest of the file counts as damaged.
 const MAX_SCAN_BYTES: u64 = 256 << 20;
 
 /// A complete log entry with a valid checksum.
@@ -323,7 +323,9 @@ impl LogReader {
             start += READ_BLOCK_BYTES as u64;
         }
         end.torn = end.data_end > offset;
-        if end.torn {
+        if torn.scanned_bytes > MAX_SCAN_BYTES {
+            end.is_complete = true;
+        } else if end.torn {
             let invalid_end = end.next_valid_offset.unwrap_or(end.data_end);
             end.has_zeroed_sector = self.has_zeroed_sector(offset, invalid_end)?;
             end.is_complete = end.next_valid_offset.is_some()
@@ -389,7 +391,7 @@ impl LogReader {
             }
             torn.scanned_bytes += length;
             if torn.scanned_bytes > MAX_SCAN_BYTES {
-                return Ok(Some(offset));
+                return Ok(None);
             }
             let mut payload = vec![0; prefix.length as usize];
             self.read_at(&mut payload, offset + PREFIX_LEN as u64)?;

@@ -101,8 +101,8 @@ pub enum RecoveryWarning {
         file: PathBuf,
     },
     /// A log file is damaged, but no transaction after the snapshot is affected.
-    #[error("ignoring damage that the snapshot covers: {error}")]
-    CoveredDamage {
+    #[error("ignoring damage that affects no needed transaction: {error}")]
+    CorruptLog {
         /// The damage.
         error: StorageError,
     },
@@ -266,16 +266,17 @@ impl<'a> Recovery<'a> {
         for (file, end) in &history.finished {
             let (file, offset, bytes) = (file.clone(), end.offset, end.data_end - end.offset);
             self.report.warnings.push(match end.check(&file) {
-                Err(error) => RecoveryWarning::CoveredDamage { error },
                 Ok(()) if offset == 0 => RecoveryWarning::MissingHeader { file },
                 Ok(()) if end.torn => RecoveryWarning::TornTail {
                     file,
                     offset,
                     bytes,
                 },
-                Ok(()) => continue,
+                _ => continue,
             });
         }
+        let harmless = history.harmless.take();
+        (self.report.warnings).extend(harmless.map(|error| RecoveryWarning::CorruptLog { error }));
         self.history = Some(history);
         match (replayed, corrupt.first()) {
             (Err(error @ StorageError::Io { .. }), _) => Err(error),

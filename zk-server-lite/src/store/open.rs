@@ -17,9 +17,10 @@ use super::{CHUNK_LIMIT, ConfigFiles, ENSEMBLE_ID_FILE, Files, Store, entry_to_t
 use crate::Secret;
 use crate::config::ServerConfig;
 use crate::engine::{Database, SnapshotEncoder};
+use crate::storage::RecoveryWarning::{CorruptLog, CorruptSnapshot};
 use crate::storage::manifest::{Manifest, TOKEN_FILE};
 use crate::storage::{
-    DataDir, Disk, EpochFiles, LogEntry, LogOptions, RecoveryReport, RecoveryWarning, StorageError,
+    DataDir, Disk, EpochFiles, LogEntry, LogOptions, RecoveryReport, StorageError,
     open_session_secret, read_value, write_checksummed,
 };
 
@@ -267,7 +268,8 @@ impl Store {
             .last_logged
             .store(report.last_zxid.0, Ordering::Release);
         files.expire_displaced();
-        if (report.warnings.iter()).any(|it| matches!(it, RecoveryWarning::CorruptSnapshot { .. }))
+        if (report.warnings.iter())
+            .any(|it| matches!(it, CorruptSnapshot { .. } | CorruptLog { .. }))
         {
             files.metrics.damage.fetch_add(1, Ordering::Relaxed);
             self.policy.force();

@@ -27,6 +27,7 @@ use zk_zab::{EndReason, Membership, QuorumConnId, Role};
 
 use super::Recorder;
 use super::bugs::Bug;
+use super::checks::DiskContents;
 use super::member::{DiskJob, RunningMember, SyncPhase};
 pub use client_conns::ClientConnId;
 use client_conns::ClientConns;
@@ -284,7 +285,10 @@ impl World {
         host.incarnation += 1;
         self.interruptions.on_start(member);
         host.paused_until = Time::default();
-        let running = match RunningMember::start(host.id, config, disk, self.now, session_id_seed) {
+        let contents = DiskContents::read(&host.disk);
+        let started = RunningMember::start(host.id, config, disk, self.now, session_id_seed);
+        (self.recorder).record_result(contents.check_retained(member, &host.disk));
+        let running = match started {
             Ok(running) => running,
             Err(error) => {
                 let crash = host.pending_crash.take();

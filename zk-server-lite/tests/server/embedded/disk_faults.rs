@@ -306,27 +306,12 @@ fn fs_d8_acknowledged_writes_are_recovered_after_log_fills_disk(mode: Mode) {
         assert!(has_all(client), "{crash:?}")
     });
 
-    // If the disk is still full, the restarted server fails on its first write, which happens when
-    // a client creates a session. A member fails earlier, when it writes the new epoch.
+    // If the disk is still full, the server cannot update its manifest, and does not start.
     disk.memory.set_capacity(Some(0));
-    let server = data_dir.start(&disk);
-    if mode == Mode::Standalone {
-        let mut client = RawConnection::open(server.addr().unwrap()).unwrap();
-        client
-            .send_attach(10_000, zk_proto::SessionId(0), &[0; 16])
-            .unwrap();
-        assert!(
-            client.reply().is_none(),
-            "the server created a session without logging it"
-        );
-    }
-    data_dir.wait_for_failure(server);
-    // The server recovers once space is available.
+    let error = data_dir.try_start(&disk, |_| ()).err().unwrap();
+    assert!(error.to_string().contains(&disk_full), "{error}");
     disk.memory.set_capacity(None);
-    let server = data_dir.start(&disk);
-    let mut client = server.client();
-    assert!(has_all(&mut client));
-    client.create_ok("/n/after", b"", 0);
+    assert!(has_all(&mut data_dir.start(&disk).client()));
 }
 
 fn fs_d8_first_start_fails_on_full_disk_and_succeeds_once_space_is_free(mode: Mode) {

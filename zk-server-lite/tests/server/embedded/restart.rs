@@ -76,6 +76,8 @@ impl DataDirectory {
         for (_, path) in others.iter().chain(&self.files("log.")) {
             std::fs::remove_file(path).unwrap();
         }
+        // With `forceSync=no`, the manifest does not know about the lost log either.
+        std::fs::remove_file(path.with_file_name("txnLogState")).unwrap();
         std::fs::rename(&newest.1, path).unwrap();
     }
 }

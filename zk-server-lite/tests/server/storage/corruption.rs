@@ -7,7 +7,9 @@ use std::path::Path;
 
 use zk_proto::Zxid;
 use zk_server_lite::storage::memory::{CrashMode, MemoryDisk};
-use zk_server_lite::storage::{Compression, Corruption, Disk, LogReader, StorageError};
+use zk_server_lite::storage::{
+    Compression, Corruption, Disk, LogReader, RecoveryWarning, StorageError,
+};
 
 use super::support::{Model, create, initialized_disk, open_log, recover_model, write_snapshot};
 
@@ -87,7 +89,7 @@ fn fs_d2_earlier_entries_are_recovered_if_log_is_truncated_at_any_byte() {
 }
 
 #[test]
-fn fs_d4_bit_flip_in_log_fails_recovery() {
+fn fs_d4_bit_flip_in_any_log_entry_fails_recovery() {
     let path = Path::new("/log/log.1");
     let original = disk_with_log(4);
     let bytes = original.content(path).unwrap();
@@ -108,6 +110,14 @@ fn fs_d4_bit_flip_in_log_fails_recovery() {
             }
             // The header's version and dbid fields are never read.
             Ok((_, model)) if (4..16).contains(&byte) => assert_eq!(model, intact),
+            // Every entry is still there.
+            Ok((recovered, model)) if byte < 4 => {
+                assert!(matches!(
+                    recovered.warnings[..],
+                    [RecoveryWarning::CorruptLog { .. }]
+                ));
+                assert_eq!(model, intact);
+            }
             other => panic!("bit {bit}: {other:?}"),
         }
     }
@@ -326,5 +336,6 @@ fn torn_entry_full_of_fake_headers_does_not_slow_recovery() {
         data.extend([b'B'; 4]);
     }
     let disk = disk_with_torn_entry(&data, |entry| entry[..1024].fill(0));
-    assert_eq!(recover_model(&disk).unwrap().0.last_zxid, Zxid(1));
+    let result = recover_model(&disk);
+    assert!(matches!(result, Err(StorageError::Corrupt { .. })));
 }

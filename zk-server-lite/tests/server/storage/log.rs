@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use testkit::wait::wait_until;
 use zk_proto::{SessionId, Zxid};
-use zk_server_lite::storage::memory::CrashMode;
+use zk_server_lite::storage::memory::{CrashMode, MemoryDisk};
 use zk_server_lite::storage::{
     Compression, DataDir, Disk, EpochFiles, LogOptions, LogReader, RealDisk, RecoverOptions,
     StorageError, TxnLog, open_session_secret, purge,
