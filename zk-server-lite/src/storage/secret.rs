@@ -40,7 +40,7 @@ pub fn open_session_secret(disk: &dyn Disk, dir: &Path) -> Result<Secret, Storag
             .map(Secret::from)
             .map_err(|_| StorageError::Malformed {
                 file: path,
-                expected: "a 32-byte secret",
+                expected: "a 32-byte secret; deleting the file only ends all sessions",
             }),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let secret = random_session_secret()
