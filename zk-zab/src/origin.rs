@@ -28,7 +28,7 @@ impl EnsembleId {
         Self(random & !1 | u64::from(started_empty))
     }
 
-    pub(crate) fn started_empty(self) -> bool {
+    fn started_empty(self) -> bool {
         self.0 & 1 == 1
     }
 }
@@ -74,6 +74,12 @@ impl Origin {
             Self::Ensemble(id) => Some(id),
             Self::Unknown | Self::Standalone => None,
         }
+    }
+
+    /// Returns whether this is an ensemble that started without data, so that data without its id
+    /// is probably foreign (O6, O7).
+    pub(crate) fn started_empty(self) -> bool {
+        self.id().is_some_and(EnsembleId::started_empty)
     }
 
     /// Returns whether the two histories are certainly unrelated (O3).

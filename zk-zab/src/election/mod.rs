@@ -22,7 +22,7 @@ use zk_proto::quorum::{Notification, PeerState, ServerId, Vote};
 
 use crate::epoch::Epoch;
 use crate::membership::Membership;
-use crate::origin::{EnsembleId, Extension, FOREIGN_HISTORY_REMEDY, Origin};
+use crate::origin::{Extension, FOREIGN_HISTORY_REMEDY, Origin};
 use crate::quorum_config::{decode_config, peek_version};
 use peer_configs::PeerConfigs;
 use reports::Reports;
@@ -130,6 +130,8 @@ pub struct Election {
     /// How long each election ignores votes for the suspects.
     suspicion_time: Duration,
     candidate: Candidate,
+    /// Whether this member has had a leader since it started, so that its history is the ensemble's.
+    has_synced: bool,
     reports: Reports,
     /// The earliest time for the next log message about conflicting histories.
     next_conflict_log: Duration,
@@ -182,6 +184,7 @@ impl Election {
             suspects: BTreeSet::new(),
             suspicion_time: Duration::ZERO,
             candidate: Candidate::default(),
+            has_synced: false,
             reports: Reports::default(),
             next_conflict_log: Duration::ZERO,
             looking: LookingState::default(),
@@ -251,6 +254,7 @@ impl Election {
             self.vote.peer_epoch = epoch.into();
             self.suspects.clear();
             self.was_premature = false;
+            self.has_synced = true;
         }
     }
 
@@ -396,6 +400,7 @@ impl Election {
         let has_accepted_vote = notification.state != PeerState::Looking
             && self.looking.initial_vote == Some(notification.vote)
             && self.round == notification.round
+            && self.reports.origin(from) == extension.origin
             && !is_foreign;
         if !has_accepted_vote && self.membership.committed.is_voter(from) {
             self.reports.insert(from, notification, !is_first);
@@ -413,15 +418,12 @@ impl Election {
         if is_foreign || self.is_foreign(notification.vote.leader) {
             return self.try_finalize(now);
         }
-        if self.is_unrelated_leader(notification) {
-            return self.log_conflict(now, from, extension.origin);
-        }
         self.looking.resend_interval = MIN_NOTIFICATION_INTERVAL;
         self.looking.resend_at = now.saturating_add(MIN_NOTIFICATION_INTERVAL);
         match notification.state {
             PeerState::Looking => {
                 self.on_looking_vote(from, notification);
-                if is_first && self.candidate.may_have_lost_log {
+                if is_first && self.may_have_lost_log() {
                     // C5: the first notification on a connection may be stale.
                     self.probe(from);
                 }
@@ -519,7 +521,7 @@ impl Election {
         {
             return None;
         }
-        if !own.may_have_lost_log {
+        if !self.may_have_lost_log() {
             return Some(own.vote(self.my_id));
         }
         // E13: abstain, except under L2 and L3. Starting from the newest history ensures that this
@@ -575,7 +577,7 @@ impl Election {
         if std::mem::replace(&mut self.looking.initial_vote, vote) == vote {
             return self.log_abstention(now);
         }
-        if let Some(vote) = vote.filter(|_| self.candidate.may_have_lost_log) {
+        if let Some(vote) = vote.filter(|_| self.may_have_lost_log()) {
             self.log_vote_without_log(vote);
         }
         self.round = self.round.max(self.reports.max_round()) + 1;
@@ -599,14 +601,11 @@ impl Election {
         self.candidate.origin.conflicts_with(origin)
     }
 
-    /// Returns whether this member has no id, and `notification` names a leader that started from
-    /// nothing and has not reached this member's epoch (O6).
-    fn is_unrelated_leader(&self, notification: &Notification) -> bool {
-        let leader_id = self.reports.origin(notification.vote.leader).id();
-        notification.state != PeerState::Looking
-            && self.candidate.origin == Origin::Unknown
-            && leader_id.is_some_and(EnsembleId::started_empty)
-            && notification.vote.peer_epoch < self.candidate.epoch.into()
+    /// Returns whether this member's history must not decide an election, because it may be
+    /// incomplete (E13) or foreign (O6).
+    fn may_have_lost_log(&self) -> bool {
+        self.candidate.may_have_lost_log
+            || !self.has_synced && self.reports.is_unproven(&self.candidate)
     }
 
     /// Logs why a member that may have lost its log has started to vote (L2, L3).
@@ -636,7 +635,7 @@ impl Election {
 
     /// Logs periodically what a voter that may have lost its log is waiting for.
     fn log_abstention(&mut self, now: Duration) {
-        let is_waiting = self.candidate.may_have_lost_log
+        let is_waiting = self.may_have_lost_log()
             && self.membership.committed.is_voter(self.my_id)
             && self.looking.initial_vote.is_none()
             && self.looking.bootstrap_at.is_none();
@@ -647,6 +646,14 @@ impl Election {
         let absent = self
             .reports
             .absent_voters(&self.membership.committed, self.my_id);
+        if !self.candidate.may_have_lost_log {
+            return tracing::warn!(
+                sid = self.my_id.0,
+                "not voting, because this server's data has no ensemble id and may be foreign; it \
+                 is replaced once the others have a leader (absent voters: {absent:?}). If the data \
+                 is this ensemble's, copy version-2/ensembleId from another member and restart"
+            );
+        }
         let remedy = match (absent.is_empty(), self.membership.strict_bootstrap) {
             (false, _) => format!("start the voters {absent:?}. If they cannot return"),
             (true, true) => "zkServerLite.strictBootstrap is enabled. If the data is gone".into(),
@@ -781,7 +788,7 @@ impl Election {
             // D3: the leader needs only a quorum of its own configuration. That may consist of
             // servers unknown to this member, so it also counts itself if its log is intact.
             Some(config) => {
-                let is_intact = !self.candidate.may_have_lost_log;
+                let is_intact = !self.may_have_lost_log();
                 config.is_quorum(is_supporter)
                     || self
                         .membership
@@ -807,7 +814,7 @@ impl Election {
     /// Returns `false` if `vote` is for this member, but this member must not lead. Its peers may
     /// still be voting for a history that it has lost.
     fn may_accept(&self, vote: Vote) -> bool {
-        let is_intact = self.looking.initial_vote.is_some() && !self.candidate.may_have_lost_log;
+        let is_intact = self.looking.initial_vote.is_some() && !self.may_have_lost_log();
         vote.leader != self.my_id || is_intact || self.looking.initial_vote == Some(vote)
     }
 
@@ -874,7 +881,7 @@ impl Election {
         // R7: a non-voter repeats the best vote it has seen, which counts in a pending
         // configuration. It must not do so if it may have lost its log.
         let may_count = self.membership.committed.is_voter(self.my_id)
-            || self.membership.reconfig_enabled && self.candidate.may_have_lost_log;
+            || self.membership.reconfig_enabled && self.may_have_lost_log();
         let vote = if is_abstaining && may_count {
             Vote {
                 leader: self.my_id,
@@ -887,7 +894,7 @@ impl Election {
         let extension = Extension {
             origin: self.candidate.origin,
             position: Some((self.candidate.epoch, self.candidate.last_zxid)),
-            may_have_lost_log: self.candidate.may_have_lost_log,
+            may_have_lost_log: self.may_have_lost_log(),
         };
         Notification {
             state: self.state,

@@ -100,6 +100,16 @@ impl Reports {
         }
     }
 
+    /// Returns whether `own` has a history but no id, although a connected voter has the id of an
+    /// ensemble that started empty (O6).
+    pub(super) fn is_unproven(&self, own: &Candidate) -> bool {
+        // A crash during the first sync leaves an epoch without an id, but rarely a later one.
+        let has_history =
+            |it: &Report| own.last_zxid != Zxid(0) || it.history.peer_epoch < own.epoch.into();
+        let doubts = |it: &Report| it.is_connected && it.origin.started_empty() && has_history(it);
+        own.origin == Origin::Unknown && self.0.values().any(doubts)
+    }
+
     /// Returns the voters that are known to be LOOKING now.
     fn present(&self) -> impl Iterator<Item = (ServerId, &Report)> {
         let reports = self.0.iter().map(|(voter, report)| (*voter, report));

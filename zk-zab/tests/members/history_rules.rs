@@ -1,4 +1,4 @@
-//! Tests for the rules about lost histories (L1 to L4) and their origin (O1 to O6).
+//! Tests for the rules about lost histories (L1 to L4) and their origin (O1 to O7).
 
 use std::time::Duration;
 
@@ -436,13 +436,74 @@ fn o5_member_without_id_does_not_choose_between_conflicting_histories() {
     }
 }
 
-#[test]
-fn o6_member_without_id_does_not_unseat_leader_of_an_earlier_epoch() {
-    let mut world = World::with_history(3);
-    let disk = Disk {
+fn foreign_disk_without_id() -> Disk {
+    Disk {
         ensemble_id: None,
         ..foreign_disk()
+    }
+}
+
+#[test]
+fn o6_member_without_id_is_not_elected_and_gets_the_ensembles_history() {
+    let without_txns = Disk {
+        log: Vec::new(),
+        ..foreign_disk_without_id()
     };
-    world.replace_disk(0, disk);
-    world.assert_stays_out(0);
+    for disk in [foreign_disk_without_id(), without_txns] {
+        let mut world = World::with_history(3);
+        (0..3).for_each(|index| world.crash(index));
+        world.replace_disk(0, disk);
+        world.start_each(&[0, 1]);
+        world.run_for(LONG);
+        assert_eq!(world.serving(), NONE);
+        world.start(2);
+        world.commit();
+        world.run_until_serving(3);
+        assert!(world.servers.iter().all(|it| it.replica.len() == 2));
+        assert_eq!(world.ids(), [world.ids()[2]; 3]);
+    }
+}
+
+#[test]
+fn o6_majority_without_id_keeps_its_writes_if_the_only_holder_of_the_id_lags() {
+    let mut world = World::with_history(3);
+    world.crash(0);
+    world.commit();
+    for index in 1..3 {
+        world.crash(index);
+        world.servers[index].disk.ensemble_id = None;
+    }
+    world.start_each(&[0, 1, 2]);
+    world.run_until_serving(3);
+    assert!(world.servers.iter().all(|it| it.replica.len() == 2));
+}
+
+#[test]
+fn o6_member_that_has_synced_from_an_apache_leader_votes_without_an_id() {
+    let mut world = World::with_history(3);
+    (0..3).for_each(|index| world.crash(index));
+    world.servers[0].disk.ensemble_id = None;
+    world.servers[2].is_apache = true;
+    world.start_each(&[1, 2]);
+    world.commit();
+    world.start(0);
+    world.run_until_serving(3);
+    assert_eq!(world.ids()[0], None);
+    world.crash(2);
+    world.commit();
+    assert_eq!(world.serving(), [0, 1]);
+}
+
+#[test]
+fn o7_id_is_stored_only_after_the_history_and_the_epoch() {
+    let mut harness = Harness::follower(recovered(1..3));
+    let extension = Bytes::from_static(b"zk-zab 1 id=a1");
+    let info = QuorumMessage::LeaderInfo(zxid(2, 0), LearnerInfo::PROTOCOL, extension);
+    harness.recv(info);
+    assert_eq!(harness.recv(QuorumMessage::Snap(zxid(1, 7))), [""; 0]);
+    harness.snapshot_received();
+    harness.drain_outputs();
+    let outputs = harness.recv(QuorumMessage::NewLeader(zxid(2, 0), Bytes::new()));
+    assert_eq!(outputs[0], "writes currentEpoch 2");
+    assert!(outputs[1].ends_with("00a1"), "{outputs:?}");
 }

@@ -187,6 +187,25 @@ fn p6_leader_steps_down_if_a_learner_has_accepted_a_later_epoch() {
 }
 
 #[test]
+fn p6_non_voter_with_later_epoch_is_rejected() {
+    let mut harness = leader();
+    assert_eq!(harness.connect_learner(7, 5, b"").1, ["closes connection"]);
+    assert_eq!(harness.member.role(), Role::Leading(Epoch(2)));
+}
+
+#[test]
+fn p5_non_voter_learns_the_epoch_only_once_it_is_established() {
+    let mut harness = Harness::leader(recovered(1..4));
+    harness.connect_learner(7, 1, b"");
+    let (voter, outputs) = harness.connect_learner(1, 1, b"");
+    assert_eq!(outputs, ["writes acceptedEpoch 2", "LEADERINFO 2:0"]);
+    assert_eq!(harness.connect_learner(8, 1, b"").1, [""; 0]);
+    let outputs = harness.recv_on(voter, QuorumMessage::AckEpoch(zxid(1, 3), Some(1)));
+    let is_leader_info = |output: &&String| output.contains("LEADERINFO");
+    assert_eq!(outputs.iter().filter(is_leader_info).count(), 2);
+}
+
+#[test]
 fn p9_extension_marker_is_sent_only_to_zk_zab_learners() {
     let mut harness = leader();
     assert_eq!(

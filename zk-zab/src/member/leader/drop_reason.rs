@@ -35,6 +35,11 @@ pub(super) enum DropReason {
     #[error("the learner's acceptedEpoch {accepted} is out of range")]
     EpochOutOfRange { accepted: Epoch },
     #[error(
+        "the learner is not a voter and has accepted the later epoch {accepted}; stop it, move the \
+         version-2 directories out of its dataDir and dataLogDir, and restart it"
+    )]
+    LaterEpoch { accepted: Epoch },
+    #[error(
         "ACKEPOCH reports a more recent history than the leader's: currentEpoch {current}, last \
          zxid {last_zxid}"
     )]

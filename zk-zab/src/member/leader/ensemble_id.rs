@@ -21,7 +21,7 @@ impl Leader {
         is_first.then(|| EnsembleId::new(core.ensemble_id_seed, durable.last_zxid == Zxid(0)))
     }
 
-    /// Assigns the ensemble id if that is safe, and sends it to the synced learners that lack it.
+    /// Assigns the ensemble id if that is safe, and sends it to the learners that lack it.
     pub(super) fn distribute_ensemble_id(&mut self, core: &mut Core) {
         if self.stage != Stage::Broadcasting {
             return;
@@ -31,7 +31,11 @@ impl Leader {
             return;
         };
         core.adopt_ensemble_id(id);
-        for conn_id in self.conn_ids_where(|state| state >= LearnerState::Synced) {
+        // O6: a learner that logs a transaction before it has the id could not vote. No packet can
+        // interrupt a snapshot, so that learner gets the id once it is synced.
+        let can_receive =
+            |state| !matches!(state, LearnerState::New | LearnerState::SendingSnapshot(_));
+        for conn_id in self.conn_ids_where(can_receive) {
             let learner = &self.learners[&conn_id];
             if learner.has_extensions && learner.ensemble_id != Some(id) {
                 self.send_leader_info(core, conn_id);

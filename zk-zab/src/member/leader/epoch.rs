@@ -41,6 +41,7 @@ impl Leader {
             .expect("`on_message` found the learner");
         learner.id = Some(info.id);
         learner.config_version = Zxid(info.config_version.unwrap_or(0));
+        let is_ahead = self.stage > Stage::AwaitFollowerInfo && accepted_epoch > self.epoch;
         let rejection = match learner.config_version {
             // P4: this leader may not be using the right quorums.
             Zxid(version) if version > core.known_version().0 => {
@@ -54,19 +55,21 @@ impl Leader {
             _ if accepted_epoch >= Epoch::MAX => Some(DropReason::EpochOutOfRange {
                 accepted: accepted_epoch,
             }),
+            // P6: no quorum needs a non-voter, so it is not worth an election.
+            _ if is_ahead && !core.is_voter(Some(info.id)) => Some(DropReason::LaterEpoch {
+                accepted: accepted_epoch,
+            }),
             _ => None,
         };
         if let Some(reason) = rejection {
             self.disconnect(core, conn_id, reason);
             return Ok(());
         }
-        if self.stage > Stage::AwaitFollowerInfo && accepted_epoch > self.epoch {
-            // P6: this learner has accepted a later epoch and can never join ours. Step down so
-            // that a new epoch can start. The others may form that epoch without the learner, so
-            // adopt a voter's epoch, or each election would close the gap by only one.
-            if core.is_voter(Some(info.id)) {
-                core.write(Write::AcceptedEpoch(accepted_epoch));
-            }
+        if is_ahead {
+            // P6: this voter can never join our epoch. Step down so that a new one can start. The
+            // others may form it without the voter, so adopt the voter's epoch, or each election
+            // would close the gap by only one.
+            core.write(Write::AcceptedEpoch(accepted_epoch));
             return Err(EndReason::LearnerHasLaterEpoch {
                 learner: info.id,
                 accepted: accepted_epoch,
@@ -78,13 +81,31 @@ impl Leader {
         learner.has_extensions = extension.is_some();
         learner.ensemble_id = theirs.id();
         // O7: its zxids may match ours by coincidence, so its history cannot be the base of a DIFF.
-        learner.has_unproven_history = learner.has_extensions
-            && theirs == Origin::Unknown
-            && ours.id().is_some_and(|id| id.started_empty());
-        if self.stage > Stage::AwaitFollowerInfo {
+        learner.has_unproven_history =
+            learner.has_extensions && theirs == Origin::Unknown && ours.started_empty();
+        if self.stage >= Self::leader_info_stage(core, Some(info.id)) {
             self.send_leader_info(core, conn_id);
         }
         Ok(())
+    }
+
+    /// Returns the first stage in which learner `id` is sent LEADERINFO.
+    ///
+    /// P5: a non-voter that accepted the epoch of a failed attempt could be ahead of the next leader.
+    fn leader_info_stage(core: &Core, id: Option<ServerId>) -> Stage {
+        match core.is_voter(id) {
+            true => Stage::AwaitAckEpoch,
+            false => Stage::AwaitNewLeaderAck,
+        }
+    }
+
+    /// Sends LEADERINFO to the learners that have been waiting for the current stage.
+    pub(super) fn announce_epoch(&mut self, core: &mut Core) {
+        for conn_id in self.conn_ids_where(|state| state == LearnerState::Identified) {
+            if self.stage == Self::leader_info_stage(core, self.learners[&conn_id].id) {
+                self.send_leader_info(core, conn_id);
+            }
+        }
     }
 
     pub(super) fn send_leader_info(&mut self, core: &mut Core, conn_id: QuorumConnId) {

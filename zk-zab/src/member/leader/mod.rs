@@ -343,9 +343,7 @@ impl Leader {
                     self.epoch = max_accepted.unwrap_or_default().next();
                     core.write(Write::AcceptedEpoch(self.epoch));
                     self.stage = Stage::AwaitAckEpoch;
-                    for conn_id in self.conn_ids_where(|state| state == LearnerState::Identified) {
-                        self.send_leader_info(core, conn_id);
-                    }
+                    self.announce_epoch(core);
                 }
                 // P2: the epoch is established once a quorum has accepted it. Learners that had
                 // accepted it on an earlier connection do not count. The leader writes its
@@ -358,6 +356,7 @@ impl Leader {
                     core.write(Write::CurrentEpoch(self.epoch));
                     core.mark_log_complete();
                     self.stage = Stage::AwaitNewLeaderAck;
+                    self.announce_epoch(core);
                     self.sync_waiting_learners(core);
                 }
                 Stage::AwaitNewLeaderAck

@@ -366,19 +366,18 @@ impl Learner {
                 self.leader_ensemble_id = self.check_origin(core, &extension)?;
                 self.on_leader_info(core, Epoch::of(epoch))
             }
-            // O1: a leader repeats LEADERINFO to announce an id that it has just assigned.
+            // A leader repeats LEADERINFO to announce an id that it has just assigned (O1), or its
+            // configurations (R6).
             (QuorumMessage::LeaderInfo(.., extension), stage)
-                if self.leader_has_extensions && stage >= SyncStage::AwaitUpToDate =>
+                if self.leader_has_extensions && stage >= SyncStage::AwaitSyncMode =>
             {
-                if let Some(id) = self.check_origin(core, &extension)? {
-                    core.adopt_ensemble_id(id);
+                self.leader_ensemble_id = self.check_origin(core, &extension)?;
+                self.store_ensemble_id(core);
+                match stage < SyncStage::AwaitUpToDate {
+                    true => self.on_announced_configs(core, &extension),
+                    false => Ok(()),
                 }
-                Ok(())
             }
-            (
-                QuorumMessage::LeaderInfo(.., extension),
-                SyncStage::AwaitSyncMode | SyncStage::AwaitNewLeader,
-            ) if self.leader_has_extensions => self.on_announced_configs(core, &extension),
             (
                 message @ (QuorumMessage::Diff(_)
                 | QuorumMessage::Trunc(_)
@@ -481,6 +480,15 @@ impl Learner {
         Ok(theirs.id())
     }
 
+    /// Stores the leader's id, unless it could end up labeling another history (O7).
+    fn store_ensemble_id(&self, core: &mut Core) {
+        if let Some(id) = self.leader_ensemble_id
+            && (self.stage >= SyncStage::AwaitUpToDate || core.history.last_zxid() == Zxid(0))
+        {
+            core.adopt_ensemble_id(id);
+        }
+    }
+
     /// Handles the epoch that the leader proposes in LEADERINFO (P7).
     ///
     /// The learner accepts an epoch that is later than its `acceptedEpoch`, and rejects an earlier
@@ -532,9 +540,7 @@ impl Learner {
             // sync, it must not win an election with a partial history.
             core.write(Write::MayHaveLostLog(true));
         }
-        if let Some(id) = self.leader_ensemble_id {
-            core.adopt_ensemble_id(id);
-        }
+        self.store_ensemble_id(core);
         match message {
             QuorumMessage::Snap(last_zxid) => self.stage = SyncStage::AwaitSnapshot(last_zxid),
             // We reported an empty log, so the leader resends its history from the start.
@@ -667,8 +673,8 @@ impl Learner {
 
     /// Handles NEWLEADER.
     ///
-    /// The learner persists the leader's history and then the new epoch. It sends the ACK once both
-    /// writes are durable (H12).
+    /// The learner persists the leader's history, the new epoch and the ensemble id, in that order.
+    /// It sends the ACK once all of them are durable (H12).
     fn on_new_leader(
         &mut self,
         core: &mut Core,
@@ -686,9 +692,10 @@ impl Learner {
         if core.disk.planned().current_epoch < self.epoch {
             core.write(Write::CurrentEpoch(self.epoch));
         }
+        self.stage = SyncStage::AwaitUpToDate;
+        self.store_ensemble_id(core);
         core.mark_log_complete();
         self.queue_ack(core, QuorumMessage::Ack(epoch));
-        self.stage = SyncStage::AwaitUpToDate;
         // Also acknowledge the uncommitted proposals that arrived before NEWLEADER.
         let uncommitted: Vec<_> = core
             .history
