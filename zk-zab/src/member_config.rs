@@ -1,6 +1,7 @@
 //! The `server.N` line of a configuration.
 
 use std::fmt;
+use std::net::IpAddr;
 
 use zk_proto::quorum::ServerId;
 
@@ -42,6 +43,7 @@ impl MemberConfig {
     /// Of several addresses separated by `|`, only the first is kept.
     #[must_use]
     pub fn parse(id: i64, value: &str) -> Option<Self> {
+        let value = value.trim_end_matches(';');
         let (addresses, client_address) = match value.split_once(';') {
             Some((addresses, client)) => {
                 let (host, port) = split_host(client).unwrap_or(("0.0.0.0", client));
@@ -107,23 +109,39 @@ impl MemberConfig {
         is_wildcard(&self.host)
     }
 
-    /// Returns whether the ports are nonzero and differ from each other.
-    pub(crate) fn has_valid_ports(&self) -> bool {
-        let peers = [self.quorum_port, self.election_port];
-        let is_free = |port: &u16| *port != 0 && !peers.contains(port);
-        !peers.contains(&0)
-            && peers[0] != peers[1]
-            && self.client_address.iter().all(|(_, port)| is_free(port))
-    }
-
-    /// Returns the addresses that this member binds, other than port 0.
-    pub(crate) fn addresses(&self) -> impl Iterator<Item = (&str, u16)> {
-        let client = self.client_address.iter().map(|(host, port)| {
-            let host = if is_wildcard(host) { &self.host } else { host };
-            (&**host, *port)
-        });
+    /// Returns the addresses in this line, other than those with port 0.
+    fn addresses(&self) -> impl Iterator<Item = (&str, u16)> {
+        let client = self
+            .client_address
+            .iter()
+            .map(|(host, port)| (&**host, *port));
         let peers = [self.quorum_port, self.election_port].map(|port| (&*self.host, port));
         client.chain(peers).filter(|(_, port)| *port != 0)
+    }
+
+    /// Returns whether the two lines have a common address. As in Apache ZooKeeper, wildcard and
+    /// loopback addresses do not count.
+    pub(crate) fn shares_remote_address_with(&self, other: &Self) -> bool {
+        let is_loopback = |host: &str| {
+            host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+        };
+        let mut remote = (self.addresses()).filter(|it| !is_wildcard(it.0) && !is_loopback(it.0));
+        remote.any(|address| other.addresses().any(|it| it == address))
+    }
+
+    /// Returns why this line may not work in a configuration with `members`, which include it.
+    #[must_use]
+    pub fn warning(&self, members: &[Self]) -> Option<&'static str> {
+        let same_host = members.iter().filter(|it| it.host == self.host);
+        let ports: Vec<_> = same_host.flat_map(Self::addresses).map(|it| it.1).collect();
+        let is_reused = |(_, port)| ports.iter().filter(|it| **it == port).count() > 1;
+        if self.has_wildcard_host() {
+            Some("has a wildcard host, which only members on the same machine can reach")
+        } else if (self.quorum_port == 0) != (self.election_port == 0) {
+            Some("has port 0, which no member can reach")
+        } else {
+            (self.addresses().any(is_reused)).then_some("has a port that its host uses twice")
+        }
     }
 }
 

@@ -150,23 +150,19 @@ impl Membership {
         if config.members().len() > MAX_MEMBERS {
             return Err(ReconfigError::TooManyMembers);
         }
+        // A transport that addresses peers by id has no ports.
         let has_ports = current.members().iter().any(|it| it.quorum_port != 0);
-        let mut owners = BTreeMap::new();
-        for member in config.members() {
-            let is_changed = |id| config.member(id) != current.member(id);
-            if is_changed(member.id) && (member.id.0 < 0 || has_ports && !member.has_valid_ports())
-            {
+        let members = config.members();
+        for member in (members.iter()).filter(|it| current.member(it.id) != Some(it)) {
+            if member.id.0 < 0 || has_ports && member.quorum_port == member.election_port {
                 return Err(ReconfigError::BadMember);
             }
-            if is_changed(member.id) && member.has_wildcard_host() {
-                return Err(ReconfigError::WildcardHost(member.id));
-            }
-            for address in member.addresses() {
-                if let Some(other) = owners.insert(address, member.id)
-                    && (is_changed(other) || is_changed(member.id))
-                {
-                    return Err(ReconfigError::DuplicateAddress(other, member.id));
-                }
+            let mut others = members.iter().filter(|it| it.id != member.id);
+            // Like Apache ZooKeeper, check only an incremental change.
+            if request.new_members.as_str().is_none()
+                && let Some(other) = others.find(|it| it.shares_remote_address_with(member))
+            {
+                return Err(ReconfigError::DuplicateAddress(other.id, member.id));
             }
         }
         Ok(config)
@@ -209,12 +205,11 @@ pub enum ReconfigError {
     #[error("a server id is not a number")]
     BadId,
     /// A member's line is malformed or incomplete.
-    #[error("each member needs three different ports, as in server.4=host:2888:3888;2181")]
+    #[error(
+        "each member needs a non-negative id and three ports, as in server.4=host:2888:3888;2181"
+    )]
     BadMember,
-    /// This member's peers could not connect to it.
-    #[error("server.{0} has a wildcard host; use its real host and quorumListenOnAllIPs=true")]
-    WildcardHost(ServerId),
-    /// Two ports of these members, which may be the same, have the same address.
+    /// These two members have a common address.
     #[error("a port of server.{0} has the same address as a port of server.{1}")]
     DuplicateAddress(ServerId, ServerId),
     /// The request is incremental, but the ensemble has groups.

@@ -31,7 +31,7 @@ async fn our_leader_reconfigures_apache_members_over_tls() {
     DynamicEnsemble::grow_shrink_and_restart(&settings, Some(&apache), kinds).await;
 }
 
-async fn check_rejections(kind: Kind) {
+async fn check_validation(kind: Kind) {
     use ErrorCode as E;
     let apache = Distribution::from_env().unwrap();
     let mut ensemble = DynamicEnsemble::start("", Some(&apache), &[kind; 2], 1).await;
@@ -63,18 +63,28 @@ async fn check_rejections(kind: Kind) {
             "request {index}"
         );
     }
-    if kind == Process {
-        // Apache accepts these, although the member could not be reached or restarted.
-        for line in ["server.2=a:1:0:observer;3", "server.2=a:1:2:observer;b:1"] {
-            let error = join(line).await.unwrap_err();
-            assert_eq!(error.code(), Some(E::BAD_ARGUMENTS), "{line}");
-        }
-    }
     assert_eq!(admin.get_config().await.unwrap(), before);
+
+    let own = ensemble.ensemble.cluster().server_line(0, "participant");
+    let admin = &ensemble.client;
+    let whole = format!("{own},{duplicate},server.4=127.0.0.1:6:7:observer;");
+    admin.reconfig().members(whole).await.unwrap();
+    for lines in [
+        "server.100=0.0.0.0:2888:3888:observer;0.0.0.0:2181",
+        "server.5=192.0.2.2:1:0:observer;1",
+        "server.6=192.0.2.3:1:2:observer;3,server.7=192.0.2.3:4:5:observer;3",
+        "server.8=127.0.0.1:1:2:observer;3,server.9=127.0.0.1:1:2:observer;3",
+    ] {
+        let result = admin.reconfig().joining(lines).await;
+        result.unwrap_or_else(|error| panic!("{kind:?}, {lines}: {error}"));
+    }
+    ensemble.ensemble.kill(0).await;
+    ensemble.ensemble.start_member(0, kind).await;
+    ensemble.ensemble.wait_all_serving().await;
 }
 
 #[tokio::test]
 #[ignore = "needs Apache ZooKeeper"]
-async fn invalid_reconfig_gets_the_same_error_from_both_servers() {
-    tokio::join!(check_rejections(Apache), check_rejections(Process));
+async fn both_servers_accept_and_reject_the_same_reconfigs() {
+    tokio::join!(check_validation(Apache), check_validation(Process));
 }

@@ -255,16 +255,6 @@ impl EnsembleSettings {
         } else {
             Zxid(0)
         };
-        if reconfig_enabled
-            && version == Zxid(0)
-            && let Some(member) = members.iter().find(|it| it.has_wildcard_host())
-        {
-            errors.push(ConfigError::Invalid(format!(
-                "server.{} has a wildcard host, which reconfigEnabled=true would send to the other \
-                 members; use the real host name and set quorumListenOnAllIPs=true",
-                member.id
-            )));
-        }
         let quorum =
             QuorumConfig::new(members, self.groups, &self.weights).unwrap_or_else(|error| {
                 errors.push(ConfigError::Invalid(error.to_string()));

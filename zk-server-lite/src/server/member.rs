@@ -48,6 +48,15 @@ pub(super) fn tcp_peer(
              client may still be using a lock after another client has acquired it"
         );
     }
+    if config.membership.reconfig_enabled
+        && let Some(member) = (config.membership.members()).find(|it| it.has_wildcard_host())
+    {
+        tracing::warn!(
+            "server.{} has a wildcard host, which reconfigEnabled=true sends to the other members; \
+             unless they all run on one machine, use the real host and quorumListenOnAllIPs=true",
+            member.id
+        );
+    }
     if config.session_secret.is_none() {
         tracing::warn!(
             "zkServerLite.sessionSecret is not set, so any client can derive a session's password \

@@ -109,11 +109,19 @@ fn r1_leader_rejects_invalid_requests() {
         prepare(&harness, "5=e:1:2;3", "1,3", -1),
         Err(ErrorCode::NEW_CONFIG_NO_QUORUM)
     );
+    for suspicious in [
+        "4=0.0.0.0:1:2:observer;0.0.0.0:3",
+        "4=d:1:0:observer;1",
+        "4=d:1:2:observer;3,5=d:4:5:observer;3",
+        "4=localhost:1:2:observer;3,5=localhost:1:2:observer;3",
+    ] {
+        let result = prepare(&harness, suspicious, "", -1);
+        assert_eq!(result, Ok(vec![1, 2, 3]), "{suspicious}");
+    }
     for (joining, leaving) in [
         ("", "1,3"),
         ("4=d:1:2", ""),
-        ("4=d:1:2;2", ""),
-        ("4=0.0.0.0:1:2;3", ""),
+        ("-4=d:1:2;3", ""),
         ("4=d\nskipACL yes:1:2;3", ""),
         ("4=d:1:2|e:1:2;3", ""),
         ("4=d:1:2;3,5=d:2:4;5", ""),

@@ -293,11 +293,6 @@ fn invalid_ensemble_config_is_rejected_with_reason() {
             "group.1=1",
             "server.2 must be a participant and belong",
         ),
-        (
-            "1",
-            "reconfigEnabled=true\nserver.3=0.0.0.0:1:2",
-            "server.3 has a wildcard host",
-        ),
         ("1", "group.1=1:x", "numeric server and group ids"),
         ("1", "zkServerLite.sessionSecret=short", "16 characters"),
         (
@@ -419,15 +414,7 @@ fn ensemble_settings_take_effect_only_on_ensemble_members() {
 
 #[test]
 fn malformed_server_lines_are_rejected() {
-    for malformed in [
-        "a",
-        "a:1",
-        "a:1:x",
-        "a:1:2:leader",
-        "a:1:2;3;4",
-        "a:1:2;x",
-        "a:1:2;",
-    ] {
+    for malformed in ["a", "a:1", "a:1:x", "a:1:2:leader", "a:1:2;3;4", "a:1:2;x"] {
         let error = parse_with_base(&format!("server.1={malformed}")).unwrap_err();
         assert!(
             matches!(error.errors(), [ConfigError::InvalidValue { line: 4, .. }]),

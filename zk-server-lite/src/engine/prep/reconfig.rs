@@ -34,6 +34,17 @@ impl Prep {
                 tracing::warn!(session_id = %ctx.session, %error, "rejected a reconfig request");
                 error.code()
             })?;
+        let current = &zab.membership().committed;
+        for member in config.members() {
+            if current.member(member.id) != Some(member)
+                && let Some(warning) = member.warning(config.members())
+            {
+                tracing::warn!(
+                    "accepted a reconfig in which server.{} {warning}",
+                    member.id
+                );
+            }
+        }
         let text = config.with_version(ctx.zxid).to_string();
         node.version = -1;
         node.data_length = text.len() as i64;
