@@ -14,7 +14,7 @@ use crate::config::{ServerConfig, Whitelist};
 use crate::net::client::accept;
 use crate::net::client::auth::Authenticator;
 use crate::runtime::quorum_peer::QuorumPeer;
-use crate::storage::{DataDir, Disk, RealDisk};
+use crate::storage::{DataDir, Disk, RealDisk, VERSION_DIR, check_not_member};
 use crate::sys;
 
 /// A builder for a [`ZkServer`], created by [`ZkServer::builder`].
@@ -283,6 +283,9 @@ impl ZkServerBuilder {
         let Some(dir) = &self.config.data_dir else {
             return Ok(());
         };
+        if self.config.ensemble.is_none() {
+            check_not_member(&*self.disk, &dir.join(VERSION_DIR)).map_err(StartError::Storage)?;
+        }
         DataDir::check(&*self.disk, dir, self.config.data_log_dir.as_deref())
             .map_err(StartError::Storage)
     }

@@ -175,3 +175,19 @@ impl EpochFiles {
 fn temp_name(name: &str) -> String {
     format!("{name}.tmp")
 }
+
+/// Fails if `dir` has the files of an ensemble member.
+///
+/// A standalone server would log its own transactions in the ensemble's epoch, and could later win
+/// an election with them.
+pub(crate) fn check_not_member(disk: &dyn Disk, dir: &Path) -> Result<(), StorageError> {
+    for name in [CURRENT_EPOCH_FILE, ACCEPTED_EPOCH_FILE, "ensembleId"] {
+        let path = dir.join(name);
+        match disk.open(&path, false) {
+            Ok(_) => return Err(StorageError::MemberDirectory { dir: dir.into() }),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+            Err(error) => return Err(StorageError::io("open", &path)(error)),
+        }
+    }
+    Ok(())
+}

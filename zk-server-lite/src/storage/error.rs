@@ -107,6 +107,17 @@ pub enum StorageError {
         /// The misplaced file.
         file: PathBuf,
     },
+    /// A standalone server was given the directory of an ensemble member.
+    #[error(
+        "{} belongs to an ensemble member, so a standalone server does not use it; no data was \
+         changed. Restore the server.N lines. To leave the ensemble for good, delete currentEpoch, \
+         acceptedEpoch and ensembleId from that directory",
+        dir.display()
+    )]
+    MemberDirectory {
+        /// The snapshot directory.
+        dir: PathBuf,
+    },
     /// Another server holds the lock on the data directory.
     #[error("{} is locked by another server process", file.display())]
     Locked {

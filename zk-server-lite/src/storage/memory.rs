@@ -39,6 +39,8 @@ pub struct MemoryDisk {
 #[derive(Debug, Default)]
 struct State {
     dirs: BTreeSet<PathBuf>,
+    /// The files that cannot be replaced.
+    mounts: BTreeSet<PathBuf>,
     /// The current directory entries, including unsynced ones. Each path maps to an index into
     /// `files`.
     names: BTreeMap<PathBuf, usize>,
@@ -82,6 +84,11 @@ impl MemoryDisk {
     #[must_use]
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Makes renames onto `path` fail until the next crash, as they do for a bind-mounted file.
+    pub fn mount(&self, path: &Path) {
+        self.lock().mounts.insert(path.to_owned());
     }
 
     /// Simulates a crash and returns a new disk that contains the surviving data.
@@ -356,6 +363,9 @@ impl Disk for MemoryDisk {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = self.lock();
         state.count_op()?;
+        if state.mounts.contains(to) {
+            return Err(io::ErrorKind::ResourceBusy.into());
+        }
         let id = state.find(from)?;
         state.change_names(from, Some(from.to_owned()), Some((to.to_owned(), id)));
         Ok(())

@@ -42,6 +42,7 @@ pub use compression::Compression;
 pub use disk::{Disk, DiskFile, RealDisk};
 pub(crate) use disk::{read_value, write_value};
 pub use epochs::EpochFiles;
+pub(crate) use epochs::check_not_member;
 pub use error::{Corruption, StorageError};
 pub use layout::DataDir;
 pub use lock::DataDirLock;

@@ -3,6 +3,9 @@
 //! `zoo.cfg.dynamic.next` holds the pending configuration. The committed one is in
 //! `zoo.cfg.dynamic.<version>`, and takes effect when `zoo.cfg` is replaced with a copy that names
 //! that file.
+//!
+//! If `zoo.cfg` cannot be replaced, as when it is a mounted file, a file in the data directory
+//! takes its place from then on.
 
 use std::fmt::Write as _;
 use std::io;
@@ -16,13 +19,15 @@ use zk_zab::{MemberConfig, Membership, QuorumConfig};
 use crate::config::{UNLISTED_KEY, version_of};
 use crate::storage::{Disk, StorageError};
 
+/// The file in the data directory that stands in for a `zoo.cfg` that cannot be replaced.
+const SUBSTITUTE_FILE: &str = "reconfig.cfg";
 const PENDING_SUFFIX: &str = ".dynamic.next";
 const TEMP_SUFFIX: &str = ".tmp";
 
 #[derive(Debug)]
 pub(super) struct ConfigFiles {
     disk: Arc<dyn Disk>,
-    /// The path of `zoo.cfg`.
+    /// The path of `zoo.cfg` or its substitute.
     path: PathBuf,
     my_id: ServerId,
     /// This server's latest line.
@@ -31,10 +36,12 @@ pub(super) struct ConfigFiles {
 }
 
 impl ConfigFiles {
-    /// Updates `membership` with any later configurations that are stored beside `path`.
+    /// Updates `membership` with any later configurations that are stored beside `path`, or in
+    /// `data_dir`.
     pub(super) fn open(
         disk: Arc<dyn Disk>,
         path: PathBuf,
+        data_dir: &Path,
         my_id: ServerId,
         membership: &mut Membership,
     ) -> Result<Self, StorageError> {
@@ -48,28 +55,49 @@ impl ConfigFiles {
         if !membership.reconfig_enabled {
             return Ok(files);
         }
-        files.check_writable().map_err(StorageError::io(
-            "create a file in the directory of",
-            &files.path,
-        ))?;
-        let (_, properties) = files.read_static()?;
+        files.load(membership)?;
+        let substitute = data_dir.join(SUBSTITUTE_FILE);
+        let has_substitute = match files.disk.open(&substitute, false) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => false,
+            file => (file.map(|_| true)).map_err(StorageError::io("open", &substitute))?,
+        };
+        if has_substitute || !files.try_rewrite()? {
+            tracing::warn!(
+                "the membership is kept in {}, because {} could not be replaced; the server.N \
+                 lines of the latter are only the initial membership",
+                substitute.display(),
+                files.path.display()
+            );
+            files.path = substitute;
+            if !has_substitute && files.pending.is_some() {
+                files.set_pending(files.pending.clone())?;
+            }
+            files.replace(&files.path, &files.read_static()?.0)?;
+            files.load(membership)?;
+        }
+        files.remove_superseded(&membership.committed)?;
+        membership.pending.clone_from(&files.pending);
+        Ok(files)
+    }
+
+    /// Reads the pending configuration, and the committed one if it is later than `membership`'s.
+    fn load(&mut self, membership: &mut Membership) -> Result<(), StorageError> {
+        let (_, properties) = self.read_static()?;
         let dynamic = properties.iter().rfind(|it| key(it) == "dynamicConfigFile");
         if let Some(path) = dynamic.map(|property| Path::new(property.value.trim()))
             && version_of(path) > membership.committed.version()
         {
-            let config = files
+            let config = self
                 .read_config(path)
                 .map_err(StorageError::io("read", path))?;
             membership.committed = config.with_version(version_of(path)).into();
         }
-        let path = files.sibling(PENDING_SUFFIX);
-        files.pending = match files.read_config(&path) {
+        let path = self.sibling(PENDING_SUFFIX);
+        self.pending = match self.read_config(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             config => Some(config.map_err(StorageError::io("read", &path))?.into()),
         };
-        files.remove_superseded(&membership.committed)?;
-        membership.pending.clone_from(&files.pending);
-        Ok(files)
+        Ok(())
     }
 
     pub(super) fn set_pending(
@@ -142,12 +170,22 @@ impl ConfigFiles {
         }
     }
 
-    /// Fails early on a read-only directory, and persists the renames of a killed process.
-    fn check_writable(&self) -> io::Result<()> {
-        let temp = self.sibling(TEMP_SUFFIX);
-        self.disk.create(&temp)?;
-        self.disk.remove(&temp)?;
-        self.sync_dir()
+    /// Replaces `zoo.cfg` with the same content, and returns `false` if that is not allowed.
+    ///
+    /// This also persists the renames of a killed process.
+    fn try_rewrite(&self) -> Result<bool, StorageError> {
+        use io::ErrorKind::{PermissionDenied, ReadOnlyFilesystem, ResourceBusy};
+        match self.replace(&self.path, &self.read_static()?.0) {
+            Err(StorageError::Io { source, .. })
+                if [PermissionDenied, ReadOnlyFilesystem, ResourceBusy]
+                    .contains(&source.kind()) =>
+            {
+                // The copy exists only if the rename was the step that failed.
+                let _ = self.disk.remove(&self.sibling(TEMP_SUFFIX));
+                Ok(false)
+            }
+            result => result.map(|()| true),
+        }
     }
 
     fn sibling(&self, suffix: &str) -> PathBuf {
@@ -262,7 +300,44 @@ fn escape(value: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::memory::MemoryDisk;
+    use crate::storage::memory::{CrashMode, MemoryDisk};
+
+    fn open(disk: &MemoryDisk, membership: &mut Membership) -> ConfigFiles {
+        let (disk, path) = (Arc::new(disk.clone()), "/conf/zoo.cfg".into());
+        ConfigFiles::open(disk, path, Path::new("/data"), ServerId(1), membership).unwrap()
+    }
+
+    #[test]
+    fn configurations_survive_restarts_if_zoo_cfg_is_a_mounted_file() {
+        let config = |version| format!("server.1=a:1:2\nversion={version}");
+        let parse = |version| config(version).parse::<QuorumConfig>().unwrap();
+        let start = |disk: &MemoryDisk| {
+            let mut membership = Membership::from(parse(0));
+            membership.reconfig_enabled = true;
+            let files = open(disk, &mut membership);
+            let pending = membership.pending.map(|it| it.version().0);
+            (files, (membership.committed.version().0, pending))
+        };
+        let (disk, path) = (MemoryDisk::new(), Path::new("/conf/zoo.cfg"));
+        for dir in ["/conf", "/data"] {
+            disk.create_dir(Path::new(dir)).unwrap();
+        }
+        disk.put(path, b"server.1=a:1:2");
+        disk.put(
+            Path::new("/conf/zoo.cfg.dynamic.next"),
+            config(9).as_bytes(),
+        );
+        disk.mount(path);
+        assert_eq!(start(&disk).1, (0, Some(9)));
+        let (mut files, versions) = start(&disk);
+        assert_eq!(versions, (0, Some(9)));
+        files.set_pending(None).unwrap();
+        files.set_committed(&parse(7)).unwrap();
+        assert_eq!(start(&disk).1, (7, None));
+        // The mount does not outlast the crash, but the substitute stays in use.
+        assert_eq!(start(&disk.crash(CrashMode::LoseAll)).1, (7, None));
+        assert_eq!(disk.content(path).unwrap(), b"server.1=a:1:2");
+    }
 
     #[test]
     fn removed_client_port_is_kept_only_if_there_is_no_other() {
@@ -271,9 +346,7 @@ mod tests {
             disk.create_dir(Path::new("/conf")).unwrap();
             disk.put(path, settings.as_bytes());
             let old: QuorumConfig = "server.1=a:1:2;3".parse().unwrap();
-            let files =
-                ConfigFiles::open(Arc::new(disk), path.into(), ServerId(1), &mut old.into());
-            let mut files = files.unwrap();
+            let mut files = open(&disk, &mut old.into());
             files
                 .set_committed(&"server.1=a:1:2\nversion=7".parse().unwrap())
                 .unwrap();

@@ -17,7 +17,8 @@ use crate::config::ServerConfig;
 use crate::engine::{Database, SnapshotEncoder};
 use crate::storage::{
     DataDir, Disk, EpochFiles, LogChunkReader, LogOptions, LogState, RecoverOptions,
-    RecoveryReport, StorageError, open_session_secret, read_log_tail, read_value, recover,
+    RecoveryReport, StorageError, check_not_member, open_session_secret, read_log_tail, read_value,
+    recover,
 };
 
 /// The maximum zxid that the server accepts from recovery. A higher value would leave too few zxids
@@ -32,25 +33,15 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// Returns an error if the directory is locked by another server, cannot be read or written, or
-    /// is corrupt.
+    /// Returns an error if the directory is locked by another server, cannot be read or written,
+    /// is corrupt, or belongs to an ensemble member.
     pub fn open_standalone(
         disk: Arc<dyn Disk>,
         data_dir: &Path,
         config: &ServerConfig,
     ) -> Result<(Self, Database, Secret), StorageError> {
         let mut store = Self::lock(disk, data_dir, config)?;
-        if (store
-            .disk()
-            .open(&store.snap_dir().join(ENSEMBLE_ID_FILE), false))
-        .is_ok()
-        {
-            tracing::warn!(
-                path = %store.snap_dir().display(),
-                "running standalone on the data of an ensemble member; if the server.N lines are \
-                 missing by mistake, stop now, because the ensemble will not keep these writes"
-            );
-        }
+        check_not_member(store.disk(), store.snap_dir())?;
         let secret = open_session_secret(store.disk(), store.snap_dir())?;
         let (mut database, report) = store.recover()?;
         let was_repaired = database.finish_standalone_recovery();
@@ -83,7 +74,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// Fails for the same reasons as [`open_standalone`](Self::open_standalone).
+    /// Returns an error if the directory is locked, cannot be read or written, or is corrupt.
     pub fn open_member(
         disk: Arc<dyn Disk>,
         data_dir: &Path,
@@ -101,6 +92,12 @@ impl Store {
         let (base_zxid, tail) =
             read_log_tail(&*disk, store.log_dir(), store.log_start, COMMITTED_LOG_TXNS)?;
         if report.snapshot.is_none() {
+            // Nothing shows that a log without a snapshot is complete, whatever this member's
+            // `snapshot.trust.empty` says.
+            if report.replayed > 0 {
+                log_state.is_lost = true;
+                log_state.store(&*disk, &store.files.dir)?;
+            }
             // Use zxid 0 even if a log was just replayed because of `snapshot.trust.empty`. A
             // snapshot at a later zxid would prevent truncating the log to an earlier point.
             store.write_snapshot(&Database::empty(config.extended_types))?;
@@ -129,8 +126,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// Returns an error if a stored configuration is invalid, or if reconfiguration is enabled and
-    /// the directory is not writable.
+    /// Returns an error if a stored configuration is invalid, or if a disk operation fails.
     pub fn open_config(
         &mut self,
         path: PathBuf,
@@ -138,7 +134,9 @@ impl Store {
         mut membership: Membership,
     ) -> Result<Membership, StorageError> {
         let disk = Arc::clone(&self.files.disk);
-        self.config_files = Some(ConfigFiles::open(disk, path, my_id, &mut membership)?);
+        let data_dir = self.snap_dir().parent().expect("`version-2` has a parent");
+        let files = ConfigFiles::open(disk, path, data_dir, my_id, &mut membership)?;
+        self.config_files = Some(files);
         Ok(membership)
     }
 

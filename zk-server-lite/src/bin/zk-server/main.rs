@@ -221,18 +221,8 @@ fn main() -> ExitCode {
 fn check(arguments: &Arguments, config: ServerConfig) -> ExitCode {
     let dirs = config.data_dir.iter().chain(&config.data_log_dir);
     let dirs = dirs.flat_map(|dir| [dir.clone(), dir.join("version-2")]);
-    let advice = "correct dataDir and dataLogDir, or the directory's owner";
-    let mut errors: Vec<_> = dirs
-        .filter_map(|dir| check_writable(&dir, advice).err())
-        .collect();
+    let mut errors: Vec<_> = dirs.filter_map(|dir| check_writable(&dir).err()).collect();
     errors.dedup();
-    if config.reconfig_enabled
-        && config.ensemble.is_some()
-        && let Some(dir) = config.config_file.as_deref().and_then(Path::parent)
-    {
-        let advice = "reconfigEnabled needs to replace zoo.cfg and create files next to it";
-        errors.extend(check_writable(dir, advice).err());
-    }
     let checked = ZkServerBuilder::from_config(config).check();
     errors.extend(checked.err().map(|error| arguments.describe(&error)));
     for error in &errors {
@@ -246,7 +236,8 @@ fn check(arguments: &Arguments, config: ServerConfig) -> ExitCode {
 }
 
 /// Checks that this user can write to the directory `dir`, or create it.
-fn check_writable(dir: &Path, advice: &str) -> Result<(), String> {
+fn check_writable(dir: &Path) -> Result<(), String> {
+    let advice = "correct dataDir and dataLogDir, or the directory's owner";
     let existing = dir.ancestors().find(|path| path.exists());
     let existing = existing.unwrap_or_else(|| Path::new("."));
     sys::check_writable(existing)

@@ -408,6 +408,7 @@ fn member_recovery_respects_log_dir_and_trust_empty_settings() {
             Write::AcceptedEpoch(Epoch(1)),
             Write::CurrentEpoch(Epoch(1)),
             append(1, 1, "a"),
+            Write::MayHaveLostLog(false),
         ])
         .unwrap();
     store.close().unwrap();
@@ -425,7 +426,9 @@ fn member_recovery_respects_log_dir_and_trust_empty_settings() {
     // Recovery writes a snapshot, so `snapshot.trust.empty` is needed only once.
     for trust_empty in [true, false] {
         config.trust_empty = trust_empty;
-        assert_eq!(open(&config).unwrap().1.tree.last_zxid(), Zxid::new(1, 1));
+        let (_, database, recovered) = open(&config).unwrap();
+        assert_eq!(database.tree.last_zxid(), Zxid::new(1, 1));
+        assert!(recovered.may_have_lost_log, "the log may lack its start");
     }
 }
 
