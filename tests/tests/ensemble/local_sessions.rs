@@ -1,11 +1,13 @@
 //! Tests for `zk-client` and the recipes with local sessions.
 
-use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
+use testkit::http::exchange;
+use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
 use zk_client::{Client, CreateMode, ErrorCode};
 use zk_recipes::InterProcessMutex;
+use zk_server_lite::tree::acl::digest_identity;
 use zk_server_lite::{Whitelist, ZkEnsemble};
 
-use crate::support::{ensemble_builder, word};
+use crate::support::{connect_to, ensemble_builder, word};
 
 async fn start(upgrading: bool) -> ZkEnsemble {
     let builder = ensemble_builder().configure(|config| {
@@ -69,4 +71,33 @@ async fn lock_upgrades_its_session_and_survives_loss_of_its_member() {
     holder.close().await.unwrap();
     let acquired = with_timeout(async { rival_mutex.acquire().await }).await;
     assert!(acquired.unwrap().is_held());
+}
+
+#[tokio::test]
+async fn restore_is_refused_while_a_follower_has_a_local_session() {
+    let builder = ensemble_builder().configure(|config| {
+        config.local_sessions = true;
+        config.http.admin_address = Some("127.0.0.1:0".parse().unwrap());
+        config.super_digest = Some(digest_identity(b"super:secret").id.into_owned().into());
+    });
+    let ensemble = builder.start().await.unwrap();
+    let leader = with_timeout(ensemble.wait_for_leader()).await;
+    let admin = ensemble.member(leader).unwrap().admin_addr().unwrap();
+    // The upload is empty, so a restore that is allowed fails with 400.
+    let restore = move || {
+        let superuser = "Authorization: digest super:secret";
+        exchange(admin, "POST /commands/restore", superuser, &[]).unwrap()
+    };
+    let wait_for_status = async |status| {
+        let has_status = async || (blocking(restore).await.status == status).then_some(());
+        eventually("the status changes", WAIT_TIMEOUT, has_status).await;
+    };
+    let client = connect_to(&ensemble, (leader + 1) % 3).await;
+    wait_for_status(409).await;
+    client.close().await.unwrap();
+    wait_for_status(400).await;
+
+    let client = connect_to(&ensemble, (leader + 1) % 3).await;
+    client.create("/a", "").await.unwrap();
+    assert!(blocking(restore).await.text().contains("local sessions"));
 }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use zk_proto::quorum::ServerId;
 use zk_proto::txn::{SnapshotDigest, decode_txn};
-use zk_proto::{EphemeralOwner, Id, Perms, SessionId, Zxid};
+use zk_proto::{Id, Perms, SessionId, Zxid};
 use zk_zab::{Epoch, Role, Ticket, Write};
 
 use super::audit::{self, Operation};
@@ -48,6 +48,11 @@ pub(crate) enum BackupError {
          ended"
     )]
     HasSessions(usize, SessionId),
+    #[error(
+        "a member has local sessions; stop or block all clients, and retry after their sessions \
+         have ended"
+    )]
+    HasLocalSessions,
     #[error("a reconfiguration is in progress, or a member runs Apache ZooKeeper")]
     EnsembleNotReady,
     #[error("the backup has TTL nodes; set extendedTypesEnabled=true on all members")]
@@ -150,11 +155,7 @@ impl Replacement {
     ) -> Result<(Self, Vec<Bytes>), BackupError> {
         let tree = &mut database.tree;
         // Without extended types, these look like ephemeral nodes and would be dropped silently.
-        let is_ttl = |owner: SessionId| {
-            let kind = EphemeralOwner::from_stored(owner.0, true);
-            matches!(kind, EphemeralOwner::Ttl(_)) && !database.sessions.contains_key(&owner)
-        };
-        if tree.all_ephemerals().any(|(owner, _)| is_ttl(owner)) {
+        if tree.has_disabled_ttl_nodes(|owner| database.sessions.contains_key(&owner)) {
             return Err(BackupError::HasTtlNodes);
         }
         if tree.max_data_len() > config.max_txn_bytes {
@@ -236,12 +237,13 @@ impl Engine {
     }
 
     /// Checks the conditions for a restore that do not depend on the backup.
-    pub(crate) fn check_restore(&self) -> Result<(), BackupError> {
+    pub(crate) fn check_restore(&self, now: Time) -> Result<(), BackupError> {
         let prep = self.mode.prep().ok_or_else(|| match self.role() {
             Some(Role::Following { leader, .. }) => BackupError::NotLeader(leader),
             _ => BackupError::NotServing,
         })?;
         match prep.tracker.timeouts(..).next() {
+            None if self.ensemble_has_local_sessions(now) => Err(BackupError::HasLocalSessions),
             None => Ok(()),
             Some((first, _)) => Err(BackupError::HasSessions(prep.tracker.len(), first)),
         }
@@ -256,7 +258,7 @@ impl Engine {
         now: Time,
         wall_ms: i64,
     ) -> Result<Zxid, BackupError> {
-        self.check_restore()?;
+        self.check_restore(now)?;
         let Replacement {
             mut database,
             min_epoch,

@@ -30,6 +30,10 @@ impl SessionIdGenerator {
     /// one of them, the generator starts after that id instead.
     pub(crate) fn new(server_id: u8, seed: u64, known: &BTreeSet<SessionId>) -> Self {
         let mut next = ((u64::from(server_id) << 56) | (seed & SEED_MASK)) as i64;
+        // A member with extended types would take such a session's ephemeral nodes for TTL nodes.
+        if let EphemeralOwner::Ttl(_) = EphemeralOwner::from_stored(next, true) {
+            next |= MAX_IDS_PER_RUN;
+        }
         let last_conflict = |from: i64| {
             let range = SessionId(from)..=SessionId(from.saturating_add(MAX_IDS_PER_RUN));
             known.range(range).next_back()
@@ -68,6 +72,7 @@ mod tests {
         assert_eq!(first_id(1, 0x14_242a_0000), 0x0100_0014_242a_0000);
         assert_eq!(first_id(1, u64::MAX), 0x017f_ffff_ffff_ffff);
         assert_eq!(first_id(0, 0), 1);
+        assert_eq!(first_id(0xff, 7).cast_unsigned(), 0xff00_0100_0000_0007);
         assert_eq!(first_id(0x80, 0), i64::MIN + 1);
     }
 

@@ -125,21 +125,35 @@ impl DataTree {
         self.last_zxid = zxid;
     }
 
+    /// Returns the sessions that own ephemeral nodes, but for which `is_alive` returns `false`.
+    ///
+    /// Without extended types, a TTL node looks like such an ephemeral node. It is never an orphan,
+    /// because a setting that one server lacks must not delete data.
+    pub(crate) fn orphan_owners(
+        &self,
+        is_alive: impl Fn(SessionId) -> bool,
+    ) -> impl Iterator<Item = SessionId> {
+        let owners = self.ephemerals.keys().copied();
+        owners.filter(move |owner| !is_alive(*owner) && !is_ttl_owner(*owner))
+    }
+
+    /// Returns whether there are TTL nodes that cannot expire, because extended types are disabled.
+    pub(crate) fn has_disabled_ttl_nodes(&self, is_alive: impl Fn(SessionId) -> bool) -> bool {
+        // The ids of server 255's sessions can have the same form.
+        (self.ephemerals.keys()).any(|owner| is_ttl_owner(*owner) && !is_alive(*owner))
+    }
+
     /// Finishes a restore and returns `true` if it added or removed any nodes.
     ///
     /// This deletes the ephemeral nodes of sessions for which `is_alive` returns `false`, releases
     /// unused ACLs, creates any missing `/zookeeper` nodes, and activates quotas. These changes are
     /// not logged as transactions.
     pub fn finish_restore(&mut self, is_alive: impl Fn(SessionId) -> bool) -> bool {
-        let mut orphans = Vec::new();
-        let mut had_ttl = false;
-        for (session, paths) in self.all_ephemerals() {
-            if !is_alive(session) {
-                orphans.extend(paths.iter().map(|path| path.to_string()));
-                let kind = EphemeralOwner::from_stored(session.0, true);
-                had_ttl |= matches!(kind, EphemeralOwner::Ttl(_));
-            }
-        }
+        let owners = self.orphan_owners(is_alive);
+        let orphans: Vec<_> = owners
+            .flat_map(|it| &self.ephemerals[&it])
+            .cloned()
+            .collect();
         for path in &orphans {
             self.delete(path, self.last_zxid, None);
         }
@@ -148,12 +162,6 @@ impl DataTree {
             tracing::warn!(
                 nodes,
                 "deleted orphaned ephemeral nodes whose sessions no longer exist"
-            );
-        }
-        if had_ttl {
-            tracing::warn!(
-                "TTL nodes were treated as orphaned ephemeral nodes and deleted; set \
-                 extendedTypesEnabled=true to keep TTL nodes"
             );
         }
         for acl in std::mem::take(&mut self.restored_acls).into_values() {
@@ -191,6 +199,11 @@ impl DataTree {
         self.advance_last_zxid(self.max_restored_zxid);
         was_ahead
     }
+}
+
+fn is_ttl_owner(owner: SessionId) -> bool {
+    let kind = EphemeralOwner::from_stored(owner.0, true);
+    matches!(kind, EphemeralOwner::Ttl(_))
 }
 
 #[cfg(test)]

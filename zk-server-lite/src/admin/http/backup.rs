@@ -84,7 +84,9 @@ impl From<BackupError> for Failure {
         let status = match error {
             NotServing | StateReplaced => StatusCode::SERVICE_UNAVAILABLE,
             Inconsistent => StatusCode::INTERNAL_SERVER_ERROR,
-            NotLeader(_) | HasSessions(..) | EnsembleNotReady => StatusCode::CONFLICT,
+            NotLeader(_) | HasSessions(..) | HasLocalSessions | EnsembleNotReady => {
+                StatusCode::CONFLICT
+            }
             HasTtlNodes | NodeTooLarge(_) | ZxidExhausted(_) => StatusCode::UNPROCESSABLE_ENTITY,
         };
         Self(status, error.to_string())
@@ -161,7 +163,8 @@ impl Backups {
             Command::Restore => {
                 let min_zxid = min_zxid(request.uri().query())?;
                 // Fail before the upload, which may take minutes.
-                let check = |shared: &Shared| Ok(shared.lock()?.engine.check_restore());
+                let check =
+                    |shared: &Shared| shared.with_engine(|engine, now| engine.check_restore(now));
                 self.jobs.run(check).await??;
                 let file = receive(request.into_body(), config.idle_timeout).await?;
                 Box::new(move |shared| restore(shared, file, min_zxid))

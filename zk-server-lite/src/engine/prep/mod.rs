@@ -138,6 +138,9 @@ impl Prep {
         sessions: &BTreeMap<SessionId, i32>,
         now: Time,
     ) -> Self {
+        if tree.has_disabled_ttl_nodes(|owner| sessions.contains_key(&owner)) {
+            tracing::warn!("TTL nodes exist, but do not expire; set extendedTypesEnabled=true");
+        }
         let mut tracker = SessionTracker::new(config.tick);
         for (id, timeout_ms) in sessions {
             tracker.add(*id, *timeout_ms, now);

@@ -100,10 +100,8 @@ impl Leader {
         prep.start_epoch(epoch.0, tree);
         // Start tracking any unknown session that still owns ephemeral nodes. It then expires like
         // an idle session, which deletes its nodes.
-        for (session, _) in tree.all_ephemerals() {
-            if !sessions.contains_key(&session) {
-                prep.tracker.add(session, config.min_session_timeout, now);
-            }
+        for session in tree.orphan_owners(|owner| sessions.contains_key(&owner)) {
+            prep.tracker.add(session, config.min_session_timeout, now);
         }
         prep.resume_closes(&replica.closing_sessions);
         Self {

@@ -16,7 +16,7 @@ use std::cmp::Ordering;
 use bytes::{Bytes, BytesMut};
 use zk_proto::jute::{Decode, Encode, Reader};
 use zk_proto::session::{CreateRequest, MultiOp, MultiResult, RequestHeader, put_multi_end};
-use zk_proto::{CreateMode, ErrorCode, OpCode, Xid};
+use zk_proto::{CreateMode, ErrorCode, OpCode, SessionId, Xid};
 
 use super::Quorum;
 use crate::engine::replica::Clients;
@@ -25,6 +25,21 @@ use crate::engine::replica::conn::{
 };
 use crate::engine::{ConnId, EngineConfig};
 use crate::types::Time;
+
+/// The id that a learner with local sessions adds to its PING replies. No session has this id, so
+/// an Apache leader ignores it.
+pub(super) const ANY_LOCAL_SESSION: SessionId = SessionId(0);
+
+#[cfg(feature = "http")]
+impl crate::engine::Engine {
+    /// Returns whether this leader or one of its learners has local sessions.
+    pub(in crate::engine) fn ensemble_has_local_sessions(&self, now: Time) -> bool {
+        /// Several PING intervals.
+        const REPORT_LIFETIME: std::time::Duration = std::time::Duration::from_secs(1);
+        let seen = self.quorum().and_then(|quorum| quorum.local_sessions_seen);
+        self.local_session_count() > 0 || seen.is_some_and(|at| now < at + REPORT_LIFETIME)
+    }
+}
 
 impl Quorum {
     /// Returns the reply to a write or sync that must not be forwarded, and upgrades the session if

@@ -100,10 +100,17 @@ pub(super) fn check_handshake(
 pub(crate) fn shared_settings(config: &ServerConfig, ensemble: &EnsembleConfig) -> Bytes {
     // No session has id 0, so this fingerprint reveals nothing about a real password.
     let [high, low, ..] = password::derive(ensemble.session_secret.as_ref(), SessionId(0));
-    let (tick, extended_types) = (config.tick_ms, config.extended_types);
     let text = format!(
-        "{SETTINGS_PREFIX}tickTime={tick} extendedTypesEnabled={extended_types} \
-         zkServerLite.sessionSecret(fingerprint)={high:02x}{low:02x}\n"
+        "{SETTINGS_PREFIX}tickTime={} extendedTypesEnabled={} \
+         zkServerLite.sessionSecret(fingerprint)={high:02x}{low:02x} forceSync={} skipACL={} \
+         enforceQuota={} jute.maxbuffer={} znode.container.maxNeverUsedIntervalMs={}\n",
+        config.tick_ms,
+        config.extended_types,
+        if config.force_sync { "yes" } else { "no" },
+        if config.skip_acl { "yes" } else { "no" },
+        config.enforce_quota,
+        config.jute_max_buffer,
+        config.container_max_never_used.as_millis(),
     );
     text.into()
 }

@@ -159,6 +159,16 @@ fn restore_replaces_the_data_durably_on_a_leader_only(mode: Mode) {
 }
 
 #[test]
+fn restore_is_refused_while_the_leader_has_a_local_session() {
+    let builder = builder().data_dir("/data");
+    let builder = builder.on_disk(Arc::new(MemoryDisk::new()));
+    let builder = builder.configure(|it| (it.pre_alloc_kb, it.local_sessions) = (0, true));
+    let server = Mode::Leader.try_start(builder).unwrap();
+    let _client = connect(&server);
+    expect(restore(&server, &small_backup()), 409, "local sessions");
+}
+
+#[test]
 fn corrupt_backup_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let server =
