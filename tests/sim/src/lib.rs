@@ -14,6 +14,7 @@ pub mod crash_points;
 pub mod disk_loss;
 pub mod liveness;
 mod member;
+pub mod mistakes;
 pub mod reconfig;
 mod recorder;
 #[cfg(test)]

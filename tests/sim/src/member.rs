@@ -72,8 +72,15 @@ impl RunningMember {
     pub(super) fn open(
         disk: Arc<dyn Disk>,
     ) -> Result<(Store, Database, RecoveredState), StorageError> {
+        Self::open_with(disk, true)
+    }
+
+    fn open_with(
+        disk: Arc<dyn Disk>,
+        extended_types: bool,
+    ) -> Result<(Store, Database, RecoveredState), StorageError> {
         let mut config = ServerConfig::default();
-        (config.pre_alloc_kb, config.extended_types) = (0, true);
+        (config.pre_alloc_kb, config.extended_types) = (0, extended_types);
         Store::open_member(disk, Path::new(DATA_DIR), &config)
     }
 
@@ -88,8 +95,9 @@ impl RunningMember {
         disk: Arc<dyn Disk>,
         now: Time,
         session_id_seed: u64,
+        extended_types: bool,
     ) -> Result<Self, StorageError> {
-        let (mut store, database, mut recovered) = Self::open(disk)?;
+        let (mut store, database, mut recovered) = Self::open_with(disk, extended_types)?;
         let membership = store.open_config(Path::new(DATA_DIR).join("zoo.cfg"), id, membership)?;
         recovered.ensemble_id_seed = session_id_seed;
         let initial_state = DiskState {
@@ -113,7 +121,7 @@ impl RunningMember {
             max_session_timeout: 10_000,
             server_id: u8::try_from(id.0).expect("simulated server ids fit in a u8"),
             session_id_seed,
-            extended_types: true,
+            extended_types,
             standalone_enabled: false,
             secret: Some([7; 32].into()),
             // Keep the limit small, so that a SNAP sync needs several chunks.

@@ -13,6 +13,7 @@ use super::Interruption;
 use super::bugs::Bug;
 use super::disk_loss::{DiskLoss, disk_loss_seed};
 use super::liveness::LivenessFault;
+use super::mistakes::{Mistakes, is_mistake_seed};
 use super::reconfig::is_reconfig_seed;
 use super::rollout::Rollout;
 use super::scenario::{Scenario, catch_panic};
@@ -100,7 +101,8 @@ fn run_seed(
 ) -> (Summary, Result<(), String>) {
     let mut rng = Rng::with_seed(seed);
     let voters = if rng.u8(0..4) == 0 { 5 } else { 3 };
-    let observers = usize::from(rng.u8(0..3) == 0);
+    let has_mistake = is_mistake_seed(seed) && bug.is_none();
+    let observers = usize::from(rng.u8(0..3) == 0 || has_mistake);
     let rollout = Rollout::for_seed(seed).filter(|_| bug.is_none());
     let (voters, observers) = rollout.map_or((voters, observers), |rollout| {
         (rollout.old.voters, rollout.old.observers)
@@ -121,6 +123,7 @@ fn run_seed(
         None if seed % 10 == disk_loss_seed(0) && bug.is_none() => {
             DiskLoss::execute(seed, &mut run.scenario, &mut rng, voters)
         }
+        None if has_mistake => Mistakes::execute(seed, &mut run.scenario, &mut rng, voters),
         None => run.execute(&mut rng),
     });
     if let Some(lines) = lines {

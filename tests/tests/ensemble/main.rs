@@ -9,6 +9,7 @@ mod fencing;
 mod leader_churn;
 mod liveness;
 mod local_sessions;
+mod mistakes;
 mod processes;
 mod read_only;
 mod reconfig;

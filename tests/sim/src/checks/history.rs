@@ -259,6 +259,17 @@ impl History {
             // `LogChecker` follows the configurations.
             Txn::Reconfig(_) => Ok(()),
             Txn::Create(create) | Txn::Create2(create) => self.create(zxid, session, create),
+            // No run lasts as long as a TTL.
+            Txn::CreateTtl(create) => {
+                let create = CreateTxn {
+                    path: create.path.clone(),
+                    data: create.data.clone(),
+                    acl: None,
+                    ephemeral: false,
+                    parent_cversion: None,
+                };
+                self.create(zxid, session, &create)
+            }
             Txn::Delete(delete) | Txn::DeleteContainer(delete) => {
                 let path = delete.path.or_empty();
                 if let Some(owner) = self.node(path, zxid).map(|node| node.owner)

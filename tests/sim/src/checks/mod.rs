@@ -26,6 +26,9 @@
 //! * I17: there is no election while a quorum makes progress ([`liveness`](super::liveness)).
 //! * I18: committed configurations form one chain, each durable on an old and a new quorum
 //!   ([`LogChecker`]), and every member publishes the latest one ([`Checks`]).
+//! * I22: a stored ensemble id names the stored history ([`mistakes`](super::mistakes)).
+//! * I23: one member's settings delete no node ([`mistakes`](super::mistakes)).
+//! * I24: non-voters cause no elections ([`mistakes`](super::mistakes)).
 //!
 //! Each checker depends only on the events that it receives, so it can be tested with a short,
 //! scripted sequence of events.
@@ -42,7 +45,7 @@ mod watches;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
-use zk_proto::Zxid;
+use zk_proto::{EphemeralOwner, SessionId, Zxid};
 use zk_server_lite::engine::Engine;
 
 pub use client::{ClientChecker, Observation, Read, Reply, ReplyBody, Request, Write};
@@ -191,7 +194,7 @@ impl Checks {
                 version: stat.version,
                 aversion: stat.aversion,
                 data: tree.node(id).data().map(<[u8]>::to_vec).map(Into::into),
-                owner: stat.ephemeral_owner,
+                owner: session_of(stat.ephemeral_owner),
             };
             if actual != *node {
                 return Err(format!("{path} is {actual:?}; expected {node:?}"));
@@ -241,7 +244,8 @@ fn digest(engine: &Engine) -> Result<u64, String> {
     for session in engine.sessions() {
         session.hash(&mut hasher);
     }
-    for (session, paths) in engine.tree().all_ephemerals() {
+    let ephemerals = engine.tree().all_ephemerals();
+    for (session, paths) in ephemerals.filter(|(owner, _)| session_of(*owner) == *owner) {
         if !paths.is_empty() && engine.sessions().all(|(id, _)| id != session) {
             return Err(format!(
                 "I8: ephemeral nodes {paths:?} outlived their session {session}"
@@ -250,4 +254,9 @@ fn digest(engine: &Engine) -> Result<u64, String> {
         (session, paths).hash(&mut hasher);
     }
     Ok(hasher.finish())
+}
+
+/// Returns 0 for the owner of a TTL node, which is a session to a member without extended types.
+fn session_of(owner: SessionId) -> SessionId {
+    EphemeralOwner::from_stored(owner.0, true).client_visible()
 }

@@ -8,6 +8,7 @@ mod injected_bugs;
 mod interruption;
 mod membership;
 mod network;
+mod operator;
 mod volumes;
 
 use std::cmp::Reverse;
@@ -105,6 +106,8 @@ struct Host {
     config: Option<Membership>,
     /// The membership that the member has reported last.
     membership: Option<Membership>,
+    /// The setting `extendedTypesEnabled`.
+    extended_types: bool,
     disk: MemoryDisk,
     fsync_time: RangeInclusive<Duration>,
     /// Whether the disk completes no I/O.
@@ -126,6 +129,7 @@ impl Host {
             id: ServerId(i64::try_from(index + 1).expect("the member count fits in an i64")),
             config,
             membership: None,
+            extended_types: true,
             disk: MemoryDisk::new(),
             fsync_time: DEFAULT_FSYNC_TIME,
             is_disk_hung: false,
@@ -284,7 +288,9 @@ impl World {
         host.incarnation += 1;
         self.interruptions.on_start(member);
         host.paused_until = Time::default();
-        let running = match RunningMember::start(host.id, config, disk, self.now, session_id_seed) {
+        let (id, now, extended_types) = (host.id, self.now, host.extended_types);
+        let started = RunningMember::start(id, config, disk, now, session_id_seed, extended_types);
+        let running = match started {
             Ok(running) => running,
             Err(error) => {
                 let crash = host.pending_crash.take();
