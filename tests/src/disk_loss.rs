@@ -60,6 +60,16 @@ pub fn data_files(dir: &Path) -> Vec<(String, Vec<u8>)> {
     files
 }
 
+/// Checks that `dir/version-2` still has `files`, apart from the manifest, which a start updates.
+///
+/// # Panics
+/// If any other file differs.
+pub fn assert_unchanged(dir: &Path, files: &[(String, Vec<u8>)]) {
+    let is_data = |file: &&(String, Vec<u8>)| file.0 != "txnLogState";
+    let found = data_files(dir);
+    assert!(found.iter().filter(is_data).eq(files.iter().filter(is_data)), "files changed");
+}
+
 /// Replaces `dir/version-2` with `files`.
 ///
 /// # Panics
@@ -120,7 +130,7 @@ pub async fn foreign_volume_stays_out(apache: Option<&Distribution>, kinds: &[Ki
     }
     assert_eq!(ensemble.mode(0).await, None);
     ensemble.kill(0).await;
-    assert!(data_files(&ensemble.data_dir(0)) == volume, "files changed");
+    assert_unchanged(&ensemble.data_dir(0), &volume);
 
     ensemble.wipe(0);
     ensemble.start_member(0, kinds[0]).await;

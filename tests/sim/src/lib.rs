@@ -15,6 +15,7 @@ pub mod damage;
 pub mod disk_loss;
 pub mod liveness;
 mod member;
+pub mod mistakes;
 pub mod reconfig;
 mod recorder;
 #[cfg(test)]

@@ -82,7 +82,7 @@ async fn survivor_keeps_its_files_after_empty_majority_starts_a_new_ensemble() {
     wait_for_log(&ensemble, 0, "its data belongs to ensemble").await;
     assert_eq!(ensemble.mode(0).await, None);
     kill(&mut ensemble, &[0, 1, 2]).await;
-    assert!(data_files(&ensemble.data_dir(0)) == files);
+    disk_loss::assert_unchanged(&ensemble.data_dir(0), &files);
 
     [1, 2].into_iter().for_each(|member| ensemble.wipe(member));
     start(&mut ensemble, &[0, 1, 2]).await;
@@ -152,7 +152,7 @@ async fn member_that_lost_the_end_of_an_epoch_does_not_lead() {
     files.retain(|(_, bytes)| !has_b(bytes));
     restore(&ensemble.data_dir(2), &files);
     start(&mut ensemble, &[0, 2]).await;
-    wait_for_log(&ensemble, 2, "digest mismatch while replaying").await;
+    wait_for_log(&ensemble, 2, "the data directory is damaged").await;
     assert_no_quorum(&ensemble).await;
     start(&mut ensemble, &[1]).await;
     assert_all_serve(&ensemble, &["a", "b", "c"]).await;

@@ -8,7 +8,7 @@ const SOURCES: &str = "zk-server-lite/src";
 
 /// The top-level modules. Each may use only the ones after it, which rules out import cycles.
 const LAYERS: &[&str] = &[
-    "testing", "server", "admin", "net", "runtime", "store", "inspect", "engine", "tree",
+    "testing", "server", "admin", "net", "runtime", "inspect", "store", "engine", "tree",
     "session", "storage", "config", "summary", "types", "sync", "sys",
 ];
 

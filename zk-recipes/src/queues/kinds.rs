@@ -304,14 +304,12 @@ impl<S: QueueSerializer> DistributedPriorityQueue<S> {
 /// use zk_recipes::DistributedDelayQueue;
 ///
 /// let reminders = DistributedDelayQueue::new(&client, "/reminders")?;
-/// reminders.put("later", Duration::from_millis(50)).await?;
-/// reminders.put("now", Duration::ZERO).await?;
+/// reminders.put("later", Duration::from_secs(3600)).await?;
+/// reminders.put("soon", Duration::from_millis(50)).await?;
 /// let mut consumer = reminders.consume();
-/// for expected in ["now", "later"] {
-///     let reminder = consumer.next().await.ok_or("the client is closed")??;
-///     assert_eq!(reminder.data(), expected);
-///     reminder.ack().await?;
-/// }
+/// let reminder = consumer.next().await.ok_or("the client is closed")??;
+/// assert_eq!(reminder.data(), "soon");
+/// reminder.ack().await?;
 /// # Ok(()) }
 /// ```
 ///

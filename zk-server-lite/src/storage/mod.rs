@@ -43,6 +43,7 @@ pub(crate) use disk::{file_len, read_value, write_checksummed};
 pub use displace::DisplacedSet;
 pub(crate) use displace::expire_displaced;
 pub use epochs::EpochFiles;
+pub(crate) use epochs::check_not_member;
 pub use error::{Corruption, StorageError};
 pub(crate) use history::HistoryReader;
 pub use layout::DataDir;

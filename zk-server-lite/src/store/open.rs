@@ -21,7 +21,7 @@ use crate::storage::RecoveryWarning::{CorruptLog, CorruptSnapshot};
 use crate::storage::manifest::{Manifest, TOKEN_FILE};
 use crate::storage::{
     DataDir, Disk, EpochFiles, LogEntry, LogOptions, RecoveryReport, StorageError,
-    open_session_secret, read_value, write_checksummed,
+    check_not_member, open_session_secret, read_value, write_checksummed,
 };
 
 /// The maximum zxid that the server accepts from recovery. A higher value would leave too few zxids
@@ -36,25 +36,15 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// Returns an error if the directory is locked by another server, cannot be read or written, or
-    /// is corrupt.
+    /// Returns an error if the directory is locked by another server, cannot be read or written,
+    /// is corrupt, or belongs to an ensemble member.
     pub fn open_standalone(
         disk: Arc<dyn Disk>,
         data_dir: &Path,
         config: &ServerConfig,
     ) -> Result<(Self, Database, Secret), StorageError> {
         let mut store = Self::lock(disk, data_dir, config)?;
-        if (store
-            .disk()
-            .open(&store.snap_dir().join(ENSEMBLE_ID_FILE), false))
-        .is_ok()
-        {
-            tracing::warn!(
-                path = %store.snap_dir().display(),
-                "running standalone on the data of an ensemble member; if the server.N lines are \
-                 missing by mistake, stop now, because the ensemble will not keep these writes"
-            );
-        }
+        check_not_member(store.disk(), store.snap_dir())?;
         let (mut database, report, _) = store.recover(false)?;
         let secret = open_session_secret(store.disk(), store.snap_dir())?;
         // Clients may have seen the zxids that `zk repair` dropped, so do not reuse them.
@@ -95,7 +85,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// Fails for the same reasons as [`open_standalone`](Self::open_standalone).
+    /// Returns an error if the directory is locked, cannot be read or written, or is corrupt.
     pub fn open_member(
         disk: Arc<dyn Disk>,
         data_dir: &Path,
@@ -120,6 +110,11 @@ impl Store {
             mark_lost()?;
         }
         if report.snapshot.is_none() {
+            // Nothing shows that a log without a snapshot is complete, whatever this member's
+            // `snapshot.trust.empty` says.
+            if report.replayed > 0 {
+                mark_lost()?;
+            }
             // Use zxid 0 even if a log was just replayed because of `snapshot.trust.empty`. A
             // snapshot at a later zxid would prevent truncating the log to an earlier point.
             store.write_snapshot(&Database::empty(config.extended_types))?;
@@ -160,8 +155,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// Returns an error if a stored configuration is invalid, or if reconfiguration is enabled and
-    /// the directory is not writable.
+    /// Returns an error if a stored configuration is invalid, or if a disk operation fails.
     pub fn open_config(
         &mut self,
         path: PathBuf,
@@ -169,7 +163,9 @@ impl Store {
         mut membership: Membership,
     ) -> Result<Membership, StorageError> {
         let disk = Arc::clone(&self.files.disk);
-        self.config_files = Some(ConfigFiles::open(disk, path, my_id, &mut membership)?);
+        let data_dir = self.snap_dir().parent().expect("`version-2` has a parent");
+        let files = ConfigFiles::open(disk, path, data_dir, my_id, &mut membership)?;
+        self.config_files = Some(files);
         Ok(membership)
     }
 
@@ -257,9 +253,8 @@ impl Store {
         let mut manifest = recovery.sealed_manifest()?;
         self.assign_token(&mut manifest)?;
         let report = recovery.report;
-        // Nothing shows that an empty directory, or a log without a snapshot, is complete.
-        let is_unproven = report.last_zxid == Zxid(0) || report.snapshot.is_none();
-        if can_resync && !recovery.has_manifest && is_unproven {
+        // An empty directory proves nothing, even with the epoch files of Apache ZooKeeper.
+        if can_resync && !recovery.has_manifest && report.last_zxid == Zxid(0) {
             manifest.lost = Some(report.last_zxid);
         }
         files.manifest.update(|stored| *stored = manifest)?;

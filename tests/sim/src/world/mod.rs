@@ -8,6 +8,7 @@ mod injected_bugs;
 mod interruption;
 mod membership;
 mod network;
+mod operator;
 mod volumes;
 
 use std::cmp::Reverse;
@@ -106,6 +107,8 @@ struct Host {
     config: Option<Membership>,
     /// The membership that the member has reported last.
     membership: Option<Membership>,
+    /// The setting `extendedTypesEnabled`.
+    extended_types: bool,
     disk: MemoryDisk,
     fsync_time: RangeInclusive<Duration>,
     /// Whether the disk completes no I/O.
@@ -127,6 +130,7 @@ impl Host {
             id: ServerId(i64::try_from(index + 1).expect("the member count fits in an i64")),
             config,
             membership: None,
+            extended_types: true,
             disk: MemoryDisk::new(),
             fsync_time: DEFAULT_FSYNC_TIME,
             is_disk_hung: false,
@@ -285,8 +289,9 @@ impl World {
         host.incarnation += 1;
         self.interruptions.on_start(member);
         host.paused_until = Time::default();
+        let (id, now, extended_types) = (host.id, self.now, host.extended_types);
         let contents = DiskContents::read(&host.disk);
-        let started = RunningMember::start(host.id, config, disk, self.now, session_id_seed);
+        let started = RunningMember::start(id, config, disk, now, session_id_seed, extended_types);
         (self.recorder).record_result(contents.check_retained(member, &host.disk));
         let running = match started {
             Ok(running) => running,

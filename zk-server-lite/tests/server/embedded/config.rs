@@ -363,7 +363,10 @@ fn server_recovers_without_snapshot_if_trust_empty_is_set(mode: Mode) {
     let mut server = TestServer::new(mode, "");
     assert_eq!(server.client().create("/a", b"", 0), ErrorCode::OK);
     server.inner = None;
-    std::fs::remove_file(server.dir.path().join("version-2/snapshot.0")).unwrap();
+    // This leaves what ZooKeeper 3.4 writes.
+    for name in ["snapshot.0", "txnLogState", "txnLogToken"] {
+        std::fs::remove_file(server.dir.path().join("version-2").join(name)).unwrap();
+    }
     let error = server.start("").unwrap_err().to_string();
     assert!(error.contains("snapshot.trust.empty=true"), "{error}");
     // Recovery writes a snapshot, so the setting is needed only once.
@@ -404,6 +407,14 @@ fn autopurge_retains_configured_number_of_snapshots(mode: Mode) {
         server.file_sizes("snapshot.").len() == 5
     });
     assert!(server.client().get("/n1").is_some());
+}
+
+#[test]
+fn scrub_interval_sets_how_soon_damage_is_found() {
+    let server = TestServer::new(Mode::Standalone, "zkServerLite.scrubIntervalMs=5");
+    let snapshot = server.dir.path().join("version-2/snapshot.0");
+    std::fs::remove_file(&snapshot).unwrap();
+    wait_until("a new snapshot is written", || snapshot.exists());
 }
 
 fn ttl_nodes_require_extended_types_enabled(mode: Mode) {

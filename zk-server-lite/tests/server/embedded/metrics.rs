@@ -60,6 +60,9 @@ const TESTED_ELSEWHERE: &[&str] = &[
     "digest_mismatches_count",
     // Covered by `fs_d8_failed_snapshot_is_reported_and_retried_without_data_loss`.
     "snapshot_error_count",
+    // Covered by `scrub.rs`.
+    "storage_damage_count",
+    "displaced_bytes",
     // Covered by `mntr_reports_open_and_max_file_descriptor_counts`.
     "open_file_descriptor_count",
     "max_file_descriptor_count",

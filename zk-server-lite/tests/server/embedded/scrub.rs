@@ -62,7 +62,13 @@ fn damage_is_reported_and_replaced_by_a_snapshot(mode: Mode) {
     }
     let server = server.crash().restart();
     assert!(server.client().get("/kept").is_some());
-    assert_eq!(mntr(server.addr().unwrap(), "displaced_bytes"), 0);
+    let displaced = dir.path().join(format!("displaced-{}", u32::MAX));
+    fs::create_dir(&displaced).unwrap();
+    let before = mntr(server.addr().unwrap(), "displaced_bytes");
+    fs::write(displaced.join("log.1"), b"123").unwrap();
+    wait_until("the displaced file is measured", || {
+        mntr(server.addr().unwrap(), "displaced_bytes") == before + 3
+    });
 }
 
 fn scrub_finds_no_damage_during_writes_and_snapshots(mode: Mode) {
