@@ -7,28 +7,20 @@ use std::time::Duration;
 
 use testkit::apache::Distribution;
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
-use zk_client::{Client, SessionState};
+use zk_client::{Client, CreateMode};
 
 use crate::mixed::{Kind, MixedEnsemble};
+use crate::session_fixture::retrying;
 
-/// A `zoo.cfg` setting that keeps client connections open for up to 30 seconds during an election.
-///
-/// The default of one second can be too short, because elections write to disk and all members
-/// share the same disk.
-const LONG_LEADER_WAIT: &str = "zkServerLite.leaderWait=30000\n";
-
-/// Checks that when the leader is killed, clients of `zk-server-lite` members stay connected and
-/// their requests succeed.
+/// Checks that when the leader is killed, clients of `zk-server-lite` members resume their
+/// sessions and keep their ephemeral nodes.
 ///
 /// One of the clients is connected to an observer.
 ///
 /// # Panics
 /// If the guarantee is violated.
-pub async fn clients_stay_connected_when_leader_is_killed(
-    apache: Option<&Distribution>,
-    kinds: &[Kind],
-) {
-    let mut ensemble = MixedEnsemble::start_with(LONG_LEADER_WAIT, apache, kinds, 1).await;
+pub async fn sessions_resume_when_leader_is_killed(apache: Option<&Distribution>, kinds: &[Kind]) {
+    let mut ensemble = MixedEnsemble::start(apache, kinds, 1).await;
     let last = kinds.len() - 1;
     let mut clients = Vec::new();
     for member in (0..last).filter(|member| kinds[*member] != Kind::Apache) {
@@ -37,25 +29,25 @@ pub async fn clients_stay_connected_when_leader_is_killed(
     }
     let observer = Client::connect(ensemble.addr(kinds.len())).await;
     clients.push(observer.expect("the client should connect"));
-    let first = &clients[0];
-    first.create("/a", "").await.expect("create should succeed");
-    let states = clients.iter().map(Client::state_changes);
-    let mut states: Vec<_> = states.collect();
-    ensemble.kill(last).await;
-    for client in &clients {
-        let client = client.without_retries();
-        let set = with_timeout(client.set_data("/a", "x").send()).await;
-        set.expect("set_data should succeed without a retry");
+    for (index, client) in clients.iter().enumerate() {
+        let create = client
+            .create(format!("/{index}"), "")
+            .mode(CreateMode::Ephemeral);
+        create.await.expect("create should succeed");
     }
-    ensemble.wait_all_serving().await;
-    for (client, states) in clients.iter().zip(&mut states) {
-        let current = states.next().await;
-        assert!(matches!(current, Some(SessionState::Connected { .. })));
-        assert_eq!(Some(client.state()), current, "the client was disconnected");
-        client.sync("/a").await.expect("sync should succeed");
-        let stat = client.exists("/a").await.expect("exists should succeed");
-        let version = stat.expect("the node should exist").version;
-        assert_eq!(usize::try_from(version), Ok(clients.len()));
+    ensemble.kill(last).await;
+    for (index, client) in clients.iter().enumerate() {
+        let set = with_timeout(
+            retrying(client)
+                .set_data(format!("/{index}"), "x")
+                .idempotent()
+                .send(),
+        )
+        .await;
+        assert_eq!(
+            set.expect("set_data should succeed").ephemeral_owner,
+            client.session_id()
+        );
     }
 }
 
@@ -67,12 +59,12 @@ pub async fn clients_stay_connected_when_leader_is_killed(
 /// # Panics
 /// If the guarantee is violated.
 pub async fn paused_leader_is_replaced(apache: Option<&Distribution>, kinds: &[Kind]) {
-    let ensemble = MixedEnsemble::start_with(LONG_LEADER_WAIT, apache, kinds, 0).await;
+    let ensemble = MixedEnsemble::start(apache, kinds, 0).await;
     let last = kinds.len() - 1;
     let client = Client::connect(ensemble.addr(last - 1)).await;
     let client = client.expect("the client should connect");
     ensemble.set_paused(last, true);
-    let created = with_timeout(client.create("/a", "").send()).await;
+    let created = with_timeout(retrying(&client).create("/a", "").idempotent().send()).await;
     created.expect("create should succeed");
     assert_eq!(ensemble.mode(last - 1).await.as_deref(), Some("leader"));
     ensemble.set_paused(last, false);

@@ -8,14 +8,14 @@ use std::time::Duration;
 use bytes::BytesMut;
 use fastrand::Rng;
 use testkit::raw;
-use zk_proto::jute::Encode;
-use zk_proto::session::ConnectRequest;
+use zk_proto::jute::{Decode, Encode, Reader};
+use zk_proto::session::{ConnectRequest, ConnectResponse};
 use zk_proto::{OpCode, Xid};
 use zk_server_lite::storage::memory::CrashMode;
 use zk_zab::{Epoch, Role};
 
-use super::World;
 use super::scenario::{RECOVERY_TIMEOUT, Scenario, catch_panic};
+use super::{ClientConnId, World};
 
 /// The time allowed to replace a leader that is cut off. Apache ZooKeeper needs 10 seconds.
 const PARTITION_FAILOVER: Duration = Duration::from_secs(5);
@@ -28,6 +28,8 @@ const HUNG_DISK_FAILOVER: Duration = Duration::from_millis(3500);
 const SLOW_FSYNC: Duration = Duration::from_millis(1500);
 /// The time allowed to replace a dead leader, apart from its fsyncs.
 const ELECTION_TIME: Duration = Duration::from_millis(500);
+/// Between the peer timeout and `syncLimit`.
+const LINK_STALL: Duration = Duration::from_millis(1900);
 /// 4 Mbit/s.
 const SLOW_LINK_BYTES_PER_SECOND: u32 = 500_000;
 const LARGE_WRITE_BYTES: usize = 900_000;
@@ -41,6 +43,10 @@ pub enum LivenessFault {
     SlowDisks,
     /// The leader's disk hangs. The others replace it, and it does not disturb them afterward.
     HungLeaderDisk,
+    /// Every disk hangs. A client can still resume its session on any member.
+    HungDisks,
+    /// One link of the leader stalls. No member stops serving.
+    StalledLink,
     /// The leader can send but not receive.
     DeafLeader,
     /// The leader can receive but not send.
@@ -164,6 +170,30 @@ impl Scenario {
                 let leader = self.wait_for("a new leader", HUNG_DISK_FAILOVER, new_leader)?;
                 self.without_election(leader, |scenario| scenario.run_for(HUNG_DISK_FAILOVER))
             }
+            LivenessFault::HungDisks => {
+                let (_, session) = self.handshake(leader, None, RECOVERY_TIMEOUT)?;
+                (0..members).for_each(|member| self.world.hang_disk(member));
+                let (_, resumed) =
+                    self.handshake(rng.usize(0..members), Some(&session), ELECTION_TIME)?;
+                match resumed.session_id == session.session_id {
+                    true => Ok(()),
+                    false => Err("I8: a live session was reported as expired".to_owned()),
+                }
+            }
+            LivenessFault::StalledLink => {
+                let other = (leader + rng.usize(1..members)) % members;
+                let mut ends = [leader, other];
+                rng.shuffle(&mut ends);
+                self.world.stall(ends[0], ends[1], LINK_STALL);
+                let deadline = self.world.now() + LINK_STALL * 2;
+                while self.world.now() < deadline {
+                    self.run_for(Duration::from_millis(1))?;
+                    if common_leader(&self.world) != Some(leader) {
+                        return Err("I17: one stalled link made a member stop serving".to_owned());
+                    }
+                }
+                Ok(())
+            }
             LivenessFault::DeafLeader | LivenessFault::MuteLeader => {
                 for other in 0..members {
                     match fault {
@@ -248,23 +278,40 @@ impl Scenario {
         }
     }
 
-    /// Creates a large node through `member`, and waits for the reply.
-    fn write_large_node(&mut self, member: usize) -> Result<(), String> {
-        let conn = self.world.attach(member);
-        let mut connect = BytesMut::new();
+    /// Resumes `session` on `member`, or else creates one, within `timeout`.
+    fn handshake(
+        &mut self,
+        member: usize,
+        session: Option<&ConnectResponse>,
+        timeout: Duration,
+    ) -> Result<(ClientConnId, ConnectResponse), String> {
+        let session = session.cloned().unwrap_or_default();
         let request = ConnectRequest {
             timeout: 10_000,
+            session_id: session.session_id,
+            passwd: session.passwd,
             ..ConnectRequest::default()
         };
-        request.encode(&mut connect);
+        let (conn, mut frame) = (self.world.attach(member), BytesMut::new());
+        request.encode(&mut frame);
+        self.world.send_frame(conn, frame.freeze());
+        let frame = self.wait_for("a connect response", timeout, |world| {
+            Some(world.receive(conn).0.freeze()).filter(|bytes| !bytes.is_empty())
+        })?;
+        let body = frame.slice(size_of::<i32>()..);
+        let response = ConnectResponse::decode(&mut Reader::new(&body, "ConnectResponse"));
+        Ok((conn, response.map_err(|error| error.to_string())?))
+    }
+
+    /// Creates a large node through `member`, and waits for the reply.
+    fn write_large_node(&mut self, member: usize) -> Result<(), String> {
+        let (conn, _) = self.handshake(member, None, RECOVERY_TIMEOUT)?;
         let create = raw::create("/large", &vec![0; LARGE_WRITE_BYTES], 0);
         let create = raw::request(Xid(1), OpCode::CREATE, &create).split_off(size_of::<i32>());
-        for frame in [connect, create] {
-            self.world.send_frame(conn, frame.freeze());
-            self.wait_for("a reply", RECOVERY_TIMEOUT, |world| {
-                (!world.receive(conn).0.is_empty()).then_some(())
-            })?;
-        }
+        self.world.send_frame(conn, create.freeze());
+        self.wait_for("a reply", RECOVERY_TIMEOUT, |world| {
+            (!world.receive(conn).0.is_empty()).then_some(())
+        })?;
         let tree = self.world.engine(member).map(|engine| engine.tree());
         match tree.and_then(|tree| tree.find("/large")) {
             Some(_) => Ok(()),

@@ -93,8 +93,6 @@ impl Scenario {
     }
 
     /// Pauses the clients until the next call to [`set_clients_busy`](Self::set_clients_busy).
-    ///
-    /// Paused clients do not reconnect either, because that would log a transaction.
     pub(super) fn pause_clients(&mut self) {
         self.clients_paused = true;
     }

@@ -104,10 +104,6 @@ impl Ensemble {
         Ok((ensemble, endpoints))
     }
 
-    pub(super) fn leaders_killed(&self) -> usize {
-        block_on(self.state.lock()).killed
-    }
-
     pub(super) fn kill(&self) {
         block_on(async {
             let mut state = self.state.lock().await;

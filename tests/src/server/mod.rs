@@ -402,15 +402,6 @@ impl TestServer {
         count
     }
 
-    /// Returns the number of leaders that [`Kind::LeaderChurn`] has killed.
-    #[must_use]
-    pub fn leaders_killed(&self) -> usize {
-        match &self.shared.server {
-            Server::Ensemble(ensemble) => ensemble.leaders_killed(),
-            _ => 0,
-        }
-    }
-
     /// Kills a real server, or every member of the ensemble. The data and ports are kept.
     pub fn kill(&self) {
         match &self.shared.server {

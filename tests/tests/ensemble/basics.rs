@@ -2,16 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use testkit::options::Options;
-use testkit::raw::{RawConnection, four_letter, request};
+use testkit::raw::{RawConnection, four_letter};
 use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
 use tests::recipe_fixture::{SHORT_SESSION, wait_state};
-use tests::server::{Kind, TestServer};
 use tests::session_fixture::retrying;
 use tokio::task::JoinSet;
 use zk_client::{Client, CreateMode, ErrorKind};
-use zk_proto::session::Request;
-use zk_proto::{ErrorCode, OpCode, Xid};
 use zk_server_lite::{AfterDrop, Operation};
 
 use crate::support::{connect_to, ensemble_builder, start_ensemble, wait_deleted, wait_for, word};
@@ -194,31 +190,6 @@ async fn ephemerals_are_deleted_on_all_members_when_session_ends() {
     }
 }
 
-/// The client sends `closeSession` during a leader change and disconnects without waiting for the
-/// reply. The client's server must resend the request to the new leader.
-#[tokio::test]
-async fn close_session_takes_effect_despite_leader_change() {
-    let ensemble =
-        ensemble_builder().configure(|config| config.max_session_timeout = Some(600_000));
-    let ensemble = ensemble.start().await.unwrap();
-    let old = with_timeout(ensemble.wait_for_leader()).await;
-    let others: Vec<_> = (0..3).filter(|member| *member != old).collect();
-    let home = ensemble.member(others[0]).unwrap();
-    // Use a long timeout so that the session cannot expire during the test.
-    let (mut closing, _) = RawConnection::session(home.addr().unwrap(), 600_000).unwrap();
-    assert_eq!(closing.create("/mine", b"", 1), ErrorCode::OK);
-    let reader = retrying(&Client::connect(home.connect_string()).await.unwrap());
-    assert!(reader.exists("/mine").await.unwrap().is_some());
-
-    // Anything forwarded to the old leader is now lost.
-    ensemble.partition(&[&[old], &others]);
-    let close_request = request(Xid(7), OpCode::CLOSE_SESSION, &Request::Empty);
-    closing.send_bytes(&close_request).unwrap();
-    closing.close();
-
-    wait_deleted(&reader, "/mine").await;
-}
-
 /// Read-your-writes consistency holds on every member, without calling `sync`.
 #[tokio::test]
 async fn client_reads_its_own_writes_in_order() {
@@ -295,9 +266,8 @@ async fn paused_clock_does_not_advance_during_election() {
         client.create(&path, "").await.unwrap();
         with_timeout(ensemble.kill(leader)).await;
         let killed_at = tokio::time::Instant::now();
-        client.set_data(&path, "new").await.unwrap();
-        // If an election takes over a second, the client is disconnected and backs off briefly
-        // before reconnecting.
+        client.set_data(&path, "new").idempotent().await.unwrap();
+        // The client is disconnected, and may back off briefly before reconnecting.
         let elapsed = killed_at.elapsed();
         assert!(
             elapsed < Duration::from_secs(1),
@@ -457,24 +427,6 @@ async fn last_zxid_tracks_applied_writes() {
         wait_for("the write is applied", || server.last_zxid() >= written).await;
         let reader = Client::connect(server.connect_string()).await.unwrap();
         assert!(reader.exists("/a").await.unwrap().is_some());
-    }
-}
-
-/// Clients of a surviving member keep their connection, and none of their requests fail. The
-/// `recipes` suite relies on this when it runs with `ZK_TEST_SERVER=leader-churn`.
-#[tokio::test]
-async fn leader_churn_is_invisible_to_clients_of_surviving_members() {
-    testkit::reserve_fds(96);
-    let ensemble = TestServer::of_kind(Kind::LeaderChurn, Options::default());
-    let client = Client::connect(ensemble.addr().to_string()).await.unwrap();
-    let client = client.without_retries();
-    let mut version = client.create("/a", "").await.unwrap().stat.version;
-    while ensemble.leaders_killed() < 5 {
-        let written = with_timeout(client.set_data("/a", "").send())
-            .await
-            .unwrap();
-        assert_eq!(written.version, version + 1);
-        version = written.version;
     }
 }
 

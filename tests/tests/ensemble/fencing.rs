@@ -39,12 +39,6 @@ async fn pipelined_write_is_rejected_by_member_that_missed_session_move() {
     fencing::delayed_handshake_after_snap_sync(&mut ensemble).await;
 }
 
-#[tokio::test]
-async fn stale_write_is_rejected_when_two_handshakes_race_on_one_member() {
-    let ensemble = MixedEnsemble::start(None, &[Ours; 3], 0).await;
-    fencing::delayed_handshake_overtaken_at_one_member(&ensemble).await;
-}
-
 /// A client reconnects to another member while its original member is partitioned. The original
 /// member is unaware of this, and still has the client's requests buffered when it rejoins. Those
 /// requests must not commit.
@@ -76,7 +70,7 @@ async fn requests_sent_to_partitioned_member_do_not_commit_after_session_moves()
     ensemble.heal();
 
     // Open a new session on the rejoined member. Its creation is ordered after any requests that
-    // the member retries.
+    // the member still forwards.
     let reader = Client::connect(first.to_string()).await.unwrap();
     assert!(reader.exists("/stale").await.unwrap().is_none());
     blocking(move || {

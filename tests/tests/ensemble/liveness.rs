@@ -34,6 +34,16 @@ fn simulated_leader_with_hung_disk_is_replaced() {
 }
 
 #[test]
+fn simulated_hung_disks_do_not_keep_sessions_from_resuming() {
+    simulate(LivenessFault::HungDisks, scaled(2, 20));
+}
+
+#[test]
+fn simulated_stalled_link_disconnects_no_member() {
+    simulate(LivenessFault::StalledLink, scaled(2, 20));
+}
+
+#[test]
 fn simulated_leader_with_one_way_links_is_replaced() {
     simulate(LivenessFault::DeafLeader, scaled(2, 20));
     simulate(LivenessFault::MuteLeader, scaled(2, 20));

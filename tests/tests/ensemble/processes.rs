@@ -14,8 +14,8 @@ use zk_server_lite::{ZkServer, ZkServerBuilder, zoo_cfg};
 const THREE_PROCESSES: [Kind; 3] = [Kind::Process; 3];
 
 #[tokio::test]
-async fn follower_clients_stay_connected_when_leader_is_killed() {
-    guarantees::clients_stay_connected_when_leader_is_killed(None, &THREE_PROCESSES).await;
+async fn follower_sessions_resume_when_leader_is_killed() {
+    guarantees::sessions_resume_when_leader_is_killed(None, &THREE_PROCESSES).await;
 }
 
 #[tokio::test]

@@ -100,9 +100,9 @@ const MOSTLY_OURS: [Kind; 5] = [Apache, Ours, Ours, Ours, Ours];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
-async fn clients_stay_connected_when_our_leader_is_killed() {
+async fn sessions_resume_when_our_leader_is_killed() {
     let apache = Distribution::from_env().unwrap();
-    guarantees::clients_stay_connected_when_leader_is_killed(Some(&apache), &MOSTLY_OURS).await;
+    guarantees::sessions_resume_when_leader_is_killed(Some(&apache), &MOSTLY_OURS).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -453,9 +453,38 @@ async fn out_of_order_error_replies_do_not_break_connection() {
     }
 }
 
-/// An Apache leader does not log a transaction when a session moves to another member. If our
-/// follower cannot verify that a session still belongs to a connection, it must therefore close
-/// that connection.
+/// The paths of the session's nodes exceed `jute.maxbuffer`.
+#[tokio::test]
+#[ignore = "needs Apache ZooKeeper"]
+async fn apache_followers_close_large_session_atomically_when_our_leader_is_killed() {
+    let apache = Distribution::from_env().unwrap();
+    let mut ensemble = MixedEnsemble::start(Some(&apache), &[Apache, Apache, Ours], 0).await;
+    let owner = Client::connect(ensemble.connect_string()).await.unwrap();
+    let path = |node: usize| format!("/e/{node:0500}");
+    owner.create("/e", "").await.unwrap();
+    for first in (0..3000).step_by(500) {
+        let mut multi = owner.multi();
+        for node in first..first + 500 {
+            multi.create(path(node), "").mode(CreateMode::Ephemeral);
+        }
+        multi.commit().await.unwrap();
+    }
+    let reader = Client::connect(ensemble.addr(0)).await.unwrap();
+    let (_, deleted) = reader.exists(path(0)).watch().await.unwrap();
+    assert!(ensemble.ours(2).expire_session(owner.session_id()));
+    with_timeout(deleted).await;
+    ensemble.kill(2).await;
+    // Member 0 replays the transaction from its log.
+    ensemble.kill(0).await;
+    ensemble.start_member(0, Apache).await;
+    ensemble.wait_all_serving().await;
+    for member in 0..2 {
+        let reader = Client::connect(ensemble.addr(member)).await.unwrap();
+        assert_eq!(reader.exists("/e").await.unwrap().unwrap().num_children, 0);
+        assert!(!ensemble.log(member).contains("Digests are not matching"));
+    }
+}
+
 #[tokio::test]
 #[ignore = "needs Apache ZooKeeper"]
 async fn stale_connections_are_fenced_when_leader_is_apache() {

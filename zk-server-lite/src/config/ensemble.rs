@@ -16,9 +16,6 @@ use zk_zab::{MemberConfig, Membership, QuorumConfig};
 /// The minimum length of the session secret. Shorter secrets are too easy to guess.
 const MIN_SECRET_LEN: usize = 16;
 
-/// The default for `zkServerLite.leaderWait`.
-pub(crate) const DEFAULT_LEADER_WAIT: Duration = Duration::from_secs(1);
-
 /// The ensemble configuration of a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -33,7 +30,8 @@ pub struct EnsembleConfig {
     /// How long a leader or learner waits for a message from its peer before disconnecting
     /// (`syncLimit`), in ticks.
     pub sync_limit: u32,
-    /// How long another `zk-server` member may send nothing (`zkServerLite.peerTimeout`).
+    /// How long a leader and a quorum of `zk-server` members may be cut off from each other
+    /// (`zkServerLite.peerTimeout`).
     pub peer_timeout: Duration,
     /// How long a new leader waits for a quorum before it yields to a voter that is LOOKING again
     /// (`leader.maxTimeToWaitForEpoch`).
@@ -52,13 +50,6 @@ pub struct EnsembleConfig {
     ///
     /// If `false`, a member closes its client connections when it becomes the leader.
     pub leader_serves: bool,
-    /// How long to keep client connections open while there is no leader
-    /// (`zkServerLite.leaderWait`).
-    ///
-    /// When this timeout expires, the member closes the connections so that its clients try another
-    /// server. An election typically takes a few hundred milliseconds, or longer on slow disks.
-    /// Apache ZooKeeper has no such setting.
-    pub leader_wait: Duration,
     /// The shared secret that all members use to derive session passwords
     /// (`zkServerLite.sessionSecret`).
     ///
@@ -95,7 +86,6 @@ pub(super) struct EnsembleSettings {
     bind_attempts: Option<u32>,
     /// Whether `peerType` is `observer`.
     is_observer: Option<bool>,
-    leader_wait: Option<Duration>,
     strict_bootstrap: bool,
     session_secret: Option<Secret>,
     groups: BTreeMap<i64, Vec<i64>>,
@@ -151,7 +141,6 @@ impl EnsembleSettings {
                     _ => return Err(value.invalid("participant or observer")),
                 }
             }
-            "zkServerLite.leaderWait" => self.leader_wait = Some(value.millis()?),
             "zkServerLite.strictBootstrap" => self.strict_bootstrap = value.boolean()?,
             "zkServerLite.sessionSecret" => {
                 let secret = property.value.trim();
@@ -293,7 +282,6 @@ impl EnsembleSettings {
             listen_on_all_ips: self.listen_on_all_ips,
             bind_attempts: self.bind_attempts,
             leader_serves: !self.leader_serves_disabled,
-            leader_wait: self.leader_wait.unwrap_or(DEFAULT_LEADER_WAIT),
             session_secret: self.session_secret,
         }
     }

@@ -20,7 +20,6 @@ use std::time::Duration;
 
 use zk_proto::frame::DEFAULT_MAX_FRAME_BYTES;
 
-pub(crate) use ensemble::DEFAULT_LEADER_WAIT;
 pub use ensemble::EnsembleConfig;
 pub use http::HttpConfig;
 pub(crate) use members::{UNLISTED_KEY, version_of};

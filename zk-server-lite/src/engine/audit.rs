@@ -14,7 +14,6 @@ use zk_proto::session::{MultiOp, Request, RequestHeader};
 use zk_proto::txn::{Txn, decode_txn};
 use zk_proto::{Acl, CreateMode, Id, OpCode, Perms, SessionId, Xid, Zxid};
 
-use super::prep::close_session::is_delete_batch;
 use super::replica::created_path;
 use crate::tree::{DataTree, acl};
 
@@ -63,7 +62,7 @@ impl AuditLog {
             .push_back((id, write));
     }
 
-    /// Logs the forwarded requests that a closing connection will not send or resend.
+    /// Logs the forwarded requests that a closing connection will not send.
     pub(crate) fn on_abandoned(&mut self, session: SessionId, mut cxids: Vec<Xid>) {
         cxids.sort_unstable_by_key(|cxid| cxid.0);
         self.abandon(session, |id| {
@@ -111,13 +110,6 @@ impl AuditLog {
             Txn::CloseSession { .. } => {
                 tree.ephemerals(session).for_each(log_deletion);
                 self.abandon_session(session);
-            }
-            Txn::Multi(deletes) if is_delete_batch(&header) => {
-                for delete in deletes {
-                    if let Txn::Delete(delete) = delete {
-                        log_deletion(delete.path.or_empty());
-                    }
-                }
             }
             _ => {
                 let ids = [TxnId::Prepared(header.zxid), TxnId::Forwarded(header.cxid)];

@@ -32,7 +32,7 @@ type StepFn = fn(&mut Engine, Timestamp) -> bool;
 ///
 /// Under a sustained write load, there is always another transaction to apply. To keep these tasks
 /// from being starved, up to half of each work budget is divided equally among them.
-const BACKGROUND_STEPS: [StepFn; 9] = [
+const BACKGROUND_STEPS: [StepFn; 8] = [
     |engine, _| engine.replica.clients.evict_next(),
     |engine, at| engine.advance_expiry_scan(at.now),
     |engine, _| engine.replica.resume_next_set_watches(),
@@ -40,7 +40,6 @@ const BACKGROUND_STEPS: [StepFn; 9] = [
     |engine, at| engine.unpause_next_conn(at.now),
     |engine, _| engine.remove_next_stale_watch(),
     Engine::expire_next_session,
-    Engine::advance_session_close,
     Engine::sweep_next,
 ];
 
@@ -62,9 +61,8 @@ impl Engine {
                 Mode::Quorum(quorum) => quorum.has_pending(),
             }
             || self.mode.prep().is_some_and(|prep| {
-                prep.can_advance_session_close(&replica.tree)
-                    || (prep.tracker.has_expired() || prep.sweep.is_scanning())
-                        && prep.has_internal_capacity()
+                (prep.tracker.has_expired() || prep.sweep.is_scanning())
+                    && prep.has_internal_capacity()
             })
     }
 
@@ -83,7 +81,6 @@ impl Engine {
             && (self.advance_expiry_scan(now)
                 || self.advance_committed(now)
                 || self.expire_next_session(at)
-                || self.advance_session_close(at)
                 || self.sweep_next(at))
         {}
         self.finish_call(at);
@@ -199,14 +196,6 @@ Mode::Quorum(_) => false,
             }
         }
         true
-    }
-
-    /// Proposes the next transaction needed to close a session with many ephemeral nodes.
-    ///
-    /// The nodes of such a session are deleted in batches.
-    fn advance_session_close(&mut self, at: Timestamp) -> bool {
-        let prep = self.mode.prep_mut();
-        prep.is_some_and(|prep| prep.advance_session_close(&self.replica.tree, at))
     }
 
     /// Checks the next container or TTL node and deletes it if it has expired.

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use zk_proto::txn::{NodeEntry, Txn, TxnDigest, TxnHeader};
 use zk_proto::{Acl, SessionId, Zxid};
 
-use super::prep::close_session::is_delete_batch;
 use crate::tree::DataTree;
 use crate::types::RestoreError;
 
@@ -23,8 +22,6 @@ pub struct Database {
     pub sessions: BTreeMap<SessionId, i32>,
     /// Sessions that were closed during replay. Their ids must not be reused.
     pub(super) closed_sessions: BTreeSet<SessionId>,
-    /// Sessions whose close had deleted some of their ephemeral nodes when the log ended.
-    pub(super) closing_sessions: BTreeSet<SessionId>,
     extended_types: bool,
     /// Whether any node has been restored from a snapshot.
     has_nodes: bool,
@@ -59,7 +56,6 @@ impl Database {
             tree: DataTree::for_restore(extended_types),
             sessions: BTreeMap::new(),
             closed_sessions: BTreeSet::new(),
-            closing_sessions: BTreeSet::new(),
             extended_types,
             has_nodes: false,
             verify_digests_from: None,
@@ -139,9 +135,7 @@ impl Database {
             Txn::CloseSession { .. } => {
                 self.sessions.remove(&header.client_id);
                 self.closed_sessions.insert(header.client_id);
-                self.closing_sessions.remove(&header.client_id);
             }
-            _ if is_delete_batch(header) => drop(self.closing_sessions.insert(header.client_id)),
             _ => {}
         }
         if let Some((_, digest)) = self

@@ -72,7 +72,7 @@ use bytes::BytesMut;
 use zk_proto::SessionId;
 
 use crate::Secret;
-use crate::config::{AccessPolicy, DEFAULT_LEADER_WAIT, ServerConfig};
+use crate::config::{AccessPolicy, ServerConfig};
 use crate::session::ids::SessionIdGenerator;
 use crate::session::tracker::SessionTracker;
 use crate::tree::DataTree;
@@ -98,9 +98,6 @@ pub struct EngineConfig {
     pub server_id: u8,
     /// Whether the leader also serves clients (`leaderServes`).
     pub leader_serves: bool,
-    /// How long a member keeps client connections open while there is no leader
-    /// (`zkServerLite.leaderWait`).
-    pub leader_wait: Duration,
     /// Whether a member without a leader serves read-only clients (`readonlymode.enabled`).
     pub read_only_mode: bool,
     /// Whether a member's new sessions are local (`localSessionsEnabled`).
@@ -174,8 +171,6 @@ impl EngineConfig {
             max_session_timeout: config.max_timeout_ms(),
             server_id: 1,
             leader_serves: ensemble.is_none_or(|ensemble| ensemble.leader_serves),
-            // Members of an in-process ensemble have no `EnsembleConfig`.
-            leader_wait: ensemble.map_or(DEFAULT_LEADER_WAIT, |ensemble| ensemble.leader_wait),
             read_only_mode: config.read_only_mode,
             local_sessions: config.local_sessions,
             local_sessions_upgrading: config.local_sessions_upgrading,
@@ -348,8 +343,7 @@ impl Engine {
     pub fn detach(&mut self, conn: ConnId) {
         let state = self.replica.clients.conns.get(&conn);
         if let Mode::Quorum(quorum) = &mut self.mode
-            && let Some((session, false)) =
-                state.and_then(|state| state.queue.pending_close_session())
+            && let Some(session) = state.and_then(|state| state.queue.unsent_close_session())
         {
             quorum.forward_close(&self.replica, session, Some(Arc::default()));
         }

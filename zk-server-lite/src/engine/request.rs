@@ -1,9 +1,9 @@
 //! Request dispatch. Each request is served immediately, queued, or submitted as a write.
 
 use bytes::Bytes;
-use zk_proto::OpCode;
 use zk_proto::jute::{Decode, Reader};
 use zk_proto::session::RequestHeader;
+use zk_proto::{ErrorCode, OpCode, Xid, Zxid};
 
 use super::audit::{AuditedWrite, TxnId};
 use super::auth::auth_required;
@@ -37,7 +37,7 @@ impl Engine {
     /// yet. It has no effect once the handshake has completed.
     pub fn mark_pipelined(&mut self, conn: ConnId) {
         if let Some(state) = self.replica.clients.conns.get_mut(&conn) {
-            state.is_pipelined |= !state.connect_received || state.is_reattaching();
+            state.is_pipelined |= state.is_handshaking();
         }
     }
 
@@ -50,7 +50,8 @@ impl Engine {
         if state.close_reason.is_some() || state.is_closing {
             return true;
         }
-        state.is_pipelined |= state.is_reattaching() || state.sasl_request.is_some();
+        state.is_pipelined |= state.connect_received && state.is_handshaking()
+            || state.is_attach_deferred && state.sasl_request.is_some();
         if let Some(reason) = limits.pause_reason(state) {
             replica.clients.set_pause_reason(conn, Some(reason));
             return false;
@@ -82,6 +83,13 @@ impl Engine {
             (OpCode::AUTH, _) => replica.handle_auth(conn, header.xid, &mut reader),
             (OpCode::SASL, _) => self.handle_sasl(conn, header.xid, &mut reader, at.now),
             _ if state.needs_auth => replica.reply_in_order(conn, auth_required(header.xid)),
+            // The sync may wait for other clients' writes, so keep the client from timing out. The
+            // reply has no zxid, because the client has yet to restore its watches.
+            (OpCode::PING, _) if state.is_reattaching() && !state.is_handshaking() => {
+                let mut reply = ImmediateReply::new(Xid::PING, ErrorCode::OK);
+                reply.zxid = Some(Zxid(0));
+                replica.send_immediate_reply(conn, reply);
+            }
             (op, mode) if is_write(op) || op == OpCode::SYNC && matches!(mode, Mode::Quorum(_)) => {
                 let audited = self
                     .config
@@ -93,7 +101,7 @@ impl Engine {
                         let body = reader.rest();
                         let admitted =
                             quorum.admit(&self.config, conn, state, header, &body, at.now);
-                        let id = Some(TxnId::Forwarded(quorum.next_cxid(state.scope)));
+                        let id = TxnId::Forwarded(quorum.next_cxid(state.scope));
                         admitted
                             .and_then(|()| {
                                 quorum.submit(conn, state, session, header, &body, at.now)
@@ -113,18 +121,16 @@ impl Engine {
                             prep.prepare_request(&replica.tree, requester, header, &mut reader, at);
                         let prepared = prepared.map_err(|err| ImmediateReply::new(header.xid, err));
                         prepared.map(|zxid| {
-                            let item = zxid.map_or(QueueItem::CloseSession, QueueItem::Write);
-                            state
-                                .queue
-                                .push_back(item, estimate_write_reply_len(header, frame.len()));
-                            zxid.map(TxnId::Prepared)
+                            let reserved = estimate_write_reply_len(header, frame.len());
+                            state.queue.push_back(QueueItem::Write(zxid), reserved);
+                            TxnId::Prepared(zxid)
                         })
                     }
                 };
                 if let (Some(Some(write)), Some(audit)) = (audited, &mut replica.clients.audit) {
                     match submitted {
-                        Ok(Some(id)) => audit.on_submitted(id, write),
-                        _ => write.log_rejection(),
+                        Ok(id) => audit.on_submitted(id, write),
+                        Err(_) => write.log_rejection(),
                     }
                 }
                 if let Err(reply) = submitted {

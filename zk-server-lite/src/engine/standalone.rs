@@ -31,8 +31,7 @@ pub(super) struct Standalone {
 
 impl Standalone {
     pub(super) fn new(config: Arc<EngineConfig>, database: &Database, now: Time) -> Self {
-        let mut prep = Prep::new(config, &database.tree, &database.sessions, now);
-        prep.resume_closes(&database.closing_sessions);
+        let prep = Prep::new(config, &database.tree, &database.sessions, now);
         Self {
             prep,
             last_durable_zxid: database.tree.last_zxid(),

@@ -99,9 +99,6 @@ impl DisconnectReason {
                 "local state was replaced while syncing with the leader; the client must reconnect \
                  and re-register its watches"
             }
-            Self::Engine(CloseReason::OwnershipUnknown) => {
-                "session may have moved while this server had no leader; the client must reconnect"
-            }
             Self::Engine(CloseReason::StaleHandshake) => {
                 "client sent requests before its handshake completed, and the session may have \
                  moved to a newer connection since they were sent"

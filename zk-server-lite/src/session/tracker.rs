@@ -132,13 +132,6 @@ impl SessionTracker {
         TouchOutcome::Alive
     }
 
-    /// Like [`touch`](Self::touch), but keeps the session's current timeout.
-    pub fn renew(&mut self, id: SessionId, now: Time) {
-        if let Some(session) = self.sessions.get(&id) {
-            self.touch(id, session.timeout_ms, now);
-        }
-    }
-
     /// Marks a session as closing. Returns `false` if the session is unknown or already closing.
     pub fn mark_closing(&mut self, id: SessionId) -> bool {
         let Some(session) = self

@@ -42,6 +42,9 @@ use node::Slab;
 use path_hash::PathHasher;
 use sharded_map::ShardedMap;
 
+/// The number of ephemeral nodes from which a session counts as large.
+const LARGE_SESSION_NODES: usize = 10_000;
+
 /// A server's tree of znodes.
 #[derive(Debug)]
 pub struct DataTree {
@@ -55,6 +58,8 @@ pub struct DataTree {
     /// The sorted paths of each session's ephemeral nodes.
     ephemerals: BTreeMap<SessionId, BTreeSet<Box<str>>>,
     ephemeral_count: usize,
+    /// The number of sessions with at least [`LARGE_SESSION_NODES`] ephemeral nodes.
+    large_sessions: usize,
     /// The paths of all container and TTL nodes, which are candidates for automatic deletion.
     sweepable: BTreeSet<Box<str>>,
     quotas: quota::Quotas,
@@ -126,6 +131,7 @@ impl DataTree {
             restored_acls: BTreeMap::new(),
             ephemerals: BTreeMap::new(),
             ephemeral_count: 0,
+            large_sessions: 0,
             sweepable: BTreeSet::new(),
             quotas: quota::Quotas::default(),
             extended_types,
@@ -344,6 +350,11 @@ impl DataTree {
             .map(|(session, path)| (session, path.to_string()))
     }
 
+    /// Returns whether a session has so many ephemeral nodes that closing it takes noticeable time.
+    pub(crate) fn has_large_session(&self) -> bool {
+        self.large_sessions > 0
+    }
+
     /// Returns the number of ephemeral nodes.
     #[must_use]
     pub fn ephemeral_count(&self) -> usize {
@@ -478,7 +489,10 @@ impl DataTree {
             EphemeralOwner::None => {}
             EphemeralOwner::Session(session) => {
                 let paths = self.ephemerals.entry(session).or_default();
-                self.ephemeral_count += usize::from(paths.insert(path.into()));
+                if paths.insert(path.into()) {
+                    self.ephemeral_count += 1;
+                    self.large_sessions += usize::from(paths.len() == LARGE_SESSION_NODES);
+                }
             }
             EphemeralOwner::Container | EphemeralOwner::Ttl(_) => {
                 self.sweepable.insert(path.into());
@@ -512,8 +526,11 @@ impl DataTree {
         match EphemeralOwner::from_stored(owner, self.extended_types) {
             EphemeralOwner::None => {}
             EphemeralOwner::Session(session) => {
-                if let Some(paths) = self.ephemerals.get_mut(&session) {
-                    self.ephemeral_count -= usize::from(paths.remove(path));
+                if let Some(paths) = self.ephemerals.get_mut(&session)
+                    && paths.remove(path)
+                {
+                    self.ephemeral_count -= 1;
+                    self.large_sessions -= usize::from(paths.len() + 1 == LARGE_SESSION_NODES);
                     if paths.is_empty() {
                         self.ephemerals.remove(&session);
                     }

@@ -37,6 +37,8 @@ pub(super) struct Core {
     pub(super) last_disk_progress: Duration,
     /// No timeout expires before this time, because this member has just stalled (B10).
     pub(super) grace_until: Duration,
+    /// The peer timeout does not expire before this time, because a peer may be busy (B7).
+    pub(super) pauses_until: Duration,
     /// The earliest time for the next probes on the election port (P11).
     pub(super) next_probe: Duration,
     /// How many elections this member has won in vain since it last had a leader (P11).

@@ -270,7 +270,7 @@ pub enum EndReason {
         epoch: Epoch,
     },
     /// This leader no longer has a quorum of synced followers.
-    #[error("leader of epoch {epoch} lost its quorum: too few followers are connected and synced")]
+    #[error("leader of epoch {epoch} lost its quorum: too few synced followers are responding")]
     QuorumLost {
         /// The leader's epoch.
         epoch: Epoch,

@@ -4,13 +4,17 @@
 //! sender cannot see that packet drain from the socket buffers. Both sides therefore send
 //! heartbeats on their own schedule. A heartbeat shows that the sender is alive, and reports
 //! whether it has made progress, so that a peer that is alive but stuck still times out.
+//!
+//! A few lost segments stall a TCP connection for longer than the peer timeout. A member therefore
+//! also probes a quiet peer's election port, and ends an established role only if the silence
+//! affects a quorum.
 
 use std::time::Duration;
 
 use zk_proto::Zxid;
 use zk_proto::quorum::{PacketKind, QuorumMessage, QuorumPacket};
 
-use super::Timeouts;
+use super::Core;
 
 /// The packet type, far from Apache ZooKeeper's. Apache members never receive it.
 const HEARTBEAT: PacketKind = PacketKind(0x7a6b);
@@ -58,15 +62,19 @@ impl Activity {
         self.partial_reports = self.partial_reports.saturating_add(1);
     }
 
-    /// Returns how long the peer may stay silent.
+    /// Returns whether the peer has sent nothing for long enough to be probed.
+    pub(super) fn is_quiet(&self, core: &Core, now: Duration) -> bool {
+        now.saturating_sub(self.last_recv) >= core.timeouts.silence() / 2
+    }
+
+    /// Returns whether the peer has sent nothing for the peer timeout.
     ///
     /// A packet that arrives in several parts indicates a saturated link. Such a link drops
-    /// segments, and TCP's retransmission backoff can then exceed the peer timeout.
-    pub(super) fn silence_timeout(&self, timeouts: &Timeouts) -> Duration {
-        match self.partial_reports {
-            0 | 1 => timeouts.silence(),
-            _ => timeouts.sync(),
-        }
+    /// segments of every connection, so only `syncLimit` applies to it.
+    pub(super) fn is_silent(&self, core: &Core, now: Duration) -> bool {
+        self.partial_reports < 2
+            && now >= core.pauses_until
+            && core.has_timed_out(now, self.last_recv, core.timeouts.silence())
     }
 
     pub(super) fn on_message(&mut self, now: Duration, message: &QuorumMessage) {

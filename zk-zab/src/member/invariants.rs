@@ -17,7 +17,7 @@ impl Member {
             return;
         }
         let core = &self.core;
-        let next = self.uncommitted().next();
+        let next = self.core.history.after(self.core.last_applied).next();
         assert!(
             next.is_none_or(|txn| is_successor(core.last_applied, txn.zxid)),
             "the next transaction to deliver does not follow {}",

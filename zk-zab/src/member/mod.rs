@@ -38,8 +38,7 @@
 //! **Requests.** The leader emits one `Prepare` per request, in the order in which the requests
 //! arrived on each connection. The caller must propose exactly one transaction per request, with
 //! the request's session id and cxid in the header, even if the request is rejected or malformed.
-//! Proposals may be deferred but must stay in request order, unless they are
-//! [postponed](Member::postpone). If the connection of a deferred
+//! Proposals may be deferred but must stay in request order. If the connection of a deferred
 //! request has [closed](Member::is_connected), drop the request. Transactions that the leader
 //! originates, such as session expiry, may be interleaved with the requests. If
 //! [no zxid is available](Member::next_zxid), the leader is about to step down, and the request is
@@ -57,21 +56,11 @@
 //!
 //! **End of a role.** [`Role(Looking)`](Output::Role) cancels all outstanding requests. No `Synced`
 //! or `Revalidated` will arrive for them, and any `Prepare` that has not been proposed must be
-//! dropped. Resubmit the requests when the member is serving again. Outputs that precede `Role`
-//! belong to the old role. Responding to them is harmless, because the responses are ignored.
-//!
-//! **Keeping clients connected across a leader change.** When the member starts serving again, each
-//! previously forwarded write is in one of three states (Q7):
-//!
-//! * It has been delivered.
-//! * It is [uncommitted](Member::uncommitted) and will be delivered.
-//! * It was lost and can be forwarded again.
-//!
-//! The outcome is unknown only if an [`InstallSnapshot`](Output::InstallSnapshot) or
-//! [`Rebuild`](Output::Rebuild) occurred after the write was forwarded.
+//! dropped. A forwarded write may still be delivered, so do not resubmit it. Outputs that precede
+//! `Role` belong to the old role. Responding to them is harmless, because the responses are ignored.
 //!
 //! Session ownership does not carry over to a new leader or a new connection. The caller must
-//! therefore `revalidate` each remaining session before forwarding more of its requests.
+//! therefore close its client connections when the role ends.
 //!
 //! # Invariants
 //!
@@ -187,6 +176,7 @@ impl Member {
                 disk: DiskTracker::new(durable),
                 last_disk_progress: now,
                 grace_until: Duration::ZERO,
+                pauses_until: Duration::ZERO,
                 next_probe: now,
                 quorum_failures: 0,
                 log_start: recovered.log_start,
@@ -307,6 +297,7 @@ impl Member {
         let (core, election) = (&self.core, &self.election);
         let result = match &mut self.phase {
             Phase::Leading(leader) => {
+                leader.on_notification(core, now, from, notification);
                 // Round 0 marks a probe, whose sender has not started a new election.
                 let is_looking = notification.state == PeerState::Looking && notification.round > 0;
                 match is_looking && election.has_voted_for_leader(from) {
@@ -316,7 +307,7 @@ impl Member {
                 .and_then(|()| leader.check_support(core, election))
             }
             Phase::Learning(learner) => {
-                learner.on_notification(now, from, notification.state, election)
+                learner.on_notification(core, now, from, notification, election)
             }
             _ => Ok(()),
         };
@@ -583,7 +574,7 @@ impl Member {
     /// Returns whether this member is the leader and the learner on `conn_id` is still connected.
     ///
     /// Check this before handling a deferred [`Prepare`](Output::Prepare). A request from a closed
-    /// connection must not be proposed, because the learner resubmits it on its next connection.
+    /// connection must not be proposed, because its client may have sent a newer one.
     #[must_use]
     pub fn is_connected(&self, conn_id: QuorumConnId) -> bool {
         match &self.phase {
@@ -605,35 +596,11 @@ impl Member {
         }
     }
 
-    /// Returns whether this member is serving clients in `epoch` and the leader of that epoch runs
-    /// `zk-zab`.
-    #[must_use]
-    pub fn leader_has_extensions(&self, epoch: Epoch) -> bool {
-        match (&self.phase, self.role()) {
-            (Phase::Learning(learner), Role::Following { epoch: current, .. }) => {
-                current == epoch && learner.leader_has_extensions
-            }
-            (_, role) => role == Role::Leading(epoch),
-        }
-    }
-
     /// Returns whether this member [may have lost](RecoveredState::may_have_lost_log) transactions
     /// and has not synced with a leader since.
     #[must_use]
     pub fn may_have_lost_log(&self) -> bool {
         self.core.may_have_lost_log
-    }
-
-    /// Returns the uncommitted transactions in the log, including those that are still being
-    /// written.
-    ///
-    /// When the member starts serving, these may include requests that it forwarded earlier. The
-    /// caller must not forward those requests again.
-    ///
-    /// On an observer, the result is reliable only if the leader runs `zk-zab`. An Apache ZooKeeper
-    /// leader syncs an observer without waiting for the observer's earlier requests to commit.
-    pub fn uncommitted(&self) -> impl Iterator<Item = &Txn> {
-        self.core.history.after(self.core.last_applied)
     }
 
     /// Returns the zxid for the next proposal.
@@ -692,17 +659,6 @@ impl Member {
         // learner acknowledges it.
         self.check_invariants();
         true
-    }
-
-    /// Lets later requests and syncs overtake the oldest request that has not been proposed.
-    ///
-    /// The request must be a closeSession from a member that
-    /// [runs `zk-zab`](Self::learner_has_extensions), because an Apache learner relies on the order
-    /// of its requests (Q1).
-    pub fn postpone(&mut self, request: &ForwardedRequest) {
-        if let Phase::Leading(leader) = &mut self.phase {
-            leader.release_request(&mut self.core, request.session, request.cxid);
-        }
     }
 
     /// Completes a [`ReadLog`](Output::ReadLog) request with a chunk of the log.
@@ -797,6 +753,12 @@ impl Member {
     #[must_use]
     pub fn restore_outcome(&self, zxid: Zxid) -> Option<bool> {
         (self.role() != Role::Looking).then_some(self.core.log_start == zxid)
+    }
+
+    /// Suspends the peer timeout for `syncLimit`, because a transaction could keep the members too
+    /// busy to send heartbeats (B7).
+    pub fn expect_pauses(&mut self, now: Duration) {
+        self.core.pauses_until = now.saturating_add(self.core.timeouts.sync());
     }
 
     /// Handles timeouts. Call this when [`next_deadline`](Self::next_deadline) is reached.

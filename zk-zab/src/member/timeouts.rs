@@ -13,7 +13,8 @@ pub struct Timeouts {
     pub init_limit: u32,
     /// The number of ticks that a serving peer may go without progress (`syncLimit`).
     pub sync_limit: u32,
-    /// How long a `zk-zab` peer may send nothing at all. `syncLimit` applies if it is shorter.
+    /// How long a leader and a quorum of `zk-zab` members may be cut off from each other.
+    /// `syncLimit` applies if it is shorter.
     pub peer_timeout: Duration,
     /// How long a new leader waits for FOLLOWERINFO before it steps down because one of its voters
     /// is LOOKING again (`leader.maxTimeToWaitForEpoch`).
@@ -45,7 +46,8 @@ impl Timeouts {
         self.tick_time.saturating_mul(self.sync_limit)
     }
 
-    /// Returns how long a peer that is expected to send heartbeats may stay silent (B7).
+    /// Returns how long a peer that is expected to send heartbeats may send nothing before it
+    /// counts as silent (B7).
     pub(super) fn silence(&self) -> Duration {
         self.peer_timeout.min(self.sync())
     }

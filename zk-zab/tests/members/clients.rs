@@ -3,7 +3,7 @@
 //! Like an Apache ZooKeeper learner, each simulated server keeps its pending requests in a single
 //! queue. It expects each reply to match the request at the front of the queue.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
 use zk_proto::jute::Encode;
@@ -26,11 +26,6 @@ pub(crate) struct Clients {
     /// Whether the final liveness check has submitted its test requests to this server. Reset when
     /// the server's role changes.
     pub(crate) is_probed: bool,
-    /// Writes that were still pending when the server's role changed. They may or may not be
-    /// delivered later.
-    unresolved_writes: BTreeSet<Xid>,
-    /// Writes that must never be delivered, because the server considers them lost.
-    pub(crate) lost: BTreeSet<Xid>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -42,18 +37,6 @@ enum PendingRequest {
 }
 
 impl Clients {
-    /// Drops all pending requests after a role change. Forwarded writes may still be delivered.
-    pub(crate) fn reset(&mut self) {
-        let old = std::mem::take(self);
-        self.unresolved_writes = old.unresolved_writes;
-        self.lost = old.lost;
-        let writes = old.pending.into_iter().filter_map(|entry| match entry {
-            PendingRequest::Write(cxid) => Some(cxid),
-            PendingRequest::Sync(..) => None,
-        });
-        self.unresolved_writes.extend(writes);
-    }
-
     pub(crate) fn is_idle(&self) -> bool {
         self.pending.is_empty() && self.revalidating.is_empty()
     }
@@ -86,23 +69,6 @@ fn is_session_alive(session: SessionId) -> bool {
 impl World {
     fn session(index: usize) -> SessionId {
         SessionId(index as i64 + 1)
-    }
-
-    /// Marks unresolved writes as lost, except those that the member has logged but not yet
-    /// committed.
-    ///
-    /// Once a member starts serving, a write that it forwarded earlier can still commit only if the
-    /// write is in its log (Q7).
-    pub(crate) fn mark_lost_writes(&mut self, index: usize) {
-        let server = &mut self.servers[index];
-        let uncommitted = server.member.as_ref().unwrap().uncommitted();
-        let in_log: BTreeSet<_> = uncommitted.map(|txn| header(txn).0.cxid).collect();
-        let clients = &mut server.clients;
-        let unresolved_writes = std::mem::take(&mut clients.unresolved_writes).into_iter();
-        let (kept, lost): (Vec<_>, Vec<_>) =
-            unresolved_writes.partition(|cxid| in_log.contains(cxid));
-        clients.unresolved_writes.extend(kept);
-        clients.lost.extend(lost);
     }
 
     /// Submits a client write on this server.
@@ -163,7 +129,7 @@ impl World {
             .and_then(Member::next_zxid)
             && let Some((from, request)) = self.servers[index].clients.to_prepare.pop_front()
         {
-            // Skip requests from closed connections, because the learner forwards them again.
+            // Skip requests from closed connections (Q6).
             let member = self.servers[index].member.as_ref().unwrap();
             if member.is_connected(from) {
                 self.propose(index, txn(zxid, request.session, request.cxid));
@@ -177,15 +143,6 @@ impl World {
         if header.client_id != Self::session(index) {
             return;
         }
-        let clients = &mut self.servers[index].clients;
-        clients.unresolved_writes.remove(&header.cxid);
-        assert!(
-            !clients.lost.contains(&header.cxid),
-            "server {}: {:?} was delivered after it was considered lost, so it may be applied \
-             twice",
-            index + 1,
-            header.cxid
-        );
         let is_leader = matches!(self.role(index), Role::Leading(_));
         let delivered = PendingRequest::Write(header.cxid);
         let pending = &mut self.servers[index].clients.pending;
@@ -213,8 +170,6 @@ impl World {
             );
         };
         assert_eq!(token, expected, "server {}", index + 1);
-        let clients = &mut self.servers[index].clients;
-        clients.lost.append(&mut clients.unresolved_writes);
         assert!(
             applied >= required,
             "server {}: sync completed after only {applied} of {required} transactions were \

@@ -304,24 +304,6 @@ fn h2_h3_new_learner_receives_every_proposal_and_commit() {
     assert_eq!(outputs, ["UPTODATE", "COMMIT 2:3"]);
 }
 
-/// An outstanding proposal may belong to a request that the observer forwarded on its previous
-/// connection. Observers do not receive proposals, so the leader must commit it before syncing the
-/// observer.
-#[test]
-fn h2_observer_sync_waits_for_earlier_proposals_to_commit() {
-    let mut harness = leader();
-    propose(&mut harness, 1);
-    let (_, outputs) = join_as_observer(&mut harness, 7);
-    assert!(outputs.is_empty());
-    propose(&mut harness, 2);
-    let outputs = harness.recv(QuorumMessage::Ack(zxid(2, 1)));
-    let history = ["DIFF 2:1", "PROPOSAL 2:1", "COMMIT 2:1", "NEWLEADER 2:0"];
-    assert_eq!(
-        outputs,
-        [&["applies 2:1"], &history[..], &["COMMIT 2:1"]].concat()
-    );
-}
-
 #[test]
 fn h6_history_on_disk_is_sent_in_chunks() {
     let in_memory = || RecoveredState {
@@ -534,17 +516,6 @@ fn b6_b7_leader_pings_learners_and_steps_down_if_too_few_respond() {
     assert!(harness.run_ms(limit.as_millis() as u64 - 400).is_empty());
     let outputs = harness.advance_ms(300);
     assert_eq!(outputs, ["closes connection", "enters LOOKING"]);
-
-    let mut harness = leader();
-    let (conn_id, _) = join(&mut harness, 3, (1, 3), Some(1));
-    harness.ack(conn_id, 2, 0);
-    assert!(harness.run_ms(900).is_empty());
-    assert_eq!(
-        harness.advance_ms(300)[0],
-        "closes connection",
-        "a zk-zab learner must time out after 1.2 s"
-    );
-    assert_eq!(harness.member.role(), Role::Leading(Epoch(2)));
 }
 
 #[test]

@@ -309,25 +309,14 @@ fn b9_ack_and_commit_are_cumulative_between_zk_zab_members() {
 
 #[test]
 fn b7_learner_disconnects_from_unresponsive_leader() {
-    let (mut with_zk_zab, mut with_apache) = (follower(ZK_ZAB_EXTENSION), follower(Bytes::new()));
-    for harness in [&mut with_zk_zab, &mut with_apache] {
-        assert!(harness.run_ms(1199).is_empty());
+    let limit = TIMEOUTS.tick_time * TIMEOUTS.sync_limit;
+    for mut harness in [follower(ZK_ZAB_EXTENSION), follower(Bytes::new())] {
+        assert!(harness.run_ms(limit.as_millis() as u64 - 1).is_empty());
+        assert_eq!(
+            harness.advance_ms(1),
+            ["closes connection", "enters LOOKING"]
+        );
     }
-    assert_eq!(
-        with_zk_zab.advance_ms(1),
-        ["closes connection", "enters LOOKING"]
-    );
-    let remaining =
-        TIMEOUTS.tick_time * TIMEOUTS.sync_limit - std::time::Duration::from_millis(1199);
-    assert!(
-        with_apache
-            .run_ms(remaining.as_millis() as u64 - 1)
-            .is_empty()
-    );
-    assert_eq!(
-        with_apache.advance_ms(1),
-        ["closes connection", "enters LOOKING"]
-    );
 }
 
 #[test]
@@ -406,7 +395,6 @@ fn h5_learner_follows_after_trunc_to_start_of_epoch() {
     harness.recv(QuorumMessage::NewLeader(zxid(4, 0), "".into()));
     harness.recv(QuorumMessage::UpToDate);
     assert!(matches!(harness.member.role(), Role::Following { .. }));
-    assert_eq!(harness.member.uncommitted().count(), 0);
 }
 
 #[test]

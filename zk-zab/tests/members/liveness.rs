@@ -50,6 +50,68 @@ fn leader_of_two() -> (Harness, [QuorumConnId; 2]) {
     (harness, conns)
 }
 
+/// Like [`seconds_until_close`], for a follower whose only other peer has lost the leader.
+fn seconds_until_close_with_quorum(harness: &mut Harness) -> Option<u64> {
+    (1..=60).find(|_| {
+        harness.run_ms(1000);
+        harness.notify(1, PeerState::Looking, 1, 1);
+        harness.end_reason.is_some()
+    })
+}
+
+#[test]
+fn b7_follower_leaves_silent_leader_early_only_if_quorum_has_lost_it() {
+    let (looking, following) = (PeerState::Looking, PeerState::Following);
+    for (state, vote, leader_replies, expected) in [
+        (following, 3, false, 10),
+        (following, 1, false, 2),
+        (looking, 1, false, 2),
+        (looking, 1, true, 10),
+    ] {
+        let mut harness = follower(ZK_ZAB_EXTENSION);
+        let left = (1..=60).find(|_| {
+            harness.run_ms(1000);
+            harness.notify(1, state, vote, 0);
+            if leader_replies {
+                harness.notify(3, PeerState::Leading, 3, 0);
+            }
+            harness.end_reason.is_some()
+        });
+        assert_eq!(left, Some(expected), "{state:?} {vote} {leader_replies}");
+    }
+}
+
+#[test]
+fn b7_leader_steps_down_early_only_if_quorum_is_silent() {
+    for (is_heard, replies_to_probes, expected) in
+        [(true, false, 11), (false, true, 11), (false, false, 2)]
+    {
+        let mut harness = Harness::leader(recovered(1..4));
+        let conns = [1, 3].map(|sid| {
+            let (conn_id, _) = harness.connect_learner(sid, 1, b"zk-zab 1");
+            harness.ack_epoch(conn_id, zxid(1, 3), Some(1));
+            harness.ack(conn_id, 2, 0);
+            conn_id
+        });
+        let closed = seconds_until_close(&mut harness, |harness| {
+            if is_heard {
+                harness.recv_on(conns[0], pong());
+            }
+            if replies_to_probes {
+                harness.notify(1, PeerState::Following, 2, 0);
+            }
+        });
+        assert_eq!(closed, Some(expected));
+    }
+}
+
+#[test]
+fn b7_peer_timeout_is_suspended_while_pauses_are_expected() {
+    let mut harness = follower(ZK_ZAB_EXTENSION);
+    harness.member.expect_pauses(harness.now);
+    assert_eq!(seconds_until_close_with_quorum(&mut harness), Some(10));
+}
+
 #[test]
 fn b7_partial_packet_keeps_connection_open() {
     let mut harness = follower(ZK_ZAB_EXTENSION);
@@ -80,7 +142,10 @@ fn b7_packet_that_arrives_slowly_may_stall_for_sync_limit() {
         if is_complete {
             harness.recv(heartbeat(true));
         }
-        assert_eq!(seconds_until_close(&mut harness, |_| {}), Some(expected));
+        assert_eq!(
+            seconds_until_close_with_quorum(&mut harness),
+            Some(expected)
+        );
     }
 }
 

@@ -135,25 +135,3 @@ fn b7_failover_takes_under_two_seconds_when_leader_is_unresponsive() {
     let elapsed = world.now - start;
     assert!(elapsed < Duration::from_secs(2), "{elapsed:?}");
 }
-
-#[test]
-fn q7_follower_detects_lost_writes_after_rejoining() {
-    let mut world = World::started(3);
-    let leader = world.run_until(World::leader);
-    let index = (leader + 1) % 3;
-    let follows = |world: &World| (world.role(index) != Role::Looking).then_some(());
-    world.run_until(follows);
-    world.submit_write(index);
-    world.run_until(|world| world.servers[index].clients.is_idle().then_some(()));
-    // The next write is proposed, but the one after it never reaches the leader.
-    world.submit_write(index);
-    world.run_until(|world| world.servers[leader].clients.to_prepare.front().map(drop));
-    world.prepare(leader);
-    world.submit_write(index);
-    world.set_partitioned(leader, index, true);
-    world.run_until(|world| (world.role(index) == Role::Looking).then_some(()));
-    world.set_partitioned(leader, index, false);
-    world.run_until(follows);
-    assert_eq!(world.servers[index].clients.lost.len(), 1);
-    assert_eq!(world.servers[index].replica.len(), 2);
-}

@@ -474,12 +474,7 @@ impl World {
                     self.servers[index].replica = self.servers[index].received_snapshot.clone()
                 }
                 Output::RoleEnded(_) | Output::Membership(_) => {}
-                Output::Role(role) => {
-                    self.servers[index].clients.reset();
-                    if role != Role::Looking {
-                        self.mark_lost_writes(index);
-                    }
-                }
+                Output::Role(_) => self.servers[index].clients = Clients::default(),
                 Output::Prepare { from, request } => {
                     let to_prepare = &mut self.servers[index].clients.to_prepare;
                     to_prepare.push_back((from, request));

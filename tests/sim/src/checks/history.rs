@@ -217,6 +217,12 @@ impl History {
                 header.cxid
             ));
         }
+        // A live session therefore has all its ephemeral nodes, and resuming it logs nothing.
+        if session != SessionId(0) && header.cxid.0 <= 0 && header.op != OpCode::CLOSE_SESSION {
+            return Err(format!(
+                "I8: {zxid} acts for session {session}, but is neither its request nor its close"
+            ));
+        }
         self.origins.insert(zxid, (session, header.op));
         match txn {
             Txn::Multi(txns) if txns.iter().any(|txn| matches!(txn, Txn::Error(_))) => Ok(()),

@@ -12,8 +12,9 @@
 //! * I6: anything visible to a client is durable on a majority and present in every later history
 //!   ([`LogChecker`], [`ClientChecker`]).
 //! * I7: equal histories produce equal data trees ([`Checks`]).
-//! * I8: sessions never expire early ([`ExpiryChecker`]), and their ephemeral nodes are deleted
-//!   with them ([`History`], [`Checks`]).
+//! * I8: sessions never expire early ([`ExpiryChecker`]), their ephemeral nodes are deleted with
+//!   them and no sooner, and resuming one needs no disk write ([`History`], [`Checks`],
+//!   [`liveness`](super::liveness)).
 //! * I9: replies arrive in order and match the history ([`ClientChecker`]).
 //! * I10: watches deliver exactly the expected events ([`Watches`], used by [`ClientChecker`]).
 //! * I11: the ensemble resumes serving once all faults are cleared ([`run`](super::run)).

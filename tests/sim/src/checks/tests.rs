@@ -590,6 +590,14 @@ fn i8_detects_live_session_reported_as_expired() {
 }
 
 #[test]
+fn i8_detects_txn_that_is_neither_request_nor_close() {
+    let push = |it: &Txn<'_>| sample_history().push(zx(2, 1), &txn(zx(2, 1), -1, it));
+    assert_violation(push(&Txn::Error(ErrorCode::SESSION_MOVED)), "I8");
+    assert_violation(push(&Txn::Delete(DeleteTxn { path: "/a".into() })), "I8");
+    push(&Txn::CloseSession { paths: None }).unwrap();
+}
+
+#[test]
 fn i12_detects_late_write_from_old_connection() {
     let write = Request::Write(Write::Set {
         path: "/a".to_owned(),
@@ -601,7 +609,12 @@ fn i12_detects_late_write_from_old_connection() {
         let lost = Observation::Disconnected(vec![write.clone()]);
         check_client(
             &sample_history(),
-            [lost, Observation::Connected(session), read],
+            [
+                Observation::Connected(SESSION),
+                lost,
+                Observation::Connected(session),
+                read,
+            ],
         )
     };
     reconnect(SESSION, 3, "two").unwrap();

@@ -79,6 +79,16 @@ impl World {
         });
     }
 
+    /// Delays all messages from `from` to `to` until `duration` has passed, as TCP does after
+    /// repeated packet loss.
+    pub fn stall(&mut self, from: usize, to: usize, duration: Duration) {
+        let arrival = self.network.arrivals.entry((from, to)).or_default();
+        *arrival = (self.now + duration).max(*arrival);
+        self.recorder.trace(self.now, || {
+            format!("messages from {from} to {to} stall for {duration:?}")
+        });
+    }
+
     /// Sends the bytes of `event` over a link from time `start`, and returns when the last one
     /// arrives. The receiver sees the progress in the meantime.
     fn transmit(&mut self, event: &Event, start: Time, bytes_per_second: u32) -> Time {

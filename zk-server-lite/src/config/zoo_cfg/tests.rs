@@ -257,7 +257,6 @@ fn server_is_ensemble_member_if_config_has_multiple_server_lines() {
         ),
         (2, 10, 5)
     );
-    assert_eq!(ensemble.leader_wait, Duration::from_secs(1));
     assert_eq!(
         ensemble.membership.committed.to_string(),
         "server.1=a:2888:3888:participant;0.0.0.0:2181\nserver.2=b:2888:3888:participant\n\
@@ -376,7 +375,7 @@ fn failure_detection_settings_are_parsed() {
 
 #[test]
 fn ensemble_settings_take_effect_only_on_ensemble_members() {
-    let lines = "cnxTimeout=5000\nleaderServes=no\nreconfigEnabled=true\npeerType=observer\nsyncEnabled=false\nclientPort=2181\nzkServerLite.leaderWait=5000";
+    let lines = "cnxTimeout=5000\nleaderServes=no\nreconfigEnabled=true\npeerType=observer\nsyncEnabled=false\nclientPort=2181";
     let warning_texts = |parsed: ParsedConfig| {
         let warnings = parsed.warnings.iter().map(ToString::to_string);
         warnings.collect::<Vec<_>>()
@@ -388,7 +387,6 @@ fn ensemble_settings_take_effect_only_on_ensemble_members() {
         "line 5: leaderServes has no effect: this server is not part of an ensemble",
         "line 7: peerType has no effect: this server is not part of an ensemble",
         "line 8: syncEnabled has no effect: this server is not part of an ensemble",
-        "line 10: zkServerLite.leaderWait has no effect: this server is not part of an ensemble",
     ];
     assert_eq!(
         warning_texts(parse_as_member("1", lines)),
@@ -402,7 +400,6 @@ fn ensemble_settings_take_effect_only_on_ensemble_members() {
     let parsed = parse_as_member("1", &lines);
     let config = parsed.config.as_ref().unwrap().ensemble.as_ref().unwrap();
     assert!(!config.leader_serves);
-    assert_eq!(config.leader_wait, Duration::from_secs(5));
     assert_eq!(warning_texts(parsed), ensemble_warnings);
     // There is no warning when `peerType` matches the `server.N` line.
     assert!(

@@ -94,11 +94,7 @@ impl Prep {
     }
 
     /// Records that the next transaction will delete the nodes at `paths`.
-    pub(crate) fn delete_ephemerals<'a>(
-        &mut self,
-        tree: &DataTree,
-        paths: impl IntoIterator<Item = &'a String>,
-    ) {
+    fn delete_ephemerals(&mut self, tree: &DataTree, paths: &[&str]) {
         self.work.add(1, 0);
         let zxid = self.next_zxid();
         let mut undo = std::mem::take(&mut self.undo);
@@ -125,20 +121,11 @@ impl Prep {
         self.undo = undo;
     }
 
-    /// Returns the maximum size of the path list in a closeSession transaction.
-    pub(crate) fn max_close_list_bytes(&self) -> usize {
-        MAX_CLOSE_LIST_BYTES.min(self.config.max_txn_bytes / 2)
-    }
-
-    /// Returns `true` if no outstanding transaction modifies the node at `path`.
+    /// Proposes the closeSession transaction of a session that is already marked as closing.
     ///
-    /// In that case, the node's state in the tree is up to date.
-    pub(crate) fn has_no_pending_change(&self, tree: &DataTree, path: &str) -> bool {
-        self.changes.find(path, tree.hash(path)).is_none()
-    }
-
-    /// Proposes a closeSession transaction that deletes the session's remaining ephemeral nodes.
-    pub(crate) fn propose_close(
+    /// The transaction deletes all of the session's ephemeral nodes, even those that it does not
+    /// list, on Apache ZooKeeper too.
+    pub(crate) fn close_session(
         &mut self,
         tree: &DataTree,
         session: SessionId,
@@ -146,18 +133,40 @@ impl Prep {
         reply_to: ReplyTo,
         at: Timestamp,
     ) -> Zxid {
-        let paths: BTreeSet<String> = tree
+        let changed: Vec<_> = self
+            .changes
             .ephemerals(session)
-            .filter(|path| self.has_no_pending_change(tree, path))
-            .chain(self.changes.ephemerals(session))
             .map(str::to_owned)
             .collect();
+        let mut paths: Vec<_> = tree
+            .ephemerals(session)
+            .filter(|path| self.changes.find(path, tree.hash(path)).is_none())
+            .chain(changed.iter().map(String::as_str))
+            .collect();
+        paths.sort_unstable();
         self.delete_ephemerals(tree, &paths);
-        // Omit the path list if it is too long for a log record. The transaction then deletes every
-        // node that the session owns, as it did before ZooKeeper 3.6.
-        let length = paths.iter().map(|path| path.len() + 4).sum::<usize>();
-        let fits = length <= self.max_close_list_bytes();
-        let paths = fits.then(|| paths.into_iter().map(Into::into).collect());
+        shorten_close_list(
+            &mut paths,
+            MAX_CLOSE_LIST_BYTES.min(self.config.max_txn_bytes / 2),
+        );
+        let paths = Some(paths.into_iter().map(Into::into).collect());
         self.propose(session, xid, &Txn::CloseSession { paths }, reply_to, at)
+    }
+}
+
+/// Reduces a path list that exceeds `max_bytes` to one child of each parent, as far as those fit.
+///
+/// A fuzzy snapshot can have a parent from before the close and none of its deleted children. Replay
+/// then updates the parent's pzxid only if the list names one of them (ZOOKEEPER-3145).
+fn shorten_close_list(paths: &mut Vec<&str>, max_bytes: usize) {
+    let encoded_len = |path: &str| size_of::<i32>() + path.len();
+    if paths.iter().map(|path| encoded_len(path)).sum::<usize>() > max_bytes {
+        let (mut parents, mut bytes) = (BTreeSet::new(), 0);
+        paths.retain(|path| {
+            let is_listed =
+                bytes + encoded_len(path) <= max_bytes && parents.insert(parent_of(path).ok());
+            bytes += if is_listed { encoded_len(path) } else { 0 };
+            is_listed
+        });
     }
 }

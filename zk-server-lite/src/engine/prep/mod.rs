@@ -13,7 +13,6 @@
 //! validation, and the other modules handle individual request types.
 
 mod checks;
-pub(crate) mod close_session;
 mod create;
 mod delete;
 mod multi;
@@ -37,7 +36,6 @@ use crate::session::tracker::SessionTracker;
 use crate::tree::DataTree;
 use crate::types::Time;
 use checks::PrepContext;
-use close_session::ClosingSession;
 use outstanding::{
     Load, NodeView, OutstandingChanges, PendingTxn, PreparedOp, RETAINED_SLOTS, ReplyTo, Slot,
     UndoLog,
@@ -118,9 +116,6 @@ pub(crate) struct Prep {
     appends: Vec<zk_zab::Txn>,
     /// The buffer used to encode transactions. It is allocated in blocks of [`SCRATCH_BYTES`].
     scratch: BytesMut,
-    /// The sessions that are being closed and are still having their ephemeral nodes deleted in
-    /// batches.
-    closing_sessions: VecDeque<ClosingSession>,
     pub(crate) sweep: Sweep,
     /// The undo log used to roll back the transaction that is currently being prepared.
     undo: UndoLog,
@@ -154,7 +149,6 @@ impl Prep {
             last_zxid: tree.last_zxid(),
             appends: Vec::new(),
             scratch: BytesMut::with_capacity(SCRATCH_BYTES),
-            closing_sessions: VecDeque::new(),
             sweep: Sweep::new(&config, now),
             undo: UndoLog::new(),
             work: Work::default(),
@@ -184,9 +178,6 @@ impl Prep {
 
     /// Prepares the transaction for a write request and returns its zxid.
     ///
-    /// Returns `Ok(None)` if the request is a closeSession that must wait until the session's
-    /// ephemeral nodes have been deleted.
-    ///
     /// As in ZooKeeper 3.9, a malformed request other than a multi fails without consuming a zxid.
     pub(crate) fn prepare_request(
         &mut self,
@@ -195,7 +186,7 @@ impl Prep {
         header: RequestHeader,
         reader: &mut Reader<'_>,
         at: Timestamp,
-    ) -> Result<Option<Zxid>, ErrorCode> {
+    ) -> Result<Zxid, ErrorCode> {
         let Requester {
             session,
             is_local,
@@ -263,7 +254,7 @@ impl Prep {
             Txn::Error(code).encode(&mut self.scratch);
         }
         self.enqueue(header, reply_to, first_op, undo, at.now);
-        Ok(Some(zxid))
+        Ok(zxid)
     }
 
     /// Prepares a createSession transaction and returns its zxid.
@@ -333,9 +324,8 @@ impl Prep {
             op: txn.op(),
         };
         encode_txn(&header, txn, None, &mut self.scratch);
-        // Error transactions have no digest. A closeSession without a path list must not have one
-        // either, because a decoder would mistake the digest for the list.
-        let has_digest = !matches!(txn, Txn::Error(_) | Txn::CloseSession { paths: None });
+        // Error transactions have no digest.
+        let has_digest = !matches!(txn, Txn::Error(_));
         if has_digest && let Some(pending_digest) = &mut self.pending_digest {
             pending_digest.append_digest(header.zxid, &mut self.scratch);
         }

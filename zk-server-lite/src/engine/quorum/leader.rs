@@ -19,7 +19,6 @@ use super::zab_time;
 use crate::engine::prep::outstanding::ReplyTo;
 use crate::engine::prep::{Prep, Requester, Timestamp};
 use crate::engine::replica::Replica;
-use crate::engine::replica::moves::SESSION_MOVE_CXID;
 use crate::session::tracker::TouchOutcome;
 use crate::tree::DataTree;
 use crate::types::Time;
@@ -52,15 +51,6 @@ impl Request {
     }
 }
 
-/// A REVALIDATE that the leader replies to once a quorum has confirmed its leadership.
-#[derive(Debug, Clone, Copy)]
-enum SyncWaiter {
-    /// The session moves to this member.
-    SessionMove(QuorumConnId, SessionId),
-    /// The session is unknown, so this member's request is rejected.
-    UnknownSession(QuorumConnId, SessionId),
-}
-
 /// The state that a member has only while it is the leader.
 #[derive(Debug)]
 pub(super) struct Leader {
@@ -71,9 +61,6 @@ pub(super) struct Leader {
     /// The ticket and size of each log append that is not durable yet.
     unpersisted: VecDeque<(Ticket, usize)>,
     unpersisted_bytes: usize,
-    /// A session that is being closed in batches for an Apache learner. Such a learner relies on
-    /// the order of its requests (Q1), so the queue waits for the closeSession transaction.
-    blocking_close: Option<SessionId>,
     /// The top byte of the session ids that this member creates, if local sessions are enabled.
     local_session_prefix: Option<u8>,
     /// The member that owns each global session.
@@ -81,11 +68,8 @@ pub(super) struct Leader {
     /// The members that tried to revalidate a session while it was closing. Their requests are
     /// rejected once the closeSession commits.
     close_waiters: BTreeMap<SessionId, BTreeSet<QuorumConnId>>,
-    /// The members that are waiting to take over each session. The session is currently being moved
-    /// to the first member in its list.
-    pending_moves: BTreeMap<SessionId, Vec<QuorumConnId>>,
-    /// The waiter for each outstanding sync, keyed by sync id.
-    sync_waiters: BTreeMap<u64, SyncWaiter>,
+    /// The revalidations of unknown sessions, keyed by the id of the sync that they wait for.
+    pending_rejections: BTreeMap<u64, (QuorumConnId, SessionId)>,
 }
 
 impl Leader {
@@ -105,27 +89,23 @@ impl Leader {
                 prep.tracker.add(session, config.min_session_timeout, now);
             }
         }
-        prep.resume_closes(&replica.closing_sessions);
         Self {
             prep,
             queue: VecDeque::new(),
             queued_bytes: 0,
             unpersisted: VecDeque::new(),
             unpersisted_bytes: 0,
-            blocking_close: None,
             local_session_prefix: config.local_sessions.then_some(config.server_id),
             session_owners: BTreeMap::new(),
             close_waiters: BTreeMap::new(),
-            pending_moves: BTreeMap::new(),
-            sync_waiters: BTreeMap::new(),
+            pending_rejections: BTreeMap::new(),
         }
     }
 
     /// Proposes the prepared transactions to the ensemble.
     pub(super) fn propose(&mut self, zab: &mut Member) {
         for txn in self.prep.drain_appends() {
-            // If this member has lost leadership, a role change is pending and the requests will be
-            // forwarded again.
+            // If this member has lost leadership, a role change is pending and drops the requests.
             zab.propose(txn);
         }
     }
@@ -162,11 +142,7 @@ impl Leader {
 
     /// Returns whether a queued request can be handled now.
     pub(super) fn has_pending(&self) -> bool {
-        !self.queue.is_empty()
-            && self.unpersisted_bytes < MAX_UNPERSISTED_BYTES
-            && !self
-                .blocking_close
-                .is_some_and(|session| self.prep.is_deferring_close(session))
+        !self.queue.is_empty() && self.unpersisted_bytes < MAX_UNPERSISTED_BYTES
     }
 
     /// Handles the oldest queued request. Returns `false` if there is none or it has to wait.
@@ -180,13 +156,12 @@ impl Leader {
         if !self.has_pending() {
             return false;
         }
-        self.blocking_close = None;
         if let Some((from, request)) = self.queue.pop_front() {
             self.queued_bytes -= request.bytes();
             self.prep.work.add(1, 0);
             match request {
-                // Drop requests from a member that has disconnected. It sends them again after
-                // reconnecting, and they must not commit twice.
+                // Drop requests from a member that has disconnected. Its clients may have reconnected
+                // and sent newer ones.
                 _ if !zab.is_connected(from) => {}
                 Request::Write(request) => self.prepare_forwarded(zab, tree, from, &request, at),
                 Request::Revalidate(session) => self.on_revalidate(zab, ids, from, session, at),
@@ -250,10 +225,6 @@ impl Leader {
                 if owner.is_none() && is_known {
                     self.session_owners.insert(session, from);
                 }
-                // Renew the session. A client that holds a lock treats a committed write as proof
-                // that its earlier pings reached the leader. If its connection stayed open through
-                // an election, those pings may have been lost.
-                self.prep.tracker.renew(session, at.now);
                 let requester = Requester {
                     session,
                     is_local,
@@ -266,11 +237,6 @@ impl Leader {
                 let prepared = self
                     .prep
                     .prepare_request(tree, requester, header, &mut reader, at);
-                match prepared {
-                    Ok(None) if zab.learner_has_extensions(from) => zab.postpone(request),
-                    Ok(None) => self.blocking_close = Some(session),
-                    _ => {}
-                }
                 prepared.err()
             }
         };
@@ -294,12 +260,11 @@ impl Leader {
         self.local_session_prefix.is_some_and(|own| own != prefix)
     }
 
-    /// Handles a REVALIDATE message.
+    /// Handles a REVALIDATE message, which needs no disk write unless the session is closing.
     ///
-    /// The leader confirms its leadership with a quorum before it accepts or rejects the session.
-    /// Without this check, a deposed leader (for example, one resuming after a long pause) could
-    /// accept a session. It could also report a session as expired while the new leader considers
-    /// it alive (K2).
+    /// The leader confirms its leadership with a quorum before it rejects an unknown session. A
+    /// deposed leader (for example, one resuming after a long pause) could otherwise report a
+    /// session as expired while the new leader considers it alive (K2).
     fn on_revalidate(
         &mut self,
         zab: &mut Member,
@@ -311,86 +276,30 @@ impl Leader {
         let TouchedSession { id, timeout } = session;
         match self.prep.tracker.touch(id, timeout, at.now) {
             TouchOutcome::Alive => {
-                let waiting = self.pending_moves.entry(id).or_default();
-                waiting.push(from);
-                if waiting.len() == 1 {
-                    self.start_move(zab, ids, id, from, at);
-                }
+                self.session_owners.insert(id, from);
+                zab.reply_to_revalidation(from, id, true);
             }
             // The reply is sent when the closeSession commits.
             TouchOutcome::Closing => drop(self.close_waiters.entry(id).or_default().insert(from)),
             TouchOutcome::Unknown => {
-                self.sync(zab, ids, SyncWaiter::UnknownSession(from, id), at.now)
+                let sync_id = ids.next_sync_id();
+                self.pending_rejections.insert(sync_id, (from, id));
+                zab.sync(zab_time(at.now), sync_id);
             }
         }
     }
 
-    /// Starts moving a session to the member `to`.
-    ///
-    /// This updates the session's owner and proposes a transaction that records the move. The move
-    /// completes once that transaction has committed.
-    fn start_move(
-        &mut self,
-        zab: &mut Member,
-        ids: &mut RequestIds,
-        session: SessionId,
-        to: QuorumConnId,
-        at: Timestamp,
-    ) {
-        // The epoch is about to end. The member will revalidate the session in the next one.
-        if zab.next_zxid().is_none() {
-            return;
-        }
-        self.session_owners.insert(session, to);
-        self.prep
-            .propose_error(session, SESSION_MOVE_CXID, ErrorCode::SESSION_MOVED, at);
-        self.propose(zab);
-        self.sync(zab, ids, SyncWaiter::SessionMove(to, session), at.now);
-    }
-
-    fn sync(&mut self, zab: &mut Member, ids: &mut RequestIds, waiter: SyncWaiter, now: Time) {
-        let sync_id = ids.next_sync_id();
-        self.sync_waiters.insert(sync_id, waiter);
-        zab.sync(zab_time(now), sync_id);
-    }
-
-    /// Replies to the REVALIDATE that was waiting for this sync, if any.
-    pub(super) fn on_synced(
-        &mut self,
-        zab: &mut Member,
-        ids: &mut RequestIds,
-        sync_id: u64,
-        at: Timestamp,
-    ) {
-        match self.sync_waiters.remove(&sync_id) {
-            // The moves of a session are processed one at a time, so that a member receives its
-            // reply before the transaction that moves the session away again.
-            Some(SyncWaiter::SessionMove(to, session)) => {
-                let mut waiting = self.pending_moves.remove(&session).unwrap_or_default();
-                let covered = waiting.iter().take_while(|from| **from == to).count();
-                for _ in waiting.drain(..covered) {
-                    zab.reply_to_revalidation(to, session, true);
-                }
-                if let Some(&next) = waiting.first() {
-                    self.pending_moves.insert(session, waiting);
-                    self.start_move(zab, ids, session, next, at);
-                }
-            }
-            // The sync proves that the session did not exist anywhere in the ensemble when the
-            // REVALIDATE arrived.
-            Some(SyncWaiter::UnknownSession(from, session)) => {
-                zab.reply_to_revalidation(from, session, false)
-            }
-            None => {}
+    /// Rejects the REVALIDATE that was waiting for this sync, if any.
+    pub(super) fn on_synced(&mut self, zab: &mut Member, sync_id: u64) {
+        if let Some((from, session)) = self.pending_rejections.remove(&sync_id) {
+            zab.reply_to_revalidation(from, session, false);
         }
     }
 
     /// Rejects any pending revalidations of a session whose closeSession has committed.
     pub(super) fn on_session_closed(&mut self, zab: &mut Member, session: SessionId) {
         self.session_owners.remove(&session);
-        let close_waiters = self.close_waiters.remove(&session).unwrap_or_default();
-        let pending_moves = self.pending_moves.remove(&session).unwrap_or_default();
-        for from in close_waiters.into_iter().chain(pending_moves) {
+        for from in self.close_waiters.remove(&session).unwrap_or_default() {
             zab.reply_to_revalidation(from, session, false);
         }
     }

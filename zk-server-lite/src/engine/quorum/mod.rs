@@ -10,11 +10,10 @@
 //!
 //! # Clients during an election
 //!
-//! Client connections stay open, but the member reads nothing from them, not even pings. Once there
-//! is a leader, the member closes the connections whose session may have moved (see `sessions`).
-//! For the remaining connections, it forwards any uncommitted requests again. If no leader is
-//! elected within [`leader_wait`](EngineConfig::leader_wait), the member closes all connections so
-//! that its clients try other members. It may later enter [`read_only`] mode.
+//! A member closes its client connections when its role ends (see `sessions`). It accepts new ones
+//! during the election, but reads nothing from them, so a client is served as soon as there is a
+//! leader. After [`LEADER_WAIT`], it closes those too, so that their clients try other members. It
+//! may later enter [`read_only`] mode.
 
 mod in_flight;
 mod leader;
@@ -41,7 +40,6 @@ use zk_zab::{
     Write,
 };
 
-use super::admin::range_after;
 use super::prep::outstanding::Load;
 use super::prep::{Prep, Timestamp};
 use super::replica::Replica;
@@ -51,6 +49,9 @@ use super::{Budget, ConnId, Database, Engine, EngineConfig, Mode, SnapshotEncode
 use crate::types::Time;
 use leader::{Leader, Request};
 use read_only::ReadOnly;
+
+/// How long a member without a leader holds new client connections.
+const LEADER_WAIT: Duration = Duration::from_secs(1);
 
 /// A network or disk event that the driver reports to an ensemble member.
 #[derive(Debug)]
@@ -141,10 +142,9 @@ enum Role {
 /// Whether a member that has a leader is serving clients.
 #[derive(Debug)]
 enum Service {
-    /// The member starts serving when the sync with this id completes. By then, every request that
-    /// was forwarded earlier has either committed or will never commit (Q7).
-    Syncing(u64),
     Serving(Serving),
+    /// ZAB has ended the role, but its earlier outputs are still pending.
+    Ended,
     /// This member is the leader and is configured not to serve clients.
     Dedicated,
     /// The tree has diverged, and the role is about to end.
@@ -158,9 +158,6 @@ struct Serving {
     syncs: BTreeMap<u64, ConnId>,
     /// The connections that are waiting for the reply to REVALIDATE, in request order.
     revalidations: BTreeMap<SessionId, VecDeque<ConnId>>,
-    /// Whether all connections that were kept open through the election have been resumed.
-    has_resumed: bool,
-    last_resumed: Option<ConnId>,
 }
 
 impl Role {
@@ -363,7 +360,7 @@ impl Engine {
     pub fn quorum_deadline(&self) -> Option<Time> {
         let quorum = self.quorum()?;
         let client_deadline = (!self.accepts_requests() && !self.replica.clients.conns.is_empty())
-            .then(|| quorum.client_close_deadline(&self.config).0);
+            .then(|| quorum.client_close_deadline().0);
         let zab_deadline = quorum.zab.next_deadline().map(Time::from_duration);
         let deadlines = [zab_deadline, client_deadline, quorum.read_only.deadline()];
         deadlines.into_iter().flatten().min()
@@ -375,9 +372,13 @@ impl Engine {
     /// while its messages are still queued.
     pub fn tick_quorum(&mut self, now: Time, wall_ms: i64) {
         if let Mode::Quorum(quorum) = &mut self.mode {
+            // Closing such a session is one long step, during which a member sends nothing.
+            if self.replica.tree.has_large_session() {
+                quorum.zab.expect_pauses(zab_time(now));
+            }
             quorum.zab.tick(zab_time(now));
             quorum.tick_read_only(&mut self.replica, now);
-            let (deadline, reason) = quorum.client_close_deadline(&self.config);
+            let (deadline, reason) = quorum.client_close_deadline();
             if !quorum.is_serving() && !quorum.is_read_only() && now >= deadline {
                 // Restart the timer, so that clients that connect later also get time to wait for
                 // a leader.
@@ -443,15 +444,12 @@ impl Quorum {
 
     /// Returns when and why this member will close its client connections if it is still not
     /// serving.
-    fn client_close_deadline(&self, config: &EngineConfig) -> (Time, CloseReason) {
+    fn client_close_deadline(&self) -> (Time, CloseReason) {
         match self.role {
             Role::Leading(Service::Dedicated, _) => {
                 (self.not_serving_since, CloseReason::DedicatedLeader)
             }
-            _ => (
-                self.not_serving_since + config.leader_wait,
-                CloseReason::NoLeader,
-            ),
+            _ => (self.not_serving_since + LEADER_WAIT, CloseReason::NoLeader),
         }
     }
 
@@ -514,14 +512,10 @@ impl Quorum {
         Some(zxid)
     }
 
-    /// Returns whether there are ZAB outputs to process or connections to resume right now.
+    /// Returns whether there are ZAB outputs or requests to process right now.
     pub(super) fn has_pending(&self) -> bool {
         !self.pending_outputs.is_empty()
             || matches!(&self.role, Role::Leading(_, leader) if leader.has_pending())
-            || self
-                .role
-                .serving()
-                .is_some_and(|serving| !serving.has_resumed)
     }
 
     /// Processes pending ZAB outputs until the work budget is spent.
@@ -549,6 +543,12 @@ impl Quorum {
     /// wait for a backlog of transactions to be applied.
     fn collect_outputs(&mut self) {
         while let Some(output) = self.next_output() {
+            // Stop forwarding now. ZAB may have another leader before this output's turn.
+            if let Output::Role(zk_zab::Role::Looking) = output
+                && let Role::Following(service) | Role::Leading(service, _) = &mut self.role
+            {
+                *service = Service::Ended;
+            }
             let command = match output {
                 Output::Heartbeat(peer_conn, _)
                     if self.outgoing_snapshots.contains_key(&peer_conn) =>
@@ -614,8 +614,7 @@ impl Quorum {
     /// Performs one step of pending work. Returns `false` if there is none.
     fn advance(&mut self, replica: &mut Replica, at: Timestamp) -> bool {
         // Before applying the next transaction, serve the requests that the previous one unblocked.
-        if replica.serve_next_request(self.prep(), at.now) || self.resume_next_conn(replica, at.now)
-        {
+        if replica.serve_next_request(self.prep(), at.now) {
             return true;
         }
         if let Role::Leading(_, leader) = &mut self.role
@@ -662,7 +661,7 @@ impl Quorum {
                 .commands
                 .push(Command::LogReason(reason, replica.tree.last_zxid())),
             Output::Role(role) => self.on_role_change(replica, role, at.now),
-            Output::Synced(sync_id) => self.on_synced(replica, sync_id, at),
+            Output::Synced(sync_id) => self.on_synced(replica, sync_id, at.now),
             Output::Revalidated { session, is_valid } => {
                 self.on_revalidated(replica, session, is_valid, at.now)
             }
@@ -755,9 +754,7 @@ impl Quorum {
             replica.work = replica.work + leader.prep.work;
         }
         let (zk_zab::Role::Leading(epoch) | zk_zab::Role::Following { epoch, .. }) = role else {
-            for state in replica.clients.conns.values_mut() {
-                state.queue.mark_all_unsent();
-            }
+            replica.clients.close_all(CloseReason::NoLeader);
             if !self.has_digest_mismatch {
                 self.read_only = ReadOnly::scheduled(&replica.config, now);
             }
@@ -770,13 +767,15 @@ impl Quorum {
         replica
             .clients
             .trigger_watches(&changes, replica.tree.last_zxid());
-        let sync_id = self.request_ids.next_sync_id();
-        self.zab.sync(zab_time(now), sync_id);
+        replica.clients.renew_local_sessions(now);
+        replica.clients.resume_all();
         // Every transaction that a fuzzy snapshot may have partly included has now been replayed.
         self.is_fuzzy = false;
-        self.fence_unverifiable_connections(replica, epoch);
         let digest_matches = replica.matches_leader_digest();
-        let service = Service::Syncing(sync_id);
+        let service = match role {
+            zk_zab::Role::Leading(_) if !replica.config.leader_serves => Service::Dedicated,
+            _ => Service::Serving(Serving::default()),
+        };
         self.role = if matches!(role, zk_zab::Role::Leading(_)) {
             // This member now computes the digests itself.
             replica.leader_digest = None;
@@ -789,64 +788,14 @@ impl Quorum {
         }
     }
 
-    fn on_synced(&mut self, replica: &mut Replica, sync_id: u64, at: Timestamp) {
-        let (service, is_dedicated) = match &mut self.role {
-            Role::Looking => return,
-            Role::Following(service) => (service, false),
-            Role::Leading(service, leader) => {
-                leader.on_synced(&mut self.zab, &mut self.request_ids, sync_id, at);
-                (service, !replica.config.leader_serves)
-            }
-        };
-        match service {
-            Service::Syncing(id) if *id == sync_id => {
-                *service = match is_dedicated {
-                    true => Service::Dedicated,
-                    false => Service::Serving(Serving::default()),
-                };
-                replica.clients.renew_local_sessions(at.now);
-                // The previous leader may have failed before committing these closeSession
-                // requests.
-                let pending_closes = &mut replica.clients.pending_closes;
-                pending_closes.retain(|session| replica.sessions.contains_key(session));
-                for &session in &replica.clients.pending_closes {
-                    self.forward_close(replica, session, Some(Arc::default()));
-                }
-            }
-            Service::Serving(serving) => {
-                if let Some(conn) = serving.syncs.remove(&sync_id) {
-                    self.on_client_synced(replica, conn, at.now);
-                }
-            }
-            _ => {}
+    fn on_synced(&mut self, replica: &mut Replica, sync_id: u64, now: Time) {
+        if let Role::Leading(_, leader) = &mut self.role {
+            leader.on_synced(&mut self.zab, sync_id);
         }
-    }
-
-    /// Resumes the next connection that was kept open through an election. Returns `false` if there
-    /// is nothing to do.
-    fn resume_next_conn(&mut self, replica: &mut Replica, now: Time) -> bool {
-        let Some(serving) = self
-            .role
-            .serving_mut()
-            .filter(|serving| !serving.has_resumed)
-        else {
-            return false;
-        };
-        let clients = &mut replica.clients;
-        match clients
-            .conns
-            .range_mut(range_after(serving.last_resumed))
-            .next()
-        {
-            Some((&conn, state)) => {
-                serving.last_resumed = Some(conn);
-                self.flush(conn, state, now);
-                clients.mark_dirty(conn);
-                replica.work.add(1, 0);
-            }
-            None => serving.has_resumed = true,
+        let serving = self.role.serving_mut();
+        if let Some(conn) = serving.and_then(|serving| serving.syncs.remove(&sync_id)) {
+            self.on_client_synced(replica, conn, now);
         }
-        true
     }
 
     /// Applies a committed transaction and verifies the resulting digest.

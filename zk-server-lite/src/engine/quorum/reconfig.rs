@@ -55,9 +55,6 @@ impl Engine {
         let prep = &mut leader.prep;
         let version = prep.prepare_request(&self.replica.tree, requester, header, &mut reader, at);
         self.finish_call(at);
-        Ok(version
-            .ok()
-            .flatten()
-            .expect("the request was just encoded"))
+        Ok(version.expect("the request was just encoded"))
     }
 }

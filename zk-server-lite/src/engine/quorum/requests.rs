@@ -230,7 +230,10 @@ impl Quorum {
         };
         let LeaderRequestKind::Sync(_, body) = &request.kind else {
             return match state.scope {
-                SessionScope::Global => finish_handshake(replica, conn),
+                SessionScope::Global => {
+                    self.flush(conn, state, now);
+                    finish_handshake(replica, conn)
+                }
                 _ => self.finish_local_handshake(clients, conn, request, now),
             };
         };

@@ -6,21 +6,17 @@
 //!
 //! * **If both connections are to the same member**, the handshake closes the older connection.
 //! * **Within an epoch**, the leader accepts a session's requests only from the member that owns
-//!   the session, as Apache ZooKeeper does. The handshake completes only after all earlier
-//!   proposals have been applied, so the new connection sees the outcome of the old connection's
-//!   requests.
-//! * **Across epochs**, the new leader does not know which member owns each session. Apache
-//!   ZooKeeper therefore closes all connections during an election. This server keeps them open,
-//!   and the leader instead logs a no-op transaction whenever a session moves. Each member applies
-//!   that transaction before it resumes serving, and closes any connection that it has for the
-//!   session. If a move may be missing from the log, the member closes all of its connections.
+//!   the session, as Apache ZooKeeper does. The leader replies from memory, so the member then
+//!   holds the new connection's requests behind a sync. They see the outcome of the old
+//!   connection's requests.
+//! * **Across epochs**, the new leader does not know which member owns each session, so a member
+//!   closes all connections when its role ends.
 //! * **A delayed handshake** can take the session back from a newer connection. A write sent after
 //!   the connect response is safe, because it shows that the client is using this connection. A
-//!   write pipelined with the handshake may be stale. It is rejected unless the handshake is known
-//!   to be the session's most recent one (see `replica::moves`).
+//!   write pipelined with the handshake may be stale. It is rejected unless the handshake's
+//!   `lastZxidSeen` covers the session's last write.
 
-use zk_proto::{OpCode, SessionId, Xid};
-use zk_zab::Epoch;
+use zk_proto::{SessionId, Xid};
 
 use super::Quorum;
 use crate::engine::ConnId;
@@ -65,32 +61,6 @@ impl Quorum {
         self.flush(conn, state, now);
     }
 
-    /// Closes client connections if their sessions may have moved to another member during an
-    /// election.
-    ///
-    /// Called when this member joins `epoch`. Connections stay open only if all session moves since
-    /// this member last had a leader are recorded in the log.
-    pub(super) fn fence_unverifiable_connections(&self, replica: &mut Replica, epoch: Epoch) {
-        // The new leader must also support the `zk-zab` protocol extensions. An Apache leader does
-        // not renew a session on a forwarded write, so a client that holds a lock could not treat
-        // the write as proof that its earlier pings reached the leader.
-        let current = self.zab.leader_has_extensions(epoch).then_some(epoch.0);
-        let previous = std::mem::replace(&mut replica.moves.logged_epoch, current);
-        if current.is_some() && previous.is_some_and(|previous| previous + 1 == epoch.0) {
-            return;
-        }
-        let owners: Vec<_> = replica.clients.session_conns.values().copied().collect();
-        for conn in owners {
-            // Keep a connection whose session is still being created. The client does not know the
-            // session id yet, so the session cannot have moved.
-            let state = replica.clients.conns.get(&conn);
-            if !state.is_some_and(|state| is_awaiting_new_session(state)) {
-                replica.clients.close(conn, CloseReason::OwnershipUnknown);
-            }
-        }
-        replica.clients.pending_closes.clear();
-    }
-
     /// Handles the leader's reply to REVALIDATE.
     pub(super) fn on_revalidated(
         &mut self,
@@ -123,28 +93,20 @@ impl Quorum {
             return;
         };
         if is_superseded {
-            // The leader may have logged only one move for both this handshake and the next, so
-            // record an extra move here.
-            if replica.sessions.contains_key(&session) {
-                replica.moves.record(session, replica.tree.last_zxid());
-            }
             clients.send_connect_response(conn, Some(session));
             return clients.close(conn, CloseReason::SessionMoved);
         }
         clients.session_conns.insert(session, conn);
-        if replica.moves.logged_epoch.is_some() {
-            return finish_handshake(replica, conn);
-        }
-        // An Apache leader replies immediately, while the old connection's writes may still be in
-        // flight. Sync before completing the handshake.
+        // The old connection's writes may still be in flight, so later requests wait for a sync.
         request.kind = LeaderRequestKind::RevalidateSync(self.request_ids.next_sync_id());
         request.is_sent = false;
         state.queue.push_front(QueueItem::Leader(request), 0);
         self.flush(conn, state, now);
+        clients.send_connect_response(conn, Some(session));
     }
 }
 
-/// Completes a reconnect handshake by sending the connect response.
+/// Starts serving a resumed session, and sends the connect response if that is still due.
 ///
 /// Called once the session's earlier requests have been applied.
 pub(super) fn finish_handshake(replica: &mut Replica, conn: ConnId) {
@@ -156,19 +118,10 @@ pub(super) fn finish_handshake(replica: &mut Replica, conn: ConnId) {
     let Some(session) = session.filter(|id| replica.sessions.contains_key(id)) else {
         return replica.clients.reject_handshake(conn);
     };
+    let last_write = replica.last_writes.get(&session);
     state.may_be_stale =
-        state.is_pipelined && state.last_zxid_seen < replica.moves.min_zxid_seen(session);
+        state.is_pipelined && state.last_zxid_seen < *last_write.unwrap_or(&replica.loaded_zxid);
     replica.clients.send_connect_response(conn, Some(session));
-    // The last reply of a SASL login may be waiting.
+    replica.clients.mark_dirty(conn);
     replica.clients.schedule_queued_requests(conn);
-}
-
-/// Returns whether a connection is waiting for its createSession to commit.
-fn is_awaiting_new_session(state: &Conn) -> bool {
-    let head = state.queue.front_leader_request().map(|head| &head.kind);
-    let Some(LeaderRequestKind::Forward(request)) = head else {
-        return false;
-    };
-    // The client of a session that is being upgraded already knows its id.
-    request.op == OpCode::CREATE_SESSION && !state.has_connect_response
 }

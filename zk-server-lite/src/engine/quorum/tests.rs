@@ -172,7 +172,7 @@ fn leader_with_corrupt_tree_steps_down_and_rebuilds_from_log() {
     // The client is disconnected, and can write normally after reconnecting.
     assert_eq!(
         member.engine.close_reason(CONN),
-        Some(CloseReason::StateReplaced)
+        Some(CloseReason::NoLeader)
     );
     member.engine.detach(CONN);
     member.connect();
@@ -202,14 +202,8 @@ fn non_serving_leader_closes_client_connections_immediately() {
 
 #[test]
 fn member_without_leader_disconnects_clients_only_after_leader_wait() {
-    let wait = Duration::from_secs(7);
-    let mut member = IsolatedMember::start_in_ensemble(
-        EngineConfig {
-            leader_wait: wait,
-            ..EngineConfig::default()
-        },
-        3,
-    );
+    let wait = LEADER_WAIT;
+    let mut member = IsolatedMember::start_in_ensemble(EngineConfig::default(), 3);
     member
         .engine
         .attach(CONN, [127, 0, 0, 1].into(), member.now);

@@ -11,8 +11,6 @@ use zk_proto::{ErrorCode, OpCode, Stat};
 
 use super::Replica;
 use super::conn::{CloseReason, LeaderRequestKind};
-use super::moves::SESSION_MOVE_CXID;
-use crate::engine::prep::close_session::is_delete_batch;
 use crate::engine::prep::outstanding::{PreparedOp, ReplyTo};
 use crate::engine::prep::{Prep, PreparedTxn};
 use crate::tree::{Change, DataTree, NewNode};
@@ -154,24 +152,17 @@ impl Replica {
                     self.clients.local_sessions.remove(session);
                 }
                 self.tree.apply(header, txn, watched, &mut stats);
-                if is_delete_batch(header) {
-                    self.closing_sessions.insert(session);
-                }
             }
         }
         // Advance the zxid only after all operations, so that a snapshot is never labeled with the
         // zxid of a partly applied transaction.
         self.tree.advance_last_zxid(zxid);
         let has_moved = matches!(body, TxnBody::Decoded(Txn::Error(ErrorCode::SESSION_MOVED)));
-        let is_move = has_moved && header.cxid == SESSION_MOVE_CXID;
-        if is_move {
-            self.clients.fence(session);
-        }
-        let may_hide_move = is_forwarded
-            && self.moves.logged_epoch != Some(zxid.epoch())
-            && header.op != OpCode::CREATE_SESSION;
-        if (is_move || may_hide_move) && self.sessions.contains_key(&session) {
-            self.moves.record(session, zxid);
+        if is_forwarded
+            && header.op != OpCode::CREATE_SESSION
+            && self.sessions.contains_key(&session)
+        {
+            self.last_writes.insert(session, zxid);
         }
         let clients = &mut self.clients;
         // The session has moved to another member. Like Apache ZooKeeper, close the connection
@@ -210,10 +201,8 @@ impl Replica {
         }
         if header.op == OpCode::CLOSE_SESSION {
             self.sessions.remove(&session);
-            self.closing_sessions.remove(&session);
-            self.moves.remove(session);
+            self.last_writes.remove(&session);
             clients.close_session(session, close_reason);
-            clients.pending_closes.remove(&session);
         }
         // A reconnecting client no longer needs to wait for this write.
         if clients.detached_writes.get(&session) == Some(&zxid) {

@@ -41,11 +41,6 @@ pub(crate) struct Clients {
     pub(crate) local_sessions: SessionTracker,
     /// The zxid of each disconnected session's last write, if that write has not been applied yet.
     pub(crate) detached_writes: BTreeMap<SessionId, Zxid>,
-    /// Sessions whose client sent closeSession and then disconnected. Only used in an ensemble.
-    ///
-    /// The client will not retry the request, so this member must forward it again if the leader
-    /// changes.
-    pub(crate) pending_closes: BTreeSet<SessionId>,
     /// Connections that are waiting for a write sent on their session's previous connection to be
     /// applied.
     ///
@@ -189,12 +184,18 @@ impl Clients {
         }
     }
 
+    /// Makes the driver read from the connections that were waiting for a leader.
+    pub(crate) fn resume_all(&mut self) {
+        for conn in self.conns.keys().copied().collect::<Vec<_>>() {
+            self.mark_dirty(conn);
+        }
+    }
+
     /// Closes a session's current connection and drops its queued requests.
     ///
     /// Called when the session moves to a new connection.
     pub(crate) fn fence(&mut self, session: SessionId) {
         self.close_session(session, CloseReason::SessionMoved);
-        self.pending_closes.remove(&session);
     }
 
     /// Drops a connection's requests and watches, and detaches it from its session.
@@ -206,7 +207,8 @@ impl Clients {
         };
         let queue = std::mem::take(&mut state.queue);
         if let (Some(audit), Some(session)) = (&mut self.audit, state.session()) {
-            audit.on_abandoned(session, queue.unsent_cxids().collect());
+            let cxids = queue.unsent_writes().map(|write| write.cxid);
+            audit.on_abandoned(session, cxids.collect());
         }
         if let Some(session) = state.session()
             && self.session_conns.get(&session) == Some(&conn)
@@ -218,8 +220,6 @@ impl Clients {
                 self.remove_local_session(session);
             }
         }
-        self.pending_closes
-            .extend(queue.pending_close_session().map(|(session, _)| session));
     }
 
     /// Records why reading from a connection is paused. `None` marks the connection as not paused.

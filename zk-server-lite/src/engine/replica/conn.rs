@@ -45,14 +45,12 @@ pub enum CloseReason {
     UnsentBudgetExceeded,
     /// This member is the leader, and too many requests are waiting for its disk.
     LeaderOverloaded,
-    /// This member has been without a leader for too long.
+    /// This member has lost its leader, or has not found one in time.
     NoLeader,
     /// This member is the leader and is configured not to serve clients.
     DedicatedLeader,
     /// This member replaced its state with a leader's snapshot or reloaded it from disk.
     StateReplaced,
-    /// The session may have moved to another member while this member had no leader.
-    OwnershipUnknown,
     /// The client may have reconnected since it sent this handshake, so the requests pipelined with
     /// the handshake may be stale.
     StaleHandshake,
@@ -81,9 +79,6 @@ pub(crate) enum SessionScope {
 pub(crate) enum QueueItem {
     /// A write, which completes when the transaction with this zxid is applied.
     Write(Zxid),
-    /// A closeSession request whose transaction has not been proposed yet. The connection is closed
-    /// when the request completes.
-    CloseSession,
     /// A read request that is waiting for earlier requests to complete. Holds the request frame and
     /// the time at which it was received.
     Read(Bytes, Time),
@@ -102,7 +97,7 @@ pub(crate) struct LeaderRequest {
     /// The xid that the client assigned to the request.
     pub(crate) xid: Xid,
     pub(crate) received_at: Time,
-    /// Whether the request has been sent to the current leader.
+    /// Whether the request has been sent to the leader.
     pub(crate) is_sent: bool,
     /// A guard that counts the request as in flight until the request is dropped.
     pub(crate) _in_flight: InFlightGuard,
@@ -117,8 +112,7 @@ pub(crate) enum LeaderRequestKind {
     Sync(u64, Bytes),
     /// A check that a reconnecting client's session is still alive.
     Revalidate,
-    /// A sync that is sent after an Apache ZooKeeper leader has revalidated a session. Holds the
-    /// sync id.
+    /// The sync that precedes the requests of a reconnecting client. Holds the sync id.
     RevalidateSync(u64),
 }
 
@@ -152,7 +146,7 @@ impl QueueItem {
             Self::Read(frame, _) => frame.len(),
             Self::SetWatches(set_watches) => set_watches.bytes(),
             Self::Leader(request) => request.kind.bytes(),
-            Self::Write(_) | Self::CloseSession | Self::Reply(_) => 0,
+            Self::Write(_) | Self::Reply(_) => 0,
         }
     }
 }
@@ -298,29 +292,23 @@ impl RequestQueue {
             })
     }
 
-    /// Looks for a closeSession request in the queue.
-    ///
-    /// If there is one, returns its session id and whether it has been sent to the current leader.
-    pub(crate) fn pending_close_session(&self) -> Option<(SessionId, bool)> {
-        let items = &self.0.as_ref()?.items;
-        let mut requests = items.iter().filter_map(|item| item.0.as_leader_request());
-        requests.find_map(|request| match &request.kind {
-            LeaderRequestKind::Forward(close) if close.op == OpCode::CLOSE_SESSION => {
-                Some((close.session, request.is_sent))
-            }
-            _ => None,
-        })
+    /// Returns the session of a queued closeSession request that has not been sent to the leader.
+    pub(crate) fn unsent_close_session(&self) -> Option<SessionId> {
+        let close = self
+            .unsent_writes()
+            .find(|write| write.op == OpCode::CLOSE_SESSION);
+        close.map(|close| close.session)
     }
 
-    /// Returns the cxids of the writes that have not been sent to the current leader.
-    pub(crate) fn unsent_cxids(&self) -> impl Iterator<Item = Xid> {
+    /// Returns the writes that have not been sent to the leader.
+    pub(crate) fn unsent_writes(&self) -> impl Iterator<Item = &ForwardedRequest> {
         let items = self.0.iter().flat_map(|inner| &inner.items);
         items.filter_map(|item| match item.0.as_leader_request()? {
             LeaderRequest {
                 kind: LeaderRequestKind::Forward(request),
                 is_sent: false,
                 ..
-            } => Some(request.cxid),
+            } => Some(request),
             _ => None,
         })
     }
@@ -345,18 +333,6 @@ impl RequestQueue {
                 if request.kind.is_barrier() {
                     return;
                 }
-            }
-        }
-    }
-
-    /// Marks every [`LeaderRequest`] as unsent, so that it will be resent to the next leader.
-    ///
-    /// Called when this member loses its leader.
-    pub(crate) fn mark_all_unsent(&mut self) {
-        let items = self.0.iter_mut().flat_map(|inner| &mut inner.items);
-        for item in items {
-            if let QueueItem::Leader(request) = &mut item.0 {
-                request.is_sent = false;
             }
         }
     }
@@ -443,13 +419,23 @@ impl Conn {
     }
 
     /// Returns whether the client is reconnecting to an existing session and is waiting for the
-    /// leader to revalidate it.
+    /// leader to revalidate it, or for the sync after that.
     pub(crate) fn is_reattaching(&self) -> bool {
         let kind = self.queue.front_leader_request().map(|head| &head.kind);
         matches!(
             kind,
             Some(LeaderRequestKind::Revalidate | LeaderRequestKind::RevalidateSync(_))
         )
+    }
+
+    /// Returns whether a request that arrives now was sent before the client could know that the
+    /// session is attached to this connection.
+    pub(crate) fn is_handshaking(&self) -> bool {
+        match self.queue.front_leader_request().map(|head| &head.kind) {
+            Some(LeaderRequestKind::Revalidate) => true,
+            Some(LeaderRequestKind::RevalidateSync(_)) if self.scope == SessionScope::Local => true,
+            _ => !self.has_connect_response,
+        }
     }
 
     pub(crate) fn set_session(&mut self, session: SessionId) {

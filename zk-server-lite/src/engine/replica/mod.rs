@@ -9,25 +9,23 @@ mod clients;
 pub(crate) mod conn;
 mod events;
 mod local_sessions;
-pub(crate) mod moves;
 mod read;
 pub(crate) mod reply;
 mod unsent;
 mod watch_ops;
 mod write_reply;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::mem::swap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use zk_proto::{SessionId, Stat};
+use zk_proto::{SessionId, Stat, Zxid};
 
 use super::{Database, EngineConfig, Work};
 use crate::tree::{Change, DataTree};
 pub(crate) use clients::Clients;
 use conn::CloseReason;
-use moves::SessionMoves;
 pub(crate) use write_reply::created_path;
 
 /// One server's copy of the replicated state, and the clients that it serves from that state.
@@ -37,9 +35,11 @@ pub(crate) struct Replica {
     pub(crate) tree: DataTree,
     /// The committed sessions and their timeouts in milliseconds.
     pub(crate) sessions: BTreeMap<SessionId, i32>,
-    /// The sessions that have lost some of their ephemeral nodes to an unfinished close.
-    pub(crate) closing_sessions: BTreeSet<SessionId>,
-    pub(crate) moves: SessionMoves,
+    /// The zxid of each session's last write after `loaded_zxid`. Only used in an ensemble, to
+    /// recognize a handshake that the client has abandoned.
+    pub(crate) last_writes: BTreeMap<SessionId, Zxid>,
+    /// The last zxid of the state that was loaded from disk or from a leader.
+    pub(crate) loaded_zxid: Zxid,
     /// The tree digest that the leader sent with the last transaction.
     ///
     /// This is `None` if the transaction had no digest, or if this server is the leader.
@@ -57,14 +57,12 @@ impl Replica {
     pub(crate) fn new(config: Arc<EngineConfig>, database: Database) -> Self {
         let mut clients = Clients::new(Arc::clone(&config));
         clients.counters.digest_mismatches = database.digest_mismatch().is_some().into();
-        let mut moves = SessionMoves::default();
-        moves.reset(database.tree.last_zxid());
         Self {
             config,
-            moves,
+            last_writes: BTreeMap::new(),
+            loaded_zxid: database.tree.last_zxid(),
             tree: database.tree,
             sessions: database.sessions,
-            closing_sessions: database.closing_sessions,
             leader_digest: None,
             clients,
             work: Work::default(),
@@ -76,18 +74,16 @@ impl Replica {
 
     /// Exchanges the replicated state for the state in `database`.
     pub(crate) fn swap_state(&mut self, database: &mut Database) {
-        // Force all clients to reconnect. There is no way to determine which of their writes the
-        // new state includes, which watch events they missed, or which sessions have moved.
+        // The new state may hide the upgrade and expiry of a local session.
         self.clients.reset(CloseReason::StateReplaced);
-        self.clients.pending_closes.clear();
         if let Some(audit) = &mut self.clients.audit {
             audit.abandon_all();
         }
-        self.moves.reset(database.tree.last_zxid());
+        self.last_writes.clear();
+        self.loaded_zxid = database.tree.last_zxid();
         self.leader_digest = None;
         swap(&mut self.tree, &mut database.tree);
         swap(&mut self.sessions, &mut database.sessions);
-        swap(&mut self.closing_sessions, &mut database.closing_sessions);
     }
 
     /// Returns the work done so far by the replica and on its connections.

@@ -232,13 +232,13 @@ fn fs_i9_session_reads_its_own_writes_across_reconnects(mode: Mode) {
             ..ConnectRequest::default()
         };
         harness.send_frame(&next, encode(&handshake));
-        // A member logs the session's move, so only its handshake waits for the log.
+        // A follower's handshake waits for its leader, which runs only in `commit`.
         let has_response = harness.next_frame(&mut next).is_some();
-        assert_eq!(has_response, mode == Mode::Standalone);
+        assert_eq!(has_response, mode != Mode::Follower);
         reconnects.push(next);
     }
     let mut last = reconnects.pop().expect("three connections were opened");
-    if mode != Mode::Standalone {
+    if mode == Mode::Follower {
         harness.commit();
         assert!(harness.next_frame(&mut last).is_some());
         // The superseded connections may get a connect response before they are closed.
@@ -248,7 +248,7 @@ fn fs_i9_session_reads_its_own_writes_across_reconnects(mode: Mode) {
     let second = harness.send_create(&mut last, "/b", 0);
     let after = harness.send(&mut last, OpCode::GET_DATA, &get);
     assert!(
-        mode != Mode::Standalone || harness.received(&mut last).is_empty(),
+        mode == Mode::Follower || harness.received(&mut last).is_empty(),
         "replies must wait for the earlier write"
     );
     harness.commit();

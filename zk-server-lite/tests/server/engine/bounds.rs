@@ -29,7 +29,6 @@ in_every_mode! {
     continuous_reads_do_not_starve_writes,
     snapshot_serializes_acls_and_nodes_in_bounded_batches #[ignore = "slow"],
     small_requests_that_produce_large_txns_are_processed_in_batches,
-    ephemerals_of_closed_or_expired_session_are_deleted_in_batches,
     txn_size_is_bounded_when_closing_session_with_long_ephemeral_paths #[ignore = "slow"],
     get_ephemerals_scans_only_nodes_matching_prefix #[ignore = "slow"],
 }
@@ -535,47 +534,7 @@ fn small_requests_that_produce_large_txns_are_processed_in_batches(mode: Mode) {
     );
 }
 
-/// Deleting a session's many ephemeral nodes must not block other clients, whether the session was
-/// closed or has expired.
-fn ephemerals_of_closed_or_expired_session_are_deleted_in_batches(mode: Mode) {
-    let count: usize = scaled(5000, 20_000);
-    let mut harness = Harness::start(mode, config());
-    let before = harness.engine.tree().node_count();
-    let paths: Vec<_> = (0..count).map(|node| format!("/node-{node}")).collect();
-    for explicit_close in [true, false] {
-        let mut other = harness.connect_with_timeout(10_000);
-        let mut client = harness.connect_with_timeout(1000);
-        create_all(&mut harness, &mut client, &paths, 1);
-        // Leave writes in flight when the session ends.
-        harness.send(&mut client, OpCode::CREATE, &create("/last", 1));
-        harness.send(&mut other, OpCode::SET_DATA, &set("/node-0", Bytes::new()));
-        if explicit_close {
-            within_budget(&mut harness, 10, |harness| {
-                harness.send(&mut client, OpCode::CLOSE_SESSION, &Request::Empty);
-            });
-            harness.send(&mut client, OpCode::EXISTS, &read("/", false));
-        } else if mode == Mode::Follower {
-            // A follower would forward a forced expiry as a closeSession, so wait for the timeout.
-            harness.skip(1200);
-            within_budget(&mut harness, 1100, Harness::tick);
-        } else {
-            within_budget(&mut harness, 10, |harness| harness.expire(&client));
-        }
-        let batches = run_until_idle(&mut harness, 1100, |_| ());
-        assert!(batches > count / 1000, "{batches}");
-        assert_eq!(harness.engine.tree().node_count(), before);
-        assert!(harness.close_reason(&client).is_some());
-        let received = harness.received(&mut client);
-        let last = received.last();
-        let is_ok_reply = |last: &Received| matches!(last, Received::Reply(header, _) if header.err == ErrorCode::OK);
-        assert!(!explicit_close || last.is_some_and(is_ok_reply), "{last:?}");
-        assert_eq!(harness.received(&mut other).len(), 1);
-        harness.call(&mut other, OpCode::CLOSE_SESSION, &Request::Empty);
-        assert_eq!(harness.engine.session_count(), 0);
-    }
-}
-
-/// The transactions that delete a session's ephemeral nodes must stay within the size limit for a
+/// The transaction that deletes a session's ephemeral nodes must stay within the size limit for a
 /// log entry, even if the paths are very long.
 fn txn_size_is_bounded_when_closing_session_with_long_ephemeral_paths(mode: Mode) {
     let mut harness = Harness::start(mode, config());

@@ -1,23 +1,23 @@
 //! Tests that large jobs and a slow disk neither stall an ensemble nor use unbounded memory.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use bytes::Bytes;
 use zk_proto::quorum::{ForwardedRequest, QuorumMessage, ServerId};
-use zk_proto::session::Request;
-use zk_proto::session::{ConnectRequest, PathRequest};
-use zk_proto::{ErrorCode, OpCode, Xid};
-use zk_server_lite::engine::{
-    Budget, CloseReason, Command, Database, EngineConfig, PeerEvent, Work,
-};
+use zk_proto::session::{ConnectRequest, MultiOp, MultiRequest, Request};
+use zk_proto::{ErrorCode, OpCode, Xid, Zxid};
+use zk_server_lite::engine::{CloseReason, Command, Database, EngineConfig, PeerEvent, Work};
 use zk_zab::{QuorumConnId, Ticket};
 
-use super::support::{Client, Harness, config, create, encode};
+use super::support::{Client, Harness, config, create, encode, replay_log};
+use crate::request;
 
 pub(crate) const FOLLOWER: usize = 0;
 /// The highest server id wins the first election.
 pub(crate) const LEADER: usize = 2;
-const EPHEMERALS: usize = 6000;
+/// Too many to list in one transaction.
+const EPHEMERALS: usize = 12_000;
 const MIB: usize = 1 << 20;
 
 /// Three voters whose indexes are their server ids.
@@ -32,6 +32,10 @@ pub(crate) struct Ensemble {
     /// The member that does not advertise the protocol extensions, like an Apache learner.
     apache: Option<usize>,
     role_changes: usize,
+    /// If set, decides which packets are lost and retransmitted.
+    packet_loss: Option<fastrand::Rng>,
+    /// The delayed packets and their arrival times, by sender, receiver and whether they are votes.
+    delayed: BTreeMap<(usize, usize, bool), VecDeque<(u64, PeerEvent)>>,
 }
 
 impl Ensemble {
@@ -56,9 +60,12 @@ impl Ensemble {
             stopped: None,
             apache,
             role_changes: 0,
+            packet_loss: None,
+            delayed: BTreeMap::new(),
         };
         ensemble.wait_for_leader();
         assert_eq!(ensemble.members[LEADER].engine.mode(), "leader");
+        ensemble.settle();
         ensemble.role_changes = 0;
         ensemble
     }
@@ -104,6 +111,11 @@ impl Ensemble {
     /// Gives each member one turn. Returns `false` if none had anything to do.
     fn step(&mut self) -> bool {
         let mut is_busy = false;
+        for (&(_, to, _), queue) in &mut self.delayed {
+            let member = &mut self.members[to];
+            let due = queue.partition_point(|(at, _)| *at <= member.now_ms);
+            (queue.drain(..due)).for_each(|(_, event)| member.deliver(event));
+        }
         for index in self.running() {
             let member = &mut self.members[index];
             is_busy |= member.offer_frames() | member.engine.has_pending();
@@ -128,10 +140,26 @@ impl Ensemble {
         while self.step() {}
     }
 
+    /// Delivers a packet as TCP would: in order, with a retransmission timeout that doubles.
+    fn send(&mut self, from: usize, to: usize, event: PeerEvent) {
+        let Some(random) = &mut self.packet_loss else {
+            return self.members[to].deliver(event);
+        };
+        let losses = (0..).take_while(|_| random.u8(..5) == 0).count();
+        let arrival = self.members[from].now_ms + 200 * ((1 << losses) - 1);
+        let is_vote = matches!(event, PeerEvent::Vote(..));
+        let queue = self.delayed.entry((from, to, is_vote)).or_default();
+        queue.push_back((queue.back().map_or(arrival, |(at, _)| *at), event));
+    }
+
     fn execute(&mut self, from: usize, command: Command) {
         match command {
             Command::SendVote(to, vote) => {
-                self.members[to.0 as usize].deliver(PeerEvent::Vote(ServerId(from as i64), vote));
+                self.send(
+                    from,
+                    to.0 as usize,
+                    PeerEvent::Vote(ServerId(from as i64), vote),
+                );
             }
             Command::Connect(own_end, to) => {
                 let to = to.0 as usize;
@@ -151,7 +179,7 @@ impl Ensemble {
                     info.extension = Bytes::new();
                 }
                 let (to, conn_id) = self.links[&(from, conn_id)];
-                self.members[to].deliver(PeerEvent::Message(conn_id, message));
+                self.send(from, to, PeerEvent::Message(conn_id, message));
             }
             Command::SetMembership(_) => {}
             Command::RoleChanged(_) => self.role_changes += 1,
@@ -190,17 +218,37 @@ impl Ensemble {
         client
     }
 
-    /// Opens a session that owns [`EPHEMERALS`] nodes.
+    /// Opens a session that owns [`EPHEMERALS`] nodes, half under `/a` and half under `/b`.
     fn connect_owner(&mut self, index: usize) -> Client {
         let mut owner = self.connect(index);
-        for node in 0..EPHEMERALS {
-            self.members[index].send_create(&mut owner, &format!("/e{node}"), 1);
-            if node % 500 == 499 {
-                self.settle();
-            }
+        for parent in ["/a", "/b"] {
+            self.members[index].send_create(&mut owner, parent, 0);
         }
-        assert_eq!(self.replies(index, &mut owner), [ErrorCode::OK; EPHEMERALS]);
+        for (batch, parent) in (0..EPHEMERALS / 1000).zip(["/a", "/b"].iter().cycle()) {
+            let paths = (0..1000).map(|node| format!("{parent}/{batch}-{node:0100}"));
+            let ops = paths.map(|path| MultiOp::Create(request::create(&path, 1)));
+            let multi = MultiRequest { ops: ops.collect() };
+            self.members[index].send(&mut owner, OpCode::MULTI, &multi);
+            self.settle();
+        }
+        self.replies(index, &mut owner);
+        assert_eq!(self.ephemerals(index), EPHEMERALS);
         owner
+    }
+
+    /// Commits 100 writes on a follower at once. Returns its connection and the last zxid.
+    pub(crate) fn build_backlog(&mut self, index: usize) -> (QuorumConnId, Zxid) {
+        let mut writer = self.connect(LEADER);
+        self.stalled_disks = vec![0, 1, 2];
+        for node in 0..100 {
+            self.members[LEADER].send_create(&mut writer, &format!("/{node}"), 0);
+        }
+        self.settle();
+        let conn_id = self.conn_id(index, LEADER);
+        let follower = &mut self.members[index];
+        let last = follower.log.last().unwrap().zxid;
+        follower.deliver(PeerEvent::Message(conn_id, QuorumMessage::Commit(last)));
+        (conn_id, last)
     }
 
     pub(crate) fn replies(&mut self, index: usize, client: &mut Client) -> Vec<ErrorCode> {
@@ -227,121 +275,70 @@ impl Ensemble {
 
 #[test]
 #[ignore = "slow: thousands of nodes"]
-fn closing_session_with_many_ephemerals_does_not_stall_any_member() {
-    let cases = [
-        (LEADER, false),
-        (FOLLOWER, true),
-        (FOLLOWER, false),
-        (LEADER, true),
-    ];
-    for (index, expires) in cases.into_iter().take(testkit::scaled(2, 4)) {
-        let mut ensemble = Ensemble::start(&config(), None);
-        let (mut owner, mut other) = (ensemble.connect_owner(index), ensemble.connect(index));
-        for member in &mut ensemble.members {
-            member.message_work.clear();
-        }
-        let member = &mut ensemble.members[index];
-        let before = member.engine.work();
-        if expires {
-            member.expire(&owner);
-        } else {
-            member.send(&mut owner, OpCode::CLOSE_SESSION, &Request::Empty);
-            member.send_create(&mut owner, "/too-late", 0);
-        }
-        member.message_work.push(member.engine.work().since(before));
-        member.send_create(&mut other, "/other", 0);
-        member.send(&mut other, OpCode::SYNC, &PathRequest { path: "/".into() });
-        let mut replies = Vec::new();
-        while replies.len() < 2 {
-            assert!(ensemble.step());
-            replies.extend(ensemble.replies(index, &mut other));
-        }
-        assert_eq!(replies, [ErrorCode::OK; 2]);
-        assert!(
-            ensemble.ephemerals(index) > 0,
-            "the other client waited for the close"
-        );
-        assert_eq!(ensemble.replies(index, &mut owner), []);
-
-        ensemble.settle();
-        let expected = if expires { &[][..] } else { &[ErrorCode::OK] };
-        assert_eq!(ensemble.replies(index, &mut owner), expected);
-        assert_eq!(ensemble.role_changes, 0);
-        for member in &ensemble.members {
-            assert_eq!(member.engine.tree().ephemeral_count(), 0);
-            assert_eq!(member.engine.tree().find("/too-late"), None);
-            assert_eq!(member.engine.session_count(), 1);
-            let items = member.message_work.iter().map(|work| work.items);
-            let most = items.max().unwrap();
-            assert!(
-                most <= 3 * Budget::DEFAULT_LIMIT.items,
-                "{most} items in one call"
-            );
-        }
+fn members_that_pause_to_close_large_session_cause_no_election() {
+    let mut ensemble = Ensemble::start(&config(), None);
+    let mut owner = ensemble.connect_owner(FOLLOWER);
+    ensemble.advance(100);
+    ensemble.members[FOLLOWER].send(&mut owner, OpCode::CLOSE_SESSION, &Request::Empty);
+    // The leader is silent while it prepares the transaction.
+    ensemble.stopped = Some(LEADER);
+    ensemble.advance(3000);
+    ensemble.stopped = None;
+    ensemble.members[LEADER].now_ms += 3000;
+    while ensemble.ephemerals(LEADER) > 0 {
+        assert!(ensemble.step());
     }
-}
-
-#[test]
-#[ignore = "slow: thousands of nodes"]
-fn q1_requests_of_apache_learner_do_not_overtake_its_batched_close() {
-    let mut ensemble = Ensemble::start(&config(), Some(FOLLOWER));
-    let (mut owner, mut other) = (ensemble.connect_owner(FOLLOWER), ensemble.connect(FOLLOWER));
-    let member = &mut ensemble.members[FOLLOWER];
-    member.send(&mut owner, OpCode::CLOSE_SESSION, &Request::Empty);
-    member.send_create(&mut other, "/other", 0);
-    let logged = member.log.len();
+    // The followers are silent while they apply it.
+    for _ in 0..30 {
+        ensemble.members.iter_mut().for_each(|it| it.now_ms += 100);
+        let leader = &mut ensemble.members[LEADER];
+        leader.engine.tick_quorum(leader.now(), leader.wall());
+    }
     ensemble.settle();
-    let log = ensemble.members[FOLLOWER].log[logged..].iter();
-    let ops: Vec<_> = log
-        .map(|txn| zk_proto::txn::decode_txn(&txn.bytes).unwrap().0.op)
-        .collect();
-    let batches = [OpCode::MULTI; EPHEMERALS / 500 - 1];
-    assert_eq!(
-        ops,
-        [&batches[..], &[OpCode::CLOSE_SESSION, OpCode::CREATE]].concat()
-    );
-    assert_eq!(ensemble.replies(FOLLOWER, &mut other), [ErrorCode::OK]);
+    assert_eq!(ensemble.replies(FOLLOWER, &mut owner), [ErrorCode::OK]);
+    assert_eq!(ensemble.role_changes, 0);
 }
 
 #[test]
 #[ignore = "slow: thousands of nodes"]
-fn session_that_lost_some_ephemerals_cannot_be_resumed_after_failover() {
+fn large_session_closes_atomically_in_one_readable_transaction() {
     let mut ensemble = Ensemble::start(&config(), None);
     let owner = ensemble.connect_owner(LEADER);
-    let leader = &mut ensemble.members[LEADER];
-    leader.expire(&owner);
+    let logged = ensemble.members[FOLLOWER].log.len();
+    ensemble.members[LEADER].expire(&owner);
     while ensemble.ephemerals(FOLLOWER) == EPHEMERALS {
         assert!(ensemble.step());
     }
-    assert!(ensemble.ephemerals(FOLLOWER) > EPHEMERALS / 2);
+    assert_eq!(ensemble.ephemerals(FOLLOWER), 0);
     ensemble.stop(LEADER);
     ensemble.wait_for_leader();
-    let client = ensemble.send_handshake(FOLLOWER, Some(&owner));
-    ensemble.settle();
-    let reason = ensemble.members[FOLLOWER].close_reason(&client);
-    assert_eq!(reason, Some(CloseReason::SessionRejected));
-    assert_eq!(ensemble.ephemerals(FOLLOWER), 0);
+    assert!(ensemble.resume(FOLLOWER, &owner).is_none());
+
+    let log = &ensemble.members[FOLLOWER].log;
+    let [close] = &log[logged..] else {
+        panic!("the close took {} transactions", log.len() - logged);
+    };
+    assert!(close.bytes.len() < MIB);
+    // A fuzzy snapshot can have the parents from before the close, and none of their children.
+    let fuzzy = replay_log(&[&log[..3], &log[logged..]].concat()).tree;
+    for parent in ["/a", "/b"] {
+        assert_eq!(fuzzy.stat(fuzzy.find(parent).unwrap()).pzxid, close.zxid);
+    }
 }
 
 #[test]
-#[ignore = "slow: thousands of nodes"]
-fn session_that_lost_some_ephemerals_is_closed_after_restart() {
-    let mut ensemble = Ensemble::start(&config(), None);
-    let owner = ensemble.connect_owner(LEADER);
-    let leader = &mut ensemble.members[LEADER];
-    leader.expire(&owner);
-    leader.engine.run_pending(leader.now(), leader.wall());
-    leader.take_writes();
-    let mut database = Database::empty(true);
-    for txn in &leader.log {
-        let (header, txn, _) = zk_proto::txn::decode_txn(&txn.bytes).unwrap();
-        database.replay(&header, &txn, None);
+fn packet_loss_between_members_causes_no_election_and_no_disconnect() {
+    let config = EngineConfig {
+        tick: Duration::from_secs(2),
+        ..config()
+    };
+    for seed in 0..20 {
+        println!("seed {seed}");
+        let mut ensemble = Ensemble::start(&config, None);
+        ensemble.packet_loss = Some(fastrand::Rng::with_seed(seed));
+        ensemble.advance(60_000);
+        assert_eq!(ensemble.role_changes, 0);
     }
-    assert!((1..EPHEMERALS).contains(&database.tree.ephemeral_count()));
-    let mut restarted = Harness::with_database(config(), database);
-    restarted.commit();
-    assert_eq!(restarted.engine.tree().ephemeral_count(), 0);
-    assert_eq!(restarted.engine.session_count(), 0);
 }
 
 #[test]
@@ -352,18 +349,9 @@ fn follower_replies_to_ping_ahead_of_its_backlog_of_commits() {
         ..config()
     };
     let mut ensemble = Ensemble::start(&config, None);
-    let mut writer = ensemble.connect(LEADER);
-    ensemble.stalled_disks = vec![0, 1, 2];
-    for node in 0..100 {
-        ensemble.members[LEADER].send_create(&mut writer, &format!("/{node}"), 0);
-    }
-    ensemble.settle();
-    let conn_id = ensemble.conn_id(FOLLOWER, LEADER);
+    let (conn_id, last) = ensemble.build_backlog(FOLLOWER);
     let follower = &mut ensemble.members[FOLLOWER];
-    let last = follower.log.last().unwrap().zxid;
-    for message in [QuorumMessage::Commit(last), QuorumMessage::Ping(last)] {
-        follower.deliver(PeerEvent::Message(conn_id, message));
-    }
+    follower.deliver(PeerEvent::Message(conn_id, QuorumMessage::Ping(last)));
     follower.take_writes();
     assert!(follower.engine.tree().last_zxid() < last);
     assert!(matches!(

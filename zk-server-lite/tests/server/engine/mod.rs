@@ -17,6 +17,7 @@ mod multi;
 mod read_only;
 mod recovery;
 mod replay;
+mod session_moves;
 mod snap_sync;
 mod support;
 mod tree_checks;

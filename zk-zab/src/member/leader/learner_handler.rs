@@ -30,9 +30,6 @@ pub(super) struct LearnerHandler {
     pub(super) has_unproven_history: bool,
     /// Whether the learner was sent a SNAP on this connection.
     pub(super) is_snap_synced: bool,
-    /// The zxid that must be committed before the leader starts syncing this learner. Only used for
-    /// observers.
-    pub(super) sync_after_commit: Option<Zxid>,
     /// The `acceptedEpoch` that the learner reported when it connected.
     pub(super) accepted_epoch: Epoch,
     /// Whether the learner's ACKEPOCH counts toward the quorum for the new epoch.
@@ -92,7 +89,6 @@ impl LearnerHandler {
             wants_snapshot: false,
             has_unproven_history: false,
             is_snap_synced: false,
-            sync_after_commit: None,
             accepted_epoch: Epoch(0),
             counts_for_epoch: false,
             last_acked: Zxid(0),

@@ -54,21 +54,7 @@ impl Leader {
         conn_id: QuorumConnId,
         peer_last_zxid: Zxid,
     ) {
-        let learner = self
-            .learners
-            .get_mut(&conn_id)
-            .expect("only connected learners are synced");
-        if self.stage == Stage::Broadcasting && !learner.is_follower {
-            // H2: observers receive no proposals, so delay the sync until the outstanding proposals
-            // commit. They may include requests that the observer forwarded on its previous
-            // connection.
-            let proposed = learner.sync_after_commit;
-            let proposed = proposed.unwrap_or_else(|| core.history.last_zxid());
-            learner.sync_after_commit = Some(proposed);
-            if core.last_applied < proposed {
-                return;
-            }
-        }
+        let learner = &self.learners[&conn_id];
         let (id, wants_snapshot) = (learner.id, learner.wants_snapshot);
         let resync = id.and_then(|id| self.pending_resyncs.get(&id).copied());
         match resync {

@@ -4,6 +4,8 @@
 
 use std::time::Duration;
 
+use zk_proto::quorum::{Notification, PeerState, ServerId};
+
 use super::super::heartbeat::heartbeat;
 use super::super::{Core, EndReason, Output, QuorumConnId};
 use super::{DropReason, Leader, LearnerHandler, LearnerState, Stage};
@@ -42,6 +44,47 @@ impl Leader {
 
     pub(in super::super) fn on_disk_progress(&mut self, now: Duration) {
         self.last_progress = now;
+    }
+
+    /// Counts a follower's reply to a probe as a sign of life (B7).
+    pub(in super::super) fn on_notification(
+        &mut self,
+        core: &Core,
+        now: Duration,
+        from: ServerId,
+        notification: &Notification,
+    ) {
+        if notification.state == PeerState::Following && notification.vote.leader == core.my_id {
+            for learner in self.learners.values_mut().filter(|it| it.id == Some(from)) {
+                learner.activity.last_recv = now;
+            }
+        }
+    }
+
+    /// Steps down if the silent followers could elect another leader, and probes quiet ones (B7).
+    pub(super) fn check_silent_followers(
+        &self,
+        core: &mut Core,
+        now: Duration,
+        election: &mut Election,
+    ) -> Result<(), EndReason> {
+        let is_silent = |it: &LearnerHandler| it.has_extensions && it.activity.is_silent(core, now);
+        if core
+            .membership
+            .is_quorum(|id| self.learner_matches(id, is_silent))
+        {
+            return Err(EndReason::QuorumLost { epoch: self.epoch });
+        }
+        let followers = self
+            .learners
+            .values()
+            .filter(|it| it.is_follower && it.has_extensions);
+        let quiet = followers.filter(|it| it.activity.is_quiet(core, now));
+        let quiet: Vec<_> = quiet.filter_map(|it| it.id).collect();
+        if !quiet.is_empty() && core.take_probe_turn(now) {
+            quiet.into_iter().for_each(|id| election.probe(id));
+        }
+        Ok(())
     }
 
     /// Steps down if a voter is LOOKING again after `leader.maxTimeToWaitForEpoch` (P12).
@@ -178,15 +221,9 @@ impl LearnerHandler {
         if self.last_acked >= core.last_applied {
             self.last_caught_up = now;
         }
-        // B7: a learner that joins a serving leader delays no other member, so it may take its
-        // time.
-        if self.has_extensions
-            && (is_synced || !is_broadcasting)
-            && let Some(timeout) = expired(
-                self.activity.last_recv,
-                self.activity.silence_timeout(timeouts),
-            )
-        {
+        // B7: no client depends on the connection yet, and the epoch may be waiting for it.
+        if self.has_extensions && !is_broadcasting && self.activity.is_silent(core, now) {
+            let timeout = timeouts.silence();
             return Some(DropReason::Silent { timeout });
         }
         let limit = match is_synced {

@@ -502,6 +502,7 @@ impl Leader {
             return self.check_epoch_progress(core, now);
         }
         self.disconnect_learners_to_resync(core);
+        self.check_silent_followers(core, now, election)?;
         // B7: a leader without a quorum steps down.
         if !self.has_quorum(core, |learner| learner.state >= LearnerState::Synced) {
             return Err(EndReason::QuorumLost { epoch: self.epoch });

@@ -69,21 +69,9 @@ impl Leader {
     ///
     /// Learners match transactions to their requests in the same way.
     pub(super) fn on_proposed(&mut self, core: &mut Core, txn: &Bytes) {
-        if let Ok(header) = TxnHeader::decode(&mut Reader::new(txn, "TxnHeader")) {
-            self.release_request(core, header.client_id, header.cxid);
-        }
-    }
-
-    /// Removes the oldest pending request if it has this session id and cxid.
-    pub(in super::super) fn release_request(
-        &mut self,
-        core: &mut Core,
-        session: SessionId,
-        cxid: Xid,
-    ) {
-        if let Some(PendingRequest::Request(_, next_session, next_cxid)) =
-            self.pending_requests.front()
-            && (*next_session, *next_cxid) == (session, cxid)
+        if let Some(PendingRequest::Request(_, session, cxid)) = self.pending_requests.front()
+            && let Ok(header) = TxnHeader::decode(&mut Reader::new(txn, "TxnHeader"))
+            && (*session, *cxid) == (header.client_id, header.cxid)
         {
             self.pending_requests.pop_front();
             self.sequence_syncs(core);

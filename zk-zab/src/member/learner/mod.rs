@@ -5,14 +5,14 @@
 
 mod reconfig;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use zk_proto::quorum::{
-    ForwardedRequest, LearnerInfo, PacketKind, PeerState, QuorumMessage, ServerId,
+    ForwardedRequest, LearnerInfo, Notification, PacketKind, PeerState, QuorumMessage, ServerId,
 };
 use zk_proto::{OpCode, SessionId, Xid, Zxid};
 
@@ -46,7 +46,7 @@ pub(super) struct Learner {
     pending_syncs: VecDeque<u64>,
     connect_attempts: u32,
     /// Whether the leader supports the `zk-zab` protocol extensions.
-    pub(super) leader_has_extensions: bool,
+    leader_has_extensions: bool,
     /// The ensemble id in LEADERINFO, if any.
     leader_ensemble_id: Option<EnsembleId>,
     /// Whether this learner sent OBSERVERINFO.
@@ -58,6 +58,8 @@ pub(super) struct Learner {
     /// The zxid of the snapshot received on this connection, or 0 if there was none.
     snapshot_zxid: Zxid,
     leader_activity: Activity,
+    /// While the leader is silent, the members that have lost it too (B7).
+    leaderless: Option<BTreeSet<ServerId>>,
     /// When to send the next heartbeat or probe.
     next_heartbeat: Duration,
     /// Whether this learner has made progress since its last heartbeat.
@@ -122,6 +124,7 @@ impl Learner {
             reported_empty_log: false,
             snapshot_zxid: Zxid(0),
             leader_activity: Activity::at(now),
+            leaderless: None,
             next_heartbeat: now.saturating_add(core.timeouts.ping_interval()),
             has_progress: false,
             has_waited: false,
@@ -161,13 +164,46 @@ impl Learner {
             _ => core.timeouts.init(),
         };
         let deadline = core.deadline(self.leader_activity.last_progress, limit);
-        // An Apache leader sends no heartbeats, but it replies to probes (P11).
-        if self.leader_has_extensions || self.is_before_leader_info() {
+        // P11: an Apache leader sends no heartbeats, but it replies to probes.
+        if self.is_before_leader_info() {
             let last_recv = self.leader_activity.last_recv;
-            let timeout = self.leader_activity.silence_timeout(&core.timeouts);
-            return deadline.min(core.deadline(last_recv, timeout));
+            return deadline.min(core.deadline(last_recv, core.timeouts.silence()));
         }
         deadline
+    }
+
+    /// Gives up on a silent leader, but while serving clients only if a quorum has lost it (B7).
+    fn check_silence(&mut self, core: &Core, now: Duration) -> Result<(), EndReason> {
+        if !self.leader_has_extensions || !self.leader_activity.is_silent(core, now) {
+            self.leaderless = None;
+            return Ok(());
+        }
+        let leaderless = self.leaderless.get_or_insert_with(|| [core.my_id].into());
+        let is_agreed = core.membership.is_quorum(|id| leaderless.contains(&id));
+        match is_agreed || self.stage < SyncStage::Following {
+            true => Err(self.timed_out()),
+            false => Ok(()),
+        }
+    }
+
+    fn timed_out(&self) -> EndReason {
+        EndReason::LeaderTimedOut {
+            leader: self.leader,
+            stage: self.stage,
+        }
+    }
+
+    /// Probes a leader that has not replied yet (P11) or is quiet, and all voters if it is silent.
+    fn probe(&self, core: &mut Core, now: Duration, election: &mut Election) {
+        let is_quiet = self.leader_has_extensions && self.leader_activity.is_quiet(core, now);
+        if (self.is_before_leader_info() || is_quiet) && core.take_probe_turn(now) {
+            let peers = match self.leaderless {
+                Some(_) => core.membership.voters(),
+                None => [self.leader].into(),
+            };
+            let others = peers.into_iter().filter(|id| *id != core.my_id);
+            others.for_each(|id| election.probe(id));
+        }
     }
 
     fn is_before_leader_info(&self) -> bool {
@@ -179,26 +215,34 @@ impl Learner {
         (self.has_waited && self.is_before_leader_info()).then_some(self.leader)
     }
 
-    /// Handles an election notification, which is the only news of a leader that has not replied on
+    /// Handles an election notification, which is the only news of a leader that sends nothing on
     /// the quorum port.
     pub(super) fn on_notification(
         &mut self,
+        core: &Core,
         now: Duration,
         from: ServerId,
-        state: PeerState,
+        notification: &Notification,
         election: &Election,
     ) -> Result<(), EndReason> {
-        if from != self.leader || !self.is_before_leader_info() {
-            return Ok(());
-        }
+        let (is_leader, state) = (from == self.leader, notification.state);
         // E17: the leader will never accept this connection.
-        if election.has_moved_on(from) {
+        if is_leader && self.is_before_leader_info() && election.has_moved_on(from) {
             return Err(EndReason::LeaderMovedOn { leader: from });
         }
-        if state == PeerState::Leading {
+        if is_leader && state == PeerState::Leading {
             self.leader_activity.last_recv = now;
         }
-        Ok(())
+        let has_lost_leader = match state {
+            // Round 0 marks a probe, which a follower sends here only if it has lost the leader.
+            PeerState::Looking => !is_leader || notification.round > 0,
+            _ => notification.vote.leader != self.leader,
+        };
+        let Some(leaderless) = &mut self.leaderless else {
+            return Ok(());
+        };
+        leaderless.extend(has_lost_leader.then_some(from));
+        self.check_silence(core, now)
     }
 
     pub(super) fn on_partial_packet(&mut self, core: &Core, now: Duration) {
@@ -274,17 +318,13 @@ impl Learner {
         core.check_disk(now)?;
         if now >= self.leader_deadline(core) {
             // B7: abandon an unresponsive leader.
-            return Err(EndReason::LeaderTimedOut {
-                leader: self.leader,
-                stage: self.stage,
-            });
+            return Err(self.timed_out());
         }
+        self.check_silence(core, now)?;
         if now >= self.next_heartbeat {
             self.next_heartbeat = now.saturating_add(core.timeouts.ping_interval());
             self.has_waited = true;
-            if self.is_before_leader_info() && core.take_probe_turn(now) {
-                election.probe(self.leader);
-            }
+            self.probe(core, now, election);
             if self.leader_has_extensions {
                 let heartbeat = heartbeat(std::mem::take(&mut self.has_progress));
                 core.outputs

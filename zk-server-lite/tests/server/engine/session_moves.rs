@@ -1,0 +1,104 @@
+//! Tests for sessions that move between connections, in an ensemble of three engines.
+
+use zk_proto::session::Request;
+use zk_proto::{ErrorCode, OpCode, Xid};
+use zk_server_lite::engine::{CloseReason, EngineConfig, PeerEvent, Work};
+
+use super::busy_ensemble::{Ensemble, FOLLOWER, LEADER};
+use super::support::config;
+use crate::request::read;
+
+const OTHER: usize = 1;
+
+#[test]
+fn idle_session_resumes_without_disk_writes() {
+    for to in [FOLLOWER, OTHER, LEADER] {
+        let mut ensemble = Ensemble::start(&config(), None);
+        let old = ensemble.connect(FOLLOWER);
+        let logged = ensemble.members[LEADER].log.len();
+        ensemble.stalled_disks = vec![0, 1, 2];
+        let mut new = ensemble.resume(to, &old).unwrap();
+        ensemble.members[to].send(&mut new, OpCode::EXISTS, &read("/", false));
+        assert_eq!(ensemble.replies(to, &mut new), [ErrorCode::OK]);
+        assert_eq!(ensemble.members[LEADER].log.len(), logged);
+    }
+}
+
+#[test]
+fn resumed_session_gets_only_ping_replies_until_its_earlier_write_commits() {
+    for to in [FOLLOWER, OTHER, LEADER] {
+        let mut ensemble = Ensemble::start(&config(), None);
+        let mut old = ensemble.connect(FOLLOWER);
+        ensemble.stalled_disks = vec![0, 1, 2];
+        ensemble.members[FOLLOWER].send_create(&mut old, "/old", 0);
+        ensemble.settle();
+        let mut new = ensemble.resume(to, &old).unwrap();
+        ensemble.members[to].send(&mut new, OpCode::EXISTS, &read("/old", false));
+        ensemble.members[to].send(&mut new, OpCode::PING, &Request::Empty);
+        ensemble.settle();
+        let replies = ensemble.members[to].replies(&mut new);
+        assert!(matches!(replies[..], [(ping, _)] if ping.xid == Xid::PING));
+
+        ensemble.stalled_disks.clear();
+        ensemble.settle();
+        assert_eq!(ensemble.replies(to, &mut new), [ErrorCode::OK]);
+    }
+}
+
+#[test]
+fn write_in_flight_to_leader_does_not_commit_after_session_moves() {
+    for to in [FOLLOWER, OTHER, LEADER] {
+        let mut ensemble = Ensemble::start(&config(), None);
+        let mut old = ensemble.connect(FOLLOWER);
+        let follower = &mut ensemble.members[FOLLOWER];
+        follower.send_create(&mut old, "/old", 0);
+        follower.take_writes();
+        // On the same member, the handshake follows the write on one connection.
+        let delayed = match to {
+            FOLLOWER => Vec::new(),
+            _ => std::mem::take(&mut follower.commands),
+        };
+        let mut new = ensemble.resume(to, &old).unwrap();
+        assert_eq!(ensemble.create(to, &mut new, "/new", 0), ErrorCode::OK);
+        let has_old = |it: &Ensemble| it.members[LEADER].engine.tree().find("/old").is_some();
+        assert_eq!(has_old(&ensemble), to == FOLLOWER);
+
+        ensemble.members[FOLLOWER].commands = delayed;
+        ensemble.settle();
+        assert_eq!(has_old(&ensemble), to == FOLLOWER);
+        let reason = ensemble.members[FOLLOWER].close_reason(&old);
+        assert_eq!(reason, Some(CloseReason::SessionMoved));
+    }
+}
+
+/// The new leader does not know that the session has moved.
+#[test]
+fn write_on_abandoned_connection_does_not_commit_after_leader_change() {
+    let mut ensemble = Ensemble::start(&config(), None);
+    let mut old = ensemble.connect(FOLLOWER);
+    let mut new = ensemble.resume(OTHER, &old).unwrap();
+    assert_eq!(ensemble.create(OTHER, &mut new, "/new", 0), ErrorCode::OK);
+    ensemble.stop(LEADER);
+    ensemble.wait_for_leader();
+    ensemble.members[FOLLOWER].send_create(&mut old, "/old", 0);
+    ensemble.settle();
+    assert_eq!(ensemble.members[OTHER].engine.tree().find("/old"), None);
+    let reason = ensemble.members[OTHER].close_reason(&new);
+    assert_eq!(reason, Some(CloseReason::NoLeader));
+    assert!(ensemble.resume(FOLLOWER, &new).is_some());
+}
+
+/// A member with a backlog could otherwise forward an old connection's write to the next leader.
+#[test]
+fn follower_stops_serving_ahead_of_its_backlog_of_commits() {
+    let config = EngineConfig {
+        work_limit: Work { items: 1, bytes: 1 },
+        ..config()
+    };
+    let mut ensemble = Ensemble::start(&config, None);
+    let (conn_id, last) = ensemble.build_backlog(FOLLOWER);
+    let follower = &mut ensemble.members[FOLLOWER];
+    follower.deliver(PeerEvent::QuorumDisconnected(conn_id));
+    assert!(follower.engine.tree().last_zxid() < last);
+    assert!(!follower.engine.is_serving());
+}
