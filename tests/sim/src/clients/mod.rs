@@ -263,6 +263,7 @@ impl Client {
         // Pipeline a write after the handshake, as the Java client does with Netty. Delay the
         // handshake and the write so that they arrive after the next connection attempt.
         let delay = self.late_delay();
+        world.mark_pipelined(conn);
         world.send_frame_delayed(conn, out.freeze(), delay);
         self.send_late_write(world, conn, delay, shared);
         self.disconnect(world, Duration::ZERO);

@@ -82,6 +82,16 @@ impl World {
         self.schedule(delay, Event::Frame(conn, frame));
     }
 
+    /// Makes the handshake on `conn` arrive together with the start of the next frame.
+    pub fn mark_pipelined(&mut self, conn: ClientConnId) {
+        if let Some(state) = self.client_conns.conns.get(&conn) {
+            let engine_conn = state.engine_conn;
+            if let Some(running) = self.running(state.member, state.incarnation) {
+                running.engine.mark_pipelined(engine_conn);
+            }
+        }
+    }
+
     /// Closes every client connection.
     pub fn detach_all(&mut self) {
         while let Some((&conn, _)) = self.client_conns.conns.first_key_value() {

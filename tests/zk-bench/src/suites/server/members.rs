@@ -161,8 +161,9 @@ async fn measure_failover(mut members: Vec<Server>, leader: usize) -> Result<f64
         .iter()
         .map(|member| member.target().addr.to_string())
         .collect();
-    let client = Client::connect(hosts.join(",")).await?;
-    // Retry almost immediately so that client backoff does not inflate the measurement.
+    // Reconnect and retry at once, so that client backoff does not inflate the measurement.
+    let builder = Client::builder(hosts.join(","))?.reconnect_jitter(Duration::ZERO);
+    let client = builder.connect().await?;
     let client = client.with_retry(RetryForever::new(Duration::from_millis(1)));
     client.create("/pulse", "").await?;
     let leader = members.remove(leader);
