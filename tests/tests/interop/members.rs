@@ -456,33 +456,42 @@ async fn out_of_order_error_replies_do_not_break_connection() {
 /// The paths of the session's nodes exceed `jute.maxbuffer`.
 #[tokio::test]
 #[ignore = "needs Apache ZooKeeper"]
-async fn apache_followers_close_large_session_atomically_when_our_leader_is_killed() {
+async fn apache_followers_close_large_session_when_our_leader_is_killed() {
     let apache = Distribution::from_env().unwrap();
     let mut ensemble = MixedEnsemble::start(Some(&apache), &[Apache, Apache, Ours], 0).await;
-    let owner = Client::connect(ensemble.connect_string()).await.unwrap();
-    let path = |node: usize| format!("/e/{node:0500}");
-    owner.create("/e", "").await.unwrap();
-    for first in (0..3000).step_by(500) {
-        let mut multi = owner.multi();
-        for node in first..first + 500 {
-            multi.create(path(node), "").mode(CreateMode::Ephemeral);
-        }
-        multi.commit().await.unwrap();
-    }
     let reader = Client::connect(ensemble.addr(0)).await.unwrap();
-    let (_, deleted) = reader.exists(path(0)).watch().await.unwrap();
-    assert!(ensemble.ours(2).expire_session(owner.session_id()));
-    with_timeout(deleted).await;
-    ensemble.kill(2).await;
-    // Member 0 replays the transaction from its log.
+    reader.create("/e", "").await.unwrap();
+    let path = |node: usize| format!("/e/{node:0500}");
+    let start_close = async || {
+        let owner = Client::connect(ensemble.connect_string()).await.unwrap();
+        for first in (0..3000).step_by(500) {
+            let mut multi = owner.multi();
+            for node in first..first + 500 {
+                multi.create(path(node), "").mode(CreateMode::Ephemeral);
+            }
+            multi.commit().await.unwrap();
+        }
+        reader.sync("/").await.unwrap();
+        let (_, deleted) = reader.exists(path(0)).watch().await.unwrap();
+        assert!(ensemble.ours(2).expire_session(owner.session_id()));
+        with_timeout(deleted).await;
+    };
+    let has_mismatch = |it: &MixedEnsemble| it.log(0).contains("Digests are not matching");
+    start_close().await;
+    start_close().await;
+    assert!(!has_mismatch(&ensemble));
+
+    // Member 0 replays both closes from its log. Member 1 may report a mismatch, because Apache
+    // replays its log on losing the leader while another thread is still applying the close.
     ensemble.kill(0).await;
+    ensemble.kill(2).await;
     ensemble.start_member(0, Apache).await;
     ensemble.wait_all_serving().await;
     for member in 0..2 {
         let reader = Client::connect(ensemble.addr(member)).await.unwrap();
         assert_eq!(reader.exists("/e").await.unwrap().unwrap().num_children, 0);
-        assert!(!ensemble.log(member).contains("Digests are not matching"));
     }
+    assert!(!has_mismatch(&ensemble));
 }
 
 #[tokio::test]
