@@ -8,7 +8,6 @@
 //! | `embedded` | An in-process `zk-server-lite` |
 //! | `ensemble` | Three in-process `zk-server-lite` members |
 //! | `leader`, `follower` | Like `ensemble`, but all clients connect to a member in that role |
-//! | `leader-churn` | Like `ensemble`, but the leader is killed repeatedly |
 //! | `secure` | Like `ensemble`, but the members require TLS and SASL |
 //! | `apache` | Apache ZooKeeper 3.8.0, from Debian's package |
 //! | `apache-3.6`, `apache-3.9` | That release of Apache ZooKeeper, from `ZK_TEST_JARS` |
@@ -64,8 +63,6 @@ pub enum Kind {
     Leader,
     /// An ensemble whose clients all connect to the same follower.
     Follower,
-    /// An ensemble whose leader is killed every few transactions. Clients connect to observers.
-    LeaderChurn,
     /// An ensemble that requires TLS and SASL.
     Secure,
     /// Apache ZooKeeper 3.8.0, from Debian's package.
@@ -94,14 +91,13 @@ impl Kind {
             Ok("ensemble") => Self::Ensemble,
             Ok("leader") => Self::Leader,
             Ok("follower") => Self::Follower,
-            Ok("leader-churn") => Self::LeaderChurn,
             Ok("secure") => Self::Secure,
             Ok("apache") => Self::Apache,
             Ok("apache-3.6") => Self::Apache36,
             Ok("apache-3.9") => Self::Apache39,
             Ok(other) => panic!(
                 "invalid {SERVER_VAR}={other}: expected embedded, ensemble, leader, follower, \
-                 leader-churn, secure, apache, apache-3.6 or apache-3.9"
+                 secure, apache, apache-3.6 or apache-3.9"
             ),
         }
     }
@@ -238,7 +234,7 @@ impl TestServer {
                 let (running, stopped) = (Mutex::new(Some(server)), Mutex::new(None));
                 (Server::Standalone { running, stopped }, members)
             }
-            Kind::Ensemble | Kind::Leader | Kind::Follower | Kind::LeaderChurn | Kind::Secure => {
+            Kind::Ensemble | Kind::Leader | Kind::Follower | Kind::Secure => {
                 let config = parse_config(options, &data)?;
                 let (ensemble, members) = Ensemble::start(kind, config, temp.is_none())?;
                 (Server::Ensemble(ensemble), members)

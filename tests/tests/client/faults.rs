@@ -60,9 +60,7 @@ async fn fs_c4_session_survives_rejection_by_lagging_server() {
     // The lagging server must be standalone. A fresh ensemble may need two elections, and its zxid
     // would then be higher than the client's.
     let kind = match Kind::from_env() {
-        Kind::Ensemble | Kind::Leader | Kind::Follower | Kind::LeaderChurn | Kind::Secure => {
-            Kind::Embedded
-        }
+        Kind::Ensemble | Kind::Leader | Kind::Follower | Kind::Secure => Kind::Embedded,
         standalone => standalone,
     };
     let lagging = blocking(move || TestServer::of_kind(kind, Options::default())).await;

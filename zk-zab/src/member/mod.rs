@@ -57,7 +57,8 @@
 //! **End of a role.** [`Role(Looking)`](Output::Role) cancels all outstanding requests. No `Synced`
 //! or `Revalidated` will arrive for them, and any `Prepare` that has not been proposed must be
 //! dropped. A forwarded write may still be delivered, so do not resubmit it. Outputs that precede
-//! `Role` belong to the old role. Responding to them is harmless, because the responses are ignored.
+//! `Role` belong to the old role. Responding to them is harmless, because the responses are
+//! ignored.
 //!
 //! Session ownership does not carry over to a new leader or a new connection. The caller must
 //! therefore close its client connections when the role ends.

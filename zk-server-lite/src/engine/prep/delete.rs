@@ -156,8 +156,8 @@ impl Prep {
 
 /// Reduces a path list that exceeds `max_bytes` to one child of each parent, as far as those fit.
 ///
-/// A fuzzy snapshot can have a parent from before the close and none of its deleted children. Replay
-/// then updates the parent's pzxid only if the list names one of them (ZOOKEEPER-3145).
+/// A fuzzy snapshot can have a parent from before the close and none of its deleted children.
+/// Replay then updates the parent's pzxid only if the list names one of them (ZOOKEEPER-3145).
 fn shorten_close_list(paths: &mut Vec<&str>, max_bytes: usize) {
     let encoded_len = |path: &str| size_of::<i32>() + path.len();
     if paths.iter().map(|path| encoded_len(path)).sum::<usize>() > max_bytes {

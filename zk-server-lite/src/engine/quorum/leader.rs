@@ -160,8 +160,8 @@ impl Leader {
             self.queued_bytes -= request.bytes();
             self.prep.work.add(1, 0);
             match request {
-                // Drop requests from a member that has disconnected. Its clients may have reconnected
-                // and sent newer ones.
+                // Drop requests from a member that has disconnected. Its clients may have
+                // reconnected and sent newer ones.
                 _ if !zab.is_connected(from) => {}
                 Request::Write(request) => self.prepare_forwarded(zab, tree, from, &request, at),
                 Request::Revalidate(session) => self.on_revalidate(zab, ids, from, session, at),
