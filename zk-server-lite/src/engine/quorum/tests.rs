@@ -182,14 +182,8 @@ fn non_serving_leader_closes_client_connections_immediately() {
 
 #[test]
 fn member_without_leader_disconnects_clients_only_after_leader_wait() {
-    let wait = Duration::from_secs(7);
-    let mut member = IsolatedMember::start_in_ensemble(
-        EngineConfig {
-            leader_wait: wait,
-            ..EngineConfig::default()
-        },
-        3,
-    );
+    let wait = LEADER_WAIT;
+    let mut member = IsolatedMember::start_in_ensemble(EngineConfig::default(), 3);
     member
         .engine
         .attach(CONN, [127, 0, 0, 1].into(), member.now);
