@@ -67,7 +67,13 @@ pub fn data_files(dir: &Path) -> Vec<(String, Vec<u8>)> {
 pub fn assert_unchanged(dir: &Path, files: &[(String, Vec<u8>)]) {
     let is_data = |file: &&(String, Vec<u8>)| file.0 != "txnLogState";
     let found = data_files(dir);
-    assert!(found.iter().filter(is_data).eq(files.iter().filter(is_data)), "files changed");
+    assert!(
+        found
+            .iter()
+            .filter(is_data)
+            .eq(files.iter().filter(is_data)),
+        "files changed"
+    );
 }
 
 /// Replaces `dir/version-2` with `files`.

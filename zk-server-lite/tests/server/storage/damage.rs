@@ -58,7 +58,7 @@ fn edit(disk: &MemoryDisk, path: impl AsRef<Path>, change: impl FnOnce(&mut Vec<
     disk.put(path.as_ref(), &bytes);
 }
 
-fn flip_last_entry(log: &mut Vec<u8>) {
+fn flip_last_entry(log: &mut [u8]) {
     *log.iter_mut()
         .rev()
         .skip_while(|it| **it == 0)
@@ -172,7 +172,7 @@ fn member_keeps_only_its_verified_prefix_wherever_its_repair_is_interrupted() {
     let original = MemoryDisk::new();
     let mut store = three_epochs(&original);
     store.write([Write::MayHaveLostLog(false)]).unwrap();
-    edit(&original, log_path(2), flip_last_entry);
+    edit(&original, log_path(2), |log| flip_last_entry(log));
     for steps in 0.. {
         let disk = original.crash(CrashMode::KeepAll);
         disk.power_off_after(steps);
@@ -203,7 +203,7 @@ fn member_does_not_repair_files_that_only_apache_has_used() {
     for file in [MANIFEST, "/version-2/txnLogToken"] {
         disk.remove(Path::new(file)).unwrap();
     }
-    edit(&disk, log_path(2), flip_last_entry);
+    edit(&disk, log_path(2), |log| flip_last_entry(log));
     let before = files(&disk, "");
     let result = open_member(&disk);
     assert!(matches!(result, Err(StorageError::Damaged { .. })));
@@ -250,7 +250,8 @@ fn restart_replaces_no_unchanged_metadata_and_a_failing_disk_overwrites_nothing(
 #[test]
 fn leader_serves_no_diff_across_damage() {
     let cut_last_entry = |log: &mut Vec<u8>| log.truncate(16 + (log.len() - 16) / 2);
-    for damage in [flip_last_entry, cut_last_entry, Vec::clear] {
+    let flip = |log: &mut Vec<u8>| flip_last_entry(log);
+    for damage in [flip, cut_last_entry, Vec::clear] {
         let disk = MemoryDisk::new();
         let mut store = three_epochs(&disk);
         edit(&disk, log_path(2), damage);
