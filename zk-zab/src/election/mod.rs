@@ -130,7 +130,7 @@ pub struct Election {
     /// How long each election ignores votes for the suspects.
     suspicion_time: Duration,
     candidate: Candidate,
-    /// Whether this member has had a leader since it started, so that its history is the ensemble's.
+    /// Whether this member has had a leader since it started, which vouches for its history (O6).
     has_synced: bool,
     reports: Reports,
     /// The earliest time for the next log message about conflicting histories.
@@ -650,8 +650,8 @@ impl Election {
             return tracing::warn!(
                 sid = self.my_id.0,
                 "not voting, because this server's data has no ensemble id and may be foreign; it \
-                 is replaced once the others have a leader (absent voters: {absent:?}). If the data \
-                 is this ensemble's, copy version-2/ensembleId from another member and restart"
+                 is replaced once the others have a leader (absent voters: {absent:?}). If it is \
+                 this ensemble's, copy version-2/ensembleId from another member and restart"
             );
         }
         let remedy = match (absent.is_empty(), self.membership.strict_bootstrap) {

@@ -304,8 +304,8 @@ async fn deleted_lock_path_is_recreated_by_waiter() {
 /// Regression test for a bug where two clients held the lock at once after the sequence counter
 /// overflowed.
 ///
-/// The parent's counter saturates after 2^31 - 1 creates. New nodes then share a sequence number, and
-/// on Apache ZooKeeper pipelined creates get negative ones, so they cannot be ordered by name.
+/// The parent's counter saturates after 2^31 - 1 creates. New nodes then share a sequence number,
+/// and on Apache ZooKeeper pipelined creates get negative ones, so they cannot be ordered by name.
 #[tokio::test]
 async fn queue_order_survives_sequence_counter_overflow() {
     let scratch = tempfile::TempDir::new().unwrap();

@@ -91,7 +91,7 @@ impl Leader {
 
     /// Returns the first stage in which learner `id` is sent LEADERINFO.
     ///
-    /// P5: a non-voter that accepted the epoch of a failed attempt could be ahead of the next leader.
+    /// P5: a non-voter that accepted a failed attempt's epoch could be ahead of the next leader.
     fn leader_info_stage(core: &Core, id: Option<ServerId>) -> Stage {
         match core.is_voter(id) {
             true => Stage::AwaitAckEpoch,
