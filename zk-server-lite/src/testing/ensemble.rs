@@ -370,9 +370,8 @@ impl ZkEnsemble {
     /// isolated. Clients can still reach every member. Use [`ZkServer::network`] to partition
     /// clients.
     ///
-    /// A member that is cut off from the quorum keeps responding to reads and pings for about 1.2
-    /// seconds. During that time, the leader may expire client sessions without the clients
-    /// noticing.
+    /// A member that is cut off from the quorum keeps responding to reads and pings for up to five
+    /// ticks. During that time, the leader may expire client sessions without the clients noticing.
     ///
     /// # Panics
     ///
