@@ -43,8 +43,9 @@ use crate::store::Store;
 ///
 /// # Errors
 ///
-/// Returns an error if a file cannot be read or moved, or if `apply` is set and a server is using
-/// the directory. An interrupted repair can be run again.
+/// Returns [`StorageError::Damaged`] if the damage has another remedy, such as starting a member or
+/// mounting `dataLogDir`. Also fails if a file cannot be read or moved, or if `apply` is set and a
+/// server is using the directory. An interrupted repair can be run again.
 pub fn repair(
     data_dir: &Path,
     data_log_dir: Option<&Path>,
@@ -54,8 +55,19 @@ pub fn repair(
     let log_dir = data_log_dir.unwrap_or(data_dir).join(VERSION_DIR);
     let recovery = Recovery::scan(&RealDisk, &snap_dir, &log_dir, false, &mut Discard(drop))?;
     let Some(damage) = recovery.damage.clone() else {
-        return Ok(None);
+        let expected = "the version-2 directory of a dataDir, with snapshots";
+        return match recovery.report.snapshot {
+            Some(_) => Ok(None),
+            None => Err(StorageError::Malformed {
+                file: snap_dir,
+                expected,
+            }),
+        };
     };
+    if let Some(remedy) = recovery.other_remedy() {
+        let (cause, remedy) = (Box::new(damage), remedy.to_owned());
+        return Err(StorageError::Damaged { cause, remedy });
+    }
     let config = ServerConfig {
         data_log_dir: data_log_dir.map(Path::to_owned),
         ..ServerConfig::default()

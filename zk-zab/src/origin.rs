@@ -115,6 +115,8 @@ pub(crate) struct Extension {
     /// describe another member.
     pub(crate) position: Option<(Epoch, Zxid)>,
     pub(crate) may_have_lost_log: bool,
+    /// The highest zxid that a sender that may have lost its log is known to have logged, or 0.
+    pub(crate) last_known_zxid: Zxid,
 }
 
 impl Extension {
@@ -138,6 +140,9 @@ impl Extension {
         }
         if self.may_have_lost_log {
             text.push_str(" lost");
+            if self.last_known_zxid != Zxid(0) {
+                let _ = write!(text, " logged={:x}", self.last_known_zxid.0);
+            }
         }
         text.into()
     }
@@ -167,15 +172,16 @@ impl Extension {
         let has_flag = |name| text.split(' ').any(|field| field == name);
         let value = |key| text.split(' ').find_map(|field| field.strip_prefix(key));
         let epoch = value("epoch=").and_then(|epoch| epoch.parse().ok());
-        let zxid = value("zxid=").and_then(|zxid| i64::from_str_radix(zxid, 16).ok());
+        let zxid = |key| i64::from_str_radix(value(key)?, 16).ok().map(Zxid);
         Some(Self {
             origin: match value("id=").and_then(|id| id.parse().ok()) {
                 Some(id) => Origin::Ensemble(id),
                 None if has_flag("standalone") => Origin::Standalone,
                 None => Origin::Unknown,
             },
-            position: epoch.map(Epoch).zip(zxid.map(Zxid)),
+            position: epoch.map(Epoch).zip(zxid("zxid=")),
             may_have_lost_log: has_flag("lost"),
+            last_known_zxid: zxid("logged=").unwrap_or_default(),
         })
     }
 }

@@ -262,9 +262,21 @@ async fn l2_damaged_majority_waits_for_the_operator_if_no_voter_has_what_it_logg
     }
     start(&mut ensemble, &[0, 1, 2]).await;
     assert_no_quorum(&ensemble).await;
-    wait_for_log(&ensemble, 1, "which the next leader must have").await;
+    wait_for_log(&ensemble, 1, "but no voter still has it").await;
     kill(&mut ensemble, &[1]).await;
     std::fs::write(ensemble.data_dir(1).join("initialize"), "").unwrap();
     start(&mut ensemble, &[1]).await;
     assert_all_serve(&ensemble, &["a"]).await;
+}
+
+#[tokio::test]
+#[ignore = "slow: waits for real timeouts"]
+async fn l2_empty_majority_does_not_start_over_if_a_voter_has_lost_its_log() {
+    let mut ensemble = lone_survivor("").await;
+    let mut files = data_files(&ensemble.data_dir(0));
+    files.retain(|(name, _)| !name.starts_with("log.") && name != "ensembleId");
+    restore(&ensemble.data_dir(0), &files);
+    start(&mut ensemble, &[0, 1, 2]).await;
+    wait_for_log(&ensemble, 1, "but no voter still has it").await;
+    assert_no_quorum(&ensemble).await;
 }

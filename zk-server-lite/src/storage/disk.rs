@@ -246,8 +246,8 @@ pub(crate) fn read_small_file(disk: &dyn Disk, path: &Path, limit: usize) -> io:
     Ok(bytes)
 }
 
-/// Parses the first line of a metadata file, and verifies the checksum on its second line if there
-/// is one. Returns `None` if the file does not exist.
+/// Parses the first line of a metadata file, and verifies the checksum at its start if there is
+/// one. Returns `None` if the file does not exist.
 pub(crate) fn read_value<T: std::str::FromStr>(
     disk: &dyn Disk,
     path: &Path,
@@ -258,9 +258,13 @@ pub(crate) fn read_value<T: std::str::FromStr>(
         read => read.map_err(StorageError::io("read", path))?,
     };
     let text = String::from_utf8_lossy(&bytes);
-    let (line, rest) = text.split_once('\n').unwrap_or((&text, ""));
-    let is_intact = rest.trim().is_empty() || rest.trim() == checksum(line);
-    let value = line.trim().parse().ok().filter(|_| is_intact);
+    let line = text.lines().next().unwrap_or_default().trim();
+    let line = match line.split_once(' ') {
+        Some((sum, value)) if sum == checksum(value) => value,
+        _ => line,
+    };
+    // No value starts like a checksum, so one that does not match fails here.
+    let value = line.parse().ok();
     let file = path.to_owned();
     value
         .map(Some)
@@ -290,7 +294,7 @@ pub(crate) fn write_checksummed(
     value: impl ToString,
 ) -> Result<(), StorageError> {
     let line = value.to_string();
-    write_value(disk, path, format!("{line}\n{}\n", checksum(&line)))
+    write_value(disk, path, format!("{} {line}\n", checksum(&line)))
 }
 
 fn checksum(line: &str) -> String {

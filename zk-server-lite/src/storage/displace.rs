@@ -3,6 +3,7 @@
 //! They may be the last copy of acknowledged writes, so they are moved to `displaced-<time>` beside
 //! `version-2` instead of being deleted (disk-formats, 7.2).
 
+use std::ffi::OsStr;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -14,7 +15,7 @@ use zk_proto::txn::FileHeader;
 use super::disk::{Disk, file_len, read_full};
 use super::entry::OVERHEAD_BYTES;
 use super::error::StorageError;
-use super::names::list_logs;
+use super::names::{self, list_logs};
 use super::reader::LogReader;
 
 const PREFIX: &str = "displaced-";
@@ -24,7 +25,7 @@ const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 const MAX_BYTES: u64 = 1 << 30;
 const COPY_BLOCK_BYTES: u64 = 1 << 20;
 
-/// The files that one operation displaces. They stay on the volume that they come from.
+/// The files that an operation displaces. They stay on their volume.
 #[derive(Debug)]
 pub struct DisplacedSet<'a> {
     disk: &'a dyn Disk,
@@ -58,7 +59,7 @@ impl<'a> DisplacedSet<'a> {
             let moved = match self.disk.rename(file, &to) {
                 // `version-2` may be a mount point or a link.
                 Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
-                    self.copy(dir, file, 0)?;
+                    self.copy(dir, file)?;
                     self.disk.remove(file)
                 }
                 moved => moved,
@@ -68,16 +69,26 @@ impl<'a> DisplacedSet<'a> {
         for dir in [&set, dir] {
             (self.disk.sync_dir(dir)).map_err(StorageError::io("fsync", dir))?;
         }
-        tracing::info!(files = files.len(), to = %set.display(), "displaced logs or snapshots");
         Ok(())
     }
 
+    /// Copies `file`, which is about to be overwritten.
+    pub(crate) fn copy(&self, dir: &Path, file: &Path) -> Result<(), StorageError> {
+        self.copy_from(dir, file, 0, file.file_name().unwrap_or_default())
+    }
+
     /// Copies `file` from `offset` on. The rest of a log gets a header, so that it stays readable.
-    pub(crate) fn copy(&self, dir: &Path, file: &Path, offset: u64) -> Result<(), StorageError> {
+    fn copy_from(
+        &self,
+        dir: &Path,
+        file: &Path,
+        offset: u64,
+        name: &OsStr,
+    ) -> Result<(), StorageError> {
         let set = self.create(dir)?;
         let copy = || {
             let from = self.disk.open(file, false)?;
-            let to = (self.disk).create(&set.join(file.file_name().unwrap_or_default()))?;
+            let to = self.disk.create(&set.join(name))?;
             let mut header = bytes::BytesMut::new();
             if offset > 0 {
                 FileHeader::LOG.encode(&mut header);
@@ -119,7 +130,10 @@ impl<'a> DisplacedSet<'a> {
         }
         self.move_files(log_dir, &later)?;
         if let Some((path, (size, true))) = cut {
-            self.copy(log_dir, &path, size)?;
+            // Under the log's own name, a tail that is copied back would overwrite the kept part.
+            let next = log_dir.join(names::log(Zxid(zxid.0.saturating_add(1))));
+            let name = if later.contains(&next) { &path } else { &next };
+            self.copy_from(log_dir, &path, size, name.file_name().unwrap_or_default())?;
             let file = self.disk.open(&path, true);
             file.and_then(|file| file.set_size(size).and_then(|()| file.sync()))
                 .map_err(StorageError::io("truncate", &path))?;
@@ -151,6 +165,13 @@ impl<'a> DisplacedSet<'a> {
 
     fn create(&self, dir: &Path) -> Result<PathBuf, StorageError> {
         let set = parent(dir).join(&self.name);
+        if self.disk.list(&set).is_err() {
+            tracing::warn!(
+                path = %set.display(),
+                "replacing this server's history; the old files are kept for seven days, in case \
+                 they hold writes that the new history lacks"
+            );
+        }
         let created = self.disk.create_dir(&set);
         let created = created.and_then(|()| self.disk.sync_dir(parent(dir)));
         created.map_err(StorageError::io("create", &set))?;

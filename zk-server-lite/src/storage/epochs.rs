@@ -67,7 +67,7 @@ impl EpochFiles {
         match (current.flatten(), staged) {
             (Some(current), _) if current >= log_epoch => epochs.current = current,
             (Some(_), Some(staged)) if staged == log_epoch => epochs.commit_current(staged)?,
-            // The current epoch can only have been that of the log.
+            // The current epoch can only have been the log's epoch.
             _ if epochs.accepted == log_epoch && current.is_none() => {}
             _ => on_damage()?,
         }

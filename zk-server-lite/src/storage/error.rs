@@ -71,16 +71,12 @@ pub enum StorageError {
         dir: PathBuf,
     },
     /// Part of the history is damaged or missing, and the server may not drop it by itself.
-    #[error(
-        "{}. No file was changed. Restore a backup, or run `{command}` to see what a repair would \
-         lose",
-        cause.chain()
-    )]
+    #[error("{}. No file was changed. {remedy}", cause.chain())]
     Damaged {
         /// The first problem that was found.
         cause: Box<Self>,
-        /// The `zk repair` command for this directory.
-        command: String,
+        /// What the operator can do.
+        remedy: String,
     },
     /// The newest snapshot is corrupt, and the log lacks transactions needed to recover from an
     /// older snapshot.
@@ -173,8 +169,8 @@ pub enum StorageError {
     /// The member cannot tell which epoch it has promised to follow.
     #[error(
         "{} {problem}, so this member could break its promise to a leader. Write the highest \
-         acceptedEpoch or currentEpoch of any member to that file, and delete currentEpoch beside \
-         it; the member then resyncs",
+         acceptedEpoch or currentEpoch of any member to that file, in decimal, and delete \
+         currentEpoch beside it; the member then resyncs",
         file.display()
     )]
     AcceptedEpochLost {

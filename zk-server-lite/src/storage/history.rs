@@ -36,8 +36,6 @@ pub(crate) struct HistoryReader {
     pub(super) epoch_ends: BTreeSet<Zxid>,
     /// The files that have been read to their end.
     pub(super) finished: Vec<(PathBuf, LogEnd)>,
-    /// Whether a power failure can explain the last invalid data that was found.
-    pub(super) may_be_unsynced: bool,
 }
 
 impl HistoryReader {
@@ -64,7 +62,6 @@ impl HistoryReader {
             harmless: None,
             epoch_ends: BTreeSet::new(),
             finished: Vec::new(),
-            may_be_unsynced: false,
         }
     }
 
@@ -100,7 +97,6 @@ impl HistoryReader {
                 }
             } else if let Some(end) = reader.end() {
                 if let (None, Err(error)) = (&self.hole, end.check(reader.path())) {
-                    self.may_be_unsynced = self.files.is_empty() && end.may_be_unsynced();
                     self.hole = Some(error);
                 }
                 if !reader.skip_damage() {
@@ -120,7 +116,9 @@ impl HistoryReader {
             self.close_hole();
             return Ok(false);
         }
-        if previous.0.checked_add(1) != Some(zxid.0) {
+        // Within a file, an entry after invalid data may be forged by that entry's node data.
+        let is_next = previous.0.checked_add(1) == Some(zxid.0);
+        if !is_next || self.hole.is_some() {
             let file = self.reader.as_ref().map_or(&*self.dir, LogReader::path);
             if zxid < previous {
                 let corruption = Corruption::ZxidOutOfOrder { previous };
@@ -129,7 +127,7 @@ impl HistoryReader {
             let (manifest, starts_file) = (&self.manifest, zxid == self.first_in_file);
             let is_skipped = |known: &Zxid| previous < *known && *known < zxid;
             let known = || manifest.checkpoints.iter().chain([&manifest.last]);
-            let is_proven = starts_file && known().any(|known| *known == previous);
+            let is_proven = starts_file && (is_next || known().any(|known| *known == previous));
             if !is_successor(previous, zxid)
                 || known().any(is_skipped)
                 || self.hole.is_some() && !is_proven
@@ -141,7 +139,7 @@ impl HistoryReader {
                     found: zxid,
                 }));
             }
-            if starts_file {
+            if starts_file && !is_next {
                 self.epoch_ends.insert(previous);
             }
         }

@@ -67,8 +67,7 @@ impl fmt::Display for Manifest {
         for zxid in &self.checkpoints {
             write!(f, " checkpoint={:x}", zxid.0)?;
         }
-        // Reveals a truncation that also removed the checksum.
-        f.write_str(" end")
+        Ok(())
     }
 }
 
@@ -77,7 +76,7 @@ impl FromStr for Manifest {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let mut manifest = Self::default();
-        let Some(fields) = text.strip_suffix(" end") else {
+        if !text.starts_with("token=") {
             // The first format: the token, the first zxid of the newest log, and the lost flag.
             let [token, newest, lost @ ("0" | "1")] = text.split(' ').collect::<Vec<_>>()[..]
             else {
@@ -87,9 +86,9 @@ impl FromStr for Manifest {
             manifest.open = (manifest.last > Zxid(0)).then_some((manifest.last, 0));
             manifest.lost = (lost == "1").then_some(Zxid(0));
             return Ok(manifest);
-        };
+        }
         let zxid = |hex| i64::from_str_radix(hex, 16).map(Zxid);
-        for field in fields.split(' ') {
+        for field in text.split(' ') {
             match field.split_once('=').ok_or("not a field")? {
                 ("token", token) => manifest.token = token.parse()?,
                 ("last", last) => manifest.last = zxid(last)?,

@@ -9,22 +9,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use simd_adler32::Adler32;
 use zk_proto::Zxid;
 use zk_proto::txn::FileHeader;
 
 use super::disk::{Disk, DiskFile, read_full};
 use super::entry::{self, EntryPrefix, OVERHEAD_BYTES, PREFIX_LEN};
 use super::error::{Corruption, StorageError};
-use super::txn_log::MAX_UNSYNCED_BYTES;
 
 const READ_BLOCK_BYTES: usize = 1 << 20;
 /// The size of a disk sector in bytes. If a write is lost, at least one aligned sector reads back
 /// as zeros.
 const SECTOR_BYTES: u64 = 512;
-
-/// The most data that can follow the start of a torn write.
-const MAX_TORN_BYTES: u64 = 2 * MAX_UNSYNCED_BYTES;
 
 /// The maximum number of bytes to checksum while searching for a valid entry after a torn one.
 ///
@@ -55,10 +50,9 @@ pub struct LogEnd {
     /// The offset just past the last nonzero byte, or `offset` if only zeros follow. It may be too
     /// low if a valid entry follows.
     pub data_end: u64,
-    /// Whether the invalid data has an all-zero sector, which is what a lost write leaves.
-    pub has_zeroed_sector: bool,
-    /// Whether the invalid data is all there, as opposed to the start of an entry or header.
-    pub is_complete: bool,
+    /// Whether the invalid data is anything but a torn write, which stops short or has a zeroed
+    /// sector, and which no valid entry follows.
+    pub is_damaged: bool,
 }
 
 impl LogEnd {
@@ -66,42 +60,13 @@ impl LogEnd {
     /// torn write.
     pub(crate) fn check(&self, path: &Path) -> Result<(), StorageError> {
         let corruption = match self.next_valid_offset {
-            None if !self.is_complete || self.has_zeroed_sector => return Ok(()),
+            _ if !self.is_damaged => return Ok(()),
             _ if self.offset == 0 => Corruption::BadMagic,
             Some(next) => Corruption::TornEntry { next },
             None => Corruption::ChecksumMismatch,
         };
         Err(StorageError::corrupt(path, self.offset, corruption))
     }
-
-    /// Returns whether a power failure could have lost a sector of the last batch and kept later
-    /// ones. Damage to acknowledged entries can look the same.
-    pub(super) fn may_be_unsynced(&self) -> bool {
-        self.has_zeroed_sector && self.data_end - self.offset <= MAX_TORN_BYTES
-    }
-}
-
-/// An invalid log entry, along with the state needed to scan for valid entries after it.
-///
-/// The invalid entry's payload contains arbitrary client data, which may look like log entries.
-/// Mistaking such data for a real entry would make a torn write look like corruption and prevent
-/// the server from starting.
-///
-/// The scan therefore ignores any candidate entry that starts within the invalid entry's declared
-/// length. There is one exception: the checksum and end marker may show that the invalid entry
-/// actually ends where the candidate starts. In that case, only the length field is corrupt, and
-/// the candidate is considered.
-struct TornEntry {
-    offset: u64,
-    /// The offset at which the entry ends according to its length field. If the entry's first bytes
-    /// look like garbage, this equals `offset`.
-    end: u64,
-    prefix: EntryPrefix,
-    /// The running checksum of the payload up to `checksummed_to`.
-    checksum: Adler32,
-    checksummed_to: u64,
-    /// The total number of payload bytes checksummed so far while scanning for a valid entry.
-    scanned_bytes: u64,
 }
 
 /// A sequential reader over the entries of one log file.
@@ -154,10 +119,9 @@ impl LogReader {
         let is_zeroed = leading.iter().all(|byte| *byte == 0);
         let is_truncated = leading.len() < header_len
             && leading[..leading.len().min(4)] == magic[..leading.len().min(4)];
-        reader.end = Some(LogEnd {
-            is_complete: !is_zeroed && !is_truncated,
-            ..reader.scan_tail(0)?
-        });
+        let mut end = reader.scan_tail(0)?;
+        end.is_damaged |= !is_zeroed && !is_truncated;
+        reader.end = Some(end);
         Ok(reader)
     }
 
@@ -284,114 +248,79 @@ impl LogReader {
 
     /// Scans the rest of the file, starting at `offset`, which is the end of the last valid entry.
     ///
-    /// A later entry counts as valid only if its checksum matches and its zxid is greater than the
-    /// last zxid read. See [`TornEntry`] for how the scan ignores node data that looks like log
-    /// entries.
+    /// A later entry counts as valid if its checksum matches and its zxid is greater than the last
+    /// one. Node data can imitate that, but the invalid entry's length may be damaged, so it cannot
+    /// tell where that data ends. A torn write of such a node therefore counts as damage.
     fn scan_tail(&self, offset: u64) -> Result<LogEnd, StorageError> {
-        let mut end = LogEnd {
-            offset,
-            torn: false,
-            next_valid_offset: None,
-            data_end: offset,
-            has_zeroed_sector: false,
-            is_complete: false,
-        };
+        let (mut data_end, mut next_valid_offset, mut scanned) = (offset, None, 0);
         let remaining = usize::try_from(self.size.saturating_sub(offset)).unwrap_or(usize::MAX);
         let mut block = vec![0; remaining.min(READ_BLOCK_BYTES + PREFIX_LEN)];
         let zeros = vec![0; block.len()];
-        let mut start = offset;
-        let mut torn = self.read_torn_entry(offset)?;
-        while start < self.size {
+        for start in (offset..self.size).step_by(READ_BLOCK_BYTES) {
             let filled = self.read_at(&mut block, start)?;
-            if filled == 0 {
-                break;
-            }
             let bytes = &block[..filled];
             if bytes != &zeros[..filled] {
-                if let Some(last) = bytes.iter().rposition(|byte| *byte != 0) {
-                    end.data_end = start + last as u64 + 1;
-                }
-                if end.next_valid_offset.is_none() {
-                    end.next_valid_offset = self.find_valid_entry(bytes, start, &mut torn)?;
-                }
+                let last = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0);
+                data_end = start + last as u64 + 1;
+                let skipped = usize::from(start == offset);
+                let (bytes, start) = (&bytes[skipped..], start + skipped as u64);
+                next_valid_offset = self.find_valid_entry(bytes, start, &mut scanned)?;
             }
-            let is_decided =
-                end.next_valid_offset.is_some() && end.data_end > offset + MAX_TORN_BYTES;
-            if is_decided || filled < READ_BLOCK_BYTES + PREFIX_LEN {
+            if next_valid_offset.is_some() || scanned > MAX_SCAN_BYTES {
                 break;
             }
-            start += READ_BLOCK_BYTES as u64;
         }
-        end.torn = end.data_end > offset;
-        if torn.scanned_bytes > MAX_SCAN_BYTES {
-            end.is_complete = true;
-        } else if end.torn {
-            let invalid_end = end.next_valid_offset.unwrap_or(end.data_end);
-            end.has_zeroed_sector = self.has_zeroed_sector(offset, invalid_end)?;
-            end.is_complete = end.next_valid_offset.is_some()
-                || invalid_end - offset >= (OVERHEAD_BYTES + entry::TXN_HEADER_LEN) as u64
-                    && self.is_past_torn_entry(&mut torn, invalid_end)?;
-        }
-        Ok(end)
-    }
-
-    /// Reads the prefix of the invalid entry at `offset` and estimates where the entry ends.
-    fn read_torn_entry(&self, offset: u64) -> Result<TornEntry, StorageError> {
-        let mut bytes = [0; PREFIX_LEN + entry::TXN_HEADER_LEN];
-        let filled = self.read_at(&mut bytes, offset)?;
-        let mut prefix = [0; PREFIX_LEN];
-        prefix.copy_from_slice(&bytes[..PREFIX_LEN]);
-        let prefix = EntryPrefix::parse(&prefix);
-        // Garbage is unlikely to pass these checks: a real checksum uses only the low 32 of its 64
-        // bits, and a real zxid follows the previous one.
-        let is_plausible = filled == bytes.len()
-            && prefix.checksum <= u64::from(u32::MAX)
-            && entry::zxid(&bytes[PREFIX_LEN..]).is_some_and(|zxid| {
-                entry::is_successor(self.last_zxid, zxid)
-                    || (self.last_zxid == Zxid(0) && zxid > self.last_zxid)
-            });
-        let claimed_len = u64::from(prefix.length) + OVERHEAD_BYTES as u64;
-        Ok(TornEntry {
+        let is_damaged = next_valid_offset.is_some()
+            || scanned > MAX_SCAN_BYTES
+            || self.is_complete(offset, data_end)? && !self.has_zeroed_sector(offset, data_end)?;
+        Ok(LogEnd {
             offset,
-            end: offset + if is_plausible { claimed_len } else { 0 },
-            prefix,
-            checksum: Adler32::new(),
-            checksummed_to: offset + PREFIX_LEN as u64,
-            scanned_bytes: 0,
+            torn: data_end > offset,
+            next_valid_offset,
+            data_end,
+            is_damaged,
         })
     }
 
-    /// Returns the offset of the first valid entry that starts in `bytes` and follows `torn`.
-    ///
-    /// `start` is the file offset of `bytes`.
+    /// Returns whether the invalid data from `offset` to `end` is more than the start of an entry.
+    fn is_complete(&self, offset: u64, end: u64) -> Result<bool, StorageError> {
+        if end - offset < (OVERHEAD_BYTES + entry::TXN_HEADER_LEN) as u64 {
+            return Ok(false);
+        }
+        let (mut prefix, mut last) = ([0; PREFIX_LEN], [0]);
+        self.read_at(&mut prefix, offset)?;
+        self.read_at(&mut last, end - 1)?;
+        let prefix = EntryPrefix::parse(&prefix);
+        // The marker reveals a damaged length. One torn write in 256 ends with it by chance.
+        Ok(last == [entry::END_OF_RECORD]
+            || prefix.checksum > u64::from(u32::MAX)
+            || offset + u64::from(prefix.length) + OVERHEAD_BYTES as u64 <= end)
+    }
+
+    /// Returns the offset of the first valid entry that starts in `bytes`, which are at `start`.
+    /// Adds the number of checksummed bytes to `scanned`.
     fn find_valid_entry(
         &self,
         bytes: &[u8],
         start: u64,
-        torn: &mut TornEntry,
+        scanned: &mut u64,
     ) -> Result<Option<u64>, StorageError> {
-        for (index, window) in bytes.windows(PREFIX_LEN).enumerate() {
-            let offset = start + index as u64;
-            if window[..4] != [0; 4] || offset <= torn.offset {
+        for (window, offset) in bytes.windows(PREFIX_LEN).zip(start..) {
+            let Some(prefix @ [0, 0, 0, 0, ..]) = window.first_chunk() else {
                 continue;
-            }
-            let mut prefix = [0; PREFIX_LEN];
-            prefix.copy_from_slice(window);
-            let prefix = EntryPrefix::parse(&prefix);
+            };
+            let prefix = EntryPrefix::parse(prefix);
             let length = u64::from(prefix.length);
+            // The end marker rules out nearly all candidates, without reading their payload.
             if length < entry::TXN_HEADER_LEN as u64
                 || offset + length + OVERHEAD_BYTES as u64 > self.size
+                || !self.has_end_marker(offset, prefix)?
             {
                 continue;
             }
-            // Check the end marker before reading the payload, because this cheap check rules out
-            // nearly all candidates.
-            if !self.has_end_marker(offset, prefix)? || !self.is_past_torn_entry(torn, offset)? {
-                continue;
-            }
-            torn.scanned_bytes += length;
-            if torn.scanned_bytes > MAX_SCAN_BYTES {
-                return Ok(None);
+            *scanned += length;
+            if *scanned > MAX_SCAN_BYTES {
+                break;
             }
             let mut payload = vec![0; prefix.length as usize];
             self.read_at(&mut payload, offset + PREFIX_LEN as u64)?;
@@ -402,31 +331,6 @@ impl LogReader {
             }
         }
         Ok(None)
-    }
-
-    /// Returns `true` if `offset` is past the end of the torn entry, rather than inside its
-    /// payload.
-    fn is_past_torn_entry(&self, torn: &mut TornEntry, offset: u64) -> Result<bool, StorageError> {
-        if offset >= torn.end {
-            return Ok(true);
-        }
-        // If the torn entry ends at `offset`, the preceding byte is its end marker, which the
-        // checksum does not cover.
-        let Some(unread) = (offset - 1).checked_sub(torn.checksummed_to) else {
-            return Ok(false);
-        };
-        let mut block = vec![0; unread.min(READ_BLOCK_BYTES as u64) as usize];
-        while torn.checksummed_to < offset - 1 {
-            let length = (offset - 1 - torn.checksummed_to).min(block.len() as u64);
-            let part = &mut block[..length as usize];
-            self.read_at(part, torn.checksummed_to)?;
-            torn.checksum.write(part);
-            torn.checksummed_to += length;
-        }
-        let mut marker = [0];
-        self.read_at(&mut marker, offset - 1)?;
-        Ok(marker[0] == entry::END_OF_RECORD
-            && u64::from(torn.checksum.finish()) == torn.prefix.checksum)
     }
 
     fn has_zeroed_sector(&self, from: u64, to: u64) -> Result<bool, StorageError> {

@@ -14,6 +14,7 @@ use zk_proto::txn::decode_txn;
 use super::Restore;
 use super::disk::{Disk, read_full, read_value};
 use super::entry::OVERHEAD_BYTES;
+use super::epochs::EpochFiles;
 use super::error::{Corruption, StorageError};
 use super::history::HistoryReader;
 use super::manifest::{Manifest, TOKEN_FILE};
@@ -201,7 +202,7 @@ impl<'a> Recovery<'a> {
         };
         let manifest = Manifest::read(disk, snap_dir);
         let token = read_value::<u64>(disk, &log_dir.join(TOKEN_FILE), "a number");
-        // Without its manifest, a log cannot be told from one that lacks its first epochs.
+        // Without its manifest, a log may lack its first epochs.
         let trust_empty =
             trust_empty && (matches!(manifest, Ok(Some(_))) || matches!(token, Ok(None)));
         recovery.has_manifest = !matches!((&manifest, &token), (Ok(None), Ok(None)));
@@ -458,11 +459,28 @@ impl<'a> Recovery<'a> {
         })
     }
 
-    /// Returns whether a power failure can explain the damage, in which case nothing after it was
-    /// acknowledged.
-    pub(crate) fn may_be_unsynced(&self) -> bool {
-        let is_torn = self.history.as_ref().is_some_and(|it| it.may_be_unsynced);
-        is_torn && self.manifest.last <= self.report.last_zxid
+    /// Returns what the operator should do instead, if cutting the log is no way to repair this.
+    pub(crate) fn other_remedy(&self) -> Option<&'static str> {
+        let has_token = self
+            .disk
+            .open(&self.log_dir.join(TOKEN_FILE), false)
+            .is_ok();
+        if self.has_manifest && EpochFiles::exist(self.disk, self.snap_dir) {
+            Some("This is an ensemble member: start it, and it resyncs from the others")
+        } else if self.report.snapshot.is_none() {
+            Some(
+                "Check dataDir, or restore a backup. If the log starts with log.1, remove the \
+                 snapshots and start once with snapshot.trust.empty=true, which loses nothing",
+            )
+        } else if self.is_unrelated || self.logs.is_empty() && !has_token {
+            Some(
+                "Check that dataLogDir is set and mounted, and pass it to `zk repair` with \
+                 --log-dir. If the logs are gone for good, restore a backup, or empty dataLogDir \
+                 and delete txnLogState to start from the newest snapshot",
+            )
+        } else {
+            None
+        }
     }
 
     /// Returns the manifest for the history that was verified, once it is durable.

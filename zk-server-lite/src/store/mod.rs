@@ -26,7 +26,7 @@ use zk_proto::Zxid;
 use zk_zab::{Txn, Write};
 
 use crate::engine::Database;
-use crate::storage::manifest::ManifestFile;
+use crate::storage::manifest::{ManifestFile, TOKEN_FILE};
 use crate::storage::{
     Compression, DataDir, Disk, DisplacedSet, EpochFiles, HistoryReader, LogEntry, LogOptions,
     MIN_RETAIN_COUNT, Recovery, Restore, SnapshotWriter, StorageError, TxnLog, expire_displaced,
@@ -126,6 +126,11 @@ impl Files {
     pub(crate) fn maintain_displaced(&self) {
         let _guard = self.rewrite_lock.lock();
         self.expire_displaced();
+    }
+
+    fn write_token(&self) -> Result<(), StorageError> {
+        let path = self.dir.log_dir().join(TOKEN_FILE);
+        write_checksummed(&*self.disk, &path, self.manifest.get().token)
     }
 
     fn scan(
@@ -412,7 +417,7 @@ impl Store {
         let (same, others): (Vec<_>, Vec<_>) = (names::list_snapshots(disk, snap_dir)?.into_iter())
             .partition(|(zxid, ..)| *zxid == last_zxid);
         for (.., overwritten) in same {
-            set.copy(snap_dir, &overwritten, 0)?;
+            set.copy(snap_dir, &overwritten)?;
         }
         writer.finish(None)?;
         // The existing logs and snapshots belong to the history that is being replaced.

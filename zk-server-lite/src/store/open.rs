@@ -18,15 +18,18 @@ use crate::Secret;
 use crate::config::ServerConfig;
 use crate::engine::{Database, SnapshotEncoder};
 use crate::storage::RecoveryWarning::{CorruptLog, CorruptSnapshot};
-use crate::storage::manifest::{Manifest, TOKEN_FILE};
+use crate::storage::manifest::Manifest;
 use crate::storage::{
     DataDir, Disk, EpochFiles, LogEntry, LogOptions, RecoveryReport, StorageError,
-    check_not_member, open_session_secret, read_value, write_checksummed,
+    check_not_member, open_session_secret, read_value,
 };
 
 /// The maximum zxid that the server accepts from recovery. A higher value would leave too few zxids
 /// for new transactions.
 const MAX_STARTUP_ZXID: Zxid = Zxid(i64::MAX - (1 << 56));
+
+/// The end of a damaged log is often unknown, so this is more than any one log file holds.
+const ZXIDS_SKIPPED_AFTER_REPAIR: i64 = 1 << 27;
 
 /// The last transactions of the log, and the zxid that precedes them.
 type Recent = (Zxid, VecDeque<LogEntry>);
@@ -49,15 +52,16 @@ impl Store {
         let secret = open_session_secret(store.disk(), store.snap_dir())?;
         // Clients may have seen the zxids that `zk repair` dropped, so do not reuse them.
         let lost = store.files.manifest.get().lost;
-        database.tree.advance_last_zxid(lost.unwrap_or_default());
+        let resumed = lost.map(|zxid| Zxid(zxid.0.saturating_add(ZXIDS_SKIPPED_AFTER_REPAIR)));
+        database.tree.advance_last_zxid(resumed.unwrap_or_default());
         let was_repaired = database.finish_standalone_recovery() || lost.is_some();
         let last_zxid = database.tree.last_zxid();
         if last_zxid > report.last_zxid {
             tracing::warn!(
                 zxid = %last_zxid,
                 last_logged_zxid = %report.last_zxid,
-                "some transactions are lost, because the log was repaired or ends before the latest \
-                 snapshot; continuing from the highest zxid that is known"
+                "some transactions are lost, because the log was repaired or ends before the \
+                 latest snapshot; continuing with higher zxids"
             );
         }
         if last_zxid > MAX_STARTUP_ZXID {
@@ -100,7 +104,7 @@ impl Store {
         let on_damage = |name: &str| {
             tracing::error!(
                 path = %store.snap_dir().join(name).display(),
-                "this file is damaged; this member does not vote until it has synced with a leader"
+                "this file is damaged or missing; this member does not vote until it has synced"
             );
             store.files.metrics.damage.fetch_add(1, Ordering::Relaxed);
             mark_lost()
@@ -119,7 +123,7 @@ impl Store {
             // snapshot at a later zxid would prevent truncating the log to an earlier point.
             store.write_snapshot(&Database::empty(config.extended_types))?;
         }
-        let epochs = EpochFiles::open(Arc::clone(&disk), store.snap_dir(), last_zxid, || {
+        let mut epochs = EpochFiles::open(Arc::clone(&disk), store.snap_dir(), last_zxid, || {
             on_damage("currentEpoch")
         })?;
         let id_path = store.snap_dir().join(ENSEMBLE_ID_FILE);
@@ -130,7 +134,7 @@ impl Store {
             }
             read => read?,
         };
-        store.apply_initialize_file()?;
+        store.apply_initialize_file(&mut epochs, last_zxid)?;
         let lost = manifest.get().lost;
         store.log_start = report.snapshot.unwrap_or_default();
         let state = RecoveredState {
@@ -197,7 +201,11 @@ impl Store {
 
     /// Consumes the `initialize` file, with which the operator lets the member vote with the data
     /// that it has (disk-formats, 8.3).
-    fn apply_initialize_file(&self) -> Result<(), StorageError> {
+    fn apply_initialize_file(
+        &self,
+        epochs: &mut EpochFiles,
+        last_zxid: Zxid,
+    ) -> Result<(), StorageError> {
         let (disk, dirs) = (self.disk(), [self.snap_dir(), self.log_dir()]);
         for parent in dirs.into_iter().filter_map(Path::parent) {
             let path = parent.join("initialize");
@@ -205,7 +213,11 @@ impl Store {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 opened => opened.map_err(StorageError::io("open", &path))?,
             };
-            tracing::info!(path = %path.display(), "this server may vote with the data that it has");
+            tracing::info!(path = %path.display(), "voting with the data that this server has");
+            // L1: `currentEpoch` may have outlived its history, and must not beat a longer one.
+            if self.files.manifest.get().lost.is_some() {
+                epochs.set_current(last_zxid.epoch())?;
+            }
             self.files
                 .manifest
                 .update(|manifest| manifest.lost = None)?;
@@ -220,11 +232,6 @@ impl Store {
             manifest.token = random(self.snap_dir())?;
         }
         Ok(())
-    }
-
-    pub(super) fn write_token(&self) -> Result<(), StorageError> {
-        let token = self.files.manifest.get().token;
-        write_checksummed(self.disk(), &self.log_dir().join(TOKEN_FILE), token)
     }
 
     /// Loads the newest snapshot and replays the log, which must be closed.
@@ -246,8 +253,8 @@ impl Store {
             self.repair_member(&recovery, damage)?;
             recovery = files.scan(self.trust_empty, &mut database)?;
         }
-        if let Some(damage) = recovery.damage {
-            return Err(self.refusal(damage));
+        if let Some(damage) = &recovery.damage {
+            return Err(self.refusal(&recovery, damage));
         }
         recovery.clean_up()?;
         let mut manifest = recovery.sealed_manifest()?;
@@ -258,7 +265,7 @@ impl Store {
             manifest.lost = Some(report.last_zxid);
         }
         files.manifest.update(|stored| *stored = manifest)?;
-        self.write_token()?;
+        files.write_token()?;
         files
             .last_logged
             .store(report.last_zxid.0, Ordering::Release);

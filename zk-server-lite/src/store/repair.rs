@@ -18,7 +18,8 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// Returns an error if a server is using the directory, or a file cannot be read or moved.
+    /// Returns an error if a server is using the directory, a file cannot be read or moved, or the
+    /// damage has another remedy.
     pub fn repair(
         disk: Arc<dyn Disk>,
         data_dir: &Path,
@@ -26,8 +27,12 @@ impl Store {
     ) -> Result<Option<Loss>, StorageError> {
         let store = Self::lock(disk, data_dir, config)?;
         let recovery = store.files.scan(store.trust_empty, &mut Discard(drop))?;
-        if recovery.damage.is_none() {
-            return Ok(None);
+        match &recovery.damage {
+            None => return Ok(None),
+            Some(damage) if recovery.other_remedy().is_some() => {
+                return Err(store.refusal(&recovery, damage));
+            }
+            Some(_) => {}
         }
         let loss = recovery.loss()?;
         store.cut_to_prefix(&recovery, loss.last_known_zxid)?;
@@ -48,26 +53,27 @@ impl Store {
             loss.last_good_zxid
         );
         self.files.metrics.damage.fetch_add(1, Ordering::Relaxed);
-        // A power failure must not make the ensemble wait for writes that nobody acknowledged, or
-        // that `forceSync=no` allows it to lose.
-        let is_expected = recovery.may_be_unsynced() || !self.log_options.force_sync;
-        let logged = match is_expected {
-            true => loss.last_good_zxid,
-            false => loss.last_known_zxid,
+        // With `forceSync=no`, the operator has accepted such losses in advance.
+        let logged = match self.log_options.force_sync {
+            true => loss.last_known_zxid,
+            false => loss.last_good_zxid,
         };
         self.cut_to_prefix(recovery, logged)
     }
 
     /// Returns the error with which the server refuses to start on damaged files.
-    pub(super) fn refusal(&self, damage: StorageError) -> StorageError {
+    pub(super) fn refusal(&self, recovery: &Recovery<'_>, damage: &StorageError) -> StorageError {
         let [data_dir, log_dir] =
             [self.snap_dir(), self.log_dir()].map(|dir| dir.parent().unwrap_or(dir).display());
+        let dirs = match self.snap_dir() == self.log_dir() {
+            true => data_dir.to_string(),
+            false => format!("{data_dir} --log-dir {log_dir}"),
+        };
+        let repair =
+            format!("Restore a backup, or run `zk repair {dirs}` to see what a repair would lose");
         StorageError::Damaged {
-            cause: Box::new(damage),
-            command: match self.snap_dir() == self.log_dir() {
-                true => format!("zk repair {data_dir}"),
-                false => format!("zk repair {data_dir} --log-dir {log_dir}"),
-            },
+            cause: Box::new(damage.clone()),
+            remedy: recovery.other_remedy().map_or(repair, str::to_owned),
         }
     }
 
@@ -85,6 +91,6 @@ impl Store {
         self.displace(report.last_zxid, kept_log, |zxid| {
             Some(zxid) > report.snapshot
         })?;
-        self.write_token()
+        self.files.write_token()
     }
 }

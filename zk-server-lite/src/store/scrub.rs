@@ -13,7 +13,7 @@ use crate::storage::{
     Discard, HistoryReader, LogReader, StorageError, list_logs, names, snapshot_read,
 };
 
-/// Waits after the given number of bytes were read, and returns whether to go on.
+/// Waits after the given number of bytes were read, and returns whether to continue.
 type Pace<'a> = &'a mut dyn FnMut(usize) -> bool;
 
 impl Files {
@@ -42,12 +42,14 @@ impl Files {
         if generation != *self.rewrite_lock.lock() {
             return false;
         }
-        damage.retain(
-            |it| !matches!(it, StorageError::Io { source, .. } if source.kind() == ErrorKind::NotFound),
-        );
+        damage.retain(|error| match error {
+            StorageError::Io { source, .. } => source.kind() != ErrorKind::NotFound,
+            _ => true,
+        });
         reported.extend(found);
-        // This rewrites the manifest if the file no longer matches it.
+        // These rewrite the files if they no longer match.
         damage.extend(self.manifest.update(|_| ()).err());
+        damage.extend(self.write_token().err());
         let damage: BTreeSet<_> = damage.iter().map(StorageError::chain).collect();
         for error in &damage {
             self.metrics.damage.fetch_add(1, Ordering::Relaxed);

@@ -530,7 +530,7 @@ impl Election {
         // member never helps to elect an older one. Only the operator gives up what is known lost.
         (has_waited || reports.is_vote_needed(&self.membership, own))
             .then(|| reports.newest_history(quorum, own.vote(self.my_id)))?
-            .filter(|newest| newest.zxid >= own.last_known_zxid)
+            .filter(|newest| reports.lost_zxid(own, *newest).is_none())
     }
 
     /// Replies to a non-voter, unless it has just received the same reply.
@@ -657,21 +657,28 @@ impl Election {
                  this ensemble's, copy version-2/ensembleId from another member and restart"
             );
         }
-        let remedy = match (absent.is_empty(), self.membership.strict_bootstrap) {
-            (false, _) => format!("start the voters {absent:?}. If they cannot return"),
-            (true, true) => "zkServerLite.strictBootstrap is enabled. If the data is gone".into(),
-            (true, false) if self.candidate.last_known_zxid > Zxid(0) => format!(
-                "it had logged zxid {}, which the next leader must have. If no voter has it, \
-                 restore a backup, or accept the loss",
-                self.candidate.last_known_zxid
+        let (quorum, own) = (&self.membership.committed, self.candidate.vote(self.my_id));
+        let newest = self.reports.newest_history(quorum, own).unwrap_or(own);
+        let remedy = match self.reports.lost_zxid(&self.candidate, newest) {
+            _ if !absent.is_empty() => {
+                format!("start the voters {absent:?}. If they cannot return")
+            }
+            Some(zxid) => format!(
+                "zxid {zxid} was logged, but no voter still has it. Restore a backup, or else"
             ),
-            (true, false) => "the other voters must elect a leader. If they cannot".into(),
+            None if self.membership.strict_bootstrap => {
+                "zkServerLite.strictBootstrap is enabled. If the data is gone".into()
+            }
+            None => "the other voters must elect a leader. If they cannot".into(),
         };
         tracing::warn!(
             sid = self.my_id.0,
-            "not voting, because this server is new or has lost data; {remedy}, create a file named \
-             `initialize` in dataDir on just enough such servers to complete a quorum, and restart \
-             them"
+            "not voting, because this server is new or has lost data; {remedy}, accept the loss of \
+             writes: create a file named `initialize` in dataDir on just enough such servers to \
+             complete a quorum with server {}, which has the newest history here (zxid {}), and \
+             restart them",
+            newest.leader,
+            newest.zxid
         );
     }
 
@@ -903,6 +910,7 @@ impl Election {
             origin: self.candidate.origin,
             position: Some((self.candidate.epoch, self.candidate.last_zxid)),
             may_have_lost_log: self.may_have_lost_log(),
+            last_known_zxid: self.candidate.last_known_zxid,
         };
         Notification {
             state: self.state,

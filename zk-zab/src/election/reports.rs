@@ -19,6 +19,7 @@ struct Report {
     history: Vote,
     origin: Origin,
     may_have_lost_log: bool,
+    last_known_zxid: Zxid,
     is_looking: bool,
     round: i64,
     is_connected: bool,
@@ -49,6 +50,7 @@ impl Reports {
             origin: extension.origin,
             may_have_lost_log: extension.may_have_lost_log
                 || extension.position.is_none() && is_abstention,
+            last_known_zxid: extension.last_known_zxid,
             is_looking: notification.state == PeerState::Looking,
             round: notification.round,
             is_connected: true,
@@ -160,6 +162,18 @@ impl Reports {
         own.is_new()
             && self.0.values().all(is_empty)
             && quorum.is_quorum(|id| id == my_id || self.present().any(|(voter, _)| voter == id))
+    }
+
+    /// Returns the highest zxid that a voter has logged and then lost, if `newest` lacks it (L2).
+    pub(super) fn lost_zxid(&self, own: &Candidate, newest: Vote) -> Option<Zxid> {
+        let related = self
+            .0
+            .values()
+            .filter(|it| !own.origin.conflicts_with(it.origin));
+        let known = related.fold(own.last_known_zxid, |max, it| max.max(it.last_known_zxid));
+        // A snapshot can be named after the start of an epoch, which is not a transaction.
+        let has_epoch = known.counter() == 0 && newest.peer_epoch >= known.epoch().into();
+        (newest.zxid < known && !has_epoch).then_some(known)
     }
 
     /// Returns a vote for the most recent history among this member and the present voters.

@@ -103,5 +103,7 @@ impl World {
     pub(crate) fn create_initialize_file(&mut self, member: usize) {
         let path = Path::new(DATA_DIR).join("initialize");
         self.hosts[member].disk.put(&path, b"");
+        // The member lowers `currentEpoch` to match its history.
+        self.recorder.logs.on_partial_loss(member);
     }
 }

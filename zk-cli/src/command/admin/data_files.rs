@@ -98,15 +98,17 @@ impl Verify {
 
 /// Report or drop the damaged part of a stopped server's history
 ///
-/// Reports why the server refuses to start, and which transactions a repair loses. With --apply,
-/// keeps the history up to the damage and moves the rest to a displaced-* directory, which `zk dump`
-/// can read for seven days. Run it as the server's user.
+/// Reports the damage that keeps a standalone server from starting, and which transactions a repair
+/// loses. With --apply, keeps the history up to the damage and moves the rest to a displaced-*
+/// directory, which `zk dump` can read for seven days. Run it as the server's user.
+///
+/// If the server is still running, do not stop it: take a snapshot or a backup first.
 ///
 /// Exit status: 1 if there is damage and --apply is not given.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment, after_help = "Example: zk repair zk-data")]
 pub(crate) struct Repair {
-    /// The server's dataDir
+    /// The server's dataDir, which contains version-2
     #[arg(value_name = "DIR")]
     data_dir: PathBuf,
     /// The server's dataLogDir, if it has a separate one
@@ -127,7 +129,8 @@ impl Repair {
         output.print(&view::Repair { damage, is_applied })?;
         match is_pending {
             true => Err(Failure::new(
-                "nothing was changed; restore a backup, or add --apply to accept this loss",
+                "nothing was changed. If the server is still running, take a snapshot before you \
+                 stop it. Otherwise restore a backup, or add --apply to accept this loss",
             )),
             false => Ok(()),
         }

@@ -262,7 +262,10 @@ impl View for Repair {
             ),
             false => "no known transaction, but later ones cannot be ruled out".to_owned(),
         };
-        let done = if self.is_applied { "repaired\n" } else { "" };
+        let done = match self.is_applied {
+            true => "repaired; what was dropped is in the newest displaced-* directory\n",
+            false => "",
+        };
         format!("damage: {damage}\nkept: the history up to zxid {good}\nlost: {lost}\n{done}")
             .into()
     }

@@ -49,7 +49,7 @@ struct Arguments {
     flags: Vec<String>,
 
     /// Validate the configuration, myid, directories, stores and host names, then exit with status
-    /// 0 or 2. Starts nothing and changes no file.
+    /// 0 or 2. Starts nothing and changes no file. Use `zk verify` to check logs and snapshots.
     #[arg(long)]
     check: bool,
 

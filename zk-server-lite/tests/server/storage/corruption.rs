@@ -7,9 +7,7 @@ use std::path::Path;
 
 use zk_proto::Zxid;
 use zk_server_lite::storage::memory::{CrashMode, MemoryDisk};
-use zk_server_lite::storage::{
-    Compression, Corruption, Disk, LogReader, RecoveryWarning, StorageError,
-};
+use zk_server_lite::storage::{Compression, Disk, LogReader, RecoveryWarning, StorageError};
 
 use super::support::{Model, create, initialized_disk, open_log, recover_model, write_snapshot};
 
@@ -123,6 +121,27 @@ fn fs_d4_bit_flip_in_any_log_entry_fails_recovery() {
     }
 }
 
+/// A damaged length must not hide the entries that it claims as its own payload.
+#[test]
+fn fs_d4_burst_of_garbage_in_log_fails_recovery() {
+    let (original, path) = (disk_with_log(4), Path::new("/log/log.1"));
+    let bytes = original.content(path).unwrap();
+    for len in [2, 8, 40] {
+        for start in 16..bytes.len() - len {
+            let (disk, mut damaged) = (initialized_disk(), bytes.clone());
+            damaged[start..start + len]
+                .iter_mut()
+                .for_each(|it| *it ^= 0x11);
+            disk.put(path, &damaged);
+            let result = recover_model(&disk);
+            assert!(
+                matches!(result, Err(StorageError::Corrupt { .. })),
+                "{len} at {start}"
+            );
+        }
+    }
+}
+
 #[test]
 fn fs_d5_corrupt_newest_snapshot_never_yields_wrong_data() {
     for compression in [Compression::None, Compression::Gzip, Compression::Snappy] {
@@ -229,12 +248,7 @@ fn fs_d1_fsynced_transactions_survive_power_loss() {
             ] {
                 let crashed = disk.crash(crash);
                 // A lost sector before a surviving entry looks like damage. Repair it.
-                if let Err(StorageError::Corrupt {
-                    file,
-                    offset,
-                    corruption: Corruption::TornEntry { .. },
-                }) = recover_model(&crashed)
-                {
+                if let Err(StorageError::Corrupt { file, offset, .. }) = recover_model(&crashed) {
                     assert_eq!(crash, CrashMode::Tear(seed));
                     crashed.put(&file, &crashed.content(&file).unwrap()[..offset as usize]);
                 }
@@ -282,13 +296,13 @@ fn disk_with_torn_entry(data: &[u8], tear: impl FnOnce(&mut Vec<u8>)) -> MemoryD
 /// Node data can contain arbitrary bytes, including bytes that look like valid log entries.
 /// Recovery must not mistake them for real entries.
 #[test]
-fn fs_d2_torn_write_with_fake_entries_is_not_reported_as_corruption() {
+fn fs_d2_fake_entries_in_a_torn_write_are_never_replayed() {
     let template = disk_with_torn_entry(b"", |_| ());
     let imitated = template.content(Path::new("/log/log.1")).unwrap();
-    // Fill the node data with transactions 1 and 2 from another log, followed by entries that would
-    // be valid as the next entries of this log.
-    let mut data = imitated[16..].to_vec();
-    for zxid in 3..40 {
+    // Fill the node data with transaction 1, followed by entries that would be valid as the next
+    // entries of this log.
+    let mut data = imitated[16..110].to_vec();
+    for zxid in 2..40 {
         let other = initialized_disk();
         let mut log = open_log(&other, 0);
         let payload = create(zxid, "/evil", &[b'B'; 50]);
@@ -317,9 +331,11 @@ fn fs_d2_torn_write_with_fake_entries_is_not_reported_as_corruption() {
                 entry.truncate(kept);
                 entry.resize(kept + padding, 0);
             });
-            let (recovered, model) = recover_model(&disk).unwrap();
-            assert_eq!(recovered.last_zxid, Zxid(1));
-            assert!(!model.nodes.contains_key("/evil"));
+            let result = recover_model(&disk);
+            assert!(matches!(
+                result,
+                Err(StorageError::Corrupt { offset: 110, .. })
+            ));
         }
     }
 }

@@ -117,7 +117,10 @@ fn standalone_server_refuses_a_zeroed_sector_until_it_is_repaired() {
         // The lost zxids are not used again, even after another restart.
         for _ in 0..2 {
             let kept = loss.last_good_zxid.0 as usize;
-            assert_eq!(open_standalone(&disk).unwrap().1, (Zxid(500), kept));
+            assert_eq!(
+                open_standalone(&disk).unwrap().1,
+                (Zxid(500 + (1 << 27)), kept)
+            );
         }
     }
 }
@@ -141,6 +144,53 @@ fn standalone_server_notices_any_lost_end_after_a_clean_stop() {
             "{kept}"
         );
     }
+}
+
+#[test]
+fn repair_of_damaged_metadata_loses_nothing() {
+    let original = MemoryDisk::new();
+    log_creates(&mut open_standalone(&original).unwrap().0, 3, 10);
+    for file in [MANIFEST, "/version-2/txnLogToken"] {
+        // The last byte is a newline.
+        for len in 0..original.content(Path::new(file)).unwrap().len() - 1 {
+            let disk = original.crash(CrashMode::KeepAll);
+            edit(&disk, file, |bytes| bytes.truncate(len));
+            open_standalone(&disk).unwrap_err();
+            Store::repair(Arc::new(disk.clone()), Path::new("/"), &config()).unwrap();
+            assert_eq!(open_standalone(&disk).unwrap().1.1, 3, "{file} at {len}");
+        }
+    }
+}
+
+#[test]
+fn repair_refuses_to_drop_everything_for_a_missing_directory_or_snapshot() {
+    for (missing, remedy) in [
+        (&["log.1", "txnLogToken"][..], "set and mounted"),
+        (&["snapshot.0", "txnLogState"], "Check dataDir"),
+        (&["snapshot.0"], "snapshot.trust.empty=true"),
+    ] {
+        let disk = MemoryDisk::new();
+        log_creates(&mut open_standalone(&disk).unwrap().0, 3, 10);
+        for name in missing {
+            disk.remove(&Path::new("/version-2").join(name)).unwrap();
+        }
+        let before = files(&disk, "");
+        let repaired = Store::repair(Arc::new(disk.clone()), Path::new("/"), &config());
+        for error in [repaired.unwrap_err(), open_standalone(&disk).unwrap_err()] {
+            assert!(error.to_string().contains(remedy), "{error}");
+        }
+        assert!(files(&disk, "") == before);
+    }
+}
+
+#[test]
+fn l1_initialize_file_does_not_let_an_epoch_outlive_its_history() {
+    let disk = MemoryDisk::new();
+    drop(three_epochs(&disk));
+    edit(&disk, log_path(1), |log| log[..100].fill(0));
+    disk.put(Path::new("/initialize"), b"");
+    let (_, state) = open_member(&disk).unwrap();
+    assert_eq!((state.current_epoch.0, state.may_have_lost_log), (0, false));
 }
 
 #[test]
