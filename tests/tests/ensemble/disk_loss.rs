@@ -125,7 +125,7 @@ async fn member_that_lost_one_directory_does_not_form_quorum_with_lagging_member
         kill(&mut ensemble, &[1, 2]).await;
         std::fs::remove_dir_all(ensemble.data_dir(2).join(lost).join("version-2")).unwrap();
         start(&mut ensemble, &[0, 2]).await;
-        wait_for_log(&ensemble, 2, "transaction logs are missing").await;
+        wait_for_log(&ensemble, 2, "the data directory is damaged").await;
         assert_no_quorum(&ensemble).await;
         start(&mut ensemble, &[1]).await;
         assert_all_serve(&ensemble, &["a"]).await;

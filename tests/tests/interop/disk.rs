@@ -383,6 +383,8 @@ fn fuzzy_snapshot_without_log_is_portable_between_servers() {
         conn.close();
         drop(target);
         keep_only_snapshot_as(path, 5);
+        // With `forceSync=no`, the manifest does not know about the lost log either.
+        std::fs::remove_file(path.join("data/version-2/txnLogState")).unwrap();
         let options = options();
 
         // Use the first server to modify nodes whose zxids are higher than the one in the

@@ -14,7 +14,12 @@ use zk_proto::ErrorCode;
 const WORDS: &str = "ruok isro srvr stat cons conf dirs dump wchs wchc wchp gtmk crst srst";
 
 /// The `mntr` keys that Apache ZooKeeper does not have.
-const OUR_KEYS: [&str; 2] = ["zk_slowest_follower_lag", "zk_snapshot_error_count"];
+const OUR_KEYS: [&str; 4] = [
+    "zk_displaced_bytes",
+    "zk_slowest_follower_lag",
+    "zk_snapshot_error_count",
+    "zk_storage_damage_count",
+];
 
 /// What the members of one implementation respond, by role.
 #[derive(Default)]

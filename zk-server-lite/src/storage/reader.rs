@@ -306,7 +306,7 @@ impl LogReader {
         scanned: &mut u64,
     ) -> Result<Option<u64>, StorageError> {
         for (window, offset) in bytes.windows(PREFIX_LEN).zip(start..) {
-            let Some(prefix @ [0, 0, 0, 0, ..]) = window.first_chunk() else {
+            let Some(prefix @ [0, 0, 0, 0, ..]) = window.first_chunk::<PREFIX_LEN>() else {
                 continue;
             };
             let prefix = EntryPrefix::parse(prefix);

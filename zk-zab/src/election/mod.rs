@@ -641,7 +641,7 @@ impl Election {
         let is_waiting = self.may_have_lost_log()
             && self.membership.committed.is_voter(self.my_id)
             && self.looking.initial_vote.is_none()
-            && self.looking.bootstrap_at.is_none();
+            && self.looking.bootstrap_at.is_none_or(|at| at <= now);
         if !is_waiting || now < self.looking.abstention_log_at {
             return;
         }
