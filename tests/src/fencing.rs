@@ -217,6 +217,35 @@ pub async fn delayed_handshake_with_pipelined_write(ensemble: &MixedEnsemble, to
     }
 }
 
+/// Checks that the winner of an election rejects a stale write that arrived, apart from its
+/// handshake, during the election.
+///
+/// # Panics
+/// If the write commits.
+pub async fn delayed_handshake_during_election(ensemble: &mut MixedEnsemble) {
+    let (first, second) = (addr(ensemble, 0), addr(ensemble, 1));
+    let (session, seen) = session_with_node(first, "/held").await;
+    let mut new = attach(second, &session).await;
+    blocking(move || assert_eq!(new.set("/held", b"new"), ErrorCode::OK)).await;
+    ensemble.set_paused(0, true);
+    ensemble.kill(2).await;
+    let is_looking = async || ensemble.mode(1).await.is_none().then_some(());
+    eventually("the election starts", WAIT_TIMEOUT, is_looking).await;
+    let bytes = handshake_with_write(&session, seen, "/held", b"old");
+    let write = raw::request(Xid(1), OpCode::SET_DATA, &set_data("/held", b"old"));
+    let mut stale = open_and_send(second, &bytes[..bytes.len() - write.len()]);
+    // Once the member has replied to a later connection, it has read the handshake.
+    assert_eq!(ensemble.mode(1).await, None);
+    // The member also closes the connection if the election takes too long.
+    drop(stale.send_bytes(&write));
+    ensemble.set_paused(0, false);
+    blocking(move || stale.expect_closed()).await;
+    ensemble.wait_all_serving().await;
+    let mut reader = attach(second, &session).await;
+    let data = blocking(move || reader.get("/held")).await;
+    assert_eq!(data.as_deref(), Some(&b"new"[..]));
+}
+
 /// Checks that a member still detects a stale handshake after a SNAP sync, and rejects the write
 /// pipelined behind it.
 ///

@@ -3,7 +3,7 @@
 use testkit::raw::{self, RawConnection};
 use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
 use tests::fencing;
-use tests::mixed::Kind::Ours;
+use tests::mixed::Kind::{Ours, Process};
 use tests::mixed::MixedEnsemble;
 use zk_client::Client;
 use zk_proto::session::Request;
@@ -31,6 +31,12 @@ async fn pipelined_write_on_abandoned_connection_does_not_commit() {
     for to in 0..3 {
         fencing::delayed_handshake_with_pipelined_write(&ensemble, to).await;
     }
+}
+
+#[tokio::test]
+async fn pipelined_write_that_arrives_during_an_election_does_not_commit() {
+    let mut ensemble = MixedEnsemble::start(None, &[Process; 3], 0).await;
+    fencing::delayed_handshake_during_election(&mut ensemble).await;
 }
 
 #[tokio::test]

@@ -317,7 +317,10 @@ async fn unauthenticated_reconnect_does_not_displace_a_session() {
         let mut successor = resume(addrs[addrs.len() - 1], &session).unwrap();
         log_in(&mut successor, "secret").unwrap();
         assert_eq!(successor.delete("/0"), ErrorCode::OK);
+        // Another member learns of the move from the old connection's next write.
+        drop(owner.send(OpCode::CREATE, &raw::create("/late", b"", 0)));
         owner.expect_closed();
+        assert_eq!(successor.create("/late", b"", 0), ErrorCode::OK);
     })
     .await;
 }

@@ -113,6 +113,8 @@ pub(super) struct Connection {
     pub(super) read_closed: bool,
     /// Whether the client has sent `close_notify`, which the next read treats as EOF.
     has_tls_eof: bool,
+    /// Whether the engine has put off the first input, which leaves later input unread.
+    is_handshake_held: bool,
     /// Whether the connection is in the poller's ready queue.
     pub(super) queued: bool,
 }
@@ -137,6 +139,7 @@ impl Connection {
             readable: false,
             read_closed: false,
             has_tls_eof: false,
+            is_handshake_held: false,
             queued: false,
         }
     }
@@ -196,6 +199,18 @@ impl Connection {
             && !pending.frames.is_empty()
         {
             buffers.scratch.frames = std::mem::take(&mut pending.frames);
+            // A leader replies to a handshake at once, so look first for a write that arrived during
+            // the election. The next read reports an error or EOF again.
+            if self.is_handshake_held
+                && pending.frame_error.is_none()
+                && let Ok(bytes_read @ 1..) = self
+                    .handle
+                    .read(&mut buffers.read_buf[..MAX_TLS_READ_BYTES])
+            {
+                self.is_handshake_held = false;
+                shared.lock()?.engine.mark_pipelined(self.handle.id);
+                return self.on_read(shared, buffers, handlers, bytes_read);
+            }
             return self.submit_frames(shared, buffers, handlers);
         }
         if !self.readable {
@@ -316,7 +331,11 @@ impl Connection {
                 self.set_tls_eof(is_eof);
                 self.on_input(shared, buffers, handlers, bytes)
             }
-            Err(reason) => self.reject(shared, DisconnectReason::TlsFailed(reason)),
+            Err(reason) => {
+                // The scratch space is shared with the other connections.
+                buffers.scratch.frames.clear();
+                self.reject(shared, DisconnectReason::TlsFailed(reason))
+            }
         }
     }
 
@@ -382,8 +401,10 @@ impl Connection {
     ) -> Result<NextStep, ShuttingDown> {
         let scratch = &mut buffers.scratch;
         if !scratch.frames.is_empty() {
-            self.stage = Stage::Serving;
+            let is_first = std::mem::replace(&mut self.stage, Stage::Serving) == Stage::Handshake;
             shared.process_frames(&self.handle, scratch)?;
+            self.is_handshake_held =
+                (is_first || self.is_handshake_held) && !scratch.frames.is_empty();
             shared.flush_all(scratch);
             if let Some(token) = scratch.sasl_token.take() {
                 let auth = self.auth.get_or_insert_default();
