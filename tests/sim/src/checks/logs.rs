@@ -208,6 +208,20 @@ impl LogChecker {
         (member.is_tampered_with, member.is_foreign) = (true, true);
     }
 
+    /// Checks the `currentEpoch` that a member had on disk before it recovered the log up to `last`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a crash left it behind the log (W2). Recovery would repair that as damage.
+    pub fn check_stored_epoch(&self, index: usize, epoch: u32, last: Zxid) -> Result<(), String> {
+        match epoch < last.epoch() && !self.members[index].is_tampered_with {
+            true => Err(format!(
+                "I4: member {index} logged {last} with currentEpoch {epoch}"
+            )),
+            false => Ok(()),
+        }
+    }
+
     /// Checks the state that a member recovered at startup.
     ///
     /// The state must include every acknowledged write. It may also include a prefix of the

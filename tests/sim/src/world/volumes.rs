@@ -33,6 +33,16 @@ impl Loss {
     }
 }
 
+/// Returns the `currentEpoch` on `disk`, or the staged one if that is higher.
+pub(super) fn stored_epoch(disk: &MemoryDisk) -> u32 {
+    let read = |name| {
+        let bytes = disk.content(&Path::new(DATA_DIR).join(VERSION_DIR).join(name))?;
+        String::from_utf8(bytes).ok()?.parse().ok()
+    };
+    let highest: Option<u32> = read("currentEpoch").max(read("currentEpoch.tmp"));
+    highest.unwrap_or(0)
+}
+
 impl World {
     /// Crashes `member` and deletes some of its files.
     pub(crate) fn lose(&mut self, member: usize, loss: Loss) {
