@@ -140,8 +140,7 @@ async fn simple_queue_takers_do_not_retry_in_lockstep() {
         // In lockstep, the average taker would attempt to delete half of the items.
         println!("{cost:?}");
         let attempts = cost.count(OpCode::MULTI);
-        let limit = cost.participants * (4 + cost.participants / 8);
-        assert!(attempts <= limit, "{cost:?}");
+        assert!(attempts <= 6 * cost.participants, "{cost:?}");
     }
 }
 

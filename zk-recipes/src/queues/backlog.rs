@@ -1,474 +1,489 @@
-//! A consumer's local view of a queue, and its policy for choosing which items to claim next.
+//! A consumer's view of a queue, and every decision about what the consumer does next.
 //!
-//! This module performs no I/O. The caller passes in the node names, claim results, current time
-//! and random numbers.
+//! This module performs no I/O. The driver calls [`Backlog::next`], performs the [`Step`], and
+//! reports the result before it reports any event that arrived in the meantime.
 //!
 //! Invariants:
 //!
-//! * Each item has at most one claim attempt in flight, and no new attempt is made while this
-//!   consumer holds the claim.
-//! * An item whose claim is being watched is retried only after that claim is gone.
-//! * Without contention, items are claimed in queue order. Under contention, a consumer starts at a
-//!   random offset among items of equal priority, so that consumers do not all race for the same
-//!   items.
-//! * A new item wakes all idle consumers. Those that lost their last race pause for a random time,
-//!   after which most of them find the item claimed or gone.
-//! * Only a new listing takes time proportional to the number of items.
+//! * A consumer that has never lost a race claims items in queue order.
+//! * No item is skipped for one with a lower priority.
+//! * A consumer that skipped an item to avoid a race goes back for it before it moves on. An item
+//!   is therefore overtaken by about one claim per consumer.
+//! * An item that has failed before is claimed only on request, because a crash counts against
+//!   every claimed item.
+//! * An item that is skipped because of another consumer's claim is reconsidered when that claim is
+//!   gone, even if the event for it is hidden by an ACL.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use bytes::Bytes;
+use zk_client::Stat;
+
 use super::names::{ItemKey, Kind};
-use super::redelivery::Backoff;
+use super::redelivery::{Backoff, History};
 
-/// The maximum range of the random offset at which a consumer starts claiming items under
-/// contention.
+/// How long a consumer can go without being polled before it releases its prefetched items.
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The maximum number of items in one read or claim.
+const MAX_BATCH_ITEMS: usize = 32;
+/// The approximate limit on the names in one request, and on the data that is read ahead.
+const MAX_BATCH_BYTES: usize = 16 << 10;
+/// The number of unclaimed items at which listing the claims costs less than their events.
+const LONG_BACKLOG: usize = 64;
 const MAX_SPREAD: usize = 1024;
-/// The longest pause before a contended consumer reacts to a new item.
-const MAX_PAUSE_MS: usize = 50;
-/// How often to retry an item whose claim cannot be watched.
-const BLOCKED_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The maximum time to sleep while waiting for a delayed item. The sleep is capped because the wall
-/// clock may be adjusted in the meantime.
+/// The range of an idle consumer's pause before it reacts to a new item, in round trips.
+pub(super) const IDLE_PAUSE_ROUND_TRIPS: usize = 32;
+/// How often to list the claims while one of them may be hidden from the watch.
+const HIDDEN_CLAIM_INTERVAL: Duration = Duration::from_secs(5);
+/// The longest wait for a delayed item. The wall clock may be adjusted in the meantime.
 const WALL_CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The current time on both the wall clock and the monotonic clock.
+/// Returns a random pause of up to `round_trips` times `latency`, which keeps consumers from racing
+/// for the same item. `random` is between 0 and 1.
+pub(super) fn herd_pause(round_trips: usize, latency: Duration, random: f64) -> Duration {
+    // A write takes longer than the read whose latency may have been measured.
+    let range = latency.max(Duration::from_millis(2)) * round_trips.min(MAX_SPREAD) as u32;
+    range.min(Duration::from_secs(1)).mul_f64(random)
+}
+
+/// The current time on both clocks.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Now {
-    /// The wall-clock time in milliseconds since the Unix epoch. The names of delayed items use the
-    /// same unit.
+    /// Milliseconds since the Unix epoch, as in the names of delayed items.
     pub(super) wall_ms: i64,
     pub(super) monotonic: Duration,
 }
 
-/// Returns a random pause that keeps idle consumers from racing for a new item.
-pub(super) fn herd_pause(random: usize) -> Duration {
-    Duration::from_millis((random % MAX_PAUSE_MS) as u64)
+/// What the application wants from the consumer.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Demand {
+    /// Whether a caller is waiting for an item.
+    pub(super) is_waiting: bool,
+    /// The number of items that are claimed and not yet delivered.
+    pub(super) buffered: usize,
+    /// When the consumer was last polled, on the monotonic clock.
+    pub(super) polled_at: Duration,
 }
 
-/// The reason why an item cannot be claimed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Status {
-    /// This consumer holds the claim or is trying to create it.
-    Reserved,
-    /// Another consumer holds the claim.
-    Held,
-    /// The item must not be claimed before this monotonic time.
-    Deferred(Duration),
-}
-
-/// An item that the consumer should try to claim.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Candidate {
+/// An item's node, as it was read.
+#[derive(Clone, Debug)]
+pub(super) struct ItemNode {
     pub(super) key: ItemKey,
-    /// Whether the attempt is likely to fail.
-    pub(super) is_contended: bool,
-    /// The [backoff](Backoff::failures) that this consumer has already waited for, if any.
-    pub(super) elapsed_backoff: Option<u32>,
+    pub(super) data: Bytes,
+    pub(super) stat: Stat,
+    pub(super) history: History,
 }
 
-/// When the consumer can next claim an item.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Availability {
-    Now,
-    /// Check again after this time.
-    After(Duration),
-    /// Not before the queue or a claim changes.
-    Never,
+/// What the driver must do next.
+#[derive(Debug)]
+pub(super) enum Step {
+    /// List the items and the claims. Report with [`Backlog::on_items`] and [`Backlog::on_claims`].
+    ListItems,
+    /// Report with [`Backlog::on_claims`].
+    ListClaims,
+    /// Start or stop passing events to [`Backlog::on_claim_event`].
+    WatchClaims(bool),
+    /// Report each node with [`Backlog::on_read`], [`Backlog::remove`] or [`Backlog::on_refused`].
+    Read(Vec<ItemKey>),
+    /// Claim all of these nodes or none. Report with [`Backlog::on_attempt`].
+    Claim {
+        nodes: Vec<ItemNode>,
+        /// Whether to take over an item whose previous consumer has crashed.
+        may_recover: bool,
+    },
+    /// Release the items that the application has not requested.
+    ReleaseBuffered,
+    /// Wait for an event or a change in demand, for at most this long.
+    Wait(Option<Duration>),
+}
+
+/// The result of a [`Step::Claim`].
+#[derive(Debug)]
+pub(super) enum Attempt {
+    /// Report the end of each claim with [`Backlog::on_released`].
+    Won(Vec<ItemKey>),
+    /// Another consumer holds the claim on this item.
+    Held(ItemKey),
+    /// This item was modified or deleted after it was read.
+    Changed(ItemKey),
+    /// This item's previous consumer has crashed.
+    Abandoned(ItemKey),
+}
+
+/// What this consumer has learned about an item that it could not simply claim.
+#[derive(Clone, Copy, Debug, Default)]
+struct Notes {
+    /// The [backoff](Backoff::failures) that this consumer has already waited for.
+    elapsed_backoff: Option<u32>,
+    is_abandoned: bool,
+    was_refused: bool,
 }
 
 #[derive(Debug)]
 pub(super) struct Backlog {
     kind: Kind,
-    /// The items that, as far as this consumer knows, are unclaimed.
-    available: BTreeSet<ItemKey>,
-    unavailable: BTreeMap<ItemKey, Status>,
-    /// The deferred items, ordered by the end of their wait.
+    is_at_most_once: bool,
+    prefetch: usize,
+    rng: fastrand::Rng,
+
+    needs_listing: bool,
+    /// The items that are not withheld.
+    items: BTreeSet<ItemKey>,
+    /// The items that are deferred until some time or, if there is none, held by this consumer.
+    withheld: BTreeMap<ItemKey, Option<Duration>>,
     timers: BTreeSet<(Duration, ItemKey)>,
-    /// The most recent backoff that each item was deferred for.
-    backoffs: BTreeMap<ItemKey, u32>,
-    /// The number of items at the front of the queue from which a random starting point is chosen.
+    notes: BTreeMap<ItemKey, Notes>,
+    /// The nodes from the last read. A claim checks their version, so they may be stale.
+    nodes: BTreeMap<ItemKey, ItemNode>,
+    read_ahead: usize,
+
+    /// Other consumers' claims, and whether the watch reported each of them.
+    claims: BTreeMap<ItemKey, bool>,
+    claims_listed_at: Duration,
+    /// Whether the claims must be listed before the next attempt.
+    are_claims_stale: bool,
+    is_watching_claims: bool,
+
+    /// The first item of the next attempt.
+    target: Option<ItemKey>,
+    last_claimed: Option<ItemKey>,
+    /// The number of batches among which the next attempt chooses. It grows with each lost race.
     spread: usize,
-    /// Whether this consumer's last attempt failed. A new consumer assumes that it has competitors.
-    is_contended: bool,
+    /// Whether the last attempt succeeded. A new consumer assumes that it has competitors.
+    has_won: bool,
     /// Whether there was nothing to claim at the last check.
     is_idle: bool,
     paused_until: Duration,
+    /// When the last step started, and how long the last listing or attempt took.
+    step_started_at: Duration,
+    latency: Duration,
+    /// When the buffer was last filled or released.
+    buffered_at: Duration,
 }
 
 impl Backlog {
-    pub(super) fn new(kind: Kind) -> Self {
+    pub(super) fn new(kind: Kind, is_at_most_once: bool, prefetch: usize, seed: u64) -> Self {
         Self {
             kind,
-            available: BTreeSet::new(),
-            unavailable: BTreeMap::new(),
+            is_at_most_once,
+            // An item that is deleted and not yet delivered is lost if the process exits.
+            prefetch: if is_at_most_once { 0 } else { prefetch },
+            rng: fastrand::Rng::with_seed(seed),
+            needs_listing: true,
+            items: BTreeSet::new(),
+            withheld: BTreeMap::new(),
             timers: BTreeSet::new(),
-            backoffs: BTreeMap::new(),
+            notes: BTreeMap::new(),
+            nodes: BTreeMap::new(),
+            read_ahead: 1,
+            claims: BTreeMap::new(),
+            claims_listed_at: Duration::ZERO,
+            are_claims_stale: false,
+            is_watching_claims: false,
+            target: None,
+            last_claimed: None,
             spread: 1,
-            is_contended: true,
+            has_won: false,
             is_idle: false,
             paused_until: Duration::ZERO,
+            step_started_at: Duration::ZERO,
+            latency: Duration::ZERO,
+            buffered_at: Duration::ZERO,
         }
     }
 
-    /// Updates the backlog from a complete list of the queue's items.
-    pub(super) fn on_listed(&mut self, mut keys: BTreeSet<ItemKey>) {
-        self.timers.retain(|(_, key)| keys.contains(key));
-        self.backoffs.retain(|key, _| keys.contains(key));
-        self.unavailable.retain(|key, _| keys.remove(key));
-        self.available = keys;
-        self.is_idle = false;
+    /// Returns `true` if a request for an item would lead to an attempt to claim one.
+    pub(super) fn has_candidates(&self) -> bool {
+        !self.is_idle && self.paused_until <= self.step_started_at
     }
 
-    pub(super) fn on_added(&mut self, key: ItemKey) {
-        if !self.unavailable.contains_key(&key) {
-            self.available.insert(key);
+    pub(super) fn next(&mut self, now: Now, demand: Demand) -> Step {
+        self.step_started_at = now.monotonic;
+        if self.needs_listing {
+            return Step::ListItems;
+        }
+        while let Some((until, key)) = self.timers.first().cloned()
+            && until <= now.monotonic
+        {
+            self.restore(key);
+        }
+        let available = self.available(now).take(LONG_BACKLOG).count();
+        let was_idle = std::mem::replace(&mut self.is_idle, available == 0);
+        if was_idle && !self.is_idle && !self.has_won {
+            self.pause(IDLE_PAUSE_ROUND_TRIPS, now);
+        }
+
+        // Every consumer gets several events for each claim, so only those that are short of work
+        // watch the claims.
+        let is_contended = !self.is_at_most_once && (!self.has_won || !self.claims.is_empty());
+        let should_watch = match self.is_watching_claims {
+            true => available < LONG_BACKLOG,
+            false => available == 0 && is_contended,
+        };
+        if should_watch != self.is_watching_claims {
+            (self.is_watching_claims, self.are_claims_stale) = (should_watch, true);
+            self.claims
+                .values_mut()
+                .for_each(|is_seen| *is_seen = false);
+            return Step::WatchClaims(should_watch);
+        }
+        let relist_at = (should_watch && self.claims.values().any(|is_seen| !is_seen))
+            .then_some(self.claims_listed_at + HIDDEN_CLAIM_INTERVAL);
+        if should_watch && self.are_claims_stale || relist_at.is_some_and(|at| at <= now.monotonic)
+        {
+            return Step::ListClaims;
+        }
+
+        // An at-most-once consumer keeps its items, because they would lose their position.
+        let release_at = (demand.buffered > 0 && !self.is_at_most_once)
+            .then_some(demand.polled_at.max(self.buffered_at) + IDLE_TIMEOUT);
+        if release_at.is_some_and(|at| at <= now.monotonic) {
+            self.buffered_at = now.monotonic;
+            return Step::ReleaseBuffered;
+        }
+        if self.has_candidates()
+            && let Some(step) = self.plan_attempt(now, demand, is_contended)
+        {
+            return step;
+        }
+
+        self.end_attempt();
+        let due_at = self.items.iter().find(|key| !self.claims.contains_key(key));
+        let due_at = due_at.filter(|_| self.is_idle).map(|key| {
+            let remaining = u64::try_from(key.rank.saturating_sub(now.wall_ms)).unwrap_or(0);
+            now.monotonic + Duration::from_millis(remaining).min(WALL_CLOCK_CHECK_INTERVAL)
+        });
+        let resume_at = Some(self.paused_until).filter(|at| *at > now.monotonic);
+        let timer = self.timers.first().map(|(until, _)| *until);
+        let wake_at = [relist_at, release_at, due_at, resume_at, timer];
+        Step::Wait(
+            wake_at
+                .into_iter()
+                .flatten()
+                .min()
+                .map(|at| at - now.monotonic),
+        )
+    }
+
+    /// Returns the next step toward claiming the items that `demand` calls for, if any.
+    fn plan_attempt(&mut self, now: Now, demand: Demand, is_contended: bool) -> Option<Step> {
+        let is_requested = demand.is_waiting && demand.buffered == 0;
+        let is_active = now.monotonic < demand.polled_at + IDLE_TIMEOUT;
+        let count = match is_active && demand.buffered <= self.prefetch / 2 {
+            true => (self.prefetch - demand.buffered).min(MAX_BATCH_ITEMS),
+            false => 0,
+        };
+        let count = count.max(usize::from(is_requested));
+        if count == 0 {
+            return None;
+        }
+        if is_contended && self.are_claims_stale {
+            return Some(Step::ListClaims);
+        }
+        let target = self.choose_target(now, count);
+        let batch = |count: usize| {
+            let mut bytes = 0;
+            let keys = self.available(now).skip_while(|key| **key < target);
+            let keys = keys.take(count).take_while(|key| {
+                let has_room = bytes < MAX_BATCH_BYTES;
+                bytes += key.name.len();
+                has_room
+            });
+            keys.cloned().collect::<Vec<_>>()
+        };
+        if !self.nodes.contains_key(&target) {
+            let keys = batch(count.max(self.read_ahead));
+            self.nodes.clear();
+            return Some(Step::Read(keys));
+        }
+        let has_failed = |node: &ItemNode| {
+            let notes = self.notes.get(&node.key);
+            node.history.failures > 0 || notes.is_some_and(|notes| notes.is_abandoned)
+        };
+        let nodes = batch(count).into_iter();
+        let nodes = nodes.map_while(|key| self.nodes.get(&key).filter(|node| !has_failed(node)));
+        let mut nodes: Vec<_> = nodes.cloned().collect();
+        if nodes.is_empty() && is_requested {
+            nodes.push(self.nodes[&target].clone());
+        }
+        let may_recover = is_requested && nodes.len() == 1;
+        (!nodes.is_empty()).then_some(Step::Claim { nodes, may_recover })
+    }
+
+    /// Chooses the first of `count` items to claim. There must be an available item.
+    fn choose_target(&mut self, now: Now, count: usize) -> ItemKey {
+        let random = self.rng.usize(..);
+        let first = self.available(now).next().expect("an item is available");
+        // In a delay queue, all due items have the same priority.
+        let is_peer = |key: &&ItemKey| self.kind == Kind::Delay || key.rank == first.rank;
+        let peers = self.available(now).take_while(is_peer);
+        let mut peers: Vec<_> = peers.take((self.spread - 1) * count + 1).collect();
+        let kept = self.target.as_ref().filter(|key| peers.contains(key));
+        let skipped = peers.partition_point(|key| Some(*key) < self.last_claimed.as_ref());
+        if skipped > 0 {
+            peers.truncate(skipped);
+        }
+        let target = kept.unwrap_or(peers[random % peers.len().div_ceil(count) * count]);
+        self.target.insert(target.clone()).clone()
+    }
+
+    /// Returns the items that are due and, as far as this consumer knows, unclaimed.
+    fn available(&self, now: Now) -> impl Iterator<Item = &ItemKey> {
+        let is_due = move |key: &&ItemKey| self.kind != Kind::Delay || key.rank <= now.wall_ms;
+        let due = self.items.iter().take_while(is_due);
+        due.filter(|key| !self.claims.contains_key(key))
+    }
+
+    fn pause(&mut self, round_trips: usize, now: Now) {
+        self.paused_until = now.monotonic + herd_pause(round_trips, self.latency, self.rng.f64());
+    }
+
+    /// Discards what is valid only for the current attempt.
+    fn end_attempt(&mut self) {
+        self.target = None;
+        self.are_claims_stale |= !self.is_watching_claims;
+        // A delete cannot be undone, so it needs a fresh read.
+        if self.is_at_most_once {
+            self.nodes.clear();
+            self.read_ahead = 1;
         }
     }
 
-    pub(super) fn remove(&mut self, key: &ItemKey) {
-        self.available.remove(key);
-        self.backoffs.remove(key);
-        if let Some(Status::Deferred(until)) = self.unavailable.remove(key) {
+    pub(super) fn on_attempt(&mut self, attempt: Attempt, now: Now) {
+        self.end_attempt();
+        self.latency = now.monotonic - self.step_started_at;
+        match attempt {
+            Attempt::Won(keys) => {
+                self.spread -= self.spread.div_ceil(4).min(self.spread - 1);
+                (self.has_won, self.buffered_at) = (true, now.monotonic);
+                self.last_claimed = keys.first().cloned();
+                for key in keys {
+                    match self.is_at_most_once {
+                        true => self.remove(&key),
+                        false => self.withhold(key, None),
+                    }
+                }
+            }
+            Attempt::Held(key) => {
+                (self.has_won, self.spread) = (false, MAX_SPREAD.min(self.spread * 2));
+                self.claims.insert(key, false);
+            }
+            Attempt::Changed(key) => {
+                self.nodes.remove(&key);
+                // Without claims, only taking turns keeps the items in order.
+                if self.is_at_most_once {
+                    self.has_won = false;
+                    self.pause(IDLE_PAUSE_ROUND_TRIPS, now);
+                }
+            }
+            Attempt::Abandoned(key) => self.notes.entry(key).or_default().is_abandoned = true,
+        }
+    }
+
+    pub(super) fn on_read(&mut self, node: ItemNode, now: Now) {
+        let size = node.data.len() + node.key.name.len();
+        let limit = (MAX_BATCH_BYTES / size).clamp(1, MAX_BATCH_ITEMS);
+        self.read_ahead = limit.min(self.read_ahead + 2);
+        let elapsed = self.notes.get(&node.key).and_then(|it| it.elapsed_backoff);
+        match node.history.remaining_backoff(now.wall_ms) {
+            Some(backoff) if Some(backoff.failures) != elapsed => {
+                self.back_off(node.key, backoff, now);
+            }
+            _ => drop(self.nodes.insert(node.key.clone(), node)),
+        }
+    }
+
+    /// Defers an item that could not be read, claimed or moved. Returns `true` the first time.
+    pub(super) fn on_refused(&mut self, key: ItemKey, delay: Duration, now: Now) -> bool {
+        self.withhold(key.clone(), Some(now.monotonic + delay));
+        !std::mem::replace(&mut self.notes.entry(key).or_default().was_refused, true)
+    }
+
+    /// Records that this consumer's claim on an item has ended.
+    pub(super) fn on_released(&mut self, key: ItemKey, backoff: Option<Backoff>, now: Now) {
+        match backoff {
+            _ if self.withheld.get(&key) != Some(&None) => {}
+            Some(backoff) => self.back_off(key, backoff, now),
+            None => self.restore(key),
+        }
+    }
+
+    fn back_off(&mut self, key: ItemKey, backoff: Backoff, now: Now) {
+        self.notes.entry(key.clone()).or_default().elapsed_backoff = Some(backoff.failures);
+        self.withhold(key, Some(now.monotonic.saturating_add(backoff.delay)));
+    }
+
+    fn withhold(&mut self, key: ItemKey, until: Option<Duration>) {
+        self.forget_position(&key);
+        self.timers.extend(until.map(|until| (until, key.clone())));
+        self.withheld.insert(key, until);
+    }
+
+    fn restore(&mut self, key: ItemKey) {
+        self.forget_position(&key);
+        self.items.insert(key);
+    }
+
+    fn forget_position(&mut self, key: &ItemKey) {
+        self.items.remove(key);
+        self.nodes.remove(key);
+        if let Some(Some(until)) = self.withheld.remove(key) {
             self.timers.remove(&(until, key.clone()));
         }
     }
 
-    fn is_due(&self, key: &ItemKey, now: Now) -> bool {
-        self.kind != Kind::Delay || key.rank <= now.wall_ms
-    }
-
-    /// Ends the waits that have elapsed, and returns when an item can be claimed.
-    pub(super) fn availability(&mut self, now: Now, random: usize) -> Availability {
-        while self
-            .timers
-            .first()
-            .is_some_and(|(until, _)| *until <= now.monotonic)
-            && let Some((_, key)) = self.timers.pop_first()
-        {
-            self.unavailable.remove(&key);
-            self.available.insert(key);
-        }
-        let first = self.available.first();
-        if first.is_some_and(|key| self.is_due(key, now)) {
-            if std::mem::take(&mut self.is_idle) && self.is_contended {
-                self.paused_until = now.monotonic + herd_pause(random);
-            }
-            return match self.paused_until.saturating_sub(now.monotonic) {
-                Duration::ZERO => Availability::Now,
-                pause => Availability::After(pause),
-            };
-        }
-        self.is_idle = true;
-        let next_due = first.map(|key| {
-            let remaining = key.rank.saturating_sub(now.wall_ms);
-            Duration::from_millis(remaining.try_into().unwrap_or_default())
-                .min(WALL_CLOCK_CHECK_INTERVAL)
-        });
-        let next_timer = self
-            .timers
-            .first()
-            .map(|(until, _)| until.saturating_sub(now.monotonic));
-        let wait = next_due.into_iter().chain(next_timer).min();
-        wait.map_or(Availability::Never, Availability::After)
-    }
-
-    /// Selects up to `count` items for this consumer to claim, and marks them as reserved.
-    ///
-    /// Each item stays reserved until the caller reports the outcome of its claim.
-    pub(super) fn reserve(&mut self, count: usize, now: Now, random: usize) -> Vec<Candidate> {
-        let offset = random % self.spread;
-        // Delayed items are sorted by due time, so stop at the first one that is not due.
-        let due = self
-            .available
-            .iter()
-            .take_while(|key| self.is_due(key, now));
-        let ready: Vec<_> = due.take(offset.saturating_add(count)).collect();
-        let Some(first) = ready.first() else {
-            return Vec::new();
-        };
-        // The offset must not skip a higher-priority item. In a delay queue, all due items have the
-        // same priority.
-        let same_rank = ready.iter().take(offset + 1);
-        let same_rank =
-            same_rank.take_while(|key| self.kind == Kind::Delay || key.rank == first.rank);
-        let offset = offset % same_rank.count();
-        let reserved = ready.into_iter().skip(offset).take(count);
-        let reserved = reserved.map(|key| Candidate {
-            key: key.clone(),
-            is_contended: self.is_contended,
-            elapsed_backoff: self.backoffs.get(key).copied(),
-        });
-        let reserved: Vec<_> = reserved.collect();
-        for Candidate { key, .. } in &reserved {
-            self.available.remove(key);
-            self.unavailable.insert(key.clone(), Status::Reserved);
-        }
-        reserved
-    }
-
-    /// Records the results of a batch of claim attempts, of which `contended` found another
-    /// consumer's claim and `missed` failed for other reasons.
-    ///
-    /// The range of the random starting offset grows with contention, and shrinks without it.
-    pub(super) fn on_batch_done(&mut self, contended: usize, missed: usize) {
-        self.is_contended = contended + missed > 0;
-        if contended > 0 {
-            self.spread = (self.spread * 2).min(MAX_SPREAD);
-        } else if missed == 0 {
-            self.spread -= self.spread.div_ceil(8).min(self.spread - 1);
+    pub(super) fn add(&mut self, key: ItemKey) {
+        if !self.withheld.contains_key(&key) {
+            self.items.insert(key);
         }
     }
 
-    /// Changes the status of an item if it is `from`. `None` makes the item available. Does nothing
-    /// if, for example, a watch event has already reported that the item was deleted.
-    fn transition(&mut self, key: ItemKey, from: Status, to: Option<Status>) {
-        if self.unavailable.get(&key) != Some(&from) {
+    pub(super) fn remove(&mut self, key: &ItemKey) {
+        self.forget_position(key);
+        self.notes.remove(key);
+    }
+
+    /// Records that events may have been missed. The driver must stop watching the claims.
+    pub(super) fn on_gap(&mut self) {
+        (self.needs_listing, self.is_watching_claims) = (true, false);
+        self.nodes.clear();
+    }
+
+    /// Replaces the items with a complete listing.
+    pub(super) fn on_items(&mut self, mut keys: BTreeSet<ItemKey>, now: Now) {
+        self.timers.retain(|(_, key)| keys.contains(key));
+        self.notes.retain(|key, _| keys.contains(key));
+        self.withheld.retain(|key, _| keys.remove(key));
+        (self.items, self.needs_listing, self.is_idle) = (keys, false, false);
+        self.latency = now.monotonic - self.step_started_at;
+    }
+
+    /// Replaces the claims with a complete listing, or `None` if the lock path is unreadable.
+    pub(super) fn on_claims(&mut self, keys: Option<Vec<ItemKey>>, now: Now) {
+        self.are_claims_stale = false;
+        // Without a listing, the only way to check a claim is to try again after a while.
+        if keys.is_none() && now.monotonic < self.claims_listed_at + HIDDEN_CLAIM_INTERVAL {
             return;
         }
-        if let Some(Status::Deferred(until)) = to {
-            self.timers.insert((until, key.clone()));
+        let others = keys.into_iter().flatten().filter(|key| !self.holds(key));
+        let is_seen = |key: &ItemKey| self.claims.get(key) == Some(&true);
+        self.claims = others.map(|key| (key.clone(), is_seen(&key))).collect();
+        self.claims_listed_at = now.monotonic;
+    }
+
+    pub(super) fn on_claim_event(&mut self, key: ItemKey, exists: bool) {
+        if !exists {
+            self.claims.remove(&key);
+        } else if !self.holds(&key) {
+            self.claims.insert(key, true);
         }
-        if let Some(status) = to {
-            self.unavailable.insert(key, status);
-        } else {
-            self.unavailable.remove(&key);
-            self.available.insert(key);
-        }
     }
 
-    /// Records that another consumer holds the claim on a reserved item.
-    pub(super) fn on_held(&mut self, key: ItemKey) {
-        self.transition(key, Status::Reserved, Some(Status::Held));
-    }
-
-    /// Records that another consumer's claim may be gone.
-    pub(super) fn on_claim_changed(&mut self, key: ItemKey) {
-        self.transition(key, Status::Held, None);
-    }
-
-    /// Records that a reserved item could not be claimed and must be retried later.
-    pub(super) fn on_blocked(&mut self, key: ItemKey, now: Now) {
-        self.defer(key, BLOCKED_RETRY_INTERVAL, now);
-    }
-
-    /// Makes a reserved item available again after `delay`.
-    pub(super) fn defer(&mut self, key: ItemKey, delay: Duration, now: Now) {
-        let until = now.monotonic + delay;
-        self.transition(key, Status::Reserved, Some(Status::Deferred(until)));
-    }
-
-    /// Makes a reserved item available again, after `backoff` if there is one.
-    pub(super) fn on_released(&mut self, key: ItemKey, backoff: Option<Backoff>, now: Now) {
-        if let Some(backoff) = backoff
-            && self.unavailable.get(&key) == Some(&Status::Reserved)
-        {
-            self.backoffs.insert(key.clone(), backoff.failures);
-        }
-        let until = backoff.map(|backoff| now.monotonic.saturating_add(backoff.delay));
-        self.transition(key, Status::Reserved, until.map(Status::Deferred));
+    fn holds(&self, key: &ItemKey) -> bool {
+        self.withheld.get(key) == Some(&None)
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn name(number: usize) -> String {
-        format!("queue-{number:010}")
-    }
-
-    fn key(number: usize) -> ItemKey {
-        Kind::Plain.parse_key(&name(number)).unwrap()
-    }
-
-    fn keys(numbers: impl IntoIterator<Item = usize>) -> BTreeSet<ItemKey> {
-        numbers.into_iter().map(key).collect()
-    }
-
-    fn listed(kind: Kind, names: &[impl AsRef<str>]) -> Backlog {
-        let mut backlog = Backlog::new(kind);
-        let keys = names
-            .iter()
-            .map(|name| kind.parse_key(name.as_ref()).unwrap());
-        backlog.on_listed(keys.collect());
-        backlog
-    }
-
-    fn key_names(candidates: &[Candidate]) -> Vec<&str> {
-        candidates
-            .iter()
-            .map(|candidate| &*candidate.key.name)
-            .collect()
-    }
-
-    fn after(millis: u64) -> Availability {
-        Availability::After(Duration::from_millis(millis))
-    }
-
-    fn at(millis: u64) -> Now {
-        Now {
-            wall_ms: 0,
-            monotonic: Duration::from_millis(millis),
-        }
-    }
-
-    #[test]
-    fn uncontended_consumer_reserves_each_item_once_in_queue_order() {
-        let mut backlog = listed(Kind::Plain, &[name(2), name(1)]);
-        backlog.on_added(key(3));
-        for (random, expected) in [(7, 1), (3, 2), (9, 3)] {
-            let next = backlog.reserve(1, at(0), random);
-            assert_eq!(key_names(&next), [name(expected)]);
-            backlog.on_batch_done(0, 0);
-        }
-        assert_eq!(backlog.reserve(1, at(0), 0), []);
-        // A stale listing or a late event must not make a reserved item available again.
-        backlog.on_added(key(1));
-        backlog.on_listed(keys(1..=3));
-        assert_eq!(backlog.reserve(1, at(0), 0), []);
-        backlog.remove(&key(1));
-        backlog.on_listed(keys(2..=4));
-        assert_eq!(key_names(&backlog.reserve(9, at(0), 0)), [name(4)]);
-    }
-
-    #[test]
-    fn item_is_retried_after_other_consumer_releases_it() {
-        let mut backlog = listed(Kind::Plain, &[name(1), name(2)]);
-        for candidate in backlog.reserve(2, at(0), 0) {
-            backlog.on_held(candidate.key);
-        }
-        assert_eq!(backlog.availability(at(0), 0), Availability::Never);
-        backlog.on_claim_changed(key(2));
-        assert_eq!(key_names(&backlog.reserve(2, at(0), 0)), [name(2)]);
-        // A late event must not make an item available that this consumer has since reserved.
-        backlog.on_claim_changed(key(2));
-        assert_eq!(backlog.reserve(2, at(0), 0), []);
-    }
-
-    #[test]
-    fn item_is_unavailable_during_backoff() {
-        let mut backlog = listed(Kind::Plain, &[name(1)]);
-        let backoff = Some(Backoff {
-            failures: 3,
-            delay: Duration::from_millis(400),
-        });
-        assert_eq!(backlog.reserve(1, at(0), 0)[0].elapsed_backoff, None);
-        backlog.on_released(key(1), backoff, at(0));
-        backlog.on_listed(keys([1]));
-        assert_eq!(backlog.availability(at(100), 0), after(300));
-        assert_eq!(backlog.availability(at(400), 0), Availability::Now);
-        assert_eq!(backlog.reserve(1, at(400), 0)[0].elapsed_backoff, Some(3));
-        backlog.on_released(key(1), backoff, at(400));
-        backlog.remove(&key(1));
-        backlog.on_released(key(1), None, at(400));
-        assert_eq!(backlog.availability(at(60_000), 0), Availability::Never);
-    }
-
-    #[test]
-    fn idle_consumer_pauses_only_after_losing_a_race() {
-        for (contended, expected) in [(0, Availability::Now), (1, after(7))] {
-            let mut backlog = Backlog::new(Kind::Plain);
-            backlog.on_batch_done(contended, 0);
-            assert_eq!(backlog.availability(at(0), 7), Availability::Never);
-            backlog.on_added(key(1));
-            assert_eq!(backlog.availability(at(0), 7), expected);
-            assert_eq!(backlog.availability(at(7), 7), Availability::Now);
-        }
-    }
-
-    #[test]
-    fn delayed_item_is_unavailable_until_due() {
-        let items = ["queue-|000003E8|0000000001", "queue-|000007D0|0000000000"];
-        let mut backlog = listed(Kind::Delay, &items);
-        let at = |wall_ms| Now {
-            wall_ms,
-            monotonic: Duration::ZERO,
-        };
-        assert_eq!(backlog.reserve(2, at(999), 0), []);
-        assert_eq!(backlog.availability(at(999), 0), after(1));
-        assert_eq!(key_names(&backlog.reserve(2, at(1000), 0)), [items[0]]);
-        assert_eq!(backlog.availability(at(1000), 0), after(1000));
-    }
-
-    /// Regression test for CURATOR-115 and CURATOR-116. The test moves the wall clock forward and
-    /// then back.
-    #[test]
-    fn curator_116_clock_change_is_noticed_within_one_second() {
-        let hour = 3_600_000;
-        let item = format!("queue-|{hour:08X}|0000000000");
-        let mut backlog = listed(Kind::Delay, &[&item]);
-        let at = |wall_ms, monotonic| Now {
-            wall_ms,
-            monotonic: Duration::from_secs(monotonic),
-        };
-        assert_eq!(backlog.reserve(1, at(0, 0), 0), []);
-        assert_eq!(backlog.availability(at(0, 0), 0), after(1000));
-        let found = backlog.reserve(1, at(hour, 1), 0);
-        assert_eq!(key_names(&found), [&*item]);
-        // After the clock jumps back, the released item is no longer due.
-        backlog.on_released(found[0].key.clone(), None, at(5, 2));
-        assert_eq!(backlog.reserve(1, at(5, 2), 0), []);
-    }
-
-    #[test]
-    fn random_offset_never_skips_higher_priority_item() {
-        let mut items = vec!["queue-1000000010000000099".to_owned()];
-        items.extend((0..50).map(|number| format!("queue-100000002{number:010}")));
-        let mut backlog = listed(Kind::Priority, &items);
-        backlog.spread = MAX_SPREAD;
-        assert_eq!(key_names(&backlog.reserve(1, at(0), 17)), [&*items[0]]);
-        assert_eq!(key_names(&backlog.reserve(1, at(0), 17)), [&*items[18]]);
-    }
-
-    /// Simulates many consumers that compete for the same items without coordinating. Checks that
-    /// each item is claimed by exactly one consumer, and that few claim attempts fail.
-    #[test]
-    fn many_consumers_claim_each_item_once_with_few_conflicts() {
-        const ITEMS: usize = 5_000;
-        for prefetch in [1, 16] {
-            let all = keys(0..ITEMS);
-            let mut consumers: Vec<_> = (0..8).map(|_| Backlog::new(Kind::Plain)).collect();
-            for consumer in &mut consumers {
-                consumer.on_listed(all.clone());
-            }
-            let (mut claims, mut done, mut conflicts) = (BTreeSet::new(), 0, 0);
-            let mut random = 1_usize;
-            while done < ITEMS {
-                // All consumers choose their items before any of them sees the result of another's
-                // claim.
-                let attempts = consumers.iter_mut().map(|consumer| {
-                    random = random
-                        .wrapping_mul(6_364_136_223_846_793_005)
-                        .wrapping_add(1);
-                    consumer.reserve(prefetch, at(0), random >> 33)
-                });
-                let attempts: Vec<_> = attempts.collect();
-                for (consumer, keys) in consumers.iter_mut().zip(attempts) {
-                    let mut contended = 0;
-                    for Candidate { key, .. } in keys {
-                        if !claims.insert(key.clone()) {
-                            contended += 1;
-                            consumer.on_held(key);
-                        }
-                    }
-                    conflicts += contended;
-                    consumer.on_batch_done(contended, 0);
-                }
-                // Acknowledge the claimed items and notify every consumer.
-                done += claims.len();
-                for key in std::mem::take(&mut claims) {
-                    for consumer in &mut consumers {
-                        consumer.remove(&key);
-                    }
-                }
-            }
-            assert_eq!(done, ITEMS);
-            assert!(
-                conflicts < ITEMS / 2,
-                "too many claim conflicts: {conflicts} with a prefetch of {prefetch}"
-            );
-        }
-    }
-}
+mod model;

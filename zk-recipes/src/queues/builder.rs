@@ -15,6 +15,7 @@ use super::names::Kind;
 use super::put::Shared;
 use super::store::{ItemStore, Options};
 use crate::error::{Error, ErrorKind};
+use crate::kit::cache::children::child_path;
 use crate::kit::commit_marker::CommitMarkers;
 use crate::kit::session::client_views::with_unlimited_retry;
 
@@ -131,6 +132,9 @@ impl<Q: RawQueue> QueueBuilder<Q> {
     /// a price: other consumers cannot take the prefetched items, and a new item with a higher
     /// priority may wait for them. Items that are not requested within one second are released.
     /// At-most-once consumers never prefetch, because a crash would lose the items.
+    ///
+    /// A crash counts as a failed [attempt](super::Delivery::attempt) for the prefetched items too.
+    /// An item that has failed is never prefetched, so this happens to each item at most once.
     #[doc(alias("prefetch_count", "minItemsBeforeRefresh"))]
     pub fn prefetch(mut self, items: usize) -> Self {
         self.options.prefetch = items;
@@ -164,19 +168,17 @@ impl<Q: RawQueue> QueueBuilder<Q> {
     /// # Errors
     ///
     /// * [`BadPath`](ErrorKind::BadPath) if a path is malformed.
-    /// * [`InvalidArgument`](ErrorKind::InvalidArgument) if the queue path, lock path and
-    ///   dead-letter path are not all different, if the delivery limit is zero, or if the initial
-    ///   backoff exceeds the maximum.
+    /// * [`InvalidArgument`](ErrorKind::InvalidArgument) if one path is at or below the queue path
+    ///   or the dead-letter path, where it would count as an item. A queue can therefore not be at
+    ///   `/`. Also if the delivery limit is zero, or one with a prefetch, or if the initial backoff
+    ///   exceeds the maximum.
     pub fn build(self) -> Result<Q, Error> {
         let parse_path = |path: String| {
             let path = ZPathBuf::new(&path).map_err(|error| (path, error));
             path.map_err(|(path, error)| Error::new(path, ErrorKind::BadPath(error)))
         };
         let path_or_sibling = |given: Option<String>, suffix: &str| {
-            parse_path(given.unwrap_or_else(|| match &*self.path {
-                "/" => format!("/{}", &suffix[1..]),
-                path => format!("{path}{suffix}"),
-            }))
+            parse_path(given.unwrap_or_else(|| format!("{}{suffix}", self.path)))
         };
         // Validate the queue path first, so that an error names the path that the caller passed
         // rather than a default derived from it.
@@ -188,19 +190,27 @@ impl<Q: RawQueue> QueueBuilder<Q> {
         let lock_path = path_or_sibling(self.lock_path, "-locks")?;
         let marker_path = path_or_sibling(marker_path, "-commits")?;
         let dead_letter_path = path_or_sibling(self.dead_letter_path, "-aside")?;
-        // If two paths were equal, an item and its claim could be the same node, or an item could
-        // be dead-lettered in an endless loop.
+        // Otherwise, an item and its claim could be the same node, an item could be dead-lettered
+        // in an endless loop, or a path could count as an item.
+        let overlaps = |inner: &ZPathBuf, queue: &ZPathBuf| {
+            inner == queue || inner.as_str().starts_with(&child_path(queue.as_path(), ""))
+        };
         let redelivery = self.options.redelivery;
-        let problem =
-            if path == lock_path || path == dead_letter_path || lock_path == dead_letter_path {
-                Some("the queue path, lock path and dead-letter path must all be different")
-            } else if redelivery.max_deliveries == Some(0) {
-                Some("max_deliveries must be at least 1")
-            } else if redelivery.initial_backoff > redelivery.max_backoff {
-                Some("the initial redelivery backoff must not exceed the maximum")
-            } else {
-                None
-            };
+        let problem = if overlaps(&lock_path, &path) || overlaps(&dead_letter_path, &path) {
+            Some("the lock path and the dead-letter path must be outside the queue path")
+        } else if overlaps(&lock_path, &dead_letter_path) || overlaps(&path, &dead_letter_path) {
+            Some("the queue path and the lock path must be outside the dead-letter path")
+        } else if redelivery.max_deliveries == Some(0) {
+            Some("max_deliveries must be at least 1")
+        } else if redelivery.max_deliveries == Some(1) && self.options.prefetch > 0 {
+            Some(
+                "with a prefetch, max_deliveries must be at least 2, because a crash counts as an attempt for prefetched items",
+            )
+        } else if redelivery.initial_backoff > redelivery.max_backoff {
+            Some("the initial redelivery backoff must not exceed the maximum")
+        } else {
+            None
+        };
         if let Some(problem) = problem {
             return Err(Error::new(self.path, ErrorKind::InvalidArgument(problem)));
         }

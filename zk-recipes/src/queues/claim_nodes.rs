@@ -18,12 +18,12 @@
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use zk_client::protected::random_id;
-use zk_client::{Client, CreateMode, ErrorCode, Multi, MultiError, Outcome};
+use zk_client::{Client, CreateMode, ErrorCode, Multi, Outcome};
 use zk_proto::{ZPath, ZPathBuf, Zxid};
 
 use crate::kit::cache::children::child_path;
-use crate::kit::commit_marker::{CommitProof, commit};
 use crate::kit::node::ANY_VERSION;
 use crate::kit::session::connection::ConnectionMonitor;
 
@@ -62,45 +62,23 @@ impl ClaimNodes {
         }
     }
 
-    /// Creates the claim's nodes and returns their czxid, or `None` if another consumer has claimed
-    /// the item.
-    ///
-    /// `stale` contains the names of any [token nodes](Self::stale_owner) left by a previous owner
-    /// of the claim. `client` must be bound to a session.
-    pub(super) async fn create(
+    /// Adds operations to `multi` that create the claim's nodes, replacing the `stale` ones.
+    pub(super) fn add_create_ops(
         &self,
-        client: &Client,
-        stale: Option<&[String]>,
-    ) -> Result<Option<Zxid>, CreateError> {
-        let data = client.default_data();
-        let write = |multi: &mut Multi<'_>| {
-            multi.create(&self.claim, &data).mode(CreateMode::Ephemeral);
-            multi.set_data(&self.claim, &data);
-            if let Some(tokens) = stale {
-                for token in tokens {
-                    multi.delete(child_path(self.owner.as_path(), token));
-                }
-                multi.delete(&self.owner);
+        multi: &mut Multi<'_>,
+        data: &Bytes,
+        stale: Option<&StaleOwner>,
+    ) {
+        multi.create(&self.claim, data).mode(CreateMode::Ephemeral);
+        multi.set_data(&self.claim, data);
+        if let Some(stale) = stale {
+            for token in &stale.tokens {
+                multi.delete(child_path(self.owner.as_path(), token));
             }
-            multi.create(&self.owner, "");
-            multi.create(&self.token, "").mode(CreateMode::Ephemeral);
-        };
-        match commit(client, write, CommitProof::Version(&self.token, None)).await {
-            Ok(Some(zxid)) => Ok(Some(zxid)),
-            Ok(None) => {
-                let token = client.exists(&self.token).send().await;
-                Ok(token.map_err(CreateError::Failed)?.map(|stat| stat.czxid))
-            }
-            Err(failed) => match (failed.failed_index(), failed.code()) {
-                (Some(0), Some(ErrorCode::NODE_EXISTS)) => Ok(None),
-                (Some(0), Some(ErrorCode::NO_NODE)) => Err(CreateError::NoLockPath),
-                (Some(2..), Some(ErrorCode::NO_AUTH)) if stale.is_some() => {
-                    Err(CreateError::ProtectedOwner)
-                }
-                (Some(2..), _) if is_conflict(&failed) => Err(CreateError::StaleOwner),
-                _ => Err(CreateError::Failed(failed.into())),
-            },
+            multi.delete(&self.owner);
         }
+        multi.create(&self.owner, "");
+        multi.create(&self.token, "").mode(CreateMode::Ephemeral);
     }
 
     /// Reads the nodes left by a previous owner of the claim. Returns `None` if there are none.
@@ -207,7 +185,7 @@ impl Existing {
 /// The nodes left by a consumer that lost its claim.
 #[derive(Debug, Default)]
 pub(super) struct StaleOwner {
-    pub(super) tokens: Vec<String>,
+    tokens: Vec<String>,
     /// When the claim was created, or `None` if this client may not read the nodes.
     pub(super) czxid: Option<Zxid>,
 }
@@ -220,22 +198,4 @@ pub(super) fn abandoned_owners(names: &[String]) -> Vec<(&str, &str)> {
         .iter()
         .filter_map(|name| Some((*name, name.strip_prefix(OWNER_PREFIX)?)));
     owners.filter(|(_, item)| !names.contains(item)).collect()
-}
-
-/// The reason why a claim could not be created.
-pub(super) enum CreateError {
-    NoLockPath,
-    /// A previous owner of the claim left nodes behind that must be deleted first. Also returned if
-    /// those nodes changed after they were listed.
-    StaleOwner,
-    /// The previous owner's ACL protects its token, which exists until that owner's session ends.
-    ProtectedOwner,
-    Failed(zk_client::Error),
-}
-
-fn is_conflict(failed: &MultiError) -> bool {
-    matches!(
-        failed.code(),
-        Some(ErrorCode::NODE_EXISTS | ErrorCode::NO_NODE | ErrorCode::NOT_EMPTY)
-    )
 }

@@ -1,37 +1,36 @@
 //! [`QueueConsumer`] and the background task that claims items for it.
 //!
-//! The task passes claimed items to the consumer through a [`PrefetchBuffer`].
-//! [`backlog`](super::backlog) decides which items to claim. The task wakes up when the caller
-//! requests an item, a watch event arrives, a claim is released or a timer fires.
+//! The task performs the steps that [`backlog`](super::backlog) chooses, one at a time, and passes
+//! claimed items to the consumer through a [`PrefetchBuffer`].
 
 use std::fmt;
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
-use tokio::sync::{mpsc, watch};
-use tokio::task::{JoinError, JoinSet, coop};
-use zk_client::{ErrorCode, EventKind, WatchedEvent};
-use zk_proto::SessionId;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::coop;
+use zk_client::{ErrorCode, EventKind, NodeData, WatchedEvent};
+use zk_proto::{ZPath, ZPathBuf};
 
-use super::backlog::{Availability, Backlog, Candidate, Now};
-use super::claim::{ClaimRelease, ClaimResult, Claimer};
+use super::backlog::{Attempt, Backlog, IDLE_TIMEOUT, ItemNode, Now, Step};
+use super::claim::{Claim, ClaimError, Claimer, TakeResult, in_doubt_error, take_item};
 use super::claim_nodes::abandoned_owners;
 use super::delivery::Delivery;
 use super::names::ItemKey;
 use super::prefetch_buffer::{PrefetchBuffer, TaskExitGuard};
-use super::redelivery::{Backoff, wall_ms};
-use super::reorder::ReorderBuffer;
+use super::redelivery::{Backoff, History, wall_ms};
 use super::serializer::{Deserializer, QueueSerializer, deserializer};
-use super::store::{ItemStore, Listing, list_children};
-use crate::error::Error;
-use crate::kit::cache::children::child_path;
+use super::store::{ItemStore, is_no_auth, list_children};
+use crate::error::{Error, ErrorKind, QueueError};
+use crate::kit::cache::children::{child_path, is_unreadable};
 use crate::kit::cache::persistent_watch::{ManagedWatch, WatchScope};
 use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::backoff;
-use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
+use crate::kit::session::connection::ConnectionMonitor;
 use crate::kit::session::quarantine::{self, is_quarantined};
 use crate::operation::Operation;
 
@@ -84,7 +83,7 @@ impl<T> Source<T> {
 /// * [`TakeOutcomeUnknown`](crate::QueueError::TakeOutcomeUnknown) if an item may or may not have
 ///   been taken.
 /// * [`Request`](crate::ErrorKind::Request) if an item cannot be read, for example because of its
-///   ACL or size.
+///   ACL or size. The consumer reports this once, and tries the item again every 10 seconds.
 ///
 /// If the server rejects a request that the consumer depends on, the stream yields the error and
 /// retries with backoff. A [`PoisonRequest`](zk_client::ErrorKind::PoisonRequest) is retried too,
@@ -99,10 +98,11 @@ impl<T> Source<T> {
 /// [prefetch](super::QueueBuilder::prefetch). If the request is canceled, an item that was already
 /// claimed for it is kept for one second and then released.
 ///
-/// A single consumer receives items in queue order. When several consumers compete for the same
-/// queue, each starts at a small random offset so that they do not all race for the first item. The
-/// offset never skips a higher-priority item. An idle consumer that is new, or lost its last race,
-/// waits for up to 50 ms before it reacts to a new item.
+/// A single consumer receives items in queue order. Competing consumers skip a few items so that
+/// they do not all race for the first, and an item is overtaken by about one item per consumer (or
+/// one batch, with a prefetch). No item is skipped for one with a lower priority. An idle consumer
+/// that is new, or lost its last race, pauses before it reacts to a new item: for up to 64 ms on a
+/// fast network, and up to a second on a slow one.
 ///
 /// # Cancellation
 ///
@@ -119,49 +119,41 @@ pub struct QueueConsumer<T = Bytes> {
     pub(super) buffer: Arc<PrefetchBuffer<T>>,
     pub(super) store: Arc<ItemStore>,
     pending_releases: watch::Sender<()>,
+    /// Tells the task when the consumer is dropped.
+    _alive: oneshot::Sender<()>,
 }
 
 impl<T: Send + 'static> QueueConsumer<T> {
     pub(super) fn start(source: Source<T>, at_most_once: bool) -> Self {
-        let Source {
-            store,
-            deserializer,
-        } = source;
-        // A deleted but undelivered item is lost if the process exits, so never prefetch those.
-        let prefetch = if at_most_once {
-            0
-        } else {
-            store.options.prefetch
-        };
-        let buffer = Arc::new(PrefetchBuffer::new(prefetch));
-        let (release_tx, release_rx) = mpsc::unbounded_channel();
-        let pending_releases = watch::Sender::new(());
-        let claimer = Claimer {
-            store: Arc::clone(&store),
-            connection: ConnectionMonitor::new(&store.client),
-            release_tx,
-            pending_releases: pending_releases.clone(),
-        };
-        let scope = WatchScope::recursive(store.path.clone());
+        let (store, buffer) = (source.store, Arc::new(PrefetchBuffer::new()));
+        let (released_tx, released_rx) = mpsc::unbounded_channel();
+        let (pending_releases, (alive, dropped)) = (watch::Sender::new(()), oneshot::channel());
+        let prefetch = store.options.prefetch;
         let task = ConsumerTask {
-            backlog: Backlog::new(store.kind),
-            watch: ManagedWatch::new(store.client.clone(), scope),
-            claim_watches: JoinSet::new(),
+            backlog: Backlog::new(store.kind, at_most_once, prefetch, fastrand::u64(..)),
+            item_watch: None,
+            claim_watch: None,
+            store: Arc::clone(&store),
             buffer: Arc::clone(&buffer),
-            deserializer,
-            claimer,
-            release_rx,
+            deserializer: source.deserializer,
+            claimer: Arc::new(Claimer {
+                store: Arc::clone(&store),
+                connection: ConnectionMonitor::new(&store.client),
+                runtime: tokio::runtime::Handle::current(),
+                released_tx,
+                pending_releases: pending_releases.clone(),
+            }),
+            released_rx,
             at_most_once,
-            needs_listing: false,
             has_warned: false,
             has_reported_wrong_kind: false,
         };
-        let exit_guard = TaskExitGuard(Arc::clone(&buffer));
-        tokio::spawn(task.run(exit_guard));
+        tokio::spawn(task.run(TaskExitGuard(Arc::clone(&buffer)), dropped));
         Self {
             buffer,
             store,
             pending_releases,
+            _alive: alive,
         }
     }
 
@@ -182,7 +174,7 @@ impl<T: Send + 'static> QueueConsumer<T> {
     /// or by [`close`](Self::close).
     pub async fn next(&mut self) -> Option<Result<Delivery<T>, Error>> {
         let _waiter = WaiterGuard(&self.buffer);
-        std::future::poll_fn(|cx| self.poll(cx)).await
+        poll_fn(|cx| self.poll(cx)).await
     }
 
     /// Stops the consumer and returns the items and errors that would otherwise be lost.
@@ -219,7 +211,7 @@ impl<T: Send + 'static> QueueConsumer<T> {
     /// Stops claiming items, and waits until the undelivered ones are released.
     pub(super) async fn stop(&self) {
         self.buffer.close();
-        std::future::poll_fn(|cx| self.buffer.poll_stopped(cx)).await;
+        poll_fn(|cx| self.buffer.poll_stopped(cx)).await;
         self.pending_releases.closed().await;
     }
 
@@ -257,7 +249,6 @@ impl<T> fmt::Debug for QueueConsumer<T> {
 
 impl<T> Drop for QueueConsumer<T> {
     fn drop(&mut self) {
-        self.buffer.state().is_dropped = true;
         self.buffer.close();
     }
 }
@@ -265,142 +256,135 @@ impl<T> Drop for QueueConsumer<T> {
 /// The background task that watches the queue and claims items for one consumer.
 struct ConsumerTask<T> {
     backlog: Backlog,
-    watch: ManagedWatch,
-    /// The watches on other consumers' claims. Each task returns the item whose claim changed.
-    claim_watches: JoinSet<ItemKey>,
+    item_watch: Option<ManagedWatch>,
+    claim_watch: Option<ManagedWatch>,
+    store: Arc<ItemStore>,
     buffer: Arc<PrefetchBuffer<T>>,
     deserializer: Deserializer<T>,
-    claimer: Claimer,
-    release_rx: mpsc::UnboundedReceiver<ClaimRelease>,
+    claimer: Arc<Claimer>,
+    released_rx: mpsc::UnboundedReceiver<(ItemKey, Option<Backoff>)>,
     at_most_once: bool,
-    /// Set when watch events may have been missed. Cleared once the queue's children have been
-    /// listed again.
-    needs_listing: bool,
     has_warned: bool,
     has_reported_wrong_kind: bool,
 }
 
 impl<T: Send + 'static> ConsumerTask<T> {
-    /// Runs the consumer's event loop, and then releases any remaining claims.
+    /// Runs the event loop, and cleans up after the consumer has been `dropped`.
     ///
     /// Dropping `exit_guard` wakes any pending `next` call, so the caller is notified even if this
     /// task is aborted.
-    async fn run(mut self, exit_guard: TaskExitGuard<T>) {
-        if let Err(error) = self.run_with_recovery().await
-            && !(matches!(error, AttemptError::Closed) && self.buffer.state().is_closed)
-        {
-            self.buffer
-                .push_error(Error::from_attempt(&self.claimer.store.path, error));
+    async fn run(mut self, exit_guard: TaskExitGuard<T>, dropped: oneshot::Receiver<()>) {
+        let error = self.run_with_recovery().await;
+        let (store, buffer) = (Arc::clone(&self.store), Arc::clone(&self.buffer));
+        if !(matches!(error, AttemptError::Closed) && buffer.state().is_closed) {
+            buffer.push_error(Error::from_attempt(&store.path, error));
         }
-        drop(exit_guard);
-        let Self {
-            mut claimer,
-            mut release_rx,
-            watch,
-            claim_watches,
-            buffer,
-            at_most_once,
-            ..
-        } = self;
-        drop((watch, claim_watches));
-        // After an error, the caller can still receive the items that are already buffered.
-        while !buffer.state().is_dropped {
-            let next_idle_check = release_idle(&buffer, at_most_once);
-            tokio::select! {
-                biased;
-                Some(release) = release_rx.recv() => {
-                    release_all(&claimer, release, &mut release_rx).await;
-                }
-                () = buffer.wake_task.notified() => {}
-                () = sleep(next_idle_check) => {}
-            }
+        if !self.at_most_once {
+            drop(buffer.drain());
         }
+        drop((self, exit_guard));
+        let _ = dropped.await;
         for error in buffer
             .take_errors()
             .into_iter()
-            .filter(|error| !error.is_closed())
+            .filter(|it| !it.is_closed())
         {
             let context = "queue consumer was dropped with an unreported error";
-            claimer.store.client.report_background_error(context, error);
+            store.client.report_background_error(context, error);
         }
         for delivery in buffer.drain() {
-            delivery.release_undelivered().await;
-        }
-        // Drop this task's sender. Each delivery holds a clone of the sender, so the loop below
-        // ends once the last delivery is dropped.
-        claimer.release_tx = mpsc::unbounded_channel().0;
-        while let Some(release) = release_rx.recv().await {
-            release_all(&claimer, release, &mut release_rx).await;
+            delivery.put_back().await;
         }
     }
 
-    /// Runs the event loop, and restarts it with backoff after the server refuses a request.
-    async fn run_with_recovery(&mut self) -> Result<(), AttemptError> {
-        let (store, mut backoff) = (Arc::clone(&self.claimer.store), backoff::Backoff::new());
+    /// Runs the event loop until a fatal error. Restarts it with backoff after a refused request.
+    async fn run_with_recovery(&mut self) -> AttemptError {
+        let mut backoff = backoff::Backoff::new();
         loop {
             let started = tokio::time::Instant::now();
-            match self.run_loop().await {
-                Err(AttemptError::Request(error)) if is_quarantined(&error) => {
-                    quarantine::report(&store.client, store.path.as_str(), error);
+            let Err(error) = self.run_loop().await;
+            match error {
+                AttemptError::Request(error) if is_quarantined(&error) => {
+                    quarantine::report(&self.store.client, self.store.path.as_str(), error);
                 }
-                // One unread error is enough, and keeps the buffer bounded.
-                Err(AttemptError::Request(error))
+                AttemptError::Request(error)
                     if error
                         .code()
-                        .is_some_and(|code| code != ErrorCode::UNIMPLEMENTED) =>
+                        .is_some_and(|it| it != ErrorCode::UNIMPLEMENTED) =>
                 {
+                    // One unread error is enough, and keeps the buffer bounded.
                     if self.buffer.state().errors.is_empty() {
-                        self.buffer.push_error(store.request_error(error));
+                        self.buffer.push_error(self.request_error(error));
                     }
                 }
-                result => return result,
+                error => return error,
             }
+            (self.item_watch, self.claim_watch) = (None, None);
+            self.backlog.on_gap();
             self.buffer.set_has_candidates(false);
+            self.buffer.release_unused();
             if started.elapsed() > backoff::MAX_DELAY {
                 backoff.reset();
             }
-            let pause = quarantine::pause(&store.client, backoff.next_delay());
-            self.buffer.unless_closed(pause).await?;
-            let scope = WatchScope::recursive(store.path.clone());
-            self.watch = ManagedWatch::new(store.client.clone(), scope);
+            let pause = quarantine::pause(&self.store.client, backoff.next_delay());
+            if let Err(closed) = self.buffer.unless_closed(pause).await {
+                return closed;
+            }
         }
     }
 
-    async fn run_loop(&mut self) -> Result<(), AttemptError> {
-        let buffer = Arc::clone(&self.buffer);
+    /// Names the lock path if that is what refused the request.
+    fn request_error(&self, error: zk_client::Error) -> Error {
+        let (locks, path) = (
+            self.store.lock_path.as_path(),
+            error.path().unwrap_or_default(),
+        );
+        match path == locks.as_str() || child_name(locks, path).is_some() {
+            true => Error::from_client(locks, error),
+            false => self.store.request_error(error),
+        }
+    }
+
+    async fn run_loop(&mut self) -> Result<std::convert::Infallible, AttemptError> {
+        self.item_watch = Some(self.watch(&self.store.path).await?);
         loop {
-            self.handle_pending().await?;
-            if buffer.state().is_closed {
-                return Ok(());
+            while self.drain_events()? == MAX_BATCH_EVENTS {
+                tokio::task::yield_now().await;
             }
-            if self.needs_listing {
-                self.list_items().await?;
-                continue;
+            if self.buffer.state().is_closed {
+                return Err(AttemptError::Closed);
             }
-            let (now, random) = (self.now(), fastrand::u32(..) as usize);
-            let availability = self.backlog.availability(now, random);
-            buffer.set_has_candidates(availability == Availability::Now);
-            let wanted = buffer.state().demand(now.monotonic);
-            let next_available = match availability {
-                Availability::Now if wanted > 0 => {
-                    let candidates = self.backlog.reserve(wanted, now, random);
-                    self.claim(candidates).await?;
-                    continue;
+            let step = self.backlog.next(self.now(), self.buffer.demand());
+            self.buffer
+                .set_has_candidates(self.backlog.has_candidates());
+            match step {
+                Step::ListItems => self.list_items().await?,
+                Step::ListClaims => {
+                    let names = self
+                        .buffer
+                        .unless_closed(list_claims(&self.store))
+                        .await??;
+                    self.on_claims(names.as_deref());
                 }
-                Availability::After(wait) => Some(wait),
-                Availability::Now | Availability::Never => None,
-            };
-            let next_idle_check = release_idle(&buffer, self.at_most_once);
-            let wait = next_available.into_iter().chain(next_idle_check).min();
-            tokio::select! {
-                biased;
-                () = buffer.wake_task.notified() => {}
-                event = std::future::poll_fn(|cx| self.watch.poll_next(cx)) => {
-                    self.on_event(event.ok_or(AttemptError::Closed)??);
+                Step::WatchClaims(true) => {
+                    self.claim_watch = Some(self.watch(&self.store.lock_path).await?);
                 }
-                Some(release) = self.release_rx.recv() => self.release_claims(release).await,
-                Some(changed) = self.claim_watches.join_next() => self.on_claim_changed(changed),
-                () = sleep(wait) => {}
+                Step::WatchClaims(false) => self.claim_watch = None,
+                Step::Read(keys) => self.read(keys).await?,
+                Step::Claim { mut nodes, .. } if self.at_most_once => {
+                    self.take(nodes.remove(0)).await?;
+                }
+                Step::Claim { nodes, may_recover } => self.claim(nodes, may_recover).await?,
+                Step::ReleaseBuffered => self.buffer.release_unused(),
+                Step::Wait(limit) => {
+                    let buffer = Arc::clone(&self.buffer);
+                    tokio::select! {
+                        biased;
+                        () = buffer.wake_task.notified() => {}
+                        handled = poll_fn(|cx| self.poll_event(cx)) => handled?,
+                        () = tokio::time::sleep(limit.unwrap_or(Duration::MAX)), if limit.is_some() => {}
+                    }
+                }
             }
         }
     }
@@ -412,59 +396,73 @@ impl<T: Send + 'static> ConsumerTask<T> {
         }
     }
 
-    /// Handles the releases and watch events that have already arrived.
-    async fn handle_pending(&mut self) -> Result<(), AttemptError> {
-        if let Ok(release) = self.release_rx.try_recv() {
-            self.release_claims(release).await;
-        }
-        while let Some(changed) = self.claim_watches.try_join_next() {
-            self.on_claim_changed(changed);
-        }
-        // An ack deletes the item before its claim. Handling the item's events last keeps this
-        // consumer from trying to claim it again.
-        while self.drain_events()? == MAX_BATCH_EVENTS {
-            tokio::task::yield_now().await;
-        }
-        Ok(())
+    fn watch(
+        &self,
+        path: &ZPathBuf,
+    ) -> impl Future<Output = Result<ManagedWatch, AttemptError>> + use<T> {
+        let scope = WatchScope::recursive(path.clone());
+        let start = ManagedWatch::start(self.store.client.clone(), scope);
+        let buffer = Arc::clone(&self.buffer);
+        async move { buffer.unless_closed(start).await? }
     }
 
-    /// Handles up to [`MAX_BATCH_EVENTS`] buffered events, and returns their number.
+    /// Handles up to [`MAX_BATCH_EVENTS`] events that have arrived, and returns their number.
     fn drain_events(&mut self) -> Result<usize, AttemptError> {
         for count in 0..MAX_BATCH_EVENTS {
             // An exhausted cooperative budget must not hide buffered events.
-            let next = std::future::poll_fn(|cx| self.watch.poll_next(cx));
-            let Some(event) = coop::unconstrained(next).now_or_never() else {
-                return Ok(count);
-            };
-            self.on_event(event.ok_or(AttemptError::Closed)??);
+            match coop::unconstrained(poll_fn(|cx| self.poll_event(cx))).now_or_never() {
+                Some(handled) => handled?,
+                None => return Ok(count),
+            }
         }
         Ok(MAX_BATCH_EVENTS)
     }
 
-    fn on_event(&mut self, event: WatchedEvent) {
-        if event.kind == EventKind::Gap {
-            self.needs_listing = true;
-            return;
+    /// Handles one event. An ack deletes the item before its claim, so handling the item's events
+    /// last keeps this consumer from trying to claim it again.
+    fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
+        if let Poll::Ready(Some((key, backoff))) = self.released_rx.poll_recv(cx) {
+            self.backlog.on_released(key, backoff, self.now());
+            return Poll::Ready(Ok(()));
         }
-        let store = &self.claimer.store;
-        let name = event
-            .path
-            .as_str()
-            .strip_prefix(&child_path(store.path(), ""));
-        let Some(name) = name.filter(|name| !name.contains('/')) else {
-            return;
-        };
-        match (event.kind, store.kind.parse_key(name)) {
-            (EventKind::Created, Some(key)) => self.backlog.on_added(key),
-            (EventKind::Created, None) => self.report_wrong_kind(store.wrong_kind(name)),
-            (EventKind::Deleted, Some(key)) => self.backlog.remove(&key),
-            _ => {}
+        for is_claim in [true, false] {
+            let watch = if is_claim {
+                &mut self.claim_watch
+            } else {
+                &mut self.item_watch
+            };
+            if let Some(Poll::Ready(event)) = watch.as_mut().map(|watch| watch.poll_next(cx)) {
+                self.on_event(&event.ok_or(AttemptError::Closed)??, is_claim);
+                return Poll::Ready(Ok(()));
+            }
         }
+        Poll::Pending
     }
 
-    fn on_claim_changed(&mut self, joined: Result<ItemKey, JoinError>) {
-        if let Some(key) = join_output(joined) {
-            self.backlog.on_claim_changed(key);
+    fn on_event(&mut self, event: &WatchedEvent, is_claim: bool) {
+        let exists = match event.kind {
+            EventKind::Created => true,
+            EventKind::Deleted => false,
+            EventKind::Gap => {
+                self.claim_watch = None;
+                return self.backlog.on_gap();
+            }
+            _ => return,
+        };
+        let parent = if is_claim {
+            &self.store.lock_path
+        } else {
+            &self.store.path
+        };
+        let Some(name) = child_name(parent.as_path(), event.path.as_str()) else {
+            return;
+        };
+        match self.store.kind.parse_key(name) {
+            Some(key) if is_claim => self.backlog.on_claim_event(key, exists),
+            Some(key) if exists => self.backlog.add(key),
+            Some(key) => self.backlog.remove(&key),
+            None if exists && !is_claim => self.report_wrong_kind(self.store.wrong_kind(name)),
+            None => {}
         }
     }
 
@@ -476,24 +474,42 @@ impl<T: Send + 'static> ConsumerTask<T> {
         }
     }
 
-    async fn release_claims(&mut self, first: ClaimRelease) {
-        let released = release_all(&self.claimer, first, &mut self.release_rx).await;
-        let now = self.now();
-        for (key, backoff) in released {
-            self.backlog.on_released(key, backoff, now);
-        }
+    fn on_claims(&mut self, names: Option<&[String]>) {
+        let parse = |name: &String| self.store.kind.parse_key(name);
+        let keys = names.map(|names| names.iter().filter_map(parse).collect());
+        self.backlog.on_claims(keys, self.now());
     }
 
+    /// Lists the queue, and deletes what crashed consumers left behind for items that are gone.
     async fn list_items(&mut self) -> Result<(), AttemptError> {
-        let store = &self.claimer.store;
-        let listing = if self.at_most_once {
-            self.buffer.unless_closed(store.list()).await??
-        } else {
-            self.buffer
-                .unless_closed(list_and_clean_up(store))
-                .await??
-        };
-        self.needs_listing = false;
+        let (store, buffer) = (Arc::clone(&self.store), Arc::clone(&self.buffer));
+        let list_claims = (!self.at_most_once).then(|| list_claims(&store));
+        let list_claims = futures_util::future::OptionFuture::from(list_claims);
+        // Sync, because a lagging server lists claims that are gone, which would make a sole
+        // consumer skip items. List the claims first, so that an item that is missing afterward is
+        // gone for good.
+        let sync = store.client.sync(store.path());
+        let list = async { tokio::join!(biased; sync, list_claims, store.list()) };
+        let (synced, claims, listing) = buffer.unless_closed(list).await?;
+        if let Err(error) = synced {
+            // A read-only server rejects the sync, but nothing can be claimed there either.
+            tracing::debug!(%error, "failed to sync before listing a queue");
+        }
+        let (claims, listing) = (claims.transpose()?.flatten(), listing?);
+        // The next claim normally deletes these, but Curator or an operator may remove the item.
+        for (owner, item) in abandoned_owners(claims.as_deref().unwrap_or_default()) {
+            let delete = store
+                .client
+                .delete(child_path(store.lock_path.as_path(), owner));
+            if store
+                .kind
+                .parse_key(item)
+                .is_some_and(|key| !listing.keys.contains(&key))
+                && let Err(error) = buffer.unless_closed(delete.send()).await?
+            {
+                tracing::debug!(%error, "failed to clean up a queue's lock path");
+            }
+        }
         if let Some(child) = listing.stray
             && !std::mem::replace(&mut self.has_warned, true)
         {
@@ -504,229 +520,187 @@ impl<T: Send + 'static> ConsumerTask<T> {
             );
         }
         self.report_wrong_kind(listing.wrong_kind);
-        self.backlog.on_listed(listing.keys);
+        self.backlog.on_items(listing.keys, self.now());
+        self.on_claims(claims.as_deref());
         Ok(())
     }
 
-    /// Returns a future that tries to claim `candidate` and deserializes its items.
-    fn attempt(
-        &self,
-        candidate: Candidate,
-        session: SessionId,
-    ) -> impl Future<Output = Attempt<T>> + use<T> {
-        let (claimer, at_most_once) = (self.claimer.clone(), self.at_most_once);
-        let (buffer, deserializer) = (Arc::clone(&self.buffer), Arc::clone(&self.deserializer));
-        async move {
-            let mut result = if at_most_once {
-                claimer.take(&candidate, &buffer).await
-            } else {
-                claimer.claim(&candidate, session).await
-            };
-            let claimed = match &mut result {
-                Ok(ClaimResult::Claimed(deliveries)) => std::mem::take(deliveries),
-                _ => Vec::new(),
-            };
-            let mut deliveries = Vec::new();
-            for delivery in claimed {
-                match delivery.deserialize(&deserializer).await {
-                    Ok(Ok(delivery)) => deliveries.push(delivery),
-                    Ok(Err(error)) => {
-                        buffer.push_error(error);
-                        // If the item could not be dead-lettered, skip it instead of spinning.
-                        result = Ok(ClaimResult::Invalid(Vec::new()));
-                    }
-                    Err(error) => {
-                        deliveries.clear();
-                        result = Err(error);
-                        break;
-                    }
+    async fn read(&mut self, keys: Vec<ItemKey>) -> Result<(), AttemptError> {
+        let reads = self
+            .buffer
+            .unless_closed(read_items(&self.store, &keys))
+            .await?;
+        let now = self.now();
+        for (key, read) in keys.into_iter().zip(reads) {
+            match read {
+                Ok(NodeData { data, stat, .. }) => {
+                    // Copy the data so that it does not keep the whole receive buffer alive.
+                    let data = Bytes::copy_from_slice(&data);
+                    let history = self.store.decode(data.clone()).map(|it| it.history);
+                    let history = history.unwrap_or_default();
+                    self.backlog.on_read(
+                        ItemNode {
+                            key,
+                            data,
+                            stat,
+                            history,
+                        },
+                        now,
+                    );
                 }
+                Err(error) if error.is_no_node() => self.backlog.remove(&key),
+                Err(error) if is_unreadable(&error) || is_quarantined(&error) => {
+                    let error = Error::from_client(self.store.item_path(&key), error);
+                    self.skip(key, error);
+                }
+                Err(error) => return Err(error.into()),
             }
-            Attempt {
-                key: candidate.key,
-                result,
-                deliveries,
-            }
+        }
+        Ok(())
+    }
+
+    /// Withholds an item that the server refuses, and yields `error` the first time.
+    fn skip(&mut self, key: ItemKey, error: Error) {
+        if self.backlog.on_refused(key, backoff::MAX_DELAY, self.now()) {
+            self.buffer.push_error(error);
         }
     }
 
-    async fn claim(&mut self, candidates: Vec<Candidate>) -> Result<(), AttemptError> {
+    async fn claim(&mut self, nodes: Vec<ItemNode>, may_recover: bool) -> Result<(), AttemptError> {
         let mut connection = self.claimer.connection.clone();
         let connected = self
             .buffer
             .unless_closed(connection.wait_connected())
             .await?;
-        let ConnectionState::Connected(session) = connected else {
-            return Err(AttemptError::Closed);
-        };
-        let keys: Vec<_> = candidates
-            .iter()
-            .map(|candidate| candidate.key.clone())
-            .collect();
-        let mut reorder = ReorderBuffer::new(&keys);
-        let attempts = candidates
-            .into_iter()
-            .map(|candidate| self.attempt(candidate, session));
-        let mut attempts: JoinSet<_> = attempts.collect();
-        let (mut contended, mut missed) = (0, 0);
-        let mut failure = None;
-        while let Some(attempt) = attempts.join_next().await {
-            let Attempt {
-                key,
-                result,
-                deliveries,
-            } = join_output(attempt).ok_or(AttemptError::Closed)?;
-            let is_claimed = !deliveries.is_empty();
-            let ready = reorder.complete(&key, deliveries);
-            if !ready.is_empty() {
-                self.buffer.push(ready);
+        let session = connected.session().ok_or(AttemptError::Closed)?;
+        let first = nodes[0].key.clone();
+        let claimed = self.claimer.claim(nodes, may_recover, session).await;
+        let now = self.now();
+        match claimed {
+            Ok(claims) => self.deliver(claims).await,
+            Err(ClaimError::Lost(attempt)) => self.backlog.on_attempt(attempt, now),
+            Err(ClaimError::Blocked) => _ = self.backlog.on_refused(first, IDLE_TIMEOUT, now),
+            Err(ClaimError::Failed(AttemptError::SessionEnded | AttemptError::NodeGone)) => {
+                self.backlog.on_attempt(Attempt::Changed(first), now);
             }
-            let now = self.now();
-            match result {
-                // The node stays reserved if only some of its items are invalid.
-                Ok(ClaimResult::Invalid(_)) if is_claimed => {}
-                Ok(ClaimResult::Claimed(_)) => {}
-                // The next attempt on this item finds the claim and watches it.
-                Ok(ClaimResult::Contended) => {
-                    contended += 1;
-                    self.backlog.on_released(key, None, now);
+            // Other items need different requests, so they can still be claimed.
+            Err(ClaimError::Failed(AttemptError::Request(error))) if is_quarantined(&error) => {
+                quarantine::report(&self.store.client, &self.store.item_path(&first), error);
+                self.backlog.on_refused(first, backoff::MAX_DELAY, now);
+            }
+            Err(ClaimError::Failed(error)) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Deletes an item from the queue and delivers it, unless the request for it was canceled.
+    async fn take(&mut self, node: ItemNode) -> Result<(), AttemptError> {
+        if !self.buffer.has_waiting_caller().await {
+            return Ok(());
+        }
+        let path = self.store.item_path(&node.key);
+        match take_item(&self.store, &path, node.stat.version).await? {
+            TakeResult::Taken => {
+                self.deliver(vec![Claim::new(&self.claimer, node, None)])
+                    .await;
+                return Ok(());
+            }
+            TakeResult::Gone => {}
+            TakeResult::InDoubt => {
+                let items = self.store.decode(node.data.clone()).map(|it| it.items);
+                for data in items.unwrap_or_else(|_| vec![node.data]) {
+                    self.buffer.push_error(in_doubt_error(&path, data));
                 }
-                Ok(ClaimResult::Held(changed)) => {
-                    contended += 1;
-                    self.backlog.on_held(key.clone());
-                    self.claim_watches.spawn(async move {
-                        changed.await;
-                        key
-                    });
-                }
-                Ok(ClaimResult::Blocked) => self.backlog.on_blocked(key, now),
-                Ok(ClaimResult::BackingOff(backoff)) => {
-                    missed += 1;
-                    self.backlog.on_released(key, Some(backoff), now);
-                }
-                Ok(ClaimResult::Gone) => {
-                    missed += 1;
-                    self.backlog.remove(&key);
-                }
-                Ok(ClaimResult::Invalid(errors)) => {
-                    self.backlog.remove(&key);
-                    for error in errors {
+            }
+        }
+        self.backlog
+            .on_attempt(Attempt::Changed(node.key), self.now());
+        Ok(())
+    }
+
+    /// Passes claimed items to the consumer. Dead-letters those that are invalid or have reached
+    /// the delivery limit.
+    async fn deliver(&mut self, claims: Vec<Arc<Claim>>) {
+        let keys = claims.iter().map(|claim| claim.key.clone()).collect();
+        self.backlog.on_attempt(Attempt::Won(keys), self.now());
+        let (store, mut deliveries) = (Arc::clone(&self.store), Vec::new());
+        for claim in claims {
+            let is_exhausted = store.options.redelivery.is_exhausted(claim.history);
+            for (index, data) in claim.items().await {
+                let reason = match claim.defect {
+                    Some(defect) => Some(defect.to_owned()),
+                    None if is_exhausted => None,
+                    None => match (self.deserializer)(&data) {
+                        Ok(item) => {
+                            deliveries.push(Delivery::new(&claim, index, data, item));
+                            continue;
+                        }
+                        Err(reason) => Some(reason),
+                    },
+                };
+                let encoded = store.encode(&data, History::default());
+                let data = if claim.defect.is_some() {
+                    data
+                } else {
+                    encoded
+                };
+                match (claim.dead_letter(index, data).await, reason) {
+                    (Ok(()), None) => claim.log_exhausted(),
+                    (Ok(()), Some(reason)) => {
+                        let node = claim.key.name.to_string();
+                        let kind = ErrorKind::Queue(QueueError::InvalidItem { node, reason });
+                        let error = Error::new(store.path.as_str(), kind);
+                        tracing::warn!(%error, "skipping invalid queue item");
                         self.buffer.push_error(error);
                     }
-                }
-                // Retry the item on the next request, or in the next session.
-                Ok(ClaimResult::NoWaiter) | Err(AttemptError::SessionEnded) => {
-                    self.backlog.on_released(key, None, now);
-                }
-                // Other items need different requests, so they can still be claimed.
-                Err(AttemptError::Request(error)) if is_quarantined(&error) => {
-                    let store = &self.claimer.store;
-                    quarantine::report(&store.client, &store.item_path(&key), error);
-                    self.backlog.defer(key, quarantine::RETRY_DELAY, now);
-                }
-                // Let the other attempts finish before failing. Abandoning an attempt could leak
-                // its claim until the session ends.
-                Err(error) => {
-                    self.backlog.on_released(key, None, now);
-                    failure = Some(error);
+                    // The node is still in the queue, or another consumer has moved it.
+                    (Err(error), _) if error.is_lost() => break,
+                    (Err(error), _) if self.at_most_once => self.buffer.push_error(error),
+                    (Err(error), _) => self.skip(claim.key.clone(), error),
                 }
             }
         }
-        self.backlog.on_batch_done(contended, missed);
-        failure.map_or(Ok(()), Err)
+        self.buffer.push(deliveries);
     }
 }
 
-/// A completed attempt to claim a node.
-struct Attempt<T> {
-    key: ItemKey,
-    result: Result<ClaimResult, AttemptError>,
-    deliveries: Vec<Delivery<T>>,
+/// Returns the last segment of `path` if it is a direct child of `parent`.
+fn child_name<'p>(parent: ZPath<'_>, path: &'p str) -> Option<&'p str> {
+    let (head, name) = path.rsplit_once('/')?;
+    (head == parent.as_str().trim_end_matches('/')).then_some(name)
 }
 
-/// Releases the claim `first` and all claims that are queued for release, and returns their items.
-///
-/// The requests are pipelined.
-async fn release_all(
-    claimer: &Claimer,
-    first: ClaimRelease,
-    queued: &mut mpsc::UnboundedReceiver<ClaimRelease>,
-) -> Vec<(ItemKey, Option<Backoff>)> {
-    let mut in_flight = JoinSet::new();
-    for release in std::iter::once(first).chain(std::iter::from_fn(|| queued.try_recv().ok())) {
-        let claimer = claimer.clone();
-        in_flight.spawn(async move {
-            let backoff = claimer.release(&release).await;
-            (release.key, backoff)
-        });
+/// Lists the lock path. Returns `None` if this client may not.
+async fn list_claims(store: &ItemStore) -> Result<Option<Vec<String>>, zk_client::Error> {
+    match list_children(&store.client, &store.lock_path).await {
+        Err(error) if is_no_auth(&error) => Ok(None),
+        result => result.map(|(names, _)| Some(names)),
     }
-    let mut released = Vec::new();
-    while let Some(joined) = in_flight.join_next().await {
-        released.extend(join_output(joined));
-    }
-    released
 }
 
-/// Lists the queue's items, and deletes what crashed consumers left behind for items that are gone.
-///
-/// The next claim on an item normally deletes these nodes, but Curator or an operator may remove
-/// the item first. A failed cleanup is harmless, and is retried by the next listing.
-async fn list_and_clean_up(store: &ItemStore) -> Result<Listing, zk_client::Error> {
-    let log = |error: &_| tracing::debug!(%error, "failed to clean up a queue's lock path");
-    // Sync, because a lagging server lists items that are gone. Failing to claim those looks like
-    // contention, which would make a sole consumer take items out of order. List the lock path
-    // before the queue, so that an item that is missing afterward is gone for good.
-    let (synced, locks, listing) = tokio::join!(
-        biased;
-        store.client.sync(store.path()),
-        list_children(&store.client, &store.lock_path),
-        store.list(),
-    );
-    if let Err(error) = synced {
-        // A read-only server rejects the sync, but nothing can be claimed there either.
-        tracing::debug!(%error, "failed to sync before listing a queue");
-    }
-    let (locks, listing) = (locks.inspect_err(log).unwrap_or_default(), listing?);
-    for (owner, item) in abandoned_owners(&locks) {
-        if store
-            .kind
-            .parse_key(item)
-            .is_some_and(|key| !listing.keys.contains(&key))
-        {
-            let owner = child_path(store.lock_path.as_path(), owner);
-            if let Err(error) = store.client.delete(owner).send().await {
-                log(&error);
-            }
+/// Reads the nodes of `keys` in one request. If that fails, reads only the first.
+async fn read_items(
+    store: &ItemStore,
+    keys: &[ItemKey],
+) -> Vec<Result<NodeData, zk_client::Error>> {
+    if keys.len() > 1 {
+        let mut multi = store.client.multi_read();
+        let reads: Vec<_> = keys
+            .iter()
+            .map(|key| multi.get_data(store.item_path(key)))
+            .collect();
+        if let Ok(results) = multi.commit().await {
+            return reads
+                .into_iter()
+                .map(|read| results.get(read).cloned())
+                .collect();
         }
     }
-    Ok(listing)
-}
-
-/// Releases prefetched items that the application has not requested in time. Returns how long to
-/// wait before checking again.
-fn release_idle<T>(buffer: &PrefetchBuffer<T>, at_most_once: bool) -> Option<Duration> {
-    // An at-most-once consumer keeps its buffered items. They have already been deleted from the
-    // queue, so putting them back would lose their position.
-    if at_most_once {
-        None
-    } else {
-        buffer.release_idle()
-    }
-}
-
-/// Sleeps for `duration`, or forever if it is `None`.
-async fn sleep(duration: Option<Duration>) {
-    match duration {
-        Some(duration) => tokio::time::sleep(duration).await,
-        None => std::future::pending().await,
-    }
-}
-
-/// Returns a task's output, or `None` if the runtime is shutting down. Propagates panics.
-pub(super) fn join_output<T>(result: Result<T, JoinError>) -> Option<T> {
-    match result.map_err(JoinError::try_into_panic) {
-        Ok(value) => Some(value),
-        Err(Ok(panic)) => std::panic::resume_unwind(panic),
-        Err(Err(_)) => None,
-    }
+    vec![
+        store
+            .client
+            .get_data(store.item_path(&keys[0]))
+            .send()
+            .await,
+    ]
 }

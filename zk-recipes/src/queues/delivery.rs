@@ -10,13 +10,10 @@ use tokio::task::JoinHandle;
 use tracing::{Instrument as _, Span};
 
 use super::claim::{Claim, REDELIVERY_HINT};
-use super::consumer::join_output;
 use super::names::ItemKey;
 use super::redelivery::{History, wall_ms};
-use super::serializer::Deserializer;
 use crate::error::{Error, ErrorKind};
 use crate::guard::{GuardWatcher, Owning};
-use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::background_result::BackgroundResult;
 use crate::operation::{Operation, WriteFlag};
 use crate::telemetry::{self, Activity};
@@ -89,52 +86,31 @@ enum Action {
     DeadLetter,
 }
 
-impl Delivery {
-    pub(super) fn new(claim: &Arc<Claim>, index: usize, data: Bytes) -> Self {
+impl<T> Delivery<T> {
+    pub(super) fn new(claim: &Arc<Claim>, index: usize, data: Bytes, item: T) -> Self {
         Self {
             claim: Arc::clone(claim),
             index,
-            item: data.clone(),
-            activity: None,
             data,
+            item,
+            activity: None,
         }
     }
 
-    /// Deserializes the item. If that fails, dead-letters it and returns the error to yield.
-    pub(super) async fn deserialize<T>(
-        self,
-        deserializer: &Deserializer<T>,
-    ) -> Result<Result<Delivery<T>, Error>, AttemptError> {
-        let Self {
-            claim, index, data, ..
-        } = self;
-        let reason = match deserializer(&data) {
-            Ok(item) => {
-                return Ok(Ok(Delivery {
-                    claim,
-                    index,
-                    data,
-                    item,
-                    activity: None,
-                }));
-            }
-            Err(reason) => reason,
-        };
-        let data = claim.claimer.store.encode(&data, History::default());
-        claim.reject(index, data, reason).await.map(Err)
-    }
-}
-
-impl<T> Delivery<T> {
     /// Returns the key used to sort deliveries. They are sorted first by the node's position in the
     /// queue, and then by the item's index within the node.
     pub(super) fn sort_key(&self) -> (ItemKey, usize) {
         (self.claim.key.clone(), self.index)
     }
 
-    /// Returns `true` if the item was claimed in a session that has since ended.
-    pub(super) fn has_session_ended(&self) -> bool {
-        self.claim.is_at_least_once() && self.claim.has_session_ended()
+    /// Returns `true` if another consumer may have claimed the item by now.
+    pub(super) fn is_lost(&self) -> bool {
+        self.claim.loss().is_some()
+    }
+
+    /// Returns `true` if the application is processing another item from the same node.
+    pub(super) fn is_node_in_use(&self) -> bool {
+        self.claim.unfinished.load(Ordering::Relaxed) > 0
     }
 
     pub(super) fn mark_delivered(&mut self) {
@@ -158,12 +134,8 @@ impl<T> Delivery<T> {
         }
     }
 
-    /// Releases an item that was never delivered. If the item was already deleted from the queue,
-    /// it is added back at the end of the queue.
-    pub(super) async fn release_undelivered(self) {
-        if !self.is_removed() {
-            return;
-        }
+    /// Adds an item that was removed and never delivered to the end of its queue.
+    pub(super) async fn put_back(self) {
         let Self {
             claim, index, data, ..
         } = self;
@@ -187,8 +159,8 @@ impl<T> Delivery<T> {
     /// Returns the number of this delivery attempt, starting at 1.
     ///
     /// An attempt fails if the delivery is requeued or dropped, or if the consumer's session ends
-    /// while it holds the claim. That includes claims on prefetched items. The count is stored with
-    /// the item, so it holds across consumers and processes, with these exceptions:
+    /// while it holds the claim. That includes the first attempt of a prefetched item. The count is
+    /// stored with the item, so it holds across consumers and processes, with these exceptions:
     ///
     /// * Curator's consumers do not count attempts, and reset the count when they requeue an item.
     /// * Items from one call to Curator's `putMulti` share a count until they are requeued.
@@ -232,7 +204,8 @@ impl<T> Delivery<T> {
     /// Runs `work` while the claim on this item is held.
     ///
     /// If the claim may have been lost, `work` is canceled before another consumer can claim the
-    /// item.
+    /// item. If an operator deletes the claim, `work` is canceled when the client learns of it,
+    /// which can be just after another consumer has started.
     ///
     /// This is the queue equivalent of [`Guard::run`](crate::Guard::run).
     ///
@@ -334,20 +307,21 @@ impl<T> Delivery<T> {
     /// Returns a watcher that other tasks can use to monitor the claim on this item.
     ///
     /// Returns `None` for an [at-most-once](super::DistributedQueue::consume_at_most_once)
-    /// consumer. The watcher does not notice if an operator deletes the claim; the loss is detected
-    /// only by [`ack`](Self::ack).
+    /// consumer.
     ///
     /// A transaction created with the watcher's [`fenced_multi`](GuardWatcher::fenced_multi) method
     /// commits only if this claim is still held. Otherwise, it fails with `NoNode`, `BadVersion` or
     /// `SessionExpired`. The first two operations in the transaction are the checks that enforce
     /// this.
     pub fn watcher(&self) -> Option<GuardWatcher> {
-        self.claim.is_at_least_once().then(|| self.claim.watcher())
+        self.claim.watcher()
     }
 
     /// Acknowledges the item, removing it from the queue.
     ///
-    /// Once this succeeds, the item is never delivered again.
+    /// Once this succeeds, the item is never delivered again. The exception is an item that shares
+    /// its node with others, after Curator's `putMulti`: as in Curator, a crash before the node's
+    /// last ack redelivers the whole node.
     ///
     /// # Errors
     ///
@@ -466,15 +440,15 @@ impl<T> Delivery<T> {
         Operation::detached(&store.user_client, path.clone(), async move {
             let closed =
                 || Error::new(path, ErrorKind::Closed).with_outcome(zk_client::Outcome::Unknown);
-            join_output(task.await).ok_or_else(closed)?.into_result()
+            task.await.map_err(|_| closed())?.into_result()
         })
     }
 }
 
 /// Runs `work`, canceling it before another consumer can claim the item.
 async fn run_claimed<F: Future>(claim: &Claim, work: F) -> Result<F::Output, Error> {
-    if claim.is_at_least_once() {
-        let result = claim.watcher().run(work).await;
+    if let Some(watcher) = claim.watcher() {
+        let result = watcher.run(work).await;
         result.map_err(|error| error.with_hint(REDELIVERY_HINT))
     } else {
         tokio::task::coop::consume_budget().await;

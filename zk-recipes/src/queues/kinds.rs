@@ -17,7 +17,111 @@ use super::store::QueuedItem;
 use crate::error::Error;
 use crate::operation::Operation;
 
-/// Implements the methods that all queue types share.
+/// Implements the methods that every queue type has.
+macro_rules! common_methods {
+    () => {
+        /// Returns the parent path of the item nodes.
+        pub fn path(&self) -> ZPath<'_> {
+            self.shared.store.path()
+        }
+
+        /// Returns the first item without removing it, or `None` if the queue is empty.
+        ///
+        /// A consumer may already be processing the item.
+        ///
+        /// # Errors
+        ///
+        /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
+        /// * [`Request`](crate::ErrorKind::Request) if a request fails, or if the client's
+        ///   retry policy gives up.
+        /// * [`WrongKind`](crate::QueueError::WrongKind) if all items belong to another type of
+        ///   queue.
+        ///
+        /// # Cancellation
+        ///
+        /// Cancel safe.
+        pub fn peek(&self) -> Operation<'_, Option<QueuedItem>> {
+            self.peek_many(1).and_then(|mut items| Ok(items.pop()))
+        }
+
+        /// Returns up to `count` items from the front of the queue, in order, without removing
+        /// them.
+        ///
+        /// Sends one request per item. Unreadable nodes are skipped.
+        ///
+        /// # Errors
+        ///
+        /// See [`peek`](Self::peek).
+        ///
+        /// # Cancellation
+        ///
+        /// Cancel safe.
+        pub fn peek_many(&self, count: usize) -> Operation<'_, Vec<QueuedItem>> {
+            self.shared.read(self.shared.store.peek_many(count))
+        }
+
+        /// Returns the number of items in the queue, including those being processed.
+        ///
+        /// # Errors
+        ///
+        /// See [`peek`](Self::peek).
+        ///
+        /// # Cancellation
+        ///
+        /// Cancel safe.
+        #[doc(alias = "getLastMessageCount")]
+        pub fn len(&self) -> Operation<'_, u32> {
+            self.shared.read(self.shared.store.len())
+        }
+
+        /// Returns `true` if the queue contains no items.
+        ///
+        /// # Errors
+        ///
+        /// See [`peek`](Self::peek).
+        ///
+        /// # Cancellation
+        ///
+        /// Cancel safe.
+        pub fn is_empty(&self) -> Operation<'_, bool> {
+            self.len().and_then(|len| Ok(len == 0))
+        }
+
+        /// Waits for all pending background puts and acks to complete.
+        ///
+        /// This includes the [puts](Put::in_background) made through this handle or its clones,
+        /// and the [acks](crate::Delivery::ack_in_background) made by any consumer started from
+        /// those handles.
+        ///
+        /// # Errors
+        ///
+        /// Returns the most recent error that this handle has not returned yet. If a put fails,
+        /// its items are lost. If an ack fails, the item is redelivered. Every failure is also
+        /// reported as a [background error](Client::background_errors).
+        ///
+        /// Each clone of the queue returns a given error once, even if a different clone
+        /// started the failed operation. Concurrent calls on the same handle all return the
+        /// error. A clone that is created after the failure returns the error only if no other
+        /// handle has returned it yet.
+        ///
+        /// If the client's retry policy gives up or the timeout expires, the outcome is
+        /// unknown, and the pending work continues in the background.
+        ///
+        /// To avoid missing errors, give each task its own clone, and have the task call both
+        /// `put` and `flush` on that clone.
+        ///
+        /// # Cancellation
+        ///
+        /// Cancel safe. If the future is dropped, the next call returns any pending error.
+        #[doc(alias = "flushPuts")]
+        pub fn flush(&self) -> Operation<'_, ()> {
+            self.shared.flush(&self.failures)
+        }
+    };
+}
+pub(super) use common_methods;
+
+/// Implements the methods of the queue types that support at-least-once delivery.
 macro_rules! queue {
     ($queue:ident, $kind:expr) => {
         impl<S: QueueSerializer> Queue for $queue<S> {
@@ -59,10 +163,7 @@ macro_rules! queue {
         }
 
         impl<S: QueueSerializer> $queue<S> {
-            /// Returns the parent path of the item nodes.
-            pub fn path(&self) -> ZPath<'_> {
-                self.shared.store.path()
-            }
+            common_methods!();
 
             /// Starts a consumer with at-least-once delivery.
             ///
@@ -92,99 +193,6 @@ macro_rules! queue {
             /// disabled.
             pub fn consume_at_most_once(&self) -> QueueConsumer<S::Item> {
                 QueueConsumer::start(self.source(), true)
-            }
-
-            /// Returns the first item without removing it, or `None` if the queue is empty.
-            ///
-            /// A consumer may already be processing the item.
-            ///
-            /// # Errors
-            ///
-            /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
-            /// * [`Request`](crate::ErrorKind::Request) if a request fails, or if the client's
-            ///   retry policy gives up.
-            /// * [`WrongKind`](crate::QueueError::WrongKind) if all items belong to another type of
-            ///   queue.
-            ///
-            /// # Cancellation
-            ///
-            /// Cancel safe.
-            pub fn peek(&self) -> Operation<'_, Option<QueuedItem>> {
-                self.peek_many(1).and_then(|mut items| Ok(items.pop()))
-            }
-
-            /// Returns up to `count` items from the front of the queue, in order, without removing
-            /// them.
-            ///
-            /// Sends one request per item. Unreadable nodes are skipped.
-            ///
-            /// # Errors
-            ///
-            /// See [`peek`](Self::peek).
-            ///
-            /// # Cancellation
-            ///
-            /// Cancel safe.
-            pub fn peek_many(&self, count: usize) -> Operation<'_, Vec<QueuedItem>> {
-                self.shared.read(self.shared.store.peek_many(count))
-            }
-
-            /// Returns the number of items in the queue, including those being processed.
-            ///
-            /// # Errors
-            ///
-            /// See [`peek`](Self::peek).
-            ///
-            /// # Cancellation
-            ///
-            /// Cancel safe.
-            #[doc(alias = "getLastMessageCount")]
-            pub fn len(&self) -> Operation<'_, u32> {
-                self.shared.read(self.shared.store.len())
-            }
-
-            /// Returns `true` if the queue contains no items.
-            ///
-            /// # Errors
-            ///
-            /// See [`peek`](Self::peek).
-            ///
-            /// # Cancellation
-            ///
-            /// Cancel safe.
-            pub fn is_empty(&self) -> Operation<'_, bool> {
-                self.len().and_then(|len| Ok(len == 0))
-            }
-
-            /// Waits for all pending background puts and acks to complete.
-            ///
-            /// This includes the [puts](Put::in_background) made through this handle or its clones,
-            /// and the [acks](crate::Delivery::ack_in_background) made by any consumer started from
-            /// those handles.
-            ///
-            /// # Errors
-            ///
-            /// Returns the most recent error that this handle has not returned yet. If a put fails,
-            /// its items are lost. If an ack fails, the item is redelivered. Every failure is also
-            /// reported as a [background error](Client::background_errors).
-            ///
-            /// Each clone of the queue returns a given error once, even if a different clone
-            /// started the failed operation. Concurrent calls on the same handle all return the
-            /// error. A clone that is created after the failure returns the error only if no other
-            /// handle has returned it yet.
-            ///
-            /// If the client's retry policy gives up or the timeout expires, the outcome is
-            /// unknown, and the pending work continues in the background.
-            ///
-            /// To avoid missing errors, give each task its own clone, and have the task call both
-            /// `put` and `flush` on that clone.
-            ///
-            /// # Cancellation
-            ///
-            /// Cancel safe. If the future is dropped, the next call returns any pending error.
-            #[doc(alias = "flushPuts")]
-            pub fn flush(&self) -> Operation<'_, ()> {
-                self.shared.flush(&self.failures)
             }
 
             fn put_with_prefix(

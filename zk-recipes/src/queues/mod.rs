@@ -7,10 +7,9 @@
 //! |---|---|---|
 //! | [`names`] | Encodes order, priority, id and due time in node names | no |
 //! | [`envelope`] | Encodes items as node data | no |
-//! | [`backlog`] | Selects which items a consumer tries to claim next, and when | no |
+//! | [`backlog`] | Makes all of a consumer's decisions | no |
 //! | [`redelivery`] | Computes the backoff and enforces the delivery limit | no |
 //! | [`serializer`] | Converts typed items to and from bytes | no |
-//! | [`reorder`] | Restores queue order among concurrently claimed items | no |
 //! | [`claim`] | Claims, acknowledges and moves items | yes |
 //! | [`claim_nodes`] | Keeps a stale claim from affecting a later claim on the same item | yes |
 //! | [`failures`] | Records background failures for `flush` to report | no |
@@ -21,18 +20,16 @@
 //!
 //! # Claiming an item
 //!
-//! A consumer creates the ephemeral node `<lock path>/<item name>`, called the *claim*, and then
-//! reads the item. The claim excludes other consumers and disappears when the consumer's session
-//! ends. Acknowledging the item deletes both nodes in one transaction.
+//! A consumer reads an item, and then creates the ephemeral node `<lock path>/<item name>`, called
+//! the *claim*. The claim excludes other consumers and disappears when the consumer's session ends.
+//! Acknowledging the item deletes both nodes in one transaction.
 //!
 //! Invariants:
 //!
-//! * An item is delivered only if the consumer read it after creating the claim, and both requests
-//!   used the same connection.
+//! * The transaction that creates a claim checks the version of the item that was read.
 //! * Every request that modifies an item is sent in the session that owns the claim.
 //! * Every multi that acknowledges, moves or releases an item is [fenced](claim_nodes): it fails if
 //!   this consumer's claim has been replaced by another consumer's.
-//! * A consumer that skips a claimed item watches the claim, so it notices when the item is free.
 //!
 //! # Cost of a put
 //!
@@ -58,7 +55,6 @@ mod prefetch_buffer;
 mod put;
 mod redelivery;
 mod removal;
-mod reorder;
 mod serializer;
 mod sharder;
 mod simple;

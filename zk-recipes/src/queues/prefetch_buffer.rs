@@ -8,14 +8,12 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::backlog::{Demand, IDLE_TIMEOUT};
 use super::delivery::Delivery;
 use super::names::ItemKey;
 use crate::error::Error;
 use crate::kit::session::attempt_error::AttemptError;
 use crate::sync::Mutex;
-
-/// How long the consumer can be idle before its prefetched items are released to other consumers.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state shared between a consumer and its background task.
 pub(super) struct PrefetchBuffer<T> {
@@ -32,8 +30,6 @@ pub(super) struct PrefetchBuffer<T> {
 pub(super) struct State<T> {
     ready: BTreeMap<(ItemKey, usize), Delivery<T>>,
     pub(super) errors: VecDeque<Error>,
-    /// How many items to claim before they are requested.
-    prefetch: usize,
     /// Whether the background task knows of an item that it could claim.
     has_candidates: bool,
     /// The waker of a caller that wants to be notified of items, but has not requested one.
@@ -42,31 +38,24 @@ pub(super) struct State<T> {
     pub(super) waiter: Option<Waker>,
     /// When the consumer was last polled.
     last_poll: Duration,
-    /// When items were last added to the buffer.
-    last_push: Duration,
     /// Whether the consumer has been closed. If so, the background task must stop claiming items.
     pub(super) is_closed: bool,
-    /// Whether the `QueueConsumer` has been dropped.
-    pub(super) is_dropped: bool,
     /// Whether the background task has stopped. If so, no more items will be added to the buffer.
     has_task_exited: bool,
 }
 
 impl<T> PrefetchBuffer<T> {
-    pub(super) fn new(prefetch: usize) -> Self {
+    pub(super) fn new() -> Self {
         Self {
             started: Instant::now(),
             state: Mutex::new(State {
                 ready: BTreeMap::new(),
                 errors: VecDeque::new(),
-                prefetch,
                 has_candidates: false,
                 observer: None,
                 waiter: None,
                 last_poll: Duration::ZERO,
-                last_push: Duration::ZERO,
                 is_closed: false,
-                is_dropped: false,
                 has_task_exited: false,
             }),
             wake_task: Notify::new(),
@@ -83,16 +72,14 @@ impl<T> PrefetchBuffer<T> {
         self.polled.notify_waiters();
     }
 
-    /// Polls for the background task to stop claiming items, and then releases the buffered items
-    /// whose nodes still exist.
+    /// Polls for the background task to stop claiming items.
     pub(super) fn poll_stopped(&self, cx: &Context<'_>) -> Poll<()> {
         let mut state = self.state();
-        if !state.has_task_exited {
-            state.observer = Some(cx.waker().clone());
-            return Poll::Pending;
+        state.observer = Some(cx.waker().clone());
+        match state.has_task_exited {
+            true => Poll::Ready(()),
+            false => Poll::Pending,
         }
-        state.ready.retain(|_, delivery| delivery.is_removed());
-        Poll::Ready(())
     }
 
     /// Records whether the background task could claim an item if one were requested.
@@ -172,22 +159,17 @@ impl<T> PrefetchBuffer<T> {
         state: &mut State<T>,
         waiter: Option<&Waker>,
     ) -> Poll<Option<Result<Delivery<T>, Error>>> {
-        let now = self.now();
         state.waiter = None;
-        state.last_poll = now;
+        state.last_poll = self.now();
         if let Some(error) = state.errors.pop_front() {
             return Poll::Ready(Some(Err(error)));
         }
         while let Some((_, mut delivery)) = state.ready.pop_first() {
-            // The item was prefetched in a session that has ended, so another consumer may have
-            // claimed it.
-            if delivery.has_session_ended() {
+            if delivery.is_lost() {
                 continue;
             }
             delivery.mark_delivered();
-            if state.demand(now) > 0 {
-                self.wake_task.notify_one();
-            }
+            self.wake_task.notify_one();
             return Poll::Ready(Some(Ok(delivery)));
         }
         if state.has_task_exited {
@@ -202,13 +184,11 @@ impl<T> PrefetchBuffer<T> {
     }
 
     pub(super) fn push(&self, deliveries: Vec<Delivery<T>>) {
-        let now = self.now();
         let mut state = self.state();
         let deliveries = deliveries.into_iter();
         state
             .ready
             .extend(deliveries.map(|delivery| (delivery.sort_key(), delivery)));
-        state.last_push = now;
         state.wake();
     }
 
@@ -230,25 +210,21 @@ impl<T> PrefetchBuffer<T> {
         state.wake();
     }
 
-    /// Releases all buffered items if the consumer has been idle for [`IDLE_TIMEOUT`].
-    ///
-    /// Returns the time until the next check, or `None` if no items remain in the buffer.
-    pub(super) fn release_idle(&self) -> Option<Duration> {
-        let now = self.now();
+    /// Releases the buffered items, except those that were removed or whose node stays claimed.
+    pub(super) fn release_unused(&self) {
+        let mut state = self.state();
+        state
+            .ready
+            .retain(|_, delivery| delivery.is_removed() || delivery.is_node_in_use());
+    }
+
+    pub(super) fn demand(&self) -> Demand {
         let state = self.state();
-        if state.ready.is_empty() {
-            return None;
+        Demand {
+            is_waiting: state.waiter.is_some(),
+            buffered: state.ready.len(),
+            polled_at: state.last_poll,
         }
-        // Adding items to the buffer also resets the idle timer. Otherwise, if a caller has been
-        // waiting for a long time, a new item could be released before the caller receives it.
-        let idle = now.saturating_sub(state.last_poll.max(state.last_push));
-        drop(state);
-        let remaining = IDLE_TIMEOUT.saturating_sub(idle);
-        if remaining.is_zero() {
-            drop(self.drain());
-            return None;
-        }
-        Some(remaining)
     }
 }
 
@@ -260,28 +236,6 @@ impl<T> State<T> {
         {
             waker.wake();
         }
-    }
-
-    /// Returns `true` if the consumer was polled within the last [`IDLE_TIMEOUT`]. Such a consumer
-    /// is likely to be polled again.
-    fn is_recently_polled(&self, now: Duration) -> bool {
-        now.saturating_sub(self.last_poll) < IDLE_TIMEOUT
-    }
-
-    /// Returns how many more items the background task should claim.
-    pub(super) fn demand(&self, now: Duration) -> usize {
-        if self.is_closed {
-            return 0;
-        }
-        let ready = self.ready.len();
-        let prefetch = if self.is_recently_polled(now) {
-            self.prefetch
-        } else {
-            0
-        };
-        let is_low = ready <= prefetch / 2;
-        let prefetch = if is_low { prefetch - ready } else { 0 };
-        prefetch.max(usize::from(self.waiter.is_some() && ready == 0))
     }
 }
 

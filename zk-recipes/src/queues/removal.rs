@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::{Notify, watch};
 
-use super::claim::{TakeResult, take_item};
+use super::claim::{TakeResult, in_doubt_error, take_item};
 use super::names::Kind;
 use super::store::{ItemStore, NewItem};
 use crate::error::{Error, ErrorKind};
@@ -59,10 +59,10 @@ impl Removals {
         let (sender, receiver) = watch::channel(Mutex::new(None));
         let store = Arc::clone(store);
         tokio::spawn(async move {
-            let result = match take_item(&store, &item_path, version, &data).await {
+            let result = match take_item(&store, &item_path, version).await {
                 Ok(TakeResult::Taken) => Ok(Some(data)),
                 Ok(TakeResult::Gone) => Ok(None),
-                Ok(TakeResult::InDoubt(error)) => Err(error),
+                Ok(TakeResult::InDoubt) => Err(in_doubt_error(&item_path, data)),
                 Err(error) => Err(Error::from_attempt(store.path(), error)),
             };
             sender.send_replace(Mutex::new(Some(result)));

@@ -1,5 +1,6 @@
 //! Conversions between the application's items and the bytes stored in a queue.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -78,7 +79,7 @@ impl<D: IntoData> IntoItem<RawBytes> for D {
 /// # Ok(()) }
 /// ```
 ///
-/// A consumer dead-letters an item that it cannot deserialize, yields
+/// If deserializing an item fails or panics, the consumer dead-letters it, yields
 /// [`InvalidItem`](crate::QueueError::InvalidItem), and continues with the next item. When the
 /// format changes, upgrade the consumers before the producers.
 #[cfg(feature = "serde")]
@@ -127,12 +128,21 @@ impl<T, F: Format<T>> IntoItem<Typed<T, F>> for &T {
     }
 }
 
-/// A type-erased [`QueueSerializer::deserialize`].
+/// A type-erased [`QueueSerializer::deserialize`] that turns a panic into an error.
 pub(super) type Deserializer<T> = Arc<dyn Fn(&Bytes) -> Result<T, String> + Send + Sync>;
 
 pub(super) fn deserializer<S: QueueSerializer>(serializer: &S) -> Deserializer<S::Item> {
     let serializer = serializer.clone();
-    Arc::new(move |data| serializer.deserialize(data))
+    Arc::new(move |data| {
+        catch_unwind(AssertUnwindSafe(|| serializer.deserialize(data))).unwrap_or_else(|panic| {
+            let text = panic.downcast_ref::<String>().map(String::as_str);
+            let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
+            Err(format!(
+                "the deserializer panicked: {}",
+                text.unwrap_or("no message")
+            ))
+        })
+    })
 }
 
 /// Implements the methods that turn a handle for bytes into a typed handle.

@@ -3,24 +3,29 @@
 //! Each item is removed from the queue before it is processed.
 
 use std::collections::BTreeSet;
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::task::coop;
-use zk_client::{Client, EventKind, IntoData, IntoPath, OneshotWatch, Outcome, ZPath};
+use tokio::time::Instant;
+use zk_client::{Client, EventKind, IntoData, IntoPath, Outcome, ZPath, Zxid};
 
-use super::backlog::herd_pause;
+use super::backlog::{IDLE_PAUSE_ROUND_TRIPS, herd_pause};
 use super::builder::{Queue, QueueBuilder, RawQueue};
 use super::consumer::{QueueConsumer, Source};
 use super::failures::FailureCursor;
+use super::kinds::common_methods;
 use super::names::{ItemKey, Kind};
 use super::put::{Put, Shared};
 use super::removal::Removals;
 use super::serializer::RawBytes;
-use super::store::{QueuedItem, list_children};
+use super::store::QueuedItem;
 use crate::error::Error;
 use crate::kit::cache::children::is_unreadable;
+use crate::kit::cache::persistent_watch::{ManagedWatch, WatchScope};
+use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::connection::ConnectionMonitor;
 use crate::kit::session::wait_timeout::WaitTimeout;
 use crate::operation::{Operation, WriteFlag};
@@ -29,8 +34,6 @@ use crate::telemetry;
 
 /// How many cached keys to check in one request after another client has taken the first.
 const CHECK_BATCH_KEYS: usize = 128;
-/// The number of retries over which the backoff after a lost race grows to a full [`herd_pause`].
-const BACKOFF_STEPS: u32 = 4;
 
 /// A queue with at-most-once delivery.
 ///
@@ -54,7 +57,8 @@ const BACKOFF_STEPS: u32 = 4;
 ///
 /// Uses the same node layout as Curator's `SimpleDistributedQueue` and ZooKeeper's own queue
 /// recipe: each node holds just the raw bytes of one item. There is no room for an attempt
-/// count or a redelivery backoff. Clones share the same state.
+/// count or a redelivery backoff. As in Curator, the queue's path is created as a container, which
+/// the server deletes once it is empty. Clones share the same state.
 #[derive(Clone, Debug)]
 #[doc(alias = "Queue")]
 pub struct SimpleDistributedQueue {
@@ -70,6 +74,8 @@ struct KeyCache {
     /// The items from the most recent listing that this queue has not tried to remove yet. Items
     /// that were added later sort after all of them.
     keys: BTreeSet<ItemKey>,
+    /// The [`pzxid`](super::store::Listing::pzxid) of that listing.
+    listed_at: Zxid,
     /// The items that could not be read. Each is reported once and then skipped.
     unreadable: BTreeSet<ItemKey>,
     has_reported_wrong_kind: bool,
@@ -108,10 +114,7 @@ impl SimpleDistributedQueue {
         QueueBuilder::new(client, &path.into_path()).build()
     }
 
-    /// Returns the parent path of the queue's items.
-    pub fn path(&self) -> ZPath<'_> {
-        self.shared.store.path()
-    }
+    common_methods!();
 
     /// Appends an item to the queue.
     #[doc(alias = "offer")]
@@ -247,88 +250,6 @@ impl SimpleDistributedQueue {
         QueueConsumer::start(self.source(), true)
     }
 
-    /// Returns the first item without removing it, or `None` if the queue is empty.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Closed`](crate::ErrorKind::Closed) if the client is closed, or
-    /// [`Request`](crate::ErrorKind::Request) if a request fails.
-    ///
-    /// # Cancellation
-    ///
-    /// Cancel safe.
-    #[doc(alias = "element")]
-    pub fn peek(&self) -> Operation<'_, Option<QueuedItem>> {
-        self.peek_many(1).and_then(|mut items| Ok(items.pop()))
-    }
-
-    /// Returns up to `count` items from the front of the queue, in order, without removing them.
-    ///
-    /// Sends one request per item.
-    ///
-    /// # Errors
-    ///
-    /// Same as [`peek`](Self::peek).
-    ///
-    /// # Cancellation
-    ///
-    /// Cancel safe.
-    pub fn peek_many(&self, count: usize) -> Operation<'_, Vec<QueuedItem>> {
-        self.shared.read(self.shared.store.peek_many(count))
-    }
-
-    /// Returns the number of items in the queue.
-    ///
-    /// # Errors
-    ///
-    /// Same as [`peek`](Self::peek).
-    ///
-    /// # Cancellation
-    ///
-    /// Cancel safe.
-    pub fn len(&self) -> Operation<'_, u32> {
-        self.shared.read(self.shared.store.len())
-    }
-
-    /// Returns `true` if the queue has no items.
-    ///
-    /// # Errors
-    ///
-    /// Same as [`peek`](Self::peek).
-    ///
-    /// # Cancellation
-    ///
-    /// Cancel safe.
-    pub fn is_empty(&self) -> Operation<'_, bool> {
-        self.len().and_then(|len| Ok(len == 0))
-    }
-
-    /// Waits for all [background puts](Put::in_background) made through this queue and its clones
-    /// to complete.
-    ///
-    /// # Errors
-    ///
-    /// Returns the most recent error that this handle has not returned yet. If a put fails, its
-    /// items are lost. Every failure is also reported as a [background
-    /// error](Client::background_errors).
-    ///
-    /// Each clone of the queue returns a given error once, even if a different clone started the
-    /// failed put. Concurrent calls on the same handle all return the error. A clone that is
-    /// created after the failure returns the error only if no other handle has returned it yet.
-    ///
-    /// If the client's retry policy gives up or the timeout expires, the outcome is unknown,
-    /// and the pending work continues in the background.
-    ///
-    /// To avoid missing errors, give each task its own clone, and have the task call both `put` and
-    /// `flush` on that clone.
-    ///
-    /// # Cancellation
-    ///
-    /// Cancel safe. If the future is dropped, the next call returns any pending error.
-    pub fn flush(&self) -> Operation<'_, ()> {
-        self.shared.flush(&self.failures)
-    }
-
     /// Removes the first item. If the queue is empty, waits until `deadline`, if there is one.
     async fn take_with(
         &self,
@@ -338,7 +259,7 @@ impl SimpleDistributedQueue {
         let store = &self.shared.store;
         let not_taken = |error| store.request_error(error).with_outcome(Outcome::NotDone);
         coop::consume_budget().await;
-        let mut lost_races = 0_u32;
+        let (mut spread, mut watch) = (1_usize, None);
         loop {
             // Register for the notification before checking for canceled calls. Otherwise we could
             // miss a call that is canceled right after the check.
@@ -353,16 +274,22 @@ impl SimpleDistributedQueue {
                 tokio::select! {
                     biased;
                     () = abandoned => continue,
-                    found = self.wait_for_items(deadline) => match found? {
-                        true => lost_races = 0,
-                        false => return Ok(None),
+                    found = self.wait_for_items(deadline, &mut watch) => if !found? {
+                        return Ok(None);
                     },
                 }
                 continue;
             };
             let item_path = store.item_path(&key);
             let mut restore = RestoreKeyGuard(self, Some(key));
+            let started = Instant::now();
             match store.client.get_data(&item_path).send().await {
+                // The queue was recreated and has reused the name, so earlier items may be missing.
+                Ok(node) if node.stat.czxid > self.cache.lock().listed_at => {
+                    restore.1 = None;
+                    self.cache.lock().keys.clear();
+                    continue;
+                }
                 Ok(node) => {
                     // Copy the data so that it does not keep the receive buffer alive.
                     let data = Bytes::copy_from_slice(&node.data);
@@ -394,12 +321,11 @@ impl SimpleDistributedQueue {
             self.cache.lock().has_won = false;
             // Only one client can take the first item. The first miss is usually a stale cache, but
             // further misses indicate a herd.
-            if lost_races > 0 && !self.cache.lock().keys.is_empty() {
-                let pause = herd_pause(fastrand::usize(..));
-                tokio::time::sleep(pause * lost_races.min(BACKOFF_STEPS) / BACKOFF_STEPS).await;
+            if spread > 1 && !self.cache.lock().keys.is_empty() {
+                pause(spread, started.elapsed(), deadline).await;
             }
             self.forget_taken_keys().await.map_err(not_taken)?;
-            lost_races = lost_races.saturating_add(1);
+            spread = spread.saturating_mul(8);
         }
     }
 
@@ -444,73 +370,80 @@ impl SimpleDistributedQueue {
     }
 
     /// Refills the key cache. Returns `false` if the queue is still empty at `deadline`.
-    async fn wait_for_items(&self, deadline: Option<&WaitTimeout>) -> Result<bool, Error> {
+    ///
+    /// The caller keeps `watch`, so that a lost race does not cost another registration.
+    async fn wait_for_items(
+        &self,
+        deadline: Option<&WaitTimeout>,
+        watch: &mut Option<ManagedWatch>,
+    ) -> Result<bool, Error> {
         let store = &self.shared.store;
-        let failed = |error| store.request_error(error).with_outcome(Outcome::NotDone);
-        let names = list_children(&store.client, &store.path).await;
-        if self.refill(names.map_err(failed)?).await? {
-            return Ok(true);
-        }
-        let Some(deadline) = deadline.filter(|deadline| !deadline.is_expired()) else {
-            return Ok(false);
-        };
-        let mut has_woken = false;
         loop {
-            let (names, changed) = self.watch_children().await.map_err(failed)?;
-            if self.refill(names).await? {
+            let started = Instant::now();
+            if self.refill().await? {
                 return Ok(true);
             }
-            // Another client took the item that ended the previous wait.
-            self.cache.lock().has_won &= !has_woken;
+            let latency = started.elapsed();
+            let Some(deadline) = deadline.filter(|it| watch.is_some() || !it.is_expired()) else {
+                return Ok(false);
+            };
+            // The first event of a new watch is a gap, which leads to another listing.
+            let scope = || WatchScope::recursive(store.path.clone());
+            let watch =
+                watch.get_or_insert_with(|| ManagedWatch::new(store.client.clone(), scope()));
+            tokio::select! {
+                biased;
+                () = deadline.expired() => {
+                    // The queue is known to be empty only while the client is connected.
+                    ConnectionMonitor::new(&store.client).wait_connected().await;
+                    return self.refill().await;
+                }
+                changed = self.wait_for_new_item(watch, latency) => changed.map_err(|error| {
+                    Error::from_attempt(&store.path, error).with_outcome(Outcome::NotDone)
+                })?,
+            }
+        }
+    }
+
+    /// Waits until events were missed, or a new item has outlasted the pause that avoids a herd.
+    async fn wait_for_new_item(
+        &self,
+        watch: &mut ManagedWatch,
+        latency: Duration,
+    ) -> Result<(), AttemptError> {
+        let (mut added, mut resume_at) = (BTreeSet::new(), Instant::now());
+        loop {
             let event = tokio::select! {
                 biased;
-                () = deadline.expired() => None,
-                event = changed => Some(event),
+                () = tokio::time::sleep_until(resume_at), if !added.is_empty() => return Ok(()),
+                event = poll_fn(|cx| watch.poll_next(cx)) => event.ok_or(AttemptError::Closed)??,
             };
-            let mut connection = ConnectionMonitor::new(&store.client);
-            if event
-                .as_ref()
-                .is_none_or(|event| event.kind == EventKind::Closed)
-            {
-                // The queue is known to be empty only while the client is connected.
-                connection.wait_connected().await;
-            }
-            if event.is_none() {
-                return Ok(false);
-            }
-            has_woken = true;
-            if !self.cache.lock().has_won {
-                tokio::select! {
-                    biased;
-                    () = deadline.expired() => {}
-                    () = tokio::time::sleep(herd_pause(fastrand::usize(..))) => {}
+            match event.kind {
+                EventKind::Gap => return Ok(()),
+                EventKind::Created if event.path.parent() == Some(self.path()) => {
+                    if added.is_empty() && !self.cache.lock().has_won {
+                        let pause = herd_pause(IDLE_PAUSE_ROUND_TRIPS, latency, fastrand::f64());
+                        resume_at = Instant::now() + pause;
+                    }
+                    added.insert(event.path);
                 }
+                EventKind::Deleted if added.remove(&event.path) => {
+                    self.cache.lock().has_won = false
+                }
+                _ => {}
             }
         }
     }
 
-    /// Lists the queue's children and watches them. If the path is missing, watches its creation.
-    async fn watch_children(&self) -> Result<(Vec<String>, OneshotWatch), zk_client::Error> {
-        let (client, path) = (&self.shared.store.client, self.path());
-        loop {
-            match client.get_children(path).watch().send().await {
-                Ok((children, changed)) => return Ok((children.names, changed)),
-                Err(error) if error.is_no_node() => {}
-                Err(error) => return Err(error),
-            }
-            if let (None, created) = client.exists(path).watch().send().await? {
-                return Ok((Vec::new(), created));
-            }
-        }
-    }
-
-    /// Caches the items among `names`. Returns `false` if there are none.
-    async fn refill(&self, names: Vec<String>) -> Result<bool, Error> {
-        let mut listing = self.shared.store.parse_names(names).await;
+    /// Lists the queue and caches its items. Returns `false` if there are none.
+    async fn refill(&self) -> Result<bool, Error> {
+        let store = &self.shared.store;
+        let failed = |error| store.request_error(error).with_outcome(Outcome::NotDone);
+        let mut listing = store.list().await.map_err(failed)?;
         let mut cache = self.cache.lock();
         cache.unreadable.retain(|key| listing.keys.remove(key));
         if !listing.keys.is_empty() {
-            cache.keys.append(&mut listing.keys);
+            (cache.keys, cache.listed_at) = (listing.keys, listing.pzxid);
             return Ok(true);
         }
         match listing.wrong_kind {
@@ -520,6 +453,13 @@ impl SimpleDistributedQueue {
             _ => Ok(false),
         }
     }
+}
+
+/// Sleeps for a [`herd_pause`], but not beyond `deadline`.
+async fn pause(round_trips: usize, latency: Duration, deadline: Option<&WaitTimeout>) {
+    let unlimited = WaitTimeout::default();
+    let expired = deadline.unwrap_or(&unlimited).expired();
+    let _ = tokio::time::timeout(herd_pause(round_trips, latency, fastrand::f64()), expired).await;
 }
 
 /// A guard that puts an item's key back in the cache when dropped.

@@ -12,7 +12,7 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use zk_client::{Client, CreateMode, ErrorCode, Multi, Outcome};
-use zk_proto::{ZPath, ZPathBuf};
+use zk_proto::{ZPath, ZPathBuf, Zxid};
 
 use super::acks::BackgroundAcks;
 use super::capacity::Capacity;
@@ -44,6 +44,8 @@ pub(super) struct Options {
 #[derive(Debug, Default)]
 pub(super) struct Listing {
     pub(super) keys: BTreeSet<ItemKey>,
+    /// The last change to the children. An item that is newer than this was not listed.
+    pub(super) pzxid: Zxid,
     /// The error for the first item that belongs to another type of queue.
     pub(super) wrong_kind: Option<Error>,
     /// The first child that is not an item of any queue type.
@@ -167,10 +169,10 @@ impl ItemStore {
 
     pub(super) fn check_limits(&self, items: &[NewItem]) -> Result<(), Error> {
         // Each item must also fit into the multis that later claim or requeue it. Such a multi
-        // contains the item's path up to six times.
+        // contains the item's path up to seven times.
         let requeue_size = |item: &NewItem| {
             let name = self.path.as_str().len() + item.name.len();
-            self.request_size(std::slice::from_ref(item)) + 5 * name
+            self.request_size(std::slice::from_ref(item)) + 6 * name
         };
         let largest = items.iter().map(requeue_size).max().unwrap_or_default();
         let bytes = self.request_size(items).max(largest);
@@ -241,7 +243,13 @@ impl ItemStore {
                 result => return result.map_err(|error| Error::from_write(parent, error)),
             }
             let not_put = |error| Error::from_client(parent, error).with_outcome(Outcome::NotDone);
-            create_path(&self.client, parent).await.map_err(not_put)?;
+            // As in Curator, the server deletes a simple queue once it is empty.
+            let mode = match self.kind {
+                Kind::Simple => CreateMode::Container,
+                _ => CreateMode::Persistent,
+            };
+            let created = create_missing(&self.client, parent, self.client.default_data(), mode);
+            created.await.map_err(not_put)?;
         }
     }
 
@@ -252,15 +260,13 @@ impl ItemStore {
         Ok(count.try_into().unwrap_or_default())
     }
 
-    /// Lists the queue's items, in queue order.
+    /// Lists the queue's items in queue order, without blocking the executor if there are many.
     pub(super) async fn list(&self) -> Result<Listing, zk_client::Error> {
-        let names = list_children(&self.client, &self.path).await?;
-        Ok(self.parse_names(names).await)
-    }
-
-    /// Sorts child names into queue order, without blocking the executor if there are many.
-    pub(super) async fn parse_names(&self, names: Vec<String>) -> Listing {
-        let mut listing = Listing::default();
+        let (names, pzxid) = list_children(&self.client, &self.path).await?;
+        let mut listing = Listing {
+            pzxid,
+            ..Listing::default()
+        };
         for (count, name) in (1..).zip(names) {
             if let Some(key) = self.kind.parse_key(&name) {
                 listing.keys.insert(key);
@@ -273,7 +279,7 @@ impl ItemStore {
                 tokio::task::yield_now().await;
             }
         }
-        listing
+        Ok(listing)
     }
 
     /// Removes all unclaimed items with the given id, and returns how many were removed.
@@ -292,33 +298,32 @@ impl ItemStore {
             .filter(|key| key.name_prefix() == name)
         {
             written.set();
-            let (item_path, claim_path) = (
-                self.item_path(&key),
-                child_path(self.lock_path.as_path(), &key.name),
-            );
+            let item_path = self.item_path(&key);
+            let claim = self
+                .lock_path
+                .join(&key.name)
+                .expect("the name comes from a valid path");
+            // Creating the claim, or a missing ancestor of it, proves that no consumer holds it. The
+            // same multi deletes that node, so that this client's ACL cannot lock consumers out.
+            let mut proof = claim.as_path();
             let was_removed = loop {
-                // Claim the item as part of the multi, so that the removal fails if a consumer has
-                // already claimed it. The same multi deletes the claim node, so other clients never
-                // see that node.
                 let commit = self.commit(|multi| {
-                    let _ = multi
-                        .create(claim_path.as_str(), Bytes::new())
-                        .mode(CreateMode::Ephemeral);
+                    multi.create(proof, "").mode(CreateMode::Ephemeral);
                     multi.delete(&item_path);
-                    multi.delete(&claim_path);
+                    multi.delete(proof);
                 });
                 match commit.await {
-                    Err(error) if error.is_no_node() => {
-                        if error.path() == Some(&item_path) {
-                            break false;
-                        }
-                        let created = create_path(&self.client, &self.lock_path).await;
-                        created.map_err(|error| failed(error, removed))?;
+                    Ok(()) => break true,
+                    Err(error) if error.is_no_node() => match proof.parent() {
+                        Some(parent) if error.path() != Some(&item_path) => proof = parent,
+                        _ => break false,
+                    },
+                    Err(error) if error.is_node_exists() && proof == claim.as_path() => {
+                        break false;
                     }
-                    Err(error) if error.is_node_exists() => break false,
+                    Err(error) if error.is_node_exists() => proof = claim.as_path(),
                     Err(error) if removed == 0 => return Err(Error::from_write(&self.path, error)),
                     Err(error) => return Err(failed(error, removed)),
-                    Ok(()) => break true,
                 }
             };
             removed += u32::from(was_removed);
@@ -387,14 +392,14 @@ async fn create_missing(
     }
 }
 
-/// Lists the children of `path`. Returns an empty list if the node does not exist.
+/// Returns the children of `path` and its pzxid. A missing node has no children.
 pub(super) async fn list_children(
     client: &Client,
     path: &ZPathBuf,
-) -> Result<Vec<String>, zk_client::Error> {
+) -> Result<(Vec<String>, Zxid), zk_client::Error> {
     match client.get_children(path).send().await {
-        Ok(children) => Ok(children.names),
-        Err(error) if error.is_no_node() => Ok(Vec::new()),
+        Ok(children) => Ok((children.names, children.stat.pzxid)),
+        Err(error) if error.is_no_node() => Ok(Default::default()),
         Err(error) => Err(error),
     }
 }

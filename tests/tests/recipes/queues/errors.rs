@@ -99,7 +99,7 @@ async fn maximum_size_items_can_be_requeued_and_acked() {
         panic!("{error}");
     };
     let mut consumer = queue.consume();
-    for (data, id) in [(0, limit / 6 - 1_000), (limit - 1_000, 1)] {
+    for (data, id) in [(0, limit / 7 - 1_000), (limit - 1_000, 1)] {
         let (data, id) = ("d".repeat(data), "i".repeat(id));
         ok(queue.put(data.as_str(), &id)).await;
         ok(next_delivery(&mut consumer).await.requeue()).await;
@@ -113,14 +113,17 @@ async fn maximum_size_items_can_be_requeued_and_acked() {
 /// The queue, lock and dead-letter paths must all differ. Otherwise an item's node could double as
 /// its lock node, or a dead-lettered item could be redelivered to the same consumer forever.
 #[tokio::test]
-async fn builder_rejects_equal_paths_and_invalid_limits() {
+async fn builder_rejects_overlapping_paths_and_invalid_limits() {
     let (_fixture, client) = setup("work-paths").await;
     let builder = || DistributedQueue::builder(&client, "/jobs");
     for builder in [
         builder().lock_path("/jobs"),
         builder().dead_letter_path("/jobs"),
         builder().dead_letter_path("/jobs-locks"),
+        builder().lock_path("/jobs/locks"),
+        builder().dead_letter_path("/jobs/dead"),
         builder().max_deliveries(0),
+        builder().max_deliveries(1).prefetch(1),
         builder().redelivery_backoff(Duration::MAX, Duration::ZERO),
     ] {
         assert_kind!(builder.build().unwrap_err(), InvalidArgument(_));

@@ -7,3 +7,4 @@ mod simple;
 mod simulated_chaos;
 mod simulated_cost;
 mod simulated_delivery;
+mod simulated_load;

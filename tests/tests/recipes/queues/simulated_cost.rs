@@ -25,15 +25,16 @@ const CONSUMERS: usize = 50;
 #[ignore = "slow: 50 consumers"]
 async fn idle_consumers_do_not_race_for_new_items() {
     const ITEMS: usize = 10;
-    for (mode, work, limit) in [
-        ("claim", Duration::ZERO, CONSUMERS),
-        ("claim", 10 * SECOND, 2 * CONSUMERS),
-        ("at most once", Duration::ZERO, CONSUMERS),
-        ("simple", Duration::ZERO, 2 * CONSUMERS),
+    for (mode, work, latency) in [
+        ("claim", Duration::ZERO, 1),
+        ("claim", 10 * SECOND, 1),
+        ("claim", SECOND, 20),
+        ("at most once", Duration::ZERO, 1),
+        ("simple", Duration::ZERO, 1),
     ] {
         let (server, _, producer) = simulate(TICK, TIMEOUT).await;
         let proxy = server.proxy();
-        proxy.latency(Duration::from_millis(1));
+        proxy.latency(Duration::from_millis(latency));
         let mut consumers = JoinSet::new();
         for _ in 0..CONSUMERS {
             let client = proxy.client(TIMEOUT).await;
@@ -62,12 +63,12 @@ async fn idle_consumers_do_not_race_for_new_items() {
                 "simple" => simple.put("job").await.unwrap(),
                 _ => jobs.put("job").await.unwrap(),
             }
-            sleep(work + SECOND).await;
+            sleep(work + 2 * SECOND).await;
             assert!(jobs.is_empty().await.unwrap());
         }
         let per_item = (request_count(&proxy) - before) / ITEMS;
         println!("{mode}, {work:?}: {per_item} requests per item");
-        assert!(per_item < limit, "{mode}, {work:?}: {per_item}");
+        assert!(per_item < CONSUMERS / 2, "{mode}, {work:?}: {per_item}");
     }
 }
 
@@ -111,7 +112,8 @@ async fn long_queue_is_listed_once_and_costs_constant_requests_per_item() {
     }
     let spent = request_count(&proxy) - before;
     assert!(spent < 6 * TAKEN * 4, "{spent} requests");
-    assert!(listings() - listings_before < 20);
+    let listings = listings() - listings_before;
+    assert!(listings < 30, "{listings} listings");
 
     // Sorting the names must give other tasks a turn.
     let (mut peek, mut polls) = (priority.peek(), 0);

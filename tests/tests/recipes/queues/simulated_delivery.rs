@@ -30,7 +30,7 @@ use crate::support::{
 };
 
 pub(super) const PATH: &str = "/jobs";
-const LOCKS: &str = "/jobs-locks";
+pub(super) const LOCKS: &str = "/jobs-locks";
 const DEAD_LETTERS: &str = "/jobs-aside";
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 
@@ -38,12 +38,12 @@ pub(super) fn queue(client: &Client) -> DistributedQueue {
     DistributedQueue::new(client, PATH).unwrap()
 }
 
-async fn claims(client: &Client, lock_path: &str) -> usize {
+pub(super) async fn claims(client: &Client, lock_path: &str) -> usize {
     let names = child_names(client, lock_path).await.into_iter();
     names.filter(|name| name.starts_with("queue-")).count()
 }
 
-async fn dead_letters(client: &Client) -> Vec<bytes::Bytes> {
+pub(super) async fn dead_letters(client: &Client) -> Vec<bytes::Bytes> {
     let queue = DistributedQueue::new(client, DEAD_LETTERS).unwrap();
     let items = queue.peek_many(10).await.unwrap();
     items.into_iter().map(|item| item.data).collect()
