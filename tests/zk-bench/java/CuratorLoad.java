@@ -253,7 +253,7 @@ public final class CuratorLoad {
 
     /** Runs the workload from `queues.rs`. */
     private static String runQueue(String[] fields) throws Exception {
-        boolean takes = fields[2].startsWith("take:");
+        boolean takes = fields[2].startsWith("take");
         int items = Integer.parseInt(fields[2].substring(fields[2].indexOf(':') + 1));
         int contenders = Integer.parseInt(fields[3]);
         byte[] item = new byte[100];
@@ -441,7 +441,7 @@ public final class CuratorLoad {
                 System.out.println(runCache(fields));
                 continue;
             }
-            boolean isQueue = fields[2].startsWith("put:") || fields[2].startsWith("take:");
+            boolean isQueue = fields[2].startsWith("put:") || fields[2].startsWith("take");
             System.out.println(isQueue ? runQueue(fields) : run(fields));
         }
     }

@@ -120,7 +120,7 @@ struct Notes {
     was_refused: bool,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Backlog {
     kind: Kind,
     is_at_most_once: bool,
@@ -171,25 +171,9 @@ impl Backlog {
             prefetch: if is_at_most_once { 0 } else { prefetch },
             rng: fastrand::Rng::with_seed(seed),
             needs_listing: true,
-            items: BTreeSet::new(),
-            withheld: BTreeMap::new(),
-            timers: BTreeSet::new(),
-            notes: BTreeMap::new(),
-            nodes: BTreeMap::new(),
             read_ahead: 1,
-            claims: BTreeMap::new(),
-            claims_listed_at: Duration::ZERO,
-            are_claims_stale: false,
-            is_watching_claims: false,
-            target: None,
-            last_claimed: None,
             spread: 1,
-            has_won: false,
-            is_idle: false,
-            paused_until: Duration::ZERO,
-            step_started_at: Duration::ZERO,
-            latency: Duration::ZERO,
-            buffered_at: Duration::ZERO,
+            ..Self::default()
         }
     }
 

@@ -4,16 +4,16 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use tokio::sync::Semaphore;
 use zk_client::Client;
 use zk_proto::ZPathBuf;
 
-use super::acks::BackgroundAcks;
 use super::capacity::Capacity;
 use super::consumer::Source;
 use super::failures::Failures;
 use super::names::Kind;
 use super::put::Shared;
-use super::store::{ItemStore, Options};
+use super::store::{ItemStore, MAX_BACKGROUND_ACKS, Options};
 use crate::error::{Error, ErrorKind};
 use crate::kit::cache::children::child_path;
 use crate::kit::commit_marker::CommitMarkers;
@@ -78,6 +78,16 @@ impl<Q: RawQueue> QueueBuilder<Q> {
             dead_letter_path: None,
             options: Options::default(),
             queue: std::marker::PhantomData,
+        }
+    }
+
+    /// Converts the builder into one for another type of queue.
+    pub(super) fn cast<R: RawQueue>(self) -> QueueBuilder<R> {
+        QueueBuilder {
+            lock_path: self.lock_path,
+            dead_letter_path: self.dead_letter_path,
+            options: self.options,
+            ..QueueBuilder::new(&self.client, &self.path)
         }
     }
 
@@ -219,7 +229,7 @@ impl<Q: RawQueue> QueueBuilder<Q> {
             user_client: self.client,
             kind: Q::KIND,
             path,
-            acks: BackgroundAcks::default(),
+            acks: Arc::new(Semaphore::new(MAX_BACKGROUND_ACKS as usize)),
             failures: Failures::default(),
             commit_markers: CommitMarkers::new(client.clone(), marker_path),
             client,

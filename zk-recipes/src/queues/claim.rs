@@ -11,17 +11,20 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, Notify, mpsc, watch};
-use tokio::task::AbortHandle;
-use zk_client::{Client, CreateMode, ErrorCode, Multi, Outcome, QuorumHeartbeat, SessionGuard};
+use zk_client::{
+    Client, CreateMode, ErrorCode, EventKind, Multi, NodeData, Outcome, QuorumHeartbeat,
+    SessionGuard,
+};
 use zk_proto::{SessionId, ZPathBuf, Zxid};
 
 use super::backlog::{Attempt, ItemNode};
 use super::claim_nodes::{ClaimNodes, StaleOwner};
 use super::envelope;
 use super::names::ItemKey;
-use super::redelivery::{Backoff, History, wall_ms};
+use super::redelivery::{Backoff, History, RedeliveryPolicy, wall_ms};
 use super::store::{ItemStore, create_path};
 use crate::error::{Error, ErrorKind, QueueError};
 use crate::guard::GuardWatcher;
@@ -57,6 +60,9 @@ pub(super) struct Claimer {
     pub(super) pending_releases: watch::Sender<()>,
 }
 
+/// A claim and the items in its node.
+pub(super) type Claimed = (Arc<Claim>, Vec<Bytes>);
+
 /// Why an attempt to claim items has failed.
 pub(super) enum ClaimError {
     Lost(Attempt),
@@ -81,7 +87,7 @@ impl Claimer {
         mut items: Vec<ItemNode>,
         may_recover: bool,
         session: SessionId,
-    ) -> Result<Vec<Arc<Claim>>, ClaimError> {
+    ) -> Result<Vec<Claimed>, ClaimError> {
         let (store, mut connection) = (&self.store, self.connection.clone());
         let client = store.client.with_session(session);
         let nodes = |item: &ItemNode| ClaimNodes::new(store.lock_path.as_path(), &item.key.name);
@@ -169,10 +175,9 @@ impl Claimer {
         }
         // The queue may have been replaced while the transaction waited for a connection.
         if !connection.has_stayed_connected(session) {
-            for claim in &claims {
-                if !claim
-                    .is_current(&client, &*claim.contents.lock().await)
-                    .await?
+            for (claim, _) in &claims {
+                if let Some(lease) = &claim.lease
+                    && !lease.is_current(&*lease.contents.lock().await).await?
                 {
                     return Err(ClaimError::Lost(Attempt::Changed(claim.key.clone())));
                 }
@@ -202,7 +207,7 @@ pub(super) enum TakeResult {
 /// If several consumers try to remove the same item, only one of them succeeds.
 pub(super) async fn take_item(
     store: &ItemStore,
-    item_path: &str,
+    item_path: &ZPathBuf,
     version: i32,
 ) -> Result<TakeResult, AttemptError> {
     let taken = store.commit(|multi| {
@@ -212,14 +217,16 @@ pub(super) async fn take_item(
         Ok(()) => Ok(TakeResult::Taken),
         Err(error) if error.is_bad_version() => Ok(TakeResult::Gone),
         Err(error) if error.outcome() == Outcome::Unknown => Ok(TakeResult::InDoubt),
-        Err(error) if error.is_no_node() && error.path() == Some(item_path) => Ok(TakeResult::Gone),
+        Err(error) if error.is_no_node() && error.path() == Some(item_path.as_str()) => {
+            Ok(TakeResult::Gone)
+        }
         Err(error) => Err(error.into()),
     }
 }
 
-pub(super) fn in_doubt_error(item_path: &str, data: Bytes) -> Error {
+pub(super) fn in_doubt_error(item_path: &ZPathBuf, data: Bytes) -> Error {
     Error::new(
-        item_path,
+        item_path.as_str(),
         ErrorKind::Queue(QueueError::TakeOutcomeUnknown { data }),
     )
 }
@@ -235,23 +242,26 @@ pub(super) struct Claim {
     pub(super) history: History,
     /// Why the node could not be decoded. Its data is then treated as a single item.
     pub(super) defect: Option<&'static str>,
-    contents: Arc<Mutex<Contents>>,
     /// `None` in at-most-once mode.
-    lease: Option<Lease>,
+    lease: Option<Arc<Lease>>,
+    /// Keeps the session open and its heartbeat running.
+    _session_guards: Option<(QuorumHeartbeat, SessionGuard)>,
 }
 
-/// The nodes that exclude other consumers.
+/// The nodes that exclude other consumers from an item node.
 #[derive(Debug)]
 struct Lease {
-    nodes: ClaimNodes,
+    /// A view that is bound to `session`.
+    client: Client,
     session: SessionId,
+    item_path: ZPathBuf,
+    nodes: ClaimNodes,
     /// The fencing token, which is the czxid of the claim node.
     token: Zxid,
     state: watch::Sender<HoldState>,
-    /// The task that [watches](watch_claim) the claim node, and the signal to start at once.
-    watch: (AbortHandle, Arc<Notify>),
-    /// Keeps the session open and its heartbeat running.
-    _session_guards: (QuorumHeartbeat, SessionGuard),
+    /// Starts the [watch](Self::watch) on the claim node at once.
+    start_watch: Notify,
+    contents: Mutex<Contents>,
 }
 
 /// The expected state of a claimed item node.
@@ -269,72 +279,58 @@ struct Contents {
 }
 
 impl Claim {
+    /// Returns the claim and its items. Without `nodes`, the item node must have been deleted.
     pub(super) fn new(
         claimer: &Arc<Claimer>,
         item: ItemNode,
-        lease: Option<(ClaimNodes, SessionId, Zxid)>,
-    ) -> Arc<Self> {
-        let (items, defect) = match claimer.store.decode(item.data.clone()) {
+        nodes: Option<(ClaimNodes, SessionId, Zxid)>,
+    ) -> Claimed {
+        let store = &claimer.store;
+        let (items, defect) = match store.decode(item.data.clone()) {
             Ok(envelope) => (envelope.items, None),
             Err(reason) => (vec![item.data], Some(reason)),
         };
-        let contents = Arc::new(Mutex::new(Contents {
-            czxid: item.stat.czxid,
-            version: item.stat.version,
-            items: items.into_iter().enumerate().collect(),
-            ..Contents::default()
-        }));
-        let lease = lease.map(|(nodes, session, token)| {
-            let client = claimer.store.client.with_session(session);
-            let _session_guards = (client.quorum_heartbeat(), client.session_guard());
-            let (state, start) = (watch::Sender::new(HoldState::Held), Arc::new(Notify::new()));
-            let deleted = watch_claim(client, nodes.claim.clone(), token, Arc::clone(&start));
-            let (state_tx, contents) = (state.clone(), Arc::clone(&contents));
-            let task = tokio::spawn(async move {
-                deleted.await;
-                // The last ack deletes the claim too, and holds this lock until it has the reply.
-                let _contents = contents.lock().await;
-                state_tx.send_modify(|it| *it = it.transition(session, HoldEvent::NodeGone));
-            });
-            Lease {
-                nodes,
+        let lease = nodes.map(|(nodes, session, token)| {
+            let lease = Arc::new(Lease {
+                client: store.client.with_session(session),
                 session,
+                item_path: store.item_path(&item.key),
+                nodes,
                 token,
-                state,
-                watch: (task.abort_handle(), start),
-                _session_guards,
-            }
+                state: watch::Sender::new(HoldState::Held),
+                start_watch: Notify::new(),
+                contents: Mutex::new(Contents {
+                    czxid: item.stat.czxid,
+                    version: item.stat.version,
+                    items: items.iter().cloned().enumerate().collect(),
+                    ..Contents::default()
+                }),
+            });
+            tokio::spawn(Arc::clone(&lease).watch());
+            lease
         });
-        Arc::new(Self {
+        let guards = |_| {
+            (
+                store.client.quorum_heartbeat(),
+                store.client.session_guard(),
+            )
+        };
+        let claim = Self {
             claimer: Arc::clone(claimer),
             key: item.key,
             unfinished: AtomicUsize::new(0),
             history: item.history,
             defect,
-            contents,
+            _session_guards: lease.as_ref().map(guards),
             lease,
-        })
-    }
-
-    /// Returns the unfinished items and their indexes in the node.
-    pub(super) async fn items(&self) -> BTreeMap<usize, Bytes> {
-        self.contents.lock().await.items.clone()
-    }
-
-    /// Checks that the item node is unchanged. Names are reused if the queue is deleted and
-    /// recreated, and a multi cannot check a czxid, so this needs a read.
-    async fn is_current(&self, client: &Client, node: &Contents) -> Result<bool, zk_client::Error> {
-        let stat = client
-            .exists(self.claimer.store.item_path(&self.key))
-            .send()
-            .await?;
-        Ok(stat.is_some_and(|stat| (stat.czxid, stat.version) == (node.czxid, node.version)))
+        };
+        (Arc::new(claim), items)
     }
 
     pub(super) fn log_exhausted(&self) {
         let path = self.claimer.store.item_path(&self.key);
         tracing::warn!(
-            path,
+            %path,
             "dead-lettered a queue item that reached its delivery limit"
         );
     }
@@ -384,20 +380,18 @@ impl Claim {
                 None => Ok(()),
             };
         };
-        let mut node = self.contents.lock().await;
+        let mut node = lease.contents.lock().await;
         let is_last = node.items.len() == 1;
         if !is_last && move_to.is_none() && self.loss().is_none() {
             node.items.remove(&index);
             node.has_unwritten_acks = true;
             return Ok(());
         }
-        let item_path = ZPathBuf::new(store.item_path(&self.key))
-            .expect("the path is valid because the item was read from it");
-        let (client, version) = (store.client.with_session(lease.session), node.version);
-        let to_error = |error| self.to_error(error, lease.session);
-        let is_current = self.is_current(&client, &node).await;
+        let (client, item_path, version) = (&lease.client, &lease.item_path, node.version);
+        let to_error = |error| lease.to_error(error);
+        let is_current = lease.is_current(&node).await;
         if !is_current.map_err(|error| to_error(error).with_outcome(Outcome::NotDone))? {
-            return Err(Error::lost(&item_path, LossReason::NodeDeleted).with_hint(REDELIVERY_HINT));
+            return Err(Error::lost(item_path, LossReason::NodeDeleted).with_hint(REDELIVERY_HINT));
         }
         let write = |multi: &mut Multi<'_>| {
             if let Some((path, data)) = &move_to {
@@ -407,35 +401,35 @@ impl Claim {
                     .mode(CreateMode::PersistentSequential);
             }
             if is_last {
-                multi.delete(&item_path).version(version);
+                multi.delete(item_path).version(version);
                 lease.nodes.add_delete_ops(multi);
             } else {
                 let rest = node.items.iter().filter(|(other, _)| **other != index);
                 let data = envelope::encode(rest.map(|(_, data)| data), self.history);
                 lease.nodes.add_touch_ops(multi);
-                multi.set_data(&item_path, data).version(version);
+                multi.set_data(item_path, data).version(version);
             }
         };
         // If the reply is lost, a missing claim does not prove that the multi committed. Another
         // client may have deleted only the claim, in which case the item is redelivered.
         let proof = match is_last {
-            true => CommitProof::Deletes(&item_path, node.czxid),
+            true => CommitProof::Deletes(item_path, node.czxid),
             false => CommitProof::Version(&lease.nodes.token, Some(node.token_version)),
         };
         written.set();
-        let mut result = commit(&client, write, proof).await;
+        let mut result = commit(client, write, proof).await;
         if let (Err(failed), Some((path, _))) = (&result, &move_to)
             && failed.failed_index() == Some(0)
             && failed.code() == Some(ErrorCode::NO_NODE)
         {
-            let created = create_path(&client, path).await;
+            let created = create_path(client, path).await;
             let to_error = |error: zk_client::Error| match error.clone().into() {
                 AttemptError::Request(error) => Error::from_client(path, error),
                 // The claim ended with the session.
                 _ => to_error(error),
             };
             created.map_err(|error| to_error(error).with_outcome(Outcome::NotDone))?;
-            result = commit(&client, write, proof).await;
+            result = commit(client, write, proof).await;
         }
         let zxid = result.map_err(|failed| {
             to_error(failed.error().clone()).with_outcome(failed.error().outcome())
@@ -452,24 +446,10 @@ impl Claim {
         Ok(())
     }
 
-    /// Converts a request error from [`finish`](Self::finish) into a recipe error.
-    fn to_error(&self, error: zk_client::Error, session: SessionId) -> Error {
-        let path = self.claimer.store.item_path(&self.key);
-        if error.is_no_node() || error.is_bad_version() {
-            return Error::lost(path, LossReason::NodeDeleted).with_hint(REDELIVERY_HINT);
-        }
-        match error.into() {
-            AttemptError::Closed => Error::lost(path, LossReason::ClientClosed),
-            cause => Error::from_attempt(path, cause),
-        }
-        .with_loss_detail(&self.claimer.store.client, session)
-        .with_hint(REDELIVERY_HINT)
-    }
-
     /// Returns `None` in at-most-once mode.
     pub(super) fn watcher(&self) -> Option<GuardWatcher> {
         let lease = self.lease.as_ref()?;
-        lease.watch.1.notify_one();
+        lease.start_watch.notify_one();
         let hold = HoldWatcher {
             client: self.claimer.store.client.clone(),
             path: lease.nodes.claim.clone(),
@@ -483,151 +463,158 @@ impl Claim {
     }
 }
 
-/// Completes when the claim node that was created at `czxid` is gone while its session is alive.
-async fn watch_claim(client: Client, path: ZPathBuf, czxid: Zxid, start: Arc<Notify>) {
-    let _ = tokio::time::timeout(WATCH_DELAY, start.notified()).await;
-    let mut backoff = backoff::Backoff::new();
-    loop {
-        match client
-            .get_data(&path)
-            .watch()
-            .send()
-            .await
-            .map_err(AttemptError::from)
-        {
-            Ok((node, changed)) if node.stat.czxid == czxid => {
-                if changed.await.kind == zk_client::EventKind::Deleted {
-                    return;
-                }
-            }
-            Err(AttemptError::Request(error)) if !error.is_no_node() => {
-                let context = "failed to watch a queue claim, whose deletion would go unnoticed";
-                client.report_background_error(context, Error::from_client(&path, error));
-                tokio::time::sleep(backoff.next_delay()).await;
-            }
-            Ok(_) | Err(AttemptError::Request(_)) => return,
-            // Watchers notice the end of the session by themselves.
-            Err(_) => std::future::pending().await,
-        }
-    }
-}
-
 impl Drop for Claim {
     fn drop(&mut self) {
         let Some(lease) = self.lease.take() else {
             return;
         };
-        lease.watch.0.abort();
-        let (nodes, session, token) = (lease.nodes, lease.session, lease.token);
-        lease
-            .state
-            .send_modify(|state| *state = state.transition(session, HoldEvent::Released));
-        let release = Release {
-            claimer: Arc::clone(&self.claimer),
-            key: self.key.clone(),
-            has_failed: self.unfinished.load(Ordering::Relaxed) > 0,
-            pending: self.claimer.pending_releases.subscribe(),
-            nodes,
-            session,
-            token,
-        };
+        lease.apply(HoldEvent::Released);
+        let (claimer, key) = (Arc::clone(&self.claimer), self.key.clone());
+        let has_failed = self.unfinished.load(Ordering::Relaxed) > 0;
+        let pending = claimer.pending_releases.subscribe();
         // If the runtime has shut down, the session ends soon, and the claim with it.
-        self.claimer
-            .runtime
-            .spawn(release.run(Arc::clone(&self.contents)));
+        self.claimer.runtime.spawn(async move {
+            let policy = has_failed.then_some(claimer.store.options.redelivery);
+            let (mut is_released, history) = lease.release(policy).await;
+            // The consumer may have stopped.
+            let _ = (claimer.released_tx).send((key, history.remaining_backoff(wall_ms())));
+            // Keep retrying a refused delete, but only while the queue has a handle or a consumer.
+            let (store, mut backoff) = (Arc::downgrade(&claimer.store), backoff::Backoff::new());
+            drop((claimer, pending));
+            while !is_released && store.strong_count() > 0 {
+                tokio::time::sleep(backoff.next_delay()).await;
+                is_released = lease.try_delete().await;
+            }
+        });
     }
 }
 
-/// The cleanup after a claim. It leaves a later claim on the same item intact.
-struct Release {
-    claimer: Arc<Claimer>,
-    key: ItemKey,
-    nodes: ClaimNodes,
-    session: SessionId,
-    token: Zxid,
-    /// Whether the application received an item and did not finish it.
-    has_failed: bool,
-    pending: watch::Receiver<()>,
-}
+impl Lease {
+    fn apply(&self, event: HoldEvent) {
+        self.state
+            .send_modify(|state| *state = state.transition(self.session, event));
+    }
 
-impl Release {
-    async fn run(self, contents: Arc<Mutex<Contents>>) {
-        let (contents, mut history) = (contents.lock().await, History::default());
-        let (nodes, session, token) = (self.nodes.clone(), self.session, self.token);
-        let is_updated = !contents.is_released
-            && (self.has_failed || contents.has_unwritten_acks)
-            && (self.update_item(&contents, &mut history).await)
-                .inspect_err(log_uncounted)
-                .unwrap_or(false);
-        let mut is_released = contents.is_released
-            || is_updated
-            || try_delete_claim(&self.claimer.store, &nodes, session, token).await;
-        // The consumer may have stopped.
-        let _ = (self.claimer.released_tx).send((self.key, history.remaining_backoff(wall_ms())));
-        // Keep retrying a refused delete, but only while the queue has a handle or a consumer.
-        let (store, mut backoff) = (Arc::downgrade(&self.claimer.store), backoff::Backoff::new());
-        drop((self.claimer, self.pending));
-        while !is_released {
-            tokio::time::sleep(backoff.next_delay()).await;
-            let Some(store) = store.upgrade() else { return };
-            is_released = try_delete_claim(&store, &nodes, session, token).await;
+    /// Marks the claim as lost if another client deletes its node.
+    async fn watch(self: Arc<Self>) {
+        let mut state = self.state.subscribe();
+        tokio::select! {
+            biased;
+            _ = state.wait_for(|state| state.is_final()).map(drop) => {}
+            Ok(()) = self.wait_deleted() => {
+                // The last ack deletes the claim too, and holds this lock until it has the reply.
+                let _contents = self.contents.lock().await;
+                self.apply(HoldEvent::NodeGone);
+            }
         }
+    }
+
+    /// Fails if the session ends, which watchers notice by themselves.
+    async fn wait_deleted(&self) -> Result<(), AttemptError> {
+        let _ = tokio::time::timeout(WATCH_DELAY, self.start_watch.notified()).await;
+        let (path, mut backoff) = (&self.nodes.claim, backoff::Backoff::new());
+        loop {
+            match self
+                .client
+                .get_data(path)
+                .watch()
+                .send()
+                .await
+                .map_err(AttemptError::from)
+            {
+                Ok((node, changed)) if node.stat.czxid == self.token => {
+                    if changed.await.kind == EventKind::Deleted {
+                        return Ok(());
+                    }
+                }
+                Err(AttemptError::Request(error)) if !error.is_no_node() => {
+                    let context =
+                        "failed to watch a queue claim, whose deletion would go unnoticed";
+                    self.client
+                        .report_background_error(context, Error::from_client(path, error));
+                    tokio::time::sleep(backoff.next_delay()).await;
+                }
+                Ok(_) | Err(AttemptError::Request(_)) => return Ok(()),
+                Err(ended) => return Err(ended),
+            }
+        }
+    }
+
+    /// Checks that the item node is unchanged. Names are reused if the queue is deleted and
+    /// recreated, and a multi cannot check a czxid, so this needs a read.
+    async fn is_current(&self, node: &Contents) -> Result<bool, zk_client::Error> {
+        let stat = self.client.exists(&self.item_path).send().await?;
+        Ok(stat.is_some_and(|stat| (stat.czxid, stat.version) == (node.czxid, node.version)))
+    }
+
+    /// Converts a request error from [`Claim::finish`] into a recipe error.
+    fn to_error(&self, error: zk_client::Error) -> Error {
+        let path = &self.item_path;
+        if error.is_no_node() || error.is_bad_version() {
+            return Error::lost(path, LossReason::NodeDeleted).with_hint(REDELIVERY_HINT);
+        }
+        match error.into() {
+            AttemptError::Closed => Error::lost(path, LossReason::ClientClosed),
+            cause => Error::from_attempt(path, cause),
+        }
+        .with_loss_detail(&self.client, self.session)
+        .with_hint(REDELIVERY_HINT)
+    }
+
+    /// Deletes the claim, leaving a later claim on the same item intact. With a `policy`, counts a
+    /// failed delivery. Returns whether the claim is gone, and the history after that failure.
+    async fn release(&self, policy: Option<RedeliveryPolicy>) -> (bool, History) {
+        let (contents, mut history) = (self.contents.lock().await, History::default());
+        let mut is_released = contents.is_released;
+        if !is_released && (policy.is_some() || contents.has_unwritten_acks) {
+            let updated = self.update_item(&contents, policy, &mut history).await;
+            is_released = updated.inspect_err(log_uncounted).unwrap_or(false);
+        }
+        (is_released || self.try_delete().await, history)
     }
 
     /// Writes the acks and the failure to the item node and deletes the claim, in one transaction.
-    /// Stores the item's new history in `history`. Returns `false` if the claim may still exist.
+    /// Returns `false` if the claim may still exist.
     async fn update_item(
         &self,
         contents: &Contents,
+        policy: Option<RedeliveryPolicy>,
         history: &mut History,
     ) -> Result<bool, zk_client::Error> {
-        let store = &self.claimer.store;
-        let (client, item_path) = (
-            store.client.with_session(self.session),
-            store.item_path(&self.key),
-        );
         // A canceled ack or move may have changed the node, so read it again.
-        let node = client.get_data(&item_path).send().await?;
-        let stored = envelope::decode(node.data).ok();
-        let Some(mut stored) = stored.filter(|_| node.stat.czxid == contents.czxid) else {
+        let NodeData { data, stat, .. } = self.client.get_data(&self.item_path).send().await?;
+        let Some(mut stored) = envelope::decode(data)
+            .ok()
+            .filter(|_| stat.czxid == contents.czxid)
+        else {
             return Ok(false);
         };
-        if node.stat.version == contents.version {
+        if stat.version == contents.version {
             stored.items = contents.items.values().cloned().collect();
         }
-        if self.has_failed {
-            stored.history = store
-                .options
-                .redelivery
-                .after_failure(stored.history, wall_ms());
+        if let Some(policy) = policy {
+            stored.history = policy.after_failure(stored.history, wall_ms());
             *history = stored.history;
         }
         let data = envelope::encode(&stored.items, stored.history);
         let write = |multi: &mut Multi<'_>| {
-            multi.set_data(&item_path, &data).version(node.stat.version);
+            multi.set_data(&self.item_path, &data).version(stat.version);
             self.nodes.add_delete_ops(multi);
         };
         let proof = CommitProof::Deletes(&self.nodes.token, self.token);
-        Ok(commit(&client, write, proof).await?.is_some())
+        Ok(commit(&self.client, write, proof).await?.is_some())
     }
-}
 
-/// Deletes a claim's nodes. Reports the error and returns `false` if the server refuses.
-async fn try_delete_claim(
-    store: &ItemStore,
-    nodes: &ClaimNodes,
-    session: SessionId,
-    token: Zxid,
-) -> bool {
-    let released = nodes
-        .release(&store.client.with_session(session), token)
-        .await;
-    // Otherwise the session has ended, and the claim with it.
-    let Err(cause @ AttemptError::Request(_)) = released.map_err(AttemptError::from) else {
-        return true;
-    };
-    let context = "failed to release a queue claim, which blocks its item; retrying";
-    let error = Error::from_attempt(&nodes.claim, cause);
-    store.client.report_background_error(context, error);
-    false
+    /// Deletes the claim's nodes. Reports the error and returns `false` if the server refuses.
+    async fn try_delete(&self) -> bool {
+        let released = self.nodes.release(&self.client, self.token).await;
+        // Otherwise the session has ended, and the claim with it.
+        let Err(cause @ AttemptError::Request(_)) = released.map_err(AttemptError::from) else {
+            return true;
+        };
+        let context = "failed to release a queue claim, which blocks its item; retrying";
+        let error = Error::from_attempt(&self.nodes.claim, cause);
+        self.client.report_background_error(context, error);
+        false
+    }
 }

@@ -7,7 +7,6 @@ use std::fmt;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -17,7 +16,7 @@ use zk_client::{ErrorCode, EventKind, NodeData, WatchedEvent};
 use zk_proto::{ZPath, ZPathBuf};
 
 use super::backlog::{Attempt, Backlog, IDLE_TIMEOUT, ItemNode, Now, Step};
-use super::claim::{Claim, ClaimError, Claimer, TakeResult, in_doubt_error, take_item};
+use super::claim::{Claim, ClaimError, Claimed, Claimer, TakeResult, in_doubt_error, take_item};
 use super::claim_nodes::abandoned_owners;
 use super::delivery::Delivery;
 use super::names::ItemKey;
@@ -346,7 +345,12 @@ impl<T: Send + 'static> ConsumerTask<T> {
     }
 
     async fn run_loop(&mut self) -> Result<std::convert::Infallible, AttemptError> {
-        self.item_watch = Some(self.watch(&self.store.path).await?);
+        let (store, buffer) = (Arc::clone(&self.store), Arc::clone(&self.buffer));
+        let watch = |path: &ZPathBuf| {
+            let scope = WatchScope::recursive(path.clone());
+            buffer.unless_closed(ManagedWatch::start(store.client.clone(), scope))
+        };
+        self.item_watch = Some(watch(&store.path).await??);
         loop {
             while self.drain_events()? == MAX_BATCH_EVENTS {
                 tokio::task::yield_now().await;
@@ -360,15 +364,9 @@ impl<T: Send + 'static> ConsumerTask<T> {
             match step {
                 Step::ListItems => self.list_items().await?,
                 Step::ListClaims => {
-                    let names = self
-                        .buffer
-                        .unless_closed(list_claims(&self.store))
-                        .await??;
-                    self.on_claims(names.as_deref());
+                    self.on_claims(buffer.unless_closed(list_claims(&store)).await??.as_deref());
                 }
-                Step::WatchClaims(true) => {
-                    self.claim_watch = Some(self.watch(&self.store.lock_path).await?);
-                }
+                Step::WatchClaims(true) => self.claim_watch = Some(watch(&store.lock_path).await??),
                 Step::WatchClaims(false) => self.claim_watch = None,
                 Step::Read(keys) => self.read(keys).await?,
                 Step::Claim { mut nodes, .. } if self.at_most_once => {
@@ -376,15 +374,12 @@ impl<T: Send + 'static> ConsumerTask<T> {
                 }
                 Step::Claim { nodes, may_recover } => self.claim(nodes, may_recover).await?,
                 Step::ReleaseBuffered => self.buffer.release_unused(),
-                Step::Wait(limit) => {
-                    let buffer = Arc::clone(&self.buffer);
-                    tokio::select! {
-                        biased;
-                        () = buffer.wake_task.notified() => {}
-                        handled = poll_fn(|cx| self.poll_event(cx)) => handled?,
-                        () = tokio::time::sleep(limit.unwrap_or(Duration::MAX)), if limit.is_some() => {}
-                    }
-                }
+                Step::Wait(limit) => tokio::select! {
+                    biased;
+                    () = buffer.wake_task.notified() => {}
+                    handled = poll_fn(|cx| self.poll_event(cx)) => handled?,
+                    () = tokio::time::sleep(limit.unwrap_or_default()), if limit.is_some() => {}
+                },
             }
         }
     }
@@ -394,16 +389,6 @@ impl<T: Send + 'static> ConsumerTask<T> {
             wall_ms: wall_ms(),
             monotonic: self.buffer.now(),
         }
-    }
-
-    fn watch(
-        &self,
-        path: &ZPathBuf,
-    ) -> impl Future<Output = Result<ManagedWatch, AttemptError>> + use<T> {
-        let scope = WatchScope::recursive(path.clone());
-        let start = ManagedWatch::start(self.store.client.clone(), scope);
-        let buffer = Arc::clone(&self.buffer);
-        async move { buffer.unless_closed(start).await? }
     }
 
     /// Handles up to [`MAX_BATCH_EVENTS`] events that have arrived, and returns their number.
@@ -585,7 +570,11 @@ impl<T: Send + 'static> ConsumerTask<T> {
             }
             // Other items need different requests, so they can still be claimed.
             Err(ClaimError::Failed(AttemptError::Request(error))) if is_quarantined(&error) => {
-                quarantine::report(&self.store.client, &self.store.item_path(&first), error);
+                quarantine::report(
+                    &self.store.client,
+                    self.store.item_path(&first).as_str(),
+                    error,
+                );
                 self.backlog.on_refused(first, backoff::MAX_DELAY, now);
             }
             Err(ClaimError::Failed(error)) => return Err(error),
@@ -620,13 +609,13 @@ impl<T: Send + 'static> ConsumerTask<T> {
 
     /// Passes claimed items to the consumer. Dead-letters those that are invalid or have reached
     /// the delivery limit.
-    async fn deliver(&mut self, claims: Vec<Arc<Claim>>) {
-        let keys = claims.iter().map(|claim| claim.key.clone()).collect();
+    async fn deliver(&mut self, claims: Vec<Claimed>) {
+        let keys = claims.iter().map(|(claim, _)| claim.key.clone()).collect();
         self.backlog.on_attempt(Attempt::Won(keys), self.now());
         let (store, mut deliveries) = (Arc::clone(&self.store), Vec::new());
-        for claim in claims {
+        for (claim, items) in claims {
             let is_exhausted = store.options.redelivery.is_exhausted(claim.history);
-            for (index, data) in claim.items().await {
+            for (index, data) in items.into_iter().enumerate() {
                 let reason = match claim.defect {
                     Some(defect) => Some(defect.to_owned()),
                     None if is_exhausted => None,

@@ -136,18 +136,11 @@ impl<T> Delivery<T> {
 
     /// Adds an item that was removed and never delivered to the end of its queue.
     pub(super) async fn put_back(self) {
-        let Self {
-            claim, index, data, ..
-        } = self;
+        let (claim, written) = (self.claim, WriteFlag::default());
         let store = &claim.claimer.store;
-        let target = (store.path.clone(), store.encode(&data, claim.history));
-        if let Err(error) = claim
-            .finish(index, Some(target), &WriteFlag::default())
-            .await
-        {
-            store
-                .client
-                .report_background_error(MOVE_FAILED_MESSAGE, error);
+        let target = (store.path.clone(), store.encode(&self.data, claim.history));
+        if let Err(error) = claim.finish(self.index, Some(target), &written).await {
+            (store.client).report_background_error(MOVE_FAILED_MESSAGE, error);
         }
     }
 
@@ -362,15 +355,20 @@ impl<T> Delivery<T> {
         self.report(Action::Ack);
         let store = Arc::clone(&self.claim.claimer.store);
         let (client, path) = (store.user_client.clone(), store.path.to_string());
-        let ack = apply(
-            self.claim,
-            self.index,
-            self.data,
-            Action::Ack,
-            WriteFlag::default(),
-        );
+        let Self {
+            claim, index, data, ..
+        } = self;
         Operation::read(&client, path, async move {
-            store.acks.spawn(&store.client, &store.failures, ack).await;
+            let permit = Arc::clone(&store.acks).acquire_owned().await;
+            tokio::spawn(async move {
+                if let Err(error) =
+                    apply(claim, index, data, Action::Ack, WriteFlag::default()).await
+                {
+                    let context = "background ack failed; the queue item may be redelivered";
+                    store.failures.record(&store.client, context, error);
+                }
+                drop(permit);
+            });
             Ok(())
         })
     }
@@ -422,7 +420,7 @@ impl<T> Delivery<T> {
     fn finish(mut self, action: Action) -> Operation<'static, ()> {
         self.report(action);
         let store = Arc::clone(&self.claim.claimer.store);
-        let path = store.item_path(&self.claim.key);
+        let path = store.item_path(&self.claim.key).to_string();
         let is_only_copy = self.is_removed() && action != Action::Ack;
         let Self {
             claim, index, data, ..

@@ -7,6 +7,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, MutexGuard};
 
+use zk_client::Client;
+
 use crate::error::Error;
 use crate::sync::Mutex;
 
@@ -28,7 +30,9 @@ impl Failures {
         self.0.lock()
     }
 
-    pub(super) fn record(&self, error: Error) {
+    /// Records a failure for `flush`, and reports it as a background error.
+    pub(super) fn record(&self, client: &Client, context: &'static str, error: Error) {
+        client.report_background_error(context, error.clone());
         let mut state = self.state();
         state.count += 1;
         state.latest = Some(error);

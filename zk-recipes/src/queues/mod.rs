@@ -39,7 +39,6 @@
 //! committed. A producer that may not create a marker does without it, and reports a lost reply as
 //! an unknown outcome.
 
-mod acks;
 mod backlog;
 mod builder;
 mod capacity;

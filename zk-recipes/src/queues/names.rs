@@ -24,9 +24,10 @@ use std::time::{Duration, SystemTime};
 use crate::kit::contention::sequence::Sequence;
 
 /// The type of a queue, which determines the format of its item names.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Kind {
     Simple,
+    #[default]
     Plain,
     Id,
     Priority,

@@ -14,7 +14,7 @@ use zk_client::Outcome;
 
 use super::failures::FailureCursor;
 use super::serializer::IntoItem;
-use super::store::{ItemStore, NewItem};
+use super::store::{ItemStore, MAX_BACKGROUND_ACKS, NewItem};
 use crate::error::{Error, ErrorKind};
 use crate::kit::node::MAX_DATA_BYTES;
 use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
@@ -323,7 +323,7 @@ impl Shared {
             sent.map_err(|_| self.closed_error())?;
             done.await.map_err(|_| self.closed_error())?;
         }
-        self.store.acks.flush().await;
+        drop(self.store.acks.acquire_many(MAX_BACKGROUND_ACKS).await);
         Ok(())
     }
 }
@@ -334,14 +334,11 @@ async fn run_background_puts(
     mut commands: mpsc::UnboundedReceiver<Command>,
 ) {
     let mut next = None;
-    loop {
-        let command = match next.take() {
-            Some(command) => command,
-            None => match commands.recv().await {
-                Some(command) => command,
-                None => return,
-            },
-        };
+    while let Some(command) = if next.is_some() {
+        next.take()
+    } else {
+        commands.recv().await
+    } {
         let (first, permit) = match command {
             Command::Flush(reply) => {
                 // The caller of `flush` may have been canceled.
@@ -353,14 +350,18 @@ async fn run_background_puts(
         // Wait only until the queue has room for the first put, then batch as many further puts as
         // fit. The queue might never have room for all buffered puts at once.
         let admission = store.capacity.admit(&store, first.len()).await;
-        let mut batch = Batch::new(&store, first);
-        let mut permits = vec![permit];
+        let (mut count, mut bytes) = (first.len(), store.request_size(&first));
+        let (mut batch, mut permits) = (vec![first], vec![permit]);
         while let Ok(admission) = &admission
             && let Ok(command) = commands.try_recv()
         {
             match command {
-                Command::Put(more, permit) if batch.can_fit(&store, &more, admission.room) => {
-                    batch.add(&store, &more);
+                Command::Put(more, permit)
+                    if count + more.len() <= MAX_BATCH_ITEMS.min(admission.room)
+                        && bytes + permit.num_permits() <= MAX_DATA_BYTES =>
+                {
+                    (count, bytes) = (count + more.len(), bytes + permit.num_permits());
+                    batch.push(more);
                     permits.push(permit);
                 }
                 other => {
@@ -369,70 +370,34 @@ async fn run_background_puts(
                 }
             }
         }
-        let put = match admission {
-            Ok(admission) => {
-                let _reservation = admission.reserve(batch.items.len());
-                batch.put(&store).await
-            }
-            Err(error) => Err(error),
+        let put = async {
+            let _reservation = admission?.reserve(count);
+            put_batch(&store, &batch).await
         };
-        if let Err(error) = put {
+        if let Err(error) = put.await {
             let context = "failed to add queue items in the background; the items may be lost";
-            store.client.report_background_error(context, error.clone());
-            store.failures.record(error);
+            store.failures.record(&store.client, context, error);
         }
         drop(permits);
     }
 }
 
-/// A group of puts that are committed in one transaction.
-struct Batch {
-    items: Vec<NewItem>,
-    /// The number of items in each put.
-    put_sizes: Vec<usize>,
-    bytes: usize,
-}
-
-impl Batch {
-    fn new(store: &ItemStore, first: Vec<NewItem>) -> Self {
-        Self {
-            put_sizes: vec![first.len()],
-            bytes: store.request_size(&first),
-            items: first,
-        }
+/// Commits several puts in one transaction. If any put fails, returns the first error.
+async fn put_batch(store: &ItemStore, puts: &[Vec<NewItem>]) -> Result<(), Error> {
+    let put = put_at_least_once(store, &puts.concat()).await;
+    let is_rejected = |error: &Error| {
+        let outcome = error.client_error().map(zk_client::Error::outcome);
+        outcome == Some(Outcome::NotDone) && !error.is_closed()
+    };
+    if puts.len() == 1 || !put.as_ref().is_err_and(is_rejected) {
+        return put;
     }
-
-    fn can_fit(&self, store: &ItemStore, more: &[NewItem], capacity: usize) -> bool {
-        let count = self.items.len() + more.len();
-        count <= MAX_BATCH_ITEMS.min(capacity)
-            && self.bytes + store.request_size(more) <= MAX_DATA_BYTES
+    // Retry the puts individually, so that a rejected put does not fail the others.
+    let mut result = Ok(());
+    for put in puts {
+        result = result.and(put_at_least_once(store, put).await);
     }
-
-    fn add(&mut self, store: &ItemStore, more: &[NewItem]) {
-        self.put_sizes.push(more.len());
-        self.bytes += store.request_size(more);
-        self.items.extend_from_slice(more);
-    }
-
-    /// Commits the batch. If any put fails, returns the first error.
-    async fn put(self, store: &ItemStore) -> Result<(), Error> {
-        let put = put_at_least_once(store, &self.items).await;
-        let is_rejected = |error: &Error| {
-            let outcome = error.client_error().map(zk_client::Error::outcome);
-            outcome == Some(Outcome::NotDone) && !error.is_closed()
-        };
-        if self.put_sizes.len() == 1 || !put.as_ref().is_err_and(is_rejected) {
-            return put;
-        }
-        // Retry the puts individually, so that a rejected put does not fail the others.
-        let (mut rest, mut result) = (&self.items[..], Ok(()));
-        for count in self.put_sizes {
-            let (put, others) = rest.split_at(count);
-            result = result.and(put_at_least_once(store, put).await);
-            rest = others;
-        }
-        result
-    }
+    result
 }
 
 /// Adds `items`, and sends them again if their outcome is unknown. There is no caller who could

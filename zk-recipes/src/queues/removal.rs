@@ -52,7 +52,7 @@ impl Removals {
     pub(super) fn start(
         &self,
         store: &Arc<ItemStore>,
-        item_path: String,
+        item_path: zk_client::ZPathBuf,
         version: i32,
         data: Bytes,
     ) -> Removal<'_> {

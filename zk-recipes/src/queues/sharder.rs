@@ -6,7 +6,6 @@
 //! shards and periodically counts their items. All sharders that use the same path elect a leader,
 //! which creates a new shard when all shards are full.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -23,9 +22,11 @@ use zk_client::{Client, IntoPath, OneshotWatch, ZPath, ZPathBuf};
 use super::builder::{Queue, QueueBuilder, RawQueue};
 use super::consumer::{QueueConsumer, Source};
 use super::delivery::Delivery;
+use super::kinds::DistributedQueue;
 use super::store::{create_path, is_no_auth};
 use crate::error::{Error, ErrorKind};
 use crate::kit::cache::children::child_path;
+use crate::kit::session::backoff::Backoff;
 use crate::kit::session::client_views::with_unlimited_retry;
 use crate::leader::LeaderLatch;
 use crate::operation::Operation;
@@ -64,17 +65,13 @@ use crate::operation::Operation;
 ///
 /// Clones share one background task, which stops when the last clone is dropped. Consumers and
 /// queues obtained from the sharder keep working after that.
+#[derive(Clone)]
 pub struct QueueSharder<Q> {
-    shared: Arc<SharderInner<Q>>,
-}
-
-struct SharderInner<Q> {
     client: Client,
     path: ZPathBuf,
+    /// The background task stops when the last receiver is dropped.
     shards: watch::Receiver<Shards<Q>>,
     threshold: u32,
-    /// Stops the background task when dropped.
-    _shutdown_guard: watch::Receiver<()>,
 }
 
 /// The state published by the background task.
@@ -87,24 +84,17 @@ struct Shards<Q> {
 
 #[derive(Clone)]
 struct Shard<Q> {
-    path: String,
+    name: String,
     queue: Q,
     /// The number of items at the last refresh.
     item_count: u32,
 }
 
-impl<Q> Clone for QueueSharder<Q> {
-    fn clone(&self) -> Self {
-        let shared = Arc::clone(&self.shared);
-        Self { shared }
-    }
-}
-
 impl<Q> fmt::Debug for QueueSharder<Q> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("QueueSharder")
-            .field("path", &self.shared.path)
-            .field("shards", &self.shared.shards.borrow().list.len())
+            .field("path", &self.path)
+            .field("shards", &self.shards.borrow().list.len())
             .finish_non_exhaustive()
     }
 }
@@ -125,7 +115,7 @@ impl<Q: RawQueue> QueueSharder<Q> {
             threshold: 10_000,
             max_queues: 10,
             interval: Duration::from_secs(30),
-            allocator: Arc::new(|shard| shard.builder().build()),
+            allocator: Arc::new(|shard| shard.cast().build()),
         }
     }
 }
@@ -137,7 +127,7 @@ impl<Q: RawQueue> QueueSharder<Q> {
 impl<Q: Queue> QueueSharder<Q> {
     /// Returns the parent path of the shards.
     pub fn path(&self) -> ZPath<'_> {
-        self.shared.path.as_path()
+        self.path.as_path()
     }
 
     /// Selects a shard for adding new items.
@@ -158,21 +148,17 @@ impl<Q: Queue> QueueSharder<Q> {
     /// Cancel safe.
     #[doc(alias = "getQueue")]
     pub fn queue(&self) -> Operation<'_, Q> {
-        Operation::read(
-            &self.shared.client,
-            self.shared.path.as_str(),
-            self.select_shard(),
-        )
+        Operation::read(&self.client, self.path.as_str(), self.select_shard())
     }
 
     async fn select_shard(&self) -> Result<Q, Error> {
-        let mut shards = self.shared.shards.clone();
+        let mut shards = self.shards.clone();
         let is_ready = |shards: &Shards<Q>| !shards.list.is_empty() || shards.error.is_some();
         let Ok(shards) = shards.wait_for(is_ready).await else {
-            return Err(Error::new(self.shared.path.as_str(), ErrorKind::Closed));
+            return Err(Error::new(self.path.as_str(), ErrorKind::Closed));
         };
         let random = fastrand::u32(..) as usize;
-        match choose(&shards.list, self.shared.threshold, random) {
+        match choose(&shards.list, self.threshold, random) {
             Some(shard) => Ok(shard.queue.clone()),
             None => Err(shards
                 .error
@@ -184,7 +170,7 @@ impl<Q: Queue> QueueSharder<Q> {
     /// Returns all currently known shards.
     #[doc(alias("getQueuePaths", "getShardQty"))]
     pub fn queues(&self) -> Vec<Q> {
-        let shards = self.shared.shards.borrow();
+        let shards = self.shards.borrow();
         shards
             .list
             .iter()
@@ -201,21 +187,17 @@ impl<Q: Queue> QueueSharder<Q> {
     where
         Q: Queue<Item = T>,
     {
-        let mut shards = self.shared.shards.clone();
+        let mut shards = self.shards.clone();
         shards.mark_changed();
-        // The stream owns a clone of the sharder, which keeps the background task running.
-        let changes = futures_util::stream::unfold(
-            (self.clone(), shards),
-            |(sharder, mut shards)| async move {
-                shards.changed().await.ok()?;
-                let Shards { list, error } = shards.borrow().clone();
-                let sources = list.iter().map(|shard| shard.queue.source()).collect();
-                Some(((sources, error), (sharder, shards)))
-            },
-        );
+        let changes = futures_util::stream::unfold(shards, |mut shards| async move {
+            shards.changed().await.ok()?;
+            let Shards { list, error } = shards.borrow().clone();
+            let sources = list.iter().map(|shard| shard.queue.source()).collect();
+            Some(((sources, error), shards))
+        });
         ShardedConsumer {
-            client: self.shared.client.clone(),
-            path: self.shared.path.clone(),
+            client: self.client.clone(),
+            path: self.path.clone(),
             changes: Some(Box::pin(changes)),
             consumers: Vec::new(),
             next_index: 0,
@@ -251,22 +233,7 @@ pub struct QueueSharderBuilder<Q> {
 }
 
 /// A function that builds the queue handle for a shard.
-type Allocator<Q> = Arc<dyn Fn(ShardPaths<'_>) -> Result<Q, Error> + Send + Sync>;
-
-struct ShardPaths<'a> {
-    client: &'a Client,
-    path: &'a str,
-    lock_path: String,
-    dead_letter_path: String,
-}
-
-impl ShardPaths<'_> {
-    fn builder<Q: RawQueue>(self) -> QueueBuilder<Q> {
-        QueueBuilder::new(self.client, self.path)
-            .lock_path(self.lock_path)
-            .dead_letter_path(self.dead_letter_path)
-    }
-}
+type Allocator<Q> = Arc<dyn Fn(QueueBuilder<DistributedQueue>) -> Result<Q, Error> + Send + Sync>;
 
 impl<Q> fmt::Debug for QueueSharderBuilder<Q> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -311,7 +278,7 @@ impl<Q: RawQueue> QueueSharderBuilder<Q> {
             threshold: self.threshold,
             max_queues: self.max_queues,
             interval: self.interval,
-            allocator: Arc::new(move |shard| build(shard.builder())),
+            allocator: Arc::new(move |shard| build(shard.cast())),
         }
     }
 }
@@ -371,40 +338,34 @@ impl<Q: Queue> QueueSharderBuilder<Q> {
     ///
     /// Panics if called outside a tokio runtime, or if the runtime's time driver is disabled.
     pub fn start(self) -> Result<QueueSharder<Q>, Error> {
-        let path = ZPathBuf::new(&self.path);
-        let path = path.map_err(|error| Error::new(&*self.path, ErrorKind::BadPath(error)))?;
-        let lock_path = ZPathBuf::new(&self.lock_path)
-            .map_err(|error| Error::new(&*self.lock_path, ErrorKind::BadPath(error)))?;
-        let latch = LeaderLatch::builder(&self.client, &self.leader_path).start()?;
-        let (shards_tx, shards) = watch::channel(Shards {
-            list: Vec::new(),
-            error: None,
-        });
-        let (shutdown, shutdown_guard) = watch::channel(());
-        let (client, threshold) = (self.client.clone(), self.threshold);
+        let parse = |path: &str| {
+            ZPathBuf::new(path).map_err(|error| Error::new(path, ErrorKind::BadPath(error)))
+        };
+        let (path, lock_path) = (parse(&self.path)?, parse(&self.lock_path)?);
+        let (list, error) = (Vec::new(), None);
+        let (shards_tx, shards) = watch::channel(Shards { list, error });
+        let sharder = QueueSharder {
+            client: self.client.clone(),
+            path: path.clone(),
+            shards,
+            threshold: self.threshold,
+        };
         let task = SharderTask {
             client: with_unlimited_retry(&self.client),
-            path: path.clone(),
+            latch: LeaderLatch::builder(&self.client, &self.leader_path).start()?,
+            path,
             lock_path,
             options: self,
-            latch,
             shards_tx,
         };
         tokio::spawn(async move {
             tokio::select! {
                 biased;
-                () = shutdown.closed() => {}
+                () = task.shards_tx.closed() => {}
                 () = task.run() => {}
             }
         });
-        let shared = Arc::new(SharderInner {
-            client,
-            path,
-            shards,
-            threshold,
-            _shutdown_guard: shutdown_guard,
-        });
-        Ok(QueueSharder { shared })
+        Ok(sharder)
     }
 }
 
@@ -419,32 +380,24 @@ struct SharderTask<Q> {
 }
 
 impl<Q: Queue> SharderTask<Q> {
-    async fn run(self) {
+    async fn run(&self) {
+        let mut backoff = Backoff::new();
         loop {
-            let changed = match self.refresh().await {
-                Ok(changed) => Some(changed),
+            match self.refresh().await {
+                Ok(changed) => {
+                    backoff.reset();
+                    let _ = tokio::time::timeout(self.options.interval, changed).await;
+                }
                 Err(error) => {
                     let is_closed = error.is_closed();
                     let context = "failed to refresh the list of queue shards";
                     self.client.report_background_error(context, error.clone());
-                    self.shards_tx
-                        .send_modify(|shards| shards.error = Some(error));
+                    self.shards_tx.send_modify(|it| it.error = Some(error));
                     if is_closed {
                         return;
                     }
-                    None
+                    tokio::time::sleep(backoff.next_delay()).await;
                 }
-            };
-            let changed = async {
-                match changed {
-                    Some(changed) => drop(changed.await),
-                    None => std::future::pending().await,
-                }
-            };
-            tokio::select! {
-                biased;
-                () = changed => {}
-                () = tokio::time::sleep(self.options.interval) => {}
             }
         }
     }
@@ -467,38 +420,34 @@ impl<Q: Queue> SharderTask<Q> {
             self.create_shard().await.map_err(failed)?;
         };
         let previous = self.shards_tx.borrow().list.clone();
-        let mut previous: BTreeMap<_, _> = previous
-            .into_iter()
-            .map(|shard| (shard.path, shard.queue))
-            .collect();
-        let (mut shards, mut has_unreadable) = (Vec::new(), false);
+        let (mut shards, mut refusal) = (Vec::new(), None);
         for name in names {
             let path = child_path(self.path.as_path(), &name);
-            let stat = match self.client.exists(&path).send().await {
-                Ok(Some(stat)) => stat,
+            let item_count = match self.client.exists(&path).send().await {
+                Ok(Some(stat)) => stat.num_children.try_into().unwrap_or_default(),
                 Ok(None) => continue,
                 Err(error) if is_no_auth(&error) => {
                     tracing::warn!(path, %error, "skipping unreadable queue shard");
-                    has_unreadable = true;
+                    refusal = Some(error);
                     continue;
                 }
                 Err(error) => return Err(failed(error)),
             };
-            let queue = match previous.remove(&path) {
-                Some(queue) => queue,
-                None => (self.options.allocator)(ShardPaths {
-                    client: &self.options.client,
-                    path: &path,
-                    lock_path: child_path(self.lock_path.as_path(), &name),
-                    dead_letter_path: dead_letter_path(&self.path),
-                })?,
+            let builder = QueueBuilder::new(&self.options.client, &path)
+                .lock_path(child_path(self.lock_path.as_path(), &name))
+                .dead_letter_path(dead_letter_path(&self.path));
+            let queue = match previous.iter().find(|shard| shard.name == name) {
+                Some(shard) => shard.queue.clone(),
+                None => (self.options.allocator)(builder)?,
             };
-            let item_count = stat.num_children.try_into().unwrap_or_default();
             shards.push(Shard {
-                path,
+                name,
                 queue,
                 item_count,
             });
+        }
+        if let Some(error) = refusal.filter(|_| shards.is_empty()) {
+            return Err(failed(error));
         }
         let is_full = shards
             .iter()
@@ -516,18 +465,8 @@ impl<Q: Queue> SharderTask<Q> {
                 );
             }
         }
-        // `queue` waits for a shard or an error, so it must not be left with neither.
-        let error = shards
-            .is_empty()
-            .then(|| {
-                let reason = "no shard is readable; check the ACLs of the path's children";
-                Error::new(self.path.as_str(), ErrorKind::InvalidArgument(reason))
-            })
-            .filter(|_| has_unreadable);
-        self.shards_tx.send_replace(Shards {
-            list: shards,
-            error,
-        });
+        let (list, error) = (shards, None);
+        self.shards_tx.send_replace(Shards { list, error });
         Ok(changed)
     }
 
@@ -624,9 +563,12 @@ impl<T: Send + 'static> ShardedConsumer<T> {
                 self.changes = None;
                 break;
             };
-            self.start_consumers(sources);
+            for source in sources {
+                if (self.consumers.iter()).all(|it| it.store.path != source.store.path) {
+                    self.consumers.push(QueueConsumer::start(source, false));
+                }
+            }
             if let Some(error) = error.filter(|_| self.consumers.is_empty()) {
-                self.changes = None;
                 return Poll::Ready(Some(Err(error)));
             }
         }
@@ -665,20 +607,6 @@ impl<T: Send + 'static> ShardedConsumer<T> {
         }
         Poll::Pending
     }
-
-    /// Starts a consumer for each shard that does not have one yet.
-    fn start_consumers(&mut self, mut sources: Vec<Source<T>>) {
-        let running = self
-            .consumers
-            .iter()
-            .map(|consumer| consumer.store.path.as_str());
-        let running: BTreeSet<_> = running.collect();
-        sources.retain(|source| !running.contains(source.store.path.as_str()));
-        let started = sources
-            .into_iter()
-            .map(|source| QueueConsumer::start(source, false));
-        self.consumers.extend(started);
-    }
 }
 
 impl<T: Send + 'static> Stream for ShardedConsumer<T> {
@@ -699,7 +627,7 @@ mod tests {
     #[test]
     fn choose_prefers_shards_below_threshold() {
         let shard = |item_count| Shard {
-            path: String::new(),
+            name: String::new(),
             queue: (),
             item_count,
         };

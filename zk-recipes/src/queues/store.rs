@@ -11,10 +11,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use tokio::sync::Semaphore;
 use zk_client::{Client, CreateMode, ErrorCode, Multi, Outcome};
 use zk_proto::{ZPath, ZPathBuf, Zxid};
 
-use super::acks::BackgroundAcks;
 use super::capacity::Capacity;
 use super::envelope::{self, Envelope};
 use super::failures::Failures;
@@ -28,6 +28,8 @@ use crate::operation::WriteFlag;
 
 /// The estimated size that each item adds to a multi request, excluding the item's data and path.
 const OP_OVERHEAD_BYTES: usize = 100;
+
+pub(super) const MAX_BACKGROUND_ACKS: u32 = 256;
 
 /// How many names to parse before yielding to other tasks.
 const PARSE_BATCH_NAMES: usize = 1024;
@@ -77,13 +79,16 @@ pub(super) struct ItemStore {
     pub(super) commit_markers: CommitMarkers,
     /// Whether an ACL has prevented this client from writing a commit marker.
     pub(super) are_markers_denied: AtomicBool,
-    pub(super) acks: BackgroundAcks,
+    /// Each background ack holds one of [`MAX_BACKGROUND_ACKS`] permits.
+    pub(super) acks: Arc<Semaphore>,
     pub(super) failures: Failures,
 }
 
 impl ItemStore {
-    pub(super) fn item_path(&self, key: &ItemKey) -> String {
-        child_path(self.path(), &key.name)
+    pub(super) fn item_path(&self, key: &ItemKey) -> ZPathBuf {
+        self.path
+            .join(&key.name)
+            .expect("the name comes from a valid path")
     }
 
     pub(super) fn path(&self) -> ZPath<'_> {
@@ -315,7 +320,7 @@ impl ItemStore {
                 match commit.await {
                     Ok(()) => break true,
                     Err(error) if error.is_no_node() => match proof.parent() {
-                        Some(parent) if error.path() != Some(&item_path) => proof = parent,
+                        Some(parent) if error.path() != Some(item_path.as_str()) => proof = parent,
                         _ => break false,
                     },
                     Err(error) if error.is_node_exists() && proof == claim.as_path() => {

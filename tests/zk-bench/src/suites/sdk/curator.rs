@@ -68,6 +68,16 @@ pub(crate) const QUEUES: &[Scenario] = &[
     ("put, 8 producers", Recipe::Put(250), 8),
     ("take 500 items, 1 consumer", Recipe::Take(500), 1),
     ("take 500 items, 8 consumers", Recipe::Take(500), 8),
+    (
+        "take 500 items pipelined, 1 consumer",
+        Recipe::TakePipelined(500),
+        1,
+    ),
+    (
+        "take 500 items pipelined, 8 consumers",
+        Recipe::TakePipelined(500),
+        8,
+    ),
 ];
 
 /// Runs every scenario with both libraries on each server, with fsync on and off.

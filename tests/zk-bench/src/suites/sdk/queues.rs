@@ -3,9 +3,9 @@
 //! In the put workload, producers add items one at a time. In the take workload, consumers drain a
 //! prefilled queue.
 //!
-//! Each producer and consumer has its own session. Consumers prefetch [`PREFETCH_ITEMS`] items,
-//! pipeline their acknowledgments and wait for all of them at the end. Consumers also lock each
-//! item that they take (Curator's "lock safety"), so an item is redelivered if its consumer dies.
+//! Each producer and consumer has its own session. Consumers lock each item that they take
+//! (Curator's "lock safety"), so an item is redelivered if its consumer dies. Pipelined consumers
+//! prefetch [`PREFETCH_ITEMS`] items and wait for their acks only at the end.
 //! `tests/zk-bench/java/CuratorLoad.java` runs the same workloads with Apache Curator.
 
 use std::error::Error;
@@ -18,12 +18,12 @@ use zk_client::Client;
 use zk_recipes::DistributedQueue;
 
 use crate::machine::procfs;
-use crate::suites::sdk::recipes::{Load, LoadResult, connect};
+use crate::suites::sdk::recipes::{Load, LoadResult, Recipe, connect};
 
 /// The payload of every item.
 const ITEM: [u8; 100] = [b'x'; 100];
 
-/// How many items each consumer claims ahead. The recipe's default is zero.
+/// How many items each pipelined consumer claims ahead. The recipe's default is zero.
 const PREFETCH_ITEMS: usize = 64;
 
 type TaskResult = Result<(), Box<dyn Error + Send + Sync>>;
@@ -41,7 +41,7 @@ pub(crate) async fn put(
         }
         Ok(())
     };
-    measure(total, clients, &load.path, put).await
+    measure(total, clients, &load.path, 0, put).await
 }
 
 /// Fills a queue with `items` items, then measures how fast the clients drain it concurrently.
@@ -57,22 +57,33 @@ pub(crate) async fn take(
     }
     queue.flush().await?;
     let remaining = Arc::new(watch::Sender::new(items));
-    let result = measure(items, clients, &load.path, |queue: DistributedQueue| {
-        let remaining = Arc::clone(&remaining);
-        async move {
-            let (mut consumer, mut remaining_rx) = (queue.consume(), remaining.subscribe());
-            loop {
-                let delivery = tokio::select! {
-                    biased;
-                    delivery = consumer.next() => delivery.ok_or("a consumer's client was closed")??,
-                    () = async { drop(remaining_rx.wait_for(|remaining| *remaining == 0).await) } => break,
-                };
-                delivery.ack_in_background().await?;
-                remaining.send_modify(|remaining| *remaining -= 1);
+    let is_pipelined = matches!(load.recipe, Recipe::TakePipelined(_));
+    let prefetch = if is_pipelined { PREFETCH_ITEMS } else { 0 };
+    let result = measure(
+        items,
+        clients,
+        &load.path,
+        prefetch,
+        |queue: DistributedQueue| {
+            let remaining = Arc::clone(&remaining);
+            async move {
+                let (mut consumer, mut remaining_rx) = (queue.consume(), remaining.subscribe());
+                loop {
+                    let delivery = tokio::select! {
+                        biased;
+                        delivery = consumer.next() => delivery.ok_or("a consumer's client was closed")??,
+                        () = async { drop(remaining_rx.wait_for(|remaining| *remaining == 0).await) } => break,
+                    };
+                    match is_pipelined {
+                        true => delivery.ack_in_background().await?,
+                        false => delivery.ack().await?,
+                    }
+                    remaining.send_modify(|remaining| *remaining -= 1);
+                }
+                Ok(queue.flush().await?)
             }
-            Ok(queue.flush().await?)
-        }
-    });
+        },
+    );
     let result = result.await?;
     if !queue.is_empty().await? {
         return Err("queue is not empty after the expected number of deliveries".into());
@@ -86,6 +97,7 @@ async fn measure<F>(
     items: u32,
     clients: Vec<Client>,
     path: &str,
+    prefetch: usize,
     work: impl Fn(DistributedQueue) -> F,
 ) -> Result<LoadResult, Box<dyn Error + Send + Sync>>
 where
@@ -95,7 +107,7 @@ where
     let start = Instant::now();
     let mut tasks = JoinSet::new();
     for client in &clients {
-        let queue = DistributedQueue::builder(client, path).prefetch(PREFETCH_ITEMS);
+        let queue = DistributedQueue::builder(client, path).prefetch(prefetch);
         tasks.spawn(work(queue.build()?));
     }
     while let Some(joined) = tasks.join_next().await {

@@ -45,6 +45,8 @@ pub(crate) enum Recipe {
     Put(u32),
     /// `DistributedQueue` prefilled with the given number of items, which the consumers drain.
     Take(u32),
+    /// Like `Take`, but `zk-recipes` prefetches items and does not wait for acks.
+    TakePipelined(u32),
     /// `CuratorCache` on [`Load::path`]. For this recipe, [`Load::contenders`] holds the expected
     /// number of cached nodes.
     Cache,
@@ -56,7 +58,7 @@ impl Recipe {
         match self {
             Self::Mutex | Self::Latch(_) => 1,
             Self::Semaphore(leases) => leases,
-            Self::Put(_) | Self::Take(_) | Self::Cache => u32::MAX,
+            Self::Put(_) | Self::Take(_) | Self::TakePipelined(_) | Self::Cache => u32::MAX,
         }
     }
 }
@@ -86,6 +88,7 @@ impl fmt::Display for Load {
             Recipe::Latch(StepDown::KillSession) => f.write_str("latch:dies")?,
             Recipe::Put(items) => write!(f, "put:{items}")?,
             Recipe::Take(items) => write!(f, "take:{items}")?,
+            Recipe::TakePipelined(items) => write!(f, "take-pipelined:{items}")?,
             Recipe::Cache => f.write_str("cache")?,
         }
         let Span { warm_up, measure } = self.span;
@@ -113,6 +116,7 @@ impl FromStr for Load {
                         "semaphore" => Recipe::Semaphore(number),
                         "put" => Recipe::Put(number),
                         "take" => Recipe::Take(number),
+                        "take-pipelined" => Recipe::TakePipelined(number),
                         _ => return None,
                     }
                 }
@@ -216,7 +220,9 @@ async fn run_contenders(load: &Load) -> Result<LoadResult, Box<dyn Error + Send 
     }
     match load.recipe {
         Recipe::Put(items) => return queues::put(load, clients, items).await,
-        Recipe::Take(items) => return queues::take(load, clients, items).await,
+        Recipe::Take(items) | Recipe::TakePipelined(items) => {
+            return queues::take(load, clients, items).await;
+        }
         _ => {}
     }
     let start = Instant::now() + load.span.warm_up;
@@ -249,7 +255,7 @@ async fn run_contenders(load: &Load) -> Result<LoadResult, Box<dyn Error + Send 
                 let acquire = async move || semaphore.acquire().await;
                 tokio::spawn(contend(client, tracker, acquire))
             }
-            Recipe::Put(_) | Recipe::Take(_) | Recipe::Cache => {
+            Recipe::Put(_) | Recipe::Take(_) | Recipe::TakePipelined(_) | Recipe::Cache => {
                 unreachable!("queue and cache workloads have no contenders")
             }
             Recipe::Latch(step_down) => {
@@ -361,6 +367,7 @@ mod tests {
             Recipe::Semaphore(3),
             Recipe::Put(9),
             Recipe::Take(7),
+            Recipe::TakePipelined(7),
             Recipe::Cache,
         ]
         .into_iter()
