@@ -129,6 +129,7 @@ pub use driver::transport::Transport;
 pub use error::{Error, ErrorKind, Outcome};
 pub use health::Health;
 pub use hosts::{DEFAULT_PORT, Host, HostsError};
+pub use local_address::local_address;
 pub use ops::*;
 pub use safety::{CloseGuard, QuorumHeartbeat};
 pub use schema::{Allowance, Schema, SchemaSet, SchemaViolation};

@@ -3,22 +3,18 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::sync::OnceLock;
 
-use bytes::Bytes;
-
-/// Returns this host's outbound IP address as text, or the loopback address if there is no network.
+/// Returns this host's outbound IP address, or the loopback address if there is no network.
 ///
-/// Curator uses this address as the default node data, so that operators can see which host owns a
-/// lock node. Every lock acquisition needs the address, and a lookup takes five system calls. The
-/// result is therefore cached, as it is in Curator.
-pub(crate) fn local_address() -> Bytes {
-    static CACHED: OnceLock<Bytes> = OnceLock::new();
-    if let Some(cached) = CACHED.get() {
-        return cached.clone();
-    }
-    match outbound_address() {
-        Some(address) => CACHED.get_or_init(|| address.to_string().into()).clone(),
+/// This is the source address of the default route, preferring IPv4. As in Curator, it is looked up
+/// only once.
+#[doc(alias = "getLocalAddress")]
+pub fn local_address() -> IpAddr {
+    // Every lock acquisition needs the address, and a lookup takes five system calls.
+    static CACHED: OnceLock<IpAddr> = OnceLock::new();
+    match CACHED.get().copied().or_else(outbound_address) {
+        Some(address) => *CACHED.get_or_init(|| address),
         // Don't cache the fallback, because the network may come up later.
-        None => Bytes::from(IpAddr::V4(Ipv4Addr::LOCALHOST).to_string()),
+        None => Ipv4Addr::LOCALHOST.into(),
     }
 }
 
@@ -39,21 +35,4 @@ fn outbound_address() -> Option<IpAddr> {
         socket.local_addr().ok()
     };
     v4().or_else(v6).map(|address| address.ip())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn default_payload_is_ip_address() {
-        let address = local_address();
-        let text = std::str::from_utf8(&address).expect("the address is valid UTF-8");
-        assert!(text.parse::<IpAddr>().is_ok());
-        assert_eq!(
-            local_address(),
-            address,
-            "repeated lookups must return the same address"
-        );
-    }
 }

@@ -285,7 +285,7 @@ impl Client {
         self.view()
             .default_data
             .clone()
-            .unwrap_or_else(local_address)
+            .unwrap_or_else(|| local_address().to_string().into())
     }
 
     /// Returns the server-side path of this view's root, or `/` if it has no chroot or namespace.

@@ -125,9 +125,9 @@ async fn call(greeter: &ServiceProvider) -> Result<String, BoxError> {
 }
 
 async fn greeting(instance: &ServiceInstance) -> io::Result<String> {
-    let address = instance.address.as_deref().unwrap_or_default();
+    let host = instance.host().unwrap_or_default();
     let port = instance.port.unwrap_or_default();
-    let mut stream = TcpStream::connect((address, port)).await?;
+    let mut stream = TcpStream::connect((host, port)).await?;
     let mut id = String::new();
     stream.read_to_string(&mut id).await?;
     match id.is_empty() {

@@ -295,11 +295,8 @@ fn instance_json(node: &NodeData) -> Value {
     let Ok(instance) = serde_json::from_slice::<ServiceInstance>(&node.data) else {
         return json!({ "label": label(&node.data), "state": "invalid" });
     };
-    let address = instance.address.unwrap_or_default();
-    let address = match instance.ssl_port.or(instance.port) {
-        Some(port) => format!("{address}:{port}"),
-        None => address,
-    };
+    let authority = instance.ssl_authority().or_else(|| instance.authority());
+    let address = authority.or(instance.address).unwrap_or_default();
     let state = if instance.enabled {
         "enabled"
     } else {

@@ -10,8 +10,8 @@ use serde_json::Value;
 use zk_client::ZPath;
 use zk_client::protected::random_id;
 
-use super::Service;
 use super::uri_spec::UriSpec;
+use super::{Service, address};
 use crate::error::{Error, ErrorKind};
 use crate::kit::cache::children::child_path;
 
@@ -44,7 +44,8 @@ pub struct ServiceInstance<T = Value> {
     pub name: String,
     /// The instance id, unique within the service.
     pub id: String,
-    /// The IP address or host name.
+    /// The IP address or host name, as it was registered. To connect to it, use
+    /// [`host`](Self::host) or [`authority`](Self::authority).
     pub address: Option<String>,
     /// The plaintext port.
     pub port: Option<u16>,
@@ -157,7 +158,37 @@ impl<T> ServiceInstance<T> {
         (&self.id, self.registered_ms)
     }
 
-    /// Returns the instance's URI, or `None` if it has no [`UriSpec`].
+    /// Returns the host name or IP address, in the form that `TcpStream::connect((host, port))`
+    /// accepts.
+    ///
+    /// This removes the brackets around an IPv6 address, and takes the IP address from Java's
+    /// `name/ip` form. It returns `None` if the address is missing or empty.
+    pub fn host(&self) -> Option<String> {
+        address::host(self.address.as_deref()?)
+    }
+
+    /// Returns the host and the plaintext port for use in a URI, or `None` if either is missing.
+    ///
+    /// ```
+    /// use zk_recipes::ServiceInstance;
+    ///
+    /// let instance = ServiceInstance::<()>::builder("web").address("::1").port(8080).build();
+    /// assert_eq!(instance.authority().as_deref(), Some("[::1]:8080"));
+    /// ```
+    pub fn authority(&self) -> Option<String> {
+        self.authority_with(self.port?)
+    }
+
+    /// Like [`authority`](Self::authority), but with the TLS port.
+    pub fn ssl_authority(&self) -> Option<String> {
+        self.authority_with(self.ssl_port?)
+    }
+
+    fn authority_with(&self, port: u16) -> Option<String> {
+        Some(format!("{}:{port}", address::uri_host(&self.host()?)))
+    }
+
+    /// Returns the instance's URI, or `None` if it has no [`UriSpec`] or lacks the address for it.
     ///
     /// ```
     /// use zk_recipes::{ServiceInstance, UriSpec};
@@ -179,7 +210,7 @@ impl<T> ServiceInstance<T> {
     /// Custom variables take precedence over built-in variables.
     pub fn uri_with(&self, value: impl Fn(&str) -> Option<String>) -> Option<String> {
         let spec = self.uri_spec.as_ref()?;
-        Some(spec.expand(|name| value(name).or_else(|| self.variable(name))))
+        spec.expand(|name| value(name).or_else(|| self.variable(name)))
     }
 
     /// Returns the value of a built-in URI variable.
@@ -240,8 +271,8 @@ impl<T> ServiceInstanceBuilder<T> {
         self
     }
 
-    /// Sets the IP address or host name. If no address is set, the local host's address is filled
-    /// in when the instance is registered.
+    /// Sets the IP address or host name. If no address or a wildcard address is set, the local
+    /// host's address is filled in when the instance is registered.
     pub fn address(mut self, address: impl Into<String>) -> Self {
         self.instance.address = Some(address.into());
         self

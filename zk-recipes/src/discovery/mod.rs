@@ -11,7 +11,7 @@
 //! The implementation is split into these modules:
 //!
 //! * [`instance`] and [`uri_spec`] define instances and their serialized form. [`jackson`] reads
-//!   that form as leniently as Curator does.
+//!   that form as leniently as Curator does, and [`address`] interprets an instance's address.
 //! * [`registration`] keeps an instance registered, using a
 //!   [`managed_node`](crate::kit::managed_node).
 //! * [`cache`] keeps a service's instances in memory, using a
@@ -29,6 +29,7 @@
 //! * This crate reads instances written by any version of Curator, and Curator reads instances
 //!   written by this crate.
 
+mod address;
 mod cache;
 mod down;
 #[cfg(feature = "tower")]
@@ -211,8 +212,8 @@ impl<T: Serialize> ServiceDiscovery<T> {
     /// This returns immediately. Use [`wait_created`](ServiceRegistration::wait_created) to wait
     /// until other clients can see the instance.
     ///
-    /// If the instance has no address, it is registered with the local host's address, which is
-    /// taken from the client's [`default_data`](Client::default_data).
+    /// If the instance has no address, or a wildcard address such as `0.0.0.0`, it is registered
+    /// with the [local host's address](zk_client::local_address).
     ///
     /// # Errors
     ///

@@ -1,6 +1,7 @@
 //! `ServiceRegistration`: a handle that keeps a service instance registered.
 
 use std::marker::PhantomData;
+use std::net::IpAddr;
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -57,7 +58,7 @@ impl<T: Serialize> ServiceRegistration<T> {
                 ));
             }
         };
-        fill_default_address(client, &mut instance);
+        fill_default_address(&mut instance);
         let data = instance::serialize(path.as_path(), &instance)?;
         Ok(Self {
             client: client.clone(),
@@ -101,15 +102,17 @@ impl<T: Serialize> ServiceRegistration<T> {
                 ErrorKind::InvalidArgument(reason),
             ));
         }
-        fill_default_address(&self.client, &mut instance);
+        fill_default_address(&mut instance);
         instance::serialize(self.path(), &instance)
     }
 }
 
-/// Sets the instance's address to the local host's address, unless the instance already has one.
-fn fill_default_address<T>(client: &Client, instance: &mut ServiceInstance<T>) {
-    let local_address = || String::from_utf8_lossy(&client.default_data()).into_owned();
-    instance.address.get_or_insert_with(local_address);
+/// Replaces a missing or wildcard address, which other hosts cannot connect to.
+fn fill_default_address<T>(instance: &mut ServiceInstance<T>) {
+    let is_wildcard = |host: String| host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
+    if instance.host().is_none_or(is_wildcard) {
+        instance.address = Some(zk_client::local_address().to_string());
+    }
 }
 
 impl<T> ServiceRegistration<T> {

@@ -258,19 +258,23 @@ async fn invalid_registrations_are_rejected() {
     assert_eq!(found.unwrap().id, "eve");
 }
 
-/// An instance without an address is registered with the local host's address, as in Curator.
+/// An instance without a usable address is registered with the local host's, whatever the client's
+/// default data is.
 #[tokio::test]
 async fn address_defaults_to_local_host() {
     let fixture = RecipeFixture::new("discovery-address").await;
-    let client = fixture.client().await.with_default_data("10.1.2.3");
+    let client = fixture.client().await.with_default_data("worker 3");
     let discovery = discovery(&fixture, &client);
-    let mut no_address = instance("ada");
-    no_address.address = None;
-    let ada = register(&discovery, no_address.clone()).await;
-    for _ in 0..2 {
-        let found = discovery.instance("web", "ada").await.unwrap().unwrap();
-        assert_eq!(found.address.as_deref(), Some("10.1.2.3"));
-        ok(ada.update(no_address.clone())).await;
+    let mut template = instance("ada");
+    template.address = None;
+    let ada = register(&discovery, template.clone()).await;
+    let address = async || ok(discovery.instance("web", "ada")).await.unwrap().address;
+    let local = Some(zk_client::local_address().to_string());
+    assert_eq!(address().await, local);
+    for unusable in [None, Some(""), Some("0.0.0.0"), Some("::"), Some("[::]")] {
+        template.address = unusable.map(str::to_owned);
+        ok(ada.update(template.clone())).await;
+        assert_eq!(address().await, local, "{unusable:?}");
     }
 }
 
