@@ -116,7 +116,7 @@ pub use member::{
     Counters, EndReason, LearnerStats, Member, Output, QuorumConnId, RecoveredState, Role,
     SyncStage, Timeouts,
 };
-pub use member_config::MemberConfig;
+pub use member_config::{MemberConfig, join_host};
 pub use membership::{Membership, ReconfigError};
 pub use origin::{EnsembleId, Origin};
 pub use quorum_config::{InvalidConfig, QuorumConfig};

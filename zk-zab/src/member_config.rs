@@ -177,8 +177,9 @@ fn split_host(text: &str) -> Option<(&str, &str)> {
     }
 }
 
-fn join_host(host: &str, port: u16) -> String {
-    match host.contains(':') {
+/// Formats `host:port`, with brackets around an IPv6 address.
+pub fn join_host(host: &str, port: u16) -> String {
+    match host.contains(':') && !host.starts_with('[') {
         true => format!("[{host}]:{port}"),
         false => format!("{host}:{port}"),
     }

@@ -16,7 +16,7 @@ use super::diagnostics::ConfigError;
 use super::value::{Value, resolve_host};
 use zk_proto::Zxid;
 use zk_proto::properties::Property;
-use zk_zab::MemberConfig;
+use zk_zab::{MemberConfig, join_host};
 
 /// The key prefix of this server's own `server.N` line while the configuration does not list it.
 pub(crate) const UNLISTED_KEY: &str = "zkServerLite.unlisted.server.";
@@ -59,9 +59,11 @@ impl ServerLine {
         };
         let address = resolve_host(host).map(|ip| (ip, *port)).ok_or_else(|| {
             ConfigError::Invalid(format!(
-                "line {}: {}: failed to resolve client address {host}:{port}; specify a local \
-                 address or only the port",
-                self.line, self.key
+                "line {}: {}: failed to resolve client address {}; specify a local address or only \
+                 the port",
+                self.line,
+                self.key,
+                join_host(host, *port)
             ))
         });
         address.map(|address| Some(address.into()))

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 use zk_proto::Zxid;
 use zk_proto::quorum::ServerId;
-use zk_zab::{MemberConfig, QuorumConfig, Role};
+use zk_zab::{MemberConfig, QuorumConfig, Role, join_host};
 
 use super::commands::Fields;
 use crate::runtime::shared::Shared;
@@ -43,16 +43,9 @@ impl View {
     }
 }
 
-fn address(host: &str, port: u16) -> String {
-    match host.contains(':') && !host.starts_with('[') {
-        true => format!("[{host}]:{port}"),
-        false => format!("{host}:{port}"),
-    }
-}
-
 fn client_address(member: &MemberConfig) -> String {
     let client = member.client_address.as_ref();
-    client.map_or_else(String::new, |(host, port)| address(host, *port))
+    client.map_or_else(String::new, |(host, port)| join_host(host, *port))
 }
 
 pub(super) fn leader(shared: &Shared) -> Fields {
@@ -80,8 +73,8 @@ pub(super) fn voting_view(shared: &Shared) -> Fields {
     let members = view.iter().flat_map(|view| view.config.members());
     let voters = members.filter(|member| !member.is_observer).map(|member| {
         let fields = json!({
-            "server_addresses": [address(&member.host, member.quorum_port)],
-            "election_addresses": [address(&member.host, member.election_port)],
+            "server_addresses": [join_host(&member.host, member.quorum_port)],
+            "election_addresses": [join_host(&member.host, member.election_port)],
             "client_address": client_address(member),
             "learner_type": "participant",
         });
@@ -98,7 +91,7 @@ pub(super) fn zab_state(shared: &Shared) -> Fields {
     // Apache ZooKeeper also reports which addresses are reachable. This server does not test that.
     let addresses = |port: fn(&MemberConfig) -> u16| {
         member.map(|member| {
-            let address = address(&member.host, port(member));
+            let address = join_host(&member.host, port(member));
             json!({
                 "empty": false,
                 "one": address,

@@ -90,8 +90,9 @@ pub(super) fn check_handshake(
         None => "the ports differ".to_owned(),
     };
     Some(format!(
-        "server {sid} announces the election address {host}:{port}, but server.{sid} here has {}: \
+        "server {sid} announces the election address {}, but server.{sid} here has {}: \
          {problem}; unless a proxy is in between, give all members the same server.N lines",
+        zk_zab::join_host(&host, port),
         peer.election_address()
     ))
 }
