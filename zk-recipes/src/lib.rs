@@ -233,8 +233,6 @@ pub use barriers::{
     CyclicBarrier, CyclicBarrierBuilder, CyclicMember, DistributedBarrier,
     DistributedDoubleBarrier, DoubleBarrierGuard, PassedGeneration,
 };
-#[cfg(feature = "tower")]
-pub use discovery::ServiceEndpoints;
 #[cfg(feature = "discovery")]
 pub use discovery::{
     DownInstancePolicy, ProviderStrategy, RandomStrategy, RoundRobinStrategy, ServiceCache,
@@ -242,6 +240,8 @@ pub use discovery::{
     ServiceProvider, ServiceProviderBuilder, ServiceRegistration, ServiceType, StickyStrategy,
     UriSpec,
 };
+#[cfg(feature = "tower")]
+pub use discovery::{ServiceEndpoint, ServiceEndpoints};
 pub use error::{
     BarrierError, ConfigurationError, ElectionError, Error, ErrorKind, LockError, QueueError,
     TransactionError, ValueError,

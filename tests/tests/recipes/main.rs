@@ -19,6 +19,7 @@ mod nodes;
 mod queues;
 mod simulated_availability;
 mod simulated_outage;
+mod simulated_refusals;
 mod simulated_request_counts;
 mod simulated_update_costs;
 mod support;

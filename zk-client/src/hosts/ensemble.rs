@@ -12,9 +12,11 @@ use crate::driver::mailbox::Control;
 use crate::error::Error;
 use crate::hosts::{ConnectString, Host, HostsError};
 use crate::ops::CONFIG_PATH;
+use crate::retry::{BoundedExponentialBackoff, RetryPolicy as _};
 
-/// The delay before rereading the ensemble configuration after a transient error.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The limits of the backoff after a failed read of the ensemble configuration.
+const BASE_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
 impl Client {
     /// Returns the current server list.
@@ -202,6 +204,8 @@ fn strip_brackets(name: &str) -> &str {
 /// has its own copy, which can change on restart without triggering a watch.
 pub(crate) async fn follow(client: WeakClient) {
     let mut seen = SeenConfigs::default();
+    let backoff = BoundedExponentialBackoff::new(BASE_BACKOFF, MAX_BACKOFF, u32::MAX);
+    let mut failures = 0u32;
     loop {
         let Some(mut states) = client.upgrade().map(|client| client.state_changes()) else {
             return;
@@ -233,21 +237,19 @@ pub(crate) async fn follow(client: WeakClient) {
                 } else if seen.insert(strong.session_id(), version(&config), &hosts) {
                     strong.replace_hosts(hosts);
                 }
+                failures = 0;
                 changed
             }
-            Err(error) if error.is_transient() => {
-                drop(strong);
-                // Back off in case the server is overloaded.
-                tokio::time::sleep(RETRY_DELAY).await;
-                continue;
-            }
             Err(error) => {
-                strong.report_background_error(
-                    "failed to read the ensemble configuration; no longer tracking membership \
-                     changes",
-                    error,
-                );
-                return;
+                let delay = backoff.delay(failures, Duration::ZERO);
+                failures = failures.saturating_add(1);
+                if !error.is_transient() && failures.is_power_of_two() {
+                    let context = "failed to read the ensemble configuration; retrying";
+                    strong.report_background_error(context, error);
+                }
+                drop(strong);
+                tokio::time::sleep(delay.unwrap_or(MAX_BACKOFF)).await;
+                continue;
             }
         };
         drop(strong);

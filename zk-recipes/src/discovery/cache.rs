@@ -10,7 +10,7 @@ use zk_client::{Client, ZPath};
 use super::instance::{self, ServiceInstance};
 use super::{Instances, Service};
 use crate::error::Error;
-use crate::kit::cache::parsed_children::{OnRefusal, ParsedChildren, Subscriber, partition};
+use crate::kit::cache::parsed_children::{ParsedChildren, Subscriber, partition};
 use crate::kit::cache::tree_cache::node::CachedNode;
 use crate::kit::cache::tree_cache::{CacheState, TreeCacheWatcher};
 use crate::kit::stream::{Unfold, stream};
@@ -179,12 +179,12 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
     #[doc(alias("ServiceCacheListener", "cacheChanged", "addListener"))]
     pub fn changes(&self) -> ServiceChanges<T> {
         ServiceChanges {
-            items: Unfold::new(Some(self.subscribe()), next_change),
+            items: Unfold::retrying(&self.client, self.subscribe(), next_change),
         }
     }
 
     pub(super) fn subscribe(&self) -> Subscriber<Arc<ServiceInstance<T>>> {
-        self.children.subscribe(OnRefusal::Wait)
+        self.children.subscribe()
     }
 }
 
@@ -207,8 +207,10 @@ pub struct ServiceChange<T = Value> {
 
 /// A stream of changes to a [`ServiceCache`], created by [`ServiceCache::changes`].
 ///
-/// The stream keeps the cache running. When the client is closed, the stream yields a final error
-/// and ends.
+/// The stream keeps the cache running.
+///
+/// If the server refuses a request, the stream yields the error and retries with backoff. It ends
+/// after reporting that the client is closed.
 #[derive(Debug)]
 #[must_use = "streams do nothing unless polled"]
 pub struct ServiceChanges<T = Value> {
@@ -216,29 +218,21 @@ pub struct ServiceChanges<T = Value> {
 }
 
 stream! {
-    /// Waits for the next change. Returns `None` once the stream has ended. The stream always ends
-    /// after an error.
+    /// Waits for the next change. Returns `None` once the stream has ended.
     for[T] ServiceChanges<T>, Result<ServiceChange<T>, Error>
 }
 
-/// The state of a change stream, which is `None` once the stream has ended.
-type Source<T> = Option<Subscriber<Arc<ServiceInstance<T>>>>;
+type Source<T> = Subscriber<Arc<ServiceInstance<T>>>;
 
-async fn next_change<T>(source: Source<T>) -> Option<(Result<ServiceChange<T>, Error>, Source<T>)> {
-    let mut subscriber = source?;
-    Some(match subscriber.next().await {
-        Ok((deltas, instances)) => {
-            let [added, removed, changed] = partition(deltas);
-            (
-                Ok(ServiceChange {
-                    added,
-                    removed,
-                    changed,
-                    instances,
-                }),
-                Some(subscriber),
-            )
+async fn next_change<T>(mut source: Source<T>) -> (Result<ServiceChange<T>, Error>, Source<T>) {
+    let change = source.next().await.map(|(deltas, instances)| {
+        let [added, removed, changed] = partition(deltas);
+        ServiceChange {
+            added,
+            removed,
+            changed,
+            instances,
         }
-        Err(error) => (Err(error), None),
-    })
+    });
+    (change, source)
 }

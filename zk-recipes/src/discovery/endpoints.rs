@@ -1,49 +1,147 @@
 //! `ServiceEndpoints`: service discovery for tower's load balancers.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{BTreeMap, HashMap};
+use std::future::{Ready, ready};
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 
+use futures_util::future::{Either, ErrInto, TryFutureExt as _};
 use serde::de::DeserializeOwned;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until};
 use tower::discover::Change;
+use tower::load::Load;
+use tower::{BoxError, Service};
 
 use super::{ServiceCache, ServiceInstance};
 use crate::error::Error;
 use crate::kit::cache::parsed_children::Subscriber;
 use crate::kit::cache::roster::Delta;
+use crate::kit::session::backoff::{Backoff, MAX_DELAY};
 use crate::kit::stream::{Unfold, stream};
+
+/// The key of the endpoint that reports a refusal. No node has this name.
+const REFUSAL_KEY: &str = "/";
+
+type Update<S> = Change<String, ServiceEndpoint<S>>;
 
 /// A stream of tower services, one for each enabled instance. It implements tower's
 /// [`Discover`](tower::discover::Discover).
 ///
 /// Created by [`ServiceCache::discover`]. Each service's key is the name of its instance's node.
 ///
-/// The stream keeps the cache running. During an outage it reports no changes, so a balancer keeps
-/// its last known services. When the client is closed, the stream yields a final error and ends.
+/// The stream keeps the cache running. During an outage, or while the server refuses to let the
+/// client read the service's node, a balancer keeps its last known services. If it has none during
+/// a refusal, it gets a placeholder that fails each call with the [`Error`], until a retry
+/// succeeds. The stream itself does not yield that error, because tower's `Buffer` would never
+/// recover from it. It yields an error only when the client is closed, and then ends.
 #[derive(Debug)]
 #[must_use = "streams do nothing unless polled"]
 pub struct ServiceEndpoints<S> {
-    items: Unfold<Result<Change<String, S>, Error>>,
+    items: Batches<S>,
 }
 
 stream! {
     /// Waits for the next change. Returns `None` once the stream has ended.
-    for[S] ServiceEndpoints<S>, Result<Change<String, S>, Error>
+    for[S] ServiceEndpoints<S>, Result<Change<String, ServiceEndpoint<S>>, Error>
+}
+
+/// Yields each batch without returning `Pending` in between. Otherwise, a balancer with many
+/// removals to catch up on could send a call to an instance that stopped long ago.
+#[derive(Debug)]
+struct Batches<S> {
+    current: std::vec::IntoIter<Update<S>>,
+    next: Unfold<Result<Vec<Update<S>>, Error>>,
+}
+
+// The services are never pinned.
+impl<S> Unpin for Batches<S> {}
+
+impl<S> Batches<S> {
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Update<S>, Error>>> {
+        loop {
+            if let Some(update) = self.current.next() {
+                return Poll::Ready(Some(Ok(update)));
+            }
+            match ready!(self.next.poll_next(cx)?) {
+                Some(batch) => self.current = batch.into_iter(),
+                None => return Poll::Ready(None),
+            }
+        }
+    }
+}
+
+/// A service that [`ServiceEndpoints`] yields. It forwards calls and [`Load`] to the service `S`.
+///
+/// A balancer discards a service whose `poll_ready` fails. This wrapper tells the stream, which
+/// makes a new service after a delay.
+#[derive(Debug)]
+pub struct ServiceEndpoint<S>(Result<(S, FailureReport), Error>);
+
+#[derive(Debug)]
+struct FailureReport {
+    id: ServiceId,
+    failures: mpsc::UnboundedSender<ServiceId>,
+}
+
+/// A service's key, and a serial number that tells it from other services with that key.
+type ServiceId = (String, u64);
+
+impl<S: Service<R, Error: Into<BoxError>>, R> Service<R> for ServiceEndpoint<S> {
+    type Response = S::Response;
+    type Error = BoxError;
+    type Future = Either<ErrInto<S::Future, BoxError>, Ready<Result<S::Response, BoxError>>>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
+        let Ok((service, FailureReport { id, failures })) = &mut self.0 else {
+            return Poll::Ready(Ok(()));
+        };
+        service.poll_ready(cx).map_err(|error| {
+            let error = error.into();
+            tracing::warn!(instance = id.0, %error, "service failed; replacing it after a delay");
+            // Sending fails only if the stream has been dropped.
+            let _ = failures.send(id.clone());
+            error
+        })
+    }
+
+    fn call(&mut self, request: R) -> Self::Future {
+        match &mut self.0 {
+            Ok((service, _)) => Either::Left(service.call(request).err_into()),
+            Err(refusal) => Either::Right(ready(Err(refusal.clone().into()))),
+        }
+    }
+}
+
+impl<S: Load> Load for ServiceEndpoint<S> {
+    type Metric = Option<S::Metric>;
+
+    fn load(&self) -> Self::Metric {
+        self.0.as_ref().ok().map(|(service, _)| service.load())
+    }
 }
 
 impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
     /// Returns a [`Discover`](tower::discover::Discover) stream that calls `make_service` for each
     /// enabled instance.
     ///
-    /// `make_service` can return `None` to skip an instance, for example one without a port. A
-    /// service is removed when its instance is unregistered, disabled or updated. An updated
-    /// instance then gets a new service, so no further requests go to its old address.
+    /// `make_service` can return `None` to skip an instance until its next update, for example one
+    /// without a port. A service is removed when its instance is unregistered or disabled. It is
+    /// replaced:
+    ///
+    /// * at once, if the instance's host, ports or [URI](ServiceInstance::uri) change. Other
+    ///   updates keep the service, and thus its connection. If `make_service` depends on the
+    ///   payload, use [`discover_by_key`](Self::discover_by_key).
+    /// * with a backoff of up to ten seconds, if its `poll_ready` fails.
+    ///
+    /// A balancer that has no service waits for one, so give its calls a timeout.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let server = zk_server_lite::ZkServer::start().await?;
     /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-    /// # fn connect_lazily(address: &str, port: u16) -> String { format!("{address}:{port}") }
+    /// # fn connect_lazily(uri: String) -> String { uri }
     /// use tower::discover::Change;
     /// use zk_recipes::{ServiceDiscovery, ServiceInstance};
     ///
@@ -52,7 +150,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
     ///
     /// // To balance requests, pass this stream to `tower::balance::p2c::Balance::new`.
     /// let mut endpoints = discovery.cache("web")?.discover(|instance| {
-    ///     Some(connect_lazily(instance.address.as_deref()?, instance.port?))
+    ///     Some(connect_lazily(format!("http://{}", instance.authority()?)))
     /// });
     /// let change = endpoints.next().await.ok_or("closed")??;
     /// assert!(matches!(change, Change::Insert(key, _) if key == "i-1"));
@@ -62,58 +160,187 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
         &self,
         make_service: impl FnMut(&ServiceInstance<T>) -> Option<S> + Send + 'static,
     ) -> ServiceEndpoints<S> {
+        self.discover_by_key(
+            |it| (it.host(), it.port, it.ssl_port, it.uri()),
+            make_service,
+        )
+    }
+
+    /// Like [`discover`](Self::discover), but an update replaces an instance's service if it
+    /// changes the result of `key`.
+    ///
+    /// `key` should return everything that `make_service` reads from the instance.
+    pub fn discover_by_key<K: PartialEq, S: Send + 'static>(
+        &self,
+        mut key: impl FnMut(&ServiceInstance<T>) -> K + Send + 'static,
+        make_service: impl FnMut(&ServiceInstance<T>) -> Option<S> + Send + 'static,
+    ) -> ServiceEndpoints<S> {
         let source = Source {
             subscriber: self.subscribe(),
-            make_service,
-            deltas: VecDeque::new(),
-            inserted: HashSet::new(),
+            has_same_key: Box::new(move |old, new| key(old) == key(new)),
+            make_service: Box::new(make_service),
+            slots: HashMap::new(),
+            scheduled: BTreeMap::new(),
+            last_serial: 0,
+            failures: mpsc::unbounded_channel(),
+            refusal: None,
+            has_placeholder: false,
         };
-        let items = Unfold::new(Some(source), |source| async {
+        let next = Unfold::new(Some(source), |source| async {
             let mut source = source?;
-            let change = source.next().await;
-            let source = change.is_ok().then_some(source);
-            Some((change, source))
+            let batch = source.next().await;
+            let source = batch.is_ok().then_some(source);
+            Some((batch, source))
         });
-        ServiceEndpoints { items }
+        let current = Vec::new().into_iter();
+        ServiceEndpoints {
+            items: Batches { current, next },
+        }
     }
 }
 
-struct Source<T, F> {
+type HasSameKey<T> = Box<dyn FnMut(&ServiceInstance<T>, &ServiceInstance<T>) -> bool + Send>;
+type MakeService<T, S> = Box<dyn FnMut(&ServiceInstance<T>) -> Option<S> + Send>;
+
+struct Source<T, S> {
     subscriber: Subscriber<Arc<ServiceInstance<T>>>,
-    make_service: F,
-    deltas: VecDeque<Delta<Arc<ServiceInstance<T>>>>,
-    /// The keys of the services that the consumer currently has.
-    inserted: HashSet<String>,
+    has_same_key: HasSameKey<T>,
+    make_service: MakeService<T, S>,
+    /// The instances that have a service, or are scheduled to get one.
+    slots: HashMap<String, Slot<T>>,
+    /// The keys of the services to make, by due time and serial number.
+    scheduled: BTreeMap<(Instant, u64), String>,
+    last_serial: u64,
+    failures: (
+        mpsc::UnboundedSender<ServiceId>,
+        mpsc::UnboundedReceiver<ServiceId>,
+    ),
+    refusal: Option<Error>,
+    has_placeholder: bool,
 }
 
-impl<T, S, F: FnMut(&ServiceInstance<T>) -> Option<S>> Source<T, F> {
-    async fn next(&mut self) -> Result<Change<String, S>, Error> {
-        loop {
-            let entry = match self.deltas.pop_front() {
-                Some(Delta::Added(new)) => new,
-                // After an `Insert` alone, tower would keep using the old service until the new one
-                // is ready.
-                Some(Delta::Changed { old, new }) => {
-                    self.deltas.push_front(Delta::Added(new));
-                    self.deltas.push_front(Delta::Removed(old));
-                    continue;
-                }
-                Some(Delta::Removed(old)) => match self.inserted.take(old.node.name()) {
-                    Some(key) => return Ok(Change::Remove(key)),
-                    None => continue,
-                },
-                None => {
-                    self.deltas = self.subscriber.next().await?.0.into();
-                    continue;
-                }
-            };
-            if entry.value.enabled
-                && let Some(service) = (self.make_service)(&entry.value)
-            {
-                let key = entry.node.name().to_owned();
-                self.inserted.insert(key.clone());
-                return Ok(Change::Insert(key, service));
+struct Slot<T> {
+    instance: Arc<ServiceInstance<T>>,
+    /// When the current service was due, or the next one is.
+    due: Instant,
+    serial: u64,
+    backoff: Backoff,
+}
+
+impl<T, S> Source<T, S> {
+    /// Waits for an event, and returns the resulting updates, if any.
+    async fn next(&mut self) -> Result<Vec<Update<S>>, Error> {
+        let due = self.scheduled.keys().next().map(|(due, _)| *due);
+        let is_due = async {
+            match due {
+                // A timer would round up to the next millisecond.
+                Some(due) if due <= Instant::now() => {}
+                Some(due) => sleep_until(due).await,
+                None => std::future::pending().await,
             }
+        };
+        let mut updates = tokio::select! {
+            biased;
+            change = self.subscriber.next() => match change {
+                Ok((deltas, _)) => {
+                    self.refusal = None;
+                    deltas.into_iter().filter_map(|delta| self.on_delta(delta)).collect()
+                }
+                Err(error) if error.is_closed() => return Err(error),
+                Err(error) => {
+                    self.refusal = Some(error);
+                    Vec::new()
+                }
+            },
+            Some(id) = self.failures.1.recv() => Vec::from_iter(self.on_failure(id)),
+            () = is_due => Vec::from_iter(self.make_next_service()),
+        };
+        updates.extend(self.update_placeholder());
+        Ok(updates)
+    }
+
+    fn on_delta(&mut self, delta: Delta<Arc<ServiceInstance<T>>>) -> Option<Update<S>> {
+        let new = match delta {
+            Delta::Removed(old) => return self.remove(old.node.name()),
+            Delta::Added(new) | Delta::Changed { new, .. } => new,
+        };
+        let (key, instance) = (new.node.name(), Arc::clone(&new.value));
+        if let Some(slot) = self.slots.get_mut(key)
+            && instance.enabled
+            && (self.has_same_key)(&slot.instance, &instance)
+        {
+            slot.instance = instance;
+            return None;
+        }
+        // After an `Insert` alone, tower would keep using the old service until the new one is
+        // ready.
+        let removal = self.remove(key);
+        if instance.enabled {
+            self.schedule(key.to_owned(), instance, Instant::now(), Backoff::new());
+        }
+        removal
+    }
+
+    fn on_failure(&mut self, (key, serial): ServiceId) -> Option<Update<S>> {
+        self.slots.get(&key).filter(|slot| slot.serial == serial)?;
+        let mut slot = self.slots.remove(&key)?;
+        if slot.due.elapsed() > MAX_DELAY {
+            slot.backoff.reset();
+        }
+        let due = Instant::now() + slot.backoff.next_delay();
+        self.schedule(key.clone(), slot.instance, due, slot.backoff);
+        Some(Change::Remove(key))
+    }
+
+    fn schedule(
+        &mut self,
+        key: String,
+        instance: Arc<ServiceInstance<T>>,
+        due: Instant,
+        backoff: Backoff,
+    ) {
+        self.last_serial += 1;
+        let serial = self.last_serial;
+        self.scheduled.insert((due, serial), key.clone());
+        let slot = Slot {
+            instance,
+            due,
+            serial,
+            backoff,
+        };
+        self.slots.insert(key, slot);
+    }
+
+    /// Forgets an instance, and removes its service if it has one.
+    fn remove(&mut self, key: &str) -> Option<Update<S>> {
+        let (key, slot) = self.slots.remove_entry(key)?;
+        let was_scheduled = self.scheduled.remove(&(slot.due, slot.serial)).is_some();
+        (!was_scheduled).then_some(Change::Remove(key))
+    }
+
+    fn make_next_service(&mut self) -> Option<Update<S>> {
+        let ((_, serial), key) = self.scheduled.pop_first()?;
+        let Some(service) = (self.make_service)(&self.slots[&key].instance) else {
+            self.slots.remove(&key);
+            return None;
+        };
+        let report = FailureReport {
+            id: (key.clone(), serial),
+            failures: self.failures.0.clone(),
+        };
+        Some(Change::Insert(key, ServiceEndpoint(Ok((service, report)))))
+    }
+
+    fn update_placeholder(&mut self) -> Option<Update<S>> {
+        let refusal = self.refusal.as_ref().filter(|_| self.slots.is_empty());
+        let had_placeholder = std::mem::replace(&mut self.has_placeholder, refusal.is_some());
+        match (had_placeholder, refusal) {
+            (false, Some(error)) => {
+                let placeholder = ServiceEndpoint(Err(error.clone()));
+                Some(Change::Insert(REFUSAL_KEY.to_owned(), placeholder))
+            }
+            (true, None) => Some(Change::Remove(REFUSAL_KEY.to_owned())),
+            _ => None,
         }
     }
 }

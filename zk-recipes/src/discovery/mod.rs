@@ -53,7 +53,7 @@ use zk_client::{Client, IntoPath, ZPath, ZPathBuf};
 pub use self::cache::{ServiceCache, ServiceChange, ServiceChanges};
 pub use self::down::DownInstancePolicy;
 #[cfg(feature = "tower")]
-pub use self::endpoints::ServiceEndpoints;
+pub use self::endpoints::{ServiceEndpoint, ServiceEndpoints};
 pub use self::instance::{ServiceInstance, ServiceInstanceBuilder, ServiceType};
 pub use self::provider::{ServiceProvider, ServiceProviderBuilder};
 pub use self::registration::ServiceRegistration;

@@ -447,6 +447,19 @@ impl ManagedNodeWatcher {
     }
 }
 
+/// Identifies a write to a node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Write {
+    czxid: Zxid,
+    version: i32,
+}
+
+impl From<&Stat> for Write {
+    fn from(&Stat { czxid, version, .. }: &Stat) -> Self {
+        Self { czxid, version }
+    }
+}
+
 /// The background task that creates and maintains the node.
 struct NodeTask {
     client: Client,
@@ -467,8 +480,8 @@ struct NodeTask {
     ownership: Ownership,
     /// The node's czxid and the data generation at the time of the last write.
     written: Option<(Zxid, u64)>,
-    /// The zxid of this client's last confirmed write to the node.
-    last_write: Option<Zxid>,
+    /// This client's last confirmed write to the node.
+    last_write: Option<Write>,
     /// The data of a write that was sent and has not been confirmed.
     unconfirmed: Option<Bytes>,
     /// The last data that was successfully written, or else the initial data.
@@ -511,15 +524,29 @@ impl NodeTask {
             }
         }
         let deleted = self.delete_node().await;
-        let is_refused = deleted.as_ref().is_err_and(|error| error.code().is_some());
+        let code = deleted.as_ref().err().and_then(zk_client::Error::code);
         let deleted = deleted.map_err(|error| Error::from_write(&self.path, error));
         let context = "failed to delete a managed node during cleanup";
         drop(delete_result_tx.send(BackgroundResult::new(&self.client, context, deleted)));
-        if is_refused && self.kind == NodeKind::Ephemeral && self.czxid.is_some() {
-            let session = self.ownership.sessions.last().copied().unwrap_or_default();
-            let client = self.client.with_session(session);
-            client.delete_node_in_background(self.path.as_path(), self.czxid, ANY_VERSION);
+        if code.is_some_and(|code| code != ErrorCode::NOT_EMPTY) {
+            self.delete_in_background();
         }
+    }
+
+    /// Leaves a refused cleanup to the client's worker, which retries until the session ends.
+    fn delete_in_background(&self) {
+        let (session, czxid, version) = match (self.kind, self.czxid, self.last_write) {
+            (NodeKind::Ephemeral, Some(czxid), _) => {
+                let session = self.ownership.sessions.last().copied().unwrap_or_default();
+                (session, czxid, ANY_VERSION)
+            }
+            (NodeKind::Persistent | NodeKind::Permanent, _, Some(write)) => {
+                (self.client.session_id(), write.czxid, write.version)
+            }
+            _ => return,
+        };
+        let client = self.client.with_session(session);
+        client.delete_node_in_background(self.path.as_path(), Some(czxid), version);
     }
 
     fn publish(&self, status: TaskStatus) {
@@ -600,9 +627,11 @@ impl NodeTask {
                 if self.czxid.replace(stat.czxid) != Some(stat.czxid) {
                     self.last_touch = None;
                 }
-                self.backoff.reset();
-                self.publish(TaskStatus::Present(session, stat.czxid));
-                self.maintain(&client, &stat, changed).await
+                // After a refusal, `maintain` must succeed first, or the state would flap.
+                if !matches!(*self.status.borrow(), TaskStatus::Refused(_)) {
+                    self.publish(TaskStatus::Present(session, stat.czxid));
+                }
+                self.maintain(&client, session, &stat, changed).await
             }
             (Action::Replace, Some(stat)) => self.replace(&client, session, stat.version).await,
             (Action::Yield, _) => {
@@ -705,7 +734,7 @@ impl NodeTask {
         self.ownership.confirm(session);
         self.written = Some((czxid, desired.generation));
         self.last_data = desired.data;
-        (self.czxid, self.last_write) = (Some(czxid), Some(czxid));
+        (self.czxid, self.last_write) = (Some(czxid), Some(Write { czxid, version: 0 }));
         self.complete_writes(desired.generation, &Ok(()));
     }
 
@@ -713,6 +742,7 @@ impl NodeTask {
     async fn maintain(
         &mut self,
         client: &Client,
+        session: SessionId,
         found: &Stat,
         mut changed: OneshotWatch,
     ) -> Result<(), AttemptError> {
@@ -728,12 +758,15 @@ impl NodeTask {
                     // The node was replaced by one with the same version.
                     Ok(stat) if stat.czxid != czxid => return Ok(()),
                     Ok(stat) => {
-                        (version, self.last_write) = (stat.version, Some(stat.mzxid));
+                        (version, self.last_write) = (stat.version, Some(Write::from(&stat)));
                         self.last_data = desired.data;
                         Ok(())
                     }
                     Err(error) if error.is_no_node() => return Ok(()),
-                    Err(error) if is_retryable(&error) => return Err(error.into()),
+                    // No caller waits for the initial data, so only this task can retry it.
+                    Err(error) if is_retryable(&error) || desired.generation == 1 => {
+                        return Err(error.into());
+                    }
                     // The node keeps its old data, and the caller receives the error.
                     Err(error) => {
                         self.refused_generation = desired.generation;
@@ -741,17 +774,14 @@ impl NodeTask {
                     }
                 };
                 self.written = Some((czxid, desired.generation));
-                // The initial data did not come from a `set_data` call, so report the failure as a
-                // background error.
-                if let (1, Err(error)) = (desired.generation, &result) {
-                    client.report_background_error(WRITE_FAILED, error.clone());
-                }
                 self.complete_writes(desired.generation, &result);
             }
             let next_touch = match self.kind {
                 NodeKind::Ttl(ttl) => Some(self.touch(client, ttl).await?),
                 _ => None,
             };
+            self.backoff.reset();
+            self.publish(TaskStatus::Present(session, czxid));
             let touch = async {
                 match next_touch {
                     Some(deadline) => tokio::time::sleep_until(deadline).await,
@@ -813,12 +843,11 @@ impl NodeTask {
                 if self.last_write.is_none() && self.unconfirmed.is_none() {
                     return Ok(());
                 }
-                self.delete_if_last_writer(if is_closed {
-                    &self.client
-                } else {
-                    &self.user_client
-                })
-                .await
+                let client = match is_closed {
+                    true => self.client.clone(),
+                    false => self.user_client.clone(),
+                };
+                self.delete_if_last_writer(&client).await
             }
             // No create was ever sent.
             NodeKind::Ephemeral if self.ownership.sessions.is_empty() => Ok(()),
@@ -848,19 +877,20 @@ impl NodeTask {
     }
 
     /// Deletes a persistent node, unless another client has written it and may now depend on it.
-    async fn delete_if_last_writer(&self, client: &Client) -> Result<(), zk_client::Error> {
+    async fn delete_if_last_writer(&mut self, client: &Client) -> Result<(), zk_client::Error> {
         // Sync first, because a canceled write may still be in flight on another server.
         self.connection.sync(client, self.path.as_path()).await?;
         let node = match client.get_data(&self.path).send().await {
             Err(error) if error.is_no_node() => return Ok(()),
             node => node?,
         };
-        let is_ours = self.last_write == Some(node.stat.mzxid)
+        let is_ours = self.last_write == Some(Write::from(&node.stat))
             || self.unconfirmed.as_ref() == Some(&node.data);
         if !is_ours || node.stat.ephemeral_owner != SessionId(0) {
             tracing::info!(path = %self.path, "keeping a node that another client has written");
             return Ok(());
         }
+        self.last_write = Some(Write::from(&node.stat));
         let delete = client.delete(&self.path).czxid(node.stat.czxid);
         match delete
             .version(node.stat.version)
@@ -870,15 +900,6 @@ impl NodeTask {
             .await
         {
             Err(error) if error.is_bad_version() => Ok(()),
-            Err(error) if error.code().is_some() && error.code() != Some(ErrorCode::NOT_EMPTY) => {
-                let (pinned, stat) = (client.with_session(client.session_id()), node.stat);
-                pinned.delete_node_in_background(
-                    self.path.as_path(),
-                    Some(stat.czxid),
-                    stat.version,
-                );
-                Err(error)
-            }
             deleted => deleted,
         }
     }

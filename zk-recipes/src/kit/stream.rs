@@ -5,6 +5,10 @@ use std::task::{Context, Poll, ready};
 
 use futures_util::stream::{BoxStream, StreamExt as _, unfold};
 use tokio::task::coop;
+use zk_client::Client;
+
+use crate::error::Error;
+use crate::kit::session::backoff::{Backoff, pause};
 
 /// A boxed [`unfold`] stream that can be polled again after it has ended.
 ///
@@ -26,6 +30,33 @@ impl<T> Unfold<T> {
         let item = ready!(self.0.poll_next_unpin(cx));
         budget.made_progress();
         Poll::Ready(item)
+    }
+}
+
+impl<T: Send + 'static> Unfold<Result<T, Error>> {
+    /// Returns a stream that continues after an error, and backs off before the next `step`.
+    ///
+    /// The stream ends after reporting that the client is closed, or that the session to which the
+    /// client is pinned has ended.
+    pub(crate) fn retrying<S, F>(client: &Client, source: S, step: fn(S) -> F) -> Self
+    where
+        S: Send + 'static,
+        F: Future<Output = (Result<T, Error>, S)> + Send + 'static,
+    {
+        let state = (client.clone(), source, None::<Backoff>);
+        Self::new(Some(state), move |state| async move {
+            let (client, source, mut backoff) = state?;
+            if let Some(backoff) = &mut backoff {
+                pause(&client, backoff.next_delay()).await;
+            }
+            let (item, source) = step(source).await;
+            let backoff = match &item {
+                Ok(_) => None,
+                Err(error) if error.is_closed() || error.is_lost() => return Some((item, None)),
+                Err(_) => backoff.or_else(|| Some(Backoff::new())),
+            };
+            Some((item, Some((client, source, backoff))))
+        })
     }
 }
 

@@ -20,8 +20,7 @@ use crate::kit::contention::contender::Contender;
 use crate::kit::contention::queue::Queue;
 use crate::kit::hold::state::HoldState;
 use crate::kit::session::attempt_error::AttemptError;
-use crate::kit::session::backoff::Backoff;
-use crate::kit::session::quarantine::{self, is_quarantined};
+use crate::kit::session::backoff::{Backoff, pause};
 use crate::kit::session::wait_timeout::WaitTimeout;
 use crate::kit::stream::{Unfold, stream};
 use crate::operation::Operation;
@@ -30,6 +29,10 @@ use crate::sync::Mutex;
 /// The delay before rejoining after a request was quarantined. It is long because a new node has a
 /// new name, so the client does not recognize its create and may lose the connection again.
 const QUARANTINE_REJOIN_DELAY: Duration = Duration::from_secs(30);
+
+fn is_quarantined(error: &zk_client::Error) -> bool {
+    matches!(error.kind(), zk_client::ErrorKind::PoisonRequest { .. })
+}
 
 /// The recipe that a [`Candidate`] belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -189,7 +192,7 @@ impl Candidate {
             if let Err(AttemptError::Request(error)) = acquisition.delete_node().await {
                 refusal = Some(error);
             }
-            quarantine::pause(client, delay).await;
+            pause(client, delay).await;
         }
     }
 

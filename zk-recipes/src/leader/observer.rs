@@ -138,14 +138,17 @@ impl LeaderObserver {
             watch: None,
         };
         LeaderChanges {
-            items: Unfold::new(source, next_leader),
+            items: Unfold::retrying(&self.queue.client, source, next_leader),
         }
     }
 }
 
 /// A stream of leader changes, returned by [`LeaderObserver::changes`].
 ///
-/// The stream continues after its observer is dropped. It ends after yielding an error.
+/// The stream continues after its observer is dropped.
+///
+/// If the server refuses a request, the stream yields the error and retries with backoff. It ends
+/// after reporting that the client is closed.
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct LeaderChanges {
@@ -153,7 +156,7 @@ pub struct LeaderChanges {
 }
 
 stream! {
-    /// Returns the next leader change. After an error, all further calls return `None`.
+    /// Returns the next leader change, or `None` once the stream has ended.
     LeaderChanges, Result<Option<Participant>, Error>
 }
 
@@ -170,21 +173,17 @@ enum LastYielded {
     NoLeader,
     /// The leader's node path and data version.
     Leader(ZPathBuf, i32),
-    Error,
 }
 
-async fn next_leader(mut source: Source) -> Option<(Result<Option<Participant>, Error>, Source)> {
-    if source.last == LastYielded::Error {
-        return None;
-    }
+async fn next_leader(mut source: Source) -> (Result<Option<Participant>, Error>, Source) {
     let next = source.next().await;
     let next = next.map_err(|error| Error::from_attempt(source.queue.path(), error));
     source.last = match &next {
         Ok(None) => LastYielded::NoLeader,
         Ok(Some((leader, version))) => LastYielded::Leader(leader.path.clone(), *version),
-        Err(_) => LastYielded::Error,
+        Err(_) => LastYielded::Initial,
     };
-    Some((next.map(|leader| leader.map(|(leader, _)| leader)), source))
+    (next.map(|leader| leader.map(|(leader, _)| leader)), source)
 }
 
 impl Source {

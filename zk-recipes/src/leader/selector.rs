@@ -28,7 +28,7 @@ use crate::kit::contention::names::LOCK_NAME;
 use crate::kit::contention::order::{QueueRules, Role};
 use crate::kit::contention::queue::{Queue, QueueOptions};
 use crate::kit::hold::state::LossReason;
-use crate::kit::session::quarantine;
+use crate::kit::session::backoff;
 use crate::kit::session::wait_timeout::WaitTimeout;
 use crate::operation::SHUTDOWN_TIMEOUT;
 
@@ -687,7 +687,7 @@ impl Run {
     /// Sleeps for `delay`, unless the selector is shut down or the client is closed first.
     async fn pause(&self, delay: Duration) {
         if !delay.is_zero() {
-            let pause = quarantine::pause(&self.selector.candidate.queue.client, delay);
+            let pause = backoff::pause(&self.selector.candidate.queue.client, delay);
             self.shutdown.run_until_cancelled(pause).await;
         }
     }

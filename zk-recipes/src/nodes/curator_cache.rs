@@ -300,6 +300,7 @@ impl CuratorCacheBuilder {
             max_depth: self.max_depth,
             cache_data: self.cache_data,
             keep_replaced: false,
+            poll_missing_root: false,
         };
         Ok(CuratorCache {
             cache: TreeCache::start(&self.client, scope),

@@ -8,7 +8,7 @@ use zk_client::{Client, IntoData, IntoPath, SessionId, Stat, ZPath, ZPathBuf};
 use super::persistent_node::{NodeStateChanges, validate_child_path, validate_path};
 use crate::error::Error;
 use crate::kit::cache::children::read_readable_children;
-use crate::kit::cache::parsed_children::{OnRefusal, ParsedChildren, Subscriber, partition};
+use crate::kit::cache::parsed_children::{ParsedChildren, Subscriber, partition};
 use crate::kit::cache::roster::Roster;
 use crate::kit::cache::tree_cache::node::CachedNode;
 use crate::kit::managed_node::{ManagedNode, NodeKind, NodeState};
@@ -123,18 +123,17 @@ impl Group {
     /// Each stream has its own cache of the group, which starts when the stream is first polled.
     pub fn changes(&self) -> GroupChanges {
         GroupChanges {
-            items: Unfold::new(Source::Unstarted(self.clone()), next_change),
+            items: Unfold::retrying(&self.client, (self.clone(), None), next_change),
         }
     }
 
-    fn subscribe(self) -> Subscriber<Member> {
+    fn subscribe(&self) -> Subscriber<Member> {
         let parse =
             |node: &CachedNode| Some(Ok(Member::new(node.name(), node.data(), &node.stat())));
         let is_equivalent = |old: &CachedNode, new: &CachedNode| {
             old.data() == new.data() && old.stat().ephemeral_owner == new.stat().ephemeral_owner
         };
-        ParsedChildren::start(&self.client, self.path, parse, is_equivalent)
-            .subscribe(OnRefusal::Fail)
+        ParsedChildren::start(&self.client, self.path.clone(), parse, is_equivalent).subscribe()
     }
 }
 
@@ -159,8 +158,10 @@ pub struct GroupChange {
 /// A stream of membership changes in a [`Group`].
 ///
 /// Created by [`Group::changes`]. The stream continues after the `Group` is dropped, but does not
-/// keep a [`GroupMember`] in the group. It yields an error and ends if the client is closed, or is
-/// not allowed to read the group's node.
+/// keep a [`GroupMember`] in the group.
+///
+/// If the server refuses a request, the stream yields the error and retries with backoff. It ends
+/// after reporting that the client is closed.
 #[derive(Debug)]
 #[must_use = "streams do nothing unless polled"]
 pub struct GroupChanges {
@@ -169,37 +170,24 @@ pub struct GroupChanges {
 
 stream! {
     /// Returns the next change, or `None` once the stream has ended.
-    ///
-    /// The stream ends after yielding an error.
     GroupChanges, Result<GroupChange, Error>
 }
 
-#[expect(clippy::large_enum_variant, reason = "each stream has only one")]
-enum Source {
-    Unstarted(Group),
-    Running(Subscriber<Member>),
-    Ended,
-}
+/// The group, and the subscription that the first poll starts.
+type Source = (Group, Option<Subscriber<Member>>);
 
-async fn next_change(source: Source) -> Option<(Result<GroupChange, Error>, Source)> {
-    let mut subscriber = match source {
-        Source::Unstarted(group) => group.subscribe(),
-        Source::Running(subscriber) => subscriber,
-        Source::Ended => return None,
-    };
-    Some(match subscriber.next().await {
-        Ok((deltas, members)) => {
-            let [joined, left, changed] = partition(deltas);
-            let change = GroupChange {
-                joined,
-                left,
-                changed,
-                members,
-            };
-            (Ok(change), Source::Running(subscriber))
+async fn next_change((group, subscriber): Source) -> (Result<GroupChange, Error>, Source) {
+    let mut subscriber = subscriber.unwrap_or_else(|| group.subscribe());
+    let change = subscriber.next().await.map(|(deltas, members)| {
+        let [joined, left, changed] = partition(deltas);
+        GroupChange {
+            joined,
+            left,
+            changed,
+            members,
         }
-        Err(error) => (Err(error), Source::Ended),
-    })
+    });
+    (change, (group, Some(subscriber)))
 }
 
 /// A handle that registers this process as a member of a [`Group`] for as long as the handle

@@ -47,8 +47,9 @@ use crate::operation::Operation;
 ///
 /// The watched node does not have to exist, and may be deleted and recreated. Since ZooKeeper 3.8.4
 /// and 3.9.2, no events are reported for nodes that the client has no permission to read. If the
-/// client is closed or the server rejects the watch, the stream yields an error and ends. It never
-/// yields a [`Closed`](zk_client::EventKind::Closed) event.
+/// server rejects the watch in a new session, the stream yields the error and retries with backoff.
+/// When the client is closed, it yields an error and ends. It never yields a
+/// [`Closed`](zk_client::EventKind::Closed) event.
 ///
 /// A client can have several watchers on the same path. Dropping one removes its watch without
 /// affecting the others. A watcher that is not polled buffers a bounded number of events and does
@@ -101,8 +102,6 @@ impl PersistentWatcher {
     }
 
     /// Returns the next event, or `None` once the stream has ended.
-    ///
-    /// The stream ends after yielding an error.
     ///
     /// # Cancellation
     ///

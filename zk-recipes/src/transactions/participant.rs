@@ -90,8 +90,9 @@ const ABORT_RETRY_DELAY: Duration = Duration::from_secs(30);
 ///
 /// The stream aborts a transaction if the voting timeout expires. It checks timeouts only while it
 /// is being polled. A transaction whose nodes are invalid or unreadable does not affect the others.
-/// The stream yields an error and ends if the client is closed, or is not allowed to read
-/// `<path>/participants/<name>`.
+///
+/// If the client may not read `<path>/participants/<name>`, the stream yields the error and retries
+/// with backoff. It ends after reporting that the client is closed.
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct TransactionParticipant {
@@ -99,7 +100,7 @@ pub struct TransactionParticipant {
 }
 
 stream! {
-    /// Waits for the next task. Returns `None` once the stream has yielded an error.
+    /// Waits for the next task. Returns `None` once the stream has ended.
     TransactionParticipant, Result<TransactionTask, Error>
 }
 
@@ -163,7 +164,7 @@ impl TransactionParticipant {
             inbox,
         };
         Ok(Self {
-            items: Unfold::new(source, next_task),
+            items: Unfold::retrying(client, source, next_task),
         })
     }
 }
@@ -280,19 +281,14 @@ enum Source {
         inbox: ZPathBuf,
     },
     Running(Box<Inbox>),
-    Ended,
 }
 
-async fn next_task(source: Source) -> Option<(Result<TransactionTask, Error>, Source)> {
+async fn next_task(source: Source) -> (Result<TransactionTask, Error>, Source) {
     let mut inbox = match source {
         Source::Unstarted { store, name, inbox } => Box::new(Inbox::start(store, name, inbox)),
         Source::Running(inbox) => inbox,
-        Source::Ended => return None,
     };
-    Some(match inbox.next().await {
-        Ok(task) => (Ok(task), Source::Running(inbox)),
-        Err(error) => (Err(error), Source::Ended),
-    })
+    (inbox.next().await, Source::Running(inbox))
 }
 
 /// A participant's cached inbox, and the voting deadlines of the transactions in it.
@@ -326,6 +322,7 @@ impl Inbox {
             max_depth: 1,
             cache_data: true,
             keep_replaced: false,
+            poll_missing_root: false,
         };
         let cache = TreeCache::start(&store.user_client, scope);
         Self {

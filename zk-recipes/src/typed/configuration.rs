@@ -184,6 +184,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> ConfigurationBuild
             max_depth: MAX_DEPTH,
             cache_data: true,
             keep_replaced: false,
+            poll_missing_root: false,
         };
         let tree_cache = TreeCache::start(&user_client, scope);
         let (publisher, published) = watch::channel(Published {

@@ -259,11 +259,11 @@ impl<T, F: Format<T>> Node<T, F> {
             with_unlimited_retry(&self.client),
             self.path().to_owned(),
             NodeWatch::default(),
-            LastYielded::Nothing,
+            None,
         );
         NodeChanges {
             items: Items {
-                data: Unfold::new(source, next_data),
+                data: Unfold::retrying(&self.client, source, next_data),
                 path: self.path().to_owned(),
                 format: self.format.clone(),
                 value_type: PhantomData,
@@ -308,8 +308,10 @@ fn deserialize<T>(format: &impl Format<T>, path: ZPath<'_>, data: &[u8]) -> Resu
 
 /// A stream of [`Node`] values, returned by [`Node::changes`].
 ///
-/// The stream continues after the `Node` is dropped. It ends after any error other than
-/// [`Deserialize`](ErrorKind::Deserialize).
+/// The stream continues after the `Node` is dropped.
+///
+/// If the server refuses a request, the stream yields the error and retries with backoff. It ends
+/// after reporting that the client is closed.
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct NodeChanges<T, F = Json> {
@@ -344,30 +346,17 @@ impl<T, F: Format<T>> Items<T, F> {
     }
 }
 
-type Source = (Client, ZPathBuf, NodeWatch, LastYielded);
-
-enum LastYielded {
-    Nothing,
-    /// The node's data, or `None` if the node did not exist.
-    Data(Option<Bytes>),
-    Error,
-}
+/// The last field is the data that was last yielded, which is `Some(None)` for a missing node.
+type Source = (Client, ZPathBuf, NodeWatch, Option<Option<Bytes>>);
 
 async fn next_data(
     (client, path, mut watch, last): Source,
-) -> Option<(Result<Option<Bytes>, Error>, Source)> {
-    let previous = match last {
-        LastYielded::Nothing => None,
-        LastYielded::Data(data) => Some(data),
-        LastYielded::Error => return None,
-    };
+) -> (Result<Option<Bytes>, Error>, Source) {
     let changed = watch.wait(&client, path.as_path(), |node| {
         let data = node.map(|node| node.data.clone());
-        (previous.as_ref() != Some(&data)).then_some(data)
+        (last.as_ref() != Some(&data)).then_some(data)
     });
-    let (item, last) = match changed.await {
-        Ok(data) => (Ok(data.clone()), LastYielded::Data(data)),
-        Err(error) => (Err(Error::from_attempt(&path, error)), LastYielded::Error),
-    };
-    Some((item, (client, path, watch, last)))
+    let data = changed.await;
+    let data = data.map_err(|error| Error::from_attempt(&path, error));
+    (data.clone(), (client, path, watch, data.ok()))
 }

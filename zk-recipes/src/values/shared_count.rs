@@ -163,11 +163,9 @@ impl SharedCount {
     #[doc(alias = "SharedCountListener")]
     #[doc(alias = "addListener")]
     pub fn changes(&self) -> CountChanges {
+        let source = (self.clone(), None, NodeWatch::default());
         CountChanges {
-            items: Unfold::new(
-                Some((self.clone(), None, NodeWatch::default())),
-                next_change,
-            ),
+            items: Unfold::retrying(self.value.client(), source, next_change),
         }
     }
 
@@ -197,7 +195,8 @@ fn encode(value: i32) -> Vec<u8> {
 
 /// A stream of [`SharedCount`] values, returned by [`SharedCount::changes`].
 ///
-/// The stream ends after yielding an error.
+/// If the server refuses a request or the node does not hold a count, the stream yields an error
+/// and continues. It ends after reporting that the client is closed.
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct CountChanges {
@@ -205,17 +204,14 @@ pub struct CountChanges {
 }
 
 stream! {
-    /// Waits for the next count. Returns `None` once the stream has yielded an error.
+    /// Waits for the next count. Returns `None` once the stream has ended.
     CountChanges, Result<i32, Error>
 }
 
 /// The state of a [`CountChanges`] stream: the last count that it yielded, and its watch.
 type Source = (SharedCount, Option<i32>, NodeWatch);
 
-async fn next_change(source: Option<Source>) -> Option<(Result<i32, Error>, Option<Source>)> {
-    let (count, last, mut watch) = source?;
-    Some(match count.wait_other(&mut watch, last).await {
-        Ok(value) => (Ok(value), Some((count, Some(value), watch))),
-        Err(error) => (Err(error), None),
-    })
+async fn next_change((count, last, mut watch): Source) -> (Result<i32, Error>, Source) {
+    let value = count.wait_other(&mut watch, last).await;
+    (value.clone(), (count, value.ok(), watch))
 }

@@ -272,12 +272,14 @@ impl SharedValue {
     #[doc(alias = "SharedValueListener")]
     #[doc(alias = "addListener")]
     pub fn changes(&self) -> ValueChanges {
+        let source = (self.clone(), None, NodeWatch::default());
         ValueChanges {
-            items: Unfold::new(
-                Some((self.clone(), None, NodeWatch::default())),
-                next_change,
-            ),
+            items: Unfold::retrying(self.client(), source, next_change),
         }
+    }
+
+    pub(super) fn client(&self) -> &Client {
+        &self.inner.client
     }
 
     /// Watches the node until `condition` returns `Some`.
@@ -314,7 +316,8 @@ impl SharedValue {
 /// A stream that yields the data of a [`SharedValue`] as it changes, returned by
 /// [`SharedValue::changes`].
 ///
-/// The stream ends after yielding an error.
+/// If the server refuses a request, the stream yields the error and retries with backoff. It ends
+/// after reporting that the client is closed.
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct ValueChanges {
@@ -322,19 +325,16 @@ pub struct ValueChanges {
 }
 
 stream! {
-    /// Waits for the next value. Returns `None` once the stream has yielded an error.
+    /// Waits for the next value. Returns `None` once the stream has ended.
     ValueChanges, Result<Bytes, Error>
 }
 
 /// The state of a [`ValueChanges`] stream: the last data that it yielded, and its watch.
 type Source = (SharedValue, Option<Bytes>, NodeWatch);
 
-async fn next_change(source: Option<Source>) -> Option<(Result<Bytes, Error>, Option<Source>)> {
-    let (value, last, mut watch) = source?;
+async fn next_change((value, last, mut watch): Source) -> (Result<Bytes, Error>, Source) {
     let if_changed =
         |node: &NodeData| (last.as_ref() != Some(&node.data)).then(|| node.data.clone());
-    Some(match value.wait_for(&mut watch, if_changed).await {
-        Ok(data) => (Ok(data.clone()), Some((value, Some(data), watch))),
-        Err(error) => (Err(error), None),
-    })
+    let data = value.wait_for(&mut watch, if_changed).await;
+    (data.clone(), (value, data.ok(), watch))
 }

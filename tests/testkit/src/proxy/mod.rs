@@ -136,7 +136,7 @@ struct Control {
     expired: bool,
     close_after_handshake: bool,
     discard: Option<fn(OpCode) -> bool>,
-    reject: Option<(OpCode, ErrorCode)>,
+    reject: Option<(Vec<OpCode>, ErrorCode)>,
     hide_client_close: bool,
     session_timeout: Option<Duration>,
     /// The number of the last connection that is permanently stalled. All earlier connections are
@@ -357,7 +357,12 @@ impl Proxy {
 
     /// Fails all requests with opcode `op` with `code`, without applying them.
     pub fn reject(&self, op: OpCode, code: ErrorCode) {
-        self.set(|control| control.reject = Some((op, code)));
+        self.reject_all(&[op], code);
+    }
+
+    /// Like [`reject`](Self::reject), for several opcodes.
+    pub fn reject_all(&self, ops: &[OpCode], code: ErrorCode) {
+        self.set(|control| control.reject = Some((ops.to_vec(), code)));
     }
 
     /// Replaces the session timeout in connect requests.

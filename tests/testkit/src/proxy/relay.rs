@@ -348,8 +348,8 @@ impl<'a> Connection<'a> {
         if control.discard.is_some_and(|matches| matches(op)) {
             return Some(Verdict::Drop);
         }
-        let rejection = match control.reject {
-            Some((other, code)) if other == op => Some(code),
+        let rejection = match &control.reject {
+            Some((ops, code)) if ops.contains(&op) => Some(*code),
             _ => (self.read_only && WRITES.contains(&op)).then_some(ErrorCode::NOT_READ_ONLY),
         };
         let replacement = if let Some(code) = rejection {

@@ -285,8 +285,7 @@ async fn watcher_fails_when_server_lacks_persistent_watches() {
     let error = PersistentWatcher::start(&client, "a").await.unwrap_err();
     assert_kind!(error, BadPath(_));
 
-    // If the server rejects the watch in a later session, the stream yields the error and then
-    // ends.
+    // If the server rejects the watch in a later session, the stream yields the error and retries.
     proxy.heal();
     client.sync("/").await.unwrap();
     proxy.disconnect_all();
@@ -299,5 +298,5 @@ async fn watcher_fails_when_server_lacks_persistent_watches() {
     proxy.refuse(false);
     let error = next_err(watcher.next()).await;
     assert_eq!(error.code(), Some(ErrorCode::UNIMPLEMENTED));
-    assert!(with_timeout(watcher.next()).await.is_none());
+    assert_eq!(next_err(watcher.next()).await.code(), error.code());
 }

@@ -272,9 +272,10 @@ async fn unreadable_member_does_not_hide_other_members() {
     let _bob = join(&fixture, &client, "bob").await;
     assert_eq!(ids(&next_ok(changes.next()).await.joined), ["bob"]);
 
-    // If the group itself is unreadable, the stream fails instead of waiting.
+    // If the group itself is unreadable, the stream reports that until the client has access.
     let mut changes = Group::new(&client, node("hidden")).unwrap().changes();
     let error = next_err(changes.next()).await;
     assert_eq!(error.code(), Some(ErrorCode::NO_AUTH), "{error}");
-    assert!(with_timeout(changes.next()).await.is_none());
+    client.add_auth("digest", "bob:secret").await.unwrap();
+    assert!(next_ok(changes.next()).await.members.is_empty());
 }

@@ -159,16 +159,7 @@ impl Watch {
         let cache = discovery.cache(&self.name)?;
         let path = cache.path().as_str();
         let (mut changes, mut is_first) = (cache.changes(), true);
-        loop {
-            let change = tokio::select! {
-                biased;
-                change = changes.next() => change,
-                // Exit on a read error, because the recipe would retry forever.
-                Err(error) = cache.wait_live() => return Err(error.into()),
-            };
-            let Some(change) = change.transpose()? else {
-                return Ok(());
-            };
+        while let Some(change) = changes.next().await.transpose()? {
             for (event, instances) in [
                 ("removed", &change.removed),
                 ("added", &change.added),
@@ -187,5 +178,6 @@ impl Watch {
                 output.print(&view::Event { event, path, zxid })?;
             }
         }
+        Ok(())
     }
 }

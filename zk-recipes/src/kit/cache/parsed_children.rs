@@ -63,6 +63,7 @@ impl<T> ParsedChildren<T> {
             max_depth: 1,
             cache_data: true,
             keep_replaced: true,
+            poll_missing_root: true,
         };
         Self {
             cache: TreeCache::start(client, scope),
@@ -115,11 +116,11 @@ impl<T> ParsedChildren<T> {
         (rest == 0).then(|| (state.valid.clone(), state.invalid.clone()))
     }
 
-    pub(crate) fn subscribe(&self, on_refusal: OnRefusal) -> Subscriber<T> {
+    pub(crate) fn subscribe(&self) -> Subscriber<T> {
         Subscriber {
             source: self.clone(),
             watcher: self.cache.watcher().clone(),
-            on_refusal,
+            is_refused: false,
             seen: None,
         }
     }
@@ -161,20 +162,12 @@ impl<T> State<T> {
     }
 }
 
-/// What a [`Subscriber`] does when the server refuses to let the cache read the parent node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum OnRefusal {
-    Fail,
-    /// Wait while the cache retries.
-    #[cfg(feature = "discovery")]
-    Wait,
-}
-
 /// A subscription to the changes of a roster. It keeps the cache running.
 pub(crate) struct Subscriber<T> {
     source: ParsedChildren<T>,
     watcher: TreeCacheWatcher,
-    on_refusal: OnRefusal,
+    /// Whether the last call reported a refusal.
+    is_refused: bool,
     /// The last roster that was reported, or `None` before the initial load.
     seen: Option<Roster<T>>,
 }
@@ -182,7 +175,9 @@ pub(crate) struct Subscriber<T> {
 impl<T> Subscriber<T> {
     /// Waits for a change, and returns it with the resulting roster.
     ///
-    /// The first call returns after the initial load, even if there are no children.
+    /// The first call returns after the initial load, even if there are no children. If the server
+    /// refuses to let the cache read the parent, one call fails. The next one returns when the
+    /// cache has recovered, even if nothing has changed.
     ///
     /// # Cancellation
     ///
@@ -202,13 +197,15 @@ impl<T> Subscriber<T> {
                     }
                     Delta::Added(_) | Delta::Removed(_) => true,
                 });
-                if is_first || !deltas.is_empty() {
+                if is_first || !deltas.is_empty() || (is_live && self.is_refused) {
+                    self.is_refused = false;
                     return Ok((deltas, roster));
                 }
             }
-            if self.on_refusal == OnRefusal::Fail
+            if !self.is_refused
                 && let CacheState::Refused(error) = self.watcher.state()
             {
+                self.is_refused = true;
                 return Err(error);
             }
             if !self.watcher.changed().await {

@@ -15,7 +15,7 @@ use zk_client::{Client, EventKind, PersistentWatch, WatchedEvent};
 use zk_proto::{ZPath, ZPathBuf};
 
 use crate::kit::session::attempt_error::AttemptError;
-use crate::kit::session::quarantine::{self, is_quarantined};
+use crate::kit::session::backoff::{Backoff, pause};
 
 type RegisterFuture = Pin<Box<dyn Future<Output = Result<PersistentWatch, AttemptError>> + Send>>;
 
@@ -43,6 +43,7 @@ pub(crate) struct ManagedWatch {
     client: Client,
     scope: WatchScope,
     state: WatchState,
+    backoff: Backoff,
 }
 
 enum WatchState {
@@ -61,6 +62,7 @@ impl ManagedWatch {
             client,
             scope,
             state,
+            backoff: Backoff::new(),
         }
     }
 
@@ -75,6 +77,7 @@ impl ManagedWatch {
             client,
             scope,
             state,
+            backoff: Backoff::new(),
         })
     }
 
@@ -84,8 +87,8 @@ impl ManagedWatch {
 
     /// Polls for the next watch event.
     ///
-    /// This never yields a [`Closed`](EventKind::Closed) event. The stream ends after the first
-    /// error.
+    /// This never yields a [`Closed`](EventKind::Closed) event. After a refused request, the watch
+    /// is registered again with backoff. Any other error ends the stream.
     pub(crate) fn poll_next(
         &mut self,
         cx: &mut Context<'_>,
@@ -97,23 +100,36 @@ impl ManagedWatch {
                     if let Some(event) = event.filter(|event| event.kind != EventKind::Closed) {
                         return Poll::Ready(Some(Ok(event)));
                     }
-                    let future = register_again(self.client.clone(), self.scope.clone());
+                    let future = register(self.client.clone(), self.scope.clone());
                     self.state = WatchState::Registering(Box::pin(future));
                 }
                 WatchState::Registering(future) => match ready!(future.as_mut().poll(cx)) {
                     Ok(watch) => {
                         self.state = WatchState::Active(watch);
+                        self.backoff.reset();
                         let gap = WatchedEvent::gap(self.scope.path.clone());
                         return Poll::Ready(Some(Ok(gap)));
                     }
                     Err(error) => {
-                        self.state = WatchState::Closed;
+                        self.state = match error {
+                            AttemptError::Request(_) => self.register_later(),
+                            _ => WatchState::Closed,
+                        };
                         return Poll::Ready(Some(Err(error)));
                     }
                 },
                 WatchState::Closed => return Poll::Ready(None),
             }
         }
+    }
+
+    fn register_later(&mut self) -> WatchState {
+        let (client, scope) = (self.client.clone(), self.scope.clone());
+        let delay = self.backoff.next_delay();
+        WatchState::Registering(Box::pin(async move {
+            pause(&client, delay).await;
+            register(client, scope).await
+        }))
     }
 }
 
@@ -138,22 +154,6 @@ async fn register(client: Client, scope: WatchScope) -> Result<PersistentWatch, 
                 });
             }
         }
-    }
-}
-
-/// Like [`register`], but also waits out a quarantine, so that it does not end an active watch.
-async fn register_again(
-    client: Client,
-    scope: WatchScope,
-) -> Result<PersistentWatch, AttemptError> {
-    loop {
-        match register(client.clone(), scope.clone()).await {
-            Err(AttemptError::Request(error)) if is_quarantined(&error) => {
-                quarantine::report(&client, scope.path.as_str(), error);
-            }
-            result => return result,
-        }
-        quarantine::pause(&client, quarantine::RETRY_DELAY).await;
     }
 }
 

@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
+use zk_client::Client;
 use zk_client::retry::{BoundedExponentialBackoff, RetryPolicy as _};
+
+use super::connection::{ConnectionMonitor, ConnectionState};
 
 const BASE_DELAY: Duration = Duration::from_millis(250);
 pub(crate) const MAX_DELAY: Duration = Duration::from_secs(10);
@@ -41,6 +44,18 @@ impl Backoff {
     pub(crate) fn reset(&mut self) {
         self.failures = 0;
     }
+}
+
+/// Sleeps for `delay`, unless the client is closed first.
+pub(crate) async fn pause(client: &Client, delay: Duration) {
+    let mut connection = ConnectionMonitor::new(client);
+    let client_closed = async {
+        let mut state = connection.state();
+        while state != ConnectionState::Closed {
+            state = connection.changed().await;
+        }
+    };
+    let _ = tokio::time::timeout(delay, client_closed).await;
 }
 
 /// Spreads out the retries of a read-modify-write loop.

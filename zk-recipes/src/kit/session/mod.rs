@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | [`connection`] | Connection state: connected, suspended or without a session | |
 //! | [`client_views`] | Retry policies | |
-//! | [`backoff`] | Delays after a rejected request | yes |
+//! | [`backoff`] | Delays after a rejected request | |
 //! | [`quarantine`] | Recovery from a request that the client has quarantined | |
 //! | [`wait_timeout`] | Timeouts for waiting on other clients | |
 //! | [`background_result`] | Reporting errors after the caller was canceled | |

@@ -49,6 +49,9 @@ pub(crate) struct CacheScope {
     /// Whether to keep a node at `max_depth` in the cache when a single transaction deletes and
     /// recreates it. This costs one extra read per deletion.
     pub(crate) keep_replaced: bool,
+    /// Whether to read the node at `path` periodically while it is missing. If it is created
+    /// without read permission, ZooKeeper 3.8.4 and later send no event.
+    pub(crate) poll_missing_root: bool,
 }
 
 /// The synchronization state of a cache such as [`CuratorCache`](crate::CuratorCache).

@@ -18,7 +18,7 @@ use super::{CacheScope, CacheStatus, Command, Shared, SyncWaiter};
 use crate::error::Error;
 use crate::kit::cache::persistent_watch::{ManagedWatch, WatchScope};
 use crate::kit::session::attempt_error::AttemptError;
-use crate::kit::session::backoff::Backoff;
+use crate::kit::session::backoff::{Backoff, MAX_DELAY};
 use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
 
 /// The maximum number of nodes to read in one request.
@@ -102,6 +102,10 @@ impl CacheTask {
                     }
                     continue;
                 }
+                () = tokio::time::sleep(MAX_DELAY), if self.scope.poll_missing_root => {
+                    self.read_root_if_missing();
+                    continue;
+                }
                 failure = std::future::poll_fn(|cx| self.poll(cx)) => failure,
             };
             match failure {
@@ -127,6 +131,15 @@ impl CacheTask {
             self.in_flight.clear();
             self.planner = self.new_planner();
             self.watch = new_watch(&self.client, &self.scope);
+        }
+    }
+
+    fn read_root_if_missing(&mut self) {
+        let mut tree = self.shared.tree.write();
+        if self.planner.is_live() && tree.root().is_none() {
+            let mut event = zk_client::WatchedEvent::gap(self.scope.path.clone());
+            event.kind = EventKind::Created;
+            self.planner.on_event(&mut tree, &event);
         }
     }
 
