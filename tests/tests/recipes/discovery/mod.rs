@@ -2,3 +2,4 @@
 
 mod basics;
 mod faults;
+mod simulated_tower;
