@@ -29,6 +29,7 @@ jobs:
           - platforms
           - slow_networks
           - other_clients
+          - grpc
           - install
           - fuzz
           - deny
