@@ -561,6 +561,13 @@ impl Client {
         Self::new(Arc::clone(&self.shared), view)
     }
 
+    /// Returns a function that yields this view, but does not keep the session open.
+    #[doc(hidden)]
+    pub fn downgrade(&self) -> impl Fn() -> Option<Self> + use<> {
+        let (shared, view) = (Arc::downgrade(&self.shared), Arc::clone(&self.view));
+        move || Some(Self::new(shared.upgrade()?, View::clone(&view)))
+    }
+
     pub(crate) fn reaper(&self) -> &Reaper {
         &self.shared.reaper
     }

@@ -169,11 +169,15 @@ async fn consumer_delivers_item_after_quarantine() {
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
     queue.put("item").await.unwrap();
-    recover_from_quarantine(&client, &proxy, OpCode::GET_DATA, async {
-        let mut consumer = queue.consume();
-        consumer.next().await.unwrap().unwrap().ack().await.unwrap();
-    })
-    .await;
+    for nth in 1..=20 {
+        proxy.disconnect_at_request(OpCode::GET_DATA, nth, RequestFate::Withheld);
+    }
+    let mut consumer = queue.consume();
+    let error = with_timeout(consumer.next()).await.unwrap().unwrap_err();
+    assert!(error.to_string().contains("closes every time"), "{error}");
+    proxy.heal();
+    let job = tokio::time::timeout(Duration::from_secs(120), consumer.next());
+    job.await.unwrap().unwrap().unwrap().ack().await.unwrap();
 }
 
 #[tokio::test]

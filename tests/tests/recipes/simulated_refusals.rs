@@ -27,7 +27,7 @@ use zk_recipes::{
     TransactionParticipant, TransactionTask,
 };
 
-use crate::support::{child_names, create};
+use crate::support::{TICK, child_names, create, simulate};
 
 const SECOND: Duration = Duration::from_secs(1);
 const SESSION: Duration = Duration::from_secs(40);
@@ -303,12 +303,23 @@ async fn long_lived_recipes_outlast_refused_requests() {
         "simple queue consumer", [EVERYTHING, READS, DELETES], |t| {
             consume!(t, SimpleDistributedQueue, consume_at_most_once)
         }
+        "dropped delivery", [EVERYTHING, DELETES], |t| {
+            let queue = DistributedQueue::new(&t.other, "/a").unwrap();
+            queue.put("job").await.unwrap();
+            let mut consumer = DistributedQueue::new(&t.client, "/a").unwrap().consume();
+            let job = consumer.next().await.unwrap().unwrap();
+            t.once(async {
+                drop((job, consumer));
+                drop(queue.consume().next().await.unwrap().unwrap());
+            })
+            .await;
+        }
         "queue sharder", [EVERYTHING, READS, WRITES], |t| {
             let sharder = QueueSharder::<DistributedQueue>::builder(&t.client, "/a");
             let sharder = sharder.start().unwrap();
             t.once(until(async || !sharder.queues().is_empty())).await;
         }
-        "sharded consumer", [WRITES], |t| {
+        "sharded consumer", [EVERYTHING, READS, WRITES], |t| {
             let start = |client| QueueSharder::<DistributedQueue>::builder(client, "/a").start();
             start(&t.other).unwrap().queue().await.unwrap().put("job").await.unwrap();
             let sharder = start(&t.client).unwrap();
@@ -512,4 +523,44 @@ async fn until(condition: impl AsyncFn() -> bool) {
     while !condition().await {
         sleep(SECOND * 2).await;
     }
+}
+
+/// A client whose authentication has failed never recovers, so retrying would spin.
+#[tokio::test(start_paused = true)]
+async fn streams_end_when_authentication_fails() {
+    let (_server, _, client) = simulate(TICK, SESSION).await;
+    let sharder = QueueSharder::<DistributedQueue>::builder(&client, "/e");
+    let streams = [
+        DistributedQueue::new(&client, "/a")
+            .unwrap()
+            .consume()
+            .map(drop)
+            .boxed(),
+        LeaderObserver::new(&client, "/b")
+            .unwrap()
+            .changes()
+            .map(drop)
+            .boxed(),
+        Group::new(&client, "/c")
+            .unwrap()
+            .changes()
+            .map(drop)
+            .boxed(),
+        PersistentWatcher::start(&client, "/d")
+            .await
+            .unwrap()
+            .map(drop)
+            .boxed(),
+        sharder.start().unwrap().consume().map(drop).boxed(),
+    ];
+    let counts = futures_util::future::join_all(streams.map(|stream| stream.take(10).count()));
+    let fail = async {
+        sleep(SECOND).await;
+        client.add_auth("unknown", "secret").await.unwrap_err();
+    };
+    let (counts, ()) = tokio::join!(timeout(SESSION, counts), fail);
+    assert!(
+        counts.as_ref().unwrap().iter().all(|count| *count < 10),
+        "{counts:?}"
+    );
 }

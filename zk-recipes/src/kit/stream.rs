@@ -46,8 +46,10 @@ impl<T: Send + 'static> Unfold<Result<T, Error>> {
         let state = (client.clone(), source, None::<Backoff>);
         Self::new(Some(state), move |state| async move {
             let (client, source, mut backoff) = state?;
-            if let Some(backoff) = &mut backoff {
-                pause(&client, backoff.next_delay()).await;
+            if let Some(backoff) = &mut backoff
+                && !pause(&client, backoff.next_delay()).await
+            {
+                return None;
             }
             let (item, source) = step(source).await;
             let backoff = match &item {

@@ -475,15 +475,21 @@ impl Drop for Claim {
         // If the runtime has shut down, the session ends soon, and the claim with it.
         self.claimer.runtime.spawn(async move {
             let policy = has_failed.then_some(claimer.store.options.redelivery);
-            let (mut is_released, history) = lease.release(policy).await;
+            let (is_released, history) = lease.release(policy).await;
             // The consumer may have stopped.
             let _ = (claimer.released_tx).send((key, history.remaining_backoff(wall_ms())));
-            // Keep retrying a refused delete, but only while the queue has a handle or a consumer.
-            let (store, mut backoff) = (Arc::downgrade(&claimer.store), backoff::Backoff::new());
-            drop((claimer, pending));
-            while !is_released && store.strong_count() > 0 {
-                tokio::time::sleep(backoff.next_delay()).await;
-                is_released = lease.try_delete().await;
+            if !is_released {
+                // Keep retrying, but let the session close with the application's last handle.
+                let (client, mut backoff) = (lease.client.downgrade(), backoff::Backoff::new());
+                let (nodes, token) = (lease.nodes.clone(), lease.token);
+                drop((claimer, lease, pending));
+                loop {
+                    tokio::time::sleep(backoff.next_delay()).await;
+                    let Some(client) = client() else { return };
+                    if try_delete(&client, &nodes, token).await {
+                        return;
+                    }
+                }
             }
         });
     }
@@ -570,7 +576,10 @@ impl Lease {
             let updated = self.update_item(&contents, policy, &mut history).await;
             is_released = updated.inspect_err(log_uncounted).unwrap_or(false);
         }
-        (is_released || self.try_delete().await, history)
+        (
+            is_released || try_delete(&self.client, &self.nodes, self.token).await,
+            history,
+        )
     }
 
     /// Writes the acks and the failure to the item node and deletes the claim, in one transaction.
@@ -604,17 +613,16 @@ impl Lease {
         let proof = CommitProof::Deletes(&self.nodes.token, self.token);
         Ok(commit(&self.client, write, proof).await?.is_some())
     }
+}
 
-    /// Deletes the claim's nodes. Reports the error and returns `false` if the server refuses.
-    async fn try_delete(&self) -> bool {
-        let released = self.nodes.release(&self.client, self.token).await;
-        // Otherwise the session has ended, and the claim with it.
-        let Err(cause @ AttemptError::Request(_)) = released.map_err(AttemptError::from) else {
-            return true;
-        };
-        let context = "failed to release a queue claim, which blocks its item; retrying";
-        let error = Error::from_attempt(&self.nodes.claim, cause);
-        self.client.report_background_error(context, error);
-        false
-    }
+/// Deletes a claim's nodes. Reports the error and returns `false` if the server refuses.
+async fn try_delete(client: &Client, nodes: &ClaimNodes, token: Zxid) -> bool {
+    // Otherwise the session has ended, and the claim with it.
+    let Err(AttemptError::Request(error)) = nodes.release(client, token).await.map_err(Into::into)
+    else {
+        return true;
+    };
+    let context = "failed to release a queue claim, which blocks its item; retrying";
+    client.report_background_error(context, Error::from_client(&nodes.claim, error));
+    false
 }

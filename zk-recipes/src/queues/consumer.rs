@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::coop;
+use zk_client::ErrorKind::{PoisonRequest, ReplyTooLarge};
 use zk_client::{ErrorCode, EventKind, NodeData, WatchedEvent};
 use zk_proto::{ZPath, ZPathBuf};
 
@@ -30,7 +31,6 @@ use crate::kit::cache::persistent_watch::{ManagedWatch, WatchScope};
 use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::backoff;
 use crate::kit::session::connection::ConnectionMonitor;
-use crate::kit::session::quarantine::{self, is_quarantined};
 use crate::operation::Operation;
 
 /// The maximum number of watch events to handle before yielding to other tasks.
@@ -85,10 +85,8 @@ impl<T> Source<T> {
 ///   ACL or size. The consumer reports this once, and tries the item again every 10 seconds.
 ///
 /// If the server rejects a request that the consumer depends on, the stream yields the error and
-/// retries with backoff. A [`PoisonRequest`](zk_client::ErrorKind::PoisonRequest) is retried too,
-/// but reported as a [background error](zk_client::Client::background_errors). The stream ends
-/// after a fatal error: the client is closed, the server is too old, or the queue is too long to
-/// list.
+/// retries with backoff. The stream ends after a fatal error: the client is closed, the server is
+/// too old, or the queue is too long to list.
 ///
 /// # Concurrency
 ///
@@ -303,14 +301,7 @@ impl<T: Send + 'static> ConsumerTask<T> {
             let started = tokio::time::Instant::now();
             let Err(error) = self.run_loop().await;
             match error {
-                AttemptError::Request(error) if is_quarantined(&error) => {
-                    quarantine::report(&self.store.client, self.store.path.as_str(), error);
-                }
-                AttemptError::Request(error)
-                    if error
-                        .code()
-                        .is_some_and(|it| it != ErrorCode::UNIMPLEMENTED) =>
-                {
+                AttemptError::Request(error) if !is_fatal(&error) => {
                     // One unread error is enough, and keeps the buffer bounded.
                     if self.buffer.state().errors.is_empty() {
                         self.buffer.push_error(self.request_error(error));
@@ -325,9 +316,9 @@ impl<T: Send + 'static> ConsumerTask<T> {
             if started.elapsed() > backoff::MAX_DELAY {
                 backoff.reset();
             }
-            let pause = quarantine::pause(&self.store.client, backoff.next_delay());
-            if let Err(closed) = self.buffer.unless_closed(pause).await {
-                return closed;
+            let pause = backoff::pause(&self.store.client, backoff.next_delay());
+            if !self.buffer.unless_closed(pause).await.unwrap_or(false) {
+                return AttemptError::Closed;
             }
         }
     }
@@ -534,7 +525,10 @@ impl<T: Send + 'static> ConsumerTask<T> {
                     );
                 }
                 Err(error) if error.is_no_node() => self.backlog.remove(&key),
-                Err(error) if is_unreadable(&error) || is_quarantined(&error) => {
+                // A request that keeps closing the connection must not block the other items.
+                Err(error)
+                    if is_unreadable(&error) || matches!(error.kind(), PoisonRequest { .. }) =>
+                {
                     let error = Error::from_client(self.store.item_path(&key), error);
                     self.skip(key, error);
                 }
@@ -567,15 +561,6 @@ impl<T: Send + 'static> ConsumerTask<T> {
             Err(ClaimError::Blocked) => _ = self.backlog.on_refused(first, IDLE_TIMEOUT, now),
             Err(ClaimError::Failed(AttemptError::SessionEnded | AttemptError::NodeGone)) => {
                 self.backlog.on_attempt(Attempt::Changed(first), now);
-            }
-            // Other items need different requests, so they can still be claimed.
-            Err(ClaimError::Failed(AttemptError::Request(error))) if is_quarantined(&error) => {
-                quarantine::report(
-                    &self.store.client,
-                    self.store.item_path(&first).as_str(),
-                    error,
-                );
-                self.backlog.on_refused(first, backoff::MAX_DELAY, now);
             }
             Err(ClaimError::Failed(error)) => return Err(error),
         }
@@ -651,6 +636,11 @@ impl<T: Send + 'static> ConsumerTask<T> {
         }
         self.buffer.push(deliveries);
     }
+}
+
+/// Returns `true` if the server is too old, or the queue is too long to list.
+fn is_fatal(error: &zk_client::Error) -> bool {
+    error.code() == Some(ErrorCode::UNIMPLEMENTED) || matches!(error.kind(), ReplyTooLarge { .. })
 }
 
 /// Returns the last segment of `path` if it is a direct child of `parent`.

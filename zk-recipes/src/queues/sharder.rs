@@ -26,7 +26,7 @@ use super::kinds::DistributedQueue;
 use super::store::{create_path, is_no_auth};
 use crate::error::{Error, ErrorKind};
 use crate::kit::cache::children::child_path;
-use crate::kit::session::backoff::Backoff;
+use crate::kit::session::backoff::{Backoff, pause};
 use crate::kit::session::client_views::with_unlimited_retry;
 use crate::leader::LeaderLatch;
 use crate::operation::Operation;
@@ -389,14 +389,12 @@ impl<Q: Queue> SharderTask<Q> {
                     let _ = tokio::time::timeout(self.options.interval, changed).await;
                 }
                 Err(error) => {
-                    let is_closed = error.is_closed();
                     let context = "failed to refresh the list of queue shards";
                     self.client.report_background_error(context, error.clone());
                     self.shards_tx.send_modify(|it| it.error = Some(error));
-                    if is_closed {
+                    if !pause(&self.client, backoff.next_delay()).await {
                         return;
                     }
-                    tokio::time::sleep(backoff.next_delay()).await;
                 }
             }
         }

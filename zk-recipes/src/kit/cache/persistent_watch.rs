@@ -127,8 +127,10 @@ impl ManagedWatch {
         let (client, scope) = (self.client.clone(), self.scope.clone());
         let delay = self.backoff.next_delay();
         WatchState::Registering(Box::pin(async move {
-            pause(&client, delay).await;
-            register(client, scope).await
+            match pause(&client, delay).await {
+                true => register(client, scope).await,
+                false => Err(AttemptError::Closed),
+            }
         }))
     }
 }

@@ -46,8 +46,9 @@ impl Backoff {
     }
 }
 
-/// Sleeps for `delay`, unless the client is closed first.
-pub(crate) async fn pause(client: &Client, delay: Duration) {
+/// Sleeps for `delay`. Returns `false` as soon as the client is closed or its authentication has
+/// failed, because retrying is then pointless.
+pub(crate) async fn pause(client: &Client, delay: Duration) -> bool {
     let mut connection = ConnectionMonitor::new(client);
     let client_closed = async {
         let mut state = connection.state();
@@ -55,7 +56,7 @@ pub(crate) async fn pause(client: &Client, delay: Duration) {
             state = connection.changed().await;
         }
     };
-    let _ = tokio::time::timeout(delay, client_closed).await;
+    tokio::time::timeout(delay, client_closed).await.is_err()
 }
 
 /// Spreads out the retries of a read-modify-write loop.

@@ -5,7 +5,6 @@
 //! | [`connection`] | Connection state: connected, suspended or without a session | |
 //! | [`client_views`] | Retry policies | |
 //! | [`backoff`] | Delays after a rejected request | |
-//! | [`quarantine`] | Recovery from a request that the client has quarantined | |
 //! | [`wait_timeout`] | Timeouts for waiting on other clients | |
 //! | [`background_result`] | Reporting errors after the caller was canceled | |
 //! | [`attempt_error`] | The error of a single attempt | yes |
@@ -15,5 +14,4 @@ pub(crate) mod background_result;
 pub(crate) mod backoff;
 pub(crate) mod client_views;
 pub(crate) mod connection;
-pub(crate) mod quarantine;
 pub(crate) mod wait_timeout;
