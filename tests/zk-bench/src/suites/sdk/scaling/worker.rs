@@ -16,13 +16,15 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 use testkit::sync::Mutex;
+use tokio::runtime::Builder;
 use tokio::sync::{OnceCell, watch};
 use tokio::task::JoinSet;
 use zk_client::Client;
 
 use super::{RECIPE_NODE, scenarios};
 use crate::error::{BenchResult, Context};
-use crate::suites::sdk::recipes::{connect, runtime};
+use crate::machine::procfs;
+use crate::suites::sdk::recipes::connect;
 
 /// The interval of the timer whose lateness measures executor stalls.
 const TICK: Duration = Duration::from_millis(2);
@@ -157,7 +159,14 @@ fn read_line() -> io::Result<Option<String>> {
 /// Runs the scenario that the parent process requests.
 pub(crate) fn run_from_stdin() -> BenchResult<()> {
     let line = read_line().with_context(|| "read a scenario from stdin".into())?;
-    let result = match runtime()?.block_on(run_scenario(&line.unwrap_or_default())) {
+    // By default, tokio checks timers only after 61 polls. The stall would then add up the work of
+    // up to 61 participants, which stand for separate processes.
+    let runtime = Builder::new_current_thread()
+        .enable_all()
+        .event_interval(1)
+        .build();
+    let runtime = runtime.with_context(|| "build a Tokio runtime".into())?;
+    let result = match runtime.block_on(run_scenario(&line.unwrap_or_default())) {
         Ok(stall) => json!({ "stall_ms": stall.as_secs_f64() * 1e3 }),
         Err(error) => json!({ "error": error.to_string() }),
     };
@@ -186,16 +195,18 @@ async fn run_scenario(line: &str) -> RunResult<Duration> {
         longest_stall: Mutex::default(),
         measured_stall: Mutex::default(),
     });
-    // The timer runs in the root future, which tokio polls after every 61 task polls. In a task, it
+    // The timer runs in the root future, which tokio polls between any two tasks. In a task, it
     // would also measure the length of the run queue that all participants share.
     let mut task = tokio::spawn((scenario.run)(Arc::clone(&run)));
     loop {
-        let start = Instant::now();
+        let (run_delay, start) = (procfs::thread_run_delay()?, Instant::now());
         if let Ok(result) = tokio::time::timeout(TICK, &mut task).await {
             break result??;
         }
+        // The relay and the server compete for the same CPUs.
+        let (elapsed, preempted) = (start.elapsed(), procfs::thread_run_delay()? - run_delay);
         let mut longest = run.longest_stall.lock();
-        *longest = start.elapsed().saturating_sub(TICK).max(*longest);
+        *longest = elapsed.saturating_sub(TICK + preempted).max(*longest);
     }
     let stall = *run.measured_stall.lock();
     Ok(stall.ok_or("the scenario did not stop its measurement")?)
