@@ -15,6 +15,9 @@ use super::watch::WatchedGetChildren;
 use crate::client::Client;
 use crate::error::Error;
 
+/// The number of names to copy out of a reply before yielding to other tasks.
+const MAX_NAMES_PER_POLL: usize = 10_000;
+
 /// A node's child names and metadata, read atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
@@ -99,10 +102,17 @@ impl<'a> GetChildren<'a> {
         resume!(self);
         let path = ViewPath::new(self.client, OpCode::GET_CHILDREN2, self.path)?;
         let call = Call::read(self.client, OpCode::GET_CHILDREN2, Some(&path));
-        Children::from_reply(&await_reply!(
-            self.client,
-            call.send(&path.unwatched_request())
-        ))
+        let reply = await_reply!(self.client, call.send(&path.unwatched_request()));
+        let Children2Response { children, stat } = reply.decode("Children2Response")?;
+        let children = children.unwrap_or_default();
+        let mut names = Vec::with_capacity(children.len());
+        for chunk in children.chunks(MAX_NAMES_PER_POLL) {
+            if children.len() > MAX_NAMES_PER_POLL {
+                tokio::task::yield_now().await;
+            }
+            names.extend(chunk.iter().map(|name| name.or_empty().to_owned()));
+        }
+        Ok(Children { names, stat })
     }
 }
 
