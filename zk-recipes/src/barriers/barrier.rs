@@ -6,7 +6,7 @@ use tokio::sync::Notify;
 use tokio::task::coop;
 use zk_client::{Client, IntoPath, ZPath, ZPathBuf};
 
-use super::wait_changed;
+use super::wait_deleted;
 use crate::error::{Error, ErrorKind};
 use crate::kit::session::client_views::with_unlimited_retry;
 use crate::kit::session::wait_timeout::WaitTimeout;
@@ -113,7 +113,8 @@ impl DistributedBarrier {
 
     /// Waits until the barrier is removed, or returns immediately if it is not set.
     ///
-    /// The wait continues across connection loss and session expiry.
+    /// The wait ends even if the barrier is set again right away. It continues across connection
+    /// loss and session expiry.
     ///
     /// # Errors
     ///
@@ -149,7 +150,7 @@ impl DistributedBarrier {
         // barrier once.
         let is_set = Notify::new();
         let removed = async {
-            while wait_changed(&client, self.path(), || is_set.notify_one()).await? {}
+            wait_deleted(&client, self.path(), || is_set.notify_one()).await?;
             Ok(Some(()))
         };
         let timed_out = async {

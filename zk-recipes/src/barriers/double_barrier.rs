@@ -39,7 +39,7 @@ use zk_proto::Stat;
 
 use super::{
     NO_MEMBERS_MESSAGE, check_committed, is_unreadable, read_readable, should_retry, takeover_time,
-    wait_changed,
+    wait_deleted,
 };
 use crate::error::{Error, ErrorKind};
 use crate::inspect::participant::Participant;
@@ -725,14 +725,14 @@ impl DoubleBarrierGuard {
         if !listing.contains(own_name) {
             return Err(self.loss_error());
         }
-        let mut remaining = listing.members;
+        // Keep the names in one allocation. When all waiters are released at once, freeing one per
+        // member stalls the allocator.
+        let names = listing.members.join("/");
+        drop(listing);
+        let mut others: Vec<_> = names.split('/').filter(|name| *name != own_name).collect();
         let mut has_left = false;
-        loop {
-            let others: Vec<_> = remaining.iter().filter(|name| *name != own_name).collect();
-            let (Some(first), Some(last)) = (others.first(), others.last()) else {
-                break;
-            };
-            let awaited = if has_left || own_name > first.as_str() {
+        while let (Some(&first), Some(&last)) = (others.first(), others.last()) {
+            let awaited = if has_left || own_name > first {
                 if !has_left {
                     self.node.delete(&self.connection).await?;
                     has_left = true;
@@ -756,11 +756,11 @@ impl DoubleBarrierGuard {
             // Do not wait for members that arrived later, because they may belong to the next
             // round.
             let current = self.barrier.list().await?;
-            remaining.retain(|name| current.contains(name));
+            others.retain(|name| current.contains(name));
             if !has_left && !current.contains(own_name) {
                 return Err(self.loss_error());
             }
-            if has_left && remaining.is_empty() && !current.has_ready {
+            if has_left && others.is_empty() && !current.has_ready {
                 return Ok(true);
             }
         }
@@ -771,7 +771,7 @@ impl DoubleBarrierGuard {
     /// Waits until the member whose node is at `member` may have left.
     async fn wait_for_member(&self, member: ZPath<'_>) -> Result<(), AttemptError> {
         let client = &self.barrier.client;
-        match wait_changed(client, member, || ()).await {
+        match wait_deleted(client, member, || ()).await {
             // An unreadable node cannot be watched, but its parent can.
             Err(AttemptError::Request(error)) if is_unreadable(&error) => {
                 let is_gone = |names: &[String]| {
@@ -782,7 +782,7 @@ impl DoubleBarrierGuard {
                 };
                 wait_until::children(client, self.barrier.path(), is_gone).await
             }
-            changed => changed.map(drop),
+            deleted => deleted,
         }
     }
 

@@ -44,28 +44,38 @@ async fn read_readable(
     read_named(client, path, names.iter().cloned(), should_skip).await
 }
 
-/// Waits until the node at `path` changes or the session is replaced. Returns `false` without
-/// waiting if the node does not exist.
+/// Waits until the node at `path` is deleted, even if it is then created again.
 ///
 /// `on_wait` runs once the node is known to exist. A missing node is never watched, because
 /// removing that watch would take another request.
-async fn wait_changed(
+async fn wait_deleted(
     client: &Client,
     path: ZPath<'_>,
-    on_wait: impl FnOnce(),
-) -> Result<bool, AttemptError> {
-    let changed = match client.get_data(path).watch().send().await {
-        Ok((_, changed)) => changed,
-        Err(error) if error.is_no_node() => return Ok(false),
-        Err(error) => return Err(error.into()),
-    };
-    on_wait();
-    if changed.await.kind == EventKind::Closed
-        && ConnectionMonitor::new(client).wait_connected().await == ConnectionState::Closed
-    {
-        return Err(AttemptError::Closed);
+    on_wait: impl Fn(),
+) -> Result<(), AttemptError> {
+    let mut czxid = None;
+    loop {
+        let (node, changed) = match client.get_data(path).watch().send().await {
+            Ok(read) => read,
+            Err(error) if error.is_no_node() => return Ok(()),
+            Err(error) => return Err(error.into()),
+        };
+        // A node that was replaced while the client was disconnected causes no deletion event.
+        if node.stat.czxid > *czxid.get_or_insert(node.stat.czxid) {
+            return Ok(());
+        }
+        on_wait();
+        match changed.await.kind {
+            EventKind::Deleted => return Ok(()),
+            EventKind::Closed
+                if ConnectionMonitor::new(client).wait_connected().await
+                    == ConnectionState::Closed =>
+            {
+                return Err(AttemptError::Closed);
+            }
+            _ => {}
+        }
     }
-    Ok(true)
 }
 
 /// Returns `true` if the multi is known to have committed.
