@@ -178,6 +178,15 @@
 //! holder from the new one. The resource must reject any [fencing token](FencingToken) lower than
 //! the highest token it has seen.
 //!
+//! # Change streams
+//!
+//! A stream starts with the state at its first poll. From then on, a background task buffers up to
+//! 256 unread items, so a busy reader still sees a change that was later undone. While the buffer
+//! is full, further changes are coalesced, but the latest state is never lost. A buffered item can
+//! be out of date, so call the recipe's `state` method for the current one.
+//!
+//! A `Configuration` stream has no buffer, and always yields the latest value.
+//!
 //! # Cancellation
 //!
 //! Every acquire method is cancel safe. Its future can be dropped at any await point, for example

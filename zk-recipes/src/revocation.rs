@@ -120,7 +120,7 @@ impl Revocations {
     ) -> Self {
         data.mark_changed();
         Self {
-            items: Unfold::new((data, states), next_request),
+            items: Unfold::buffered((data, states), next_request),
         }
     }
 }

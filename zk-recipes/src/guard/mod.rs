@@ -645,7 +645,7 @@ impl GuardWatcher {
     pub fn state_changes(&self) -> HoldStateChanges {
         let source = (self.hold_set.clone(), None);
         HoldStateChanges {
-            items: Unfold::new(source, next_state),
+            items: Unfold::buffered(source, next_state),
         }
     }
 
@@ -717,7 +717,7 @@ impl GuardWatcher {
 /// A stream of changes to a guard's state, returned by [`Guard::state_changes`].
 ///
 /// The stream yields the current state, then each change, and ends after `Lost` or `Released`.
-/// Intermediate states are skipped if the consumer falls behind.
+/// Unread states are [buffered](crate#change-streams).
 #[derive(Debug)]
 #[must_use = "streams do nothing unless polled"]
 pub struct HoldStateChanges {

@@ -1,10 +1,18 @@
 //! Streams whose items are produced by calling an async function repeatedly.
 
 use std::fmt;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 
-use futures_util::stream::{BoxStream, StreamExt as _, unfold};
+use futures_util::stream::{BoxStream, StreamExt as _, poll_fn, unfold};
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, mpsc};
 use tokio::task::coop;
+
+use crate::sync::Mutex;
+
+/// The number of unread items that a [buffered](Unfold::buffered) stream keeps.
+const MAX_BUFFERED_ITEMS: usize = 256;
 
 /// A boxed [`unfold`] stream that can be polled again after it has ended.
 ///
@@ -21,11 +29,82 @@ impl<T> Unfold<T> {
         Self(unfold(source, step).fuse().boxed())
     }
 
+    /// Like [`new`](Self::new), but from the first poll on, a task drives the stream while its
+    /// reader is busy. Otherwise, a stream that compares states would miss a change that is undone
+    /// between two polls.
+    pub(crate) fn buffered<S, F>(source: S, step: impl FnMut(S) -> F + Send + 'static) -> Self
+    where
+        T: Send + 'static,
+        S: Send + 'static,
+        F: Future<Output = Option<(T, S)>> + Send + 'static,
+    {
+        let source = Arc::new(Mutex::new(Self::new(source, step)));
+        let (sender, mut buffer) = mpsc::channel(MAX_BUFFERED_ITEMS);
+        let polled = Arc::new(Notify::new());
+        let mut task = Some(read_ahead(
+            Arc::downgrade(&source),
+            sender,
+            Arc::clone(&polled),
+        ));
+        let stream = poll_fn(move |cx| {
+            if let Some(task) = task.take()
+                && let Ok(runtime) = Handle::try_current()
+            {
+                runtime.spawn(task);
+            }
+            let mut source = source.lock();
+            match buffer.poll_recv(cx) {
+                // Do not wait for the task. It may be gone, and after a process pause, the reader
+                // must learn of a lost lock before it does anything else.
+                Poll::Pending | Poll::Ready(None) if buffer.is_empty() => {
+                    polled.notify_one();
+                    source.0.poll_next_unpin(cx)
+                }
+                item => item,
+            }
+        });
+        Self(stream.boxed())
+    }
+
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<T>> {
         let budget = ready!(coop::poll_proceed(cx));
         let item = ready!(self.0.poll_next_unpin(cx));
         budget.made_progress();
         Poll::Ready(item)
+    }
+}
+
+/// Moves items from `source` to `buffer`. `polled` signals that the reader has polled `source`
+/// itself, and thereby replaced this task's waker.
+async fn read_ahead<T>(
+    source: Weak<Mutex<Unfold<T>>>,
+    buffer: mpsc::Sender<T>,
+    polled: Arc<Notify>,
+) {
+    while let Ok(permit) = buffer.reserve().await {
+        let mut permit = Some(permit);
+        let forward = std::future::poll_fn(|cx| {
+            let Some(source) = source.upgrade() else {
+                return Poll::Ready(None);
+            };
+            // Send under the lock, so that the reader cannot take a later item first.
+            let mut source = source.lock();
+            let item = ready!(source.poll_next(cx));
+            Poll::Ready(
+                permit
+                    .take()
+                    .zip(item)
+                    .map(|(permit, item)| permit.send(item)),
+            )
+        });
+        tokio::select! {
+            biased;
+            () = buffer.closed() => return,
+            () = polled.notified() => {}
+            sent = forward => if sent.is_none() {
+                return;
+            },
+        }
     }
 }
 

@@ -262,7 +262,7 @@ impl Candidate {
             has_ended: false,
         };
         LeaderStateChanges {
-            items: Unfold::new(source, next_state),
+            items: Unfold::buffered(source, next_state),
         }
     }
 
@@ -360,7 +360,7 @@ pub(super) async fn release(guard: Guard) -> Result<(), Error> {
 /// can run again, so its stream ends only when all clones of the selector are dropped.
 ///
 /// If the stream has reported the start of a leadership term, it also reports when and why that
-/// term ends. Terms and intermediate states that start and end between two polls are skipped.
+/// term ends. Unread states are [buffered](crate#change-streams).
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct LeaderStateChanges {

@@ -130,7 +130,7 @@ impl LeaderObserver {
     /// Returns a stream that yields the current leader and then each change of leader.
     ///
     /// The stream yields `Ok(None)` when there is no leader, and survives connection loss and
-    /// session expiry. Leaders whose terms start and end between two polls are skipped.
+    /// session expiry. Unread changes are [buffered](crate#change-streams).
     pub fn changes(&self) -> LeaderChanges {
         let source = Source {
             queue: Arc::clone(&self.queue),
@@ -138,7 +138,7 @@ impl LeaderObserver {
             watch: None,
         };
         LeaderChanges {
-            items: Unfold::new(source, next_leader),
+            items: Unfold::buffered(source, next_leader),
         }
     }
 }

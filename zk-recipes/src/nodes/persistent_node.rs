@@ -248,8 +248,8 @@ pub(crate) fn validate_child_path(parent: ZPath<'_>, name: &str) -> Result<ZPath
 
 /// A stream of [`NodeState`] changes for a [`PersistentNode`] or a similar recipe.
 ///
-/// The stream yields the current state first and ends with [`Closed`](NodeState::Closed). If the
-/// state changes several times between polls, only the latest state is yielded.
+/// The stream yields the current state first and ends with [`Closed`](NodeState::Closed). Unread
+/// states are [buffered](crate#change-streams).
 ///
 /// The stream does not keep the node alive.
 #[derive(Debug)]
@@ -267,7 +267,7 @@ impl NodeStateChanges {
     pub(crate) fn new(watcher: &ManagedNodeWatcher) -> Self {
         let source = (watcher.clone(), None);
         Self {
-            items: Unfold::new(source, next_state),
+            items: Unfold::buffered(source, next_state),
         }
     }
 }

@@ -7,7 +7,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use zk_client::{Client, IntoPath};
-use zk_proto::{ZPath, ZPathBuf};
+use zk_proto::{ZPath, ZPathBuf, Zxid};
 
 use super::format::{Format, Json};
 use crate::error::{Error, ErrorKind};
@@ -250,9 +250,11 @@ impl<T, F: Format<T>> Node<T, F> {
 
     /// Returns a stream that yields the current value and then each change.
     ///
-    /// The value is `None` while the node does not exist. Rapid changes are coalesced. If the node
-    /// holds invalid data, the stream yields a [`Deserialize`](ErrorKind::Deserialize) error and
-    /// continues.
+    /// The value is `None` while the node does not exist. If the node holds invalid data, the
+    /// stream yields a [`Deserialize`](ErrorKind::Deserialize) error and continues.
+    ///
+    /// Writes within one round trip are coalesced, but a node that was re-created always yields
+    /// `None` first. Unread items are [buffered](crate#change-streams).
     #[doc(alias = "CachedModeledFramework")]
     pub fn changes(&self) -> NodeChanges<T, F> {
         let source = (
@@ -263,7 +265,7 @@ impl<T, F: Format<T>> Node<T, F> {
         );
         NodeChanges {
             items: Items {
-                data: Unfold::new(source, next_data),
+                data: Unfold::buffered(source, next_data),
                 path: self.path().to_owned(),
                 format: self.format.clone(),
                 value_type: PhantomData,
@@ -348,8 +350,8 @@ type Source = (Client, ZPathBuf, NodeWatch, LastYielded);
 
 enum LastYielded {
     Nothing,
-    /// The node's data, or `None` if the node did not exist.
-    Data(Option<Bytes>),
+    /// The node's `czxid` and `mzxid`, or `None` if the node did not exist.
+    Version(Option<(Zxid, Zxid)>),
     Error,
 }
 
@@ -358,15 +360,20 @@ async fn next_data(
 ) -> Option<(Result<Option<Bytes>, Error>, Source)> {
     let previous = match last {
         LastYielded::Nothing => None,
-        LastYielded::Data(data) => Some(data),
+        LastYielded::Version(version) => Some(version),
         LastYielded::Error => return None,
     };
     let changed = watch.wait(&client, path.as_path(), |node| {
-        let data = node.map(|node| node.data.clone());
-        (previous.as_ref() != Some(&data)).then_some(data)
+        let version = node.map(|node| (node.stat.czxid, node.stat.mzxid));
+        (previous != Some(version)).then(|| (version, node.map(|node| node.data.clone())))
     });
     let (item, last) = match changed.await {
-        Ok(data) => (Ok(data.clone()), LastYielded::Data(data)),
+        Ok((Some(new), _)) if previous.flatten().is_some_and(|old| old.0 != new.0) => {
+            // Report the deletion now, and read the new node again for the next item.
+            watch = NodeWatch::default();
+            (Ok(None), LastYielded::Version(None))
+        }
+        Ok((version, data)) => (Ok(data), LastYielded::Version(version)),
         Err(error) => (Err(Error::from_attempt(&path, error)), LastYielded::Error),
     };
     Some((item, (client, path, watch, last)))

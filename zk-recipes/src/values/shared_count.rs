@@ -5,7 +5,7 @@
 use zk_client::{Client, IntoPath, NodeData};
 use zk_proto::{ZPath, Zxid};
 
-use super::shared_value::{SharedValue, VersionedValue};
+use super::shared_value::{SharedValue, ValueChanges, VersionedValue};
 use crate::error::{Error, ErrorKind, ValueError};
 use crate::kit::cache::wait_until::NodeWatch;
 use crate::kit::stream::{Unfold, stream};
@@ -159,15 +159,12 @@ impl SharedCount {
 
     /// Returns a stream that yields the current count and then each change.
     ///
-    /// Rapid changes are coalesced.
+    /// See [`SharedValue::changes`] for how rapid changes are reported.
     #[doc(alias = "SharedCountListener")]
     #[doc(alias = "addListener")]
     pub fn changes(&self) -> CountChanges {
         CountChanges {
-            items: Unfold::new(
-                Some((self.clone(), None, NodeWatch::default())),
-                next_change,
-            ),
+            items: Unfold::new(Some((self.clone(), self.value.changes())), next_change),
         }
     }
 
@@ -179,15 +176,13 @@ impl SharedCount {
     ///
     /// Cancel safe.
     pub(crate) async fn wait_changed(&self, last: i32) -> Result<i32, Error> {
-        self.wait_other(&mut NodeWatch::default(), Some(last)).await
-    }
-
-    async fn wait_other(&self, watch: &mut NodeWatch, last: Option<i32>) -> Result<i32, Error> {
         let if_changed = |node: &NodeData| match self.decode(&node.data) {
-            Ok(value) if Some(value) == last => None,
+            Ok(value) if value == last => None,
             decoded => Some(decoded),
         };
-        self.value.wait_for(watch, if_changed).await?
+        self.value
+            .wait_for(&mut NodeWatch::default(), if_changed)
+            .await?
     }
 }
 
@@ -209,13 +204,11 @@ stream! {
     CountChanges, Result<i32, Error>
 }
 
-/// The state of a [`CountChanges`] stream: the last count that it yielded, and its watch.
-type Source = (SharedCount, Option<i32>, NodeWatch);
+type Source = (SharedCount, ValueChanges);
 
 async fn next_change(source: Option<Source>) -> Option<(Result<i32, Error>, Option<Source>)> {
-    let (count, last, mut watch) = source?;
-    Some(match count.wait_other(&mut watch, last).await {
-        Ok(value) => (Ok(value), Some((count, Some(value), watch))),
-        Err(error) => (Err(error), None),
-    })
+    let (count, mut values) = source?;
+    let item = values.next().await?.and_then(|data| count.decode(&data));
+    let source = item.is_ok().then_some((count, values));
+    Some((item, source))
 }

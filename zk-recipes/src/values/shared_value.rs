@@ -268,12 +268,13 @@ impl SharedValue {
 
     /// Returns a stream that yields the current value and then each change.
     ///
-    /// Rapid changes are coalesced.
+    /// Writes within one round trip are coalesced, and an item is yielded even if they restore the
+    /// previous value. Unread items are [buffered](crate#change-streams).
     #[doc(alias = "SharedValueListener")]
     #[doc(alias = "addListener")]
     pub fn changes(&self) -> ValueChanges {
         ValueChanges {
-            items: Unfold::new(
+            items: Unfold::buffered(
                 Some((self.clone(), None, NodeWatch::default())),
                 next_change,
             ),
@@ -327,14 +328,13 @@ stream! {
 }
 
 /// The state of a [`ValueChanges`] stream: the last data that it yielded, and its watch.
-type Source = (SharedValue, Option<Bytes>, NodeWatch);
+type Source = (SharedValue, Option<Zxid>, NodeWatch);
 
 async fn next_change(source: Option<Source>) -> Option<(Result<Bytes, Error>, Option<Source>)> {
     let (value, last, mut watch) = source?;
-    let if_changed =
-        |node: &NodeData| (last.as_ref() != Some(&node.data)).then(|| node.data.clone());
+    let if_changed = |node: &NodeData| (last != Some(node.stat.mzxid)).then(|| node.clone());
     Some(match value.wait_for(&mut watch, if_changed).await {
-        Ok(data) => (Ok(data.clone()), Some((value, Some(data), watch))),
+        Ok(node) => (Ok(node.data), Some((value, Some(node.stat.mzxid), watch))),
         Err(error) => (Err(error), None),
     })
 }

@@ -227,9 +227,9 @@ async fn lock_stays_held_when_queries_are_cancelled() {
     assert!(drop_after(requests.next(), 1).await.is_none());
     ok(Revoker::attempt_revoke(&scenario.watcher, &node)).await;
     assert_eq!(with_timeout(requests.next()).await, Some(()));
+    drop(requests);
     let revoke = async || ok(Revoker::attempt_revoke(&scenario.client, &node)).await;
     cancel_everywhere(revoke, after).await;
-    drop(requests);
     guard.release().await.unwrap();
     scenario.wait_no_leaks().await;
 }
