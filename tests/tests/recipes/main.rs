@@ -20,6 +20,7 @@ mod queues;
 mod simulated_availability;
 mod simulated_outage;
 mod simulated_request_counts;
+mod simulated_transitions;
 mod simulated_update_costs;
 mod support;
 mod two_phase_commit;

@@ -94,9 +94,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
         };
         Self {
             client: client.clone(),
-            children: ParsedChildren::start(client, path, parse, |old, new| {
-                old.data() == new.data()
-            }),
+            children: ParsedChildren::start(client, path, parse),
         }
     }
 
@@ -174,12 +172,12 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
     /// Returns a new stream of changes to the service's instances.
     ///
     /// The first item lists all current instances. The stream continues across connection loss and
-    /// session expiry. Changes in quick succession are coalesced, and an instance that re-registers
-    /// is reported only if its data differs.
+    /// session expiry. An instance that re-registers within one round trip is reported as changed.
+    /// Unread changes are [buffered](crate#change-streams).
     #[doc(alias("ServiceCacheListener", "cacheChanged", "addListener"))]
     pub fn changes(&self) -> ServiceChanges<T> {
         ServiceChanges {
-            items: Unfold::new(Some(self.subscribe()), next_change),
+            items: Unfold::buffered(Some(self.subscribe()), next_change),
         }
     }
 
@@ -228,7 +226,7 @@ async fn next_change<T>(source: Source<T>) -> Option<(Result<ServiceChange<T>, E
     let mut subscriber = source?;
     Some(match subscriber.next().await {
         Ok((deltas, instances)) => {
-            let [added, removed, changed] = partition(deltas);
+            let [added, removed, changed] = partition(deltas).await;
             (
                 Ok(ServiceChange {
                     added,

@@ -24,7 +24,6 @@
 //!
 //! * An instance stays registered while its client is disconnected. After a session expiry, the
 //!   instance is registered again with its latest data.
-//! * Subscribers are notified of a re-registered instance only if its data has changed.
 //! * An invalid instance node does not prevent the valid instances from being discovered.
 //! * This crate reads instances written by any version of Curator, and Curator reads instances
 //!   written by this crate.

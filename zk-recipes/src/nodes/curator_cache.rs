@@ -1,9 +1,5 @@
 //! The [`CuratorCache`] recipe, which keeps an in-memory copy of a subtree.
 
-use std::collections::VecDeque;
-use std::task::{Context, Poll, ready};
-
-use tokio::task::coop;
 use zk_client::{Client, IntoPath, ZPath};
 
 use super::persistent_node::validate_path;
@@ -235,9 +231,8 @@ impl CuratorCache {
     /// The stream first yields the existing nodes, then [`Live`](CacheChange::Live), then each
     /// subsequent change.
     ///
-    /// If the consumer falls behind, changes are coalesced so that only the latest change to each
-    /// node is reported. Unread changes do not accumulate, because the stream stores only a
-    /// snapshot of the last reported state. The stream keeps the cache running.
+    /// Unread changes are [buffered](crate#change-streams). Once the buffer is full, only the
+    /// latest change to each node is reported. The stream keeps the cache running.
     #[doc(alias("listenable", "CuratorCacheListener", "getListenable"))]
     pub fn changes(&self) -> CacheChanges {
         let watcher = self.cache.watcher().clone();
@@ -247,13 +242,10 @@ impl CuratorCache {
             _cache: self.cache.clone(),
             is_live: false,
             stale_count: 0,
-            is_first: true,
+            ready: None,
         };
         CacheChanges {
-            items: ChangeBuffer {
-                ready: VecDeque::new(),
-                next: Unfold::new(Some(subscriber), next_changes),
-            },
+            items: Unfold::buffered(Some(subscriber), next_change),
         }
     }
 }
@@ -404,7 +396,7 @@ pub enum CacheChange {
 #[derive(Debug)]
 #[must_use = "streams do nothing unless polled"]
 pub struct CacheChanges {
-    items: ChangeBuffer,
+    items: Unfold<Result<CacheChange, Error>>,
 }
 
 stream! {
@@ -414,34 +406,8 @@ stream! {
     CacheChanges, Result<CacheChange, Error>
 }
 
-#[derive(Debug)]
-struct ChangeBuffer {
-    ready: VecDeque<CacheChange>,
-    next: Unfold<Result<VecDeque<CacheChange>, Error>>,
-}
-
-impl ChangeBuffer {
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<CacheChange, Error>>> {
-        // A large batch of changes must not starve the runtime.
-        let budget = ready!(coop::poll_proceed(cx));
-        let item = loop {
-            if let Some(change) = self.ready.pop_front() {
-                break Some(Ok(change));
-            }
-            match ready!(self.next.poll_next(cx)) {
-                Some(Ok(changes)) => self.ready = changes,
-                Some(Err(error)) => break Some(Err(error)),
-                None => break None,
-            }
-        };
-        budget.made_progress();
-        Poll::Ready(item)
-    }
-}
-
 /// The internal state of a [`CacheChanges`] stream. It keeps the last reported snapshot in order to
 /// compute the next changes.
-#[derive(Debug)]
 struct Subscriber {
     watcher: TreeCacheWatcher,
     /// Keeps the cache running.
@@ -449,40 +415,42 @@ struct Subscriber {
     seen: Tree,
     is_live: bool,
     stale_count: u64,
-    is_first: bool,
+    /// The remaining changes that lead to `seen`, or `None` before the first snapshot.
+    ready: Option<Box<dyn Iterator<Item = CacheChange> + Send>>,
 }
 
-async fn next_changes(
+async fn next_change(
     subscriber: Option<Subscriber>,
-) -> Option<(Result<VecDeque<CacheChange>, Error>, Option<Subscriber>)> {
+) -> Option<(Result<CacheChange, Error>, Option<Subscriber>)> {
     let mut subscriber = subscriber?;
-    if !std::mem::take(&mut subscriber.is_first) && !subscriber.watcher.changed().await {
-        let closed = subscriber.watcher.error_if_client_closed()?;
-        return Some((Err(closed), None));
+    loop {
+        if let Some(ready) = &mut subscriber.ready {
+            if let Some(change) = ready.next() {
+                return Some((Ok(change), Some(subscriber)));
+            }
+            if !subscriber.watcher.changed().await {
+                return Some((Err(subscriber.watcher.error_if_client_closed()?), None));
+            }
+        }
+        subscriber.collect_changes().await;
     }
-    let changes = subscriber.collect_changes();
-    Some((Ok(changes), Some(subscriber)))
 }
 
 impl Subscriber {
-    fn collect_changes(&mut self) -> VecDeque<CacheChange> {
+    async fn collect_changes(&mut self) {
         let snapshot = self.watcher.snapshot();
-        let mut changes = VecDeque::new();
-        if self.is_live && (!snapshot.is_live || snapshot.stale_count != self.stale_count) {
-            changes.push_back(CacheChange::Stale);
-            self.is_live = false;
-        }
-        let TreeDiff { deleted, upserted } = TreeDiff::between(&self.seen, &snapshot.tree);
-        changes.extend(deleted.into_iter().map(CacheChange::Deleted));
-        changes.extend(upserted.into_iter().map(|(old, new)| match old {
-            Some(old) => CacheChange::Changed { old, new },
-            None => CacheChange::Created(new),
-        }));
-        if snapshot.is_live && !self.is_live {
-            changes.push_back(CacheChange::Live);
-        }
+        let has_stayed_live = snapshot.is_live && snapshot.stale_count == self.stale_count;
+        let stale = (self.is_live && !has_stayed_live).then_some(CacheChange::Stale);
+        let live =
+            (snapshot.is_live && !(self.is_live && has_stayed_live)).then_some(CacheChange::Live);
+        let diff = TreeDiff::between(&self.seen, &snapshot.tree);
+        let changes = diff.into_ordered().await.filter_map(|change| match change {
+            (Some(old), Some(new)) => Some(CacheChange::Changed { old, new }),
+            (Some(old), None) => Some(CacheChange::Deleted(old)),
+            (None, new) => new.map(CacheChange::Created),
+        });
+        self.ready = Some(Box::new(stale.into_iter().chain(changes).chain(live)));
         (self.is_live, self.stale_count, self.seen) =
             (snapshot.is_live, snapshot.stale_count, snapshot.tree);
-        changes
     }
 }

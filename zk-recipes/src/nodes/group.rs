@@ -117,24 +117,21 @@ impl Group {
     /// Returns a new stream of membership changes. Each stream receives changes independently.
     ///
     /// The first item lists all current members. The stream survives connection loss and session
-    /// expiry. Changes in quick succession are coalesced, and a member that is restarted is not
-    /// reported as having left. A member that this client cannot read is omitted.
+    /// expiry. A member that rejoins within one round trip is reported as changed, not as having
+    /// left. A member that this client cannot read is omitted. Unread changes are
+    /// [buffered](crate#change-streams).
     ///
     /// Each stream has its own cache of the group, which starts when the stream is first polled.
     pub fn changes(&self) -> GroupChanges {
         GroupChanges {
-            items: Unfold::new(Source::Unstarted(self.clone()), next_change),
+            items: Unfold::buffered(Source::Unstarted(self.clone()), next_change),
         }
     }
 
     fn subscribe(self) -> Subscriber<Member> {
         let parse =
             |node: &CachedNode| Some(Ok(Member::new(node.name(), node.data(), &node.stat())));
-        let is_equivalent = |old: &CachedNode, new: &CachedNode| {
-            old.data() == new.data() && old.stat().ephemeral_owner == new.stat().ephemeral_owner
-        };
-        ParsedChildren::start(&self.client, self.path, parse, is_equivalent)
-            .subscribe(OnRefusal::Fail)
+        ParsedChildren::start(&self.client, self.path, parse).subscribe(OnRefusal::Fail)
     }
 }
 
@@ -189,7 +186,7 @@ async fn next_change(source: Source) -> Option<(Result<GroupChange, Error>, Sour
     };
     Some(match subscriber.next().await {
         Ok((deltas, members)) => {
-            let [joined, left, changed] = partition(deltas);
+            let [joined, left, changed] = partition(deltas).await;
             let change = GroupChange {
                 joined,
                 left,

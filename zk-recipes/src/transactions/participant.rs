@@ -363,15 +363,14 @@ impl Inbox {
         if !snapshot.is_live {
             return;
         }
-        let TreeDiff { deleted, upserted } = TreeDiff::between(&self.seen.0, &snapshot.tree);
-        self.seen = (snapshot.tree, Instant::now());
-        for node in deleted {
-            self.forget(node.name());
+        let mut nodes = Vec::new();
+        for change in TreeDiff::between(&self.seen.0, &snapshot.tree) {
+            match change {
+                (Some(old), None) => drop(self.forget(old.name())),
+                (_, new) => nodes.extend(new.filter(|node| node.path() != *self.watcher.path())),
+            }
         }
-        let nodes = upserted.into_iter().map(|(_, node)| node);
-        let mut nodes: Vec<_> = nodes
-            .filter(|node| node.path() != *self.watcher.path())
-            .collect();
+        self.seen = (snapshot.tree, Instant::now());
         nodes.sort_by_cached_key(|node| node.stat().czxid);
         self.unhandled = nodes.into();
     }

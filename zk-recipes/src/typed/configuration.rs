@@ -5,14 +5,18 @@
 //! therefore takes a snapshot, syncs the cache, and takes another snapshot. The sync brings in the
 //! remaining changes of any such multi. If the two snapshots match, they represent a state that
 //! existed on the server.
+//!
+//! If some keys are written all the time, no two snapshots match. The task then reads those keys
+//! in a single request between the two snapshots, and requires only the other keys to match.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, coop};
 use zk_client::{Client, CreateMode, ErrorCode, IntoPath, Outcome};
 use zk_proto::{ZPath, ZPathBuf};
 
@@ -21,6 +25,8 @@ use super::loader::{Loader, check_not_deleted, has_content};
 use super::plan::{Op, plan, simulate};
 use crate::error::{Error, ErrorKind};
 use crate::kit::cache::tree_cache::diff::TreeDiff;
+use crate::kit::cache::tree_cache::node::CachedNode;
+use crate::kit::cache::tree_cache::record::Record;
 use crate::kit::cache::tree_cache::tree::Tree;
 use crate::kit::cache::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher};
 use crate::kit::commit_marker::CommitMarkers;
@@ -40,6 +46,11 @@ const MAX_IDENTICAL_CONFLICTS: u32 = 3;
 /// The size above which a tree is deserialized on a blocking thread. Deserializing this many nodes
 /// takes about a millisecond.
 const MAX_INLINE_NODES: usize = 2_000;
+/// The size limit for reading the continuously written keys. The session's other requests,
+/// including its heartbeats, wait behind twice this much.
+const MAX_BUSY_BYTES: usize = 256 << 10;
+/// The size of a node's metadata in a reply, with a margin.
+const NODE_OVERHEAD_BYTES: usize = 100;
 
 /// A shared service configuration, stored as a subtree and exposed as a single value of type `T`.
 ///
@@ -92,9 +103,8 @@ const MAX_INLINE_NODES: usize = 2_000;
 /// # Consistency
 ///
 /// Every value reflects a state that existed on the server, so a multi is never partially visible.
-/// Rapid changes are coalesced: a new value is published only after the nodes have stayed unchanged
-/// for one round trip to the server. This makes the recipe unsuitable for data that is written
-/// continuously.
+/// Rapid changes are coalesced. Keys can be written at any rate, but no value is published while
+/// nodes are continuously created or deleted, or while more than 256 kB of keys keep changing.
 ///
 /// # Invalid and deleted configurations
 ///
@@ -192,8 +202,14 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> ConfigurationBuild
             had_content: false,
         });
         let (fetch_tx, fetch_rx) = mpsc::unbounded_channel();
-        let task = run_publisher(tree_cache.clone(), loader.clone(), publisher, fetch_rx);
         let client = with_unlimited_retry(&user_client);
+        let task = run_publisher(
+            client.clone(),
+            tree_cache.clone(),
+            loader.clone(),
+            publisher,
+            fetch_rx,
+        );
         Ok(Configuration {
             inner: Arc::new(Inner {
                 task: tokio::spawn(task).abort_handle(),
@@ -413,6 +429,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
     /// If the future is dropped, the update may or may not have been applied.
     pub fn update<'a>(&'a self, mut change: impl FnMut(&mut T) + Send + 'a) -> Operation<'a, T> {
         let Inner {
+            client,
             user_client,
             tree_cache,
             ..
@@ -423,7 +440,8 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
                 // Read this first, so that it never describes a later state than `tree`.
                 let had_content = self.published.borrow().had_content;
                 let tree =
-                    consistent_snapshot(tree_cache, &mut tree_cache.watcher().clone()).await?;
+                    consistent_snapshot(client, tree_cache, &mut tree_cache.watcher().clone())
+                        .await?;
                 check_not_deleted(&tree, had_content)?;
                 let mut value = from_tree(&tree)?;
                 let old = self.to_json(&value)?;
@@ -600,16 +618,11 @@ fn closed_error(path: ZPath<'_>) -> Error {
 /// Returns `true` if two snapshots contain the same nodes and none of those nodes was modified
 /// between the snapshots. Ephemeral nodes are ignored.
 fn has_same_keys(a: &Tree, b: &Tree) -> bool {
-    // Avoid a diff of the whole tree after the initial load.
-    if has_content(a) != has_content(b) {
-        return false;
-    }
-    let TreeDiff {
-        deleted,
-        upserted: set,
-    } = TreeDiff::between(a, b);
-    let mut nodes = deleted.iter().chain(set.iter().map(|(_, new)| new));
-    nodes.all(|node| node.stat().ephemeral_owner.0 != 0)
+    TreeDiff::between(a, b).all(|(old, new)| new.or(old).is_none_or(|node| is_ephemeral(&node)))
+}
+
+fn is_ephemeral(node: &CachedNode) -> bool {
+    node.stat().ephemeral_owner.0 != 0
 }
 
 /// Returns a consistent snapshot of the subtree.
@@ -617,22 +630,82 @@ fn has_same_keys(a: &Tree, b: &Tree) -> bool {
 /// The snapshot never contains a partially applied multi. It includes all writes that completed
 /// before this call.
 async fn consistent_snapshot(
+    client: &Client,
     tree_cache: &TreeCache,
     watcher: &mut TreeCacheWatcher,
 ) -> Result<Tree, Error> {
-    let mut tree = watcher.snapshot().tree;
+    let mut before = watcher.snapshot();
+    // The size of each key that was written during an attempt other than the first.
+    let mut busy = BTreeMap::new();
+    let mut is_first = true;
     loop {
+        let overlaid = read_busy_keys(client, &before.tree, &busy).await;
         tree_cache.sync().await?;
-        let current = watcher.snapshot().tree;
-        if has_same_keys(&tree, &current) {
-            return Ok(current);
+        let after = watcher.snapshot();
+        if has_same_keys(&before.tree, &after.tree) {
+            return Ok(after.tree);
         }
-        tree = current;
+        if !std::mem::take(&mut is_first) {
+            // A key that was created and deleted again is in neither snapshot.
+            let mut is_consistent = before.deletion_count == after.deletion_count;
+            for change in TreeDiff::between(&before.tree, &after.tree) {
+                match change {
+                    (Some(node), _) | (_, Some(node)) if is_ephemeral(&node) => {}
+                    (Some(_), Some(node)) => {
+                        let path = node.path();
+                        let bytes = NODE_OVERHEAD_BYTES + path.as_str().len() + node.data().len();
+                        is_consistent &= busy.insert(path, bytes).is_some();
+                    }
+                    _ => is_consistent = false,
+                }
+                coop::consume_budget().await;
+            }
+            if let Some(tree) = overlaid.filter(|_| is_consistent) {
+                // The cache is already ahead of this tree.
+                watcher.mark_changed();
+                return Ok(tree);
+            }
+            busy.retain(|path, _| after.tree.get(path.as_str()).is_some());
+            if busy.values().sum::<usize>() > MAX_BUSY_BYTES {
+                busy.clear();
+            }
+        }
+        before = after;
     }
+}
+
+/// Returns `tree` with the values that the `busy` keys had at one instant, or `None` if that fails.
+///
+/// The cache reads the same nodes, and reports any lasting failure.
+async fn read_busy_keys(
+    client: &Client,
+    tree: &Tree,
+    busy: &BTreeMap<ZPathBuf, usize>,
+) -> Option<Tree> {
+    if busy.is_empty() {
+        return None;
+    }
+    // A multi-read need not be atomic, so read all keys twice and compare.
+    let mut reads = client.multi_read();
+    let [first, second]: [Vec<_>; 2] =
+        [(); 2].map(|()| busy.keys().map(|path| reads.get_data(path)).collect());
+    let results = reads.commit().await.ok()?;
+    let mut tree = tree.clone();
+    for (path, (first, second)) in busy.keys().zip(first.into_iter().zip(second)) {
+        let node = results.get(first).ok()?;
+        if node.stat.mzxid != results.get(second).ok()?.stat.mzxid {
+            return None;
+        }
+        tree.set(path.as_str(), |name| {
+            Record::new(name, &node.stat, &node.data)
+        });
+    }
+    Some(tree)
 }
 
 /// Deserializes and publishes each consistent snapshot until the client is closed.
 async fn run_publisher<T: DeserializeOwned + Send + Sync + 'static>(
+    client: Client,
     tree_cache: TreeCache,
     loader: Loader<T>,
     publisher: watch::Sender<Published<T>>,
@@ -641,7 +714,7 @@ async fn run_publisher<T: DeserializeOwned + Send + Sync + 'static>(
     let mut watcher = tree_cache.watcher().clone();
     let (mut last_tree, mut reply_tx) = (None, None);
     loop {
-        match consistent_snapshot(&tree_cache, &mut watcher).await {
+        match consistent_snapshot(&client, &tree_cache, &mut watcher).await {
             Ok(tree) => {
                 let is_new = |last_tree: &Tree| !has_same_keys(last_tree, &tree);
                 if last_tree.as_ref().is_none_or(is_new) {

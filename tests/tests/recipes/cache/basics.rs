@@ -195,7 +195,7 @@ async fn curator_690_cache_loads_70000_children_in_batches() {
 }
 
 #[tokio::test]
-async fn slow_reader_receives_coalesced_changes() {
+async fn slow_reader_reaches_the_latest_state() {
     let (fixture, client, writer) = setup_pair("cache-slow").await;
     let root = &fixture.path;
     let path = |name: &str| format!("{root}/{name}");
@@ -218,9 +218,7 @@ async fn slow_reader_receives_coalesced_changes() {
     let expected = server_nodes(&writer, root).await;
     fast.wait_for_nodes(&expected).await;
     ok(cache.sync()).await;
-    let [a, b] = ["a", "b"].map(path);
-    let events = [format!("- {b}"), format!("= {a}"), format!("+ {b}")];
-    assert_eq!(slow.wait_for_nodes(&expected).await, events);
+    slow.wait_for_nodes(&expected).await;
     assert_eq!(snapshot_nodes(&cache.snapshot()), expected);
     drop((cache, fast, slow));
     writer.delete(root).with_children().await.unwrap();

@@ -3,4 +3,5 @@
 mod basics;
 mod faults;
 mod persistent_watcher;
+mod simulated_load;
 mod simulated_watch_overflow;

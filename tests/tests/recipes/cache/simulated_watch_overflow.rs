@@ -4,11 +4,12 @@
 
 use tests::cache_checker::{ChangeReplayer, server_nodes, snapshot_nodes};
 use tokio::runtime::{Builder, Runtime};
+use tokio::task::yield_now;
 use zk_client::{Client, EventKind, PersistentWatch};
 use zk_recipes::CuratorCache;
 use zk_server_lite::ZkServer;
 
-use crate::support::ok;
+use crate::support::{ok, wait_for};
 
 /// Triggers enough events to fill a watch's buffer, then creates `/top/last`.
 async fn overflow(client: &Client) {
@@ -61,4 +62,27 @@ fn cache_resyncs_after_its_watch_overflows() {
         assert_eq!(snapshot_nodes(&cache.snapshot()), nodes);
         assert_eq!(reader.wait_for_nodes(&nodes).await[0], "stale");
     });
+}
+
+#[test]
+fn overflow_does_not_discard_a_load_in_progress() {
+    // The client and the cache take turns, because each runs only inside its own `block_on`.
+    let runtime = || Builder::new_current_thread().enable_all().build().unwrap();
+    let (client_runtime, cache_runtime) = (runtime(), runtime());
+    let (_server, client) = client_runtime.block_on(start());
+    let cache = cache_runtime.block_on(async { CuratorCache::start(&client, "/top").unwrap() });
+    let round_trip = || {
+        cache_runtime.block_on(yield_now());
+        client_runtime.block_on(ok(client.sync("/top")));
+    };
+    // Set the watch, and read the root node.
+    round_trip();
+    round_trip();
+    client_runtime.block_on(overflow(&client));
+    let has_root = async || cache.get("/top").is_some();
+    cache_runtime.block_on(wait_for("the reply is applied", has_root));
+    while !cache.state().is_live() {
+        round_trip();
+    }
+    assert!(cache.get("/top/last").is_some());
 }

@@ -161,7 +161,7 @@ async fn later_registration_takes_over_duplicate_id() {
 
 /// Simulates a restarted process that takes over its old node and writes the same data.
 #[tokio::test]
-async fn no_change_is_reported_if_instance_reregisters_with_same_data() {
+async fn instance_that_reregisters_with_same_data_is_reported_as_changed() {
     let (fixture, old_client, client) = setup_pair("discovery-same").await;
     let _old_registration = register(&discovery(&fixture, &old_client), instance("ada")).await;
     let web = discovery(&fixture, &client).cache("web").unwrap();
@@ -171,10 +171,9 @@ async fn no_change_is_reported_if_instance_reregisters_with_same_data() {
     let path = ada.path().as_str().to_owned();
     let owner = synced_stat(&client, &path).await.unwrap().ephemeral_owner;
     assert_eq!(owner, client.session_id());
-    let _ben = register(&discovery(&fixture, &client), instance("ben")).await;
     let change = next_ok(changes.next()).await;
-    assert_eq!(ids(&change.added), ["ben"]);
-    assert!(change.changed.is_empty() && change.removed.is_empty());
+    assert_eq!(ids(&change.changed), ["ada"]);
+    assert!(change.added.is_empty() && change.removed.is_empty());
 }
 
 /// Lookups must still return the valid instances when other nodes are empty, malformed or

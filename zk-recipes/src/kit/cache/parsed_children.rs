@@ -17,18 +17,14 @@ use crate::error::{Error, ErrorKind};
 use crate::sync::Mutex;
 
 /// The number of children to parse before yielding to other tasks.
-const MAX_PARSES_PER_POLL: usize = 1024;
+const MAX_PARSES_PER_POLL: usize = 128;
 
 /// Parses a child. Returns `None` to ignore it.
 type Parse<T> = Box<dyn Fn(&CachedNode) -> Option<Result<T, Error>> + Send>;
 
-/// Returns whether two versions of a child parse to the same value.
-type IsEquivalent = fn(&CachedNode, &CachedNode) -> bool;
-
 /// An owning handle to a cache of parsed children.
 pub(crate) struct ParsedChildren<T> {
     cache: TreeCache,
-    is_equivalent: IsEquivalent,
     state: Arc<Mutex<State<T>>>,
 }
 
@@ -36,7 +32,10 @@ struct State<T> {
     parse: Parse<T>,
     tree: Tree,
     /// The nodes whose entries may not match `tree` yet.
-    outdated: Vec<CachedNode>,
+    outdated: TreeDiff,
+    /// The number of times that `tree` has been replaced. A caller waits only for the first pass
+    /// that starts after its call, so that continuous writes cannot starve it.
+    pass: u64,
     valid: Roster<T>,
     invalid: Roster<Error>,
 }
@@ -49,12 +48,12 @@ impl<T> ParsedChildren<T> {
         client: &Client,
         path: ZPathBuf,
         parse: impl Fn(&CachedNode) -> Option<Result<T, Error>> + Send + 'static,
-        is_equivalent: IsEquivalent,
     ) -> Self {
         let state = State {
             parse: Box::new(parse),
             tree: Tree::new(path.as_path()),
-            outdated: Vec::new(),
+            outdated: TreeDiff::default(),
+            pass: 0,
             valid: Roster::default(),
             invalid: Roster::default(),
         };
@@ -66,7 +65,6 @@ impl<T> ParsedChildren<T> {
         };
         Self {
             cache: TreeCache::start(client, scope),
-            is_equivalent,
             state: Arc::new(Mutex::new(state)),
         }
     }
@@ -83,8 +81,9 @@ impl<T> ParsedChildren<T> {
     /// Cancel safe.
     pub(crate) async fn roster(&self) -> Roster<T> {
         coop::consume_budget().await;
+        let target = self.state.lock().pass + 1;
         loop {
-            if let Some((valid, _)) = self.update(MAX_PARSES_PER_POLL) {
+            if let Some((valid, _)) = self.update(target, MAX_PARSES_PER_POLL) {
                 return valid;
             }
             yield_now().await;
@@ -94,25 +93,31 @@ impl<T> ParsedChildren<T> {
     /// Returns the valid children and the errors of the invalid ones, without yielding.
     #[cfg(feature = "discovery")]
     pub(crate) fn rosters_now(&self) -> (Roster<T>, Roster<Error>) {
-        self.update(usize::MAX)
+        let target = self.state.lock().pass + 1;
+        self.update(target, usize::MAX)
             .expect("there is no limit on the number of parses")
     }
 
-    /// Parses up to `limit` changed children. Returns the rosters if they are now up to date.
-    fn update(&self, limit: usize) -> Option<(Roster<T>, Roster<Error>)> {
+    /// Parses up to `limit` changed children. Returns the rosters once pass `target` is complete.
+    fn update(&self, target: u64, limit: usize) -> Option<(Roster<T>, Roster<Error>)> {
         let mut state = self.state.lock();
-        let tree = self.cache.watcher().with_tree(Tree::clone);
-        let TreeDiff { deleted, upserted } = TreeDiff::between(&state.tree, &tree);
-        state.tree = tree;
-        state.outdated.extend(deleted);
-        state
-            .outdated
-            .extend(upserted.into_iter().map(|(_, node)| node));
-        let rest = state.outdated.len().saturating_sub(limit);
-        for node in state.outdated.split_off(rest) {
-            state.update_child(node.name(), self.is_equivalent);
+        for _ in 0..limit {
+            if state.pass > target {
+                return Some((state.valid.clone(), state.invalid.clone()));
+            }
+            match state.outdated.next() {
+                Some((old, new)) => state.update_child(new.or(old)?.name()),
+                None if state.pass == target => {
+                    return Some((state.valid.clone(), state.invalid.clone()));
+                }
+                None => {
+                    let tree = self.cache.watcher().with_tree(Tree::clone);
+                    state.outdated = TreeDiff::between(&state.tree, &tree);
+                    (state.tree, state.pass) = (tree, state.pass + 1);
+                }
+            }
         }
-        (rest == 0).then(|| (state.valid.clone(), state.invalid.clone()))
+        None
     }
 
     pub(crate) fn subscribe(&self, on_refusal: OnRefusal) -> Subscriber<T> {
@@ -129,7 +134,6 @@ impl<T> Clone for ParsedChildren<T> {
     fn clone(&self) -> Self {
         Self {
             cache: self.cache.clone(),
-            is_equivalent: self.is_equivalent,
             state: Arc::clone(&self.state),
         }
     }
@@ -138,15 +142,12 @@ impl<T> Clone for ParsedChildren<T> {
 impl<T> State<T> {
     /// Makes the entry for `name` match the tree. This is idempotent, so it does no harm if `name`
     /// belongs to the parent, which the tree also contains.
-    fn update_child(&mut self, name: &str, is_equivalent: IsEquivalent) {
+    fn update_child(&mut self, name: &str) {
         let dir = self.tree.root().and_then(|root| root.children.as_ref());
         let node = dir.and_then(|dir| Some(CachedNode::new(&dir.prefix, &dir.get(name)?.record)));
         let old = self.valid.entry(name).map(|entry| &entry.node);
         let old = old.or_else(|| self.invalid.entry(name).map(|entry| &entry.node));
-        if old
-            .zip(node.as_ref())
-            .is_some_and(|(old, new)| is_equivalent(old, new))
-        {
+        if old == node.as_ref() {
             return;
         }
         self.invalid.remove(name);
@@ -194,14 +195,7 @@ impl<T> Subscriber<T> {
             if is_live || self.seen.is_some() {
                 let seen = self.seen.replace(roster.clone());
                 let is_first = seen.is_none();
-                let mut deltas = seen.unwrap_or_default().diff(&roster);
-                // A child can change and change back between two calls.
-                deltas.retain(|delta| match delta {
-                    Delta::Changed { old, new } => {
-                        !(self.source.is_equivalent)(&old.node, &new.node)
-                    }
-                    Delta::Added(_) | Delta::Removed(_) => true,
-                });
+                let deltas = seen.unwrap_or_default().diff(&roster);
                 if is_first || !deltas.is_empty() {
                     return Ok((deltas, roster));
                 }
@@ -219,7 +213,7 @@ impl<T> Subscriber<T> {
 }
 
 /// Splits `deltas` into the added, removed and changed values.
-pub(crate) fn partition<T: Clone>(deltas: Vec<Delta<T>>) -> [Vec<T>; 3] {
+pub(crate) async fn partition<T: Clone>(deltas: Vec<Delta<T>>) -> [Vec<T>; 3] {
     let [mut added, mut removed, mut changed] = [const { Vec::new() }; 3];
     for delta in deltas {
         match delta {
@@ -227,6 +221,7 @@ pub(crate) fn partition<T: Clone>(deltas: Vec<Delta<T>>) -> [Vec<T>; 3] {
             Delta::Removed(old) => removed.push(old.value.clone()),
             Delta::Changed { new, .. } => changed.push(new.value.clone()),
         }
+        coop::consume_budget().await;
     }
     [added, removed, changed]
 }

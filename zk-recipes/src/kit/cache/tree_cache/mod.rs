@@ -13,8 +13,8 @@
 //!
 //! The task and its subscribers never wait for each other. The task maintains a single tree and
 //! signals when it changes. Each subscriber keeps the last snapshot it saw, which shares all
-//! unchanged data with the current tree, and computes a [`diff`] at its own pace. No per-subscriber
-//! queue is needed, and a subscriber never misses the latest state of a node.
+//! unchanged data with the current tree, and computes a [`diff`] at its own pace. A subscriber
+//! therefore never misses the latest state of a node.
 
 use std::fmt;
 use std::sync::Arc;
@@ -115,6 +115,7 @@ struct CacheStatus {
     is_live: bool,
     /// The number of times that the cache has changed from live to stale.
     stale_count: u64,
+    deletion_count: u64,
     error: Option<Error>,
 }
 
@@ -152,6 +153,12 @@ pub(crate) struct TreeSnapshot {
     /// The number of times that the cache has changed from live to stale. If two snapshots have
     /// different counts, the cache was stale at some point between them.
     pub(crate) stale_count: u64,
+    /// Increases whenever a node may have been deleted, even one that was never cached.
+    #[cfg_attr(
+        not(feature = "serde"),
+        expect(dead_code, reason = "only configurations need it")
+    )]
+    pub(crate) deletion_count: u64,
 }
 
 impl TreeCache {
@@ -240,7 +247,10 @@ impl TreeCacheWatcher {
     ///
     /// Cancel safe.
     pub(crate) async fn wait_live(&self) -> Result<(), Error> {
-        self.wait_until(|status| status.is_live).await
+        // The cache may go live and then stale again before this task runs.
+        let stale_count = self.status.borrow().stale_count;
+        self.wait_until(|status| status.is_live || status.stale_count > stale_count)
+            .await
     }
 
     /// Waits until the initial load has completed. Unlike `wait_live`, this also succeeds if the
@@ -286,15 +296,19 @@ impl TreeCacheWatcher {
     /// Returns a snapshot of the cache and marks the current status as seen.
     pub(crate) fn snapshot(&mut self) -> TreeSnapshot {
         // Read the status first: the tree may be newer than the status, but must never be older.
-        let (is_live, stale_count) = {
-            let status = self.status.borrow_and_update();
-            (status.is_live, status.stale_count)
-        };
+        let status = self.status.borrow_and_update().clone();
         TreeSnapshot {
             tree: self.with_tree(Tree::clone),
-            is_live,
-            stale_count,
+            is_live: status.is_live,
+            stale_count: status.stale_count,
+            deletion_count: status.deletion_count,
         }
+    }
+
+    /// Makes the next call to [`changed`](Self::changed) return immediately.
+    #[cfg(feature = "serde")]
+    pub(crate) fn mark_changed(&mut self) {
+        self.status.mark_changed();
     }
 
     /// Waits until the cache may have changed since the last [`snapshot`](Self::snapshot).

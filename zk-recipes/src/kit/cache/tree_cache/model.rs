@@ -3,15 +3,17 @@
 //! The tests check that the cache converges to the server's state under random interleavings of
 //! writes, reads, watch events and disconnects.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use proptest::prelude::*;
 use zk_client::{EventKind, SessionId, Stat, WatchedEvent, ZPath, ZPathBuf, Zxid};
 
 use super::diff::TreeDiff;
 use super::node::CachedNode;
-use super::planner::{ReadPlanner, ReadReply, ReadRequest};
+use super::planner::{Found, Read, ReadPlanner, ReadRequest};
 use super::tree::Tree;
 
 type Nodes = BTreeMap<String, Stat>;
@@ -132,32 +134,18 @@ impl Server {
         }
     }
 
-    fn read(&self, request: &ReadRequest) -> ReadReply {
-        let readable = |path: &String| {
-            self.nodes
-                .get(path)
-                .copied()
-                .filter(|_| !is_unreadable(path))
-        };
-        match request {
-            ReadRequest::Sync => ReadReply::Sync,
-            ReadRequest::Nodes(paths) => ReadReply::Nodes(
-                paths
-                    .iter()
-                    .map(|path| {
-                        let stat = readable(path);
-                        stat.map(|stat| (stat, Bytes::from(stat.mzxid.0.to_string())))
-                    })
-                    .collect(),
-            ),
-            ReadRequest::Children(path) => ReadReply::Children(readable(path).map(|_| {
+    fn read(&self, read: &Read) -> Found {
+        let path = read.path();
+        match (read, self.nodes.get(path).filter(|_| !is_unreadable(path))) {
+            (_, None) => Found::Nothing,
+            (Read::Node(_), Some(stat)) => {
+                Found::Node(*stat, Bytes::from(stat.mzxid.0.to_string()))
+            }
+            (Read::Children(_), Some(_)) => {
                 let children = self.nodes.keys().filter(|other| parent(other) == path);
-                // Reverse the names, because real servers do not sort them.
-                let names = children
-                    .rev()
-                    .map(|child| child[path.len() + 1..].to_owned());
-                names.collect()
-            })),
+                let names = children.map(|child| child[path.len() + 1..].to_owned());
+                Found::Children(names.map(Reverse).collect())
+            }
         }
     }
 
@@ -181,7 +169,7 @@ struct Model {
     requests: VecDeque<ReadRequest>,
     /// The replies that have not been delivered yet. Each reply is paired with the number of events
     /// that the server sent before it.
-    replies: VecDeque<(ReadReply, usize)>,
+    replies: VecDeque<(Vec<Found>, usize)>,
     delivered_events: usize,
     /// The pending sync requests, as `(mark, nodes, zxid)`. `mark` is the value returned by the
     /// planner. `nodes` and `zxid` record what was visible on the server when the sync was
@@ -241,13 +229,16 @@ impl Model {
         let Some(request) = self.requests.pop_front() else {
             return false;
         };
-        let reply = self.server.read(&request);
+        let reply = match request {
+            ReadRequest::Reads(reads) => reads.iter().map(|read| self.server.read(read)).collect(),
+            ReadRequest::Sync => Vec::new(),
+        };
         self.replies.push_back((reply, self.server.events.len()));
         true
     }
 
     fn send_request(&mut self) -> bool {
-        let request = self.planner.next_request();
+        let request = self.planner.next_request(&self.tree);
         self.requests.extend(request.clone());
         request.is_some()
     }
@@ -330,19 +321,21 @@ impl Model {
             snapshot_nodes,
             "a retained snapshot must not change"
         );
-        let diff = TreeDiff::between(&before, &self.tree);
+        let diff = TreeDiff::between(&before, &self.tree).into_ordered();
         let node = |node: &CachedNode| {
             let stat = node.stat();
             (node.path().to_string(), stat.czxid.0, stat.mzxid.0)
         };
         let mut known: BTreeSet<_> = snapshot_nodes.into_iter().collect();
-        for deleted in &diff.deleted {
-            assert!(known.remove(&node(deleted)), "{deleted:?}");
-            let prefix = format!("{}/", deleted.path());
-            assert!(!known.iter().any(|(path, ..)| path.starts_with(&prefix)));
-        }
-        for (old, new) in &diff.upserted {
-            match old {
+        for (old, new) in diff.now_or_never().unwrap() {
+            let Some(new) = &new else {
+                let deleted = old.unwrap();
+                assert!(known.remove(&node(&deleted)), "{deleted:?}");
+                let prefix = format!("{}/", deleted.path());
+                assert!(!known.iter().any(|(path, ..)| path.starts_with(&prefix)));
+                continue;
+            };
+            match &old {
                 Some(old) => assert!(known.remove(&node(old)) && old.path() == new.path()),
                 None => {
                     let path = new.path().to_string();

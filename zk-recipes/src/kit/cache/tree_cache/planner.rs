@@ -7,8 +7,7 @@
 //! guarantee that:
 //!
 //! * Requests are processed in order, and replies are delivered in order. Each reply is therefore
-//!   newer than everything in the tree. If a listing omits a cached child, that child has been
-//!   deleted.
+//!   newer than everything in the tree.
 //! * Events that the client received before a reply are delivered before that reply.
 //!
 //! A reply can still be older than an event. If a node is written while a read is in flight, the
@@ -27,45 +26,64 @@
 //! is round 0. A follow-up read belongs to the same round as the read that caused it.
 //! [`mark`](ReadPlanner::mark) queues a sync request. The reply to that request ends the current
 //! round, and reads for later events belong to the next round. Once that round and all earlier
-//! rounds are complete, the tree reflects every change made before `mark` was called. Later changes
-//! do not delay this.
+//! rounds are complete, the tree reflects every change made before `mark` was called. Earlier
+//! rounds are sent first, so later changes cannot starve a scan or a sync, whatever their rate.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap, HashMap, VecDeque};
 
 use bytes::Bytes;
 use zk_client::{EventKind, Stat, WatchedEvent, Zxid};
 
 use super::record::Record;
-use super::tree::{Tree, child_path};
+use super::tree::{Cursor, Tree, child_path};
 
-/// The maximum number of node reads in flight.
-const MAX_NODES_IN_FLIGHT: usize = 512;
-/// The expected size of the node data in flight. The session's other requests, including its
+/// The maximum number of reads in flight, if every request is full.
+const MAX_READS_IN_FLIGHT: usize = 512;
+/// The expected size of the replies in flight. The session's other requests, including its
 /// heartbeats, wait behind this much.
 const MAX_BYTES_IN_FLIGHT: u64 = 1 << 20;
-/// The expected size of node data at which a request is full.
+/// The expected reply size at which a request is full.
 const MAX_BATCH_BYTES: u64 = 128 << 10;
+/// The expected size of one name in a listing.
+const NAME_BYTES: u64 = 64;
 
 const SCAN_ROUND: u64 = 0;
 
 /// A request for the caller to send to the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ReadRequest {
-    /// Read the data and metadata of each path.
-    Nodes(Vec<String>),
-    /// List the children of the path.
-    Children(String),
+    Reads(Vec<Read>),
     /// Send a `sync` request. Its reply arrives after the watch events for all changes committed so
     /// far.
     Sync,
 }
 
-/// The reply to a [`ReadRequest`]. Nodes are listed in request order.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Read {
+    /// Read the data and metadata of the path.
+    Node(String),
+    /// List the children of the path.
+    Children(String),
+}
+
+impl Read {
+    pub(crate) fn path(&self) -> &str {
+        let (Self::Node(path) | Self::Children(path)) = self;
+        path
+    }
+}
+
+/// Child names, which are sorted as they are removed.
+pub(crate) type Names = BinaryHeap<Reverse<String>>;
+
+/// The result of one [`Read`]. A reply lists these in request order, and has none for a sync.
 #[derive(Clone, Debug)]
-pub(crate) enum ReadReply {
-    Nodes(Vec<Option<(Stat, Bytes)>>),
-    Children(Option<Vec<String>>),
-    Sync,
+pub(crate) enum Found {
+    Node(Stat, Bytes),
+    Children(Names),
+    /// The node is missing or unreadable.
+    Nothing,
 }
 
 #[derive(Debug)]
@@ -74,28 +92,22 @@ pub(crate) struct ReadPlanner {
     max_depth: usize,
     /// Whether a deleted node at `max_depth` stays cached until it has been read again.
     keep_replaced: bool,
-    /// The maximum number of nodes per request.
+    /// The maximum number of reads per request.
     batch_size: usize,
-    /// Reads triggered by watch events, and their follow-up reads. These take priority over the
-    /// scan.
-    event_queue: VecDeque<Task>,
-    /// The reads in `event_queue`, used to avoid queueing duplicates. Each value is the number of
-    /// the earliest round of reads that needs the result.
-    queued: BTreeMap<Read, u64>,
-    scan_queue: VecDeque<Task>,
+    /// The reads that are queued or in flight. Duplicates are merged.
+    pending: HashMap<Read, Pending>,
+    /// The queue of each round. Reads that have been sent in the meantime are skipped.
+    queues: BTreeMap<u64, VecDeque<Task>>,
     /// The sync requests that [`mark`](Self::mark) has queued but that have not been sent yet.
     unsent_marks: VecDeque<u64>,
     in_flight: VecDeque<InFlight>,
     sizes: SizeEstimates,
-    /// The number of queued or in-flight operations, keyed by round number. The module docs explain
-    /// rounds.
+    /// The number of pending reads, listings and syncs in each round.
     outstanding: BTreeMap<u64, usize>,
-    /// The number of the current round of reads. Reads triggered by new watch events belong to this
-    /// round.
+    /// The round of the reads that new watch events trigger.
     round: u64,
-    /// The number of the last round of reads that must complete before the tree is up to date. This
-    /// is `None` if no watch is active.
-    live_after: Option<u64>,
+    /// Whether the client has stayed connected since the last scan started.
+    is_watching: bool,
 }
 
 /// The number and total size of the nodes read so far, by depth. Directories are usually empty, so
@@ -119,33 +131,53 @@ impl SizeEstimates {
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Read {
-    Node(String),
-    Children(String),
-}
-
 #[derive(Debug)]
 enum Task {
-    Single(Read, u64),
-    /// Read each of the named children of the given parent.
-    EachChild(String, std::vec::IntoIter<String>, u64),
+    Single(Read),
+    EachChild(Listing),
+}
+
+/// The children of a node that remain to be read. This includes cached children that the server
+/// did not list, which are removed when their read finds nothing.
+///
+/// The names are sorted and merged on demand, so that a huge listing does not block the executor.
+#[derive(Debug)]
+struct Listing {
+    parent: String,
+    listed: Names,
+    cached: Cursor,
+}
+
+impl Listing {
+    fn next_path(&mut self) -> Option<String> {
+        let listed = self.listed.peek().map(|name| name.0.as_str());
+        let cached = self.cached.peek().map(|entry| entry.record.name());
+        let name = listed.into_iter().chain(cached).min()?;
+        let (is_listed, is_cached) = (listed == Some(name), cached == Some(name));
+        let path = child_path(&self.parent, name);
+        if is_listed {
+            self.listed.pop();
+        }
+        self.cached.advance_if(is_cached);
+        Some(path)
+    }
 }
 
 #[derive(Debug)]
 enum InFlight {
-    Nodes(Vec<NodeRead>),
-    Children(String, u64),
+    /// The reads, and the expected size of their reply.
+    Reads(Vec<Read>, u64),
     Sync(u64),
 }
 
-/// An in-flight node read. It also records the effect of any watch events that arrive before the
-/// reply.
-#[derive(Debug)]
-struct NodeRead {
-    path: String,
+/// A queued or in-flight read, and the effect of the watch events that arrive before its reply.
+#[derive(Debug, Default)]
+struct Pending {
+    /// The earliest round that needs the result.
     round: u64,
-    expected_bytes: u64,
+    is_sent: bool,
+    /// Whether to read the node's subtree even if the node is already cached.
+    is_recursive: bool,
     /// Whether the node was deleted while the read was in flight.
     is_deleted: bool,
     /// Records whether the node was created or written while the read was in flight.
@@ -169,15 +201,14 @@ impl ReadPlanner {
             max_depth,
             keep_replaced,
             batch_size,
-            event_queue: VecDeque::new(),
-            queued: BTreeMap::new(),
-            scan_queue: VecDeque::new(),
+            pending: HashMap::new(),
+            queues: BTreeMap::new(),
             unsent_marks: VecDeque::new(),
             in_flight: VecDeque::new(),
             sizes: SizeEstimates::default(),
             outstanding: BTreeMap::new(),
             round: SCAN_ROUND + 1,
-            live_after: None,
+            is_watching: false,
         }
     }
 
@@ -185,26 +216,28 @@ impl ReadPlanner {
     ///
     /// Call this after a `Gap` event.
     pub(crate) fn rescan(&mut self, tree: &Tree) {
-        self.event_queue.clear();
-        self.queued.clear();
-        self.scan_queue.clear();
+        self.pending.clear();
+        self.queues.clear();
         self.unsent_marks.clear();
         self.in_flight.clear();
         self.outstanding.clear();
-        self.live_after = Some(SCAN_ROUND);
-        self.enqueue(Read::Node(tree.path()), SCAN_ROUND);
+        self.is_watching = true;
+        self.enqueue(Read::Node(tree.path()), SCAN_ROUND, true);
     }
 
     /// Records a connection loss. The tree no longer counts as up to date, since watch events
     /// cannot arrive.
     pub(crate) fn on_disconnect(&mut self) {
-        self.live_after = None;
+        self.is_watching = false;
     }
 
     /// Returns `true` if the tree matches the server, apart from changes still in flight.
     pub(crate) fn is_live(&self) -> bool {
-        self.live_after
-            .is_some_and(|round| self.is_round_complete(round))
+        self.is_watching && self.is_round_complete(SCAN_ROUND)
+    }
+
+    pub(crate) fn is_scanning(&self) -> bool {
+        self.is_watching && !self.is_round_complete(SCAN_ROUND)
     }
 
     /// Queues a sync request and returns a number (the *mark*) that identifies the request.
@@ -231,20 +264,59 @@ impl ReadPlanner {
         self.outstanding.range(..=round).next().is_none()
     }
 
-    fn enqueue(&mut self, read: Read, round: u64) {
-        if round == SCAN_ROUND {
-            self.scan_queue.push_back(Task::Single(read, round));
-        } else if self
-            .queued
-            .get(&read)
-            .is_none_or(|queued_round| *queued_round > round)
-        {
-            self.queued.insert(read.clone(), round);
-            self.event_queue.push_back(Task::Single(read, round));
-        } else {
-            return;
+    fn enqueue(&mut self, read: Read, round: u64, is_recursive: bool) {
+        if self.require(&read, round, is_recursive) {
+            let queue = self.queues.entry(round).or_default();
+            queue.push_back(Task::Single(read));
         }
+    }
+
+    /// Makes `round` wait for `read`. Returns `false` if it already did.
+    fn require(&mut self, read: &Read, round: u64, is_recursive: bool) -> bool {
+        let pending = self.pending.entry(read.clone()).or_insert(Pending {
+            round: u64::MAX,
+            ..Pending::default()
+        });
+        pending.is_recursive |= is_recursive;
+        if pending.round <= round {
+            return false;
+        }
+        let previous = std::mem::replace(&mut pending.round, round);
+        self.complete_one(previous);
         *self.outstanding.entry(round).or_default() += 1;
+        true
+    }
+
+    /// Removes the next unsent read of the earliest round from its queue.
+    fn dequeue(&mut self) -> Option<(Read, u64)> {
+        loop {
+            let is_scanning = self.is_scanning();
+            let mut queue = self.queues.first_entry()?;
+            let round = *queue.key();
+            // Keep the window free for the reads that the scan's replies will lead to.
+            if is_scanning && round != SCAN_ROUND {
+                return None;
+            }
+            let read = match queue.get_mut().pop_front() {
+                None => {
+                    queue.remove();
+                    continue;
+                }
+                Some(Task::Single(read)) => read,
+                Some(Task::EachChild(mut listing)) => {
+                    let Some(read) = listing.next_path().map(Read::Node) else {
+                        self.complete_one(round);
+                        continue;
+                    };
+                    queue.get_mut().push_front(Task::EachChild(listing));
+                    self.require(&read, round, true);
+                    read
+                }
+            };
+            if self.pending.get(&read).is_some_and(|read| !read.is_sent) {
+                return Some((read, round));
+            }
+        }
     }
 
     fn complete_one(&mut self, round: u64) {
@@ -258,12 +330,13 @@ impl ReadPlanner {
 
     /// Returns the next request to send, or `None` if nothing is queued or too many requests are in
     /// flight.
-    pub(crate) fn next_request(&mut self) -> Option<ReadRequest> {
+    pub(crate) fn next_request(&mut self, tree: &Tree) -> Option<ReadRequest> {
         let bytes_in_flight = self.in_flight.iter().map(|request| match request {
-            InFlight::Nodes(reads) => reads.iter().map(|read| read.expected_bytes).sum(),
-            _ => 0,
+            InFlight::Reads(_, bytes) => *bytes,
+            InFlight::Sync(_) => 0,
         });
-        if self.in_flight.len() >= MAX_NODES_IN_FLIGHT / self.batch_size
+        // Limiting requests rather than reads makes a stream of events share requests.
+        if self.in_flight.len() >= MAX_READS_IN_FLIGHT / self.batch_size
             || bytes_in_flight.sum::<u64>() >= MAX_BYTES_IN_FLIGHT
         {
             return None;
@@ -272,56 +345,39 @@ impl ReadPlanner {
             self.in_flight.push_back(InFlight::Sync(mark));
             return Some(ReadRequest::Sync);
         }
-        let (mut node_reads, mut batch_bytes) = (Vec::new(), 0);
-        while node_reads.len() < self.batch_size && batch_bytes < MAX_BATCH_BYTES {
-            let tasks = match self.event_queue.is_empty() {
-                true => &mut self.scan_queue,
-                false => &mut self.event_queue,
+        let (mut reads, mut batch_bytes) = (Vec::new(), 0);
+        while reads.len() < self.batch_size
+            && batch_bytes < MAX_BATCH_BYTES
+            && let Some((read, round)) = self.dequeue()
+        {
+            let bytes = match &read {
+                Read::Node(path) => self.sizes.expected_bytes(path),
+                Read::Children(path) => tree.get(path).map_or(0, |entry| {
+                    NAME_BYTES * u64::from(entry.record.stat().num_children.unsigned_abs())
+                }),
             };
-            let (path, round) = match tasks.front_mut() {
-                None => break,
-                Some(Task::EachChild(parent, names, round)) => match names.next() {
-                    Some(name) => (child_path(parent, &name), *round),
-                    None => {
-                        tasks.pop_front();
-                        continue;
-                    }
-                },
-                Some(Task::Single(Read::Children(_), _)) if !node_reads.is_empty() => break,
-                Some(Task::Single(read, round)) => {
-                    self.queued.remove(read);
-                    let (read, round) = (read.clone(), *round);
-                    tasks.pop_front();
-                    match read {
-                        Read::Node(path) => (path, round),
-                        Read::Children(path) => {
-                            self.in_flight
-                                .push_back(InFlight::Children(path.clone(), round));
-                            return Some(ReadRequest::Children(path));
-                        }
-                    }
-                }
-            };
-            let expected_bytes = self.sizes.expected_bytes(&path);
-            batch_bytes += expected_bytes;
-            node_reads.push(NodeRead {
-                path,
-                round,
-                expected_bytes,
-                is_deleted: false,
-                written: None,
-                has_child: false,
-            });
+            if bytes >= MAX_BATCH_BYTES && !reads.is_empty() {
+                let queue = self.queues.entry(round).or_default();
+                queue.push_front(Task::Single(read));
+                break;
+            }
+            if let Some(pending) = self.pending.get_mut(&read) {
+                pending.is_sent = true;
+            }
+            batch_bytes += bytes;
+            reads.push(read);
         }
-        if node_reads.is_empty() {
+        if reads.is_empty() {
             return None;
         }
-        let paths = node_reads
-            .iter()
-            .map(|node_read| node_read.path.clone())
-            .collect();
-        self.in_flight.push_back(InFlight::Nodes(node_reads));
-        Some(ReadRequest::Nodes(paths))
+        self.in_flight
+            .push_back(InFlight::Reads(reads.clone(), batch_bytes));
+        Some(ReadRequest::Reads(reads))
+    }
+
+    fn in_flight_read(&mut self, path: &str) -> Option<&mut Pending> {
+        let pending = self.pending.get_mut(&Read::Node(path.to_owned()));
+        pending.filter(|pending| pending.is_sent)
     }
 
     /// Handles a watch event. Returns `true` if the tree changed.
@@ -338,38 +394,27 @@ impl ReadPlanner {
         let is_kept = self.keep_replaced && depth > 0 && depth == self.max_depth;
         match event.kind {
             EventKind::Deleted if !is_kept => {
-                for node_read in in_flight_reads(&mut self.in_flight, path) {
-                    (node_read.is_deleted, node_read.written) = (true, None);
+                if let Some(read) = self.in_flight_read(path) {
+                    (read.is_deleted, read.written) = (true, None);
                 }
                 return tree.remove(path);
             }
             EventKind::Created | EventKind::DataChanged | EventKind::Deleted => {
-                let mut is_in_flight = false;
-                for node_read in in_flight_reads(&mut self.in_flight, path) {
-                    let first = node_read.written.map_or(self.round, |(_, round)| round);
-                    node_read.written = Some((event.zxid.unwrap_or(UNKNOWN_ZXID), first));
-                    is_in_flight = true;
+                let round = self.round;
+                if let Some(read) = self.in_flight_read(path) {
+                    let first = read.written.map_or(round, |(_, round)| round);
+                    read.written = Some((event.zxid.unwrap_or(UNKNOWN_ZXID), first));
+                    return false;
                 }
-                let parent = tree
+                match tree
                     .parent(path)
-                    .filter(|parent| tree.get(parent).is_none());
-                match parent {
-                    _ if is_in_flight => {}
-                    None => {
-                        // If the updated node is not cached, a pending read would have discovered
-                        // the node and its subtree. Add the new read to the earliest incomplete
-                        // round, so that the round does not complete until the node is cached.
-                        let is_undiscovered =
-                            event.kind == EventKind::DataChanged && tree.get(path).is_none();
-                        let earliest = self.outstanding.keys().next().filter(|_| is_undiscovered);
-                        let round = earliest.map_or(self.round, |round| self.round.min(*round));
-                        self.enqueue(Read::Node(path.to_owned()), round);
-                    }
-                    // The parent is not cached yet. The child will be discovered once the parent
-                    // has been read.
+                    .filter(|parent| tree.get(parent).is_none())
+                {
+                    None => self.enqueue(Read::Node(path.to_owned()), round, false),
+                    // The child will be discovered once its parent has been read.
                     Some(parent) => {
-                        for node_read in in_flight_reads(&mut self.in_flight, parent) {
-                            node_read.has_child = true;
+                        if let Some(read) = self.in_flight_read(parent) {
+                            read.has_child = true;
                         }
                     }
                 }
@@ -383,129 +428,73 @@ impl ReadPlanner {
     }
 
     /// Handles the reply to the oldest in-flight request. Returns `true` if the tree changed.
-    pub(crate) fn on_reply(&mut self, tree: &mut Tree, reply: ReadReply) -> bool {
-        match (self.in_flight.pop_front(), reply) {
-            (Some(InFlight::Nodes(node_reads)), ReadReply::Nodes(found)) => {
-                let mut has_changed = false;
-                for (node_read, found) in node_reads.into_iter().zip(found) {
-                    if let Some((stat, _)) = &found {
-                        self.sizes.record(&node_read.path, stat);
-                    }
-                    let round = node_read.round;
-                    has_changed |= self.apply_node(tree, node_read, found);
-                    self.complete_one(round);
-                }
-                has_changed
-            }
-            (Some(InFlight::Children(path, round)), ReadReply::Children(found)) => {
-                let has_changed = self.apply_children(tree, path, round, found);
-                self.complete_one(round);
-                has_changed
-            }
-            (Some(InFlight::Sync(round)), ReadReply::Sync) => {
+    pub(crate) fn on_reply(&mut self, tree: &mut Tree, reply: Vec<Found>) -> bool {
+        let reads = match self.in_flight.pop_front().expect("a request is in flight") {
+            InFlight::Reads(reads, _) => reads,
+            InFlight::Sync(round) => {
                 self.round = round + 1;
                 self.complete_one(round);
+                return false;
+            }
+        };
+        let mut has_changed = false;
+        for (read, found) in reads.into_iter().zip(reply) {
+            let pending = self.pending.remove(&read).expect("sent reads are pending");
+            has_changed |= self.apply(tree, read.path(), &pending, found);
+            self.complete_one(pending.round);
+        }
+        has_changed
+    }
+
+    fn apply(&mut self, tree: &mut Tree, path: &str, read: &Pending, found: Found) -> bool {
+        let mut is_newer = false;
+        if let Some((zxid, round)) = read.written {
+            is_newer = matches!(&found, Found::Node(stat, _) if stat.mzxid >= zxid);
+            if !is_newer {
+                self.enqueue(Read::Node(path.to_owned()), round, false);
+            }
+        }
+        match found {
+            _ if read.is_deleted && !is_newer => false,
+            Found::Nothing => tree.remove(path),
+            Found::Children(names) => {
+                self.read_children(tree, path, names, read.round);
                 false
             }
-            (request, reply) => unreachable!("reply {reply:?} does not match request {request:?}"),
+            Found::Node(stat, data) => {
+                self.sizes.record(path, &stat);
+                let cached = tree.get(path).map(|entry| entry.record.stat());
+                if cached != Some(stat) {
+                    tree.set(path, |name| Record::new(name, &stat, &data));
+                }
+                let is_new = cached.is_none_or(|cached| cached.czxid != stat.czxid);
+                let depth = tree.components(path).map_or(0, Iterator::count);
+                if depth < self.max_depth && (is_new || read.is_recursive) {
+                    if stat.num_children > 0 || read.has_child {
+                        self.enqueue(Read::Children(path.to_owned()), read.round, true);
+                    } else if !is_new {
+                        self.read_children(tree, path, Names::new(), read.round);
+                    }
+                }
+                cached != Some(stat)
+            }
         }
     }
 
-    fn apply_node(
-        &mut self,
-        tree: &mut Tree,
-        node_read: NodeRead,
-        found: Option<(Stat, Bytes)>,
-    ) -> bool {
-        let mut is_newer = false;
-        if let Some((zxid, round)) = node_read.written {
-            let stat = found.as_ref().map(|(stat, _)| stat);
-            is_newer = stat.is_some_and(|stat| stat.mzxid >= zxid);
-            if !is_newer {
-                self.enqueue(Read::Node(node_read.path.clone()), round);
-            }
-        }
-        if node_read.is_deleted && !is_newer {
-            return false;
-        }
-        let Some((stat, data)) = found else {
-            return tree.remove(&node_read.path);
+    fn read_children(&mut self, tree: &Tree, path: &str, names: Names, round: u64) {
+        let Some(entry) = tree.get(path) else {
+            return;
         };
-        let NodeRead {
-            path,
-            round,
-            has_child,
-            ..
-        } = node_read;
-        let cached = tree.get(&path).map(|entry| entry.record.stat());
-        let mut has_changed = cached != Some(stat);
-        if has_changed {
-            tree.set(&path, |name| Record::new(name, &stat, &data));
+        if !names.is_empty() || entry.children.is_some() {
+            *self.outstanding.entry(round).or_default() += 1;
+            let queue = self.queues.entry(round).or_default();
+            queue.push_back(Task::EachChild(Listing {
+                parent: path.to_owned(),
+                listed: names,
+                cached: Cursor::new(entry.children.clone()),
+            }));
         }
-        let is_new = cached.is_none_or(|cached| cached.czxid != stat.czxid);
-        let depth = tree.components(&path).map_or(0, Iterator::count);
-        if depth < self.max_depth && (is_new || round == SCAN_ROUND) {
-            if stat.num_children > 0 || has_child {
-                self.enqueue(Read::Children(path), round);
-            } else {
-                has_changed |= remove_unlisted(tree, &path, &[]);
-            }
-        }
-        has_changed
     }
-
-    fn apply_children(
-        &mut self,
-        tree: &mut Tree,
-        path: String,
-        round: u64,
-        found: Option<Vec<String>>,
-    ) -> bool {
-        let Some(mut names) = found else {
-            return tree.remove(&path);
-        };
-        if tree.get(&path).is_none() {
-            return false;
-        }
-        names.sort_unstable();
-        let has_changed = remove_unlisted(tree, &path, &names);
-        if round != SCAN_ROUND {
-            let cached = tree.get(&path).and_then(|entry| entry.children.as_ref());
-            names.retain(|name| cached.is_none_or(|cached| cached.get(name).is_none()));
-        }
-        if !names.is_empty() {
-            *self.outstanding.entry(round).or_default() += names.len();
-            let task = Task::EachChild(path, names.into_iter(), round);
-            match round {
-                SCAN_ROUND => self.scan_queue.push_back(task),
-                _ => self.event_queue.push_back(task),
-            }
-        }
-        has_changed
-    }
-}
-
-/// Returns the in-flight node reads for `path`.
-fn in_flight_reads<'a>(
-    in_flight: &'a mut VecDeque<InFlight>,
-    path: &str,
-) -> impl Iterator<Item = &'a mut NodeRead> {
-    let node_reads = in_flight.iter_mut().flat_map(|request| match request {
-        InFlight::Nodes(node_reads) => &mut node_reads[..],
-        _ => &mut [],
-    });
-    node_reads.filter(move |node_read| node_read.path == path)
-}
-
-/// Removes the cached children of `path` that are not in the sorted list `names`. Returns `true` if
-/// any were removed.
-fn remove_unlisted(tree: &mut Tree, path: &str, names: &[String]) -> bool {
-    let dir = tree.get(path).and_then(|entry| entry.children.as_ref());
-    let gone = dir.map_or_else(Vec::new, |dir| dir.missing_in(names));
-    for name in &gone {
-        tree.remove(&child_path(path, name));
-    }
-    !gone.is_empty()
 }
 
 #[cfg(test)]
@@ -526,24 +515,24 @@ mod tests {
                 num_children,
                 ..Stat::default()
             };
-            Some((stat, Bytes::new()))
+            Found::Node(stat, Bytes::new())
         };
         let paths = |paths: &[&str]| {
-            let paths = paths.iter().map(|path| (*path).to_owned());
-            Some(ReadRequest::Nodes(paths.collect()))
+            let paths = paths.iter().map(|path| Read::Node((*path).to_owned()));
+            Some(ReadRequest::Reads(paths.collect()))
         };
-        assert_eq!(planner.next_request(), paths(&["/top"]));
-        assert!(planner.on_reply(&mut tree, ReadReply::Nodes(vec![node(2)])));
+        assert_eq!(planner.next_request(&tree), paths(&["/top"]));
+        assert!(planner.on_reply(&mut tree, vec![node(2)]));
         assert_eq!(
-            planner.next_request(),
-            Some(ReadRequest::Children("/top".into()))
+            planner.next_request(&tree),
+            Some(ReadRequest::Reads(vec![Read::Children("/top".into())]))
         );
-        let names = vec!["b".to_owned(), "a".to_owned()];
-        planner.on_reply(&mut tree, ReadReply::Children(Some(names)));
-        assert_eq!(planner.next_request(), paths(&["/top/a", "/top/b"]));
+        let names = ["b", "a"].map(|name| Reverse(name.to_owned())).into();
+        planner.on_reply(&mut tree, vec![Found::Children(names)]);
+        assert_eq!(planner.next_request(&tree), paths(&["/top/a", "/top/b"]));
         assert!(!planner.is_live());
-        planner.on_reply(&mut tree, ReadReply::Nodes(vec![None, node(0)]));
-        assert!(planner.is_live() && planner.next_request().is_none());
+        planner.on_reply(&mut tree, vec![Found::Nothing, node(0)]);
+        assert!(planner.is_live() && planner.next_request(&tree).is_none());
         assert_eq!(tree.len(), 2);
         assert!(tree.get("/top/b").is_some());
     }
@@ -558,7 +547,7 @@ mod tests {
                 mzxid: Zxid(zxid),
                 ..Stat::default()
             };
-            Some((stat, Bytes::new()))
+            Found::Node(stat, Bytes::new())
         };
         let event = |kind| {
             let mut event = WatchedEvent::gap(ZPath::new("/top/a").unwrap().into());
@@ -576,8 +565,8 @@ mod tests {
                 if kind == EventKind::Deleted {
                     planner.on_event(&mut tree, &event(EventKind::Created));
                 }
-                assert!(planner.next_request().is_some());
-                assert!(planner.on_reply(&mut tree, ReadReply::Nodes(vec![node(zxid)])));
+                assert!(planner.next_request(&tree).is_some());
+                assert!(planner.on_reply(&mut tree, vec![node(zxid)]));
                 let found = tree.get("/top/a").unwrap().record.stat();
                 assert_eq!(found.czxid, Zxid(zxid));
             }

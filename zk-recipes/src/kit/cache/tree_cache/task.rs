@@ -3,17 +3,19 @@
 //! The task sends the requests that a [`ReadPlanner`] schedules, and passes watch events and
 //! replies back to the planner. It also notifies subscribers of changes.
 
+use std::cmp::Reverse;
 use std::collections::VecDeque;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use futures_util::future::Either;
 use tokio::sync::{mpsc, watch};
-use tokio::task::coop;
-use zk_client::{Client, ErrorCode, ErrorKind, EventKind, NodeData, Stat};
+use tokio::task::{coop, yield_now};
+use zk_client::{Client, ErrorCode, ErrorKind, EventKind, NodeData};
 
-use super::planner::{ReadPlanner, ReadReply, ReadRequest};
+use super::planner::{Found, Names, Read, ReadPlanner, ReadRequest};
 use super::{CacheScope, CacheStatus, Command, Shared, SyncWaiter};
 use crate::error::Error;
 use crate::kit::cache::persistent_watch::{ManagedWatch, WatchScope};
@@ -21,13 +23,15 @@ use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::backoff::Backoff;
 use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
 
-/// The maximum number of nodes to read in one request.
+/// The maximum number of reads in one request.
 ///
 /// This keeps the reply within the client's default size limit, even if every node has the maximum
-/// data size. If a reply is too large anyway, the task falls back to one node per request.
+/// data size. If a reply is too large anyway, the task falls back to one read per request.
 const MAX_BATCH_NODES: usize = 32;
 /// The number of replies to process before yielding to other tasks.
-const MAX_REPLIES_PER_POLL: usize = 32;
+const MAX_REPLIES_PER_POLL: usize = 4;
+/// The number of listed names to process before yielding to other tasks.
+const MAX_NAMES_PER_POLL: usize = 10_000;
 
 pub(super) struct CacheTask {
     /// A client view whose requests wait indefinitely for a connection.
@@ -38,7 +42,7 @@ pub(super) struct CacheTask {
     status: watch::Sender<CacheStatus>,
     watch: ManagedWatch,
     planner: ReadPlanner,
-    /// The current limit on nodes per request.
+    /// The current limit on reads per request.
     batch_size: usize,
     /// Requests whose replies have not been processed yet, in the order they were sent.
     in_flight: VecDeque<PendingRead>,
@@ -47,10 +51,14 @@ pub(super) struct CacheTask {
     sync_waiters: Vec<(u64, SyncWaiter)>,
     /// Whether the tree has changed since the last `publish`.
     has_changed: bool,
+    /// Whether the watch overflowed during the current scan, which must therefore be repeated.
+    is_rescan_due: bool,
+    /// The number of deletion and `Gap` events so far.
+    deletion_count: u64,
     backoff: Backoff,
 }
 
-type ReadResult = Result<ReadReply, zk_client::Error>;
+type ReadResult = Result<Vec<Found>, zk_client::Error>;
 
 enum PendingRead {
     InFlight(Pin<Box<dyn Future<Output = ReadResult> + Send>>),
@@ -76,6 +84,8 @@ impl CacheTask {
             in_flight: VecDeque::new(),
             sync_waiters: Vec::new(),
             has_changed: false,
+            is_rescan_due: false,
+            deletion_count: 0,
             backoff: Backoff::new(),
         }
     }
@@ -140,6 +150,8 @@ impl CacheTask {
 
     /// Abandons in-flight reads and reloads the whole tree. Pending `sync` calls are restarted.
     fn rescan(&mut self) {
+        self.is_rescan_due = false;
+        self.connection.mark_seen();
         self.in_flight.clear();
         let shared = Arc::clone(&self.shared);
         let tree = shared.tree.read();
@@ -166,6 +178,10 @@ impl CacheTask {
                 return Poll::Ready(failure);
             }
             self.send_reads(cx);
+            if self.is_rescan_due && self.planner.is_live() {
+                self.rescan();
+                continue;
+            }
             let has_reply = match self.in_flight.front_mut() {
                 None => false,
                 Some(first) => first.poll(cx),
@@ -175,7 +191,7 @@ impl CacheTask {
                 return Poll::Pending;
             }
             // Any event that the server sent before this reply has arrived by now and must be
-            // applied first. A `Gap` event discards all in-flight reads, including this one.
+            // applied first. A `Gap` event can discard all in-flight reads, including this one.
             if let Err(failure) = self.drain_events(cx) {
                 return Poll::Ready(failure);
             }
@@ -191,7 +207,8 @@ impl CacheTask {
             }
         }
         self.publish();
-        cx.waker().wake_by_ref();
+        // Unlike an immediate wakeup, this lets the runtime poll its timers and sockets first.
+        let _ = pin!(yield_now()).poll(cx);
         Poll::Pending
     }
 
@@ -202,7 +219,13 @@ impl CacheTask {
                 return Ok(());
             };
             let event = event.ok_or(AttemptError::Closed)??;
+            self.deletion_count +=
+                u64::from(matches!(event.kind, EventKind::Deleted | EventKind::Gap));
             match event.kind {
+                // Restarting the scan at each overflow could keep it from ever finishing.
+                EventKind::Gap if self.planner.is_scanning() && self.has_stayed_connected() => {
+                    self.is_rescan_due = true;
+                }
                 EventKind::Gap => self.rescan(),
                 _ => {
                     let shared = Arc::clone(&self.shared);
@@ -213,13 +236,18 @@ impl CacheTask {
         }
     }
 
+    /// Returns `true` if the connection has not changed since the scan started.
+    fn has_stayed_connected(&self) -> bool {
+        let session = self.client.session_id();
+        self.connection.has_stayed_connected(session)
+    }
+
     /// Sends all requests that the planner has scheduled, up to its in-flight limit.
     fn send_reads(&mut self, cx: &mut Context<'_>) {
-        while let Some(request) = self.planner.next_request() {
+        while let Some(request) = self.next_request() {
             let (client, scope) = (self.client.clone(), self.scope.clone());
             let mut read = PendingRead::InFlight(match request {
-                ReadRequest::Nodes(paths) => Box::pin(read_nodes(client, scope, paths)),
-                ReadRequest::Children(path) => Box::pin(list_children(client, scope, path)),
+                ReadRequest::Reads(reads) => Box::pin(read_all(client, scope, reads)),
                 ReadRequest::Sync => Box::pin(sync(client, self.connection.clone(), scope)),
             });
             // The first poll sends the request, so poll now to preserve the order.
@@ -228,17 +256,20 @@ impl CacheTask {
         }
     }
 
-    fn on_reply(&mut self, reply: ReadReply) {
-        let shared = Arc::clone(&self.shared);
-        let mut tree = shared.tree.write();
-        self.has_changed |= self.planner.on_reply(&mut tree, reply);
+    fn next_request(&mut self) -> Option<ReadRequest> {
+        self.planner.next_request(&self.shared.tree.read())
+    }
+
+    fn on_reply(&mut self, reply: Vec<Found>) {
+        self.has_changed |= self.planner.on_reply(&mut self.shared.tree.write(), reply);
     }
 
     /// Notifies subscribers of any changes, and wakes the callers whose `sync` has completed.
     fn publish(&mut self) {
-        let is_live = self.planner.is_live();
+        let is_live = self.planner.is_live() && !self.is_rescan_due;
         let has_changed = std::mem::take(&mut self.has_changed);
         self.status.send_if_modified(|status| {
+            status.deletion_count = self.deletion_count;
             let should_notify = has_changed || status.is_live != is_live;
             match is_live {
                 true => (status.is_live, status.error) = (true, None),
@@ -250,7 +281,7 @@ impl CacheTask {
             self.backoff.reset();
         }
         let reached = |(mark, waiter): &mut (u64, SyncWaiter)| {
-            self.planner.has_reached(*mark) || waiter.is_closed()
+            (is_live && self.planner.has_reached(*mark)) || waiter.is_closed()
         };
         for (_, waiter) in self.sync_waiters.extract_if(.., reached) {
             // The caller may have stopped waiting.
@@ -310,21 +341,20 @@ fn is_reply_too_large(error: &zk_client::Error) -> bool {
     matches!(error.kind(), ErrorKind::ReplyTooLarge { .. })
 }
 
-/// Maps the result of reading one node to `None` if the node is missing, its ACL denies access, its
-/// data cannot be decompressed, or the reply is too large.
+/// Maps the result of one read to `Nothing` if the node is missing, its ACL denies access, its data
+/// cannot be decompressed, or the reply is too large.
 ///
 /// For the cache's root node, every error except `NoNode` is returned to the caller.
-fn skip_unreadable<T>(
+fn skip_unreadable(
     client: &Client,
     scope: &CacheScope,
     path: &str,
-    read: Result<T, zk_client::Error>,
-) -> Result<Option<T>, zk_client::Error> {
+    read: Result<Found, zk_client::Error>,
+) -> Result<Found, zk_client::Error> {
     match read {
-        Ok(read) => Ok(Some(read)),
-        Err(error) if error.is_no_node() => Ok(None),
+        Err(error) if error.is_no_node() => Ok(Found::Nothing),
         Err(error) if path == scope.path.as_str() => Err(error),
-        Err(error) if error.code() == Some(ErrorCode::NO_AUTH) => Ok(None),
+        Err(error) if error.code() == Some(ErrorCode::NO_AUTH) => Ok(Found::Nothing),
         Err(error)
             if matches!(error.kind(), ErrorKind::BadGzip(_)) || is_reply_too_large(&error) =>
         {
@@ -332,44 +362,66 @@ fn skip_unreadable<T>(
                 "failed to read a node; omitting it from the cache",
                 error,
             );
-            Ok(None)
+            Ok(Found::Nothing)
         }
-        Err(error) => Err(error),
+        read => read,
     }
 }
 
-fn node_content(scope: &CacheScope, node: NodeData) -> (Stat, Bytes) {
+fn node_content(scope: &CacheScope, node: NodeData) -> Found {
     let data = if scope.cache_data {
         node.data
     } else {
         Bytes::new()
     };
-    (node.stat, data)
+    Found::Node(node.stat, data)
 }
 
-async fn read_nodes(client: Client, scope: CacheScope, paths: Vec<String>) -> ReadResult {
-    let mut nodes = Vec::with_capacity(paths.len());
-    if let [path] = &paths[..] {
-        let node = skip_unreadable(&client, &scope, path, client.get_data(path).await)?;
-        nodes.push(node.map(|node| node_content(&scope, node)));
-        return Ok(ReadReply::Nodes(nodes));
+async fn read_all(client: Client, scope: CacheScope, reads: Vec<Read>) -> ReadResult {
+    if let [read] = &reads[..] {
+        let found = match read {
+            Read::Node(path) => client
+                .get_data(path)
+                .await
+                .map(|node| node_content(&scope, node)),
+            Read::Children(path) => list_children(&client, path).await,
+        };
+        return Ok(vec![skip_unreadable(&client, &scope, read.path(), found)?]);
     }
-    let mut reads = client.multi_read();
-    let handles: Vec<_> = paths.iter().map(|path| reads.get_data(path)).collect();
-    let results = reads.commit().await?;
-    for (path, handle) in paths.iter().zip(handles) {
-        let node = skip_unreadable(&client, &scope, path, results.get(handle))?;
-        nodes.push(node.map(|node| node_content(&scope, node.clone())));
+    let mut batch = client.multi_read();
+    let handles = reads.iter().map(|read| match read {
+        Read::Node(path) => Either::Left(batch.get_data(path)),
+        Read::Children(path) => Either::Right(batch.get_children(path)),
+    });
+    let handles: Vec<_> = handles.collect();
+    let results = batch.commit().await?;
+    let found = reads.iter().zip(handles).map(|(read, handle)| {
+        let found = match handle {
+            Either::Left(node) => results
+                .get(node)
+                .map(|node| node_content(&scope, node.clone())),
+            Either::Right(names) => results
+                .get(names)
+                .map(|names| Found::Children(names.iter().cloned().map(Reverse).collect())),
+        };
+        skip_unreadable(&client, &scope, read.path(), found)
+    });
+    found.collect()
+}
+
+async fn list_children(client: &Client, path: &str) -> Result<Found, zk_client::Error> {
+    let listed = client.get_children(path).await?.names;
+    let mut names = Names::with_capacity(listed.len());
+    for name in listed {
+        names.push(Reverse(name));
+        if names.len().is_multiple_of(MAX_NAMES_PER_POLL) {
+            yield_now().await;
+        }
     }
-    Ok(ReadReply::Nodes(nodes))
+    Ok(Found::Children(names))
 }
 
 async fn sync(client: Client, connection: ConnectionMonitor, scope: CacheScope) -> ReadResult {
     connection.sync(&client, scope.path.as_path()).await?;
-    Ok(ReadReply::Sync)
-}
-
-async fn list_children(client: Client, scope: CacheScope, path: String) -> ReadResult {
-    let children = skip_unreadable(&client, &scope, &path, client.get_children(&path).await)?;
-    Ok(ReadReply::Children(children.map(|children| children.names)))
+    Ok(Vec::new())
 }

@@ -289,17 +289,49 @@ impl Dir {
             self.chunks.remove(first + 1);
         }
     }
+}
 
-    /// Returns the names of the children that are not in `names`, which must be sorted.
-    pub(crate) fn missing_in(&self, names: &[String]) -> Vec<String> {
-        let gone = self.entries().filter(|entry| {
-            let name = entry.record.name();
-            let is_listed = names
-                .binary_search_by(|listed| (**listed).cmp(name))
-                .is_ok();
-            !is_listed
-        });
-        gone.map(|entry| entry.record.name().to_owned()).collect()
+/// A position in a snapshot of a node's children.
+#[derive(Debug)]
+pub(super) struct Cursor {
+    dir: Option<Arc<Dir>>,
+    chunk: usize,
+    /// The index of the next entry in that chunk.
+    offset: usize,
+}
+
+impl Cursor {
+    pub(super) fn new(dir: Option<Arc<Dir>>) -> Self {
+        Self {
+            dir,
+            chunk: 0,
+            offset: 0,
+        }
+    }
+
+    fn chunk(&self) -> Option<&Arc<Vec<Entry>>> {
+        self.dir.as_ref()?.chunks.get(self.chunk)
+    }
+
+    pub(super) fn peek(&self) -> Option<&Entry> {
+        Some(&self.chunk()?[self.offset])
+    }
+
+    pub(super) fn advance_if(&mut self, advance: bool) {
+        self.offset += usize::from(advance);
+        if self.chunk().is_some_and(|chunk| chunk.len() == self.offset) {
+            (self.chunk, self.offset) = (self.chunk + 1, 0);
+        }
+    }
+
+    /// Advances both cursors past any chunks that the snapshots share.
+    pub(super) fn skip_shared(&mut self, other: &mut Self) {
+        while let Some((chunk, other_chunk)) = self.chunk().zip(other.chunk())
+            && (self.offset, other.offset) == (0, 0)
+            && Arc::ptr_eq(chunk, other_chunk)
+        {
+            (self.chunk, other.chunk) = (self.chunk + 1, other.chunk + 1);
+        }
     }
 }
 
