@@ -59,6 +59,10 @@ pub(crate) enum Delta<T> {
     Added(Arc<Entry<T>>),
     Removed(Arc<Entry<T>>),
     Changed {
+        #[cfg_attr(
+            not(feature = "discovery"),
+            expect(dead_code, reason = "only service discovery reads it")
+        )]
         old: Arc<Entry<T>>,
         new: Arc<Entry<T>>,
     },

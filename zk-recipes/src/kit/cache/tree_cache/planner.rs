@@ -273,7 +273,7 @@ impl ReadPlanner {
 
     /// Makes `round` wait for `read`. Returns `false` if it already did.
     fn require(&mut self, read: &Read, round: u64, is_recursive: bool) -> bool {
-        let pending = self.pending.entry(read.clone()).or_insert(Pending {
+        let pending = self.pending.entry(read.clone()).or_insert_with(|| Pending {
             round: u64::MAX,
             ..Pending::default()
         });
