@@ -21,6 +21,7 @@ mod simulated_availability;
 mod simulated_outage;
 mod simulated_refusals;
 mod simulated_request_counts;
+mod simulated_transitions;
 mod simulated_update_costs;
 mod support;
 mod two_phase_commit;

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use futures_util::TryFutureExt as _;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use zk_client::{Client, ZPath};
@@ -94,9 +95,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
         };
         Self {
             client: client.clone(),
-            children: ParsedChildren::start(client, path, parse, |old, new| {
-                old.data() == new.data()
-            }),
+            children: ParsedChildren::start(client, path, parse),
         }
     }
 
@@ -174,8 +173,8 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
     /// Returns a new stream of changes to the service's instances.
     ///
     /// The first item lists all current instances. The stream continues across connection loss and
-    /// session expiry. Changes in quick succession are coalesced, and an instance that re-registers
-    /// is reported only if its data differs.
+    /// session expiry. An instance that re-registers within one round trip is reported as changed.
+    /// Unread changes are [buffered](crate#change-streams).
     #[doc(alias("ServiceCacheListener", "cacheChanged", "addListener"))]
     pub fn changes(&self) -> ServiceChanges<T> {
         ServiceChanges {
@@ -225,14 +224,14 @@ stream! {
 type Source<T> = Subscriber<Arc<ServiceInstance<T>>>;
 
 async fn next_change<T>(mut source: Source<T>) -> (Result<ServiceChange<T>, Error>, Source<T>) {
-    let change = source.next().await.map(|(deltas, instances)| {
-        let [added, removed, changed] = partition(deltas);
-        ServiceChange {
+    let change = source.next().and_then(async |(deltas, instances)| {
+        let [added, removed, changed] = partition(deltas).await;
+        Ok(ServiceChange {
             added,
             removed,
             changed,
             instances,
-        }
+        })
     });
-    (change, source)
+    (change.await, source)
 }

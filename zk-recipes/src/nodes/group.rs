@@ -3,6 +3,7 @@
 //! As in Curator, each member is an ephemeral node at `<path>/<id>`.
 
 use bytes::Bytes;
+use futures_util::TryFutureExt as _;
 use zk_client::{Client, IntoData, IntoPath, SessionId, Stat, ZPath, ZPathBuf};
 
 use super::persistent_node::{NodeStateChanges, validate_child_path, validate_path};
@@ -117,8 +118,9 @@ impl Group {
     /// Returns a new stream of membership changes. Each stream receives changes independently.
     ///
     /// The first item lists all current members. The stream survives connection loss and session
-    /// expiry. Changes in quick succession are coalesced, and a member that is restarted is not
-    /// reported as having left. A member that this client cannot read is omitted.
+    /// expiry. A member that rejoins within one round trip is reported as changed, not as having
+    /// left. A member that this client cannot read is omitted. Unread changes are
+    /// [buffered](crate#change-streams).
     ///
     /// Each stream has its own cache of the group, which starts when the stream is first polled.
     pub fn changes(&self) -> GroupChanges {
@@ -130,10 +132,7 @@ impl Group {
     fn subscribe(&self) -> Subscriber<Member> {
         let parse =
             |node: &CachedNode| Some(Ok(Member::new(node.name(), node.data(), &node.stat())));
-        let is_equivalent = |old: &CachedNode, new: &CachedNode| {
-            old.data() == new.data() && old.stat().ephemeral_owner == new.stat().ephemeral_owner
-        };
-        ParsedChildren::start(&self.client, self.path.clone(), parse, is_equivalent).subscribe()
+        ParsedChildren::start(&self.client, self.path.clone(), parse).subscribe()
     }
 }
 
@@ -178,16 +177,16 @@ type Source = (Group, Option<Subscriber<Member>>);
 
 async fn next_change((group, subscriber): Source) -> (Result<GroupChange, Error>, Source) {
     let mut subscriber = subscriber.unwrap_or_else(|| group.subscribe());
-    let change = subscriber.next().await.map(|(deltas, members)| {
-        let [joined, left, changed] = partition(deltas);
-        GroupChange {
+    let change = subscriber.next().and_then(async |(deltas, members)| {
+        let [joined, left, changed] = partition(deltas).await;
+        Ok(GroupChange {
             joined,
             left,
             changed,
             members,
-        }
+        })
     });
-    (change, (group, Some(subscriber)))
+    (change.await, (group, Some(subscriber)))
 }
 
 /// A handle that registers this process as a member of a [`Group`] for as long as the handle

@@ -7,7 +7,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use zk_client::{Client, IntoPath};
-use zk_proto::{ZPath, ZPathBuf};
+use zk_proto::{ZPath, ZPathBuf, Zxid};
 
 use super::format::{Format, Json};
 use crate::error::{Error, ErrorKind};
@@ -250,9 +250,11 @@ impl<T, F: Format<T>> Node<T, F> {
 
     /// Returns a stream that yields the current value and then each change.
     ///
-    /// The value is `None` while the node does not exist. Rapid changes are coalesced. If the node
-    /// holds invalid data, the stream yields a [`Deserialize`](ErrorKind::Deserialize) error and
-    /// continues.
+    /// The value is `None` while the node does not exist. If the node holds invalid data, the
+    /// stream yields a [`Deserialize`](ErrorKind::Deserialize) error and continues.
+    ///
+    /// Writes within one round trip are coalesced, but a node that was re-created always yields
+    /// `None` first. Unread items are [buffered](crate#change-streams).
     #[doc(alias = "CachedModeledFramework")]
     pub fn changes(&self) -> NodeChanges<T, F> {
         let source = (
@@ -346,17 +348,24 @@ impl<T, F: Format<T>> Items<T, F> {
     }
 }
 
-/// The last field is the data that was last yielded, which is `Some(None)` for a missing node.
-type Source = (Client, ZPathBuf, NodeWatch, Option<Option<Bytes>>);
+/// The last field is the czxid and mzxid that were last yielded, or `Some(None)` for a missing node.
+type Source = (Client, ZPathBuf, NodeWatch, Option<Option<(Zxid, Zxid)>>);
 
 async fn next_data(
     (client, path, mut watch, last): Source,
 ) -> (Result<Option<Bytes>, Error>, Source) {
     let changed = watch.wait(&client, path.as_path(), |node| {
-        let data = node.map(|node| node.data.clone());
-        (last.as_ref() != Some(&data)).then_some(data)
+        let version = node.map(|node| (node.stat.czxid, node.stat.mzxid));
+        (last != Some(version)).then(|| (version, node.map(|node| node.data.clone())))
     });
-    let data = changed.await;
-    let data = data.map_err(|error| Error::from_attempt(&path, error));
-    (data.clone(), (client, path, watch, data.ok()))
+    let (item, last) = match changed.await {
+        Ok((Some(new), _)) if last.flatten().is_some_and(|old| old.0 != new.0) => {
+            // Report the deletion now, and read the new node again for the next item.
+            watch = NodeWatch::default();
+            (Ok(None), Some(None))
+        }
+        Ok((version, data)) => (Ok(data), Some(version)),
+        Err(error) => (Err(Error::from_attempt(&path, error)), None),
+    };
+    (item, (client, path, watch, last))
 }

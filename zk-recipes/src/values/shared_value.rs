@@ -268,7 +268,8 @@ impl SharedValue {
 
     /// Returns a stream that yields the current value and then each change.
     ///
-    /// Rapid changes are coalesced.
+    /// Writes within one round trip are coalesced, and an item is yielded even if they restore the
+    /// previous value. Unread items are [buffered](crate#change-streams).
     #[doc(alias = "SharedValueListener")]
     #[doc(alias = "addListener")]
     pub fn changes(&self) -> ValueChanges {
@@ -329,12 +330,12 @@ stream! {
     ValueChanges, Result<Bytes, Error>
 }
 
-/// The state of a [`ValueChanges`] stream: the last data that it yielded, and its watch.
-type Source = (SharedValue, Option<Bytes>, NodeWatch);
+/// The state of a [`ValueChanges`] stream: the mzxid that it last yielded, and its watch.
+type Source = (SharedValue, Option<Zxid>, NodeWatch);
 
 async fn next_change((value, last, mut watch): Source) -> (Result<Bytes, Error>, Source) {
-    let if_changed =
-        |node: &NodeData| (last.as_ref() != Some(&node.data)).then(|| node.data.clone());
-    let data = value.wait_for(&mut watch, if_changed).await;
-    (data.clone(), (value, data.ok(), watch))
+    let if_changed = |node: &NodeData| (last != Some(node.stat.mzxid)).then(|| node.clone());
+    let node = value.wait_for(&mut watch, if_changed).await;
+    let last = node.as_ref().ok().map(|node| node.stat.mzxid);
+    (node.map(|node| node.data), (value, last, watch))
 }
