@@ -176,7 +176,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
         make_service: impl FnMut(&ServiceInstance<T>) -> Option<S> + Send + 'static,
     ) -> ServiceEndpoints<S> {
         let source = Source {
-            subscriber: self.subscribe(),
+            subscriber: self.subscribe().without_yielding(),
             has_same_key: Box::new(move |old, new| key(old) == key(new)),
             make_service: Box::new(make_service),
             slots: HashMap::new(),

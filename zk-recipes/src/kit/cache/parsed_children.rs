@@ -26,6 +26,7 @@ type Parse<T> = Box<dyn Fn(&CachedNode) -> Option<Result<T, Error>> + Send>;
 pub(crate) struct ParsedChildren<T> {
     cache: TreeCache,
     state: Arc<Mutex<State<T>>>,
+    parses_per_poll: usize,
 }
 
 struct State<T> {
@@ -67,6 +68,7 @@ impl<T> ParsedChildren<T> {
         Self {
             cache: TreeCache::start(client, scope),
             state: Arc::new(Mutex::new(state)),
+            parses_per_poll: MAX_PARSES_PER_POLL,
         }
     }
 
@@ -84,7 +86,7 @@ impl<T> ParsedChildren<T> {
         coop::consume_budget().await;
         let target = self.state.lock().pass + 1;
         loop {
-            if let Some((valid, _)) = self.update(target, MAX_PARSES_PER_POLL) {
+            if let Some((valid, _)) = self.update(target, self.parses_per_poll) {
                 return valid;
             }
             yield_now().await;
@@ -136,6 +138,7 @@ impl<T> Clone for ParsedChildren<T> {
         Self {
             cache: self.cache.clone(),
             state: Arc::clone(&self.state),
+            parses_per_poll: self.parses_per_poll,
         }
     }
 }
@@ -174,6 +177,14 @@ pub(crate) struct Subscriber<T> {
 }
 
 impl<T> Subscriber<T> {
+    /// Reports all known changes without yielding, for a reader that takes `Pending` to mean that it
+    /// is up to date.
+    #[cfg(feature = "tower")]
+    pub(crate) fn without_yielding(mut self) -> Self {
+        self.source.parses_per_poll = usize::MAX;
+        self
+    }
+
     /// Waits for a change, and returns it with the resulting roster.
     ///
     /// The first call returns after the initial load, even if there are no children. If the server
