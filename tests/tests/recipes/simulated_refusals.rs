@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tower::balance::p2c::Balance;
 use tower::load::Constant;
 use tower::{ServiceExt as _, service_fn};
-use zk_client::{BackgroundError, Client, ErrorCode, EventKind, OpCode};
+use zk_client::{BackgroundError, Client, ErrorCode, EventKind, OpCode, Perms};
 use zk_recipes::{
     Configuration, CuratorCache, DistributedDelayQueue, DistributedIdQueue,
     DistributedPriorityQueue, DistributedQueue, Error, Group, GroupMember, InterProcessMutex,
@@ -27,7 +27,7 @@ use zk_recipes::{
     TransactionParticipant, TransactionTask,
 };
 
-use crate::support::{TICK, child_names, create, simulate};
+use crate::support::{TICK, anyone, child_names, create, simulate, unreadable};
 
 const SECOND: Duration = Duration::from_secs(1);
 const SESSION: Duration = Duration::from_secs(40);
@@ -563,4 +563,21 @@ async fn streams_end_when_authentication_fails() {
         counts.as_ref().unwrap().iter().all(|count| *count < 10),
         "{counts:?}"
     );
+}
+
+/// A change of an ACL triggers no watch event.
+#[tokio::test(start_paused = true)]
+async fn cache_reports_unreadable_node_and_adds_it_once_readable() {
+    let (_server, _, client) = simulate(TICK, SESSION).await;
+    create(&client, "/a/b/c", "").await;
+    client.set_acl("/a/b", [unreadable()]).await.unwrap();
+    let mut errors = client.background_errors();
+    let cache = CuratorCache::start(&client, "/a").unwrap();
+    let error = timeout(SESSION, errors.next()).await.unwrap().unwrap();
+    assert!(error.to_string().contains("/a/b"), "{error}");
+    sleep(REFUSAL).await;
+    assert!(cache.get("/a/b").is_none());
+    client.set_acl("/a/b", [anyone(Perms::ALL)]).await.unwrap();
+    let is_cached = until(async || cache.get("/a/b/c").is_some());
+    timeout(MAX_RECOVERY, is_cached).await.unwrap();
 }

@@ -135,15 +135,18 @@ pub(super) struct Record {
 }
 
 impl Record {
+    /// Splits a node's data into the record's text and the participant data.
+    pub(super) fn split(data: &Bytes) -> (&[u8], Bytes) {
+        let mut windows = data.windows(DATA_SEPARATOR.len());
+        match windows.position(|bytes| bytes == DATA_SEPARATOR) {
+            Some(end) => (&data[..end], data.slice(end + DATA_SEPARATOR.len()..)),
+            None => (data, Bytes::new()),
+        }
+    }
+
     /// Parses a node's data. Returns the record and any participant data that follows the record.
     pub(super) fn parse(data: &Bytes) -> Option<(Self, Bytes)> {
-        let end = data
-            .windows(DATA_SEPARATOR.len())
-            .position(|bytes| bytes == DATA_SEPARATOR);
-        let (text, rest) = match end {
-            Some(end) => (&data[..end], data.slice(end + DATA_SEPARATOR.len()..)),
-            None => (&data[..], Bytes::new()),
-        };
+        let (text, rest) = Self::split(data);
         let mut lines = std::str::from_utf8(text).ok()?.lines();
         if lines.next()? != HEADER {
             return None;
@@ -183,9 +186,10 @@ impl Record {
         Some((record, rest))
     }
 
-    /// Encodes the record and appends the given participant data.
-    pub(super) fn encode_with_data(&self, data: &[u8]) -> Bytes {
-        [self.to_string().as_bytes(), b"\n", data].concat().into()
+    /// Returns a function that encodes the record, followed by a participant's data.
+    pub(super) fn encoder(&self) -> impl Fn(&[u8]) -> Bytes + use<> {
+        let text = self.to_string();
+        move |data| [text.as_bytes(), b"\n", data].concat().into()
     }
 
     /// Returns the decision as a [`TransactionDecision`], or `None` if the transaction is
@@ -278,7 +282,7 @@ mod tests {
         fn record_round_trips_with_and_without_data(record in records(), data: Vec<u8>) {
             let bare = Bytes::from(record.to_string());
             prop_assert_eq!(Record::parse(&bare), Some((record.clone(), Bytes::new())));
-            let node = record.encode_with_data(&data);
+            let node = record.encoder()(&data);
             prop_assert_eq!(Record::parse(&node), Some((record, Bytes::from(data))));
         }
 

@@ -181,12 +181,13 @@ impl TransactionStore {
             nonce: record.nonce,
         };
         let record_path = self.record_path(id);
+        let encode = record.encoder();
         let mut nodes = vec![
-            (record_path.clone(), record.encode_with_data(b"")),
+            (record_path.clone(), encode(b"")),
             (self.fence_path(&key), Bytes::new()),
         ];
         for (name, data) in participants {
-            nodes.push((self.copy_path(name, &key), record.encode_with_data(data)));
+            nodes.push((self.copy_path(name, &key), encode(data)));
         }
         for (path, _) in &nodes {
             let parsed = ZPathBuf::new(path.as_str());
@@ -362,15 +363,10 @@ impl TransactionStore {
         let mut reads = self.client.multi_read();
         let read: Vec<_> = copies.iter().map(|copy| reads.get_data(copy)).collect();
         let results = reads.commit().await?;
-        let mut nodes = Vec::new();
+        let (mut nodes, encode) = (Vec::new(), next.encoder());
         for (copy, read) in copies.iter().zip(read) {
             match results.get(read) {
-                Ok(node) => {
-                    // If the copy was overwritten externally, the participant's data is lost, but
-                    // the participant still receives the decision.
-                    let data = Record::parse(&node.data).map(|(_, data)| data);
-                    nodes.push((copy, next.encode_with_data(&data.unwrap_or_default())));
-                }
+                Ok(node) => nodes.push((copy, encode(&Record::split(&node.data).1))),
                 // The participant was shut down permanently, and an operator deleted its copy.
                 Err(error) if error.is_no_node() => {}
                 Err(error) => return Err(error),
@@ -379,7 +375,7 @@ impl TransactionStore {
         let write = || async {
             let mut multi = self.client.multi();
             multi.check(self.fence_path(key));
-            let record = multi.set_data(self.record_path(&key.id), next.encode_with_data(b""));
+            let record = multi.set_data(self.record_path(&key.id), encode(b""));
             let _ = record.version(version);
             for (copy, data) in &nodes {
                 multi.set_data(*copy, data.clone());

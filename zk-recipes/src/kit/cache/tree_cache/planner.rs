@@ -82,8 +82,10 @@ pub(crate) type Names = BinaryHeap<Reverse<String>>;
 pub(crate) enum Found {
     Node(Stat, Bytes),
     Children(Names),
-    /// The node is missing or unreadable.
+    /// The node is missing, corrupt or too large.
     Nothing,
+    /// The node's ACL does not let this client read it.
+    Denied(zk_client::Error),
 }
 
 #[derive(Debug)]
@@ -456,7 +458,7 @@ impl ReadPlanner {
         }
         match found {
             _ if read.is_deleted && !is_newer => false,
-            Found::Nothing => tree.remove(path),
+            Found::Nothing | Found::Denied(_) => tree.remove(path),
             Found::Children(names) => {
                 self.read_children(tree, path, names, read.round);
                 false

@@ -4,7 +4,7 @@
 //! replies back to the planner. It also notifies subscribers of changes.
 
 use std::cmp::Reverse;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -13,7 +13,8 @@ use bytes::Bytes;
 use futures_util::future::Either;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{coop, yield_now};
-use zk_client::{Client, ErrorCode, ErrorKind, EventKind, NodeData};
+use tokio::time::{Instant, sleep_until};
+use zk_client::{Client, ErrorCode, ErrorKind, EventKind, NodeData, ZPathBuf};
 
 use super::planner::{Found, Names, Read, ReadPlanner, ReadRequest};
 use super::{CacheScope, CacheStatus, Command, Shared, SyncWaiter};
@@ -32,6 +33,8 @@ const MAX_BATCH_NODES: usize = 32;
 const MAX_REPLIES_PER_POLL: usize = 4;
 /// The number of listed names to process before yielding to other tasks.
 const MAX_NAMES_PER_POLL: usize = 10_000;
+/// The maximum number of unreadable nodes that are read again periodically.
+const MAX_DENIED_NODES: usize = 1024;
 
 pub(super) struct CacheTask {
     /// A client view whose requests wait indefinitely for a connection.
@@ -55,6 +58,9 @@ pub(super) struct CacheTask {
     is_rescan_due: bool,
     /// The number of deletion and `Gap` events so far.
     deletion_count: u64,
+    /// The nodes to read again, because their ACL has denied the last read.
+    denied: BTreeSet<ZPathBuf>,
+    has_reported_denial: bool,
     backoff: Backoff,
 }
 
@@ -86,6 +92,8 @@ impl CacheTask {
             has_changed: false,
             is_rescan_due: false,
             deletion_count: 0,
+            denied: BTreeSet::new(),
+            has_reported_denial: false,
             backoff: Backoff::new(),
         }
     }
@@ -93,6 +101,7 @@ impl CacheTask {
     /// Runs until the cache or the client is closed, or every `TreeCache` handle is dropped.
     pub(super) async fn run(mut self, mut commands: mpsc::UnboundedReceiver<Command>) {
         let mut connection = self.connection.clone();
+        let mut reread_at = Instant::now() + MAX_DELAY;
         loop {
             let failure = tokio::select! {
                 biased;
@@ -112,8 +121,9 @@ impl CacheTask {
                     }
                     continue;
                 }
-                () = tokio::time::sleep(MAX_DELAY), if self.scope.poll_missing_root => {
-                    self.read_root_if_missing();
+                () = sleep_until(reread_at) => {
+                    reread_at = Instant::now() + MAX_DELAY;
+                    self.reread_hidden_nodes();
                     continue;
                 }
                 failure = std::future::poll_fn(|cx| self.poll(cx)) => failure,
@@ -144,10 +154,17 @@ impl CacheTask {
         }
     }
 
-    fn read_root_if_missing(&mut self) {
+    /// Reads the nodes whose ACL may have changed, which triggers no watch event.
+    fn reread_hidden_nodes(&mut self) {
+        if !self.planner.is_live() {
+            return;
+        }
         let mut tree = self.shared.tree.write();
-        if self.planner.is_live() && tree.root().is_none() {
-            let mut event = zk_client::WatchedEvent::gap(self.scope.path.clone());
+        if self.scope.poll_missing_root && tree.root().is_none() {
+            self.denied.insert(self.scope.path.clone());
+        }
+        for path in std::mem::take(&mut self.denied) {
+            let mut event = zk_client::WatchedEvent::gap(path);
             event.kind = EventKind::Created;
             self.planner.on_event(&mut tree, &event);
         }
@@ -274,6 +291,18 @@ impl CacheTask {
     }
 
     fn on_reply(&mut self, reply: Vec<Found>) {
+        for found in &reply {
+            if let Found::Denied(error) = found
+                && self.denied.len() < MAX_DENIED_NODES
+            {
+                self.denied
+                    .extend(error.path().and_then(|path| ZPathBuf::new(path).ok()));
+                if !std::mem::replace(&mut self.has_reported_denial, true) {
+                    let context = "omitting nodes from a cache until their ACLs allow reading";
+                    self.client.report_background_error(context, error.clone());
+                }
+            }
+        }
         self.has_changed |= self.planner.on_reply(&mut self.shared.tree.write(), reply);
     }
 
@@ -354,8 +383,8 @@ fn is_reply_too_large(error: &zk_client::Error) -> bool {
     matches!(error.kind(), ErrorKind::ReplyTooLarge { .. })
 }
 
-/// Maps the result of one read to `Nothing` if the node is missing, its ACL denies access, its data
-/// cannot be decompressed, or the reply is too large.
+/// Turns the error of one read into a result if the node is missing, its ACL denies access, its
+/// data cannot be decompressed, or the reply is too large.
 ///
 /// For the cache's root node, every error except `NoNode` is returned to the caller.
 fn skip_unreadable(
@@ -367,7 +396,7 @@ fn skip_unreadable(
     match read {
         Err(error) if error.is_no_node() => Ok(Found::Nothing),
         Err(error) if path == scope.path.as_str() => Err(error),
-        Err(error) if error.code() == Some(ErrorCode::NO_AUTH) => Ok(Found::Nothing),
+        Err(error) if error.code() == Some(ErrorCode::NO_AUTH) => Ok(Found::Denied(error)),
         Err(error)
             if matches!(error.kind(), ErrorKind::BadGzip(_)) || is_reply_too_large(&error) =>
         {

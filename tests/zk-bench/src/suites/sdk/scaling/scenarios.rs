@@ -197,7 +197,10 @@ macro_rules! next {
 }
 
 /// Measures `work`, which every participant runs once.
-async fn measure_each<F>(run: &Arc<Run>, work: impl Fn(Participant) -> F) -> RunResult
+async fn measure_each<F>(
+    run: &Arc<Run>,
+    work: impl Fn(Participant) -> F + Send + Sync + 'static,
+) -> RunResult
 where
     F: Future<Output = RunResult> + Send + 'static,
 {
@@ -299,8 +302,9 @@ async fn barrier(run: Arc<Run>) -> RunResult {
     let is_removed = Arc::new(AtomicBool::new(false));
     run.start().await?;
     barrier.set().await?;
-    let waiters = run.each(|p| {
-        let is_removed = Arc::clone(&is_removed);
+    let shared = Arc::clone(&is_removed);
+    let waiters = run.each(move |p| {
+        let is_removed = Arc::clone(&shared);
         async move {
             DistributedBarrier::new(&p.client, &p.path)?.wait().await?;
             check(is_removed.load(Ordering::Relaxed), "a waiter passed early")
@@ -328,7 +332,7 @@ async fn rendezvous<T>(
 
 async fn double_barrier(run: Arc<Run>) -> RunResult {
     let (arrivals, members) = (Arc::new(AtomicUsize::new(0)), run.participants());
-    measure_each(&run, |p| {
+    measure_each(&run, move |p| {
         let arrivals = Arc::clone(&arrivals);
         async move {
             let barrier = DistributedDoubleBarrier::new(&p.client, &p.path, members.try_into()?)?;
@@ -342,7 +346,7 @@ async fn double_barrier(run: Arc<Run>) -> RunResult {
 
 async fn cyclic_barrier(run: Arc<Run>) -> RunResult {
     let (arrivals, members) = (Arc::new(AtomicUsize::new(0)), run.participants());
-    measure_each(&run, |p| {
+    measure_each(&run, move |p| {
         let arrivals = Arc::clone(&arrivals);
         async move {
             let barrier = CyclicBarrier::new(&p.client, &p.path, members.try_into()?)?;
@@ -419,7 +423,7 @@ async fn cache(run: Arc<Run>) -> RunResult {
 async fn group(run: Arc<Run>) -> RunResult {
     let size = run.items + run.participants();
     run.start().await?;
-    let members = run.each(|p| async move {
+    let members = run.each(move |p| async move {
         let member = GroupMember::join(&p.client, &p.path, &format!("member-{}", p.index), "0")?;
         let mut changes = member.group().changes();
         while next!(changes).members.len() != size {}
@@ -437,14 +441,19 @@ async fn group(run: Arc<Run>) -> RunResult {
 }
 
 /// Measures `start`, which creates a node at the given path and sets its data to "1".
-async fn managed_nodes<T, F>(run: Arc<Run>, start: impl Fn(Client, String) -> F) -> RunResult
+async fn managed_nodes<T, F>(
+    run: Arc<Run>,
+    start: impl Fn(Client, String) -> F + Send + Sync + 'static,
+) -> RunResult
 where
     T: Send + 'static,
     F: Future<Output = RunResult<T>> + Send + 'static,
 {
     let path = |index| format!("{}/{index}", run.path);
     run.start().await?;
-    let _nodes = run.each(|p| start(p.client, path(p.index))).await?;
+    let _nodes = run
+        .each(move |p| start(p.client.clone(), format!("{}/{}", p.path, p.index)))
+        .await?;
     run.stop().await?;
     for index in 0..run.participants() {
         let stored = run.clients[0].get_data(path(index)).await?;
@@ -606,7 +615,7 @@ async fn consume(p: Participant, kind: Kind) -> RunResult {
 
 async fn backlog(run: Arc<Run>, kind: Kind) -> RunResult {
     run.start().await?;
-    alongside(run.each(|p| consume(p, kind)), async {
+    alongside(run.each(move |p| consume(p, kind)), async {
         run.wait_delivered(run.items.min(TAKEN_ITEMS)).await?;
         run.stop().await
     })
@@ -615,7 +624,7 @@ async fn backlog(run: Arc<Run>, kind: Kind) -> RunResult {
 
 async fn idle(run: Arc<Run>, kind: Kind) -> RunResult {
     let producer = Queue::new(kind, &run.clients[0], &run.path)?;
-    alongside(run.each(|p| consume(p, kind)), async {
+    alongside(run.each(move |p| consume(p, kind)), async {
         for round in 0..=ROUNDS {
             producer.put(payload(round)).await?;
             run.wait_delivered(round + 1).await?;

@@ -94,14 +94,13 @@ impl Run {
     where
         T: Send + 'static,
         F: Future<Output = RunResult<T>> + Send + 'static,
-        W: Fn(Participant) -> F,
+        W: Fn(Participant) -> F + Send + Sync + 'static,
     {
+        let work = Arc::new(work);
         let tasks = self.clients.iter().enumerate().map(|(index, client)| {
-            work(Participant {
-                index,
-                client: client.clone(),
-                run: Arc::clone(self),
-            })
+            let (work, client, run) = (Arc::clone(&work), client.clone(), Arc::clone(self));
+            // Creating all of the futures here would count as one long stall.
+            async move { Box::pin(work(Participant { index, client, run })).await }
         });
         join_all(tasks.collect())
     }
