@@ -30,6 +30,7 @@ jobs:
           - slow_networks
           - other_clients
           - grpc
+          - sim_bugs
           - install
           - fuzz
           - deny
