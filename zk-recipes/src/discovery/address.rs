@@ -5,11 +5,20 @@ use std::net::{IpAddr, Ipv6Addr};
 /// Returns the host name or IP address in `address`, in the form that a resolver accepts.
 pub(super) fn host(address: &str) -> Option<String> {
     // Java prints an `InetAddress` as `name/ip`, where either part can be missing.
-    let address = match address.trim().split_once('/') {
+    // A socket address repeats the port, which the instance stores separately.
+    let address = match address.trim().rsplit_once(':') {
+        Some((host, port))
+            if port.parse::<u16>().is_ok() && (host.ends_with(']') || !host.contains(':')) =>
+        {
+            host
+        }
+        _ => address.trim(),
+    };
+    let address = match address.split_once('/') {
         Some((name, "" | "<unresolved>")) => name,
         Some((_, ip)) if is_ipv6(unbracketed(ip).unwrap_or(ip)) => ip,
         Some((_, ip)) if ip.parse::<IpAddr>().is_ok() => ip,
-        _ => address.trim(),
+        _ => address,
     };
     let host = match unbracketed(address) {
         // A URI escapes the `%` before a zone id. On its own, `%25` is zone 25.
@@ -66,6 +75,8 @@ mod tests {
             ("[fe80::1%25]", "fe80::1%25", "[fe80::1%2525]"),
             // Java's forms.
             ("0:0:0:0:0:0:0:1", "0:0:0:0:0:0:0:1", "[0:0:0:0:0:0:0:1]"),
+            ("10.0.0.7:80", "10.0.0.7", "10.0.0.7"),
+            ("web-1/[::1]:80", "::1", "[::1]"),
             ("/10.0.0.7", "10.0.0.7", "10.0.0.7"),
             ("web-1/10.0.0.7", "10.0.0.7", "10.0.0.7"),
             ("web-1/<unresolved>", "web-1", "web-1"),

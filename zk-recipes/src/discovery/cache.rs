@@ -35,7 +35,11 @@ use crate::operation::Operation;
 ///
 /// let mut changes = web.changes();
 /// # let here = discovery.register(ServiceInstance::builder("web").id("i-1").build())?;
-/// while let Some(change) = changes.next().await.transpose()? {
+/// while let Some(change) = changes.next().await {
+///     // The stream continues after a refused request.
+///     let Ok(change) = change.inspect_err(|error| eprintln!("{error}")) else {
+///         continue;
+///     };
 ///     for instance in &change.added {
 ///         println!("{} is at {:?}", instance.id, instance.address);
 ///     }

@@ -200,7 +200,7 @@ impl Error {
         self
     }
 
-    /// Replaces the default "acquire it again" advice with `hint`.
+    /// Replaces the default "acquire it again" advice, or what a timeout was waiting for.
     ///
     /// Use this when that advice does not apply, for example when the caller has lost a claimed
     /// queue item rather than a lock.
@@ -422,8 +422,9 @@ impl fmt::Display for Error {
             }
             ErrorKind::TimedOut(timeout) => write!(
                 f,
-                "{path}: timed out after {timeout:?} waiting for other holders or participants; \
-                 try again, or use a longer timeout"
+                "{path}: timed out after {timeout:?} waiting for {}; try again, or use a longer \
+                 timeout",
+                self.hint.unwrap_or("other holders or participants")
             ),
             ErrorKind::Closed => write!(f, "{path}: the client is closed; use a new client"),
             ErrorKind::Request(error) => write!(f, "{path}: {error}"),

@@ -154,9 +154,9 @@ impl<Q: RawQueue> QueueBuilder<Q> {
     /// Sets how long an item is withheld after it is [requeued](super::Delivery::requeue) or
     /// dropped. Defaults to 250 ms at first and at most 30 seconds.
     ///
-    /// The first delay is `initial`. Later delays grow exponentially, with jitter, up to `max`.
-    /// Other items are delivered in the meantime. The delay is stored with the item, so all
-    /// consumers from this crate observe it. Curator's consumers ignore it.
+    /// The first delay is `initial`. Later delays are random, between `initial` and a bound that
+    /// grows exponentially up to `max`. Other items are delivered in the meantime. The delay is
+    /// stored with the item, so all consumers from this crate observe it. Curator's ignore it.
     pub fn redelivery_backoff(mut self, initial: Duration, max: Duration) -> Self {
         self.options.redelivery.initial_backoff = initial;
         self.options.redelivery.max_backoff = max;

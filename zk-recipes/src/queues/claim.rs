@@ -557,6 +557,7 @@ impl Lease {
     fn to_error(&self, error: zk_client::Error) -> Error {
         let path = &self.item_path;
         if error.is_no_node() || error.is_bad_version() {
+            let path = error.path().unwrap_or(path.as_str());
             return Error::lost(path, LossReason::NodeDeleted).with_hint(REDELIVERY_HINT);
         }
         match error.into() {

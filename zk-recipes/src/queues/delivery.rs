@@ -151,9 +151,9 @@ impl<T> Delivery<T> {
 
     /// Returns the number of this delivery attempt, starting at 1.
     ///
-    /// An attempt fails if the delivery is requeued or dropped, or if the consumer's session ends
-    /// while it holds the claim. That includes the first attempt of a prefetched item. The count is
-    /// stored with the item, so it holds across consumers and processes, with these exceptions:
+    /// An attempt fails if the delivery is requeued or dropped, or if its claim is lost. That
+    /// includes the first claim on a prefetched item. The count is stored with the item, so it
+    /// holds across consumers and processes, with these exceptions:
     ///
     /// * Curator's consumers do not count attempts, and reset the count when they requeue an item.
     /// * Items from one call to Curator's `putMulti` share a count until they are requeued.
@@ -319,7 +319,7 @@ impl<T> Delivery<T> {
     /// # Errors
     ///
     /// * [`Lost`](crate::ErrorKind::Lost) if the session had already ended or another client
-    ///   deleted the item. The item may be redelivered, or may already have been redelivered.
+    ///   deleted the item or its claim. The item may be redelivered, or may already have been.
     /// * [`Request`](crate::ErrorKind::Request) if the server rejects the request or is
     ///   [unreachable](Error::is_unreachable), or if the session ended while the request was in
     ///   flight. If the [`outcome`](Error::outcome) is `NotDone`, the item will be redelivered.

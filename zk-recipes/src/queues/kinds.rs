@@ -62,6 +62,8 @@ macro_rules! common_methods {
 
         /// Returns the number of items in the queue, including those being processed.
         ///
+        /// This counts the children of the queue's path, whether or not they are valid items.
+        ///
         /// # Errors
         ///
         /// See [`peek`](Self::peek).

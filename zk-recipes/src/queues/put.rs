@@ -182,7 +182,7 @@ fn blocked_error(error: Error, timeout: Option<Duration>) -> Error {
     let has_expired = matches!(kind, Some(zk_client::ErrorKind::DeadlineExceeded));
     match timeout {
         Some(timeout) if has_expired && error.outcome() == Outcome::NotDone => {
-            Error::new(error.path(), ErrorKind::TimedOut(timeout))
+            Error::new(error.path(), ErrorKind::TimedOut(timeout)).with_hint("room in the queue")
         }
         _ => error,
     }
