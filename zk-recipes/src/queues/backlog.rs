@@ -6,7 +6,7 @@
 //! Invariants:
 //!
 //! * A consumer that has never lost a race claims items in queue order.
-//! * No item is skipped for one with a lower priority.
+//! * No item is skipped for one with a lower priority, unless it arrives during the attempt.
 //! * A consumer that skipped an item to avoid a race goes back for it before it moves on. An item
 //!   is therefore overtaken by about one claim per consumer.
 //! * An item that has failed before is claimed only on request, because a crash counts against
@@ -27,6 +27,9 @@ use super::redelivery::{Backoff, History};
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of items in one read or claim.
 const MAX_BATCH_ITEMS: usize = 32;
+/// The number of items to read ahead, unless they are being skipped. Their sizes are unknown, and a
+/// large reply delays the heartbeats that running jobs depend on.
+const MAX_READ_AHEAD: usize = 4;
 /// The approximate limit on the names in one request, and on the data that is read ahead.
 const MAX_BATCH_BYTES: usize = 16 << 10;
 /// The number of unclaimed items at which listing the claims costs less than their events.
@@ -92,7 +95,7 @@ pub(super) enum Step {
         /// Whether to take over an item whose previous consumer has crashed.
         may_recover: bool,
     },
-    /// Release the items that the application has not requested.
+    /// Release the items that the application has not requested, and wait until that is done.
     ReleaseBuffered,
     /// Wait for an event or a change in demand, for at most this long.
     Wait(Option<Duration>),
@@ -134,6 +137,8 @@ pub(super) struct Backlog {
     withheld: BTreeMap<ItemKey, Option<Duration>>,
     timers: BTreeSet<(Duration, ItemKey)>,
     notes: BTreeMap<ItemKey, Notes>,
+    /// The latest time to which a refused item was deferred.
+    last_retry_at: Duration,
     /// The nodes from the last read. A claim checks their version, so they may be stale.
     nodes: BTreeMap<ItemKey, ItemNode>,
     read_ahead: usize,
@@ -297,26 +302,40 @@ impl Backlog {
 
     /// Chooses the first of `count` items to claim. There must be an available item.
     fn choose_target(&mut self, now: Now, count: usize) -> ItemKey {
+        // Keep the choice across the read, or a stream of urgent items could prevent every claim.
+        let is_free = |key: &ItemKey| self.items.contains(key) && !self.claims.contains_key(key);
+        if let Some(key) = self
+            .target
+            .clone()
+            .filter(|key| is_free(key) && self.is_due(key, now))
+        {
+            return key;
+        }
         let random = self.rng.usize(..);
         let first = self.available(now).next().expect("an item is available");
         // In a delay queue, all due items have the same priority.
         let is_peer = |key: &&ItemKey| self.kind == Kind::Delay || key.rank == first.rank;
         let peers = self.available(now).take_while(is_peer);
         let mut peers: Vec<_> = peers.take((self.spread - 1) * count + 1).collect();
-        let kept = self.target.as_ref().filter(|key| peers.contains(key));
         let skipped = peers.partition_point(|key| Some(*key) < self.last_claimed.as_ref());
         if skipped > 0 {
             peers.truncate(skipped);
         }
-        let target = kept.unwrap_or(peers[random % peers.len().div_ceil(count) * count]);
+        let target = peers[random % peers.len().div_ceil(count) * count];
         self.target.insert(target.clone()).clone()
     }
 
     /// Returns the items that are due and, as far as this consumer knows, unclaimed.
     fn available(&self, now: Now) -> impl Iterator<Item = &ItemKey> {
-        let is_due = move |key: &&ItemKey| self.kind != Kind::Delay || key.rank <= now.wall_ms;
-        let due = self.items.iter().take_while(is_due);
+        let due = self
+            .items
+            .iter()
+            .take_while(move |key| self.is_due(key, now));
         due.filter(|key| !self.claims.contains_key(key))
+    }
+
+    fn is_due(&self, key: &ItemKey, now: Now) -> bool {
+        self.kind != Kind::Delay || key.rank <= now.wall_ms
     }
 
     fn pause(&mut self, round_trips: usize, now: Now) {
@@ -366,21 +385,26 @@ impl Backlog {
     }
 
     pub(super) fn on_read(&mut self, node: ItemNode, now: Now) {
-        let size = node.data.len() + node.key.name.len();
-        let limit = (MAX_BATCH_BYTES / size).clamp(1, MAX_BATCH_ITEMS);
-        self.read_ahead = limit.min(self.read_ahead + 2);
         let elapsed = self.notes.get(&node.key).and_then(|it| it.elapsed_backoff);
-        match node.history.remaining_backoff(now.wall_ms) {
-            Some(backoff) if Some(backoff.failures) != elapsed => {
-                self.back_off(node.key, backoff, now);
-            }
-            _ => drop(self.nodes.insert(node.key.clone(), node)),
+        let backoff = node.history.remaining_backoff(now.wall_ms);
+        let backoff = backoff.filter(|backoff| Some(backoff.failures) != elapsed);
+        let limit = backoff.map_or(MAX_READ_AHEAD, |_| MAX_BATCH_ITEMS);
+        let size = node.data.len() + node.key.name.len();
+        self.read_ahead = (MAX_BATCH_BYTES / size)
+            .clamp(1, limit)
+            .min(self.read_ahead + 2);
+        match backoff {
+            Some(backoff) => self.back_off(node.key, backoff, now),
+            None => drop(self.nodes.insert(node.key.clone(), node)),
         }
     }
 
     /// Defers an item that could not be read, claimed or moved. Returns `true` the first time.
     pub(super) fn on_refused(&mut self, key: ItemKey, delay: Duration, now: Now) -> bool {
-        self.withhold(key.clone(), Some(now.monotonic + delay));
+        // Space out the retries, so that many of them cannot starve the items behind them.
+        let cost = (now.monotonic - self.step_started_at).min(IDLE_TIMEOUT);
+        self.last_retry_at = (self.last_retry_at + 4 * cost).max(now.monotonic + delay);
+        self.withhold(key.clone(), Some(self.last_retry_at));
         !std::mem::replace(&mut self.notes.entry(key).or_default().was_refused, true)
     }
 
@@ -432,6 +456,8 @@ impl Backlog {
     pub(super) fn on_gap(&mut self) {
         (self.needs_listing, self.is_watching_claims) = (true, false);
         self.nodes.clear();
+        // The session may have ended, so the listing must tell which items are still claimed.
+        self.withheld.retain(|_, until| until.is_some());
     }
 
     /// Replaces the items with a complete listing.

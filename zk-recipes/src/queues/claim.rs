@@ -1,9 +1,9 @@
 //! Claiming, acknowledging, moving and releasing queue items.
 //!
 //! A node can hold several items, which are delivered individually under one claim. An item is
-//! *finished* when it is acknowledged or moved. Finishing the last item deletes the node. Other acks
-//! are written with the next move or when the claim is released, because each write replaces the
-//! whole node. See the [parent module](super) for the invariants.
+//! *finished* when it is acknowledged or moved. Finishing the last item deletes the node. Because
+//! each write replaces the whole node, an ack can be left for the next write or the release. See the
+//! [parent module](super) for the invariants.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -47,6 +47,10 @@ const WATCH_DELAY: Duration = Duration::from_millis(100);
 /// lock again, which does not apply to queue items.
 pub(super) const REDELIVERY_HINT: &str = "the item will be redelivered if it is still in the queue";
 
+/// Tells the consumer, if it is still running, that a claim has ended and how long its item must be
+/// withheld.
+type ReleasedSender = mpsc::UnboundedSender<(ItemKey, Option<Backoff>)>;
+
 /// The state shared by all claims of one consumer.
 #[derive(Debug)]
 pub(super) struct Claimer {
@@ -54,8 +58,7 @@ pub(super) struct Claimer {
     pub(super) connection: ConnectionMonitor,
     /// Runs the releases, because a claim can be dropped on any thread.
     pub(super) runtime: Handle,
-    /// Tells the consumer that a claim has ended, and how long its item must be withheld.
-    pub(super) released_tx: mpsc::UnboundedSender<(ItemKey, Option<Backoff>)>,
+    pub(super) released_tx: ReleasedSender,
     /// Has one receiver for each release that has not completed.
     pub(super) pending_releases: watch::Sender<()>,
 }
@@ -115,6 +118,11 @@ impl Claimer {
                     Err(failed) => failed,
                 };
             let (Some(op), Some(code)) = (failed.failed_index(), failed.code()) else {
+                // The count can make the request too large.
+                if counted.take().is_some() && failed.error().outcome() == Outcome::NotDone {
+                    log_uncounted(failed.error());
+                    continue;
+                }
                 return Err(zk_client::Error::from(failed).into());
             };
             // Each item's operations start with its claim and end with its own node.
@@ -238,6 +246,8 @@ pub(super) struct Claim {
     pub(super) key: ItemKey,
     /// The number of items that the application has received and not finished.
     pub(super) unfinished: AtomicUsize,
+    /// Each delivery holds a clone until it is finished or dropped.
+    pub(super) deliveries: Arc<()>,
     /// The failed deliveries before this claim.
     pub(super) history: History,
     /// Why the node could not be decoded. Its data is then treated as a single item.
@@ -274,6 +284,8 @@ struct Contents {
     /// The unfinished items, by their original index in the node.
     items: BTreeMap<usize, Bytes>,
     has_unwritten_acks: bool,
+    /// Whether the last write was canceled or failed, so that it may have changed the node.
+    is_in_doubt: bool,
     /// Whether the claim's nodes were deleted together with the item node.
     is_released: bool,
 }
@@ -306,7 +318,7 @@ impl Claim {
                     ..Contents::default()
                 }),
             });
-            tokio::spawn(Arc::clone(&lease).watch());
+            tokio::spawn(Arc::clone(&lease).watch(claimer.released_tx.clone(), item.key.clone()));
             lease
         });
         let guards = |_| {
@@ -319,6 +331,7 @@ impl Claim {
             claimer: Arc::clone(claimer),
             key: item.key,
             unfinished: AtomicUsize::new(0),
+            deliveries: Arc::default(),
             history: item.history,
             defect,
             _session_guards: lease.as_ref().map(guards),
@@ -382,7 +395,10 @@ impl Claim {
         };
         let mut node = lease.contents.lock().await;
         let is_last = node.items.len() == 1;
-        if !is_last && move_to.is_none() && self.loss().is_none() {
+        // After a failure, every ack is written, so that further crashes affect only their item.
+        let may_defer = !is_last && move_to.is_none() && self.history.failures == 0;
+        let has_more = Arc::strong_count(&self.deliveries) > 1;
+        if may_defer && has_more && !node.is_in_doubt && self.loss().is_none() {
             node.items.remove(&index);
             node.has_unwritten_acks = true;
             return Ok(());
@@ -393,6 +409,9 @@ impl Claim {
         if !is_current.map_err(|error| to_error(error).with_outcome(Outcome::NotDone))? {
             return Err(Error::lost(item_path, LossReason::NodeDeleted).with_hint(REDELIVERY_HINT));
         }
+        // The failures that reached the limit are charged to the item that is being dead-lettered.
+        let history = Some(self.history).filter(|it| !store.options.redelivery.is_exhausted(*it));
+        node.is_in_doubt = true;
         let write = |multi: &mut Multi<'_>| {
             if let Some((path, data)) = &move_to {
                 let name = child_path(path.as_path(), self.key.name_prefix());
@@ -405,7 +424,8 @@ impl Claim {
                 lease.nodes.add_delete_ops(multi);
             } else {
                 let rest = node.items.iter().filter(|(other, _)| **other != index);
-                let data = envelope::encode(rest.map(|(_, data)| data), self.history);
+                let data =
+                    envelope::encode(rest.map(|(_, data)| data), history.unwrap_or_default());
                 lease.nodes.add_touch_ops(multi);
                 multi.set_data(item_path, data).version(version);
             }
@@ -440,7 +460,7 @@ impl Claim {
             node.is_released = zxid.is_some();
         }
         node.items.remove(&index);
-        node.has_unwritten_acks = false;
+        (node.has_unwritten_acks, node.is_in_doubt) = (false, false);
         node.version = version.wrapping_add(1);
         node.token_version += 1;
         Ok(())
@@ -465,19 +485,24 @@ impl Claim {
 
 impl Drop for Claim {
     fn drop(&mut self) {
+        // The consumer knows of a lost claim, and may hold a new one on the same item.
+        let is_lost = self.loss().is_some();
         let Some(lease) = self.lease.take() else {
             return;
         };
         lease.apply(HoldEvent::Released);
         let (claimer, key) = (Arc::clone(&self.claimer), self.key.clone());
         let has_failed = self.unfinished.load(Ordering::Relaxed) > 0;
-        let pending = claimer.pending_releases.subscribe();
+        // The release may have acks to write, so `flush` waits for it too.
+        let permit = Arc::clone(&claimer.store.acks).try_acquire_owned();
+        let pending = (claimer.pending_releases.subscribe(), permit);
         // If the runtime has shut down, the session ends soon, and the claim with it.
         self.claimer.runtime.spawn(async move {
             let policy = has_failed.then_some(claimer.store.options.redelivery);
             let (is_released, history) = lease.release(policy).await;
-            // The consumer may have stopped.
-            let _ = (claimer.released_tx).send((key, history.remaining_backoff(wall_ms())));
+            if !is_lost {
+                let _ = (claimer.released_tx).send((key, history.remaining_backoff(wall_ms())));
+            }
             if !is_released {
                 // Keep retrying, but let the session close with the application's last handle.
                 let (client, mut backoff) = (lease.client.downgrade(), backoff::Backoff::new());
@@ -501,8 +526,8 @@ impl Lease {
             .send_modify(|state| *state = state.transition(self.session, event));
     }
 
-    /// Marks the claim as lost if another client deletes its node.
-    async fn watch(self: Arc<Self>) {
+    /// Marks the claim as lost and tells the consumer if another client deletes its node.
+    async fn watch(self: Arc<Self>, released_tx: ReleasedSender, key: ItemKey) {
         let mut state = self.state.subscribe();
         tokio::select! {
             biased;
@@ -510,7 +535,10 @@ impl Lease {
             Ok(()) = self.wait_deleted() => {
                 // The last ack deletes the claim too, and holds this lock until it has the reply.
                 let _contents = self.contents.lock().await;
-                self.apply(HoldEvent::NodeGone);
+                if !self.state.borrow().is_final() {
+                    self.apply(HoldEvent::NodeGone);
+                    let _ = released_tx.send((key, None));
+                }
             }
         }
     }

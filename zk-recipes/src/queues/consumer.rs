@@ -82,7 +82,7 @@ impl<T> Source<T> {
 /// * [`TakeOutcomeUnknown`](crate::QueueError::TakeOutcomeUnknown) if an item may or may not have
 ///   been taken.
 /// * [`Request`](crate::ErrorKind::Request) if an item cannot be read, for example because of its
-///   ACL or size. The consumer reports this once, and tries the item again every 10 seconds.
+///   ACL or size. The consumer reports this once, and tries the item again after 10 seconds.
 ///
 /// If the server rejects a request that the consumer depends on, the stream yields the error and
 /// retries with backoff. The stream ends after a fatal error: the client is closed, the server is
@@ -364,7 +364,12 @@ impl<T: Send + 'static> ConsumerTask<T> {
                     self.take(nodes.remove(0)).await?;
                 }
                 Step::Claim { nodes, may_recover } => self.claim(nodes, may_recover).await?,
-                Step::ReleaseBuffered => self.buffer.release_unused(),
+                Step::ReleaseBuffered => {
+                    buffer.release_unused();
+                    buffer
+                        .unless_closed(self.claimer.pending_releases.closed())
+                        .await?;
+                }
                 Step::Wait(limit) => tokio::select! {
                     biased;
                     () = buffer.wake_task.notified() => {}
@@ -619,7 +624,13 @@ impl<T: Send + 'static> ConsumerTask<T> {
                     encoded
                 };
                 match (claim.dead_letter(index, data).await, reason) {
-                    (Ok(()), None) => claim.log_exhausted(),
+                    (Ok(()), None) => {
+                        claim.log_exhausted();
+                        // The node's other items start over with the next claim.
+                        if !self.at_most_once {
+                            break;
+                        }
+                    }
                     (Ok(()), Some(reason)) => {
                         let node = claim.key.name.to_string();
                         let kind = ErrorKind::Queue(QueueError::InvalidItem { node, reason });

@@ -76,6 +76,7 @@ pub struct Delivery<T = Bytes> {
     item: T,
     /// Set once the application has received the item.
     activity: Option<Box<Activity>>,
+    _alive: Arc<()>,
 }
 
 /// How the application finishes a delivery.
@@ -94,6 +95,7 @@ impl<T> Delivery<T> {
             data,
             item,
             activity: None,
+            _alive: Arc::clone(&claim.deliveries),
         }
     }
 
@@ -314,7 +316,7 @@ impl<T> Delivery<T> {
     ///
     /// Once this succeeds, the item is never delivered again. The exception is an item that shares
     /// its node with others, after Curator's `putMulti`: as in Curator, a crash before the node's
-    /// last ack redelivers the whole node.
+    /// last ack can redeliver the whole node.
     ///
     /// # Errors
     ///

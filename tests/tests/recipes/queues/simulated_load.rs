@@ -1,35 +1,60 @@
 //! Tests for work queues under production traffic: many workers, crashes, long backlogs, and other
 //! clients that interfere.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use testkit::scaled;
 use testkit::wait::with_timeout;
+use tests::queue_workload::item_text;
 use tests::server::Connect as _;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
-use zk_client::{ErrorCode, OpCode, Perms};
+use zk_client::{Client, CreateMode, ErrorCode, OpCode, Perms};
 use zk_recipes::QueueError::InvalidItem;
-use zk_recipes::{DistributedIdQueue, DistributedQueue, Format, SimpleDistributedQueue};
+use zk_recipes::{
+    DistributedIdQueue, DistributedPriorityQueue, DistributedQueue, Format, SimpleDistributedQueue,
+};
 
 use super::basics::{CONSUME_MODES, drain, next_delivery};
 use super::simulated_delivery::{LOCKS, PATH, SECOND, claims, dead_letters, queue};
 use crate::locks::simulated_chaos::TIMEOUT;
 use crate::support::{
-    TICK, anyone, assert_kind, assert_message, child_names, create, fails, next_err, ok,
-    request_count, simulate,
+    TICK, anyone, assert_kind, assert_message, child_names, fails, next_err, ok, request_count,
+    simulate,
 };
 
 fn numbers(count: usize) -> impl Iterator<Item = String> {
     (0..count).map(|number| number.to_string())
 }
 
+/// Adds one node with several items, as Curator's `putMulti` does.
+async fn put_multi(client: &Client, items: &[String]) {
+    let mut data = vec![0, 1, 0, 1];
+    for item in items {
+        data.push(1);
+        data.extend((item.len() as u32).to_be_bytes());
+        data.extend(item.bytes());
+    }
+    data.push(2);
+    let create = client.create("/jobs/queue-", data).with_parents();
+    create.mode(CreateMode::PersistentSequential).await.unwrap();
+}
+
 #[tokio::test(start_paused = true)]
-async fn item_that_kills_its_worker_is_dead_lettered_without_prefetched_items() {
-    for (poison, limit) in [("0", 3), ("4", 3), ("0", 2)] {
+async fn item_that_kills_its_worker_is_dead_lettered_alone() {
+    for (poison, limit, is_one_node) in [
+        ("0", 3, false),
+        ("4", 3, false),
+        ("0", 2, false),
+        ("4", 3, true),
+    ] {
         let (server, _, observer) = simulate(TICK, TIMEOUT).await;
-        queue(&observer).put_all(numbers(20)).await.unwrap();
-        let (mut done, mut crashes) = (Vec::new(), 0);
+        match is_one_node {
+            true => put_multi(&observer, &Vec::from_iter(numbers(20))).await,
+            false => queue(&observer).put_all(numbers(20)).await.unwrap(),
+        }
+        let (mut done, mut crashes) = (BTreeSet::new(), 0);
         while !queue(&observer).is_empty().await.unwrap() {
             let proxy = server.proxy();
             let builder = DistributedQueue::builder(&proxy.client(TIMEOUT).await, PATH);
@@ -44,7 +69,7 @@ async fn item_that_kills_its_worker_is_dead_lettered_without_prefetched_items() 
                     break;
                 }
                 assert!(job.attempt() <= 2, "{job:?}");
-                done.push(job.data().clone());
+                done.insert(job.data().clone());
                 job.ack().await.unwrap();
             }
         }
@@ -239,15 +264,12 @@ async fn items_in_backoff_are_skipped_in_batches() {
 async fn node_with_many_items_is_written_only_when_released_or_finished() {
     const ITEMS: usize = 100;
     let (_server, proxy, client) = simulate(TICK, TIMEOUT).await;
-    let item = |number| [1, 0, 0, 0, 1, number as u8];
-    let items: Vec<_> = (0..ITEMS).flat_map(item).collect();
-    let node = [&[0, 1, 0, 1], &items[..], &[2]].concat();
-    create(&client, "/jobs/queue-0000000000", node).await;
+    put_multi(&client, &Vec::from_iter(numbers(ITEMS))).await;
     for half in [0..ITEMS / 2, ITEMS / 2..ITEMS] {
         let mut consumer = queue(&client).consume();
         for number in half {
             let job = next_delivery(&mut consumer).await;
-            assert_eq!((job.data()[0] as usize, job.attempt()), (number, 1));
+            assert_eq!((item_text(&job), job.attempt()), (number.to_string(), 1));
             // Longer than a consumer keeps items that nobody has requested.
             sleep(2 * SECOND).await;
             job.ack().await.unwrap();
@@ -279,5 +301,105 @@ async fn simple_queue_stays_fifo_when_its_path_is_recreated() {
     queue.put_all(numbers(5)).await.unwrap();
     for expected in numbers(5) {
         assert_eq!(queue.take().await.unwrap(), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn acks_of_shared_node_survive_graceful_shutdown() {
+    let (server, proxy, client) = simulate(TICK, TIMEOUT).await;
+    proxy.latency(Duration::from_millis(1));
+    put_multi(&client, &Vec::from_iter(numbers(5))).await;
+    let mut consumer = queue(&client).consume();
+    drain(&mut consumer, 2).await;
+    let job = next_delivery(&mut consumer).await;
+    consumer.close().await.unwrap();
+    job.ack().await.unwrap();
+    client.close().await.unwrap();
+    let client = server.proxy().client(TIMEOUT).await;
+    assert_eq!(drain(&mut queue(&client).consume(), 2).await, ["3", "4"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn ack_after_canceled_move_does_not_report_false_success() {
+    let (_server, proxy, client) = simulate(TICK, TIMEOUT).await;
+    put_multi(&client, &Vec::from_iter(numbers(3))).await;
+    let mut consumer = queue(&client).consume();
+    let job = next_delivery(&mut consumer).await;
+    // The read takes one round trip, and the timeout expires while the move is in flight.
+    proxy.latency(Duration::from_millis(20));
+    fails(job.requeue().timeout(Duration::from_millis(65))).await;
+    let error = fails(next_delivery(&mut consumer).await.ack()).await;
+    assert!(error.is_lost(), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn crash_that_cannot_be_counted_does_not_block_queue() {
+    let (server, _, client) = simulate(TICK, TIMEOUT).await;
+    // Curator can put this item, but it does not fit in one request with a claim.
+    put_multi(&client, &["x".repeat(1_048_300)]).await;
+    let _job = next_delivery(&mut queue(&client).consume()).await;
+    client.close().await.unwrap();
+    let client = server.proxy().client(TIMEOUT).await;
+    ok(next_delivery(&mut queue(&client).consume()).await.ack()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn retries_of_refused_items_do_not_starve_later_items() {
+    let (_server, proxy, client) = simulate(TICK, TIMEOUT).await;
+    client.create(PATH, "").await.unwrap();
+    for _ in 0..40 {
+        put_multi(&client.with_acl([anyone(Perms::ADMIN)]), &["secret".into()]).await;
+    }
+    queue(&client).put("job").await.unwrap();
+    // One pass over the refused items takes longer than their retry delay.
+    proxy.latency(Duration::from_millis(200));
+    let mut consumer = queue(&client).consume();
+    for _ in 0..40 {
+        next_err(consumer.next()).await;
+    }
+    assert_eq!(drain(&mut consumer, 1).await, ["job"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn sole_consumer_keeps_order_while_it_releases_prefetched_items() {
+    let (_server, proxy, client) = simulate(TICK, TIMEOUT).await;
+    proxy.latency(Duration::from_millis(20));
+    let queue = DistributedQueue::builder(&client, PATH).prefetch(10);
+    let queue = queue.build().unwrap();
+    queue.put_all(numbers(40)).await.unwrap();
+    let mut consumer = queue.consume();
+    for number in 0..12 {
+        assert_eq!(drain(&mut consumer, 1).await, [number.to_string()]);
+        sleep(Duration::from_millis(880 + number * 15)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn stream_of_urgent_items_does_not_prevent_claims() {
+    let (server, proxy, client) = simulate(TICK, TIMEOUT).await;
+    proxy.latency(Duration::from_millis(20));
+    let open = |client: &Client| DistributedPriorityQueue::new(client, PATH).unwrap();
+    let producer = open(&server.proxy().client(TIMEOUT).await);
+    let _producer = tokio::spawn(async move {
+        for priority in (0..i32::MAX).rev() {
+            producer.put("job", priority).await.unwrap();
+            sleep(Duration::from_millis(30)).await;
+        }
+    });
+    drain(&mut open(&client).consume(), 3).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn consumer_redelivers_item_whose_stuck_delivery_lost_its_claim() {
+    for is_session_lost in [false, true] {
+        let (server, _, client) = simulate(TICK, TIMEOUT).await;
+        queue(&client).put("job").await.unwrap();
+        let mut consumer = queue(&client).consume();
+        let stuck = next_delivery(&mut consumer).await;
+        match is_session_lost {
+            true => server.kill_session(&client).await,
+            false => ok(client.delete(format!("{LOCKS}/{}", stuck.node()))).await,
+        }
+        assert_eq!(drain(&mut consumer, 1).await, ["job"]);
     }
 }

@@ -170,6 +170,7 @@ impl World {
         }
         consumer.demand.buffered = consumer.buffered.len();
         consumer.wake_at = Some(Duration::ZERO);
+        let previous_target = consumer.backlog.target.clone();
         match consumer.backlog.next(now, consumer.demand) {
             Step::Wait(limit) => {
                 assert_ne!(limit, Some(Duration::ZERO));
@@ -178,6 +179,11 @@ impl World {
             step => {
                 if let Step::Claim { nodes, may_recover } = &step {
                     self.check_claim(index, nodes, *may_recover);
+                }
+                if let Some(target) = &self.consumers[index].backlog.target
+                    && Some(target) != previous_target.as_ref()
+                {
+                    self.check_target(index, target);
                 }
                 self.consumers[index].in_flight = Some(step);
             }
@@ -201,14 +207,18 @@ impl World {
         if may_recover || nodes.iter().any(|node| node.history.failures > 0) {
             assert!(is_waiting && buffered == 0 && nodes.len() == 1);
         }
-        let first = consumer.backlog.available(self.now).next().unwrap();
-        if config.consumers == 1 || config.is_at_most_once {
-            assert_eq!(&nodes[0].key, first);
+        let is_due = |node: &ItemNode| node.key.rank <= self.now.wall_ms;
+        assert!(config.kind != Kind::Delay || nodes.iter().all(is_due));
+    }
+
+    fn check_target(&self, index: usize, target: &ItemKey) {
+        let backlog = &self.consumers[index].backlog;
+        let first = backlog.available(self.now).next().unwrap();
+        let is_alone = self.config.consumers == 1 && !self.config.hides_claim_listing;
+        if is_alone || self.config.is_at_most_once {
+            assert_eq!(target, first);
         }
-        match config.kind {
-            Kind::Delay => assert!(nodes.iter().all(|node| node.key.rank <= self.now.wall_ms)),
-            _ => assert_eq!(nodes[0].key.rank, first.rank),
-        }
+        assert!(self.config.kind == Kind::Delay || target.rank == first.rank);
     }
 
     fn perform(&mut self, index: usize, step: Step) {
