@@ -2,8 +2,8 @@
 //!
 //! A node can hold several items, which are delivered individually under one claim. An item is
 //! *finished* when it is acknowledged or moved. Finishing the last item deletes the node. Because
-//! each write replaces the whole node, an ack can be left for the next write or the release. See the
-//! [parent module](super) for the invariants.
+//! each write replaces the whole node, an ack can be left for the next write or the release. See
+//! the [parent module](super) for the invariants.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

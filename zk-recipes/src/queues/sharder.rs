@@ -57,8 +57,8 @@ use crate::operation::Operation;
 /// ```
 ///
 /// Every child of the sharder's path is treated as a shard. The exceptions are the leader, lock and
-/// dead-letter paths and their ancestors. Do not reuse the path of a queue that has items. All shards
-/// share the dead-letter path `<path>-aside`. Items are not ordered across shards.
+/// dead-letter paths and their ancestors. Do not reuse the path of a queue that has items. All
+/// shards share the dead-letter path `<path>-aside`. Items are not ordered across shards.
 ///
 /// Java programs that share the queue must use the same lock and leader paths. By default, each
 /// shard's `lockPath` is `<path>-locks/<shard>`, and the leader path is `<path>-leader`. Use the

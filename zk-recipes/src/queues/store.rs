@@ -308,8 +308,9 @@ impl ItemStore {
                 .lock_path
                 .join(&key.name)
                 .expect("the name comes from a valid path");
-            // Creating the claim, or a missing ancestor of it, proves that no consumer holds it. The
-            // same multi deletes that node, so that this client's ACL cannot lock consumers out.
+            // Creating the claim, or a missing ancestor of it, proves that no consumer holds it.
+            // The same multi deletes that node, so that this client's ACL cannot lock consumers
+            // out.
             let mut proof = claim.as_path();
             let was_removed = loop {
                 let commit = self.commit(|multi| {

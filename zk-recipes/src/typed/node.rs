@@ -348,7 +348,8 @@ impl<T, F: Format<T>> Items<T, F> {
     }
 }
 
-/// The last field is the czxid and mzxid that were last yielded, or `Some(None)` for a missing node.
+/// The last field is the czxid and mzxid that were last yielded, or `Some(None)` for a missing
+/// node.
 type Source = (Client, ZPathBuf, NodeWatch, Option<Option<(Zxid, Zxid)>>);
 
 async fn next_data(

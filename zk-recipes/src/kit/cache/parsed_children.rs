@@ -177,8 +177,8 @@ pub(crate) struct Subscriber<T> {
 }
 
 impl<T> Subscriber<T> {
-    /// Reports all known changes without yielding, for a reader that takes `Pending` to mean that it
-    /// is up to date.
+    /// Reports all known changes without yielding, for a reader that takes `Pending` to mean that
+    /// it is up to date.
     #[cfg(feature = "tower")]
     pub(crate) fn without_yielding(mut self) -> Self {
         self.source.parses_per_poll = usize::MAX;
