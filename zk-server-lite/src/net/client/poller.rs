@@ -158,9 +158,8 @@ impl Poller<'_> {
             if self.shared.shutdown.token().is_cancelled() {
                 return Err(ShuttingDown);
             }
-            if events.iter().any(|event| event.token() == WAKER) {
-                self.move_client_port();
-            }
+            // A notification produces no `WAKER` event if the poller was awake.
+            self.move_client_port();
             self.enqueue_ready(&events);
             self.process_ready()?;
             for pipe in std::mem::take(&mut self.pipes) {
