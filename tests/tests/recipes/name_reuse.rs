@@ -452,12 +452,15 @@ async fn late_vote_or_finish_does_not_affect_new_transaction_with_same_id() {
     let reuse = async {
         vote.no("out of stock").await.unwrap();
         first.finish().await.unwrap();
-        let second = begin(Duration::ZERO).await;
-        (second, synced_stat(&other, &record).await)
+        begin(Duration::ZERO).await
     };
-    let (voted, (second, record_stat)) = race(&proxy, &[OpCode::MULTI], late.yes(), reuse).await;
+    let (voted, second) = race(&proxy, &[OpCode::MULTI], late.yes(), reuse).await;
     voted.unwrap();
-    assert_eq!(synced_stat(&other, &record).await, record_stat);
+    // A participant may have aborted the expired transaction by now, but nobody has voted on it.
+    other.sync(&record).await.unwrap();
+    let data = other.get_data(&record).await.unwrap().data;
+    let text = String::from_utf8_lossy(&data);
+    assert!(text.contains("asked stock"), "{text}");
 
     assert!(!second.decision().await.unwrap().is_committed());
     let former = TransactionCoordinator::new(&client, &fixture.path).unwrap();
