@@ -364,7 +364,7 @@ pub(super) async fn release(guard: Guard) -> Result<(), Error> {
 ///
 /// If the stream has reported the start of a leadership term, it also reports when and why that
 /// term ends. Unread states are [buffered](crate#change-streams), so a busy reader can receive
-/// `Leading` after that term has ended. Do the leader's work under a [`Guard`](crate::Guard).
+/// `Leading` after that term has ended. Do the leader's work under a [`Guard`].
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct LeaderStateChanges {
