@@ -13,7 +13,7 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use zk_client::retry::RetryForever;
 use zk_client::{Client, Error};
-use zk_recipes::Group;
+use zk_recipes::nodes::Group;
 
 /// Returns a client handle that retries failed requests indefinitely, until the client is closed.
 fn retry_forever(client: &Client) -> Client {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use testkit::wait::with_timeout;
 use zk_client::Client;
-use zk_recipes::{CacheChange, CacheChanges, CacheSnapshot, CachedNode};
+use zk_recipes::cache::{CacheChange, CacheChanges, CacheSnapshot, CachedNode};
 
 /// The `czxid`, `mzxid` and data of each node, keyed by path.
 pub type Nodes = BTreeMap<String, (i64, i64, Vec<u8>)>;

@@ -7,7 +7,8 @@ use testkit::apache::Distribution;
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tokio::task::JoinSet;
 use zk_client::Client;
-use zk_recipes::{Guard, GuardTask, InterProcessMutex};
+use zk_recipes::guard::GuardTask;
+use zk_recipes::{Guard, InterProcessMutex};
 
 use crate::mixed::{Kind, MixedEnsemble};
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use testkit::sync::Mutex;
 use zk_client::SessionId;
-use zk_recipes::{Delivery, QueueConsumer};
+use zk_recipes::queues::{Delivery, QueueConsumer};
 
 /// The processing state of each queue item. Items are identified by their payloads, which are
 /// unique.

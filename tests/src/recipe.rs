@@ -16,11 +16,14 @@ use testkit::wait::{WAIT_TIMEOUT, eventually};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use zk_client::{Client, SessionId};
-use zk_recipes::{
-    Contenders, Error, FencingToken, Guard, GuardWatcher, InterProcessMultiLock, InterProcessMutex,
-    InterProcessReadWriteLock, InterProcessSemaphoreMutex, InterProcessSemaphoreV2, LeaderLatch,
-    LeaderSelector, LeaderTerm, Participant, ReadLock,
+use zk_recipes::guard::{FencingToken, GuardWatcher};
+use zk_recipes::inspect::{Contenders, Participant};
+use zk_recipes::leader::LeaderTerm;
+use zk_recipes::locks::{
+    InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreMutex,
+    InterProcessSemaphoreV2, ReadLock,
 };
+use zk_recipes::{Error, Guard, InterProcessMutex, LeaderLatch, LeaderSelector};
 
 use crate::recipe_fixture::{RecipeFixture, synced_stat};
 

@@ -11,7 +11,8 @@ use testkit::proxy::Proxy;
 use testkit::wait::{WAIT_TIMEOUT, eventually, wait_stable};
 use zk_client::{Client, IntoPath, OpCode, SessionState, Stat};
 use zk_proto::ZPathBuf;
-use zk_recipes::{InterProcessMutex, Participant};
+use zk_recipes::InterProcessMutex;
+use zk_recipes::inspect::Participant;
 
 use crate::server::{Connect as _, TestServer, tcp_builder};
 

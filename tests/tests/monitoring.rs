@@ -16,11 +16,14 @@ use tests::server::TestServer;
 use tokio::runtime::{Builder, Handle};
 use tokio::time::{advance, timeout};
 use zk_client::Client;
+use zk_recipes::cache::{CuratorCache, PersistentWatcher};
+use zk_recipes::config::Configuration;
+use zk_recipes::discovery::{ServiceDiscovery, ServiceInstance};
+use zk_recipes::locks::{InterProcessReadWriteLock, InterProcessSemaphoreV2, KeyedMutex};
+use zk_recipes::nodes::{GroupMember, PersistentNode};
+use zk_recipes::queues::SimpleDistributedQueue;
 use zk_recipes::{
-    Configuration, CuratorCache, DistributedBarrier, DistributedQueue, GroupMember,
-    InterProcessMutex, InterProcessReadWriteLock, InterProcessSemaphoreV2, KeyedMutex, LeaderLatch,
-    LeaderSelector, PersistentNode, PersistentWatcher, ServiceDiscovery, ServiceInstance,
-    SimpleDistributedQueue,
+    DistributedBarrier, DistributedQueue, InterProcessMutex, LeaderLatch, LeaderSelector,
 };
 use zk_server_lite::ZkServer;
 

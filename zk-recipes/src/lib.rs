@@ -65,7 +65,7 @@
 //! * [`DistributedAtomicLong`] and [`DistributedAtomicInteger`] are counters that many clients
 //!   update atomically. [`DistributedAtomicValue`] does the same for arbitrary bytes.
 //! * [`CachedAtomicLong`] allocates unique numbers.
-//! * `Node` stores a value of your own type in one znode. `Configuration` deserializes a whole
+//! * `TypedNode` stores a value of your own type in one znode. `Configuration` deserializes a whole
 //!   subtree into such a value. Both types require the `serde` feature.
 //!
 //! ## Membership and discovery
@@ -103,7 +103,7 @@
 //!
 //! No features are enabled by default.
 //!
-//! * `serde` adds `Node` and `Configuration`. The types that you store in them must implement
+//! * `serde` adds `TypedNode` and `Configuration`. The types that you store in them must implement
 //!   `Serialize` and `Deserialize`, so your crate also needs `serde` with the `derive` feature.
 //! * `metrics` records lock wait and hold times, leadership and queue deliveries through the
 //!   [`metrics`](https://docs.rs/metrics) crate. See `docs/operations/monitoring.md` in the
@@ -118,7 +118,8 @@
 //! leader shuts down, the next replica takes over immediately.
 //!
 //! ```no_run
-//! use zk_recipes::{Error, LeaderSelector, LeaderTerm};
+//! use zk_recipes::leader::LeaderTerm;
+//! use zk_recipes::{Error, LeaderSelector};
 //!
 //! /// Runs the job whenever this replica leads, until `shutdown` is ready.
 //! async fn serve(selector: &LeaderSelector, shutdown: impl Future<Output = ()>) -> Result<(), Error> {
@@ -216,90 +217,42 @@
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-mod barriers;
+pub mod atomic;
+pub mod barriers;
+pub mod cache;
+#[cfg(feature = "serde")]
+pub mod config;
 #[cfg(feature = "discovery")]
-mod discovery;
-mod error;
-mod guard;
-mod inspect;
-mod kit;
-mod leader;
-mod locks;
-mod nodes;
-mod operation;
+pub mod discovery;
+pub mod error;
+#[cfg(feature = "serde")]
+pub mod format;
+pub mod guard;
+pub mod inspect;
+pub mod leader;
+pub mod locks;
+pub mod nodes;
+pub mod operation;
+pub mod queues;
+pub mod shared;
+pub mod two_phase_commit;
+
+mod commit_marker;
+mod hold;
 #[cfg(feature = "serde")]
 mod payload;
-mod queues;
-mod revocation;
+mod session;
+mod stream;
 mod sync;
 mod telemetry;
-mod transactions;
-#[cfg(feature = "serde")]
-mod typed;
-mod values;
+mod validate;
+mod wait_queue;
+mod watch;
+mod znode;
 
-pub use barriers::{
-    CyclicBarrier, CyclicBarrierBuilder, CyclicMember, DistributedBarrier,
-    DistributedDoubleBarrier, DoubleBarrierGuard, PassedGeneration,
-};
-#[cfg(feature = "discovery")]
-pub use discovery::{
-    DownInstancePolicy, ProviderStrategy, RandomStrategy, RoundRobinStrategy, ServiceCache,
-    ServiceChange, ServiceChanges, ServiceDiscovery, ServiceInstance, ServiceInstanceBuilder,
-    ServiceProvider, ServiceProviderBuilder, ServiceRegistration, ServiceType, StickyStrategy,
-    UriSpec,
-};
-#[cfg(feature = "tower")]
-pub use discovery::{ServiceEndpoint, ServiceEndpoints};
-pub use error::{
-    BarrierError, ConfigurationError, ElectionError, Error, ErrorKind, LockError, QueueError,
-    TransactionError, ValueError,
-};
-pub use guard::{FencingToken, Guard, GuardTask, GuardWatcher, HoldStateChanges};
-pub use inspect::contenders::{Contenders, RecipeKind};
-pub use inspect::participant::{Ambiguity, Explanation, Participant};
-pub use kit::cache::roster::{Roster, RosterIter};
-pub use kit::cache::tree_cache::CacheState;
-pub use kit::cache::tree_cache::node::CachedNode;
-pub use kit::hold::state::{HoldState, LossReason};
-pub use kit::hold::stop::StopWhen;
-pub use kit::managed_node::NodeState;
-pub use leader::{
-    LeaderChanges, LeaderLatch, LeaderLatchBuilder, LeaderObserver, LeaderSelector,
-    LeaderSelectorBuilder, LeaderSelectorHandle, LeaderState, LeaderStateChanges, LeaderTerm,
-};
-pub use locks::{
-    InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
-    InterProcessSemaphoreMutex, InterProcessSemaphoreV2, KeyedMutex, LeaseCount, LockMember,
-    MultiLockBuilder, MutexBuilder, PendingAcquire, ReadLock, ReadWriteLockBuilder,
-    SemaphoreBuilder, WriteLock, reentrant,
-};
-pub use nodes::{
-    CacheChange, CacheChanges, CacheSnapshot, CuratorCache, CuratorCacheBuilder, Group,
-    GroupChange, GroupChanges, GroupMember, Member, NodeStateChanges, PersistentNode,
-    PersistentNodeBuilder, PersistentTtlNode, PersistentWatcher, PersistentWatcherBuilder,
-};
-pub use operation::Operation;
-#[cfg(feature = "serde")]
-pub use queues::Typed;
-pub use queues::{
-    Delivery, DistributedDelayQueue, DistributedIdQueue, DistributedPriorityQueue,
-    DistributedQueue, IntoItem, Put, QueueBuilder, QueueConsumer, QueueSerializer, QueueSharder,
-    QueueSharderBuilder, QueuedItem, RawBytes, ShardedConsumer, SimpleDistributedQueue,
-};
-pub use revocation::{REVOKE_MESSAGE, Revocations, Revoker};
-#[doc(no_inline)]
-pub use tokio_util::sync::CancellationToken;
-pub use transactions::{
-    AbortReason, DecidedTransaction, Transaction, TransactionBuilder, TransactionCoordinator,
-    TransactionDecision, TransactionParticipant, TransactionTask, VoteRequest,
-};
-#[cfg(feature = "serde")]
-pub use typed::{
-    Configuration, ConfigurationBuilder, ConfigurationChanges, Format, Json, Node, NodeChanges,
-};
-pub use values::{
-    CachedAtomicInteger, CachedAtomicLong, CountChanges, DistributedAtomicInteger,
-    DistributedAtomicLong, DistributedAtomicValue, SharedCount, SharedValue, ValueChanges,
-    VersionedCount, VersionedValue,
-};
+pub use barriers::{DistributedBarrier, DistributedDoubleBarrier};
+pub use error::Error;
+pub use guard::Guard;
+pub use leader::{LeaderLatch, LeaderSelector};
+pub use locks::InterProcessMutex;
+pub use queues::DistributedQueue;

@@ -6,7 +6,8 @@
 use examples::server::Server;
 use tokio::task::JoinSet;
 use zk_client::Client;
-use zk_recipes::{DistributedAtomicLong, Error};
+use zk_recipes::Error;
+use zk_recipes::atomic::DistributedAtomicLong;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 

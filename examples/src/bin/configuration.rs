@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
-use zk_recipes::Configuration;
+use zk_recipes::config::Configuration;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 

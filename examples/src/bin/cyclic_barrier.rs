@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use examples::server::Server;
 use zk_client::Client;
-use zk_recipes::CyclicBarrier;
+use zk_recipes::barriers::CyclicBarrier;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 

@@ -17,9 +17,10 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use zk_client::Client;
-use zk_recipes::{
-    NodeState, ServiceDiscovery, ServiceInstance, ServiceProvider, ServiceRegistration,
+use zk_recipes::discovery::{
+    ServiceDiscovery, ServiceInstance, ServiceProvider, ServiceRegistration,
 };
+use zk_recipes::nodes::NodeState;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 

@@ -8,7 +8,8 @@ use std::time::Duration;
 use examples::server::Server;
 use tokio::sync::Mutex;
 use zk_client::Client;
-use zk_recipes::{Error, FencingToken, LeaderLatch};
+use zk_recipes::guard::FencingToken;
+use zk_recipes::{Error, LeaderLatch};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 

@@ -9,7 +9,8 @@ use std::time::Duration;
 use examples::server::Server;
 use tokio::sync::{Mutex, watch};
 use zk_client::Client;
-use zk_recipes::{Error, LeaderSelector, LeaderSelectorHandle};
+use zk_recipes::leader::LeaderSelectorHandle;
+use zk_recipes::{Error, LeaderSelector};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 

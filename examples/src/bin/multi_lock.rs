@@ -5,7 +5,8 @@
 
 use examples::server::Server;
 use zk_client::Client;
-use zk_recipes::{InterProcessMultiLock, InterProcessMutex};
+use zk_recipes::InterProcessMutex;
+use zk_recipes::locks::InterProcessMultiLock;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 

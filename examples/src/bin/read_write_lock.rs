@@ -5,7 +5,7 @@
 
 use examples::server::Server;
 use zk_client::{Client, Error};
-use zk_recipes::InterProcessReadWriteLock;
+use zk_recipes::locks::InterProcessReadWriteLock;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 

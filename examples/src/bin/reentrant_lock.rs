@@ -4,7 +4,8 @@
 //! usual with Curator, goes inside `reentrant`.
 
 use examples::server::Server;
-use zk_recipes::{Error, InterProcessMutex, reentrant};
+use zk_recipes::locks::reentrant;
+use zk_recipes::{Error, InterProcessMutex};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 

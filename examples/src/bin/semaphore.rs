@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use examples::server::Server;
 use zk_client::Client;
-use zk_recipes::{InterProcessSemaphoreV2, SharedCount};
+use zk_recipes::locks::InterProcessSemaphoreV2;
+use zk_recipes::shared::SharedCount;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 

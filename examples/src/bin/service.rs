@@ -19,7 +19,8 @@ use examples::sys::shutdown_signal;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 use zk_client::Client;
-use zk_recipes::{Error, LeaderSelector, LeaderState, LeaderTerm};
+use zk_recipes::leader::{LeaderState, LeaderTerm};
+use zk_recipes::{Error, LeaderSelector};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 

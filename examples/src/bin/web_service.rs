@@ -31,10 +31,10 @@ use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use zk_client::retry::{Retry, RetryForever};
 use zk_client::{Client, ClientConfig, Health, Outcome};
-use zk_recipes::{
-    CancellationToken, Delivery, DistributedQueue, Error, KeyedMutex, LeaderSelector,
-    LeaderSelectorHandle, LeaderTerm, Typed,
-};
+use zk_recipes::leader::{CancellationToken, LeaderSelectorHandle, LeaderTerm};
+use zk_recipes::locks::KeyedMutex;
+use zk_recipes::queues::{Delivery, Typed};
+use zk_recipes::{DistributedQueue, Error, LeaderSelector};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use zk_client::{Client, Outcome};
-use zk_recipes::{ErrorKind, InterProcessMutex};
+use zk_recipes::InterProcessMutex;
+use zk_recipes::error::ErrorKind;
 use zk_server_lite::{AfterDrop, Operation, ZkEnsemble, ZkServer};
 
 #[tokio::test]

@@ -10,10 +10,9 @@ use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use tests::server::{Connect as _, TestServer};
 use zk_client::retry::RetryForever;
 use zk_client::{Client, CreateMode, ErrorCode, ErrorKind, OpCode, ZPath};
-use zk_recipes::{
-    CacheState, CuratorCache, DistributedQueue, InterProcessMutex, LeaderLatch, PersistentNode,
-    PersistentWatcher,
-};
+use zk_recipes::cache::{CacheState, CuratorCache, PersistentWatcher};
+use zk_recipes::nodes::PersistentNode;
+use zk_recipes::{DistributedQueue, InterProcessMutex, LeaderLatch};
 
 /// Starts ten caches and a watcher on a server older than 3.6, while the client keeps writing.
 async fn assert_caches_are_refused(

@@ -4,7 +4,9 @@ use testkit::proxy::RequestFate;
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use zk_client::{Error, ErrorKind, OpCode, Outcome};
-use zk_recipes::{CuratorCache, DistributedAtomicLong, SharedValue};
+use zk_recipes::atomic::DistributedAtomicLong;
+use zk_recipes::cache::CuratorCache;
+use zk_recipes::shared::SharedValue;
 
 fn is_bad_gzip(error: &Error, path: &str) -> bool {
     matches!(error.kind(), ErrorKind::BadGzip(_)) && error.path() == Some(path)

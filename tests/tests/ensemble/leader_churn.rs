@@ -11,9 +11,10 @@ use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe::{Held as _, LatchRecipe, LockRecipe, SelectorRecipe, node_count};
 use tokio::task::JoinSet;
 use zk_client::Client;
-use zk_recipes::{
-    InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
-    InterProcessSemaphoreMutex, InterProcessSemaphoreV2, ReadLock,
+use zk_recipes::InterProcessMutex;
+use zk_recipes::locks::{
+    InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreMutex,
+    InterProcessSemaphoreV2, ReadLock,
 };
 
 use crate::support::start_ensemble;

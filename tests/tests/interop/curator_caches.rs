@@ -4,7 +4,7 @@
 use testkit::curator::Recipe;
 use testkit::wait::with_timeout;
 use tests::cache_checker::{ChangeReplayer, server_nodes, snapshot_nodes};
-use zk_recipes::CuratorCache;
+use zk_recipes::cache::CuratorCache;
 
 use crate::support::{hold, with_both_clients};
 

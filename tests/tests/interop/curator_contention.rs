@@ -22,10 +22,12 @@ use tests::recipe_fixture::{LONG_SESSION, connect};
 use tests::server::TestServer;
 use tokio::task::JoinHandle;
 use zk_client::Client;
-use zk_recipes::{
-    Contenders, Error, Guard, InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
-    InterProcessSemaphoreMutex, InterProcessSemaphoreV2, Revoker,
+use zk_recipes::inspect::Contenders;
+use zk_recipes::locks::{
+    InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreMutex,
+    InterProcessSemaphoreV2, Revoker,
 };
+use zk_recipes::{Error, Guard, InterProcessMutex};
 
 use crate::support::{client, hold, on_both_servers, until};
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use testkit::java;
 use tests::server::{Connect as _, TestServer};
-use zk_recipes::{ServiceDiscovery, ServiceInstance};
+use zk_recipes::discovery::{ServiceDiscovery, ServiceInstance};
 
 use crate::support::stdout_of;
 

@@ -9,7 +9,8 @@ use testkit::wait::{WAIT_TIMEOUT, blocking, with_timeout};
 use tests::recipe::unless_timed_out;
 use tokio::task::JoinSet;
 use zk_client::OpCode;
-use zk_recipes::{DistributedDoubleBarrier, GroupMember};
+use zk_recipes::DistributedDoubleBarrier;
+use zk_recipes::nodes::GroupMember;
 
 use crate::support::{
     assert_times_out, client, hold, on_both_servers, until, wait_children, with_both_clients,

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use testkit::curator::Recipe;
 use testkit::wait::{WAIT_TIMEOUT, eventually, wait_stable, with_timeout};
-use zk_recipes::{DistributedBarrier, Group, PersistentNode, PersistentTtlNode};
+use zk_recipes::DistributedBarrier;
+use zk_recipes::nodes::{Group, PersistentNode, PersistentTtlNode};
 
 use crate::support::{
     assert_times_out, client, hold, kill_curator_session, on_both_servers, until, with_both_clients,

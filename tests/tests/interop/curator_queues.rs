@@ -12,9 +12,10 @@ use tests::recipe_fixture::LONG_SESSION;
 use tests::server::Connect as _;
 use tokio::sync::mpsc;
 use zk_client::Client;
-use zk_recipes::{
-    Delivery, DistributedDelayQueue, DistributedIdQueue, DistributedPriorityQueue,
-    DistributedQueue, QueueConsumer, SimpleDistributedQueue,
+use zk_recipes::DistributedQueue;
+use zk_recipes::queues::{
+    Delivery, DistributedDelayQueue, DistributedIdQueue, DistributedPriorityQueue, QueueConsumer,
+    SimpleDistributedQueue,
 };
 
 use crate::support::{client, on_both_servers, until, with_both_clients};

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use testkit::curator::Recipe;
 use testkit::wait::{WAIT_TIMEOUT, with_timeout};
-use zk_recipes::{
-    ElectionError, ErrorKind, InterProcessReadWriteLock, InterProcessSemaphoreV2, LeaderLatch,
-    LeaderObserver, LeaderSelector, SharedCount,
-};
+use zk_recipes::error::{ElectionError, ErrorKind};
+use zk_recipes::leader::LeaderObserver;
+use zk_recipes::locks::{InterProcessReadWriteLock, InterProcessSemaphoreV2};
+use zk_recipes::shared::SharedCount;
+use zk_recipes::{LeaderLatch, LeaderSelector};
 
 use crate::support::{assert_times_out, client, hold, on_both_servers, until, with_both_clients};
 

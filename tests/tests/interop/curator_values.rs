@@ -2,10 +2,10 @@
 //! ZooKeeper 3.8.0.
 
 use testkit::wait::with_timeout;
-use zk_recipes::{
-    CuratorCache, DistributedAtomicInteger, DistributedAtomicLong, DistributedAtomicValue,
-    InterProcessMutex, SharedValue,
-};
+use zk_recipes::InterProcessMutex;
+use zk_recipes::atomic::{DistributedAtomicInteger, DistributedAtomicLong, DistributedAtomicValue};
+use zk_recipes::cache::CuratorCache;
+use zk_recipes::shared::SharedValue;
 
 use crate::support::{client, on_both_servers, with_both_clients};
 

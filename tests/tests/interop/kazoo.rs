@@ -15,10 +15,9 @@ use tests::recipe_fixture::{LONG_SESSION, connect};
 use tests::server::TestServer;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout};
-use zk_recipes::{
-    DistributedAtomicInteger, DistributedBarrier, DistributedDoubleBarrier, ErrorKind,
-    InterProcessMutex,
-};
+use zk_recipes::atomic::DistributedAtomicInteger;
+use zk_recipes::error::ErrorKind;
+use zk_recipes::{DistributedBarrier, DistributedDoubleBarrier, InterProcessMutex};
 
 use crate::support::{assert_times_out, stdout_of, wait_children};
 

@@ -10,9 +10,10 @@ use testkit::cancel::drop_after;
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::RecipeFixture;
 use zk_client::{Client, OpCode, Perms};
-use zk_recipes::{
-    CuratorCache, DistributedAtomicLong, DistributedQueue, InterProcessMutex, KeyedMutex,
-};
+use zk_recipes::atomic::DistributedAtomicLong;
+use zk_recipes::cache::CuratorCache;
+use zk_recipes::locks::KeyedMutex;
+use zk_recipes::{DistributedQueue, InterProcessMutex};
 
 use crate::support::{TICK, anyone, create, ok, setup_proxied, simulate, wait_for};
 

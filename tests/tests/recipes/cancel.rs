@@ -9,10 +9,9 @@ use std::time::Duration;
 
 use testkit::cancel::{DropPoint, drop_after, drop_at};
 use testkit::wait::{WAIT_TIMEOUT, wait_stable, with_timeout};
-use zk_recipes::{
-    DistributedBarrier, DistributedDoubleBarrier, Group, GroupMember, LeaderLatch, LeaderObserver,
-    LeaderSelector, PersistentNode, PersistentTtlNode,
-};
+use zk_recipes::leader::LeaderObserver;
+use zk_recipes::nodes::{Group, GroupMember, PersistentNode, PersistentTtlNode};
+use zk_recipes::{DistributedBarrier, DistributedDoubleBarrier, LeaderLatch, LeaderSelector};
 
 use crate::support::{assert_times_out, ok, setup, setup_pair, wait_data, wait_for, wait_watches};
 
@@ -45,7 +44,7 @@ async fn cancel_at<F: Future>(call: F, point: DropPoint) -> bool {
 /// come from dropping the latch.
 async fn cancel_close(latch: LeaderLatch, point: DropPoint) -> (bool, Option<LeaderLatch>) {
     let cancelled = cancel_at(latch.close(), point).await;
-    let was_polled = latch.state() == zk_recipes::LeaderState::Closed;
+    let was_polled = latch.state() == zk_recipes::leader::LeaderState::Closed;
     (cancelled, was_polled.then_some(latch))
 }
 

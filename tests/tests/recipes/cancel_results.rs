@@ -11,10 +11,10 @@ use tests::queue_workload::item_text;
 use tests::recipe_fixture::stable_request_count;
 use tokio::time::timeout;
 use zk_client::{Client, ErrorCode, OpCode, Perms};
-use zk_recipes::QueueError::TakeOutcomeUnknown;
-use zk_recipes::{
-    DistributedIdQueue, DistributedQueue, SimpleDistributedQueue, TransactionCoordinator,
-};
+use zk_recipes::DistributedQueue;
+use zk_recipes::error::QueueError::TakeOutcomeUnknown;
+use zk_recipes::queues::{DistributedIdQueue, SimpleDistributedQueue};
+use zk_recipes::two_phase_commit::TransactionCoordinator;
 
 use crate::queues::basics::{drain, next_delivery, queue_at};
 use crate::support::{

@@ -5,10 +5,8 @@
 
 use zk_client::{Client, CreateMode, OpCode};
 use zk_proto::ZPathBuf;
-use zk_recipes::{
-    Error, InterProcessMutex, InterProcessReadWriteLock, InterProcessSemaphoreV2, LeaderLatch,
-    LeaderSelector,
-};
+use zk_recipes::locks::{InterProcessReadWriteLock, InterProcessSemaphoreV2};
+use zk_recipes::{Error, InterProcessMutex, LeaderLatch, LeaderSelector};
 
 use crate::support::{
     assert_kind, assert_message, fails, ok, setup, setup_pair, setup_proxied_pair,

@@ -8,11 +8,14 @@ use testkit::proxy::{Direction, Proxy, RequestFate};
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::{LONG_SESSION, stable_request_count, synced_stat};
 use zk_client::{Client, CreateMode, OpCode, Perms, ZPath};
-use zk_recipes::{
-    Configuration, CyclicBarrier, Delivery, DistributedAtomicLong, DistributedBarrier,
-    DistributedDoubleBarrier, PersistentNode, SharedCount, SharedValue, TransactionCoordinator,
-    TransactionParticipant,
-};
+use zk_recipes::atomic::DistributedAtomicLong;
+use zk_recipes::barriers::CyclicBarrier;
+use zk_recipes::config::Configuration;
+use zk_recipes::nodes::PersistentNode;
+use zk_recipes::queues::Delivery;
+use zk_recipes::shared::{SharedCount, SharedValue};
+use zk_recipes::two_phase_commit::{TransactionCoordinator, TransactionParticipant};
+use zk_recipes::{DistributedBarrier, DistributedDoubleBarrier};
 
 use crate::queues::basics::{drain, next_delivery, queue_at, wait_remaining};
 use crate::support::{

@@ -11,9 +11,9 @@ use testkit::proxy::Direction;
 use tests::server::TestServer;
 use tokio::time::{Instant, sleep, timeout};
 use zk_client::{Acl, Client, Outcome, Perms};
-use zk_recipes::{
-    CuratorCache, DistributedQueue, InterProcessMutex, LeaderLatch, LeaderSelector, PersistentNode,
-};
+use zk_recipes::cache::CuratorCache;
+use zk_recipes::nodes::PersistentNode;
+use zk_recipes::{DistributedQueue, InterProcessMutex, LeaderLatch, LeaderSelector};
 
 use crate::support::{
     TICK, anyone, child_names, create, next_err, next_ok, ok, simulate, start_node,

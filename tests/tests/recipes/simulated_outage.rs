@@ -17,7 +17,32 @@ use tests::server::{Connect as _, TestServer};
 use tokio::time::{Instant, sleep, timeout};
 use zk_client::retry::{Retry, RetryForever, RetryOneTime};
 use zk_client::{Acl, Client, Outcome};
-use zk_recipes::*;
+use zk_recipes::atomic::{CachedAtomicLong, DistributedAtomicLong, DistributedAtomicValue};
+use zk_recipes::barriers::CyclicBarrier;
+use zk_recipes::cache::{CuratorCache, PersistentWatcher};
+use zk_recipes::config::{Configuration, TypedNode};
+use zk_recipes::discovery::{ServiceDiscovery, ServiceInstance};
+use zk_recipes::guard::{LockState, LossReason, StopWhen};
+use zk_recipes::inspect::{Contenders, RecipeKind};
+use zk_recipes::leader::{LeaderObserver, LeaderSelectorHandle, LeaderTerm};
+use zk_recipes::locks::{
+    InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreMutex,
+    InterProcessSemaphoreV2, KeyedMutex, LockMember, PendingAcquire, Revoker, reentrant,
+};
+use zk_recipes::nodes::{Group, GroupMember, PersistentNode, PersistentTtlNode};
+use zk_recipes::queues::{
+    Delivery, DistributedDelayQueue, DistributedIdQueue, QueueConsumer, QueueSharder,
+    SimpleDistributedQueue,
+};
+use zk_recipes::shared::{SharedCount, SharedValue};
+use zk_recipes::two_phase_commit::{
+    DecidedTransaction, Transaction, TransactionCoordinator, TransactionParticipant,
+    TransactionTask, VoteRequest,
+};
+use zk_recipes::{
+    DistributedBarrier, DistributedDoubleBarrier, DistributedQueue, Error, Guard,
+    InterProcessMutex, LeaderLatch, LeaderSelector,
+};
 
 use crate::queues::basics::queue_at;
 use crate::support::{assert_unreachable, start_outage};
@@ -200,7 +225,7 @@ macro_rules! infallible {
         }
     )*};
 }
-infallible!((), LossReason, HoldState);
+infallible!((), LossReason, LockState);
 
 impl<T> Report for Option<T> {
     fn report(self) -> Result<(), Error> {
@@ -402,7 +427,7 @@ fn table() -> Vec<Case> {
         }
         "locks/scope": handle c, r = Calls(c.clone()) => r { reentrant() => Waits, }
         "inspect/contenders": handle c, r = Calls(c.clone()) => r { detect() => Read, read() => Read, }
-        "revocation": handle c, r = Calls(c.clone()) => r { attempt_revoke() => Write, }
+        "locks/revocation": handle c, r = Calls(c.clone()) => r { attempt_revoke() => Write, }
         "guard/work": held c, r = InterProcessMutex::new(c, PATH)?.acquire().await? => r {
             run(endless()) => Returns, run_until(StopWhen::Lost, endless()) => Returns,
         }
@@ -458,33 +483,33 @@ fn table() -> Vec<Case> {
             wait() => Returns, wait_timeout(SECOND) => TimedWrite, leave() => Shutdown,
         }
 
-        "values/atomic_number": handle c, r = DistributedAtomicLong::new(c, PATH)? => r {
+        "atomic/number": handle c, r = DistributedAtomicLong::new(c, PATH)? => r {
             get() => Read, add(2) => Read, increment() => Read, decrement() => Read,
             try_update(|n| Some(n + 1)) => Read, compare_and_set(0, 1) => Read,
             initialize(1) => Write, set(1) => Write,
         }
-        "values/atomic_value": handle c, r = DistributedAtomicValue::new(c, PATH)? => r {
+        "atomic/value": handle c, r = DistributedAtomicValue::new(c, PATH)? => r {
             get() => Read, try_update(|_| Some("x")) => Read, compare_and_set("x", "y") => Read,
             initialize("x") => Write, set("x") => Write, delete() => Read,
         }
-        "values/cached_atomic": handle c, r = CachedAtomicLong::new(&DistributedAtomicLong::new(c, PATH)?, NonZeroU32::MIN) => r {
+        "atomic/cached": handle c, r = CachedAtomicLong::new(&DistributedAtomicLong::new(c, PATH)?, NonZeroU32::MIN) => r {
             next() => Read,
         }
-        "values/shared_count": handle c, r = SharedCount::new(c, PATH, 1)? => r { get() => Read, set(2) => Write, }
-        "values/shared_count": held c, (r, read) = {
+        "shared/count": handle c, r = SharedCount::new(c, PATH, 1)? => r { get() => Read, set(2) => Write, }
+        "shared/count": held c, (r, read) = {
             let count = SharedCount::new(c, PATH, 1)?;
             (count.clone(), count.get().await?)
         } => r { try_set(read, 2) => Read, }
-        "values/shared_value": handle c, r = SharedValue::new(c, PATH, "x")? => r { get() => Read, set("y") => Write, }
-        "values/shared_value": held c, (r, read) = {
+        "shared/value": handle c, r = SharedValue::new(c, PATH, "x")? => r { get() => Read, set("y") => Write, }
+        "shared/value": held c, (r, read) = {
             let value = SharedValue::new(c, PATH, "x")?;
             (value.clone(), value.get().await?)
         } => r { try_set(&read, "y") => Read, }
-        "typed/node": handle c, r = Node::<u32>::new(c, PATH)? => r {
+        "config/typed_node": handle c, r = TypedNode::<u32>::new(c, PATH)? => r {
             get() => Read, set(&1) => Write, initialize(&1) => Write, update(|n| *n += 1) => Read,
             try_update(|_| Some(1)) => Read, delete() => Read,
         }
-        "typed/configuration": handle c, r = Configuration::<Settings>::start(c, PATH)? => r {
+        "config/configuration": handle c, r = Configuration::<Settings>::start(c, PATH)? => r {
             fetch_latest() => Read, update(|_| ()) => Write, initialize(&Settings::new()) => Write,
         }
 
@@ -514,10 +539,10 @@ fn table() -> Vec<Case> {
             next() => Waits, close() => Shutdown,
         }
 
-        "nodes/curator_cache": handle c, r = CuratorCache::start(c, PATH)? => r { sync() => Read, close() => Shutdown, }
-        "nodes/curator_cache": cold c, r = CuratorCache::start(c, PATH)? => r { wait_live() => Waits, }
-        "nodes/persistent_watcher": handle c, r = Calls(c.clone()) => r { start() => Read, }
-        "nodes/persistent_watcher": held c, mut r = Drain(PersistentWatcher::start(c, PATH).await?) => r { next() => Waits, }
+        "cache/curator_cache": handle c, r = CuratorCache::start(c, PATH)? => r { sync() => Read, close() => Shutdown, }
+        "cache/curator_cache": cold c, r = CuratorCache::start(c, PATH)? => r { wait_live() => Waits, }
+        "cache/persistent_watcher": handle c, r = Calls(c.clone()) => r { start() => Read, }
+        "cache/persistent_watcher": held c, mut r = Drain(PersistentWatcher::start(c, PATH).await?) => r { next() => Waits, }
         "nodes/persistent_node": handle c, r = PersistentNode::start(c, PATH, "")? => r { set_data("x") => Detached, }
         "nodes/persistent_node": cold c, r = PersistentNode::start(c, PATH, "")? => r { wait_created() => Waits, close() => Shutdown, }
         "nodes/persistent_node": held c, r = PersistentNode::start(c, PATH, "")? => r { close() => Shutdown, }
@@ -547,22 +572,22 @@ fn table() -> Vec<Case> {
             instance() => Read, instances() => Read,
         }
 
-        "transactions/coordinator": handle c, r = TransactionCoordinator::new(c, PATH)? => r { resume("1") => Read, unfinished() => Read, }
-        "transactions/coordinator": held c, r = TransactionCoordinator::new(c, PATH)?.begin("1").participant("a", "") => r { start() => Write, }
-        "transactions/coordinator": held c, (r, _vote, _participant) = transaction(c).await? => r {
+        "two_phase_commit/coordinator": handle c, r = TransactionCoordinator::new(c, PATH)? => r { resume("1") => Read, unfinished() => Read, }
+        "two_phase_commit/coordinator": held c, r = TransactionCoordinator::new(c, PATH)?.begin("1").participant("a", "") => r { start() => Write, }
+        "two_phase_commit/coordinator": held c, (r, _vote, _participant) = transaction(c).await? => r {
             decision() => Waits, wait_applied() => Waits, finish() => Write,
         }
-        "transactions/participant": held c, (_transaction, r, _participant) = transaction(c).await? => r { yes() => Write, no("sold out") => Write, }
-        "transactions/participant": held c, r = decided(c).await? => r { mark_applied() => Write, }
+        "two_phase_commit/participant": held c, (_transaction, r, _participant) = transaction(c).await? => r { yes() => Write, no("sold out") => Write, }
+        "two_phase_commit/participant": held c, r = decided(c).await? => r { mark_applied() => Write, }
 
-        "kit/stream": handle c, mut r = Drain(TransactionParticipant::start(c, PATH, "a")?) => r { next() => Waits, }
-        "kit/stream": handle c, mut r = Drain(SharedCount::new(c, PATH, 1)?.changes()) => r { next() => Waits, }
-        "kit/stream": handle c, mut r = Drain(Node::<u32>::new(c, PATH)?.changes()) => r { next() => Waits, }
-        "kit/stream": handle c, mut r = Drain(Configuration::<Settings>::start(c, PATH)?.changes()) => r { next() => Waits, }
-        "kit/stream": handle c, mut r = Drain(CuratorCache::start(c, PATH)?.changes()) => r { next() => Waits, }
-        "kit/stream": handle c, mut r = Drain(Group::new(c, PATH)?.changes()) => r { next() => Waits, }
-        "kit/stream": handle c, mut r = Drain(LeaderObserver::new(c, PATH)?.changes()) => r { next() => Waits, }
-        "kit/stream": handle c, mut r = Drain(ServiceDiscovery::new(c, PATH)?.cache("web")?.changes()) => r { next() => Waits, }
+        "stream": handle c, mut r = Drain(TransactionParticipant::start(c, PATH, "a")?) => r { next() => Waits, }
+        "stream": handle c, mut r = Drain(SharedCount::new(c, PATH, 1)?.changes()) => r { next() => Waits, }
+        "stream": handle c, mut r = Drain(TypedNode::<u32>::new(c, PATH)?.changes()) => r { next() => Waits, }
+        "stream": handle c, mut r = Drain(Configuration::<Settings>::start(c, PATH)?.changes()) => r { next() => Waits, }
+        "stream": handle c, mut r = Drain(CuratorCache::start(c, PATH)?.changes()) => r { next() => Waits, }
+        "stream": handle c, mut r = Drain(Group::new(c, PATH)?.changes()) => r { next() => Waits, }
+        "stream": handle c, mut r = Drain(LeaderObserver::new(c, PATH)?.changes()) => r { next() => Waits, }
+        "stream": handle c, mut r = Drain(ServiceDiscovery::new(c, PATH)?.cache("web")?.changes()) => r { next() => Waits, }
     }
 }
 

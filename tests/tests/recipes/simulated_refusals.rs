@@ -18,14 +18,21 @@ use tower::balance::p2c::Balance;
 use tower::load::Constant;
 use tower::{ServiceExt as _, service_fn};
 use zk_client::{BackgroundError, Client, ErrorCode, EventKind, OpCode, Perms};
-use zk_recipes::{
-    Configuration, CuratorCache, DistributedDelayQueue, DistributedIdQueue,
-    DistributedPriorityQueue, DistributedQueue, Error, Group, GroupMember, InterProcessMutex,
-    InterProcessSemaphoreV2, LeaderLatch, LeaderObserver, LeaderSelector, Node, PersistentNode,
-    PersistentTtlNode, PersistentWatcher, QueueSharder, Revoker, ServiceDiscovery, ServiceInstance,
-    ServiceType, SharedCount, SharedValue, SimpleDistributedQueue, TransactionCoordinator,
-    TransactionParticipant, TransactionTask,
+use zk_recipes::cache::{CuratorCache, PersistentWatcher};
+use zk_recipes::config::{Configuration, TypedNode};
+use zk_recipes::discovery::{ServiceDiscovery, ServiceInstance, ServiceType};
+use zk_recipes::leader::LeaderObserver;
+use zk_recipes::locks::{InterProcessSemaphoreV2, Revoker};
+use zk_recipes::nodes::{Group, GroupMember, PersistentNode, PersistentTtlNode};
+use zk_recipes::queues::{
+    DistributedDelayQueue, DistributedIdQueue, DistributedPriorityQueue, QueueSharder,
+    SimpleDistributedQueue,
 };
+use zk_recipes::shared::{SharedCount, SharedValue};
+use zk_recipes::two_phase_commit::{
+    TransactionCoordinator, TransactionParticipant, TransactionTask,
+};
+use zk_recipes::{DistributedQueue, Error, InterProcessMutex, LeaderLatch, LeaderSelector};
 
 use crate::support::{TICK, anyone, child_names, create, simulate, unreadable};
 
@@ -252,7 +259,7 @@ async fn long_lived_recipes_outlast_refused_requests() {
             t.once(t.find(&mut changes, |count| count == 7)).await;
         }
         "typed node", [EVERYTHING, READS], |t| {
-            let mut changes = Node::<u8>::new(&t.client, "/a").unwrap().changes();
+            let mut changes = TypedNode::<u8>::new(&t.client, "/a").unwrap().changes();
             t.twice(async |n| {
                 t.set(n).await;
                 t.find(&mut changes, |value| value == n.parse().ok()).await;

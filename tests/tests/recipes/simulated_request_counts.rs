@@ -10,11 +10,12 @@ use tests::server::{Connect as _, TestServer};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use zk_client::{Client, OpCode};
-use zk_recipes::{
-    CyclicBarrier, DistributedBarrier, DistributedDoubleBarrier, Error, Guard, InterProcessMutex,
-    InterProcessReadWriteLock, InterProcessSemaphoreV2, LossReason, PersistentNode,
-    PersistentTtlNode, SimpleDistributedQueue,
-};
+use zk_recipes::barriers::CyclicBarrier;
+use zk_recipes::guard::LossReason;
+use zk_recipes::locks::{InterProcessReadWriteLock, InterProcessSemaphoreV2};
+use zk_recipes::nodes::{PersistentNode, PersistentTtlNode};
+use zk_recipes::queues::SimpleDistributedQueue;
+use zk_recipes::{DistributedBarrier, DistributedDoubleBarrier, Error, Guard, InterProcessMutex};
 
 use crate::support::{TICK, simulate};
 

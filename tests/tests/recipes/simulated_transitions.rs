@@ -7,10 +7,13 @@ use futures_util::{Stream, StreamExt as _};
 use tests::recipe_fixture::LONG_SESSION;
 use tokio::time::{sleep, timeout};
 use zk_client::Client;
-use zk_recipes::{
-    CacheChange, CuratorCache, DistributedBarrier, Group, LeaderLatch, LeaderObserver, LeaderState,
-    Node, ServiceDiscovery, SharedCount, SharedValue,
-};
+use zk_recipes::cache::{CacheChange, CuratorCache};
+use zk_recipes::config::TypedNode;
+use zk_recipes::discovery::ServiceDiscovery;
+use zk_recipes::leader::{LeaderObserver, LeaderState};
+use zk_recipes::nodes::Group;
+use zk_recipes::shared::{SharedCount, SharedValue};
+use zk_recipes::{DistributedBarrier, LeaderLatch};
 
 use crate::support::{TICK, create, next_ok, ok, simulate, start_node, start_outage};
 
@@ -96,7 +99,7 @@ async fn node_streams_report_short_lived_and_replaced_nodes() {
     let mut group = Group::new(&client, "/top").unwrap().changes();
     let discovery = ServiceDiscovery::new(&client, "/").unwrap();
     let mut service = discovery.cache("top").unwrap().changes();
-    let node = Node::<serde_json::Value>::new(&client, "/top/a").unwrap();
+    let node = TypedNode::<serde_json::Value>::new(&client, "/top/a").unwrap();
     let mut node = node.changes();
     while next_ok(cache.next()).await != CacheChange::Live {}
     next_ok(group.next()).await;

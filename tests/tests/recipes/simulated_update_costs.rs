@@ -7,8 +7,11 @@ use tests::recipe_fixture::{LONG_SESSION, stable_request_count};
 use tests::server::{Connect as _, TestServer};
 use tokio::task::JoinSet;
 use zk_proto::OpCode;
-use zk_recipes::{
-    Configuration, DistributedAtomicLong, DistributedBarrier, Node, SharedCount, SharedValue,
+use zk_recipes::DistributedBarrier;
+use zk_recipes::atomic::DistributedAtomicLong;
+use zk_recipes::config::{Configuration, TypedNode};
+use zk_recipes::shared::{SharedCount, SharedValue};
+use zk_recipes::two_phase_commit::{
     TransactionCoordinator, TransactionParticipant, TransactionTask,
 };
 
@@ -25,7 +28,7 @@ async fn value_streams_send_one_request_per_change() {
     let writer = server.client(LONG_SESSION).await;
     let mut counts = SharedCount::new(&client, "/count", 0).unwrap().changes();
     let mut values = SharedValue::new(&client, "/value", "").unwrap().changes();
-    let mut nodes = Node::<i32>::new(&client, "/node").unwrap().changes();
+    let mut nodes = TypedNode::<i32>::new(&client, "/node").unwrap().changes();
     let before = stable_request_count(&client, &proxy).await;
     for round in 0..5_i32 {
         let (bytes, text) = (round.to_be_bytes(), round.to_string());

@@ -9,7 +9,8 @@ use testkit::wait::{WAIT_TIMEOUT, eventually};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat, wait_state};
 use tests::server::{Connect as _, TestServer};
 use zk_client::{Acl, Client, Id, IntoData, OpCode, Outcome, Perms};
-use zk_recipes::{Error, PersistentNode};
+use zk_recipes::Error;
+use zk_recipes::nodes::PersistentNode;
 
 /// The `tickTime` of most simulated servers.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
@@ -118,7 +119,7 @@ pub(crate) fn assert_times_out<T>(
 macro_rules! assert_kind {
     ($error:expr, $($pattern:tt)+) => {{
         let error = &$error;
-        assert!(matches!(error.kind(), zk_recipes::ErrorKind::$($pattern)+), "{error}");
+        assert!(matches!(error.kind(), zk_recipes::error::ErrorKind::$($pattern)+), "{error}");
     }};
 }
 pub(crate) use assert_kind;

@@ -1,4 +1,4 @@
-//! Tests for the typed recipes, `Node` and `Configuration`. A `Configuration` spans several nodes
+//! Tests for the typed recipes, `TypedNode` and `Configuration`. A `Configuration` spans several nodes
 //! and must update them atomically.
 
 use std::collections::BTreeMap;
@@ -12,8 +12,9 @@ use testkit::wait::with_timeout;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat};
 use tokio::task::JoinSet;
 use zk_client::{Acl, Client, CreateMode, ErrorCode, OpCode, Outcome, Perms, digest_id};
-use zk_recipes::ConfigurationError::{Deleted, Rejected};
-use zk_recipes::{Configuration, ConfigurationChanges, Error, Node};
+use zk_recipes::Error;
+use zk_recipes::config::{Configuration, ConfigurationChanges, TypedNode};
+use zk_recipes::error::ConfigurationError::{Deleted, Rejected};
 
 use crate::support::{
     assert_kind, assert_message, create, fails, ok, setup, setup_pair, setup_proxied,
@@ -56,7 +57,7 @@ async fn curator_606_concurrent_updates_are_never_applied_twice() {
     let mut tasks = JoinSet::new();
     for _ in 0..CLIENTS {
         let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-        let node = Node::<Range>::new(&client, &fixture.path).unwrap();
+        let node = TypedNode::<Range>::new(&client, &fixture.path).unwrap();
         tasks.spawn(async move {
             let mut seen = Vec::new();
             for round in 0..UPDATES {
@@ -81,7 +82,7 @@ async fn curator_606_concurrent_updates_are_never_applied_twice() {
     assert!(seen.is_sorted_by(|a, b| a < b), "{seen:?}");
     let client = fixture.client().await;
     let total = synced_stat(&client, &fixture.path).await.unwrap().version + 1;
-    let stored = Node::<Range>::new(&client, &fixture.path).unwrap();
+    let stored = TypedNode::<Range>::new(&client, &fixture.path).unwrap();
     assert_eq!(ok(stored.get()).await.unwrap().from, i64::from(total));
     assert!(seen.len() >= 3 * 16 && i64::from(total) <= CLIENTS * UPDATES);
 }
@@ -92,7 +93,7 @@ async fn node_creates_no_child_and_resends_a_lost_update() {
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let create = client.create(&fixture.path, "1");
     ok(create.mode(CreateMode::Ephemeral).into_future()).await;
-    let node = Node::<u32>::new(&client, &fixture.path).unwrap();
+    let node = TypedNode::<u32>::new(&client, &fixture.path).unwrap();
     proxy.disconnect_at_request(OpCode::MULTI, 1, RequestFate::Withheld);
     assert_eq!(ok(node.update(|count| *count += 1)).await, Some(2));
     client.delete(&fixture.path).await.unwrap();
@@ -104,12 +105,12 @@ async fn node_creates_no_child_and_resends_a_lost_update() {
 async fn curator_609_delete_succeeds_regardless_of_node_data() {
     let (fixture, client, proxy) = setup_proxied("typed-delete").await;
     let path = format!("{}/value", fixture.path);
-    let node = Node::<Range>::new(&client, &path).unwrap();
+    let node = TypedNode::<Range>::new(&client, &path).unwrap();
     assert!(!node.delete().await.unwrap());
     assert!(node.initialize(&range(1, 2)).await.unwrap());
     assert!(!node.initialize(&range(3, 4)).await.unwrap());
     let other = fixture.client().await;
-    let other_node = Node::<Range>::new(&other, &path).unwrap();
+    let other_node = TypedNode::<Range>::new(&other, &path).unwrap();
     let widen = |range: &mut Range| range.to += 1;
     assert_eq!(ok(other_node.update(widen)).await, Some(range(1, 3)));
     other.set_data(&path, "no range").await.unwrap();
@@ -139,8 +140,8 @@ async fn curator_609_delete_succeeds_regardless_of_node_data() {
 #[tokio::test]
 async fn fs_r16_node_subscriber_sees_writes_made_during_outage() {
     let (fixture, client, proxy, other) = setup_proxied_pair("typed-node-changes").await;
-    let node = Node::<Range>::new(&client, &fixture.path).unwrap();
-    let other_node = Node::<Range>::new(&other, &fixture.path).unwrap();
+    let node = TypedNode::<Range>::new(&client, &fixture.path).unwrap();
+    let other_node = TypedNode::<Range>::new(&other, &fixture.path).unwrap();
     let mut changes = node.changes();
     let mut next = async || with_timeout(changes.next()).await.unwrap();
     assert_eq!(next().await.unwrap(), None);
@@ -197,7 +198,7 @@ async fn curator_675_invalid_key_is_reported_and_last_good_value_is_kept() {
     assert_invalid(&fails(config.fetch_latest()).await, &to);
     assert_invalid(&fails(config.update(|range| range.to = 7)).await, &to);
 
-    let to_node = Node::<i64>::new(&other, &to).unwrap();
+    let to_node = TypedNode::<i64>::new(&other, &to).unwrap();
     ok(to_node.set(&9)).await;
     assert_eq!(*next_value(&mut changes).await.unwrap(), range(1, 9));
     assert!(config.last_error().is_none() && config.state().is_live());
@@ -326,7 +327,7 @@ async fn fs_r17_configuration_survives_session_expiry() {
     let mut changes = config.changes();
     wait_for_value(&mut changes, &range(1, 2)).await;
     fixture.kill_session(&client).await;
-    let to = Node::<i64>::new(&other, format!("{}/to", fixture.path)).unwrap();
+    let to = TypedNode::<i64>::new(&other, format!("{}/to", fixture.path)).unwrap();
     ok(to.set(&3)).await;
     wait_for_value(&mut changes, &range(1, 3)).await;
     let now = ok(config.update(|range| range.from = 0)).await;
@@ -437,7 +438,7 @@ struct Settings {
 #[tokio::test]
 async fn value_that_does_not_round_trip_is_not_written() {
     let (fixture, client) = setup("typed-unreadable").await;
-    let node = Node::<f64>::new(&client, format!("{}/node", fixture.path)).unwrap();
+    let node = TypedNode::<f64>::new(&client, format!("{}/node", fixture.path)).unwrap();
     let keys = format!("{}/all", fixture.path);
     let config = Configuration::<Settings>::start(&client, &keys).unwrap();
     let settings = |seconds| Settings {

@@ -14,11 +14,13 @@ use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, connect};
 use tests::server::{Kind, TestServer};
 use tokio::task::JoinSet;
 use zk_client::{Client, OpCode, Outcome};
-use zk_recipes::ValueError::{InvalidCounter, OutOfRange, VersionWrapped};
-use zk_recipes::{
+use zk_recipes::atomic::{
     CachedAtomicInteger, CachedAtomicLong, DistributedAtomicInteger, DistributedAtomicLong,
-    DistributedAtomicValue, Error, InterProcessMutex, SharedCount, SharedValue,
+    DistributedAtomicValue,
 };
+use zk_recipes::error::ValueError::{InvalidCounter, OutOfRange, VersionWrapped};
+use zk_recipes::shared::{SharedCount, SharedValue};
+use zk_recipes::{Error, InterProcessMutex};
 
 use crate::support::{
     FATES, assert_kind, fails, next_ok, ok, setup, setup_proxied, setup_proxied_pair,
@@ -342,7 +344,7 @@ async fn values_and_participants_round_trip_through_serde() {
     let explanation = mutex.explain().await.unwrap();
     assert_eq!(round_trip(&explanation), explanation);
 
-    let cache = zk_recipes::CuratorCache::start(&client, shared.path()).unwrap();
+    let cache = zk_recipes::cache::CuratorCache::start(&client, shared.path()).unwrap();
     cache.wait_live().await.unwrap();
     let node = serde_json::to_value(cache.get(shared.path().as_str()).unwrap()).unwrap();
     assert_eq!(node["path"], shared.path().as_str());

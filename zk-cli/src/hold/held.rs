@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use zk_client::{Client, QuorumHeartbeat, SessionId, StateChanges};
-use zk_recipes::{Guard, HoldState, HoldStateChanges, LossReason};
+use zk_recipes::Guard;
+use zk_recipes::guard::{LockState, LockStateChanges, LossReason};
 
 /// How long to wait for a lock or lease to be released.
 ///
@@ -22,7 +23,7 @@ pub(crate) trait Held {
     }
     /// Returns how long the resource is guaranteed to stay held if the servers stop responding.
     fn safe_for(&self) -> Duration;
-    fn state(&self) -> HoldState;
+    fn state(&self) -> LockState;
     /// Waits for the next state change. Cancel safe.
     async fn changed(&mut self);
     async fn release(self);
@@ -32,7 +33,7 @@ pub(crate) trait Held {
 pub(crate) struct GuardHold {
     paths: Vec<String>,
     guard: Guard,
-    changes: HoldStateChanges,
+    changes: LockStateChanges,
 }
 
 impl GuardHold {
@@ -71,7 +72,7 @@ impl Held for GuardHold {
         self.guard.client().safe_for()
     }
 
-    fn state(&self) -> HoldState {
+    fn state(&self) -> LockState {
         self.guard.state()
     }
 
@@ -130,14 +131,14 @@ impl Held for SessionHold {
         self.client.safe_for()
     }
 
-    fn state(&self) -> HoldState {
+    fn state(&self) -> LockState {
         let state = self.client.state();
         match state.session_id() {
             Some(current) if current == self.session_id => match state.is_connected() {
-                true => HoldState::Held,
-                false => HoldState::Suspended,
+                true => LockState::Held,
+                false => LockState::Suspended,
             },
-            _ => HoldState::Lost(LossReason::SessionEnded),
+            _ => LockState::Lost(LossReason::SessionEnded),
         }
     }
 

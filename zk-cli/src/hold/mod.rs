@@ -50,7 +50,8 @@ use std::time::Duration;
 use clap::Args;
 use tokio::sync::watch;
 use zk_client::Client;
-use zk_recipes::{Guard, HoldState, LossReason};
+use zk_recipes::Guard;
+use zk_recipes::guard::{LockState, LossReason};
 
 use crate::failure::{EXIT_LOST, EXIT_NOT_ACQUIRED, Failure};
 use crate::output::{Output, View, view};
@@ -437,7 +438,7 @@ async fn supervise(
         return Ok(HoldOutcome::Completed(status));
     }
     let reason = match held.state() {
-        HoldState::Lost(reason) => Some(reason),
+        LockState::Lost(reason) => Some(reason),
         _ => None,
     };
     Ok(HoldOutcome::Lost {

@@ -6,7 +6,7 @@
 //! addressed in many ways.
 
 use zk_client::{Client, SessionId};
-use zk_recipes::{Contenders, Participant};
+use zk_recipes::inspect::{Contenders, Participant};
 
 use crate::failure::{EXIT_NOT_ACQUIRED, Failure};
 

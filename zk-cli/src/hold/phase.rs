@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use zk_recipes::HoldState;
+use zk_recipes::guard::LockState;
 
 /// Determines how long before session expiry the command receives SIGTERM.
 ///
@@ -69,7 +69,7 @@ impl PhaseTracker {
     /// method again if the state does not change.
     pub(super) fn update(
         &mut self,
-        state: HoldState,
+        state: LockState,
         safe_for: Duration,
     ) -> (Phase, Option<StopAction>, Option<Duration>) {
         let terminate_margin = self.session_timeout / TERMINATE_TIMEOUT_DIVISOR;
@@ -100,7 +100,7 @@ impl PhaseTracker {
 
 #[cfg(test)]
 mod tests {
-    use zk_recipes::LossReason;
+    use zk_recipes::guard::LossReason;
 
     use super::*;
 
@@ -108,8 +108,8 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    const HELD: HoldState = HoldState::Held;
-    const SUSPENDED: HoldState = HoldState::Suspended;
+    const HELD: LockState = LockState::Held;
+    const SUSPENDED: LockState = LockState::Suspended;
 
     #[test]
     fn work_is_stopped_before_disconnected_session_can_expire() {
@@ -165,7 +165,7 @@ mod tests {
     fn work_is_killed_immediately_after_sudden_loss() {
         let mut tracker = PhaseTracker::new(ms(6_000));
         tracker.update(HELD, ms(6_000));
-        let lost = HoldState::Lost(LossReason::NodeDeleted);
+        let lost = LockState::Lost(LossReason::NodeDeleted);
         assert_eq!(
             tracker.update(lost, ms(6_000)),
             (Phase::Lost, Some(StopAction::Kill), None)

@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
 use zk_client::{Client, SessionId};
-use zk_recipes::{Error, FencingToken, GuardWatcher, HoldState, HoldStateChanges, LeaderSelector};
+use zk_recipes::guard::{FencingToken, GuardWatcher, LockState, LockStateChanges};
+use zk_recipes::{Error, LeaderSelector};
 
 use super::held::{Held, RELEASE_TIMEOUT};
 use super::{WaitMode, unless_timed_out};
@@ -22,7 +23,7 @@ pub(crate) struct LeaderTerm {
     /// A view that is pinned to the term's session.
     client: Client,
     watcher: GuardWatcher,
-    changes: HoldStateChanges,
+    changes: LockStateChanges,
     /// Dropping this sender ends the term by completing the future that the selector runs.
     release_tx: oneshot::Sender<Infallible>,
     /// The future that runs the selector. `None` if leadership was lost immediately and the future
@@ -47,7 +48,7 @@ impl LeaderTerm {
         let path = selector.path().as_str().to_owned();
         let (term_tx, mut term_rx) = mpsc::unbounded_channel();
         let mut run: SelectorRun = Box::pin(async move {
-            let work = |term: zk_recipes::LeaderTerm| {
+            let work = |term: zk_recipes::leader::LeaderTerm| {
                 let (release_tx, release_rx) = oneshot::channel();
                 // The send cannot fail, because this task still owns the receiver.
                 drop(term_tx.send((term.watcher().clone(), release_tx)));
@@ -99,7 +100,7 @@ impl Held for LeaderTerm {
         self.client.safe_for()
     }
 
-    fn state(&self) -> HoldState {
+    fn state(&self) -> LockState {
         self.watcher.state()
     }
 

@@ -6,7 +6,8 @@ use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use zk_client::{Client, SessionId};
-use zk_recipes::{Contenders, DistributedDoubleBarrier, Participant};
+use zk_recipes::DistributedDoubleBarrier;
+use zk_recipes::inspect::{Contenders, Participant};
 
 use crate::output::{Output, view};
 

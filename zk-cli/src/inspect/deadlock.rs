@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use zk_client::SessionId;
-use zk_recipes::{Contenders, Participant, RecipeKind};
+use zk_recipes::inspect::{Contenders, Participant, RecipeKind};
 
 use super::participant_label;
 use super::scan::Coverage;

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use zk_recipes::RecipeKind;
+use zk_recipes::inspect::RecipeKind;
 
 use super::scan::Names;
 
@@ -24,7 +24,7 @@ const SEQUENCE_DIGITS: usize = 10;
 /// The node layout of a family of recipes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Layout {
-    /// A lock, an election or a semaphore, which [`zk_recipes::Contenders`] can read.
+    /// A lock, an election or a semaphore, which [`zk_recipes::inspect::Contenders`] can read.
     Contenders,
     /// The `leases` child of a semaphore. [`consolidate`] replaces it with its parent.
     Leases,

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 use zk_client::{Client, Error, ErrorCode};
-use zk_recipes::{Contenders, Participant};
+use zk_recipes::inspect::{Contenders, Participant};
 
 use crate::failure::Failure;
 use crate::session::Session;

@@ -11,7 +11,8 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 use zk_client::{Client, Error, ErrorKind, NodeData, Stat, ZPathBuf};
-use zk_recipes::{Participant, RecipeKind, ServiceInstance};
+use zk_recipes::discovery::ServiceInstance;
+use zk_recipes::inspect::{Participant, RecipeKind};
 
 use super::load::{Cost, Feed, REFRESH_INTERVAL, millis};
 use crate::failure::Failure;

@@ -2,7 +2,8 @@
 
 use testkit::proxy::{Direction, Proxy};
 use testkit::wait::{wait_until, with_timeout};
-use zk_recipes::{InterProcessMutex, InterProcessReadWriteLock};
+use zk_recipes::InterProcessMutex;
+use zk_recipes::locks::InterProcessReadWriteLock;
 
 use crate::support::{Fixture, Process, expect_acquired, is_running, with_script, zk};
 use crate::terminal::Terminal;

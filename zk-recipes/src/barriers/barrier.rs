@@ -8,9 +8,9 @@ use zk_client::{Client, IntoPath, ZPath, ZPathBuf};
 
 use super::wait_deleted;
 use crate::error::{Error, ErrorKind};
-use crate::kit::session::client_views::with_unlimited_retry;
-use crate::kit::session::wait_timeout::WaitTimeout;
 use crate::operation::Operation;
+use crate::session::client_views::with_unlimited_retry;
+use crate::session::wait_timeout::WaitTimeout;
 
 /// A barrier that blocks clients for as long as its node exists.
 ///

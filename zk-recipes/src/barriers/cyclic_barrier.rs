@@ -20,17 +20,17 @@ use super::cyclic_rules::{
 use super::{NO_MEMBERS_MESSAGE, check_committed, read_readable, should_retry};
 use crate::error::{BarrierError, Error, ErrorKind};
 use crate::inspect::participant::Participant;
-use crate::kit::cache::children::child_path;
-use crate::kit::cache::wait_until;
-use crate::kit::contention::contender::Contender;
-use crate::kit::contention::order::{QueueRules, Role};
-use crate::kit::contention::queue::{Queue, QueueOptions};
-use crate::kit::node::OwnedNode;
-use crate::kit::session::attempt_error::AttemptError;
-use crate::kit::session::client_views::with_unlimited_retry;
-use crate::kit::session::connection::ConnectionMonitor;
-use crate::kit::session::wait_timeout::WaitTimeout;
 use crate::operation::Operation;
+use crate::session::attempt_error::AttemptError;
+use crate::session::client_views::with_unlimited_retry;
+use crate::session::connection::ConnectionMonitor;
+use crate::session::wait_timeout::WaitTimeout;
+use crate::wait_queue::contender::Contender;
+use crate::wait_queue::order::{QueueRules, Role};
+use crate::wait_queue::queue::{QueueOptions, WaitQueue};
+use crate::watch::children::child_path;
+use crate::watch::wait_until;
+use crate::znode::OwnedNode;
 
 const MEMBERS_NODE: &str = "members";
 const JOINERS_NODE: &str = "joiners";
@@ -46,7 +46,7 @@ const JOINER_NAME: &str = "joiner-";
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// use zk_recipes::CyclicBarrier;
+/// use zk_recipes::barriers::CyclicBarrier;
 ///
 /// let barrier = CyclicBarrier::new(&client, "/jobs/7", 2)?;
 /// let work = async || {
@@ -72,7 +72,7 @@ const JOINER_NAME: &str = "joiner-";
 ///   slot, and the current generation completes only after that client has arrived too. Any
 ///   additional clients wait in `join` until a slot is free.
 /// * With [`break_on_loss`](CyclicBarrierBuilder::break_on_loss), the generation is *broken*.
-///   [`wait`](CyclicMember::wait) returns [`Broken`](crate::BarrierError::Broken) to every
+///   [`wait`](CyclicMember::wait) returns [`Broken`](crate::error::BarrierError::Broken) to every
 ///   member, whether it is already waiting or arrives later, so that all members know to repeat the
 ///   step. Calling `wait` again waits for the next generation, which cannot complete until a
 ///   replacement has joined.
@@ -102,7 +102,7 @@ pub struct CyclicBarrier {
     ///
     /// Only the first of them tries to join, so that they neither wake up together nor keep
     /// invalidating each other's reads. Safety does not depend on this queue.
-    joiners: Arc<Queue>,
+    joiners: Arc<WaitQueue>,
     /// The parent of the member nodes.
     pub(super) members_path: ZPathBuf,
     pub(super) config: BarrierConfig,
@@ -140,7 +140,7 @@ impl CyclicBarrierBuilder {
         if self.members == 0 {
             return Err(invalid(ErrorKind::InvalidArgument(NO_MEMBERS_MESSAGE)));
         }
-        let joiners = Queue::new(
+        let joiners = WaitQueue::new(
             &self.client,
             &child_path(path.as_path(), JOINERS_NODE),
             QueueRules::new(Role::exclusive(JOINER_NAME)),
@@ -211,7 +211,7 @@ impl CyclicBarrier {
     ///
     /// # Errors
     ///
-    /// * [`ConfigMismatch`](crate::BarrierError::ConfigMismatch) if the current members use a
+    /// * [`ConfigMismatch`](crate::error::BarrierError::ConfigMismatch) if the current members use a
     ///   different size or `break_on_loss` setting.
     /// * [`NodeKindConflict`](ErrorKind::NodeKindConflict) if the node at the barrier's path
     ///   contains unrelated data.

@@ -21,12 +21,12 @@ use super::cyclic_rules::{
 };
 use super::{check_committed, takeover_time};
 use crate::error::{BarrierError, Error, ErrorKind};
-use crate::kit::cache::children::child_path;
-use crate::kit::node::OwnedNode;
-use crate::kit::session::attempt_error::AttemptError;
-use crate::kit::session::connection::ConnectionMonitor;
-use crate::kit::session::wait_timeout::WaitTimeout;
 use crate::operation::Operation;
+use crate::session::attempt_error::AttemptError;
+use crate::session::connection::ConnectionMonitor;
+use crate::session::wait_timeout::WaitTimeout;
+use crate::watch::children::child_path;
+use crate::znode::OwnedNode;
 
 /// The result of a successful [`CyclicMember::wait`], returned once all members have reached the
 /// barrier.
@@ -101,8 +101,8 @@ impl CyclicMember {
     ///
     /// # Errors
     ///
-    /// * [`Broken`](crate::BarrierError::Broken) if
-    ///   [`break_on_loss`](crate::CyclicBarrierBuilder::break_on_loss) is set and a member was lost
+    /// * [`Broken`](crate::error::BarrierError::Broken) if
+    ///   [`break_on_loss`](crate::barriers::CyclicBarrierBuilder::break_on_loss) is set and a member was lost
     ///   before all members arrived. This member advances to the next generation.
     /// * [`Lost`](ErrorKind::Lost) if this member's session ended or its node was deleted. The
     ///   other members may have completed the generation, either before the loss or with a

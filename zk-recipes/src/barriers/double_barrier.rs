@@ -43,14 +43,14 @@ use super::{
 };
 use crate::error::{Error, ErrorKind};
 use crate::inspect::participant::Participant;
-use crate::kit::cache::children::{ChildMap, MAX_BATCH_NODES, child_path};
-use crate::kit::cache::wait_until;
-use crate::kit::node::OwnedNode;
-use crate::kit::session::attempt_error::AttemptError;
-use crate::kit::session::client_views::with_unlimited_retry;
-use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
-use crate::kit::session::wait_timeout::WaitTimeout;
 use crate::operation::Operation;
+use crate::session::attempt_error::AttemptError;
+use crate::session::client_views::with_unlimited_retry;
+use crate::session::connection::{ConnectionMonitor, ConnectionState};
+use crate::session::wait_timeout::WaitTimeout;
+use crate::watch::children::{ChildMap, MAX_BATCH_NODES, child_path};
+use crate::watch::wait_until;
+use crate::znode::OwnedNode;
 
 /// How many member nodes may reject the write that opens a round before it skips all of them.
 const MAX_DENIED_MEMBERS: usize = 8;
@@ -93,7 +93,7 @@ const READY_NODE: &str = "ready";
 /// version of `<path>` by rewriting its data. If a Curator client opens the round, or `<path>` is
 /// not writable, a delete that is already in flight can still remove the new `ready` node.
 ///
-/// For work with multiple steps, prefer [`CyclicBarrier`](crate::CyclicBarrier). It needs fewer
+/// For work with multiple steps, prefer [`CyclicBarrier`](crate::barriers::CyclicBarrier). It needs fewer
 /// requests per step and tracks membership between steps.
 #[derive(Clone, Debug)]
 #[doc(alias = "DoubleBarrier")]

@@ -11,9 +11,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 use zk_client::{Client, ErrorCode, EventKind, MultiError, ZPath};
 
-use crate::kit::cache::children::{ChildMap, is_unreadable, read_named};
-use crate::kit::session::attempt_error::AttemptError;
-use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
+use crate::session::attempt_error::AttemptError;
+use crate::session::connection::{ConnectionMonitor, ConnectionState};
+use crate::watch::children::{ChildMap, is_unreadable, read_named};
 
 pub use barrier::DistributedBarrier;
 pub use cyclic_barrier::{CyclicBarrier, CyclicBarrierBuilder};

@@ -47,7 +47,7 @@ fn is_ipv6(host: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use crate::{ServiceInstance, UriSpec};
+    use crate::discovery::{ServiceInstance, UriSpec};
 
     fn at(address: &str, ports: [Option<u16>; 2], template: &str) -> ServiceInstance {
         let instance = ServiceInstance::builder("web").address(address);

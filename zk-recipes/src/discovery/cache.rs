@@ -10,23 +10,23 @@ use zk_client::{Client, ZPath};
 
 use super::instance::{self, ServiceInstance};
 use super::{Instances, Service};
+use crate::cache::parsed_children::{ParsedChildren, Subscriber, partition};
+use crate::cache::tree_cache::node::CachedNode;
+use crate::cache::tree_cache::{CacheState, TreeCacheWatcher};
 use crate::error::Error;
-use crate::kit::cache::parsed_children::{ParsedChildren, Subscriber, partition};
-use crate::kit::cache::tree_cache::node::CachedNode;
-use crate::kit::cache::tree_cache::{CacheState, TreeCacheWatcher};
-use crate::kit::stream::{Unfold, stream};
 use crate::operation::Operation;
+use crate::stream::{Unfold, stream};
 
 /// An in-memory cache of a service's instances.
 ///
-/// Created by [`ServiceDiscovery::cache`](crate::ServiceDiscovery::cache).
+/// Created by [`ServiceDiscovery::cache`](crate::discovery::ServiceDiscovery::cache).
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// use zk_recipes::{ServiceDiscovery, ServiceInstance};
+/// use zk_recipes::discovery::{ServiceDiscovery, ServiceInstance};
 ///
 /// let discovery = ServiceDiscovery::new(&client, "/services")?;
 /// let web = discovery.cache("web")?;
@@ -120,7 +120,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
     ///
     /// # Errors
     ///
-    /// Same as [`CuratorCache::wait_live`](crate::CuratorCache::wait_live).
+    /// Same as [`CuratorCache::wait_live`](crate::cache::CuratorCache::wait_live).
     ///
     /// # Cancellation
     ///
@@ -129,14 +129,14 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
     pub async fn wait_live(&self) -> Result<(), Error> {
         self.watcher().wait_live().await?;
         // Parse the instances here, where it is possible to yield.
-        self.children.roster().await;
+        self.children.snapshot().await;
         Ok(())
     }
 
     /// Waits for the initial load to complete, and returns the current instances.
     pub(super) async fn wait_loaded(&self) -> Result<Instances<T>, Error> {
         self.watcher().wait_loaded().await?;
-        Ok(self.children.roster().await)
+        Ok(self.children.snapshot().await)
     }
 
     /// Waits until the cache reflects every change that any client made before this call.
@@ -152,7 +152,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
     pub fn sync(&self) -> Operation<'_, ()> {
         Operation::read(&self.client, self.path().as_str(), async {
             self.children.cache().sync().await?;
-            self.children.roster().await;
+            self.children.snapshot().await;
             Ok(())
         })
     }
@@ -162,7 +162,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
     /// This does not contact the server, and the instances are shared rather than copied.
     #[doc(alias = "getInstances")]
     pub fn instances(&self) -> Instances<T> {
-        self.children.rosters_now().0
+        self.children.snapshots_now().0
     }
 
     /// Returns an error for each node that cannot be parsed as an instance with a payload of type
@@ -171,7 +171,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
     /// The errors are sorted by node name. The cache logs a warning for each invalid node, and all
     /// other methods ignore such nodes.
     pub fn invalid_instances(&self) -> Vec<Error> {
-        self.children.rosters_now().1.to_vec()
+        self.children.snapshots_now().1.to_vec()
     }
 
     /// Returns a new stream of changes to the service's instances.

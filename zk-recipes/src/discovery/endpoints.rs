@@ -14,11 +14,11 @@ use tower::load::Load;
 use tower::{BoxError, Service};
 
 use super::{ServiceCache, ServiceInstance};
+use crate::cache::parsed_children::Subscriber;
+use crate::cache::snapshot::Delta;
 use crate::error::Error;
-use crate::kit::cache::parsed_children::Subscriber;
-use crate::kit::cache::roster::Delta;
-use crate::kit::session::backoff::{Backoff, MAX_DELAY};
-use crate::kit::stream::{Unfold, stream};
+use crate::session::backoff::{Backoff, MAX_DELAY};
+use crate::stream::{Unfold, stream};
 
 /// The key of the endpoint that reports a refusal. No node has this name.
 const REFUSAL_KEY: &str = "/";
@@ -143,7 +143,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
     /// # let client = zk_client::Client::connect(server.connect_string()).await?;
     /// # fn connect_lazily(uri: String) -> String { uri }
     /// use tower::discover::Change;
-    /// use zk_recipes::{ServiceDiscovery, ServiceInstance};
+    /// use zk_recipes::discovery::{ServiceDiscovery, ServiceInstance};
     ///
     /// let discovery = ServiceDiscovery::new(&client, "/services")?;
     /// let _web = discovery.register(ServiceInstance::builder("web").id("i-1").port(80).build())?;

@@ -13,14 +13,14 @@ use zk_client::protected::random_id;
 use super::uri_spec::UriSpec;
 use super::{Service, address};
 use crate::error::{Error, ErrorKind};
-use crate::kit::cache::children::child_path;
+use crate::watch::children::child_path;
 
 /// A single instance of a service.
 ///
 /// Instances are serialized in the JSON format that Curator uses.
 ///
 /// ```
-/// use zk_recipes::ServiceInstance;
+/// use zk_recipes::discovery::ServiceInstance;
 ///
 /// let instance = ServiceInstance::<()>::builder("web").id("i-1").address("10.0.0.7").port(8080);
 /// let json = serde_json::to_string(&instance.build())?;
@@ -78,7 +78,7 @@ pub enum ServiceType {
     #[default]
     Dynamic,
     /// The instance stays registered until the process unregisters it or drops the
-    /// [`ServiceRegistration`](crate::ServiceRegistration). The instance remains if the process is
+    /// [`ServiceRegistration`](crate::discovery::ServiceRegistration). The instance remains if the process is
     /// killed.
     Static,
     /// The instance stays registered until it is explicitly unregistered, regardless of what
@@ -170,7 +170,7 @@ impl<T> ServiceInstance<T> {
     /// Returns the host and the plaintext port for use in a URI, or `None` if either is missing.
     ///
     /// ```
-    /// use zk_recipes::ServiceInstance;
+    /// use zk_recipes::discovery::ServiceInstance;
     ///
     /// let instance = ServiceInstance::<()>::builder("web").address("::1").port(8080).build();
     /// assert_eq!(instance.authority().as_deref(), Some("[::1]:8080"));
@@ -191,7 +191,7 @@ impl<T> ServiceInstance<T> {
     /// Returns the instance's URI, or `None` if it has no [`UriSpec`] or lacks the address for it.
     ///
     /// ```
-    /// use zk_recipes::{ServiceInstance, UriSpec};
+    /// use zk_recipes::discovery::{ServiceInstance, UriSpec};
     ///
     /// let instance = ServiceInstance::<()>::builder("web").address("10.0.0.7").ssl_port(8443);
     /// let spec = UriSpec::new("{scheme}://{address}:{ssl-port}/api")?;

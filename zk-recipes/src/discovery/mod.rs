@@ -13,9 +13,9 @@
 //! * [`instance`] and [`uri_spec`] define instances and their serialized form. [`jackson`] reads
 //!   that form as leniently as Curator does, and [`address`] interprets an instance's address.
 //! * [`registration`] keeps an instance registered, using a
-//!   [`managed_node`](crate::kit::managed_node).
+//!   [`managed_node`](crate::nodes::managed_node).
 //! * [`cache`] keeps a service's instances in memory, using a
-//!   [`tree_cache`](crate::kit::cache::tree_cache). [`ServiceDiscovery`] queries the server
+//!   [`tree_cache`](crate::cache::tree_cache). [`ServiceDiscovery`] queries the server
 //!   directly instead.
 //! * [`provider`] selects an instance using a [`strategy`], and [`down`] temporarily excludes
 //!   failing instances. `endpoints` leaves the selection to one of tower's load balancers.
@@ -58,12 +58,12 @@ pub use self::provider::{ServiceProvider, ServiceProviderBuilder};
 pub use self::registration::ServiceRegistration;
 pub use self::strategy::{ProviderStrategy, RandomStrategy, RoundRobinStrategy, StickyStrategy};
 pub use self::uri_spec::UriSpec;
+use crate::cache::snapshot::Snapshot;
 use crate::error::{Error, ErrorKind};
-use crate::kit::cache::children::{child_path, read_readable_children};
-use crate::kit::cache::roster::Roster;
-use crate::kit::session::client_views::with_unlimited_retry;
-use crate::nodes::{validate_child_path, validate_path};
 use crate::operation::Operation;
+use crate::session::client_views::with_unlimited_retry;
+use crate::validate::{validate_child_path, validate_path};
+use crate::watch::children::{child_path, read_readable_children};
 
 /// A service registry, in which servers register their instances and clients look them up.
 ///
@@ -72,7 +72,7 @@ use crate::operation::Operation;
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// use zk_recipes::{ServiceDiscovery, ServiceInstance};
+/// use zk_recipes::discovery::{ServiceDiscovery, ServiceInstance};
 ///
 /// let discovery = ServiceDiscovery::new(&client, "/services")?;
 ///
@@ -137,7 +137,7 @@ impl<T> ServiceDiscovery<T> {
     /// # let server = zk_server_lite::ZkServer::start().await?;
     /// # let client = zk_client::Client::connect(server.connect_string()).await?;
     /// use serde::{Deserialize, Serialize};
-    /// use zk_recipes::{ServiceDiscovery, ServiceInstance};
+    /// use zk_recipes::discovery::{ServiceDiscovery, ServiceInstance};
     ///
     /// // Java needs the payload's class name in `@class`, and writes the same field itself.
     /// #[derive(Serialize, Deserialize)]
@@ -331,7 +331,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceDiscovery<T> {
 }
 
 /// The instances of a service, as returned by caches and providers.
-type Instances<T> = Roster<Arc<ServiceInstance<T>>>;
+type Instances<T> = Snapshot<Arc<ServiceInstance<T>>>;
 
 /// A service's name and the path of its node.
 #[derive(Debug)]

@@ -10,8 +10,8 @@ use tokio::time::Instant;
 use super::down::{DownInstancePolicy, DownInstances};
 use super::strategy::{ProviderStrategy, RoundRobinStrategy};
 use super::{Instances, ServiceCache, ServiceDiscovery, ServiceInstance};
+use crate::cache::snapshot::Delta;
 use crate::error::Error;
-use crate::kit::cache::roster::Delta;
 use crate::operation::Operation;
 use crate::sync::Mutex;
 
@@ -26,8 +26,8 @@ type Filter<T> = Box<dyn Fn(&ServiceInstance<T>) -> bool + Send + Sync>;
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// # async fn call(_: &zk_recipes::ServiceInstance) -> std::io::Result<()> { Ok(()) }
-/// use zk_recipes::ServiceDiscovery;
+/// # async fn call(_: &zk_recipes::discovery::ServiceInstance) -> std::io::Result<()> { Ok(()) }
+/// use zk_recipes::discovery::ServiceDiscovery;
 ///
 /// // Create the provider once.
 /// let web = ServiceDiscovery::new(&client, "/services")?.provider("web").start()?;
@@ -126,11 +126,11 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProvider<T> {
     ///
     /// # Errors
     ///
-    /// * [`Request`](crate::ErrorKind::Request) if the server rejects the initial load. The cache
+    /// * [`Request`](crate::error::ErrorKind::Request) if the server rejects the initial load. The cache
     ///   keeps retrying with backoff.
     /// * An [unreachable](Error::is_unreachable) error if the [`Operation`] gives up before the
     ///   initial load.
-    /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
+    /// * [`Closed`](crate::error::ErrorKind::Closed) if the client is closed.
     ///
     /// # Cancellation
     ///

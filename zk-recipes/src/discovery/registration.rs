@@ -10,15 +10,15 @@ use zk_client::{Client, ZPath, ZPathBuf};
 
 use super::instance::{self, ServiceInstance, ServiceType};
 use crate::error::{Error, ErrorKind};
-use crate::kit::managed_node::{ManagedNode, NodeKind, NodeState};
 use crate::nodes::NodeStateChanges;
+use crate::nodes::managed_node::{ManagedNode, NodeKind, NodeState};
 use crate::operation::Operation;
 
 /// A handle that keeps a service instance registered.
 ///
-/// Created by [`ServiceDiscovery::register`](crate::ServiceDiscovery::register).
+/// Created by [`ServiceDiscovery::register`](crate::discovery::ServiceDiscovery::register).
 ///
-/// Like a [`PersistentNode`](crate::PersistentNode), the instance's node is recreated if it is
+/// Like a [`PersistentNode`](crate::nodes::PersistentNode), the instance's node is recreated if it is
 /// lost. The instance stays registered while the client is disconnected, and after a session expiry
 /// it is registered again with its latest data. If two running processes use the same id, the later
 /// registration replaces the earlier one. The earlier process registers again once the later
@@ -78,7 +78,7 @@ impl<T: Serialize> ServiceRegistration<T> {
     /// * [`InvalidArgument`](ErrorKind::InvalidArgument) if `instance` has a different service
     ///   name, id or type.
     /// * [`Serialize`](ErrorKind::Serialize) if the payload cannot be serialized as JSON.
-    /// * The errors of [`PersistentNode::set_data`](crate::PersistentNode::set_data).
+    /// * The errors of [`PersistentNode::set_data`](crate::nodes::PersistentNode::set_data).
     ///
     /// # Cancellation
     ///
@@ -133,7 +133,7 @@ impl<T> ServiceRegistration<T> {
     }
 
     /// Returns a stream of state changes, like
-    /// [`PersistentNode::state_changes`](crate::PersistentNode::state_changes).
+    /// [`PersistentNode::state_changes`](crate::nodes::PersistentNode::state_changes).
     pub fn state_changes(&self) -> NodeStateChanges {
         NodeStateChanges::new(self.node.watcher())
     }
@@ -142,7 +142,7 @@ impl<T> ServiceRegistration<T> {
     ///
     /// # Errors
     ///
-    /// Same as [`PersistentNode::wait_created`](crate::PersistentNode::wait_created).
+    /// Same as [`PersistentNode::wait_created`](crate::nodes::PersistentNode::wait_created).
     ///
     /// # Cancellation
     ///
@@ -155,7 +155,7 @@ impl<T> ServiceRegistration<T> {
     ///
     /// # Errors
     ///
-    /// Same as [`PersistentNode::close`](crate::PersistentNode::close). A dynamic instance is still
+    /// Same as [`PersistentNode::close`](crate::nodes::PersistentNode::close). A dynamic instance is still
     /// removed when its session ends.
     ///
     /// # Cancellation

@@ -14,7 +14,8 @@ use crate::sync::Mutex;
 ///
 /// ```
 /// use std::sync::Arc;
-/// use zk_recipes::{ProviderStrategy, Roster, ServiceInstance};
+/// use zk_recipes::cache::Snapshot;
+/// use zk_recipes::discovery::{ProviderStrategy, ServiceInstance};
 ///
 /// /// Picks the instance with the highest weight in its payload.
 /// struct Heaviest;
@@ -22,7 +23,7 @@ use crate::sync::Mutex;
 /// impl ProviderStrategy<u32> for Heaviest {
 ///     fn choose<'i>(
 ///         &self,
-///         instances: &'i Roster<Arc<ServiceInstance<u32>>>,
+///         instances: &'i Snapshot<Arc<ServiceInstance<u32>>>,
 ///     ) -> &'i Arc<ServiceInstance<u32>> {
 ///         let heaviest = instances.iter().max_by_key(|instance| instance.payload);
 ///         heaviest.expect("`instances` is never empty")
@@ -30,7 +31,7 @@ use crate::sync::Mutex;
 /// }
 /// ```
 pub trait ProviderStrategy<T>: Send + Sync {
-    /// Picks an instance from `instances`. The roster is sorted by id and is never empty.
+    /// Picks an instance from `instances`. The snapshot is sorted by id and is never empty.
     fn choose<'i>(&self, instances: &'i Instances<T>) -> &'i Arc<ServiceInstance<T>>;
 }
 
@@ -106,7 +107,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::kit::cache::roster::tests::entry;
+    use crate::cache::snapshot::tests::entry;
 
     fn instances(ids: &[&str]) -> Instances<()> {
         let mut instances = Instances::default();

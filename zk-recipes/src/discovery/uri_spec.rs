@@ -10,7 +10,7 @@ use crate::error::{Error, ErrorKind};
 
 /// A URI template, such as `{scheme}://{address}:{port}/api`.
 ///
-/// [`ServiceInstance::uri`](crate::ServiceInstance::uri) expands these variables:
+/// [`ServiceInstance::uri`](crate::discovery::ServiceInstance::uri) expands these variables:
 ///
 /// | Variable | Value |
 /// |---|---|

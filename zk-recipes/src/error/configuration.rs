@@ -3,7 +3,7 @@
 use std::fmt;
 
 /// A failure that is specific to a `Configuration`. See
-/// [`ErrorKind::Configuration`](crate::ErrorKind::Configuration).
+/// [`ErrorKind::Configuration`](crate::error::ErrorKind::Configuration).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ConfigurationError {

@@ -3,7 +3,7 @@
 use std::fmt;
 
 /// A failure that is specific to leader elections. See
-/// [`ErrorKind::Election`](crate::ErrorKind::Election).
+/// [`ErrorKind::Election`](crate::error::ErrorKind::Election).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ElectionError {

@@ -3,7 +3,7 @@
 use std::fmt;
 
 /// A failure that is specific to locks and semaphores. See
-/// [`ErrorKind::Lock`](crate::ErrorKind::Lock).
+/// [`ErrorKind::Lock`](crate::error::ErrorKind::Lock).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LockError {

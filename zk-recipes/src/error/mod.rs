@@ -10,10 +10,10 @@ use std::time::Duration;
 use zk_client::{Client, ErrorCode, Outcome};
 use zk_proto::{PathError, SessionId};
 
+use crate::hold::state::LossReason;
+use crate::hold::stop::StopReason;
 use crate::inspect::contenders::RecipeKind;
-use crate::kit::hold::state::LossReason;
-use crate::kit::hold::stop::StopReason;
-use crate::kit::session::attempt_error::AttemptError;
+use crate::session::attempt_error::AttemptError;
 
 mod barrier;
 mod configuration;
@@ -95,7 +95,7 @@ pub enum ErrorKind {
     MayHaveExpired,
     /// The connection was lost, so the client cannot confirm that it still holds the lock.
     ///
-    /// See [`HoldState::Suspended`](crate::HoldState::Suspended).
+    /// See [`LockState::Suspended`](crate::guard::LockState::Suspended).
     Suspended,
     /// Other clients blocked the caller for the whole timeout, for example by holding the lock.
     ///

@@ -4,7 +4,7 @@ use std::fmt;
 
 use bytes::Bytes;
 
-/// A failure that is specific to queues. See [`ErrorKind::Queue`](crate::ErrorKind::Queue).
+/// A failure that is specific to queues. See [`ErrorKind::Queue`](crate::error::ErrorKind::Queue).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum QueueError {

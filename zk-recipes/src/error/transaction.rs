@@ -3,7 +3,7 @@
 use std::fmt;
 
 /// A failure that is specific to two-phase commit. See
-/// [`ErrorKind::Transaction`](crate::ErrorKind::Transaction).
+/// [`ErrorKind::Transaction`](crate::error::ErrorKind::Transaction).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum TransactionError {

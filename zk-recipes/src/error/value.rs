@@ -3,12 +3,12 @@
 use std::fmt;
 
 /// A failure that is specific to shared values and counters. See
-/// [`ErrorKind::Value`](crate::ErrorKind::Value).
+/// [`ErrorKind::Value`](crate::error::ErrorKind::Value).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ValueError {
-    /// The node of a [`SharedCount`](crate::SharedCount) or
-    /// [`DistributedAtomicLong`](crate::DistributedAtomicLong) has too few bytes to decode as a
+    /// The node of a [`SharedCount`](crate::shared::SharedCount) or
+    /// [`DistributedAtomicLong`](crate::atomic::DistributedAtomicLong) has too few bytes to decode as a
     /// number.
     InvalidCounter {
         /// The length of the node's data, in bytes.

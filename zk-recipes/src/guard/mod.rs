@@ -20,16 +20,17 @@ use zk_proto::{SessionId, ZPath, ZPathBuf, Zxid};
 pub use self::work::GuardTask;
 pub(crate) use self::work::Owning;
 use crate::error::{Error, ErrorKind};
-use crate::kit::hold::set::HoldSet;
-use crate::kit::hold::state::{HoldState, LossReason};
-use crate::kit::hold::stop::{StopReason, StopWhen};
-use crate::kit::hold::{Hold, HoldWatcher};
-use crate::kit::node::ANY_VERSION;
-use crate::kit::session::attempt_error::AttemptError;
-use crate::kit::stream::{Unfold, stream};
+use crate::hold::set::HoldSet;
+pub use crate::hold::state::{LockState, LossReason};
+use crate::hold::stop::StopReason;
+pub use crate::hold::stop::StopWhen;
+use crate::hold::{Hold, HoldWatcher};
+use crate::locks::revocation::Revocations;
 use crate::locks::{Share, WeakUsage};
 use crate::operation::Operation;
-use crate::revocation::Revocations;
+use crate::session::attempt_error::AttemptError;
+use crate::stream::{Unfold, stream};
+use crate::znode::ANY_VERSION;
 
 /// A number that increases each time a lock is granted, returned by [`Guard::fencing_token`].
 ///
@@ -274,7 +275,7 @@ impl Guard {
 
     /// Returns the fencing token of each node that this guard holds, in acquisition order.
     ///
-    /// An [`InterProcessMultiLock`](crate::InterProcessMultiLock) guard has one token per lock. The
+    /// An [`InterProcessMultiLock`](crate::locks::InterProcessMultiLock) guard has one token per lock. The
     /// tokens of different locks increase independently, so give each resource the token of the
     /// lock that protects it.
     pub fn fencing_tokens(&self) -> Vec<FencingToken> {
@@ -284,15 +285,15 @@ impl Guard {
     }
 
     /// Returns the current state of the lock, as far as this client knows.
-    pub fn state(&self) -> HoldState {
+    pub fn state(&self) -> LockState {
         self.inner.watcher.state()
     }
 
-    /// Returns `true` if the state is [`Held`](HoldState::Held), rather than suspended or lost.
+    /// Returns `true` if the state is [`Held`](LockState::Held), rather than suspended or lost.
     #[doc(alias = "isAcquiredInThisProcess")]
     #[doc(alias = "isOwnedByCurrentThread")]
     pub fn is_held(&self) -> bool {
-        self.state() == HoldState::Held
+        self.state() == LockState::Held
     }
 
     /// Returns how much longer the lock is guaranteed to be held, even if every server stops
@@ -317,7 +318,7 @@ impl Guard {
     /// Returns a stream that yields the current state, followed by each change.
     ///
     /// Use it in a `select!` that needs to react to suspension and recovery as well as loss.
-    pub fn state_changes(&self) -> HoldStateChanges {
+    pub fn state_changes(&self) -> LockStateChanges {
         self.inner.watcher.state_changes()
     }
 
@@ -346,7 +347,7 @@ impl Guard {
     pub async fn wait_resolved(&self) -> Result<(), Error> {
         let resolved = || {
             self.hold_set()
-                .wait_for_state(|state| (state != HoldState::Suspended).then_some(state))
+                .wait_for_state(|state| (state != LockState::Suspended).then_some(state))
         };
         loop {
             tokio::select! {
@@ -388,8 +389,8 @@ impl Guard {
         })
     }
 
-    async fn verify_all(&self) -> Result<HoldState, Error> {
-        let mut state = HoldState::Held;
+    async fn verify_all(&self) -> Result<LockState, Error> {
+        let mut state = LockState::Held;
         for hold in self.holds() {
             let result = hold.verify().await;
             state =
@@ -402,17 +403,17 @@ impl Guard {
         &self.inner.watcher.path
     }
 
-    fn state_to_result(&self, state: HoldState) -> Result<(), Error> {
+    fn state_to_result(&self, state: LockState) -> Result<(), Error> {
         let path = self.recipe_path();
         match state {
-            HoldState::Held => Ok(()),
-            HoldState::Suspended => Err(Error::new(path, ErrorKind::Suspended)),
-            HoldState::Lost(loss) => {
+            LockState::Held => Ok(()),
+            LockState::Suspended => Err(Error::new(path, ErrorKind::Suspended)),
+            LockState::Lost(loss) => {
                 Err(self.inner.watcher.add_loss_detail(Error::lost(path, loss)))
             }
             // This guard still exists, so `Released` can only mean that the server rejected a
             // release.
-            HoldState::Released => Err(Error::lost(path, LossReason::NodeDeleted)),
+            LockState::Released => Err(Error::lost(path, LossReason::NodeDeleted)),
         }
     }
 
@@ -427,7 +428,7 @@ impl Guard {
     /// Cancel safe.
     pub async fn lost(&self) -> LossReason {
         let loss = |state| match state {
-            HoldState::Lost(loss) => Some(loss),
+            LockState::Lost(loss) => Some(loss),
             _ => None,
         };
         self.hold_set().wait_for_state(loss).await
@@ -448,7 +449,7 @@ impl Guard {
     /// Returns a stream of requests from other clients to release the lock.
     ///
     /// Each call returns an independent stream. If a request is already pending, the stream yields
-    /// it first. See [`Revoker`](crate::Revoker).
+    /// it first. See [`Revoker`](crate::locks::Revoker).
     #[doc(alias = "makeRevocable")]
     pub fn revocations(&self) -> Revocations {
         let hold = self.inner.watcher.last_hold();
@@ -505,7 +506,7 @@ impl Guard {
             let result = match hold.watcher().state() {
                 // A handover does not count as a loss here. The node still blocks the successor, so
                 // it must be deleted.
-                HoldState::Lost(loss) if loss != LossReason::HandedOver => {
+                LockState::Lost(loss) if loss != LossReason::HandedOver => {
                     Err(Error::lost(path, loss))
                 }
                 _ => hold.release().await.map_err(|error| match error {
@@ -539,7 +540,7 @@ impl Guard {
 /// let watcher = guard.watcher();
 /// let helper = tokio::spawn(async move { watcher.ended().await });
 /// guard.release().await?;
-/// assert_eq!(helper.await?, zk_recipes::HoldState::Released);
+/// assert_eq!(helper.await?, zk_recipes::guard::LockState::Released);
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]
@@ -594,13 +595,13 @@ impl GuardWatcher {
     /// Returns the current state of the lock, like [`Guard::state`].
     ///
     /// The state becomes `Released` after all guards have been released or dropped.
-    pub fn state(&self) -> HoldState {
+    pub fn state(&self) -> LockState {
         self.hold_set.state()
     }
 
     /// Returns `true` if the lock is held. See [`Guard::is_held`].
     pub fn is_held(&self) -> bool {
-        self.state() == HoldState::Held
+        self.state() == LockState::Held
     }
 
     /// Implements [`Guard::safe_for`]. Only a value that keeps the node alive may expose this.
@@ -642,9 +643,9 @@ impl GuardWatcher {
     }
 
     /// Returns a stream of changes to the lock's state. See [`Guard::state_changes`].
-    pub fn state_changes(&self) -> HoldStateChanges {
+    pub fn state_changes(&self) -> LockStateChanges {
         let source = (self.hold_set.clone(), None);
-        HoldStateChanges {
+        LockStateChanges {
             items: Unfold::buffered(source, next_state),
         }
     }
@@ -673,18 +674,18 @@ impl GuardWatcher {
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub(crate) async fn changed(&self, from: HoldState) -> HoldState {
+    pub(crate) async fn changed(&self, from: LockState) -> LockState {
         self.hold_set.next_state(Some(from)).await
     }
 
-    /// Waits until the state is [`Released`](HoldState::Released) or [`Lost`](HoldState::Lost), and
+    /// Waits until the state is [`Released`](LockState::Released) or [`Lost`](LockState::Lost), and
     /// returns it.
     ///
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub async fn ended(&self) -> HoldState {
-        let final_state = |state: HoldState| state.is_final().then_some(state);
+    pub async fn ended(&self) -> LockState {
+        let final_state = |state: LockState| state.is_final().then_some(state);
         self.hold_set.wait_for_state(final_state).await
     }
 
@@ -720,17 +721,17 @@ impl GuardWatcher {
 /// Unread states are [buffered](crate#change-streams).
 #[derive(Debug)]
 #[must_use = "streams do nothing unless polled"]
-pub struct HoldStateChanges {
-    items: Unfold<HoldState>,
+pub struct LockStateChanges {
+    items: Unfold<LockState>,
 }
 
 stream! {
     /// Waits for the next state change. Returns `None` after the stream has yielded `Lost` or
     /// `Released`.
-    HoldStateChanges, HoldState
+    LockStateChanges, LockState
 }
 
-impl HoldStateChanges {
+impl LockStateChanges {
     /// Waits for a state that matches `predicate`, and returns it.
     ///
     /// The current state is tested too, unless the stream has already yielded it. Returns `None` if
@@ -742,8 +743,8 @@ impl HoldStateChanges {
     /// are discarded.
     pub async fn wait_for(
         &mut self,
-        mut predicate: impl FnMut(&HoldState) -> bool,
-    ) -> Option<HoldState> {
+        mut predicate: impl FnMut(&LockState) -> bool,
+    ) -> Option<LockState> {
         loop {
             let state = self.next().await?;
             if predicate(&state) {
@@ -754,9 +755,9 @@ impl HoldStateChanges {
 }
 
 async fn next_state(
-    (hold_set, last): (HoldSet, Option<HoldState>),
-) -> Option<(HoldState, (HoldSet, Option<HoldState>))> {
-    if last.is_some_and(HoldState::is_final) {
+    (hold_set, last): (HoldSet, Option<LockState>),
+) -> Option<(LockState, (HoldSet, Option<LockState>))> {
+    if last.is_some_and(LockState::is_final) {
         return None;
     }
     let state = hold_set.next_state(last).await;
@@ -768,7 +769,7 @@ async fn next_state(
 ///
 /// ```no_run
 /// #![deny(unused_must_use)]
-/// # use zk_recipes::*;
+/// # use zk_recipes::{locks::*, *};
 /// # async fn f(mutex: InterProcessMutex, semaphore: InterProcessSemaphoreV2) -> Result<(), Error> {
 /// # let (timeout, multi) = (std::time::Duration::ZERO, InterProcessMultiLock::builder().build()?);
 /// let _guard = mutex.acquire_timeout(timeout).await?;
@@ -781,7 +782,7 @@ async fn next_state(
 ///
 /// ```compile_fail
 /// #![deny(unused_must_use)]
-/// # use zk_recipes::*;
+/// # use zk_recipes::{locks::*, *};
 /// # async fn f(mutex: InterProcessMutex) -> Result<(), Error> {
 /// mutex.acquire_timeout(std::time::Duration::ZERO).await?;
 /// # Ok(()) }
@@ -789,7 +790,7 @@ async fn next_state(
 ///
 /// ```compile_fail
 /// #![deny(unused_must_use)]
-/// # use zk_recipes::*;
+/// # use zk_recipes::{locks::*, *};
 /// # async fn f(mutex: InterProcessMutex) -> Result<(), Error> {
 /// mutex.try_acquire().await?;
 /// # Ok(()) }
@@ -797,7 +798,7 @@ async fn next_state(
 ///
 /// ```compile_fail
 /// #![deny(unused_must_use)]
-/// # use zk_recipes::*;
+/// # use zk_recipes::{locks::*, *};
 /// # async fn f(semaphore: InterProcessSemaphoreV2) -> Result<(), Error> {
 /// semaphore.acquire_many_timeout(2, std::time::Duration::ZERO).await?;
 /// # Ok(()) }
@@ -805,7 +806,7 @@ async fn next_state(
 ///
 /// ```compile_fail
 /// #![deny(unused_must_use)]
-/// # use zk_recipes::*;
+/// # use zk_recipes::{locks::*, *};
 /// # async fn f(multi: InterProcessMultiLock) -> Result<(), Error> {
 /// multi.try_acquire().await?;
 /// # Ok(()) }
@@ -813,7 +814,7 @@ async fn next_state(
 ///
 /// ```compile_fail
 /// #![deny(unused_must_use)]
-/// # use zk_recipes::*;
+/// # use zk_recipes::{locks::*, *};
 /// # async fn f(mutex: InterProcessMutex) -> Result<(), Error> {
 /// mutex.enter().await?.wait_timeout(std::time::Duration::ZERO).await?;
 /// # Ok(()) }

@@ -17,8 +17,8 @@ use super::Guard;
 use crate::error::Error;
 #[cfg(doc)]
 use crate::error::ErrorKind;
-use crate::kit::hold::state::LossReason;
-use crate::kit::hold::stop::StopWhen;
+use crate::hold::state::LossReason;
+use crate::hold::stop::StopWhen;
 use crate::locks::{Cause, InUse, WeakUsage, call_under, poll_under};
 use crate::sync::Mutex;
 
@@ -34,7 +34,7 @@ impl Guard {
     ///
     /// If this guard holds a mutex, a read lock or a write lock, `work` can
     /// [acquire it again](crate::InterProcessMutex#reentrancy) without waiting. If the guard was
-    /// acquired in a [`reentrant`](crate::reentrant) scope, `work` starts once the work of the
+    /// acquired in a [`reentrant`](crate::locks::reentrant) scope, `work` starts once the work of the
     /// scope's other guards for that lock has ended.
     ///
     /// A connection loss alone does not interrupt the work. The work is canceled at the session's
@@ -90,7 +90,7 @@ impl Guard {
     ///   succeeds, resume the work under this guard. Alternatively, drop the guard and acquire the
     ///   lock again.
     /// * [`Lost`](ErrorKind::Lost) if the lock is no longer held. Acquire it again.
-    /// * [`WouldDeadlock`](crate::LockError::WouldDeadlock) if the guard's turn in a `reentrant`
+    /// * [`WouldDeadlock`](crate::error::LockError::WouldDeadlock) if the guard's turn in a `reentrant`
     ///   scope cannot come, or takes more than five seconds for a multi-lock.
     ///
     /// # Panics
@@ -116,7 +116,7 @@ impl Guard {
     /// # let server = zk_server_lite::ZkServer::start().await?;
     /// # let client = zk_client::Client::connect(server.connect_string()).await?;
     /// # let mutex = zk_recipes::InterProcessMutex::new(&client, "/locks/report")?;
-    /// use zk_recipes::StopWhen;
+    /// use zk_recipes::guard::StopWhen;
     ///
     /// let guard = mutex.acquire().await?;
     /// // The store rejects stale tokens, so the work can continue until the loss is certain.
@@ -343,7 +343,7 @@ pub(crate) struct Owning<W, T> {
 ///
 /// It works like tokio's [`JoinHandle`]: await it for the task's result, or drop it to detach the
 /// task. In addition, awaiting it counts as using the guard, so a concurrent acquire in the same
-/// task waits instead of failing with [`WouldDeadlock`](crate::LockError::WouldDeadlock).
+/// task waits instead of failing with [`WouldDeadlock`](crate::error::LockError::WouldDeadlock).
 #[derive(Debug)]
 pub struct GuardTask<T> {
     handle: JoinHandle<Result<T, Error>>,

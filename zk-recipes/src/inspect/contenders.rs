@@ -1,7 +1,7 @@
 //! Lists the contenders at a path, for tools that do not know which recipe uses that path.
 //!
 //! The recipe is inferred from the node names. As in the recipes themselves,
-//! [`order`](crate::kit::contention::order) determines which contender waits for which.
+//! [`order`](crate::wait_queue::order) determines which contender waits for which.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,15 +13,15 @@ use zk_proto::{Stat, ZPathBuf};
 
 use crate::error::Error;
 use crate::inspect::participant::{Ambiguity, Participant};
-use crate::kit::contention::names::{
+use crate::operation::Operation;
+use crate::session::client_views::with_unlimited_retry;
+use crate::wait_queue::names::{
     KAZOO_LOCK_NAME, KAZOO_READER_NAME, KAZOO_SEMAPHORE_SUFFIX, LATCH_NAME, LEASE_NAME, LOCK_NAME,
     READER_NAME, SEMAPHORE_CHILDREN, WRITER_NAME,
 };
-use crate::kit::contention::order::{Czxids, QueueRules, Role, known_contender};
-use crate::kit::contention::queue::{MAX_CONCURRENT_READS, Queue, QueueOptions};
-use crate::kit::contention::sequence;
-use crate::kit::session::client_views::with_unlimited_retry;
-use crate::operation::Operation;
+use crate::wait_queue::order::{Czxids, QueueRules, Role, known_contender};
+use crate::wait_queue::queue::{MAX_CONCURRENT_READS, QueueOptions, WaitQueue};
+use crate::wait_queue::sequence;
 
 /// The maximum amount of node data read per listing.
 const MAX_DATA_BYTES: usize = 1 << 20;
@@ -37,7 +37,7 @@ const MAX_LISTINGS: usize = 3;
 pub enum RecipeKind {
     /// An [`InterProcessMutex`](crate::InterProcessMutex), from this crate or Curator.
     Mutex,
-    /// An [`InterProcessReadWriteLock`](crate::InterProcessReadWriteLock), from this crate or
+    /// An [`InterProcessReadWriteLock`](crate::locks::InterProcessReadWriteLock), from this crate or
     /// Curator.
     ReadWriteLock,
     /// A [`LeaderLatch`](crate::LeaderLatch), from this crate or Curator.
@@ -47,7 +47,7 @@ pub enum RecipeKind {
     /// A kazoo `WriteLock` waits for readers, while a plain `Lock` does not. However, both use the
     /// same node names, so this crate cannot tell them apart.
     KazooLock,
-    /// An [`InterProcessSemaphoreV2`](crate::InterProcessSemaphoreV2) or
+    /// An [`InterProcessSemaphoreV2`](crate::locks::InterProcessSemaphoreV2) or
     /// `InterProcessSemaphoreMutex`, from this crate or Curator.
     ///
     /// A semaphore stores its nodes under `<path>/locks` and `<path>/leases`.
@@ -76,7 +76,8 @@ impl RecipeKind {
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let server = zk_server_lite::ZkServer::start().await?;
     /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-    /// use zk_recipes::{InterProcessMutex, RecipeKind};
+    /// use zk_recipes::inspect::RecipeKind;
+    /// use zk_recipes::InterProcessMutex;
     ///
     /// let guard = InterProcessMutex::new(&client, "/locks/report")?.acquire().await?;
     /// assert_eq!(RecipeKind::detect(&client, "/locks/report").await?, [RecipeKind::Mutex]);
@@ -133,7 +134,7 @@ impl RecipeKind {
     }
 
     /// Returns the recipe that owns the node named in a
-    /// [`RecipeConflict`](crate::ErrorKind::RecipeConflict) error.
+    /// [`RecipeConflict`](crate::error::ErrorKind::RecipeConflict) error.
     ///
     /// The node is either a direct child or a semaphore lease.
     pub(crate) fn from_conflicting_node(node: &str) -> Option<Self> {
@@ -187,7 +188,7 @@ fn child_path(path: &str, child: &str) -> String {
 async fn list_children(client: &Client, path: &str) -> Result<(ZPathBuf, Vec<String>), Error> {
     // The recipe kind is irrelevant here, because listing children does not interpret their names.
     let rules = RecipeKind::Mutex.rules();
-    let any_queue = Queue::new(client, path, rules, QueueOptions::default())?;
+    let any_queue = WaitQueue::new(client, path, rules, QueueOptions::default())?;
     let names = any_queue.children(client).await;
     let names = names.map_err(|error| Error::from_client(any_queue.path(), error))?;
     Ok((any_queue.path, names))
@@ -449,7 +450,8 @@ fn merge_waiters_and_leases(
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// use zk_recipes::{Contenders, InterProcessMutex, RecipeKind};
+/// use zk_recipes::inspect::{Contenders, RecipeKind};
+/// use zk_recipes::InterProcessMutex;
 ///
 /// let guard = InterProcessMutex::new(&client, "/locks/report")?.acquire().await?;
 /// let contenders = Contenders::read(&client, "/locks/report").await?;
@@ -484,9 +486,9 @@ impl Contenders {
     ///
     /// # Errors
     ///
-    /// * [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed.
-    /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
-    /// * [`Request`](crate::ErrorKind::Request) if the client lacks permission to list the path,
+    /// * [`BadPath`](crate::error::ErrorKind::BadPath) if the path is malformed.
+    /// * [`Closed`](crate::error::ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](crate::error::ErrorKind::Request) if the client lacks permission to list the path,
     ///   or its retry policy gives up.
     ///
     /// # Cancellation

@@ -2,3 +2,6 @@
 
 pub(crate) mod contenders;
 pub(crate) mod participant;
+
+pub use contenders::{Contenders, RecipeKind};
+pub use participant::{Ambiguity, Explanation, Participant};

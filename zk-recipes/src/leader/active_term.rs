@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::candidate::Candidate;
 use crate::guard::{GuardWatcher, WeakGuard};
-use crate::kit::hold::state::{HoldState, LossReason};
+use crate::hold::state::{LockState, LossReason};
 use crate::telemetry::Activity;
 
 /// The reason why a term ended.
@@ -92,7 +92,7 @@ impl ActiveTerm {
 
     fn reason(&self) -> TermEnd {
         match self.watcher.state() {
-            HoldState::Lost(loss) if loss != LossReason::HandedOver => TermEnd::Lost(loss),
+            LockState::Lost(loss) if loss != LossReason::HandedOver => TermEnd::Lost(loss),
             _ => {
                 let requested = self
                     .candidate

@@ -1,6 +1,6 @@
 //! The election participant shared by the leader latch and the leader selector.
 //!
-//! A candidate waits for leadership in a [`kit`](crate::kit) queue and tracks its progress with the
+//! A candidate waits for leadership in a [wait queue](crate::wait_queue) and tracks its progress with the
 //! state machine in [`state`](super::state). The latch or selector decides when to step down.
 
 use std::sync::Arc;
@@ -14,17 +14,17 @@ use super::state::{CandidateEvent, CandidateState, LeaderState, ReportedState, T
 use super::succession::set_successor;
 use crate::error::{ElectionError, Error, ErrorKind};
 use crate::guard::{FencingToken, Guard, GuardWatcher};
+use crate::hold::state::LockState;
 use crate::inspect::participant::Participant;
-use crate::kit::contention::acquisition::Acquisition;
-use crate::kit::contention::contender::Contender;
-use crate::kit::contention::queue::Queue;
-use crate::kit::hold::state::HoldState;
-use crate::kit::session::attempt_error::AttemptError;
-use crate::kit::session::backoff::{Backoff, pause};
-use crate::kit::session::wait_timeout::WaitTimeout;
-use crate::kit::stream::{Unfold, stream};
 use crate::operation::Operation;
+use crate::session::attempt_error::AttemptError;
+use crate::session::backoff::{Backoff, pause};
+use crate::session::wait_timeout::WaitTimeout;
+use crate::stream::{Unfold, stream};
 use crate::sync::Mutex;
+use crate::wait_queue::acquisition::Acquisition;
+use crate::wait_queue::contender::Contender;
+use crate::wait_queue::queue::WaitQueue;
 
 /// The delay before rejoining after a request was quarantined. It is long because a new node has a
 /// new name, so the client does not recognize its create and may lose the connection again.
@@ -45,7 +45,7 @@ pub(super) enum Recipe {
 pub(super) struct Candidate {
     recipe: Recipe,
     pub(super) id: String,
-    pub(super) queue: Arc<Queue>,
+    pub(super) queue: Arc<WaitQueue>,
     pub(super) state: watch::Sender<CandidateState<Guard>>,
     /// The most recent request to end a term early, with the fencing token of that term.
     step_down: watch::Sender<Option<(FencingToken, TermEnd)>>,
@@ -83,7 +83,7 @@ impl Term for Guard {
         self.fencing_token()
     }
 
-    fn state(&self) -> HoldState {
+    fn state(&self) -> LockState {
         self.state()
     }
 }
@@ -93,13 +93,18 @@ impl Term for GuardWatcher {
         self.fencing_token()
     }
 
-    fn state(&self) -> HoldState {
+    fn state(&self) -> LockState {
         self.state()
     }
 }
 
 impl Candidate {
-    pub(super) fn new(recipe: Recipe, id: String, queue: Queue, retries_refusals: bool) -> Self {
+    pub(super) fn new(
+        recipe: Recipe,
+        id: String,
+        queue: WaitQueue,
+        retries_refusals: bool,
+    ) -> Self {
         let state = match recipe {
             Recipe::Latch => CandidateState::Enqueuing,
             Recipe::Selector => CandidateState::Closed(None),
@@ -359,7 +364,7 @@ pub(super) async fn release(guard: Guard) -> Result<(), Error> {
 /// The stream yields the current state first, then each change. It sends no requests.
 ///
 /// The stream does not keep its participant in the election. The stream of a latch or a
-/// [`LeaderSelectorHandle`](crate::LeaderSelectorHandle) ends after yielding `Closed`. A selector
+/// [`LeaderSelectorHandle`](crate::leader::LeaderSelectorHandle) ends after yielding `Closed`. A selector
 /// can run again, so its stream ends only when all clones of the selector are dropped.
 ///
 /// If the stream has reported the start of a leadership term, it also reports when and why that
@@ -438,7 +443,7 @@ macro_rules! candidate {
 
             #[doc = concat!("Returns the last known leadership state of ", $what, ".")]
             #[doc(alias = "getState")]
-            pub fn state(&self) -> crate::LeaderState {
+            pub fn state(&self) -> crate::leader::LeaderState {
                 self.candidate.state()
             }
 
@@ -453,21 +458,23 @@ macro_rules! candidate {
 
             /// Returns all participants in queue order, starting with the leader.
             ///
-            /// Use [`Participant::id`](crate::Participant::id) to identify them. This reads
+            /// Use [`Participant::id`](crate::inspect::Participant::id) to identify them. This reads
             /// every participant's node; [`leader`](Self::leader) and [`position`](Self::position)
             /// do not.
             ///
             /// # Errors
             ///
-            /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
-            /// * [`Request`](crate::ErrorKind::Request) if the client is not allowed to read the
+            /// * [`Closed`](crate::error::ErrorKind::Closed) if the client is closed.
+            /// * [`Request`](crate::error::ErrorKind::Request) if the client is not allowed to read the
             ///   election path, or if the ensemble is [unreachable](crate::Error::is_unreachable).
             ///
             /// # Cancellation
             ///
             /// Cancel safe.
             #[doc(alias = "getParticipants")]
-            pub fn participants(&self) -> crate::Operation<'_, Vec<crate::Participant>> {
+            pub fn participants(
+                &self,
+            ) -> crate::operation::Operation<'_, Vec<crate::inspect::Participant>> {
                 self.explain()
                     .and_then(|explanation| Ok(explanation.participants))
             }
@@ -482,7 +489,9 @@ macro_rules! candidate {
             ///
             /// Cancel safe.
             #[doc(alias = "getLeader")]
-            pub fn leader(&self) -> crate::Operation<'_, Option<crate::Participant>> {
+            pub fn leader(
+                &self,
+            ) -> crate::operation::Operation<'_, Option<crate::inspect::Participant>> {
                 super::participants::leader(&self.candidate.queue)
             }
 
@@ -497,7 +506,7 @@ macro_rules! candidate {
             /// # Cancellation
             ///
             /// Cancel safe.
-            pub fn position(&self) -> crate::Operation<'_, Option<usize>> {
+            pub fn position(&self) -> crate::operation::Operation<'_, Option<usize>> {
                 self.candidate.position()
             }
 
@@ -505,10 +514,10 @@ macro_rules! candidate {
             ///
             /// Returns the successor once it is next in the queue.
             ///
-            /// The current term ends with [`HandedOver`](crate::LossReason::HandedOver). For a
+            /// The current term ends with [`HandedOver`](crate::guard::LossReason::HandedOver). For a
             /// latch, this immediately cancels any work started with [`run`](crate::Guard::run). A
             /// selector signals its job and drops it after the
-            /// [grace period](crate::LeaderSelectorBuilder::grace_period). The successor becomes
+            /// [grace period](crate::leader::LeaderSelectorBuilder::grace_period). The successor becomes
             /// leader once that work and all guards for the term have been dropped, or this process
             /// dies. If the successor dies first, the next participant in the queue becomes leader.
             ///
@@ -525,21 +534,24 @@ macro_rules! candidate {
             /// [outcome](crate::Error::outcome) is `NotDone`, the successor may already be next in
             /// the queue.
             ///
-            /// * [`NotLeader`](crate::ElectionError::NotLeader) if this participant is not the
+            /// * [`NotLeader`](crate::error::ElectionError::NotLeader) if this participant is not the
             ///   leader. The second of two concurrent handovers also fails this way.
-            /// * [`ParticipantNotFound`](crate::ElectionError::ParticipantNotFound) if no waiting
+            /// * [`ParticipantNotFound`](crate::error::ElectionError::ParticipantNotFound) if no waiting
             ///   participant has this id.
-            /// * [`NotMovable`](crate::ElectionError::NotMovable) if a Java client, a mutex or an
+            /// * [`NotMovable`](crate::error::ElectionError::NotMovable) if a Java client, a mutex or an
             ///   older version of this crate is waiting ahead of the successor.
-            /// * [`Request`](crate::ErrorKind::Request) if the server rejects a request, or if the
+            /// * [`Request`](crate::error::ErrorKind::Request) if the server rejects a request, or if the
             ///   ensemble is [unreachable](crate::Error::is_unreachable).
-            /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
+            /// * [`Closed`](crate::error::ErrorKind::Closed) if the client is closed.
             ///
             /// # Cancellation
             ///
             /// The outcome is unknown if the future is dropped. The current term continues, but the
             /// successor may already be next in the queue.
-            pub fn hand_over(&self, id: &str) -> crate::Operation<'_, crate::Participant> {
+            pub fn hand_over(
+                &self,
+                id: &str,
+            ) -> crate::operation::Operation<'_, crate::inspect::Participant> {
                 self.candidate.hand_over(id)
             }
 
@@ -553,7 +565,7 @@ macro_rules! candidate {
             /// # Cancellation
             ///
             /// Cancel safe.
-            pub fn explain(&self) -> crate::Operation<'_, crate::Explanation> {
+            pub fn explain(&self) -> crate::operation::Operation<'_, crate::inspect::Explanation> {
                 self.candidate.queue.explain()
             }
         }

@@ -9,7 +9,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::candidate::RunWatcher;
 use super::{LeaderSelector, LeaderState, LeaderStateChanges};
 use crate::error::Error;
-use crate::kit::hold::state::LossReason;
+use crate::hold::state::LossReason;
 use crate::operation::{Operation, SHUTDOWN_TIMEOUT};
 
 /// A handle to a running selector, returned by [`LeaderSelector::spawn`].
@@ -19,7 +19,8 @@ use crate::operation::{Operation, SHUTDOWN_TIMEOUT};
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// use zk_recipes::{CancellationToken, Error, LeaderSelector};
+/// use zk_recipes::leader::CancellationToken;
+/// use zk_recipes::{Error, LeaderSelector};
 ///
 /// let shutdown = CancellationToken::new();
 /// let handle = LeaderSelector::builder(&client, "/app/leader")
@@ -101,10 +102,10 @@ impl LeaderSelectorHandle {
     /// Stops the job gracefully, leaves the election and waits until the selector's node has been
     /// deleted.
     ///
-    /// This cancels the job's [token](crate::LeaderTerm#cancellation-token). The job is dropped
-    /// after the [grace period](crate::LeaderSelectorBuilder::grace_period) or at the safety
+    /// This cancels the job's [token](crate::leader::LeaderTerm#cancellation-token). The job is dropped
+    /// after the [grace period](crate::leader::LeaderSelectorBuilder::grace_period) or at the safety
     /// deadline, whichever comes first. Leadership is released only after that. If work that the
-    /// term has [spawned](crate::LeaderTerm#spawned-work) is still running, this call returns, and
+    /// term has [spawned](crate::leader::LeaderTerm#spawned-work) is still running, this call returns, and
     /// the node is deleted once that work has stopped.
     ///
     /// The default [timeout](Operation::timeout) is the grace period plus three seconds.
@@ -140,12 +141,12 @@ impl LeaderSelectorHandle {
     ///
     /// # Errors
     ///
-    /// * [`JobFailed`](crate::ElectionError::JobFailed) or
-    ///   [`JobPanicked`](crate::ElectionError::JobPanicked) if the job failed and the selector did
+    /// * [`JobFailed`](crate::error::ElectionError::JobFailed) or
+    ///   [`JobPanicked`](crate::error::ElectionError::JobPanicked) if the job failed and the selector did
     ///   not requeue. This includes a job that fails during a shutdown.
     /// * The outer errors of [`LeaderSelector::run`], except that a shutdown is not an error.
     /// * An [unreachable](Error::is_unreachable) error if a shutdown is not confirmed in time.
-    /// * [`Lost`](crate::ErrorKind::Lost) if the tokio runtime that ran the selector has shut down.
+    /// * [`Lost`](crate::error::ErrorKind::Lost) if the tokio runtime that ran the selector has shut down.
     ///
     /// # Cancellation
     ///

@@ -20,7 +20,7 @@ use super::active_term::{ActiveTerm, TermEnd};
 use super::candidate::Candidate;
 use crate::error::{ElectionError, Error, ErrorKind};
 use crate::guard::{FencingToken, Guard, GuardTask, GuardWatcher, WeakGuard};
-use crate::kit::hold::state::{HoldState, LossReason};
+use crate::hold::state::{LockState, LossReason};
 use crate::locks::poll_under;
 
 /// Limits the advance warning of the safety deadline to this fraction of the session timeout.
@@ -37,7 +37,8 @@ const WARNING_DIVISOR: u32 = 10;
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
 /// use std::time::Duration;
-/// use zk_recipes::{Error, LeaderSelector, LeaderTerm};
+/// use zk_recipes::leader::LeaderTerm;
+/// use zk_recipes::{Error, LeaderSelector};
 ///
 /// async fn compact(term: LeaderTerm) -> Result<(), Error> {
 ///     while !term.is_cancelled() {
@@ -65,7 +66,7 @@ const WARNING_DIVISOR: u32 = 10;
 ///   timeout. The term then ends even if the session recovers.
 /// * The term ends for any other reason, so that tasks that the job has spawned can stop too.
 ///
-/// The job is dropped at the end of the [grace period](crate::LeaderSelectorBuilder::grace_period)
+/// The job is dropped at the end of the [grace period](crate::leader::LeaderSelectorBuilder::grace_period)
 /// or at the safety deadline, whichever comes first. If leadership is lost without warning, for
 /// example because the leader's node is deleted, the job is dropped immediately.
 ///
@@ -136,7 +137,7 @@ impl LeaderTerm {
     /// Returns a task that reports why the term has ended.
     fn ended<R: Send + 'static>(&self) -> GuardTask<R> {
         let loss = match self.watcher.state() {
-            HoldState::Lost(loss) => loss,
+            LockState::Lost(loss) => loss,
             _ => LossReason::HandedOver,
         };
         let error = Error::lost(self.watcher.recipe_path(), loss);

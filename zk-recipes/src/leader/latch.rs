@@ -16,15 +16,15 @@ use super::candidate::{Candidate, LeaderStateChanges, Recipe, candidate, release
 use super::state::{CandidateEvent, CandidateState};
 use crate::error::{ElectionError, Error};
 use crate::guard::Guard;
-use crate::kit::contention::acquisition::Acquisition;
-use crate::kit::contention::names::LATCH_NAME;
-use crate::kit::contention::order::{QueueRules, Role};
-use crate::kit::contention::queue::{Queue, QueueOptions};
-use crate::kit::hold::state::{HoldState, LossReason};
-use crate::kit::session::attempt_error::AttemptError;
-use crate::kit::session::wait_timeout::WaitTimeout;
+use crate::hold::state::{LockState, LossReason};
 use crate::operation::Operation;
+use crate::session::attempt_error::AttemptError;
+use crate::session::wait_timeout::WaitTimeout;
 use crate::sync::Mutex;
+use crate::wait_queue::acquisition::Acquisition;
+use crate::wait_queue::names::LATCH_NAME;
+use crate::wait_queue::order::{QueueRules, Role};
+use crate::wait_queue::queue::{QueueOptions, WaitQueue};
 
 /// A leader election participant that stays in the election until it is closed or dropped.
 ///
@@ -57,7 +57,7 @@ use crate::sync::Mutex;
 /// back of the queue and may be elected again with a higher [fencing token](Guard::fencing_token).
 ///
 /// ```no_run
-/// # async fn serve(token: zk_recipes::FencingToken) {}
+/// # async fn serve(token: zk_recipes::guard::FencingToken) {}
 /// # async fn f(latch: zk_recipes::LeaderLatch) -> Result<(), zk_recipes::Error> {
 /// loop {
 ///     let term = latch.leadership().await?;
@@ -85,7 +85,9 @@ use crate::sync::Mutex;
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// # use zk_recipes::{ErrorKind, LeaderLatch, LossReason};
+/// # use zk_recipes::error::ErrorKind;
+/// # use zk_recipes::guard::LossReason;
+/// # use zk_recipes::LeaderLatch;
 /// # let start = |id: &str| LeaderLatch::builder(&client, "/app/leader").id(id).start();
 /// # let latch = start("web-1")?;
 /// # latch.leadership().await?;
@@ -106,12 +108,12 @@ use crate::sync::Mutex;
 /// ```
 ///
 /// See [`hand_over`](Self::hand_over) for details. A process outside the election can choose the
-/// next leader with [`LeaderObserver::set_successor`](crate::LeaderObserver::set_successor).
+/// next leader with [`LeaderObserver::set_successor`](crate::leader::LeaderObserver::set_successor).
 ///
 /// # Other recipes on the same path
 ///
 /// Do not share a path between latches and other recipes, because they do not exclude each other. A
-/// latch fails with [`RecipeConflict`](crate::ErrorKind::RecipeConflict) if it finds the node of a
+/// latch fails with [`RecipeConflict`](crate::error::ErrorKind::RecipeConflict) if it finds the node of a
 /// lock, a [`LeaderSelector`](crate::LeaderSelector) or a semaphore ahead of its own.
 #[derive(Clone, Debug)]
 #[doc(alias = "LeaderElection")]
@@ -162,8 +164,8 @@ impl LeaderLatchBuilder {
     ///
     /// # Errors
     ///
-    /// * [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed.
-    /// * [`TooLarge`](crate::ErrorKind::TooLarge) if the id is too long.
+    /// * [`BadPath`](crate::error::ErrorKind::BadPath) if the path is malformed.
+    /// * [`TooLarge`](crate::error::ErrorKind::TooLarge) if the id is too long.
     ///
     /// # Panics
     ///
@@ -176,7 +178,7 @@ impl LeaderLatchBuilder {
             movable: true,
         };
         let rules = QueueRules::new(Role::exclusive(LATCH_NAME)).reject_other_recipes();
-        let queue = Queue::new(&self.client, &self.path, rules, options)?;
+        let queue = WaitQueue::new(&self.client, &self.path, rules, options)?;
         let candidate = Arc::new(Candidate::new(Recipe::Latch, self.id, queue, true));
         let (left_tx, left) = watch::channel(None);
         let closer = Arc::new(Closer {
@@ -200,7 +202,7 @@ impl LeaderLatch {
     ///
     /// # Errors
     ///
-    /// Returns [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed.
+    /// Returns [`BadPath`](crate::error::ErrorKind::BadPath) if the path is malformed.
     ///
     /// # Panics
     ///
@@ -244,16 +246,16 @@ impl LeaderLatch {
     ///
     /// # Errors
     ///
-    /// [`Request`](crate::ErrorKind::Request) if the latch has not been able to join the election
+    /// [`Request`](crate::error::ErrorKind::Request) if the latch has not been able to join the election
     /// yet, for example because of an ACL or a quota. The latch keeps retrying with backoff. Once
     /// it has joined, such errors are only reported to [`Client::background_errors`].
     ///
     /// The other errors are permanent. Start a new latch to rejoin the election.
     ///
     /// * A [closed](Error::is_closed) error if the latch or the client is closed.
-    /// * [`RecipeConflict`](crate::ErrorKind::RecipeConflict) if another kind of recipe is using
+    /// * [`RecipeConflict`](crate::error::ErrorKind::RecipeConflict) if another kind of recipe is using
     ///   the path.
-    /// * [`Lost`](crate::ErrorKind::Lost) if the tokio runtime that started the latch has shut
+    /// * [`Lost`](crate::error::ErrorKind::Lost) if the tokio runtime that started the latch has shut
     ///   down.
     ///
     /// # Cancellation
@@ -279,7 +281,7 @@ impl LeaderLatch {
     ///
     /// # Errors
     ///
-    /// * [`TimedOut`](crate::ErrorKind::TimedOut) if other participants are still ahead.
+    /// * [`TimedOut`](crate::error::ErrorKind::TimedOut) if other participants are still ahead.
     /// * An [unreachable](Error::is_unreachable) error if no server responds in time.
     /// * The errors of [`leadership`](Self::leadership).
     ///
@@ -313,7 +315,7 @@ impl LeaderLatch {
             };
             let held_again = async {
                 let resolved = match term {
-                    Some(term) => term.changed(HoldState::Suspended).await,
+                    Some(term) => term.changed(LockState::Suspended).await,
                     None => std::future::pending().await,
                 };
                 // The term has ended. Wait for the latch task to notice and update the state.
@@ -388,7 +390,7 @@ impl LeaderLatch {
     ///
     /// * An [unreachable](Error::is_unreachable) error if no server confirms the delete in time. It
     ///   is retried in the background until the session ends.
-    /// * [`Request`](crate::ErrorKind::Request) if the server refuses to delete the node. The node
+    /// * [`Request`](crate::error::ErrorKind::Request) if the server refuses to delete the node. The node
     ///   blocks other participants until a retry in the background succeeds.
     ///
     /// # Cancellation
@@ -470,7 +472,7 @@ impl LatchTask {
             match self.candidate.wait_for_term(acquisition, &no_timeout).await {
                 Ok(None) => {}
                 Ok(Some(term)) => {
-                    if self.term.insert(term).watcher.ended().await == HoldState::Released {
+                    if self.term.insert(term).watcher.ended().await == LockState::Released {
                         // The latch was closed. Do not rejoin the queue, because that would briefly
                         // create an unneeded node.
                         return AttemptError::Closed;

@@ -34,3 +34,5 @@ pub use latch::{LeaderLatch, LeaderLatchBuilder};
 pub use observer::{LeaderChanges, LeaderObserver};
 pub use selector::{LeaderSelector, LeaderSelectorBuilder};
 pub use state::LeaderState;
+#[doc(no_inline)]
+pub use tokio_util::sync::CancellationToken;

@@ -12,15 +12,15 @@ use super::participants;
 use super::succession::set_successor;
 use crate::error::Error;
 use crate::inspect::participant::Participant;
-use crate::kit::cache::children::is_unreadable;
-use crate::kit::cache::wait_until;
-use crate::kit::contention::names::{LATCH_NAME, LOCK_NAME};
-use crate::kit::contention::order::{QueueRules, Role};
-use crate::kit::contention::queue::{Queue, QueueOptions};
-use crate::kit::session::attempt_error::AttemptError;
-use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
-use crate::kit::stream::{Unfold, stream};
 use crate::operation::Operation;
+use crate::session::attempt_error::AttemptError;
+use crate::session::connection::{ConnectionMonitor, ConnectionState};
+use crate::stream::{Unfold, stream};
+use crate::wait_queue::names::{LATCH_NAME, LOCK_NAME};
+use crate::wait_queue::order::{QueueRules, Role};
+use crate::wait_queue::queue::{QueueOptions, WaitQueue};
+use crate::watch::children::is_unreadable;
+use crate::watch::wait_until;
 
 /// An observer that tracks the leader of an election without participating in it.
 ///
@@ -32,7 +32,8 @@ use crate::operation::Operation;
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// use zk_recipes::{LeaderLatch, LeaderObserver};
+/// use zk_recipes::leader::LeaderObserver;
+/// use zk_recipes::LeaderLatch;
 ///
 /// let mut leaders = LeaderObserver::new(&client, "/app/leader")?.changes();
 /// assert!(leaders.next().await.ok_or("stream ended")??.is_none()); // no leader yet
@@ -44,7 +45,7 @@ use crate::operation::Operation;
 /// ```
 #[derive(Clone, Debug)]
 pub struct LeaderObserver {
-    queue: Arc<Queue>,
+    queue: Arc<WaitQueue>,
 }
 
 impl LeaderObserver {
@@ -52,11 +53,11 @@ impl LeaderObserver {
     ///
     /// # Errors
     ///
-    /// Returns [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed.
+    /// Returns [`BadPath`](crate::error::ErrorKind::BadPath) if the path is malformed.
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
         let rules =
             QueueRules::new(Role::exclusive(LATCH_NAME)).with_role(Role::exclusive(LOCK_NAME));
-        let queue = Queue::new(client, &path.into_path(), rules, QueueOptions::default())?;
+        let queue = WaitQueue::new(client, &path.into_path(), rules, QueueOptions::default())?;
         Ok(Self {
             queue: Arc::new(queue),
         })
@@ -71,8 +72,8 @@ impl LeaderObserver {
     ///
     /// # Errors
     ///
-    /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
-    /// * [`Request`](crate::ErrorKind::Request) if the client is not allowed to read the
+    /// * [`Closed`](crate::error::ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](crate::error::ErrorKind::Request) if the client is not allowed to read the
     ///   election path, or if the ensemble is [unreachable](Error::is_unreachable).
     ///
     /// # Cancellation
@@ -93,7 +94,8 @@ impl LeaderObserver {
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let server = zk_server_lite::ZkServer::start().await?;
     /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-    /// use zk_recipes::{LeaderLatch, LeaderObserver};
+    /// use zk_recipes::leader::LeaderObserver;
+    /// use zk_recipes::LeaderLatch;
     ///
     /// let start = |id: &str| LeaderLatch::builder(&client, "/app/leader").id(id).start();
     /// let leader = start("web-1")?;
@@ -161,7 +163,7 @@ stream! {
 }
 
 struct Source {
-    queue: Arc<Queue>,
+    queue: Arc<WaitQueue>,
     last: LastYielded,
     /// The data watch on the current leader's node.
     watch: Option<OneshotWatch>,

@@ -6,11 +6,11 @@ use zk_proto::ZPathBuf;
 
 use crate::error::Error;
 use crate::inspect::participant::Participant;
-use crate::kit::contention::queue::Queue;
 use crate::operation::Operation;
+use crate::wait_queue::queue::WaitQueue;
 
 /// Returns the current leader, or `None` if the queue is empty.
-pub(super) fn leader(queue: &Queue) -> Operation<'_, Option<Participant>> {
+pub(super) fn leader(queue: &WaitQueue) -> Operation<'_, Option<Participant>> {
     Operation::read(&queue.user_client, queue.path.as_str(), async {
         Ok(read_until(queue, |_| true).await?.pop())
     })
@@ -18,7 +18,7 @@ pub(super) fn leader(queue: &Queue) -> Operation<'_, Option<Participant>> {
 
 /// Reads the participants in queue order, up to and including the first that satisfies `is_last`.
 pub(super) async fn read_until(
-    queue: &Queue,
+    queue: &WaitQueue,
     is_last: impl Fn(&Participant) -> bool,
 ) -> Result<Vec<Participant>, Error> {
     let to_error = |error| Error::from_client(queue.path(), error);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::kit::session::backoff::Backoff;
+use crate::session::backoff::Backoff;
 
 /// Limits how often a selector starts a term.
 #[derive(Debug)]

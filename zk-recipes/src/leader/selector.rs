@@ -23,14 +23,14 @@ use super::requeue::RequeueDelay;
 use super::state::{CandidateEvent, CandidateState};
 use crate::error::{ElectionError, Error, ErrorKind};
 use crate::guard::{FencingToken, Guard};
-use crate::kit::contention::acquisition::Acquisition;
-use crate::kit::contention::names::LOCK_NAME;
-use crate::kit::contention::order::{QueueRules, Role};
-use crate::kit::contention::queue::{Queue, QueueOptions};
-use crate::kit::hold::state::LossReason;
-use crate::kit::session::backoff;
-use crate::kit::session::wait_timeout::WaitTimeout;
+use crate::hold::state::LossReason;
 use crate::operation::SHUTDOWN_TIMEOUT;
+use crate::session::backoff;
+use crate::session::wait_timeout::WaitTimeout;
+use crate::wait_queue::acquisition::Acquisition;
+use crate::wait_queue::names::LOCK_NAME;
+use crate::wait_queue::order::{QueueRules, Role};
+use crate::wait_queue::queue::{QueueOptions, WaitQueue};
 
 const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(2);
 const DEFAULT_MIN_REQUEUE_DELAY: Duration = Duration::from_millis(250);
@@ -202,7 +202,7 @@ impl LeaderSelectorBuilder {
             movable: true,
         };
         let rules = QueueRules::new(Role::exclusive(LOCK_NAME)).reject_other_recipes();
-        let queue = Queue::new(&self.client, &self.path, rules, options)?;
+        let queue = WaitQueue::new(&self.client, &self.path, rules, options)?;
         Ok(LeaderSelector {
             candidate: Arc::new(Candidate::new(
                 Recipe::Selector,

@@ -13,7 +13,7 @@ use std::fmt;
 
 use crate::error::Error;
 use crate::guard::FencingToken;
-use crate::kit::hold::state::{HoldState, LossReason};
+use crate::hold::state::{LockState, LossReason};
 
 /// The leadership state of a [`LeaderLatch`](crate::LeaderLatch) or
 /// [`LeaderSelector`](crate::LeaderSelector).
@@ -30,7 +30,7 @@ pub enum LeaderState {
     Leading(FencingToken),
     /// The participant is the leader but is disconnected, so it cannot confirm its leadership.
     ///
-    /// No other participant has taken over yet. See [`HoldState::Suspended`].
+    /// No other participant has taken over yet. See [`LockState::Suspended`].
     Suspended(FencingToken),
     /// The participant lost leadership and is rejoining the queue.
     Lost {
@@ -54,13 +54,13 @@ impl LeaderState {
     fn from_term(term: &impl Term) -> Self {
         let token = term.token();
         match term.state() {
-            HoldState::Held => Self::Leading(token),
-            HoldState::Suspended => Self::Suspended(token),
-            HoldState::Lost(loss) => Self::Lost {
+            LockState::Held => Self::Leading(token),
+            LockState::Suspended => Self::Suspended(token),
+            LockState::Lost(loss) => Self::Lost {
                 token,
                 reason: loss,
             },
-            HoldState::Released => Self::Closed,
+            LockState::Released => Self::Closed,
         }
     }
 }
@@ -80,7 +80,7 @@ impl fmt::Display for LeaderState {
 /// A single continuous period of leadership.
 pub(super) trait Term {
     fn token(&self) -> FencingToken;
-    fn state(&self) -> HoldState;
+    fn state(&self) -> LockState;
 }
 
 /// The state of a candidate in the election. `T` is the type of the leadership guard.
@@ -185,10 +185,10 @@ impl<W: Term> ReportedState<W> {
     /// reported (held or suspended).
     ///
     /// Returns `None` if the last reported state was neither `Leading` nor `Suspended`.
-    pub(super) fn term(&self) -> Option<(&W, HoldState)> {
+    pub(super) fn term(&self) -> Option<(&W, LockState)> {
         let state = match self.last? {
-            LeaderState::Leading(_) => HoldState::Held,
-            LeaderState::Suspended(_) => HoldState::Suspended,
+            LeaderState::Leading(_) => LockState::Held,
+            LeaderState::Suspended(_) => LockState::Suspended,
             _ => return None,
         };
         Some((self.term.as_ref()?, state))
@@ -207,7 +207,7 @@ mod tests {
     #[derive(Clone, Debug)]
     struct FakeTerm {
         number: i64,
-        state: Rc<Cell<HoldState>>,
+        state: Rc<Cell<LockState>>,
     }
 
     impl Term for FakeTerm {
@@ -215,7 +215,7 @@ mod tests {
             FencingToken::new(Zxid(self.number))
         }
 
-        fn state(&self) -> HoldState {
+        fn state(&self) -> LockState {
             self.state.get()
         }
     }
@@ -279,13 +279,13 @@ mod tests {
             Some(model)
         }
 
-        fn transition(&self, from: &[HoldState], to: HoldState) -> Option<()> {
+        fn transition(&self, from: &[LockState], to: LockState) -> Option<()> {
             let term = self.term.as_ref()?;
             from.contains(&term.state()).then(|| term.state.set(to))
         }
 
         fn step(&mut self, event: Event) -> Option<()> {
-            const ALIVE: [HoldState; 2] = [HoldState::Held, HoldState::Suspended];
+            const ALIVE: [LockState; 2] = [LockState::Held, LockState::Suspended];
             match event {
                 Event::Queued if self.term.is_none() => {
                     let node = CandidateEvent::Queued("node".to_owned());
@@ -295,7 +295,7 @@ mod tests {
                     self.terms += 1;
                     let term = FakeTerm {
                         number: self.terms,
-                        state: Rc::new(Cell::new(HoldState::Held)),
+                        state: Rc::new(Cell::new(LockState::Held)),
                     };
                     let rejected = self.candidate.apply(CandidateEvent::Elected(term.clone()));
                     assert_eq!(rejected.is_some(), self.closed);
@@ -308,20 +308,20 @@ mod tests {
                     }
                     drop(self.candidate.apply(CandidateEvent::Enqueuing));
                 }
-                Event::Suspended => self.transition(&[HoldState::Held], HoldState::Suspended)?,
-                Event::Resumed => self.transition(&[HoldState::Suspended], HoldState::Held)?,
+                Event::Suspended => self.transition(&[LockState::Held], LockState::Suspended)?,
+                Event::Resumed => self.transition(&[LockState::Suspended], LockState::Held)?,
                 Event::SessionEnds => {
-                    self.transition(&ALIVE, HoldState::Lost(LossReason::SessionEnded))?
+                    self.transition(&ALIVE, LockState::Lost(LossReason::SessionEnded))?
                 }
                 Event::NodeDeleted => {
-                    self.transition(&ALIVE, HoldState::Lost(LossReason::NodeDeleted))?
+                    self.transition(&ALIVE, LockState::Lost(LossReason::NodeDeleted))?
                 }
                 Event::Close if !self.closed => {
                     self.closed = true;
                     if let Some(released) = self.candidate.apply(CandidateEvent::Closed(None))
                         && !released.state().is_final()
                     {
-                        released.state.set(HoldState::Released);
+                        released.state.set(LockState::Released);
                     }
                 }
                 Event::SubscriberPolls => self.poll_subscriber().then_some(())?,
@@ -410,7 +410,7 @@ mod tests {
         assert!(candidate.apply(CandidateEvent::Closed(None)).is_none());
         let late = FakeTerm {
             number: 1,
-            state: Rc::new(Cell::new(HoldState::Held)),
+            state: Rc::new(Cell::new(LockState::Held)),
         };
         assert!(candidate.apply(CandidateEvent::Elected(late)).is_some());
         assert_eq!(candidate.state(), LeaderState::Closed);

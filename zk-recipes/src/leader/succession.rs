@@ -14,7 +14,7 @@
 //!   retry therefore notices if an earlier attempt committed despite returning an error.
 //! * Participants after the successor are unaffected.
 //! * A participant is moved only if its node name marks it as
-//!   [movable](crate::kit::contention::movable), meaning that it rejoins the queue when its node is
+//!   [movable](crate::wait_queue::movable), meaning that it rejoins the queue when its node is
 //!   deleted.
 
 use zk_client::{ErrorCode, Outcome};
@@ -23,10 +23,10 @@ use zk_proto::ZPath;
 use super::participants::read_until;
 use crate::error::{ElectionError, Error, ErrorKind};
 use crate::inspect::participant::Participant;
-use crate::kit::contention::movable::is_movable;
-use crate::kit::contention::queue::Queue;
-use crate::kit::session::connection::ConnectionMonitor;
 use crate::operation::WriteFlag;
+use crate::session::connection::ConnectionMonitor;
+use crate::wait_queue::movable::is_movable;
+use crate::wait_queue::queue::WaitQueue;
 
 /// The action needed to make a participant next in line.
 #[derive(Debug, PartialEq, Eq)]
@@ -93,7 +93,7 @@ fn next_step<'p>(
 ///
 /// The outcome is unknown if the future is dropped. The successor may already be next in the queue.
 pub(super) async fn set_successor(
-    queue: &Queue,
+    queue: &WaitQueue,
     leader: Option<ZPath<'_>>,
     id: &str,
     flag: &WriteFlag,
@@ -172,7 +172,7 @@ mod tests {
 
     use super::*;
     use crate::guard::FencingToken;
-    use crate::kit::contention::movable::new_id;
+    use crate::wait_queue::movable::new_id;
 
     /// The index of the client that starts as the leader and hands over leadership.
     const LEADER: usize = 0;

@@ -33,8 +33,8 @@ use super::level::Level;
 use super::scope;
 use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::Guard;
-use crate::kit::hold::Hold;
-use crate::kit::hold::state::HoldState;
+use crate::hold::Hold;
+use crate::hold::state::LockState;
 use crate::sync::Mutex;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -122,7 +122,7 @@ pub(super) struct Usage {
     level: Arc<Level>,
     /// For a guard that takes turns, the level at which its work is running.
     pub(super) turn: Option<watch::Sender<Weak<Level>>>,
-    state: watch::Receiver<HoldState>,
+    state: watch::Receiver<LockState>,
     /// The number of [`InUse`] values, and when it last changed.
     uses: Mutex<(usize, Instant)>,
     /// The untimed waits, for any lock, in the guard's work.
@@ -159,7 +159,7 @@ impl Usage {
     fn occupied_at(&self, depth: usize) -> Option<usize> {
         let turn = self.turn.as_ref().and_then(|turn| turn.borrow().upgrade());
         let level = turn.as_ref().unwrap_or(&self.level).occupied_at(depth)?;
-        (*self.state.borrow() == HoldState::Held).then(|| ptr::from_ref(level).addr())
+        (*self.state.borrow() == LockState::Held).then(|| ptr::from_ref(level).addr())
     }
 }
 
@@ -218,7 +218,7 @@ impl Cause {
             Self::Idle => {
                 "its guard is not in use; use with_lock for both calls, or make this call inside \
                  that guard's run; code without concurrency can instead wrap both calls in \
-                 zk_recipes::reentrant; if another task will release the guard, have it use \
+                 zk_recipes::locks::reentrant; if another task will release the guard, have it use \
                  Guard::run, or wait with acquire_timeout"
             }
             Self::NotReentrant => {

@@ -15,8 +15,8 @@ use super::deadlock::{Cause, Location, Usage, Wait};
 use super::level::Level;
 use super::lock::{LockKind, QueueLock};
 use super::scope;
-use crate::kit::contention::queue::Queue;
-use crate::kit::hold::{Hold, HoldWatcher};
+use crate::hold::{Hold, HoldWatcher};
+use crate::wait_queue::queue::WaitQueue;
 
 /// A granted node.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ pub(crate) struct Share {
     pub(super) usage: Arc<Usage>,
     /// The queue of the lock instance that reentered the node. Its client may have a different
     /// namespace than the client that acquired the node.
-    view: Option<Arc<Queue>>,
+    view: Option<Arc<WaitQueue>>,
 }
 
 impl Share {
@@ -50,7 +50,7 @@ impl Share {
         location: &Location,
         grant: Arc<Grant>,
         level: Arc<Level>,
-        view: Option<Arc<Queue>>,
+        view: Option<Arc<WaitQueue>>,
     ) -> Arc<Self> {
         let mut usage = Usage::new(location, &grant.hold, &level);
         // The guards of a `reentrant` scope share a level, so their work must take turns.

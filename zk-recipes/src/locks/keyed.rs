@@ -24,7 +24,7 @@ const MAX_KEY_BYTES: usize = 256;
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// use zk_recipes::KeyedMutex;
+/// use zk_recipes::locks::KeyedMutex;
 ///
 /// let files = KeyedMutex::new(&client, "/locks/files")?;
 /// let mutex = files.key("reports/2026.pdf")?;

@@ -23,19 +23,19 @@ use zk_proto::{ZPath, ZPathBuf};
 use super::deadlock::{Cause, Location, Wait};
 use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::Guard;
+use crate::hold::Hold;
 use crate::inspect::participant::Explanation;
-use crate::kit::contention::contender::{Contender, LastRead};
-use crate::kit::contention::names::{LEASE_NAME, LOCK_NAME, SEMAPHORE_CHILDREN};
-use crate::kit::contention::order::{QueueRules, Role, known_contender};
-use crate::kit::contention::queue::{Queue, QueueOptions, find_older};
-use crate::kit::hold::Hold;
-use crate::kit::node::OwnedNode;
-use crate::kit::session::attempt_error::AttemptError;
-use crate::kit::session::connection::ConnectionMonitor;
-use crate::kit::session::wait_timeout::{REPLY_TIMEOUT, WaitTimeout};
 use crate::operation::Operation;
+use crate::session::attempt_error::AttemptError;
+use crate::session::connection::ConnectionMonitor;
+use crate::session::wait_timeout::{REPLY_TIMEOUT, WaitTimeout};
+use crate::shared::SharedCount;
 use crate::telemetry::LockInfo;
-use crate::values::SharedCount;
+use crate::wait_queue::contender::{Contender, LastRead};
+use crate::wait_queue::names::{LEASE_NAME, LOCK_NAME, SEMAPHORE_CHILDREN};
+use crate::wait_queue::order::{QueueRules, Role, known_contender};
+use crate::wait_queue::queue::{QueueOptions, WaitQueue, find_older};
+use crate::znode::OwnedNode;
 
 /// How long an expired wait continues while leases are free but the internal mutex is not.
 ///
@@ -104,8 +104,8 @@ pub(super) struct Semaphore {
 struct Inner {
     path: ZPathBuf,
     /// The wait queue for the internal mutex, which lets only one client acquire leases at a time.
-    locks: Arc<Queue>,
-    leases: Queue,
+    locks: Arc<WaitQueue>,
+    leases: WaitQueue,
     count: LeaseCount,
 }
 
@@ -155,7 +155,7 @@ impl Semaphore {
         let [locks_name, leases_name] = SEMAPHORE_CHILDREN;
         // Custom node data is stored only in the lease nodes. As in Curator, the mutex nodes
         // contain the default data.
-        let mut locks = Queue::new(
+        let mut locks = WaitQueue::new(
             client,
             child(locks_name)?.as_path().as_str(),
             QueueRules::new(Role::exclusive(LOCK_NAME)),
@@ -164,7 +164,7 @@ impl Semaphore {
                 ..options
             },
         )?;
-        let leases = Queue::new(
+        let leases = WaitQueue::new(
             client,
             child(leases_name)?.as_path().as_str(),
             QueueRules::new(Role::shared(LEASE_NAME)),
@@ -182,7 +182,7 @@ impl Semaphore {
     }
 
     /// Returns the wait queue for the semaphore's internal mutex.
-    pub(super) fn queue(&self) -> &Queue {
+    pub(super) fn queue(&self) -> &WaitQueue {
         &self.inner.locks
     }
 

@@ -5,7 +5,7 @@
 //!
 //! Each lock type stores a [`QueueLock`] in a field named `lock` and gets its methods from
 //! [`queueing_lock`]. The protocols for waiting in the queue and holding the lock are in
-//! [`kit`](crate::kit).
+//! [`wait_queue`](crate::wait_queue).
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -22,16 +22,16 @@ use super::level::Level;
 use super::scope;
 use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::Guard;
+use crate::hold::Hold;
+use crate::hold::state::LockState;
+use crate::hold::stop::StopWhen;
 use crate::inspect::participant::Explanation;
-use crate::kit::contention::acquisition;
-use crate::kit::contention::queue::Queue;
-use crate::kit::hold::Hold;
-use crate::kit::hold::state::HoldState;
-use crate::kit::hold::stop::StopWhen;
-use crate::kit::session::attempt_error::AttemptError;
-use crate::kit::session::wait_timeout::WaitTimeout;
 use crate::operation::Operation;
+use crate::session::attempt_error::AttemptError;
+use crate::session::wait_timeout::WaitTimeout;
 use crate::telemetry::LockInfo;
+use crate::wait_queue::acquisition;
+use crate::wait_queue::queue::WaitQueue;
 
 /// How long `with_lock` waits for the server to confirm the release.
 ///
@@ -49,15 +49,15 @@ pub(super) enum LockKind {
 /// A mutex, or the read or write half of a read-write lock.
 #[derive(Clone, Debug)]
 pub(super) struct QueueLock {
-    pub(super) queue: Arc<Queue>,
+    pub(super) queue: Arc<WaitQueue>,
     location: Location,
     pub(super) kind: LockKind,
-    /// Whether the lock belongs to a [`KeyedMutex`](crate::KeyedMutex).
+    /// Whether the lock belongs to a [`KeyedMutex`](crate::locks::KeyedMutex).
     pub(super) is_keyed: bool,
 }
 
 impl QueueLock {
-    pub(super) fn new(queue: Queue, kind: LockKind) -> Self {
+    pub(super) fn new(queue: WaitQueue, kind: LockKind) -> Self {
         Self {
             location: Location::new(&queue.client, queue.path()),
             queue: Arc::new(queue),
@@ -210,7 +210,7 @@ impl QueueLock {
             },
         };
         let watcher = share.hold().watcher();
-        if let HoldState::Lost(loss) = watcher.state() {
+        if let LockState::Lost(loss) = watcher.state() {
             let error = Error::lost(self.path(), loss);
             let error = error.with_loss_detail(&watcher.client, watcher.session);
             return Err(error.with_hint("drop its guards, then acquire it again"));
@@ -372,18 +372,18 @@ macro_rules! acquiring {
             ///
             /// # Errors
             ///
-            /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
-            /// * [`Request`](crate::ErrorKind::Request) if the server rejects a request, for
+            /// * [`Closed`](crate::error::ErrorKind::Closed) if the client is closed.
+            /// * [`Request`](crate::error::ErrorKind::Request) if the server rejects a request, for
             ///   example because of an ACL or a quota, or because the path is an ephemeral node.
-            /// * [`Lost`](crate::ErrorKind::Lost) if `fail_on_session_loss` is set and the session
+            /// * [`Lost`](crate::error::ErrorKind::Lost) if `fail_on_session_loss` is set and the session
             ///   ends or the queue node is deleted during the wait.
-            /// * [`RecipeConflict`](crate::ErrorKind::RecipeConflict) if an incompatible recipe is
+            /// * [`RecipeConflict`](crate::error::ErrorKind::RecipeConflict) if an incompatible recipe is
             ///   already using the path.
-            /// * [`Lost`](crate::ErrorKind::Lost) if the call would
+            /// * [`Lost`](crate::error::ErrorKind::Lost) if the call would
             ///   [reenter](crate::InterProcessMutex#reentrancy) a lock that has been lost.
-            /// * [`UpgradeWouldDeadlock`](crate::LockError::UpgradeWouldDeadlock) if the call is
+            /// * [`UpgradeWouldDeadlock`](crate::error::LockError::UpgradeWouldDeadlock) if the call is
             ///   for a write lock and the caller holds only the read lock.
-            /// * [`WouldDeadlock`](crate::LockError::WouldDeadlock) if the task has been waiting
+            /// * [`WouldDeadlock`](crate::error::LockError::WouldDeadlock) if the task has been waiting
             ///   for itself for about five seconds.
             ///
             /// # Panics
@@ -391,7 +391,7 @@ macro_rules! acquiring {
             /// Panics if polled outside a tokio runtime, because the guard is monitored by a
             /// background task. If the runtime shuts down before the guard is dropped, the guard is
             /// marked as lost with the reason
-            /// [`RuntimeShutdown`](crate::LossReason::RuntimeShutdown).
+            /// [`RuntimeShutdown`](crate::guard::LossReason::RuntimeShutdown).
             ///
             /// # Cancellation
             ///
@@ -412,7 +412,7 @@ macro_rules! acquiring {
             ///
             /// # Errors
             ///
-            /// * [`TimedOut`](crate::ErrorKind::TimedOut) if other contenders block the caller
+            /// * [`TimedOut`](crate::error::ErrorKind::TimedOut) if other contenders block the caller
             ///   until the timeout.
             /// * An [unreachable](crate::Error::is_unreachable) error if no server responds in
             ///   time.
@@ -434,7 +434,7 @@ macro_rules! acquiring {
             ///
             /// # Errors
             ///
-            /// * [`TimedOut`](crate::ErrorKind::TimedOut) if another contender blocks the caller.
+            /// * [`TimedOut`](crate::error::ErrorKind::TimedOut) if another contender blocks the caller.
             /// * An [unreachable](crate::Error::is_unreachable) error if the client's retry policy
             ///   gives up.
             /// * The errors of [`acquire`](Self::acquire).
@@ -442,7 +442,7 @@ macro_rules! acquiring {
             /// # Cancellation
             ///
             /// Same as [`acquire`](Self::acquire).
-            pub fn try_acquire(&self) -> crate::Operation<'_, crate::Guard> {
+            pub fn try_acquire(&self) -> crate::operation::Operation<'_, crate::Guard> {
                 self.lock.try_acquire()
             }
 
@@ -452,8 +452,8 @@ macro_rules! acquiring {
             ///
             /// # Errors
             ///
-            /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
-            /// * [`Request`](crate::ErrorKind::Request) if the client is not allowed to list the
+            /// * [`Closed`](crate::error::ErrorKind::Closed) if the client is closed.
+            /// * [`Request`](crate::error::ErrorKind::Request) if the client is not allowed to list the
             ///   path, or its retry policy gives up.
             ///
             /// # Cancellation
@@ -461,7 +461,9 @@ macro_rules! acquiring {
             /// Cancel safe.
             #[doc(alias = "getParticipantNodes")]
             #[doc(alias = "contenders")]
-            pub fn participants(&self) -> crate::Operation<'_, Vec<crate::Participant>> {
+            pub fn participants(
+                &self,
+            ) -> crate::operation::Operation<'_, Vec<crate::inspect::Participant>> {
                 self.explain()
                     .and_then(|explanation| Ok(explanation.participants))
             }
@@ -478,7 +480,7 @@ macro_rules! acquiring {
             /// # Cancellation
             ///
             /// Cancel safe.
-            pub fn explain(&self) -> crate::Operation<'_, crate::Explanation> {
+            pub fn explain(&self) -> crate::operation::Operation<'_, crate::inspect::Explanation> {
                 self.lock.explain()
             }
         }
@@ -499,7 +501,7 @@ macro_rules! queueing_lock {
             /// Joins the queue without waiting for the lock.
             ///
             /// Returns as soon as the caller has a place in the queue. Call
-            /// [`wait`](crate::PendingAcquire::wait) on the result to wait for the lock. A caller
+            /// [`wait`](crate::locks::PendingAcquire::wait) on the result to wait for the lock. A caller
             /// that can [reenter](crate::InterProcessMutex#reentrancy) the lock does not join the
             /// queue.
             ///
@@ -512,8 +514,8 @@ macro_rules! queueing_lock {
             /// # Cancellation
             ///
             /// Same as [`acquire`](Self::acquire).
-            pub async fn enter(&self) -> Result<crate::PendingAcquire, crate::Error> {
-                crate::PendingAcquire::enter(&self.lock).await
+            pub async fn enter(&self) -> Result<crate::locks::PendingAcquire, crate::Error> {
+                crate::locks::PendingAcquire::enter(&self.lock).await
             }
         }
     };
@@ -543,7 +545,7 @@ macro_rules! queueing_options {
                 self.node_data(bytes::Bytes::new())
             }
 
-            /// Makes a pending acquire fail with [`Lost`](crate::ErrorKind::Lost) if its session
+            /// Makes a pending acquire fail with [`Lost`](crate::error::ErrorKind::Lost) if its session
             /// ends or its node is deleted.
             ///
             /// By default, the contender rejoins at the back of the queue instead.

@@ -1,7 +1,7 @@
 //! Distributed locks and semaphores.
 //!
 //! Each lock is created from a [`Client`](zk_client::Client) and a path. Shared code lives in
-//! [`lock`] and [`kit`](crate::kit). These modules implement reentrancy:
+//! [`lock`] and [`wait_queue`](crate::wait_queue). These modules implement reentrancy:
 //!
 //! | Module | Responsibility |
 //! |---|---|
@@ -20,6 +20,7 @@ mod multi;
 mod mutex;
 mod pending_acquire;
 mod read_write;
+pub(crate) mod revocation;
 mod scope;
 mod semaphore;
 
@@ -32,6 +33,7 @@ pub use multi::{InterProcessMultiLock, LockMember, MultiLockBuilder};
 pub use mutex::{InterProcessMutex, MutexBuilder};
 pub use pending_acquire::PendingAcquire;
 pub use read_write::{InterProcessReadWriteLock, ReadLock, ReadWriteLockBuilder, WriteLock};
+pub use revocation::{REVOKE_MESSAGE, Revocations, Revoker};
 pub use scope::reentrant;
 pub(crate) use scope::{call_under, poll_under};
 pub use semaphore::{InterProcessSemaphoreMutex, InterProcessSemaphoreV2, SemaphoreBuilder};

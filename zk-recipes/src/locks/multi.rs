@@ -18,12 +18,12 @@ use super::scope::poll_under;
 use super::semaphore::{InterProcessSemaphoreMutex, InterProcessSemaphoreV2};
 use crate::error::{Error, ErrorKind};
 use crate::guard::Guard;
+use crate::hold::state::LockState;
 use crate::inspect::participant::Participant;
-use crate::kit::contention::queue::Queue;
-use crate::kit::hold::state::HoldState;
-use crate::kit::session::connection::ConnectionMonitor;
-use crate::kit::session::wait_timeout::WaitTimeout;
 use crate::operation::Operation;
+use crate::session::connection::ConnectionMonitor;
+use crate::session::wait_timeout::WaitTimeout;
+use crate::wait_queue::queue::WaitQueue;
 
 /// A lock or semaphore that is part of an [`InterProcessMultiLock`].
 #[derive(Clone, Debug)]
@@ -61,7 +61,7 @@ impl LockMember {
         }
     }
 
-    fn queue(&self) -> &Queue {
+    fn queue(&self) -> &WaitQueue {
         match &self.0 {
             Member::Queue(lock) => &lock.queue,
             Member::Semaphore(lock) => lock.queue(),
@@ -135,7 +135,8 @@ async fn release_partial(held: Guard) -> Result<(), Error> {
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// use zk_recipes::{InterProcessMultiLock, InterProcessMutex};
+/// use zk_recipes::locks::InterProcessMultiLock;
+/// use zk_recipes::InterProcessMutex;
 ///
 /// let from = InterProcessMutex::new(&client, "/accounts/1")?;
 /// let to = InterProcessMutex::new(&client, "/accounts/2")?;
@@ -328,7 +329,7 @@ impl InterProcessMultiLock {
             let held = held.expect("a multi-lock has at least one member");
             let mut is_lost = false;
             for (member, share) in self.members.iter().zip(held.shares()) {
-                if let HoldState::Lost(loss) = share.hold().watcher().state() {
+                if let LockState::Lost(loss) = share.hold().watcher().state() {
                     if member.queue().fail_on_session_loss {
                         return Err(Error::lost(paths, loss));
                     }

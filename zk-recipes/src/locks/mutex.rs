@@ -8,9 +8,9 @@ use zk_client::{Client, IntoPath};
 use super::keyed::KeyedMutex;
 use super::lock::{LockKind, QueueLock, queueing_lock, queueing_options};
 use crate::error::Error;
-use crate::kit::contention::names::LOCK_NAME;
-use crate::kit::contention::order::{QueueRules, Role};
-use crate::kit::contention::queue::{Queue, QueueOptions};
+use crate::wait_queue::names::LOCK_NAME;
+use crate::wait_queue::order::{QueueRules, Role};
+use crate::wait_queue::queue::{QueueOptions, WaitQueue};
 
 fn mutex_rules(name: impl Into<String>) -> QueueRules {
     QueueRules::new(Role::exclusive(name)).reject_other_recipes()
@@ -81,11 +81,11 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 /// * The rule also applies to the nested guard, so concurrent nested acquisitions, as in `join!`,
 ///   exclude each other.
 /// * The lock is released when its last guard is released or dropped, in any order.
-/// * Reentering a lost lock fails with [`Lost`](crate::ErrorKind::Lost).
+/// * Reentering a lost lock fails with [`Lost`](crate::error::ErrorKind::Lost).
 ///
 /// Merely owning a guard is not enough, because two calls in a row look the same as two branches of
 /// a `join!`. To call `acquire` twice in a row, as Java code does, declare that the calls belong to
-/// one thread with [`reentrant`](crate::reentrant):
+/// one thread with [`reentrant`](crate::locks::reentrant):
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -93,7 +93,7 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
 /// # let mutex = zk_recipes::InterProcessMutex::new(&client, "/locks/report")?;
-/// zk_recipes::reentrant(async {
+/// zk_recipes::locks::reentrant(async {
 ///     let outer = mutex.acquire().await?;
 ///     let inner = mutex.acquire().await?;
 ///     inner.release().await?;
@@ -103,7 +103,7 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 /// # Ok(()) }
 /// ```
 ///
-/// Without it, the second call fails with [`WouldDeadlock`](crate::LockError::WouldDeadlock) after
+/// Without it, the second call fails with [`WouldDeadlock`](crate::error::LockError::WouldDeadlock) after
 /// about five seconds. That happens whenever a task waits without a timeout for a guard that it
 /// acquired itself and that is not in use. A guard is in use while its `run` is being polled, or a
 /// task that it spawned is being awaited. Calling `safe_for` also counts as use.
@@ -115,10 +115,10 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 /// the same path is the leader.
 ///
 /// [`LeaderLatch`](crate::LeaderLatch),
-/// [`InterProcessReadWriteLock`](crate::InterProcessReadWriteLock),
-/// [semaphores](crate::InterProcessSemaphoreV2) and kazoo's locks use different nodes, which a
+/// [`InterProcessReadWriteLock`](crate::locks::InterProcessReadWriteLock),
+/// [semaphores](crate::locks::InterProcessSemaphoreV2) and kazoo's locks use different nodes, which a
 /// mutex does not wait for. If a mutex finds such a node ahead of its own node, the acquire fails
-/// with [`RecipeConflict`](crate::ErrorKind::RecipeConflict).
+/// with [`RecipeConflict`](crate::error::ErrorKind::RecipeConflict).
 ///
 /// If a conflicting recipe starts using the path while the mutex is held, the holder is not
 /// affected. Recipes from this crate detect the conflict and fail with `RecipeConflict`. Java and
@@ -142,7 +142,7 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 ///   session lives. Its watches are restored on reconnect.
 /// * If the session expires, the contender rejoins at the back of the queue in the new session, or
 ///   fails if [`fail_on_session_loss`](MutexBuilder::fail_on_session_loss) is set.
-/// * If the client is closed, the acquire fails with [`Closed`](crate::ErrorKind::Closed).
+/// * If the client is closed, the acquire fails with [`Closed`](crate::error::ErrorKind::Closed).
 #[derive(Clone, Debug)]
 #[doc(alias = "InterProcessLock")]
 #[doc(alias = "Lock")]
@@ -198,7 +198,7 @@ impl MutexBuilder {
     ///
     /// A node counts as a contender if its name ends in `name` followed by a sequence number.
     /// Without this option, acquiring the mutex fails with
-    /// [`RecipeConflict`](crate::ErrorKind::RecipeConflict) if a kazoo lock node is ahead of it in
+    /// [`RecipeConflict`](crate::error::ErrorKind::RecipeConflict) if a kazoo lock node is ahead of it in
     /// the queue.
     ///
     /// This option does not make other clients, such as Curator, wait for this mutex.
@@ -213,9 +213,9 @@ impl MutexBuilder {
     ///
     /// # Errors
     ///
-    /// * [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed.
-    /// * [`BadName`](crate::ErrorKind::BadName) if the lock name is malformed.
-    /// * [`TooLarge`](crate::ErrorKind::TooLarge) if the node data is too large.
+    /// * [`BadPath`](crate::error::ErrorKind::BadPath) if the path is malformed.
+    /// * [`BadName`](crate::error::ErrorKind::BadName) if the lock name is malformed.
+    /// * [`TooLarge`](crate::error::ErrorKind::TooLarge) if the node data is too large.
     pub fn build(self) -> Result<InterProcessMutex, Error> {
         let lock = QueueLock::new(self.queue(&self.path)?, LockKind::Mutex);
         Ok(InterProcessMutex { lock })
@@ -230,8 +230,8 @@ impl MutexBuilder {
         KeyedMutex::from_builder(self)
     }
 
-    pub(super) fn queue(&self, path: &str) -> Result<Queue, Error> {
-        Queue::new(&self.client, path, self.rules.clone(), self.options.clone())
+    pub(super) fn queue(&self, path: &str) -> Result<WaitQueue, Error> {
+        WaitQueue::new(&self.client, path, self.rules.clone(), self.options.clone())
     }
 }
 
@@ -241,7 +241,7 @@ impl InterProcessMutex {
     ///
     /// # Errors
     ///
-    /// Returns [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed.
+    /// Returns [`BadPath`](crate::error::ErrorKind::BadPath) if the path is malformed.
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
         Self::builder(client, path).build()
     }

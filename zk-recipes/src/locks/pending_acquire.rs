@@ -9,10 +9,10 @@ use zk_proto::ZPath;
 use super::lock::QueueLock;
 use crate::error::Error;
 use crate::guard::Guard;
-use crate::kit::contention::acquisition::Acquisition;
-use crate::kit::contention::contender::Contender;
-use crate::kit::session::wait_timeout::WaitTimeout;
 use crate::operation::Operation;
+use crate::session::wait_timeout::WaitTimeout;
+use crate::wait_queue::acquisition::Acquisition;
+use crate::wait_queue::contender::Contender;
 
 /// A lock acquisition that has joined the wait queue but has not completed yet.
 ///
@@ -129,8 +129,8 @@ impl PendingAcquire {
     ///
     /// # Errors
     ///
-    /// [`Request`](crate::ErrorKind::Request) if the server rejects the delete, or
-    /// [`Closed`](crate::ErrorKind::Closed) if the client is closed. If the delete is not
+    /// [`Request`](crate::error::ErrorKind::Request) if the server rejects the delete, or
+    /// [`Closed`](crate::error::ErrorKind::Closed) if the client is closed. If the delete is not
     /// confirmed [in time](Operation#shutdown), the error is [unreachable](Error::is_unreachable)
     /// and the node is deleted in the background.
     ///

@@ -11,10 +11,10 @@ use zk_proto::ZPath;
 use super::lock::{LockKind, QueueLock, queueing_lock, queueing_options};
 use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::Guard;
-use crate::kit::contention::names::{READER_NAME, WRITER_NAME};
-use crate::kit::contention::order::{QueueRules, Role};
-use crate::kit::contention::queue::{Queue, QueueOptions};
 use crate::operation::Operation;
+use crate::wait_queue::names::{READER_NAME, WRITER_NAME};
+use crate::wait_queue::order::{QueueRules, Role};
+use crate::wait_queue::queue::{QueueOptions, WaitQueue};
 
 /// A fair distributed lock that is held by either many readers or one writer.
 ///
@@ -26,7 +26,7 @@ use crate::operation::Operation;
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// use zk_recipes::InterProcessReadWriteLock;
+/// use zk_recipes::locks::InterProcessReadWriteLock;
 ///
 /// let lock = InterProcessReadWriteLock::new(&client, "/locks/catalog")?;
 /// let first = lock.read_lock().acquire().await?;
@@ -57,8 +57,8 @@ use crate::operation::Operation;
 /// A reader cannot upgrade to a writer, because two readers that tried to upgrade at the same time
 /// would deadlock. Release the read lock first. Wherever the read lock could be reentered, an
 /// attempt to upgrade fails at once with
-/// [`UpgradeWouldDeadlock`](crate::LockError::UpgradeWouldDeadlock). Elsewhere, it waits like any
-/// other writer, or fails with [`WouldDeadlock`](crate::LockError::WouldDeadlock).
+/// [`UpgradeWouldDeadlock`](crate::error::LockError::UpgradeWouldDeadlock). Elsewhere, it waits like any
+/// other writer, or fails with [`WouldDeadlock`](crate::error::LockError::WouldDeadlock).
 ///
 /// # Fencing tokens
 ///
@@ -116,7 +116,7 @@ impl ReadWriteLockBuilder {
     pub fn build(self) -> Result<InterProcessReadWriteLock, Error> {
         let side = |own: Role, other: Role| {
             let rules = QueueRules::new(own).with_role(other).reject_other_recipes();
-            Queue::new(&self.client, &self.path, rules, self.options.clone())
+            WaitQueue::new(&self.client, &self.path, rules, self.options.clone())
         };
         let read = side(Role::shared(READER_NAME), Role::exclusive(WRITER_NAME))?;
         let write = side(Role::exclusive(WRITER_NAME), Role::shared(READER_NAME))?;
@@ -185,7 +185,7 @@ impl InterProcessReadWriteLock {
     ///
     /// On error, `writer` is dropped, which releases the lock if it is still held.
     ///
-    /// * [`WriteLockNotHeld`](crate::LockError::WriteLockNotHeld) if `writer` is not a write guard
+    /// * [`WriteLockNotHeld`](crate::error::LockError::WriteLockNotHeld) if `writer` is not a write guard
     ///   of this lock, belongs to a multi-lock, or was acquired by another client.
     /// * [`Lost`](ErrorKind::Lost) if the lock was lost.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.

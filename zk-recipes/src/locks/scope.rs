@@ -63,7 +63,8 @@ impl Frame {
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// use zk_recipes::{InterProcessMutex, reentrant};
+/// use zk_recipes::locks::reentrant;
+/// use zk_recipes::InterProcessMutex;
 ///
 /// let mutex = InterProcessMutex::new(&client, "/locks/report")?;
 /// reentrant(async {

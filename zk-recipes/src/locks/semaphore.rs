@@ -10,7 +10,7 @@ use super::leases::{LeaseCount, Semaphore};
 use super::lock::{acquiring, queueing_options};
 use crate::error::Error;
 use crate::guard::Guard;
-use crate::kit::contention::queue::QueueOptions;
+use crate::wait_queue::queue::QueueOptions;
 
 /// A fair distributed semaphore with a limited number of leases.
 ///
@@ -22,7 +22,8 @@ use crate::kit::contention::queue::QueueOptions;
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// use zk_recipes::{InterProcessSemaphoreV2, SharedCount};
+/// use zk_recipes::locks::InterProcessSemaphoreV2;
+/// use zk_recipes::shared::SharedCount;
 ///
 /// let uploads = InterProcessSemaphoreV2::new(&client, "/app/uploads", 3)?;
 /// let two = uploads.acquire_many(2).await?;
@@ -48,7 +49,7 @@ use crate::kit::contention::queue::QueueOptions;
 /// that accepts only the highest token it has seen would reject a valid holder.
 ///
 /// If a lock or election already uses the path, acquiring fails with
-/// [`RecipeConflict`](crate::ErrorKind::RecipeConflict).
+/// [`RecipeConflict`](crate::error::ErrorKind::RecipeConflict).
 ///
 /// Clients take leases one at a time, through an internal mutex. While leases are free, a timed
 /// acquire waits for that mutex for up to four seconds beyond its timeout.
@@ -87,8 +88,8 @@ impl SemaphoreBuilder {
     ///
     /// # Errors
     ///
-    /// * [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed.
-    /// * [`TooLarge`](crate::ErrorKind::TooLarge) if the node data exceeds the size limit.
+    /// * [`BadPath`](crate::error::ErrorKind::BadPath) if the path is malformed.
+    /// * [`TooLarge`](crate::error::ErrorKind::TooLarge) if the node data exceeds the size limit.
     pub fn build(self) -> Result<InterProcessSemaphoreV2, Error> {
         let lock = Semaphore::new(&self.client, &self.path, self.leases, self.options)?;
         Ok(InterProcessSemaphoreV2 { lock })
@@ -102,7 +103,7 @@ impl InterProcessSemaphoreV2 {
     ///
     /// # Errors
     ///
-    /// Returns [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed.
+    /// Returns [`BadPath`](crate::error::ErrorKind::BadPath) if the path is malformed.
     pub fn new<'p>(
         client: &Client,
         path: impl IntoPath<'p>,
@@ -132,7 +133,7 @@ impl InterProcessSemaphoreV2 {
     ///
     /// # Errors
     ///
-    /// Returns [`InvalidLeaseCount`](crate::LockError::InvalidLeaseCount) if `leases` is zero or
+    /// Returns [`InvalidLeaseCount`](crate::error::LockError::InvalidLeaseCount) if `leases` is zero or
     /// exceeds the semaphore's fixed limit. See [`acquire`](Self::acquire) for the other errors.
     ///
     /// # Cancellation
@@ -173,7 +174,7 @@ impl InterProcessSemaphoreV2 {
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// use zk_recipes::InterProcessSemaphoreMutex;
+/// use zk_recipes::locks::InterProcessSemaphoreMutex;
 ///
 /// let mutex = InterProcessSemaphoreMutex::new(&client, "/locks/report")?;
 /// let guard = mutex.acquire().await?;
@@ -197,7 +198,7 @@ impl InterProcessSemaphoreMutex {
     ///
     /// # Errors
     ///
-    /// Returns [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed.
+    /// Returns [`BadPath`](crate::error::ErrorKind::BadPath) if the path is malformed.
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
         let (path, options) = (path.into_path(), QueueOptions::default());
         let lock = Semaphore::new(client, &path, LeaseCount::from(1), options)?;

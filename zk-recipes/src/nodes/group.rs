@@ -6,16 +6,17 @@ use bytes::Bytes;
 use futures_util::TryFutureExt as _;
 use zk_client::{Client, IntoData, IntoPath, SessionId, Stat, ZPath, ZPathBuf};
 
-use super::persistent_node::{NodeStateChanges, validate_child_path, validate_path};
+use super::persistent_node::NodeStateChanges;
+use crate::cache::parsed_children::{ParsedChildren, Subscriber, partition};
+use crate::cache::snapshot::Snapshot;
+use crate::cache::tree_cache::node::CachedNode;
 use crate::error::Error;
-use crate::kit::cache::children::read_readable_children;
-use crate::kit::cache::parsed_children::{ParsedChildren, Subscriber, partition};
-use crate::kit::cache::roster::Roster;
-use crate::kit::cache::tree_cache::node::CachedNode;
-use crate::kit::managed_node::{ManagedNode, NodeKind, NodeState};
-use crate::kit::session::client_views::with_unlimited_retry;
-use crate::kit::stream::{Unfold, stream};
+use crate::nodes::managed_node::{ManagedNode, NodeKind, NodeState};
 use crate::operation::Operation;
+use crate::session::client_views::with_unlimited_retry;
+use crate::stream::{Unfold, stream};
+use crate::validate::{validate_child_path, validate_path};
+use crate::watch::children::read_readable_children;
 
 /// A read-only view of a group's members, such as the live workers of a service.
 ///
@@ -26,7 +27,7 @@ use crate::operation::Operation;
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// use zk_recipes::{Group, GroupMember};
+/// use zk_recipes::nodes::{Group, GroupMember};
 ///
 /// let mut changes = Group::new(&client, "/workers")?.changes();
 /// let first = changes.next().await.transpose()?.ok_or("closed")?;
@@ -76,7 +77,7 @@ impl Group {
     ///
     /// # Errors
     ///
-    /// Returns [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed.
+    /// Returns [`BadPath`](crate::error::ErrorKind::BadPath) if the path is malformed.
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
         Ok(Self {
             client: client.clone(),
@@ -96,8 +97,8 @@ impl Group {
     ///
     /// # Errors
     ///
-    /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
-    /// * [`Request`](crate::ErrorKind::Request) if a request fails, or the [`Operation`] gives up.
+    /// * [`Closed`](crate::error::ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](crate::error::ErrorKind::Request) if a request fails, or the [`Operation`] gives up.
     ///
     /// # Cancellation
     ///
@@ -151,7 +152,7 @@ pub struct GroupChange {
     /// The members whose data or session has changed, with their current state.
     pub changed: Vec<Member>,
     /// All current members, sorted by id.
-    pub members: Roster<Member>,
+    pub members: Snapshot<Member>,
 }
 
 /// A stream of membership changes in a [`Group`].
@@ -199,7 +200,7 @@ async fn next_change((group, subscriber): Source) -> (Result<GroupChange, Error>
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// use zk_recipes::GroupMember;
+/// use zk_recipes::nodes::GroupMember;
 ///
 /// let ada = GroupMember::join(&client, "/workers", "ada", client.default_data())?;
 /// ada.wait_created().await?;
@@ -210,7 +211,7 @@ async fn next_change((group, subscriber): Source) -> (Result<GroupChange, Error>
 /// # Ok(()) }
 /// ```
 ///
-/// The member's node behaves like a [`PersistentNode`](crate::PersistentNode), so other clients do
+/// The member's node behaves like a [`PersistentNode`](crate::nodes::PersistentNode), so other clients do
 /// not see the member disappear when the connection is lost. If another session has a member with
 /// the same id, such as a crashed process whose session has not expired yet, this one waits for it
 /// to leave. Use [`take_over`](Self::take_over) to replace it instead.
@@ -232,8 +233,8 @@ impl GroupMember {
     ///
     /// # Errors
     ///
-    /// * [`BadPath`](crate::ErrorKind::BadPath) if the path or the id is malformed.
-    /// * [`BadName`](crate::ErrorKind::BadName) if the id contains a slash.
+    /// * [`BadPath`](crate::error::ErrorKind::BadPath) if the path or the id is malformed.
+    /// * [`BadName`](crate::error::ErrorKind::BadName) if the id contains a slash.
     ///
     /// # Panics
     ///
@@ -299,7 +300,7 @@ impl GroupMember {
 
     /// Returns a stream of state changes for this member's node.
     ///
-    /// See [`PersistentNode::state_changes`](crate::PersistentNode::state_changes).
+    /// See [`PersistentNode::state_changes`](crate::nodes::PersistentNode::state_changes).
     pub fn state_changes(&self) -> NodeStateChanges {
         NodeStateChanges::new(self.node.watcher())
     }
@@ -308,7 +309,7 @@ impl GroupMember {
     ///
     /// # Errors
     ///
-    /// See [`PersistentNode::wait_created`](crate::PersistentNode::wait_created).
+    /// See [`PersistentNode::wait_created`](crate::nodes::PersistentNode::wait_created).
     ///
     /// # Cancellation
     ///
@@ -321,7 +322,7 @@ impl GroupMember {
     ///
     /// # Errors
     ///
-    /// See [`PersistentNode::set_data`](crate::PersistentNode::set_data).
+    /// See [`PersistentNode::set_data`](crate::nodes::PersistentNode::set_data).
     ///
     /// # Cancellation
     ///
@@ -336,7 +337,7 @@ impl GroupMember {
     ///
     /// # Errors
     ///
-    /// See [`PersistentNode::close`](crate::PersistentNode::close).
+    /// See [`PersistentNode::close`](crate::nodes::PersistentNode::close).
     ///
     /// # Cancellation
     ///

@@ -1,17 +1,11 @@
-//! Recipes for maintaining, watching and caching nodes.
+//! Nodes that exist for as long as a process runs, and groups of such processes.
 
-mod curator_cache;
 mod group;
+pub(crate) mod managed_node;
 mod persistent_node;
 mod persistent_ttl_node;
-mod persistent_watcher;
 
-pub use curator_cache::{
-    CacheChange, CacheChanges, CacheSnapshot, CuratorCache, CuratorCacheBuilder,
-};
 pub use group::{Group, GroupChange, GroupChanges, GroupMember, Member};
+pub use managed_node::NodeState;
 pub use persistent_node::{NodeStateChanges, PersistentNode, PersistentNodeBuilder};
-#[cfg(feature = "discovery")]
-pub(crate) use persistent_node::{validate_child_path, validate_path};
 pub use persistent_ttl_node::PersistentTtlNode;
-pub use persistent_watcher::{PersistentWatcher, PersistentWatcherBuilder};

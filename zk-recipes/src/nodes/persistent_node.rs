@@ -1,12 +1,12 @@
 //! The [`PersistentNode`] recipe, which recreates a node whenever it disappears.
 
-use zk_client::{Client, IntoData, IntoPath, ZPath, ZPathBuf};
+use zk_client::{Client, IntoData, IntoPath, ZPath};
 
-use crate::error::{Error, ErrorKind};
-use crate::kit::cache::children::child_path;
-use crate::kit::managed_node::{ManagedNode, ManagedNodeWatcher, NodeKind, NodeState};
-use crate::kit::stream::{Unfold, stream};
+use crate::error::Error;
+use crate::nodes::managed_node::{ManagedNode, ManagedNodeWatcher, NodeKind, NodeState};
 use crate::operation::Operation;
+use crate::stream::{Unfold, stream};
+use crate::validate::validate_path;
 
 /// A node that is automatically recreated after session expiry or deletion.
 ///
@@ -17,7 +17,7 @@ use crate::operation::Operation;
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// use zk_recipes::PersistentNode;
+/// use zk_recipes::nodes::PersistentNode;
 ///
 /// let entry = PersistentNode::start(&client, "/services/web/ada", "10.0.0.7:8080")?;
 /// entry.wait_created().await?;
@@ -49,7 +49,7 @@ use crate::operation::Operation;
 /// This protection is not complete, because Curator's node layout allows only a version check. A
 /// stale request still succeeds if the new node happens to have the expected version. That can
 /// happen if Curator or an operator created the node, or if the node has since been replaced or
-/// written again. The same limitation applies to [`GroupMember`](crate::GroupMember), TTL nodes and
+/// written again. The same limitation applies to [`GroupMember`](crate::nodes::GroupMember), TTL nodes and
 /// service registrations.
 ///
 /// Dropping this value deletes the node in the background. The value holds a client handle, which
@@ -230,20 +230,6 @@ impl PersistentNodeBuilder {
             node: ManagedNode::start(&self.client, path, self.kind, self.take_over, data),
         })
     }
-}
-
-pub(crate) fn validate_path(path: &str) -> Result<ZPathBuf, Error> {
-    ZPathBuf::new(path).map_err(|error| Error::new(path, ErrorKind::BadPath(error)))
-}
-
-/// Returns the path of the child `name` under `parent`. Returns an error if `name` is not a single
-/// valid path segment.
-pub(crate) fn validate_child_path(parent: ZPath<'_>, name: &str) -> Result<ZPathBuf, Error> {
-    if name.contains('/') {
-        let kind = ErrorKind::BadName(name.to_owned());
-        return Err(Error::new(parent.as_str(), kind));
-    }
-    validate_path(&child_path(parent, name))
 }
 
 /// A stream of [`NodeState`] changes for a [`PersistentNode`] or a similar recipe.

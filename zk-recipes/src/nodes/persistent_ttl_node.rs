@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use zk_client::{Client, IntoData, IntoPath, ZPath};
 
-use super::persistent_node::{NodeStateChanges, validate_path};
+use super::persistent_node::NodeStateChanges;
 use crate::error::Error;
-use crate::kit::managed_node::{ManagedNode, NodeKind, NodeState};
+use crate::nodes::managed_node::{ManagedNode, NodeKind, NodeState};
 use crate::operation::Operation;
+use crate::validate::validate_path;
 
 /// A TTL node that is kept alive for as long as this process runs.
 ///
@@ -20,7 +21,7 @@ use crate::operation::Operation;
 /// # let server = zk_server_lite::ZkServer::builder().ttl_nodes(true).start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
 /// use std::time::Duration;
-/// use zk_recipes::PersistentTtlNode;
+/// use zk_recipes::nodes::PersistentTtlNode;
 ///
 /// let cart = PersistentTtlNode::start(&client, "/carts/7", "", Duration::from_secs(600))?;
 /// cart.wait_created().await?;
@@ -49,7 +50,7 @@ impl PersistentTtlNode {
     ///
     /// # Errors
     ///
-    /// Returns [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed. The TTL must be
+    /// Returns [`BadPath`](crate::error::ErrorKind::BadPath) if the path is malformed. The TTL must be
     /// between 1 ms and 2^40 - 1 ms, but it is not checked here. An invalid TTL causes
     /// [`wait_created`](Self::wait_created) to fail.
     ///
@@ -80,7 +81,7 @@ impl PersistentTtlNode {
 
     /// Returns a stream of the node's state changes.
     ///
-    /// See [`PersistentNode::state_changes`](crate::PersistentNode::state_changes).
+    /// See [`PersistentNode::state_changes`](crate::nodes::PersistentNode::state_changes).
     pub fn state_changes(&self) -> NodeStateChanges {
         NodeStateChanges::new(self.node.watcher())
     }
@@ -89,7 +90,7 @@ impl PersistentTtlNode {
     ///
     /// # Errors
     ///
-    /// See [`PersistentNode::wait_created`](crate::PersistentNode::wait_created).
+    /// See [`PersistentNode::wait_created`](crate::nodes::PersistentNode::wait_created).
     ///
     /// # Cancellation
     ///
@@ -103,7 +104,7 @@ impl PersistentTtlNode {
     ///
     /// # Errors
     ///
-    /// See [`PersistentNode::set_data`](crate::PersistentNode::set_data).
+    /// See [`PersistentNode::set_data`](crate::nodes::PersistentNode::set_data).
     ///
     /// # Cancellation
     ///

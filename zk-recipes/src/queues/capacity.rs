@@ -12,8 +12,8 @@ use zk_client::Outcome;
 
 use super::store::ItemStore;
 use crate::error::Error;
-use crate::kit::cache::persistent_watch::{ManagedWatch, WatchScope};
-use crate::kit::session::attempt_error::AttemptError;
+use crate::session::attempt_error::AttemptError;
+use crate::watch::persistent::{ManagedWatch, WatchScope};
 
 #[derive(Debug, Default)]
 pub(super) struct Capacity {

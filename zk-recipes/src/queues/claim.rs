@@ -26,18 +26,18 @@ use super::envelope;
 use super::names::ItemKey;
 use super::redelivery::{Backoff, History, RedeliveryPolicy, wall_ms};
 use super::store::{ItemStore, create_path};
+use crate::commit_marker::{CommitProof, commit};
 use crate::error::{Error, ErrorKind, QueueError};
 use crate::guard::GuardWatcher;
-use crate::kit::cache::children::child_path;
-use crate::kit::commit_marker::{CommitProof, commit};
-use crate::kit::hold::HoldWatcher;
-use crate::kit::hold::state::{HoldEvent, HoldState, LossReason};
-use crate::kit::node::ANY_VERSION;
-use crate::kit::session::attempt_error::AttemptError;
-use crate::kit::session::backoff;
-use crate::kit::session::connection::ConnectionMonitor;
+use crate::hold::HoldWatcher;
+use crate::hold::state::{HoldEvent, LockState, LossReason};
 use crate::operation::WriteFlag;
+use crate::session::attempt_error::AttemptError;
+use crate::session::backoff;
+use crate::session::connection::ConnectionMonitor;
 use crate::telemetry;
+use crate::watch::children::child_path;
+use crate::znode::ANY_VERSION;
 
 /// How long a claim goes unwatched unless the application asks about it. This saves a request for
 /// items that are finished sooner.
@@ -268,7 +268,7 @@ struct Lease {
     nodes: ClaimNodes,
     /// The fencing token, which is the czxid of the claim node.
     token: Zxid,
-    state: watch::Sender<HoldState>,
+    state: watch::Sender<LockState>,
     /// Starts the [watch](Self::watch) on the claim node at once.
     start_watch: Notify,
     contents: Mutex<Contents>,
@@ -309,7 +309,7 @@ impl Claim {
                 item_path: store.item_path(&item.key),
                 nodes,
                 token,
-                state: watch::Sender::new(HoldState::Held),
+                state: watch::Sender::new(LockState::Held),
                 start_watch: Notify::new(),
                 contents: Mutex::new(Contents {
                     czxid: item.stat.czxid,
@@ -367,7 +367,7 @@ impl Claim {
         let lease = self.lease.as_ref()?;
         let connection = HoldEvent::Connection(self.claimer.connection.state());
         match lease.state.borrow().transition(lease.session, connection) {
-            HoldState::Lost(reason) => Some(reason),
+            LockState::Lost(reason) => Some(reason),
             _ => None,
         }
     }
@@ -455,7 +455,7 @@ impl Claim {
             to_error(failed.error().clone()).with_outcome(failed.error().outcome())
         })?;
         if is_last {
-            lease.state.send_replace(HoldState::Released);
+            lease.state.send_replace(LockState::Released);
             // If the reply was lost, another client may have deleted the item and left our claim.
             node.is_released = zxid.is_some();
         }

@@ -23,9 +23,9 @@ use zk_client::protected::random_id;
 use zk_client::{Client, CreateMode, ErrorCode, Multi, Outcome};
 use zk_proto::{ZPath, ZPathBuf, Zxid};
 
-use crate::kit::cache::children::child_path;
-use crate::kit::node::ANY_VERSION;
-use crate::kit::session::connection::ConnectionMonitor;
+use crate::session::connection::ConnectionMonitor;
+use crate::watch::children::child_path;
+use crate::znode::ANY_VERSION;
 
 const CLAIM_VERSION: i32 = 1;
 const OWNER_PREFIX: &str = "owner-";

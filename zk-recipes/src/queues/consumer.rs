@@ -26,12 +26,12 @@ use super::redelivery::{Backoff, History, wall_ms};
 use super::serializer::{Deserializer, QueueSerializer, deserializer};
 use super::store::{ItemStore, is_no_auth, list_children};
 use crate::error::{Error, ErrorKind, QueueError};
-use crate::kit::cache::children::{child_path, is_unreadable};
-use crate::kit::cache::persistent_watch::{ManagedWatch, WatchScope};
-use crate::kit::session::attempt_error::AttemptError;
-use crate::kit::session::backoff;
-use crate::kit::session::connection::ConnectionMonitor;
 use crate::operation::Operation;
+use crate::session::attempt_error::AttemptError;
+use crate::session::backoff;
+use crate::session::connection::ConnectionMonitor;
+use crate::watch::children::{child_path, is_unreadable};
+use crate::watch::persistent::{ManagedWatch, WatchScope};
 
 /// The maximum number of watch events to handle before yielding to other tasks.
 const MAX_BATCH_EVENTS: usize = 1024;
@@ -76,12 +76,12 @@ impl<T> Source<T> {
 ///
 /// The following errors affect only a single item, and the stream continues after yielding them:
 ///
-/// * [`InvalidItem`](crate::QueueError::InvalidItem) if an item cannot be decoded or deserialized.
-/// * [`WrongKind`](crate::QueueError::WrongKind) for the first item that was put by another type of
+/// * [`InvalidItem`](crate::error::QueueError::InvalidItem) if an item cannot be decoded or deserialized.
+/// * [`WrongKind`](crate::error::QueueError::WrongKind) for the first item that was put by another type of
 ///   queue.
-/// * [`TakeOutcomeUnknown`](crate::QueueError::TakeOutcomeUnknown) if an item may or may not have
+/// * [`TakeOutcomeUnknown`](crate::error::QueueError::TakeOutcomeUnknown) if an item may or may not have
 ///   been taken.
-/// * [`Request`](crate::ErrorKind::Request) if an item cannot be read, for example because of its
+/// * [`Request`](crate::error::ErrorKind::Request) if an item cannot be read, for example because of its
 ///   ACL or size. The consumer reports this once, and tries the item again after 10 seconds.
 ///
 /// If the server rejects a request that the consumer depends on, the stream yields the error and

@@ -14,8 +14,8 @@ use super::names::ItemKey;
 use super::redelivery::{History, wall_ms};
 use crate::error::{Error, ErrorKind};
 use crate::guard::{GuardWatcher, Owning};
-use crate::kit::session::background_result::BackgroundResult;
 use crate::operation::{Operation, WriteFlag};
+use crate::session::background_result::BackgroundResult;
 use crate::telemetry::{self, Activity};
 
 const MOVE_FAILED_MESSAGE: &str =
@@ -206,8 +206,8 @@ impl<T> Delivery<T> {
     ///
     /// # Errors
     ///
-    /// Returns [`MayHaveExpired`](crate::ErrorKind::MayHaveExpired) or
-    /// [`Lost`](crate::ErrorKind::Lost) if `work` was canceled. The item will be redelivered.
+    /// Returns [`MayHaveExpired`](crate::error::ErrorKind::MayHaveExpired) or
+    /// [`Lost`](crate::error::ErrorKind::Lost) if `work` was canceled. The item will be redelivered.
     ///
     /// # Cancellation
     ///
@@ -320,9 +320,9 @@ impl<T> Delivery<T> {
     ///
     /// # Errors
     ///
-    /// * [`Lost`](crate::ErrorKind::Lost) if the session had already ended or another client
+    /// * [`Lost`](crate::error::ErrorKind::Lost) if the session had already ended or another client
     ///   deleted the item or its claim. The item may be redelivered, or may already have been.
-    /// * [`Request`](crate::ErrorKind::Request) if the server rejects the request or is
+    /// * [`Request`](crate::error::ErrorKind::Request) if the server rejects the request or is
     ///   [unreachable](Error::is_unreachable), or if the session ended while the request was in
     ///   flight. If the [`outcome`](Error::outcome) is `NotDone`, the item will be redelivered.
     ///

@@ -31,10 +31,10 @@ macro_rules! common_methods {
         ///
         /// # Errors
         ///
-        /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
-        /// * [`Request`](crate::ErrorKind::Request) if a request fails, or if the client's
+        /// * [`Closed`](crate::error::ErrorKind::Closed) if the client is closed.
+        /// * [`Request`](crate::error::ErrorKind::Request) if a request fails, or if the client's
         ///   retry policy gives up.
-        /// * [`WrongKind`](crate::QueueError::WrongKind) if all items belong to another type of
+        /// * [`WrongKind`](crate::error::QueueError::WrongKind) if all items belong to another type of
         ///   queue.
         ///
         /// # Cancellation
@@ -92,7 +92,7 @@ macro_rules! common_methods {
         /// Waits for all pending background puts and acks to complete.
         ///
         /// This includes the [puts](Put::in_background) made through this handle or its clones,
-        /// and the [acks](crate::Delivery::ack_in_background) made by any consumer started from
+        /// and the [acks](crate::queues::Delivery::ack_in_background) made by any consumer started from
         /// those handles.
         ///
         /// # Errors
@@ -153,7 +153,7 @@ macro_rules! queue {
             ///
             /// # Errors
             ///
-            /// Returns [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed.
+            /// Returns [`BadPath`](crate::error::ErrorKind::BadPath) if the path is malformed.
             pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
                 Self::builder(client, path).build()
             }
@@ -262,7 +262,7 @@ impl<S: QueueSerializer> DistributedQueue<S> {
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// use zk_recipes::DistributedPriorityQueue;
+/// use zk_recipes::queues::DistributedPriorityQueue;
 ///
 /// let jobs = DistributedPriorityQueue::new(&client, "/jobs")?;
 /// jobs.put("clean up", 10).await?;
@@ -311,7 +311,7 @@ impl<S: QueueSerializer> DistributedPriorityQueue<S> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
 /// use std::time::Duration;
-/// use zk_recipes::DistributedDelayQueue;
+/// use zk_recipes::queues::DistributedDelayQueue;
 ///
 /// let reminders = DistributedDelayQueue::new(&client, "/reminders")?;
 /// reminders.put("later", Duration::from_secs(3600)).await?;
@@ -371,7 +371,7 @@ impl<S: QueueSerializer> DistributedDelayQueue<S> {
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// use zk_recipes::DistributedIdQueue;
+/// use zk_recipes::queues::DistributedIdQueue;
 ///
 /// let jobs = DistributedIdQueue::new(&client, "/jobs")?;
 /// jobs.put("resize 17.png", "17").await?;
@@ -409,8 +409,8 @@ impl<S: QueueSerializer> DistributedIdQueue<S> {
     ///
     /// # Errors
     ///
-    /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
-    /// * [`Request`](crate::ErrorKind::Request) if a request fails.
+    /// * [`Closed`](crate::error::ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](crate::error::ErrorKind::Request) if a request fails.
     ///
     /// Some items may already have been removed, unless the error's [outcome](Error::outcome) is
     /// `NotDone`.

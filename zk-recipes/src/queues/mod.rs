@@ -34,7 +34,7 @@
 //! # Cost of a put
 //!
 //! An item's name cannot include a producer id, because Curator's consumers would not accept such a
-//! name. Each put therefore writes a [commit marker](crate::kit::commit_marker) in the same
+//! name. Each put therefore writes a [commit marker](crate::commit_marker) in the same
 //! transaction. If the reply is lost, the producer checks the marker to find out whether the put
 //! committed. A producer that may not create a marker does without it, and reports a lost reply as
 //! an unknown outcome.

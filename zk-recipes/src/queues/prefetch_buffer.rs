@@ -12,7 +12,7 @@ use super::backlog::{Demand, IDLE_TIMEOUT};
 use super::delivery::Delivery;
 use super::names::ItemKey;
 use crate::error::Error;
-use crate::kit::session::attempt_error::AttemptError;
+use crate::session::attempt_error::AttemptError;
 use crate::sync::Mutex;
 
 /// The state shared between a consumer and its background task.

@@ -16,9 +16,9 @@ use super::failures::FailureCursor;
 use super::serializer::IntoItem;
 use super::store::{ItemStore, MAX_BACKGROUND_ACKS, NewItem};
 use crate::error::{Error, ErrorKind};
-use crate::kit::node::MAX_DATA_BYTES;
-use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
 use crate::operation::{Operation, WriteFlag};
+use crate::session::connection::{ConnectionMonitor, ConnectionState};
+use crate::znode::MAX_DATA_BYTES;
 
 /// The capacity of the buffer for background puts.
 const MAX_BUFFERED_BYTES: u32 = 8 << 20;
@@ -110,7 +110,7 @@ impl<'q> Put<'q> {
     /// # Errors
     ///
     /// * [`Serialize`](ErrorKind::Serialize), [`TooLarge`](ErrorKind::TooLarge) or
-    ///   [`TooManyItems`](crate::QueueError::TooManyItems) if the items cannot be serialized, or
+    ///   [`TooManyItems`](crate::error::QueueError::TooManyItems) if the items cannot be serialized, or
     ///   exceed the size limit or the queue's capacity. No request was sent.
     /// * [`TimedOut`](ErrorKind::TimedOut) if the queue was full until the
     ///   [timeout](Self::timeout).
@@ -140,7 +140,7 @@ impl<'q> Put<'q> {
     /// # Errors
     ///
     /// * [`Serialize`](ErrorKind::Serialize), [`TooLarge`](ErrorKind::TooLarge) or
-    ///   [`TooManyItems`](crate::QueueError::TooManyItems), as for [`send`](Self::send).
+    ///   [`TooManyItems`](crate::error::QueueError::TooManyItems), as for [`send`](Self::send).
     /// * [`Closed`](ErrorKind::Closed) if the client is closed, or if the runtime of the background
     ///   task has shut down.
     /// * [`TimedOut`](ErrorKind::TimedOut) or an [unreachable](Error::is_unreachable) error if the

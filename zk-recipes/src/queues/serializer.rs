@@ -7,7 +7,7 @@ use bytes::Bytes;
 use zk_client::IntoData;
 
 #[cfg(feature = "serde")]
-use crate::typed::{Format, Json};
+use crate::format::{Format, Json};
 
 /// The item type of a queue handle: either [`RawBytes`] or, with the `serde` feature, `Typed`.
 ///
@@ -63,7 +63,8 @@ impl<D: IntoData> IntoItem<RawBytes> for D {
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// use zk_recipes::{DistributedQueue, Typed};
+/// use zk_recipes::queues::Typed;
+/// use zk_recipes::DistributedQueue;
 ///
 /// #[derive(serde::Serialize, serde::Deserialize)]
 /// struct Resize {
@@ -80,7 +81,7 @@ impl<D: IntoData> IntoItem<RawBytes> for D {
 /// ```
 ///
 /// If deserializing an item fails or panics, the consumer dead-letters it, yields
-/// [`InvalidItem`](crate::QueueError::InvalidItem), and continues with the next item. When the
+/// [`InvalidItem`](crate::error::QueueError::InvalidItem), and continues with the next item. When the
 /// format changes, upgrade the consumers before the producers.
 #[cfg(feature = "serde")]
 pub struct Typed<T, F = Json> {
@@ -152,26 +153,26 @@ macro_rules! typed_handles {
         impl $queue {
             /// Converts this handle into one whose items are `T`s, stored as JSON.
             ///
-            /// See [`Typed`](crate::Typed) for an example.
+            /// See [`Typed`](crate::queues::Typed) for an example.
             #[must_use]
-            pub fn json<T>(self) -> $queue<$crate::Typed<T>>
+            pub fn json<T>(self) -> $queue<$crate::queues::Typed<T>>
             where
-                $crate::Json: $crate::Format<T>,
+                $crate::format::Json: $crate::format::Format<T>,
             {
-                self.with_format($crate::Json)
+                self.with_format($crate::format::Json)
             }
 
             /// Converts this handle into one whose items are `T`s, stored in `format`.
             #[must_use]
             #[doc(alias = "QueueSerializer")]
-            pub fn with_format<T, F: $crate::Format<T>>(
+            pub fn with_format<T, F: $crate::format::Format<T>>(
                 self,
                 format: F,
-            ) -> $queue<$crate::Typed<T, F>> {
+            ) -> $queue<$crate::queues::Typed<T, F>> {
                 $queue {
                     shared: self.shared,
                     failures: self.failures,
-                    serializer: $crate::Typed::new(format),
+                    serializer: $crate::queues::Typed::new(format),
                 }
             }
         }

@@ -25,11 +25,11 @@ use super::delivery::Delivery;
 use super::kinds::DistributedQueue;
 use super::store::{create_path, is_no_auth};
 use crate::error::{Error, ErrorKind};
-use crate::kit::cache::children::child_path;
-use crate::kit::session::backoff::{Backoff, pause};
-use crate::kit::session::client_views::with_unlimited_retry;
 use crate::leader::LeaderLatch;
 use crate::operation::Operation;
+use crate::session::backoff::{Backoff, pause};
+use crate::session::client_views::with_unlimited_retry;
+use crate::watch::children::child_path;
 
 /// A queue that spreads its items across several underlying queues (shards) of the same type.
 ///
@@ -45,7 +45,8 @@ use crate::operation::Operation;
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// use zk_recipes::{DistributedQueue, QueueSharder};
+/// use zk_recipes::queues::QueueSharder;
+/// use zk_recipes::DistributedQueue;
 ///
 /// let jobs = QueueSharder::<DistributedQueue>::builder(&client, "/jobs").start()?;
 /// jobs.queue().await?.put("17.png").await?;
@@ -259,7 +260,8 @@ impl<Q: RawQueue> QueueSharderBuilder<Q> {
     ///
     /// ```
     /// # fn example(client: &zk_client::Client) -> Result<(), zk_recipes::Error> {
-    /// use zk_recipes::{DistributedQueue, QueueSharder};
+    /// use zk_recipes::queues::QueueSharder;
+    /// use zk_recipes::DistributedQueue;
     ///
     /// let jobs = QueueSharder::<DistributedQueue>::builder(client, "/jobs")
     ///     .allocator(|shard| shard.max_deliveries(5).build())

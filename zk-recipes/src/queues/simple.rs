@@ -23,14 +23,14 @@ use super::removal::Removals;
 use super::serializer::RawBytes;
 use super::store::QueuedItem;
 use crate::error::Error;
-use crate::kit::cache::children::is_unreadable;
-use crate::kit::cache::persistent_watch::{ManagedWatch, WatchScope};
-use crate::kit::session::attempt_error::AttemptError;
-use crate::kit::session::connection::ConnectionMonitor;
-use crate::kit::session::wait_timeout::WaitTimeout;
 use crate::operation::{Operation, WriteFlag};
+use crate::session::attempt_error::AttemptError;
+use crate::session::connection::ConnectionMonitor;
+use crate::session::wait_timeout::WaitTimeout;
 use crate::sync::Mutex;
 use crate::telemetry;
+use crate::watch::children::is_unreadable;
+use crate::watch::persistent::{ManagedWatch, WatchScope};
 
 /// How many cached keys to check in one request after another client has taken the first.
 const CHECK_BATCH_KEYS: usize = 128;
@@ -46,7 +46,7 @@ const CHECK_BATCH_KEYS: usize = 128;
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// use zk_recipes::SimpleDistributedQueue;
+/// use zk_recipes::queues::SimpleDistributedQueue;
 ///
 /// let hints = SimpleDistributedQueue::new(&client, "/hints")?;
 /// hints.put("the cache is cold").await?;
@@ -109,7 +109,7 @@ impl SimpleDistributedQueue {
     ///
     /// # Errors
     ///
-    /// Returns [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed.
+    /// Returns [`BadPath`](crate::error::ErrorKind::BadPath) if the path is malformed.
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
         QueueBuilder::new(client, &path.into_path()).build()
     }
@@ -131,12 +131,12 @@ impl SimpleDistributedQueue {
     ///
     /// # Errors
     ///
-    /// * [`TakeOutcomeUnknown`](crate::QueueError::TakeOutcomeUnknown) if the session ended while
+    /// * [`TakeOutcomeUnknown`](crate::error::QueueError::TakeOutcomeUnknown) if the session ended while
     ///   an item was being removed. The error carries the item.
-    /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
-    /// * [`Request`](crate::ErrorKind::Request) if a request fails. An item that cannot be read is
+    /// * [`Closed`](crate::error::ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](crate::error::ErrorKind::Request) if a request fails. An item that cannot be read is
     ///   reported once and then skipped.
-    /// * [`WrongKind`](crate::QueueError::WrongKind), once, if all items belong to another type of
+    /// * [`WrongKind`](crate::error::QueueError::WrongKind), once, if all items belong to another type of
     ///   queue.
     ///
     /// # Panics

@@ -20,11 +20,11 @@ use super::envelope::{self, Envelope};
 use super::failures::Failures;
 use super::names::{self, ItemKey, Kind};
 use super::redelivery::{History, RedeliveryPolicy};
+use crate::commit_marker::{CommitMarkers, commit_unmarked};
 use crate::error::{Error, ErrorKind, QueueError};
-use crate::kit::cache::children::{child_path, is_unreadable};
-use crate::kit::commit_marker::{CommitMarkers, commit_unmarked};
-use crate::kit::node::MAX_DATA_BYTES;
 use crate::operation::WriteFlag;
+use crate::watch::children::{child_path, is_unreadable};
+use crate::znode::MAX_DATA_BYTES;
 
 /// The estimated size that each item adds to a multi request, excluding the item's data and path.
 const OP_OVERHEAD_BYTES: usize = 100;

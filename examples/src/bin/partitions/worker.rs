@@ -17,7 +17,9 @@ use examples::sys::shutdown_signal;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use zk_client::Client;
-use zk_recipes::{FencingToken, GroupMember, InterProcessMutex};
+use zk_recipes::InterProcessMutex;
+use zk_recipes::guard::FencingToken;
+use zk_recipes::nodes::GroupMember;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use zk_client::Client;
-use zk_recipes::{
+use zk_recipes::two_phase_commit::{
     TransactionCoordinator, TransactionDecision, TransactionParticipant, TransactionTask,
 };
 

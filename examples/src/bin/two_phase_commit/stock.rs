@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use zk_client::Client;
-use zk_recipes::{TransactionParticipant, TransactionTask};
+use zk_recipes::two_phase_commit::{TransactionParticipant, TransactionTask};
 
 use super::store::Store;
 use super::{BoxError, PATH, crash_point};

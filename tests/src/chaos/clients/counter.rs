@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use tokio::task::JoinSet;
 use zk_client::{Client, Outcome};
-use zk_recipes::DistributedAtomicLong;
+use zk_recipes::atomic::DistributedAtomicLong;
 
 use super::{Scenario, outcome};
 

@@ -6,7 +6,8 @@ use std::time::Duration;
 use testkit::sync::Mutex;
 use tokio::task::JoinSet;
 use zk_client::Client;
-use zk_recipes::{Error, FencingToken, InterProcessMutex};
+use zk_recipes::guard::FencingToken;
+use zk_recipes::{Error, InterProcessMutex};
 
 use super::{Scenario, outcome};
 

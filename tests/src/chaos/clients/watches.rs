@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 use zk_client::Client;
-use zk_recipes::CuratorCache;
+use zk_recipes::cache::CuratorCache;
 
 use super::{Scenario, outcome};
 use crate::cache_checker::{ChangeReplayer, server_nodes};

@@ -9,7 +9,9 @@ use testkit::wait::with_timeout;
 use tests::recipe_fixture::wait_state;
 use tokio::task::{JoinHandle, JoinSet};
 use zk_client::{Client, CreateMode, OpCode, Perms};
-use zk_recipes::{DistributedBarrier, DistributedDoubleBarrier, DoubleBarrierGuard, Participant};
+use zk_recipes::barriers::DoubleBarrierGuard;
+use zk_recipes::inspect::Participant;
+use zk_recipes::{DistributedBarrier, DistributedDoubleBarrier};
 
 use crate::support::{
     anyone, assert_kind, assert_times_out, create, fails, ok, setup, setup_pair,

@@ -10,8 +10,10 @@ use tests::recipe_fixture::{RecipeFixture, stable_request_count};
 use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, JoinSet};
 use zk_client::{Client, OpCode};
-use zk_recipes::BarrierError::{Broken, ConfigMismatch};
-use zk_recipes::{CyclicBarrier, CyclicMember, Error, Participant, PassedGeneration};
+use zk_recipes::Error;
+use zk_recipes::barriers::{CyclicBarrier, CyclicMember, PassedGeneration};
+use zk_recipes::error::BarrierError::{Broken, ConfigMismatch};
+use zk_recipes::inspect::Participant;
 
 use crate::support::{
     FATES, assert_kind, assert_times_out, fails, ok, setup, setup_pair, setup_proxied_pair,

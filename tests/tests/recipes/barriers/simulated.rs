@@ -16,8 +16,10 @@ use tests::server::{Connect as _, TestServer};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use zk_client::{Client, CreateMode, OpCode, Outcome};
-use zk_recipes::BarrierError::Broken;
-use zk_recipes::{CyclicBarrier, DistributedBarrier, DistributedDoubleBarrier, Error, ErrorKind};
+use zk_recipes::barriers::CyclicBarrier;
+use zk_recipes::error::BarrierError::Broken;
+use zk_recipes::error::ErrorKind;
+use zk_recipes::{DistributedBarrier, DistributedDoubleBarrier, Error};
 
 use crate::locks::simulated_chaos::{network_faults, random_millis, run_time};
 use crate::support::{TICK, assert_kind, assert_times_out, assert_unreachable, child_names, fails};

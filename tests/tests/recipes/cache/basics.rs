@@ -4,7 +4,8 @@ use testkit::wait::with_timeout;
 use tests::cache_checker::{ChangeReplayer, server_nodes, snapshot_nodes};
 use tests::recipe_fixture::LONG_SESSION;
 use zk_client::{Acl, Client, ErrorCode};
-use zk_recipes::{CacheState, CuratorCache, Group};
+use zk_recipes::cache::{CacheState, CuratorCache};
+use zk_recipes::nodes::Group;
 
 use crate::support::{
     assert_kind, create, fails, ok, request_count, setup, setup_pair, unreadable, wait_for,

@@ -5,7 +5,7 @@ use testkit::cancel::{drop_at, drop_points};
 use tests::cache_checker::{ChangeReplayer, server_nodes, snapshot_nodes};
 use tests::recipe_fixture::LONG_SESSION;
 use zk_client::Outcome;
-use zk_recipes::{CacheState, CuratorCache, PersistentWatcher};
+use zk_recipes::cache::{CacheState, CuratorCache, PersistentWatcher};
 
 use super::basics::live_cache;
 use crate::support::{
@@ -174,8 +174,8 @@ async fn no_change_is_lost_when_cache_calls_are_cancelled() {
     let version = writer.get_data(root).await.unwrap().stat.version;
     assert_eq!(cache.get(root).unwrap().stat().version, version);
     while !received.iter().any(|change| match change {
-        zk_recipes::CacheChange::Created(node) => node.stat().version == version,
-        zk_recipes::CacheChange::Changed { new, .. } => new.stat().version == version,
+        zk_recipes::cache::CacheChange::Created(node) => node.stat().version == version,
+        zk_recipes::cache::CacheChange::Changed { new, .. } => new.stat().version == version,
         _ => false,
     }) {
         received.push(next_ok(changes.next()).await);

@@ -11,7 +11,7 @@ use tests::server::Kind;
 use tokio::time::Instant;
 use zk_client::EventKind::{ChildrenChanged, Created, DataChanged, Deleted, Gap};
 use zk_client::{Client, ErrorCode, EventKind, OpCode, WatchedEvent};
-use zk_recipes::PersistentWatcher;
+use zk_recipes::cache::PersistentWatcher;
 
 use crate::support::{
     assert_kind, assert_message, fails, next_err, next_ok, ok, setup, setup_pair, setup_proxied,

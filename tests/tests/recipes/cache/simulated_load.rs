@@ -8,7 +8,10 @@ use tests::recipe_fixture::LONG_SESSION;
 use tests::server::TestServer;
 use tokio::time::{sleep, timeout};
 use zk_client::{Client, Multi};
-use zk_recipes::{Configuration, CuratorCache, Group, ServiceDiscovery};
+use zk_recipes::cache::CuratorCache;
+use zk_recipes::config::Configuration;
+use zk_recipes::discovery::ServiceDiscovery;
+use zk_recipes::nodes::Group;
 
 use crate::support::{TICK, create, next_ok, simulate};
 

@@ -6,7 +6,7 @@ use tests::cache_checker::{ChangeReplayer, server_nodes, snapshot_nodes};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::yield_now;
 use zk_client::{Client, EventKind, PersistentWatch};
-use zk_recipes::CuratorCache;
+use zk_recipes::cache::CuratorCache;
 use zk_server_lite::ZkServer;
 
 use crate::support::{ok, wait_for};

@@ -11,7 +11,7 @@ use tower::balance::p2c::Balance;
 use tower::load::Constant;
 use tower::{Service as _, ServiceExt as _, service_fn};
 use zk_client::{Client, CreateMode};
-use zk_recipes::{
+use zk_recipes::discovery::{
     DownInstancePolicy, RandomStrategy, ServiceDiscovery, ServiceInstance, ServiceRegistration,
     ServiceType, StickyStrategy,
 };

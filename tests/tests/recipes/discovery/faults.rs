@@ -8,7 +8,8 @@ use testkit::proxy::{Direction, Proxy};
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat, wait_state};
 use zk_client::{Client, EventKind, OpCode};
-use zk_recipes::{CacheState, ServiceDiscovery, ServiceInstance, ServiceRegistration};
+use zk_recipes::cache::CacheState;
+use zk_recipes::discovery::{ServiceDiscovery, ServiceInstance, ServiceRegistration};
 
 use crate::support::{
     FATES, next_ok, ok, setup, setup_pair, setup_proxied_pair, start_outage, wait_for,

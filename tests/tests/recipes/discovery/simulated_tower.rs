@@ -15,7 +15,8 @@ use tower::balance::p2c::Balance;
 use tower::load::Constant;
 use tower::{BoxError, Service, ServiceExt as _};
 use zk_client::{Acl, Client, ErrorCode};
-use zk_recipes::{Error, ServiceCache, ServiceDiscovery, ServiceInstance};
+use zk_recipes::Error;
+use zk_recipes::discovery::{ServiceCache, ServiceDiscovery, ServiceInstance};
 
 use crate::support::{create, fails, ok, unreadable};
 

@@ -9,7 +9,9 @@ use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, wait_state};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use zk_client::OpCode;
-use zk_recipes::{GuardWatcher, LeaderSelector, LeaderState, LeaderTerm};
+use zk_recipes::LeaderSelector;
+use zk_recipes::guard::GuardWatcher;
+use zk_recipes::leader::{LeaderState, LeaderTerm};
 
 use super::helpers::{REPLY_DELAY, join_at, start_latch, wait_position};
 use crate::support::{ok, setup, start_outage};

@@ -6,10 +6,10 @@ use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use zk_client::{Client, CreateMode};
 use zk_proto::OpCode;
-use zk_recipes::{
-    ElectionError, FencingToken, InterProcessMutex, LeaderLatch, LeaderObserver, LeaderSelector,
-    LeaderState, LossReason,
-};
+use zk_recipes::error::ElectionError;
+use zk_recipes::guard::{FencingToken, LossReason};
+use zk_recipes::leader::{LeaderObserver, LeaderState};
+use zk_recipes::{InterProcessMutex, LeaderLatch, LeaderSelector};
 
 use super::helpers::{ids, leading_token, new_selector, start_latch};
 use crate::support::{assert_kind, fails, ok, setup, wait_for};

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use tests::recipe_fixture::RecipeFixture;
 use zk_client::Client;
-use zk_recipes::{FencingToken, LeaderLatch, LeaderSelector, Participant};
+use zk_recipes::guard::FencingToken;
+use zk_recipes::inspect::Participant;
+use zk_recipes::{LeaderLatch, LeaderSelector};
 
 use crate::support::{ok, wait_for};
 

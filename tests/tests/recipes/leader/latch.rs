@@ -9,10 +9,11 @@ use testkit::wait::with_timeout;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, SHORT_SESSION, wait_state};
 use zk_client::SessionState;
 use zk_proto::{CreateMode, OpCode, Perms};
-use zk_recipes::{
-    InterProcessMutex, InterProcessReadWriteLock, LeaderLatch, LeaderObserver, LeaderState,
-    LeaderStateChanges, LockError, LossReason, Revoker,
-};
+use zk_recipes::error::LockError;
+use zk_recipes::guard::LossReason;
+use zk_recipes::leader::{LeaderObserver, LeaderState, LeaderStateChanges};
+use zk_recipes::locks::{InterProcessReadWriteLock, Revoker};
+use zk_recipes::{InterProcessMutex, LeaderLatch};
 
 use super::helpers::{ids, join_at, leading_token, new_selector, start_latch, wait_position};
 use crate::locks::helpers::{count_op, world_acl};

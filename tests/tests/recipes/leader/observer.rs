@@ -4,7 +4,7 @@ use testkit::proxy::{Direction, Proxy};
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use zk_client::OpCode;
-use zk_recipes::LeaderObserver;
+use zk_recipes::leader::LeaderObserver;
 
 use super::helpers::{REPLY_DELAY, ids, join_at, new_selector, start_latch};
 use crate::locks::helpers::assert_pending_for;

@@ -12,10 +12,10 @@ use tests::recipe_fixture::{RecipeFixture, SHORT_SESSION};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 use zk_client::{BoxFuture, Client};
-use zk_recipes::{
-    ElectionError, Error, GuardWatcher, HoldState, LeaderSelector, LeaderState, LeaderTerm,
-    LossReason,
-};
+use zk_recipes::error::ElectionError;
+use zk_recipes::guard::{GuardWatcher, LockState, LossReason};
+use zk_recipes::leader::{LeaderState, LeaderTerm};
+use zk_recipes::{Error, LeaderSelector};
 
 use super::helpers::new_selector;
 use crate::support::{assert_kind, fails, ok, setup, wait_for};
@@ -245,7 +245,7 @@ async fn work_is_cancelled_when_leader_node_is_deleted() {
     while with_timeout(states.next()).await != Some(LeaderState::Leading(token)) {}
     operator.delete(first.path()).await.unwrap();
     let reason = LossReason::NodeDeleted;
-    assert_eq!(with_timeout(first.ended()).await, HoldState::Lost(reason));
+    assert_eq!(with_timeout(first.ended()).await, LockState::Lost(reason));
     let lost = with_timeout(states.next()).await;
     assert_eq!(lost, Some(LeaderState::Lost { token, reason }));
     let next = with_timeout(terms.recv()).await.unwrap();

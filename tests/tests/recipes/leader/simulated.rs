@@ -14,11 +14,14 @@ use tokio::task::coop;
 use tokio::time::{Instant, sleep};
 use zk_client::{Client, Outcome};
 use zk_proto::OpCode;
-use zk_recipes::{
-    CancellationToken, Contenders, ElectionError, Error, ErrorKind, LeaderLatch, LeaderObserver,
-    LeaderSelector, LeaderSelectorBuilder, LeaderSelectorHandle, LeaderState, LeaderTerm,
-    LossReason,
+use zk_recipes::error::{ElectionError, ErrorKind};
+use zk_recipes::guard::LossReason;
+use zk_recipes::inspect::Contenders;
+use zk_recipes::leader::{
+    CancellationToken, LeaderObserver, LeaderSelectorBuilder, LeaderSelectorHandle, LeaderState,
+    LeaderTerm,
 };
+use zk_recipes::{Error, LeaderLatch, LeaderSelector};
 
 use crate::locks::helpers::{proxied, simulated_server};
 use crate::support::{assert_kind, fails};

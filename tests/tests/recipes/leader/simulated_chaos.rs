@@ -16,7 +16,10 @@ use tests::server::Connect as _;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use zk_client::{Client, ErrorCode};
-use zk_recipes::{ElectionError, Error, ErrorKind, Guard, LeaderLatch, LeaderObserver, LossReason};
+use zk_recipes::error::{ElectionError, ErrorKind};
+use zk_recipes::guard::LossReason;
+use zk_recipes::leader::LeaderObserver;
+use zk_recipes::{Error, Guard, LeaderLatch};
 
 use crate::locks::helpers::simulated_server;
 use crate::locks::simulated_chaos::{

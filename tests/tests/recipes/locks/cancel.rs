@@ -13,7 +13,8 @@ use testkit::proxy::{Direction, Proxy};
 use testkit::wait::{WAIT_TIMEOUT, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, holder, participant_paths};
 use zk_client::Client;
-use zk_recipes::{InterProcessMutex, Revoker, reentrant};
+use zk_recipes::InterProcessMutex;
+use zk_recipes::locks::{Revoker, reentrant};
 
 use super::helpers::{alive_tasks, cancel_at_each_poll, completes_within};
 use crate::support::{assert_times_out, ok, setup, start_outage, wait_for, wait_watches};

@@ -15,9 +15,9 @@ use tests::server::{Kind, TestServer};
 use tokio::task::JoinSet;
 use zk_client::{Client, Perms, SessionState};
 use zk_proto::{Acl, OpCode};
-use zk_recipes::{
-    Error, HoldState, InterProcessMutex, LossReason, REVOKE_MESSAGE, Revoker, reentrant,
-};
+use zk_recipes::guard::{LockState, LossReason};
+use zk_recipes::locks::{REVOKE_MESSAGE, Revoker, reentrant};
+use zk_recipes::{Error, InterProcessMutex};
 
 use super::helpers::{
     Exclusion, acquire_and_release, assert_no_auth, assert_pending_for, join_contenders,
@@ -207,7 +207,7 @@ async fn locks_are_lost_and_waiters_fail_when_runtime_shuts_down() {
 
     for guard in [&moved_guard, &orphaned_guard] {
         let state = guard.state();
-        assert!(matches!(state, HoldState::Lost(_)), "{state:?}");
+        assert!(matches!(state, LockState::Lost(_)), "{state:?}");
         assert!(guard.verify().await.unwrap_err().is_lost());
         assert!(fails(guard.wait_resolved()).await.is_lost());
         assert!(guard.run(async {}).await.unwrap_err().is_lost());
@@ -480,7 +480,7 @@ async fn lock_stays_suspended_after_reconnect_if_its_node_is_unreadable() {
     wait_state(&client, |state| !state.is_connected()).await;
     wait_state(&client, SessionState::is_connected).await;
     assert_no_auth(&fails(guard.verify()).await, OpCode::GET_DATA);
-    assert_eq!(guard.state(), HoldState::Suspended);
+    assert_eq!(guard.state(), LockState::Suspended);
     // Once the node is readable again, `verify` restores the held state.
     set_perms(Perms::ALL).await;
     ok(guard.verify()).await;

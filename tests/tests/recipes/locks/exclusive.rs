@@ -19,9 +19,12 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use zk_client::{OpCode, SessionState};
-use zk_recipes::{
-    ErrorKind, InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
-    InterProcessSemaphoreMutex, LossReason, Participant,
+use zk_recipes::InterProcessMutex;
+use zk_recipes::error::ErrorKind;
+use zk_recipes::guard::LossReason;
+use zk_recipes::inspect::Participant;
+use zk_recipes::locks::{
+    InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreMutex,
 };
 
 use super::helpers::{

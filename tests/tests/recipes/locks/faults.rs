@@ -11,7 +11,9 @@ use tests::server::Connect as _;
 use tokio::time::Instant;
 use zk_client::{ExpiryPolicy, SessionState};
 use zk_proto::OpCode;
-use zk_recipes::{HoldState, InterProcessMutex, LossReason, reentrant};
+use zk_recipes::InterProcessMutex;
+use zk_recipes::guard::{LockState, LossReason};
+use zk_recipes::locks::reentrant;
 
 use super::helpers::{
     acquire_and_release, assert_pending_for, count_op, is_read_only, spawn_acquire, spawn_waiter,
@@ -101,7 +103,7 @@ async fn lock_is_lost_on_reconnect_if_node_was_deleted_while_disconnected() {
     let guard = ok(fixture.mutex(&client).acquire()).await;
     start_outage(&client, &proxy).await;
     watcher.delete(guard.path()).await.unwrap();
-    assert_eq!(guard.state(), HoldState::Suspended);
+    assert_eq!(guard.state(), LockState::Suspended);
     proxy.refuse(false);
     assert_eq!(with_timeout(guard.lost()).await, LossReason::NodeDeleted);
     assert!(fails(guard.wait_resolved()).await.is_lost());
@@ -156,7 +158,7 @@ async fn scope_reenters_suspended_lock_but_not_lost_lock() {
         start_outage(&client, &proxy).await;
         let again = ok(mutex.acquire()).await;
         assert_eq!(again.path(), guard.path());
-        assert_eq!(again.state(), HoldState::Suspended);
+        assert_eq!(again.state(), LockState::Suspended);
         proxy.refuse(false);
         ok(again.wait_resolved()).await;
         // A new node would hide the loss from code that expects to hold the lock without a gap.
@@ -183,12 +185,12 @@ async fn lock_stays_suspended_on_read_only_server() {
     proxy.emulate_read_only(true);
     proxy.disconnect_all();
     wait_state(&client, is_read_only).await;
-    assert_eq!(guard.state(), HoldState::Suspended);
+    assert_eq!(guard.state(), LockState::Suspended);
     // The lock must stay suspended even though the node still exists on the read-only server.
     assert_pending_for(300, guard.wait_resolved()).await;
-    assert_eq!(guard.state(), HoldState::Suspended);
+    assert_eq!(guard.state(), LockState::Suspended);
     let mut states = guard.state_changes();
-    assert_eq!(states.next().await, Some(HoldState::Suspended));
+    assert_eq!(states.next().await, Some(LockState::Suspended));
     proxy.emulate_read_only(false);
     proxy.disconnect_all();
     ok(guard.wait_resolved()).await;

@@ -13,7 +13,8 @@ use tests::server::{Connect as _, TestServer};
 use tokio::task::{JoinHandle, JoinSet};
 use zk_client::{Acl, Client, CreateMode, ErrorCode, OpCode, Perms, SessionState};
 use zk_proto::ZPathBuf;
-use zk_recipes::{Error, FencingToken, Guard, InterProcessMutex};
+use zk_recipes::guard::FencingToken;
+use zk_recipes::{Error, Guard, InterProcessMutex};
 
 use crate::support::{ok, setup, wait_for};
 

@@ -5,7 +5,8 @@ use std::time::Duration;
 use tests::recipe_fixture::LONG_SESSION;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
-use zk_recipes::{InterProcessMutex, KeyedMutex};
+use zk_recipes::InterProcessMutex;
+use zk_recipes::locks::KeyedMutex;
 
 use super::helpers::{Exclusion, completes_within, join_contenders, simulated_server};
 use crate::support::{assert_kind, assert_times_out, child_names, create, ok, setup};

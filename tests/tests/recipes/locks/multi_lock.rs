@@ -8,8 +8,9 @@ use tests::recipe_fixture::RecipeFixture;
 use tests::server::Kind;
 use tokio::time::Instant;
 use zk_client::Client;
-use zk_recipes::{
-    InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock, InterProcessSemaphoreV2,
+use zk_recipes::InterProcessMutex;
+use zk_recipes::locks::{
+    InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreV2,
 };
 
 use super::helpers::{acquire_and_release, spawn_acquire};

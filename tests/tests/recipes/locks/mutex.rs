@@ -7,7 +7,9 @@ use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, participant_paths};
 use zk_client::{CreateMode, Perms};
 use zk_proto::{ErrorCode, OpCode};
-use zk_recipes::{HoldState, InterProcessMutex, LossReason, REVOKE_MESSAGE, Revoker};
+use zk_recipes::InterProcessMutex;
+use zk_recipes::guard::{LockState, LossReason};
+use zk_recipes::locks::{REVOKE_MESSAGE, Revoker};
 
 use super::helpers::{
     acquire_and_release, assert_no_auth, assert_pending_for, count_op, create_contender,
@@ -147,7 +149,7 @@ async fn lock_is_lost_and_work_is_cancelled_when_holder_node_is_deleted() {
     let stopped = stopped.unwrap_err();
     assert_kind!(stopped, Lost(LossReason::NodeDeleted));
     assert!(dropped.load(Ordering::SeqCst), "the work was not dropped");
-    assert_eq!(guard.state(), HoldState::Lost(LossReason::NodeDeleted));
+    assert_eq!(guard.state(), LockState::Lost(LossReason::NodeDeleted));
     assert!(!guard.is_held() && guard.check_held().is_err());
     assert!(guard.verify().await.unwrap_err().is_lost());
     let again = guard.clone();

@@ -7,7 +7,9 @@ use testkit::cancel::drop_after;
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::{LONG_SESSION, participant_paths, wait_state};
 use zk_client::Perms;
-use zk_recipes::{HoldState, InterProcessMutex, InterProcessReadWriteLock, LossReason, Revoker};
+use zk_recipes::InterProcessMutex;
+use zk_recipes::guard::{LockState, LossReason};
+use zk_recipes::locks::{InterProcessReadWriteLock, Revoker};
 
 use super::helpers::{cancel_at_each_poll, world_acl};
 use crate::support::{assert_times_out, ok, setup};
@@ -89,19 +91,19 @@ async fn guard_watcher_tracks_state_without_holding_lock() {
     assert_eq!(watcher.fencing_token(), guard.fencing_token());
     assert_eq!(watcher.session_id(), guard.session_id());
     let mut next_state = async || with_timeout(changes.next()).await;
-    assert_eq!(next_state().await, Some(HoldState::Held));
+    assert_eq!(next_state().await, Some(LockState::Held));
     proxy.refuse(true);
     proxy.disconnect_all();
-    assert_eq!(next_state().await, Some(HoldState::Suspended));
+    assert_eq!(next_state().await, Some(LockState::Suspended));
     assert!(!watcher.is_held());
     proxy.refuse(false);
-    assert_eq!(next_state().await, Some(HoldState::Held));
+    assert_eq!(next_state().await, Some(LockState::Held));
     let reentered = guard.clone();
     guard.release().await.unwrap();
     assert!(watcher.is_held(), "a reentrant guard remains");
     reentered.release().await.unwrap();
-    assert_eq!(with_timeout(watcher.ended()).await, HoldState::Released);
-    assert_eq!(next_state().await, Some(HoldState::Released));
+    assert_eq!(with_timeout(watcher.ended()).await, LockState::Released);
+    assert_eq!(next_state().await, Some(LockState::Released));
     assert_eq!(next_state().await, None);
     // The watcher is still alive but does not block the next acquire.
     assert!(with_timeout(mutex.try_acquire()).await.is_ok());
@@ -109,7 +111,7 @@ async fn guard_watcher_tracks_state_without_holding_lock() {
     let guard = ok(mutex.acquire()).await;
     let watcher = guard.watcher();
     other.delete(guard.path()).await.unwrap();
-    let lost = HoldState::Lost(LossReason::NodeDeleted);
+    let lost = LockState::Lost(LossReason::NodeDeleted);
     assert_eq!(with_timeout(watcher.ended()).await, lost);
     drop(guard);
     assert_eq!(watcher.state(), lost);

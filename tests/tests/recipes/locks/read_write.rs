@@ -12,10 +12,10 @@ use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use tokio::task::{JoinHandle, JoinSet};
 use zk_client::{Client, OpCode};
-use zk_recipes::{
-    Error, Guard, InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock, LockError,
-    Participant, reentrant,
-};
+use zk_recipes::error::LockError;
+use zk_recipes::inspect::Participant;
+use zk_recipes::locks::{InterProcessMultiLock, InterProcessReadWriteLock, reentrant};
+use zk_recipes::{Error, Guard, InterProcessMutex};
 
 use super::helpers::{acquire_and_release, completes_within, join_contenders, release_or_drop};
 use crate::support::{assert_kind, assert_times_out, fails, ok, setup, wait_watches};

@@ -14,10 +14,11 @@ use tokio::sync::oneshot::{self, Sender};
 use tokio::task::yield_now;
 use tokio::time::sleep;
 use zk_client::{BoxFuture, Client, OpCode, Outcome};
-use zk_recipes::{
-    Error, Guard, InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
-    InterProcessSemaphoreMutex, LockError, reentrant,
+use zk_recipes::error::LockError;
+use zk_recipes::locks::{
+    InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreMutex, reentrant,
 };
+use zk_recipes::{Error, Guard, InterProcessMutex};
 
 use super::helpers::{new_mutex, simulated_server};
 use crate::support::{assert_kind, assert_times_out, fails, ok};

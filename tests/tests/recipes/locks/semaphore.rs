@@ -15,10 +15,12 @@ use tests::recipe::{node_count, unless_timed_out};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use tokio::task::JoinSet;
 use zk_client::{Client, OpCode};
-use zk_recipes::{
-    ErrorKind, Guard, InterProcessMutex, InterProcessSemaphoreMutex, InterProcessSemaphoreV2,
-    LockError, LossReason, Participant, SharedCount,
-};
+use zk_recipes::error::{ErrorKind, LockError};
+use zk_recipes::guard::LossReason;
+use zk_recipes::inspect::Participant;
+use zk_recipes::locks::{InterProcessSemaphoreMutex, InterProcessSemaphoreV2};
+use zk_recipes::shared::SharedCount;
+use zk_recipes::{Guard, InterProcessMutex};
 
 use super::helpers::{
     acquire_and_release, cancel_at_each_poll, join_contenders, release_or_drop,

@@ -3,7 +3,8 @@
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use zk_client::{OpCode, Outcome};
-use zk_recipes::{SharedCount, ValueError};
+use zk_recipes::error::ValueError;
+use zk_recipes::shared::SharedCount;
 
 use crate::support::{assert_kind, fails, setup, wait_watches};
 

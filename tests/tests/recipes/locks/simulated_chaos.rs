@@ -19,10 +19,12 @@ use tests::server::Connect as _;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use zk_client::Client;
-use zk_recipes::{
-    Error, ErrorKind, Guard, InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
-    InterProcessSemaphoreMutex, InterProcessSemaphoreV2, ReadLock, Revoker,
+use zk_recipes::error::ErrorKind;
+use zk_recipes::locks::{
+    InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreMutex,
+    InterProcessSemaphoreV2, ReadLock, Revoker,
 };
+use zk_recipes::{Error, Guard, InterProcessMutex};
 
 use super::helpers::{alive_tasks, simulated_server};
 

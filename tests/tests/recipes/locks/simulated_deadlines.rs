@@ -12,7 +12,8 @@ use tests::recipe_fixture::{holder, wait_state};
 use tests::server::Connect as _;
 use tokio::time::Instant;
 use zk_client::{Client, SessionState};
-use zk_recipes::{Error, Guard, InterProcessMutex, StopWhen};
+use zk_recipes::guard::StopWhen;
+use zk_recipes::{Error, Guard, InterProcessMutex};
 
 use super::helpers::{TOLERANCE, is_read_only, new_mutex, simulated_server};
 use crate::support::{assert_kind, ok};

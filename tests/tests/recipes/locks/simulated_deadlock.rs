@@ -9,11 +9,14 @@ use futures_util::{StreamExt as _, stream};
 use tests::recipe_fixture::LONG_SESSION;
 use tokio::time::{advance, sleep, timeout};
 use zk_client::Client;
-use zk_recipes::{
-    Error, InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
-    InterProcessSemaphoreMutex, InterProcessSemaphoreV2, KeyedMutex, LeaderSelector, LockError,
-    SharedCount, StopWhen, reentrant,
+use zk_recipes::error::LockError;
+use zk_recipes::guard::StopWhen;
+use zk_recipes::locks::{
+    InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreMutex,
+    InterProcessSemaphoreV2, KeyedMutex, reentrant,
 };
+use zk_recipes::shared::SharedCount;
+use zk_recipes::{Error, InterProcessMutex, LeaderSelector};
 
 use super::helpers::simulated_server;
 use crate::support::{assert_kind, assert_message, fails, ok};
@@ -32,7 +35,7 @@ fn multi(first: &InterProcessMutex, second: &InterProcessMutex) -> InterProcessM
     builder.lock(first).lock(second).build().unwrap()
 }
 
-const IDLE: &str = "wrap both calls in zk_recipes::reentrant";
+const IDLE: &str = "wrap both calls in zk_recipes::locks::reentrant";
 const NOT_REENTRANT: &str = "release the guard first";
 const CYCLE: &str = "take the locks in the same order";
 const ABANDONED: &str = "poll or drop that future";

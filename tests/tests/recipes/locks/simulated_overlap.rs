@@ -9,7 +9,8 @@ use testkit::cancel::{DropPoint, drop_at};
 use tokio::runtime::Handle;
 use tokio::time::{advance, sleep};
 use zk_client::Client;
-use zk_recipes::{DistributedQueue, Error, Guard, LeaderLatch, LeaderSelector, LeaderTerm};
+use zk_recipes::leader::LeaderTerm;
+use zk_recipes::{DistributedQueue, Error, Guard, LeaderLatch, LeaderSelector};
 
 use super::helpers::{LOCK_PATH, new_mutex, proxied, simulated_server};
 use crate::support::{next_ok, ok};

@@ -10,7 +10,8 @@ use tests::mixed::Kind::Ours;
 use tests::partitions;
 use tests::server::Connect as _;
 use tokio::time::sleep;
-use zk_recipes::{DistributedQueue, InterProcessMutex, InterProcessSemaphoreV2, LeaderLatch};
+use zk_recipes::locks::InterProcessSemaphoreV2;
+use zk_recipes::{DistributedQueue, InterProcessMutex, LeaderLatch};
 
 use super::helpers::{proxied, simulated_server};
 use crate::support::ok;

@@ -7,7 +7,8 @@ use tests::server::{Connect as _, TestServer};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use zk_client::{Client, OpCode};
-use zk_recipes::{Error, InterProcessMutex, InterProcessSemaphoreV2};
+use zk_recipes::locks::InterProcessSemaphoreV2;
+use zk_recipes::{Error, InterProcessMutex};
 
 use super::helpers::{create_contender, simulated_server};
 use crate::support::assert_kind;

@@ -15,7 +15,8 @@ use tests::recipe_fixture::{
 use tokio::task::JoinHandle;
 use zk_client::{Client, SessionState};
 use zk_proto::{OpCode, SessionId};
-use zk_recipes::{ErrorKind, HoldState, LossReason};
+use zk_recipes::error::ErrorKind;
+use zk_recipes::guard::{LockState, LossReason};
 use zk_server_lite::{AfterDrop, Operation, ZkServer};
 
 use super::helpers::{
@@ -84,7 +85,7 @@ async fn fs_k3_guard_reports_loss_immediately_after_process_pause() {
     assert!(guard.is_held());
     stall(SHORT_SESSION * 2).await;
     // The session task and the guard's task share this thread, so neither has run since the stall.
-    assert_eq!(guard.state(), HoldState::Lost(LossReason::SessionEnded));
+    assert_eq!(guard.state(), LockState::Lost(LossReason::SessionEnded));
     let started = AtomicBool::new(false);
     let work = guard.run(async { started.store(true, Ordering::SeqCst) });
     assert!(work.await.unwrap_err().is_lost());
@@ -102,9 +103,9 @@ async fn watcher_still_reports_lost_lock_after_guard_is_dropped() {
     let watcher = guard.watcher();
     stall(SHORT_SESSION * 2).await;
     // The guard's background task shares this thread, so it has not run since the stall.
-    assert_eq!(watcher.state(), HoldState::Lost(LossReason::SessionEnded));
+    assert_eq!(watcher.state(), LockState::Lost(LossReason::SessionEnded));
     drop(guard);
-    assert_eq!(watcher.state(), HoldState::Lost(LossReason::SessionEnded));
+    assert_eq!(watcher.state(), LockState::Lost(LossReason::SessionEnded));
 }
 
 /// Blocking work cannot be canceled. If another client may have acquired the lock while the work
@@ -139,7 +140,7 @@ async fn lock_is_suspended_then_lost_when_server_is_paused() {
     let guard = ok(new_mutex(&holder).acquire()).await;
     let mut states = guard.state_changes();
     server.pause();
-    let suspended = states.wait_for(|state| *state == HoldState::Suspended);
+    let suspended = states.wait_for(|state| *state == LockState::Suspended);
     with_timeout(suspended).await.unwrap();
     assert!(!guard.is_held());
     assert_eq!(with_timeout(guard.lost()).await, LossReason::SessionEnded);
@@ -217,7 +218,7 @@ async fn two_live_sessions_never_hold_lock_at_once_under_random_faults() {
                 record_grant(&server, &history, token, guard.session_id());
                 // Hold the lock long enough to lose it occasionally.
                 tokio::time::sleep(Duration::from_millis(rng.u64(..25))).await;
-                let lost = matches!(guard.state(), HoldState::Lost(_));
+                let lost = matches!(guard.state(), LockState::Lost(_));
                 history.lock().unwrap().holders.remove(&token);
                 if rng.bool() || lost {
                     drop(guard);

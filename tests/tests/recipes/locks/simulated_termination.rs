@@ -14,7 +14,9 @@ use tests::recipe_fixture::{participant_paths, wait_state};
 use tests::server::Connect as _;
 use tokio::time::Instant;
 use zk_client::{Client, SessionState};
-use zk_recipes::{Error, ErrorKind, FencingToken, Guard, InterProcessMutex, StopWhen};
+use zk_recipes::error::ErrorKind;
+use zk_recipes::guard::{FencingToken, StopWhen};
+use zk_recipes::{Error, Guard, InterProcessMutex};
 
 use super::helpers::{
     LOCK_PATH, TOLERANCE, acquire_and_release, alive_tasks, new_mutex, proxied, simulated_server,

@@ -9,7 +9,9 @@ use tests::recipe_fixture::{participant_paths, wait_state};
 use tests::server::Connect as _;
 use tokio::time::Instant;
 use zk_client::{ErrorKind, OpCode, Outcome, Perms};
-use zk_recipes::{Error, HoldState, InterProcessMutex, LossReason, Revoker};
+use zk_recipes::guard::{LockState, LossReason};
+use zk_recipes::locks::Revoker;
+use zk_recipes::{Error, InterProcessMutex};
 
 use super::helpers::{TOLERANCE, new_mutex, proxied, simulated_server, world_acl};
 use crate::support::start_outage;
@@ -186,8 +188,8 @@ async fn holder_of_unreadable_node_is_suspended_and_notices_its_deletion() {
     );
     written.and(restricted).unwrap();
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert_eq!(guard.state(), HoldState::Suspended);
+    assert_eq!(guard.state(), LockState::Suspended);
     client.delete(guard.path()).await.unwrap();
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert_eq!(guard.state(), HoldState::Lost(LossReason::NodeDeleted));
+    assert_eq!(guard.state(), LockState::Lost(LossReason::NodeDeleted));
 }

@@ -11,9 +11,8 @@ use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, SHORT_SESSION};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 use zk_client::{Client, Outcome, SessionState};
-use zk_recipes::{
-    DistributedQueue, Guard, InterProcessMutex, LeaderLatch, LeaderSelector, LeaderTerm,
-};
+use zk_recipes::leader::LeaderTerm;
+use zk_recipes::{DistributedQueue, Guard, InterProcessMutex, LeaderLatch, LeaderSelector};
 
 use super::helpers::{completes_within, new_mutex, proxied, simulated_server};
 use crate::support::{assert_times_out, child_names, fails, next_ok, ok, wait_for};
@@ -213,7 +212,7 @@ async fn delivery_keeps_its_claim_for_spawned_work() {
     ok(queue.put_all(["async", "blocking"])).await;
     let mut consumer = queue.consume();
     let job = next_ok(consumer.next()).await;
-    ok(job.spawn(zk_recipes::Delivery::ack))
+    ok(job.spawn(zk_recipes::queues::Delivery::ack))
         .await
         .unwrap()
         .unwrap();

@@ -19,9 +19,11 @@ use tests::server::TestServer;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use zk_client::{OpCode, SessionState};
-use zk_recipes::{
-    HoldState, InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
-    InterProcessSemaphoreMutex, InterProcessSemaphoreV2, ReadLock,
+use zk_recipes::InterProcessMutex;
+use zk_recipes::guard::LockState;
+use zk_recipes::locks::{
+    InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreMutex,
+    InterProcessSemaphoreV2, ReadLock,
 };
 
 use super::helpers::{
@@ -282,7 +284,7 @@ async fn acquire_and_release_survive_disconnect_at_each_request<R: LockRecipe>()
             proxy.disconnect_at_request(op, 1, fate);
             let guard = ok(recipe.acquire()).await;
             let mut states = guard.watcher().state_changes();
-            let held = with_timeout(states.wait_for(|state| *state == HoldState::Held)).await;
+            let held = with_timeout(states.wait_for(|state| *state == LockState::Held)).await;
             held.expect("the lock should still be held after the disconnect");
             assert_eq!(contender_sessions(&recipe).await, [guard.session_id()]);
             ok(guard.release()).await;
@@ -303,7 +305,7 @@ async fn fs_r2_lock_is_suspended_after_disconnect_until_node_is_verified<R: Time
     proxy.disconnect_all();
     let is_suspended = |state: &SessionState| matches!(state, SessionState::Suspended { .. });
     wait_state(&client, is_suspended).await;
-    assert_eq!(guard.state(), HoldState::Suspended);
+    assert_eq!(guard.state(), LockState::Suspended);
     assert!(!guard.is_held());
     assert!(guard.check_held().unwrap_err().is_in_doubt());
     let reads = || proxy.request_count(OpCode::GET_DATA);

@@ -10,7 +10,7 @@ use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, synced_stat};
 use tests::server::{Connect as _, TestServer};
 use zk_client::{Client, OpCode};
-use zk_recipes::{Group, GroupMember, NodeState, PersistentNode, PersistentTtlNode};
+use zk_recipes::nodes::{Group, GroupMember, NodeState, PersistentNode, PersistentTtlNode};
 
 use crate::support::{
     next_ok, ok, request_count, setup, setup_pair, setup_proxied_pair, start_node, start_outage,

@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::RecipeFixture;
 use zk_client::{Acl, Client, CreateMode, ErrorCode, OpCode, Perms, digest_id};
-use zk_recipes::{ErrorKind, Group, GroupChange, GroupChanges, GroupMember, Member, NodeState};
+use zk_recipes::error::ErrorKind;
+use zk_recipes::nodes::{Group, GroupChange, GroupChanges, GroupMember, Member, NodeState};
 
 use crate::support::{
     next_err, next_ok, ok, request_count, setup, setup_pair, setup_proxied_pair, start_outage,

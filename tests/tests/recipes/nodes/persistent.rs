@@ -9,7 +9,7 @@ use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, SHORT_SESSION, synced_stat, wait_state};
 use tests::server::TestServer;
 use zk_client::{Acl, Client, CreateMode, ErrorCode, EventKind, OpCode, SessionId, Stat};
-use zk_recipes::{NodeState, PersistentNode, PersistentTtlNode};
+use zk_recipes::nodes::{NodeState, PersistentNode, PersistentTtlNode};
 
 use crate::support::{
     FATES, assert_kind, assert_message, create, fails, ok, replace_session, setup, setup_pair,

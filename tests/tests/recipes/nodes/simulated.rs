@@ -10,9 +10,8 @@ use tests::recipe_fixture::stable_request_count;
 use tests::server::{Connect as _, TestServer};
 use tokio::time::Instant;
 use zk_client::{Client, Outcome};
-use zk_recipes::{
-    Group, GroupMember, PersistentNode, ServiceDiscovery, ServiceInstance, ServiceType,
-};
+use zk_recipes::discovery::{ServiceDiscovery, ServiceInstance, ServiceType};
+use zk_recipes::nodes::{Group, GroupMember, PersistentNode};
 
 use crate::support::{
     TICK, assert_unreachable, next_ok, ok, start_node, start_outage, wait_data, wait_deleted,

@@ -10,10 +10,10 @@ use tests::recipe_fixture::{RecipeFixture, stable_request_count};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use zk_client::Client;
-use zk_recipes::QueueError::{InvalidItem, TooManyItems};
-use zk_recipes::{
-    Delivery, DistributedDelayQueue, DistributedIdQueue, DistributedPriorityQueue,
-    DistributedQueue, QueueConsumer,
+use zk_recipes::DistributedQueue;
+use zk_recipes::error::QueueError::{InvalidItem, TooManyItems};
+use zk_recipes::queues::{
+    Delivery, DistributedDelayQueue, DistributedIdQueue, DistributedPriorityQueue, QueueConsumer,
 };
 
 use crate::support::{

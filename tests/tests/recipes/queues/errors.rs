@@ -9,10 +9,10 @@ use tests::queue_workload::item_text;
 use tests::recipe_fixture::LONG_SESSION;
 use zk_client::ErrorKind::ReplyTooLarge;
 use zk_client::{ErrorCode, OpCode, Perms};
-use zk_recipes::QueueError::TakeOutcomeUnknown;
-use zk_recipes::{
-    DistributedIdQueue, DistributedQueue, ErrorKind, QueueSharder, SimpleDistributedQueue,
-};
+use zk_recipes::DistributedQueue;
+use zk_recipes::error::ErrorKind;
+use zk_recipes::error::QueueError::TakeOutcomeUnknown;
+use zk_recipes::queues::{DistributedIdQueue, QueueSharder, SimpleDistributedQueue};
 
 use super::basics::{CONSUME_MODES, drain, next_delivery, queue_at};
 use crate::support::{

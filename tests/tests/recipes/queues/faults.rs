@@ -14,7 +14,8 @@ use tests::recipe_fixture::SHORT_SESSION;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use zk_client::{Client, OpCode};
-use zk_recipes::{DistributedIdQueue, DistributedQueue};
+use zk_recipes::DistributedQueue;
+use zk_recipes::queues::DistributedIdQueue;
 
 use super::basics::{drain, next_delivery, queue_at, wait_claims_released, wait_remaining};
 use crate::cancel::sweep;

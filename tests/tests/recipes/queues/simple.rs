@@ -8,8 +8,9 @@ use testkit::wait::with_timeout;
 use tests::recipe_fixture::RecipeFixture;
 use tokio::task::JoinSet;
 use zk_client::{Client, OpCode};
-use zk_recipes::QueueError::TakeOutcomeUnknown;
-use zk_recipes::{DistributedQueue, QueueSharder, SimpleDistributedQueue};
+use zk_recipes::DistributedQueue;
+use zk_recipes::error::QueueError::TakeOutcomeUnknown;
+use zk_recipes::queues::{QueueSharder, SimpleDistributedQueue};
 
 use crate::support::{
     FATES, assert_kind, next_ok, ok, setup, setup_pair, setup_proxied, setup_proxied_pair, wait_for,

@@ -17,7 +17,9 @@ use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use zk_client::{Client, Perms, SessionState};
-use zk_recipes::{DistributedQueue, ErrorKind, QueueSharder};
+use zk_recipes::DistributedQueue;
+use zk_recipes::error::ErrorKind;
+use zk_recipes::queues::QueueSharder;
 
 use super::basics::queue_at;
 use crate::locks::simulated_chaos::{

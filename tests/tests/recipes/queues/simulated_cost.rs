@@ -7,9 +7,10 @@ use tests::server::Connect as _;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use zk_client::OpCode;
-use zk_recipes::{
-    DistributedDelayQueue, DistributedIdQueue, DistributedPriorityQueue, DistributedQueue,
-    QueueSharder, SimpleDistributedQueue,
+use zk_recipes::DistributedQueue;
+use zk_recipes::queues::{
+    DistributedDelayQueue, DistributedIdQueue, DistributedPriorityQueue, QueueSharder,
+    SimpleDistributedQueue,
 };
 
 use super::basics::next_delivery;

@@ -15,11 +15,12 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::Instrument as _;
 use zk_client::retry::{Retry, RetryOneTime};
 use zk_client::{Client, OpCode, Outcome, Perms};
-use zk_recipes::QueueError::{InvalidItem, TakeOutcomeUnknown};
-use zk_recipes::{
-    DistributedDelayQueue, DistributedPriorityQueue, DistributedQueue, Error, ErrorKind,
-    QueueError, QueueSharder, SimpleDistributedQueue,
+use zk_recipes::error::QueueError::{InvalidItem, TakeOutcomeUnknown};
+use zk_recipes::error::{ErrorKind, QueueError};
+use zk_recipes::queues::{
+    DistributedDelayQueue, DistributedPriorityQueue, QueueSharder, SimpleDistributedQueue,
 };
+use zk_recipes::{DistributedQueue, Error};
 
 use super::basics::{CONSUME_MODES, next_delivery, queue_at};
 use super::simulated_chaos::is_read_only;
@@ -443,7 +444,7 @@ async fn queued_item_round_trips_through_serde() {
     queue.put("later", SECOND).await.unwrap();
     let item = queue.peek().await.unwrap().unwrap();
     let json = serde_json::to_string(&item).unwrap();
-    let parsed: zk_recipes::QueuedItem = serde_json::from_str(&json).unwrap();
+    let parsed: zk_recipes::queues::QueuedItem = serde_json::from_str(&json).unwrap();
     assert_eq!(parsed, item);
 }
 

@@ -11,10 +11,10 @@ use tests::server::Connect as _;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use zk_client::{Client, CreateMode, ErrorCode, OpCode, Perms};
-use zk_recipes::QueueError::InvalidItem;
-use zk_recipes::{
-    DistributedIdQueue, DistributedPriorityQueue, DistributedQueue, Format, SimpleDistributedQueue,
-};
+use zk_recipes::DistributedQueue;
+use zk_recipes::error::QueueError::InvalidItem;
+use zk_recipes::format::Format;
+use zk_recipes::queues::{DistributedIdQueue, DistributedPriorityQueue, SimpleDistributedQueue};
 
 use super::basics::{CONSUME_MODES, drain, next_delivery};
 use super::simulated_delivery::{LOCKS, PATH, SECOND, claims, dead_letters, queue};
@@ -97,7 +97,8 @@ async fn item_is_overtaken_by_at_most_about_one_item_per_worker() {
             let (mut consumer, started) = (queue(&client).json().consume(), started_tx.clone());
             tasks.spawn(async move {
                 loop {
-                    let job: zk_recipes::Delivery<usize> = next_delivery(&mut consumer).await;
+                    let job: zk_recipes::queues::Delivery<usize> =
+                        next_delivery(&mut consumer).await;
                     started.send(*job.item()).unwrap();
                     sleep(Duration::from_millis(work)).await;
                     job.ack().await.unwrap();

@@ -12,9 +12,10 @@ use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, stable_request_count};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use zk_client::{Client, CreateMode, OpCode};
-use zk_recipes::{
+use zk_recipes::error::TransactionError;
+use zk_recipes::two_phase_commit::{
     AbortReason, DecidedTransaction, Transaction, TransactionBuilder, TransactionCoordinator,
-    TransactionDecision, TransactionError, TransactionParticipant, TransactionTask, VoteRequest,
+    TransactionDecision, TransactionParticipant, TransactionTask, VoteRequest,
 };
 
 use crate::support::{

@@ -18,8 +18,9 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use zk_client::retry::RetryForever;
 use zk_client::{Acl, Client, OpCode, Outcome};
-use zk_recipes::{
-    Error, TransactionCoordinator, TransactionDecision, TransactionParticipant, TransactionTask,
+use zk_recipes::Error;
+use zk_recipes::two_phase_commit::{
+    TransactionCoordinator, TransactionDecision, TransactionParticipant, TransactionTask,
 };
 
 use super::basics::next_vote_request;

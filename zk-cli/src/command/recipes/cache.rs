@@ -1,7 +1,7 @@
 //! The `cache` command, which prints the events of a `CuratorCache`.
 
 use clap::Args;
-use zk_recipes::{CacheChange, CuratorCache};
+use zk_recipes::cache::{CacheChange, CuratorCache};
 
 use crate::failure::Failure;
 use crate::output::{Output, view};

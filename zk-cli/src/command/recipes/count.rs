@@ -2,7 +2,9 @@
 
 use clap::{Args, Subcommand};
 use zk_client::Outcome;
-use zk_recipes::{DistributedAtomicLong, ErrorKind, SharedCount, ValueError};
+use zk_recipes::atomic::DistributedAtomicLong;
+use zk_recipes::error::{ErrorKind, ValueError};
+use zk_recipes::shared::SharedCount;
 
 use crate::failure::{EXIT_NOT_ACQUIRED, Failure};
 use crate::output::{Output, view};

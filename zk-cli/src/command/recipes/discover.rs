@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use serde_json::Value;
-use zk_recipes::{ServiceDiscovery, ServiceInstance};
+use zk_recipes::discovery::{ServiceDiscovery, ServiceInstance};
 
 use super::persistent_node::supervise_node;
 use crate::failure::Failure;

@@ -4,7 +4,9 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::Args;
-use zk_recipes::{DistributedDoubleBarrier, DoubleBarrierGuard, ErrorKind};
+use zk_recipes::DistributedDoubleBarrier;
+use zk_recipes::barriers::DoubleBarrierGuard;
+use zk_recipes::error::ErrorKind;
 
 use crate::failure::{EXIT_LOST, EXIT_NOT_ACQUIRED, EXIT_SIGNAL_BASE, Failure};
 use crate::hold::{

@@ -9,7 +9,9 @@ use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use zk_client::Client;
 use zk_client::retry::{Retry, RetryForever};
-use zk_recipes::{FencingToken, LeaderLatch, LeaderSelector, RecipeKind};
+use zk_recipes::guard::FencingToken;
+use zk_recipes::inspect::RecipeKind;
+use zk_recipes::{LeaderLatch, LeaderSelector};
 
 use super::lock::acquire_exclusive;
 use crate::failure::Failure;

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
-use zk_recipes::{GroupMember, Member};
+use zk_recipes::nodes::{GroupMember, Member};
 
 use super::persistent_node::{NodeArguments, supervise_node};
 use crate::failure::Failure;
@@ -108,7 +108,7 @@ struct Members {
 
 impl Members {
     async fn run(self, path: &str, session: &Session, output: &mut Output) -> Result<(), Failure> {
-        let group = zk_recipes::Group::new(session.client()?, path)?;
+        let group = zk_recipes::nodes::Group::new(session.client()?, path)?;
         // Read the members even with `--watch`, so that the command fails instead of waiting
         // forever if no server is reachable.
         let members = group.members().await?;

@@ -3,7 +3,8 @@
 //! The command does not take part in the election.
 
 use clap::Args;
-use zk_recipes::{LeaderObserver, Participant};
+use zk_recipes::inspect::Participant;
+use zk_recipes::leader::LeaderObserver;
 
 use crate::failure::Failure;
 use crate::output::{Output, View, view};

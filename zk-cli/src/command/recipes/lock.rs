@@ -7,9 +7,11 @@ use std::time::Duration;
 
 use clap::Args;
 use zk_client::Client;
-use zk_recipes::{
-    InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
-    InterProcessSemaphoreMutex, InterProcessSemaphoreV2, RecipeKind,
+use zk_recipes::InterProcessMutex;
+use zk_recipes::inspect::RecipeKind;
+use zk_recipes::locks::{
+    InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreMutex,
+    InterProcessSemaphoreV2,
 };
 
 use crate::failure::{EXIT_NOT_ACQUIRED, Failure};

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use zk_recipes::Contenders;
+use zk_recipes::inspect::Contenders;
 
 use crate::failure::Failure;
 use crate::inspect::{self, DeadlockCheck, DeadlockSearch, LockRead, MAX_LOCK_BYTES};

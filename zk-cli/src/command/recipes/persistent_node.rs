@@ -10,7 +10,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::Args;
 use zk_client::{Client, Zxid};
-use zk_recipes::{HoldState, NodeState, NodeStateChanges, PersistentNode};
+use zk_recipes::guard::LockState;
+use zk_recipes::nodes::{NodeState, NodeStateChanges, PersistentNode};
 
 use crate::failure::{EXIT_NOT_ACQUIRED, Failure};
 use crate::hold::{Held, Signals, report_status, run_while_held};
@@ -177,8 +178,8 @@ impl Held for ManagedNodeHold {
         Duration::MAX
     }
 
-    fn state(&self) -> HoldState {
-        HoldState::Held
+    fn state(&self) -> LockState {
+        LockState::Held
     }
 
     async fn changed(&mut self) {

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use zk_client::Zxid;
-use zk_recipes::CachedNode;
+use zk_recipes::cache::CachedNode;
 
 use super::{View, escape_line, with_bytes, with_optional};
 

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use zk_recipes::{Member, ServiceInstance};
+use zk_recipes::discovery::ServiceInstance;
+use zk_recipes::nodes::Member;
 
 use super::{View, escape_line, with_bytes};
 

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use zk_recipes::{Contenders, FencingToken, LossReason, Participant};
+use zk_recipes::guard::{FencingToken, LossReason};
+use zk_recipes::inspect::{Contenders, Participant};
 
 use super::{View, escape_line, with_bytes};
 use crate::inspect::deadlock::{Cycle, Party};

@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use serde_json::{Value, json};
-use zk_recipes::{Delivery, QueuedItem};
+use zk_recipes::queues::{Delivery, QueuedItem};
 
 use super::timestamp::Timestamp;
 use super::{View, with_bytes};

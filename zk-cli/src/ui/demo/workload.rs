@@ -8,10 +8,10 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use zk_client::{Acl, Client, Id, Perms};
+use zk_recipes::discovery::{ServiceDiscovery, ServiceInstance};
+use zk_recipes::locks::{InterProcessReadWriteLock, InterProcessSemaphoreV2};
 use zk_recipes::{
-    DistributedDoubleBarrier, DistributedQueue, Error, Guard, InterProcessMutex,
-    InterProcessReadWriteLock, InterProcessSemaphoreV2, LeaderLatch, ServiceDiscovery,
-    ServiceInstance,
+    DistributedDoubleBarrier, DistributedQueue, Error, Guard, InterProcessMutex, LeaderLatch,
 };
 
 use crate::failure::Failure;

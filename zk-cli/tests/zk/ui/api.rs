@@ -4,7 +4,9 @@ use serde_json::{Value, json};
 use testkit::curator::{Curator, Queue, Recipe};
 use testkit::options::Options;
 use testkit::wait::WAIT_TIMEOUT;
-use zk_recipes::{CyclicBarrier, DistributedQueue, ServiceDiscovery, ServiceInstance};
+use zk_recipes::DistributedQueue;
+use zk_recipes::barriers::CyclicBarrier;
+use zk_recipes::discovery::{ServiceDiscovery, ServiceInstance};
 use zk_server_lite::ZkServer;
 
 use super::{Console, http};

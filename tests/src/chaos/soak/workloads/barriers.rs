@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 use tokio::try_join;
-use zk_recipes::{
-    CyclicBarrier, DistributedBarrier, DistributedDoubleBarrier, Error, ErrorKind, Transaction,
-    TransactionCoordinator, TransactionParticipant, TransactionTask,
+use zk_recipes::barriers::CyclicBarrier;
+use zk_recipes::error::ErrorKind;
+use zk_recipes::two_phase_commit::{
+    Transaction, TransactionCoordinator, TransactionParticipant, TransactionTask,
 };
+use zk_recipes::{DistributedBarrier, DistributedDoubleBarrier, Error};
 
 use super::{Checked, Failure, Scope, check, item, parse_round};
 

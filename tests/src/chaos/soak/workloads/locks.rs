@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use tokio::try_join;
 use zk_client::Client;
-use zk_recipes::{
-    Error, Guard, GuardWatcher, InterProcessMultiLock, InterProcessMutex,
-    InterProcessReadWriteLock, InterProcessSemaphoreV2, KeyedMutex, LeaderLatch, LeaderSelector,
-    LeaderTerm,
+use zk_recipes::guard::GuardWatcher;
+use zk_recipes::leader::LeaderTerm;
+use zk_recipes::locks::{
+    InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreV2, KeyedMutex,
 };
+use zk_recipes::{Error, Guard, InterProcessMutex, LeaderLatch, LeaderSelector};
 
 use super::{Checked, Failure, Scope, check};
 use crate::chaos::soak::connect;

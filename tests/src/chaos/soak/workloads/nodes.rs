@@ -1,10 +1,9 @@
 //! Cache, watcher and membership workloads, which check that observers follow every change.
 
 use zk_client::{Client, ErrorCode, EventKind};
-use zk_recipes::{
-    CuratorCache, Group, GroupMember, PersistentNode, PersistentWatcher, ServiceDiscovery,
-    ServiceInstance,
-};
+use zk_recipes::cache::{CuratorCache, PersistentWatcher};
+use zk_recipes::discovery::{ServiceDiscovery, ServiceInstance};
+use zk_recipes::nodes::{Group, GroupMember, PersistentNode};
 
 use super::{Checked, Scope, check, item, parse_round};
 

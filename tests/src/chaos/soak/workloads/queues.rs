@@ -3,9 +3,10 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use zk_recipes::{
-    DistributedDelayQueue, DistributedIdQueue, DistributedPriorityQueue, DistributedQueue,
-    QueueConsumer, SimpleDistributedQueue,
+use zk_recipes::DistributedQueue;
+use zk_recipes::queues::{
+    DistributedDelayQueue, DistributedIdQueue, DistributedPriorityQueue, QueueConsumer,
+    SimpleDistributedQueue,
 };
 
 use super::{Checked, Scope, check, item, parse_round};

@@ -3,7 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use zk_recipes::{Configuration, DistributedAtomicLong, SharedCount, SharedValue};
+use zk_recipes::atomic::DistributedAtomicLong;
+use zk_recipes::config::Configuration;
+use zk_recipes::shared::{SharedCount, SharedValue};
 
 use super::{Checked, Scope, check, item, parse_round};
 

@@ -9,7 +9,7 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use zk_recipes::CuratorCache;
+use zk_recipes::cache::CuratorCache;
 
 use crate::error::{BenchError, BenchResult};
 use crate::load::workload::Span;

@@ -19,7 +19,8 @@ use serde_json::{Value, json};
 use testkit::sync::Mutex;
 use tokio::runtime::{Builder, Runtime};
 use zk_client::Client;
-use zk_recipes::{Guard, InterProcessMutex, InterProcessSemaphoreV2};
+use zk_recipes::locks::InterProcessSemaphoreV2;
+use zk_recipes::{Guard, InterProcessMutex};
 
 use crate::error::{BenchError, BenchResult, Context};
 use crate::load::workload::Span;

@@ -11,10 +11,11 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use zk_client::Client;
-use zk_recipes::{
-    DistributedDelayQueue, DistributedIdQueue, DistributedPriorityQueue, DistributedQueue, Error,
-    QueueConsumer, QueuedItem, SimpleDistributedQueue,
+use zk_recipes::queues::{
+    DistributedDelayQueue, DistributedIdQueue, DistributedPriorityQueue, QueueConsumer, QueuedItem,
+    SimpleDistributedQueue,
 };
+use zk_recipes::{DistributedQueue, Error};
 
 use crate::failure::Failure;
 use crate::hold::Signals;

@@ -12,7 +12,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::Args;
 use zk_client::Outcome;
-use zk_recipes::{Error, ErrorKind};
+use zk_recipes::Error;
+use zk_recipes::error::ErrorKind;
 
 use super::{AnyQueue, Kind, QueueSpec, finish_gracefully};
 use crate::failure::{EXIT_NOT_ACQUIRED, Failure};

@@ -8,7 +8,8 @@ use std::pin::pin;
 use std::time::Duration;
 
 use clap::Args;
-use zk_recipes::{Delivery, ErrorKind, QueueConsumer};
+use zk_recipes::error::ErrorKind;
+use zk_recipes::queues::{Delivery, QueueConsumer};
 
 use super::{GRACE_PERIOD, Kind, QueueSpec, finish_gracefully};
 use crate::failure::{EXIT_LOST, EXIT_NOT_ACQUIRED, Failure};

@@ -10,14 +10,26 @@ use std::time::Duration;
 
 use serde_json::json;
 use zk_client::{BoxFuture, Client};
+use zk_recipes::atomic::DistributedAtomicLong;
+use zk_recipes::barriers::CyclicBarrier;
+use zk_recipes::cache::{CuratorCache, PersistentWatcher};
+use zk_recipes::config::Configuration;
+use zk_recipes::discovery::{ServiceDiscovery, ServiceInstance};
+use zk_recipes::locks::{
+    InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreV2,
+};
+use zk_recipes::nodes::{GroupMember, PersistentNode, PersistentTtlNode};
+use zk_recipes::queues::{
+    DistributedDelayQueue, DistributedIdQueue, DistributedPriorityQueue, QueueConsumer,
+    QueueSharder, SimpleDistributedQueue,
+};
+use zk_recipes::shared::SharedCount;
+use zk_recipes::two_phase_commit::{
+    TransactionCoordinator, TransactionParticipant, TransactionTask,
+};
 use zk_recipes::{
-    Configuration, CuratorCache, CyclicBarrier, DistributedAtomicLong, DistributedBarrier,
-    DistributedDelayQueue, DistributedDoubleBarrier, DistributedIdQueue, DistributedPriorityQueue,
-    DistributedQueue, GroupMember, InterProcessMultiLock, InterProcessMutex,
-    InterProcessReadWriteLock, InterProcessSemaphoreV2, LeaderLatch, LeaderSelector,
-    PersistentNode, PersistentTtlNode, PersistentWatcher, QueueConsumer, QueueSharder,
-    ServiceDiscovery, ServiceInstance, SharedCount, SimpleDistributedQueue, TransactionCoordinator,
-    TransactionParticipant, TransactionTask,
+    DistributedBarrier, DistributedDoubleBarrier, DistributedQueue, InterProcessMutex, LeaderLatch,
+    LeaderSelector,
 };
 
 use super::RECIPE_NODE;

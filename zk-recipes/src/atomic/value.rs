@@ -1,0 +1,512 @@
+//! `DistributedAtomicValue`: a byte string with atomic updates that are never applied twice.
+//!
+//! Each update is a multi with two writes. One stores the new value if the node's version has not
+//! changed since it was read. The other updates a *commit marker*, an ephemeral child node that
+//! only this client writes to. If the reply is lost, the client reads the marker to find out
+//! whether the update was applied.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::Mutex;
+use zk_client::{Client, CreateMode, ErrorCode, IntoData, IntoPath, Multi, NodeData, Outcome};
+use zk_proto::{ZPath, ZPathBuf, Zxid};
+
+use crate::commit_marker::{CommitMarkers, commit_unmarked, is_commit_marker};
+use crate::error::{Error, ErrorKind, ValueError};
+use crate::locks::InterProcessMutex;
+use crate::operation::{Operation, WriteFlag};
+use crate::session::backoff::ConflictBackoff;
+use crate::session::client_views::with_unlimited_retry;
+use crate::session::connection::ConnectionMonitor;
+use crate::validate::{check_size, validate_path};
+use crate::watch::children::child_path;
+use crate::znode::ANY_VERSION;
+
+/// The number of conflicts after which an update acquires the lock set by `promote_to`.
+const CONFLICTS_BEFORE_LOCK: u32 = 3;
+/// How long an update waits for the `promote_to` lock before retrying without it.
+///
+/// Without this timeout, a client that holds the lock for unrelated work could block all updates.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A byte string shared between clients, with atomic read-modify-write updates.
+///
+/// Uses the same node format as Curator's `DistributedAtomicValue`.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let server = zk_server_lite::ZkServer::start().await?;
+/// # let client = zk_client::Client::connect(server.connect_string()).await?;
+/// use zk_recipes::atomic::DistributedAtomicValue;
+///
+/// let names = DistributedAtomicValue::new(&client, "/app/names")?;
+/// assert_eq!(names.get().await?, None);
+/// assert!(names.initialize("ada").await?);
+/// // On a conflict, the closure is called again with the newer value.
+/// let joined = names.try_update(|names| {
+///     let names = String::from_utf8_lossy(names.unwrap_or_default());
+///     (!names.contains("ben")).then(|| format!("{names},ben"))
+/// });
+/// assert_eq!(joined.await?.as_deref(), Some(&b"ada,ben"[..]));
+/// assert!(!names.compare_and_set("ada", "eve").await?);
+/// # Ok(()) }
+/// ```
+///
+/// Clones share the same state. Their updates run one at a time, so tasks in the same process do
+/// not conflict with each other.
+///
+/// # Lost replies
+///
+/// If the reply to an update is lost, the client checks whether the update was applied and retries
+/// only if it was not. The update is therefore applied exactly once. The [outcome](Error::outcome)
+/// can remain unknown only if the session ends, the client is closed or the [operation](Operation)
+/// gives up before that check completes, or if the client has been out of markers for five seconds.
+///
+/// The check relies on a *commit marker*, which is an ephemeral child node named `commit-<uuid>`.
+/// The marker exists until this value and its clones are dropped, or until the client needs it
+/// elsewhere: a client has at most 256. This has three consequences:
+///
+/// * The client needs permission to create children of the value's node.
+/// * The markers must be deleted before the value's node can be deleted. [`delete`](Self::delete)
+///   does this automatically.
+/// * The value's node must not be a container, because the server would delete it once the last
+///   marker is gone.
+#[derive(Clone, Debug)]
+pub struct DistributedAtomicValue {
+    inner: Arc<Inner>,
+    lock: Option<InterProcessMutex>,
+}
+
+#[derive(Debug)]
+struct Inner {
+    client: Client,
+    /// The user's client, whose retry policy bounds each operation.
+    user_client: Client,
+    path: ZPathBuf,
+    /// `None` if the value must not have children.
+    commit_markers: Option<CommitMarkers>,
+    /// Serializes writes from clones of this value. Concurrent writes would conflict with each
+    /// other and have to be retried.
+    update_mutex: Mutex<()>,
+}
+
+/// The state that the node must be in for a write to succeed.
+#[derive(Clone, Copy, Debug)]
+enum Precondition {
+    Absent,
+    /// The node must have the given version and czxid.
+    Version(i32, Zxid),
+    /// The node must exist, but can have any version.
+    Exists,
+}
+
+impl DistributedAtomicValue {
+    /// Creates a handle to the value at `path` without contacting the server.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`BadPath`](ErrorKind::BadPath) if the path is malformed.
+    pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
+        Ok(Self::at(client, validate_path(&path.into_path())?, true))
+    }
+
+    /// Like [`new`](Self::new), for a node that other programs manage too. It never gets a child,
+    /// so a lost reply can leave the outcome of a write unknown.
+    #[cfg(feature = "serde")]
+    pub(crate) fn without_markers<'p>(
+        client: &Client,
+        path: impl IntoPath<'p>,
+    ) -> Result<Self, Error> {
+        Ok(Self::at(client, validate_path(&path.into_path())?, false))
+    }
+
+    fn at(client: &Client, path: ZPathBuf, uses_markers: bool) -> Self {
+        let (user_client, client) = (client.clone(), with_unlimited_retry(client));
+        let commit_markers = uses_markers.then(|| CommitMarkers::new(client.clone(), path.clone()));
+        Self {
+            inner: Arc::new(Inner {
+                client,
+                user_client,
+                path,
+                commit_markers,
+                update_mutex: Mutex::default(),
+            }),
+            lock: None,
+        }
+    }
+
+    /// Sets a lock that updates fall back to after repeated conflicts. The lock makes contending
+    /// clients take turns.
+    ///
+    /// If the lock cannot be acquired within ten seconds, the update is retried without it. To
+    /// share the lock with a Java program, configure Curator's `PromotedToLock` with the same path.
+    #[doc(alias = "PromotedToLock")]
+    #[must_use]
+    pub fn promote_to(self, lock: &InterProcessMutex) -> Self {
+        Self {
+            lock: Some(lock.clone()),
+            ..self
+        }
+    }
+
+    /// Returns the path of the value's node.
+    pub fn path(&self) -> ZPath<'_> {
+        self.inner.path.as_path()
+    }
+
+    pub(super) fn user_client(&self) -> &Client {
+        &self.inner.user_client
+    }
+
+    /// Reads the current value, or returns `None` if the node does not exist.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Closed`](ErrorKind::Closed) if the client is closed, or
+    /// [`Request`](ErrorKind::Request) if the request fails.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    pub fn get(&self) -> Operation<'_, Option<Bytes>> {
+        Operation::read(&self.inner.user_client, self.inner.path.as_str(), async {
+            match self.inner.client.get_data(self.path()).send().await {
+                Ok(node) => Ok(Some(node.data)),
+                Err(error) if error.is_no_node() => Ok(None),
+                Err(error) => Err(Error::from_client(self.path(), error)),
+            }
+        })
+    }
+
+    /// Creates an operation that runs `work` once earlier writes of this value's clones have ended.
+    fn exclusive<'a, T: Send + 'a, F>(
+        &'a self,
+        work: impl FnOnce(WriteFlag) -> F + Send + 'a,
+    ) -> Operation<'a, T>
+    where
+        F: Future<Output = Result<T, Error>> + Send + 'a,
+    {
+        let Inner {
+            user_client,
+            path,
+            update_mutex,
+            ..
+        } = &*self.inner;
+        Operation::staged_write(user_client, path.as_str(), |flag| async move {
+            let _guard = update_mutex.lock().await;
+            work(flag).await
+        })
+    }
+
+    /// Atomically replaces the value with the result of `change`, and returns that result.
+    ///
+    /// `change` receives `None` if the node does not exist, and can return `None` to skip the
+    /// write. If another client writes first, `change` is called again with the newer value.
+    ///
+    /// # Errors
+    ///
+    /// * [`TooLarge`](ErrorKind::TooLarge) if the new value exceeds the node size limit.
+    /// * [`VersionWrapped`](crate::error::ValueError::VersionWrapped) if the node's version has wrapped to
+    ///   -1, which happens once every 2^32 writes.
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](ErrorKind::Request) if a request fails. The error's
+    ///   [outcome](Self#lost-replies) indicates whether the update may have been applied.
+    ///
+    /// # Cancellation
+    ///
+    /// If the future is dropped, the update may or may not have been applied.
+    #[doc(alias = "trySet")]
+    pub fn try_update<'a, D: IntoData>(
+        &'a self,
+        mut change: impl FnMut(Option<&[u8]>) -> Option<D> + Send + 'a,
+    ) -> Operation<'a, Option<Bytes>> {
+        self.update(move |current| Ok(change(current).map(IntoData::into_data)))
+    }
+
+    /// Like `try_update`, except that `change` can return an error.
+    pub(crate) fn update<'a>(
+        &'a self,
+        change: impl FnMut(Option<&[u8]>) -> Result<Option<Bytes>, Error> + Send + 'a,
+    ) -> Operation<'a, Option<Bytes>> {
+        self.exclusive(|flag| self.update_until_written(flag, change))
+    }
+
+    async fn update_until_written(
+        &self,
+        flag: WriteFlag,
+        mut change: impl FnMut(Option<&[u8]>) -> Result<Option<Bytes>, Error>,
+    ) -> Result<Option<Bytes>, Error> {
+        let (mut conflicts, mut lock_guard) = (0, None);
+        let mut backoff = ConflictBackoff::new();
+        loop {
+            let current = self.read().await?;
+            let Some(new) = change(current.as_ref().map(|node| &node.data[..]))? else {
+                return Ok(None);
+            };
+            let precondition = current.map_or(Precondition::Absent, |node| {
+                Precondition::Version(node.stat.version, node.stat.czxid)
+            });
+            if let Precondition::Version(ANY_VERSION, _) = precondition {
+                return Err(Error::new(
+                    self.path().as_str(),
+                    ErrorKind::Value(ValueError::VersionWrapped),
+                ));
+            }
+            if self.write(&flag, precondition, &new).await? {
+                return Ok(Some(new));
+            }
+            conflicts += 1;
+            if let Some(lock) = &self.lock
+                && conflicts >= CONFLICTS_BEFORE_LOCK
+                && lock_guard.is_none()
+            {
+                lock_guard = match lock.acquire_timeout(LOCK_TIMEOUT).await {
+                    Ok(guard) => Some(guard),
+                    // The lock only reduces conflicts, so the update can continue without it.
+                    Err(error) if error.is_transient() => None,
+                    Err(error) => return Err(error),
+                };
+            } else if lock_guard.is_none() {
+                backoff.wait().await;
+            }
+        }
+    }
+
+    /// Syncs and then reads the node, so that the result includes all previously completed writes.
+    async fn read(&self) -> Result<Option<NodeData>, Error> {
+        let client = &self.inner.client;
+        // Pipeline the sync and the read, so that they take one round trip.
+        let read = async || {
+            let (synced, read) = tokio::join!(async { client.sync(self.path()).await }, async {
+                client.get_data(self.path()).send().await
+            });
+            synced.and(read)
+        };
+        // A read-only server is partitioned from the quorum and rejects the sync, so retry in that
+        // case.
+        match ConnectionMonitor::new(client)
+            .retry_on_read_only(read)
+            .await
+        {
+            Ok(node) => Ok(Some(node)),
+            Err(error) if error.is_no_node() => Ok(None),
+            Err(error) => Err(Error::from_client(self.path(), error)),
+        }
+    }
+
+    /// Writes `new` if `precondition` holds, and returns whether it was written.
+    async fn write(
+        &self,
+        flag: &WriteFlag,
+        precondition: Precondition,
+        new: &Bytes,
+    ) -> Result<bool, Error> {
+        let path = self.path();
+        let new = check_size(path, new.clone())?;
+        let czxid = match precondition {
+            Precondition::Version(_, czxid) => Some(czxid),
+            Precondition::Absent | Precondition::Exists => None,
+        };
+        let mut unknown_outcome = None;
+        let build = |multi: &mut Multi<'_>| {
+            flag.set();
+            match precondition {
+                Precondition::Absent => _ = multi.create(path, &new),
+                Precondition::Version(version, _) => {
+                    _ = multi.set_data(path, &new).version(version)
+                }
+                Precondition::Exists => _ = multi.set_data(path, &new),
+            }
+        };
+        let written = loop {
+            let written = match &self.inner.commit_markers {
+                Some(markers) => markers.commit_fenced(czxid, build).await,
+                None => commit_unmarked(&self.inner.client, build)
+                    .await
+                    .map(|()| true),
+            };
+            let error = match (written, &unknown_outcome) {
+                (Ok(false), Some(unknown_outcome)) => {
+                    return Err(Error::from_write(path, Clone::clone(unknown_outcome)));
+                }
+                (Ok(written), _) => break written,
+                (Err(error), _) => error,
+            };
+            let is_conflict = match precondition {
+                Precondition::Absent => error.is_node_exists(),
+                Precondition::Version(..) => error.is_bad_version() || error.is_no_node(),
+                Precondition::Exists => error.is_no_node(),
+            };
+            match precondition {
+                // The outcome is unknown. It is safe to retry. If the first
+                // attempt was applied, the node has changed, so the retry will fail its
+                // precondition check.
+                Precondition::Absent | Precondition::Version(..)
+                    if error.outcome() == Outcome::Unknown =>
+                {
+                    unknown_outcome.get_or_insert(error);
+                }
+                Precondition::Absent if error.is_no_node() => {
+                    if let Err(error) = self.create_parent().await {
+                        return Err(Error::from_write(path, unknown_outcome.unwrap_or(error)));
+                    }
+                }
+                _ if is_conflict && unknown_outcome.is_none() => break false,
+                _ if is_conflict && self.was_overtaken(precondition, &new).await => break false,
+                _ => return Err(Error::from_write(path, unknown_outcome.unwrap_or(error))),
+            }
+        };
+        if !written {
+            flag.clear();
+        }
+        Ok(written)
+    }
+
+    /// Returns whether the only write since `precondition` held is known to be another client's.
+    ///
+    /// Equal data proves nothing, because two clients can both increment 5 to 6.
+    async fn was_overtaken(&self, precondition: Precondition, new: &Bytes) -> bool {
+        let (Precondition::Version(version, czxid), Ok(Some(node))) =
+            (precondition, self.read().await)
+        else {
+            return false;
+        };
+        (node.stat.version, node.stat.czxid) == (version.wrapping_add(1), czxid) && node.data != new
+    }
+
+    async fn create_parent(&self) -> Result<(), zk_client::Error> {
+        let Some(parent) = self.path().parent() else {
+            return Ok(());
+        };
+        let create = self.inner.client.create(parent, "");
+        let create = create.mode(CreateMode::Container).with_container_parents();
+        match create.idempotent().send().await {
+            Err(error) if !error.is_node_exists() => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Sets the value to `new` if it equals `expected`, and returns whether it was set.
+    ///
+    /// If the node does not exist, the comparison always fails. Use
+    /// [`initialize`](Self::initialize) to create the node.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`try_update`](Self::try_update).
+    ///
+    /// # Cancellation
+    ///
+    /// If the future is dropped, the value may or may not have been set.
+    pub fn compare_and_set(
+        &self,
+        expected: impl IntoData,
+        new: impl IntoData,
+    ) -> Operation<'_, bool> {
+        let (expected, new) = (expected.into_data(), new.into_data());
+        self.try_update(move |current| (current == Some(&expected[..])).then(|| new.clone()))
+            .and_then(|set| Ok(set.is_some()))
+    }
+
+    /// Creates the node with `value`. Returns `false` if the node already exists.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`try_update`](Self::try_update).
+    ///
+    /// # Cancellation
+    ///
+    /// If the future is dropped, the node may or may not have been created.
+    pub fn initialize(&self, value: impl IntoData) -> Operation<'_, bool> {
+        let value = value.into_data();
+        self.exclusive(
+            move |flag| async move { self.write(&flag, Precondition::Absent, &value).await },
+        )
+    }
+
+    /// Sets the value unconditionally, creating the node if it does not exist.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`try_update`](Self::try_update), except that the outcome is always unknown if the
+    /// session ends while the write is in flight.
+    ///
+    /// # Cancellation
+    ///
+    /// If the future is dropped, the value may or may not have been set.
+    #[doc(alias = "forceSet")]
+    pub fn set(&self, value: impl IntoData) -> Operation<'_, ()> {
+        let value = value.into_data();
+        self.exclusive(move |flag| async move {
+            while !self.write(&flag, Precondition::Exists, &value).await?
+                && !self.write(&flag, Precondition::Absent, &value).await?
+            {}
+            Ok(())
+        })
+    }
+
+    /// Deletes the node and the commit markers of all clients. Returns `true` if the node existed.
+    ///
+    /// If the reply is lost and another client re-creates the node, the retry does not delete the
+    /// new node. However, each attempt reads the node and deletes it in separate requests. If the
+    /// node is re-created between those two requests, the new node is deleted.
+    ///
+    /// # Errors
+    ///
+    /// * [`Request`](ErrorKind::Request) if a request fails, for example with `NotEmpty` because
+    ///   the node has other children.
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+    ///
+    /// # Cancellation
+    ///
+    /// If the future is dropped, the node may or may not have been deleted.
+    pub fn delete(&self) -> Operation<'_, bool> {
+        self.exclusive(|flag| self.delete_with_markers(flag))
+    }
+
+    async fn delete_with_markers(&self, flag: WriteFlag) -> Result<bool, Error> {
+        let (client, path) = (&self.inner.client, self.path());
+        let mut first_czxid = None;
+        // A failed read must not hide that an earlier attempt may have deleted the node.
+        let mut outcome = Outcome::NotDone;
+        loop {
+            let Some(node) = self
+                .read()
+                .await
+                .map_err(|error| error.with_outcome(outcome))?
+            else {
+                return Ok(first_czxid.is_some());
+            };
+            let czxid = node.stat.czxid;
+            if *first_czxid.get_or_insert(czxid) != czxid {
+                return Ok(true);
+            }
+            let child_names = match client.get_children(path).send().await {
+                Ok(children) => children.names,
+                Err(error) if error.is_no_node() => continue,
+                Err(error) => return Err(Error::from_client(path, error).with_outcome(outcome)),
+            };
+            let mut multi = client.multi();
+            for name in child_names.iter().filter(|name| is_commit_marker(name)) {
+                multi.delete(child_path(path, name));
+            }
+            multi.delete(path);
+            flag.set();
+            let Err(failed) = multi.commit().await else {
+                return Ok(true);
+            };
+            let error = failed.error();
+            if error.outcome() == Outcome::Unknown {
+                outcome = Outcome::Unknown;
+            }
+            let has_other_children = child_names.iter().any(|name| !is_commit_marker(name));
+            let is_new_marker = error.code() == Some(ErrorCode::NOT_EMPTY) && !has_other_children;
+            if error.outcome() != Outcome::Unknown && !error.is_no_node() && !is_new_marker {
+                return Err(Error::from_write(path, error.clone()).with_outcome(outcome));
+            }
+        }
+    }
+}

@@ -1,0 +1,15 @@
+//! Watching nodes, and keeping them in memory.
+
+mod curator_cache;
+pub(crate) mod parsed_children;
+mod persistent_watcher;
+pub(crate) mod snapshot;
+pub(crate) mod tree_cache;
+
+pub use curator_cache::{
+    CacheChange, CacheChanges, CacheSnapshot, CuratorCache, CuratorCacheBuilder,
+};
+pub use persistent_watcher::{PersistentWatcher, PersistentWatcherBuilder};
+pub use snapshot::{Snapshot, SnapshotIter};
+pub use tree_cache::CacheState;
+pub use tree_cache::node::CachedNode;

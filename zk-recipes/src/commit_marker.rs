@@ -1,0 +1,468 @@
+//! Transactions whose outcome can be determined even if the reply is lost.
+//!
+//! Some transactions write or delete a node that no other client modifies. For these, [`commit`]
+//! reads that node to find out whether the transaction committed. For all other transactions,
+//! [`CommitMarkers`] adds a write to a dedicated ephemeral node, the *commit marker*, and reads
+//! that node instead.
+//!
+//! If the session ends before the node can be read, the returned error reports that the outcome is
+//! unknown.
+//!
+//! A client never has more than [`MAX_MARKERS`] markers. Apache ZooKeeper logs all of a session's
+//! ephemeral nodes in one record when the session ends, and cannot restart if that record exceeds
+//! `jute.maxbuffer` (ZOOKEEPER-4306).
+
+use std::collections::VecDeque;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
+use uuid::Uuid;
+use zk_client::protected::random_id;
+use zk_client::{Client, CreateMode, Error, ErrorCode, Multi, MultiError, Outcome};
+use zk_proto::{SessionId, Stat, ZPathBuf, Zxid};
+
+use crate::session::connection::{ConnectionMonitor, ConnectionState};
+use crate::sync::Mutex;
+
+/// The name prefix of commit marker nodes.
+const MARKER_PREFIX: &str = "commit-";
+
+/// Returns whether `name` is the name of a commit marker, regardless of which client created it.
+pub(crate) fn is_commit_marker(name: &str) -> bool {
+    let id = name.strip_prefix(MARKER_PREFIX).map(Uuid::parse_str);
+    id.is_some_and(|id| id.is_ok())
+}
+
+/// The maximum number of markers per client.
+const MAX_MARKERS: usize = 256;
+/// The number of markers under one parent beyond which concurrent transactions share them.
+const MAX_MARKERS_PER_PARENT: usize = 32;
+/// The number of concurrent transactions beyond which further ones wait. More would overflow the
+/// client's request queue, whose waiters can overtake each other and so break a shared marker.
+const MAX_TRANSACTIONS: usize = 1_000;
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The version at which a marker is replaced, long before it could overflow.
+const MAX_MARKER_VERSION: i32 = 1 << 30;
+
+/// Describes how to check whether a transaction committed after its reply was lost.
+///
+/// Each variant identifies a node that only this transaction changes, and records the node's state
+/// before the transaction.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum CommitProof<'p> {
+    /// The transaction deletes the node with this czxid.
+    Deletes(&'p ZPathBuf, Zxid),
+    /// The transaction writes to the node. Contains the node's version before the transaction, or
+    /// `None` if the transaction creates the node.
+    Version(&'p ZPathBuf, Option<i32>),
+    /// The transaction gives a [`Marker`] this version. The flag is set if the node is known to
+    /// have been created.
+    Marker(&'p ZPathBuf, i32, bool),
+}
+
+impl CommitProof<'_> {
+    /// Returns whether the transaction committed, or `None` if that can no longer be determined.
+    async fn is_committed(self, client: &Client) -> Result<Option<bool>, Error> {
+        match self {
+            // Another task in this session may have re-created the node.
+            Self::Deletes(path, czxid) => {
+                let found = synced_stat(client, path).await?;
+                Ok(Some(found.is_none_or(|stat| stat.czxid != czxid)))
+            }
+            // If another client deleted the node, the outcome cannot be determined.
+            Self::Version(path, before) => {
+                let found = synced_stat(client, path).await?.map(|stat| stat.version);
+                Ok((found.is_some() || before.is_none()).then_some(found != before))
+            }
+            Self::Marker(path, version, is_created) => {
+                let found = synced_stat(client, path).await?.map(|stat| stat.version);
+                Ok((found.is_some() || !is_created).then_some(found >= Some(version)))
+            }
+        }
+    }
+}
+
+/// Commits a transaction, using `proof` to decide whether to retry after a lost reply.
+///
+/// `client` must be bound to a single session. Returns the transaction's zxid, or `None` if the
+/// transaction committed but its reply was lost.
+///
+/// # Errors
+///
+/// Returns an error if the transaction fails. The error's [outcome](Error::outcome) is unknown only
+/// if `proof` could not be checked, for example because the session ended.
+///
+/// # Cancellation
+///
+/// If the future is dropped, the transaction may or may not commit.
+pub(crate) async fn commit(
+    client: &Client,
+    build: impl Fn(&mut Multi<'_>),
+    proof: CommitProof<'_>,
+) -> Result<Option<Zxid>, MultiError> {
+    loop {
+        let mut multi = client.multi();
+        build(&mut multi);
+        let failed = match multi.commit().await {
+            Ok(results) => return Ok(Some(results.zxid())),
+            Err(failed) => failed,
+        };
+        let error = failed.error();
+        if error.outcome() == Outcome::Unknown {
+            match proof.is_committed(client).await {
+                Ok(Some(true)) => return Ok(None),
+                Ok(Some(false)) => {}
+                Ok(None) | Err(_) => return Err(failed),
+            }
+        } else if error.code() != Some(ErrorCode::NOT_READ_ONLY)
+            || ConnectionMonitor::new(client).wait_connected().await == ConnectionState::Closed
+        {
+            return Err(failed);
+        }
+    }
+}
+
+/// Commits a transaction, retrying only while it is known not to have been applied.
+///
+/// # Errors
+///
+/// If the reply is lost, the error's [outcome](Error::outcome) is unknown.
+pub(crate) async fn commit_unmarked(
+    client: &Client,
+    build: impl Fn(&mut Multi<'_>),
+) -> Result<(), Error> {
+    let mut connection = ConnectionMonitor::new(client);
+    loop {
+        let is_closed = connection.wait_connected().await == ConnectionState::Closed;
+        let mut multi = client.multi();
+        build(&mut multi);
+        let Err(error) = multi.commit().await.map_err(Error::from) else {
+            return Ok(());
+        };
+        let is_transient = error.is_transient() || error.code() == Some(ErrorCode::NOT_READ_ONLY);
+        if is_closed || !is_transient || error.outcome() != Outcome::NotDone {
+            return Err(error);
+        }
+    }
+}
+
+/// Syncs before it reads, because the lost request may have gone through another server.
+async fn synced_stat(client: &Client, path: &ZPathBuf) -> Result<Option<Stat>, Error> {
+    let connection = ConnectionMonitor::new(client);
+    connection.sync(client, path.as_path()).await?;
+    client.exists(path).send().await
+}
+
+/// A semaphore whose waiters give up once nobody has got a permit for [`STALL_TIMEOUT`].
+///
+/// The permits may belong to futures that are not being polled, as in a `buffer_unordered` whose
+/// loop body is the waiter, or to markers that cannot be deleted.
+#[derive(Debug)]
+struct Limit {
+    permits: Arc<Semaphore>,
+    last_grant: Mutex<Instant>,
+}
+
+impl Limit {
+    fn new(permits: usize) -> Self {
+        Self {
+            permits: Arc::new(Semaphore::new(permits)),
+            last_grant: Mutex::new(Instant::now()),
+        }
+    }
+
+    fn try_acquire(&self) -> Option<OwnedSemaphorePermit> {
+        let permit = Arc::clone(&self.permits).try_acquire_owned().ok()?;
+        *self.last_grant.lock() = Instant::now();
+        Some(permit)
+    }
+
+    async fn acquire(&self) -> Option<OwnedSemaphorePermit> {
+        if let Some(permit) = self.try_acquire() {
+            return Some(permit);
+        }
+        let mut permit = pin!(Arc::clone(&self.permits).acquire_owned());
+        loop {
+            let remaining = STALL_TIMEOUT.checked_sub(self.last_grant.lock().elapsed());
+            let remaining = remaining.filter(|remaining| !remaining.is_zero())?;
+            if let Ok(permit) = tokio::time::timeout(remaining, permit.as_mut()).await {
+                *self.last_grant.lock() = Instant::now();
+                return permit.ok();
+            }
+        }
+    }
+}
+
+/// The markers of one client.
+#[derive(Debug)]
+struct Pool {
+    /// A marker keeps its permit until it is known to be deleted.
+    nodes: Limit,
+    transactions: Limit,
+    /// The reusable markers, least recently used first, each with the id of the [`CommitMarkers`]
+    /// that used it last. That handle removes the marker on drop.
+    markers: Mutex<VecDeque<(Arc<Marker>, Uuid)>>,
+}
+
+impl Default for Pool {
+    fn default() -> Self {
+        Self {
+            nodes: Limit::new(MAX_MARKERS),
+            transactions: Limit::new(MAX_TRANSACTIONS),
+            markers: Mutex::default(),
+        }
+    }
+}
+
+/// An ephemeral node whose version counts the transactions that have committed with it.
+///
+/// Transaction 0 creates the node, and transaction `n` requires version `n - 1`. No two of them get
+/// the same number, so `n` has committed if and only if the version has reached `n`. Concurrent
+/// transactions can therefore share a marker. If one of them fails or is canceled, those after it
+/// fail too, and are retried with another marker.
+#[derive(Debug)]
+struct Marker {
+    /// A view without a namespace, because views with different namespaces share the pool.
+    client: Client,
+    path: ZPathBuf,
+    session: SessionId,
+    state: Mutex<MarkerState>,
+    permit: Option<OwnedSemaphorePermit>,
+}
+
+#[derive(Debug, Default)]
+struct MarkerState {
+    next_number: i32,
+    /// Whether no further transaction should use the marker.
+    is_retired: bool,
+    /// Whether the node is known to have been created.
+    is_created: bool,
+    /// The czxid of the node's parent, once it has been read.
+    parent_czxid: Option<Zxid>,
+}
+
+impl Marker {
+    /// Commits a transaction together with a write to the marker, which is at `path` for `client`.
+    /// Returns `false` if nothing was committed, and the caller should try again.
+    async fn commit(
+        &self,
+        client: &Client,
+        path: &ZPathBuf,
+        build: impl Fn(&mut Multi<'_>),
+    ) -> Result<bool, Error> {
+        let (number, is_created) = {
+            let mut state = self.state.lock();
+            state.next_number += 1;
+            state.is_retired |= state.next_number >= MAX_MARKER_VERSION;
+            (state.next_number - 1, state.is_created)
+        };
+        let with_marker = |multi: &mut Multi<'_>| {
+            // The caller's operations go first, because they may create the marker's parent.
+            build(multi);
+            match number {
+                0 => _ = multi.create(path, "").mode(CreateMode::Ephemeral),
+                _ => _ = multi.set_data(path, "").version(number - 1),
+            }
+        };
+        let proof = CommitProof::Marker(path, number, is_created);
+        let result = commit(client, with_marker, proof).await;
+        let mut state = self.state.lock();
+        let Err(failed) = result else {
+            state.is_created = true;
+            return Ok(true);
+        };
+        let error = failed.error();
+        let is_not_done = error.outcome() == Outcome::NotDone;
+        // The marker's operation is the last one.
+        let is_last = |index| index + 1 == failed.codes().len();
+        let is_unusable = number > 0 && failed.failed_index().is_some_and(is_last);
+        if is_not_done && !is_unusable && state.next_number == number + 1 {
+            // Nothing depends on this number, so it can be used again.
+            state.next_number = number;
+        } else {
+            state.is_retired = true;
+        }
+        match is_not_done && (is_unusable || error.is_transient()) {
+            true => Ok(false),
+            false => Err(error.clone()),
+        }
+    }
+}
+
+impl Drop for Marker {
+    fn drop(&mut self) {
+        // The marker of an earlier session ends with that session.
+        if self.state.lock().next_number > 0 && self.session == self.client.session_id() {
+            let (path, permit) = (self.path.as_path(), self.permit.take());
+            self.client.delete_unique_with_permit(path, permit);
+        }
+    }
+}
+
+/// Commits transactions together with a write to an ephemeral marker node, so that their outcome
+/// can be checked after a lost reply.
+#[derive(Debug)]
+pub(crate) struct CommitMarkers {
+    id: Uuid,
+    client: Client,
+    /// The parent of the marker nodes, in the client's namespace and on the server.
+    parent: ZPathBuf,
+    server_parent: ZPathBuf,
+    pool: Arc<Pool>,
+}
+
+impl CommitMarkers {
+    /// `client` must be configured to retry requests indefinitely on connection loss.
+    pub(crate) fn new(client: Client, parent: ZPathBuf) -> Self {
+        Self {
+            id: random_id(),
+            server_parent: parent.as_path().prepend_chroot(client.root().as_path()),
+            pool: client.extension(),
+            client,
+            parent,
+        }
+    }
+
+    /// Returns the parent of the marker nodes.
+    pub(crate) fn parent(&self) -> &ZPathBuf {
+        &self.parent
+    }
+
+    /// Commits a transaction in the current session. Waits for a session first.
+    ///
+    /// `build` is called just before each attempt is sent. All required parent nodes must already
+    /// exist or be created by the transaction. This includes the parent of the marker nodes.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`commit`], or as [`commit_unmarked`] if the client has run out of markers.
+    ///
+    /// # Cancellation
+    ///
+    /// If the future is dropped, the transaction may or may not commit.
+    pub(crate) async fn commit(&self, build: impl Fn(&mut Multi<'_>)) -> Result<(), Error> {
+        self.commit_fenced(None, build).await.map(drop)
+    }
+
+    /// Like [`commit`](Self::commit), but first checks that the parent of the marker nodes has not
+    /// been deleted or re-created.
+    ///
+    /// Returns `false` without committing if `parent_czxid` is `Some` and differs from the parent's
+    /// czxid.
+    ///
+    /// The check is atomic with the commit, because the transaction writes to a marker under that
+    /// parent. If the parent has been deleted, the marker has been deleted too, so the write fails.
+    /// A transaction that gets no marker is not checked.
+    pub(crate) async fn commit_fenced(
+        &self,
+        parent_czxid: Option<Zxid>,
+        build: impl Fn(&mut Multi<'_>),
+    ) -> Result<bool, Error> {
+        let _permit = self.pool.transactions.acquire().await;
+        loop {
+            let Some(marker) = self.wait_for_marker().await else {
+                // If the client is closed, this fails with an error that explains why.
+                return commit_unmarked(&self.client, build).await.map(|()| true);
+            };
+            let client = self.client.with_session(marker.session);
+            let path = self.parent.join(marker.path.name().unwrap_or_default());
+            let path = path.expect("the name comes from a valid path");
+            if parent_czxid.is_some() && marker.state.lock().parent_czxid != parent_czxid {
+                match self.attach(&client, &marker, &path).await {
+                    Ok(true) if marker.state.lock().parent_czxid == parent_czxid => {}
+                    Ok(true) => return Ok(false),
+                    Ok(false) => continue,
+                    Err(error) if error.is_no_node() => return Ok(false),
+                    Err(error) if error.is_transient() => continue,
+                    Err(error) => return Err(error),
+                }
+            }
+            if marker.commit(&client, &path, &build).await? {
+                return Ok(true);
+            }
+        }
+    }
+
+    /// Returns a marker for one transaction, or `None` if the client is closed or has run out of
+    /// markers.
+    async fn wait_for_marker(&self) -> Option<Arc<Marker>> {
+        let (mut connection, mut permit) = (ConnectionMonitor::new(&self.client), None);
+        loop {
+            let session = connection.wait_connected().await.session()?;
+            if let Some(marker) = self.take_marker(session, permit) {
+                return Some(marker);
+            }
+            permit = Some(self.pool.nodes.acquire().await?);
+        }
+    }
+
+    /// Picks a marker from the pool, or adds one if `permit` or another permit is available.
+    fn take_marker(
+        &self,
+        session: SessionId,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> Option<Arc<Marker>> {
+        let mut markers = self.pool.markers.lock();
+        markers.retain(|(it, _)| it.session == session && !it.state.lock().is_retired);
+        let is_ours =
+            |&index: &usize| markers[index].0.path.parent() == Some(self.server_parent.as_path());
+        let ours: Vec<_> = (0..markers.len()).filter(is_ours).collect();
+        let is_idle = |&&index: &&usize| Arc::strong_count(&markers[index].0) == 1;
+        let idle = ours.iter().rfind(is_idle);
+        let permit = (idle.is_none() && ours.len() < MAX_MARKERS_PER_PARENT)
+            .then(|| permit.or_else(|| self.pool.nodes.try_acquire()));
+        let marker = match permit.flatten() {
+            Some(permit) => self.new_marker(session, permit),
+            // Sharing the least recently used marker keeps its transactions far apart, so that
+            // threads rarely send them out of order.
+            None => markers.remove(*idle.or_else(|| ours.first())?)?.0,
+        };
+        markers.push_back((Arc::clone(&marker), self.id));
+        // The other half of the permits covers the time that it takes to delete markers.
+        if markers.len() > MAX_MARKERS / 2 {
+            markers.pop_front();
+        }
+        Some(marker)
+    }
+
+    fn new_marker(&self, session: SessionId, permit: OwnedSemaphorePermit) -> Arc<Marker> {
+        let name = format!("{MARKER_PREFIX}{}", random_id());
+        let path = self.server_parent.join(&name);
+        Arc::new(Marker {
+            client: self.client.bare_view(),
+            path: path.expect("a UUID is a valid node name"),
+            session,
+            state: Mutex::default(),
+            permit: Some(permit),
+        })
+    }
+
+    /// Creates the marker at `path` if necessary, then reads its parent's czxid. Returns `false` if
+    /// the caller should try again.
+    async fn attach(
+        &self,
+        client: &Client,
+        marker: &Marker,
+        path: &ZPathBuf,
+    ) -> Result<bool, Error> {
+        let is_created = marker.state.lock().is_created;
+        if !is_created && !marker.commit(client, path, |_| {}).await? {
+            return Ok(false);
+        }
+        let parent = client.exists(&self.parent).send().await?;
+        marker.state.lock().parent_czxid = parent.map(|stat| stat.czxid);
+        Ok(true)
+    }
+}
+
+impl Drop for CommitMarkers {
+    fn drop(&mut self) {
+        self.pool
+            .markers
+            .lock()
+            .retain(|(_, user)| *user != self.id);
+    }
+}

@@ -1,0 +1,372 @@
+//! `TypedNode`: a typed value stored in a single node.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use zk_client::{Client, IntoPath};
+use zk_proto::{ZPath, ZPathBuf, Zxid};
+
+use crate::atomic::DistributedAtomicValue;
+use crate::error::{Error, ErrorKind};
+use crate::format::{Format, Json};
+use crate::operation::Operation;
+use crate::session::client_views::with_unlimited_retry;
+use crate::stream::{Unfold, stream};
+use crate::sync::Mutex;
+use crate::watch::wait_until::NodeWatch;
+
+/// A node that holds a value of type `T`, encoded as JSON or in another [`Format`].
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let server = zk_server_lite::ZkServer::start().await?;
+/// # let client = zk_client::Client::connect(server.connect_string()).await?;
+/// use serde::{Deserialize, Serialize};
+/// use zk_recipes::config::TypedNode;
+///
+/// #[derive(Debug, PartialEq, Serialize, Deserialize)]
+/// struct Limits {
+///     uploads: u32,
+///     is_open: bool,
+/// }
+///
+/// let limits = TypedNode::<Limits>::new(&client, "/app/limits")?;
+/// assert_eq!(limits.get().await?, None);
+/// limits.set(&Limits { uploads: 5, is_open: true }).await?;
+/// // On a conflict, the closure is called again with the newer value.
+/// let updated = limits.update(|limits| limits.uploads += 1).await?;
+/// assert_eq!(updated, Some(Limits { uploads: 6, is_open: true }));
+/// # Ok(()) }
+/// ```
+///
+/// Clones share the same state. The value is not cached, so every read goes to the server. For a
+/// value that spans several nodes, use a [`Configuration`](super::Configuration).
+///
+/// # Lost replies
+///
+/// A write is never applied twice. If its reply is lost, a conditional write is sent again while
+/// the node's version shows that it was not applied. Otherwise the call fails with an unknown
+/// [outcome](Error::outcome), and you can read the node to decide what to do.
+///
+/// A [`DistributedAtomicValue`] can also resolve that case, but needs a child node to do so. A
+/// `TypedNode` creates no children, so the node can be ephemeral and any client can delete it. As in
+/// Curator, an update checks only the version, which a re-created node may share with the old one.
+#[derive(Debug)]
+#[doc(alias("ModeledFramework", "VersionedModeledFramework", "ModelSpec", "ZNode"))]
+pub struct TypedNode<T, F = Json> {
+    value: DistributedAtomicValue,
+    client: Client,
+    format: F,
+    value_type: PhantomData<fn() -> T>,
+}
+
+impl<T, F: Clone> Clone for TypedNode<T, F> {
+    fn clone(&self) -> Self {
+        Self {
+            value: self.value.clone(),
+            client: self.client.clone(),
+            format: self.format.clone(),
+            value_type: PhantomData,
+        }
+    }
+}
+
+impl<T> TypedNode<T>
+where
+    Json: Format<T>,
+{
+    /// Creates a handle to the JSON value at `path` without contacting the server.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`BadPath`](ErrorKind::BadPath) if the path is malformed.
+    pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
+        Self::with_format(client, path, Json)
+    }
+}
+
+impl<T, F: Format<T>> TypedNode<T, F> {
+    /// Creates a handle to the value at `path` that uses the given serialization format.
+    ///
+    /// This does not contact the server.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`BadPath`](ErrorKind::BadPath) if the path is malformed.
+    pub fn with_format<'p>(
+        client: &Client,
+        path: impl IntoPath<'p>,
+        format: F,
+    ) -> Result<Self, Error> {
+        Ok(Self {
+            value: DistributedAtomicValue::without_markers(client, path)?,
+            client: client.clone(),
+            format,
+            value_type: PhantomData,
+        })
+    }
+
+    /// Returns the path of the node.
+    pub fn path(&self) -> ZPath<'_> {
+        self.value.path()
+    }
+
+    /// Reads the current value, or returns `None` if the node does not exist.
+    ///
+    /// # Errors
+    ///
+    /// * [`Deserialize`](ErrorKind::Deserialize) if the node does not hold a valid `T`.
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](ErrorKind::Request) if the request fails, or the [`Operation`] gives up.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    pub fn get(&self) -> Operation<'_, Option<T>>
+    where
+        T: Send,
+    {
+        self.value.get().and_then(|data| {
+            data.map(|data| deserialize(&self.format, self.path(), &data))
+                .transpose()
+        })
+    }
+
+    /// Sets the value unconditionally, creating the node if it does not exist.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`try_update`](Self::try_update), except that the outcome is always unknown if the
+    /// reply is lost.
+    ///
+    /// # Cancellation
+    ///
+    /// If the future is dropped, the value may or may not have been set.
+    pub fn set(&self, value: &T) -> Operation<'_, ()> {
+        self.write(value, |data| self.value.set(data))
+    }
+
+    /// Creates the node with `value`. Returns `false` if the node already exists.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`try_update`](Self::try_update).
+    ///
+    /// # Cancellation
+    ///
+    /// If the future is dropped, the node may or may not have been created.
+    pub fn initialize(&self, value: &T) -> Operation<'_, bool> {
+        self.write(value, |data| self.value.initialize(data))
+    }
+
+    /// Atomically modifies the value and returns the new value, or `None` if the node does not
+    /// exist.
+    ///
+    /// If another client writes first, `change` is called again with the newer value. If `change`
+    /// does not modify the value, nothing is written.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`try_update`](Self::try_update).
+    ///
+    /// # Cancellation
+    ///
+    /// If the future is dropped, the update may or may not have been applied.
+    pub fn update<'a>(
+        &'a self,
+        mut change: impl FnMut(&mut T) + Send + 'a,
+    ) -> Operation<'a, Option<T>>
+    where
+        T: Send,
+    {
+        let changed = move |value: Option<T>| {
+            value.map(|mut value| {
+                change(&mut value);
+                value
+            })
+        };
+        self.try_update(changed)
+    }
+
+    /// Atomically replaces the value with the result of `change`, and returns that result.
+    ///
+    /// Works like [`update`](Self::update), except that `change` receives `None` if the node does
+    /// not exist, and can return `None` to skip the write.
+    ///
+    /// # Errors
+    ///
+    /// * [`Deserialize`](ErrorKind::Deserialize) if the node does not hold a valid `T`. Use
+    ///   [`set`](Self::set) to overwrite it.
+    /// * [`Serialize`](ErrorKind::Serialize) if the new value cannot be serialized, or if the
+    ///   serialized data cannot be deserialized back into a `T`.
+    /// * [`TooLarge`](ErrorKind::TooLarge) if the new value exceeds the node size limit.
+    /// * [`VersionWrapped`](crate::error::ValueError::VersionWrapped) if the node's version has wrapped to
+    ///   -1, which happens once every 2^32 writes.
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](ErrorKind::Request) if a request fails, or the [`Operation`] gives up. The
+    ///   error's [outcome](Self#lost-replies) indicates whether the update may
+    ///   have been applied.
+    ///
+    /// # Cancellation
+    ///
+    /// If the future is dropped, the update may or may not have been applied.
+    pub fn try_update<'a>(
+        &'a self,
+        mut change: impl FnMut(Option<T>) -> Option<T> + Send + 'a,
+    ) -> Operation<'a, Option<T>>
+    where
+        T: Send,
+    {
+        let last_result = Arc::new(Mutex::new(None));
+        let result = Arc::clone(&last_result);
+        let updated = self.value.update(move |current| {
+            let value = current.map(|current| deserialize(&self.format, self.path(), current));
+            let new = change(value.transpose()?);
+            let data = new.as_ref().map(|new| self.serialize(new)).transpose()?;
+            *result.lock() = new;
+            Ok(data.filter(|data| current != Some(&data[..])))
+        });
+        updated.and_then(move |_| Ok(last_result.lock().take()))
+    }
+
+    /// Deletes the node and returns whether it existed.
+    ///
+    /// See [`DistributedAtomicValue::delete`] for details.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`DistributedAtomicValue::delete`].
+    ///
+    /// # Cancellation
+    ///
+    /// If the future is dropped, the node may or may not have been deleted.
+    pub fn delete(&self) -> Operation<'_, bool> {
+        self.value.delete()
+    }
+
+    /// Returns a stream that yields the current value and then each change.
+    ///
+    /// The value is `None` while the node does not exist. If the node holds invalid data, the
+    /// stream yields a [`Deserialize`](ErrorKind::Deserialize) error and continues.
+    ///
+    /// Writes within one round trip are coalesced, but a node that was re-created always yields
+    /// `None` first. Unread items are [buffered](crate#change-streams).
+    #[doc(alias = "CachedModeledFramework")]
+    pub fn changes(&self) -> NodeChanges<T, F> {
+        let source = (
+            with_unlimited_retry(&self.client),
+            self.path().to_owned(),
+            NodeWatch::default(),
+            None,
+        );
+        NodeChanges {
+            items: Items {
+                data: Unfold::retrying(&self.client, source, next_data),
+                path: self.path().to_owned(),
+                format: self.format.clone(),
+                value_type: PhantomData,
+            },
+        }
+    }
+
+    /// Passes the serialized value to `write`, or returns an operation that reports why it cannot
+    /// be serialized.
+    fn write<'a, R: Send + 'a>(
+        &'a self,
+        value: &T,
+        write: impl FnOnce(Bytes) -> Operation<'a, R>,
+    ) -> Operation<'a, R> {
+        match self.serialize(value) {
+            Ok(data) => write(data),
+            Err(error) => Operation::read(&self.client, self.path().as_str(), async { Err(error) }),
+        }
+    }
+
+    fn serialize(&self, value: &T) -> Result<Bytes, Error> {
+        let serialize_error =
+            |reason: String| Error::new(self.path().as_str(), ErrorKind::Serialize(reason.into()));
+        let data = self.format.serialize(value);
+        let data = data.map_err(|error| serialize_error(error.to_string()))?;
+        // Check that the value round-trips. An infinite float, for example, becomes `null` in JSON.
+        match self.format.deserialize(&data) {
+            Ok(_) => Ok(data.into()),
+            Err(error) => Err(serialize_error(format!(
+                "the serialized data could not be deserialized: {error}"
+            ))),
+        }
+    }
+}
+
+fn deserialize<T>(format: &impl Format<T>, path: ZPath<'_>, data: &[u8]) -> Result<T, Error> {
+    format.deserialize(data).map_err(|error| {
+        let kind = ErrorKind::Deserialize(format!("{error}; overwrite the node with set()").into());
+        Error::new(path.as_str(), kind)
+    })
+}
+
+/// A stream of [`TypedNode`] values, returned by [`TypedNode::changes`].
+///
+/// The stream continues after the `TypedNode` is dropped.
+///
+/// If the server refuses a request, the stream yields the error and retries with backoff. It ends
+/// after reporting that the client is closed.
+#[derive(Debug)]
+#[must_use = "a stream does nothing unless polled"]
+pub struct NodeChanges<T, F = Json> {
+    items: Items<T, F>,
+}
+
+stream! {
+    /// Waits for the next value or error. Returns `None` once the stream has ended.
+    for[T, F: Format<T> + Unpin] NodeChanges<T, F>, Result<Option<T>, Error>
+}
+
+struct Items<T, F> {
+    data: Unfold<Result<Option<Bytes>, Error>>,
+    path: ZPathBuf,
+    format: F,
+    value_type: PhantomData<fn() -> T>,
+}
+
+impl<T, F> fmt::Debug for Items<T, F> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Items").field(&self.path).finish()
+    }
+}
+
+impl<T, F: Format<T>> Items<T, F> {
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Option<T>, Error>>> {
+        let data = ready!(self.data.poll_next(cx));
+        Poll::Ready(data.map(|data| {
+            let value = data?.map(|data| deserialize(&self.format, self.path.as_path(), &data));
+            value.transpose()
+        }))
+    }
+}
+
+/// The last field is the czxid and mzxid that were last yielded, or `Some(None)` for a missing
+/// node.
+type Source = (Client, ZPathBuf, NodeWatch, Option<Option<(Zxid, Zxid)>>);
+
+async fn next_data(
+    (client, path, mut watch, last): Source,
+) -> (Result<Option<Bytes>, Error>, Source) {
+    let changed = watch.wait(&client, path.as_path(), |node| {
+        let version = node.map(|node| (node.stat.czxid, node.stat.mzxid));
+        (last != Some(version)).then(|| (version, node.map(|node| node.data.clone())))
+    });
+    let (item, last) = match changed.await {
+        Ok((Some(new), _)) if last.flatten().is_some_and(|old| old.0 != new.0) => {
+            // Report the deletion now, and read the new node again for the next item.
+            watch = NodeWatch::default();
+            (Ok(None), Some(None))
+        }
+        Ok((version, data)) => (Ok(data), Some(version)),
+        Err(error) => (Err(Error::from_attempt(&path, error)), None),
+    };
+    (item, (client, path, watch, last))
+}

@@ -1,0 +1,251 @@
+//! Helpers for running work while a lock, lease or leadership is held, and for waiting on its
+//! state.
+//!
+//! A [`HoldSet`] groups nodes that are held together, such as several leases. The set counts as
+//! lost as soon as any of its nodes is lost. [`stop`](crate::hold::stop) decides when to
+//! cancel the work, and this module provides the timer and wakers.
+//!
+//! Invariants:
+//!
+//! * The clock is checked before each poll of the work and after it completes. A missed deadline is
+//!   therefore always detected, even after a process pause or a blocking call.
+//! * The timer runs on the caller's runtime, which may differ from the runtime of the monitoring
+//!   task.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::task::coop;
+
+use crate::hold::HoldWatcher;
+use crate::hold::state::LockState;
+use crate::hold::stop::{StopReason, StopWhen};
+use crate::session::connection::{ConnectionMonitor, ConnectionState};
+
+/// How often to recheck a suspended lock. Polling is needed because no event is emitted when an
+/// unresponsive server starts responding again.
+const SUSPENDED_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How often to recheck the deadline of running work. Timers stop while the machine is suspended,
+/// so one that is set for the deadline itself would fire late. The polls also show deadlock
+/// detection that the work has not been abandoned.
+const DEADLINE_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// One or more locks or leases that must all be held. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct HoldSet(Arc<[HoldWatcher]>);
+
+/// The result of checking whether a wait is over.
+///
+/// * `Err(value)`: the condition is met, so return `value`.
+/// * `Ok(Some(delay))`: check again after `delay`.
+/// * `Ok(None)`: check again when the state changes.
+type CheckResult<T> = Result<Option<Duration>, T>;
+
+impl HoldSet {
+    /// Creates a set from `holds`, which must not be empty.
+    pub(crate) fn new(holds: impl Iterator<Item = HoldWatcher>) -> Self {
+        Self(holds.collect())
+    }
+
+    pub(crate) fn holds(&self) -> &[HoldWatcher] {
+        &self.0
+    }
+
+    /// Returns the most severe state of any lock in the set.
+    pub(crate) fn state(&self) -> LockState {
+        let states = self.0.iter().map(HoldWatcher::state);
+        states.fold(LockState::Held, LockState::worst)
+    }
+
+    /// Returns how much longer every lock in the set is guaranteed to be held.
+    ///
+    /// Returns zero if any lock has been lost or released.
+    pub(crate) fn safe_for(&self) -> Duration {
+        let holds = self.0.iter().map(|hold| {
+            // Read the deadline before the state. If the state shows that our session is still
+            // current, the deadline belongs to that session too.
+            let (_, safe_for) = hold.connection.time_left();
+            match hold.state() {
+                LockState::Held | LockState::Suspended => safe_for,
+                LockState::Lost(_) | LockState::Released => Duration::ZERO,
+            }
+        });
+        holds.min().unwrap_or_default()
+    }
+
+    /// Runs `work` to completion, or cancels it when the stop condition `when` is met.
+    ///
+    /// If the condition is already met when the work completes, the output is discarded.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe if `work` is cancel safe.
+    pub(crate) async fn run<F: Future>(
+        &self,
+        when: StopWhen,
+        work: F,
+    ) -> Result<F::Output, StopReason> {
+        let mut stopped = pin!(self.wait_until(|| {
+            let remaining = self.time_until_stop(when)?;
+            let remaining = remaining.unwrap_or(Duration::MAX);
+            Ok(Some(remaining.min(DEADLINE_POLL_INTERVAL)))
+        }));
+        let mut work = pin!(work);
+        std::future::poll_fn(|cx| {
+            if let Poll::Ready(stop) = stopped.as_mut().poll(cx) {
+                return Poll::Ready(Err(stop));
+            }
+            work.as_mut()
+                .poll(cx)
+                .map(|output| self.time_until_stop(when).map(|_| output))
+        })
+        .await
+    }
+
+    /// Returns how long work may continue before any lock in the set meets the stop condition
+    /// `when`.
+    ///
+    /// Returns `Ok(None)` if there is no deadline, or the reason to stop if the condition is
+    /// already met.
+    pub(crate) fn time_until_stop(&self, when: StopWhen) -> CheckResult<StopReason> {
+        let mut earliest = None;
+        for hold in &*self.0 {
+            // Read the deadlines before the state. If the state shows that our session is still
+            // current, the deadlines belong to that session too.
+            let (until_suspended, safe_for) = hold.connection.time_left();
+            let remaining = when.time_until_stop(hold.state(), until_suspended, safe_for)?;
+            earliest = earliest.into_iter().chain(remaining).min();
+        }
+        Ok(earliest)
+    }
+
+    /// Waits until `predicate` returns `Some` for the current state.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    pub(crate) async fn wait_for_state<T>(&self, predicate: impl Fn(LockState) -> Option<T>) -> T {
+        coop::consume_budget().await;
+        self.wait_until(|| predicate(self.state()).map_or(Ok(None), Err))
+            .await
+    }
+
+    /// Waits until the state differs from `last`.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    pub(crate) async fn next_state(&self, last: Option<LockState>) -> LockState {
+        coop::consume_budget().await;
+        self.wait_until(|| match self.state() {
+            state if Some(state) != last => Err(state),
+            LockState::Held => self
+                .time_until_stop(StopWhen::Suspended)
+                .or(Ok(Some(Duration::ZERO))),
+            LockState::Suspended => Ok(Some(SUSPENDED_POLL_INTERVAL)),
+            _ => Ok(None),
+        })
+        .await
+    }
+
+    /// Waits until `check` returns `Err(value)`, then returns `value`.
+    ///
+    /// `check` is called on every poll and on every state change. If it returns a delay, it is also
+    /// called after that delay.
+    async fn wait_until<T>(&self, check: impl Fn() -> CheckResult<T>) -> T {
+        let mut wait = pin!(async {
+            let mut listeners: Vec<_> = self.0.iter().map(ChangeListener::new).collect();
+            loop {
+                let recheck_in = match check() {
+                    Ok(recheck_in) => recheck_in,
+                    Err(found) => return found,
+                };
+                let timer = async {
+                    match recheck_in {
+                        Some(remaining) => tokio::time::sleep(remaining).await,
+                        None => std::future::pending().await,
+                    }
+                };
+                tokio::select! {
+                    biased;
+                    () = any_changed(&mut listeners) => {}
+                    () = timer => {}
+                }
+            }
+        });
+        std::future::poll_fn(|cx| match check() {
+            Err(found) => Poll::Ready(found),
+            Ok(_) => wait.as_mut().poll(cx),
+        })
+        .await
+    }
+}
+
+/// A listener for the events that can change the state of one lock in a [`HoldSet`].
+struct ChangeListener {
+    /// The receiver for state changes, or `None` if the channel has closed.
+    state: Option<watch::Receiver<LockState>>,
+    connection: Option<ConnectionMonitor>,
+}
+
+impl ChangeListener {
+    fn new(hold: &HoldWatcher) -> Self {
+        Self {
+            state: Some(hold.state.clone()),
+            connection: Some(hold.connection.clone()),
+        }
+    }
+
+    async fn changed(&mut self) {
+        let state = async {
+            match &mut self.state {
+                Some(state) => state.changed().await.is_err(),
+                None => std::future::pending().await,
+            }
+        };
+        let connection = async {
+            match &mut self.connection {
+                Some(connection) => connection.changed().await == ConnectionState::Closed,
+                None => std::future::pending().await,
+            }
+        };
+        let (mut state_ended, mut connection_ended) = (false, false);
+        tokio::select! {
+            biased;
+            ended = state => state_ended = ended,
+            ended = connection => connection_ended = ended,
+        }
+        if state_ended {
+            self.state = None;
+        }
+        if connection_ended {
+            self.connection = None;
+        }
+    }
+}
+
+/// Waits until any of `listeners` sees a change.
+async fn any_changed(listeners: &mut [ChangeListener]) {
+    if let [listener] = listeners {
+        return listener.changed().await;
+    }
+    let mut futures: Vec<_> = listeners
+        .iter_mut()
+        .map(|listener| Box::pin(listener.changed()))
+        .collect();
+    std::future::poll_fn(|cx| {
+        let ready = futures
+            .iter_mut()
+            .any(|future| future.as_mut().poll(cx).is_ready());
+        if ready {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
+    })
+    .await;
+}

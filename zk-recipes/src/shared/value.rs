@@ -1,0 +1,342 @@
+//! `SharedValue`: a byte string stored in a node.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use zk_client::{Client, IntoData, IntoPath, NodeData};
+use zk_proto::{ZPath, ZPathBuf, Zxid};
+
+use crate::error::{Error, ErrorKind, ValueError};
+use crate::operation::{Operation, WriteFlag};
+use crate::session::client_views::with_unlimited_retry;
+use crate::stream::{Unfold, stream};
+use crate::validate::{check_size, validate_path};
+use crate::watch::wait_until::NodeWatch;
+use crate::znode::ANY_VERSION;
+
+/// A byte string that multiple clients can read, set and watch.
+///
+/// Uses the same node format as Curator's `SharedValue`.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let server = zk_server_lite::ZkServer::start().await?;
+/// # let client = zk_client::Client::connect(server.connect_string()).await?;
+/// use zk_recipes::shared::SharedValue;
+///
+/// let color = SharedValue::new(&client, "/app/color", "blue")?;
+/// let mut changes = color.changes();
+/// assert_eq!(changes.next().await.transpose()?.as_deref(), Some(&b"blue"[..]));
+///
+/// let previous = color.get().await?;
+/// assert!(color.try_set(&previous, "green").await?.is_some());
+/// assert!(color.try_set(&previous, "red").await?.is_none()); // `previous` is now stale
+/// assert_eq!(changes.next().await.transpose()?.as_deref(), Some(&b"green"[..]));
+/// # Ok(()) }
+/// ```
+///
+/// Clones share the same state. The value is not cached, so every read goes to the server. If the
+/// node does not exist, a read creates it with the seed value.
+///
+/// For a value that is read far more often than it changes, use a
+/// [`CuratorCache`](crate::cache::CuratorCache). For read-modify-write updates, use a
+/// [`DistributedAtomicValue`](crate::atomic::DistributedAtomicValue).
+#[derive(Clone, Debug)]
+#[doc(alias = "SharedValueReader")]
+pub struct SharedValue {
+    inner: Arc<Inner>,
+}
+
+#[derive(Debug)]
+struct Inner {
+    client: Client,
+    /// The user's client, whose retry policy bounds each operation.
+    user_client: Client,
+    path: ZPathBuf,
+    seed: Bytes,
+}
+
+/// A value together with its version, returned by [`SharedValue::get`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[non_exhaustive]
+pub struct VersionedValue {
+    /// The node's data.
+    #[cfg_attr(feature = "serde", serde(with = "crate::payload"))]
+    pub data: Bytes,
+    /// The node's version, which increases with each write and can wrap around.
+    pub version: i32,
+    /// The zxid of the write that set this value. A higher zxid means a newer value, even if the
+    /// version has wrapped.
+    pub zxid: Zxid,
+}
+
+impl From<NodeData> for VersionedValue {
+    fn from(node: NodeData) -> Self {
+        Self {
+            data: node.data,
+            version: node.stat.version,
+            zxid: node.stat.mzxid,
+        }
+    }
+}
+
+impl SharedValue {
+    /// Creates a handle to the value at `path` without contacting the server.
+    ///
+    /// If a later read finds that the node does not exist, it creates the node with the value
+    /// `seed`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`BadPath`](ErrorKind::BadPath) if the path is malformed, or
+    /// [`TooLarge`](ErrorKind::TooLarge) if `seed` exceeds the node size limit.
+    pub fn new<'p>(
+        client: &Client,
+        path: impl IntoPath<'p>,
+        seed: impl IntoData,
+    ) -> Result<Self, Error> {
+        let path = validate_path(&path.into_path())?;
+        Ok(Self {
+            inner: Arc::new(Inner {
+                client: with_unlimited_retry(client),
+                user_client: client.clone(),
+                seed: check_size(path.as_path(), seed.into_data())?,
+                path,
+            }),
+        })
+    }
+
+    /// Returns the path of the value's node.
+    pub fn path(&self) -> ZPath<'_> {
+        self.inner.path.as_path()
+    }
+
+    /// Reads the current value and its version.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Closed`](ErrorKind::Closed) if the client is closed, or
+    /// [`Request`](ErrorKind::Request) if a request fails.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe. This method creates the node if it is missing, and dropping the future does not
+    /// undo that.
+    #[doc(alias = "getValue")]
+    #[doc(alias = "getVersionedValue")]
+    pub fn get(&self) -> Operation<'_, VersionedValue> {
+        Operation::read(
+            &self.inner.user_client,
+            self.path().as_str(),
+            self.get_retrying_forever(),
+        )
+    }
+
+    /// Reads the value like `get`, but retries indefinitely on connection loss.
+    pub(super) async fn get_retrying_forever(&self) -> Result<VersionedValue, Error> {
+        loop {
+            match self.inner.client.get_data(self.path()).send().await {
+                Ok(node) => return Ok(node.into()),
+                Err(error) if error.is_no_node() => {}
+                Err(error) => return Err(Error::from_client(self.path(), error)),
+            }
+            self.create(self.inner.seed.clone()).await?;
+        }
+    }
+
+    /// Creates the node. Returns `false` if it already exists.
+    async fn create(&self, data: Bytes) -> Result<bool, Error> {
+        let create = self
+            .inner
+            .client
+            .create(self.path(), data)
+            .with_container_parents();
+        match create.idempotent().send().await {
+            Ok(_) => Ok(true),
+            Err(error) if error.is_node_exists() => Ok(false),
+            Err(error) => Err(Error::from_write(self.path(), error)),
+        }
+    }
+
+    /// Sets the value unconditionally.
+    ///
+    /// # Errors
+    ///
+    /// * [`TooLarge`](ErrorKind::TooLarge) if `data` exceeds the node size limit.
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](ErrorKind::Request) if a request fails. The error's
+    ///   [`outcome`](Error::outcome) indicates whether the value may have been set.
+    ///
+    /// # Cancellation
+    ///
+    /// If the future is dropped, the value may or may not have been set.
+    #[doc(alias = "setValue")]
+    pub fn set(&self, data: impl IntoData) -> Operation<'_, ()> {
+        let data = data.into_data();
+        Operation::write(&self.inner.user_client, self.path().as_str(), async {
+            let (client, data) = (&self.inner.client, check_size(self.path(), data)?);
+            loop {
+                match client.set_data(self.path(), data.clone()).send().await {
+                    Ok(_) => return Ok(()),
+                    Err(error) if error.is_no_node() => {}
+                    Err(error) => return Err(Error::from_write(self.path(), error)),
+                }
+                if self.create(data.clone()).await? {
+                    return Ok(());
+                }
+            }
+        })
+    }
+
+    /// Sets the value if it has not been written since `previous` was read.
+    ///
+    /// Returns the new value and version, or `None` if `previous` is stale. In that case, read the
+    /// value again before retrying.
+    ///
+    /// If the node was deleted and re-created, `previous` is considered stale. This method detects
+    /// that case with a separate read, because Curator's node layout allows the write to check only
+    /// the version. This leaves a small race: if the node is re-created with the same version
+    /// between the read and the write, the write still succeeds. A
+    /// [`DistributedAtomicValue`](crate::atomic::DistributedAtomicValue) does not have this race.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`set`](Self::set). Also returns
+    /// [`VersionWrapped`](crate::error::ValueError::VersionWrapped) if the version has wrapped to -1,
+    /// which happens once every 2^32 writes.
+    ///
+    /// # Cancellation
+    ///
+    /// If the future is dropped, the value may or may not have been set.
+    #[doc(alias = "trySetValue")]
+    pub fn try_set(
+        &self,
+        previous: &VersionedValue,
+        data: impl IntoData,
+    ) -> Operation<'_, Option<VersionedValue>> {
+        self.try_set_version(previous.version, previous.zxid, data.into_data())
+    }
+
+    pub(super) fn try_set_version(
+        &self,
+        version: i32,
+        mzxid: Zxid,
+        data: Bytes,
+    ) -> Operation<'_, Option<VersionedValue>> {
+        Operation::staged_write(&self.inner.user_client, self.path().as_str(), |flag| {
+            self.write_if_current(flag, version, mzxid, data)
+        })
+    }
+
+    async fn write_if_current(
+        &self,
+        flag: WriteFlag,
+        version: i32,
+        mzxid: Zxid,
+        data: Bytes,
+    ) -> Result<Option<VersionedValue>, Error> {
+        if version == ANY_VERSION {
+            return Err(Error::new(
+                self.path().as_str(),
+                ErrorKind::Value(ValueError::VersionWrapped),
+            ));
+        }
+        let data = check_size(self.path(), data)?;
+        // Compare zxids, because the version resets when the node is re-created.
+        let client = &self.inner.client;
+        let (synced, found) =
+            tokio::join!(biased; client.sync(self.path()), client.exists(self.path()).send());
+        let found = synced
+            .and(found)
+            .map_err(|error| Error::from_client(self.path(), error))?;
+        if found.is_none_or(|stat| stat.mzxid != mzxid) {
+            return Ok(None);
+        }
+        flag.set();
+        let set = client.set_data(self.path(), data.clone());
+        match set.version(version).send().await {
+            Ok(stat) => Ok(Some(VersionedValue {
+                data,
+                version: stat.version,
+                zxid: stat.mzxid,
+            })),
+            Err(error) if error.is_bad_version() || error.is_no_node() => Ok(None),
+            Err(error) => Err(Error::from_write(self.path(), error)),
+        }
+    }
+
+    /// Returns a stream that yields the current value and then each change.
+    ///
+    /// Writes within one round trip are coalesced, and an item is yielded even if they restore the
+    /// previous value. Unread items are [buffered](crate#change-streams).
+    #[doc(alias = "SharedValueListener")]
+    #[doc(alias = "addListener")]
+    pub fn changes(&self) -> ValueChanges {
+        let source = (self.clone(), None, NodeWatch::default());
+        ValueChanges {
+            items: Unfold::retrying(self.client(), source, next_change),
+        }
+    }
+
+    pub(super) fn client(&self) -> &Client {
+        &self.inner.client
+    }
+
+    /// Watches the node until `condition` returns `Some`.
+    ///
+    /// Connection loss and session expiry do not interrupt the wait.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    pub(super) async fn wait_for<T>(
+        &self,
+        watch: &mut NodeWatch,
+        mut condition: impl FnMut(&NodeData) -> Option<T>,
+    ) -> Result<T, Error> {
+        loop {
+            let result = watch.wait(&self.inner.client, self.path(), |node| match node {
+                Some(node) => condition(node).map(Some),
+                None => Some(None),
+            });
+            match result.await {
+                Ok(Some(found)) => return Ok(found),
+                // The node was deleted. Re-create it and check again, since the value may now be
+                // different.
+                Ok(None) => {
+                    let seed = self.inner.seed.clone();
+                    self.create(seed).await?;
+                }
+                Err(error) => return Err(Error::from_attempt(self.path(), error)),
+            }
+        }
+    }
+}
+
+/// A stream that yields the data of a [`SharedValue`] as it changes, returned by
+/// [`SharedValue::changes`].
+///
+/// If the server refuses a request, the stream yields the error and retries with backoff. It ends
+/// after reporting that the client is closed.
+#[derive(Debug)]
+#[must_use = "a stream does nothing unless polled"]
+pub struct ValueChanges {
+    items: Unfold<Result<Bytes, Error>>,
+}
+
+stream! {
+    /// Waits for the next value. Returns `None` once the stream has ended.
+    ValueChanges, Result<Bytes, Error>
+}
+
+/// The state of a [`ValueChanges`] stream: the mzxid that it last yielded, and its watch.
+type Source = (SharedValue, Option<Zxid>, NodeWatch);
+
+async fn next_change((value, last, mut watch): Source) -> (Result<Bytes, Error>, Source) {
+    let if_changed = |node: &NodeData| (last != Some(node.stat.mzxid)).then(|| node.clone());
+    let node = value.wait_for(&mut watch, if_changed).await;
+    let last = node.as_ref().ok().map(|node| node.stat.mzxid);
+    (node.map(|node| node.data), (value, last, watch))
+}

@@ -1,0 +1,421 @@
+//! Waiting in the queue for a lock, lease or leadership.
+//!
+//! A *contender* is a participant in such a queue. It creates its node and lists the other nodes in
+//! the queue. It then watches its predecessor and its own node until it acquires the lock or the
+//! attempt fails. [`order`](crate::wait_queue::order) determines the queue order. The caller
+//! decides whether the node represents a lock, a lease or leadership, and whether to rejoin the
+//! queue after an error.
+//!
+//! Invariants:
+//!
+//! * A contender has at most two watches: one on its own node and one on its predecessor (or on the
+//!   parent, if the predecessor is unreadable). It never leaves a watch on a node that does not
+//!   exist.
+//! * A contender acquires the lock only after listing the children in the session that owns its
+//!   node. The list must show either that its node is first, or that exactly one node is ahead of
+//!   it. In the second case, the deletion of that node must then be reported on the same
+//!   connection. (If the same transaction also deleted the contender's node, the next watch event
+//!   reports the lock as lost.)
+//! * A contender stops waiting when its session ends, even if no server responds.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use zk_client::{CreateMode, EventKind, NodeData, OneshotWatch, WatchedEvent};
+use zk_proto::{SessionId, ZPath, ZPathBuf};
+
+use crate::session::attempt_error::AttemptError;
+use crate::session::connection::ConnectionMonitor;
+use crate::session::wait_timeout::WaitTimeout;
+use crate::wait_queue::order::{Czxids, Turn};
+use crate::wait_queue::queue::{Listing, WaitQueue};
+use crate::watch::children::is_unreadable;
+use crate::znode::{OwnedNode, is_same_node};
+
+/// A participant in the queue for a lock, lease or leadership. Dropping it deletes its node from
+/// the queue.
+#[derive(Debug)]
+pub(crate) struct Contender {
+    queue: Arc<WaitQueue>,
+    connection: ConnectionMonitor,
+    node: OwnedNode,
+    last_read: LastRead,
+    /// The czxids of our node and of contenders that cannot be ordered by name.
+    czxids: Czxids,
+    /// The list of children that was fetched when the node was created, or `None` if the list has
+    /// already been used.
+    prefetched: Option<Listing>,
+    /// Whether the last check used the prefetched list, which shows that the node is brand new.
+    is_new: bool,
+    /// See [`lease_nodes`](Self::lease_nodes).
+    lease_nodes: Option<u32>,
+    /// The number of contenders ahead of us as of the last check.
+    position: usize,
+    /// The predecessor that `refresh_position` found. It saves the next wait a listing.
+    known_predecessor: Option<ZPathBuf>,
+    /// Whether the path has been checked for semaphore leases. The check runs only once, when the
+    /// contender joins. A semaphore that starts using the path later detects the conflict itself.
+    leases_checked: bool,
+    /// Whether the warning about a non-contender child has been logged.
+    warned_foreign_child: bool,
+}
+
+/// The result of the last read of our node.
+#[derive(Debug, Default)]
+pub(crate) struct LastRead {
+    /// A watch that fires when the node next changes.
+    pub(crate) watch: Option<OneshotWatch>,
+    /// The node's version and data, if they are known.
+    pub(crate) data: Option<(i32, Bytes)>,
+}
+
+impl Contender {
+    /// Joins the queue by creating our node.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe. The node is deleted in the background.
+    pub(crate) async fn enqueue(queue: &Arc<WaitQueue>) -> Result<Self, AttemptError> {
+        let client = &queue.client;
+        let connection = ConnectionMonitor::new(client);
+        let data = queue.data();
+        // Pipeline the create and the child listing to save a round trip. Requests are sent in poll
+        // order, so the listing normally includes our node.
+        let create = || {
+            let (marker, mode) = (queue.rules.marker(), CreateMode::EphemeralSequential);
+            let id = queue.new_id();
+            OwnedNode::create(client, queue.path(), id, marker, mode, data.clone())
+        };
+        let (node, prefetched) =
+            tokio::join!(biased; connection.retry_on_read_only(create), queue.listing());
+        let node = node?;
+        let mut czxids = Czxids::default();
+        czxids.insert(node.name(), node.stat().czxid);
+        Ok(Self {
+            queue: Arc::clone(queue),
+            connection,
+            node,
+            last_read: LastRead {
+                watch: None,
+                data: Some((0, data)),
+            },
+            czxids,
+            // If listing failed, the error resurfaces when the list is requested again.
+            prefetched: prefetched.ok(),
+            is_new: false,
+            lease_nodes: None,
+            position: 0,
+            known_predecessor: None,
+            leases_checked: false,
+            warned_foreign_child: false,
+        })
+    }
+
+    pub(crate) fn path(&self) -> ZPath<'_> {
+        self.node.path()
+    }
+
+    /// Returns the number of contenders ahead of us as of the last check.
+    pub(crate) fn position(&self) -> usize {
+        self.position
+    }
+
+    /// Returns the number of lease nodes that existed once this contender had acquired a
+    /// semaphore's internal mutex, if it is known.
+    pub(crate) fn lease_nodes(&self) -> Option<u32> {
+        self.lease_nodes
+    }
+
+    /// Discards the list of children that was fetched when the node was created.
+    pub(crate) fn discard_prefetched(&mut self) {
+        self.prefetched = None;
+    }
+
+    /// Updates this contender's queue position without waiting for other contenders.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    pub(crate) async fn refresh_position(&mut self) -> Result<(), AttemptError> {
+        let (connection, session) = (self.connection.clone(), self.session());
+        self.known_predecessor = None;
+        let predecessor = connection.run_in_session(session, self.find_predecessor());
+        self.known_predecessor = predecessor.await??;
+        Ok(())
+    }
+
+    /// Waits until no other contender blocks this one. Returns `false` if `timeout` expires first.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe. The node stays in the queue until the contender is dropped, and the wait can be
+    /// resumed.
+    pub(crate) async fn wait_turn(&mut self, timeout: &WaitTimeout) -> Result<bool, AttemptError> {
+        let (connection, session) = (self.connection.clone(), self.session());
+        let wait = async {
+            let mut is_first = false;
+            // A timed wait must list the queue again, or it could time out on stale information.
+            if let Some(predecessor) = self.known_predecessor.take()
+                && timeout.is_unlimited()
+            {
+                is_first = self.wait_for_predecessor(&predecessor).await?;
+            }
+            while let Some(predecessor) = self.next_predecessor(is_first).await? {
+                if timeout.is_expired() {
+                    return Ok(false);
+                }
+                is_first = tokio::select! {
+                    biased;
+                    waited = self.wait_for_predecessor(&predecessor) => waited?,
+                    () = timeout.expired() => return Ok(false),
+                };
+            }
+            Ok(true)
+        };
+        connection.run_in_session(session, wait).await?
+    }
+
+    /// Splits the contender into the arguments for `Hold::start`.
+    pub(crate) fn into_parts(self) -> (OwnedNode, LastRead, ConnectionMonitor) {
+        (self.node, self.last_read, self.connection)
+    }
+
+    /// Leaves the queue and waits until our node is deleted.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe. The node is deleted in the background when the contender is dropped.
+    pub(crate) async fn leave(&self) -> Result<(), AttemptError> {
+        match self.node.delete(&self.connection).await {
+            Ok(()) | Err(AttemptError::SessionEnded | AttemptError::NodeGone) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn session(&self) -> SessionId {
+        self.node.session()
+    }
+
+    /// Returns the node that this contender must wait for, or `None` if no node blocks it.
+    async fn find_predecessor(&mut self) -> Result<Option<ZPathBuf>, AttemptError> {
+        loop {
+            let prefetched = self.prefetched.take();
+            let fresh = prefetched.is_none();
+            let (queue, client) = (&self.queue, &self.queue.client);
+            let listing = match prefetched {
+                Some(listing) => listing,
+                None => {
+                    self.connection.mark_seen();
+                    queue.listing().await?
+                }
+            };
+            (self.is_new, self.lease_nodes) = (!fresh, listing.lease_nodes);
+            let mut children = listing.children;
+            let names = children.iter().map(String::as_str);
+            if let Some(other) = queue.rules.find_conflict(names, self.node.name()) {
+                return Err(AttemptError::RecipeConflict(other.to_owned()));
+            }
+            // A list that predates our node may also predate a lease that is older than our node.
+            if !self.leases_checked && children.iter().any(|name| name == self.node.name()) {
+                let czxid = self.node.stat().czxid;
+                if let Some(lease) = queue.find_conflicting_lease(&children, czxid).await? {
+                    return Err(AttemptError::RecipeConflict(lease));
+                }
+                self.leases_checked = true;
+            }
+            let assessment = loop {
+                let names = children.iter().map(String::as_str);
+                let result = queue.rules.assess(names, self.node.name(), &self.czxids);
+                let gone = match result {
+                    Ok(assessment) => break assessment,
+                    Err(missing) => {
+                        queue
+                            .fetch_czxids(client, &missing, &mut self.czxids)
+                            .await?
+                    }
+                };
+                children.retain(|name| !gone.contains(name));
+            };
+            if let (Some(foreign), false) = (assessment.foreign, self.warned_foreign_child) {
+                self.warned_foreign_child = true;
+                tracing::warn!(
+                    path = %queue.path,
+                    child = foreign,
+                    "ignoring child node that is not a contender"
+                );
+            }
+            self.czxids.retain(children.iter().map(String::as_str));
+            self.position = assessment.position;
+            match assessment.turn {
+                Turn::Granted => return Ok(None),
+                Turn::WaitFor(name) => {
+                    let predecessor = queue.path.join(name).map_err(|_| AttemptError::NodeGone)?;
+                    return Ok(Some(predecessor));
+                }
+                // If the create was retried, the prefetched list may predate our node.
+                Turn::NodeGone if !fresh => {}
+                Turn::NodeGone => return Err(self.node_gone_error()),
+            }
+        }
+    }
+
+    /// Returns the node that this contender must wait for, or `None` if it has acquired the lock.
+    ///
+    /// Before returning `None`, this confirms that the session is alive. If the contender is
+    /// already known to be first, set `is_first` to avoid listing the queue again.
+    async fn next_predecessor(
+        &mut self,
+        mut is_first: bool,
+    ) -> Result<Option<ZPathBuf>, AttemptError> {
+        loop {
+            if std::mem::take(&mut is_first) {
+                (self.position, self.is_new, self.lease_nodes) = (0, false, None);
+            } else if let Some(predecessor) = self.find_predecessor().await? {
+                return Ok(Some(predecessor));
+            }
+            if self.last_read.watch.is_none() && !self.can_defer_own_read() {
+                self.watch_own_node().await?;
+            }
+            // Never acquire the lock while the session is suspended or may have expired.
+            let session = self.session();
+            if self.connection.confirm_session(session).await? {
+                return Ok(None);
+            }
+        }
+    }
+
+    /// Returns whether the holder can read and watch our node in the background, which saves an
+    /// uncontended acquire its second round trip.
+    ///
+    /// Waiting for that read would prove that the node exists, is ours and is readable. The list
+    /// that was pipelined with the create proves the first two, and an earlier read the third. A
+    /// later deletion fails the background read as quickly as it would trigger the watch.
+    fn can_defer_own_read(&self) -> bool {
+        self.is_new && self.queue.can_read_own_nodes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the error to report when our node is missing or was replaced.
+    fn node_gone_error(&self) -> AttemptError {
+        match self.connection.state() {
+            // A server that accepts the session has applied all of the session's writes, including
+            // our create. The node was therefore really deleted.
+            state if state.session() == Some(self.session()) => {
+                self.node.mark_gone();
+                AttemptError::NodeGone
+            }
+            state => state.into(),
+        }
+    }
+
+    /// Reads the contender's node and sets a watch on it. Fails if the node was deleted or
+    /// replaced.
+    async fn watch_own_node(&mut self) -> Result<(), AttemptError> {
+        let read = self.queue.client.get_data(self.node.path());
+        let (node, watch) = match read.watch().send().await {
+            Ok(read) => read,
+            Err(error) if error.is_no_node() => return Err(self.node_gone_error()),
+            Err(error) => return Err(error.into()),
+        };
+        if !is_same_node(self.node.stat(), &node.stat) {
+            return Err(self.node_gone_error());
+        }
+        self.last_read = LastRead::new(node, watch);
+        self.queue.can_read_own_nodes.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Returns an error if `event` signals that the watch was closed.
+    fn check_watch_alive(&self, event: &WatchedEvent) -> Result<(), AttemptError> {
+        match event.kind {
+            EventKind::Closed => Err(self.connection.state().into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Waits for an event that may change our position. Returns `true` if our node is now known to
+    /// be first.
+    async fn wait_for_predecessor(&mut self, predecessor: &ZPathBuf) -> Result<bool, AttemptError> {
+        let queue = Arc::clone(&self.queue);
+        let watched = async {
+            queue
+                .client
+                .get_data(predecessor.as_path())
+                .watch()
+                .send()
+                .await
+        };
+        // Pipeline both reads. The watch on our node is set before the wait starts.
+        let watched = if self.last_read.watch.is_none() {
+            let (own, watched) = tokio::join!(biased; self.watch_own_node(), watched);
+            own?;
+            watched
+        } else {
+            watched.await
+        };
+        let is_own;
+        let mut predecessor_watch = match watched {
+            Ok((node, watch)) => {
+                let name = predecessor.name().unwrap_or_default();
+                let known = self.czxids.get(name);
+                if known.is_some_and(|czxid| czxid != node.stat.czxid) {
+                    // The predecessor was deleted and re-created manually, so it is now behind us
+                    // and may be waiting for us.
+                    self.czxids.insert(name, node.stat.czxid);
+                    return Ok(false);
+                }
+                is_own = node.stat.ephemeral_owner == self.session();
+                watch
+            }
+            // The predecessor was deleted after the children were listed. No watch was set, so list
+            // them again.
+            Err(error) if error.is_no_node() => return Ok(false),
+            // The predecessor cannot be watched, but its deletion shows in the list of children.
+            Err(error) if is_unreadable(&error) => {
+                let names = [predecessor.name().unwrap_or_default(), self.node.name()];
+                queue.wait_until_any_gone(&names).await?;
+                return Ok(false);
+            }
+            Err(error) => return Err(error.into()),
+        };
+        loop {
+            let own_watch = self.last_read.watch.as_mut();
+            let event = tokio::select! {
+                biased;
+                event = async { match own_watch { Some(watch) => watch.await, None => std::future::pending().await } } => {
+                    self.last_read.watch = None;
+                    self.check_watch_alive(&event)?;
+                    if event.kind == EventKind::Deleted {
+                        return Err(self.node_gone_error());
+                    }
+                    None
+                }
+                event = &mut predecessor_watch => Some(event),
+            };
+            match event {
+                Some(event) => {
+                    self.check_watch_alive(&event)?;
+                    // If the predecessor was in our session, its deletion may be the first event of
+                    // a session expiry that also deletes our node.
+                    return Ok(event.kind == EventKind::Deleted
+                        && !is_own
+                        && self.position == 1
+                        && queue.rules.is_append_only()
+                        && self.connection.has_stayed_connected(self.session()));
+                }
+                // Our node's data changed, which means that another client requested revocation
+                // before we acquired the lock. Record the data and set the watch again.
+                None => self.watch_own_node().await?,
+            }
+        }
+    }
+}
+
+impl LastRead {
+    fn new(node: NodeData, watch: OneshotWatch) -> Self {
+        Self {
+            watch: Some(watch),
+            data: Some((node.stat.version, node.data)),
+        }
+    }
+}

@@ -1,0 +1,440 @@
+//! The queue of contenders for a lock, lease or leadership, stored as the children of a path.
+//!
+//! This module reads the queue from the server. [`order`](crate::wait_queue::order) determines
+//! the order, and [`contender`](crate::wait_queue::contender) implements waiting.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::AtomicBool;
+use std::task::Poll;
+
+use bytes::Bytes;
+use uuid::Uuid;
+use zk_client::Client;
+use zk_proto::{ErrorCode, Stat, ZPath, ZPathBuf, Zxid};
+
+use crate::error::{Error, ErrorKind};
+use crate::inspect::participant::{Explanation, Participant};
+use crate::operation::Operation;
+use crate::session::attempt_error::AttemptError;
+use crate::session::client_views::with_unlimited_retry;
+use crate::wait_queue::movable::new_id;
+use crate::wait_queue::names::{LEASE_NAME, SEMAPHORE_CHILDREN};
+use crate::wait_queue::order::{Czxids, MissingCzxids, QueueRules};
+use crate::wait_queue::sequence;
+use crate::watch::children::{child_path, is_unreadable};
+use crate::watch::wait_until;
+use crate::znode::MAX_DATA_BYTES;
+
+/// The maximum number of pipelined node reads.
+pub(crate) const MAX_CONCURRENT_READS: usize = 256;
+
+/// A queue of contenders, along with the settings that this client uses to join it.
+#[derive(Debug)]
+pub(crate) struct WaitQueue {
+    pub(crate) client: Client,
+    /// The client that the recipe was created with. Its retry policy bounds one-shot operations.
+    pub(crate) user_client: Client,
+    pub(crate) path: ZPathBuf,
+    pub(crate) rules: QueueRules,
+    /// The data to store in contender nodes. If `None`, each node gets the client's current default
+    /// data.
+    data: Option<Bytes>,
+    /// Whether a waiter fails instead of requeueing when its session or node is lost.
+    pub(crate) fail_on_session_loss: bool,
+    movable: bool,
+    /// The parent of the lease nodes, if this queue is a semaphore's internal mutex.
+    pub(crate) leases_path: Option<ZPathBuf>,
+    /// Whether a contender has read its own node, which shows that the client's ACL allows it.
+    pub(crate) can_read_own_nodes: AtomicBool,
+}
+
+/// The children of a queue's path, as seen by a contender.
+#[derive(Debug)]
+pub(crate) struct Listing {
+    pub(crate) children: Vec<String>,
+    /// The number of children of [`WaitQueue::leases_path`], read after `children`. This is `None` if
+    /// that node is missing or unreadable.
+    pub(crate) lease_nodes: Option<u32>,
+}
+
+/// The contents of a contender's node. Anything that this client cannot read is empty.
+#[derive(Debug, Default)]
+pub(crate) struct ContenderNode {
+    pub(crate) data: Bytes,
+    pub(crate) stat: Stat,
+}
+
+/// The optional settings of a [`WaitQueue`].
+#[derive(Clone, Debug, Default)]
+pub(crate) struct QueueOptions {
+    pub(crate) data: Option<Bytes>,
+    pub(crate) fail_on_session_loss: bool,
+    /// Whether other clients may [move](crate::wait_queue::movable) our node to the back of
+    /// the queue.
+    pub(crate) movable: bool,
+}
+
+impl WaitQueue {
+    /// Validates the arguments and creates the queue, without sending any requests.
+    pub(crate) fn new(
+        client: &Client,
+        path: &str,
+        rules: QueueRules,
+        options: QueueOptions,
+    ) -> Result<Self, Error> {
+        let bad_path = |error| Error::new(path, ErrorKind::BadPath(error));
+        let parent = ZPathBuf::new(path).map_err(bad_path)?;
+        let marker = rules.marker();
+        if !rules.has_valid_marker() {
+            return Err(Error::new(path, ErrorKind::BadName(marker.to_owned())));
+        }
+        parent
+            .join(&format!("{marker}0000000000"))
+            .map_err(bad_path)?;
+        let bytes = options.data.as_ref().map_or(0, Bytes::len);
+        if bytes > MAX_DATA_BYTES {
+            let kind = ErrorKind::TooLarge {
+                bytes,
+                limit: MAX_DATA_BYTES,
+            };
+            return Err(Error::new(path, kind));
+        }
+        Ok(Self {
+            client: with_unlimited_retry(client),
+            user_client: client.clone(),
+            path: parent,
+            rules,
+            data: options.data,
+            fail_on_session_loss: options.fail_on_session_loss,
+            movable: options.movable,
+            leases_path: None,
+            can_read_own_nodes: AtomicBool::new(false),
+        })
+    }
+
+    pub(crate) fn path(&self) -> ZPath<'_> {
+        self.path.as_path()
+    }
+
+    /// Returns the data for a new contender node.
+    pub(crate) fn data(&self) -> Bytes {
+        let given = self.data.clone();
+        given.unwrap_or_else(|| self.client.default_data())
+    }
+
+    /// Returns a fresh UUID for a contender node's name.
+    pub(crate) fn new_id(&self) -> Uuid {
+        new_id(self.movable)
+    }
+
+    /// Waits for the deletes of the contenders that this client has dropped, so that they do not
+    /// make its next attempt time out.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    pub(crate) async fn flush_deletes(&self) {
+        self.client.flush_background_deletes(self.path()).await;
+    }
+
+    /// Returns whether a new contender would have to wait.
+    pub(crate) async fn would_block(&self) -> Result<bool, AttemptError> {
+        let children = self.children(&self.client).await?;
+        Ok(self.rules.would_block(children.iter().map(String::as_str)))
+    }
+
+    /// Fetches the current number of contenders.
+    pub(crate) async fn fetch_count(&self) -> Result<u32, Error> {
+        let children = self.children(&self.client).await;
+        let children = children.map_err(|error| Error::from_client(self.path(), error))?;
+        Ok(self.count(&children))
+    }
+
+    /// Counts the contenders among `children`.
+    pub(crate) fn count(&self, children: &[String]) -> u32 {
+        let contenders = children.iter().filter(|name| self.rules.is_contender(name));
+        u32::try_from(contenders.count()).unwrap_or(u32::MAX)
+    }
+
+    /// Lists the children of the queue's path. Returns an empty list if the path does not exist.
+    pub(crate) async fn children(&self, client: &Client) -> Result<Vec<String>, zk_client::Error> {
+        match client.get_children(self.path()).send().await {
+            Ok(children) => Ok(children.names),
+            Err(error) if error.is_no_node() => Ok(Vec::new()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Lists the children. For a semaphore's internal mutex, the same request counts the leases.
+    pub(crate) async fn listing(&self) -> Result<Listing, zk_client::Error> {
+        let Some(leases_path) = &self.leases_path else {
+            return Ok(Listing {
+                children: self.children(&self.client).await?,
+                lease_nodes: None,
+            });
+        };
+        let mut reads = self.client.multi_read();
+        let (children, leases) = (reads.get_children(self.path()), reads.get_data(leases_path));
+        let results = reads.commit().await?;
+        let leases = results.get(leases).ok();
+        Ok(Listing {
+            children: match results.get(children) {
+                Err(error) if error.is_no_node() => Vec::new(),
+                children => children?.clone(),
+            },
+            lease_nodes: leases.map(|leases| leases.stat.num_children.cast_unsigned()),
+        })
+    }
+
+    /// Returns the relative path of a semaphore's lease node that was created before `czxid`.
+    ///
+    /// Returns `None` if the queue's rules allow other recipes. Sends requests only if `children`
+    /// contains `leases`.
+    pub(crate) async fn find_conflicting_lease(
+        &self,
+        children: &[String],
+        czxid: Zxid,
+    ) -> Result<Option<String>, zk_client::Error> {
+        let [_, leases] = SEMAPHORE_CHILDREN;
+        if !(self.rules.rejects_other_recipes() && children.iter().any(|name| name == leases)) {
+            return Ok(None);
+        }
+        let found = match self
+            .client
+            .get_children(self.child_path(leases))
+            .send()
+            .await
+        {
+            Ok(found) => found.names,
+            // The node was deleted in the meantime, or this client may not read the leases.
+            Err(error) if error.is_no_node() || error.code() == Some(ErrorCode::NO_AUTH) => {
+                return Ok(None);
+            }
+            Err(error) => return Err(error),
+        };
+        let found = found
+            .iter()
+            .filter(|name| sequence::split(name, LEASE_NAME).is_some())
+            .map(|name| format!("{leases}/{name}"));
+        find_older(&self.client, self.path(), found.collect(), czxid).await
+    }
+
+    /// Returns the contenders in queue order, and the children that are not contenders.
+    ///
+    /// Each node is read separately, so the result is not an atomic snapshot.
+    pub(crate) fn explain(&self) -> Operation<'_, Explanation> {
+        Operation::read(&self.user_client, self.path.as_str(), async {
+            let result = self.read_explanation().await;
+            result.map_err(|error| Error::from_client(self.path(), error))
+        })
+    }
+
+    /// Returns the paths of the contenders in queue order, without reading their data.
+    pub(crate) async fn ordered(&self) -> Result<Vec<ZPathBuf>, zk_client::Error> {
+        let (children, czxids) = self.list(&self.client).await?;
+        let names = children.iter().map(String::as_str);
+        let queue = self.rules.sort(names, &czxids);
+        let queue = queue.expect("`list` fetched all required czxids");
+        let path = |name| {
+            self.path
+                .join(name)
+                .expect("child names from the server are valid")
+        };
+        Ok(queue.iter().map(|entry| path(entry.name)).collect())
+    }
+
+    /// Lists the children and fetches any czxids that are needed to sort them.
+    async fn list(&self, client: &Client) -> Result<(Vec<String>, Czxids), zk_client::Error> {
+        let mut children = self.children(client).await?;
+        let mut czxids = Czxids::default();
+        loop {
+            let names = children.iter().map(String::as_str);
+            let Err(missing) = self.rules.sort(names, &czxids) else {
+                return Ok((children, czxids));
+            };
+            let gone = self.fetch_czxids(client, &missing, &mut czxids).await?;
+            children.retain(|name| !gone.contains(name));
+        }
+    }
+
+    async fn read_explanation(&self) -> Result<Explanation, zk_client::Error> {
+        let (mut children, czxids, nodes) = loop {
+            let (children, czxids) = self.list(&self.client).await?;
+            let nodes = self.read_contenders(&children).await?;
+            // If every listed contender is gone, list again. Others may have joined in the
+            // meantime, so the queue may never have been empty.
+            if !nodes.is_empty() || self.count(&children) == 0 {
+                break (children, czxids, nodes);
+            }
+        };
+        // Drop the contenders that were deleted before they could be read, since they no longer
+        // block anyone.
+        children.retain(|name| nodes.contains_key(name) || !self.rules.is_contender(name));
+        let names = children.iter().map(String::as_str);
+        let queue = self.rules.sort(names, &czxids);
+        let queue = queue.expect("`list` fetched all required czxids and no child was added");
+        let path = |name: &str| {
+            self.path
+                .join(name)
+                .expect("child names from the server are valid")
+        };
+        let participants = queue.iter().enumerate().filter_map(|(position, entry)| {
+            let waits_for = entry.waits_for.map(|index| path(queue[index].name));
+            let node = nodes.get(entry.name)?;
+            Some(Participant::new(
+                path(entry.name),
+                position,
+                waits_for,
+                node.data.clone(),
+                &node.stat,
+            ))
+        });
+        Ok(Explanation {
+            path: self.path.clone(),
+            participants: participants.collect(),
+            foreign_children: children
+                .iter()
+                .filter(|name| !self.rules.is_contender(name))
+                .cloned()
+                .collect(),
+        })
+    }
+
+    /// Reads the contender nodes among `children`, skipping deleted ones.
+    pub(crate) async fn read_contenders(
+        &self,
+        children: &[String],
+    ) -> Result<BTreeMap<String, ContenderNode>, zk_client::Error> {
+        let mut nodes = BTreeMap::new();
+        let contenders = children.iter().filter(|name| self.rules.is_contender(name));
+        let contenders: Vec<_> = contenders.collect();
+        for batch in contenders.chunks(MAX_CONCURRENT_READS) {
+            let reads = batch.iter().map(|name| self.read_contender(name));
+            for (name, node) in batch.iter().zip(join_all(reads).await) {
+                nodes.extend(node?.map(|node| ((*name).clone(), node)));
+            }
+        }
+        Ok(nodes)
+    }
+
+    /// Reads a contender's node, or returns `None` if it was deleted.
+    ///
+    /// An unreadable node still blocks the contenders after it, so it is returned without its data.
+    pub(crate) async fn read_contender(
+        &self,
+        name: &str,
+    ) -> Result<Option<ContenderNode>, zk_client::Error> {
+        let path = self.child_path(name);
+        let (data, stat) = match self.client.get_data(&path).send().await {
+            Ok(node) => (node.data, Some(node.stat)),
+            Err(error) if error.is_no_node() => return Ok(None),
+            Err(error) if is_unreadable(&error) => match self.client.exists(&path).send().await {
+                Ok(stat) => (Bytes::new(), stat),
+                // Newer servers also check the ACL for `exists`.
+                Err(error) if is_unreadable(&error) => return Ok(Some(ContenderNode::default())),
+                Err(error) => return Err(error),
+            },
+            Err(error) => return Err(error),
+        };
+        Ok(stat.map(|stat| ContenderNode { data, stat }))
+    }
+
+    /// Waits until any of the children `names` is gone.
+    ///
+    /// This lists the queue after every change, so use it only for nodes that cannot be watched.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    pub(crate) async fn wait_until_any_gone(&self, names: &[&str]) -> Result<(), AttemptError> {
+        let is_gone = |children: &[String]| {
+            let exists = |name: &&str| children.iter().any(|child| child == name);
+            (!names.iter().all(exists)).then_some(())
+        };
+        wait_until::children(&self.client, self.path(), is_gone).await
+    }
+
+    /// Fetches the czxids of the children in `missing` and adds them to `czxids`.
+    ///
+    /// Returns the names of any children that no longer exist. Names are never reused, so those
+    /// children cannot reappear.
+    pub(crate) async fn fetch_czxids(
+        &self,
+        client: &Client,
+        missing: &MissingCzxids<'_>,
+        czxids: &mut Czxids,
+    ) -> Result<BTreeSet<String>, zk_client::Error> {
+        tracing::debug!(
+            path = %self.path,
+            nodes = missing.0.len(),
+            "sequence counter overflowed; fetching czxids to order contenders"
+        );
+        let mut gone = BTreeSet::new();
+        for names in missing.0.chunks(MAX_CONCURRENT_READS) {
+            let reads = names
+                .iter()
+                .map(|name| client.exists(self.child_path(name)).send());
+            for (name, found) in names.iter().zip(join_all(reads).await) {
+                match found? {
+                    Some(stat) => czxids.insert(*name, stat.czxid),
+                    None => drop(gone.insert((*name).to_owned())),
+                }
+            }
+        }
+        Ok(gone)
+    }
+
+    fn child_path(&self, name: &str) -> String {
+        child_path(self.path(), name)
+    }
+}
+
+/// Returns one of `nodes`, which are relative to `parent`, that was created before `czxid`.
+///
+/// A semaphore's leases and a lock's contenders have different parents, so only their czxids show
+/// which came first. Each recipe creates its node and then looks for an older node of the other
+/// recipe. If both start at the same time, exactly one of them finds one.
+pub(crate) async fn find_older(
+    client: &Client,
+    parent: ZPath<'_>,
+    nodes: Vec<String>,
+    czxid: Zxid,
+) -> Result<Option<String>, zk_client::Error> {
+    for node in nodes {
+        let is_older = match client.exists(child_path(parent, &node)).send().await {
+            Ok(stat) => stat.is_some_and(|stat| stat.czxid < czxid),
+            // The order is unknown, and failing is safer than granting both locks.
+            Err(error) if error.code() == Some(ErrorCode::NO_AUTH) => true,
+            Err(error) => return Err(error),
+        };
+        if is_older {
+            return Ok(Some(node));
+        }
+    }
+    Ok(None)
+}
+
+/// Runs `requests` concurrently and returns their results. The requests are sent in iteration
+/// order.
+async fn join_all<F: Future>(requests: impl Iterator<Item = F>) -> Vec<F::Output> {
+    let mut requests: Vec<_> = requests.map(|request| (Box::pin(request), None)).collect();
+    std::future::poll_fn(|cx| {
+        let mut is_pending = false;
+        for (request, reply) in requests.iter_mut().filter(|(_, reply)| reply.is_none()) {
+            match request.as_mut().poll(cx) {
+                Poll::Ready(output) => *reply = Some(output),
+                Poll::Pending => is_pending = true,
+            }
+        }
+        if is_pending {
+            Poll::Pending
+        } else {
+            Poll::Ready(())
+        }
+    })
+    .await;
+    requests
+        .into_iter()
+        .filter_map(|(_, reply)| reply)
+        .collect()
+}
