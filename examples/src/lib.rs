@@ -2,6 +2,7 @@
 
 pub mod follow;
 pub mod lock_history;
+pub mod lock_queue;
 pub mod lock_recorder;
 pub mod logging;
 #[cfg(feature = "full")]

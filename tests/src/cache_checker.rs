@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use testkit::wait::with_timeout;
 use zk_client::Client;
-use zk_recipes::cache::{CacheChange, CacheChanges, CacheSnapshot, CachedNode};
+use zk_recipes::Error;
+use zk_recipes::cache::{CacheChange, CacheSnapshot, CachedNode};
+use zk_recipes::stream::Changes;
 
 /// The `czxid`, `mzxid` and data of each node, keyed by path.
 pub type Nodes = BTreeMap<String, (i64, i64, Vec<u8>)>;
@@ -51,7 +53,7 @@ pub fn snapshot_nodes(snapshot: &CacheSnapshot) -> Nodes {
 /// Reconstructs a cache's contents by replaying its change stream.
 #[derive(Debug)]
 pub struct ChangeReplayer {
-    changes: CacheChanges,
+    changes: Changes<Result<CacheChange, Error>>,
     /// The cache contents after all changes applied so far.
     pub nodes: Nodes,
     /// Whether the cache is live. A `Live` change sets this flag, and a `Stale` change clears it.
@@ -64,7 +66,7 @@ pub struct ChangeReplayer {
 impl ChangeReplayer {
     /// Creates an empty replayer. `changes` must be a new stream that has not been read from.
     #[must_use]
-    pub fn new(changes: CacheChanges) -> Self {
+    pub fn new(changes: Changes<Result<CacheChange, Error>>) -> Self {
         Self {
             changes,
             nodes: Nodes::new(),

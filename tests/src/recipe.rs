@@ -62,7 +62,7 @@ pub trait Held: Send + Sync + 'static {
 
     /// Returns whether the lock, lease or leadership is still held, as far as the client knows.
     fn is_held(&self) -> bool {
-        self.watcher().is_held()
+        self.watcher().state() == zk_recipes::guard::LockState::Held
     }
 
     /// Returns the fencing token, which increases with each acquisition.

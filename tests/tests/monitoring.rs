@@ -12,6 +12,7 @@ use std::time::Duration;
 use testkit::log::{Level, LogCapture};
 use testkit::metrics::MetricsCapture;
 use testkit::wait::with_timeout;
+use tests::recipe_fixture::spawn_queued;
 use tests::server::TestServer;
 use tokio::runtime::{Builder, Handle};
 use tokio::time::{advance, timeout};
@@ -210,7 +211,7 @@ async fn start_recipes(client: &Client, base: &str) -> Box<dyn Any> {
         keyed.key("a").unwrap().acquire().await.unwrap(),
         semaphore.acquire().await.unwrap(),
     ];
-    let waiter = mutex.enter().await.unwrap();
+    let waiter = spawn_queued(&mutex).await;
 
     let leader = LeaderLatch::start(client, path("leader")).unwrap();
     drop(leader.leadership().await.unwrap());

@@ -50,6 +50,7 @@ impl Client {
     /// streams.
     ///
     /// Recipes use this to report failures, and your own background tasks can too.
+    #[doc(hidden)]
     pub fn report_background_error(
         &self,
         context: &'static str,

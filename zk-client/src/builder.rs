@@ -16,17 +16,19 @@ use zk_proto::session::Secret;
 use zk_proto::{OpCode, ZPath};
 
 use crate::background::ErrorListeners;
+use crate::background_delete::queue::DeleteQueue;
+use crate::background_delete::worker;
 use crate::client::{Client, Shared, WeakClient};
-use crate::config::{ConfigError, SaslConfig};
 use crate::core::{Config, SessionCore, Time, check_credentials};
 use crate::driver::dedicated_thread::DedicatedThread;
 use crate::driver::mailbox::EventSinks;
 use crate::driver::publisher::Publisher;
 use crate::driver::request_queue::request_channel;
 use crate::driver::sasl::Sasl;
+use crate::driver::stream::{Transport, time_is_paused};
 #[cfg(feature = "rustls-no-provider")]
 use crate::driver::tls::Tls;
-use crate::driver::transport::{Connector, Transport, time_is_paused};
+use crate::driver::transport::Connector;
 use crate::driver::{Driver, DriverChannels, watchdog};
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::error_context::ErrorContext;
@@ -36,10 +38,9 @@ use crate::hosts::ensemble;
 use crate::hosts::list::ServerList;
 use crate::hosts::{ConnectString, Host};
 use crate::liveness::Liveness;
-use crate::reaper::queue::Reaper;
-use crate::reaper::worker;
 use crate::retry::{Retry, RetryMode};
 use crate::safety::CloseGate;
+use crate::security::{ConfigError, SaslConfig};
 use crate::session::{SessionState, StateHistory};
 use crate::view::View;
 
@@ -68,7 +69,8 @@ const REQUEST_QUEUE_CAPACITY: usize = 1024;
 ///
 /// The delay keeps clients from all reconnecting at once after a server fails, and is too short for
 /// users to notice.
-const DEFAULT_RECONNECT_JITTER: Duration = Duration::from_millis(100);
+/// Keeps the clients of a failed server from all reconnecting at once.
+const RECONNECT_JITTER: Duration = Duration::from_millis(100);
 
 /// Determines what the client does when its session expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Hash)]
@@ -91,7 +93,7 @@ pub enum ExpiryPolicy {
 
 /// A builder for a [`Client`] with custom options, created by [`Client::builder`].
 ///
-/// To take the options from the environment or a file, use [`ClientConfig`](crate::ClientConfig).
+/// To take the options from the environment or a file, use `ClientConfig` (feature `config`).
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -207,7 +209,7 @@ impl ClientBuilder {
             max_request_bytes: DEFAULT_MAX_FRAME_BYTES,
             max_reply_bytes: DEFAULT_MAX_REPLY_BYTES,
             max_in_flight: DEFAULT_MAX_IN_FLIGHT,
-            reconnect_jitter: DEFAULT_RECONNECT_JITTER,
+            reconnect_jitter: RECONNECT_JITTER,
             seed: None,
             connector: Connector::Tcp,
             sasl: None,
@@ -400,13 +402,10 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets the maximum random delay before the first reconnect attempt. Defaults to 100 ms.
-    ///
-    /// The jitter keeps the clients of a failed server from all reconnecting at once. Increase it
-    /// if you run tens of thousands of clients. Later attempts use a longer backoff. After it has
-    /// tried every host, the client waits for up to five seconds before trying again.
-    pub fn reconnect_jitter(mut self, max_jitter: Duration) -> Self {
-        self.reconnect_jitter = max_jitter;
+    /// Reconnects without the random delay, for tests and benchmarks.
+    #[doc(hidden)]
+    pub fn without_reconnect_jitter(mut self) -> Self {
+        self.reconnect_jitter = Duration::ZERO;
         self
     }
 
@@ -480,6 +479,7 @@ impl ClientBuilder {
     ///
     /// The seed determines the order in which hosts are tried and the reconnect delays. By default
     /// both are random, which spreads clients across the servers.
+    #[doc(hidden)]
     pub fn seed(mut self, seed: u64) -> Self {
         self.seed = Some(seed);
         self
@@ -722,7 +722,7 @@ impl ClientBuilder {
         let liveness = Arc::new(Liveness::new(origin));
         liveness.set_timeout(u64::try_from(timeout_ms).unwrap_or(0));
         let (credentials_sender, credentials) = watch::channel(None);
-        let (reaper, jobs) = Reaper::new();
+        let (delete_queue, jobs) = DeleteQueue::new();
         let (guards, close_gate) = (Arc::default(), CloseGate::default());
         let monitor = Arc::new(SessionMonitor::new());
         let shared = Arc::new(Shared {
@@ -730,7 +730,7 @@ impl ClientBuilder {
             close_gate: close_gate.clone(),
             request_queue,
             control: control.clone(),
-            reaper,
+            delete_queue,
             states,
             liveness: Arc::clone(&liveness),
             credentials,
@@ -818,13 +818,20 @@ impl ClientBuilder {
     }
 }
 
-pub(crate) fn invalid_config(cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
+fn invalid_config(cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
     let kind = ErrorKind::InvalidRequest(cause.into().into());
     Error::new(OpCode::CREATE_SESSION, None, kind, Outcome::NotDone)
 }
 
 fn saturating_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Converts to an error of kind [`InvalidRequest`](ErrorKind::InvalidRequest).
+impl From<ConfigError> for Error {
+    fn from(error: ConfigError) -> Self {
+        invalid_config(error)
+    }
 }
 
 #[cfg(test)]

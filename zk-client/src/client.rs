@@ -16,6 +16,7 @@ use zk_proto::session::{Password, Secret};
 use zk_proto::{OpCode, SessionId};
 
 use crate::background::ErrorListeners;
+use crate::background_delete::queue::DeleteQueue;
 use crate::core::stall_reason;
 use crate::driver::mailbox::Control;
 use crate::driver::request_queue::RequestSender;
@@ -26,7 +27,6 @@ use crate::extensions::Extensions;
 use crate::health::SessionMonitor;
 use crate::hosts::list::ServerList;
 use crate::liveness::{Liveness, read_consistent};
-use crate::reaper::queue::Reaper;
 use crate::retry::RetryBudget;
 use crate::safety::CloseGate;
 use crate::session::{SessionState, StateChanges, StateHistory};
@@ -59,7 +59,7 @@ use crate::view::View;
 /// don't have to wait for the session to time out before they can acquire its locks. If replies are
 /// outstanding, closing delays shutdown by up to 100 ms in total across all clients in the process.
 /// The state then becomes [`Closed`](SessionState::Closed). If another thread is still working
-/// under a lock, the session stays open until that thread's [session guard](Self::session_guard) is
+/// under a lock, the session stays open until that thread's guard is
 /// dropped.
 ///
 /// In the following cases, the session and its ephemeral nodes remain until the session times out.
@@ -133,7 +133,7 @@ pub(crate) struct Shared {
     pub(crate) close_gate: CloseGate,
     pub(crate) request_queue: RequestSender,
     pub(crate) control: mpsc::UnboundedSender<Control>,
-    pub(crate) reaper: Reaper,
+    pub(crate) delete_queue: DeleteQueue,
     pub(crate) states: watch::Receiver<StateHistory>,
     pub(crate) liveness: Arc<Liveness>,
     pub(crate) credentials: watch::Receiver<Option<(SessionId, Password)>>,
@@ -458,6 +458,7 @@ impl Client {
     /// explicit [`close`](Self::close) waits only for a [`CloseGuard`](crate::CloseGuard).
     ///
     /// The lock guards and queue deliveries in `zk-recipes` hold a session guard.
+    #[doc(hidden)]
     pub fn session_guard(&self) -> SessionGuard {
         SessionGuard::new(&self.shared.guards)
     }
@@ -568,7 +569,7 @@ impl Client {
         move || Some(Self::new(shared.upgrade()?, View::clone(&view)))
     }
 
-    pub(crate) fn reaper(&self) -> &Reaper {
-        &self.shared.reaper
+    pub(crate) fn delete_queue(&self) -> &DeleteQueue {
+        &self.shared.delete_queue
     }
 }

@@ -97,7 +97,7 @@ pub enum ErrorKind {
     /// The usual cause is a server whose `jute.maxbuffer` is lower than
     /// [`max_request_bytes`](crate::ClientBuilder::max_request_bytes). The client rejects identical
     /// requests for 30 seconds, and for longer if the next attempt closes the connection too.
-    PoisonRequest {
+    RequestClosesConnection {
         /// The request size in bytes.
         bytes: usize,
     },

@@ -26,7 +26,7 @@
 //! # Where to start
 //!
 //! * Connect: [`Client::connect`], or [`ClientBuilder`] to set options.
-//! * Read the options from the environment or a file: [`ClientConfig`].
+//! * Read the options from the environment or a file: `ClientConfig`.
 //! * Read and write nodes: each operation is a method on [`Client`].
 //! * Change several nodes atomically: [`Client::multi`].
 //! * Watch for changes: [`OneshotWatch`] fires once and [`PersistentWatch`] keeps firing. The
@@ -37,7 +37,7 @@
 //! * Check whether a failed request took effect: [`Error::outcome`].
 //! * Control access to nodes: [`Acl`], [`Client::add_auth`] and `digest_id`.
 //! * Choose ACLs by path: [`Client::with_acl_by_path`].
-//! * Validate requests before they are sent: [`SchemaSet`].
+//! * Validate requests before they are sent: `SchemaSet`.
 //! * Connect over TLS: [`TlsConfig`].
 //! * Log in with a password or Kerberos: [`SaslConfig`].
 //! * Compress data in a Curator-compatible format: `Client::with_gzip`.
@@ -68,8 +68,10 @@
 //! * `pkcs12` adds PKCS12 stores and encrypted PEM keys to TLS.
 //! * `sasl` enables SASL with DIGEST-MD5, and JAAS files. `kerberos` adds GSSAPI, and needs the
 //!   system's Kerberos headers and libclang to build.
-//! * `serde` implements `Serialize` and `Deserialize` for [`ClientConfig`], [`Health`] and other
-//!   plain data.
+//! * `config` adds `ClientConfig`, which reads the options from the environment or a file.
+//! * `schema` adds `SchemaSet`, which validates requests before they are sent.
+//! * `serde` implements `Serialize` and `Deserialize` for `ClientConfig`, [`Health`] and other
+//!   plain data. It implies `config`.
 //! * `metrics` records request latency, reconnects and session losses through the
 //!   [`metrics`](https://docs.rs/metrics) crate. Install the recorder before starting a client. The
 //!   metrics are listed in `docs/operations/monitoring.md` in the repository.
@@ -83,9 +85,11 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod background;
+mod background_delete;
 mod builder;
 mod client;
 mod clock;
+#[cfg(feature = "config")]
 mod config;
 mod core;
 #[cfg(feature = "digest")]
@@ -103,10 +107,11 @@ mod local_address;
 mod metrics;
 mod namespace;
 mod ops;
-mod reaper;
 pub mod retry;
 mod safety;
+#[cfg(feature = "schema")]
 mod schema;
+mod security;
 #[cfg(feature = "serde")]
 mod serde_with;
 mod server_version;
@@ -119,20 +124,22 @@ pub mod watch;
 pub use background::{BackgroundError, BackgroundErrors};
 pub use builder::{ClientBuilder, ExpiryPolicy};
 pub use client::Client;
-pub use config::{
-    ClientConfig, ConfigError, Credentials, Password, SaslConfig, TlsConfig, TlsVersion,
-};
+#[cfg(feature = "config")]
+pub use config::{ClientConfig, Credentials};
 #[cfg(feature = "digest")]
 pub use digest::digest_id;
+#[doc(hidden)]
 pub use driver::shutdown::SessionGuard;
-pub use driver::transport::Transport;
+pub use driver::stream::Transport;
 pub use error::{Error, ErrorKind, Outcome};
 pub use health::Health;
 pub use hosts::{DEFAULT_PORT, Host, HostsError};
 pub use local_address::local_address;
 pub use ops::*;
 pub use safety::{CloseGuard, QuorumHeartbeat};
+#[cfg(feature = "schema")]
 pub use schema::{Allowance, Schema, SchemaSet, SchemaViolation};
+pub use security::{ConfigError, Password, SaslConfig, TlsConfig, TlsVersion};
 pub use session::{SessionState, StateChanges};
 #[cfg(feature = "rustls-no-provider")]
 pub use tokio_rustls::rustls;

@@ -17,6 +17,7 @@ use crate::error::Error;
 use crate::local_address::local_address;
 use crate::ops::{IntoData, IntoPath, make_path};
 use crate::retry::{Retry, RetryMode};
+#[cfg(feature = "schema")]
 use crate::schema::SchemaSet;
 use crate::view::{AclRule, View};
 
@@ -196,6 +197,7 @@ impl Client {
     /// the chroot. They are checked when a node is created, set, deleted or watched, including
     /// inside a multi. They are not checked for automatically created parents or for the client's
     /// background operations.
+    #[cfg(feature = "schema")]
     #[must_use]
     #[doc(alias = "schemaSet")]
     pub fn with_schemas(&self, schemas: SchemaSet) -> Self {

@@ -6,8 +6,9 @@
 use std::fmt;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use zk_proto::{CreateMode, PathError, ZPath};
+use zk_proto::{PathError, ZPath};
+
+use crate::view::SchemaAction;
 
 /// Whether a [`Schema`] allows, requires or forbids a node property, such as being ephemeral.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -272,17 +273,6 @@ fn segments(path: &str) -> Vec<&str> {
     }
 }
 
-/// An operation to validate against a schema.
-///
-/// For a write, the data is what the caller passed in, before any compression.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum SchemaAction<'d> {
-    Create(CreateMode, &'d Bytes),
-    SetData(&'d Bytes),
-    Delete,
-    Watch,
-}
-
 /// The error returned when a request violates a [`SchemaSet`].
 ///
 /// It is wrapped in [`InvalidRequest`](crate::ErrorKind::InvalidRequest).
@@ -325,6 +315,8 @@ impl std::error::Error for SchemaViolation {}
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use super::*;
 
     fn schema(path: &str) -> Schema {
@@ -382,7 +374,7 @@ mod tests {
 
     #[test]
     fn ephemeral_and_sequential_rules_apply_only_to_creates() {
-        use CreateMode::*;
+        use zk_proto::CreateMode::*;
         let data = Bytes::new();
         for (allowance, allowed) in [
             (Allowance::Can, [true, true]),

@@ -10,10 +10,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use zk_proto::path::check_path;
-use zk_proto::{Acl, PathError, SessionId, ZPath};
+use zk_proto::{Acl, CreateMode, PathError, SessionId, ZPath};
 
 use crate::retry::RetryMode;
-use crate::schema::{SchemaAction, SchemaSet, SchemaViolation};
+#[cfg(feature = "schema")]
+use crate::schema::{SchemaSet, SchemaViolation};
 
 type AclFn = dyn Fn(&str) -> Vec<Acl> + Send + Sync;
 
@@ -46,6 +47,7 @@ pub(crate) struct View {
     /// Whether persistent nodes are created in place of container nodes.
     pub(crate) without_containers: bool,
     pub(crate) acl: Option<AclRule>,
+    #[cfg(feature = "schema")]
     pub(crate) schemas: Option<Arc<SchemaSet>>,
     /// The maximum decompressed size in bytes, if compression is enabled.
     #[cfg(feature = "gzip")]
@@ -110,6 +112,7 @@ impl View {
         })
     }
 
+    #[cfg(feature = "schema")]
     pub(crate) fn check_schema(
         &self,
         path: &str,
@@ -156,6 +159,7 @@ impl View {
             root: self.root.clone(),
             chroot_len: self.chroot_len,
             retries: RetryMode::Off,
+            #[cfg(feature = "schema")]
             schemas: self.schemas.clone(),
             pinned_session: self.pinned_session,
             ..Self::default()
@@ -219,6 +223,21 @@ pub(crate) fn validate_path(path: &str, sequential: bool) -> Result<(), PathErro
         offset,
         kind,
     })
+}
+
+/// An operation to validate against a schema.
+///
+/// For a write, the data is what the caller passed in, before any compression.
+#[derive(Clone, Copy, Debug)]
+#[cfg_attr(
+    not(feature = "schema"),
+    expect(dead_code, reason = "only a schema reads the fields")
+)]
+pub(crate) enum SchemaAction<'d> {
+    Create(CreateMode, &'d Bytes),
+    SetData(&'d Bytes),
+    Delete,
+    Watch,
 }
 
 #[cfg(test)]

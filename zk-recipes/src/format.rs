@@ -1,13 +1,10 @@
-//! Serialization formats for typed nodes.
+//! Serialization formats for queue items and typed nodes.
 
 use std::fmt;
 
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-
-/// A serialization format for the values of a [`TypedNode`](crate::config::TypedNode).
+/// A serialization format for queue items, and for the values of a `TypedNode`.
 ///
-/// [`Json`] implements this trait for every type that supports serde.
+/// With the `serde` feature, `Json` implements this trait for every type that supports serde.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -15,7 +12,7 @@ use serde::de::DeserializeOwned;
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
 /// use std::{num::ParseIntError, str};
-/// use zk_recipes::config::TypedNode;
+/// use zk_recipes::DistributedQueue;
 /// use zk_recipes::format::Format;
 ///
 /// /// Stores a number as decimal text.
@@ -34,11 +31,12 @@ use serde::de::DeserializeOwned;
 ///     }
 /// }
 ///
-/// let workers = TypedNode::with_format(&client, "/app/workers", Decimal)?;
-/// workers.set(&8).await?;
-/// assert_eq!(client.get_data("/app/workers").await?.data, "8");
+/// let orders = DistributedQueue::new(&client, "/orders")?.with_format(Decimal);
+/// orders.put(&17).await?;
+/// assert_eq!(orders.peek().await?.ok_or("empty")?.data, "17");
 /// # Ok(()) }
 /// ```
+#[doc(alias = "QueueSerializer")]
 pub trait Format<T>: Clone + Send + Sync + 'static {
     /// The error returned when serialization or deserialization fails.
     type Error: fmt::Display;
@@ -59,11 +57,13 @@ pub trait Format<T>: Clone + Send + Sync + 'static {
 }
 
 /// A [`Format`] that stores values as compact, single-line JSON.
+#[cfg(feature = "serde")]
 #[derive(Clone, Copy, Debug, Default)]
 #[doc(alias = "JacksonModelSerializer")]
 pub struct Json;
 
-impl<T: Serialize + DeserializeOwned> Format<T> for Json {
+#[cfg(feature = "serde")]
+impl<T: serde::Serialize + serde::de::DeserializeOwned> Format<T> for Json {
     type Error = serde_json::Error;
 
     fn serialize(&self, value: &T) -> Result<Vec<u8>, serde_json::Error> {

@@ -26,91 +26,42 @@
 //!
 //! # Choosing a recipe
 //!
-//! The crate implements every recipe listed in Curator's documentation, and adds a few more.
+//! The crate implements every recipe in Curator's documentation, and adds a few more.
 //!
-//! ## Locks
+//! | To | Use | In |
+//! |---|---|---|
+//! | Let one process at a time do something | [`InterProcessMutex`], and the read-write lock, semaphore, multi-lock and keyed mutex | [`locks`] |
+//! | Elect a leader | [`LeaderLatch`], [`LeaderSelector`] | [`leader`] |
+//! | Make processes wait for each other | [`DistributedBarrier`], [`DistributedDoubleBarrier`] | [`barriers`] |
+//! | Distribute work items | [`DistributedQueue`], and the priority, delay and id queues | [`queues`] |
+//! | Count, or allocate unique numbers | `DistributedAtomicLong`, `CachedAtomicLong` | [`atomic`] |
+//! | Share and watch a value | `SharedCount`, `SharedValue` | [`shared`] |
+//! | Keep nodes in memory, or watch them | `CuratorCache`, `PersistentWatcher` | [`cache`] |
+//! | Announce that a process is alive | `GroupMember`, `PersistentNode` | [`nodes`] |
+//! | Register and find services | `ServiceDiscovery` | `discovery` |
+//! | Read and update typed settings | `Configuration`, `TypedNode` | `config` |
+//! | Commit atomically across services | `TransactionCoordinator` | `two_phase_commit` |
 //!
-//! * [`InterProcessMutex`] is a fair, reentrant mutex. [`acquire`](InterProcessMutex::acquire)
-//!   waits for the lock, [`acquire_timeout`](InterProcessMutex::acquire_timeout) limits the wait,
-//!   and [`try_acquire`](InterProcessMutex::try_acquire) does not wait.
-//!   [`enter`](InterProcessMutex::enter) reports your queue position before you wait.
-//! * Code inside [`with_lock`](InterProcessMutex::with_lock) or [`Guard::run`] can acquire the same
-//!   lock again, at any depth. [`reentrant`] lets code that is ported from Curator call `acquire`
-//!   twice in a row. See [Reentrancy](InterProcessMutex#reentrancy).
-//! * [`KeyedMutex`] provides one mutex for each account, file name or other key.
-//! * [`InterProcessReadWriteLock`] admits many readers or one writer. Its read and write locks have
-//!   the same methods as the mutex.
-//! * [`InterProcessSemaphoreV2`] limits the number of concurrent holders.
-//! * [`InterProcessMultiLock`] acquires a set of locks as a unit: either all of them or none.
-//! * [`Guard::fencing_token`] lets an external resource reject writes from a former holder.
-//!   [`Guard::fenced_multi`] gives the same protection for writes to ZooKeeper.
-//! * [`Revoker`] requests that a holder release its lock. The holder receives such requests from
-//!   [`Guard::revocations`].
-//! * [`participants`](InterProcessMutex::participants) lists the holder and the waiters, and
-//!   [`explain`](InterProcessMutex::explain) returns a printable report. [`Contenders`] lists them
-//!   when you do not know which recipe uses a path.
-//!
-//! ## Leader election
-//!
-//! * [`LeaderLatch`] elects one leader among its participants.
-//! * [`LeaderSelector`] runs a job whenever this process is the leader.
-//!   [`spawn`](LeaderSelector::spawn) runs it in the background and supports graceful shutdown.
-//! * [`LeaderObserver`] tracks the leader without joining the election.
-//! * [`LeaderLatch::hand_over`] and [`LeaderSelector::hand_over`] transfer leadership to a specific
-//!   participant. [`LeaderObserver::set_successor`] chooses the next leader.
-//!
-//! ## Shared values and counters
-//!
-//! * [`SharedCount`] and [`SharedValue`] hold a value that any client can read, set and watch.
-//! * [`DistributedAtomicLong`] and [`DistributedAtomicInteger`] are counters that many clients
-//!   update atomically. [`DistributedAtomicValue`] does the same for arbitrary bytes.
-//! * [`CachedAtomicLong`] allocates unique numbers.
-//! * `TypedNode` stores a value of your own type in one znode. `Configuration` deserializes a whole
-//!   subtree into such a value. Both types require the `serde` feature.
-//!
-//! ## Membership and discovery
-//!
-//! * [`PersistentNode`] ensures that a node exists for as long as this process runs. Use
-//!   [`PersistentTtlNode`] if the node needs children.
-//! * [`GroupMember`] joins a group of live processes and reports who joins and leaves. [`Group`]
-//!   watches a group without joining it.
-//! * `ServiceDiscovery` registers and looks up service instances, including those registered by
-//!   Java programs. It requires the `discovery` feature.
-//!
-//! ## Watches and caches
-//!
-//! * [`PersistentWatcher`] reports changes to a node or a subtree.
-//! * [`CuratorCache`] keeps read-mostly nodes in memory and reports changes along with their data.
-//!
-//! ## Barriers and transactions
-//!
-//! * [`DistributedBarrier`] blocks clients until the barrier is removed.
-//! * [`DistributedDoubleBarrier`] makes clients start and finish a computation together.
-//! * [`CyclicBarrier`] makes clients wait for each other after each step of a computation.
-//! * [`TransactionCoordinator`] and [`TransactionParticipant`] commit changes atomically across
-//!   several services.
-//!
-//! ## Queues
-//!
-//! * [`DistributedQueue`] distributes work to available consumers. [`DistributedPriorityQueue`],
-//!   [`DistributedDelayQueue`] and [`DistributedIdQueue`] add priorities, delays and item ids.
-//!   Failed items are redelivered with backoff, up to an optional
-//!   [limit](QueueBuilder::max_deliveries). The `serde` feature adds typed items.
-//! * [`SimpleDistributedQueue`] is a queue for items that you can afford to lose.
-//! * [`QueueSharder`] spreads a queue over several paths when it grows too large for one.
+//! Locks and elections grant a [`Guard`], which cancels your work before another process can take
+//! over. A call that contacts the server returns an [`Operation`](operation::Operation), which
+//! accepts a timeout, and recipes report changes as a [`Changes`](stream::Changes) stream.
 //!
 //! # Cargo features
 //!
 //! No features are enabled by default.
 //!
-//! * `serde` adds `TypedNode` and `Configuration`. The types that you store in them must implement
-//!   `Serialize` and `Deserialize`, so your crate also needs `serde` with the `derive` feature.
+//! * `serde` adds the `config` module and JSON queue items. Your crate also needs `serde` with the
+//!   `derive` feature.
+//! * `discovery` adds the `discovery` module. It implies `serde`.
+//! * `tower` adds `ServiceCache::discover`, which feeds tower's load balancers. It implies
+//!   `discovery`.
+//! * `cyclic-barrier` adds `barriers::CyclicBarrier`.
+//! * `queue-sharder` adds `queues::QueueSharder`.
+//! * `two-phase-commit` adds the `two_phase_commit` module.
+//! * `inspect` adds `inspect::Contenders`, for tools that do not know which recipe uses a path.
 //! * `metrics` records lock wait and hold times, leadership and queue deliveries through the
 //!   [`metrics`](https://docs.rs/metrics) crate. See `docs/operations/monitoring.md` in the
 //!   repository.
-//! * `discovery` adds `ServiceDiscovery` and its related types. It implies `serde`.
-//! * `tower` adds `ServiceCache::discover`, which feeds tower's load balancers. It implies
-//!   `discovery`.
 //!
 //! # Leader election in a service
 //!
@@ -142,19 +93,19 @@
 //! }
 //! ```
 //!
-//! Build the selector with [`auto_requeue`](LeaderSelectorBuilder::auto_requeue), and make
-//! `shutdown` complete on SIGTERM or SIGINT. If your service already has a [`CancellationToken`],
-//! pass it to [`shutdown_token`](LeaderSelectorBuilder::shutdown_token) instead. The shutdown takes
-//! at most five seconds by default, even during an outage. After `serve` returns, call
-//! [`Client::close`](zk_client::Client::close) to close the session, which also releases
+//! Build the selector with [`auto_requeue`](leader::LeaderSelectorBuilder::auto_requeue), and make
+//! `shutdown` complete on SIGTERM or SIGINT. If your service already has a `CancellationToken`,
+//! pass it to [`shutdown_token`](leader::LeaderSelectorBuilder::shutdown_token) instead. The
+//! shutdown takes at most five seconds by default, even during an outage. After `serve` returns,
+//! call [`Client::close`](zk_client::Client::close) to close the session, which also releases
 //! leadership. A process that exits without handling these signals blocks the next leader until its
 //! session times out. See `examples/src/bin/service.rs` in the repository for the full program and
 //! for advice on choosing the session timeout.
 //!
 //! The job must not block its thread. Unlike the Java client, which has its own threads, this
 //! client keeps the session alive from a task on your runtime, and the session expires if that task
-//! is starved. Move long computations to [`LeaderTerm::spawn_blocking`], which keeps leadership
-//! until they have stopped.
+//! is starved. Move long computations to [`spawn_blocking`](leader::LeaderTerm::spawn_blocking),
+//! which keeps leadership until they have stopped.
 //!
 //! # Connection loss
 //!
@@ -176,17 +127,8 @@
 //!
 //! The client cannot stop work in a paused process or on a blocked thread, and it cannot detect
 //! that its clock runs slow. In those cases only the protected resource can distinguish the old
-//! holder from the new one. The resource must reject any [fencing token](FencingToken) lower than
-//! the highest token it has seen.
-//!
-//! # Change streams
-//!
-//! A stream starts with the state at its first poll. From then on, a background task buffers up to
-//! 256 unread items, so a busy reader still sees a change that was later undone. While the buffer
-//! is full, further changes are coalesced, but the latest state is never lost. A buffered item can
-//! be out of date, so call the recipe's `state` method for the current one.
-//!
-//! A `Configuration` stream has no buffer, and always yields the latest value.
+//! holder from the new one. The resource must reject any [fencing token](guard::FencingToken) lower
+//! than the highest token it has seen.
 //!
 //! # Cancellation
 //!
@@ -225,7 +167,6 @@ pub mod config;
 #[cfg(feature = "discovery")]
 pub mod discovery;
 pub mod error;
-#[cfg(feature = "serde")]
 pub mod format;
 pub mod guard;
 pub mod inspect;
@@ -235,14 +176,17 @@ pub mod nodes;
 pub mod operation;
 pub mod queues;
 pub mod shared;
+pub mod stream;
+#[cfg(feature = "two-phase-commit")]
 pub mod two_phase_commit;
 
 mod commit_marker;
+mod fencing_token;
 mod hold;
 #[cfg(feature = "serde")]
 mod payload;
+mod queue_rules;
 mod session;
-mod stream;
 mod sync;
 mod telemetry;
 mod validate;

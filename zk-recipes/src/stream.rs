@@ -1,9 +1,11 @@
-//! Streams whose items are produced by calling an async function repeatedly.
+//! [`Changes`], the stream through which recipes report changes.
 
 use std::fmt;
+use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 
+use futures_core::Stream;
 use futures_util::stream::{BoxStream, StreamExt as _, poll_fn, unfold};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc};
@@ -12,19 +14,74 @@ use zk_client::Client;
 
 use crate::error::Error;
 use crate::session::backoff::{Backoff, pause};
-
 use crate::sync::Mutex;
 
-/// The number of unread items that a [buffered](Unfold::buffered) stream keeps.
+/// The number of unread items that a [buffered](Changes::buffered) stream keeps.
 const MAX_BUFFERED_ITEMS: usize = 256;
 
-/// A boxed [`unfold`] stream that can be polled again after it has ended.
+/// A [`Stream`] of changes, returned by the `changes` and `state_changes` methods of the recipes.
 ///
-/// Each item, and each poll after the end, consumes tokio's cooperative budget. A loop over a
-/// stream that is always ready therefore lets other tasks run.
-pub(crate) struct Unfold<T>(BoxStream<'static, T>);
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let server = zk_server_lite::ZkServer::start().await?;
+/// # let client = zk_client::Client::connect(server.connect_string()).await?;
+/// use zk_recipes::shared::SharedCount;
+///
+/// let workers = SharedCount::new(&client, "/app/workers", 4)?;
+/// let mut changes = workers.changes();
+/// assert_eq!(changes.next().await.transpose()?, Some(4));
+/// workers.set(8).await?;
+/// assert_eq!(changes.next().await.transpose()?, Some(8));
+/// # Ok(()) }
+/// ```
+///
+/// Each stream is independent of the others, and continues after the recipe that returned it is
+/// dropped, unless that method says otherwise. It can be polled again after it has ended.
+///
+/// # Buffering
+///
+/// A stream starts with the state at its first poll. From then on, a background task buffers up to
+/// 256 unread items, so a busy reader still sees a change that was later undone. While the buffer
+/// is full, further changes are coalesced, but the latest state is never lost. A buffered item can
+/// be out of date, so call the recipe's `state` method for the current one.
+///
+/// A `Configuration` stream has no buffer, and always yields the latest value.
+///
+/// # Errors
+///
+/// A stream of `Result`s survives connection loss and session expiry. If the server refuses a
+/// request, the stream yields the error and retries with backoff. It ends after reporting that the
+/// client is [closed](Error::is_closed).
+#[must_use = "streams do nothing unless polled"]
+pub struct Changes<T>(BoxStream<'static, T>);
 
-impl<T> Unfold<T> {
+impl<T> Changes<T> {
+    /// Waits for the next item. Returns `None` once the stream has ended.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe. No item is lost if the future is dropped.
+    pub async fn next(&mut self) -> Option<T> {
+        std::future::poll_fn(|cx| self.poll_item(cx)).await
+    }
+
+    /// Waits for an item that matches `predicate`, and returns it. Returns `None` if the stream
+    /// ends first.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe, except that the items that did not match have been discarded.
+    pub async fn wait_for(&mut self, mut predicate: impl FnMut(&T) -> bool) -> Option<T> {
+        loop {
+            let item = self.next().await?;
+            if predicate(&item) {
+                return Some(item);
+            }
+        }
+    }
+
+    /// Returns a stream whose items are produced by calling `step` repeatedly.
     pub(crate) fn new<S, F>(source: S, step: impl FnMut(S) -> F + Send + 'static) -> Self
     where
         S: Send + 'static,
@@ -70,7 +127,18 @@ impl<T> Unfold<T> {
         Self(stream.boxed())
     }
 
-    pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<T>> {
+    /// Converts each item when the reader takes it.
+    #[cfg(feature = "serde")]
+    pub(crate) fn map<U>(self, convert: impl FnMut(T) -> U + Send + 'static) -> Changes<U>
+    where
+        T: 'static,
+    {
+        Changes(self.0.map(convert).boxed())
+    }
+
+    /// Consumes tokio's cooperative budget, so that a loop over a stream that is always ready lets
+    /// other tasks run.
+    fn poll_item(&mut self, cx: &mut Context<'_>) -> Poll<Option<T>> {
         let budget = ready!(coop::poll_proceed(cx));
         let item = ready!(self.0.poll_next_unpin(cx));
         budget.made_progress();
@@ -78,7 +146,7 @@ impl<T> Unfold<T> {
     }
 }
 
-impl<T: Send + 'static> Unfold<Result<T, Error>> {
+impl<T: Send + 'static> Changes<Result<T, Error>> {
     /// Returns a stream that continues after an error, and backs off before the next `step`.
     ///
     /// The stream ends after reporting that the client is closed, or that the session to which the
@@ -110,7 +178,7 @@ impl<T: Send + 'static> Unfold<Result<T, Error>> {
 /// Moves items from `source` to `buffer`. `polled` signals that the reader has polled `source`
 /// itself, and thereby replaced this task's waker.
 async fn read_ahead<T>(
-    source: Weak<Mutex<Unfold<T>>>,
+    source: Weak<Mutex<Changes<T>>>,
     buffer: mpsc::Sender<T>,
     polled: Arc<Notify>,
 ) {
@@ -122,7 +190,7 @@ async fn read_ahead<T>(
             };
             // Send under the lock, so that the reader cannot take a later item first.
             let mut source = source.lock();
-            let item = ready!(source.poll_next(cx));
+            let item = ready!(source.poll_item(cx));
             Poll::Ready(
                 permit
                     .take()
@@ -141,40 +209,16 @@ async fn read_ahead<T>(
     }
 }
 
-impl<T> fmt::Debug for Unfold<T> {
+impl<T> fmt::Debug for Changes<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Unfold").finish_non_exhaustive()
+        f.debug_struct("Changes").finish_non_exhaustive()
     }
 }
 
-/// Implements `Stream` and an inherent `next` method for a type by delegating to its `items` field.
-macro_rules! stream {
-    // The generic form. This arm must come first because `for` can also start a type.
-    ($(#[$attr:meta])* for[$($parameters:tt)*] $type:ty, $item:ty) => {
-        impl<$($parameters)*> $type {
-            $(#[$attr])*
-            ///
-            /// # Cancellation
-            ///
-            /// Cancel safe. No item is lost if the future is dropped.
-            pub async fn next(&mut self) -> Option<$item> {
-                std::future::poll_fn(|cx| self.items.poll_next(cx)).await
-            }
-        }
+impl<T> Stream for Changes<T> {
+    type Item = T;
 
-        impl<$($parameters)*> futures_core::Stream for $type {
-            type Item = $item;
-
-            fn poll_next(
-                mut self: std::pin::Pin<&mut Self>,
-                cx: &mut std::task::Context<'_>,
-            ) -> std::task::Poll<Option<$item>> {
-                self.items.poll_next(cx)
-            }
-        }
-    };
-    ($(#[$attr:meta])* $type:ty, $item:ty) => {
-        $crate::stream::stream! { $(#[$attr])* for[] $type, $item }
-    };
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<T>> {
+        self.poll_item(cx)
+    }
 }
-pub(crate) use stream;

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use examples::lock_history::Event;
+use examples::lock_queue::enqueue;
 use examples::lock_recorder::Recorder;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
@@ -174,12 +175,12 @@ impl Contender {
     async fn take_turns(self, stopped: watch::Receiver<bool>) -> Result<(), BoxError> {
         let mutex = InterProcessMutex::new(&self.client, format!("{PATH}/lock"))?;
         while !*stopped.borrow() {
-            let mut pending = {
+            let waiter = {
                 let _enqueuing = self.enqueue_lock.lock().await;
                 self.recorder.record(self.name, Event::Queued);
-                mutex.enter().await?
+                enqueue(&self.client, &mutex, |_| ()).await?
             };
-            let guard = pending.wait().await?;
+            let guard = waiter.await??;
             let token = guard.fencing_token().get();
             self.recorder.record(self.name, Event::Granted { token });
             let work = async {

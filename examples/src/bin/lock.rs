@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use clap::Parser;
 use examples::lock_history::Event;
+use examples::lock_queue::enqueue;
 use examples::lock_recorder::Recorder;
 use examples::session_killer;
 use tokio::task::JoinHandle;
@@ -176,10 +177,8 @@ impl Contender {
     /// Joins the lock queue, then spawns a task that waits to acquire the lock.
     async fn enqueue(&self) -> Result<Waiter, BoxError> {
         self.recorder.record(self.name, Event::Queued);
-        let mut waiting = self.mutex.enter().await?;
         let (recorder, name) = (Arc::clone(&self.recorder), self.name);
-        let task = tokio::spawn(async move {
-            let guard = waiting.wait().await?;
+        let task = enqueue(&self.client, &self.mutex, move |guard| {
             let token = guard.fencing_token().get();
             recorder.record(name, Event::Granted { token });
             let session = guard.session_id();
@@ -187,8 +186,8 @@ impl Contender {
                 name,
                 &format!("acquires the lock with token {token} in session {session}"),
             );
-            Ok(guard)
-        });
+        })
+        .await?;
         Ok(Waiter {
             name: self.name,
             recorder: Arc::clone(&self.recorder),

@@ -33,7 +33,7 @@ use zk_client::retry::{Retry, RetryForever};
 use zk_client::{Client, ClientConfig, Health, Outcome};
 use zk_recipes::leader::{CancellationToken, LeaderSelectorHandle, LeaderTerm};
 use zk_recipes::locks::KeyedMutex;
-use zk_recipes::queues::{Delivery, Typed};
+use zk_recipes::queues::Delivery;
 use zk_recipes::{DistributedQueue, Error, LeaderSelector};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -71,7 +71,7 @@ struct App {
     client: Client,
     /// A view of `client` whose requests fail after [`REQUEST_TIMEOUT`].
     store: Client,
-    deposits: DistributedQueue<Typed<Deposit>>,
+    deposits: DistributedQueue<Deposit>,
     locks: KeyedMutex,
     selector: LeaderSelector,
 }

@@ -105,8 +105,8 @@ impl Kind {
 
 /// A simulated server, a real server or an ensemble. It stops when the last clone is dropped.
 ///
-/// Methods panic if the server fails or does not support them. Those that are not `async` may block,
-/// but are safe to call inside a runtime, because a real server runs on dedicated threads.
+/// Methods panic if the server fails or does not support them. Those that are not `async` may
+/// block, but are safe to call inside a runtime, because a real server runs on dedicated threads.
 #[derive(Debug, Clone)]
 pub struct TestServer {
     shared: Arc<Shared>,
@@ -456,7 +456,7 @@ impl Connect for Proxy {
         Client::builder("simulated")
             .expect("the host name is valid")
             .session_timeout(session_timeout)
-            .reconnect_jitter(Duration::ZERO)
+            .without_reconnect_jitter()
             .seed(fastrand::u64(..))
             .connector(move |_| {
                 let proxy = proxy.clone();

@@ -77,7 +77,7 @@ async fn old_server_costs_one_reconnect_and_caches_recover_after_upgrade() {
 }
 
 fn is_poison(error: &zk_client::Error) -> bool {
-    matches!(error.kind(), ErrorKind::PoisonRequest { .. }) && !error.is_transient()
+    matches!(error.kind(), ErrorKind::RequestClosesConnection { .. }) && !error.is_transient()
 }
 
 /// The server closes the connection on a request that the client's own limit allows.
@@ -85,9 +85,7 @@ fn is_poison(error: &zk_client::Error) -> bool {
 async fn request_over_server_limit_fails_under_unlimited_retries() {
     let options = Options::default().set("jute.maxbuffer", 10_000);
     let server = TestServer::real(options).await;
-    let builder = server
-        .builder(LONG_SESSION)
-        .reconnect_jitter(Duration::ZERO);
+    let builder = server.builder(LONG_SESSION).without_reconnect_jitter();
     let client = builder.retry(RetryForever::new(Duration::from_millis(1)));
     let client = client.connect().await.unwrap();
     let session = client.session_id();
@@ -119,7 +117,7 @@ async fn request_over_server_limit_fails_under_unlimited_retries() {
 async fn background_delete_that_closes_connection_is_reported() {
     let fixture = RecipeFixture::new("compatibility-delete").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    // A large request is quarantined after fewer attempts.
+    // A large request is rejected after fewer attempts.
     let path = format!("{}{}", fixture.path, "x".repeat(1024));
     client.create(&path, "").await.unwrap();
     for nth in 1..=20 {
@@ -147,8 +145,8 @@ async fn client_without_containers_creates_persistent_nodes() {
     assert!(!proxy.requests().contains(&OpCode::CREATE_CONTAINER));
 }
 
-/// Closes the connection on `op` until `work` reports a quarantine, then waits for `work`.
-async fn recover_from_quarantine(client: &Client, proxy: &Proxy, op: OpCode, work: impl Future) {
+/// Closes the connection on `op` until `work` reports a backoff, then waits for `work`.
+async fn recover_from_backoff(client: &Client, proxy: &Proxy, op: OpCode, work: impl Future) {
     for nth in 1..=20 {
         proxy.disconnect_at_request(op, nth, RequestFate::Withheld);
     }
@@ -163,7 +161,7 @@ async fn recover_from_quarantine(client: &Client, proxy: &Proxy, op: OpCode, wor
 }
 
 #[tokio::test]
-async fn consumer_delivers_item_after_quarantine() {
+async fn consumer_delivers_item_after_backoff() {
     let fixture = RecipeFixture::new("compatibility-consumer").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
@@ -180,10 +178,10 @@ async fn consumer_delivers_item_after_quarantine() {
 }
 
 #[tokio::test]
-async fn latch_is_elected_after_quarantine() {
+async fn latch_is_elected_after_backoff() {
     let fixture = RecipeFixture::new("compatibility-latch").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    recover_from_quarantine(&client, &proxy, OpCode::GET_CHILDREN2, async {
+    recover_from_backoff(&client, &proxy, OpCode::GET_CHILDREN2, async {
         let latch = LeaderLatch::start(&client, &fixture.path).unwrap();
         drop(latch.leadership().await.unwrap());
     })

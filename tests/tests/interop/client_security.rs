@@ -91,7 +91,6 @@ async fn our_client_logs_in_to_apache_on_every_connection_or_fails() {
         proxy.refuse(false);
         with_timeout(watch).await;
         assert_eq!(bob.get_data("/bob").await.unwrap().stat.version, round + 1);
-        with_timeout(guard.wait_resolved()).await.unwrap();
         guard.verify().await.unwrap();
     }
     guard.release().await.unwrap();

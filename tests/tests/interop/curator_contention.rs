@@ -431,11 +431,11 @@ fn revocation_works_in_both_directions() {
             let guard = with_timeout(waiting).await.unwrap().unwrap();
             guard.release().await.unwrap();
 
-            let read_write = InterProcessReadWriteLock::builder(&ours, &path).revocable();
+            let read_write = InterProcessReadWriteLock::builder(&ours, &path).node_data("");
             let read_write = read_write.build().unwrap();
             let guard = match held_recipe {
                 Mutex => {
-                    let mutex = InterProcessMutex::builder(&ours, &path).revocable();
+                    let mutex = InterProcessMutex::builder(&ours, &path).node_data("");
                     mutex.build().unwrap().acquire().await
                 }
                 ReadLock => read_write.read_lock().acquire().await,

@@ -44,7 +44,9 @@ fn selector_takes_over_when_leader_session_expires() {
                     async move { theirs.acquire(recipe, SELECTORS, WAIT_TIMEOUT).await }
                 });
                 wait_participants(2).await;
-                assert!(term.is_held() && !waiting.is_finished());
+                assert!(
+                    term.state() == zk_recipes::guard::LockState::Held && !waiting.is_finished()
+                );
                 target.kill_session(&ours).await;
                 (
                     term.fencing_token().get(),

@@ -82,7 +82,7 @@ async fn cleanup_keeps_up_with_dropped_guards_and_canceled_acquires() {
         assert_eq!(ephemerals(&client).await, guards.len());
     }
     for _ in 0..6 {
-        let mut attempts = Box::pin(join_all(mutexes.iter().map(|mutex| mutex.enter())));
+        let mut attempts = Box::pin(join_all(mutexes.iter().map(InterProcessMutex::acquire)));
         tokio::select! {
             biased;
             _ = &mut attempts => {}

@@ -3,6 +3,7 @@
 //! Such recipes cannot provide mutual exclusion with each other. The one that arrives second fails
 //! with `RecipeConflict`, and the first one is unaffected.
 
+use tests::recipe_fixture::spawn_queued;
 use zk_client::{Client, CreateMode, OpCode};
 use zk_proto::ZPathBuf;
 use zk_recipes::locks::{InterProcessReadWriteLock, InterProcessSemaphoreV2};
@@ -80,7 +81,7 @@ async fn acquire_fails_when_another_recipe_uses_path() {
 async fn later_conflicting_nodes_do_not_affect_holder_or_waiter() {
     let (fixture, client, other) = setup_pair("later-kinds").await;
     let held = ok(fixture.mutex(&client).acquire()).await;
-    let mut waiting = ok(fixture.mutex(&other).enter()).await;
+    let waiting = spawn_queued(&fixture.mutex(&other)).await;
     for (marker, _) in &RECIPE_MARKERS[1..] {
         create_foreign_contender(&client, &fixture.path, marker).await;
     }
@@ -89,7 +90,7 @@ async fn later_conflicting_nodes_do_not_affect_holder_or_waiter() {
     lease.with_container_parents().await.unwrap();
     assert!(held.is_held());
     held.release().await.unwrap();
-    let held = ok(waiting.wait()).await;
+    let held = ok(waiting).await.unwrap();
     assert!(held.is_held());
 }
 

@@ -117,7 +117,7 @@ async fn fenced_write_fails_for_guard_from_previous_session() {
 async fn stale_delivery_cannot_affect_newer_claim_on_same_item() {
     let (fixture, a, proxy, b) = setup_proxied_pair("reuse-claim").await;
     for successor in ["other-session", "same-session", "curator"] {
-        for action in ["drop", "fence", "ack", "requeue", "set-aside"] {
+        for action in ["drop", "fence", "ack", "requeue", "dead-letter"] {
             let path = format!("{}/{successor}-{action}", fixture.path);
             put(&a, &path, "1").await;
             let stale = take(&a, &path).await;

@@ -27,7 +27,7 @@ use zk_recipes::inspect::{Contenders, RecipeKind};
 use zk_recipes::leader::{LeaderObserver, LeaderSelectorHandle, LeaderTerm};
 use zk_recipes::locks::{
     InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreMutex,
-    InterProcessSemaphoreV2, KeyedMutex, LockMember, PendingAcquire, Revoker, reentrant,
+    InterProcessSemaphoreV2, KeyedMutex, LockMember, Revoker, reentrant,
 };
 use zk_recipes::nodes::{Group, GroupMember, PersistentNode, PersistentTtlNode};
 use zk_recipes::queues::{
@@ -40,8 +40,8 @@ use zk_recipes::two_phase_commit::{
     TransactionTask, VoteRequest,
 };
 use zk_recipes::{
-    DistributedBarrier, DistributedDoubleBarrier, DistributedQueue, Error, Guard,
-    InterProcessMutex, LeaderLatch, LeaderSelector,
+    DistributedBarrier, DistributedDoubleBarrier, DistributedQueue, Error, InterProcessMutex,
+    LeaderLatch, LeaderSelector,
 };
 
 use crate::queues::basics::queue_at;
@@ -372,15 +372,6 @@ async fn term(client: &Client) -> Result<(LeaderTerm, LeaderSelectorHandle), Err
     Ok((terms.recv().await.unwrap(), handle))
 }
 
-async fn pending_acquire(client: &Client) -> Result<(PendingAcquire, Guard), Error> {
-    let mutex = InterProcessMutex::new(client, PATH)?;
-    // In another task, or waiting for it would be reported as a deadlock.
-    let other = mutex.clone();
-    let holder = tokio::spawn(async move { other.acquire().await });
-    let holder = holder.await.unwrap()?;
-    Ok((mutex.enter().await?, holder))
-}
-
 type Settings = BTreeMap<String, u32>;
 
 #[rustfmt::skip]
@@ -394,9 +385,9 @@ fn table() -> Vec<Case> {
         }
         "": held c, r = c => r { close() => Shutdown, }
         "locks/lock": handle c, r = InterProcessMutex::new(c, PATH)? => r {
-            acquire() => Waits, enter() => Waits,
+            acquire() => Waits,
             with_lock(async |_| ()) => Waits, acquire_timeout(SECOND) => Timed,
-            with_lock_timeout(SECOND, async |_| ()) => Timed, try_with_lock(async |_| ()) => Read,
+            with_lock_timeout(SECOND, async |_| ()) => Timed,
             try_acquire() => Read, participants() => Read, explain() => Read,
         }
         "locks/lock": handle c, r = InterProcessReadWriteLock::new(c, PATH)?.read_lock().clone() => r {
@@ -422,23 +413,16 @@ fn table() -> Vec<Case> {
             let writer = lock.write_lock().acquire().await?;
             (lock, writer)
         } => r { downgrade(writer) => Returns, }
-        "locks/pending_acquire": held c, (mut r, _holder) = pending_acquire(c).await? => r {
-            wait() => Waits, wait_timeout(SECOND) => Timed, leave() => Shutdown,
-        }
-        "locks/scope": handle c, r = Calls(c.clone()) => r { reentrant() => Waits, }
+        "guard/reentrancy/scope": handle c, r = Calls(c.clone()) => r { reentrant() => Waits, }
         "inspect/contenders": handle c, r = Calls(c.clone()) => r { detect() => Read, read() => Read, }
         "locks/revocation": handle c, r = Calls(c.clone()) => r { attempt_revoke() => Write, }
         "guard/work": held c, r = InterProcessMutex::new(c, PATH)?.acquire().await? => r {
             run(endless()) => Returns, run_until(StopWhen::Lost, endless()) => Returns,
         }
         "guard/mod": held c, r = InterProcessMutex::new(c, PATH)?.acquire().await? => r {
-            wait_resolved() => Returns, lost() => Returns, verify() => Read, release() => Shutdown,
+            lost() => Returns, verify() => Read, release() => Shutdown,
         }
-        "guard/mod": held c, (r, _guard) = {
-            let guard = InterProcessMutex::new(c, PATH)?.acquire().await?;
-            (guard.watcher(), guard)
-        } => r { ended() => Returns, }
-        "guard/mod": held c, (mut r, _guard) = {
+        "stream": held c, (mut r, _guard) = {
             let guard = InterProcessMutex::new(c, PATH)?.acquire().await?;
             (guard.state_changes(), guard)
         } => r { wait_for(|_| false) => Returns, }
@@ -476,10 +460,10 @@ fn table() -> Vec<Case> {
         "barriers/double_barrier": held c, r = DistributedDoubleBarrier::new(c, PATH, 1)?.enter().await? => r {
             leave() => Waits, leave_timeout(SECOND) => TimedWrite,
         }
-        "barriers/cyclic_barrier": handle c, r = CyclicBarrier::new(c, PATH, 2)? => r {
+        "barriers/cyclic/barrier": handle c, r = CyclicBarrier::new(c, PATH, 2)? => r {
             join() => Waits, join_timeout(SECOND) => Timed, participants() => Read,
         }
-        "barriers/cyclic_member": held c, mut r = CyclicBarrier::new(c, PATH, 2)?.join().await? => r {
+        "barriers/cyclic/member": held c, mut r = CyclicBarrier::new(c, PATH, 2)?.join().await? => r {
             wait() => Returns, wait_timeout(SECOND) => TimedWrite, leave() => Shutdown,
         }
 
@@ -564,6 +548,7 @@ fn table() -> Vec<Case> {
         }
         "discovery/cache": handle c, r = ServiceDiscovery::new(c, PATH)?.cache("web")? => r { sync() => Read, }
         "discovery/cache": cold c, r = ServiceDiscovery::new(c, PATH)?.cache("web")? => r { wait_live() => Waits, }
+        "discovery/endpoints": handle c, mut r = Drain(ServiceDiscovery::new(c, PATH)?.cache("web")?.discover(|_| Some(()))) => r { next() => Waits, }
         // A provider that has loaded keeps serving the last known instances.
         "discovery/provider": held c, r = ServiceDiscovery::new(c, PATH)?.provider("web").start()? => r {
             instance() => Returns, instances() => Returns,
@@ -580,7 +565,7 @@ fn table() -> Vec<Case> {
         "two_phase_commit/participant": held c, (_transaction, r, _participant) = transaction(c).await? => r { yes() => Write, no("sold out") => Write, }
         "two_phase_commit/participant": held c, r = decided(c).await? => r { mark_applied() => Write, }
 
-        "stream": handle c, mut r = Drain(TransactionParticipant::start(c, PATH, "a")?) => r { next() => Waits, }
+        "two_phase_commit/participant": handle c, mut r = Drain(TransactionParticipant::start(c, PATH, "a")?) => r { next() => Waits, }
         "stream": handle c, mut r = Drain(SharedCount::new(c, PATH, 1)?.changes()) => r { next() => Waits, }
         "stream": handle c, mut r = Drain(TypedNode::<u32>::new(c, PATH)?.changes()) => r { next() => Waits, }
         "stream": handle c, mut r = Drain(Configuration::<Settings>::start(c, PATH)?.changes()) => r { next() => Waits, }

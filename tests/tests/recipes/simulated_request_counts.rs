@@ -17,7 +17,7 @@ use zk_recipes::nodes::{PersistentNode, PersistentTtlNode};
 use zk_recipes::queues::SimpleDistributedQueue;
 use zk_recipes::{DistributedBarrier, DistributedDoubleBarrier, Error, Guard, InterProcessMutex};
 
-use crate::support::{TICK, simulate};
+use crate::support::simulate;
 
 const PATH: &str = "/recipe";
 const LATENCY: Duration = Duration::from_millis(1);
@@ -318,26 +318,4 @@ async fn lock_is_lost_if_its_node_is_deleted_before_it_is_watched() {
     other.delete(guard.path()).await.unwrap();
     proxy.heal();
     assert_eq!(guard.lost().await, LossReason::NodeDeleted);
-}
-
-#[tokio::test(start_paused = true)]
-async fn resumed_wait_does_not_trust_list_from_before_it_was_canceled() {
-    let server = TestServer::simulated(TICK);
-    let (proxy, latency) = (server.proxy(), Duration::from_millis(10));
-    proxy.latency(latency);
-    let client = proxy.client(SESSION_TIMEOUT).await;
-    let other = server.proxy().client(SESSION_TIMEOUT).await;
-    other.create(PATH, "").with_parents().await.unwrap();
-    let mutex = InterProcessMutex::new(&client, PATH).unwrap();
-    let mut pending = mutex.enter().await.unwrap();
-    pending.wait().await.unwrap().release().await.unwrap();
-    // Cancel the next wait while its create is in flight.
-    assert!(tokio::time::timeout(latency, pending.wait()).await.is_err());
-    sleep(latency * 10).await;
-    let name = other.get_children(PATH).await.unwrap().names.remove(0);
-    other.delete(format!("{PATH}/{name}")).await.unwrap();
-    let theirs = InterProcessMutex::new(&other, PATH).unwrap();
-    let _guard = theirs.acquire().await.unwrap();
-    let error = pending.wait_timeout(latency).await.unwrap_err();
-    assert!(error.is_timed_out(), "{error}");
 }

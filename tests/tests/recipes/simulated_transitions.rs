@@ -162,7 +162,7 @@ async fn state_streams_report_an_outage_that_has_already_ended() {
     start_outage(&client, &proxy).await;
     sleep(TICK).await;
     proxy.heal();
-    ok(guard.wait_resolved()).await;
+    ok(guard.verify()).await;
     for (index, stream) in streams.iter_mut().enumerate() {
         assert_eq!(drain(stream).await.len(), 2, "stream {index}");
     }

@@ -10,6 +10,7 @@ use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat, wait_state
 use tests::server::{Connect as _, TestServer};
 use zk_client::{Acl, Client, Id, IntoData, OpCode, Outcome, Perms};
 use zk_recipes::Error;
+use zk_recipes::guard::{GuardWatcher, LockState};
 use zk_recipes::nodes::PersistentNode;
 
 /// The `tickTime` of most simulated servers.
@@ -243,4 +244,12 @@ pub(crate) async fn wait_deleted(client: &Client, path: &str) {
 pub(crate) async fn wait_data(client: &Client, path: &str, data: &str) {
     let has_data = async || client.get_data(path).await.unwrap().data == data;
     wait_for(&format!("{path} contains {data}"), has_data).await;
+}
+
+/// Waits until a lock is released or lost, and returns that state.
+pub(crate) async fn ended(watcher: &GuardWatcher) -> LockState {
+    let mut states = watcher.state_changes();
+    testkit::wait::with_timeout(states.wait_for(|state| state.is_final()))
+        .await
+        .unwrap()
 }

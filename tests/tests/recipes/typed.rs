@@ -1,5 +1,5 @@
-//! Tests for the typed recipes, `TypedNode` and `Configuration`. A `Configuration` spans several nodes
-//! and must update them atomically.
+//! Tests for the typed recipes, `TypedNode` and `Configuration`. A `Configuration` spans several
+//! nodes and must update them atomically.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -13,8 +13,9 @@ use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat};
 use tokio::task::JoinSet;
 use zk_client::{Acl, Client, CreateMode, ErrorCode, OpCode, Outcome, Perms, digest_id};
 use zk_recipes::Error;
-use zk_recipes::config::{Configuration, ConfigurationChanges, TypedNode};
+use zk_recipes::config::{Configuration, TypedNode};
 use zk_recipes::error::ConfigurationError::{Deleted, Rejected};
+use zk_recipes::stream::Changes;
 
 use crate::support::{
     assert_kind, assert_message, create, fails, ok, setup, setup_pair, setup_proxied,
@@ -162,13 +163,13 @@ async fn fs_r16_node_subscriber_sees_writes_made_during_outage() {
 }
 
 async fn next_value<T: Debug + Send + Sync>(
-    changes: &mut ConfigurationChanges<T>,
+    changes: &mut Changes<Result<Arc<T>, Error>>,
 ) -> Result<Arc<T>, Error> {
     with_timeout(changes.next()).await.unwrap()
 }
 
 /// Consumes changes until the configuration's value equals `expected`.
-async fn wait_for_value(changes: &mut ConfigurationChanges<Range>, expected: &Range) {
+async fn wait_for_value(changes: &mut Changes<Result<Arc<Range>, Error>>, expected: &Range) {
     while *next_value(changes).await.unwrap() != *expected {}
 }
 

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use zk_client::{Client, QuorumHeartbeat, SessionId, StateChanges};
 use zk_recipes::Guard;
-use zk_recipes::guard::{LockState, LockStateChanges, LossReason};
+use zk_recipes::guard::{LockState, LossReason};
+use zk_recipes::stream::Changes;
 
 /// How long to wait for a lock or lease to be released.
 ///
@@ -33,7 +34,7 @@ pub(crate) trait Held {
 pub(crate) struct GuardHold {
     paths: Vec<String>,
     guard: Guard,
-    changes: LockStateChanges,
+    changes: Changes<LockState>,
 }
 
 impl GuardHold {

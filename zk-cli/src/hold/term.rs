@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
 use zk_client::{Client, SessionId};
-use zk_recipes::guard::{FencingToken, GuardWatcher, LockState, LockStateChanges};
+use zk_recipes::guard::{FencingToken, GuardWatcher, LockState};
+use zk_recipes::stream::Changes;
 use zk_recipes::{Error, LeaderSelector};
 
 use super::held::{Held, RELEASE_TIMEOUT};
@@ -23,7 +24,7 @@ pub(crate) struct LeaderTerm {
     /// A view that is pinned to the term's session.
     client: Client,
     watcher: GuardWatcher,
-    changes: LockStateChanges,
+    changes: Changes<LockState>,
     /// Dropping this sender ends the term by completing the future that the selector runs.
     release_tx: oneshot::Sender<Infallible>,
     /// The future that runs the selector. `None` if leadership was lost immediately and the future

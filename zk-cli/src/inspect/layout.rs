@@ -10,7 +10,7 @@ use super::scan::Names;
 
 /// The suffixes that a queue appends to its path by default.
 pub(crate) const CLAIMS_SUFFIX: &str = "-locks";
-pub(crate) const DEAD_LETTERS_SUFFIX: &str = "-aside";
+pub(crate) const DEAD_LETTERS_SUFFIX: &str = "-dead-letters";
 /// The node that opens a double barrier.
 pub(crate) const READY_NODE: &str = "ready";
 /// The node that holds the settings and members of a cyclic barrier.
@@ -227,7 +227,7 @@ mod tests {
             entries.map(|&(path, kind)| (path.into(), kind)).collect()
         };
         let found = recipes(&[
-            ("/jobs-aside", Layout::Queue),
+            ("/jobs-dead-letters", Layout::Queue),
             ("/todo", Layout::Queue),
             ("/todo-locks", Layout::Queue),
             ("/locks", Layout::Contenders),

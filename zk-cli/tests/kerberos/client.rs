@@ -140,7 +140,6 @@ async fn mutex_is_held_through_reconnects(kdc: &Kdc, addr: SocketAddr) {
     let guard = mutex.acquire().await.unwrap();
     for _ in 0..3 {
         reconnect(&client, &proxy).await;
-        with_timeout(guard.wait_resolved()).await.unwrap();
         guard.verify().await.unwrap();
     }
     guard.release().await.unwrap();

@@ -135,11 +135,10 @@ async fn partitioned_holder_kills_command_before_another_client_gets_lock() {
 
     let other = fixture.client().await;
     let other = InterProcessMutex::new(&other, "/a").unwrap();
-    let mut pending = other.enter().await.unwrap();
-    assert_eq!(pending.position(), 1);
+    let waiter = tests::recipe_fixture::spawn_queued(&other).await;
     proxy.stall(Direction::ToServer, true);
     proxy.stall(Direction::ToClient, true);
-    let guard = with_timeout(pending.wait()).await.unwrap();
+    let guard = with_timeout(waiter).await.unwrap().unwrap();
     assert!(
         !is_running(&command_pid),
         "the old holder's command is still running"

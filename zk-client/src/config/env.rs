@@ -4,9 +4,8 @@ use std::ffi::{OsStr, OsString};
 use std::fmt::Display;
 use std::path::PathBuf;
 
-use super::{
-    ClientConfig, ConfigError, Credentials, TlsConfig, TlsVersion, parse_bool, parse_list,
-};
+use super::{ClientConfig, Credentials, TlsConfig, TlsVersion, parse_bool, parse_list};
+use crate::security::ConfigError;
 
 impl ClientConfig {
     /// Reads the configuration from the environment, as the `zk` command does.
@@ -67,7 +66,6 @@ impl ClientConfig {
             "ZK_SERVERS" => self.servers = Some(parse(value, str::parse)?),
             "ZK_SESSION_TIMEOUT" => self.session_timeout = duration()?,
             "ZK_CONNECTION_TIMEOUT" => self.connection_timeout = duration()?,
-            "ZK_RECONNECT_JITTER" => self.reconnect_jitter = duration()?,
             "ZK_AUTH" => self.auth = parse(value, Credentials::parse_lines)?,
             "ZK_ALLOW_READ_ONLY" => self.allow_read_only = flag()?,
             "ZK_FOLLOW_ENSEMBLE" => self.follow_ensemble = flag()?,

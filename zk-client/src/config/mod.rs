@@ -1,26 +1,17 @@
 //! Client settings as plain data, for reading from the environment or a configuration file.
 
 mod env;
-#[cfg(feature = "rustls-no-provider")]
-mod load_tls;
 mod properties;
-mod sasl;
-mod tls;
 
-use std::error::Error as StdError;
 use std::fmt;
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::str::FromStr;
-use std::sync::Arc;
 use std::time::Duration;
 
-pub use sasl::SaslConfig;
-pub use tls::{TlsConfig, TlsVersion};
-
-use crate::builder::{ClientBuilder, invalid_config};
+use crate::builder::ClientBuilder;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind};
+use crate::security::{ConfigError, SaslConfig, TlsConfig, TlsVersion};
 
 /// The settings of a [`Client`] that vary between deployments.
 ///
@@ -81,15 +72,6 @@ pub struct ClientConfig {
         )
     )]
     pub connection_timeout: Option<Duration>,
-    /// See [`ClientBuilder::reconnect_jitter`].
-    #[cfg_attr(
-        feature = "serde",
-        serde(
-            skip_serializing_if = "Option::is_none",
-            with = "crate::serde_with::duration"
-        )
-    )]
-    pub reconnect_jitter: Option<Duration>,
     /// The credentials to send on every connection. They are never serialized.
     #[cfg_attr(
         feature = "serde",
@@ -158,7 +140,6 @@ impl ClientConfig {
             servers,
             session_timeout,
             connection_timeout,
-            reconnect_jitter,
             auth,
             tls,
             sasl,
@@ -189,7 +170,7 @@ impl ClientConfig {
                 })*
             };
         }
-        apply!(session_timeout, connection_timeout, reconnect_jitter);
+        apply!(session_timeout, connection_timeout);
         apply!(allow_read_only, follow_ensemble, quorum_heartbeat);
         apply!(max_request_bytes, max_reply_bytes, max_in_flight);
         if *dedicated_thread == Some(true) {
@@ -345,95 +326,5 @@ impl fmt::Debug for Credentials {
         f.debug_struct("Credentials")
             .field("scheme", &self.scheme)
             .finish_non_exhaustive()
-    }
-}
-
-/// A password. `Debug` hides it, and the type cannot be serialized.
-///
-/// ```
-/// let password = zk_client::Password::from("hunter2");
-/// assert_eq!(format!("{password:?}"), "<hidden>");
-/// ```
-#[derive(Clone, PartialEq, Eq)]
-pub struct Password(String);
-
-impl Password {
-    /// Returns the password. Do not log it.
-    #[must_use]
-    pub fn expose_secret(&self) -> &str {
-        &self.0
-    }
-}
-
-impl From<String> for Password {
-    fn from(password: String) -> Self {
-        Self(password)
-    }
-}
-
-impl From<&str> for Password {
-    fn from(password: &str) -> Self {
-        Self(password.to_owned())
-    }
-}
-
-impl fmt::Debug for Password {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("<hidden>")
-    }
-}
-
-/// An invalid setting, or a file that could not be read.
-///
-/// The message never contains credentials. If reading a file failed, the source is the
-/// [`io::Error`].
-#[derive(Clone)]
-pub struct ConfigError {
-    message: String,
-    io_cause: Option<Arc<io::Error>>,
-}
-
-impl ConfigError {
-    pub(crate) fn new(message: impl Into<String>) -> Self {
-        Self {
-            message: message.into(),
-            io_cause: None,
-        }
-    }
-
-    pub(crate) fn in_file(file: &Path, reason: impl fmt::Display) -> Self {
-        Self::new(format!("{}: {reason}", file.display()))
-    }
-
-    fn io(file: &Path, contents: &str, cause: io::Error) -> Self {
-        let mut error = Self::in_file(file, format!("failed to read {contents}: {cause}"));
-        error.io_cause = Some(Arc::new(cause));
-        error
-    }
-}
-
-impl fmt::Display for ConfigError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-/// Prints the same message as `Display`, so that it is readable when `main` returns the error.
-impl fmt::Debug for ConfigError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
-
-impl StdError for ConfigError {
-    fn source(&self) -> Option<&(dyn StdError + 'static)> {
-        Some(self.io_cause.as_deref()?)
-    }
-}
-
-/// Converts to an error of kind [`InvalidRequest`](ErrorKind::InvalidRequest).
-impl From<ConfigError> for Error {
-    fn from(error: ConfigError) -> Self {
-        invalid_config(error)
     }
 }

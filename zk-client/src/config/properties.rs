@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 
 use zk_proto::properties::{Property, parse};
 
-use super::{ConfigError, SaslConfig, TlsConfig, TlsVersion, parse_bool, parse_list};
+use super::{SaslConfig, TlsConfig, TlsVersion, parse_bool, parse_list};
+use crate::security::ConfigError;
 
 /// The settings parsed from a properties file.
 #[derive(Debug)]

@@ -11,7 +11,7 @@ use zk_proto::jute::Encode;
 use zk_proto::session::{AuthPacket, RequestHeader, Secret};
 use zk_proto::{OpCode, Xid};
 
-use super::inflight::HEADER_BYTES;
+use super::encode::HEADER_BYTES;
 
 #[derive(Debug)]
 struct Credential<S> {

@@ -11,8 +11,8 @@ use bytes::{Bytes, BytesMut};
 use zk_proto::session::{EventType, KeeperState, Secret};
 use zk_proto::{ErrorCode, OpCode, SessionId, Xid, Zxid};
 
-use super::sasl::{LoginError, SaslLogin};
-use crate::error::Error;
+use super::login::{LoginError, SaslLogin};
+use crate::error::{Error, ErrorKind};
 use crate::session::SessionState;
 
 /// A timestamp in milliseconds, measured from a start time that the driver chooses.
@@ -205,4 +205,41 @@ pub(crate) enum Output<S> {
     State(SessionState),
     /// The core has terminated. `confirmed` is `true` if the session is known to have ended.
     Terminated { confirmed: bool },
+}
+
+/// A description of a protocol violation that forces the client to drop the connection.
+pub(super) type ProtocolViolation = &'static str;
+
+/// The reason why a session or the client ended.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum EndReason {
+    Expired(SessionId),
+    AuthFailed,
+    Closed { confirmed: bool },
+}
+
+impl EndReason {
+    pub(super) fn error_kind(self) -> ErrorKind {
+        match self {
+            Self::Expired(_) => ErrorKind::SessionExpired,
+            Self::AuthFailed => ErrorKind::AuthFailed,
+            Self::Closed { .. } => ErrorKind::Closed,
+        }
+    }
+
+    pub(super) fn keeper_state(self) -> KeeperState {
+        match self {
+            Self::Expired(_) => KeeperState::EXPIRED,
+            Self::AuthFailed => KeeperState::AUTH_FAILED,
+            Self::Closed { .. } => KeeperState::CLOSED,
+        }
+    }
+
+    pub(super) fn state(self) -> SessionState {
+        match self {
+            Self::Expired(session) => SessionState::Lost { session },
+            Self::AuthFailed => SessionState::AuthFailed,
+            Self::Closed { .. } => SessionState::Closed,
+        }
+    }
 }

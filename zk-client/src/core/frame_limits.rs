@@ -7,15 +7,14 @@
 //! An oversized reply fails only the request that it belongs to. The client reads the header,
 //! discards the body as it arrives, and keeps the connection.
 
-use bytes::{Buf, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use zk_proto::frame::FrameError;
 use zk_proto::jute::{Decode, Reader};
 use zk_proto::session::{ReplyHeader, Secret};
 use zk_proto::{OpCode, Xid};
 
-use super::event::{ReplyTo, Submission, Time};
-use super::frames::{Body, ProtocolViolation};
-use super::inflight::HEADER_BYTES;
+use super::encode::HEADER_BYTES;
+use super::event::{ProtocolViolation, ReplyTo, Submission, Time};
 use super::{SessionCore, auth, watches};
 use crate::error::{ErrorKind, Outcome};
 
@@ -110,4 +109,12 @@ impl<S: ReplyTo> SessionCore<S> {
         bytes.advance(skipped);
         self.bytes_to_skip -= skipped;
     }
+}
+
+/// The body of a reply.
+pub(super) enum Body {
+    Complete(Bytes),
+    /// The body was skipped because the frame exceeds the reply size limit. Holds the frame size in
+    /// bytes.
+    TooLarge(usize),
 }

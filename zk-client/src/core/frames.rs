@@ -8,7 +8,8 @@ use zk_proto::jute::{Decode, Reader};
 use zk_proto::session::{EventType, ReplyHeader, WatcherEvent};
 use zk_proto::{ErrorCode, OpCode, Xid, Zxid};
 
-use super::event::{Output, ReplyTo, ServerReply, Time, WatchKind};
+use super::event::{Output, ProtocolViolation, ReplyTo, ServerReply, Time, WatchKind};
+use super::frame_limits::Body;
 use super::handshake::{self, HandshakeResult, read_response};
 use super::inflight::{Purpose, SentRequest};
 use super::quorum::proves_commit;
@@ -16,9 +17,6 @@ use super::{EndReason, LoginError, Phase, SessionCore, frame_limits, sasl};
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::server_version::ServerVersion;
 use crate::session::SessionState;
-
-/// A description of a protocol violation that forces the client to drop the connection.
-pub(super) type ProtocolViolation = &'static str;
 
 /// Errors that Apache ZooKeeper may send out of order, ahead of the replies to earlier requests.
 ///
@@ -33,14 +31,6 @@ const EARLY_REJECTIONS: [ErrorCode; 4] = [
     ErrorCode::NO_AUTH,
     ErrorCode::INVALID_ACL,
 ];
-
-/// The body of a reply.
-pub(super) enum Body {
-    Complete(Bytes),
-    /// The body was skipped because the frame exceeds the reply size limit. Holds the frame size in
-    /// bytes.
-    TooLarge(usize),
-}
 
 impl<S: ReplyTo> SessionCore<S> {
     /// Processes all complete frames in `bytes`. Stops early if the connection is dropped.
@@ -199,7 +189,8 @@ impl<S: ReplyTo> SessionCore<S> {
         }
     }
 
-    /// Terminates the client, because the server serves nothing on this connection, not even a ping.
+    /// Terminates the client, because the server serves nothing on this connection, not even a
+    /// ping.
     fn on_authentication_required(&mut self, now: Time) {
         let reason = "the server requires authentication (SessionClosedRequireSaslAuth); configure \
             SASL (ZK_SASL_USER or ZK_SASL_KEYTAB), or a scheme in the server's enforce.auth.schemes";

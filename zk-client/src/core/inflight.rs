@@ -11,9 +11,9 @@ use zk_proto::frame::{begin_frame, end_frame};
 use zk_proto::jute::Encode;
 use zk_proto::{OpCode, Xid};
 
+use super::encode::write_frame;
 use super::event::{Submission, Time, WatchKind};
 use super::poison::Fingerprint;
-use super::quorum::Stamp;
 
 /// The reason a request was sent. This determines how the reply is handled.
 #[derive(Debug)]
@@ -30,9 +30,6 @@ pub(crate) enum Purpose<S> {
     /// The `closeSession` request.
     Close,
 }
-
-/// The size of a request header: the xid and the opcode.
-pub(crate) const HEADER_BYTES: usize = 8;
 
 #[derive(Debug)]
 pub(crate) struct SentRequest<S> {
@@ -244,22 +241,14 @@ fn write_header(out: &mut BytesMut, xid: Xid, op: OpCode) {
     out.put_i32(op.0);
 }
 
-/// Writes a request frame and returns its size, excluding the length prefix.
+/// A snapshot of the unconfirmed safety deadlines, taken when a request is sent.
 ///
-/// # Panics
-///
-/// Panics if the frame is longer than `i32::MAX` bytes.
-pub(crate) fn write_frame(out: &mut BytesMut, xid: Xid, op: OpCode, body: &[u8]) -> usize {
-    let bytes = HEADER_BYTES + body.len();
-    let length = i32::try_from(bytes).expect("request frames are shorter than i32::MAX bytes");
-    let mut head = [0; 12];
-    head[..4].copy_from_slice(&length.to_be_bytes());
-    head[4..8].copy_from_slice(&xid.0.to_be_bytes());
-    head[8..].copy_from_slice(&op.0.to_be_bytes());
-    out.reserve(head.len() + body.len());
-    out.extend_from_slice(&head);
-    out.extend_from_slice(body);
-    bytes
+/// If the request is a write and it commits, each of these deadlines moves one step closer to being
+/// confirmed. See the module docs for the steps.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Stamp {
+    pub(super) reports: Time,
+    pub(super) confirms: Time,
 }
 
 #[cfg(test)]

@@ -48,6 +48,7 @@ mod auth;
 mod capabilities;
 mod connection_timeout;
 mod disconnect_hint;
+mod encode;
 mod event;
 mod frame_limits;
 mod frames;
@@ -55,6 +56,7 @@ mod handshake;
 mod inflight;
 mod invariants;
 mod keepalive;
+mod login;
 mod poison;
 mod quorum;
 mod rebalance;
@@ -78,6 +80,11 @@ use zk_proto::{SessionId, Zxid};
 
 use crate::session::SessionState;
 
+pub(crate) use self::encode::write_frame;
+use self::event::EndReason;
+#[cfg(feature = "sasl")]
+pub(crate) use self::login::Exchange;
+pub(crate) use self::login::{LoginError, SaslLogin};
 use attempts::{ConnectAttempts, FailureReason};
 use auth::Credentials;
 use capabilities::Capabilities;
@@ -88,17 +95,12 @@ pub(crate) use event::{
 pub(crate) use frame_limits::check_credentials;
 use handshake::{Attached, Session};
 use inflight::InFlight;
-pub(crate) use inflight::write_frame;
 use keepalive::Keepalive;
 use poison::PoisonDetector;
 use quorum::Evidence;
 use rebalance::PendingMove;
 use reconnect::HostRotation;
-#[cfg(feature = "sasl")]
-pub(crate) use sasl::Exchange;
-pub(crate) use sasl::{LoginError, SaslLogin};
 pub(crate) use stall::stall_reason;
-use teardown::EndReason;
 use watches::{Delivery, WatchRegistry};
 use window::Window;
 

@@ -14,8 +14,8 @@
 //!    After its first strike, it is sent only once the connection has survived a few pings. A
 //!    connection that is closed with no request in flight shows that the network is at fault, and
 //!    resets the strikes.
-//! 4. After [enough strikes](Fingerprint::max_strikes), the request is *quarantined*: it fails
-//!    without being sent. When the quarantine ends, it gets one more attempt, since the server may
+//! 4. After [enough strikes](Fingerprint::max_strikes), the client *backs off*: the request fails
+//!    without being sent. When the backoff ends, it gets one more attempt, since the server may
 //!    have been reconfigured.
 //!
 //! Timeouts are never strikes, because they indicate an outage. Neither is a connection that is
@@ -30,9 +30,9 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use super::event::{Submission, Time};
 
-/// How long requests are fingerprinted after a connection was closed or a quarantine ended.
+/// How long requests are fingerprinted after a connection was closed or a backoff ended.
 const SUSPICION_MS: u64 = 120_000;
-/// The number of strikes that quarantine a request. Together with the three losses that make it a
+/// The number of strikes that start a backoff. Together with the three losses that make it a
 /// suspect, this stays below the ten retries of the default policy.
 const MAX_STRIKES: u32 = 5;
 /// The number of strikes for a request that is too small to exceed any realistic `jute.maxbuffer`.
@@ -44,9 +44,9 @@ const SMALL_REQUEST_BYTES: usize = 1024;
 const PINGS_PER_STRIKE: u32 = 2;
 /// How soon after a suspect is sent the connection must be closed for that to be a strike.
 const STRIKE_WINDOW_MS: u64 = 1_000;
-/// The first quarantine's duration, which doubles with each further strike.
-const MIN_QUARANTINE_MS: u64 = 30_000;
-const MAX_QUARANTINE_MS: u64 = 600_000;
+/// The first backoff's duration, which doubles with each further strike.
+const MIN_BACKOFF_MS: u64 = 30_000;
+const MAX_BACKOFF_MS: u64 = 600_000;
 /// The number of suspects above which those without strikes are forgotten. A request that is never
 /// retried would otherwise remain a suspect for as long as connections keep closing.
 const MAX_SUSPECTS: usize = 16_384;
@@ -76,7 +76,7 @@ pub(super) enum Verdict {
     Suspect,
     /// The request must be sent alone, and the connection must first survive another ping.
     NeedsPing,
-    Quarantined,
+    BackingOff,
 }
 
 #[derive(Debug, Default)]
@@ -84,7 +84,7 @@ struct Suspect {
     /// False after the first loss, when the request is only remembered.
     is_lost_again: bool,
     strikes: u32,
-    quarantined_until: Time,
+    backoff_until: Time,
 }
 
 #[derive(Debug, Default)]
@@ -129,8 +129,8 @@ impl PoisonDetector {
         };
         if !suspect.is_lost_again {
             Verdict::Innocent
-        } else if now < suspect.quarantined_until {
-            Verdict::Quarantined
+        } else if now < suspect.backoff_until {
+            Verdict::BackingOff
         } else if self.pings < suspect.strikes.min(request.max_strikes()) * PINGS_PER_STRIKE {
             Verdict::NeedsPing
         } else {
@@ -153,7 +153,7 @@ impl PoisonDetector {
     }
 
     /// Records that the connection was closed while the application's `in_flight` requests were
-    /// awaiting replies. Returns `true` if this quarantines a request.
+    /// awaiting replies. Returns `true` if this starts a backoff.
     pub(super) fn on_closed(&mut self, now: Time, in_flight: &[Option<Fingerprint>]) -> bool {
         if in_flight.is_empty() {
             for (request, suspect) in &mut self.suspects {
@@ -183,11 +183,9 @@ impl PoisonDetector {
         let Some(doublings) = suspect.strikes.checked_sub(request.max_strikes()) else {
             return false;
         };
-        let quarantine_ms = (MIN_QUARANTINE_MS << doublings.min(16)).min(MAX_QUARANTINE_MS);
-        suspect.quarantined_until = now.plus(quarantine_ms);
-        self.active_until = self
-            .active_until
-            .max(now.plus(quarantine_ms + SUSPICION_MS));
+        let backoff_ms = (MIN_BACKOFF_MS << doublings.min(16)).min(MAX_BACKOFF_MS);
+        suspect.backoff_until = now.plus(backoff_ms);
+        self.active_until = self.active_until.max(now.plus(backoff_ms + SUSPICION_MS));
         true
     }
 

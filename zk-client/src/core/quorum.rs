@@ -32,18 +32,8 @@ use zk_proto::session::{MultiHeader, QUORUM_HEARTBEAT};
 use zk_proto::{ErrorCode, OpCode};
 
 use super::event::{ReplyTo, Time};
-use super::inflight::Purpose;
+use super::inflight::{Purpose, Stamp};
 use super::{Phase, SessionCore};
-
-/// A snapshot of the unconfirmed safety deadlines, taken when a request is sent.
-///
-/// If the request is a write and it commits, each of these deadlines moves one step closer to being
-/// confirmed. See the module docs for the steps.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Stamp {
-    reports: Time,
-    confirms: Time,
-}
 
 /// A recent reply that may later extend the safety deadline.
 ///

@@ -8,18 +8,14 @@
     allow(dead_code, reason = "only the `sasl` feature starts a login")
 )]
 
-use std::fmt;
-
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use zk_proto::frame::FrameDecoder;
-use zk_proto::jute::{Decode, Encode, Reader};
-use zk_proto::session::{ReplyHeader, SaslRequest, SaslResponse};
-use zk_proto::{ErrorCode, OpCode, Xid};
+use zk_proto::jute::{Decode, Reader};
+use zk_proto::session::{ReplyHeader, SaslResponse};
+use zk_proto::{ErrorCode, Xid};
 
-use super::event::{ReplyTo, Time};
-use super::frames::ProtocolViolation;
-use super::handshake::Attached;
-use super::inflight::write_frame;
+use super::event::{ProtocolViolation, ReplyTo, Time};
+use super::login::LoginError;
 use super::{EndReason, SessionCore};
 use crate::session::SessionState;
 
@@ -27,62 +23,6 @@ use crate::session::SessionState;
 pub(super) const FRAME_DECODER: FrameDecoder = FrameDecoder::new(65 << 10);
 /// GSSAPI needs three rounds, and DIGEST-MD5 two.
 const MAX_ROUNDS: i32 = 5;
-
-/// The client's side of a SASL mechanism.
-pub(crate) trait Exchange: Send {
-    /// Handles the server's token. Returns the next token, or `None` once the login is complete.
-    fn step(&mut self, token: Option<&[u8]>) -> Result<Option<Vec<u8>>, LoginError>;
-}
-
-#[derive(Debug)]
-pub(crate) enum LoginError {
-    /// The credentials are wrong, which terminates the client.
-    Rejected(String),
-    /// The connection attempt failed, and the client tries the next server.
-    Unavailable(String),
-}
-
-/// The login on one connection.
-pub(crate) struct SaslLogin {
-    exchange: Box<dyn Exchange>,
-    first_token: Vec<u8>,
-    /// The number of tokens sent, which is also the xid of the last one.
-    round: i32,
-    /// The connect response, which takes effect once the login is complete.
-    attached: Option<Attached>,
-}
-
-impl fmt::Debug for SaslLogin {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut login = f.debug_struct("SaslLogin");
-        login.field("round", &self.round).finish_non_exhaustive()
-    }
-}
-
-impl SaslLogin {
-    pub(crate) fn new(exchange: Box<dyn Exchange>, first_token: Vec<u8>) -> Self {
-        Self {
-            exchange,
-            first_token,
-            round: 0,
-            attached: None,
-        }
-    }
-
-    /// Sends the first token, after the connect response.
-    pub(super) fn begin(&mut self, attached: Attached, out: &mut BytesMut) {
-        self.attached = Some(attached);
-        let token = std::mem::take(&mut self.first_token);
-        self.send(token, out);
-    }
-
-    fn send(&mut self, token: Vec<u8>, out: &mut BytesMut) {
-        let (token, mut body) = (Bytes::from(token).into(), BytesMut::new());
-        SaslRequest { token }.encode(&mut body);
-        self.round += 1;
-        write_frame(out, Xid(self.round), OpCode::SASL, &body);
-    }
-}
 
 impl<S: ReplyTo> SessionCore<S> {
     /// Returns whether the handshake is waiting for a SASL reply rather than the connect response.

@@ -8,9 +8,10 @@ use zk_proto::jute::Encode as _;
 use zk_proto::session::{Secret, SetWatches, SetWatches2, WatcherType, WatcherTypeRequest};
 use zk_proto::{ErrorCode, OpCode, Xid, Zxid};
 
+use super::encode::{HEADER_BYTES, write_frame};
 use super::event::{ReplyTo, Submission, Time};
 use super::frame_limits::check_credentials;
-use super::inflight::{HEADER_BYTES, InFlight, Purpose, write_frame};
+use super::inflight::{InFlight, Purpose};
 use super::poison::{Fingerprint, Verdict};
 use super::watches::{WatchStrategy, set_watches_bytes};
 use super::{Phase, SessionCore};
@@ -74,9 +75,13 @@ impl<S: ReplyTo> SessionCore<S> {
             self.fail_submission(submission, slot, kind);
             return true;
         }
-        if verdict == Verdict::Quarantined {
+        if verdict == Verdict::BackingOff {
             let bytes = HEADER_BYTES + submission.body.len();
-            self.fail_submission(submission, slot, ErrorKind::PoisonRequest { bytes });
+            self.fail_submission(
+                submission,
+                slot,
+                ErrorKind::RequestClosesConnection { bytes },
+            );
             return true;
         }
         let is_risky =

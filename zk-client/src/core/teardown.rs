@@ -7,11 +7,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::BytesMut;
-use zk_proto::session::KeeperState;
-use zk_proto::{OpCode, SessionId, Zxid};
+use zk_proto::{OpCode, Zxid};
 
 use super::attempts::FailureReason;
-use super::event::{Output, ReplyTo, Submission, Time, is_write};
+use super::event::{EndReason, Output, ReplyTo, Submission, Time, is_write};
 use super::inflight::{Purpose, SentRequest};
 use super::quorum::Evidence;
 use super::stall::stall_reason;
@@ -21,40 +20,6 @@ use crate::session::SessionState;
 
 /// How long to wait for the session to close after the last client handle is dropped.
 pub(super) const CLOSE_ON_DROP_TIMEOUT_MS: u64 = 1_000;
-
-/// The reason why a session or the client ended.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum EndReason {
-    Expired(SessionId),
-    AuthFailed,
-    Closed { confirmed: bool },
-}
-
-impl EndReason {
-    fn error_kind(self) -> ErrorKind {
-        match self {
-            Self::Expired(_) => ErrorKind::SessionExpired,
-            Self::AuthFailed => ErrorKind::AuthFailed,
-            Self::Closed { .. } => ErrorKind::Closed,
-        }
-    }
-
-    fn keeper_state(self) -> KeeperState {
-        match self {
-            Self::Expired(_) => KeeperState::EXPIRED,
-            Self::AuthFailed => KeeperState::AUTH_FAILED,
-            Self::Closed { .. } => KeeperState::CLOSED,
-        }
-    }
-
-    fn state(self) -> SessionState {
-        match self {
-            Self::Expired(session) => SessionState::Lost { session },
-            Self::AuthFailed => SessionState::AuthFailed,
-            Self::Closed { .. } => SessionState::Closed,
-        }
-    }
-}
 
 impl<S: ReplyTo> SessionCore<S> {
     /// Closes the session with a short timeout after the last handle is dropped.

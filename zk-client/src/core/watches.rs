@@ -27,8 +27,8 @@ use zk_proto::Zxid;
 use zk_proto::jute::Ustring;
 use zk_proto::session::{EventType, KeeperState, SetWatches2, WatcherType};
 
+use super::encode::HEADER_BYTES;
 use super::event::{SessionEvent, WatchKind, Watcher, WatcherId};
-use super::inflight::HEADER_BYTES;
 
 /// The soft limit on the total size of the paths in one `setWatches` request.
 ///

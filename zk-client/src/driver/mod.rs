@@ -19,6 +19,7 @@ pub(crate) mod request_queue;
 #[cfg_attr(not(feature = "sasl"), path = "sasl_disabled.rs")]
 pub(crate) mod sasl;
 pub(crate) mod shutdown;
+pub(crate) mod stream;
 #[cfg(feature = "rustls-no-provider")]
 pub(crate) mod tls;
 pub(crate) mod transport;
@@ -35,6 +36,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Sleep;
 
+use self::stream::Stream;
+use self::transport::Connector;
 use crate::core::{Input, LoginError, SaslLogin, SessionCore, Submission, Time};
 use crate::error::Error;
 use crate::hosts::Host;
@@ -46,7 +49,6 @@ use publisher::Publisher;
 use request_queue::{Command, ReplySlot, Request, RequestReceiver};
 use sasl::Sasl;
 use shutdown::{FinalWrite, GuardRegistry};
-use transport::{Connector, Stream};
 
 /// The buffer space to reserve for reads.
 const READ_CHUNK_BYTES: usize = 32 * 1024;

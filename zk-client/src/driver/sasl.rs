@@ -4,8 +4,8 @@ use tokio::sync::oneshot;
 use zk_auth::jaas::JaasFile;
 use zk_auth::sasl::{ClientExchange, Initiator, Kerberos, Login, Port, SaslError, Service};
 
-use crate::config::{ConfigError, SaslConfig};
 use crate::core::{Exchange, LoginError, SaslLogin};
+use crate::security::{ConfigError, SaslConfig};
 
 /// The SASL credentials shared by all connections of a client.
 #[derive(Clone, Debug)]

@@ -1,7 +1,7 @@
 //! The replacement for `sasl` without the feature, in which configuring SASL is an error.
 
-use crate::config::{ConfigError, SaslConfig};
 use crate::core::{LoginError, SaslLogin};
+use crate::security::{ConfigError, SaslConfig};
 
 #[derive(Clone, Debug)]
 pub(crate) enum Sasl {}

@@ -27,7 +27,7 @@ use bytes::{Buf, BytesMut};
 use tokio::io::AsyncWrite;
 use zk_proto::{OpCode, Xid};
 
-use super::transport::{Stream, Transport};
+use super::stream::{Stream, Transport};
 use crate::core::write_frame;
 use crate::safety::CloseGate;
 use crate::sync::Mutex;

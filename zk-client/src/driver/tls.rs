@@ -13,7 +13,7 @@ use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 use zk_auth::tls::{Side, explain};
 
-use super::transport::{Stream, connect_tcp};
+use super::stream::{Stream, connect_tcp};
 use crate::hosts::Host;
 
 /// The TLS connector shared by all connections of a client.

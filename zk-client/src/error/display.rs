@@ -275,7 +275,7 @@ impl fmt::Display for Error {
                  {limit} bytes (jute.maxbuffer); if your servers allow more, raise \
                  ClientBuilder::max_request_bytes"
             ),
-            ErrorKind::PoisonRequest { bytes } => write!(
+            ErrorKind::RequestClosesConnection { bytes } => write!(
                 f,
                 ": the connection closes every time this request of {bytes} bytes is sent, so it \
                  was not sent again; check the server's log and its jute.maxbuffer, which must not \

@@ -7,11 +7,10 @@ use std::borrow::Cow;
 use zk_proto::session::{AclResponse, SetAclRequest, StatResponse};
 use zk_proto::{Acl, OpCode, Stat};
 
-use super::call::{Call, ViewPath};
+use super::call::{ANY_VERSION, Call, ViewPath};
 use super::create_options::CreateOptionsError;
 use super::error_hints::await_reply;
 use super::future::{InFlight, impl_future, resume};
-use super::multi::ANY_VERSION;
 use crate::client::Client;
 use crate::error::Error;
 

@@ -28,8 +28,7 @@ use crate::driver::request_queue::{PendingReply, Permit, Request, TryReserveErro
 use crate::error::{Error, Outcome};
 use crate::metrics::RequestTimer;
 use crate::retry::{RetryBudget, RetryDecision, RetryMode, RetryWhen};
-use crate::schema::SchemaAction;
-use crate::view::validate_path;
+use crate::view::{SchemaAction, validate_path};
 
 /// A validated path, available in both client and server form.
 ///
@@ -79,6 +78,7 @@ impl<'p> ViewPath<'p> {
     }
 
     /// Returns an error if a schema configured on the client forbids `action` on this path.
+    #[cfg(feature = "schema")]
     pub(crate) fn check_schema(
         &self,
         client: &Client,
@@ -87,6 +87,16 @@ impl<'p> ViewPath<'p> {
     ) -> Result<(), Error> {
         let allowed = client.view().check_schema(self.client_path(), action);
         allowed.map_err(|violation| Error::invalid_request(op, self.client_path(), violation))
+    }
+
+    #[cfg(not(feature = "schema"))]
+    pub(crate) fn check_schema(
+        &self,
+        _: &Client,
+        _: OpCode,
+        _: SchemaAction<'_>,
+    ) -> Result<(), Error> {
+        Ok(())
     }
 
     pub(crate) fn server_path(&self) -> &str {
@@ -526,3 +536,6 @@ impl Reply<'_> {
         })
     }
 }
+
+/// A wildcard version that matches any node version.
+pub(crate) const ANY_VERSION: i32 = -1;

@@ -15,17 +15,16 @@ use uuid::Uuid;
 use zk_proto::session::{CreateResponse, GetDataResponse, StatResponse};
 use zk_proto::{Acl, CreateMode, ErrorCode, OpCode, SessionId, Stat, ZPathBuf, Zxid};
 
-use super::call::{Call, ViewPath};
+use super::call::{ANY_VERSION, Call, ViewPath};
 use super::children::decode_names;
 use super::create_options::{CheckedOptions, CreateOptions};
 use super::future::{InFlight, impl_future, resume};
-use super::multi::ANY_VERSION;
 use super::{join, parents, protected};
+use crate::background_delete::queue::{CleanupGuard, Job};
 use crate::client::Client;
 use crate::error::{Error, Outcome};
-use crate::reaper::queue::{CleanupGuard, Job};
 use crate::retry::{RetryBudget, RetryDecision, RetryWhen};
-use crate::schema::SchemaAction;
+use crate::view::SchemaAction;
 
 /// The result of a successful create.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -500,7 +499,7 @@ impl<'b> CreateOperation<'b> {
                 id,
                 session,
             };
-            self.cleanup = Some(client.reaper().cleanup_guard(job));
+            self.cleanup = Some(client.delete_queue().cleanup_guard(job));
         }
         // The cleanup guard must exist before the request is sent. Otherwise, dropping this future
         // could leak a protected node.
@@ -535,7 +534,7 @@ impl<'b> CreateOperation<'b> {
                 if mode == CreateMode::Container && self.id.is_some() {
                     let job = || Job::TouchContainer(format!("{}-touch", path.server_path()));
                     self.container_cleanup
-                        .get_or_insert_with(|| client.reaper().cleanup_guard(job()));
+                        .get_or_insert_with(|| client.delete_queue().cleanup_guard(job()));
                 }
                 let acl = self.builder.parents_acl.as_deref();
                 let created = parents::make_path(client, self.parent(), mode, acl, budget).await?;
@@ -594,7 +593,7 @@ impl<'b> CreateOperation<'b> {
             // The node belongs to an expired session of this client and is about to disappear.
             // Delete it and start over with a new UUID.
             client
-                .reaper()
+                .delete_queue()
                 .push(Job::delete_unique(node.server_path().to_owned()));
             self.id = Some(protected::regenerate_id(id));
             // Dropping the guard makes the worker delete any other node with the old UUID.

@@ -8,15 +8,14 @@ use bytes::Bytes;
 use zk_proto::session::{GetDataResponse, SetDataRequest, StatResponse};
 use zk_proto::{OpCode, Stat};
 
-use super::call::{Call, Reply, ViewPath};
+use super::call::{ANY_VERSION, Call, Reply, ViewPath};
 use super::error_hints::await_reply;
 use super::future::{InFlight, impl_future, resume};
-use super::multi::ANY_VERSION;
 use super::watch::{WatchedExists, WatchedGetData};
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::retry::{RetryBudget, RetryDecision, RetryWhen};
-use crate::schema::SchemaAction;
+use crate::view::SchemaAction;
 
 /// A node's data and metadata, read atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]

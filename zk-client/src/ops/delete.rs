@@ -1,7 +1,7 @@
 //! The `delete` operation, including recursive and guaranteed deletes.
 //!
 //! All variants share the version check and differ in how they handle `NOT_EMPTY` and connection
-//! loss. Guaranteed deletes are completed by the background worker in `reaper`.
+//! loss. Guaranteed deletes are completed by the background worker in `background_delete`.
 
 use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
@@ -11,16 +11,15 @@ use zk_proto::session::{
 };
 use zk_proto::{ErrorCode, OpCode, Zxid};
 
-use super::call::{Call, ViewPath};
+use super::call::{ANY_VERSION, Call, ViewPath};
 use super::children::decode_names;
 use super::future::{InFlight, impl_future, resume};
 use super::join;
-use super::multi::ANY_VERSION;
+use crate::background_delete::queue::{Job, is_retryable};
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Outcome};
-use crate::reaper::queue::{Job, is_retryable};
 use crate::retry::{RetryBudget, RetryDecision, RetryWhen};
-use crate::schema::SchemaAction;
+use crate::view::SchemaAction;
 
 /// The maximum number of times a recursive delete restarts when new children appear. After that, it
 /// fails with `NOT_EMPTY`.
@@ -159,7 +158,7 @@ impl<'a> Delete<'a> {
     /// that is recreated after the first attempt is not deleted.
     ///
     /// If [`with_children`](Self::with_children) is also set, the worker deletes the whole subtree,
-    /// including nodes that other clients add in the meantime. [Schemas](Client::with_schemas) that
+    /// including nodes that other clients add in the meantime. Schemas that
     /// forbid deletion still apply.
     ///
     /// ```
@@ -226,7 +225,7 @@ impl<'a> Delete<'a> {
         path.check_schema(self.client, OpCode::DELETE, SchemaAction::Delete)?;
         let cleanup = self
             .guaranteed
-            .then(|| self.client.reaper().cleanup_guard(self.job(&path)));
+            .then(|| self.client.delete_queue().cleanup_guard(self.job(&path)));
         let mut budget = self.client.retry_budget();
         let mut maybe_applied = false;
         let result = if self.checks_identity() {

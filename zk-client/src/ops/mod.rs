@@ -51,8 +51,8 @@ pub use multi_results::{Done, Handle, MultiCreated, MultiError, MultiOutcome, Mu
 pub use path::IntoPath;
 pub use watch::{Watch, WatchedExists, WatchedGetChildren, WatchedGetData};
 
+pub(crate) use self::call::ANY_VERSION;
 pub(crate) use admin::CONFIG_PATH;
-pub(crate) use multi::ANY_VERSION;
 pub(crate) use parents::make_path;
 
 use crate::client::Client;

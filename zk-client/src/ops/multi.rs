@@ -15,7 +15,7 @@ use zk_proto::session::{
 };
 use zk_proto::{Acl, CreateMode, ErrorCode, OpCode, Stat, ZPathBuf};
 
-use super::call::{Call, ViewPath};
+use super::call::{ANY_VERSION, Call, ViewPath};
 use super::create_options::CreateOptions;
 use super::into_data::IntoData;
 use super::multi_results::{
@@ -25,10 +25,7 @@ use super::path::IntoPath;
 use crate::client::Client;
 use crate::error::Error;
 use crate::retry::RetryWhen;
-use crate::schema::SchemaAction;
-
-/// A wildcard version that matches any node version.
-pub(crate) const ANY_VERSION: i32 = -1;
+use crate::view::SchemaAction;
 
 /// Builder for an atomic transaction, created by [`Client::multi`].
 ///

@@ -20,7 +20,7 @@ use super::path::IntoPath;
 use crate::client::Client;
 use crate::core::WatchKind;
 use crate::error::Error;
-use crate::schema::SchemaAction;
+use crate::view::SchemaAction;
 use crate::watch::{OneshotWatch, PersistentWatch};
 
 macro_rules! watched {

@@ -34,7 +34,7 @@
 //!
 //! No policy retries a request forever if it closes the connection at once every time. After eight
 //! such attempts, or twenty if it is smaller than 1 KiB, it fails with
-//! [`PoisonRequest`](crate::ErrorKind::PoisonRequest).
+//! [`RequestClosesConnection`](crate::ErrorKind::RequestClosesConnection).
 //!
 //! Any operation can be retried after a transient error if the request was definitely *not*
 //! applied. If the request was sent but no reply arrived, its outcome is *unknown*. In that case,

@@ -1,4 +1,8 @@
 //! Counters and values that many clients update atomically.
+//!
+//! * [`DistributedAtomicLong`] and [`DistributedAtomicInteger`] are counters.
+//! * [`DistributedAtomicValue`] holds arbitrary bytes.
+//! * [`CachedAtomicLong`] and [`CachedAtomicInteger`] allocate unique numbers in blocks.
 
 mod cached;
 mod number;

@@ -50,8 +50,8 @@ macro_rules! atomic_number {
             ///
             /// # Errors
             ///
-            /// * [`InvalidCounter`](crate::error::ValueError::InvalidCounter) if the node's data is too
-            ///   short to be a counter.
+            /// * [`InvalidCounter`](crate::error::ValueError::InvalidCounter) if the node's data is
+            ///   too short to be a counter.
             /// * [`Closed`](ErrorKind::Closed) if the client is closed.
             /// * [`Request`](ErrorKind::Request) if the request fails.
             ///
@@ -81,12 +81,12 @@ macro_rules! atomic_number {
             ///
             /// # Errors
             ///
-            /// * [`OutOfRange`](crate::error::ValueError::OutOfRange) if the result would overflow. The
-            ///   counter is unchanged.
-            /// * [`InvalidCounter`](crate::error::ValueError::InvalidCounter) if the node's data is too
-            ///   short to be a counter. The node is unchanged.
-            /// * [`VersionWrapped`](crate::error::ValueError::VersionWrapped) if the node's version has
-            ///   wrapped to -1, which happens once every 2^32 writes.
+            /// * [`OutOfRange`](crate::error::ValueError::OutOfRange) if the result would overflow.
+            ///   The counter is unchanged.
+            /// * [`InvalidCounter`](crate::error::ValueError::InvalidCounter) if the node's data is
+            ///   too short to be a counter. The node is unchanged.
+            /// * [`VersionWrapped`](crate::error::ValueError::VersionWrapped) if the node's version
+            ///   has wrapped to -1, which happens once every 2^32 writes.
             /// * [`Closed`](ErrorKind::Closed) if the client is closed.
             /// * [`Request`](ErrorKind::Request) if a request fails. The error's
             ///   [outcome](DistributedAtomicValue#lost-replies) indicates whether the update may

@@ -209,8 +209,8 @@ impl DistributedAtomicValue {
     /// # Errors
     ///
     /// * [`TooLarge`](ErrorKind::TooLarge) if the new value exceeds the node size limit.
-    /// * [`VersionWrapped`](crate::error::ValueError::VersionWrapped) if the node's version has wrapped to
-    ///   -1, which happens once every 2^32 writes.
+    /// * [`VersionWrapped`](crate::error::ValueError::VersionWrapped) if the node's version has
+    ///   wrapped to -1, which happens once every 2^32 writes.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     /// * [`Request`](ErrorKind::Request) if a request fails. The error's
     ///   [outcome](Self#lost-replies) indicates whether the update may have been applied.

@@ -42,12 +42,12 @@ use super::{
     wait_deleted,
 };
 use crate::error::{Error, ErrorKind};
-use crate::inspect::participant::Participant;
 use crate::operation::Operation;
 use crate::session::attempt_error::AttemptError;
 use crate::session::client_views::with_unlimited_retry;
 use crate::session::connection::{ConnectionMonitor, ConnectionState};
 use crate::session::wait_timeout::WaitTimeout;
+use crate::wait_queue::participant::Participant;
 use crate::watch::children::{ChildMap, MAX_BATCH_NODES, child_path};
 use crate::watch::wait_until;
 use crate::znode::OwnedNode;
@@ -93,8 +93,8 @@ const READY_NODE: &str = "ready";
 /// version of `<path>` by rewriting its data. If a Curator client opens the round, or `<path>` is
 /// not writable, a delete that is already in flight can still remove the new `ready` node.
 ///
-/// For work with multiple steps, prefer [`CyclicBarrier`](crate::barriers::CyclicBarrier). It needs fewer
-/// requests per step and tracks membership between steps.
+/// For work with multiple steps, prefer [`CyclicBarrier`](crate::barriers::CyclicBarrier). It needs
+/// fewer requests per step and tracks membership between steps.
 #[derive(Clone, Debug)]
 #[doc(alias = "DoubleBarrier")]
 pub struct DistributedDoubleBarrier {

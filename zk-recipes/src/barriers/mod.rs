@@ -1,9 +1,12 @@
 //! Distributed barriers, which block a group of clients and release them together.
+//!
+//! * [`DistributedBarrier`] blocks clients until the barrier is removed.
+//! * [`DistributedDoubleBarrier`] makes clients start and finish a computation together.
+//! * `CyclicBarrier` (feature `cyclic-barrier`) makes clients wait for each other after each step.
 
 mod barrier;
-mod cyclic_barrier;
-mod cyclic_member;
-mod cyclic_rules;
+#[cfg(feature = "cyclic-barrier")]
+mod cyclic;
 mod double_barrier;
 
 use std::time::Duration;
@@ -16,8 +19,8 @@ use crate::session::connection::{ConnectionMonitor, ConnectionState};
 use crate::watch::children::{ChildMap, is_unreadable, read_named};
 
 pub use barrier::DistributedBarrier;
-pub use cyclic_barrier::{CyclicBarrier, CyclicBarrierBuilder};
-pub use cyclic_member::{CyclicMember, PassedGeneration};
+#[cfg(feature = "cyclic-barrier")]
+pub use cyclic::{CyclicBarrier, CyclicBarrierBuilder, CyclicMember, PassedGeneration};
 pub use double_barrier::{DistributedDoubleBarrier, DoubleBarrierGuard};
 
 const NO_MEMBERS_MESSAGE: &str = "a barrier requires at least one member";

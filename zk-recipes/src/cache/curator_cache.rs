@@ -8,7 +8,7 @@ use crate::cache::tree_cache::tree::{Entry, Tree};
 use crate::cache::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher};
 use crate::error::Error;
 use crate::operation::Operation;
-use crate::stream::{Unfold, stream};
+use crate::stream::Changes;
 use crate::validate::validate_path;
 
 /// An in-memory copy of a subtree that is kept in sync with the server.
@@ -137,8 +137,8 @@ impl CuratorCache {
     ///
     /// # Errors
     ///
-    /// * [`Request`](crate::error::ErrorKind::Request) if the server rejects the request for the root
-    ///   node or is older than ZooKeeper 3.6. The cache keeps retrying, so this method can be
+    /// * [`Request`](crate::error::ErrorKind::Request) if the server rejects the request for the
+    ///   root node or is older than ZooKeeper 3.6. The cache keeps retrying, so this method can be
     ///   called again.
     /// * [`Closed`](crate::error::ErrorKind::Closed) if the cache or the client is closed.
     ///
@@ -231,10 +231,12 @@ impl CuratorCache {
     /// The stream first yields the existing nodes, then [`Live`](CacheChange::Live), then each
     /// subsequent change.
     ///
-    /// Unread changes are [buffered](crate#change-streams). Once the buffer is full, only the
+    /// Unread changes are [buffered](Changes#buffering). Once the buffer is full, only the
     /// latest change to each node is reported. The stream keeps the cache running.
+    ///
+    /// The stream ends when the cache is [closed](Self::close), or after yielding an error.
     #[doc(alias("listenable", "CuratorCacheListener", "getListenable"))]
-    pub fn changes(&self) -> CacheChanges {
+    pub fn changes(&self) -> Changes<Result<CacheChange, Error>> {
         let watcher = self.cache.watcher().clone();
         let subscriber = Subscriber {
             seen: Tree::new(watcher.path().as_path()),
@@ -244,9 +246,7 @@ impl CuratorCache {
             stale_count: 0,
             ready: None,
         };
-        CacheChanges {
-            items: Unfold::buffered(Some(subscriber), next_change),
-        }
+        Changes::buffered(Some(subscriber), next_change)
     }
 }
 
@@ -390,24 +390,7 @@ pub enum CacheChange {
     Live,
 }
 
-/// A stream of changes to a [`CuratorCache`].
-///
-/// Created by [`CuratorCache::changes`]. The stream keeps the cache running, and ends when
-/// the cache is [closed](CuratorCache::close). If the client is closed, the last item is an error.
-#[derive(Debug)]
-#[must_use = "streams do nothing unless polled"]
-pub struct CacheChanges {
-    items: Unfold<Result<CacheChange, Error>>,
-}
-
-stream! {
-    /// Returns the next change, or `None` once the stream has ended.
-    ///
-    /// The stream ends after yielding an error.
-    CacheChanges, Result<CacheChange, Error>
-}
-
-/// The internal state of a [`CacheChanges`] stream. It keeps the last reported snapshot in order to
+/// The internal state of a `changes` stream. It keeps the last reported snapshot in order to
 /// compute the next changes.
 struct Subscriber {
     watcher: TreeCacheWatcher,

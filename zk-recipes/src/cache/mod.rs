@@ -1,4 +1,7 @@
 //! Watching nodes, and keeping them in memory.
+//!
+//! * [`CuratorCache`] keeps read-mostly nodes in memory and reports changes along with their data.
+//! * [`PersistentWatcher`] reports changes to a node or a subtree, without reading them.
 
 mod curator_cache;
 pub(crate) mod parsed_children;
@@ -6,9 +9,7 @@ mod persistent_watcher;
 pub(crate) mod snapshot;
 pub(crate) mod tree_cache;
 
-pub use curator_cache::{
-    CacheChange, CacheChanges, CacheSnapshot, CuratorCache, CuratorCacheBuilder,
-};
+pub use curator_cache::{CacheChange, CacheSnapshot, CuratorCache, CuratorCacheBuilder};
 pub use persistent_watcher::{PersistentWatcher, PersistentWatcherBuilder};
 pub use snapshot::{Snapshot, SnapshotIter};
 pub use tree_cache::CacheState;

@@ -32,7 +32,7 @@ use crate::commit_marker::CommitMarkers;
 use crate::error::{Error, ErrorKind};
 use crate::operation::{Operation, WriteFlag};
 use crate::session::client_views::with_unlimited_retry;
-use crate::stream::{Unfold, stream};
+use crate::stream::Changes;
 use crate::znode::MAX_DATA_BYTES;
 
 /// The maximum depth of the cached subtree, which matches the JSON nesting limit.
@@ -113,8 +113,8 @@ const NODE_OVERHEAD_BYTES: usize = 100;
 /// reported through [`last_error`](Self::last_error), the change stream and a logged warning.
 ///
 /// The same applies if the root node or all of its keys are deleted, which is reported as
-/// [`Deleted`](crate::error::ConfigurationError::Deleted). Deleting only some keys resets them to their
-/// serde defaults. If the root node is missing or empty from the start, the value consists of
+/// [`Deleted`](crate::error::ConfigurationError::Deleted). Deleting only some keys resets them to
+/// their serde defaults. If the root node is missing or empty from the start, the value consists of
 /// those defaults. A key that this client cannot read counts as missing.
 ///
 /// Clones share one background task, which stops when the last clone and the last change stream
@@ -142,8 +142,8 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> ConfigurationBuild
     ///
     /// A stored value that fails the check is never published, and
     /// [`update`](Configuration::update) and [`initialize`](Configuration::initialize) do not write
-    /// one. Both cases are reported as [`Rejected`](crate::error::ConfigurationError::Rejected). The check
-    /// must not block or panic.
+    /// one. Both cases are reported as [`Rejected`](crate::error::ConfigurationError::Rejected).
+    /// The check must not block or panic.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -345,7 +345,9 @@ impl<T> Configuration<T> {
     /// Each call returns an independent stream. If the stream is polled slowly, it skips
     /// intermediate values. If the configuration is invalid or deleted, the stream yields the
     /// error and continues.
-    pub fn changes(&self) -> ConfigurationChanges<T>
+    ///
+    /// The stream keeps the configuration running, even after the `Configuration` is dropped.
+    pub fn changes(&self) -> Changes<Result<Arc<T>, Error>>
     where
         T: Send + Sync + 'static,
     {
@@ -354,9 +356,7 @@ impl<T> Configuration<T> {
         if published.borrow_and_update().latest().is_some() {
             published.mark_changed();
         }
-        ConfigurationChanges {
-            items: Unfold::new(source, next_value),
-        }
+        Changes::new(source, next_value)
     }
 }
 
@@ -413,8 +413,8 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
     ///   names every key, which limits a configuration that is updated to about 10,000 nodes.
     /// * [`NodeKindConflict`](ErrorKind::NodeKindConflict) if a new key has the same name as an
     ///   ephemeral node.
-    /// * [`VersionWrapped`](crate::error::ValueError::VersionWrapped) if a node's version has wrapped to
-    ///   -1, which happens once every 2^32 writes.
+    /// * [`VersionWrapped`](crate::error::ValueError::VersionWrapped) if a node's version has
+    ///   wrapped to -1, which happens once every 2^32 writes.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     /// * [`Request`](ErrorKind::Request) if a request fails, or the [`Operation`] gives up. The
     ///   error's outcome indicates whether the update may have been applied.
@@ -806,21 +806,6 @@ fn log_load_error(error: &Error) {
         %error,
         "failed to load configuration; keeping the last valid value, if any"
     );
-}
-
-/// A stream of [`Configuration`] values, returned by [`Configuration::changes`].
-///
-/// The stream keeps the configuration running, even after the [`Configuration`] is dropped. If the
-/// client is closed, the stream yields a [`Closed`](ErrorKind::Closed) error as its last item.
-#[derive(Debug)]
-#[must_use = "a stream does nothing unless polled"]
-pub struct ConfigurationChanges<T> {
-    items: Unfold<Result<Arc<T>, Error>>,
-}
-
-stream! {
-    /// Waits for the next value or error. Returns `None` once the stream has ended.
-    for[T] ConfigurationChanges<T>, Result<Arc<T>, Error>
 }
 
 async fn next_value<T>(

@@ -1,4 +1,7 @@
 //! Typed settings, stored in a single node or in a subtree.
+//!
+//! * [`TypedNode`] stores a value of your own type in one node, and updates it atomically.
+//! * [`Configuration`] keeps a whole subtree in memory as such a value.
 
 mod configuration;
 mod deserializer;
@@ -6,5 +9,5 @@ mod loader;
 mod plan;
 mod typed_node;
 
-pub use configuration::{Configuration, ConfigurationBuilder, ConfigurationChanges};
-pub use typed_node::{NodeChanges, TypedNode};
+pub use configuration::{Configuration, ConfigurationBuilder};
+pub use typed_node::TypedNode;

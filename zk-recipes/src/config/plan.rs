@@ -72,7 +72,8 @@ impl Op {
 /// # Errors
 ///
 /// Fails if a key is not a valid node name or has the same name as an ephemeral node. Returns
-/// [`VersionWrapped`](crate::error::ValueError::VersionWrapped) if a node to be written has version -1.
+/// [`VersionWrapped`](crate::error::ValueError::VersionWrapped) if a node to be written has version
+/// -1.
 pub(super) fn plan(tree: &Tree, old: Option<&Value>, new: &Value) -> Result<Vec<Op>, Error> {
     let mut planner = Planner(Vec::new());
     let path = tree.path();

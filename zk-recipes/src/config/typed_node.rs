@@ -1,9 +1,7 @@
 //! `TypedNode`: a typed value stored in a single node.
 
-use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use zk_client::{Client, IntoPath};
@@ -14,7 +12,7 @@ use crate::error::{Error, ErrorKind};
 use crate::format::{Format, Json};
 use crate::operation::Operation;
 use crate::session::client_views::with_unlimited_retry;
-use crate::stream::{Unfold, stream};
+use crate::stream::Changes;
 use crate::sync::Mutex;
 use crate::watch::wait_until::NodeWatch;
 
@@ -53,8 +51,9 @@ use crate::watch::wait_until::NodeWatch;
 /// [outcome](Error::outcome), and you can read the node to decide what to do.
 ///
 /// A [`DistributedAtomicValue`] can also resolve that case, but needs a child node to do so. A
-/// `TypedNode` creates no children, so the node can be ephemeral and any client can delete it. As in
-/// Curator, an update checks only the version, which a re-created node may share with the old one.
+/// `TypedNode` creates no children, so the node can be ephemeral and any client can delete it. As
+/// in Curator, an update checks only the version, which a re-created node may share with the old
+/// one.
 #[derive(Debug)]
 #[doc(alias("ModeledFramework", "VersionedModeledFramework", "ModelSpec", "ZNode"))]
 pub struct TypedNode<T, F = Json> {
@@ -204,8 +203,8 @@ impl<T, F: Format<T>> TypedNode<T, F> {
     /// * [`Serialize`](ErrorKind::Serialize) if the new value cannot be serialized, or if the
     ///   serialized data cannot be deserialized back into a `T`.
     /// * [`TooLarge`](ErrorKind::TooLarge) if the new value exceeds the node size limit.
-    /// * [`VersionWrapped`](crate::error::ValueError::VersionWrapped) if the node's version has wrapped to
-    ///   -1, which happens once every 2^32 writes.
+    /// * [`VersionWrapped`](crate::error::ValueError::VersionWrapped) if the node's version has
+    ///   wrapped to -1, which happens once every 2^32 writes.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     /// * [`Request`](ErrorKind::Request) if a request fails, or the [`Operation`] gives up. The
     ///   error's [outcome](Self#lost-replies) indicates whether the update may
@@ -254,23 +253,23 @@ impl<T, F: Format<T>> TypedNode<T, F> {
     /// stream yields a [`Deserialize`](ErrorKind::Deserialize) error and continues.
     ///
     /// Writes within one round trip are coalesced, but a node that was re-created always yields
-    /// `None` first. Unread items are [buffered](crate#change-streams).
+    /// `None` first. Unread items are [buffered](Changes#buffering).
     #[doc(alias = "CachedModeledFramework")]
-    pub fn changes(&self) -> NodeChanges<T, F> {
+    pub fn changes(&self) -> Changes<Result<Option<T>, Error>>
+    where
+        T: 'static,
+    {
         let source = (
             with_unlimited_retry(&self.client),
             self.path().to_owned(),
             NodeWatch::default(),
             None,
         );
-        NodeChanges {
-            items: Items {
-                data: Unfold::retrying(&self.client, source, next_data),
-                path: self.path().to_owned(),
-                format: self.format.clone(),
-                value_type: PhantomData,
-            },
-        }
+        let (path, format) = (self.path().to_owned(), self.format.clone());
+        Changes::retrying(&self.client, source, next_data).map(move |data| {
+            let value = data?.map(|data| deserialize(&format, path.as_path(), &data));
+            value.transpose()
+        })
     }
 
     /// Passes the serialized value to `write`, or returns an operation that reports why it cannot
@@ -306,46 +305,6 @@ fn deserialize<T>(format: &impl Format<T>, path: ZPath<'_>, data: &[u8]) -> Resu
         let kind = ErrorKind::Deserialize(format!("{error}; overwrite the node with set()").into());
         Error::new(path.as_str(), kind)
     })
-}
-
-/// A stream of [`TypedNode`] values, returned by [`TypedNode::changes`].
-///
-/// The stream continues after the `TypedNode` is dropped.
-///
-/// If the server refuses a request, the stream yields the error and retries with backoff. It ends
-/// after reporting that the client is closed.
-#[derive(Debug)]
-#[must_use = "a stream does nothing unless polled"]
-pub struct NodeChanges<T, F = Json> {
-    items: Items<T, F>,
-}
-
-stream! {
-    /// Waits for the next value or error. Returns `None` once the stream has ended.
-    for[T, F: Format<T> + Unpin] NodeChanges<T, F>, Result<Option<T>, Error>
-}
-
-struct Items<T, F> {
-    data: Unfold<Result<Option<Bytes>, Error>>,
-    path: ZPathBuf,
-    format: F,
-    value_type: PhantomData<fn() -> T>,
-}
-
-impl<T, F> fmt::Debug for Items<T, F> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Items").field(&self.path).finish()
-    }
-}
-
-impl<T, F: Format<T>> Items<T, F> {
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Option<T>, Error>>> {
-        let data = ready!(self.data.poll_next(cx));
-        Poll::Ready(data.map(|data| {
-            let value = data?.map(|data| deserialize(&self.format, self.path.as_path(), &data));
-            value.transpose()
-        }))
-    }
 }
 
 /// The last field is the czxid and mzxid that were last yielded, or `Some(None)` for a missing

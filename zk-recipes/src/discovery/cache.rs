@@ -15,7 +15,7 @@ use crate::cache::tree_cache::node::CachedNode;
 use crate::cache::tree_cache::{CacheState, TreeCacheWatcher};
 use crate::error::Error;
 use crate::operation::Operation;
-use crate::stream::{Unfold, stream};
+use crate::stream::Changes;
 
 /// An in-memory cache of a service's instances.
 ///
@@ -178,12 +178,12 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
     ///
     /// The first item lists all current instances. The stream continues across connection loss and
     /// session expiry. An instance that re-registers within one round trip is reported as changed.
-    /// Unread changes are [buffered](crate#change-streams).
+    /// Unread changes are [buffered](Changes#buffering).
+    ///
+    /// The stream keeps the cache running.
     #[doc(alias("ServiceCacheListener", "cacheChanged", "addListener"))]
-    pub fn changes(&self) -> ServiceChanges<T> {
-        ServiceChanges {
-            items: Unfold::retrying(&self.client, self.subscribe(), next_change),
-        }
+    pub fn changes(&self) -> Changes<Result<ServiceChange<T>, Error>> {
+        Changes::retrying(&self.client, self.subscribe(), next_change)
     }
 
     pub(super) fn subscribe(&self) -> Subscriber<Arc<ServiceInstance<T>>> {
@@ -191,7 +191,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
     }
 }
 
-/// A set of changes to a service's instances, yielded by [`ServiceChanges`].
+/// A set of changes to a service's instances, yielded by [`ServiceCache::changes`].
 ///
 /// Each item describes what has changed since the previous one. The first item reports all
 /// instances as added.
@@ -206,23 +206,6 @@ pub struct ServiceChange<T = Value> {
     pub changed: Vec<Arc<ServiceInstance<T>>>,
     /// All current instances, sorted by id.
     pub instances: Instances<T>,
-}
-
-/// A stream of changes to a [`ServiceCache`], created by [`ServiceCache::changes`].
-///
-/// The stream keeps the cache running.
-///
-/// If the server refuses a request, the stream yields the error and retries with backoff. It ends
-/// after reporting that the client is closed.
-#[derive(Debug)]
-#[must_use = "streams do nothing unless polled"]
-pub struct ServiceChanges<T = Value> {
-    items: Unfold<Result<ServiceChange<T>, Error>>,
-}
-
-stream! {
-    /// Waits for the next change. Returns `None` once the stream has ended.
-    for[T] ServiceChanges<T>, Result<ServiceChange<T>, Error>
 }
 
 type Source<T> = Subscriber<Arc<ServiceInstance<T>>>;

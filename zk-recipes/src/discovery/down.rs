@@ -8,11 +8,13 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-/// Controls when a [`ServiceProvider`](crate::discovery::ServiceProvider) considers an instance to be down.
+/// Controls when a [`ServiceProvider`](crate::discovery::ServiceProvider) considers an instance to
+/// be down.
 ///
 /// The provider skips an instance once the number of [reported
-/// errors](crate::discovery::ServiceProvider::note_error) reaches a threshold. By default, an instance is
-/// marked as down after 2 errors, and becomes available again 30 seconds after the first error.
+/// errors](crate::discovery::ServiceProvider::note_error) reaches a threshold. By default, an
+/// instance is marked as down after 2 errors, and becomes available again 30 seconds after the
+/// first error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DownInstancePolicy {
     error_threshold: u32,

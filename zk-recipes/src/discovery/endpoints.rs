@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::future::{Ready, ready};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use futures_core::Stream;
 use futures_util::future::{Either, ErrInto, TryFutureExt as _};
 use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
@@ -18,7 +20,7 @@ use crate::cache::parsed_children::Subscriber;
 use crate::cache::snapshot::Delta;
 use crate::error::Error;
 use crate::session::backoff::{Backoff, MAX_DELAY};
-use crate::stream::{Unfold, stream};
+use crate::stream::Changes;
 
 /// The key of the endpoint that reports a refusal. No node has this name.
 const REFUSAL_KEY: &str = "/";
@@ -38,32 +40,35 @@ type Update<S> = Change<String, ServiceEndpoint<S>>;
 #[derive(Debug)]
 #[must_use = "streams do nothing unless polled"]
 pub struct ServiceEndpoints<S> {
-    items: Batches<S>,
-}
-
-stream! {
-    /// Waits for the next change. Returns `None` once the stream has ended.
-    for[S] ServiceEndpoints<S>, Result<Change<String, ServiceEndpoint<S>>, Error>
-}
-
-/// Yields each batch without returning `Pending` in between. Otherwise, a balancer with many
-/// removals to catch up on could send a call to an instance that stopped long ago.
-#[derive(Debug)]
-struct Batches<S> {
     current: std::vec::IntoIter<Update<S>>,
-    next: Unfold<Result<Vec<Update<S>>, Error>>,
+    batches: Changes<Result<Vec<Update<S>>, Error>>,
 }
 
 // The services are never pinned.
-impl<S> Unpin for Batches<S> {}
+impl<S> Unpin for ServiceEndpoints<S> {}
 
-impl<S> Batches<S> {
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Update<S>, Error>>> {
+impl<S> ServiceEndpoints<S> {
+    /// Waits for the next change. Returns `None` once the stream has ended.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe. No item is lost if the future is dropped.
+    pub async fn next(&mut self) -> Option<Result<Change<String, ServiceEndpoint<S>>, Error>> {
+        futures_util::StreamExt::next(self).await
+    }
+}
+
+impl<S> Stream for ServiceEndpoints<S> {
+    type Item = Result<Change<String, ServiceEndpoint<S>>, Error>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        // Yield each batch without returning `Pending` in between. Otherwise, a balancer with many
+        // removals to catch up on could send a call to an instance that stopped long ago.
         loop {
             if let Some(update) = self.current.next() {
                 return Poll::Ready(Some(Ok(update)));
             }
-            match ready!(self.next.poll_next(cx)?) {
+            match ready!(Pin::new(&mut self.batches).poll_next(cx)?) {
                 Some(batch) => self.current = batch.into_iter(),
                 None => return Poll::Ready(None),
             }
@@ -186,7 +191,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
             refusal: None,
             has_placeholder: false,
         };
-        let next = Unfold::new(Some(source), |source| async {
+        let next = Changes::new(Some(source), |source| async {
             let mut source = source?;
             let batch = source.next().await;
             let source = batch.is_ok().then_some(source);
@@ -194,7 +199,8 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
         });
         let current = Vec::new().into_iter();
         ServiceEndpoints {
-            items: Batches { current, next },
+            current,
+            batches: next,
         }
     }
 }

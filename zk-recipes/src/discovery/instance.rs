@@ -78,8 +78,8 @@ pub enum ServiceType {
     #[default]
     Dynamic,
     /// The instance stays registered until the process unregisters it or drops the
-    /// [`ServiceRegistration`](crate::discovery::ServiceRegistration). The instance remains if the process is
-    /// killed.
+    /// [`ServiceRegistration`](crate::discovery::ServiceRegistration). The instance remains if the
+    /// process is killed.
     Static,
     /// The instance stays registered until it is explicitly unregistered, regardless of what
     /// happens to the process. Use this for services that are not ZooKeeper clients themselves,

@@ -8,17 +8,8 @@
 //! └── mail
 //! ```
 //!
-//! The implementation is split into these modules:
-//!
-//! * [`instance`] and [`uri_spec`] define instances and their serialized form. [`jackson`] reads
-//!   that form as leniently as Curator does, and [`address`] interprets an instance's address.
-//! * [`registration`] keeps an instance registered, using a
-//!   [`managed_node`](crate::nodes::managed_node).
-//! * [`cache`] keeps a service's instances in memory, using a
-//!   [`tree_cache`](crate::cache::tree_cache). [`ServiceDiscovery`] queries the server
-//!   directly instead.
-//! * [`provider`] selects an instance using a [`strategy`], and [`down`] temporarily excludes
-//!   failing instances. `endpoints` leaves the selection to one of tower's load balancers.
+//! [`ServiceDiscovery`] registers instances and queries the server. A [`ServiceCache`] keeps a
+//! service's instances in memory, and a [`ServiceProvider`] selects one for each call.
 //!
 //! Service discovery provides these guarantees:
 //!
@@ -49,7 +40,7 @@ use serde_json::Value;
 use tokio::task::coop;
 use zk_client::{Client, IntoPath, ZPath, ZPathBuf};
 
-pub use self::cache::{ServiceCache, ServiceChange, ServiceChanges};
+pub use self::cache::{ServiceCache, ServiceChange};
 pub use self::down::DownInstancePolicy;
 #[cfg(feature = "tower")]
 pub use self::endpoints::{ServiceEndpoint, ServiceEndpoints};

@@ -126,8 +126,8 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProvider<T> {
     ///
     /// # Errors
     ///
-    /// * [`Request`](crate::error::ErrorKind::Request) if the server rejects the initial load. The cache
-    ///   keeps retrying with backoff.
+    /// * [`Request`](crate::error::ErrorKind::Request) if the server rejects the initial load. The
+    ///   cache keeps retrying with backoff.
     /// * An [unreachable](Error::is_unreachable) error if the [`Operation`] gives up before the
     ///   initial load.
     /// * [`Closed`](crate::error::ErrorKind::Closed) if the client is closed.

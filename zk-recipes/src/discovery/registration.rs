@@ -10,20 +10,23 @@ use zk_client::{Client, ZPath, ZPathBuf};
 
 use super::instance::{self, ServiceInstance, ServiceType};
 use crate::error::{Error, ErrorKind};
-use crate::nodes::NodeStateChanges;
-use crate::nodes::managed_node::{ManagedNode, NodeKind, NodeState};
+use crate::nodes::managed_node::ManagedNode;
+use crate::nodes::managed_node::NodeKind;
+use crate::nodes::managed_node::NodeState;
 use crate::operation::Operation;
+use crate::stream::Changes;
 
 /// A handle that keeps a service instance registered.
 ///
 /// Created by [`ServiceDiscovery::register`](crate::discovery::ServiceDiscovery::register).
 ///
-/// Like a [`PersistentNode`](crate::nodes::PersistentNode), the instance's node is recreated if it is
-/// lost. The instance stays registered while the client is disconnected, and after a session expiry
-/// it is registered again with its latest data. If two running processes use the same id, the later
-/// registration replaces the earlier one. The earlier process registers again once the later
-/// process's node has been deleted. A static or permanent instance that another process has written
-/// since is left registered, so the old process in a rolling restart cannot remove its successor.
+/// Like a [`PersistentNode`](crate::nodes::PersistentNode), the instance's node is recreated if it
+/// is lost. The instance stays registered while the client is disconnected, and after a session
+/// expiry it is registered again with its latest data. If two running processes use the same id,
+/// the later registration replaces the earlier one. The earlier process registers again once the
+/// later process's node has been deleted. A static or permanent instance that another process has
+/// written since is left registered, so the old process in a rolling restart cannot remove its
+/// successor.
 ///
 /// Dropping the handle unregisters the instance in the background, unless it is
 /// [permanent](ServiceType::Permanent). The registration holds a clone of the client, so the client
@@ -134,8 +137,8 @@ impl<T> ServiceRegistration<T> {
 
     /// Returns a stream of state changes, like
     /// [`PersistentNode::state_changes`](crate::nodes::PersistentNode::state_changes).
-    pub fn state_changes(&self) -> NodeStateChanges {
-        NodeStateChanges::new(self.node.watcher())
+    pub fn state_changes(&self) -> Changes<NodeState> {
+        self.node.watcher().state_changes()
     }
 
     /// Waits until the instance is visible to clients.
@@ -155,8 +158,8 @@ impl<T> ServiceRegistration<T> {
     ///
     /// # Errors
     ///
-    /// Same as [`PersistentNode::close`](crate::nodes::PersistentNode::close). A dynamic instance is still
-    /// removed when its session ends.
+    /// Same as [`PersistentNode::close`](crate::nodes::PersistentNode::close). A dynamic instance
+    /// is still removed when its session ends.
     ///
     /// # Cancellation
     ///

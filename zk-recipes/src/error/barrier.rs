@@ -2,11 +2,13 @@
 
 use std::fmt;
 
-/// A failure that is specific to barriers. See [`ErrorKind::Barrier`](crate::error::ErrorKind::Barrier).
+/// A failure that is specific to barriers. See
+/// [`ErrorKind::Barrier`](crate::error::ErrorKind::Barrier).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum BarrierError {
-    /// A [`CyclicBarrier`](crate::barriers::CyclicBarrier) lost a member before all members had arrived.
+    /// A [`CyclicBarrier`](crate::barriers::CyclicBarrier) lost a member before all members had
+    /// arrived.
     ///
     /// Every remaining member gets this error. Calling `wait` again waits for the next generation.
     #[doc(alias = "BrokenBarrierException")]
@@ -14,8 +16,8 @@ pub enum BarrierError {
         /// The generation that was broken.
         generation: u64,
     },
-    /// The client could not join the [`CyclicBarrier`](crate::barriers::CyclicBarrier), because the barrier
-    /// already exists with a different size or `break_on_loss` setting.
+    /// The client could not join the [`CyclicBarrier`](crate::barriers::CyclicBarrier), because the
+    /// barrier already exists with a different size or `break_on_loss` setting.
     ConfigMismatch {
         /// The size of the existing barrier.
         members: usize,

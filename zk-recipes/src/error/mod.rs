@@ -10,24 +10,29 @@ use std::time::Duration;
 use zk_client::{Client, ErrorCode, Outcome};
 use zk_proto::{PathError, SessionId};
 
-use crate::hold::state::LossReason;
-use crate::hold::stop::StopReason;
-use crate::inspect::contenders::RecipeKind;
-use crate::session::attempt_error::AttemptError;
+use crate::queue_rules::kind::RecipeKind;
 
+#[cfg(feature = "cyclic-barrier")]
 mod barrier;
+#[cfg(feature = "serde")]
 mod configuration;
 mod election;
 mod lock;
+pub(crate) mod loss;
 mod queue;
+#[cfg(feature = "two-phase-commit")]
 mod transaction;
 mod value;
 
+#[cfg(feature = "cyclic-barrier")]
 pub use barrier::BarrierError;
+#[cfg(feature = "serde")]
 pub use configuration::ConfigurationError;
 pub use election::ElectionError;
 pub use lock::LockError;
+pub(crate) use loss::LossReason;
 pub use queue::QueueError;
+#[cfg(feature = "two-phase-commit")]
 pub use transaction::TransactionError;
 pub use value::ValueError;
 
@@ -90,7 +95,7 @@ pub enum ErrorKind {
     /// The session may have expired, so another client may now hold the lock.
     ///
     /// The session's [safety deadline](zk_client::Client::safe_for) has passed, but it is not yet
-    /// known whether the session survived. Use [`wait_resolved`](crate::Guard::wait_resolved) to
+    /// known whether the session survived. Use [`verify`](crate::Guard::verify) to
     /// wait for the outcome.
     MayHaveExpired,
     /// The connection was lost, so the client cannot confirm that it still holds the lock.
@@ -164,10 +169,13 @@ pub enum ErrorKind {
     /// A failure that is specific to leader elections.
     Election(ElectionError),
     /// A failure that is specific to barriers.
+    #[cfg(feature = "cyclic-barrier")]
     Barrier(BarrierError),
     /// A failure that is specific to two-phase commit.
+    #[cfg(feature = "two-phase-commit")]
     Transaction(TransactionError),
     /// A failure that is specific to a `Configuration`.
+    #[cfg(feature = "serde")]
     Configuration(ConfigurationError),
     /// A failure that is specific to shared values and counters.
     Value(ValueError),
@@ -303,10 +311,9 @@ impl Error {
             ErrorKind::Lost(loss) => {
                 matches!(loss, LossReason::SessionEnded | LossReason::NodeDeleted)
             }
-            ErrorKind::MayHaveExpired
-            | ErrorKind::Suspended
-            | ErrorKind::TimedOut(_)
-            | ErrorKind::Barrier(BarrierError::Broken { .. }) => true,
+            ErrorKind::MayHaveExpired | ErrorKind::Suspended | ErrorKind::TimedOut(_) => true,
+            #[cfg(feature = "cyclic-barrier")]
+            ErrorKind::Barrier(BarrierError::Broken { .. }) => true,
             _ => false,
         }
     }
@@ -317,26 +324,6 @@ impl Error {
 
     pub(crate) fn lost(path: impl AsRef<str>, loss: LossReason) -> Self {
         Self::new(path.as_ref(), ErrorKind::Lost(loss))
-    }
-
-    pub(crate) fn from_stop(path: impl AsRef<str>, stop: StopReason) -> Self {
-        let kind = match stop {
-            StopReason::Suspended => ErrorKind::Suspended,
-            StopReason::MayHaveExpired => ErrorKind::MayHaveExpired,
-            StopReason::Lost(loss) => ErrorKind::Lost(loss),
-        };
-        Self::new(path.as_ref(), kind)
-    }
-
-    pub(crate) fn from_attempt(path: impl AsRef<str>, error: AttemptError) -> Self {
-        let kind = match error {
-            AttemptError::SessionEnded => ErrorKind::Lost(LossReason::SessionEnded),
-            AttemptError::NodeGone => ErrorKind::Lost(LossReason::NodeDeleted),
-            AttemptError::Closed => ErrorKind::Closed,
-            AttemptError::RecipeConflict(node) => ErrorKind::RecipeConflict { node },
-            AttemptError::Request(error) => ErrorKind::Request(error),
-        };
-        Self::new(path.as_ref(), kind)
     }
 
     /// Creates an error from a failed write request.
@@ -472,8 +459,11 @@ impl fmt::Display for Error {
                 None => write!(f, "{path}: {error}"),
             },
             ErrorKind::Election(error) => write!(f, "{path}: {error}"),
+            #[cfg(feature = "cyclic-barrier")]
             ErrorKind::Barrier(error) => write!(f, "{path}: {error}"),
+            #[cfg(feature = "two-phase-commit")]
             ErrorKind::Transaction(error) => write!(f, "{path}: {error}"),
+            #[cfg(feature = "serde")]
             ErrorKind::Configuration(error) => write!(f, "{path}: {error}"),
             ErrorKind::Value(error) => write!(f, "{path}: {error}"),
             ErrorKind::Queue(error) => write!(f, "{path}: {error}"),

@@ -8,8 +8,8 @@ use std::fmt;
 #[non_exhaustive]
 pub enum ValueError {
     /// The node of a [`SharedCount`](crate::shared::SharedCount) or
-    /// [`DistributedAtomicLong`](crate::atomic::DistributedAtomicLong) has too few bytes to decode as a
-    /// number.
+    /// [`DistributedAtomicLong`](crate::atomic::DistributedAtomicLong) has too few bytes to decode
+    /// as a number.
     InvalidCounter {
         /// The length of the node's data, in bytes.
         bytes: usize,

@@ -1,13 +1,13 @@
 //! Guards for acquired locks, leases and leadership.
 //!
-//! Acquiring a lock creates one node. Acquiring a multi-lock or several semaphore leases creates
-//! multiple nodes. Reentrant guards share these nodes, and each node is deleted when
-//! its last guard is released or dropped. A [`GuardWatcher`] observes the same state without
-//! keeping the lock held. This module does not depend on which recipe created the nodes.
+//! A [`Guard`] keeps its lock held, and runs work that stops before another process can acquire the
+//! lock. Its [`FencingToken`] protects a resource from a paused process. A [`GuardWatcher`]
+//! observes the [`LockState`] without keeping the lock held.
 
+pub(crate) mod reentrancy;
+pub(crate) mod revocations;
 mod work;
 
-use std::fmt;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::{Arc, Weak};
@@ -15,87 +15,27 @@ use std::time::Duration;
 
 use tokio::task::{JoinHandle, coop};
 use zk_client::{Client, Multi, Outcome};
-use zk_proto::{SessionId, ZPath, ZPathBuf, Zxid};
+use zk_proto::{SessionId, ZPath, ZPathBuf};
 
 pub use self::work::GuardTask;
 pub(crate) use self::work::Owning;
+pub use crate::error::loss::LossReason;
 use crate::error::{Error, ErrorKind};
+pub use crate::fencing_token::FencingToken;
+use crate::guard::reentrancy::{Share, WeakUsage};
 use crate::hold::set::HoldSet;
-pub use crate::hold::state::{LockState, LossReason};
+pub use crate::hold::state::LockState;
 use crate::hold::stop::StopReason;
 pub use crate::hold::stop::StopWhen;
 use crate::hold::{Hold, HoldWatcher};
-use crate::locks::revocation::Revocations;
-use crate::locks::{Share, WeakUsage};
 use crate::operation::Operation;
 use crate::session::attempt_error::AttemptError;
-use crate::stream::{Unfold, stream};
+use crate::stream::Changes;
 use crate::znode::ANY_VERSION;
-
-/// A number that increases each time a lock is granted, returned by [`Guard::fencing_token`].
-///
-/// Send the token with every request to the protected resource, and have the resource reject any
-/// token lower than the highest it has seen. This prevents a paused process from corrupting the
-/// resource if it resumes after its session has expired.
-///
-/// The token is the creation zxid (`czxid`) of the holder's node. Tokens therefore restart when an
-/// ensemble is wiped, and go backward when it is restored from a backup. When you restore a backup,
-/// stop all lock holders and reset the highest token that the resource has recorded.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let server = zk_server_lite::ZkServer::start().await?;
-/// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// # let mutex = zk_recipes::InterProcessMutex::new(&client, "/locks/report")?;
-/// let guard = mutex.acquire().await?;
-/// let earlier = guard.fencing_token();
-/// guard.release().await?;
-///
-/// let guard = mutex.acquire().await?;
-/// assert!(guard.fencing_token() > earlier);
-/// # Ok(()) }
-/// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct FencingToken(Zxid);
-
-impl FencingToken {
-    pub(crate) fn new(czxid: Zxid) -> Self {
-        Self(czxid)
-    }
-
-    /// Returns the token as an integer.
-    pub fn get(self) -> u64 {
-        // Zxids are never negative: the upper 32 bits are an epoch that starts at 0.
-        self.0.0.cast_unsigned()
-    }
-}
 
 impl From<FencingToken> for u64 {
     fn from(token: FencingToken) -> Self {
         token.get()
-    }
-}
-
-/// Serializes as the integer that [`get`](FencingToken::get) returns.
-#[cfg(feature = "serde")]
-impl serde::Serialize for FencingToken {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_u64(self.get())
-    }
-}
-
-#[cfg(feature = "serde")]
-impl<'de> serde::Deserialize<'de> for FencingToken {
-    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let zxid = i64::try_from(u64::deserialize(deserializer)?);
-        Ok(Self(Zxid(zxid.map_err(serde::de::Error::custom)?)))
-    }
-}
-
-impl fmt::Display for FencingToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.get().fmt(f)
     }
 }
 
@@ -151,9 +91,8 @@ impl fmt::Display for FencingToken {
 ///
 /// # Panics
 ///
-/// [`release`](Self::release), [`verify`](Self::verify) and [`wait_resolved`](Self::wait_resolved)
-/// sleep before retrying after a connection loss. The sleep panics unless it runs in a tokio
-/// runtime that has timers enabled. Dropping a guard does not require a runtime.
+/// [`release`](Self::release) and [`verify`](Self::verify) panic unless they run in a tokio runtime
+/// that has timers enabled. Dropping a guard does not require a runtime.
 #[derive(Clone, Debug)]
 #[must_use = "dropping the guard releases the lock immediately"]
 #[doc(alias = "MutexGuard")]
@@ -275,12 +214,12 @@ impl Guard {
 
     /// Returns the fencing token of each node that this guard holds, in acquisition order.
     ///
-    /// An [`InterProcessMultiLock`](crate::locks::InterProcessMultiLock) guard has one token per lock. The
-    /// tokens of different locks increase independently, so give each resource the token of the
-    /// lock that protects it.
+    /// An [`InterProcessMultiLock`](crate::locks::InterProcessMultiLock) guard has one token per
+    /// lock. The tokens of different locks increase independently, so give each resource the token
+    /// of the lock that protects it.
     pub fn fencing_tokens(&self) -> Vec<FencingToken> {
         self.holds()
-            .map(|hold| FencingToken(hold.token()))
+            .map(|hold| FencingToken::new(hold.token()))
             .collect()
     }
 
@@ -318,60 +257,16 @@ impl Guard {
     /// Returns a stream that yields the current state, followed by each change.
     ///
     /// Use it in a `select!` that needs to react to suspension and recovery as well as loss.
-    pub fn state_changes(&self) -> LockStateChanges {
+    ///
+    /// The stream ends after yielding `Lost` or `Released`.
+    pub fn state_changes(&self) -> Changes<LockState> {
         self.inner.watcher.state_changes()
-    }
-
-    /// Checks that the lock is held, without contacting the server.
-    ///
-    /// # Errors
-    ///
-    /// [`Lost`](ErrorKind::Lost) if the lock is lost, or [`Suspended`](ErrorKind::Suspended) while
-    /// the client cannot confirm that it still holds the lock.
-    pub fn check_held(&self) -> Result<(), Error> {
-        self.state_to_result(self.state())
-    }
-
-    /// Waits until the client knows whether the lock is still held or has been lost.
-    ///
-    /// This waits forever if the node's ACL is changed so that this session can no longer read it.
-    /// [`verify`](Self::verify) returns an error in that case.
-    ///
-    /// # Errors
-    ///
-    /// [`Lost`](ErrorKind::Lost) if the lock is lost.
-    ///
-    /// # Cancellation
-    ///
-    /// Cancel safe.
-    pub async fn wait_resolved(&self) -> Result<(), Error> {
-        let resolved = || {
-            self.hold_set()
-                .wait_for_state(|state| (state != LockState::Suspended).then_some(state))
-        };
-        loop {
-            tokio::select! {
-                biased;
-                state = resolved() => return self.state_to_result(state),
-                // If the lock is suspended because the server stopped responding, no connection
-                // state event will arrive. The lock stays suspended until the server replies to
-                // something, so send a request.
-                verified = self.verify_all() => if let Err(error) = verified {
-                    tracing::debug!(
-                        path = self.recipe_path(),
-                        %error,
-                        "failed to verify lock ownership; waiting for a state change"
-                    );
-                    return self.state_to_result(resolved().await);
-                }
-            }
-        }
     }
 
     /// Checks with the server that the holder's node exists and belongs to this session.
     ///
-    /// If the client is disconnected, this waits for it to reconnect, until the client's retry
-    /// policy gives up.
+    /// If the lock is suspended, this waits until the client knows whether it is still held, or
+    /// until the client's retry policy gives up.
     ///
     /// # Errors
     ///
@@ -450,10 +345,13 @@ impl Guard {
     ///
     /// Each call returns an independent stream. If a request is already pending, the stream yields
     /// it first. See [`Revoker`](crate::locks::Revoker).
+    ///
+    /// Requests in quick succession may be coalesced. The stream ends when the lock is lost or
+    /// released, and does not keep the lock held.
     #[doc(alias = "makeRevocable")]
-    pub fn revocations(&self) -> Revocations {
+    pub fn revocations(&self) -> Changes<()> {
         let hold = self.inner.watcher.last_hold();
-        Revocations::new(hold.data.clone(), hold.state.clone())
+        revocations::revocations(hold.data.clone(), hold.state.clone())
     }
 
     /// Returns the client that acquired the lock.
@@ -538,9 +436,8 @@ impl Guard {
 /// # let mutex = zk_recipes::InterProcessMutex::new(&client, "/locks/report")?;
 /// let guard = mutex.acquire().await?;
 /// let watcher = guard.watcher();
-/// let helper = tokio::spawn(async move { watcher.ended().await });
 /// guard.release().await?;
-/// assert_eq!(helper.await?, zk_recipes::guard::LockState::Released);
+/// assert_eq!(watcher.state(), zk_recipes::guard::LockState::Released);
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]
@@ -599,11 +496,6 @@ impl GuardWatcher {
         self.hold_set.state()
     }
 
-    /// Returns `true` if the lock is held. See [`Guard::is_held`].
-    pub fn is_held(&self) -> bool {
-        self.state() == LockState::Held
-    }
-
     /// Implements [`Guard::safe_for`]. Only a value that keeps the node alive may expose this.
     pub(crate) fn safe_for(&self) -> Duration {
         self.hold_set.safe_for()
@@ -643,11 +535,9 @@ impl GuardWatcher {
     }
 
     /// Returns a stream of changes to the lock's state. See [`Guard::state_changes`].
-    pub fn state_changes(&self) -> LockStateChanges {
+    pub fn state_changes(&self) -> Changes<LockState> {
         let source = (self.hold_set.clone(), None);
-        LockStateChanges {
-            items: Unfold::buffered(source, next_state),
-        }
+        Changes::buffered(source, next_state)
     }
 
     /// Runs `work` like [`Guard::run`].
@@ -678,13 +568,8 @@ impl GuardWatcher {
         self.hold_set.next_state(Some(from)).await
     }
 
-    /// Waits until the state is [`Released`](LockState::Released) or [`Lost`](LockState::Lost), and
-    /// returns it.
-    ///
-    /// # Cancellation
-    ///
-    /// Cancel safe.
-    pub async fn ended(&self) -> LockState {
+    /// Waits until the state is `Released` or `Lost`, and returns it.
+    pub(crate) async fn ended(&self) -> LockState {
         let final_state = |state: LockState| state.is_final().then_some(state);
         self.hold_set.wait_for_state(final_state).await
     }
@@ -715,45 +600,6 @@ impl GuardWatcher {
     }
 }
 
-/// A stream of changes to a guard's state, returned by [`Guard::state_changes`].
-///
-/// The stream yields the current state, then each change, and ends after `Lost` or `Released`.
-/// Unread states are [buffered](crate#change-streams).
-#[derive(Debug)]
-#[must_use = "streams do nothing unless polled"]
-pub struct LockStateChanges {
-    items: Unfold<LockState>,
-}
-
-stream! {
-    /// Waits for the next state change. Returns `None` after the stream has yielded `Lost` or
-    /// `Released`.
-    LockStateChanges, LockState
-}
-
-impl LockStateChanges {
-    /// Waits for a state that matches `predicate`, and returns it.
-    ///
-    /// The current state is tested too, unless the stream has already yielded it. Returns `None` if
-    /// the stream ends without a match because the lock was lost or released.
-    ///
-    /// # Cancellation
-    ///
-    /// If the future is dropped, any non-matching states that it has already read from the stream
-    /// are discarded.
-    pub async fn wait_for(
-        &mut self,
-        mut predicate: impl FnMut(&LockState) -> bool,
-    ) -> Option<LockState> {
-        loop {
-            let state = self.next().await?;
-            if predicate(&state) {
-                return Some(state);
-            }
-        }
-    }
-}
-
 async fn next_state(
     (hold_set, last): (HoldSet, Option<LockState>),
 ) -> Option<(LockState, (HoldSet, Option<LockState>))> {
@@ -776,7 +622,6 @@ async fn next_state(
 /// let _guard = mutex.try_acquire().await?;
 /// let _guard = semaphore.acquire_many_timeout(2, timeout).await?;
 /// let _guard = multi.try_acquire().await?;
-/// let _guard = mutex.enter().await?.wait_timeout(timeout).await?;
 /// # Ok(()) }
 /// ```
 ///
@@ -809,14 +654,6 @@ async fn next_state(
 /// # use zk_recipes::{locks::*, *};
 /// # async fn f(multi: InterProcessMultiLock) -> Result<(), Error> {
 /// multi.try_acquire().await?;
-/// # Ok(()) }
-/// ```
-///
-/// ```compile_fail
-/// #![deny(unused_must_use)]
-/// # use zk_recipes::{locks::*, *};
-/// # async fn f(mutex: InterProcessMutex) -> Result<(), Error> {
-/// mutex.enter().await?.wait_timeout(std::time::Duration::ZERO).await?;
 /// # Ok(()) }
 /// ```
 #[cfg(doctest)]

@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use tokio::task::{AbortHandle, JoinError, JoinHandle, coop};
+use tokio::task::{JoinError, JoinHandle, coop};
 use tokio::time::sleep;
 #[cfg(doc)]
 use zk_client::Client;
@@ -17,9 +17,9 @@ use super::Guard;
 use crate::error::Error;
 #[cfg(doc)]
 use crate::error::ErrorKind;
-use crate::hold::state::LossReason;
+use crate::error::LossReason;
+use crate::guard::reentrancy::{Cause, InUse, WeakUsage, call_under, poll_under};
 use crate::hold::stop::StopWhen;
-use crate::locks::{Cause, InUse, WeakUsage, call_under, poll_under};
 use crate::sync::Mutex;
 
 /// How long a multi-lock's guard waits for its turn. It keeps its other locks meanwhile, so the
@@ -34,8 +34,8 @@ impl Guard {
     ///
     /// If this guard holds a mutex, a read lock or a write lock, `work` can
     /// [acquire it again](crate::InterProcessMutex#reentrancy) without waiting. If the guard was
-    /// acquired in a [`reentrant`](crate::locks::reentrant) scope, `work` starts once the work of the
-    /// scope's other guards for that lock has ended.
+    /// acquired in a [`reentrant`](crate::locks::reentrant) scope, `work` starts once the work of
+    /// the scope's other guards for that lock has ended.
     ///
     /// A connection loss alone does not interrupt the work. The work is canceled at the session's
     /// [safety deadline](Client::safe_for), the earliest time at which the ensemble could expire
@@ -86,12 +86,12 @@ impl Guard {
     /// already started may have taken effect. It is `NotDone` only if `work` was never polled.
     ///
     /// * [`MayHaveExpired`](ErrorKind::MayHaveExpired) if the safety deadline passed, so another
-    ///   client may now hold the lock. Call [`wait_resolved`](Self::wait_resolved) and, if it
+    ///   client may now hold the lock. Call [`verify`](Self::verify) and, if it
     ///   succeeds, resume the work under this guard. Alternatively, drop the guard and acquire the
     ///   lock again.
     /// * [`Lost`](ErrorKind::Lost) if the lock is no longer held. Acquire it again.
-    /// * [`WouldDeadlock`](crate::error::LockError::WouldDeadlock) if the guard's turn in a `reentrant`
-    ///   scope cannot come, or takes more than five seconds for a multi-lock.
+    /// * [`WouldDeadlock`](crate::error::LockError::WouldDeadlock) if the guard's turn in a
+    ///   `reentrant` scope cannot come, or takes more than five seconds for a multi-lock.
     ///
     /// # Panics
     ///
@@ -378,11 +378,6 @@ impl<T> GuardTask<T> {
     /// Cancels the task. Blocking work that has started runs to completion, and keeps the lock.
     pub fn abort(&self) {
         self.handle.abort();
-    }
-
-    /// Returns a handle that can [abort](Self::abort) the task from elsewhere.
-    pub fn abort_handle(&self) -> AbortHandle {
-        self.handle.abort_handle()
     }
 
     /// Returns `true` if the task has finished.

@@ -15,8 +15,10 @@
 //! |---|---|---|
 //! | [`state`] | State machine of a held lock, lease or leadership | yes |
 //! | [`stop`] | Deciding when to cancel work because its lock may be lost | yes |
+//! | [`local_turn`] | Queueing the tasks of one client for a keyed lock | |
 //! | [`set`] | Canceling work and waking waiters when a lock's state changes | |
 
+pub(crate) mod local_turn;
 pub(crate) mod set;
 pub(crate) mod state;
 pub(crate) mod stop;
@@ -32,13 +34,13 @@ use zk_client::{
 };
 use zk_proto::{ErrorCode, SessionId, Stat, ZPath, ZPathBuf, Zxid};
 
-use crate::hold::state::{HoldEvent, LockState, LossReason};
-use crate::locks::LocalTurn;
+use self::local_turn::LocalTurn;
+use self::state::{HoldEvent, LockState};
+use crate::error::LossReason;
 use crate::session::attempt_error::AttemptError;
 use crate::session::connection::{ConnectionMonitor, ConnectionState};
 use crate::sync::Mutex;
 use crate::telemetry::{Activity, LockInfo};
-use crate::wait_queue::contender::LastRead;
 use crate::znode::{OwnedNode, is_same_node};
 
 /// How often to read a node that cannot be watched because it is unreadable.
@@ -466,5 +468,23 @@ impl HoldTask {
 impl Drop for HoldTask {
     fn drop(&mut self) {
         self.shared.apply(HoldEvent::TaskDropped);
+    }
+}
+
+/// The result of the last read of our node.
+#[derive(Debug, Default)]
+pub(crate) struct LastRead {
+    /// A watch that fires when the node next changes.
+    pub(crate) watch: Option<OneshotWatch>,
+    /// The node's version and data, if they are known.
+    pub(crate) data: Option<(i32, Bytes)>,
+}
+
+impl LastRead {
+    pub(crate) fn new(node: NodeData, watch: OneshotWatch) -> Self {
+        Self {
+            watch: Some(watch),
+            data: Some((node.stat.version, node.data)),
+        }
     }
 }

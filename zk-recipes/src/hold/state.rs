@@ -12,6 +12,7 @@ use std::fmt;
 
 use zk_proto::SessionId;
 
+use crate::error::LossReason;
 use crate::session::connection::ConnectionState;
 
 /// The state of a held lock, lease or leadership.
@@ -114,43 +115,6 @@ pub(crate) enum HoldEvent {
     HandedOver,
     /// The owner released the lock, lease or leadership.
     Released,
-}
-
-/// The reason why a lock, lease or leadership was lost.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-#[non_exhaustive]
-pub enum LossReason {
-    /// The session expired, or the client assumes that it expired. The session's ephemeral nodes
-    /// have been deleted or will be deleted soon.
-    SessionEnded,
-    /// The node was deleted. Either another client deleted it, or the session expired and this
-    /// client had not noticed yet.
-    NodeDeleted,
-    /// The client was closed.
-    ClientClosed,
-    /// The tokio runtime on which the lock, lease or leadership was acquired has shut down, so the
-    /// client can no longer monitor the node.
-    RuntimeShutdown,
-    /// This process handed leadership over to another participant, or
-    /// [resigned](crate::LeaderLatch::resign).
-    ///
-    /// The successor takes over once the last guard is released or dropped.
-    /// [Releasing](crate::Guard::release) a guard in this state is therefore not an error. See
-    /// [`LeaderLatch::hand_over`](crate::LeaderLatch::hand_over) for details.
-    HandedOver,
-}
-
-impl fmt::Display for LossReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::SessionEnded => "the session ended",
-            Self::NodeDeleted => "its node was deleted",
-            Self::ClientClosed => "the client was closed",
-            Self::RuntimeShutdown => "the runtime that acquired it was shut down",
-            Self::HandedOver => "this process resigned or handed over the leadership",
-        })
-    }
 }
 
 #[cfg(test)]

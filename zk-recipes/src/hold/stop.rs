@@ -5,7 +5,9 @@
 
 use std::time::Duration;
 
-use crate::hold::state::{LockState, LossReason};
+use super::state::LockState;
+use crate::error::LossReason;
+use crate::error::{Error, ErrorKind};
 
 /// Specifies when to cancel work that runs under a lock if there is a connection problem.
 ///
@@ -67,6 +69,17 @@ impl StopWhen {
             (LockState::Suspended, Self::Suspended) => Err(StopReason::Suspended),
             (_, Self::Suspended) => Ok(Some(until_suspended)),
         }
+    }
+}
+
+impl Error {
+    pub(crate) fn from_stop(path: impl AsRef<str>, stop: StopReason) -> Self {
+        let kind = match stop {
+            StopReason::Suspended => ErrorKind::Suspended,
+            StopReason::MayHaveExpired => ErrorKind::MayHaveExpired,
+            StopReason::Lost(loss) => ErrorKind::Lost(loss),
+        };
+        Self::new(path.as_ref(), kind)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Lists the contenders at a path, for tools that do not know which recipe uses that path.
 //!
 //! The recipe is inferred from the node names. As in the recipes themselves,
-//! [`order`](crate::wait_queue::order) determines which contender waits for which.
+//! [`order`](crate::queue_rules::order) determines which contender waits for which.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,60 +12,23 @@ use zk_client::{Client, ErrorCode, IntoPath};
 use zk_proto::{Stat, ZPathBuf};
 
 use crate::error::Error;
-use crate::inspect::participant::{Ambiguity, Participant};
 use crate::operation::Operation;
-use crate::session::client_views::with_unlimited_retry;
-use crate::wait_queue::names::{
-    KAZOO_LOCK_NAME, KAZOO_READER_NAME, KAZOO_SEMAPHORE_SUFFIX, LATCH_NAME, LEASE_NAME, LOCK_NAME,
-    READER_NAME, SEMAPHORE_CHILDREN, WRITER_NAME,
+use crate::queue_rules::kind::RecipeKind;
+use crate::queue_rules::names::{
+    KAZOO_SEMAPHORE_SUFFIX, LEASE_NAME, READER_NAME, SEMAPHORE_CHILDREN, WRITER_NAME,
 };
-use crate::wait_queue::order::{Czxids, QueueRules, Role, known_contender};
+use crate::queue_rules::order::{Czxids, known_contender};
+use crate::queue_rules::sequence;
+use crate::session::client_views::with_unlimited_retry;
+use crate::wait_queue::participant::{Ambiguity, Participant};
 use crate::wait_queue::queue::{MAX_CONCURRENT_READS, QueueOptions, WaitQueue};
-use crate::wait_queue::sequence;
 
 /// The maximum amount of node data read per listing.
 const MAX_DATA_BYTES: usize = 1 << 20;
 /// How often to list a queue whose contenders leave within a round trip.
 const MAX_LISTINGS: usize = 3;
 
-/// The kind of recipe that created a contender node.
-///
-/// Different kinds of recipe do not block each other, even if they use the same path.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-#[non_exhaustive]
-pub enum RecipeKind {
-    /// An [`InterProcessMutex`](crate::InterProcessMutex), from this crate or Curator.
-    Mutex,
-    /// An [`InterProcessReadWriteLock`](crate::locks::InterProcessReadWriteLock), from this crate or
-    /// Curator.
-    ReadWriteLock,
-    /// A [`LeaderLatch`](crate::LeaderLatch), from this crate or Curator.
-    LeaderLatch,
-    /// A kazoo `Lock`, `ReadLock` or `WriteLock`, or a recipe built on them, such as `Election`.
-    ///
-    /// A kazoo `WriteLock` waits for readers, while a plain `Lock` does not. However, both use the
-    /// same node names, so this crate cannot tell them apart.
-    KazooLock,
-    /// An [`InterProcessSemaphoreV2`](crate::locks::InterProcessSemaphoreV2) or
-    /// `InterProcessSemaphoreMutex`, from this crate or Curator.
-    ///
-    /// A semaphore stores its nodes under `<path>/locks` and `<path>/leases`.
-    Semaphore,
-    /// A kazoo `Semaphore`, which stores its leases under `<path>` and its waiters under
-    /// `<path>-__lock__`. Only [`Contenders::read`] reports it.
-    KazooSemaphore,
-}
-
 impl RecipeKind {
-    /// The recipe kinds that create their contender nodes directly under the recipe's path.
-    const WITH_DIRECT_CHILDREN: [Self; 4] = [
-        Self::Mutex,
-        Self::ReadWriteLock,
-        Self::LeaderLatch,
-        Self::KazooLock,
-    ];
-
     /// Returns the kinds of recipe that currently have participants at `path`.
     ///
     /// Call this before acquiring a lock to check that no other kind of recipe uses the path. A
@@ -76,8 +39,8 @@ impl RecipeKind {
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let server = zk_server_lite::ZkServer::start().await?;
     /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-    /// use zk_recipes::inspect::RecipeKind;
     /// use zk_recipes::InterProcessMutex;
+    /// use zk_recipes::inspect::RecipeKind;
     ///
     /// let guard = InterProcessMutex::new(&client, "/locks/report")?.acquire().await?;
     /// assert_eq!(RecipeKind::detect(&client, "/locks/report").await?, [RecipeKind::Mutex]);
@@ -122,55 +85,6 @@ impl RecipeKind {
         kinds.sort_unstable();
         kinds.dedup();
         Ok(kinds)
-    }
-
-    /// Infers the recipe kind from a child node's name. Returns `None` if the child is not a
-    /// contender node.
-    ///
-    /// A semaphore is never returned, because its contenders are not direct children of its path.
-    pub fn from_child_name(name: &str) -> Option<Self> {
-        let mut kinds = Self::WITH_DIRECT_CHILDREN.into_iter();
-        kinds.find(|kind| kind.rules().is_contender(name))
-    }
-
-    /// Returns the recipe that owns the node named in a
-    /// [`RecipeConflict`](crate::error::ErrorKind::RecipeConflict) error.
-    ///
-    /// The node is either a direct child or a semaphore lease.
-    pub(crate) fn from_conflicting_node(node: &str) -> Option<Self> {
-        match node.split_once('/') {
-            Some(_) => Some(Self::Semaphore),
-            None => Self::from_child_name(node),
-        }
-    }
-
-    fn rules(self) -> QueueRules {
-        match self {
-            Self::Mutex => QueueRules::new(Role::exclusive(LOCK_NAME)),
-            Self::ReadWriteLock => {
-                QueueRules::new(Role::exclusive(WRITER_NAME)).with_role(Role::shared(READER_NAME))
-            }
-            Self::LeaderLatch => QueueRules::new(Role::exclusive(LATCH_NAME)),
-            Self::KazooLock | Self::KazooSemaphore => {
-                QueueRules::new(Role::exclusive(KAZOO_LOCK_NAME))
-                    .with_role(Role::shared(KAZOO_READER_NAME))
-            }
-            // These rules apply to the lease nodes.
-            Self::Semaphore => QueueRules::new(Role::shared(LEASE_NAME)),
-        }
-    }
-}
-
-impl fmt::Display for RecipeKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Mutex => "mutex",
-            Self::ReadWriteLock => "read-write lock",
-            Self::LeaderLatch => "leader latch",
-            Self::KazooLock => "kazoo lock",
-            Self::Semaphore => "semaphore",
-            Self::KazooSemaphore => "kazoo semaphore",
-        })
     }
 }
 
@@ -450,8 +364,8 @@ fn merge_waiters_and_leases(
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// use zk_recipes::inspect::{Contenders, RecipeKind};
 /// use zk_recipes::InterProcessMutex;
+/// use zk_recipes::inspect::{Contenders, RecipeKind};
 ///
 /// let guard = InterProcessMutex::new(&client, "/locks/report")?.acquire().await?;
 /// let contenders = Contenders::read(&client, "/locks/report").await?;
@@ -488,8 +402,8 @@ impl Contenders {
     ///
     /// * [`BadPath`](crate::error::ErrorKind::BadPath) if the path is malformed.
     /// * [`Closed`](crate::error::ErrorKind::Closed) if the client is closed.
-    /// * [`Request`](crate::error::ErrorKind::Request) if the client lacks permission to list the path,
-    ///   or its retry policy gives up.
+    /// * [`Request`](crate::error::ErrorKind::Request) if the client lacks permission to list the
+    ///   path, or its retry policy gives up.
     ///
     /// # Cancellation
     ///
@@ -586,44 +500,5 @@ impl fmt::Display for Contenders {
             write!(f, "\n  {name:?} is ignored: not a participant node")?;
         }
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn recipe_kind_is_inferred_from_child_name() {
-        for (name, kind) in [
-            (
-                "_c_870f69b4-5e3c-4dcb-94b0-278556d7761f-lock-0000000003",
-                Some(RecipeKind::Mutex),
-            ),
-            (
-                "_c_870f69b4-5e3c-4dcb-94b0-278556d7761f-__WRIT__0000000003",
-                Some(RecipeKind::ReadWriteLock),
-            ),
-            (
-                "_c_870f69b4-5e3c-4dcb-94b0-278556d7761f-__READ__0000000003",
-                Some(RecipeKind::ReadWriteLock),
-            ),
-            (
-                "_c_870f69b4-5e3c-4dcb-94b0-278556d7761f-latch-0000000003",
-                Some(RecipeKind::LeaderLatch),
-            ),
-            (
-                "5f1dc0e7e8f34ac1a2b7a09c2bd2e3b7__lock__0000000003",
-                Some(RecipeKind::KazooLock),
-            ),
-            (
-                "5f1dc0e7e8f34ac1a2b7a09c2bd2e3b7__rlock__0000000003",
-                Some(RecipeKind::KazooLock),
-            ),
-            ("leases", None),
-            ("lock-", None),
-        ] {
-            assert_eq!(RecipeKind::from_child_name(name), kind, "{name}");
-        }
     }
 }

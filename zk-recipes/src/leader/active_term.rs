@@ -1,57 +1,13 @@
 //! The only place that reports gaining and losing leadership.
 
-use std::fmt;
 use std::sync::Arc;
 
 use super::candidate::Candidate;
+use super::term_end::TermEnd;
+use crate::error::LossReason;
 use crate::guard::{GuardWatcher, WeakGuard};
-use crate::hold::state::{LockState, LossReason};
+use crate::hold::state::LockState;
 use crate::telemetry::Activity;
-
-/// The reason why a term ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum TermEnd {
-    /// The participant was closed, shut down or dropped.
-    Closed,
-    Resigned,
-    Interrupted,
-    JobCompleted,
-    JobFailed,
-    /// The safety deadline passed or was about to.
-    MayHaveExpired,
-    Lost(LossReason),
-}
-
-impl TermEnd {
-    pub(super) const HANDED_OVER: Self = Self::Lost(LossReason::HandedOver);
-
-    /// Returns the value of the `result` label.
-    fn label(self) -> &'static str {
-        match self {
-            Self::Closed | Self::Lost(LossReason::ClientClosed) => "closed",
-            Self::Resigned => "resigned",
-            Self::Interrupted => "interrupted",
-            Self::JobCompleted => "completed",
-            Self::JobFailed => "failed",
-            Self::Lost(LossReason::HandedOver) => "handed_over",
-            Self::MayHaveExpired | Self::Lost(_) => "lost",
-        }
-    }
-}
-
-impl fmt::Display for TermEnd {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Closed => "the participant left the election",
-            Self::Resigned => "the leader resigned",
-            Self::Interrupted => "the job was interrupted",
-            Self::JobCompleted => "the job completed",
-            Self::JobFailed => "the job failed",
-            Self::MayHaveExpired => "no quorum confirmed the session in time",
-            Self::Lost(loss) => return loss.fmt(f),
-        })
-    }
-}
 
 /// A term in progress. Creating it reports that leadership was gained, and dropping it reports that
 /// leadership was lost, so each is reported exactly once however the term ends.

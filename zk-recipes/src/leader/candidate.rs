@@ -1,7 +1,8 @@
 //! The election participant shared by the leader latch and the leader selector.
 //!
-//! A candidate waits for leadership in a [wait queue](crate::wait_queue) and tracks its progress with the
-//! state machine in [`state`](super::state). The latch or selector decides when to step down.
+//! A candidate waits for leadership in a [wait queue](crate::wait_queue) and tracks its progress
+//! with the state machine in [`state`](super::state). The latch or selector decides when to step
+//! down.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,29 +10,35 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::active_term::{ActiveTerm, TermEnd};
+use super::active_term::ActiveTerm;
 use super::state::{CandidateEvent, CandidateState, LeaderState, ReportedState, Term};
 use super::succession::set_successor;
+use super::term_end::TermEnd;
 use crate::error::{ElectionError, Error, ErrorKind};
-use crate::guard::{FencingToken, Guard, GuardWatcher};
+use crate::fencing_token::FencingToken;
+use crate::guard::{Guard, GuardWatcher};
 use crate::hold::state::LockState;
-use crate::inspect::participant::Participant;
 use crate::operation::Operation;
 use crate::session::attempt_error::AttemptError;
 use crate::session::backoff::{Backoff, pause};
 use crate::session::wait_timeout::WaitTimeout;
-use crate::stream::{Unfold, stream};
+use crate::stream::Changes;
 use crate::sync::Mutex;
 use crate::wait_queue::acquisition::Acquisition;
 use crate::wait_queue::contender::Contender;
+use crate::wait_queue::participant::Participant;
 use crate::wait_queue::queue::WaitQueue;
 
-/// The delay before rejoining after a request was quarantined. It is long because a new node has a
-/// new name, so the client does not recognize its create and may lose the connection again.
+/// The delay before rejoining after a request kept closing the connection. It is long because a new
+/// node has a new name, so the client does not recognize its create and may lose the connection
+/// again.
 const QUARANTINE_REJOIN_DELAY: Duration = Duration::from_secs(30);
 
-fn is_quarantined(error: &zk_client::Error) -> bool {
-    matches!(error.kind(), zk_client::ErrorKind::PoisonRequest { .. })
+fn closes_connection(error: &zk_client::Error) -> bool {
+    matches!(
+        error.kind(),
+        zk_client::ErrorKind::RequestClosesConnection { .. }
+    )
 }
 
 /// The recipe that a [`Candidate`] belongs to.
@@ -138,7 +145,7 @@ impl Candidate {
     ///
     /// Stores the leadership guard in `self.state` and returns the term. Returns `None` if
     /// `timeout` expires while other participants are ahead. If there is no timeout, this also
-    /// rejoins after a request was refused or quarantined.
+    /// rejoins after a request was refused or closed the connection.
     ///
     /// # Cancellation
     ///
@@ -163,7 +170,7 @@ impl Candidate {
                 Ok(None) => return Ok(None),
                 Err(AttemptError::Request(error))
                     if timeout.is_unlimited()
-                        && (self.retries_refusals || is_quarantined(&error)) =>
+                        && (self.retries_refusals || closes_connection(&error)) =>
                 {
                     self.back_off(acquisition, error, &mut backoff).await;
                 }
@@ -183,7 +190,7 @@ impl Candidate {
     ) {
         let (client, mut refusal) = (&self.queue.client, Some(error));
         while let Some(error) = refusal.take() {
-            let (delay, is_refused) = match is_quarantined(&error) {
+            let (delay, is_refused) = match closes_connection(&error) {
                 true => (QUARANTINE_REJOIN_DELAY, false),
                 false => (backoff.next_delay(), true),
             };
@@ -245,7 +252,7 @@ impl Candidate {
     }
 
     /// Returns a stream of states. If `ends_when_closed` is set, it ends after yielding `Closed`.
-    pub(super) fn state_changes(&self, ends_when_closed: bool) -> LeaderStateChanges {
+    pub(super) fn state_changes(&self, ends_when_closed: bool) -> Changes<LeaderState> {
         self.subscribe(None, ends_when_closed)
     }
 
@@ -257,11 +264,11 @@ impl Candidate {
     }
 
     /// Returns a stream of the states of one run of a selector, which ends with that run.
-    pub(super) fn run_state_changes(&self, run: &RunWatcher) -> LeaderStateChanges {
+    pub(super) fn run_state_changes(&self, run: &RunWatcher) -> Changes<LeaderState> {
         self.subscribe(Some(run.clone()), true)
     }
 
-    fn subscribe(&self, run: Option<RunWatcher>, ends_when_closed: bool) -> LeaderStateChanges {
+    fn subscribe(&self, run: Option<RunWatcher>, ends_when_closed: bool) -> Changes<LeaderState> {
         let source = Source {
             state: self.state.subscribe(),
             run,
@@ -269,9 +276,7 @@ impl Candidate {
             ends_when_closed,
             has_ended: false,
         };
-        LeaderStateChanges {
-            items: Unfold::buffered(source, next_state),
-        }
+        Changes::buffered(source, next_state)
     }
 
     /// Returns a watcher for the current term, unless that term has ended.
@@ -359,28 +364,6 @@ pub(super) async fn release(guard: Guard) -> Result<(), Error> {
     }
 }
 
-/// A stream of [`LeaderState`] changes, returned by `state_changes()` on a latch or selector.
-///
-/// The stream yields the current state first, then each change. It sends no requests.
-///
-/// The stream does not keep its participant in the election. The stream of a latch or a
-/// [`LeaderSelectorHandle`](crate::leader::LeaderSelectorHandle) ends after yielding `Closed`. A selector
-/// can run again, so its stream ends only when all clones of the selector are dropped.
-///
-/// If the stream has reported the start of a leadership term, it also reports when and why that
-/// term ends. Unread states are [buffered](crate#change-streams), so a busy reader can receive
-/// `Leading` after that term has ended. Do the leader's work under a [`Guard`].
-#[derive(Debug)]
-#[must_use = "a stream does nothing unless polled"]
-pub struct LeaderStateChanges {
-    items: Unfold<LeaderState>,
-}
-
-stream! {
-    /// Returns the next state, or `None` once the stream has ended.
-    LeaderStateChanges, LeaderState
-}
-
 struct Source {
     state: watch::Receiver<CandidateState<Guard>>,
     /// The run to report, or `None` to report all runs.
@@ -458,15 +441,16 @@ macro_rules! candidate {
 
             /// Returns all participants in queue order, starting with the leader.
             ///
-            /// Use [`Participant::id`](crate::inspect::Participant::id) to identify them. This reads
-            /// every participant's node; [`leader`](Self::leader) and [`position`](Self::position)
-            /// do not.
+            /// Use [`Participant::id`](crate::inspect::Participant::id) to identify them. This
+            /// reads every participant's node; [`leader`](Self::leader) and
+            /// [`position`](Self::position) do not.
             ///
             /// # Errors
             ///
             /// * [`Closed`](crate::error::ErrorKind::Closed) if the client is closed.
-            /// * [`Request`](crate::error::ErrorKind::Request) if the client is not allowed to read the
-            ///   election path, or if the ensemble is [unreachable](crate::Error::is_unreachable).
+            /// * [`Request`](crate::error::ErrorKind::Request) if the client is not allowed to read
+            ///   the election path, or if the ensemble is
+            ///   [unreachable](crate::Error::is_unreachable).
             ///
             /// # Cancellation
             ///
@@ -514,10 +498,10 @@ macro_rules! candidate {
             ///
             /// Returns the successor once it is next in the queue.
             ///
-            /// The current term ends with [`HandedOver`](crate::guard::LossReason::HandedOver). For a
-            /// latch, this immediately cancels any work started with [`run`](crate::Guard::run). A
-            /// selector signals its job and drops it after the
-            /// [grace period](crate::leader::LeaderSelectorBuilder::grace_period). The successor becomes
+            /// The current term ends with [`HandedOver`](crate::guard::LossReason::HandedOver). For
+            /// a latch, this immediately cancels any work started with [`run`](crate::Guard::run).
+            /// A selector signals its job and drops it after the [grace
+            /// period](crate::leader::LeaderSelectorBuilder::grace_period). The successor becomes
             /// leader once that work and all guards for the term have been dropped, or this process
             /// dies. If the successor dies first, the next participant in the queue becomes leader.
             ///
@@ -534,14 +518,14 @@ macro_rules! candidate {
             /// [outcome](crate::Error::outcome) is `NotDone`, the successor may already be next in
             /// the queue.
             ///
-            /// * [`NotLeader`](crate::error::ElectionError::NotLeader) if this participant is not the
-            ///   leader. The second of two concurrent handovers also fails this way.
-            /// * [`ParticipantNotFound`](crate::error::ElectionError::ParticipantNotFound) if no waiting
-            ///   participant has this id.
-            /// * [`NotMovable`](crate::error::ElectionError::NotMovable) if a Java client, a mutex or an
-            ///   older version of this crate is waiting ahead of the successor.
-            /// * [`Request`](crate::error::ErrorKind::Request) if the server rejects a request, or if the
-            ///   ensemble is [unreachable](crate::Error::is_unreachable).
+            /// * [`NotLeader`](crate::error::ElectionError::NotLeader) if this participant is not
+            ///   the leader. The second of two concurrent handovers also fails this way.
+            /// * [`ParticipantNotFound`](crate::error::ElectionError::ParticipantNotFound) if no
+            ///   waiting participant has this id.
+            /// * [`NotMovable`](crate::error::ElectionError::NotMovable) if a Java client, a mutex
+            ///   or an older version of this crate is waiting ahead of the successor.
+            /// * [`Request`](crate::error::ErrorKind::Request) if the server rejects a request, or
+            ///   if the ensemble is [unreachable](crate::Error::is_unreachable).
             /// * [`Closed`](crate::error::ErrorKind::Closed) if the client is closed.
             ///
             /// # Cancellation

@@ -7,10 +7,11 @@ use tokio::task::coop;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::candidate::RunWatcher;
-use super::{LeaderSelector, LeaderState, LeaderStateChanges};
+use super::{LeaderSelector, LeaderState};
 use crate::error::Error;
-use crate::hold::state::LossReason;
+use crate::error::LossReason;
 use crate::operation::{Operation, SHUTDOWN_TIMEOUT};
+use crate::stream::Changes;
 
 /// A handle to a running selector, returned by [`LeaderSelector::spawn`].
 ///
@@ -95,18 +96,18 @@ impl LeaderSelectorHandle {
 
     /// Returns a stream that yields the current state and then every state change, until the
     /// selector stops. The stream does not keep the selector running.
-    pub fn state_changes(&self) -> LeaderStateChanges {
+    pub fn state_changes(&self) -> Changes<LeaderState> {
         self.selector.candidate.run_state_changes(&self.watcher)
     }
 
     /// Stops the job gracefully, leaves the election and waits until the selector's node has been
     /// deleted.
     ///
-    /// This cancels the job's [token](crate::leader::LeaderTerm#cancellation-token). The job is dropped
-    /// after the [grace period](crate::leader::LeaderSelectorBuilder::grace_period) or at the safety
-    /// deadline, whichever comes first. Leadership is released only after that. If work that the
-    /// term has [spawned](crate::leader::LeaderTerm#spawned-work) is still running, this call returns, and
-    /// the node is deleted once that work has stopped.
+    /// This cancels the job's [token](crate::leader::LeaderTerm#cancellation-token). The job is
+    /// dropped after the [grace period](crate::leader::LeaderSelectorBuilder::grace_period) or at
+    /// the safety deadline, whichever comes first. Leadership is released only after that. If work
+    /// that the term has [spawned](crate::leader::LeaderTerm#spawned-work) is still running, this
+    /// call returns, and the node is deleted once that work has stopped.
     ///
     /// The default [timeout](Operation::timeout) is the grace period plus three seconds.
     ///
@@ -142,11 +143,12 @@ impl LeaderSelectorHandle {
     /// # Errors
     ///
     /// * [`JobFailed`](crate::error::ElectionError::JobFailed) or
-    ///   [`JobPanicked`](crate::error::ElectionError::JobPanicked) if the job failed and the selector did
-    ///   not requeue. This includes a job that fails during a shutdown.
+    ///   [`JobPanicked`](crate::error::ElectionError::JobPanicked) if the job failed and the
+    ///   selector did not requeue. This includes a job that fails during a shutdown.
     /// * The outer errors of [`LeaderSelector::run`], except that a shutdown is not an error.
     /// * An [unreachable](Error::is_unreachable) error if a shutdown is not confirmed in time.
-    /// * [`Lost`](crate::error::ErrorKind::Lost) if the tokio runtime that ran the selector has shut down.
+    /// * [`Lost`](crate::error::ErrorKind::Lost) if the tokio runtime that ran the selector has
+    ///   shut down.
     ///
     /// # Cancellation
     ///

@@ -16,12 +16,15 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use zk_client::Multi;
 
-use super::active_term::{ActiveTerm, TermEnd};
+use super::active_term::ActiveTerm;
 use super::candidate::Candidate;
+use super::term_end::TermEnd;
+use crate::error::LossReason;
 use crate::error::{ElectionError, Error, ErrorKind};
-use crate::guard::{FencingToken, Guard, GuardTask, GuardWatcher, WeakGuard};
-use crate::hold::state::{LockState, LossReason};
-use crate::locks::poll_under;
+use crate::fencing_token::FencingToken;
+use crate::guard::reentrancy::poll_under;
+use crate::guard::{Guard, GuardTask, GuardWatcher, WeakGuard};
+use crate::hold::state::LockState;
 
 /// Limits the advance warning of the safety deadline to this fraction of the session timeout.
 ///
@@ -66,9 +69,10 @@ const WARNING_DIVISOR: u32 = 10;
 ///   timeout. The term then ends even if the session recovers.
 /// * The term ends for any other reason, so that tasks that the job has spawned can stop too.
 ///
-/// The job is dropped at the end of the [grace period](crate::leader::LeaderSelectorBuilder::grace_period)
-/// or at the safety deadline, whichever comes first. If leadership is lost without warning, for
-/// example because the leader's node is deleted, the job is dropped immediately.
+/// The job is dropped at the end of the [grace
+/// period](crate::leader::LeaderSelectorBuilder::grace_period) or at the safety deadline, whichever
+/// comes first. If leadership is lost without warning, for example because the leader's node is
+/// deleted, the job is dropped immediately.
 ///
 /// # Spawned work
 ///

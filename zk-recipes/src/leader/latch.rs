@@ -11,19 +11,23 @@ use tokio::sync::watch;
 use tokio::task::coop;
 use zk_client::{Client, IntoPath};
 
-use super::active_term::{ActiveTerm, TermEnd};
-use super::candidate::{Candidate, LeaderStateChanges, Recipe, candidate, release};
+use super::LeaderState;
+use super::active_term::ActiveTerm;
+use super::candidate::{Candidate, Recipe, candidate, release};
 use super::state::{CandidateEvent, CandidateState};
+use super::term_end::TermEnd;
+use crate::error::LossReason;
 use crate::error::{ElectionError, Error};
 use crate::guard::Guard;
-use crate::hold::state::{LockState, LossReason};
+use crate::hold::state::LockState;
 use crate::operation::Operation;
+use crate::queue_rules::names::LATCH_NAME;
+use crate::queue_rules::order::{QueueRules, Role};
 use crate::session::attempt_error::AttemptError;
 use crate::session::wait_timeout::WaitTimeout;
+use crate::stream::Changes;
 use crate::sync::Mutex;
 use crate::wait_queue::acquisition::Acquisition;
-use crate::wait_queue::names::LATCH_NAME;
-use crate::wait_queue::order::{QueueRules, Role};
 use crate::wait_queue::queue::{QueueOptions, WaitQueue};
 
 /// A leader election participant that stays in the election until it is closed or dropped.
@@ -108,13 +112,14 @@ use crate::wait_queue::queue::{QueueOptions, WaitQueue};
 /// ```
 ///
 /// See [`hand_over`](Self::hand_over) for details. A process outside the election can choose the
-/// next leader with [`LeaderObserver::set_successor`](crate::leader::LeaderObserver::set_successor).
+/// next leader with
+/// [`LeaderObserver::set_successor`](crate::leader::LeaderObserver::set_successor).
 ///
 /// # Other recipes on the same path
 ///
 /// Do not share a path between latches and other recipes, because they do not exclude each other. A
-/// latch fails with [`RecipeConflict`](crate::error::ErrorKind::RecipeConflict) if it finds the node of a
-/// lock, a [`LeaderSelector`](crate::LeaderSelector) or a semaphore ahead of its own.
+/// latch fails with [`RecipeConflict`](crate::error::ErrorKind::RecipeConflict) if it finds the
+/// node of a lock, a [`LeaderSelector`](crate::LeaderSelector) or a semaphore ahead of its own.
 #[derive(Clone, Debug)]
 #[doc(alias = "LeaderElection")]
 #[must_use = "dropping the latch leaves the election"]
@@ -232,9 +237,14 @@ impl LeaderLatch {
     /// Returns a stream that yields the current state and then every state change.
     ///
     /// If leadership is lost, the new state includes the reason.
+    ///
+    /// The stream sends no requests, does not keep the latch in the election, and ends after
+    /// yielding `Closed`. If it has reported the start of a term, it also reports when and why that
+    /// term ends. Unread states are [buffered](Changes#buffering), so a busy reader can receive
+    /// `Leading` after that term has ended. Do the leader's work under a [`Guard`].
     #[doc(alias = "addListener")]
     #[doc(alias = "LeaderLatchListener")]
-    pub fn state_changes(&self) -> LeaderStateChanges {
+    pub fn state_changes(&self) -> Changes<LeaderState> {
         self.candidate.state_changes(true)
     }
 
@@ -246,17 +256,17 @@ impl LeaderLatch {
     ///
     /// # Errors
     ///
-    /// [`Request`](crate::error::ErrorKind::Request) if the latch has not been able to join the election
-    /// yet, for example because of an ACL or a quota. The latch keeps retrying with backoff. Once
-    /// it has joined, such errors are only reported to [`Client::background_errors`].
+    /// [`Request`](crate::error::ErrorKind::Request) if the latch has not been able to join the
+    /// election yet, for example because of an ACL or a quota. The latch keeps retrying with
+    /// backoff. Once it has joined, such errors are only reported to [`Client::background_errors`].
     ///
     /// The other errors are permanent. Start a new latch to rejoin the election.
     ///
     /// * A [closed](Error::is_closed) error if the latch or the client is closed.
-    /// * [`RecipeConflict`](crate::error::ErrorKind::RecipeConflict) if another kind of recipe is using
-    ///   the path.
-    /// * [`Lost`](crate::error::ErrorKind::Lost) if the tokio runtime that started the latch has shut
-    ///   down.
+    /// * [`RecipeConflict`](crate::error::ErrorKind::RecipeConflict) if another kind of recipe is
+    ///   using the path.
+    /// * [`Lost`](crate::error::ErrorKind::Lost) if the tokio runtime that started the latch has
+    ///   shut down.
     ///
     /// # Cancellation
     ///
@@ -390,8 +400,8 @@ impl LeaderLatch {
     ///
     /// * An [unreachable](Error::is_unreachable) error if no server confirms the delete in time. It
     ///   is retried in the background until the session ends.
-    /// * [`Request`](crate::error::ErrorKind::Request) if the server refuses to delete the node. The node
-    ///   blocks other participants until a retry in the background succeeds.
+    /// * [`Request`](crate::error::ErrorKind::Request) if the server refuses to delete the node.
+    ///   The node blocks other participants until a retry in the background succeeds.
     ///
     /// # Cancellation
     ///

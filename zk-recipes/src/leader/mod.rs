@@ -1,19 +1,23 @@
-//! Leader election recipes.
+//! Leader election.
 //!
-//! A [`LeaderLatch`] holds leadership until it is closed. A [`LeaderSelector`] holds leadership
-//! only while it runs a job. A [`LeaderObserver`] tracks the leader without participating in the
-//! election.
+//! * [`LeaderLatch`] holds leadership until it is closed.
+//! * [`LeaderSelector`] holds leadership while it runs a job. [`spawn`](LeaderSelector::spawn) runs
+//!   it in the background and supports graceful shutdown.
+//! * [`LeaderObserver`] tracks the leader without joining the election.
 //!
-//! | Module | Responsibility |
-//! |---|---|
-//! | [`candidate`] | Joining the queue and publishing the state, for both latch and selector |
-//! | [`state`] | State transitions and subscriber notifications; performs no I/O |
-//! | [`active_term`] | Logging the start and end of each term |
-//! | [`participants`] | Reading the front of the queue |
-//! | [`succession`] | Leadership transfer |
-//! | [`job`] | Running, signaling and dropping a selector's job |
-//! | [`requeue`] | The delay between a selector's terms; performs no I/O |
-//! | [`handle`] | Controlling a spawned selector |
+//! [`LeaderLatch::hand_over`] and [`LeaderSelector::hand_over`] transfer leadership to a specific
+//! participant. [`LeaderObserver::set_successor`] chooses the next leader.
+
+// | Module | Responsibility |
+// |---|---|
+// | `candidate` | Joining the queue and publishing the state, for both latch and selector |
+// | `state` | State transitions and subscriber notifications; performs no I/O |
+// | `active_term` | Logging the start and end of each term |
+// | `participants` | Reading the front of the queue |
+// | `succession` | Leadership transfer |
+// | `job` | Running, signaling and dropping a selector's job |
+// | `requeue` | The delay between a selector's terms; performs no I/O |
+// | `handle` | Controlling a spawned selector |
 
 mod active_term;
 mod candidate;
@@ -26,12 +30,12 @@ mod requeue;
 mod selector;
 mod state;
 mod succession;
+mod term_end;
 
-pub use candidate::LeaderStateChanges;
 pub use handle::LeaderSelectorHandle;
 pub use job::LeaderTerm;
 pub use latch::{LeaderLatch, LeaderLatchBuilder};
-pub use observer::{LeaderChanges, LeaderObserver};
+pub use observer::LeaderObserver;
 pub use selector::{LeaderSelector, LeaderSelectorBuilder};
 pub use state::LeaderState;
 #[doc(no_inline)]

@@ -11,13 +11,13 @@ use zk_proto::{ZPath, ZPathBuf};
 use super::participants;
 use super::succession::set_successor;
 use crate::error::Error;
-use crate::inspect::participant::Participant;
 use crate::operation::Operation;
+use crate::queue_rules::names::{LATCH_NAME, LOCK_NAME};
+use crate::queue_rules::order::{QueueRules, Role};
 use crate::session::attempt_error::AttemptError;
 use crate::session::connection::{ConnectionMonitor, ConnectionState};
-use crate::stream::{Unfold, stream};
-use crate::wait_queue::names::{LATCH_NAME, LOCK_NAME};
-use crate::wait_queue::order::{QueueRules, Role};
+use crate::stream::Changes;
+use crate::wait_queue::participant::Participant;
 use crate::wait_queue::queue::{QueueOptions, WaitQueue};
 use crate::watch::children::is_unreadable;
 use crate::watch::wait_until;
@@ -32,8 +32,8 @@ use crate::watch::wait_until;
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// use zk_recipes::leader::LeaderObserver;
 /// use zk_recipes::LeaderLatch;
+/// use zk_recipes::leader::LeaderObserver;
 ///
 /// let mut leaders = LeaderObserver::new(&client, "/app/leader")?.changes();
 /// assert!(leaders.next().await.ok_or("stream ended")??.is_none()); // no leader yet
@@ -94,8 +94,8 @@ impl LeaderObserver {
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let server = zk_server_lite::ZkServer::start().await?;
     /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-    /// use zk_recipes::leader::LeaderObserver;
     /// use zk_recipes::LeaderLatch;
+    /// use zk_recipes::leader::LeaderObserver;
     ///
     /// let start = |id: &str| LeaderLatch::builder(&client, "/app/leader").id(id).start();
     /// let leader = start("web-1")?;
@@ -132,34 +132,15 @@ impl LeaderObserver {
     /// Returns a stream that yields the current leader and then each change of leader.
     ///
     /// The stream yields `Ok(None)` when there is no leader, and survives connection loss and
-    /// session expiry. Unread changes are [buffered](crate#change-streams).
-    pub fn changes(&self) -> LeaderChanges {
+    /// session expiry. Unread changes are [buffered](Changes#buffering).
+    pub fn changes(&self) -> Changes<Result<Option<Participant>, Error>> {
         let source = Source {
             queue: Arc::clone(&self.queue),
             last: LastYielded::Initial,
             watch: None,
         };
-        LeaderChanges {
-            items: Unfold::retrying(&self.queue.client, source, next_leader),
-        }
+        Changes::retrying(&self.queue.client, source, next_leader)
     }
-}
-
-/// A stream of leader changes, returned by [`LeaderObserver::changes`].
-///
-/// The stream continues after its observer is dropped.
-///
-/// If the server refuses a request, the stream yields the error and retries with backoff. It ends
-/// after reporting that the client is closed.
-#[derive(Debug)]
-#[must_use = "a stream does nothing unless polled"]
-pub struct LeaderChanges {
-    items: Unfold<Result<Option<Participant>, Error>>,
-}
-
-stream! {
-    /// Returns the next leader change, or `None` once the stream has ended.
-    LeaderChanges, Result<Option<Participant>, Error>
 }
 
 struct Source {

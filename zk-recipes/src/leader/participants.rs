@@ -5,8 +5,8 @@
 use zk_proto::ZPathBuf;
 
 use crate::error::Error;
-use crate::inspect::participant::Participant;
 use crate::operation::Operation;
+use crate::wait_queue::participant::Participant;
 use crate::wait_queue::queue::WaitQueue;
 
 /// Returns the current leader, or `None` if the queue is empty.

@@ -15,21 +15,25 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use zk_client::{Client, IntoPath};
 
-use super::active_term::{ActiveTerm, TermEnd};
-use super::candidate::{Candidate, LeaderStateChanges, Recipe, RunWatcher, candidate, release};
+use super::LeaderState;
+use super::active_term::ActiveTerm;
+use super::candidate::{Candidate, Recipe, RunWatcher, candidate, release};
 use super::handle::LeaderSelectorHandle;
 use super::job::{JobResult, LeaderTerm, job_failure, run_job};
 use super::requeue::RequeueDelay;
 use super::state::{CandidateEvent, CandidateState};
+use super::term_end::TermEnd;
+use crate::error::LossReason;
 use crate::error::{ElectionError, Error, ErrorKind};
-use crate::guard::{FencingToken, Guard};
-use crate::hold::state::LossReason;
+use crate::fencing_token::FencingToken;
+use crate::guard::Guard;
 use crate::operation::SHUTDOWN_TIMEOUT;
+use crate::queue_rules::names::LOCK_NAME;
+use crate::queue_rules::order::{QueueRules, Role};
 use crate::session::backoff;
 use crate::session::wait_timeout::WaitTimeout;
+use crate::stream::Changes;
 use crate::wait_queue::acquisition::Acquisition;
-use crate::wait_queue::names::LOCK_NAME;
-use crate::wait_queue::order::{QueueRules, Role};
 use crate::wait_queue::queue::{QueueOptions, WaitQueue};
 
 const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(2);
@@ -264,8 +268,11 @@ impl LeaderSelector {
     /// Returns a stream that yields the current state and then every state change.
     ///
     /// If leadership is lost, the new state includes the reason.
+    ///
+    /// This is like [`LeaderLatch::state_changes`](crate::LeaderLatch::state_changes), but a
+    /// selector can run again, so its stream ends only when all clones of the selector are dropped.
     #[doc(alias = "addListener")]
-    pub fn state_changes(&self) -> LeaderStateChanges {
+    pub fn state_changes(&self) -> Changes<LeaderState> {
         self.candidate.state_changes(false)
     }
 

@@ -12,8 +12,9 @@
 use std::fmt;
 
 use crate::error::Error;
-use crate::guard::FencingToken;
-use crate::hold::state::{LockState, LossReason};
+use crate::error::LossReason;
+use crate::fencing_token::FencingToken;
+use crate::hold::state::LockState;
 
 /// The leadership state of a [`LeaderLatch`](crate::LeaderLatch) or
 /// [`LeaderSelector`](crate::LeaderSelector).

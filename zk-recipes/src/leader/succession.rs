@@ -22,10 +22,10 @@ use zk_proto::ZPath;
 
 use super::participants::read_until;
 use crate::error::{ElectionError, Error, ErrorKind};
-use crate::inspect::participant::Participant;
 use crate::operation::WriteFlag;
 use crate::session::connection::ConnectionMonitor;
 use crate::wait_queue::movable::is_movable;
+use crate::wait_queue::participant::Participant;
 use crate::wait_queue::queue::WaitQueue;
 
 /// The action needed to make a participant next in line.

@@ -1,17 +1,14 @@
 //! [`KeyedMutex`], a family of mutexes with one lock per key.
 
-use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
-use std::sync::{Arc, Weak};
 
-use tokio::sync::Semaphore;
 use zk_client::{Client, IntoPath};
 use zk_proto::{ZPath, ZPathBuf};
 
-use super::lock::{LockKind, QueueLock};
+use super::lock::QueueLock;
 use super::mutex::{InterProcessMutex, MutexBuilder};
 use crate::error::{Error, ErrorKind};
-use crate::sync::Mutex;
+use crate::guard::reentrancy::grant::LockKind;
 
 /// The maximum length of a key. Escaping can triple it, and Apache ZooKeeper cannot restart after
 /// closing a session whose ephemeral paths add up to 1 MB.
@@ -46,7 +43,6 @@ const MAX_KEY_BYTES: usize = 256;
 ///
 /// The tasks of one client wait for a key locally, in FIFO order, so the client has one node in the
 /// key's queue at a time. Each grant gets a new node, so other clients take turns with this one.
-/// [`enter`](InterProcessMutex::enter) skips the local queue.
 ///
 /// # Idle keys
 ///
@@ -61,6 +57,20 @@ pub struct KeyedMutex {
     template: MutexBuilder,
 }
 
+impl MutexBuilder {
+    /// Builds a [`KeyedMutex`], whose locks are children of the path and have these options.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`build`](Self::build).
+    pub fn build_keyed(self) -> Result<KeyedMutex, Error> {
+        Ok(KeyedMutex {
+            path: self.clone().build()?.path().to_owned(),
+            template: self,
+        })
+    }
+}
+
 impl KeyedMutex {
     /// Creates a family of mutexes under `path`, without contacting the server.
     ///
@@ -69,13 +79,6 @@ impl KeyedMutex {
     /// Returns [`BadPath`](ErrorKind::BadPath) if the path is malformed.
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
         InterProcessMutex::builder(client, path).build_keyed()
-    }
-
-    pub(super) fn from_builder(template: MutexBuilder) -> Result<Self, Error> {
-        Ok(Self {
-            path: template.clone().build()?.path().to_owned(),
-            template,
-        })
     }
 
     /// Returns the parent of the keys' nodes.
@@ -129,69 +132,9 @@ fn escape(key: &[u8]) -> String {
     name
 }
 
-/// The local queues of a client's busy keys, by server-side path.
-#[derive(Debug, Default)]
-struct LocalQueues(Mutex<BTreeMap<Arc<ZPathBuf>, Weak<LocalQueue>>>);
-
-/// The tasks of one client that hold or wait for one key. It removes itself from the map on drop.
-#[derive(Debug)]
-struct LocalQueue {
-    queues: Arc<LocalQueues>,
-    path: Arc<ZPathBuf>,
-    turn: Semaphore,
-}
-
-impl Drop for LocalQueue {
-    fn drop(&mut self) {
-        let mut queues = self.queues.0.lock();
-        // The entry may already refer to a newer queue.
-        if queues
-            .get(&self.path)
-            .is_some_and(|queue| queue.strong_count() == 0)
-        {
-            queues.remove(&self.path);
-        }
-    }
-}
-
-/// The right to have a node in a key's queue on the server.
-#[derive(Debug)]
-pub(crate) struct LocalTurn(Arc<LocalQueue>);
-
-impl LocalTurn {
-    /// Waits until the client's earlier holders and waiters of the key at `path` are done.
-    pub(super) async fn wait(client: &Client, path: &Arc<ZPathBuf>) -> Self {
-        let queues = client.extension::<LocalQueues>();
-        let queue = {
-            let mut by_path = queues.0.lock();
-            let entry = by_path.entry(Arc::clone(path)).or_default();
-            entry.upgrade().unwrap_or_else(|| {
-                let queue = Arc::new(LocalQueue {
-                    queues: Arc::clone(&queues),
-                    path: Arc::clone(path),
-                    turn: Semaphore::new(1),
-                });
-                *entry = Arc::downgrade(&queue);
-                queue
-            })
-        };
-        // An exhausted cooperative budget must not make a free key look taken.
-        let permit = tokio::task::coop::unconstrained(queue.turn.acquire()).await;
-        permit.expect("the semaphore is never closed").forget();
-        Self(queue)
-    }
-}
-
-impl Drop for LocalTurn {
-    fn drop(&mut self) {
-        self.0.turn.add_permits(1);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use zk_server_lite::ZkServer;
 
     use super::*;
 
@@ -215,18 +158,5 @@ mod tests {
             prop_assert_eq!(path.name(), Some(name.as_str()));
             prop_assert_eq!(unescape(&name), key);
         }
-    }
-
-    #[tokio::test]
-    async fn idle_keys_use_no_memory() {
-        let server = ZkServer::start().await.unwrap();
-        let client = Client::connect(server.connect_string()).await.unwrap();
-        let locks = KeyedMutex::new(&client, "/locks").unwrap();
-        let _held = locks.key("held").unwrap().acquire().await.unwrap();
-        for key in 0..20_u8 {
-            drop(locks.key([key]).unwrap().acquire().await.unwrap());
-            drop(locks.key([key, key]).unwrap());
-        }
-        assert_eq!(client.extension::<LocalQueues>().0.lock().len(), 1);
     }
 }

@@ -20,20 +20,20 @@ use tokio::time::{Instant, sleep_until};
 use zk_client::{Client, CreateMode, ErrorCode};
 use zk_proto::{ZPath, ZPathBuf};
 
-use super::deadlock::{Cause, Location, Wait};
 use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::Guard;
-use crate::hold::Hold;
-use crate::inspect::participant::Explanation;
+use crate::guard::reentrancy::deadlock::{Cause, Location, Wait};
+use crate::hold::{Hold, LastRead};
 use crate::operation::Operation;
+use crate::queue_rules::names::{LEASE_NAME, LOCK_NAME, SEMAPHORE_CHILDREN};
+use crate::queue_rules::order::{QueueRules, Role, known_contender};
 use crate::session::attempt_error::AttemptError;
 use crate::session::connection::ConnectionMonitor;
 use crate::session::wait_timeout::{REPLY_TIMEOUT, WaitTimeout};
 use crate::shared::SharedCount;
 use crate::telemetry::LockInfo;
-use crate::wait_queue::contender::{Contender, LastRead};
-use crate::wait_queue::names::{LEASE_NAME, LOCK_NAME, SEMAPHORE_CHILDREN};
-use crate::wait_queue::order::{QueueRules, Role, known_contender};
+use crate::wait_queue::contender::Contender;
+use crate::wait_queue::participant::Explanation;
 use crate::wait_queue::queue::{QueueOptions, WaitQueue, find_older};
 use crate::znode::OwnedNode;
 

@@ -4,7 +4,7 @@
 //! joins its queue, and the macros that generate each lock's public methods.
 //!
 //! Each lock type stores a [`QueueLock`] in a field named `lock` and gets its methods from
-//! [`queueing_lock`]. The protocols for waiting in the queue and holding the lock are in
+//! [`acquiring`]. The protocols for waiting in the queue and holding the lock are in
 //! [`wait_queue`](crate::wait_queue).
 
 use std::pin::pin;
@@ -15,22 +15,22 @@ use tokio::task::coop;
 use zk_client::Outcome;
 use zk_proto::ZPath;
 
-use super::deadlock::{Location, Wait};
-use super::grant::{Grant, Share, deepest};
-use super::keyed::LocalTurn;
-use super::level::Level;
-use super::scope;
 use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::Guard;
+use crate::guard::reentrancy::deadlock::{Location, Wait};
+use crate::guard::reentrancy::grant::{Grant, LockId, LockKind, Share, deepest};
+use crate::guard::reentrancy::level::Level;
+use crate::guard::reentrancy::scope;
 use crate::hold::Hold;
+use crate::hold::local_turn::LocalTurn;
 use crate::hold::state::LockState;
 use crate::hold::stop::StopWhen;
-use crate::inspect::participant::Explanation;
 use crate::operation::Operation;
 use crate::session::attempt_error::AttemptError;
 use crate::session::wait_timeout::WaitTimeout;
 use crate::telemetry::LockInfo;
 use crate::wait_queue::acquisition;
+use crate::wait_queue::participant::Explanation;
 use crate::wait_queue::queue::WaitQueue;
 
 /// How long `with_lock` waits for the server to confirm the release.
@@ -38,13 +38,6 @@ use crate::wait_queue::queue::WaitQueue;
 /// The wait is short because the work's output is ready, and the release continues in the
 /// background anyway.
 const RELEASE_WAIT: Duration = Duration::from_secs(1);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum LockKind {
-    Mutex,
-    Read,
-    Write,
-}
 
 /// A mutex, or the read or write half of a read-write lock.
 #[derive(Clone, Debug)]
@@ -141,7 +134,7 @@ impl QueueLock {
     }
 
     /// Runs `wait`, which waits for a node of this lock, and returns a guard for that node.
-    pub(super) async fn wait_in_queue(
+    async fn wait_in_queue(
         &self,
         timeout: &WaitTimeout,
         wait: impl Future<Output = Result<Option<Hold>, AttemptError>>,
@@ -176,7 +169,7 @@ impl QueueLock {
     }
 
     /// Returns whether an enclosing guard or `reentrant` scope holds either side of this lock.
-    pub(super) fn can_reenter(&self) -> bool {
+    fn can_reenter(&self) -> bool {
         let held = scope::held(|share| self.held_kind(share).is_some());
         !held.shares.is_empty()
     }
@@ -185,7 +178,7 @@ impl QueueLock {
     /// timeout.
     ///
     /// A suspended lock is reentered too. Its node may still exist, and would block a new one.
-    pub(super) async fn reenter(&self, timeout: &WaitTimeout) -> Result<Option<Guard>, Error> {
+    async fn reenter(&self, timeout: &WaitTimeout) -> Result<Option<Guard>, Error> {
         let held = scope::held(|share| self.held_kind(share).is_some());
         let mut shares = held.shares.iter();
         let same_side = shares.find(|share| self.held_kind(share) == Some(self.kind));
@@ -240,7 +233,11 @@ impl QueueLock {
     /// Returns the first guard for a node of this lock.
     pub(super) fn first_guard(&self, hold: Hold, level: Arc<Level>) -> Guard {
         hold.report_as(self.info());
-        let lock = Some(self.clone());
+        let lock = Some(LockId {
+            queue: Arc::clone(&self.queue),
+            location: self.location.clone(),
+            kind: self.kind,
+        });
         let share = Share::acquired(&self.location, Arc::new(Grant { hold, lock }), level, None);
         scope::record(&share);
         Guard::from_shares(self.path(), vec![share])
@@ -306,7 +303,8 @@ macro_rules! scoped_locking {
             /// [`acquire_timeout`](Self::acquire_timeout).
             ///
             /// The timeout never applies to `work`. In contrast, `tokio::time::timeout` around
-            /// `with_lock` can cut the work short.
+            /// `with_lock` can cut the work short. With a zero timeout, `work` runs only if the
+            /// lock is free.
             ///
             /// # Errors
             ///
@@ -326,24 +324,6 @@ macro_rules! scoped_locking {
                 W: IntoFuture,
             {
                 super::lock::with_lock(self.acquire_timeout(timeout), work).await
-            }
-
-            /// Like [`with_lock`](Self::with_lock), but does not wait for other contenders.
-            ///
-            /// # Errors
-            ///
-            /// The errors of [`try_acquire`](Self::try_acquire) and
-            /// [`Guard::run`](crate::Guard::run).
-            ///
-            /// # Cancellation
-            ///
-            /// Same as [`with_lock`](Self::with_lock).
-            pub async fn try_with_lock<F, W>(&self, work: F) -> Result<W::Output, crate::Error>
-            where
-                F: FnOnce(crate::Guard) -> W,
-                W: IntoFuture,
-            {
-                super::lock::with_lock(self.try_acquire(), work).await
             }
         }
     };
@@ -375,16 +355,16 @@ macro_rules! acquiring {
             /// * [`Closed`](crate::error::ErrorKind::Closed) if the client is closed.
             /// * [`Request`](crate::error::ErrorKind::Request) if the server rejects a request, for
             ///   example because of an ACL or a quota, or because the path is an ephemeral node.
-            /// * [`Lost`](crate::error::ErrorKind::Lost) if `fail_on_session_loss` is set and the session
-            ///   ends or the queue node is deleted during the wait.
-            /// * [`RecipeConflict`](crate::error::ErrorKind::RecipeConflict) if an incompatible recipe is
-            ///   already using the path.
+            /// * [`Lost`](crate::error::ErrorKind::Lost) if `fail_on_session_loss` is set and the
+            ///   session ends or the queue node is deleted during the wait.
+            /// * [`RecipeConflict`](crate::error::ErrorKind::RecipeConflict) if an incompatible
+            ///   recipe is already using the path.
             /// * [`Lost`](crate::error::ErrorKind::Lost) if the call would
             ///   [reenter](crate::InterProcessMutex#reentrancy) a lock that has been lost.
-            /// * [`UpgradeWouldDeadlock`](crate::error::LockError::UpgradeWouldDeadlock) if the call is
-            ///   for a write lock and the caller holds only the read lock.
-            /// * [`WouldDeadlock`](crate::error::LockError::WouldDeadlock) if the task has been waiting
-            ///   for itself for about five seconds.
+            /// * [`UpgradeWouldDeadlock`](crate::error::LockError::UpgradeWouldDeadlock) if the
+            ///   call is for a write lock and the caller holds only the read lock.
+            /// * [`WouldDeadlock`](crate::error::LockError::WouldDeadlock) if the task has been
+            ///   waiting for itself for about five seconds.
             ///
             /// # Panics
             ///
@@ -412,8 +392,8 @@ macro_rules! acquiring {
             ///
             /// # Errors
             ///
-            /// * [`TimedOut`](crate::error::ErrorKind::TimedOut) if other contenders block the caller
-            ///   until the timeout.
+            /// * [`TimedOut`](crate::error::ErrorKind::TimedOut) if other contenders block the
+            ///   caller until the timeout.
             /// * An [unreachable](crate::Error::is_unreachable) error if no server responds in
             ///   time.
             /// * The errors of [`acquire`](Self::acquire).
@@ -434,7 +414,8 @@ macro_rules! acquiring {
             ///
             /// # Errors
             ///
-            /// * [`TimedOut`](crate::error::ErrorKind::TimedOut) if another contender blocks the caller.
+            /// * [`TimedOut`](crate::error::ErrorKind::TimedOut) if another contender blocks the
+            ///   caller.
             /// * An [unreachable](crate::Error::is_unreachable) error if the client's retry policy
             ///   gives up.
             /// * The errors of [`acquire`](Self::acquire).
@@ -453,8 +434,8 @@ macro_rules! acquiring {
             /// # Errors
             ///
             /// * [`Closed`](crate::error::ErrorKind::Closed) if the client is closed.
-            /// * [`Request`](crate::error::ErrorKind::Request) if the client is not allowed to list the
-            ///   path, or its retry policy gives up.
+            /// * [`Request`](crate::error::ErrorKind::Request) if the client is not allowed to list
+            ///   the path, or its retry policy gives up.
             ///
             /// # Cancellation
             ///
@@ -488,40 +469,6 @@ macro_rules! acquiring {
 }
 pub(super) use acquiring;
 
-/// Implements the methods of a lock backed by a single queue.
-macro_rules! queueing_lock {
-    ($type:ty) => {
-        $crate::locks::lock::acquiring!(
-            $type,
-            "the lock",
-            "Returns the lock's holders and waiters"
-        );
-
-        impl $type {
-            /// Joins the queue without waiting for the lock.
-            ///
-            /// Returns as soon as the caller has a place in the queue. Call
-            /// [`wait`](crate::locks::PendingAcquire::wait) on the result to wait for the lock. A caller
-            /// that can [reenter](crate::InterProcessMutex#reentrancy) the lock does not join the
-            /// queue.
-            ///
-            /// Until `wait` is called, the place blocks later contenders.
-            ///
-            /// # Errors
-            ///
-            /// Same as [`acquire`](Self::acquire).
-            ///
-            /// # Cancellation
-            ///
-            /// Same as [`acquire`](Self::acquire).
-            pub async fn enter(&self) -> Result<crate::locks::PendingAcquire, crate::Error> {
-                crate::locks::PendingAcquire::enter(&self.lock).await
-            }
-        }
-    };
-}
-pub(super) use queueing_lock;
-
 /// Implements the common setters for a lock builder that has an `options` field.
 macro_rules! queueing_options {
     ($type:ty) => {
@@ -530,23 +477,16 @@ macro_rules! queueing_options {
             /// who holds the lock or is waiting for it.
             ///
             /// Defaults to the client's [default data](zk_client::Client::default_data), which is
-            /// this host's address, as in Curator. Keep the data short.
+            /// this host's address, as in Curator. Keep the data short. Curator's revocable locks
+            /// store empty data, but a guard receives [revocation
+            /// requests](crate::Guard::revocations) whatever its node holds.
             pub fn node_data(mut self, data: impl Into<bytes::Bytes>) -> Self {
                 self.options.data = Some(data.into());
                 self
             }
 
-            /// Creates the lock's nodes with empty data, as Curator does for revocable locks.
-            ///
-            /// Use this to signal to other clients that the holder listens for [revocation
-            /// requests](crate::Guard::revocations). A guard receives these requests whether or not
-            /// this option is set.
-            pub fn revocable(self) -> Self {
-                self.node_data(bytes::Bytes::new())
-            }
-
-            /// Makes a pending acquire fail with [`Lost`](crate::error::ErrorKind::Lost) if its session
-            /// ends or its node is deleted.
+            /// Makes a pending acquire fail with [`Lost`](crate::error::ErrorKind::Lost) if its
+            /// session ends or its node is deleted.
             ///
             /// By default, the contender rejoins at the back of the queue instead.
             pub fn fail_on_session_loss(mut self) -> Self {

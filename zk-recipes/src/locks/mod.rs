@@ -1,39 +1,37 @@
 //! Distributed locks and semaphores.
 //!
-//! Each lock is created from a [`Client`](zk_client::Client) and a path. Shared code lives in
-//! [`lock`] and [`wait_queue`](crate::wait_queue). These modules implement reentrancy:
+//! * [`InterProcessMutex`] is a fair, reentrant mutex. Code inside
+//!   [`with_lock`](InterProcessMutex::with_lock) or [`Guard::run`](crate::Guard::run) can acquire
+//!   the same lock again, at any depth. [`reentrant`] lets code that is ported from Curator call
+//!   `acquire` twice in a row. See [Reentrancy](InterProcessMutex#reentrancy).
+//! * [`KeyedMutex`] provides one mutex for each account, file name or other key.
+//! * [`InterProcessReadWriteLock`] admits many readers or one writer.
+//! * [`InterProcessSemaphoreV2`] limits the number of concurrent holders.
+//!   [`InterProcessSemaphoreMutex`] is a semaphore with one lease.
+//! * [`InterProcessMultiLock`] acquires a set of locks as a unit: either all of them or none.
+//! * [`Revoker`] asks a holder to release its lock.
 //!
-//! | Module | Responsibility |
-//! |---|---|
-//! | [`grant`] | Sharing a granted node between guards |
-//! | [`scope`] | Finding the guards that the caller is nested in |
-//! | [`level`] | Excluding concurrent nested acquisitions |
-//! | [`deadlock`] | Detecting a task that waits for itself |
+//! Every lock has `acquire`, `acquire_timeout` and `try_acquire`, which grant a
+//! [`Guard`](crate::Guard). [`participants`](InterProcessMutex::participants) lists the holders and
+//! waiters, and [`explain`](InterProcessMutex::explain) returns a printable report.
 
-mod deadlock;
-mod grant;
 mod keyed;
 mod leases;
-mod level;
 mod lock;
 mod multi;
 mod mutex;
-mod pending_acquire;
 mod read_write;
-pub(crate) mod revocation;
-mod scope;
+mod revocation;
 mod semaphore;
 
-pub(crate) use deadlock::{Cause, InUse, WeakUsage};
-pub(crate) use grant::Share;
 pub use keyed::KeyedMutex;
-pub(crate) use keyed::LocalTurn;
 pub use leases::LeaseCount;
 pub use multi::{InterProcessMultiLock, LockMember, MultiLockBuilder};
 pub use mutex::{InterProcessMutex, MutexBuilder};
-pub use pending_acquire::PendingAcquire;
 pub use read_write::{InterProcessReadWriteLock, ReadLock, ReadWriteLockBuilder, WriteLock};
-pub use revocation::{REVOKE_MESSAGE, Revocations, Revoker};
-pub use scope::reentrant;
-pub(crate) use scope::{call_under, poll_under};
+pub use revocation::Revoker;
+
+pub use crate::guard::reentrancy::scope::reentrant;
+pub use crate::guard::revocations::REVOKE_MESSAGE;
+
 pub use semaphore::{InterProcessSemaphoreMutex, InterProcessSemaphoreV2, SemaphoreBuilder};

@@ -14,15 +14,15 @@ use super::leases::Semaphore;
 use super::lock::{QueueLock, scoped_locking};
 use super::mutex::InterProcessMutex;
 use super::read_write::{ReadLock, WriteLock};
-use super::scope::poll_under;
 use super::semaphore::{InterProcessSemaphoreMutex, InterProcessSemaphoreV2};
 use crate::error::{Error, ErrorKind};
 use crate::guard::Guard;
+use crate::guard::reentrancy::scope::poll_under;
 use crate::hold::state::LockState;
-use crate::inspect::participant::Participant;
 use crate::operation::Operation;
 use crate::session::connection::ConnectionMonitor;
 use crate::session::wait_timeout::WaitTimeout;
+use crate::wait_queue::participant::Participant;
 use crate::wait_queue::queue::WaitQueue;
 
 /// A lock or semaphore that is part of an [`InterProcessMultiLock`].
@@ -135,8 +135,8 @@ async fn release_partial(held: Guard) -> Result<(), Error> {
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// use zk_recipes::locks::InterProcessMultiLock;
 /// use zk_recipes::InterProcessMutex;
+/// use zk_recipes::locks::InterProcessMultiLock;
 ///
 /// let from = InterProcessMutex::new(&client, "/accounts/1")?;
 /// let to = InterProcessMutex::new(&client, "/accounts/2")?;

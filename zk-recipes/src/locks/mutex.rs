@@ -5,11 +5,11 @@
 
 use zk_client::{Client, IntoPath};
 
-use super::keyed::KeyedMutex;
-use super::lock::{LockKind, QueueLock, queueing_lock, queueing_options};
+use super::lock::{QueueLock, acquiring, queueing_options};
 use crate::error::Error;
-use crate::wait_queue::names::LOCK_NAME;
-use crate::wait_queue::order::{QueueRules, Role};
+use crate::guard::reentrancy::grant::LockKind;
+use crate::queue_rules::names::LOCK_NAME;
+use crate::queue_rules::order::{QueueRules, Role};
 use crate::wait_queue::queue::{QueueOptions, WaitQueue};
 
 fn mutex_rules(name: impl Into<String>) -> QueueRules {
@@ -103,10 +103,10 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 /// # Ok(()) }
 /// ```
 ///
-/// Without it, the second call fails with [`WouldDeadlock`](crate::error::LockError::WouldDeadlock) after
-/// about five seconds. That happens whenever a task waits without a timeout for a guard that it
-/// acquired itself and that is not in use. A guard is in use while its `run` is being polled, or a
-/// task that it spawned is being awaited. Calling `safe_for` also counts as use.
+/// Without it, the second call fails with [`WouldDeadlock`](crate::error::LockError::WouldDeadlock)
+/// after about five seconds. That happens whenever a task waits without a timeout for a guard that
+/// it acquired itself and that is not in use. A guard is in use while its `run` is being polled, or
+/// a task that it spawned is being awaited. Calling `safe_for` also counts as use.
 ///
 /// # Other recipes on the same path
 ///
@@ -150,7 +150,11 @@ pub struct InterProcessMutex {
     pub(super) lock: QueueLock,
 }
 
-queueing_lock!(InterProcessMutex);
+acquiring!(
+    InterProcessMutex,
+    "the lock",
+    "Returns the lock's holders and waiters"
+);
 
 /// A builder for an [`InterProcessMutex`], created by [`InterProcessMutex::builder`].
 ///
@@ -198,8 +202,8 @@ impl MutexBuilder {
     ///
     /// A node counts as a contender if its name ends in `name` followed by a sequence number.
     /// Without this option, acquiring the mutex fails with
-    /// [`RecipeConflict`](crate::error::ErrorKind::RecipeConflict) if a kazoo lock node is ahead of it in
-    /// the queue.
+    /// [`RecipeConflict`](crate::error::ErrorKind::RecipeConflict) if a kazoo lock node is ahead of
+    /// it in the queue.
     ///
     /// This option does not make other clients, such as Curator, wait for this mutex.
     ///
@@ -219,15 +223,6 @@ impl MutexBuilder {
     pub fn build(self) -> Result<InterProcessMutex, Error> {
         let lock = QueueLock::new(self.queue(&self.path)?, LockKind::Mutex);
         Ok(InterProcessMutex { lock })
-    }
-
-    /// Builds a [`KeyedMutex`], whose locks are children of the path and have these options.
-    ///
-    /// # Errors
-    ///
-    /// Same as [`build`](Self::build).
-    pub fn build_keyed(self) -> Result<KeyedMutex, Error> {
-        KeyedMutex::from_builder(self)
     }
 
     pub(super) fn queue(&self, path: &str) -> Result<WaitQueue, Error> {

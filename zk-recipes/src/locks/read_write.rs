@@ -8,12 +8,13 @@ use std::sync::Arc;
 use zk_client::{Client, IntoPath};
 use zk_proto::ZPath;
 
-use super::lock::{LockKind, QueueLock, queueing_lock, queueing_options};
+use super::lock::{QueueLock, acquiring, queueing_options};
 use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::Guard;
+use crate::guard::reentrancy::grant::LockKind;
 use crate::operation::Operation;
-use crate::wait_queue::names::{READER_NAME, WRITER_NAME};
-use crate::wait_queue::order::{QueueRules, Role};
+use crate::queue_rules::names::{READER_NAME, WRITER_NAME};
+use crate::queue_rules::order::{QueueRules, Role};
 use crate::wait_queue::queue::{QueueOptions, WaitQueue};
 
 /// A fair distributed lock that is held by either many readers or one writer.
@@ -57,8 +58,8 @@ use crate::wait_queue::queue::{QueueOptions, WaitQueue};
 /// A reader cannot upgrade to a writer, because two readers that tried to upgrade at the same time
 /// would deadlock. Release the read lock first. Wherever the read lock could be reentered, an
 /// attempt to upgrade fails at once with
-/// [`UpgradeWouldDeadlock`](crate::error::LockError::UpgradeWouldDeadlock). Elsewhere, it waits like any
-/// other writer, or fails with [`WouldDeadlock`](crate::error::LockError::WouldDeadlock).
+/// [`UpgradeWouldDeadlock`](crate::error::LockError::UpgradeWouldDeadlock). Elsewhere, it waits
+/// like any other writer, or fails with [`WouldDeadlock`](crate::error::LockError::WouldDeadlock).
 ///
 /// # Fencing tokens
 ///
@@ -90,8 +91,16 @@ pub struct WriteLock {
     pub(super) lock: QueueLock,
 }
 
-queueing_lock!(ReadLock);
-queueing_lock!(WriteLock);
+acquiring!(
+    ReadLock,
+    "the lock",
+    "Returns the lock's holders and waiters"
+);
+acquiring!(
+    WriteLock,
+    "the lock",
+    "Returns the lock's holders and waiters"
+);
 
 /// A builder for an [`InterProcessReadWriteLock`].
 ///
@@ -185,8 +194,8 @@ impl InterProcessReadWriteLock {
     ///
     /// On error, `writer` is dropped, which releases the lock if it is still held.
     ///
-    /// * [`WriteLockNotHeld`](crate::error::LockError::WriteLockNotHeld) if `writer` is not a write guard
-    ///   of this lock, belongs to a multi-lock, or was acquired by another client.
+    /// * [`WriteLockNotHeld`](crate::error::LockError::WriteLockNotHeld) if `writer` is not a write
+    ///   guard of this lock, belongs to a multi-lock, or was acquired by another client.
     /// * [`Lost`](ErrorKind::Lost) if the lock was lost.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     /// * [`Request`](ErrorKind::Request) if the server rejects a request, or the client's retry

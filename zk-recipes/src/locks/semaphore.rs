@@ -133,8 +133,9 @@ impl InterProcessSemaphoreV2 {
     ///
     /// # Errors
     ///
-    /// Returns [`InvalidLeaseCount`](crate::error::LockError::InvalidLeaseCount) if `leases` is zero or
-    /// exceeds the semaphore's fixed limit. See [`acquire`](Self::acquire) for the other errors.
+    /// Returns [`InvalidLeaseCount`](crate::error::LockError::InvalidLeaseCount) if `leases` is
+    /// zero or exceeds the semaphore's fixed limit. See [`acquire`](Self::acquire) for the other
+    /// errors.
     ///
     /// # Cancellation
     ///

@@ -6,15 +6,16 @@ use bytes::Bytes;
 use futures_util::TryFutureExt as _;
 use zk_client::{Client, IntoData, IntoPath, SessionId, Stat, ZPath, ZPathBuf};
 
-use super::persistent_node::NodeStateChanges;
+use super::managed_node::ManagedNode;
+use super::managed_node::NodeKind;
+use super::managed_node::NodeState;
 use crate::cache::parsed_children::{ParsedChildren, Subscriber, partition};
 use crate::cache::snapshot::Snapshot;
 use crate::cache::tree_cache::node::CachedNode;
 use crate::error::Error;
-use crate::nodes::managed_node::{ManagedNode, NodeKind, NodeState};
 use crate::operation::Operation;
 use crate::session::client_views::with_unlimited_retry;
-use crate::stream::{Unfold, stream};
+use crate::stream::Changes;
 use crate::validate::{validate_child_path, validate_path};
 use crate::watch::children::read_readable_children;
 
@@ -98,7 +99,8 @@ impl Group {
     /// # Errors
     ///
     /// * [`Closed`](crate::error::ErrorKind::Closed) if the client is closed.
-    /// * [`Request`](crate::error::ErrorKind::Request) if a request fails, or the [`Operation`] gives up.
+    /// * [`Request`](crate::error::ErrorKind::Request) if a request fails, or the [`Operation`]
+    ///   gives up.
     ///
     /// # Cancellation
     ///
@@ -121,13 +123,12 @@ impl Group {
     /// The first item lists all current members. The stream survives connection loss and session
     /// expiry. A member that rejoins within one round trip is reported as changed, not as having
     /// left. A member that this client cannot read is omitted. Unread changes are
-    /// [buffered](crate#change-streams).
+    /// [buffered](Changes#buffering).
     ///
     /// Each stream has its own cache of the group, which starts when the stream is first polled.
-    pub fn changes(&self) -> GroupChanges {
-        GroupChanges {
-            items: Unfold::retrying(&self.client, (self.clone(), None), next_change),
-        }
+    /// It does not keep a [`GroupMember`] in the group.
+    pub fn changes(&self) -> Changes<Result<GroupChange, Error>> {
+        Changes::retrying(&self.client, (self.clone(), None), next_change)
     }
 
     fn subscribe(&self) -> Subscriber<Member> {
@@ -153,24 +154,6 @@ pub struct GroupChange {
     pub changed: Vec<Member>,
     /// All current members, sorted by id.
     pub members: Snapshot<Member>,
-}
-
-/// A stream of membership changes in a [`Group`].
-///
-/// Created by [`Group::changes`]. The stream continues after the `Group` is dropped, but does not
-/// keep a [`GroupMember`] in the group.
-///
-/// If the server refuses a request, the stream yields the error and retries with backoff. It ends
-/// after reporting that the client is closed.
-#[derive(Debug)]
-#[must_use = "streams do nothing unless polled"]
-pub struct GroupChanges {
-    items: Unfold<Result<GroupChange, Error>>,
-}
-
-stream! {
-    /// Returns the next change, or `None` once the stream has ended.
-    GroupChanges, Result<GroupChange, Error>
 }
 
 /// The group, and the subscription that the first poll starts.
@@ -211,10 +194,10 @@ async fn next_change((group, subscriber): Source) -> (Result<GroupChange, Error>
 /// # Ok(()) }
 /// ```
 ///
-/// The member's node behaves like a [`PersistentNode`](crate::nodes::PersistentNode), so other clients do
-/// not see the member disappear when the connection is lost. If another session has a member with
-/// the same id, such as a crashed process whose session has not expired yet, this one waits for it
-/// to leave. Use [`take_over`](Self::take_over) to replace it instead.
+/// The member's node behaves like a [`PersistentNode`](crate::nodes::PersistentNode), so other
+/// clients do not see the member disappear when the connection is lost. If another session has a
+/// member with the same id, such as a crashed process whose session has not expired yet, this one
+/// waits for it to leave. Use [`take_over`](Self::take_over) to replace it instead.
 ///
 /// When this value is dropped, the member leaves the group in the background. The value holds a
 /// client handle, which keeps the client open.
@@ -301,8 +284,8 @@ impl GroupMember {
     /// Returns a stream of state changes for this member's node.
     ///
     /// See [`PersistentNode::state_changes`](crate::nodes::PersistentNode::state_changes).
-    pub fn state_changes(&self) -> NodeStateChanges {
-        NodeStateChanges::new(self.node.watcher())
+    pub fn state_changes(&self) -> Changes<NodeState> {
+        self.node.watcher().state_changes()
     }
 
     /// Waits until this member is visible to other clients.

@@ -1,11 +1,15 @@
 //! Nodes that exist for as long as a process runs, and groups of such processes.
+//!
+//! * [`PersistentNode`] re-creates its node after a deletion or a session expiry. Use
+//!   [`PersistentTtlNode`] if the node needs children.
+//! * [`GroupMember`] joins a group of live processes. [`Group`] reports who joins and leaves.
 
 mod group;
 pub(crate) mod managed_node;
 mod persistent_node;
 mod persistent_ttl_node;
 
-pub use group::{Group, GroupChange, GroupChanges, GroupMember, Member};
+pub use group::{Group, GroupChange, GroupMember, Member};
 pub use managed_node::NodeState;
-pub use persistent_node::{NodeStateChanges, PersistentNode, PersistentNodeBuilder};
+pub use persistent_node::{PersistentNode, PersistentNodeBuilder};
 pub use persistent_ttl_node::PersistentTtlNode;

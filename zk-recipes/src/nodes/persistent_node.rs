@@ -2,10 +2,12 @@
 
 use zk_client::{Client, IntoData, IntoPath, ZPath};
 
+use super::managed_node::ManagedNode;
+use super::managed_node::NodeKind;
+use super::managed_node::NodeState;
 use crate::error::Error;
-use crate::nodes::managed_node::{ManagedNode, ManagedNodeWatcher, NodeKind, NodeState};
 use crate::operation::Operation;
-use crate::stream::{Unfold, stream};
+use crate::stream::Changes;
 use crate::validate::validate_path;
 
 /// A node that is automatically recreated after session expiry or deletion.
@@ -49,8 +51,8 @@ use crate::validate::validate_path;
 /// This protection is not complete, because Curator's node layout allows only a version check. A
 /// stale request still succeeds if the new node happens to have the expected version. That can
 /// happen if Curator or an operator created the node, or if the node has since been replaced or
-/// written again. The same limitation applies to [`GroupMember`](crate::nodes::GroupMember), TTL nodes and
-/// service registrations.
+/// written again. The same limitation applies to [`GroupMember`](crate::nodes::GroupMember), TTL
+/// nodes and service registrations.
 ///
 /// Dropping this value deletes the node in the background. The value holds a client handle, which
 /// keeps the client open.
@@ -121,9 +123,11 @@ impl PersistentNode {
     ///
     /// Each stream receives changes independently. Recreating the node counts as a state change, so
     /// even a slow consumer can tell that the node was lost.
+    ///
+    /// The stream ends with [`Closed`](NodeState::Closed), and does not keep the node alive.
     #[doc(alias("PersistentNodeListener", "nodeCreated"))]
-    pub fn state_changes(&self) -> NodeStateChanges {
-        NodeStateChanges::new(self.node.watcher())
+    pub fn state_changes(&self) -> Changes<NodeState> {
+        self.node.watcher().state_changes()
     }
 
     /// Waits until the node exists.
@@ -230,40 +234,4 @@ impl PersistentNodeBuilder {
             node: ManagedNode::start(&self.client, path, self.kind, self.take_over, data),
         })
     }
-}
-
-/// A stream of [`NodeState`] changes for a [`PersistentNode`] or a similar recipe.
-///
-/// The stream yields the current state first and ends with [`Closed`](NodeState::Closed). Unread
-/// states are [buffered](crate#change-streams).
-///
-/// The stream does not keep the node alive.
-#[derive(Debug)]
-#[must_use = "streams do nothing unless polled"]
-pub struct NodeStateChanges {
-    items: Unfold<NodeState>,
-}
-
-stream! {
-    /// Returns the next state, or `None` once the stream has ended.
-    NodeStateChanges, NodeState
-}
-
-impl NodeStateChanges {
-    pub(crate) fn new(watcher: &ManagedNodeWatcher) -> Self {
-        let source = (watcher.clone(), None);
-        Self {
-            items: Unfold::buffered(source, next_state),
-        }
-    }
-}
-
-async fn next_state(
-    (watcher, last): (ManagedNodeWatcher, Option<NodeState>),
-) -> Option<(NodeState, (ManagedNodeWatcher, Option<NodeState>))> {
-    if last == Some(NodeState::Closed) {
-        return None;
-    }
-    let state = watcher.next_state(last.as_ref()).await;
-    Some((state.clone(), (watcher, Some(state))))
 }

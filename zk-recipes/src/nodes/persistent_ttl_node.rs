@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use zk_client::{Client, IntoData, IntoPath, ZPath};
 
-use super::persistent_node::NodeStateChanges;
+use super::managed_node::ManagedNode;
+use super::managed_node::NodeKind;
+use super::managed_node::NodeState;
 use crate::error::Error;
-use crate::nodes::managed_node::{ManagedNode, NodeKind, NodeState};
 use crate::operation::Operation;
+use crate::stream::Changes;
 use crate::validate::validate_path;
 
 /// A TTL node that is kept alive for as long as this process runs.
@@ -50,8 +52,8 @@ impl PersistentTtlNode {
     ///
     /// # Errors
     ///
-    /// Returns [`BadPath`](crate::error::ErrorKind::BadPath) if the path is malformed. The TTL must be
-    /// between 1 ms and 2^40 - 1 ms, but it is not checked here. An invalid TTL causes
+    /// Returns [`BadPath`](crate::error::ErrorKind::BadPath) if the path is malformed. The TTL must
+    /// be between 1 ms and 2^40 - 1 ms, but it is not checked here. An invalid TTL causes
     /// [`wait_created`](Self::wait_created) to fail.
     ///
     /// # Panics
@@ -82,8 +84,8 @@ impl PersistentTtlNode {
     /// Returns a stream of the node's state changes.
     ///
     /// See [`PersistentNode::state_changes`](crate::nodes::PersistentNode::state_changes).
-    pub fn state_changes(&self) -> NodeStateChanges {
-        NodeStateChanges::new(self.node.watcher())
+    pub fn state_changes(&self) -> Changes<NodeState> {
+        self.node.watcher().state_changes()
     }
 
     /// Waits until the node exists.

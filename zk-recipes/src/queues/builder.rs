@@ -82,6 +82,7 @@ impl<Q: RawQueue> QueueBuilder<Q> {
     }
 
     /// Converts the builder into one for another type of queue.
+    #[cfg(feature = "queue-sharder")]
     pub(super) fn cast<R: RawQueue>(self) -> QueueBuilder<R> {
         QueueBuilder {
             lock_path: self.lock_path,
@@ -114,7 +115,8 @@ impl<Q: RawQueue> QueueBuilder<Q> {
     ///
     /// Items are moved to this queue if they are [dead-lettered](super::Delivery::dead_letter),
     /// reach the [delivery limit](Self::max_deliveries) or cannot be decoded. The default is the
-    /// main queue's path followed by `-aside`. A dead-lettered item's attempt count starts over.
+    /// main queue's path followed by `-dead-letters`. A dead-lettered item's attempt count starts
+    /// over.
     ///
     /// The dead-letter queue has the same type as this queue and can be
     /// [inspected](super::DistributedQueue::peek_many) and consumed like any other. Malformed items
@@ -199,7 +201,7 @@ impl<Q: RawQueue> QueueBuilder<Q> {
             .map(|path| format!("{path}-commits"));
         let lock_path = path_or_sibling(self.lock_path, "-locks")?;
         let marker_path = path_or_sibling(marker_path, "-commits")?;
-        let dead_letter_path = path_or_sibling(self.dead_letter_path, "-aside")?;
+        let dead_letter_path = path_or_sibling(self.dead_letter_path, "-dead-letters")?;
         // Otherwise, an item and its claim could be the same node, an item could be dead-lettered
         // in an endless loop, or a path could count as an item.
         let overlaps = |inner: &ZPathBuf, queue: &ZPathBuf| {

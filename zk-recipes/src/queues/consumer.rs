@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::coop;
-use zk_client::ErrorKind::{PoisonRequest, ReplyTooLarge};
+use zk_client::ErrorKind::{ReplyTooLarge, RequestClosesConnection};
 use zk_client::{ErrorCode, EventKind, NodeData, WatchedEvent};
 use zk_proto::{ZPath, ZPathBuf};
 
@@ -23,7 +23,7 @@ use super::delivery::Delivery;
 use super::names::ItemKey;
 use super::prefetch_buffer::{PrefetchBuffer, TaskExitGuard};
 use super::redelivery::{Backoff, History, wall_ms};
-use super::serializer::{Deserializer, QueueSerializer, deserializer};
+use super::serializer::Serializer;
 use super::store::{ItemStore, is_no_auth, list_children};
 use crate::error::{Error, ErrorKind, QueueError};
 use crate::operation::Operation;
@@ -39,14 +39,14 @@ const MAX_BATCH_EVENTS: usize = 1024;
 /// A queue, and the function that deserializes its items.
 pub(super) struct Source<T> {
     pub(super) store: Arc<ItemStore>,
-    deserializer: Deserializer<T>,
+    serializer: Serializer<T>,
 }
 
 impl<T> Source<T> {
-    pub(super) fn new(store: &Arc<ItemStore>, serializer: &impl QueueSerializer<Item = T>) -> Self {
+    pub(super) fn new(store: &Arc<ItemStore>, serializer: &Serializer<T>) -> Self {
         Self {
             store: Arc::clone(store),
-            deserializer: deserializer(serializer),
+            serializer: serializer.clone(),
         }
     }
 }
@@ -76,13 +76,14 @@ impl<T> Source<T> {
 ///
 /// The following errors affect only a single item, and the stream continues after yielding them:
 ///
-/// * [`InvalidItem`](crate::error::QueueError::InvalidItem) if an item cannot be decoded or deserialized.
-/// * [`WrongKind`](crate::error::QueueError::WrongKind) for the first item that was put by another type of
-///   queue.
-/// * [`TakeOutcomeUnknown`](crate::error::QueueError::TakeOutcomeUnknown) if an item may or may not have
-///   been taken.
-/// * [`Request`](crate::error::ErrorKind::Request) if an item cannot be read, for example because of its
-///   ACL or size. The consumer reports this once, and tries the item again after 10 seconds.
+/// * [`InvalidItem`](crate::error::QueueError::InvalidItem) if an item cannot be decoded or
+///   deserialized.
+/// * [`WrongKind`](crate::error::QueueError::WrongKind) for the first item that was put by another
+///   type of queue.
+/// * [`TakeOutcomeUnknown`](crate::error::QueueError::TakeOutcomeUnknown) if an item may or may not
+///   have been taken.
+/// * [`Request`](crate::error::ErrorKind::Request) if an item cannot be read, for example because
+///   of its ACL or size. The consumer reports this once, and tries the item again after 10 seconds.
 ///
 /// If the server rejects a request that the consumer depends on, the stream yields the error and
 /// retries with backoff. The stream ends after a fatal error: the client is closed, the server is
@@ -132,7 +133,7 @@ impl<T: Send + 'static> QueueConsumer<T> {
             claim_watch: None,
             store: Arc::clone(&store),
             buffer: Arc::clone(&buffer),
-            deserializer: source.deserializer,
+            serializer: source.serializer,
             claimer: Arc::new(Claimer {
                 store: Arc::clone(&store),
                 connection: ConnectionMonitor::new(&store.client),
@@ -257,7 +258,7 @@ struct ConsumerTask<T> {
     claim_watch: Option<ManagedWatch>,
     store: Arc<ItemStore>,
     buffer: Arc<PrefetchBuffer<T>>,
-    deserializer: Deserializer<T>,
+    serializer: Serializer<T>,
     claimer: Arc<Claimer>,
     released_rx: mpsc::UnboundedReceiver<(ItemKey, Option<Backoff>)>,
     at_most_once: bool,
@@ -532,7 +533,8 @@ impl<T: Send + 'static> ConsumerTask<T> {
                 Err(error) if error.is_no_node() => self.backlog.remove(&key),
                 // A request that keeps closing the connection must not block the other items.
                 Err(error)
-                    if is_unreadable(&error) || matches!(error.kind(), PoisonRequest { .. }) =>
+                    if is_unreadable(&error)
+                        || matches!(error.kind(), RequestClosesConnection { .. }) =>
                 {
                     let error = Error::from_client(self.store.item_path(&key), error);
                     self.skip(key, error);
@@ -609,7 +611,7 @@ impl<T: Send + 'static> ConsumerTask<T> {
                 let reason = match claim.defect {
                     Some(defect) => Some(defect.to_owned()),
                     None if is_exhausted => None,
-                    None => match (self.deserializer)(&data) {
+                    None => match self.serializer.deserialize(&data) {
                         Ok(item) => {
                             deliveries.push(Delivery::new(&claim, index, data, item));
                             continue;

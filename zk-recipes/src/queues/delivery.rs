@@ -146,7 +146,7 @@ impl<T> Delivery<T> {
         }
     }
 
-    /// Returns the item, as deserialized by the queue's [serializer](super::QueueSerializer).
+    /// Returns the item, as deserialized by the queue's [format](crate::format::Format).
     pub fn item(&self) -> &T {
         &self.item
     }
@@ -207,7 +207,8 @@ impl<T> Delivery<T> {
     /// # Errors
     ///
     /// Returns [`MayHaveExpired`](crate::error::ErrorKind::MayHaveExpired) or
-    /// [`Lost`](crate::error::ErrorKind::Lost) if `work` was canceled. The item will be redelivered.
+    /// [`Lost`](crate::error::ErrorKind::Lost) if `work` was canceled. The item will be
+    /// redelivered.
     ///
     /// # Cancellation
     ///

@@ -2,9 +2,11 @@
 //!
 //! These queue types differ only in the metadata that they attach to each item.
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use bytes::Bytes;
 use zk_client::{Client, IntoPath, ZPath};
 
 use super::builder::{Queue, QueueBuilder, RawQueue};
@@ -12,9 +14,10 @@ use super::consumer::{QueueConsumer, Source};
 use super::failures::FailureCursor;
 use super::names::{self, Kind};
 use super::put::{Put, Shared};
-use super::serializer::{IntoItem, QueueSerializer, RawBytes, typed_handles};
+use super::serializer::{IntoItem, Serializer};
 use super::store::QueuedItem;
 use crate::error::Error;
+use crate::format::Format;
 use crate::operation::Operation;
 
 /// Implements the methods that every queue type has.
@@ -34,8 +37,8 @@ macro_rules! common_methods {
         /// * [`Closed`](crate::error::ErrorKind::Closed) if the client is closed.
         /// * [`Request`](crate::error::ErrorKind::Request) if a request fails, or if the client's
         ///   retry policy gives up.
-        /// * [`WrongKind`](crate::error::QueueError::WrongKind) if all items belong to another type of
-        ///   queue.
+        /// * [`WrongKind`](crate::error::QueueError::WrongKind) if all items belong to another type
+        ///   of queue.
         ///
         /// # Cancellation
         ///
@@ -92,8 +95,8 @@ macro_rules! common_methods {
         /// Waits for all pending background puts and acks to complete.
         ///
         /// This includes the [puts](Put::in_background) made through this handle or its clones,
-        /// and the [acks](crate::queues::Delivery::ack_in_background) made by any consumer started from
-        /// those handles.
+        /// and the [acks](crate::queues::Delivery::ack_in_background) made by any consumer started
+        /// from those handles.
         ///
         /// # Errors
         ///
@@ -126,10 +129,10 @@ pub(super) use common_methods;
 /// Implements the methods of the queue types that support at-least-once delivery.
 macro_rules! queue {
     ($queue:ident, $kind:expr) => {
-        impl<S: QueueSerializer> Queue for $queue<S> {
-            type Item = S::Item;
+        impl<T: Send + 'static> Queue for $queue<T> {
+            type Item = T;
 
-            fn source(&self) -> Source<S::Item> {
+            fn source(&self) -> Source<T> {
                 Source::new(&self.shared.store, &self.serializer)
             }
         }
@@ -141,12 +144,29 @@ macro_rules! queue {
                 Self {
                     failures: shared.store.failures.cursor(),
                     shared,
-                    serializer: RawBytes,
+                    serializer: Serializer::raw(),
                 }
             }
         }
 
-        typed_handles!($queue);
+        impl<T> Clone for $queue<T> {
+            fn clone(&self) -> Self {
+                Self {
+                    shared: Arc::clone(&self.shared),
+                    failures: self.failures.clone(),
+                    serializer: self.serializer.clone(),
+                }
+            }
+        }
+
+        impl<T> fmt::Debug for $queue<T> {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.debug_struct(stringify!($queue))
+                    .field("path", &self.shared.store.path)
+                    .field("item", &self.serializer)
+                    .finish_non_exhaustive()
+            }
+        }
 
         impl $queue {
             /// Creates a handle to the queue at `path` without contacting the server.
@@ -162,9 +182,30 @@ macro_rules! queue {
             pub fn builder<'p>(client: &Client, path: impl IntoPath<'p>) -> QueueBuilder<Self> {
                 QueueBuilder::new(client, &path.into_path())
             }
+
+            /// Converts this handle into one whose items are `T`s, stored in `format`.
+            ///
+            /// If deserializing an item fails or panics, the consumer dead-letters it, yields
+            /// [`InvalidItem`](crate::error::QueueError::InvalidItem), and continues with the next
+            /// item. When the format changes, upgrade the consumers before the producers.
+            #[must_use]
+            pub fn with_format<T>(self, format: impl Format<T>) -> $queue<T> {
+                $queue {
+                    shared: self.shared,
+                    failures: self.failures,
+                    serializer: Serializer::new(format),
+                }
+            }
+
+            /// Like [`with_format`](Self::with_format), for items that are stored as JSON.
+            #[cfg(feature = "serde")]
+            #[must_use]
+            pub fn json<T: serde::Serialize + serde::de::DeserializeOwned>(self) -> $queue<T> {
+                self.with_format(crate::format::Json)
+            }
         }
 
-        impl<S: QueueSerializer> $queue<S> {
+        impl<T: Send + 'static> $queue<T> {
             common_methods!();
 
             /// Starts a consumer with at-least-once delivery.
@@ -176,7 +217,7 @@ macro_rules! queue {
             /// Panics if called outside a tokio runtime, or if the runtime's time driver is
             /// disabled.
             #[doc(alias = "buildQueue")]
-            pub fn consume(&self) -> QueueConsumer<S::Item> {
+            pub fn consume(&self) -> QueueConsumer<T> {
                 QueueConsumer::start(self.source(), false)
             }
 
@@ -193,14 +234,14 @@ macro_rules! queue {
             ///
             /// Panics if called outside a tokio runtime, or if the runtime's time driver is
             /// disabled.
-            pub fn consume_at_most_once(&self) -> QueueConsumer<S::Item> {
+            pub fn consume_at_most_once(&self) -> QueueConsumer<T> {
                 QueueConsumer::start(self.source(), true)
             }
 
             fn put_with_prefix(
                 &self,
                 name: &str,
-                items: impl IntoIterator<Item = impl IntoItem<S>>,
+                items: impl IntoIterator<Item = impl IntoItem<T>>,
             ) -> Put<'_> {
                 Put::new(&self.shared, &self.serializer, name, items)
             }
@@ -229,26 +270,50 @@ macro_rules! queue {
 /// # Ok(()) }
 /// ```
 ///
-/// Items are bytes by default. With the `serde` feature, `json` and `with_format` return a handle
-/// for your own item type. Clones refer to the same queue instance.
-#[derive(Clone, Debug)]
-pub struct DistributedQueue<S = RawBytes> {
+/// Clones refer to the same queue instance.
+///
+/// Items are bytes by default. [`with_format`](Self::with_format) returns a handle for your own
+/// item type, and so does `json` with the `serde` feature:
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let server = zk_server_lite::ZkServer::start().await?;
+/// # let client = zk_client::Client::connect(server.connect_string()).await?;
+/// # #[cfg(feature = "serde")] {
+/// use zk_recipes::DistributedQueue;
+///
+/// #[derive(serde::Serialize, serde::Deserialize)]
+/// struct Resize {
+///     width: u32,
+/// }
+///
+/// let jobs: DistributedQueue<Resize> = DistributedQueue::new(&client, "/jobs")?.json();
+/// jobs.put(&Resize { width: 640 }).await?;
+///
+/// let job = jobs.consume().next().await.ok_or("the client is closed")??;
+/// assert_eq!(job.item().width, 640);
+/// job.ack().await?;
+/// # }
+/// # Ok(()) }
+/// ```
+pub struct DistributedQueue<T = Bytes> {
     shared: Arc<Shared>,
     failures: FailureCursor,
-    serializer: S,
+    serializer: Serializer<T>,
 }
 
 queue!(DistributedQueue, Kind::Plain);
 
-impl<S: QueueSerializer> DistributedQueue<S> {
+impl<T: Send + 'static> DistributedQueue<T> {
     /// Appends an item to the queue.
-    pub fn put(&self, item: impl IntoItem<S>) -> Put<'_> {
+    pub fn put(&self, item: impl IntoItem<T>) -> Put<'_> {
         self.put_all([item])
     }
 
     /// Appends several items to the queue in one transaction.
     #[doc(alias = "putMulti")]
-    pub fn put_all(&self, items: impl IntoIterator<Item = impl IntoItem<S>>) -> Put<'_> {
+    pub fn put_all(&self, items: impl IntoIterator<Item = impl IntoItem<T>>) -> Put<'_> {
         self.put_with_prefix(Kind::Plain.item_prefix(), items)
     }
 }
@@ -273,20 +338,19 @@ impl<S: QueueSerializer> DistributedQueue<S> {
 /// ```
 ///
 /// Clones refer to the same queue instance.
-#[derive(Clone, Debug)]
-pub struct DistributedPriorityQueue<S = RawBytes> {
+pub struct DistributedPriorityQueue<T = Bytes> {
     shared: Arc<Shared>,
     failures: FailureCursor,
-    serializer: S,
+    serializer: Serializer<T>,
 }
 
 queue!(DistributedPriorityQueue, Kind::Priority);
 
-impl<S: QueueSerializer> DistributedPriorityQueue<S> {
+impl<T: Send + 'static> DistributedPriorityQueue<T> {
     /// Adds an item with the given priority.
     ///
     /// Lower numbers are delivered first. Items with equal priority are ordered by insertion.
-    pub fn put(&self, item: impl IntoItem<S>, priority: i32) -> Put<'_> {
+    pub fn put(&self, item: impl IntoItem<T>, priority: i32) -> Put<'_> {
         self.put_all([item], priority)
     }
 
@@ -294,7 +358,7 @@ impl<S: QueueSerializer> DistributedPriorityQueue<S> {
     #[doc(alias = "putMulti")]
     pub fn put_all(
         &self,
-        items: impl IntoIterator<Item = impl IntoItem<S>>,
+        items: impl IntoIterator<Item = impl IntoItem<T>>,
         priority: i32,
     ) -> Put<'_> {
         self.put_with_prefix(&names::priority_prefix(priority), items)
@@ -327,18 +391,17 @@ impl<S: QueueSerializer> DistributedPriorityQueue<S> {
 /// skew between the two makes items arrive early or late by that amount.
 ///
 /// Clones refer to the same queue instance.
-#[derive(Clone, Debug)]
-pub struct DistributedDelayQueue<S = RawBytes> {
+pub struct DistributedDelayQueue<T = Bytes> {
     shared: Arc<Shared>,
     failures: FailureCursor,
-    serializer: S,
+    serializer: Serializer<T>,
 }
 
 queue!(DistributedDelayQueue, Kind::Delay);
 
-impl<S: QueueSerializer> DistributedDelayQueue<S> {
+impl<T: Send + 'static> DistributedDelayQueue<T> {
     /// Adds an item that becomes available after `delay`.
-    pub fn put(&self, item: impl IntoItem<S>, delay: Duration) -> Put<'_> {
+    pub fn put(&self, item: impl IntoItem<T>, delay: Duration) -> Put<'_> {
         self.put_all([item], delay)
     }
 
@@ -346,7 +409,7 @@ impl<S: QueueSerializer> DistributedDelayQueue<S> {
     #[doc(alias = "putMulti")]
     pub fn put_all(
         &self,
-        items: impl IntoIterator<Item = impl IntoItem<S>>,
+        items: impl IntoIterator<Item = impl IntoItem<T>>,
         delay: Duration,
     ) -> Put<'_> {
         let now = SystemTime::now();
@@ -357,7 +420,7 @@ impl<S: QueueSerializer> DistributedDelayQueue<S> {
     }
 
     /// Adds an item that becomes available at `due`.
-    pub fn put_at(&self, item: impl IntoItem<S>, due: SystemTime) -> Put<'_> {
+    pub fn put_at(&self, item: impl IntoItem<T>, due: SystemTime) -> Put<'_> {
         self.put_with_prefix(&names::delay_prefix(due), [item])
     }
 }
@@ -382,24 +445,23 @@ impl<S: QueueSerializer> DistributedDelayQueue<S> {
 ///
 /// As in Curator, `/` and `|` in an id are replaced with `_`. Clones refer to the same queue
 /// instance.
-#[derive(Clone, Debug)]
-pub struct DistributedIdQueue<S = RawBytes> {
+pub struct DistributedIdQueue<T = Bytes> {
     shared: Arc<Shared>,
     failures: FailureCursor,
-    serializer: S,
+    serializer: Serializer<T>,
 }
 
 queue!(DistributedIdQueue, Kind::Id);
 
-impl<S: QueueSerializer> DistributedIdQueue<S> {
+impl<T: Send + 'static> DistributedIdQueue<T> {
     /// Appends an item with the given id. Ids do not have to be unique.
-    pub fn put(&self, item: impl IntoItem<S>, id: &str) -> Put<'_> {
+    pub fn put(&self, item: impl IntoItem<T>, id: &str) -> Put<'_> {
         self.put_all([item], id)
     }
 
     /// Appends several items with the same id in one transaction.
     #[doc(alias = "putMulti")]
-    pub fn put_all(&self, items: impl IntoIterator<Item = impl IntoItem<S>>, id: &str) -> Put<'_> {
+    pub fn put_all(&self, items: impl IntoIterator<Item = impl IntoItem<T>>, id: &str) -> Put<'_> {
         self.put_with_prefix(&names::id_prefix(id), items)
     }
 

@@ -1,43 +1,51 @@
-//! Distributed work queues with a Curator-compatible node layout.
+//! Distributed work queues with Curator's node layout.
 //!
-//! Each item is a persistent sequential node under the queue's path. These queues are unrelated to
-//! the wait queues used by the lock recipes.
-//!
-//! | Module | Responsibility | I/O |
-//! |---|---|---|
-//! | [`names`] | Encodes order, priority, id and due time in node names | no |
-//! | [`envelope`] | Encodes items as node data | no |
-//! | [`backlog`] | Makes all of a consumer's decisions | no |
-//! | [`redelivery`] | Computes the backoff and enforces the delivery limit | no |
-//! | [`serializer`] | Converts typed items to and from bytes | no |
-//! | [`claim`] | Claims, acknowledges and moves items | yes |
-//! | [`claim_nodes`] | Keeps a stale claim from affecting a later claim on the same item | yes |
-//! | [`failures`] | Records background failures for `flush` to report | no |
-//! | [`removal`] | Recovers the item of a canceled `take` | yes |
-//! | [`consumer`] | Runs the consumer's event loop | yes |
-//! | [`store`] | Puts each item exactly once | yes |
-//! | [`capacity`] | Makes puts wait while the queue is full | yes |
-//!
-//! # Claiming an item
-//!
-//! A consumer reads an item, and then creates the ephemeral node `<lock path>/<item name>`, called
-//! the *claim*. The claim excludes other consumers and disappears when the consumer's session ends.
-//! Acknowledging the item deletes both nodes in one transaction.
-//!
-//! Invariants:
-//!
-//! * The transaction that creates a claim checks the version of the item that was read.
-//! * Every request that modifies an item is sent in the session that owns the claim.
-//! * Every multi that acknowledges, moves or releases an item is [fenced](claim_nodes): it fails if
-//!   this consumer's claim has been replaced by another consumer's.
-//!
-//! # Cost of a put
-//!
-//! An item's name cannot include a producer id, because Curator's consumers would not accept such a
-//! name. Each put therefore writes a [commit marker](crate::commit_marker) in the same
-//! transaction. If the reply is lost, the producer checks the marker to find out whether the put
-//! committed. A producer that may not create a marker does without it, and reports a lost reply as
-//! an unknown outcome.
+//! * [`DistributedQueue`] distributes work to the available consumers. Failed items are redelivered
+//!   with backoff, up to an optional [limit](QueueBuilder::max_deliveries).
+//! * [`DistributedPriorityQueue`], [`DistributedDelayQueue`] and [`DistributedIdQueue`] add
+//!   priorities, delays and item ids.
+//! * [`SimpleDistributedQueue`] is a queue for items that you can afford to lose.
+//! * `QueueSharder` (feature `queue-sharder`) spreads a queue over several paths when it grows too
+//!   large for one.
+
+// Each item is a persistent sequential node under the queue's path. These queues are unrelated to
+// the wait queues used by the lock recipes.
+//
+// | Module | Responsibility | I/O |
+// |---|---|---|
+// | `names` | Encodes order, priority, id and due time in node names | no |
+// | `envelope` | Encodes items as node data | no |
+// | `backlog` | Makes all of a consumer's decisions | no |
+// | `redelivery` | Computes the backoff and enforces the delivery limit | no |
+// | `serializer` | Converts typed items to and from bytes | no |
+// | `claim` | Claims, acknowledges and moves items | yes |
+// | `claim_nodes` | Keeps a stale claim from affecting a later claim on the same item | yes |
+// | `failures` | Records background failures for `flush` to report | no |
+// | `removal` | Recovers the item of a canceled `take` | yes |
+// | `consumer` | Runs the consumer's event loop | yes |
+// | `store` | Puts each item exactly once | yes |
+// | `capacity` | Makes puts wait while the queue is full | yes |
+//
+// # Claiming an item
+//
+// A consumer reads an item, and then creates the ephemeral node `<lock path>/<item name>`, called
+// the *claim*. The claim excludes other consumers and disappears when the consumer's session ends.
+// Acknowledging the item deletes both nodes in one transaction.
+//
+// Invariants:
+//
+// * The transaction that creates a claim checks the version of the item that was read.
+// * Every request that modifies an item is sent in the session that owns the claim.
+// * Every multi that acknowledges, moves or releases an item is fenced: it fails if
+//   this consumer's claim has been replaced by another consumer's.
+//
+// # Cost of a put
+//
+// An item's name cannot include a producer id, because Curator's consumers would not accept such a
+// name. Each put therefore writes a commit marker in the same
+// transaction. If the reply is lost, the producer checks the marker to find out whether the put
+// committed. A producer that may not create a marker does without it, and reports a lost reply as
+// an unknown outcome.
 
 mod backlog;
 mod builder;
@@ -55,6 +63,7 @@ mod put;
 mod redelivery;
 mod removal;
 mod serializer;
+#[cfg(feature = "queue-sharder")]
 mod sharder;
 mod simple;
 mod store;
@@ -66,9 +75,8 @@ pub use kinds::{
     DistributedDelayQueue, DistributedIdQueue, DistributedPriorityQueue, DistributedQueue,
 };
 pub use put::Put;
-#[cfg(feature = "serde")]
-pub use serializer::Typed;
-pub use serializer::{IntoItem, QueueSerializer, RawBytes};
+pub use serializer::IntoItem;
+#[cfg(feature = "queue-sharder")]
 pub use sharder::{QueueSharder, QueueSharderBuilder, ShardedConsumer};
 pub use simple::SimpleDistributedQueue;
 pub use store::QueuedItem;

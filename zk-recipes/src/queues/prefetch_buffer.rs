@@ -96,6 +96,7 @@ impl<T> PrefetchBuffer<T> {
     /// consumer is likely to get one. In that case, clears `*may_request`.
     ///
     /// This lets a caller wait on several consumers while only one of them claims an item.
+    #[cfg(feature = "queue-sharder")]
     pub(super) fn poll_shared(
         &self,
         cx: &Context<'_>,

@@ -13,7 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use zk_client::Outcome;
 
 use super::failures::FailureCursor;
-use super::serializer::IntoItem;
+use super::serializer::{IntoItem, Serializer};
 use super::store::{ItemStore, MAX_BACKGROUND_ACKS, NewItem};
 use crate::error::{Error, ErrorKind};
 use crate::operation::{Operation, WriteFlag};
@@ -62,15 +62,15 @@ pub struct Put<'q> {
 
 impl<'q> Put<'q> {
     /// Creates a put for `items`, whose node names start with `name`.
-    pub(super) fn new<S>(
+    pub(super) fn new<T>(
         queue: &'q Shared,
-        serializer: &S,
+        serializer: &Serializer<T>,
         name: &str,
-        items: impl IntoIterator<Item = impl IntoItem<S>>,
+        items: impl IntoIterator<Item = impl IntoItem<T>>,
     ) -> Self {
         let name: Arc<str> = name.into();
         let items = items.into_iter().map(|item| {
-            let data = item.into_item(serializer).map_err(|reason| {
+            let data = serializer.serialize(item).map_err(|reason| {
                 Error::new(
                     queue.store.path.as_str(),
                     ErrorKind::Serialize(reason.into()),
@@ -110,8 +110,8 @@ impl<'q> Put<'q> {
     /// # Errors
     ///
     /// * [`Serialize`](ErrorKind::Serialize), [`TooLarge`](ErrorKind::TooLarge) or
-    ///   [`TooManyItems`](crate::error::QueueError::TooManyItems) if the items cannot be serialized, or
-    ///   exceed the size limit or the queue's capacity. No request was sent.
+    ///   [`TooManyItems`](crate::error::QueueError::TooManyItems) if the items cannot be
+    ///   serialized, or exceed the size limit or the queue's capacity. No request was sent.
     /// * [`TimedOut`](ErrorKind::TimedOut) if the queue was full until the
     ///   [timeout](Self::timeout).
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.

@@ -45,8 +45,8 @@ use crate::watch::children::child_path;
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// use zk_recipes::queues::QueueSharder;
 /// use zk_recipes::DistributedQueue;
+/// use zk_recipes::queues::QueueSharder;
 ///
 /// let jobs = QueueSharder::<DistributedQueue>::builder(&client, "/jobs").start()?;
 /// jobs.queue().await?.put("17.png").await?;
@@ -59,7 +59,7 @@ use crate::watch::children::child_path;
 ///
 /// Every child of the sharder's path is treated as a shard. The exceptions are the leader, lock and
 /// dead-letter paths and their ancestors. Do not reuse the path of a queue that has items. All
-/// shards share the dead-letter path `<path>-aside`. Items are not ordered across shards.
+/// shards share the dead-letter path `<path>-dead-letters`. Items are not ordered across shards.
 ///
 /// Java programs that share the queue must use the same lock and leader paths. By default, each
 /// shard's `lockPath` is `<path>-locks/<shard>`, and the leader path is `<path>-leader`. Use the
@@ -260,8 +260,8 @@ impl<Q: RawQueue> QueueSharderBuilder<Q> {
     ///
     /// ```
     /// # fn example(client: &zk_client::Client) -> Result<(), zk_recipes::Error> {
-    /// use zk_recipes::queues::QueueSharder;
     /// use zk_recipes::DistributedQueue;
+    /// use zk_recipes::queues::QueueSharder;
     ///
     /// let jobs = QueueSharder::<DistributedQueue>::builder(client, "/jobs")
     ///     .allocator(|shard| shard.max_deliveries(5).build())
@@ -496,7 +496,7 @@ impl<Q: Queue> SharderTask<Q> {
 
 /// Returns the dead-letter path shared by all shards.
 fn dead_letter_path(path: &ZPathBuf) -> String {
-    format!("{path}-aside")
+    format!("{path}-dead-letters")
 }
 
 /// A stream of the current shards, each time with the error from the last refresh.

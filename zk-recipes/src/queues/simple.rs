@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::task::coop;
 use tokio::time::Instant;
-use zk_client::{Client, EventKind, IntoData, IntoPath, Outcome, ZPath, Zxid};
+use zk_client::{Client, EventKind, IntoPath, Outcome, ZPath, Zxid};
 
 use super::backlog::{IDLE_PAUSE_ROUND_TRIPS, herd_pause};
 use super::builder::{Queue, QueueBuilder, RawQueue};
@@ -20,7 +20,7 @@ use super::kinds::common_methods;
 use super::names::{ItemKey, Kind};
 use super::put::{Put, Shared};
 use super::removal::Removals;
-use super::serializer::RawBytes;
+use super::serializer::{IntoItem, Serializer};
 use super::store::QueuedItem;
 use crate::error::Error;
 use crate::operation::{Operation, WriteFlag};
@@ -87,7 +87,7 @@ impl Queue for SimpleDistributedQueue {
     type Item = Bytes;
 
     fn source(&self) -> Source<Bytes> {
-        Source::new(&self.shared.store, &RawBytes)
+        Source::new(&self.shared.store, &Serializer::raw())
     }
 }
 
@@ -118,26 +118,31 @@ impl SimpleDistributedQueue {
 
     /// Appends an item to the queue.
     #[doc(alias = "offer")]
-    pub fn put(&self, item: impl IntoData) -> Put<'_> {
+    pub fn put(&self, item: impl IntoItem<Bytes>) -> Put<'_> {
         self.put_all([item])
     }
 
     /// Appends several items to the queue in a single transaction.
-    pub fn put_all(&self, items: impl IntoIterator<Item = impl IntoData>) -> Put<'_> {
-        Put::new(&self.shared, &RawBytes, Kind::Simple.item_prefix(), items)
+    pub fn put_all(&self, items: impl IntoIterator<Item = impl IntoItem<Bytes>>) -> Put<'_> {
+        Put::new(
+            &self.shared,
+            &Serializer::raw(),
+            Kind::Simple.item_prefix(),
+            items,
+        )
     }
 
     /// Removes and returns the first item, waiting for one if the queue is empty.
     ///
     /// # Errors
     ///
-    /// * [`TakeOutcomeUnknown`](crate::error::QueueError::TakeOutcomeUnknown) if the session ended while
-    ///   an item was being removed. The error carries the item.
+    /// * [`TakeOutcomeUnknown`](crate::error::QueueError::TakeOutcomeUnknown) if the session ended
+    ///   while an item was being removed. The error carries the item.
     /// * [`Closed`](crate::error::ErrorKind::Closed) if the client is closed.
-    /// * [`Request`](crate::error::ErrorKind::Request) if a request fails. An item that cannot be read is
-    ///   reported once and then skipped.
-    /// * [`WrongKind`](crate::error::QueueError::WrongKind), once, if all items belong to another type of
-    ///   queue.
+    /// * [`Request`](crate::error::ErrorKind::Request) if a request fails. An item that cannot be
+    ///   read is reported once and then skipped.
+    /// * [`WrongKind`](crate::error::QueueError::WrongKind), once, if all items belong to another
+    ///   type of queue.
     ///
     /// # Panics
     ///

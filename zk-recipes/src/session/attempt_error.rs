@@ -1,11 +1,11 @@
 //! The internal error type for a single attempt of a recipe operation.
 //!
 //! Each recipe decides which of these errors to retry, and reports the rest as an
-//! [`Error`](crate::Error).
+//! [`Error`].
 
-use zk_client::{Error, ErrorKind};
 use zk_proto::ErrorCode;
 
+use crate::error::{Error, ErrorKind, LossReason};
 use crate::session::connection::ConnectionState;
 
 #[derive(Clone, Debug)]
@@ -20,7 +20,7 @@ pub(crate) enum AttemptError {
     /// node.
     RecipeConflict(String),
     /// A request failed and will not be retried by the client.
-    Request(Error),
+    Request(zk_client::Error),
 }
 
 impl From<ConnectionState> for AttemptError {
@@ -34,8 +34,9 @@ impl From<ConnectionState> for AttemptError {
     }
 }
 
-impl From<Error> for AttemptError {
-    fn from(error: Error) -> Self {
+impl From<zk_client::Error> for AttemptError {
+    fn from(error: zk_client::Error) -> Self {
+        use zk_client::ErrorKind;
         match error.kind() {
             ErrorKind::SessionExpired | ErrorKind::Server(ErrorCode::SESSION_EXPIRED) => {
                 Self::SessionEnded
@@ -43,5 +44,18 @@ impl From<Error> for AttemptError {
             ErrorKind::Closed => Self::Closed,
             _ => Self::Request(error),
         }
+    }
+}
+
+impl Error {
+    pub(crate) fn from_attempt(path: impl AsRef<str>, error: AttemptError) -> Self {
+        let kind = match error {
+            AttemptError::SessionEnded => ErrorKind::Lost(LossReason::SessionEnded),
+            AttemptError::NodeGone => ErrorKind::Lost(LossReason::NodeDeleted),
+            AttemptError::Closed => ErrorKind::Closed,
+            AttemptError::RecipeConflict(node) => ErrorKind::RecipeConflict { node },
+            AttemptError::Request(error) => ErrorKind::Request(error),
+        };
+        Self::new(path.as_ref(), kind)
     }
 }

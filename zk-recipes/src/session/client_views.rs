@@ -2,7 +2,8 @@
 //!
 //! A recipe must find out what happened to a write before it can give up, so its requests retry
 //! without limit. The user's retry policy bounds the caller's wait instead; see
-//! [`Operation`](crate::operation::Operation). The view inherits the client's namespace, ACL and default data.
+//! [`Operation`](crate::operation::Operation). The view inherits the client's namespace, ACL and
+//! default data.
 
 use std::time::Duration;
 

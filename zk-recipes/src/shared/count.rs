@@ -2,13 +2,14 @@
 //!
 //! The encoding matches Curator's: a 32-bit signed integer in big-endian byte order.
 
+use bytes::Bytes;
 use zk_client::{Client, IntoPath, NodeData};
 use zk_proto::{ZPath, Zxid};
 
-use super::value::{SharedValue, ValueChanges, VersionedValue};
+use super::value::{SharedValue, VersionedValue};
 use crate::error::{Error, ErrorKind, ValueError};
 use crate::operation::Operation;
-use crate::stream::{Unfold, stream};
+use crate::stream::Changes;
 use crate::watch::wait_until::NodeWatch;
 
 /// An integer that multiple clients can read, set and watch.
@@ -78,8 +79,8 @@ impl SharedCount {
     ///
     /// # Errors
     ///
-    /// * [`InvalidCounter`](crate::error::ValueError::InvalidCounter) if the node holds fewer than four
-    ///   bytes.
+    /// * [`InvalidCounter`](crate::error::ValueError::InvalidCounter) if the node holds fewer than
+    ///   four bytes.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     /// * [`Request`](ErrorKind::Request) if a request fails.
     ///
@@ -140,8 +141,8 @@ impl SharedCount {
     /// # Errors
     ///
     /// Same as [`set`](Self::set). Also returns
-    /// [`VersionWrapped`](crate::error::ValueError::VersionWrapped) if the version has wrapped to -1,
-    /// which happens once every 2^32 writes.
+    /// [`VersionWrapped`](crate::error::ValueError::VersionWrapped) if the version has wrapped to
+    /// -1, which happens once every 2^32 writes.
     ///
     /// # Cancellation
     ///
@@ -160,12 +161,12 @@ impl SharedCount {
     /// Returns a stream that yields the current count and then each change.
     ///
     /// See [`SharedValue::changes`] for how rapid changes are reported.
+    ///
+    /// If the node does not hold a count, the stream yields an error and continues.
     #[doc(alias = "SharedCountListener")]
     #[doc(alias = "addListener")]
-    pub fn changes(&self) -> CountChanges {
-        CountChanges {
-            items: Unfold::new((self.clone(), self.value.changes()), next_change),
-        }
+    pub fn changes(&self) -> Changes<Result<i32, Error>> {
+        Changes::new((self.clone(), self.value.changes()), next_change)
     }
 
     /// Waits until the count differs from `last`, and returns the new count.
@@ -190,22 +191,7 @@ fn encode(value: i32) -> Vec<u8> {
     value.to_be_bytes().to_vec()
 }
 
-/// A stream of [`SharedCount`] values, returned by [`SharedCount::changes`].
-///
-/// If the server refuses a request or the node does not hold a count, the stream yields an error
-/// and continues. It ends after reporting that the client is closed.
-#[derive(Debug)]
-#[must_use = "a stream does nothing unless polled"]
-pub struct CountChanges {
-    items: Unfold<Result<i32, Error>>,
-}
-
-stream! {
-    /// Waits for the next count. Returns `None` once the stream has ended.
-    CountChanges, Result<i32, Error>
-}
-
-type Source = (SharedCount, ValueChanges);
+type Source = (SharedCount, Changes<Result<Bytes, Error>>);
 
 async fn next_change((count, mut values): Source) -> Option<(Result<i32, Error>, Source)> {
     let item = values.next().await?.and_then(|data| count.decode(&data));

@@ -9,7 +9,7 @@ use zk_proto::{ZPath, ZPathBuf, Zxid};
 use crate::error::{Error, ErrorKind, ValueError};
 use crate::operation::{Operation, WriteFlag};
 use crate::session::client_views::with_unlimited_retry;
-use crate::stream::{Unfold, stream};
+use crate::stream::Changes;
 use crate::validate::{check_size, validate_path};
 use crate::watch::wait_until::NodeWatch;
 use crate::znode::ANY_VERSION;
@@ -204,8 +204,8 @@ impl SharedValue {
     /// # Errors
     ///
     /// Same as [`set`](Self::set). Also returns
-    /// [`VersionWrapped`](crate::error::ValueError::VersionWrapped) if the version has wrapped to -1,
-    /// which happens once every 2^32 writes.
+    /// [`VersionWrapped`](crate::error::ValueError::VersionWrapped) if the version has wrapped to
+    /// -1, which happens once every 2^32 writes.
     ///
     /// # Cancellation
     ///
@@ -270,14 +270,12 @@ impl SharedValue {
     /// Returns a stream that yields the current value and then each change.
     ///
     /// Writes within one round trip are coalesced, and an item is yielded even if they restore the
-    /// previous value. Unread items are [buffered](crate#change-streams).
+    /// previous value. Unread items are [buffered](Changes#buffering).
     #[doc(alias = "SharedValueListener")]
     #[doc(alias = "addListener")]
-    pub fn changes(&self) -> ValueChanges {
+    pub fn changes(&self) -> Changes<Result<Bytes, Error>> {
         let source = (self.clone(), None, NodeWatch::default());
-        ValueChanges {
-            items: Unfold::retrying(self.client(), source, next_change),
-        }
+        Changes::retrying(self.client(), source, next_change)
     }
 
     pub(super) fn client(&self) -> &Client {
@@ -315,23 +313,7 @@ impl SharedValue {
     }
 }
 
-/// A stream that yields the data of a [`SharedValue`] as it changes, returned by
-/// [`SharedValue::changes`].
-///
-/// If the server refuses a request, the stream yields the error and retries with backoff. It ends
-/// after reporting that the client is closed.
-#[derive(Debug)]
-#[must_use = "a stream does nothing unless polled"]
-pub struct ValueChanges {
-    items: Unfold<Result<Bytes, Error>>,
-}
-
-stream! {
-    /// Waits for the next value. Returns `None` once the stream has ended.
-    ValueChanges, Result<Bytes, Error>
-}
-
-/// The state of a [`ValueChanges`] stream: the mzxid that it last yielded, and its watch.
+/// The state of a `changes` stream: the mzxid that it last yielded, and its watch.
 type Source = (SharedValue, Option<Zxid>, NodeWatch);
 
 async fn next_change((value, last, mut watch): Source) -> (Result<Bytes, Error>, Source) {

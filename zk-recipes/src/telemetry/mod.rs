@@ -12,7 +12,7 @@ use tracing::field::Empty;
 use tracing::{Instrument as _, Span, info_span};
 use zk_proto::{ZPath, Zxid};
 
-use crate::guard::FencingToken;
+use crate::fencing_token::FencingToken;
 #[cfg(not(feature = "metrics"))]
 use disabled::Timer;
 #[cfg(not(feature = "metrics"))]

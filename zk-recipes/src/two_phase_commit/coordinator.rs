@@ -58,9 +58,9 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// ```
 ///
 /// Participants receive the decision even if the coordinator crashes. See
-/// [`TransactionParticipant`](crate::two_phase_commit::TransactionParticipant) for their responsibilities. After a
-/// restart, [`unfinished`](Self::unfinished) returns every transaction that was not
-/// [finished](Transaction::finish), whether or not it has been decided.
+/// [`TransactionParticipant`](crate::two_phase_commit::TransactionParticipant) for their
+/// responsibilities. After a restart, [`unfinished`](Self::unfinished) returns every transaction
+/// that was not [finished](Transaction::finish), whether or not it has been decided.
 ///
 /// Only one coordinator may use a path at a time, so replicas should elect a leader or use separate
 /// paths. When a new coordinator takes over a path, earlier coordinators can no longer start
@@ -148,8 +148,8 @@ impl TransactionCoordinator {
     ///
     /// # Errors
     ///
-    /// * [`InvalidRecord`](crate::error::TransactionError::InvalidRecord) if the node does not hold a
-    ///   valid transaction record.
+    /// * [`InvalidRecord`](crate::error::TransactionError::InvalidRecord) if the node does not hold
+    ///   a valid transaction record.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     /// * [`Request`](ErrorKind::Request) if a request fails, or the [`Operation`] gives up.
     ///
@@ -235,8 +235,8 @@ impl TransactionBuilder {
     ///
     /// * [`Exists`](crate::error::TransactionError::Exists) if an unfinished transaction has the
     ///   same id.
-    /// * [`NotCoordinator`](crate::error::TransactionError::NotCoordinator) if a newer coordinator has
-    ///   taken over the path.
+    /// * [`NotCoordinator`](crate::error::TransactionError::NotCoordinator) if a newer coordinator
+    ///   has taken over the path.
     /// * [`InvalidArgument`](ErrorKind::InvalidArgument) if there are no participants, or one was
     ///   added twice.
     /// * [`BadName`](ErrorKind::BadName) or [`BadPath`](ErrorKind::BadPath) if the id or a
@@ -351,8 +351,8 @@ impl Transaction {
     ///
     /// * [`NotFound`](crate::error::TransactionError::NotFound) if the transaction was already
     ///   finished or its node was deleted.
-    /// * [`InvalidRecord`](crate::error::TransactionError::InvalidRecord) if the node does not hold a
-    ///   valid transaction record.
+    /// * [`InvalidRecord`](crate::error::TransactionError::InvalidRecord) if the node does not hold
+    ///   a valid transaction record.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     /// * [`Request`](ErrorKind::Request) if a request fails.
     ///

@@ -5,9 +5,12 @@
 //! stopped.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::pin::Pin;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_core::Stream;
 use tokio::task::coop;
 use tokio::time::Instant;
 use zk_client::{Client, IntoPath, ZPathBuf};
@@ -21,7 +24,7 @@ use crate::cache::tree_cache::tree::Tree;
 use crate::cache::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher};
 use crate::error::{Error, ErrorKind};
 use crate::operation::Operation;
-use crate::stream::{Unfold, stream};
+use crate::stream::Changes;
 
 /// The delay before retrying the abort of a transaction whose record is invalid or inaccessible.
 const ABORT_RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -96,12 +99,26 @@ const ABORT_RETRY_DELAY: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct TransactionParticipant {
-    items: Unfold<Result<TransactionTask, Error>>,
+    items: Changes<Result<TransactionTask, Error>>,
 }
 
-stream! {
+impl TransactionParticipant {
     /// Waits for the next task. Returns `None` once the stream has ended.
-    TransactionParticipant, Result<TransactionTask, Error>
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe. No item is lost if the future is dropped.
+    pub async fn next(&mut self) -> Option<Result<TransactionTask, Error>> {
+        futures_util::StreamExt::next(self).await
+    }
+}
+
+impl Stream for TransactionParticipant {
+    type Item = Result<TransactionTask, Error>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        Pin::new(&mut self.items).poll_next(cx)
+    }
 }
 
 /// A task for a participant, returned by [`TransactionParticipant::next`].
@@ -164,7 +181,7 @@ impl TransactionParticipant {
             inbox,
         };
         Ok(Self {
-            items: Unfold::retrying(client, source, next_task),
+            items: Changes::retrying(client, source, next_task),
         })
     }
 }
@@ -190,8 +207,9 @@ impl VoteRequest {
     ///
     /// # Errors
     ///
-    /// * [`ConflictingVote`](crate::error::TransactionError::ConflictingVote) if another process has
-    ///   already voted yes on behalf of this participant. Only [`no`](Self::no) returns this error.
+    /// * [`ConflictingVote`](crate::error::TransactionError::ConflictingVote) if another process
+    ///   has already voted yes on behalf of this participant. Only [`no`](Self::no) returns this
+    ///   error.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     /// * [`Request`](ErrorKind::Request) if a request fails, or the [`Operation`] gives up.
     ///

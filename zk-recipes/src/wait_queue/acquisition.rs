@@ -14,13 +14,14 @@ use std::time::Duration;
 
 use zk_client::CreateMode;
 
-use crate::hold::Hold;
-use crate::hold::state::{LockState, LossReason};
+use super::contender::Contender;
+use crate::error::LossReason;
+use crate::hold::state::LockState;
+use crate::hold::{Hold, LastRead};
 use crate::session::attempt_error::AttemptError;
 use crate::session::connection::{ConnectionMonitor, ConnectionState};
 use crate::session::wait_timeout::WaitTimeout;
 use crate::sync::Mutex;
-use crate::wait_queue::contender::{Contender, LastRead};
 use crate::wait_queue::queue::WaitQueue;
 use crate::znode::OwnedNode;
 
@@ -73,10 +74,6 @@ impl Acquisition {
             contender: None,
             pending: None,
         }
-    }
-
-    pub(crate) fn queue(&self) -> &WaitQueue {
-        &self.queue
     }
 
     /// Returns the contender, or `None` if it is not currently in the queue.

@@ -2,7 +2,7 @@
 //!
 //! A *contender* is a participant in such a queue. It creates its node and lists the other nodes in
 //! the queue. It then watches its predecessor and its own node until it acquires the lock or the
-//! attempt fails. [`order`](crate::wait_queue::order) determines the queue order. The caller
+//! attempt fails. [`order`](crate::queue_rules::order) determines the queue order. The caller
 //! decides whether the node represents a lock, a lease or leadership, and whether to rejoin the
 //! queue after an error.
 //!
@@ -21,14 +21,14 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use bytes::Bytes;
-use zk_client::{CreateMode, EventKind, NodeData, OneshotWatch, WatchedEvent};
+use zk_client::{CreateMode, EventKind, WatchedEvent};
 use zk_proto::{SessionId, ZPath, ZPathBuf};
 
+use crate::hold::LastRead;
+use crate::queue_rules::order::{Czxids, Turn};
 use crate::session::attempt_error::AttemptError;
 use crate::session::connection::ConnectionMonitor;
 use crate::session::wait_timeout::WaitTimeout;
-use crate::wait_queue::order::{Czxids, Turn};
 use crate::wait_queue::queue::{Listing, WaitQueue};
 use crate::watch::children::is_unreadable;
 use crate::znode::{OwnedNode, is_same_node};
@@ -59,15 +59,6 @@ pub(crate) struct Contender {
     leases_checked: bool,
     /// Whether the warning about a non-contender child has been logged.
     warned_foreign_child: bool,
-}
-
-/// The result of the last read of our node.
-#[derive(Debug, Default)]
-pub(crate) struct LastRead {
-    /// A watch that fires when the node next changes.
-    pub(crate) watch: Option<OneshotWatch>,
-    /// The node's version and data, if they are known.
-    pub(crate) data: Option<(i32, Bytes)>,
 }
 
 impl Contender {
@@ -407,15 +398,6 @@ impl Contender {
                 // before we acquired the lock. Record the data and set the watch again.
                 None => self.watch_own_node().await?,
             }
-        }
-    }
-}
-
-impl LastRead {
-    fn new(node: NodeData, watch: OneshotWatch) -> Self {
-        Self {
-            watch: Some(watch),
-            data: Some((node.stat.version, node.data)),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The queue of contenders for a lock, lease or leadership, stored as the children of a path.
 //!
-//! This module reads the queue from the server. [`order`](crate::wait_queue::order) determines
+//! This module reads the queue from the server. [`order`](crate::queue_rules::order) determines
 //! the order, and [`contender`](crate::wait_queue::contender) implements waiting.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,14 +13,14 @@ use zk_client::Client;
 use zk_proto::{ErrorCode, Stat, ZPath, ZPathBuf, Zxid};
 
 use crate::error::{Error, ErrorKind};
-use crate::inspect::participant::{Explanation, Participant};
 use crate::operation::Operation;
+use crate::queue_rules::names::{LEASE_NAME, SEMAPHORE_CHILDREN};
+use crate::queue_rules::order::{Czxids, MissingCzxids, QueueRules};
+use crate::queue_rules::sequence;
 use crate::session::attempt_error::AttemptError;
 use crate::session::client_views::with_unlimited_retry;
 use crate::wait_queue::movable::new_id;
-use crate::wait_queue::names::{LEASE_NAME, SEMAPHORE_CHILDREN};
-use crate::wait_queue::order::{Czxids, MissingCzxids, QueueRules};
-use crate::wait_queue::sequence;
+use crate::wait_queue::participant::{Explanation, Participant};
 use crate::watch::children::{child_path, is_unreadable};
 use crate::watch::wait_until;
 use crate::znode::MAX_DATA_BYTES;
@@ -52,8 +52,8 @@ pub(crate) struct WaitQueue {
 #[derive(Debug)]
 pub(crate) struct Listing {
     pub(crate) children: Vec<String>,
-    /// The number of children of [`WaitQueue::leases_path`], read after `children`. This is `None` if
-    /// that node is missing or unreadable.
+    /// The number of children of [`WaitQueue::leases_path`], read after `children`. This is `None`
+    /// if that node is missing or unreadable.
     pub(crate) lease_nodes: Option<u32>,
 }
 

@@ -8,11 +8,10 @@ use zk_client::{Client, ClientConfig, ConfigError, Credentials, ErrorKind, OpCod
 
 use super::embedded;
 
-const ALL_VARS: [(&str, &str); 18] = [
+const ALL_VARS: [(&str, &str); 17] = [
     ("ZK_SERVERS", "zk1,zk2/app"),
     ("ZK_SESSION_TIMEOUT", "1m30s"),
     ("ZK_CONNECTION_TIMEOUT", "2s"),
-    ("ZK_RECONNECT_JITTER", "250ms"),
     ("ZK_AUTH", "digest:bob:hunter2\ndigest:eve:hunter3\n"),
     ("ZK_TLS_KEY_FILE", "client.key"),
     ("ZK_TLS_CERT_FILE", "client.pem"),
@@ -38,7 +37,6 @@ fn every_variable_sets_its_field() {
     let mut expected = ClientConfig::new("zk1,zk2/app");
     expected.session_timeout = Some(Duration::from_secs(90));
     expected.connection_timeout = Some(Duration::from_secs(2));
-    expected.reconnect_jitter = Some(Duration::from_millis(250));
     let secrets = ["bob:hunter2", "eve:hunter3"];
     expected.auth = secrets
         .map(|secret| Credentials::new("digest", secret))

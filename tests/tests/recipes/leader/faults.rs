@@ -14,7 +14,7 @@ use zk_recipes::guard::GuardWatcher;
 use zk_recipes::leader::{LeaderState, LeaderTerm};
 
 use super::helpers::{REPLY_DELAY, join_at, start_latch, wait_position};
-use crate::support::{ok, setup, start_outage};
+use crate::support::{ended, ok, setup, start_outage};
 
 /// Returns the number of requests the proxy has seen, excluding pings.
 fn request_count(proxy: &Proxy) -> usize {
@@ -180,7 +180,7 @@ async fn fs_r4_session_expiry_cancels_selector_work() {
         assert_ne!(term.session_id(), last.session_id());
         last = term;
         fixture.kill_session(&client).await;
-        with_timeout(last.ended()).await;
+        ended(&last).await;
         senders.push(finish_tx);
     }
     running.abort();

@@ -3,6 +3,7 @@
 use testkit::cancel::{drop_at, drop_points};
 use testkit::proxy::{Proxy, RequestFate};
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
+use tests::recipe_fixture::spawn_queued;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use zk_client::{Client, CreateMode};
 use zk_proto::OpCode;
@@ -226,7 +227,7 @@ async fn set_successor_fails_if_it_would_skip_a_waiting_mutex() {
     let (fixture, client) = setup("hand-over-mutex").await;
     let guard = ok(fixture.mutex(&client).acquire()).await;
     let mutex = InterProcessMutex::builder(&client, &fixture.path).node_data("mutex");
-    let waiting = ok(mutex.build().unwrap().enter()).await;
+    let waiting = spawn_queued(&mutex.build().unwrap()).await;
     let selector = LeaderSelector::builder(&client, &fixture.path).id("selector");
     let selector = selector.build().unwrap();
     let run = selector.run(async |_| Ok::<_, String>(()));
@@ -239,7 +240,8 @@ async fn set_successor_fails_if_it_would_skip_a_waiting_mutex() {
         let error = observer.set_successor("selector").await.unwrap_err();
         assert_kind!(error, Election(ElectionError::NotMovable { .. }));
         observer.set_successor("mutex").await.unwrap();
-        drop((guard, waiting));
+        drop(guard);
+        drop(ok(waiting).await.unwrap());
     };
     let (done, ()) = with_timeout(async { tokio::join!(run, set_successor) }).await;
     done.unwrap().unwrap();

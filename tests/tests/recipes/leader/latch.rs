@@ -11,8 +11,9 @@ use zk_client::SessionState;
 use zk_proto::{CreateMode, OpCode, Perms};
 use zk_recipes::error::LockError;
 use zk_recipes::guard::LossReason;
-use zk_recipes::leader::{LeaderObserver, LeaderState, LeaderStateChanges};
+use zk_recipes::leader::{LeaderObserver, LeaderState};
 use zk_recipes::locks::{InterProcessReadWriteLock, Revoker};
+use zk_recipes::stream::Changes;
 use zk_recipes::{InterProcessMutex, LeaderLatch};
 
 use super::helpers::{ids, join_at, leading_token, new_selector, start_latch, wait_position};
@@ -20,7 +21,7 @@ use crate::locks::helpers::{count_op, world_acl};
 use crate::support::{assert_kind, assert_times_out, fails, ok, setup, start_outage};
 
 async fn wait_leader_state(
-    changes: &mut LeaderStateChanges,
+    changes: &mut Changes<LeaderState>,
     predicate: impl Fn(LeaderState) -> bool,
 ) {
     with_timeout(async { while !predicate(changes.next().await.unwrap()) {} }).await;

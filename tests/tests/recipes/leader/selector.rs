@@ -18,7 +18,7 @@ use zk_recipes::leader::{LeaderState, LeaderTerm};
 use zk_recipes::{Error, LeaderSelector};
 
 use super::helpers::new_selector;
-use crate::support::{assert_kind, fails, ok, setup, wait_for};
+use crate::support::{assert_kind, ended, fails, ok, setup, wait_for};
 
 fn requeuing_selector(client: &Client, fixture: &RecipeFixture) -> LeaderSelector {
     let builder = LeaderSelector::builder(client, &fixture.path).auto_requeue();
@@ -99,7 +99,7 @@ async fn curator_518_interrupt_ends_only_current_term() {
         assert!(last < Some(term.fencing_token()));
         last = Some(term.fencing_token());
         assert!(selector.interrupt_leadership() && selector.interrupt_leadership());
-        with_timeout(term.ended()).await;
+        ended(&term).await;
     }
     with_timeout(terms.recv()).await.unwrap();
     running.abort();
@@ -245,7 +245,7 @@ async fn work_is_cancelled_when_leader_node_is_deleted() {
     while with_timeout(states.next()).await != Some(LeaderState::Leading(token)) {}
     operator.delete(first.path()).await.unwrap();
     let reason = LossReason::NodeDeleted;
-    assert_eq!(with_timeout(first.ended()).await, LockState::Lost(reason));
+    assert_eq!(ended(&first).await, LockState::Lost(reason));
     let lost = with_timeout(states.next()).await;
     assert_eq!(lost, Some(LeaderState::Lost { token, reason }));
     let next = with_timeout(terms.recv()).await.unwrap();

@@ -101,7 +101,11 @@ async fn spawn_stubborn(builder: LeaderSelectorBuilder) -> (LeaderSelectorHandle
 async fn polite_job(term: LeaderTerm) -> Result<(), Error> {
     term.cancelled().await;
     sleep(SECOND).await;
-    assert!(term.watcher().is_held(), "leadership was released early");
+    assert_eq!(
+        term.watcher().state(),
+        zk_recipes::guard::LockState::Held,
+        "leadership was released early"
+    );
     Ok(())
 }
 

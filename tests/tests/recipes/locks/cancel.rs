@@ -235,7 +235,7 @@ async fn lock_stays_held_when_queries_are_cancelled() {
     scenario.wait_no_leaks().await;
 }
 
-/// While the lock is suspended, `wait_resolved`, `verify` and `release` block until the client
+/// While the lock is suspended, `verify` and `release` block until the client
 /// reconnects.
 #[tokio::test]
 async fn operations_cancelled_while_disconnected_leak_nothing() {
@@ -244,9 +244,8 @@ async fn operations_cancelled_while_disconnected_leak_nothing() {
     let guard = ok(mutex.acquire()).await;
     let again = guard.clone();
     start_outage(&scenario.client, &scenario.proxy).await;
-    assert!(guard.check_held().unwrap_err().is_in_doubt());
+    assert_eq!(guard.state(), zk_recipes::guard::LockState::Suspended);
     for _ in 0..3 {
-        assert!(drop_after(guard.wait_resolved(), 1).await.is_none());
         assert!(drop_after(guard.verify(), 1).await.is_none());
         assert!(drop_after(mutex.acquire(), 1).await.is_none());
         assert!(drop_after(mutex.try_acquire(), 1).await.is_none());

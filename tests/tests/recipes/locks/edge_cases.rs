@@ -209,7 +209,6 @@ async fn locks_are_lost_and_waiters_fail_when_runtime_shuts_down() {
         let state = guard.state();
         assert!(matches!(state, LockState::Lost(_)), "{state:?}");
         assert!(guard.verify().await.unwrap_err().is_lost());
-        assert!(fails(guard.wait_resolved()).await.is_lost());
         assert!(guard.run(async {}).await.unwrap_err().is_lost());
     }
     assert_eq!(ok(loss).await, LossReason::RuntimeShutdown);

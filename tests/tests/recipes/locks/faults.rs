@@ -106,7 +106,7 @@ async fn lock_is_lost_on_reconnect_if_node_was_deleted_while_disconnected() {
     assert_eq!(guard.state(), LockState::Suspended);
     proxy.refuse(false);
     assert_eq!(with_timeout(guard.lost()).await, LossReason::NodeDeleted);
-    assert!(fails(guard.wait_resolved()).await.is_lost());
+    assert!(fails(guard.verify()).await.is_lost());
 }
 
 /// While the holder and the waiter are disconnected, another client deletes and recreates their
@@ -160,7 +160,7 @@ async fn scope_reenters_suspended_lock_but_not_lost_lock() {
         assert_eq!(again.path(), guard.path());
         assert_eq!(again.state(), LockState::Suspended);
         proxy.refuse(false);
-        ok(again.wait_resolved()).await;
+        ok(again.verify()).await;
         // A new node would hide the loss from code that expects to hold the lock without a gap.
         watcher.delete(guard.path()).await.unwrap();
         with_timeout(guard.lost()).await;
@@ -187,13 +187,13 @@ async fn lock_stays_suspended_on_read_only_server() {
     wait_state(&client, is_read_only).await;
     assert_eq!(guard.state(), LockState::Suspended);
     // The lock must stay suspended even though the node still exists on the read-only server.
-    assert_pending_for(300, guard.wait_resolved()).await;
+    assert_pending_for(300, guard.verify()).await;
     assert_eq!(guard.state(), LockState::Suspended);
     let mut states = guard.state_changes();
     assert_eq!(states.next().await, Some(LockState::Suspended));
     proxy.emulate_read_only(false);
     proxy.disconnect_all();
-    ok(guard.wait_resolved()).await;
+    ok(guard.verify()).await;
     assert!(guard.is_held());
     guard.release().await.unwrap();
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tests::recipe_fixture::LONG_SESSION;
+use tests::recipe_fixture::spawn_queued;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use zk_recipes::InterProcessMutex;
@@ -99,10 +100,10 @@ async fn tasks_of_one_client_queue_locally_and_take_turns_with_other_clients() {
         tasks.spawn(async move { exclusion.visit(&mutex.acquire().await.unwrap(), 1).await });
     }
     let other = fixture.client().await;
-    let mut remote = ok(key(&other).unwrap().enter()).await;
-    assert_eq!(remote.position(), 1);
+    let remote = spawn_queued(&key(&other).unwrap()).await;
+    assert_eq!(key(&other).unwrap().participants().await.unwrap().len(), 2);
     drop(first);
-    let remote = ok(remote.wait()).await;
+    let remote = ok(remote).await.unwrap();
     assert!(tasks.try_join_next().is_none());
     drop(remote);
     join_contenders(tasks).await;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use testkit::cancel::{drop_after, is_pending};
 use testkit::proxy::RequestFate;
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
+use tests::recipe_fixture::spawn_queued;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use tokio::task::{JoinHandle, JoinSet};
 use zk_client::{Client, OpCode};
@@ -24,17 +25,16 @@ fn lock(fixture: &RecipeFixture, client: &Client) -> InterProcessReadWriteLock {
     InterProcessReadWriteLock::new(client, &fixture.path).unwrap()
 }
 
-/// Joins the queue for the read or write lock, then spawns a task that waits to acquire it.
+/// Spawns a task that acquires the read or write lock, and waits until it is queued.
 async fn spawn_waiter(
     lock: &InterProcessReadWriteLock,
     is_writer: bool,
 ) -> JoinHandle<Result<Guard, Error>> {
-    let mut waiting = if is_writer {
-        lock.write_lock().enter().await.unwrap()
+    if is_writer {
+        spawn_queued(lock).await
     } else {
-        lock.read_lock().enter().await.unwrap()
-    };
-    tokio::spawn(async move { waiting.wait().await })
+        spawn_queued(lock.read_lock()).await
+    }
 }
 
 #[tokio::test]
@@ -256,7 +256,7 @@ async fn downgrade_survives_connection_loss() {
             let writer = ok(lock.write_lock().acquire()).await;
             proxy.disconnect_at_request(op, 1, fate);
             let reader = ok(lock.downgrade(writer)).await;
-            ok(reader.wait_resolved()).await;
+            ok(reader.verify()).await;
             let name = reader.path().name().unwrap();
             assert_eq!(fixture.children(&observer).await, [name]);
             reader.release().await.unwrap();

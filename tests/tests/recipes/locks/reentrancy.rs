@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use testkit::cancel::{drop_after, is_pending};
 use testkit::wait::{WAIT_TIMEOUT, with_timeout};
+use tests::recipe_fixture::spawn_queued;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat};
 use tokio::runtime::Handle;
 use tokio::sync::Barrier;
@@ -71,8 +72,6 @@ async fn every_acquire_method_reenters_through_another_instance_without_requests
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let (mutex, other) = (fixture.mutex(&client), fixture.mutex(&client));
     let work = mutex.with_lock(async |outer| {
-        let mut pending = other.enter().await.unwrap();
-        assert_eq!((pending.position(), pending.path()), (0, None));
         let check = async |guard: Result<Guard, Error>| {
             let guard = guard.unwrap();
             assert_eq!(guard.fencing_token(), outer.fencing_token());
@@ -88,12 +87,12 @@ async fn every_acquire_method_reenters_through_another_instance_without_requests
                 .await,
         )
         .await;
-        check(other.try_with_lock(async |inner| inner).await).await;
-        check(pending.wait().await).await;
-        check(pending.wait_timeout(Duration::ZERO).await).await;
         let watcher = outer.watcher();
         outer.release().await.unwrap();
-        assert!(watcher.is_held(), "the lock is held until the work ends");
+        assert!(
+            watcher.state() == zk_recipes::guard::LockState::Held,
+            "the lock is held until the work ends"
+        );
     });
     ok(work).await;
     assert!(proxy.request_count(OpCode::GET_CHILDREN2) <= 2);
@@ -415,7 +414,7 @@ async fn readers_reenter_concurrently_past_a_waiting_writer_and_cannot_upgrade()
     let lock = || InterProcessReadWriteLock::new(&client, &fixture.path).unwrap();
     let (outer, inner) = (lock(), lock());
     let reader = outer.read_lock().acquire().await.unwrap();
-    let _writer = outer.write_lock().enter().await.unwrap();
+    let _writer = spawn_queued(&outer).await;
     let work = reader.run(async {
         let barrier = Barrier::new(2);
         let read = || inner.read_lock().with_lock(|_| barrier.wait());
@@ -424,7 +423,6 @@ async fn readers_reenter_concurrently_past_a_waiting_writer_and_cannot_upgrade()
         for result in [
             write.acquire().await.map(drop),
             write.try_acquire().await.map(drop),
-            write.enter().await.unwrap().wait().await.map(drop),
             write.with_lock(async |_| ()).await,
         ] {
             let error = result.unwrap_err();
@@ -518,7 +516,7 @@ async fn reentrant_scope_counts_acquisitions_like_a_java_thread() {
     let (fixture, client, mutex) = setup("counted").await;
     let other = fixture.mutex(&client);
     let work = async || {
-        let first = mutex.enter().await.unwrap().wait().await.unwrap();
+        let first = mutex.acquire().await.unwrap();
         let timed = other.acquire_timeout(Duration::ZERO).await.unwrap();
         let tried = other.try_acquire().await.unwrap();
         assert_eq!([timed.path(), tried.path()], [first.path(); 2]);
@@ -563,14 +561,12 @@ async fn loops_that_never_wait_yield_to_other_tasks() {
     let (_fixture, _client, mutex) = setup("coop").await;
     let guard = mutex.acquire().await.unwrap();
     let work = guard.run(async {
-        for method in 0..4 {
+        for method in 0..2 {
             let other = tokio::spawn(async {});
             for _ in 0..1000 {
                 match method {
                     0 => drop(mutex.acquire().await.unwrap()),
-                    1 => drop(mutex.enter().await.unwrap()),
-                    2 => guard.run(async {}).await.unwrap(),
-                    _ => guard.wait_resolved().await.unwrap(),
+                    _ => guard.run(async {}).await.unwrap(),
                 }
             }
             assert!(other.is_finished(), "method {method}");

@@ -171,9 +171,7 @@ async fn acquire_randomly<R: TimedRecipe>(
         }
         // Recipe-specific methods.
         4 => {
-            if let Some(mutex) = any.downcast_ref::<InterProcessMutex>() {
-                Some(mutex.enter().await?.wait().await?)
-            } else if let Some(semaphore) = any.downcast_ref::<InterProcessSemaphoreV2>() {
+            if let Some(semaphore) = any.downcast_ref::<InterProcessSemaphoreV2>() {
                 let leases = rng.u32(1..=3);
                 let guard = semaphore.acquire_many(leases).await?;
                 return Ok(Some((guard, leases)));
@@ -242,7 +240,7 @@ impl<R: TimedRecipe> Contender<R> {
                     if self.rng.bool() {
                         return Ok(());
                     }
-                    guard.wait_resolved().await?;
+                    guard.verify().await?;
                 }
                 Err(error) => return Err(error),
             }

@@ -111,7 +111,7 @@ async fn brief_suspensions_do_not_interrupt_work() {
         }
     };
     guard.run(faults).await.unwrap();
-    guard.wait_resolved().await.unwrap();
+    guard.verify().await.unwrap();
     guard.release().await.unwrap();
 }
 
@@ -157,7 +157,7 @@ async fn lock_is_suspended_while_latency_is_too_high() {
     assert!(!acquiring.is_finished() && !guard.is_held());
     proxy.latency(Duration::ZERO);
     let recovered_at = Instant::now();
-    ok(guard.wait_resolved()).await;
+    ok(guard.verify()).await;
     assert!(guard.is_held());
     // Requests that are already in flight still see the old latency. After that, it can take one
     // ping interval before a new reply proves that the session is alive.
@@ -198,7 +198,7 @@ async fn replies_from_read_only_server_do_not_extend_deadline() {
     // The session survived, so the lock is still held and work can resume.
     proxy.emulate_read_only(false);
     proxy.disconnect_all();
-    guard.wait_resolved().await.unwrap();
+    guard.verify().await.unwrap();
     assert_eq!(guard.run(async { 7 }).await.unwrap(), 7);
 }
 

@@ -74,14 +74,14 @@ impl Scenario {
         let guard = self.acquire_lock("settled").await;
         ops.push(op::<()>("settled", async move {
             loop {
-                guard.wait_resolved().await?;
+                guard.verify().await?;
                 tokio::time::sleep(TOLERANCE).await;
             }
         }));
         let guard = self.acquire_lock("lost").await;
         ops.push(op("lost", async move {
             guard.lost().await;
-            guard.check_held()
+            guard.verify().await
         }));
         for (name, when) in [
             ("run until suspended", StopWhen::Suspended),
@@ -95,7 +95,7 @@ impl Scenario {
         let guard = self.acquire_lock("revocations").await;
         ops.push(op("revocations", async move {
             assert_eq!(guard.revocations().next().await, None);
-            guard.check_held()
+            guard.verify().await
         }));
         let mutex = InterProcessMutex::builder(&self.client, LOCK_PATH);
         let mutex = mutex.fail_on_session_loss().build().unwrap();
@@ -108,7 +108,7 @@ impl Scenario {
 
     /// Returns the operations that survive session expiry and continue in the next session.
     fn client_scoped_ops(&self) -> Vec<PendingOp> {
-        let [a, b, c, d, e, f] = std::array::from_fn(|_| new_mutex(&self.client));
+        let [a, b, c, d, e] = std::array::from_fn(|_| new_mutex(&self.client));
         let forever = Duration::MAX;
         vec![
             op("acquire", async move { a.acquire().await }),
@@ -116,7 +116,6 @@ impl Scenario {
             op("with lock", async move { c.with_lock(async |_| ()).await }),
             op("try acquire", async move { d.try_acquire().await }),
             op("participants", async move { e.participants().await }),
-            op("enter", async move { f.enter().await?.wait().await }),
         ]
     }
 }
@@ -195,7 +194,7 @@ async fn serve(client: &Client, shutdown: impl Future<Output = ()>) -> Result<()
         };
         let work = async {
             loop {
-                guard.wait_resolved().await?;
+                guard.verify().await?;
                 if let Err(error) = one_round(guard.fencing_token()).await {
                     eprintln!("round failed: {error}");
                     return Ok::<_, Error>(());

@@ -135,7 +135,6 @@ async fn outage_bounds_one_shot_calls_and_cleanup_continues() {
     let other = InterProcessMutex::new(&client, "/locks/other").unwrap();
     let guard = mutex.acquire().await.unwrap();
     let dropped = other.acquire().await.unwrap();
-    let mut pending = mutex.enter().await.unwrap();
     start_outage(&client, &proxy).await;
     drop(dropped);
     let (started, limit) = (Instant::now(), Duration::from_secs(1));
@@ -144,13 +143,12 @@ async fn outage_bounds_one_shot_calls_and_cleanup_continues() {
         assert!(error.is_unreachable(), "{error}");
         assert_eq!(error.outcome(), outcome, "{error}");
     };
-    let waited = pending.wait_timeout(limit).await;
+    let waited = mutex.acquire_timeout(limit).await;
     assert_unreachable(waited.map(drop), Outcome::NotDone);
     assert_unreachable(other.try_acquire().await.map(drop), Outcome::NotDone);
     assert_unreachable(guard.verify().timeout(limit).await, Outcome::NotDone);
     let revoke = Revoker::attempt_revoke(&client, guard.path());
     assert_unreachable(revoke.timeout(limit).await, Outcome::NotDone);
-    assert_unreachable(pending.leave().await, Outcome::Unknown);
     assert_unreachable(guard.release().timeout(limit).await, Outcome::Unknown);
     assert!(started.elapsed() < Duration::from_secs(25));
     proxy.heal();

@@ -320,7 +320,7 @@ async fn with_lock_timeout_bounds_only_the_wait() {
     let (server, second) = (simulated_server(), Duration::from_secs(1));
     let mutex = new_mutex(&server.client(LONG_SESSION).await);
     drop(ok(mutex.acquire()).await.spawn(sleep(second * 19 / 10)));
-    let refused = fails(mutex.try_with_lock(async |_| ())).await;
+    let refused = fails(mutex.with_lock_timeout(Duration::ZERO, async |_| ())).await;
     assert!(refused.is_timed_out() && refused.outcome() == Outcome::NotDone);
     ok(mutex.with_lock_timeout(second * 2, |_| sleep(second))).await;
 }

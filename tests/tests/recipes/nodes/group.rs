@@ -6,8 +6,10 @@ use std::collections::BTreeMap;
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::RecipeFixture;
 use zk_client::{Acl, Client, CreateMode, ErrorCode, OpCode, Perms, digest_id};
+use zk_recipes::Error;
 use zk_recipes::error::ErrorKind;
-use zk_recipes::nodes::{Group, GroupChange, GroupChanges, GroupMember, Member, NodeState};
+use zk_recipes::nodes::{Group, GroupChange, GroupMember, Member, NodeState};
+use zk_recipes::stream::Changes;
 
 use crate::support::{
     next_err, next_ok, ok, request_count, setup, setup_pair, setup_proxied_pair, start_outage,
@@ -27,7 +29,7 @@ fn ids<'a>(members: impl IntoIterator<Item = &'a Member>) -> Vec<&'a str> {
 /// Applies changes from the stream to `known` until it contains exactly the `expected` ids. Asserts
 /// that each change is consistent with the previous state.
 async fn replay_until(
-    changes: &mut GroupChanges,
+    changes: &mut Changes<Result<GroupChange, Error>>,
     known: &mut BTreeMap<String, Member>,
     expected: &[&str],
 ) {

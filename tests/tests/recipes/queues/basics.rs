@@ -278,13 +278,14 @@ async fn requeued_item_moves_to_back_of_queue() {
 /// Dead-lettered items move to a separate queue and keep their id.
 #[tokio::test]
 async fn dead_lettered_item_can_be_consumed_from_dead_letter_queue() {
-    let (fixture, client) = setup("work-aside").await;
+    let (fixture, client) = setup("work-dead-letter").await;
     let queue = DistributedIdQueue::new(&client, &fixture.path).unwrap();
     ok(queue.put("bad", "7")).await;
     let mut consumer = queue.consume();
     ok(next_delivery(&mut consumer).await.dead_letter()).await;
     assert!(queue.is_empty().await.unwrap());
-    let dead_letters = DistributedIdQueue::new(&client, format!("{}-aside", fixture.path)).unwrap();
+    let dead_letters =
+        DistributedIdQueue::new(&client, format!("{}-dead-letters", fixture.path)).unwrap();
     let seen = dead_letters.peek_many(2).await.unwrap();
     assert_eq!(seen.len(), 1);
     assert_eq!(&*seen[0].data, &b"bad"[..]);
@@ -312,7 +313,7 @@ async fn malformed_item_does_not_block_queue() {
         assert_kind!(error, Queue(InvalidItem { node, .. }) if node == "queue-0");
         assert_eq!(drain(&mut consumer, 1).await, ["good"]);
         assert_eq!(fixture.children(&client).await, ["README"]);
-        let dead_letters = format!("{}-aside", fixture.path);
+        let dead_letters = format!("{}-dead-letters", fixture.path);
         let moved = child_names(&client, &dead_letters).await;
         let moved = format!("{dead_letters}/{}", moved[0]);
         assert_eq!(client.get_data(&moved).await.unwrap().data, "plain text");

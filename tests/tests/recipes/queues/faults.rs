@@ -51,7 +51,7 @@ async fn run_all_operations(client: &Client, observer: &Client, path: &str) {
     assert_eq!(count("").await, 1, "item count after background put");
     ok(next_delivery(&mut consumer).await.dead_letter()).await;
     assert_eq!(count("").await, 0, "item count after dead_letter");
-    assert_eq!(count("-aside").await, 1, "dead letter count");
+    assert_eq!(count("-dead-letters").await, 1, "dead letter count");
     drop(consumer);
     ok(queue.put("3", "three")).await;
     assert_eq!(ok(queue.remove("three")).await, 1);
@@ -252,7 +252,8 @@ async fn is_cancelled(call: impl Future, point: DropPoint) -> bool {
 async fn cancelled_operations_neither_lose_nor_duplicate_items() {
     let (fixture, client) = setup("work-dropped-anywhere").await;
     let queue = eager_queue(&client, &fixture.path);
-    let dead_letters = DistributedIdQueue::new(&client, format!("{}-aside", fixture.path)).unwrap();
+    let dead_letters =
+        DistributedIdQueue::new(&client, format!("{}-dead-letters", fixture.path)).unwrap();
     let len = async |queue: &DistributedIdQueue| ok(queue.len()).await;
     let drain_all = async || {
         let mut consumer = queue.consume();

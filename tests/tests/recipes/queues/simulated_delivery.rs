@@ -32,7 +32,7 @@ use crate::support::{
 
 pub(super) const PATH: &str = "/jobs";
 pub(super) const LOCKS: &str = "/jobs-locks";
-const DEAD_LETTERS: &str = "/jobs-aside";
+const DEAD_LETTERS: &str = "/jobs-dead-letters";
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 
 pub(super) fn queue(client: &Client) -> DistributedQueue {

@@ -11,7 +11,8 @@ use bytes::Bytes;
 use clap::Args;
 use zk_client::{Client, Zxid};
 use zk_recipes::guard::LockState;
-use zk_recipes::nodes::{NodeState, NodeStateChanges, PersistentNode};
+use zk_recipes::nodes::{NodeState, PersistentNode};
+use zk_recipes::stream::Changes;
 
 use crate::failure::{EXIT_NOT_ACQUIRED, Failure};
 use crate::hold::{Held, Signals, report_status, run_while_held};
@@ -96,7 +97,7 @@ impl PersistentNodeCommand {
 /// node.
 pub(super) async fn supervise_node(
     path: &str,
-    mut changes: NodeStateChanges,
+    mut changes: Changes<NodeState>,
     command: &[OsString],
     signals: &mut Signals,
     output: &mut Output,

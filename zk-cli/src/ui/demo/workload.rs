@@ -21,7 +21,7 @@ const RESTART_DELAY: Duration = Duration::from_secs(1);
 const MAX_QUEUE_ITEMS: u32 = 40;
 const MAX_DEAD_LETTERS: u32 = 12;
 const QUEUE: &str = "/queues/emails";
-const DEAD_LETTERS: &str = "/queues/emails-aside";
+const DEAD_LETTERS: &str = "/queues/emails-dead-letters";
 
 #[derive(Clone)]
 pub(super) struct App {

@@ -44,7 +44,10 @@ fn read_all<'p>(
                 Some(Ok(_)) => {}
                 Some(Err(error)) if error.is_transient() => pending.push(submit(script, path)),
                 Some(Err(error)) => {
-                    assert!(matches!(error.kind(), ErrorKind::PoisonRequest { .. }));
+                    assert!(matches!(
+                        error.kind(),
+                        ErrorKind::RequestClosesConnection { .. }
+                    ));
                     assert_eq!(error.outcome(), Outcome::NotDone);
                     failed.push(path);
                 }
@@ -85,7 +88,7 @@ fn large_poison_request_fails_after_fewer_attempts() {
 }
 
 #[test]
-fn poison_request_gets_one_attempt_after_each_quarantine() {
+fn poison_request_gets_one_attempt_after_each_backoff() {
     let mut script = Script::connected(config(1));
     read_all(&mut script, &["/bad"], is_poison);
     idle(&mut script, 30);

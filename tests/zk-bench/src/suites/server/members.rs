@@ -162,7 +162,7 @@ async fn measure_failover(mut members: Vec<Server>, leader: usize) -> Result<f64
         .map(|member| member.target().addr.to_string())
         .collect();
     // Reconnect and retry at once, so that client backoff does not inflate the measurement.
-    let builder = Client::builder(hosts.join(","))?.reconnect_jitter(Duration::ZERO);
+    let builder = Client::builder(hosts.join(","))?.without_reconnect_jitter();
     let client = builder.connect().await?;
     let client = client.with_retry(RetryForever::new(Duration::from_millis(1)));
     client.create("/pulse", "").await?;

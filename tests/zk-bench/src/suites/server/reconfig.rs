@@ -34,7 +34,7 @@ pub(super) async fn measure(members: &[Server]) -> Result<Pauses, BoxError> {
         let client = client.auth("digest", format!("super:{SUPER_PASSWORD}"));
         // Retry almost immediately so that client backoff does not inflate the measurement.
         let client = client
-            .reconnect_jitter(Duration::ZERO)
+            .without_reconnect_jitter()
             .connect()
             .await?
             .with_retry(RetryForever::new(Duration::from_millis(1)));

@@ -72,7 +72,7 @@ enum Action {
     /// Print the first items without removing them
     ///
     /// Includes items that a consumer is processing. Exits with status 1 if there are no items.
-    #[command(after_help = "Example: zk queue /jobs-aside peek --count 10")]
+    #[command(after_help = "Example: zk queue /jobs-dead-letters peek --count 10")]
     Peek {
         /// Maximum number of items to print, one per line
         #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]

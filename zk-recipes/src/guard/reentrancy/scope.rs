@@ -63,8 +63,8 @@ impl Frame {
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// use zk_recipes::locks::reentrant;
 /// use zk_recipes::InterProcessMutex;
+/// use zk_recipes::locks::reentrant;
 ///
 /// let mutex = InterProcessMutex::new(&client, "/locks/report")?;
 /// reentrant(async {
@@ -100,7 +100,7 @@ pub async fn reentrant<F: IntoFuture>(work: F) -> F::Output {
 }
 
 /// Runs `acquire` so that it excludes the other guards of an enclosing [`reentrant`] scope.
-pub(super) async fn uncounted<F: Future>(mut acquire: Pin<Box<F>>) -> F::Output {
+pub(crate) async fn uncounted<F: Future>(mut acquire: Pin<Box<F>>) -> F::Output {
     poll_fn(|cx| Frame::Uncounted.enter(|| acquire.as_mut().poll(cx))).await
 }
 
@@ -134,12 +134,12 @@ fn counting_scope() -> Option<Arc<Mutex<Vec<Weak<Share>>>>> {
 }
 
 /// Returns whether a [`reentrant`] scope counts the caller's acquisitions.
-pub(super) fn is_counting() -> bool {
+pub(crate) fn is_counting() -> bool {
     counting_scope().is_some()
 }
 
 /// Returns the usage of each guard whose work is the caller.
-pub(super) fn running() -> Vec<Arc<Usage>> {
+pub(crate) fn running() -> Vec<Arc<Usage>> {
     let mut usages = Vec::new();
     for frame in own_frames() {
         if let Frame::Guard(guard) = frame {
@@ -150,16 +150,16 @@ pub(super) fn running() -> Vec<Arc<Usage>> {
 }
 
 /// The caller's shares of one lock.
-pub(super) struct Held {
+pub(crate) struct Held {
     /// The shares, innermost first.
-    pub(super) shares: Vec<Arc<Share>>,
+    pub(crate) shares: Vec<Arc<Share>>,
     /// Whether the innermost [`reentrant`] scope holds the lock itself, as opposed to being nested
     /// in a guard for it.
-    pub(super) is_counted: bool,
+    pub(crate) is_counted: bool,
 }
 
 /// Returns the shares that match `filter`, of the enclosing guards and `reentrant` scopes.
-pub(super) fn held(filter: impl Fn(&Share) -> bool) -> Held {
+pub(crate) fn held(filter: impl Fn(&Share) -> bool) -> Held {
     let (mut shares, mut is_counted) = (Vec::new(), None);
     for frame in own_frames() {
         match frame {
@@ -180,7 +180,7 @@ pub(super) fn held(filter: impl Fn(&Share) -> bool) -> Held {
 }
 
 /// Lets the innermost [`reentrant`] scope, if any, reenter `share` for as long as it exists.
-pub(super) fn record(share: &Arc<Share>) {
+pub(crate) fn record(share: &Arc<Share>) {
     if let Some(acquired) = counting_scope() {
         let mut acquired = acquired.lock();
         acquired.retain(|share| share.strong_count() > 0);

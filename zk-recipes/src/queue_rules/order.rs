@@ -17,8 +17,8 @@ use std::collections::BTreeMap;
 
 use zk_proto::Zxid;
 
-use crate::wait_queue::names::CONTENDER_NAMES;
-use crate::wait_queue::sequence::{self, Sequence};
+use crate::queue_rules::names::CONTENDER_NAMES;
+use crate::queue_rules::sequence::{self, Sequence};
 
 /// A type of contender, such as a reader or a writer.
 ///

@@ -134,12 +134,12 @@ pub enum TlsVersion {
 }
 
 impl TlsVersion {
-    pub(super) fn all() -> Vec<Self> {
+    pub(crate) fn all() -> Vec<Self> {
         vec![Self::Tls13, Self::Tls12]
     }
 
     /// Parses Java's comma-separated names. Obsolete versions are skipped if another one is listed.
-    pub(super) fn parse_list(names: &str) -> Result<Vec<Self>, &'static str> {
+    pub(crate) fn parse_list(names: &str) -> Result<Vec<Self>, &'static str> {
         let unsupported = "unsupported protocol; expected TLS, TLSv1.2 or TLSv1.3";
         let mut versions = Vec::new();
         for name in names.split(',') {

@@ -1,8 +1,8 @@
 //! The [`CyclicBarrier`] type and the protocol for joining a barrier.
 //!
 //! This module performs the I/O, while the decision logic is in
-//! [`cyclic_rules`](super::cyclic_rules). Waiting at the barrier is implemented in
-//! [`cyclic_member`](super::cyclic_member).
+//! [`rules`](super::rules). Waiting at the barrier is implemented in
+//! [`member`](super::member).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,20 +13,20 @@ use zk_client::protected::random_id;
 use zk_client::{Client, CreateMode, IntoPath, Outcome};
 use zk_proto::{Stat, ZPath, ZPathBuf};
 
-use super::cyclic_member::CyclicMember;
-use super::cyclic_rules::{
+use super::member::CyclicMember;
+use super::rules::{
     BarrierConfig, JoinDecision, Progress, arrived_member, is_member, member_index,
 };
-use super::{NO_MEMBERS_MESSAGE, check_committed, read_readable, should_retry};
+use crate::barriers::{NO_MEMBERS_MESSAGE, check_committed, read_readable, should_retry};
 use crate::error::{BarrierError, Error, ErrorKind};
-use crate::inspect::participant::Participant;
 use crate::operation::Operation;
+use crate::queue_rules::order::{QueueRules, Role};
 use crate::session::attempt_error::AttemptError;
 use crate::session::client_views::with_unlimited_retry;
 use crate::session::connection::ConnectionMonitor;
 use crate::session::wait_timeout::WaitTimeout;
 use crate::wait_queue::contender::Contender;
-use crate::wait_queue::order::{QueueRules, Role};
+use crate::wait_queue::participant::Participant;
 use crate::wait_queue::queue::{QueueOptions, WaitQueue};
 use crate::watch::children::child_path;
 use crate::watch::wait_until;
@@ -211,8 +211,8 @@ impl CyclicBarrier {
     ///
     /// # Errors
     ///
-    /// * [`ConfigMismatch`](crate::error::BarrierError::ConfigMismatch) if the current members use a
-    ///   different size or `break_on_loss` setting.
+    /// * [`ConfigMismatch`](crate::error::BarrierError::ConfigMismatch) if the current members use
+    ///   a different size or `break_on_loss` setting.
     /// * [`NodeKindConflict`](ErrorKind::NodeKindConflict) if the node at the barrier's path
     ///   contains unrelated data.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.

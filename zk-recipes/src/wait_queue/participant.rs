@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use zk_proto::{SessionId, Stat, ZPathBuf};
 
-use crate::guard::FencingToken;
+use crate::fencing_token::FencingToken;
 
 /// A client that holds or is waiting for a lock, lease or leadership.
 ///
@@ -23,8 +23,8 @@ pub struct Participant {
     /// The node's data, which defaults to the address of the participant's host.
     ///
     /// This is empty if the client cannot read the node. If the server also denies `exists`, the
-    /// session, age and fencing token are meaningless. [`Contenders`](crate::inspect::Contenders) also
-    /// leaves it empty to limit its memory use.
+    /// session, age and fencing token are meaningless. [`Contenders`](crate::inspect::Contenders)
+    /// also leaves it empty to limit its memory use.
     #[cfg_attr(feature = "serde", serde(with = "crate::payload"))]
     pub data: Bytes,
     /// The size of the node's data in bytes, even if [`data`](Self::data) was not read.
@@ -50,8 +50,8 @@ pub struct Participant {
     /// After a downgrade from the write lock to the read lock, the guard still reports the write
     /// lock's token, which is lower than this value.
     pub fencing_token: FencingToken,
-    /// Why [`waits_for`](Self::waits_for) may be wrong. Only [`Contenders`](crate::inspect::Contenders)
-    /// sets this.
+    /// Why [`waits_for`](Self::waits_for) may be wrong. Only
+    /// [`Contenders`](crate::inspect::Contenders) sets this.
     pub ambiguity: Option<Ambiguity>,
 }
 
@@ -178,12 +178,12 @@ impl fmt::Display for Age {
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
 /// # let mutex = zk_recipes::InterProcessMutex::new(&client, "/locks/report")?;
 /// let holder = mutex.acquire().await?;
-/// let waiting = mutex.enter().await?;
 /// let text = mutex.explain().await?.to_string();
+/// // With one waiter:
 /// // /locks/report: 2 participants
 /// //   0. _c_870f…-lock-0000000004 holds, age 12 s, session 0x100000000000001, data "10.1.2.3"
 /// //   1. _c_f2b3…-lock-0000000005 waits for _c_870f…-lock-0000000004, age 3 s, session …
-/// assert!(text.starts_with("/locks/report: 2 participants"));
+/// assert!(text.starts_with("/locks/report: 1 participant"));
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! The node layout and decision logic of a [`CyclicBarrier`](super::CyclicBarrier). This module
 //! performs no I/O.
 //!
-//! The model check in `cyclic_model.rs` verifies three invariants over all interleavings:
+//! The model check in `model.rs` verifies three invariants over all interleavings:
 //!
 //! * A generation completes only after every member has arrived.
 //! * All members observe the same outcome for a generation.
@@ -245,7 +245,7 @@ pub(super) fn arrivals_if_complete<'c>(
 }
 
 #[cfg(test)]
-#[path = "cyclic_model.rs"]
+#[path = "model.rs"]
 mod model;
 
 #[cfg(test)]

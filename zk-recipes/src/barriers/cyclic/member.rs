@@ -1,7 +1,7 @@
 //! [`CyclicMember`] and the protocol for waiting at a [`CyclicBarrier`].
 //!
 //! This module performs the I/O, while the decision logic is in
-//! [`cyclic_rules`](super::cyclic_rules). A member sends all its requests in one session, and loses
+//! [`rules`](super::rules). A member sends all its requests in one session, and loses
 //! its slot when that session ends.
 //!
 //! In each generation, a member creates an arrival node and then watches the barrier's node, which
@@ -14,12 +14,12 @@ use tokio::task::coop;
 use tokio::time::sleep_until;
 use zk_client::{Client, CreateMode, Error as ClientError, MultiResults, OneshotWatch, Outcome};
 
-use super::cyclic_barrier::{CyclicBarrier, JoinError, require_valid};
-use super::cyclic_rules::{
+use super::barrier::{CyclicBarrier, JoinError, require_valid};
+use super::rules::{
     BarrierConfig, GenerationOutcome, Progress, arrival_name, arrivals_if_complete, is_member,
     member_index,
 };
-use super::{check_committed, takeover_time};
+use crate::barriers::{check_committed, takeover_time};
 use crate::error::{BarrierError, Error, ErrorKind};
 use crate::operation::Operation;
 use crate::session::attempt_error::AttemptError;
@@ -102,8 +102,8 @@ impl CyclicMember {
     /// # Errors
     ///
     /// * [`Broken`](crate::error::BarrierError::Broken) if
-    ///   [`break_on_loss`](crate::barriers::CyclicBarrierBuilder::break_on_loss) is set and a member was lost
-    ///   before all members arrived. This member advances to the next generation.
+    ///   [`break_on_loss`](crate::barriers::CyclicBarrierBuilder::break_on_loss) is set and a
+    ///   member was lost before all members arrived. This member advances to the next generation.
     /// * [`Lost`](ErrorKind::Lost) if this member's session ended or its node was deleted. The
     ///   other members may have completed the generation, either before the loss or with a
     ///   replacement member. Join again to continue.

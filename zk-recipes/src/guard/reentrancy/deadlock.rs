@@ -51,9 +51,9 @@ thread_local! {
 
 /// A client and a server-side path. All views of a client agree on it, whatever their namespace.
 #[derive(Clone, Debug)]
-pub(super) struct Location {
+pub(crate) struct Location {
     registry: Arc<Registry>,
-    pub(super) path: Arc<ZPathBuf>,
+    pub(crate) path: Arc<ZPathBuf>,
 }
 
 /// One client's guards and waits.
@@ -96,7 +96,7 @@ impl PartialEq for Location {
 }
 
 impl Location {
-    pub(super) fn new(client: &Client, path: ZPath<'_>) -> Self {
+    pub(crate) fn new(client: &Client, path: ZPath<'_>) -> Self {
         Self {
             registry: client.extension(),
             path: Arc::new(path.prepend_chroot(client.root().as_path())),
@@ -116,12 +116,12 @@ impl Location {
 
 /// What one guard is doing with one node.
 #[derive(Debug)]
-pub(super) struct Usage {
-    pub(super) location: Location,
+pub(crate) struct Usage {
+    pub(crate) location: Location,
     key: Key,
     level: Arc<Level>,
     /// For a guard that takes turns, the level at which its work is running.
-    pub(super) turn: Option<watch::Sender<Weak<Level>>>,
+    pub(crate) turn: Option<watch::Sender<Weak<Level>>>,
     state: watch::Receiver<LockState>,
     /// The number of [`InUse`] values, and when it last changed.
     uses: Mutex<(usize, Instant)>,
@@ -130,7 +130,7 @@ pub(super) struct Usage {
 }
 
 impl Usage {
-    pub(super) fn new(location: &Location, hold: &Hold, level: &Arc<Level>) -> Self {
+    pub(crate) fn new(location: &Location, hold: &Hold, level: &Arc<Level>) -> Self {
         Self {
             location: location.clone(),
             key: location.new_key(0),
@@ -143,14 +143,14 @@ impl Usage {
     }
 
     /// Records that the current task has acquired the guard.
-    pub(super) fn register(self) -> Arc<Self> {
+    pub(crate) fn register(self) -> Arc<Self> {
         let usage = Arc::new(self);
         let (key, entry) = (usage.key.clone(), Arc::downgrade(&usage));
         usage.location.registry.guards.lock().insert(key, entry);
         usage
     }
 
-    pub(super) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         let (count, since) = *self.uses.lock();
         count == 0 && since.elapsed() >= IDLE_AFTER
     }
@@ -243,7 +243,7 @@ impl Cause {
 
 /// An acquisition that is waiting for a node, or for the level inside another guard.
 #[derive(Debug)]
-pub(super) struct Wait {
+pub(crate) struct Wait {
     location: Location,
     key: Key,
     /// The guards whose work is waiting. Empty for a timed wait, which ends by itself.
@@ -267,17 +267,17 @@ struct Findings {
 
 impl Wait {
     /// Registers the current task's wait for one of the nodes at `location`.
-    pub(super) fn for_node(location: &Location, is_timed: bool, is_semaphore: bool) -> Arc<Self> {
+    pub(crate) fn for_node(location: &Location, is_timed: bool, is_semaphore: bool) -> Arc<Self> {
         Self::register(location, location.new_key(0), is_timed, is_semaphore)
     }
 
     /// Registers the current task's wait for the level inside `level`.
-    pub(super) fn inside(location: &Location, level: &Level, is_timed: bool) -> Arc<Self> {
+    pub(crate) fn inside(location: &Location, level: &Level, is_timed: bool) -> Arc<Self> {
         Self::register(location, location.new_key(level.depth + 1), is_timed, false)
     }
 
     /// Like [`inside`](Self::inside), but on behalf of the task that acquired a guard.
-    pub(super) fn for_turn(guard: &Usage, level: &Level) -> Arc<Self> {
+    pub(crate) fn for_turn(guard: &Usage, level: &Level) -> Arc<Self> {
         let mut key = guard.location.new_key(level.depth + 1);
         key.caller = guard.key.caller;
         Self::register(&guard.location, key, false, false)
@@ -311,7 +311,7 @@ impl Wait {
     /// of nodes that will never make room for it. Never completes for a timed wait.
     ///
     /// Poll this for as long as the wait lasts, or later waits take it for abandoned.
-    pub(super) async fn stuck(&self) -> (Cause, usize) {
+    pub(crate) async fn stuck(&self) -> (Cause, usize) {
         let (mut checks, mut least) = (0, usize::MAX);
         loop {
             sleep(CHECK_INTERVAL).await;

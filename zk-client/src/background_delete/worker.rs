@@ -7,7 +7,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::task::JoinSet;
 use zk_proto::{ErrorCode, ZPath, Zxid};
 
-use super::queue::{Job, PendingJob, is_quarantined, is_retryable};
+use super::queue::{Job, PendingJob, closes_connection, is_retryable};
 use crate::client::{Client, WeakClient};
 use crate::error::{Error, ErrorKind};
 use crate::ops::delete::NodeIdentity;
@@ -61,7 +61,7 @@ impl Client {
             .view()
             .server_path(path.as_str().into(), false)
             .into_owned();
-        self.reaper().push(Job::Delete {
+        self.delete_queue().push(Job::Delete {
             path,
             version,
             pinned_session: self.view().pinned_session(),
@@ -77,6 +77,7 @@ impl Client {
     ///
     /// Such a node typically blocks other clients, so a delete that the server refuses is
     /// [reported](Self::background_errors) and retried with backoff until the session ends.
+    #[doc(hidden)]
     pub fn delete_unique_in_background(&self, path: ZPath<'_>) {
         self.delete_unique_with_permit(path, None);
     }
@@ -89,7 +90,7 @@ impl Client {
             .view()
             .server_path(path.as_str().into(), false)
             .into_owned();
-        self.reaper()
+        self.delete_queue()
             .push_with_permit(Job::delete_unique(path), permit);
     }
 
@@ -106,7 +107,7 @@ impl Client {
     #[doc(hidden)]
     pub async fn flush_background_deletes(&self, parent: ZPath<'_>) {
         let parent = self.view().server_path(parent.as_str().into(), false);
-        self.reaper().flush(&parent).await;
+        self.delete_queue().flush(&parent).await;
     }
 }
 
@@ -173,7 +174,7 @@ async fn run_job(mut pending: PendingJob, client: WeakClient) {
             Some(Ok(())) => return pending.complete(),
             // As between attempts, dropping the job logs that it was abandoned.
             Some(Err(error)) if matches!(error.kind(), ErrorKind::Closed) => return,
-            Some(Err(error)) if !is_retryable(&error) || is_quarantined(&error) => {
+            Some(Err(error)) if !is_retryable(&error) || closes_connection(&error) => {
                 // An ephemeral node ends with its session, but the server may keep refusing.
                 let session = strong.session_id();
                 let is_pinned = matches!(
@@ -187,7 +188,7 @@ async fn run_job(mut pending: PendingJob, client: WeakClient) {
                     && !error.is_bad_version()
                     && error.code() != Some(ErrorCode::NOT_EMPTY)
                     && *refused_in.get_or_insert(session) == session;
-                if !may_block_others && !is_quarantined(&error) {
+                if !may_block_others && !closes_connection(&error) {
                     strong.report_background_error("background delete failed permanently", error);
                     return pending.complete();
                 }

@@ -3,7 +3,7 @@
 //! A contender's node name ends with a fixed string, such as `lock-`, followed by a sequence
 //! number. The fixed string is called the *marker*. Recipes use the known markers to detect that an
 //! incompatible recipe is using the same path. See
-//! [`QueueRules::reject_other_recipes`](crate::wait_queue::order::QueueRules::reject_other_recipes).
+//! [`QueueRules::reject_other_recipes`](crate::queue_rules::order::QueueRules::reject_other_recipes).
 
 /// The node name used by Curator's mutex. `LeaderSelector` and the semaphore's internal lock use
 /// the same name.
@@ -34,4 +34,5 @@ pub(crate) const SEMAPHORE_CHILDREN: [&str; 2] = ["locks", "leases"];
 /// The node name used by Curator's semaphore leases.
 pub(crate) const LEASE_NAME: &str = "lease-";
 /// The suffix that kazoo's `Semaphore` appends to its path to get the path of its internal lock.
+#[cfg(feature = "inspect")]
 pub(crate) const KAZOO_SEMAPHORE_SUFFIX: &str = "-__lock__";

@@ -99,7 +99,8 @@ impl PendingJob {
     }
 }
 
-/// The deletes that [`Reaper::flush`] waits for, each as its parent's path and a serial number.
+/// The deletes that [`DeleteQueue::flush`] waits for, each as its parent's path and a serial
+/// number.
 #[derive(Debug, Default)]
 struct InProgress {
     deletes: BTreeSet<(String, u64)>,
@@ -131,12 +132,12 @@ impl Drop for PendingJob {
 
 /// The sending half of the worker's queue. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct Reaper {
+pub(crate) struct DeleteQueue {
     queue: mpsc::UnboundedSender<PendingJob>,
     in_progress: watch::Sender<InProgress>,
 }
 
-impl Reaper {
+impl DeleteQueue {
     /// Creates the job queue and returns its sender and receiver.
     ///
     /// Pass the receiver to the [worker](super::worker::run).
@@ -194,7 +195,7 @@ impl Reaper {
 #[derive(Debug)]
 #[must_use = "dropping the guard immediately enqueues its cleanup job"]
 pub(crate) struct CleanupGuard {
-    armed: Option<(Reaper, Job)>,
+    armed: Option<(DeleteQueue, Job)>,
 }
 
 impl CleanupGuard {
@@ -206,8 +207,8 @@ impl CleanupGuard {
 
 impl Drop for CleanupGuard {
     fn drop(&mut self) {
-        if let Some((reaper, job)) = self.armed.take() {
-            reaper.push(job);
+        if let Some((delete_queue, job)) = self.armed.take() {
+            delete_queue.push(job);
         }
     }
 }
@@ -217,13 +218,15 @@ impl Drop for CleanupGuard {
 /// `NOT_READ_ONLY` is retryable because the condition is temporary. Either the client will move to
 /// a read-write server, or the current server will rejoin the quorum.
 pub(crate) fn is_retryable(error: &Error) -> bool {
-    error.is_transient() || error.code() == Some(ErrorCode::NOT_READ_ONLY) || is_quarantined(error)
+    error.is_transient()
+        || error.code() == Some(ErrorCode::NOT_READ_ONLY)
+        || closes_connection(error)
 }
 
 /// Returns whether the client is refusing to send the request for now.
 ///
 /// The worker keeps such a job, because an abandoned lock node would block other clients for the
 /// rest of the session.
-pub(super) fn is_quarantined(error: &Error) -> bool {
-    matches!(error.kind(), ErrorKind::PoisonRequest { .. })
+pub(super) fn closes_connection(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::RequestClosesConnection { .. })
 }

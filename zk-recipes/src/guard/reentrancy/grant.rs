@@ -13,25 +13,32 @@ use zk_client::Client;
 
 use super::deadlock::{Cause, Location, Usage, Wait};
 use super::level::Level;
-use super::lock::{LockKind, QueueLock};
 use super::scope;
 use crate::hold::{Hold, HoldWatcher};
 use crate::wait_queue::queue::WaitQueue;
 
 /// A granted node.
 #[derive(Debug)]
-pub(super) struct Grant {
-    pub(super) hold: Hold,
+pub(crate) struct Grant {
+    pub(crate) hold: Hold,
     /// The lock that acquired the node, or `None` if the recipe is not reentrant.
-    pub(super) lock: Option<QueueLock>,
+    pub(crate) lock: Option<LockId>,
+}
+
+/// Identifies a reentrant lock, so that a later acquisition can recognize it.
+#[derive(Debug)]
+pub(crate) struct LockId {
+    pub(crate) queue: Arc<WaitQueue>,
+    pub(crate) location: Location,
+    pub(crate) kind: LockKind,
 }
 
 /// A guard's reference to a granted node.
 #[derive(Debug)]
 pub(crate) struct Share {
-    pub(super) grant: Arc<Grant>,
-    pub(super) level: Arc<Level>,
-    pub(super) usage: Arc<Usage>,
+    pub(crate) grant: Arc<Grant>,
+    pub(crate) level: Arc<Level>,
+    pub(crate) usage: Arc<Usage>,
     /// The queue of the lock instance that reentered the node. Its client may have a different
     /// namespace than the client that acquired the node.
     view: Option<Arc<WaitQueue>>,
@@ -46,7 +53,7 @@ impl Share {
     }
 
     /// Creates the share of a guard that the current task has acquired.
-    pub(super) fn acquired(
+    pub(crate) fn acquired(
         location: &Location,
         grant: Arc<Grant>,
         level: Arc<Level>,
@@ -63,7 +70,7 @@ impl Share {
         })
     }
 
-    pub(super) fn location(&self) -> &Location {
+    pub(crate) fn location(&self) -> &Location {
         &self.usage.location
     }
 
@@ -139,7 +146,7 @@ impl Share {
     }
 
     /// Returns whether the node is a reentrant lock that excludes all other holders.
-    pub(super) fn is_exclusive(&self) -> bool {
+    pub(crate) fn is_exclusive(&self) -> bool {
         let lock = self.grant.lock.as_ref();
         lock.is_some_and(|lock| lock.kind != LockKind::Read)
     }
@@ -178,8 +185,15 @@ impl Share {
 }
 
 /// Returns the innermost level of `shares`, which must not be empty.
-pub(super) fn deepest(shares: &[Arc<Share>]) -> &Arc<Level> {
+pub(crate) fn deepest(shares: &[Arc<Share>]) -> &Arc<Level> {
     let levels = shares.iter().map(|share| &share.level);
     let level = levels.max_by_key(|level| level.depth);
     level.expect("the caller holds the lock")
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LockKind {
+    Mutex,
+    Read,
+    Write,
 }

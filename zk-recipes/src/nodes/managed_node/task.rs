@@ -1,43 +1,19 @@
-//! A node that is automatically re-created if it is deleted or its session expires.
-//!
-//! The node is maintained for as long as its handle exists. [`Ownership::decide`] is a pure
-//! function that picks an action based on the node currently at the path. A background [`NodeTask`]
-//! performs the action and publishes the [`NodeState`]. This module is independent of any
-//! particular recipe.
-//!
-//! Invariants:
-//!
-//! * A node owned by the current session is never deleted and re-created. Other clients therefore
-//!   see no change after a mere connection loss.
-//! * A node from this client's earlier session is replaced in a single transaction, so other
-//!   clients never see it missing.
-//! * Another client's ephemeral node is replaced only on request, and only at startup. Two running
-//!   clients therefore do not keep replacing each other's node.
-//! * A persistent node is deleted only if this client was the last to write it.
-//! * Every write and delete checks a version that was read over the same connection. After a
-//!   connection loss, the node may belong to another client.
-//! * A replacement has a different version than the node it replaces, so an in-flight write or
-//!   delete from the previous owner fails.
-//! * The latest data set by the caller is written only once. If another client overwrites it, that
-//!   change is not reverted.
-//! * The node is re-created even if the server rejected the latest data.
+//! The background task that creates a managed node, maintains it and deletes it.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{oneshot, watch};
-use tokio::task::coop;
 use tokio::time::Instant;
 use zk_client::{
     Client, CreateMode, ErrorCode, OneshotWatch, Outcome, SessionId, Stat, ZPathBuf, Zxid,
 };
 
+use super::ownership::{Action, NodeKind, Ownership};
 use crate::error::{Error, ErrorKind};
-use crate::operation::Operation;
 use crate::session::attempt_error::AttemptError;
 use crate::session::background_result::BackgroundResult;
 use crate::session::backoff::Backoff;
@@ -49,402 +25,26 @@ use crate::znode::{ANY_VERSION, MAX_DATA_BYTES};
 /// The name of the child node that is written periodically to keep a TTL node from expiring.
 const TOUCH_CHILD_NAME: &str = "touch";
 
-const WRITE_FAILED: &str = "failed to write data to a managed node";
-
-/// The state of a node that this process creates and keeps alive, such as a `PersistentNode`.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub enum NodeState {
-    /// The node does not exist, or its creation has not been confirmed yet. It will be created as
-    /// soon as possible.
-    Absent,
-    /// The node exists. Contains the node's creation zxid, so that re-creating the node changes the
-    /// state.
-    Present(Zxid),
-    /// The connection is lost. An ephemeral node continues to exist until its session expires.
-    /// Other kinds of nodes are not affected.
-    Suspended,
-    /// Another client's ephemeral node is at the path. This client creates its node once the other
-    /// client's node is gone.
-    TakenOver,
-    /// The server refused to create or update the node, or a node of a different kind exists at the
-    /// path.
-    ///
-    /// If the server refused the request, it is retried with backoff. If a conflicting node exists,
-    /// the client waits for that node to be deleted and then retries.
-    Refused(Error),
-    /// The node is no longer kept alive, because its handle was closed or dropped, the client was
-    /// closed, or the runtime shut down.
-    Closed,
-}
-
-impl NodeState {
-    /// Returns whether the client is connected and the node is known to exist.
-    pub fn is_present(&self) -> bool {
-        matches!(self, Self::Present(_))
-    }
-}
-
-impl fmt::Display for NodeState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Absent => f.write_str("absent"),
-            Self::Present(_) => f.write_str("present"),
-            Self::Suspended => f.write_str("suspended"),
-            Self::TakenOver => f.write_str("taken over by another client"),
-            Self::Refused(error) => write!(f, "refused: {error}"),
-            Self::Closed => f.write_str("closed"),
-        }
-    }
-}
-
-impl Eq for NodeState {}
-
-/// Two `Refused` states are equal if they have the same error message.
-impl PartialEq for NodeState {
-    fn eq(&self, other: &Self) -> bool {
-        match (self, other) {
-            (Self::Present(one), Self::Present(other)) => one == other,
-            (Self::Refused(one), Self::Refused(other)) => one.to_string() == other.to_string(),
-            _ => std::mem::discriminant(self) == std::mem::discriminant(other),
-        }
-    }
-}
-
-/// The kind of a [`ManagedNode`], which determines when the node is deleted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NodeKind {
-    /// Deleted when the session ends, or when the handle is closed or dropped.
-    Ephemeral,
-    /// Deleted when the handle is closed or dropped.
-    Persistent,
-    /// Deleted when the handle is [closed](ManagedNode::close), but not when it is dropped.
-    #[cfg_attr(
-        not(feature = "discovery"),
-        expect(dead_code, reason = "only service discovery creates permanent nodes")
-    )]
-    Permanent,
-    /// Kept alive while the handle exists. After the handle is closed or dropped, or the process
-    /// exits, the node expires when this TTL elapses.
-    Ttl(Duration),
-}
-
-/// The next action to take, based on the node that currently exists at the path.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Action {
-    Create,
-    Keep,
-    /// Delete and re-create the node in one transaction.
-    Replace,
-    /// Wait for the existing node to be deleted, because it belongs to another client.
-    Yield,
-    /// Wait for the existing node to be deleted. It is a different kind of node, so replacing it
-    /// could destroy data.
-    Conflict,
-}
-
-/// The state used to decide whether an existing node was created by this client.
-#[derive(Debug, Default)]
-struct Ownership {
-    /// The ids of this client's sessions that may own the existing node.
-    sessions: Vec<SessionId>,
-    /// Whether another client's node may be replaced. This ends once our node has been created.
-    take_over: bool,
-}
-
-impl Ownership {
-    fn decide(&self, kind: NodeKind, session: SessionId, found: Option<&Stat>) -> Action {
-        let Some(owner) = found.map(|stat| stat.ephemeral_owner) else {
-            return Action::Create;
-        };
-        match (kind, owner) {
-            (NodeKind::Ephemeral, SessionId(0)) => Action::Conflict,
-            (NodeKind::Ephemeral, owner) if owner == session => Action::Keep,
-            (NodeKind::Ephemeral, owner) if self.take_over || self.sessions.contains(&owner) => {
-                Action::Replace
-            }
-            (NodeKind::Ephemeral, _) => Action::Yield,
-            (_, SessionId(0)) => Action::Keep,
-            _ => Action::Conflict,
-        }
-    }
-
-    /// Records that a create is about to be sent in `session`.
-    fn record_attempt(&mut self, session: SessionId) {
-        if !self.sessions.contains(&session) {
-            self.sessions.push(session);
-        }
-    }
-
-    /// Records that the node exists in `session`, and forgets all earlier sessions.
-    fn confirm(&mut self, session: SessionId) {
-        self.sessions = vec![session];
-        self.take_over = false;
-    }
-}
-
 /// The latest data that the caller has set for the node. `generation` is incremented on every
 /// `set_data` call.
 #[derive(Clone, Debug)]
-struct Desired {
-    generation: u64,
-    data: Bytes,
+pub(super) struct Desired {
+    pub(super) generation: u64,
+    pub(super) data: Bytes,
     /// Whether the handle was explicitly closed rather than dropped.
-    is_closed: bool,
+    pub(super) is_closed: bool,
 }
 
 /// A pending `set_data` call, stored as the generation of its data and the channel that receives
 /// its result.
-type PendingWrite = (u64, oneshot::Sender<BackgroundResult>);
-
-/// Removes the calls that timed out or were dropped, except for the oldest one.
-///
-/// That call completes no later than the removed ones would, and reports a failure as a background
-/// error.
-fn prune_abandoned(writes: &mut VecDeque<PendingWrite>) {
-    let mut is_oldest = true;
-    writes.retain(|(_, reply)| !reply.is_closed() || std::mem::take(&mut is_oldest));
-}
+pub(super) type PendingWrite = (u64, oneshot::Sender<BackgroundResult>);
 
 #[derive(Clone, Debug)]
-enum TaskStatus {
+pub(super) enum TaskStatus {
     Absent,
     Present(SessionId, Zxid),
     TakenOver,
     Refused(Error),
-}
-
-/// A handle to a node that a background task keeps alive.
-///
-/// Dropping the handle stops the task, which deletes the node if its [`NodeKind`] requires it.
-#[derive(Debug)]
-pub(crate) struct ManagedNode {
-    /// The user's client, whose retry policy bounds `set_data` and `close`.
-    client: Client,
-    path: ZPathBuf,
-    /// The data that the node should contain. Dropping this sender tells the task to clean up and
-    /// exit.
-    desired: watch::Sender<Desired>,
-    /// Owned by the task, so that pending calls fail when it exits.
-    pending_writes: Weak<Mutex<VecDeque<PendingWrite>>>,
-    delete_result: oneshot::Receiver<BackgroundResult>,
-    watcher: ManagedNodeWatcher,
-}
-
-/// A handle that observes the state of a [`ManagedNode`] without keeping the node alive.
-#[derive(Clone, Debug)]
-pub(crate) struct ManagedNodeWatcher {
-    kind: NodeKind,
-    status: watch::Receiver<TaskStatus>,
-    connection: ConnectionMonitor,
-}
-
-impl ManagedNode {
-    /// Spawns the task that creates the node and keeps it alive. Must be called within a tokio
-    /// runtime.
-    ///
-    /// If `take_over` is set, an ephemeral node that another client has at the path is replaced.
-    pub(crate) fn start(
-        client: &Client,
-        path: ZPathBuf,
-        kind: NodeKind,
-        take_over: bool,
-        data: Bytes,
-    ) -> Self {
-        let (desired, desired_rx) = watch::channel(Desired {
-            generation: 1,
-            data: data.clone(),
-            is_closed: false,
-        });
-        let (status, status_rx) = watch::channel(TaskStatus::Absent);
-        let (delete_result_tx, delete_result) = oneshot::channel();
-        let connection = ConnectionMonitor::new(client);
-        let task = NodeTask {
-            client: with_unlimited_retry(client),
-            user_client: client.clone(),
-            path: path.clone(),
-            kind,
-            connection: connection.clone(),
-            desired: desired_rx,
-            status,
-            pending_writes: Arc::new(Mutex::new(VecDeque::new())),
-            // The other kinds often exist already, and their cleanup could mistake that node for
-            // the result of this create.
-            create_first: matches!(kind, NodeKind::Ephemeral | NodeKind::Ttl(_)),
-            czxid: None,
-            ownership: Ownership {
-                sessions: Vec::new(),
-                take_over,
-            },
-            written: None,
-            last_write: None,
-            unconfirmed: None,
-            last_data: data,
-            interrupted_generation: 0,
-            refused_generation: 0,
-            last_touch: None,
-            backoff: Backoff::new(),
-        };
-        let pending_writes = Arc::downgrade(&task.pending_writes);
-        tokio::spawn(task.run(delete_result_tx));
-        Self {
-            client: client.clone(),
-            path,
-            desired,
-            pending_writes,
-            delete_result,
-            watcher: ManagedNodeWatcher {
-                kind,
-                status: status_rx,
-                connection,
-            },
-        }
-    }
-
-    pub(crate) fn path(&self) -> &ZPathBuf {
-        &self.path
-    }
-
-    pub(crate) fn watcher(&self) -> &ManagedNodeWatcher {
-        &self.watcher
-    }
-
-    /// Waits until the node exists.
-    ///
-    /// # Cancellation
-    ///
-    /// Cancel safe.
-    pub(crate) async fn wait_created(&self) -> Result<(), Error> {
-        coop::consume_budget().await;
-        let mut state = self.watcher.state();
-        loop {
-            match state {
-                NodeState::Present(_) => return Ok(()),
-                NodeState::Refused(error) => return Err(error),
-                NodeState::Closed => return Err(self.closed_error()),
-                other => state = self.watcher.next_state(Some(&other)).await,
-            }
-        }
-    }
-
-    /// Sets the node's data and waits until it has been written.
-    ///
-    /// If the node does not exist yet, the data is written when the node is created.
-    ///
-    /// # Cancellation
-    ///
-    /// If the operation times out or is dropped, the data is still written. A failure is then
-    /// reported as a background error.
-    pub(crate) fn set_data(&self, data: Bytes) -> Operation<'_, ()> {
-        Operation::detached(&self.client, self.path.as_str(), self.write(data))
-    }
-
-    async fn write(&self, data: Bytes) -> Result<(), Error> {
-        if self.watcher.state() == NodeState::Closed {
-            return Err(self.closed_error());
-        }
-        let (reply, result) = oneshot::channel();
-        self.desired.send_modify(|desired| {
-            desired.generation += 1;
-            desired.data = data;
-            // Queue the reply channel before the task can see the new data. If the task has exited,
-            // awaiting `result` fails below.
-            if let Some(writes) = self.pending_writes.upgrade() {
-                let mut writes = writes.lock();
-                prune_abandoned(&mut writes);
-                writes.push_back((desired.generation, reply));
-            }
-        });
-        // The client may have been closed while the write was in flight.
-        let closed = |_| self.closed_error().with_outcome(Outcome::Unknown);
-        result.await.map_err(closed)?.into_result()
-    }
-
-    /// Stops the background task and waits for its cleanup. The node is deleted unless it has a
-    /// TTL.
-    ///
-    /// # Cancellation
-    ///
-    /// Cancel safe. The task completes the cleanup in the background.
-    pub(crate) fn close(self) -> Operation<'static, ()> {
-        let closed = self.closed_error();
-        let Self {
-            client,
-            path,
-            desired,
-            watcher,
-            delete_result,
-            ..
-        } = self;
-        Operation::shutdown(&client, path.into_string(), async move {
-            desired.send_modify(|desired| desired.is_closed = true);
-            drop(desired);
-            let mut status = watcher.status;
-            while status.changed().await.is_ok() {}
-            // The task sends no result if the client was closed first.
-            match (delete_result.await, watcher.kind) {
-                (Ok(result), _) => result.into_result(),
-                (Err(_), NodeKind::Persistent | NodeKind::Permanent) => Err(closed),
-                (Err(_), NodeKind::Ephemeral | NodeKind::Ttl(_)) => Ok(()),
-            }
-        })
-    }
-
-    fn closed_error(&self) -> Error {
-        Error::new(self.path.as_str(), ErrorKind::Closed)
-    }
-}
-
-impl ManagedNodeWatcher {
-    /// Returns the current state of the node.
-    ///
-    /// This also checks the session, because the background task may not have noticed a change yet.
-    pub(crate) fn state(&self) -> NodeState {
-        let connection = self.connection.state();
-        if connection == ConnectionState::Closed || self.status.has_changed().is_err() {
-            return NodeState::Closed;
-        }
-        match self.status.borrow().clone() {
-            TaskStatus::Absent => NodeState::Absent,
-            TaskStatus::TakenOver => NodeState::TakenOver,
-            TaskStatus::Refused(error) => NodeState::Refused(error),
-            TaskStatus::Present(session, czxid) => match connection {
-                // The node has not been re-created in the new session yet.
-                connection
-                    if self.kind == NodeKind::Ephemeral
-                        && connection.session() != Some(session) =>
-                {
-                    NodeState::Absent
-                }
-                ConnectionState::Connected(_) => NodeState::Present(czxid),
-                _ => NodeState::Suspended,
-            },
-        }
-    }
-
-    /// Waits until the state differs from `last`.
-    ///
-    /// # Cancellation
-    ///
-    /// Cancel safe.
-    pub(crate) async fn next_state(&self, last: Option<&NodeState>) -> NodeState {
-        let (mut status, mut connection) = (self.status.clone(), self.connection.clone());
-        loop {
-            status.mark_unchanged();
-            connection.mark_seen();
-            let state = self.state();
-            if Some(&state) != last {
-                return state;
-            }
-            // This loop cannot spin on a closed channel. Once either channel closes, the state is
-            // `Closed`, and callers do not call again after seeing `Closed`.
-            tokio::select! {
-                biased;
-                _ = status.changed() => {}
-                _ = connection.changed() => {}
-            }
-        }
-    }
 }
 
 /// Identifies a write to a node.
@@ -461,7 +61,7 @@ impl From<&Stat> for Write {
 }
 
 /// The background task that creates and maintains the node.
-struct NodeTask {
+pub(super) struct NodeTask {
     client: Client,
     /// A client with the user's retry policy. It deletes a non-ephemeral node whose handle was
     /// dropped, so that an outage does not make this task keep the client open forever.
@@ -497,6 +97,45 @@ struct NodeTask {
 }
 
 impl NodeTask {
+    /// Spawns the task, and returns its queue of pending writes.
+    pub(super) fn spawn(
+        client: &Client,
+        path: ZPathBuf,
+        kind: NodeKind,
+        take_over: bool,
+        desired: watch::Receiver<Desired>,
+        status: watch::Sender<TaskStatus>,
+        delete_result_tx: oneshot::Sender<BackgroundResult>,
+    ) -> Weak<Mutex<VecDeque<PendingWrite>>> {
+        let last_data = desired.borrow().data.clone();
+        let task = NodeTask {
+            client: with_unlimited_retry(client),
+            user_client: client.clone(),
+            path,
+            kind,
+            connection: ConnectionMonitor::new(client),
+            desired,
+            status,
+            pending_writes: Arc::new(Mutex::new(VecDeque::new())),
+            // The other kinds often exist already, and their cleanup could mistake that node for
+            // the result of this create.
+            create_first: matches!(kind, NodeKind::Ephemeral | NodeKind::Ttl(_)),
+            czxid: None,
+            ownership: Ownership::new(take_over),
+            written: None,
+            last_write: None,
+            unconfirmed: None,
+            last_data,
+            interrupted_generation: 0,
+            refused_generation: 0,
+            last_touch: None,
+            backoff: Backoff::new(),
+        };
+        let pending_writes = Arc::downgrade(&task.pending_writes);
+        tokio::spawn(task.run(delete_result_tx));
+        pending_writes
+    }
+
     async fn run(mut self, delete_result_tx: oneshot::Sender<BackgroundResult>) {
         let mut handle = self.desired.clone();
         let mut dropped = pin!(async move { while handle.changed().await.is_ok() {} });
@@ -935,86 +574,13 @@ fn is_retryable(error: &zk_client::Error) -> bool {
     error.is_transient() || code.is_some_and(|code| race_codes.contains(&code))
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const OLD_SESSION: SessionId = SessionId(1);
-    const CURRENT_SESSION: SessionId = SessionId(2);
-    const OTHER_SESSION: SessionId = SessionId(3);
-
-    fn stat_owned_by(owner: SessionId) -> Option<Stat> {
-        Some(Stat {
-            ephemeral_owner: owner,
-            ..Stat::default()
-        })
-    }
-
-    #[test]
-    fn node_owned_by_another_client_is_replaced_only_on_request_at_startup() {
-        let mut ownership = Ownership::default();
-        let decide = |ownership: &Ownership, owner| {
-            ownership.decide(
-                NodeKind::Ephemeral,
-                CURRENT_SESSION,
-                stat_owned_by(owner).as_ref(),
-            )
-        };
-        assert_eq!(
-            ownership.decide(NodeKind::Ephemeral, CURRENT_SESSION, None),
-            Action::Create
-        );
-        assert_eq!(decide(&ownership, OTHER_SESSION), Action::Yield);
-        ownership.take_over = true;
-        assert_eq!(decide(&ownership, OTHER_SESSION), Action::Replace);
-        ownership.record_attempt(OLD_SESSION);
-        ownership.confirm(OLD_SESSION);
-        assert_eq!(decide(&ownership, CURRENT_SESSION), Action::Keep);
-        assert_eq!(decide(&ownership, OLD_SESSION), Action::Replace);
-        assert_eq!(decide(&ownership, OTHER_SESSION), Action::Yield);
-        // If a session ends before its create is acknowledged, the next session still recognizes
-        // the node.
-        ownership.record_attempt(OTHER_SESSION);
-        assert_eq!(decide(&ownership, OTHER_SESSION), Action::Replace);
-        assert_eq!(decide(&ownership, OLD_SESSION), Action::Replace);
-    }
-
-    #[test]
-    fn pruning_keeps_waiting_calls_and_oldest_abandoned_call() {
-        let (mut writes, mut waiting) = (VecDeque::new(), Vec::new());
-        for generation in 1..=6 {
-            let (reply, result) = oneshot::channel();
-            writes.push_back((generation, reply));
-            if matches!(generation, 1 | 4) {
-                waiting.push(result);
-            }
-        }
-        prune_abandoned(&mut writes);
-        let generations: Vec<_> = writes.iter().map(|(generation, _)| *generation).collect();
-        assert_eq!(generations, [1, 2, 4]);
-        drop(waiting);
-    }
-
-    #[test]
-    fn existing_node_of_different_kind_causes_conflict() {
-        let (no_owner, ownership) = (SessionId(0), Ownership::default());
-        for (kind, owner, expected) in [
-            (NodeKind::Ephemeral, no_owner, Action::Conflict),
-            (NodeKind::Persistent, no_owner, Action::Keep),
-            (NodeKind::Persistent, OTHER_SESSION, Action::Conflict),
-            (
-                NodeKind::Ttl(Duration::from_secs(1)),
-                no_owner,
-                Action::Keep,
-            ),
-            (
-                NodeKind::Ttl(Duration::from_secs(1)),
-                CURRENT_SESSION,
-                Action::Conflict,
-            ),
-        ] {
-            let action = ownership.decide(kind, CURRENT_SESSION, stat_owned_by(owner).as_ref());
-            assert_eq!(action, expected, "{kind:?} {owner}");
-        }
-    }
+/// Removes the calls that timed out or were dropped, except for the oldest one.
+///
+/// That call completes no later than the removed ones would, and reports a failure as a background
+/// error.
+pub(super) fn prune_abandoned(writes: &mut VecDeque<PendingWrite>) {
+    let mut is_oldest = true;
+    writes.retain(|(_, reply)| !reply.is_closed() || std::mem::take(&mut is_oldest));
 }
+
+pub(super) const WRITE_FAILED: &str = "failed to write data to a managed node";

@@ -11,19 +11,19 @@ use tokio::task::coop;
 
 /// A position among the nested acquisitions of a lock.
 #[derive(Debug)]
-pub(super) struct Level {
+pub(crate) struct Level {
     /// The mutex that nested acquisitions lock.
     gate: Arc<Mutex<()>>,
     /// The number of ancestors.
-    pub(super) depth: usize,
+    pub(crate) depth: usize,
     /// Whether the outermost guard is of a mutex or a write lock.
-    pub(super) is_exclusive: bool,
+    pub(crate) is_exclusive: bool,
     /// Keeps the ancestors' gates locked, even if this level outlives their guards.
     parent: Option<(OwnedMutexGuard<()>, Arc<Self>)>,
 }
 
 impl Level {
-    pub(super) fn outermost(is_exclusive: bool) -> Arc<Self> {
+    pub(crate) fn outermost(is_exclusive: bool) -> Arc<Self> {
         Arc::new(Self {
             gate: Arc::default(),
             depth: 0,
@@ -33,7 +33,7 @@ impl Level {
     }
 
     /// Waits for the exclusive position inside this level.
-    pub(super) async fn enter(self: &Arc<Self>) -> Arc<Self> {
+    pub(crate) async fn enter(self: &Arc<Self>) -> Arc<Self> {
         // An exhausted cooperative budget must not make a free gate look taken.
         let permit = coop::unconstrained(Arc::clone(&self.gate).lock_owned()).await;
         Arc::new(Self {
@@ -45,7 +45,7 @@ impl Level {
     }
 
     /// Returns the level at `depth` that this one keeps occupied, if any.
-    pub(super) fn occupied_at(&self, depth: usize) -> Option<&Self> {
+    pub(crate) fn occupied_at(&self, depth: usize) -> Option<&Self> {
         let mut levels = std::iter::successors(Some(self), |it| Some(&it.parent.as_ref()?.1));
         levels.find(|level| level.depth == depth)
     }

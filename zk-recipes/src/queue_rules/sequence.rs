@@ -6,7 +6,7 @@
 //! 2^31 - 1. Later children normally get that same number. If earlier creates are still in flight,
 //! however, the number wraps around and counts up from -2^31. After the overflow, sequence numbers
 //! no longer reflect creation order. [`Sequence`] therefore does not implement `Ord`; use
-//! [`order`](crate::wait_queue::order) to order nodes.
+//! [`order`](crate::queue_rules::order) to order nodes.
 
 /// The number that the server appended to a sequential node's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

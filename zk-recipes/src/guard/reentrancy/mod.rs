@@ -1,0 +1,17 @@
+//! Reentrancy: the guards that share a node, and the callers that may join them.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | [`grant`] | Sharing a granted node between guards |
+//! | [`scope`] | Finding the guards that the caller is nested in |
+//! | [`level`] | Excluding concurrent nested acquisitions |
+//! | [`deadlock`] | Detecting a task that waits for itself |
+
+pub(crate) mod deadlock;
+pub(crate) mod grant;
+pub(crate) mod level;
+pub(crate) mod scope;
+
+pub(crate) use deadlock::{Cause, InUse, WeakUsage};
+pub(crate) use grant::Share;
+pub(crate) use scope::{call_under, poll_under};
