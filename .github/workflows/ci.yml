@@ -39,6 +39,15 @@ jobs:
       - run: rustup component add clippy rustfmt
       - run: .ci/run ${{ matrix.steps }}
 
+  api:
+    runs-on: ubuntu-latest
+    # The snapshot is read from rustdoc's JSON, whose format changes between releases.
+    container: rust:1.95-bookworm
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v5
+      - run: .ci/run api
+
   # `.ci/run` needs Debian, so these run the README's two commands directly.
   platforms:
     name: ${{ matrix.os }}
