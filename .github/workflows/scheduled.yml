@@ -22,6 +22,7 @@ jobs:
       fail-fast: false
       matrix:
         step:
+          - features
           - full
           - matrix
           - soak

@@ -1,5 +1,6 @@
 //! Helpers shared by the example programs in `src/bin`. See `README.md` for an index.
 
+#[cfg(feature = "full")]
 pub mod follow;
 pub mod lock_history;
 pub mod lock_queue;

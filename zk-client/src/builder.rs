@@ -357,6 +357,7 @@ impl ClientBuilder {
         self
     }
 
+    #[cfg(feature = "config")]
     pub(crate) fn try_sasl(mut self, config: &SaslConfig) -> Result<Self, ConfigError> {
         self.sasl = Some(Ok(Sasl::new(config)?));
         Ok(self)

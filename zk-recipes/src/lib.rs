@@ -52,11 +52,13 @@
 //!
 //! * `serde` adds the `config` module and JSON queue items. Your crate also needs `serde` with the
 //!   `derive` feature.
-//! * `discovery` adds the `discovery` module. It implies `serde`.
+//! * `group` adds `nodes::GroupMember` and `nodes::Group`.
+//! * `discovery` adds the `discovery` module. It implies `serde` and `group`.
 //! * `tower` adds `ServiceCache::discover`, which feeds tower's load balancers. It implies
 //!   `discovery`.
 //! * `cyclic-barrier` adds `barriers::CyclicBarrier`.
-//! * `queue-sharder` adds `queues::QueueSharder`.
+//! * `queue-sharder` adds `queues::QueueSharder`, and `simple-queue` adds
+//!   `queues::SimpleDistributedQueue`.
 //! * `two-phase-commit` adds the `two_phase_commit` module.
 //! * `inspect` adds `inspect::Contenders`, for tools that do not know which recipe uses a path.
 //! * `metrics` records lock wait and hold times, leadership and queue deliveries through the

@@ -4,21 +4,10 @@ use bytes::Bytes;
 use zk_proto::{ZPath, ZPathBuf};
 
 use crate::error::{Error, ErrorKind};
-use crate::watch::children::child_path;
 use crate::znode::MAX_DATA_BYTES;
 
 pub(crate) fn validate_path(path: &str) -> Result<ZPathBuf, Error> {
     ZPathBuf::new(path).map_err(|error| Error::new(path, ErrorKind::BadPath(error)))
-}
-
-/// Returns the path of the child `name` under `parent`. Returns an error if `name` is not a single
-/// valid path segment.
-pub(crate) fn validate_child_path(parent: ZPath<'_>, name: &str) -> Result<ZPathBuf, Error> {
-    if name.contains('/') {
-        let kind = ErrorKind::BadName(name.to_owned());
-        return Err(Error::new(parent.as_str(), kind));
-    }
-    validate_path(&child_path(parent, name))
 }
 
 /// Returns an error if `data` exceeds the node size limit.
@@ -33,4 +22,15 @@ pub(crate) fn check_size(path: ZPath<'_>, data: Bytes) -> Result<Bytes, Error> {
         ));
     }
     Ok(data)
+}
+
+/// Returns the path of the child `name` under `parent`. Returns an error if `name` is not a single
+/// valid path segment.
+#[cfg(feature = "group")]
+pub(crate) fn validate_child_path(parent: ZPath<'_>, name: &str) -> Result<ZPathBuf, Error> {
+    if name.contains('/') {
+        let kind = ErrorKind::BadName(name.to_owned());
+        return Err(Error::new(parent.as_str(), kind));
+    }
+    validate_path(&crate::watch::children::child_path(parent, name))
 }

@@ -105,6 +105,7 @@ impl OwnedNode {
     ///
     /// If the caller's transaction is known to have failed, call [`mark_gone`](Self::mark_gone) so
     /// that no delete is sent on drop.
+    #[cfg(feature = "cyclic-barrier")]
     pub(crate) fn planned(client: &Client, path: String, session: SessionId) -> Self {
         Self {
             client: client.clone(),

@@ -166,7 +166,7 @@ fn last_table_columns(page: &str) -> String {
 
 /// Names in the migration guides that are not items in our API, because they refer to other
 /// libraries, programs or Cargo features.
-const EXTERNAL_NAMES: [&str; 10] = [
+const EXTERNAL_NAMES: [&str; 13] = [
     "CuratorFramework",
     "CuratorZookeeperClient",
     "KazooRetry",
@@ -174,7 +174,10 @@ const EXTERNAL_NAMES: [&str; 10] = [
     "Party",
     "ProtectedUtils",
     "ZKPaths",
+    "config",
+    "group",
     "rustls",
+    "schema",
     "serde",
     "zk",
 ];

@@ -1,5 +1,10 @@
 //! The interface between the session and a SASL mechanism.
 
+#![cfg_attr(
+    not(feature = "sasl"),
+    allow(dead_code, reason = "only the `sasl` feature starts a login")
+)]
+
 use std::fmt;
 
 use bytes::{Bytes, BytesMut};

@@ -66,10 +66,18 @@ impl ConfigError {
         }
     }
 
+    #[cfg_attr(
+        not(feature = "config"),
+        allow(dead_code, reason = "only some features read files")
+    )]
     pub(crate) fn in_file(file: &Path, reason: impl fmt::Display) -> Self {
         Self::new(format!("{}: {reason}", file.display()))
     }
 
+    #[cfg_attr(
+        not(feature = "config"),
+        allow(dead_code, reason = "only some features read files")
+    )]
     pub(crate) fn io(file: &Path, contents: &str, cause: io::Error) -> Self {
         let mut error = Self::in_file(file, format!("failed to read {contents}: {cause}"));
         error.io_cause = Some(Arc::new(cause));

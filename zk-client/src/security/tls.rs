@@ -139,6 +139,7 @@ impl TlsVersion {
     }
 
     /// Parses Java's comma-separated names. Obsolete versions are skipped if another one is listed.
+    #[cfg(feature = "config")]
     pub(crate) fn parse_list(names: &str) -> Result<Vec<Self>, &'static str> {
         let unsupported = "unsupported protocol; expected TLS, TLSv1.2 or TLSv1.3";
         let mut versions = Vec::new();

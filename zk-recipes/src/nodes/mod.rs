@@ -2,13 +2,16 @@
 //!
 //! * [`PersistentNode`] re-creates its node after a deletion or a session expiry. Use
 //!   [`PersistentTtlNode`] if the node needs children.
-//! * [`GroupMember`] joins a group of live processes. [`Group`] reports who joins and leaves.
+//! * `GroupMember` joins a group of live processes, and `Group` reports who joins and leaves. They
+//!   need the `group` feature.
 
+#[cfg(feature = "group")]
 mod group;
 pub(crate) mod managed_node;
 mod persistent_node;
 mod persistent_ttl_node;
 
+#[cfg(feature = "group")]
 pub use group::{Group, GroupChange, GroupMember, Member};
 pub use managed_node::NodeState;
 pub use persistent_node::{PersistentNode, PersistentNodeBuilder};

@@ -51,7 +51,7 @@ use crate::validate::validate_path;
 /// This protection is not complete, because Curator's node layout allows only a version check. A
 /// stale request still succeeds if the new node happens to have the expected version. That can
 /// happen if Curator or an operator created the node, or if the node has since been replaced or
-/// written again. The same limitation applies to [`GroupMember`](crate::nodes::GroupMember), TTL
+/// written again. The same limitation applies to `GroupMember`, TTL
 /// nodes and service registrations.
 ///
 /// Dropping this value deletes the node in the background. The value holds a client handle, which

@@ -160,7 +160,7 @@ impl<T> Delivery<T> {
     /// * Curator's consumers do not count attempts, and reset the count when they requeue an item.
     /// * Items from one call to Curator's `putMulti` share a count until they are requeued.
     /// * Counting a drop or a crash requires permission to write the item's node.
-    /// * A [`SimpleDistributedQueue`](super::SimpleDistributedQueue) stores only the payload, so
+    /// * A `SimpleDistributedQueue` stores only the payload, so
     ///   this always returns 1.
     #[doc(alias("delivery_count", "redelivered"))]
     pub fn attempt(&self) -> u32 {

@@ -124,6 +124,7 @@ macro_rules! common_methods {
         }
     };
 }
+#[cfg(feature = "simple-queue")]
 pub(super) use common_methods;
 
 /// Implements the methods of the queue types that support at-least-once delivery.

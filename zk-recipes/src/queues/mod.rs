@@ -4,7 +4,7 @@
 //!   with backoff, up to an optional [limit](QueueBuilder::max_deliveries).
 //! * [`DistributedPriorityQueue`], [`DistributedDelayQueue`] and [`DistributedIdQueue`] add
 //!   priorities, delays and item ids.
-//! * [`SimpleDistributedQueue`] is a queue for items that you can afford to lose.
+//! * `SimpleDistributedQueue` (feature `simple-queue`) is for items that you can afford to lose.
 //! * `QueueSharder` (feature `queue-sharder`) spreads a queue over several paths when it grows too
 //!   large for one.
 
@@ -61,10 +61,12 @@ mod names;
 mod prefetch_buffer;
 mod put;
 mod redelivery;
+#[cfg(feature = "simple-queue")]
 mod removal;
 mod serializer;
 #[cfg(feature = "queue-sharder")]
 mod sharder;
+#[cfg(feature = "simple-queue")]
 mod simple;
 mod store;
 
@@ -78,5 +80,6 @@ pub use put::Put;
 pub use serializer::IntoItem;
 #[cfg(feature = "queue-sharder")]
 pub use sharder::{QueueSharder, QueueSharderBuilder, ShardedConsumer};
+#[cfg(feature = "simple-queue")]
 pub use simple::SimpleDistributedQueue;
 pub use store::QueuedItem;

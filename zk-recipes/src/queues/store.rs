@@ -47,6 +47,10 @@ pub(super) struct Options {
 pub(super) struct Listing {
     pub(super) keys: BTreeSet<ItemKey>,
     /// The last change to the children. An item that is newer than this was not listed.
+    #[cfg_attr(
+        not(feature = "simple-queue"),
+        expect(dead_code, reason = "only the simple queue reads it")
+    )]
     pub(super) pzxid: Zxid,
     /// The error for the first item that belongs to another type of queue.
     pub(super) wrong_kind: Option<Error>,

@@ -17,7 +17,7 @@ use super::store::{LostReplies, TransactionKey, TransactionStore};
 use crate::error::{Error, ErrorKind, TransactionError};
 use crate::operation::{Operation, WriteFlag};
 use crate::watch::children::read_readable_children;
-use crate::watch::wait_until;
+use crate::watch::wait_until::NodeWatch;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -365,7 +365,8 @@ impl Transaction {
         let not_found = || Error::new(&path, ErrorKind::Transaction(TransactionError::NotFound));
         let record = zk_client::ZPathBuf::new(&*path)
             .expect("the path is valid because the record was read or created");
-        let decided = wait_until::node(&self.store.client, record.as_path(), |node| {
+        let mut watch = NodeWatch::default();
+        let decided = watch.wait(&self.store.client, record.as_path(), |node| {
             let Some(node) = node else {
                 return Some(Err(not_found()));
             };
@@ -409,11 +410,12 @@ impl Transaction {
             let copy_path = self.store.copy_path(name, &self.key);
             let path = zk_client::ZPathBuf::new(&*copy_path)
                 .expect("the path is valid because the participant's node was created");
-            wait_until::node(&self.store.client, path.as_path(), |node| {
-                node.is_none().then_some(())
-            })
-            .await
-            .map_err(|error| Error::from_attempt(copy_path, error))?;
+            NodeWatch::default()
+                .wait(&self.store.client, path.as_path(), |node| {
+                    node.is_none().then_some(())
+                })
+                .await
+                .map_err(|error| Error::from_attempt(copy_path, error))?;
         }
         Ok(())
     }

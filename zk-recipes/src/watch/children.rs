@@ -21,6 +21,7 @@ pub(crate) type ChildMap = BTreeMap<String, NodeData>;
 /// # Cancellation
 ///
 /// Cancel safe.
+#[cfg(any(feature = "group", feature = "two-phase-commit"))]
 pub(crate) async fn read_readable_children(
     client: &Client,
     path: ZPath<'_>,

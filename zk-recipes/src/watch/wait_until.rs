@@ -40,27 +40,15 @@ pub(crate) async fn children<T>(
     }
 }
 
-/// Waits until `predicate` returns `Some` for the node at `path`.
-///
-/// The predicate receives `None` if the node does not exist.
-///
-/// # Cancellation
-///
-/// Cancel safe.
-pub(crate) async fn node<T>(
-    client: &Client,
-    path: ZPath<'_>,
-    predicate: impl FnMut(Option<&NodeData>) -> Option<T>,
-) -> Result<T, AttemptError> {
-    NodeWatch::default().wait(client, path, predicate).await
-}
-
 /// The watch that a stream keeps between waits, so that each change costs one read.
 #[derive(Debug, Default)]
 pub(crate) struct NodeWatch(Option<OneshotWatch>);
 
 impl NodeWatch {
-    /// Like [`node`], but `predicate` may not see the state that ended the previous wait again.
+    /// Waits until `predicate` returns `Some` for the node at `path`.
+    ///
+    /// The predicate receives `None` if the node does not exist. It may not see the state that
+    /// ended the previous wait again.
     ///
     /// # Cancellation
     ///
