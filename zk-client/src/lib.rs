@@ -82,6 +82,7 @@
 //!
 //! Locks and other recipes are in the `zk-recipes` crate.
 
+#![warn(missing_debug_implementations)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod background;

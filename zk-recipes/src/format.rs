@@ -58,7 +58,7 @@ pub trait Format<T>: Clone + Send + Sync + 'static {
 
 /// A [`Format`] that stores values as compact, single-line JSON.
 #[cfg(feature = "serde")]
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[doc(alias = "JacksonModelSerializer")]
 pub struct Json;
 

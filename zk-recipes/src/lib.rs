@@ -159,6 +159,7 @@
 //! number of nodes created so far is `(cversion + num_children) / 2`, using the parent's
 //! [`Stat`](zk_client::Stat).
 
+#![warn(missing_debug_implementations)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 pub mod atomic;

@@ -54,7 +54,10 @@ const MAX_BUFFERED_ITEMS: usize = 256;
 /// request, the stream yields the error and retries with backoff. It ends after reporting that the
 /// client is [closed](Error::is_closed).
 #[must_use = "streams do nothing unless polled"]
-pub struct Changes<T>(BoxStream<'static, T>);
+pub struct Changes<T> {
+    /// The mutex is never locked. It only makes the stream `Sync`.
+    items: Mutex<BoxStream<'static, T>>,
+}
 
 impl<T> Changes<T> {
     /// Waits for the next item. Returns `None` once the stream has ended.
@@ -81,13 +84,18 @@ impl<T> Changes<T> {
         }
     }
 
+    fn from_stream(items: impl Stream<Item = T> + Send + 'static) -> Self {
+        let items = Mutex::new(items.boxed());
+        Self { items }
+    }
+
     /// Returns a stream whose items are produced by calling `step` repeatedly.
     pub(crate) fn new<S, F>(source: S, step: impl FnMut(S) -> F + Send + 'static) -> Self
     where
         S: Send + 'static,
         F: Future<Output = Option<(T, S)>> + Send + 'static,
     {
-        Self(unfold(source, step).fuse().boxed())
+        Self::from_stream(unfold(source, step).fuse())
     }
 
     /// Like [`new`](Self::new), but from the first poll on, a task drives the stream while its
@@ -119,28 +127,29 @@ impl<T> Changes<T> {
                 // must learn of a lost lock before it does anything else.
                 Poll::Pending | Poll::Ready(None) if buffer.is_empty() => {
                     polled.notify_one();
-                    source.0.poll_next_unpin(cx)
+                    source.items.get_mut().poll_next_unpin(cx)
                 }
                 item => item,
             }
         });
-        Self(stream.boxed())
+        Self::from_stream(stream)
     }
 
     /// Converts each item when the reader takes it.
     #[cfg(feature = "serde")]
-    pub(crate) fn map<U>(self, convert: impl FnMut(T) -> U + Send + 'static) -> Changes<U>
+    pub(crate) fn map<U>(mut self, convert: impl FnMut(T) -> U + Send + 'static) -> Changes<U>
     where
         T: 'static,
     {
-        Changes(self.0.map(convert).boxed())
+        let items = poll_fn(move |cx| self.items.get_mut().poll_next_unpin(cx));
+        Changes::from_stream(items.map(convert))
     }
 
     /// Consumes tokio's cooperative budget, so that a loop over a stream that is always ready lets
     /// other tasks run.
     fn poll_item(&mut self, cx: &mut Context<'_>) -> Poll<Option<T>> {
         let budget = ready!(coop::poll_proceed(cx));
-        let item = ready!(self.0.poll_next_unpin(cx));
+        let item = ready!(self.items.get_mut().poll_next_unpin(cx));
         budget.made_progress();
         Poll::Ready(item)
     }

@@ -16,6 +16,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         .omit_blanket_impls(true)
         .build()?;
     let lines = Vec::from_iter(api.items().map(|item| (item, item.to_string())));
+    let root = lines.first().ok_or("the crate has no public items")?;
+    let own_crate = root.1.trim_start_matches("pub mod ");
     let trait_impls = lines.iter().filter(|(_, line)| trait_of(line).is_some());
     let trait_impls = BTreeSet::from_iter(trait_impls.map(|(item, _)| item.id()));
     for (item, line) in &lines {
@@ -33,7 +35,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             }
         };
         if !is_noise {
-            println!("{line}");
+            println!("{}", shorten_paths(line, own_crate));
         }
     }
     Ok(())
@@ -43,4 +45,25 @@ fn main() -> Result<(), Box<dyn Error>> {
 fn trait_of(line: &str) -> Option<&str> {
     let (head, _) = line.strip_prefix("impl")?.split_once(" for ")?;
     head.rsplit(' ').next()
+}
+
+/// Removes the name of `own_crate` from each path, and the modules of other crates, which may be
+/// private.
+fn shorten_paths(line: &str, own_crate: &str) -> String {
+    let is_path = |c: char| c.is_alphanumeric() || c == '_' || c == ':';
+    let mut shortened = String::new();
+    for word in line.split_inclusive(|c| !is_path(c)) {
+        let Some((krate, rest)) = word.split_once("::") else {
+            shortened += word;
+            continue;
+        };
+        let name = rest.find(char::is_uppercase).map_or(rest, |at| &rest[at..]);
+        match krate {
+            _ if krate == own_crate => shortened += rest,
+            "core" | "alloc" | "std" => shortened += name,
+            _ if krate.starts_with(char::is_lowercase) => shortened.extend([krate, "::", name]),
+            _ => shortened += word,
+        }
+    }
+    shortened
 }

@@ -6,7 +6,7 @@ use super::Password;
 
 /// The credentials for logging in with SASL: a password, Kerberos, or a JAAS file with either.
 ///
-/// Set it as [`ClientConfig::sasl`](super::ClientConfig::sasl), or pass it to
+/// Set it as `ClientConfig::sasl`, or pass it to
 /// [`ClientBuilder::sasl`](crate::ClientBuilder::sasl). Connecting requires the `sasl` feature, and
 /// Kerberos the `kerberos` feature. ZooKeeper does not negotiate a mechanism, so use the one in the
 /// `Server` section of the servers' JAAS file.

@@ -9,7 +9,7 @@ use super::Password;
 /// Each file may be PEM, JKS or PKCS12; the format is detected from its contents. PKCS12 and
 /// encrypted PEM keys need the `pkcs12` feature.
 ///
-/// Set it as [`ClientConfig::tls`](super::ClientConfig::tls), or pass the result of its `load`
+/// Set it as `ClientConfig::tls`, or pass the result of its `load`
 /// method to `ClientBuilder::tls`. Connecting requires the `rustls` feature.
 ///
 /// ```

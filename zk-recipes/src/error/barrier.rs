@@ -46,3 +46,5 @@ impl fmt::Display for BarrierError {
         }
     }
 }
+
+impl std::error::Error for BarrierError {}

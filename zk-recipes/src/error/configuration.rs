@@ -42,3 +42,5 @@ impl fmt::Display for ConfigurationError {
         }
     }
 }
+
+impl std::error::Error for ConfigurationError {}

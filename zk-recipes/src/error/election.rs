@@ -72,3 +72,5 @@ impl fmt::Display for ElectionError {
         }
     }
 }
+
+impl std::error::Error for ElectionError {}

@@ -64,3 +64,5 @@ impl fmt::Display for LockError {
         }
     }
 }
+
+impl std::error::Error for LockError {}

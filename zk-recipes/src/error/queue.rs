@@ -72,3 +72,5 @@ impl fmt::Display for QueueError {
         }
     }
 }
+
+impl std::error::Error for QueueError {}

@@ -53,3 +53,5 @@ impl fmt::Display for TransactionError {
         }
     }
 }
+
+impl std::error::Error for TransactionError {}

@@ -47,3 +47,5 @@ impl fmt::Display for ValueError {
         }
     }
 }
+
+impl std::error::Error for ValueError {}

@@ -16,7 +16,7 @@ use crate::error::LossReason;
 use crate::session::connection::ConnectionState;
 
 /// The state of a held lock, lease or leadership.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub enum LockState {

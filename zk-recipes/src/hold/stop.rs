@@ -22,7 +22,7 @@ use crate::error::{Error, ErrorKind};
 ///
 /// The work is canceled when the chosen condition or any later one is met. If the session recovers
 /// before then, the work continues.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub enum StopWhen {

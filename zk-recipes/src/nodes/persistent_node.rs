@@ -84,7 +84,7 @@ impl PersistentNode {
     ///
     /// # Errors
     ///
-    /// Returns [`BadPath`](ErrorKind::BadPath) if the path is malformed.
+    /// Returns [`BadPath`](crate::error::ErrorKind::BadPath) if the path is malformed.
     ///
     /// # Panics
     ///
@@ -134,10 +134,10 @@ impl PersistentNode {
     ///
     /// # Errors
     ///
-    /// * [`Request`](ErrorKind::Request) if the server rejects the create.
-    /// * [`NodeKindConflict`](ErrorKind::NodeKindConflict) if a node of a different kind exists at
-    ///   the path.
-    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](crate::error::ErrorKind::Request) if the server rejects the create.
+    /// * [`NodeKindConflict`](crate::error::ErrorKind::NodeKindConflict) if a node of a different
+    ///   kind exists at the path.
+    /// * [`Closed`](crate::error::ErrorKind::Closed) if the client is closed.
     ///
     /// After any error other than `Closed`, the create is still retried in the background.
     ///
@@ -172,11 +172,12 @@ impl PersistentNode {
     ///
     /// # Errors
     ///
-    /// * [`Request`](ErrorKind::Request) if the server rejects the delete. The delete of an
-    ///   ephemeral node is retried in the background until the session ends.
+    /// * [`Request`](crate::error::ErrorKind::Request) if the server rejects the delete. The delete
+    ///   of an ephemeral node is retried in the background until the session ends.
     /// * An [unreachable](Error::is_unreachable) error after the [shutdown
     ///   timeout](Operation#shutdown). The node is still deleted in the background.
-    /// * [`Closed`](ErrorKind::Closed) if the node is not ephemeral and the client is closed.
+    /// * [`Closed`](crate::error::ErrorKind::Closed) if the node is not ephemeral and the client is
+    ///   closed.
     ///
     /// # Cancellation
     ///

@@ -29,6 +29,7 @@ use crate::leader::LeaderLatch;
 use crate::operation::Operation;
 use crate::session::backoff::{Backoff, pause};
 use crate::session::client_views::with_unlimited_retry;
+use crate::stream::Changes;
 use crate::watch::children::child_path;
 
 /// A queue that spreads its items across several underlying queues (shards) of the same type.
@@ -191,7 +192,7 @@ impl<Q: Queue> QueueSharder<Q> {
     {
         let mut shards = self.shards.clone();
         shards.mark_changed();
-        let changes = futures_util::stream::unfold(shards, |mut shards| async move {
+        let changes = Changes::new(shards, |mut shards| async move {
             shards.changed().await.ok()?;
             let Shards { list, error } = shards.borrow().clone();
             let sources = list.iter().map(|shard| shard.queue.source()).collect();
@@ -200,7 +201,7 @@ impl<Q: Queue> QueueSharder<Q> {
         ShardedConsumer {
             client: self.client.clone(),
             path: self.path.clone(),
-            changes: Some(Box::pin(changes)),
+            changes: Some(changes),
             consumers: Vec::new(),
             next_index: 0,
         }
@@ -500,7 +501,7 @@ fn dead_letter_path(path: &ZPathBuf) -> String {
 }
 
 /// A stream of the current shards, each time with the error from the last refresh.
-type ShardChanges<T> = Pin<Box<dyn Stream<Item = (Vec<Source<T>>, Option<Error>)> + Send>>;
+type ShardChanges<T> = Changes<(Vec<Source<T>>, Option<Error>)>;
 
 /// A consumer that receives items from all shards, returned by [`QueueSharder::consume`].
 ///
@@ -558,7 +559,7 @@ impl<T: Send + 'static> ShardedConsumer<T> {
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Delivery<T>, Error>>> {
         while let Some(changes) = &mut self.changes
-            && let Poll::Ready(change) = changes.as_mut().poll_next(cx)
+            && let Poll::Ready(change) = Pin::new(changes).poll_next(cx)
         {
             let Some((sources, error)) = change else {
                 self.changes = None;

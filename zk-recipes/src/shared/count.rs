@@ -43,7 +43,7 @@ pub struct SharedCount {
 }
 
 /// A count together with its version, returned by [`SharedCount::get`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub struct VersionedCount {

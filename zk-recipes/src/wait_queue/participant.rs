@@ -56,7 +56,7 @@ pub struct Participant {
 }
 
 /// A reason why the nodes do not show whether a participant holds a lock or waits for it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub enum Ambiguity {

@@ -16,6 +16,7 @@ use zk_proto::{ZPath, ZPathBuf};
 
 use crate::session::attempt_error::AttemptError;
 use crate::session::backoff::{Backoff, pause};
+use crate::sync::Mutex;
 
 type RegisterFuture = Pin<Box<dyn Future<Output = Result<PersistentWatch, AttemptError>> + Send>>;
 
@@ -48,8 +49,17 @@ pub(crate) struct ManagedWatch {
 
 enum WatchState {
     Active(PersistentWatch),
-    Registering(RegisterFuture),
+    /// The mutex is never locked. It only makes the watch `Sync`.
+    Registering(Mutex<RegisterFuture>),
     Closed,
+}
+
+impl WatchState {
+    fn registering(
+        future: impl Future<Output = Result<PersistentWatch, AttemptError>> + Send + 'static,
+    ) -> Self {
+        Self::Registering(Mutex::new(Box::pin(future)))
+    }
 }
 
 impl ManagedWatch {
@@ -57,7 +67,7 @@ impl ManagedWatch {
     ///
     /// `client` must be configured to retry requests indefinitely on connection loss.
     pub(crate) fn new(client: Client, scope: WatchScope) -> Self {
-        let state = WatchState::Registering(Box::pin(register(client.clone(), scope.clone())));
+        let state = WatchState::registering(register(client.clone(), scope.clone()));
         Self {
             client,
             scope,
@@ -101,9 +111,10 @@ impl ManagedWatch {
                         return Poll::Ready(Some(Ok(event)));
                     }
                     let future = register(self.client.clone(), self.scope.clone());
-                    self.state = WatchState::Registering(Box::pin(future));
+                    self.state = WatchState::registering(future);
                 }
-                WatchState::Registering(future) => match ready!(future.as_mut().poll(cx)) {
+                WatchState::Registering(future) => match ready!(future.get_mut().as_mut().poll(cx))
+                {
                     Ok(watch) => {
                         self.state = WatchState::Active(watch);
                         self.backoff.reset();
@@ -126,12 +137,12 @@ impl ManagedWatch {
     fn register_later(&mut self) -> WatchState {
         let (client, scope) = (self.client.clone(), self.scope.clone());
         let delay = self.backoff.next_delay();
-        WatchState::Registering(Box::pin(async move {
+        WatchState::registering(async move {
             match pause(&client, delay).await {
                 true => register(client, scope).await,
                 false => Err(AttemptError::Closed),
             }
-        }))
+        })
     }
 }
 

@@ -108,7 +108,7 @@ impl NodeTask {
         delete_result_tx: oneshot::Sender<BackgroundResult>,
     ) -> Weak<Mutex<VecDeque<PendingWrite>>> {
         let last_data = desired.borrow().data.clone();
-        let task = NodeTask {
+        let task = Self {
             client: with_unlimited_retry(client),
             user_client: client.clone(),
             path,
