@@ -32,6 +32,8 @@
 //! |---|---|---|
 //! | Let one process at a time do something | [`InterProcessMutex`], and the read-write lock, semaphore, multi-lock and keyed mutex | [`locks`] |
 //! | Elect a leader | [`LeaderLatch`], [`LeaderSelector`] | [`leader`] |
+//! | Run a job once per period | `ScheduledJob` | `jobs` |
+//! | Divide shards among processes | `Partitioner` | `partitions` |
 //! | Make processes wait for each other | [`DistributedBarrier`], [`DistributedDoubleBarrier`] | [`barriers`] |
 //! | Distribute work items | [`DistributedQueue`], and the priority, delay and id queues | [`queues`] |
 //! | Count, or allocate unique numbers | `DistributedAtomicLong`, `CachedAtomicLong` | [`atomic`] |
@@ -56,6 +58,8 @@
 //! * `discovery` adds the `discovery` module. It implies `serde` and `group`.
 //! * `tower` adds `ServiceCache::discover`, which feeds tower's load balancers. It implies
 //!   `discovery`.
+//! * `jobs` and `partitions` add the modules of the same names. Both imply `serde`, and
+//!   `partitions` implies `group`.
 //! * `cyclic-barrier` adds `barriers::CyclicBarrier`.
 //! * `queue-sharder` adds `queues::QueueSharder`, and `simple-queue` adds
 //!   `queues::SimpleDistributedQueue`.
@@ -173,10 +177,14 @@ pub mod error;
 pub mod format;
 pub mod guard;
 pub mod inspect;
+#[cfg(feature = "jobs")]
+pub mod jobs;
 pub mod leader;
 pub mod locks;
 pub mod nodes;
 pub mod operation;
+#[cfg(feature = "partitions")]
+pub mod partitions;
 pub mod queues;
 pub mod shared;
 pub mod stream;

@@ -72,6 +72,8 @@ fn fs_k1_client_and_recipes_do_not_read_wall_clock() {
         // The node name of a delayed queue item contains its due time, so it needs a clock that all
         // processes share. Session timing does not depend on that clock.
         .filter(|path| !path.starts_with("zk-recipes/src/queues/"))
+        // Schedules are in wall-clock time. The lock that a run holds does not depend on it.
+        .filter(|path| !path.starts_with("zk-recipes/src/jobs/"))
     {
         for clock in ["SystemTime", "UNIX_EPOCH"] {
             if read(&path).contains(clock) {

@@ -65,13 +65,14 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 7] = [
 /// The maximum size of the dependency tree for each crate and feature set. The size is the number
 /// of third-party crates that a user compiles, including build dependencies. Raise a limit only
 /// with good reason.
-const TREE_LIMITS: [(&str, &[&str], usize); 8] = [
+const TREE_LIMITS: [(&str, &[&str], usize); 9] = [
     ("zk-proto", &[], 7),
     ("zk-client", &[], 27),
     ("zk-client", &["--features", "sasl"], 37),
     ("zk-client", &["--features", "rustls"], 53),
     ("zk-recipes", &[], 32),
     ("zk-recipes", &["--features", "discovery"], 39),
+    ("zk-recipes", &["--features", "jobs,partitions"], 42),
     // Half of these read PKCS12 stores.
     ("zk-server-lite", &[], 145),
     ("zk-server-lite", &["--no-default-features"], 48),

@@ -17,6 +17,8 @@ mod barrier;
 #[cfg(feature = "serde")]
 mod configuration;
 mod election;
+#[cfg(feature = "jobs")]
+mod job;
 mod lock;
 pub(crate) mod loss;
 mod queue;
@@ -29,6 +31,8 @@ pub use barrier::BarrierError;
 #[cfg(feature = "serde")]
 pub use configuration::ConfigurationError;
 pub use election::ElectionError;
+#[cfg(feature = "jobs")]
+pub use job::JobError;
 pub use lock::LockError;
 pub(crate) use loss::LossReason;
 pub use queue::QueueError;
@@ -181,6 +185,9 @@ pub enum ErrorKind {
     Value(ValueError),
     /// A failure that is specific to queues.
     Queue(QueueError),
+    /// A failure that is specific to scheduled jobs.
+    #[cfg(feature = "jobs")]
+    Job(JobError),
 }
 
 impl Error {
@@ -467,6 +474,8 @@ impl fmt::Display for Error {
             ErrorKind::Configuration(error) => write!(f, "{path}: {error}"),
             ErrorKind::Value(error) => write!(f, "{path}: {error}"),
             ErrorKind::Queue(error) => write!(f, "{path}: {error}"),
+            #[cfg(feature = "jobs")]
+            ErrorKind::Job(error) => write!(f, "{path}: {error}"),
             ErrorKind::BadName(name) => write!(
                 f,
                 "{path}: invalid node name {name:?}: a name must not be empty or contain a slash, \

@@ -67,21 +67,21 @@ static QUEUE_PATHS: PathLabels = PathLabels::new(|| {
 });
 
 /// The paths used as labels by a recipe family.
-struct PathLabels {
+pub(super) struct PathLabels {
     paths: Mutex<BTreeSet<Arc<str>>>,
     /// Describes the family's metrics. This is too slow to repeat for every value.
     describe: fn(),
 }
 
 impl PathLabels {
-    const fn new(describe: fn()) -> Self {
+    pub(super) const fn new(describe: fn()) -> Self {
         Self {
             paths: Mutex::new(BTreeSet::new()),
             describe,
         }
     }
 
-    fn label(&self, path: ZPath<'_>) -> Label {
+    pub(super) fn label(&self, path: ZPath<'_>) -> Label {
         let mut paths = self.paths.lock();
         if let Some(known) = paths.get(path.as_str()) {
             return Label::new("path", Arc::clone(known));
@@ -127,7 +127,7 @@ impl Timer {
         Self::start(IN_PROGRESS, PROCESSING, vec![QUEUE_PATHS.label(path)])
     }
 
-    fn start(gauge: &'static str, histogram: &'static str, labels: Vec<Label>) -> Self {
+    pub(super) fn start(gauge: &'static str, histogram: &'static str, labels: Vec<Label>) -> Self {
         let in_progress = gauge!(gauge, labels.clone());
         in_progress.increment(1);
         Self {

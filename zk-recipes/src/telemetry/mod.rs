@@ -7,6 +7,10 @@
 mod disabled;
 #[cfg(feature = "metrics")]
 mod enabled;
+#[cfg(feature = "jobs")]
+pub(crate) mod jobs;
+#[cfg(feature = "partitions")]
+pub(crate) mod partitions;
 
 use tracing::field::Empty;
 use tracing::{Instrument as _, Span, info_span};
@@ -22,6 +26,9 @@ use enabled::Timer;
 #[cfg(feature = "metrics")]
 pub(crate) use enabled::{count_dead_letter, count_delivery};
 
+/// The name of the parent of a partitioner's locks. They share a label, like the keys of a mutex.
+pub(crate) const PARTITION_LOCKS: &str = "partition-locks";
+
 /// Something that is in progress until it is finished or dropped.
 #[derive(Debug)]
 pub(crate) struct Activity {
@@ -34,9 +41,11 @@ pub(crate) struct Activity {
 impl Activity {
     /// Starts a term of leadership in the election at `path`.
     pub(crate) fn leadership(path: ZPath<'_>, id: &str, token: FencingToken) -> Self {
+        let parent = path.parent();
+        let partitions = parent.filter(|parent| parent.name() == Some(PARTITION_LOCKS));
         Self {
             span: info_span!("zk_leadership", %path, id, %token, result = Empty),
-            timer: Timer::leadership(path),
+            timer: Timer::leadership(partitions.unwrap_or(path)),
             result: "closed",
         }
     }

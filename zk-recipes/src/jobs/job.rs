@@ -1,0 +1,271 @@
+//! [`ScheduledJob`] and its builder.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinHandle;
+use tokio_util::sync::{CancellationToken, DropGuard};
+use zk_client::retry::{BoundedExponentialBackoff, RetryPolicy};
+use zk_client::{Client, IntoPath, ZPathBuf, local_address};
+
+use super::clock::Clock;
+use super::replica::{Job, Replica};
+use super::rules::{Guarantee, MissedPeriods, Rules};
+use super::run::Run;
+use super::schedule::Schedule;
+use super::status::{JobStatus, Paths};
+use crate::error::{Error, ErrorKind};
+use crate::guard::LossReason;
+use crate::locks::InterProcessMutex;
+
+const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
+const DEFAULT_MAX_CLOCK_SKEW: Duration = Duration::from_secs(300);
+const DEFAULT_MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+const DEFAULT_MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
+/// With less tolerance for delays or clock skew, ordinary latency would stop the job.
+const MIN_TOLERANCE: Duration = Duration::from_secs(1);
+const MAX_ID_BYTES: usize = 256;
+
+/// One replica of a job that runs once per period across all replicas.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let server = zk_server_lite::ZkServer::start().await?;
+/// # let client = zk_client::Client::connect(server.connect_string()).await?;
+/// use zk_recipes::jobs::{Guarantee, Schedule, ScheduledJob};
+///
+/// let nightly = Schedule::cron("30 2 * * *", "Europe/Berlin")?;
+/// let job = ScheduledJob::builder(&client, "/jobs/report", nightly, Guarantee::AtLeastOnce)
+///     .id("web-3")
+///     .start(async |run| {
+///         println!("report for {}, token {}", run.scheduled_time(), run.fencing_token());
+///         Ok::<_, std::io::Error>(())
+///     })?;
+/// // On SIGTERM:
+/// job.shutdown().await?;
+/// # Ok(()) }
+/// ```
+///
+/// Runs never overlap: each holds a lock, and is dropped before another replica can acquire it. See
+/// [`Guard::run`](crate::Guard::run) for the limits of that guarantee.
+///
+/// The replica continues until it is shut down or its client is closed. It reports failed runs,
+/// refused requests and wrong clocks to [`Client::background_errors`]. Dropping this value starts a
+/// [shutdown](Self::shutdown) without waiting for it.
+#[derive(Debug)]
+#[must_use = "dropping the job shuts it down"]
+#[doc(alias("cron", "scheduler", "ShedLock"))]
+pub struct ScheduledJob {
+    client: Client,
+    path: ZPathBuf,
+    shutdown: DropGuard,
+    task: JoinHandle<Result<(), Error>>,
+}
+
+impl ScheduledJob {
+    /// Returns a builder for the job at `path`.
+    ///
+    /// The first period is the first one after any replica has started.
+    pub fn builder<'p>(
+        client: &Client,
+        path: impl IntoPath<'p>,
+        schedule: Schedule,
+        guarantee: Guarantee,
+    ) -> JobBuilder {
+        JobBuilder {
+            client: client.clone(),
+            path: path.into_path().into_owned(),
+            schedule,
+            guarantee,
+            id: local_address().to_string(),
+            missed: MissedPeriods::default(),
+            retry: None,
+            grace_period: DEFAULT_GRACE_PERIOD,
+            clock: Clock::default(),
+            max_clock_skew: DEFAULT_MAX_CLOCK_SKEW,
+        }
+    }
+
+    /// Reads the job's status, whichever replica ran it last.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`JobStatus::read`].
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    pub async fn status(&self) -> Result<Option<JobStatus>, Error> {
+        JobStatus::read(&self.client, &self.path).await
+    }
+
+    /// Stops this replica. The others continue to run the job.
+    ///
+    /// A run in progress has its [token](Run::cancellation_token) canceled, and is dropped after
+    /// the [grace period](JobBuilder::grace_period). Unless it returns `Ok` by then, it counts as
+    /// [interrupted](super::RunOutcome::Interrupted). This call returns within the grace period
+    /// plus five seconds, even during an outage.
+    ///
+    /// # Errors
+    ///
+    /// The replica stops in any case, and no cleanup is needed.
+    ///
+    /// * The errors of [`Guard::release`](crate::Guard::release) if the replica held the lock.
+    /// * [`Request`](ErrorKind::Request) if the outcome of a run could not be recorded.
+    /// * [`Closed`](ErrorKind::Closed) if the client was closed first.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe. The shutdown continues in the background.
+    pub async fn shutdown(self) -> Result<(), Error> {
+        drop(self.shutdown);
+        match self.task.await.map_err(|error| error.try_into_panic()) {
+            Ok(result) => result,
+            Err(Ok(panic)) => std::panic::resume_unwind(panic),
+            Err(Err(_)) => Err(Error::lost(self.path, LossReason::RuntimeShutdown)),
+        }
+    }
+}
+
+/// A builder for a [`ScheduledJob`], created by [`ScheduledJob::builder`].
+#[derive(Clone, Debug)]
+#[must_use = "a builder does nothing until `start` is called"]
+pub struct JobBuilder {
+    client: Client,
+    path: String,
+    schedule: Schedule,
+    guarantee: Guarantee,
+    id: String,
+    missed: MissedPeriods,
+    retry: Option<Arc<dyn RetryPolicy>>,
+    grace_period: Duration,
+    clock: Clock,
+    max_clock_skew: Duration,
+}
+
+impl JobBuilder {
+    /// Sets the name of this replica in the job's status. Defaults to this host's address.
+    pub fn id(mut self, id: impl Into<String>) -> Self {
+        self.id = id.into();
+        self
+    }
+
+    /// Sets what happens to periods that cannot start on time. By default, they all run.
+    pub fn missed_periods(mut self, policy: MissedPeriods) -> Self {
+        self.missed = policy;
+        self
+    }
+
+    /// Sets the delays between the attempts of an [at-least-once](Guarantee::AtLeastOnce) job.
+    ///
+    /// By default, the delay grows from one second to five minutes, and a period is retried
+    /// forever. If `policy` gives up after a failed run, the job moves on to the next period. An
+    /// interrupted run is always retried. The policy's elapsed time counts from the scheduled time.
+    pub fn retry(mut self, policy: impl RetryPolicy + 'static) -> Self {
+        self.retry = Some(Arc::new(policy));
+        self
+    }
+
+    /// Sets how long a run may continue after a [shutdown](ScheduledJob::shutdown) has started.
+    /// Defaults to ten seconds.
+    pub fn grace_period(mut self, grace_period: Duration) -> Self {
+        self.grace_period = grace_period;
+        self
+    }
+
+    /// Replaces the system's clock, for tests.
+    pub fn clock(mut self, clock: Clock) -> Self {
+        self.clock = clock;
+        self
+    }
+
+    /// Sets how far this replica's clock may be from the ensemble's. Defaults to five minutes.
+    ///
+    /// The ensemble's clock decides when a period is due, so smaller differences have no effect. A
+    /// replica with a larger one reports [`ClockSkew`](crate::error::JobError::ClockSkew), and
+    /// leaves the job to the others. One wrong clock therefore cannot use up future periods.
+    pub fn max_clock_skew(mut self, skew: Duration) -> Self {
+        self.max_clock_skew = skew;
+        self
+    }
+
+    /// Starts the replica on a new task, and returns immediately.
+    ///
+    /// Each run calls a new clone of `job`, so keep shared state behind an `Arc`. A run fails if
+    /// the job returns an error or panics.
+    ///
+    /// # Errors
+    ///
+    /// * [`BadPath`](ErrorKind::BadPath) if the path is malformed.
+    /// * [`InvalidArgument`](ErrorKind::InvalidArgument) if an option contradicts the guarantee,
+    ///   the id is longer than 256 bytes, or the limit on delays or clock skew is below a second.
+    ///
+    /// # Panics
+    ///
+    /// Panics if called outside a tokio runtime.
+    pub fn start<J, F, E>(self, job: J) -> Result<ScheduledJob, Error>
+    where
+        J: FnOnce(Run) -> F + Clone + Send + 'static,
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: fmt::Display,
+    {
+        let replica = self.into_replica()?;
+        let next_job = move || -> Job {
+            let job = job.clone();
+            // The alternate format includes the causes of an `anyhow` error.
+            Box::new(|run| Box::pin(async { job(run).await.map_err(|error| format!("{error:#}")) }))
+        };
+        Ok(ScheduledJob {
+            client: replica.client.clone(),
+            path: replica.paths.root.clone(),
+            shutdown: replica.shutdown.clone().drop_guard(),
+            task: tokio::spawn(replica.run(next_job)),
+        })
+    }
+
+    fn check(&self) -> Result<(), &'static str> {
+        match (self.guarantee, self.missed) {
+            (Guarantee::AtLeastOnce, MissedPeriods::SkipAfter(_)) => {
+                Err("an at-least-once job cannot skip periods; use RunLatest or AtMostOnce")
+            }
+            (Guarantee::AtMostOnce, _) if self.retry.is_some() => {
+                Err("an at-most-once job cannot be retried; use AtLeastOnce")
+            }
+            (_, MissedPeriods::SkipAfter(limit)) if limit < MIN_TOLERANCE => {
+                Err("SkipAfter must be at least a second, because every run starts slightly late")
+            }
+            _ if self.max_clock_skew < MIN_TOLERANCE => {
+                Err("max_clock_skew must be at least a second")
+            }
+            _ if self.id.len() > MAX_ID_BYTES => Err("the id must not be longer than 256 bytes"),
+            _ => Ok(()),
+        }
+    }
+
+    fn into_replica(self) -> Result<Replica, Error> {
+        let paths = Paths::new(&self.path)?;
+        self.check()
+            .map_err(|reason| Error::new(&self.path, ErrorKind::InvalidArgument(reason)))?;
+        let mutex = InterProcessMutex::builder(&self.client, &paths.lock);
+        let (min, max) = (DEFAULT_MIN_RETRY_DELAY, DEFAULT_MAX_RETRY_DELAY);
+        let backoff = BoundedExponentialBackoff::new(min, max, u32::MAX);
+        Ok(Replica {
+            mutex: mutex.node_data(self.id.clone()).build()?,
+            client: self.client,
+            paths,
+            rules: Rules {
+                replica: self.id,
+                schedule: self.schedule,
+                guarantee: self.guarantee,
+                missed: self.missed,
+                retry: self.retry.unwrap_or_else(|| Arc::new(backoff)),
+            },
+            clock: self.clock,
+            max_clock_skew: self.max_clock_skew,
+            grace_period: self.grace_period,
+            shutdown: CancellationToken::new(),
+        })
+    }
+}

@@ -1,0 +1,72 @@
+//! The argument of a job.
+
+use jiff::Timestamp;
+use tokio_util::sync::CancellationToken;
+
+use super::rules::Period;
+use crate::guard::{FencingToken, Guard};
+
+/// One run of a job, which a [`ScheduledJob`](super::ScheduledJob) passes to it.
+///
+/// The next run, on any replica, waits until this value has been dropped, along with any clones of
+/// its guard.
+///
+/// ```
+/// use zk_recipes::jobs::Run;
+///
+/// async fn export(run: Run) -> Result<(), &'static str> {
+///     for table in ["orders", "refunds"] {
+///         if run.cancellation_token().is_cancelled() {
+///             return Err("shutting down"); // `Ok` would mark the period as done.
+///         }
+///         println!("{table} up to {}, token {}", run.scheduled_time(), run.fencing_token());
+///     }
+///     Ok(())
+/// }
+/// ```
+#[derive(Debug)]
+pub struct Run {
+    pub(super) period: Period,
+    pub(super) guard: Guard,
+    pub(super) cancellation: CancellationToken,
+}
+
+impl Run {
+    /// Returns the time at which the period was due.
+    ///
+    /// It is the same for every attempt on every replica, so it can serve as an idempotency key.
+    pub fn scheduled_time(&self) -> Timestamp {
+        self.period.scheduled
+    }
+
+    /// Returns the scheduled time of the earliest period that this run stands for.
+    ///
+    /// This is [`scheduled_time`](Self::scheduled_time), unless
+    /// [`RunLatest`](super::MissedPeriods::RunLatest) has merged several periods.
+    pub fn covers_from(&self) -> Timestamp {
+        self.period.covers_from
+    }
+
+    /// Returns the number of this attempt at the period, starting at 1.
+    pub fn attempt(&self) -> u32 {
+        self.period.attempt
+    }
+
+    /// Returns the fencing token, which is greater than any earlier run's token.
+    pub fn fencing_token(&self) -> FencingToken {
+        self.guard.fencing_token()
+    }
+
+    /// Returns the guard of the job's lock.
+    ///
+    /// Use it for [fenced writes](Guard::fenced_multi), and to start [tasks](Guard::spawn) or
+    /// [blocking code](Guard::spawn_blocking) that the next run must wait for.
+    pub fn guard(&self) -> &Guard {
+        &self.guard
+    }
+
+    /// Returns a token that is canceled when this replica starts to shut down, or the run ends.
+    pub fn cancellation_token(&self) -> &CancellationToken {
+        &self.cancellation
+    }
+}

@@ -1,0 +1,70 @@
+//! The span and metrics of scheduled jobs.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use tracing::field::Empty;
+use tracing::info_span;
+use zk_proto::ZPath;
+
+use super::Activity;
+use crate::guard::FencingToken;
+
+pub(crate) use self::recorder::count_skip;
+
+/// Starts a run that is `delay` behind its `scheduled` time.
+pub(crate) fn run(
+    path: ZPath<'_>,
+    scheduled: Timestamp,
+    attempt: u32,
+    token: FencingToken,
+    delay: Duration,
+) -> Activity {
+    Activity {
+        span: info_span!("zk_job_run", %path, %scheduled, attempt, %token, result = Empty),
+        timer: recorder::start(path, delay),
+        result: "interrupted",
+    }
+}
+
+#[cfg(feature = "metrics")]
+mod recorder {
+    use metrics::{Unit, counter, describe_counter, describe_gauge, describe_histogram, histogram};
+
+    use super::{Duration, ZPath};
+    use crate::telemetry::enabled::{PathLabels, Timer};
+
+    const RUNNING: &str = "zk_recipes_jobs_running";
+    const RUN: &str = "zk_recipes_job_run_seconds";
+    const DELAY: &str = "zk_recipes_job_delay_seconds";
+    const SKIPS: &str = "zk_recipes_job_skips_total";
+
+    static PATHS: PathLabels = PathLabels::new(|| {
+        describe_gauge!(RUNNING, Unit::Count, "Whether this process runs the job");
+        describe_histogram!(RUN, Unit::Seconds, "Duration of a run");
+        describe_histogram!(DELAY, Unit::Seconds, "How late a run started");
+        describe_counter!(SKIPS, Unit::Count, "Times that missed periods did not run");
+    });
+
+    pub(super) fn start(path: ZPath<'_>, delay: Duration) -> Timer {
+        let labels = vec![PATHS.label(path)];
+        histogram!(DELAY, labels.clone()).record(delay);
+        Timer::start(RUNNING, RUN, labels)
+    }
+
+    pub(crate) fn count_skip(path: ZPath<'_>) {
+        counter!(SKIPS, vec![PATHS.label(path)]).increment(1);
+    }
+}
+
+#[cfg(not(feature = "metrics"))]
+mod recorder {
+    use super::{Duration, ZPath};
+    use crate::telemetry::disabled::Timer;
+
+    pub(super) fn start(_path: ZPath<'_>, _delay: Duration) -> Timer {
+        Timer
+    }
+
+    pub(crate) fn count_skip(_path: ZPath<'_>) {}
+}

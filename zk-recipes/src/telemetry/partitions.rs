@@ -1,0 +1,57 @@
+//! The span and metrics of partitions.
+
+use tracing::field::Empty;
+use tracing::info_span;
+use zk_proto::ZPath;
+
+use super::Activity;
+use crate::guard::FencingToken;
+
+pub(crate) use self::recorder::count_moves;
+
+/// Starts the task of the partition `name`.
+pub(crate) fn task(path: ZPath<'_>, name: &str, token: FencingToken) -> Activity {
+    Activity {
+        span: info_span!("zk_partition", %path, name, %token, result = Empty),
+        timer: recorder::start(path),
+        result: "dropped",
+    }
+}
+
+#[cfg(feature = "metrics")]
+mod recorder {
+    use metrics::{Unit, counter, describe_counter, describe_gauge, describe_histogram};
+
+    use super::ZPath;
+    use crate::telemetry::enabled::{PathLabels, Timer};
+
+    const OWNED: &str = "zk_recipes_partitions_owned";
+    const TASK: &str = "zk_recipes_partition_task_seconds";
+    const MOVES: &str = "zk_recipes_partition_moves_total";
+
+    static PATHS: PathLabels = PathLabels::new(|| {
+        describe_gauge!(OWNED, Unit::Count, "Partitions whose tasks are running");
+        describe_histogram!(TASK, Unit::Seconds, "Duration of a partition's task");
+        describe_counter!(MOVES, Unit::Count, "Partitions assigned to a new owner");
+    });
+
+    pub(super) fn start(path: ZPath<'_>) -> Timer {
+        Timer::start(OWNED, TASK, vec![PATHS.label(path)])
+    }
+
+    pub(crate) fn count_moves(path: ZPath<'_>, moves: usize) {
+        counter!(MOVES, vec![PATHS.label(path)]).increment(moves as u64);
+    }
+}
+
+#[cfg(not(feature = "metrics"))]
+mod recorder {
+    use super::ZPath;
+    use crate::telemetry::disabled::Timer;
+
+    pub(super) fn start(_path: ZPath<'_>) -> Timer {
+        Timer
+    }
+
+    pub(crate) fn count_moves(_path: ZPath<'_>, _moves: usize) {}
+}
