@@ -26,6 +26,7 @@ pub mod disk_loss;
 pub mod fencing;
 pub mod guarantees;
 pub mod mixed;
+pub mod partition_owners;
 pub mod partitions;
 pub mod procedures;
 pub mod queue_workload;

@@ -15,13 +15,16 @@ use testkit::wait::with_timeout;
 use tests::recipe_fixture::spawn_queued;
 use tests::server::TestServer;
 use tokio::runtime::{Builder, Handle};
-use tokio::time::{advance, timeout};
+use tokio::sync::mpsc::error::SendError;
+use tokio::time::{advance, sleep, timeout};
 use zk_client::Client;
 use zk_recipes::cache::{CuratorCache, PersistentWatcher};
 use zk_recipes::config::Configuration;
 use zk_recipes::discovery::{ServiceDiscovery, ServiceInstance};
+use zk_recipes::jobs::{Clock, Guarantee, MissedPeriods, Schedule, ScheduledJob, Timestamp};
 use zk_recipes::locks::{InterProcessReadWriteLock, InterProcessSemaphoreV2, KeyedMutex};
 use zk_recipes::nodes::{GroupMember, PersistentNode};
+use zk_recipes::partitions::Partitioner;
 use zk_recipes::queues::SimpleDistributedQueue;
 use zk_recipes::{
     DistributedBarrier, DistributedQueue, InterProcessMutex, LeaderLatch, LeaderSelector,
@@ -184,6 +187,56 @@ async fn queue_reports_deliveries_and_how_they_ended() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn job_reports_runs_delays_and_skips() {
+    let metrics = MetricsCapture::default();
+    let (_recorder, (log, _subscriber)) = (metrics.install(), LogCapture::start(Level::INFO));
+    let (_server, client) = start().await;
+    let schedule = Schedule::every(10 * SECOND).unwrap();
+    let job = ScheduledJob::builder(&client, "/job", schedule, Guarantee::AtMostOnce)
+        .missed_periods(MissedPeriods::RunLatest)
+        .clock(Clock::simulated(Timestamp::UNIX_EPOCH))
+        .grace_period(Duration::ZERO)
+        .start(async |run| {
+            sleep(25 * SECOND).await;
+            (run.scheduled_time().as_second() == 10)
+                .then_some(())
+                .ok_or("late")
+        });
+    sleep(61 * SECOND).await;
+    assert_eq!(metrics.value("zk_recipes_jobs_running{path=/job}"), 1.0);
+    job.unwrap().shutdown().await.unwrap();
+    for (result, seconds) in [("succeeded", 25.0), ("failed", 25.0), ("interrupted", 1.0)] {
+        let series = format!("zk_recipes_job_run_seconds{{path=/job,result={result}}}");
+        assert_eq!(metrics.samples(&series), [seconds]);
+    }
+    let delays = metrics.samples("zk_recipes_job_delay_seconds{path=/job}");
+    assert_eq!(delays, [0.0, 5.0, 0.0]);
+    assert_eq!(metrics.value("zk_recipes_job_skips_total{path=/job}"), 2.0);
+    assert_span(&log, "zk_job_run", &["scheduled=1970", "succeeded"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn partitions_report_their_tasks_without_a_series_each() {
+    let metrics = MetricsCapture::default();
+    let (_recorder, (log, _subscriber)) = (metrics.install(), LogCapture::start(Level::INFO));
+    let value = |name| metrics.value(&format!("zk_recipes_{name}{{path=/group}}"));
+    let (_server, client) = start().await;
+    let member = Partitioner::builder(&client, "/group", ["a", "b", "c"]).start(async |it| {
+        it.cancellation_token().cancelled().await;
+        io::Result::Ok(())
+    });
+    sleep(SECOND).await;
+    assert_eq!(value("partitions_owned"), 3.0);
+    assert_eq!(value("partition_moves_total"), 3.0);
+    assert_eq!(metrics.series("zk_recipes_leader{").len(), 2);
+    member.unwrap().shutdown().await.unwrap();
+    assert_eq!(value("partitions_owned"), 0.0);
+    let series = "zk_recipes_partition_task_seconds{path=/group,result=released}";
+    assert_eq!(metrics.samples(series).len(), 3);
+    assert_span(&log, "zk_partition", &["path=/group", "released"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn every_metric_has_a_unit_and_is_documented() {
     let metrics = MetricsCapture::default();
     let _recorder = metrics.install();
@@ -238,7 +291,32 @@ async fn start_recipes(client: &Client, base: &str) -> Box<dyn Any> {
     queue.put_all(["a", "b"]).await.unwrap();
     let mut consumer = queue.consume();
     let delivery = consumer.next().await.unwrap().unwrap();
-    let elections = (leader, follower, job);
+
+    let (sender, mut started) = tokio::sync::mpsc::unbounded_channel();
+    let schedule = Schedule::every(Duration::from_millis(50)).unwrap();
+    let scheduled = ScheduledJob::builder(client, path("cron"), schedule, Guarantee::AtMostOnce);
+    let scheduled = scheduled.clock(Clock::simulated(Timestamp::UNIX_EPOCH));
+    let on_run = sender.clone();
+    let scheduled = scheduled.start(async move |run| {
+        on_run.send(())?;
+        run.cancellation_token().cancelled().await;
+        Ok::<_, SendError<()>>(())
+    });
+    let partitioner = Partitioner::builder(client, path("shards"), ["a"]).start(async move |it| {
+        sender.send(())?;
+        it.cancellation_token().cancelled().await;
+        Ok::<_, SendError<()>>(())
+    });
+    for _ in 0..2 {
+        started.recv().await.unwrap();
+    }
+    let elections = (
+        leader,
+        follower,
+        job,
+        scheduled.unwrap(),
+        partitioner.unwrap(),
+    );
     let nodes = (node, member, cache, watcher, config, service);
     Box::new((guards, waiter, elections, nodes, delivery, consumer))
 }

@@ -28,6 +28,7 @@ mod differential;
 mod disk;
 mod four_letter_words;
 mod kazoo;
+mod kazoo_partitioner;
 mod local_sessions;
 mod member_security;
 mod members;

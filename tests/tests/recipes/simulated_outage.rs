@@ -24,12 +24,14 @@ use zk_recipes::config::{Configuration, TypedNode};
 use zk_recipes::discovery::{ServiceDiscovery, ServiceInstance};
 use zk_recipes::guard::{LockState, LossReason, StopWhen};
 use zk_recipes::inspect::{Contenders, RecipeKind};
+use zk_recipes::jobs::{Guarantee, JobStatus, Schedule, ScheduledJob};
 use zk_recipes::leader::{LeaderObserver, LeaderSelectorHandle, LeaderTerm};
 use zk_recipes::locks::{
     InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreMutex,
     InterProcessSemaphoreV2, KeyedMutex, LockMember, Revoker, reentrant,
 };
 use zk_recipes::nodes::{Group, GroupMember, PersistentNode, PersistentTtlNode};
+use zk_recipes::partitions::{Partitioner, Share};
 use zk_recipes::queues::{
     Delivery, DistributedDelayQueue, DistributedIdQueue, QueueConsumer, QueueSharder,
     SimpleDistributedQueue,
@@ -276,6 +278,19 @@ impl Calls {
     }
 }
 
+/// Like [`Calls`], for the status of a job or a partitioned group.
+struct Statuses(Client);
+
+impl Statuses {
+    async fn read(&self) -> impl Report {
+        JobStatus::read(&self.0, PATH).await
+    }
+
+    async fn read_all(&self) -> impl Report {
+        Share::read_all(&self.0, PATH).await
+    }
+}
+
 struct Case {
     /// The file in `zk-recipes/src` that defines the method.
     source: &'static str,
@@ -319,6 +334,16 @@ macro_rules! cases {
 
 fn endless() -> impl Future<Output = Result<(), Error>> {
     std::future::pending()
+}
+
+fn scheduled_job(client: &Client) -> Result<ScheduledJob, Error> {
+    let yearly = Schedule::cron("@yearly", "UTC").unwrap();
+    ScheduledJob::builder(client, PATH, yearly, Guarantee::AtMostOnce).start(|_| endless())
+}
+
+fn partitioner(client: &Client) -> Result<Partitioner, Error> {
+    let builder = Partitioner::builder(client, PATH, ["a"]);
+    builder.grace_period(SECOND).start(|_| endless())
 }
 
 fn instance() -> ServiceInstance {
@@ -553,6 +578,12 @@ fn table() -> Vec<Case> {
         "discovery/provider": held c, r = ServiceDiscovery::new(c, PATH)?.provider("web").start()? => r {
             instance() => Returns, instances() => Returns,
         }
+        "jobs/job": handle c, r = scheduled_job(c)? => r { status() => Read, }
+        "jobs/job": held c, r = scheduled_job(c)? => r { shutdown() => Shutdown, }
+        "jobs/status": handle c, r = Statuses(c.clone()) => r { read() => Read, }
+        "partitions/partitioner": handle c, r = partitioner(c)? => r { assignment() => Read, }
+        "partitions/partitioner": held c, r = partitioner(c)? => r { shutdown() => Shutdown, }
+        "partitions/share": handle c, r = Statuses(c.clone()) => r { read_all() => Read, }
         "discovery/provider": cold c, r = ServiceDiscovery::new(c, PATH)?.provider("web").start()? => r {
             instance() => Read, instances() => Read,
         }

@@ -1,0 +1,126 @@
+//! Tests of scheduled jobs that run on every server.
+
+use std::time::Duration;
+
+use testkit::wait::with_timeout;
+use zk_client::retry::RetryForever;
+use zk_client::{Client, OpCode};
+use zk_recipes::jobs::Guarantee::{AtLeastOnce, AtMostOnce};
+use zk_recipes::jobs::{
+    Clock, Guarantee, JobBuilder, JobStatus, MissedPeriods, RunOutcome, ScheduledJob, Timestamp,
+};
+
+use super::helpers::{History, SECOND, assert_consecutive, every};
+use crate::support::{
+    FATES, assert_kind, assert_message, create, fails, ok, setup, setup_pair, setup_proxied,
+};
+
+const PERIOD: Duration = Duration::from_millis(100);
+
+/// Returns a clock that agrees with the server's, which may be simulated.
+async fn server_clock(client: &Client, path: &str) -> Clock {
+    let probe = client.create(format!("{path}-clock"), "").await.unwrap();
+    let clock = Clock::simulated(Timestamp::from_millisecond(probe.stat.ctime).unwrap());
+    Clock::from_fn(move || clock.now())
+}
+
+fn job(client: &Client, path: &str, clock: &Clock, guarantee: Guarantee) -> JobBuilder {
+    ScheduledJob::builder(client, path, every(PERIOD), guarantee).clock(clock.clone())
+}
+
+#[tokio::test]
+async fn replicas_run_each_period_once_and_anyone_can_read_the_status() {
+    let (fixture, first, second) = setup_pair("job-once").await;
+    let (path, history) = (&fixture.path, History::default());
+    assert_eq!(ok(JobStatus::read(&first, path)).await, None);
+    let clock = server_clock(&first, path).await;
+    let replicas = [&first, &second].map(|client| {
+        let builder = job(client, path, &clock, AtLeastOnce).id("web");
+        history.start_sleeper(builder, PERIOD / 10)
+    });
+    with_timeout(history.wait(4)).await;
+    for replica in replicas {
+        assert!(ok(replica.status()).await.is_some());
+        ok(replica.shutdown()).await;
+    }
+    let calls = history.calls();
+    assert_consecutive(&calls, PERIOD);
+
+    let observer = fixture.client().await;
+    let status = ok(JobStatus::read(&observer, path)).await.unwrap();
+    let (run, last) = (status.last_run.unwrap(), calls.last().unwrap().scheduled);
+    assert_eq!((run.scheduled, &*run.replica), (last, "web"));
+    assert_eq!(run.outcome, RunOutcome::Succeeded);
+    assert_eq!(status.next_run, last + PERIOD);
+    assert_eq!((status.last_success, status.pending), (Some(last), None));
+    let stored = observer.get_data(format!("{path}/state")).await.unwrap();
+    let stored = String::from_utf8_lossy(&stored.data);
+    assert!(stored.contains(&format!("\"{last}\"")), "{stored}");
+}
+
+#[tokio::test]
+async fn lost_state_writes_neither_repeat_nor_skip_a_period() {
+    for guarantee in [AtMostOnce, AtLeastOnce] {
+        for fate in FATES {
+            // The writes that create the status, start a run and finish it.
+            for nth in 1..=3 {
+                let name = format!("job-lost-{guarantee:?}-{fate:?}-{nth}");
+                let (fixture, client, proxy) = setup_proxied(&name).await;
+                let clock = server_clock(&client, &fixture.path).await;
+                let (history, mut errors) = (History::default(), client.background_errors());
+                proxy.disconnect_at_request(OpCode::MULTI, nth, fate);
+                let builder = job(&client, &fixture.path, &clock, guarantee);
+                let replica = history.start_sleeper(builder, Duration::ZERO);
+                let calls = with_timeout(history.wait(2)).await;
+                ok(replica.shutdown()).await;
+                assert_eq!(proxy.accepted(), 2, "{name}");
+                assert!(calls.iter().all(|call| call.attempt == 1), "{name}");
+                assert_consecutive(&calls, PERIOD);
+                ok(client.close()).await;
+                assert!(errors.next().await.is_none(), "{name}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn foreign_state_is_reported_and_left_alone() {
+    let (fixture, client) = setup("job-foreign").await;
+    let (path, history) = (&fixture.path, History::default());
+    let (state, mut errors) = (format!("{path}/state"), client.background_errors());
+    create(&client, &state, r#"{"owner": "billing"}"#).await;
+    let builder = job(
+        &client,
+        path,
+        &server_clock(&client, path).await,
+        AtMostOnce,
+    );
+    let replica = history.start_sleeper(builder, Duration::ZERO);
+    let error = with_timeout(errors.next()).await.unwrap().to_string();
+    assert!(error.contains("does not contain a job's status"), "{error}");
+    assert_kind!(fails(replica.status()).await, Deserialize(_));
+    assert_eq!(client.get_data(&state).await.unwrap().stat.version, 0);
+    assert!(history.calls().is_empty());
+
+    client.delete(&state).await.unwrap();
+    with_timeout(history.wait(1)).await;
+    ok(client.close()).await;
+}
+
+#[tokio::test]
+async fn contradictory_options_are_rejected() {
+    let (fixture, client) = setup("job-options").await;
+    let job = |guarantee| job(&client, &fixture.path, &Clock::default(), guarantee);
+    let skip = MissedPeriods::SkipAfter;
+    for (builder, reason) in [
+        (job(AtLeastOnce).missed_periods(skip(SECOND)), "cannot skip"),
+        (job(AtMostOnce).retry(RetryForever::new(SECOND)), "retried"),
+        (job(AtMostOnce).missed_periods(skip(PERIOD)), "a second"),
+        (job(AtMostOnce).max_clock_skew(Duration::ZERO), "a second"),
+        (job(AtMostOnce).id("x".repeat(257)), "256 bytes"),
+    ] {
+        let error = builder.start(async |_| Ok::<_, String>(())).unwrap_err();
+        assert_kind!(error, InvalidArgument(_));
+        assert_message(&error, reason);
+    }
+}

@@ -1,0 +1,181 @@
+//! A job that records its runs, and a simulated service that runs it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use testkit::proxy::Proxy;
+use tests::server::{Connect as _, TestServer};
+use tokio::sync::{Mutex, watch};
+use tokio::time::{sleep, timeout};
+use zk_client::Client;
+use zk_recipes::jobs::{
+    Clock, Guarantee, JobBuilder, JobStatus, Run, Schedule, ScheduledJob, Timestamp,
+};
+
+use crate::support::TICK;
+
+pub(super) const PATH: &str = "/job";
+pub(super) const SECOND: Duration = Duration::from_secs(1);
+pub(super) const MINUTE: Duration = Duration::from_secs(60);
+pub(super) const SESSION_TIMEOUT: Duration = Duration::from_secs(9);
+
+/// One call of the job.
+#[derive(Clone, Debug)]
+pub(super) struct Call {
+    pub(super) scheduled: Timestamp,
+    pub(super) covers_from: Timestamp,
+    pub(super) attempt: u32,
+    pub(super) started: Timestamp,
+    pub(super) succeeded: bool,
+    token: u64,
+    overlapped: bool,
+}
+
+/// The calls of a job on all replicas.
+#[derive(Clone, Default)]
+pub(super) struct History {
+    clock: Clock,
+    calls: watch::Sender<Vec<Call>>,
+    running: Arc<Mutex<()>>,
+}
+
+impl History {
+    /// Starts a replica that records each call of `work`.
+    pub(super) fn start<F>(
+        &self,
+        builder: JobBuilder,
+        work: impl FnOnce(Run) -> F + Clone + Send + 'static,
+    ) -> ScheduledJob
+    where
+        F: Future<Output = Result<(), String>> + Send + 'static,
+    {
+        let history = self.clone();
+        let job = builder.start(async move |run| {
+            let running = history.running.try_lock();
+            let call = Call {
+                scheduled: run.scheduled_time(),
+                covers_from: run.covers_from(),
+                attempt: run.attempt(),
+                started: history.clock.now(),
+                succeeded: false,
+                token: run.fencing_token().get(),
+                overlapped: running.is_err(),
+            };
+            history.calls.send_modify(|calls| calls.push(call));
+            work(run).await?;
+            let succeed = |calls: &mut Vec<Call>| calls.last_mut().unwrap().succeeded = true;
+            history.calls.send_modify(succeed);
+            Ok::<_, String>(())
+        });
+        job.unwrap()
+    }
+
+    /// Starts a replica whose runs succeed after `duration`.
+    pub(super) fn start_sleeper(&self, builder: JobBuilder, duration: Duration) -> ScheduledJob {
+        self.start(builder, async move |_run| {
+            sleep(duration).await;
+            Ok(())
+        })
+    }
+
+    /// Returns the calls so far, after checking that they did not overlap and had rising tokens.
+    pub(super) fn calls(&self) -> Vec<Call> {
+        let calls = self.calls.borrow().clone();
+        assert!(calls.iter().all(|call| !call.overlapped), "{calls:#?}");
+        assert!(calls.is_sorted_by(|a, b| a.token < b.token), "{calls:#?}");
+        calls
+    }
+
+    /// Waits until `count` calls have started.
+    pub(super) async fn wait(&self, count: usize) -> Vec<Call> {
+        let mut calls = self.calls.subscribe();
+        let started = timeout(MINUTE * 10, calls.wait_for(|calls| calls.len() >= count));
+        assert!(started.await.is_ok(), "{:#?}", self.calls());
+        self.calls()
+    }
+
+    /// Returns the scheduled time of each call, as `HH:MM`.
+    pub(super) fn times(&self) -> Vec<String> {
+        let calls = self.calls().into_iter();
+        calls.map(|call| minutes(call.scheduled)).collect()
+    }
+}
+
+pub(super) fn minutes(time: Timestamp) -> String {
+    time.strftime("%H:%M").to_string()
+}
+
+pub(super) fn every(interval: Duration) -> Schedule {
+    Schedule::every(interval).unwrap()
+}
+
+/// Asserts that `calls` are for consecutive periods.
+#[track_caller]
+pub(super) fn assert_consecutive(calls: &[Call], interval: Duration) {
+    let is_next = |a: &Call, b: &Call| a.scheduled + interval == b.scheduled;
+    assert!(calls.is_sorted_by(is_next), "{calls:#?}");
+}
+
+/// A simulated server, whose clock starts at 22:13:20 UTC.
+pub(super) struct Service {
+    pub(super) server: TestServer,
+    pub(super) clock: Clock,
+    pub(super) history: History,
+    pub(super) client: Client,
+}
+
+impl Service {
+    pub(super) async fn new() -> Self {
+        let server = TestServer::simulated(TICK * 10);
+        let clock = Clock::simulated("2023-11-14T22:13:20Z".parse().unwrap());
+        Self {
+            client: server.client(MINUTE * 10).await,
+            history: History {
+                clock: clock.clone(),
+                ..History::default()
+            },
+            server,
+            clock,
+        }
+    }
+
+    pub(super) async fn connect(&self) -> (Client, Proxy) {
+        let proxy = self.server.proxy();
+        proxy.latency(Duration::from_millis(2));
+        (proxy.client(SESSION_TIMEOUT).await, proxy)
+    }
+
+    /// Returns a clock that is `seconds` ahead of the server's.
+    pub(super) fn skewed(&self, seconds: i64) -> Clock {
+        let clock = self.clock.clone();
+        Clock::from_fn(move || {
+            Timestamp::from_millisecond(clock.now().as_millisecond() + seconds * 1000).unwrap()
+        })
+    }
+
+    pub(super) fn job(&self, client: &Client, period: Duration, mode: Guarantee) -> JobBuilder {
+        ScheduledJob::builder(client, PATH, every(period), mode).clock(self.skewed(0))
+    }
+
+    /// Returns a builder for a job that is due every minute.
+    pub(super) fn minutely(&self, guarantee: Guarantee) -> JobBuilder {
+        self.job(&self.client, MINUTE, guarantee)
+    }
+
+    /// Sleeps until the server's clock shows `time`, given as `HH:MM:SS`.
+    pub(super) async fn until(&self, time: &str) {
+        let time: Timestamp = format!("2023-11-14T{time}Z").parse().unwrap();
+        sleep(self.clock.now().duration_until(time).try_into().unwrap()).await;
+    }
+
+    pub(super) async fn status(&self) -> JobStatus {
+        JobStatus::read(&self.client, PATH).await.unwrap().unwrap()
+    }
+}
+
+/// Stops a replica's work without letting it tell the server.
+pub(super) async fn crash(client: &Client, proxy: &Proxy) {
+    proxy.refuse(true);
+    proxy.disconnect_all();
+    drop(client.close().await);
+}

@@ -1,0 +1,335 @@
+//! Tests of scheduled jobs in simulated time: deploys, failures, downtime and clocks.
+
+use std::future::pending;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+use zk_client::retry::{RetryForever, RetryNTimes};
+use zk_client::{ErrorCode, OpCode};
+use zk_recipes::jobs::Guarantee::{AtLeastOnce, AtMostOnce};
+use zk_recipes::jobs::MissedPeriods::{RunAll, RunLatest, SkipAfter};
+use zk_recipes::jobs::{Clock, Run, RunOutcome, Schedule, ScheduledJob};
+use zk_server_lite::ZkServer;
+
+use super::helpers::{History, MINUTE, PATH, SECOND, Service, crash, minutes};
+
+const HOUR: Duration = Duration::from_secs(3600);
+const YEAR_SECONDS: i64 = 365 * 24 * 3600;
+
+async fn fail_at_22_14(run: Run) -> Result<(), String> {
+    match (&*minutes(run.scheduled_time()), run.attempt()) {
+        ("22:14", 1) => Err("disk full ".repeat(200_000)),
+        ("22:14", 2) => panic!("index out of range"),
+        _ => Ok(()),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn hourly_job_runs_once_during_a_rolling_deploy() {
+    for guarantee in [AtMostOnce, AtLeastOnce] {
+        let service = Service::new().await;
+        let start = async || {
+            let (client, _) = service.connect().await;
+            let builder = service.job(&client, HOUR, guarantee);
+            service.history.start_sleeper(builder, SECOND * 8)
+        };
+        service.until("22:59:00").await;
+        let mut replicas = vec![start().await, start().await, start().await];
+        // Six restarts in 100 s, one of them during the run.
+        service.until("22:59:05").await;
+        for _ in 0..5 {
+            replicas.remove(0).shutdown().await.unwrap();
+            replicas.push(start().await);
+            sleep(SECOND * 20).await;
+        }
+        replicas.remove(0).shutdown().await.unwrap();
+        replicas.push(start().await);
+        service.until("23:10:00").await;
+        assert_eq!(service.history.times(), ["23:00"]);
+        assert_eq!(minutes(service.status().await.next_run), "00:00");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn at_least_once_retries_errors_and_panics_before_later_periods() {
+    let service = Service::new().await;
+    let mut errors = service.client.background_errors();
+    let builder = service.minutely(AtLeastOnce);
+    let builder = builder.retry(RetryForever::new(SECOND * 50));
+    let _job = service.history.start(builder, fail_at_22_14);
+    service.until("22:15:30").await;
+    let status = service.status().await;
+    assert_eq!(status.pending.map(minutes).unwrap(), "22:14");
+    assert_eq!(status.retry_at.map(minutes).unwrap(), "22:15");
+    let outcome = status.last_run.unwrap().outcome;
+    assert!(matches!(outcome, RunOutcome::Failed(text) if text.contains("out of range")));
+    for message in ["disk full", "index out of range"] {
+        assert!(errors.next().await.unwrap().to_string().contains(message));
+    }
+    service.until("22:16:30").await;
+    let expected = ["22:14", "22:14", "22:14", "22:15", "22:16"];
+    assert_eq!(service.history.times(), expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_period_is_left_behind_if_the_options_say_so() {
+    let once = RetryNTimes::new(1, SECOND);
+    for (guarantee, missed, retry, expected) in [
+        (AtMostOnce, RunAll, None, &["22:14", "22:15"][..]),
+        (
+            AtLeastOnce,
+            RunAll,
+            Some(once),
+            &["22:14", "22:14", "22:15"],
+        ),
+        (
+            AtLeastOnce,
+            RunLatest,
+            Some(RetryNTimes::new(9, HOUR)),
+            &["22:14", "22:15"],
+        ),
+    ] {
+        let service = Service::new().await;
+        let builder = service.minutely(guarantee).missed_periods(missed);
+        let builder = retry.into_iter().fold(builder, |it, retry| it.retry(retry));
+        let _job = service.history.start(builder, fail_at_22_14);
+        service.until("22:15:01").await;
+        assert_eq!(service.history.times(), expected);
+        let covers_from = minutes(service.history.calls().last().unwrap().covers_from);
+        assert_eq!(covers_from == "22:14", missed == RunLatest);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn policy_decides_which_periods_run_after_downtime() {
+    for (missed, expected) in [
+        (RunAll, &["22:14", "22:15", "22:16", "22:17"][..]),
+        (RunLatest, &["22:17"]),
+        (SkipAfter(SECOND * 100), &["22:16", "22:17"]),
+        (SkipAfter(SECOND), &[]),
+    ] {
+        let service = Service::new().await;
+        let builder = service.minutely(AtMostOnce).missed_periods(missed);
+        let job = service.history.start_sleeper(builder.clone(), SECOND);
+        sleep(SECOND).await;
+        job.shutdown().await.unwrap();
+        service.until("22:17:30").await;
+        let _job = service.history.start_sleeper(builder, SECOND);
+        service.until("22:17:59").await;
+        assert_eq!(service.history.times(), expected, "{missed:?}");
+        assert_eq!(minutes(service.status().await.next_run), "22:18");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn next_run_waits_for_an_overrun_and_for_spawned_work() {
+    let service = Service::new().await;
+    let mut errors = service.client.background_errors();
+    let start = || {
+        let builder = service.minutely(AtMostOnce);
+        service.history.start(builder, async |run| {
+            sleep(SECOND * 70).await;
+            drop(run.guard().spawn(sleep(SECOND * 60)));
+            Ok(())
+        })
+    };
+    let _jobs = [start(), start()];
+    let calls = service.history.wait(2).await;
+    assert_eq!(service.history.times(), ["22:14", "22:15"]);
+    assert!(calls[1].started >= calls[0].started + SECOND * 130);
+    assert!(errors.next().now_or_never().is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn crashed_run_is_repeated_only_under_at_least_once() {
+    for (guarantee, expected) in [
+        (AtMostOnce, &["22:14", "22:15"][..]),
+        (AtLeastOnce, &["22:14", "22:14", "22:15"]),
+    ] {
+        let service = Service::new().await;
+        let (client, proxy) = service.connect().await;
+        let builder = service.job(&client, MINUTE, guarantee);
+        let _crashed = service.history.start_sleeper(builder, HOUR);
+        service.history.wait(1).await;
+        let outcome = async || service.status().await.last_run.unwrap().outcome;
+        assert_eq!(outcome().await, RunOutcome::Running);
+        crash(&client, &proxy).await;
+        service.until("22:14:20").await;
+        assert_eq!(outcome().await, RunOutcome::Interrupted);
+        let builder = service.minutely(guarantee);
+        let _job = service.history.start_sleeper(builder, SECOND);
+        service.until("22:15:30").await;
+        assert_eq!(service.history.times(), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn at_most_once_replica_does_not_retry_an_older_replicas_period() {
+    let service = Service::new().await;
+    let builder = service.minutely(AtLeastOnce);
+    let old = service.history.start(builder, fail_at_22_14);
+    service.history.wait(1).await;
+    old.shutdown().await.unwrap();
+    let builder = service.minutely(AtMostOnce);
+    let _new = service.history.start(builder, fail_at_22_14);
+    service.until("22:15:30").await;
+    assert_eq!(service.history.times(), ["22:14", "22:15"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn shutdown_signals_the_run_and_drops_it_after_the_grace_period() {
+    for (cleanup, is_outage, seconds, outcome) in [
+        (SECOND * 2, false, 2, RunOutcome::Succeeded),
+        (HOUR, false, 3, RunOutcome::Interrupted),
+        (HOUR, true, 8, RunOutcome::Interrupted),
+    ] {
+        let service = Service::new().await;
+        let (client, proxy) = service.connect().await;
+        let builder = service.job(&client, MINUTE, AtLeastOnce);
+        let builder = builder.grace_period(SECOND * 3);
+        let job = service.history.start(builder, async move |run| {
+            run.cancellation_token().cancelled().await;
+            sleep(cleanup).await;
+            Ok(())
+        });
+        service.history.wait(1).await;
+        proxy.blackhole(is_outage);
+        let started = Instant::now();
+        assert_eq!(job.shutdown().await.is_err(), is_outage);
+        assert_eq!(started.elapsed().as_secs(), seconds);
+        sleep(SECOND * 10).await;
+        let status = service.status().await;
+        assert_eq!(status.pending.is_none(), outcome == RunOutcome::Succeeded);
+        assert_eq!(status.last_run.unwrap().outcome, outcome);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_does_not_run_while_its_start_cannot_be_recorded() {
+    let service = Service::new().await;
+    let (client, proxy) = service.connect().await;
+    let mut errors = client.background_errors();
+    let builder = service.job(&client, MINUTE, AtMostOnce);
+    let _job = service.history.start_sleeper(builder, SECOND);
+    sleep(SECOND).await;
+    proxy.reject(OpCode::MULTI, ErrorCode::NO_AUTH);
+    errors.next().await.unwrap();
+    assert!(service.history.calls().is_empty());
+    proxy.heal();
+    service.history.wait(1).await;
+    assert_eq!(service.history.times(), ["22:14"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn closing_the_client_stops_the_replica() {
+    let service = Service::new().await;
+    let builder = service.minutely(AtMostOnce);
+    let job = service.history.start(builder, |_| pending());
+    sleep(SECOND).await;
+    service.client.close().await.unwrap();
+    sleep(SECOND).await;
+    assert!(job.shutdown().await.unwrap_err().is_closed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_schedule_applies_from_the_deploy_on() {
+    let service = Service::new().await;
+    let start = |period| {
+        let builder = service.job(&service.client, period, AtLeastOnce);
+        service.history.start_sleeper(builder, SECOND)
+    };
+    let old = start(MINUTE * 5);
+    service.until("22:18:30").await;
+    let new = start(MINUTE * 2);
+    sleep(SECOND).await;
+    assert_eq!(service.status().await.schedule, "every 2m");
+    service.until("22:26:30").await;
+    old.shutdown().await.unwrap();
+    service.until("22:28:30").await;
+    let expected = [
+        "22:15", "22:20", "22:22", "22:24", "22:25", "22:26", "22:28",
+    ];
+    assert_eq!(service.history.times(), expected);
+
+    // The old schedule had fallen behind, so the new one catches up from there.
+    new.shutdown().await.unwrap();
+    service.until("22:31:30").await;
+    let _newest = start(MINUTE);
+    service.until("22:31:59").await;
+    assert_eq!(service.history.times()[7..], ["22:30", "22:31"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn runs_start_on_time_despite_skewed_and_stepped_clocks() {
+    for skew in [-30, 30] {
+        let service = Service::new().await;
+        let clocks = watch::Sender::new(service.skewed(skew));
+        let clock = clocks.subscribe();
+        let builder = service.minutely(AtMostOnce);
+        let builder = builder.clock(Clock::from_fn(move || clock.borrow().now()));
+        let _job = service.history.start_sleeper(builder, SECOND);
+        service.until("22:15:10").await;
+        clocks.send_replace(service.skewed(skew - 200));
+        service.until("22:17:10").await;
+        let expected = ["22:14", "22:15", "22:16", "22:17"];
+        assert_eq!(service.history.times(), expected);
+        for call in service.history.calls() {
+            assert!((call.scheduled..call.scheduled + SECOND).contains(&call.started));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn replica_with_a_wrong_clock_reports_it_and_does_not_affect_the_job() {
+    for skew in [YEAR_SECONDS, -YEAR_SECONDS] {
+        let service = Service::new().await;
+        let mut errors = service.client.background_errors();
+        let builder = service.minutely(AtLeastOnce);
+        let wrong = builder.clone().clock(service.skewed(skew));
+        let _wrong = service.history.start_sleeper(wrong, SECOND);
+        let error = errors.next().await.unwrap().to_string();
+        assert!(error.contains("its clock is 315"), "{error}");
+        let _right = service.history.start_sleeper(builder, SECOND);
+        service.until("22:15:30").await;
+        assert_eq!(service.history.times(), ["22:14", "22:15"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn status_from_the_future_is_reported_until_it_is_deleted() {
+    let service = Service::new().await;
+    let builder = service.minutely(AtMostOnce);
+    let future = Clock::simulated(service.skewed(YEAR_SECONDS).now());
+    let wrong = History::default().start_sleeper(builder.clone().clock(future), SECOND);
+    sleep(SECOND).await;
+    wrong.shutdown().await.unwrap();
+
+    let mut errors = service.client.background_errors();
+    let _job = service.history.start_sleeper(builder, SECOND);
+    let error = errors.next().await.unwrap().to_string();
+    assert!(error.contains("in the future"), "{error}");
+    service.client.delete("/job/state").await.unwrap();
+    service.history.wait(1).await;
+}
+
+/// This uses `ZkServer`, whose own wall clock is not simulated, as an application's test would.
+#[tokio::test(start_paused = true)]
+async fn nightly_job_runs_once_when_daylight_saving_time_starts_and_ends() {
+    for (start, expected) in [
+        ("2027-03-28T00:20:00Z", "01:00"),
+        ("2027-10-31T00:20:00Z", "00:30"),
+    ] {
+        let server = ZkServer::start().await.unwrap();
+        let client = zk_client::Client::builder(server.connect_string()).unwrap();
+        let client = client.connector(server.connector()).connect().await;
+        let (client, history) = (client.unwrap(), History::default());
+        let schedule = Schedule::cron("30 2 * * *", "Europe/Berlin").unwrap();
+        let builder = ScheduledJob::builder(&client, PATH, schedule, AtLeastOnce);
+        let builder = builder.clock(Clock::simulated(start.parse().unwrap()));
+        let _jobs = [(); 2].map(|()| history.start_sleeper(builder.clone(), SECOND));
+        sleep(MINUTE * 80).await;
+        assert_eq!(history.times(), [expected]);
+    }
+}

@@ -1,0 +1,120 @@
+//! Tests of partition assignment that run on every server.
+
+use testkit::wait::with_timeout;
+use tests::partition_owners::{Owners, names};
+use zk_recipes::partitions::{Partitioner, Share};
+
+use crate::support::{
+    assert_kind, child_names, create, ok, replace_session, setup, setup_pair, wait_for,
+};
+
+#[tokio::test]
+async fn join_and_leave_move_only_the_members_own_share() {
+    let (fixture, observer) = setup("partitions-move").await;
+    let (path, owners) = (&fixture.path, Owners::default());
+    // All members have the same id.
+    let builder = async || Partitioner::builder(&fixture.client().await, path, names(13)).id("web");
+    let first = owners.join(0, builder().await);
+    let second = owners.join(1, builder().await);
+    let before = owners.settle(13, 0..2).await;
+    let third = owners.join(2, builder().await);
+    assert_eq!(owners.settle(13, 0..3).await - before, 4);
+
+    let shares = ok(Share::read_all(&observer, path)).await;
+    assert_eq!(shares, ok(third.assignment()).await);
+    assert!(shares.iter().all(|share| share.member == "web"));
+    for member in [&first, &second, &third] {
+        assert!(shares.iter().any(|it| it.partitions == member.owned()));
+    }
+
+    let moves = first.owned().len();
+    ok(first.shutdown()).await;
+    assert_eq!(owners.settle(13, 1..3).await - before - 4, moves);
+    ok(second.shutdown()).await;
+    ok(third.shutdown()).await;
+    for parent in ["members", "assignments", "leader", "partition-locks/p000"] {
+        let nodes = child_names(&observer, &format!("{path}/{parent}")).await;
+        assert!(nodes.is_empty(), "{parent}: {nodes:?}");
+    }
+}
+
+#[tokio::test]
+async fn member_rejoins_after_its_session_expires() {
+    let (fixture, client, other) = setup_pair("partitions-expiry").await;
+    let (path, owners) = (&fixture.path, Owners::default());
+    let _member = owners.join(0, Partitioner::builder(&client, path, names(6)));
+    let before = owners.settle(6, [0]).await;
+    // Killing a session bypasses the safety deadline, so no other member may be waiting.
+    replace_session(&fixture, &client).await;
+    wait_for("a restart", async || owners.starts() > before).await;
+    owners.settle(6, [0]).await;
+    let _other = owners.join(1, Partitioner::builder(&other, path, names(6)));
+    owners.settle(6, 0..2).await;
+}
+
+#[tokio::test]
+async fn members_run_only_the_partitions_that_they_list() {
+    let (fixture, client) = setup("partitions-lists").await;
+    let (path, owners) = (&fixture.path, Owners::default());
+    let old = owners.join(0, Partitioner::builder(&client, path, ["a", "b", "c"]));
+    owners.settle(3, [0]).await;
+    let new = owners.join(1, Partitioner::builder(&client, path, ["b", "c", "d"]));
+    owners.settle(4, 0..2).await;
+    assert_eq!((owners.owner("a"), owners.owner("d")), (Some(0), Some(1)));
+    ok(old.shutdown()).await;
+    owners.settle(3, [1]).await;
+    assert_eq!(new.owned(), ["b", "c", "d"]);
+}
+
+#[tokio::test]
+async fn any_string_is_a_valid_name_and_spare_members_stand_by() {
+    let (fixture, client) = setup("partitions-names").await;
+    let list = ["", ".", "a/b", "a%2Fb", "\0\"\n", "🦀", "🦀"];
+    let owners = Owners::default();
+    let join = |id| owners.join(id, Partitioner::builder(&client, &fixture.path, list));
+    let mut members: Vec<_> = (0..8).map(join).collect();
+    let before = owners.settle(6, 0..8).await;
+    let leaver = owners.owner("a/b").unwrap();
+    ok(members.remove(leaver).shutdown()).await;
+    let after = owners.settle(6, (0..8).filter(|id| *id != leaver)).await;
+    assert_eq!(after - before, 1);
+}
+
+#[tokio::test]
+async fn foreign_nodes_are_left_alone_and_a_damaged_share_is_repaired() {
+    let (fixture, client) = setup("partitions-foreign").await;
+    let (path, owners) = (&fixture.path, Owners::default());
+    let foreign = ["members", "assignments"].map(|parent| format!("{path}/{parent}/notes"));
+    for node in &foreign {
+        create(&client, node, "[]").await;
+    }
+    let mut errors = client.background_errors();
+    let member = owners.join(0, Partitioner::builder(&client, path, names(4)));
+    owners.settle(4, [0]).await;
+    let mut shares = child_names(&client, &format!("{path}/assignments")).await;
+    shares.retain(|name| name != "notes");
+    let share = format!("{path}/assignments/{}", shares[0]);
+    client.set_data(&share, "oops").await.unwrap();
+    let error = with_timeout(errors.next()).await.unwrap().to_string();
+    assert!(error.contains(&share), "{error}");
+    wait_for("the repair", async || member.assignment().await.is_ok()).await;
+    assert_eq!(ok(member.assignment()).await[0].partitions, names(4));
+    assert_eq!(owners.starts(), 4);
+    for node in &foreign {
+        assert_eq!(client.get_data(node).await.unwrap().stat.version, 0);
+    }
+}
+
+#[tokio::test]
+async fn oversized_or_malformed_arguments_are_rejected() {
+    let (fixture, client) = setup("partitions-limits").await;
+    let start = |id: &str, names: Vec<String>| {
+        let builder = Partitioner::builder(&client, &fixture.path, names).id(id);
+        builder.start(async |_| Ok::<_, String>(())).unwrap_err()
+    };
+    assert_kind!(start("a", names(10_000)), InvalidArgument(_));
+    assert_kind!(start("a", vec!["x".repeat(257)]), TooLarge { .. });
+    assert_kind!(start(&"x".repeat(257), names(1)), TooLarge { .. });
+    assert_kind!(start("a/b", names(1)), BadName(_));
+    assert_kind!(start("\0", names(1)), BadPath(_));
+}

@@ -1,0 +1,4 @@
+//! Tests of partition assignment.
+
+mod basics;
+mod simulated;
