@@ -42,8 +42,12 @@ mod guide {
     mod locks {}
     #[doc = include_str!("../../docs/recipes/membership.md")]
     mod membership {}
+    #[doc = include_str!("../../docs/recipes/partitions.md")]
+    mod partitions {}
     #[doc = include_str!("../../docs/recipes/queues.md")]
     mod queues {}
+    #[doc = include_str!("../../docs/recipes/scheduled-jobs.md")]
+    mod scheduled_jobs {}
     #[doc = include_str!("../../docs/recipes/service-discovery.md")]
     mod service_discovery {}
     #[doc = include_str!("../../docs/recipes/two-phase-commit.md")]

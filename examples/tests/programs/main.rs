@@ -93,7 +93,11 @@ fn multi_lock_example_succeeds() -> Result<(), BoxError> {
 }
 
 #[test]
-#[ignore = "slow: waits for real timeouts"]
+fn scheduled_job_example_succeeds() -> Result<(), BoxError> {
+    runs(env!("CARGO_BIN_EXE_scheduled_job"))
+}
+
+#[test]
 fn partitions_example_succeeds() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_partitions"))
 }
