@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use zk_proto::txn::{CreateTxn, DeleteTxn, SetDataTxn, Txn, TxnHeader, encode_txn};
 use zk_proto::{Acl, SessionId, Xid, Zxid};
 use zk_server_lite::engine::Database;
-use zk_server_lite::storage::{
+use zk_server_lite::storage::format::{
     DataDir, LogOptions, RealDisk, RecoverOptions, StorageError, TxnLog, recover,
 };
 

@@ -16,7 +16,7 @@ use zk_proto::session::{
 };
 use zk_proto::{Acl, OpCode, Xid, Zxid};
 use zk_server_lite::engine::{Command, ConnId, Database, Engine, EngineConfig, PeerEvent};
-use zk_server_lite::types::Time;
+use zk_server_lite::state::Time;
 
 /// An engine wrapper that records the duration of each call.
 struct TimedEngine {

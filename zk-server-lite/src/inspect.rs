@@ -27,14 +27,14 @@ use zk_proto::{Acl, SessionId, Zxid};
 
 use crate::config::ServerConfig;
 use crate::engine::Database;
-pub use crate::storage::Loss;
-use crate::storage::entry::is_successor;
-use crate::storage::manifest::{MANIFEST_FILE, TOKEN_FILE};
-use crate::storage::{
+pub use crate::storage::format::Loss;
+use crate::storage::format::entry::is_successor;
+use crate::storage::format::manifest::{MANIFEST_FILE, TOKEN_FILE};
+use crate::storage::format::{
     Compression, Corruption, Discard, LogReader, RealDisk, Recovery, Restore, RestoreError,
     StorageError, VERSION_DIR, names, snapshot_read,
 };
-use crate::store::Store;
+use crate::storage::store::Store;
 
 /// Finds the damage that keeps a server from starting, and what a repair loses. Returns `None` if
 /// there is none.

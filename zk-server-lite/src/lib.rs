@@ -61,6 +61,8 @@
 //!
 //! * `bin` (default) builds the `zk-server` binary and pulls in its dependencies. To embed the
 //!   server, depend on this crate with `default-features = false`.
+//! * `testing` (default) enables [`ZkEnsemble`], fault injection and the simulated network. The
+//!   binary does not need it.
 //! * `tls`, `pkcs12` and `sasl` (default) enable TLS, PKCS12 stores and DIGEST-MD5.
 //! * `kerberos` enables GSSAPI, and needs the system's Kerberos headers and libclang to build.
 //! * `test-certs` enables `ZkServerBuilder::tls`, which generates certificates.
@@ -83,39 +85,27 @@
 #[cfg(feature = "unstable-internals")]
 pub mod engine;
 #[cfg(feature = "unstable-internals")]
-pub mod session;
+pub mod state;
 #[cfg(feature = "unstable-internals")]
 pub mod storage;
-#[cfg(feature = "unstable-internals")]
-pub mod store;
-#[cfg(feature = "unstable-internals")]
-pub mod tree;
-#[cfg(feature = "unstable-internals")]
-pub mod types;
 
 #[cfg(not(feature = "unstable-internals"))]
 mod engine;
 #[cfg(not(feature = "unstable-internals"))]
-mod session;
+mod state;
 #[cfg(not(feature = "unstable-internals"))]
 mod storage;
-#[cfg(not(feature = "unstable-internals"))]
-mod store;
-#[cfg(not(feature = "unstable-internals"))]
-mod tree;
-#[cfg(not(feature = "unstable-internals"))]
-mod types;
 
 pub mod inspect;
 
 mod admin;
 mod config;
+mod metrics;
 mod net;
-mod runtime;
 mod server;
-mod summary;
 mod sync;
 mod sys;
+#[cfg(feature = "testing")]
 mod testing;
 
 pub use config::{
@@ -123,14 +113,15 @@ pub use config::{
     SnapshotCompression, TlsMode, Whitelist, zoo_cfg,
 };
 pub use engine::AUDIT_TARGET;
-pub use runtime::faults::{AfterDrop, Fault, Operation, RequestFilter};
-pub use runtime::shutdown::Failure;
-#[cfg(feature = "test-certs")]
-pub use server::TestCertificates;
+pub use server::runtime::shutdown::Failure;
 pub use server::{InProcessStream, StartError, StoppedServer, ZkServer, ZkServerBuilder};
-pub use storage::{Corruption, RestoreError, StorageError};
+pub use storage::format::{Corruption, RestoreError, StorageError};
+#[cfg(feature = "test-certs")]
+pub use testing::TestCertificates;
+#[cfg(feature = "testing")]
 pub use testing::{
-    Connecting, MembershipError, Network, NetworkStream, ZkEnsemble, ZkEnsembleBuilder,
+    AfterDrop, Connecting, Fault, MembershipError, Network, NetworkStream, Operation,
+    RequestFilter, ZkEnsemble, ZkEnsembleBuilder,
 };
 
 pub use zk_auth::Secret;

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use fastrand::Rng;
-use zk_server_lite::storage::memory::CrashMode;
+use zk_server_lite::storage::format::memory::CrashMode;
 use zk_zab::Role;
 
 use super::run::random_crash;

@@ -11,7 +11,7 @@ use testkit::raw;
 use zk_proto::jute::{Decode, Encode, Reader};
 use zk_proto::session::{ConnectRequest, ConnectResponse};
 use zk_proto::{OpCode, Xid};
-use zk_server_lite::storage::memory::CrashMode;
+use zk_server_lite::storage::format::memory::CrashMode;
 use zk_zab::{Epoch, Role};
 
 use super::scenario::{RECOVERY_TIMEOUT, Scenario, catch_panic};

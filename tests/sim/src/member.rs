@@ -9,9 +9,9 @@ use std::time::Duration;
 use zk_proto::quorum::ServerId;
 use zk_server_lite::ServerConfig;
 use zk_server_lite::engine::{Budget, ConnId, Database, Engine, EngineConfig, Work};
-use zk_server_lite::storage::{Disk, StorageError};
-use zk_server_lite::store::{Job, SnapshotJob, Store};
-use zk_server_lite::types::Time;
+use zk_server_lite::state::Time;
+use zk_server_lite::storage::format::{Disk, StorageError};
+use zk_server_lite::storage::store::{Job, SnapshotJob, Store};
 use zk_zab::{Member, Membership, RecoveredState, Ticket, Timeouts};
 
 use super::checks::DiskState;

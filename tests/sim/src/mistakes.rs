@@ -9,7 +9,7 @@ use fastrand::Rng;
 use zk_proto::jute::Encode as _;
 use zk_proto::session::{ConnectRequest, CreateTtlRequest, RequestHeader};
 use zk_proto::{Acl, CreateMode, OpCode, Xid};
-use zk_server_lite::storage::memory::CrashMode;
+use zk_server_lite::storage::format::memory::CrashMode;
 use zk_zab::{Epoch, Role};
 
 use super::run::random_crash;

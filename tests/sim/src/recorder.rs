@@ -5,7 +5,7 @@
 
 use zk_proto::quorum::QuorumMessage;
 use zk_server_lite::engine::{Command, PeerEvent};
-use zk_server_lite::types::Time;
+use zk_server_lite::state::Time;
 use zk_zab::{Role, Write};
 
 use super::checks::{DiskState, ExpiryChecker, LogChecker};

@@ -10,7 +10,7 @@ use zk_proto::SessionId;
 use zk_proto::frame::FrameDecoder;
 use zk_proto::jute::{Decode, Encode, Reader};
 use zk_proto::session::{ConnectRequest, ConnectResponse};
-use zk_server_lite::storage::memory::CrashMode;
+use zk_server_lite::storage::format::memory::CrashMode;
 
 use super::scenario::{Scenario, catch_panic};
 use super::{ClientConnId, World};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::ValueEnum as _;
 use fastrand::Rng;
-use zk_server_lite::storage::memory::CrashMode;
+use zk_server_lite::storage::format::memory::CrashMode;
 
 use super::Interruption;
 use super::bugs::Bug;

@@ -20,7 +20,7 @@ use zk_proto::frame::{DEFAULT_MAX_FRAME_BYTES, FrameDecoder};
 use zk_proto::session::{ConnectRequest, Password, Request};
 use zk_proto::{OpCode, SessionId, Xid, Zxid};
 use zk_server_lite::engine::{Command, ConnId, Database, Engine, EngineConfig, PeerEvent};
-use zk_server_lite::types::Time;
+use zk_server_lite::state::Time;
 
 /// The simulated wall-clock time at server startup, in milliseconds since the Unix epoch.
 const START_WALL_MS: i64 = 1_700_000_000_000;

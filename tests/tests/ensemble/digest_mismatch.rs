@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use sim::World;
 use sim::clients::{Client, SharedState};
-use zk_server_lite::storage::memory::CrashMode;
-use zk_server_lite::types::Time;
+use zk_server_lite::state::Time;
+use zk_server_lite::storage::format::memory::CrashMode;
 
 /// A simulated three-member ensemble with active clients.
 struct Cluster {

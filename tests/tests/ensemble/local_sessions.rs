@@ -4,7 +4,7 @@ use testkit::http::exchange;
 use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
 use zk_client::{Client, CreateMode, ErrorCode};
 use zk_recipes::InterProcessMutex;
-use zk_server_lite::tree::acl::digest_identity;
+use zk_server_lite::state::tree::acl::digest_identity;
 use zk_server_lite::{Whitelist, ZkEnsemble};
 
 use crate::support::{connect_to, ensemble_builder, word};

@@ -18,7 +18,7 @@ use crate::support::stdout_of;
 const SUPERUSER: &str = "Authorization: digest super:secret";
 
 fn options() -> Options {
-    let digest = zk_server_lite::tree::acl::digest_identity(b"super:secret").id;
+    let digest = zk_server_lite::state::tree::acl::digest_identity(b"super:secret").id;
     Options::empty()
         .with_lines("tickTime=500\ninitLimit=20\nsyncLimit=10\n4lw.commands.whitelist=*")
         .with_lines("admin.enableServer=true\nadmin.serverAddress=127.0.0.1")

@@ -27,10 +27,10 @@ use zk_proto::session::{
 use zk_proto::txn::{CreateTxn, SetAclTxn, Txn, TxnHeader, encode_txn};
 use zk_proto::{Acl, ErrorCode, Id, OpCode, Perms, SessionId, Xid, Zxid};
 use zk_server_lite::engine::{Budget, Database};
-use zk_server_lite::storage::{
+use zk_server_lite::state::tree::DataTree;
+use zk_server_lite::storage::format::{
     Compression, LogOptions, RealDisk, RecoverOptions, SnapshotWriter, TxnLog, recover,
 };
-use zk_server_lite::tree::DataTree;
 
 fn options() -> Options {
     Options::default()

@@ -36,7 +36,7 @@ use zk_proto::session::{
 };
 use zk_proto::{Acl, Id, OpCode, Perms, SessionId, Xid};
 use zk_server_lite::engine::{Command, ConnId, Database, Engine, EngineConfig, PeerEvent};
-use zk_server_lite::types::Time;
+use zk_server_lite::state::Time;
 
 const FRAMES: &str = include_str!("../../../zk-proto/tests/data/golden-frames.jsonl");
 

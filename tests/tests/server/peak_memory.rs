@@ -48,7 +48,7 @@ fn clients_that_stop_reading_at_the_same_time_stay_within_the_unsent_budget() {
 fn backup_and_restore_need_no_second_copy_of_the_tree_on_any_member() {
     const TREE_MIB: u64 = 200;
     let (directory, program) = (tempfile::tempdir().unwrap(), Program::built().unwrap());
-    let digest = zk_server_lite::tree::acl::digest_identity(b"super:secret").id;
+    let digest = zk_server_lite::state::tree::acl::digest_identity(b"super:secret").id;
     let options = Options::default().set("DigestAuthenticationProvider.superDigest", digest);
     let options = options.with_lines("forceSync=no\ninitLimit=100\nsyncLimit=100");
     let mut cluster = Cluster::new(&options, directory.path(), 2, 0).unwrap();

@@ -9,10 +9,10 @@ const CORES: [&str; 7] = [
     "zk-proto/src",
     "zk-zab/src",
     "zk-client/src/core",
-    "zk-server-lite/src/tree",
-    "zk-server-lite/src/session",
+    "zk-server-lite/src/state",
     "zk-server-lite/src/engine",
-    "zk-server-lite/src/types",
+    "zk-server-lite/src/metrics/distribution.rs",
+    "zk-server-lite/src/metrics/latency.rs",
 ];
 
 /// Patterns that must not appear in a sans-I/O core, as

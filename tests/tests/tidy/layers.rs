@@ -1,4 +1,4 @@
-//! Checks that the top-level modules of `zk-server-lite` import only from lower layers.
+//! Checks that the modules of `zk-server-lite` import only from lower layers.
 
 use std::collections::BTreeMap;
 
@@ -6,11 +6,33 @@ use super::{assert_no_violations, find_files, read};
 
 const SOURCES: &str = "zk-server-lite/src";
 
-/// The top-level modules. Each may use only the ones after it, which rules out import cycles.
+/// The layers. Each may use only the ones after it, which rules out import cycles. A path belongs
+/// to the longest entry that it starts with.
 const LAYERS: &[&str] = &[
-    "testing", "server", "admin", "net", "runtime", "inspect", "store", "engine", "tree",
-    "session", "storage", "config", "summary", "types", "sync", "sys",
+    "testing",
+    "server",
+    "admin",
+    "net",
+    "server::runtime",
+    "inspect",
+    "storage",
+    "storage::store",
+    "engine",
+    "state::tree",
+    "state::session",
+    "storage::format",
+    "config",
+    "metrics",
+    "state",
+    "sync",
+    "sys",
 ];
+
+/// Returns the index in [`LAYERS`] of the module or item at `path`.
+fn layer(path: &[&str]) -> Option<usize> {
+    let mut prefixes = (1..=path.len()).rev().map(|len| path[..len].join("::"));
+    prefixes.find_map(|prefix| LAYERS.iter().position(|layer| *layer == prefix))
+}
 
 /// Splits `source` into words and punctuation, without comments and string or character literals.
 fn tokenize(mut source: &str) -> Vec<&str> {
@@ -77,11 +99,11 @@ fn expand<'a>(tokens: &mut &[&'a str], mut path: Vec<&'a str>, paths: &mut Vec<V
     paths.push(path);
 }
 
-/// Returns the first segment of each path in `source` that refers to this crate.
+/// Returns each path in `source` that refers to this crate.
 ///
 /// `module` is the path of the file's module. Unit tests are skipped, since they may assemble a
 /// server from any of its parts.
-fn used_root_names<'a>(module: &[&'a str], source: &'a str) -> Vec<&'a str> {
+fn used_paths<'a>(module: &[&'a str], source: &'a str) -> Vec<Vec<&'a str>> {
     let tokens = tokenize(source);
     let mut tokens = &tokens[..];
     // One entry per open brace, which holds a name if the brace opens an inline module.
@@ -107,18 +129,17 @@ fn used_root_names<'a>(module: &[&'a str], source: &'a str) -> Vec<&'a str> {
         }
         tokens = &tokens[1..];
     }
-    let names = paths.iter().map(|path| path.first().copied());
-    names.map(|name| name.unwrap_or("self")).collect()
+    paths
 }
 
-/// Maps each name that the crate root imports to the module or crate that it comes from.
-fn root_imports(lib: &str) -> BTreeMap<&str, &str> {
+/// Maps each name that the crate root imports to its full path.
+fn root_imports(lib: &str) -> BTreeMap<&str, Vec<&str>> {
     let tokens = tokenize(lib);
     let mut paths = Vec::new();
     for (at, _) in tokens.iter().enumerate().filter(|(_, t)| **t == "use") {
         expand(&mut &tokens[at + 1..], Vec::new(), &mut paths);
     }
-    let origins = paths.iter().map(|path| (path[path.len() - 1], path[0]));
+    let origins = paths.into_iter().map(|path| (path[path.len() - 1], path));
     origins.collect()
 }
 
@@ -126,7 +147,6 @@ fn root_imports(lib: &str) -> BTreeMap<&str, &str> {
 fn server_modules_import_only_from_lower_layers() {
     let lib = read(&format!("{SOURCES}/lib.rs"));
     let imports = root_imports(&lib);
-    let layer = |name: &str| LAYERS.iter().position(|layer| *layer == name);
     let mut violations = Vec::new();
     for path in find_files(SOURCES, &[".rs"]) {
         let module = path[SOURCES.len() + 1..].trim_end_matches(".rs");
@@ -134,16 +154,16 @@ fn server_modules_import_only_from_lower_layers() {
         if matches!(module[0], "lib" | "bin") {
             continue;
         }
-        let Some(own) = layer(module[0]) else {
+        let Some(own) = layer(&module) else {
             violations.push(format!("{path}: add `{}` to LAYERS", module[0]));
             continue;
         };
-        for name in used_root_names(&module, &read(&path)) {
-            let origin = imports.get(name).copied().unwrap_or(name);
+        for used in used_paths(&module, &read(&path)) {
+            let import = used.first().and_then(|name| imports.get(name));
             // Any other name, such as a glob or an alias of the root, could hide an upward import.
-            let is_external = imports.contains_key(name);
-            if !layer(origin).map_or(is_external, |used| used >= own) {
-                violations.push(format!("{path}: uses crate::{name}"));
+            let is_external = import.is_some();
+            if !layer(import.unwrap_or(&used)).map_or(is_external, |used| used >= own) {
+                violations.push(format!("{path}: uses crate::{}", used.join("::")));
             }
         }
     }
@@ -165,10 +185,23 @@ fn imports_are_resolved_in_every_form() {
         mod tests { use crate::exempt; }
         use crate::*;
     "##;
+    let paths = used_paths(&["top", "file"], source);
     assert_eq!(
-        used_root_names(&["top", "file"], source),
-        ["a", "a", "b", "top", "c", "D", "e", "g", "*"]
+        Vec::from_iter(paths.iter().map(|path| path.join("/"))).join(" "),
+        "a/X a/Y b/renamed top/sibling c D e/f/< g *"
     );
     let imports = root_imports("pub use a::{X, b::Y as Z};");
-    assert_eq!(imports, [("X", "a"), ("Z", "a")].into());
+    let expected = [("X", vec!["a", "X"]), ("Z", vec!["a", "b", "Y", "Z"])];
+    assert_eq!(imports, expected.into());
+}
+
+#[test]
+fn a_path_belongs_to_its_innermost_layer() {
+    let name = |path: &[&str]| layer(path).map(|index| LAYERS[index]);
+    assert_eq!(name(&["server", "builder"]), Some("server"));
+    assert_eq!(
+        name(&["server", "runtime", "clock"]),
+        Some("server::runtime")
+    );
+    assert_eq!(name(&["unknown"]), None);
 }

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use super::VERSION;
 use crate::config::{EnsembleConfig, ServerConfig, TlsMode};
-use crate::runtime::shared::Shared;
+use crate::server::runtime::shared::Shared;
 use crate::sys;
 
 pub(super) fn conf(shared: &Shared) -> String {

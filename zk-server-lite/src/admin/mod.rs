@@ -17,11 +17,11 @@ use bytes::BytesMut;
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 
+use crate::config::Word;
 use crate::net::client::WordHandler;
-use crate::runtime::conn_handle::ConnHandle;
-use crate::runtime::shared::Shared;
-use crate::runtime::shutdown::ShuttingDown;
-use crate::types::Word;
+use crate::server::runtime::conn_handle::ConnHandle;
+use crate::server::runtime::shared::Shared;
+use crate::server::runtime::shutdown::ShuttingDown;
 
 /// A slow command and the connection that sent it. Each connection has at most one.
 type SlowCommand = (Arc<ConnHandle>, Word);

@@ -7,10 +7,10 @@ use zk_proto::SessionId;
 
 use super::stats::connections;
 use crate::engine::ConnId;
-use crate::runtime::clock::wall_ms;
-use crate::runtime::shared::Shared;
-use crate::runtime::shutdown::ShuttingDown;
-use crate::types::Time;
+use crate::server::runtime::clock::wall_ms;
+use crate::server::runtime::shared::Shared;
+use crate::server::runtime::shutdown::ShuttingDown;
+use crate::state::Time;
 
 type PathsBySession = BTreeMap<SessionId, Vec<String>>;
 

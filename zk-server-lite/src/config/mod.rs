@@ -12,6 +12,7 @@ mod security;
 mod security_keys;
 pub(crate) mod suspicious;
 mod value;
+mod word;
 pub mod zoo_cfg;
 
 use std::net::SocketAddr;
@@ -26,6 +27,7 @@ pub(crate) use members::{UNLISTED_KEY, version_of};
 pub(crate) use security::JAAS_KEY;
 pub use security::{AccessPolicy, QuorumSecurity, SecurityConfig, TlsMode};
 pub(crate) use value::resolve_host;
+pub(crate) use word::Word;
 
 use crate::Secret;
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::Whitelist;
 use super::diagnostics::ConfigError;
-use crate::types::Word;
+use crate::config::Word;
 use zk_proto::properties::Property;
 
 /// A parser for the value of a single property.

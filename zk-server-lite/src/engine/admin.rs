@@ -6,7 +6,8 @@ use zk_proto::{OpCode, SessionId, Xid, Zxid};
 
 use super::prep::Prep;
 use super::{ConnId, Engine, Mode};
-use crate::types::{Latency, Time};
+use crate::metrics::Latency;
+use crate::state::Time;
 
 /// Size statistics for messages.
 ///

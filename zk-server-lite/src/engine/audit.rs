@@ -15,7 +15,7 @@ use zk_proto::txn::{Txn, decode_txn};
 use zk_proto::{Acl, CreateMode, Id, OpCode, Perms, SessionId, Xid, Zxid};
 
 use super::replica::created_path;
-use crate::tree::{DataTree, acl};
+use crate::state::tree::{DataTree, acl};
 
 /// The `tracing` target of audit records.
 pub const AUDIT_TARGET: &str = "audit";

@@ -16,7 +16,7 @@ use zk_proto::{ErrorCode, Id, Xid, Zxid};
 use super::prep::Timestamp;
 use super::replica::conn::{CloseReason, ImmediateReply};
 use super::{ConnId, Engine};
-use crate::types::Time;
+use crate::state::Time;
 
 impl Engine {
     /// Gives a connection the identity of its verified client certificate.

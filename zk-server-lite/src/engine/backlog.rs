@@ -22,8 +22,8 @@ use super::prep::{Prep, Timestamp};
 use super::replica::Replica;
 use super::replica::conn::CloseReason;
 use super::{Budget, ConnId, Engine, Mode};
-use crate::session::tracker::Expiry;
-use crate::types::Time;
+use crate::state::Time;
+use crate::state::session::tracker::Expiry;
 
 /// A function that performs one step of deferred work, or returns `false` if it has nothing to do.
 type StepFn = fn(&mut Engine, Timestamp) -> bool;

@@ -19,8 +19,8 @@ use super::prep::Timestamp;
 use super::snapshot::END_MARKER;
 use super::standalone::Standalone;
 use super::{Budget, Command, Database, Engine, EngineConfig, Mode, Work};
-use crate::tree::{CopyError, DataTree};
-use crate::types::Time;
+use crate::state::Time;
+use crate::state::tree::{CopyError, DataTree};
 
 /// How many epochs a restore skips after the backup's.
 ///

@@ -10,8 +10,8 @@ use super::prep::outstanding::ReplyTo;
 use super::quorum::Quorum;
 use super::replica::conn::{CloseReason, QueueItem};
 use super::{ConnId, Engine, Mode};
-use crate::session::password;
-use crate::types::Time;
+use crate::state::Time;
+use crate::state::session::password;
 
 impl Engine {
     pub(super) fn handle_connect_request(&mut self, conn: ConnId, frame: &Bytes, at: Timestamp) {

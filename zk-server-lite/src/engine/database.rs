@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use zk_proto::txn::{NodeEntry, Txn, TxnDigest, TxnHeader};
 use zk_proto::{Acl, SessionId, Zxid};
 
-use crate::tree::DataTree;
-use crate::types::RestoreError;
+use crate::state::RestoreError;
+use crate::state::tree::DataTree;
 
 /// The data tree and session table that a server starts with.
 ///

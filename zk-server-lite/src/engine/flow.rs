@@ -17,7 +17,7 @@ use super::admin::range_after;
 use super::prep::outstanding::{Load, normalize_root};
 use super::replica::conn::Conn;
 use super::{ConnId, Engine};
-use crate::types::Time;
+use crate::state::Time;
 
 /// The maximum total size of outstanding transactions.
 ///

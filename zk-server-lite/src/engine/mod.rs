@@ -54,7 +54,8 @@ mod snapshot;
 mod standalone;
 mod timings;
 
-pub use crate::types::{Budget, ConnId, Work};
+pub use crate::metrics::Latency;
+pub use crate::state::{Budget, ConnId, Work};
 pub use admin::{ConnectionInfo, ConnectionStats, Counters, Sizes};
 pub use audit::AUDIT_TARGET;
 pub use database::Database;
@@ -73,10 +74,10 @@ use zk_proto::SessionId;
 
 use crate::Secret;
 use crate::config::{AccessPolicy, ServerConfig};
-use crate::session::ids::SessionIdGenerator;
-use crate::session::tracker::SessionTracker;
-use crate::tree::DataTree;
-use crate::types::Time;
+use crate::state::Time;
+use crate::state::session::ids::SessionIdGenerator;
+use crate::state::session::tracker::SessionTracker;
+use crate::state::tree::DataTree;
 use prep::{Prep, Timestamp};
 use quorum::Quorum;
 use replica::Replica;

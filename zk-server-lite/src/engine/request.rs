@@ -12,7 +12,7 @@ use super::prep::outstanding::ReplyTo;
 use super::prep::{Requester, Timestamp};
 use super::replica::conn::{CloseReason, ImmediateReply, QueueItem};
 use super::{ConnId, Engine, Mode};
-use crate::types::Time;
+use crate::state::Time;
 
 impl Engine {
     /// Handles one frame from a connection.

@@ -21,7 +21,7 @@ use zk_proto::{DecodeError, SessionId, Zxid};
 
 use crate::engine::admin::range_after;
 use crate::engine::{Database, Work};
-use crate::tree::{DataTree, SnapshotCursor};
+use crate::state::tree::{DataTree, SnapshotCursor};
 
 /// The marker that ends the list of nodes in a snapshot: the encoded path `/`.
 ///
@@ -128,7 +128,7 @@ pub enum InvalidSnapshot {
     Decode(#[from] DecodeError),
     /// The snapshot contains a node that cannot be added to the tree.
     #[error("invalid node in the leader's snapshot: {0}")]
-    Node(#[from] crate::types::RestoreError),
+    Node(#[from] crate::state::RestoreError),
 }
 
 /// An incremental decoder for a snapshot received from the leader.

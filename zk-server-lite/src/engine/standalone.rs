@@ -13,8 +13,8 @@ use super::prep::outstanding::PendingTxn;
 use super::replica::Replica;
 use super::replica::conn::QueueItem;
 use super::{Command, ConnId, Database, EngineConfig};
-use crate::session::tracker::TouchOutcome;
-use crate::types::Time;
+use crate::state::Time;
+use crate::state::session::tracker::TouchOutcome;
 
 /// Engine state that is specific to a standalone server.
 #[derive(Debug)]

@@ -5,7 +5,8 @@ use zk_zab::{Member, Role};
 
 use super::Engine;
 use super::request::is_write;
-use crate::types::{Distribution, Time};
+use crate::metrics::Distribution;
+use crate::state::Time;
 
 /// Server-wide duration statistics since startup or the last reset.
 #[derive(Debug, Clone, Default)]

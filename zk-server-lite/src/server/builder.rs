@@ -5,16 +5,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::launch::Launch;
+use super::launch::{ClientCredentials, Launch};
 use super::member::{check_addresses, tcp_peer};
-use super::test_security::TestSecurity;
 use super::{StartError, ZkServer};
 use crate::Secret;
 use crate::config::{ServerConfig, Whitelist};
 use crate::net::client::accept;
 use crate::net::client::auth::Authenticator;
-use crate::runtime::quorum_peer::QuorumPeer;
-use crate::storage::{DataDir, Disk, RealDisk, VERSION_DIR, check_not_member};
+use crate::server::runtime::quorum_peer::QuorumPeer;
+use crate::storage::format::{DataDir, Disk, RealDisk, VERSION_DIR, check_not_member};
 use crate::sys;
 
 /// A builder for a [`ZkServer`], created by [`ZkServer::builder`].
@@ -42,11 +41,15 @@ use crate::sys;
 #[derive(Debug, Clone)]
 #[must_use = "a builder does nothing until `start` is called"]
 pub struct ZkServerBuilder {
-    config: ServerConfig,
+    pub(crate) config: ServerConfig,
     disk: Arc<dyn Disk>,
     raise_open_file_limit: bool,
-    pub(super) test_security: TestSecurity,
+    pub(crate) credentials: ClientCredentials,
+    pub(crate) setup: Option<Setup>,
 }
+
+/// A part of the configuration that can fail, and so is deferred until the server starts.
+type Setup = fn(&mut ZkServerBuilder) -> Result<(), StartError>;
 
 impl Default for ZkServerBuilder {
     fn default() -> Self {
@@ -178,7 +181,8 @@ impl ZkServerBuilder {
             config,
             disk: Arc::new(RealDisk),
             raise_open_file_limit: true,
-            test_security: TestSecurity::default(),
+            credentials: ClientCredentials::default(),
+            setup: None,
         }
     }
 
@@ -216,9 +220,11 @@ impl ZkServerBuilder {
     }
 
     /// Generates the certificates that [`start`](Self::start) would, so that clones share them.
-    pub(crate) fn prepare_security(&mut self) -> Result<TestSecurity, StartError> {
-        self.test_security.prepare(&mut self.config)?;
-        Ok(self.test_security.clone())
+    pub(crate) fn prepare_security(&mut self) -> Result<ClientCredentials, StartError> {
+        if let Some(setup) = self.setup.take() {
+            setup(self)?;
+        }
+        Ok(self.credentials.clone())
     }
 
     /// Refuses to start with a Kerberos configuration other than the one that the settings name.
@@ -250,7 +256,7 @@ impl ZkServerBuilder {
         let launch = Launch::new(self.config, disk, Some(peer));
         Launch {
             ports,
-            test_security: self.test_security,
+            credentials: self.credentials,
             ..launch
         }
         .start()
@@ -306,7 +312,7 @@ impl ZkServerBuilder {
     pub async fn start(mut self) -> Result<ZkServer, StartError> {
         self.prepare_open_file_limit();
         self.check_krb5_conf()?;
-        let test_security = self.prepare_security()?;
+        let credentials = self.prepare_security()?;
         let mut peer = None;
         if let Some(ensemble) = self.config.ensemble.clone() {
             peer = Some(tcp_peer(&self.config, &ensemble)?);
@@ -317,7 +323,7 @@ impl ZkServerBuilder {
         }
         let launch = Launch::new(self.config, self.disk, peer);
         Launch {
-            test_security,
+            credentials,
             ..launch
         }
         .start()

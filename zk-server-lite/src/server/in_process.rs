@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 
-use crate::runtime::shared::Shared;
+use crate::server::runtime::shared::Shared;
 use crate::sync::Mutex;
 
 /// The buffer size for each direction of a connection.
@@ -38,7 +38,7 @@ impl InProcessStream {
     pub(super) fn open(server: &Weak<Shared>) -> Self {
         let (stream, server_end) = tokio::io::duplex(DUPLEX_BUFFER_BYTES);
         if let Some(shared) = server.upgrade()
-            && !shared.faults.should_refuse_connection()
+            && !shared.hooks.should_refuse_connection()
             && !shared.shutdown.token().is_cancelled()
         {
             shared.poll_waker.add_pipe(server_end);

@@ -10,7 +10,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 
 use super::in_process::CurrentServer;
-use super::{StartError, TestSecurity, ZkServer};
+use super::{StartError, ZkServer};
 use crate::Secret;
 use crate::admin::{self, http::HttpServer};
 use crate::config::suspicious::absolute;
@@ -20,22 +20,31 @@ use crate::net::client::accept::{self, Listener};
 use crate::net::client::auth::{AuthWorker, Authenticator};
 use crate::net::client::connection::Handlers;
 use crate::net::client::poller::PreparedPoller;
-use crate::runtime::clock::Clock;
-use crate::runtime::log_writer::{
+use crate::server::runtime::clock::Clock;
+use crate::server::runtime::log_writer::{
     JobQueue, LogWriter, Worker, run_log_thread, run_snapshot_thread,
 };
-use crate::runtime::paused_time::inhibit_auto_advance;
-use crate::runtime::quorum_peer::{QuorumPeer, run_peer_thread};
-use crate::runtime::shared::Shared;
-use crate::runtime::shutdown::ShuttingDown;
-use crate::runtime::{backlog, maintenance, ticker};
-use crate::storage::{Disk, random_session_secret};
-use crate::store::{Files, SnapshotJob, Store};
+use crate::server::runtime::paused_time::inhibit_auto_advance;
+use crate::server::runtime::quorum_peer::{QuorumPeer, run_peer_thread};
+use crate::server::runtime::shared::Shared;
+use crate::server::runtime::shutdown::ShuttingDown;
+use crate::server::runtime::{backlog, maintenance, ticker};
+use crate::state::Time;
+use crate::storage::format::{Disk, random_session_secret};
+use crate::storage::store::{Files, SnapshotJob, Store};
 use crate::sync::Mutex;
-use crate::types::Time;
 
 /// The database and session secret of an in-memory server, which it keeps across restarts.
 pub(super) type MemoryState = (Database, Secret);
+
+/// The credentials that `testing` has created for a server's clients.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ClientCredentials {
+    /// A SASL user and its password.
+    pub(crate) user: Option<(String, Secret)>,
+    /// The owner of the certificate files, which are deleted with the last server that uses them.
+    pub(crate) certificates: Option<Arc<dyn std::any::Any + Send + Sync>>,
+}
 
 /// Everything that a server starts or restarts from.
 pub(super) struct Launch {
@@ -48,7 +57,7 @@ pub(super) struct Launch {
     pub(super) peer: Option<Box<QuorumPeer>>,
     /// The handle that connectors use, which is updated to refer to the new server.
     pub(super) current: CurrentServer,
-    pub(super) test_security: TestSecurity,
+    pub(super) credentials: ClientCredentials,
 }
 
 /// A server that has loaded its data but is not serving yet.
@@ -74,7 +83,7 @@ impl Launch {
             memory_state: None,
             peer: peer.map(Box::new),
             current: CurrentServer::default(),
-            test_security: TestSecurity::default(),
+            credentials: ClientCredentials::default(),
         }
     }
 
@@ -85,7 +94,7 @@ impl Launch {
             self.peer.clone(),
             self.current.clone(),
         );
-        let test_security = self.test_security.clone();
+        let credentials = self.credentials.clone();
         let (ready_tx, ready_rx) = oneshot::channel();
         let (exit_tx, exit_rx) = oneshot::channel::<()>();
         let run = move || {
@@ -114,7 +123,7 @@ impl Launch {
             exit_rx: Some(exit_rx),
             peer,
             current,
-            test_security,
+            credentials,
         })
     }
 
@@ -157,7 +166,7 @@ impl Launch {
         let (engine, store) = self.load(&clock)?;
         engine.audit_start();
         let mut shared = Shared::new(engine, poll_waker, clock, self.config);
-        shared.faults.attach_runtime(runtime.handle().clone());
+        shared.hooks.runtime = runtime.handle().clone().into();
         if let Some(address) = address {
             shared.metrics.set_port(address.port());
         }

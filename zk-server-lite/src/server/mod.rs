@@ -1,23 +1,21 @@
 //! The embedded server: startup, inspection and shutdown.
 //!
 //! The server runs on dedicated threads, so it works with any async runtime.
+//!
+//! [`runtime`] holds what those threads share. It is a layer of its own: `net` and `admin` build on
+//! it, and the rest of this module assembles all three.
 
 mod builder;
 mod in_process;
 mod launch;
 mod member;
+pub(crate) mod runtime;
 mod stopped;
-#[cfg(feature = "test-certs")]
-mod test_certificates;
-mod test_security;
 
-pub use crate::runtime::start_error::StartError;
+pub use crate::server::runtime::start_error::StartError;
 pub use builder::ZkServerBuilder;
 pub use in_process::InProcessStream;
 pub use stopped::StoppedServer;
-#[cfg(feature = "test-certs")]
-pub use test_certificates::TestCertificates;
-pub(crate) use test_security::TestSecurity;
 
 use std::fmt;
 use std::future::{Ready, ready};
@@ -32,12 +30,13 @@ use zk_proto::{SessionId, Zxid};
 use crate::config::ServerConfig;
 use crate::net::client::accept::{connectable, listen};
 use crate::net::client::closed_port::ClosedPort;
-use crate::runtime::paused_time::inhibit_auto_advance;
-use crate::runtime::quorum_peer::QuorumPeer;
-use crate::runtime::shared::Shared;
-use crate::runtime::shutdown::Failure;
-use crate::storage::Disk;
+use crate::server::runtime::paused_time::inhibit_auto_advance;
+use crate::server::runtime::quorum_peer::QuorumPeer;
+use crate::server::runtime::shared::Shared;
+use crate::server::runtime::shutdown::Failure;
+use crate::storage::format::Disk;
 pub(crate) use in_process::CurrentServer;
+pub(crate) use launch::ClientCredentials;
 use launch::{Launch, MemoryState};
 
 /// A running ZooKeeper server.
@@ -65,7 +64,7 @@ pub struct ZkServer {
     /// This server's configuration as an ensemble member, or `None` for a standalone server.
     peer: Option<Box<QuorumPeer>>,
     current: CurrentServer,
-    test_security: TestSecurity,
+    pub(crate) credentials: ClientCredentials,
 }
 
 /// The `Debug` output omits the data tree and connection buffers, because they contain credentials
@@ -264,7 +263,7 @@ impl ZkServer {
             config = shared.config.clone();
             config.client_address = self.address;
             if crash {
-                shared.faults.set_crashed();
+                shared.hooks.set_crashed();
             }
             failure = shared.shutdown.failure();
             let shutdown_token = shared.shutdown.token().clone();
@@ -301,7 +300,7 @@ impl ZkServer {
             memory_state,
             peer: self.peer.clone(),
             current: self.current.clone(),
-            test_security: self.test_security.clone(),
+            credentials: self.credentials.clone(),
         };
         StoppedServer {
             launch,

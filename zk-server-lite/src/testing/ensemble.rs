@@ -11,11 +11,11 @@ use zk_zab::Role;
 use super::ZkEnsembleBuilder;
 use super::ensemble_builder::{MemberStorage, MemberTemplate};
 use super::memory_transport::MemoryTransport;
-use crate::runtime::paused_time::inhibit_auto_advance;
+use crate::server::runtime::paused_time::inhibit_auto_advance;
 use crate::server::{
-    CurrentServer, InProcessStream, StartError, StoppedServer, TestSecurity, ZkServer,
+    ClientCredentials, CurrentServer, InProcessStream, StartError, StoppedServer, ZkServer,
 };
-use crate::storage::Disk;
+use crate::storage::format::Disk;
 use crate::sync::Mutex;
 
 /// An in-process ensemble for tests. Its members can be killed, paused, partitioned, added and
@@ -49,7 +49,7 @@ pub struct ZkEnsemble {
     pub(super) members: Vec<MemberSlot>,
     /// Each member's client address and server, shared with the connectors.
     pub(super) servers: Arc<Mutex<Vec<(String, CurrentServer)>>>,
-    pub(super) test_security: TestSecurity,
+    pub(super) credentials: ClientCredentials,
     pub(super) template: Box<MemberTemplate>,
 }
 
@@ -119,14 +119,14 @@ impl ZkEnsemble {
     /// Returns the variables with which a client connects. See [`ZkServer::client_env`].
     #[must_use]
     pub fn client_env(&self) -> Vec<(&'static str, std::ffi::OsString)> {
-        self.test_security.client_env(self.connect_string())
+        self.credentials.client_env(self.connect_string())
     }
 
     /// Returns the certificates that [`ZkEnsembleBuilder::tls`] generated.
     #[cfg(feature = "test-certs")]
     #[must_use]
     pub fn certificates(&self) -> Option<&crate::TestCertificates> {
-        self.test_security.certificates.as_deref()
+        self.credentials.certificates()
     }
 
     /// Returns a connector for in-process connections that do not use sockets.

@@ -14,10 +14,10 @@ use super::memory_transport::{MemberTransport, MemoryTransport, server_id};
 use crate::Secret;
 use crate::config::ServerConfig;
 use crate::net::client::accept::connectable;
-use crate::runtime::quorum_peer::QuorumPeer;
+use crate::server::runtime::quorum_peer::QuorumPeer;
 use crate::server::{StartError, ZkServer, ZkServerBuilder};
-use crate::storage::memory::MemoryDisk;
-use crate::storage::{Disk, RealDisk, random_session_secret};
+use crate::storage::format::memory::MemoryDisk;
+use crate::storage::format::{Disk, RealDisk, random_session_secret};
 
 /// The data directory path for members that use in-memory storage.
 const MEMORY_DATA_DIR: &str = "/zookeeper";
@@ -179,7 +179,7 @@ impl ZkEnsembleBuilder {
             transport: Arc::new(MemoryTransport::new()),
             members: Vec::new(),
             servers: Arc::default(),
-            test_security: server.prepare_security()?,
+            credentials: server.prepare_security()?,
             template: Box::new(MemberTemplate {
                 server,
                 dir: self.dir,

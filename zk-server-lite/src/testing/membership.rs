@@ -7,9 +7,9 @@ use zk_zab::{MemberConfig, Membership, ReconfigError, Role};
 use super::ZkEnsemble;
 use super::ensemble::find_leader;
 use super::memory_transport::server_id;
-use crate::runtime::clock::wall_ms;
-use crate::runtime::paused_time::inhibit_auto_advance;
 use crate::server::StartError;
+use crate::server::runtime::clock::wall_ms;
+use crate::server::runtime::paused_time::inhibit_auto_advance;
 
 /// The error returned when a member cannot be added to or removed from a [`ZkEnsemble`].
 #[derive(Debug, thiserror::Error)]

@@ -1,5 +1,7 @@
-//! Test support: an in-process ensemble, a simulated network and fault injection.
+//! Test support: an in-process ensemble, a simulated network, fault injection and credentials.
 
+#[cfg(feature = "test-certs")]
+mod certificates;
 mod ensemble;
 mod ensemble_builder;
 mod faults;
@@ -7,8 +9,13 @@ pub(crate) mod membership;
 mod memory_transport;
 mod network;
 mod read_only;
+mod security;
+mod server;
 
+#[cfg(feature = "test-certs")]
+pub use certificates::TestCertificates;
 pub use ensemble::ZkEnsemble;
 pub use ensemble_builder::ZkEnsembleBuilder;
+pub use faults::{AfterDrop, Fault, Operation, RequestFilter};
 pub use membership::MembershipError;
 pub use network::{Connecting, Network, NetworkStream};

@@ -1,8 +1,8 @@
 //! Test support for read-only mode.
 
 use super::ZkEnsembleBuilder;
-use crate::runtime::paused_time::inhibit_auto_advance;
 use crate::server::ZkServer;
+use crate::server::runtime::paused_time::inhibit_auto_advance;
 
 impl ZkEnsembleBuilder {
     /// Lets a member that has had no leader for two seconds serve read-only clients.

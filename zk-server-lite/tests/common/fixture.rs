@@ -16,8 +16,8 @@ use testkit::raw::{RawConnection, four_letter};
 use testkit::sync::Mutex;
 use testkit::wait::{wait_until, with_timeout};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use zk_server_lite::storage::Disk;
-use zk_server_lite::storage::memory::MemoryDisk;
+use zk_server_lite::storage::format::Disk;
+use zk_server_lite::storage::format::memory::MemoryDisk;
 use zk_server_lite::{
     EnsembleConfig, Failure, ServerConfig, StartError, StoppedServer, Whitelist, ZkServer,
     ZkServerBuilder, zoo_cfg,

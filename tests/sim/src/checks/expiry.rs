@@ -10,7 +10,7 @@ use bytes::Bytes;
 use zk_proto::jute::{Decode, Reader};
 use zk_proto::txn::{Txn, TxnHeader, decode_txn};
 use zk_proto::{OpCode, SessionId, Xid};
-use zk_server_lite::types::Time;
+use zk_server_lite::state::Time;
 
 /// Checks that sessions do not expire early, by tracking the session activity that each leader has
 /// seen.

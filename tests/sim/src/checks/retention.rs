@@ -5,8 +5,8 @@ use std::path::Path;
 
 use bytes::Bytes;
 use zk_proto::Zxid;
-use zk_server_lite::storage::memory::MemoryDisk;
-use zk_server_lite::storage::{Disk, LogReader, VERSION_DIR};
+use zk_server_lite::storage::format::memory::MemoryDisk;
+use zk_server_lite::storage::format::{Disk, LogReader, VERSION_DIR};
 
 use crate::member::DATA_DIR;
 

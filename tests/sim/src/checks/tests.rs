@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 use zk_proto::session::EventType;
 use zk_proto::txn::{CreateTxn, DeleteTxn, SetDataTxn, Txn, TxnHeader, encode_txn};
 use zk_proto::{ErrorCode, SessionId, Stat, Xid, Zxid};
-use zk_server_lite::types::Time;
+use zk_server_lite::state::Time;
 use zk_zab::{Epoch, Role, Ticket, Write as DiskWrite};
 
 use super::*;

@@ -17,7 +17,7 @@ use zk_proto::frame::FrameDecoder;
 use zk_proto::jute::{Decode, Encode, Reader};
 use zk_proto::session::{ConnectRequest, ConnectResponse, ReplyHeader, WatcherEvent};
 use zk_proto::{ErrorCode, SessionId, Xid, Zxid};
-use zk_server_lite::types::Time;
+use zk_server_lite::state::Time;
 
 pub use self::workload::REGISTER;
 use self::workload::{SETUP_PATHS, Workload};

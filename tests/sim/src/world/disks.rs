@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use zk_server_lite::engine::PeerEvent;
-use zk_server_lite::storage::memory::{CrashMode, MemoryDisk};
-use zk_server_lite::store::Job;
+use zk_server_lite::storage::format::memory::{CrashMode, MemoryDisk};
+use zk_server_lite::storage::store::Job;
 use zk_zab::{Ticket, Write};
 
 use super::{DEFAULT_FSYNC_TIME, Event, MemberIndex, World};

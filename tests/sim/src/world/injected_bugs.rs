@@ -13,9 +13,9 @@ use std::time::Duration;
 use zk_proto::Zxid;
 use zk_proto::quorum::{Notification, QuorumMessage};
 use zk_server_lite::engine::{Database, PeerEvent};
-use zk_server_lite::storage::memory::{CrashMode, MemoryDisk};
-use zk_server_lite::storage::{Disk, DiskFile, StorageError, VERSION_DIR};
-use zk_server_lite::store::Job;
+use zk_server_lite::storage::format::memory::{CrashMode, MemoryDisk};
+use zk_server_lite::storage::format::{Disk, DiskFile, StorageError, VERSION_DIR};
+use zk_server_lite::storage::store::Job;
 use zk_zab::{QuorumConnId, Ticket, Write};
 
 use super::{Event, MemberIndex, World};
@@ -226,7 +226,7 @@ impl World {
         }
     }
 
-    /// Calls [`Store::run_next`](zk_server_lite::store::Store::run_next), applying the effects of
+    /// Calls [`Store::run_next`](zk_server_lite::storage::store::Store::run_next), applying the effects of
     /// the injected bug, if any.
     pub(super) fn run_next_job(
         &mut self,

@@ -21,9 +21,9 @@ use bytes::Bytes;
 use fastrand::Rng;
 use zk_proto::quorum::{QuorumMessage, ServerId};
 use zk_server_lite::engine::{Command, Engine, PeerEvent};
-use zk_server_lite::storage::memory::{CrashMode, MemoryDisk};
-use zk_server_lite::store::Job;
-use zk_server_lite::types::Time;
+use zk_server_lite::state::Time;
+use zk_server_lite::storage::format::memory::{CrashMode, MemoryDisk};
+use zk_server_lite::storage::store::Job;
 use zk_zab::{EndReason, Membership, QuorumConnId, Role};
 
 use super::Recorder;

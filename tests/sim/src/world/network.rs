@@ -9,8 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use zk_proto::quorum::{QuorumMessage, ServerId};
 use zk_server_lite::engine::{PeerEvent, SnapshotDecoder};
-use zk_server_lite::store::Job;
-use zk_server_lite::types::Time;
+use zk_server_lite::state::Time;
+use zk_server_lite::storage::store::Job;
 use zk_zab::QuorumConnId;
 
 use super::{Event, MemberIndex, World, index_of};

@@ -8,8 +8,8 @@ use zk_proto::txn::{CreateTxn, Txn, TxnHeader, encode_txn};
 use zk_proto::{Acl, SessionId, Xid};
 use zk_server_lite::ServerConfig;
 use zk_server_lite::engine::Database;
-use zk_server_lite::storage::memory::CrashMode;
-use zk_server_lite::store::Store;
+use zk_server_lite::storage::format::memory::CrashMode;
+use zk_server_lite::storage::store::Store;
 use zk_zab::{Epoch, RecoveredState, Write};
 
 use super::World;

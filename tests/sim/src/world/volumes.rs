@@ -4,8 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use fastrand::Rng;
-use zk_server_lite::storage::memory::{CrashMode, MemoryDisk};
-use zk_server_lite::storage::{Disk, VERSION_DIR};
+use zk_server_lite::storage::format::memory::{CrashMode, MemoryDisk};
+use zk_server_lite::storage::format::{Disk, VERSION_DIR};
 use zk_zab::{Epoch, Write};
 
 use super::World;

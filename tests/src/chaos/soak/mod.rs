@@ -17,7 +17,7 @@ use testkit::raw::four_letter;
 use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
 use tokio::time::{Instant, sleep_until};
 use zk_client::Client;
-use zk_server_lite::storage::{self, MIN_RETAIN_COUNT, RealDisk};
+use zk_server_lite::storage::format::{MIN_RETAIN_COUNT, RealDisk, VERSION_DIR, purge};
 
 use self::samples::Samples;
 use self::workloads::Workloads;
@@ -221,9 +221,9 @@ impl Soak {
     /// `autopurge.purgeInterval` is an hour.
     async fn purge(&self) -> Result<(), String> {
         for server in self.members.servers() {
-            let dir = server.data_dir().join(storage::VERSION_DIR);
+            let dir = server.data_dir().join(VERSION_DIR);
             blocking(move || {
-                let purged = storage::purge(&RealDisk, &dir, &dir, MIN_RETAIN_COUNT);
+                let purged = purge(&RealDisk, &dir, &dir, MIN_RETAIN_COUNT);
                 purged.map_err(|error| format!("failed to purge {}: {error}", dir.display()))
             })
             .await?;

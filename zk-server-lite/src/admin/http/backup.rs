@@ -24,16 +24,16 @@ use super::response::{self, Response};
 use crate::engine::Database;
 use crate::engine::audit::{self, Operation};
 use crate::engine::backup::{Backup, BackupError, Replacement};
-use crate::runtime::clock::wall_ms;
-use crate::runtime::disk_watchdog::MAX_WRITE_TIME;
-use crate::runtime::shared::Shared;
-use crate::runtime::shutdown::ShuttingDown;
-use crate::storage::snapshot_read::read_upload;
-use crate::storage::snapshot_write::BackupFraming;
-use crate::storage::{SnapshotWriter, StorageError};
-use crate::store::{CHUNK_LIMIT, Files, Job, SnapshotJob};
-use crate::tree::acl;
-use crate::types::Work;
+use crate::server::runtime::clock::wall_ms;
+use crate::server::runtime::disk_watchdog::MAX_WRITE_TIME;
+use crate::server::runtime::shared::Shared;
+use crate::server::runtime::shutdown::ShuttingDown;
+use crate::state::Work;
+use crate::state::tree::acl;
+use crate::storage::format::snapshot_read::read_upload;
+use crate::storage::format::snapshot_write::BackupFraming;
+use crate::storage::format::{SnapshotWriter, StorageError};
+use crate::storage::store::{CHUNK_LIMIT, Files, Job, SnapshotJob};
 
 /// How much of a backup to copy before releasing the engine lock.
 const BACKUP_CHUNK_LIMIT: Work = Work {

@@ -9,8 +9,8 @@ use super::job_queue::JobQueue;
 use super::response::{self, Budget, JSON, Response};
 use super::{ensemble, reports};
 use crate::admin::NOT_SERVING;
-use crate::runtime::shared::Shared;
-use crate::runtime::shutdown::ShuttingDown;
+use crate::server::runtime::shared::Shared;
+use crate::server::runtime::shutdown::ShuttingDown;
 
 /// A JSON object with the fields of a reply. The envelope adds `command`, and `error` if absent.
 pub(super) type Fields = Result<Value, ShuttingDown>;
@@ -165,7 +165,7 @@ pub(super) fn index(command_url: &str) -> Response {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Word;
+    use crate::config::Word;
 
     #[test]
     fn restricted_commands_name_a_four_letter_word() {

@@ -14,9 +14,9 @@ use zk_proto::Id;
 
 use super::listener::Peer;
 use crate::config::ServerConfig;
-use crate::runtime::login_throttle::{Key, LoginThrottle};
+use crate::server::runtime::login_throttle::{Key, LoginThrottle};
+use crate::state::tree::acl;
 use crate::sync::Mutex;
-use crate::tree::acl;
 
 /// The number of throttled logins that may wait, in addition to a port's other connections.
 const MAX_WAITING: usize = 256;

@@ -26,8 +26,8 @@ use self::routes::{Port, Router};
 use self::tls::Https;
 use crate::config::ServerConfig;
 use crate::net::client::accept;
-use crate::runtime::shared::Shared;
-use crate::runtime::start_error::StartError;
+use crate::server::runtime::shared::Shared;
+use crate::server::runtime::start_error::StartError;
 
 /// Bound HTTP ports that are not being served yet.
 pub(crate) struct HttpServer {

@@ -10,8 +10,8 @@ use super::commands::Fields;
 use crate::admin::status::Status;
 use crate::admin::{VERSION, conf, metrics, stats, watches};
 use crate::engine::Sizes;
-use crate::runtime::shared::Shared;
-use crate::storage::names::parse_snapshot;
+use crate::server::runtime::shared::Shared;
+use crate::storage::format::names::parse_snapshot;
 
 pub(super) fn configuration(shared: &Shared) -> Value {
     let config = &shared.config;

@@ -10,11 +10,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::VERSION;
 use super::status::Status;
 use crate::engine::Timings;
-use crate::runtime::metrics::CarriedTotals;
-use crate::runtime::shared::{LockedState, Shared};
-use crate::runtime::shutdown::ShuttingDown;
+use crate::metrics::Distribution;
+use crate::server::runtime::metrics::CarriedTotals;
+use crate::server::runtime::shared::{LockedState, Shared};
+use crate::server::runtime::shutdown::ShuttingDown;
+use crate::state::Time;
 use crate::sys;
-use crate::types::{Distribution, Time};
 use report::{Detail, Sample};
 pub(crate) use report::{Report, Value};
 

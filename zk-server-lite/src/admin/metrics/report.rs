@@ -3,8 +3,8 @@
 use std::fmt::{self, Write};
 
 use crate::admin::stats::{format_mean, round_mean};
-use crate::runtime::metrics::{CarriedTotals, Total};
-use crate::types::Distribution;
+use crate::metrics::Distribution;
+use crate::server::runtime::metrics::{CarriedTotals, Total};
 
 /// A value in a [`Report`]. It is displayed as in `mntr`.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -180,7 +180,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::types::Time;
+    use crate::state::Time;
 
     fn report(count: u64, samples: &[u64]) -> Report {
         let (mut report, mut times) = (Report::default(), Box::<Distribution>::default());

@@ -11,8 +11,8 @@ use zk_proto::{Acl, ErrorCode, Id, OpCode, Perms, SessionId, Zxid};
 use super::create::split_ttl;
 use super::outstanding::{NodeView, PreparedOp, RecordEntry, SharedAcl, Slot, normalize_root};
 use super::{Prep, Work};
-use crate::tree::{DataTree, acl, split_path};
-use crate::types::work::MAX_WORK_ITEMS_PER_REQUEST;
+use crate::state::tree::{DataTree, acl, split_path};
+use crate::state::work::MAX_WORK_ITEMS_PER_REQUEST;
 
 /// The context for preparing one transaction, including the client's session and the assigned zxid.
 pub(crate) struct PrepContext<'a> {

@@ -9,7 +9,7 @@ use zk_proto::{CreateMode, EphemeralOwner, ErrorCode, OpCode, Perms, SessionId};
 use super::Prep;
 use super::checks::{PrepContext, parent_of};
 use super::outstanding::{NodeView, PreparedOp};
-use crate::tree::split_path;
+use crate::state::tree::split_path;
 
 /// Splits a createTTL request into a plain create request and its TTL in milliseconds.
 pub(crate) fn split_ttl(request: CreateTtlRequest<'_>) -> (CreateRequest<'_>, i64) {

@@ -13,7 +13,7 @@ use zk_proto::{ErrorCode, Perms, SessionId, Xid, Zxid};
 use super::checks::{PrepContext, check_version, parent_of};
 use super::outstanding::{NodeView, PreparedOp, RecordEntry, ReplyTo, Slot};
 use super::{Prep, Timestamp};
-use crate::tree::DataTree;
+use crate::state::tree::DataTree;
 
 /// System nodes that cannot be deleted.
 const RESERVED_PATHS: [&str; 4] = ["/", "/zookeeper", quota::QUOTA_ROOT, "/zookeeper/config"];

@@ -32,9 +32,9 @@ use zk_proto::txn::{Txn, TxnHeader, encode_txn};
 use zk_proto::{ErrorCode, Id, OpCode, SessionId, Xid, Zxid};
 
 use super::{EngineConfig, Work};
-use crate::session::tracker::SessionTracker;
-use crate::tree::DataTree;
-use crate::types::Time;
+use crate::state::Time;
+use crate::state::session::tracker::SessionTracker;
+use crate::state::tree::DataTree;
 use checks::PrepContext;
 use outstanding::{
     Load, NodeView, OutstandingChanges, PendingTxn, PreparedOp, RETAINED_SLOTS, ReplyTo, Slot,

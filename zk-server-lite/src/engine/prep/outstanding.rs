@@ -15,7 +15,7 @@ use zk_proto::txn::TxnHeader;
 use zk_proto::{Acl, ErrorCode, OpCode, SessionId, Zxid};
 
 use crate::engine::ConnId;
-use crate::types::Time;
+use crate::state::Time;
 
 /// The maximum path buffer capacity to retain when a change record is freed for reuse.
 const RETAINED_PATH_BYTES: usize = 256;

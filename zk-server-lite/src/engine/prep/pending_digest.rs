@@ -16,8 +16,8 @@ use zk_proto::jute::Encode;
 use zk_proto::txn::{TxnDigest, TxnHeader};
 
 use super::outstanding::{OutstandingChanges, PreparedOp, RETAINED_SLOTS, Slot};
-use crate::tree::digest::{is_included, node_digest, replace_in_sum, stat_crc};
-use crate::tree::{DataTree, StatFields, split_path};
+use crate::state::tree::digest::{is_included, node_digest, replace_in_sum, stat_crc};
+use crate::state::tree::{DataTree, StatFields, split_path};
 
 /// The parts of a node's future state that affect the digest.
 #[derive(Debug, Clone, Copy)]

@@ -7,7 +7,7 @@ use zk_proto::{ErrorCode, Perms};
 use super::Prep;
 use super::checks::PrepContext;
 use super::outstanding::PreparedOp;
-use crate::tree::CONFIG_PATH;
+use crate::state::tree::CONFIG_PATH;
 
 impl Prep {
     /// Runs Apache ZooKeeper's checks in its order, except that the ACL check precedes parsing.

@@ -8,8 +8,8 @@ use std::time::Duration;
 use zk_proto::EphemeralOwner;
 
 use super::{EngineConfig, Prep, Timestamp};
-use crate::tree::DataTree;
-use crate::types::Time;
+use crate::state::Time;
+use crate::state::tree::DataTree;
 
 /// The maximum backlog that the rate limiter can accumulate when deletions fall behind schedule.
 ///

@@ -20,9 +20,9 @@ use super::zab_time;
 use crate::engine::prep::outstanding::ReplyTo;
 use crate::engine::prep::{Prep, Requester, Timestamp};
 use crate::engine::replica::Replica;
-use crate::session::tracker::TouchOutcome;
-use crate::tree::DataTree;
-use crate::types::Time;
+use crate::state::Time;
+use crate::state::session::tracker::TouchOutcome;
+use crate::state::tree::DataTree;
 
 /// The size of the leader's unpersisted log at which it stops preparing requests.
 ///

@@ -24,7 +24,7 @@ use super::Quorum;
 use crate::engine::replica::Clients;
 use crate::engine::replica::conn::{Conn, ImmediateReply, SessionScope};
 use crate::engine::{ConnId, Engine, EngineConfig};
-use crate::types::Time;
+use crate::state::Time;
 
 /// The id that a learner with local sessions adds to its PING replies. No session has this id, so
 /// an Apache leader ignores it.

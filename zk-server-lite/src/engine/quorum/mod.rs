@@ -45,7 +45,7 @@ use super::replica::Replica;
 use super::replica::conn::CloseReason;
 use super::timings::PhaseTimer;
 use super::{Budget, ConnId, Database, Engine, EngineConfig, Mode, SnapshotEncoder, Work};
-use crate::types::Time;
+use crate::state::Time;
 use leader::{Leader, Request};
 use read_only::ReadOnly;
 

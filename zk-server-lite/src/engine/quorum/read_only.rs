@@ -14,7 +14,7 @@ use super::Quorum;
 use crate::engine::replica::Replica;
 use crate::engine::replica::conn::CloseReason;
 use crate::engine::{Engine, EngineConfig};
-use crate::types::Time;
+use crate::state::Time;
 
 /// The minimum time without a leader before read-only mode starts, as in Apache ZooKeeper.
 const MIN_READ_ONLY_DELAY: Duration = Duration::from_secs(2);

@@ -9,7 +9,7 @@ use zk_zab::ReconfigError;
 use crate::engine::prep::outstanding::ReplyTo;
 use crate::engine::prep::{Requester, Timestamp};
 use crate::engine::{Engine, Mode};
-use crate::types::Time;
+use crate::state::Time;
 
 impl Engine {
     /// Proposes a reconfiguration as the superuser, and returns the version that it will have.

@@ -21,7 +21,7 @@ use crate::engine::replica::Replica;
 use crate::engine::replica::conn::{
     CloseReason, Conn, ImmediateReply, LeaderRequest, LeaderRequestKind, QueueItem, SessionScope,
 };
-use crate::types::Time;
+use crate::state::Time;
 
 /// The lowest cxid used for forwarded requests.
 ///

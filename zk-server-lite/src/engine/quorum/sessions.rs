@@ -26,7 +26,7 @@ use super::Quorum;
 use crate::engine::ConnId;
 use crate::engine::replica::conn::{CloseReason, Conn, LeaderRequestKind, SessionScope};
 use crate::engine::replica::{Clients, Replica};
-use crate::types::Time;
+use crate::state::Time;
 
 impl Quorum {
     /// Handles a handshake for an existing session, whose password the client has presented.

@@ -14,8 +14,8 @@ use zk_zab::{Epoch, Member, QuorumConfig, Timeouts};
 
 use super::*;
 use crate::config::ServerConfig;
-use crate::storage::memory::MemoryDisk;
-use crate::store::Store;
+use crate::storage::format::memory::MemoryDisk;
+use crate::storage::store::Store;
 
 const CONN: ConnId = ConnId(1);
 
@@ -143,7 +143,7 @@ fn leader_counts_digest_mismatch_and_keeps_serving() {
     tree.create(
         Zxid(0),
         0,
-        &crate::tree::NewNode {
+        &crate::state::tree::NewNode {
             path: "/never-agreed-on",
             hash: tree.hash("/never-agreed-on"),
             data: None,

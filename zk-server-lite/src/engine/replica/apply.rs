@@ -13,8 +13,8 @@ use super::Replica;
 use super::conn::{CloseReason, LeaderRequestKind};
 use crate::engine::prep::outstanding::{PreparedOp, ReplyTo};
 use crate::engine::prep::{Prep, PreparedTxn};
-use crate::tree::{Change, DataTree, NewNode};
-use crate::types::Time;
+use crate::state::Time;
+use crate::state::tree::{Change, DataTree, NewNode};
 
 /// The contents of a transaction that is being applied.
 pub(super) enum TxnBody<'a> {

@@ -14,9 +14,9 @@ use crate::engine::Timings;
 use crate::engine::audit::{self, AuditLog, Operation, TxnId};
 use crate::engine::flow::PauseReason;
 use crate::engine::{ConnId, Counters, EngineConfig, Work};
-use crate::session::tracker::SessionTracker;
-use crate::tree::watches::{EventReceiver, WatchManager};
-use crate::types::Time;
+use crate::state::Time;
+use crate::state::session::tracker::SessionTracker;
+use crate::state::tree::watches::{EventReceiver, WatchManager};
 
 /// The maximum total size of a connection's outstanding replies. Once it is reached, the server
 /// stops accepting the connection's requests.

@@ -13,8 +13,8 @@ use crate::engine::ConnectionStats;
 use crate::engine::audit::TxnId;
 use crate::engine::auth::PendingSasl;
 use crate::engine::quorum::InFlightGuard;
-use crate::tree::acl::ip_identity;
-use crate::types::Time;
+use crate::state::Time;
+use crate::state::tree::acl::ip_identity;
 
 /// The reason why the server closes a client connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

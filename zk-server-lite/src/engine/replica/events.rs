@@ -19,9 +19,9 @@ use zk_proto::{Acl, ErrorCode, Perms, Xid, Zxid};
 use super::Clients;
 use super::conn::CloseReason;
 use crate::engine::ConnId;
-use crate::tree::acl;
-use crate::tree::watches::{EventReceiver, TableKind};
-use crate::tree::{Change, ChangeKind};
+use crate::state::tree::acl;
+use crate::state::tree::watches::{EventReceiver, TableKind};
+use crate::state::tree::{Change, ChangeKind};
 
 /// The maximum number of receivers to notify immediately. An event with more receivers is queued
 /// and delivered in batches.

@@ -7,8 +7,8 @@ use zk_proto::{ErrorCode, SessionId, Xid};
 use super::Clients;
 use super::conn::{CloseReason, Conn, ImmediateReply, SessionScope};
 use crate::engine::ConnId;
-use crate::session::tracker::{Expiry, SessionTracker, TouchOutcome};
-use crate::types::Time;
+use crate::state::Time;
+use crate::state::session::tracker::{Expiry, SessionTracker, TouchOutcome};
 
 impl Clients {
     /// Creates a local session for `conn` and completes the handshake.

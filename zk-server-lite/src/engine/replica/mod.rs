@@ -22,7 +22,7 @@ use std::sync::Arc;
 use zk_proto::{SessionId, Stat, Zxid};
 
 use super::{Database, EngineConfig, Work};
-use crate::tree::{Change, DataTree};
+use crate::state::tree::{Change, DataTree};
 pub(crate) use clients::Clients;
 use conn::CloseReason;
 pub(crate) use write_reply::created_path;

@@ -16,11 +16,11 @@ use super::Replica;
 use super::conn::{CloseReason, ImmediateReply, QueueItem, RequestQueue};
 use crate::engine::ConnId;
 use crate::engine::prep::Prep;
-use crate::tree::acl::AclId;
-use crate::tree::watches::TableKind;
-use crate::tree::{DataTree, NodeId, acl};
-use crate::types::Time;
-use crate::types::work::MAX_WORK_ITEMS_PER_REQUEST;
+use crate::state::Time;
+use crate::state::tree::acl::AclId;
+use crate::state::tree::watches::TableKind;
+use crate::state::tree::{DataTree, NodeId, acl};
+use crate::state::work::MAX_WORK_ITEMS_PER_REQUEST;
 
 impl Replica {
     /// Serves the next queued request that is no longer blocked by an earlier one.

@@ -11,9 +11,9 @@ use zk_proto::{ErrorCode, OpCode, SessionId, Xid, Zxid};
 use super::conn::{CloseReason, ImmediateReply, QueueItem};
 use super::{Clients, Replica};
 use crate::engine::ConnId;
-use crate::session::password;
-use crate::tree::acl;
-use crate::types::Time;
+use crate::state::Time;
+use crate::state::session::password;
+use crate::state::tree::acl;
 
 impl Replica {
     /// Sends a reply, or queues it if earlier requests on the connection are still pending.

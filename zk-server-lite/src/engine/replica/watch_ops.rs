@@ -13,7 +13,7 @@ use super::Replica;
 use super::conn::{ImmediateReply, QueueItem};
 use super::read::decode_body;
 use crate::engine::{Budget, ConnId};
-use crate::tree::watches::{TableKind, WatchModes};
+use crate::state::tree::watches::{TableKind, WatchModes};
 
 impl Replica {
     pub(super) fn add_one_shot_watch(&mut self, conn: ConnId, table: TableKind, path: &str) {

@@ -18,13 +18,13 @@ use zk_proto::frame::{FrameDecoder, FrameError};
 
 use super::auth::{AuthProgress, AuthState, Authenticator};
 use crate::config::TlsMode;
+use crate::config::Word;
 use crate::net::{TLS_ALERT, TLS_HANDSHAKE_RECORD};
-use crate::runtime::clock::wall_ms;
-use crate::runtime::conn_handle::ConnHandle;
-use crate::runtime::disconnect_reason::DisconnectReason;
-use crate::runtime::shared::{Scratch, Shared};
-use crate::runtime::shutdown::ShuttingDown;
-use crate::types::Word;
+use crate::server::runtime::clock::wall_ms;
+use crate::server::runtime::conn_handle::ConnHandle;
+use crate::server::runtime::disconnect_reason::DisconnectReason;
+use crate::server::runtime::shared::{Scratch, Shared};
+use crate::server::runtime::shutdown::ShuttingDown;
 
 /// A function that executes a four-letter word with its argument, then responds and closes the
 /// connection. It runs on the poller thread, so it must not block.

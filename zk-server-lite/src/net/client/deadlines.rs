@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use crate::engine::ConnId;
-use crate::runtime::poll_waker::PollerIndex;
+use crate::server::runtime::poll_waker::PollerIndex;
 
 /// A FIFO queue of connection deadlines. See the [module documentation](self).
 #[derive(Debug)]

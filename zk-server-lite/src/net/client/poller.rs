@@ -24,11 +24,11 @@ use super::deadlines::DeadlineQueue;
 use crate::config::TlsMode;
 use crate::engine::ConnId;
 use crate::net::descriptors;
-use crate::runtime::conn_handle::Transport;
-use crate::runtime::disconnect_reason::DisconnectReason;
-use crate::runtime::poll_waker::{PollWaker, PollerIndex};
-use crate::runtime::shared::{Scratch, Shared};
-use crate::runtime::shutdown::{Failure, ShuttingDown};
+use crate::server::runtime::conn_handle::Transport;
+use crate::server::runtime::disconnect_reason::DisconnectReason;
+use crate::server::runtime::poll_waker::{PollWaker, PollerIndex};
+use crate::server::runtime::shared::{Scratch, Shared};
+use crate::server::runtime::shutdown::{Failure, ShuttingDown};
 
 const READ_BUFFER_BYTES: usize = 128 << 10;
 const MAX_EVENTS_PER_POLL: usize = 1024;
@@ -490,7 +490,7 @@ impl Poller<'_> {
         peer: SocketAddr,
         tls_mode: TlsMode,
     ) -> Result<(), ShuttingDown> {
-        if self.shared.faults.should_refuse_connection() {
+        if self.shared.hooks.should_refuse_connection() {
             tracing::debug!(%peer, "refusing client connection because of an injected fault");
             return Ok(());
         }
@@ -564,13 +564,15 @@ impl Poller<'_> {
 
 /// Blocks the thread while the server is paused by an injected fault.
 fn park_while_paused(shared: &Shared) -> Result<(), ShuttingDown> {
-    if shared.faults.is_paused() {
-        shared.faults.on_poller_paused();
-    } else if !shared.faults.is_crashed() {
+    if shared.hooks.is_paused() {
+        if let Some(interceptor) = shared.hooks.interceptor() {
+            interceptor.on_poller_paused();
+        }
+    } else if !shared.hooks.is_crashed() {
         // The checkpoint would block on a pause that starts now, without reporting it.
         return Ok(());
     }
-    shared.faults.checkpoint(&shared.shutdown)
+    shared.hooks.checkpoint(&shared.shutdown)
 }
 
 fn get_connection(connections: &[Option<Connection>], index: PollerIndex) -> Option<&Connection> {

@@ -10,7 +10,7 @@ use zk_proto::quorum::{InitialMessage, ServerId};
 
 use super::election_conn::announced_address;
 use crate::config::{EnsembleConfig, ServerConfig};
-use crate::session::password;
+use crate::state::session::password;
 
 /// How long a member is without a leader before it reports its peers' state.
 const FIRST_REPORT_DELAY: Duration = Duration::from_secs(5);

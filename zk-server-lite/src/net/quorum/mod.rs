@@ -49,12 +49,12 @@ use zk_zab::{
 use crate::config::EnsembleConfig;
 use crate::engine::{Command, PeerEvent};
 use crate::net::descriptors::FdLimit;
-use crate::runtime::inbox::{Inbox, Incoming};
-use crate::runtime::log_rate_limiter::LogRateLimiter;
-use crate::runtime::shutdown::Failure;
-use crate::runtime::transport::{AcceptId, PeerTransport};
+use crate::server::runtime::inbox::{Inbox, Incoming};
+use crate::server::runtime::log_rate_limiter::LogRateLimiter;
+use crate::server::runtime::shutdown::Failure;
+use crate::server::runtime::transport::{AcceptId, PeerTransport};
+use crate::state::Time;
 use crate::sync::Mutex;
-use crate::types::Time;
 pub(crate) use auth::PeerAuth;
 use diagnostics::PeerReport;
 pub(crate) use diagnostics::shared_settings;

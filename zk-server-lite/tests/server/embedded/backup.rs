@@ -12,8 +12,8 @@ use testkit::http::{Response, exchange};
 use testkit::raw::{Body, RawConnection};
 use testkit::wait::wait_until;
 use zk_proto::{ErrorCode, OpCode, Perms, Zxid};
-use zk_server_lite::storage::memory::MemoryDisk;
-use zk_server_lite::tree::acl::digest_identity;
+use zk_server_lite::state::tree::acl::digest_identity;
+use zk_server_lite::storage::format::memory::MemoryDisk;
 use zk_server_lite::{ServerConfig, ZkServer, ZkServerBuilder};
 
 use super::failing_disk::{FailingDisk, FileKind, FileOp};

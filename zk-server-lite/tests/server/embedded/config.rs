@@ -13,7 +13,7 @@ use testkit::raw::{self, RawConnection, create, four_letter};
 use testkit::wait::wait_until;
 use zk_proto::session::{AddWatchMode, MultiOp, MultiRequest};
 use zk_proto::{ErrorCode, OpCode, Perms, Xid};
-use zk_server_lite::storage::Disk;
+use zk_server_lite::storage::format::Disk;
 use zk_server_lite::{StartError, ZkServerBuilder, zoo_cfg};
 
 use super::failing_disk::{FailingDisk, FileKind, FileOp};
@@ -113,7 +113,9 @@ impl TestServer {
             let data = std::fs::metadata(dir.join(&name)).ok()?;
             Some((name, data.len()))
         };
-        let names = zk_server_lite::storage::RealDisk.list(&dir).unwrap();
+        let names = zk_server_lite::storage::format::RealDisk
+            .list(&dir)
+            .unwrap();
         let names = names.into_iter().filter(|name| name.starts_with(prefix));
         names.filter_map(size).collect()
     }

@@ -13,8 +13,8 @@ use testkit::raw::{self, RawConnection, create};
 use testkit::wait::{WAIT_TIMEOUT, wait_until};
 use zk_proto::session::{MultiOp, MultiRequest};
 use zk_proto::{ErrorCode, OpCode, Xid};
-use zk_server_lite::storage::Disk;
-use zk_server_lite::storage::memory::CrashMode;
+use zk_server_lite::storage::format::Disk;
+use zk_server_lite::storage::format::memory::CrashMode;
 use zk_server_lite::{Failure, ServerConfig, StartError, ZkServer};
 
 use super::failing_disk::{FailingDisk, FileKind, FileOp};

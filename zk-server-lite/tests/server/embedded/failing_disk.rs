@@ -6,8 +6,8 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
-use zk_server_lite::storage::memory::{CrashMode, MemoryDisk};
-use zk_server_lite::storage::{Disk, DiskFile};
+use zk_server_lite::storage::format::memory::{CrashMode, MemoryDisk};
+use zk_server_lite::storage::format::{Disk, DiskFile};
 
 use testkit::wait::WAIT_TIMEOUT;
 

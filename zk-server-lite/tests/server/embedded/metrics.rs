@@ -459,7 +459,7 @@ async fn follower_reports_server_id_sessions_and_quorum_loss() {
 
 fn digest_mismatch_during_replay_is_counted(mode: Mode) {
     use zk_proto::txn::{Txn, TxnDigest, TxnHeader, encode_txn};
-    use zk_server_lite::storage::{LogOptions, RealDisk, TxnLog};
+    use zk_server_lite::storage::format::{LogOptions, RealDisk, TxnLog};
 
     let dir = tempfile::tempdir().unwrap();
     let builder = ZkServer::builder().data_dir(dir.path());

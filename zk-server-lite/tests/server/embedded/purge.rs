@@ -9,8 +9,8 @@ use std::sync::Arc;
 use testkit::raw::RawConnection;
 use testkit::wait::wait_until;
 use zk_server_lite::ZkServer;
-use zk_server_lite::storage::Disk;
-use zk_server_lite::storage::memory::CrashMode;
+use zk_server_lite::storage::format::Disk;
+use zk_server_lite::storage::format::memory::CrashMode;
 
 use super::failing_disk::{FailingDisk, FileKind, FileOp};
 use crate::fixture::Server;

@@ -10,7 +10,7 @@ use testkit::raw::{self, RawConnection};
 use testkit::wait::wait_until;
 use zk_proto::{ErrorCode, OpCode};
 use zk_server_lite::engine::Database;
-use zk_server_lite::storage::{RealDisk, RecoverOptions, StorageError, recover};
+use zk_server_lite::storage::format::{RealDisk, RecoverOptions, StorageError, recover};
 use zk_server_lite::{ServerConfig, StartError, ZkServer};
 
 use crate::fixture::Server;

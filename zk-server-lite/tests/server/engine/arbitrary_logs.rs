@@ -18,7 +18,7 @@ use zk_proto::session::*;
 use zk_proto::txn::*;
 use zk_proto::{Acl, ErrorCode, Id, OpCode, Perms, SessionId, Xid, Zxid};
 use zk_server_lite::engine::{Database, EngineConfig};
-use zk_server_lite::tree::DataTree;
+use zk_server_lite::state::tree::DataTree;
 
 use super::support::{Harness, config};
 use super::tree_checks::{SnapshotWalk, audit, audit_usage, dump_tree};

@@ -8,7 +8,7 @@ use zk_proto::jute::Encode;
 use zk_proto::session::*;
 use zk_proto::{Acl, ErrorCode, Id, OpCode, Perms, Xid, Zxid};
 use zk_server_lite::engine::CloseReason;
-use zk_server_lite::tree::DataTree;
+use zk_server_lite::state::tree::DataTree;
 
 use super::support::{Harness, Raw, config, create, encode, replay_log};
 use crate::modes::{Mode, in_every_mode};

@@ -8,7 +8,7 @@ use zk_proto::session::{ConnectRequest, ConnectResponse, Request};
 use zk_proto::txn::NodeEntry;
 use zk_proto::{ErrorCode, OpCode, SessionId, StatPersisted, Zxid};
 use zk_server_lite::engine::{CloseReason, Command, Database, Engine, EngineConfig, PeerEvent};
-use zk_server_lite::types::Time;
+use zk_server_lite::state::Time;
 use zk_zab::{Member, QuorumConfig, RecoveredState, Timeouts};
 
 use super::support::{Client, Harness, config, create, encode};

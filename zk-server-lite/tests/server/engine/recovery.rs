@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use zk_proto::Zxid;
 use zk_server_lite::engine::{Database, Engine, EngineConfig};
-use zk_server_lite::storage::{RealDisk, RecoverOptions, RecoveryReport, recover};
-use zk_server_lite::types::Time;
+use zk_server_lite::state::Time;
+use zk_server_lite::storage::format::{RealDisk, RecoverOptions, RecoveryReport, recover};
 
 fn sample(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))

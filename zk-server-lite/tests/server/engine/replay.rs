@@ -19,7 +19,7 @@ use zk_proto::session::*;
 use zk_proto::txn::{NodeEntry, decode_txn};
 use zk_proto::{Acl, Id, OpCode, Perms, SessionId, Zxid};
 use zk_server_lite::engine::{Budget, Database, EngineConfig, Work};
-use zk_server_lite::tree::DataTree;
+use zk_server_lite::state::tree::DataTree;
 
 use super::support::{Client, Harness, Received, config, replay_log};
 use super::tree_checks::{JavaSnapshotWalk, SnapshotWalk, audit, dump_tree};

@@ -14,7 +14,7 @@ use zk_proto::{ErrorCode, OpCode, SessionId, Xid, Zxid};
 use zk_server_lite::engine::{
     CloseReason, Command, ConnId, Database, Engine, EngineConfig, PeerEvent, Work,
 };
-use zk_server_lite::types::Time;
+use zk_server_lite::state::Time;
 use zk_zab::{Epoch, Member, QuorumConfig, QuorumConnId, RecoveredState, Ticket, Timeouts, Write};
 
 use crate::modes::Mode;

@@ -9,7 +9,7 @@ use zk_proto::quota::StatsTrack;
 use zk_proto::txn::{AclEntry, NodeEntry, SnapshotDigest, decode_txn};
 use zk_proto::{EphemeralOwner, SessionId, StatPersisted, Zxid};
 use zk_server_lite::engine::{Database, Work};
-use zk_server_lite::tree::{DataTree, SnapshotCursor};
+use zk_server_lite::state::tree::{DataTree, SnapshotCursor};
 
 /// A snapshot in progress.
 pub(crate) struct SnapshotWalk {
@@ -266,7 +266,7 @@ pub(crate) fn audit_usage(tree: &DataTree) {
 
 /// Computes the digest of a node, using version 2 of ZooKeeper's digest algorithm
 /// (disk-formats, 4).
-fn node_digest(path: &str, node: &zk_server_lite::tree::Node) -> u32 {
+fn node_digest(path: &str, node: &zk_server_lite::state::tree::Node) -> u32 {
     let stat = &node.stat;
     let mut crc = crc32fast::Hasher::new();
     crc.update(path.as_bytes());

@@ -6,8 +6,8 @@
 use std::path::Path;
 
 use zk_proto::Zxid;
-use zk_server_lite::storage::memory::{CrashMode, MemoryDisk};
-use zk_server_lite::storage::{
+use zk_server_lite::storage::format::memory::{CrashMode, MemoryDisk};
+use zk_server_lite::storage::format::{
     Compression, Corruption, Disk, LogReader, RecoveryWarning, StorageError,
 };
 

@@ -10,9 +10,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use testkit::wait::wait_until;
 use zk_proto::Zxid;
 use zk_server_lite::ServerConfig;
-use zk_server_lite::storage::memory::{CrashMode, MemoryDisk};
-use zk_server_lite::storage::{Disk, LogReader, StorageError};
-use zk_server_lite::store::Store;
+use zk_server_lite::storage::format::memory::{CrashMode, MemoryDisk};
+use zk_server_lite::storage::format::{Disk, LogReader, StorageError};
+use zk_server_lite::storage::store::Store;
 use zk_zab::{RecoveredState, Txn, Write};
 
 use super::member_store::{append, begin_epoch, empty_snapshot, log_path, three_epochs};

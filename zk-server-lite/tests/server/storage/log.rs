@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use testkit::wait::wait_until;
 use zk_proto::{SessionId, Zxid};
-use zk_server_lite::storage::memory::{CrashMode, MemoryDisk};
-use zk_server_lite::storage::{
+use zk_server_lite::storage::format::memory::{CrashMode, MemoryDisk};
+use zk_server_lite::storage::format::{
     Compression, DataDir, Disk, EpochFiles, LogOptions, LogReader, RealDisk, RecoverOptions,
     StorageError, TxnLog, open_session_secret, purge,
 };
@@ -388,7 +388,7 @@ fn snapshot_and_log_on_real_disk_are_recovered() {
         repair: false,
         ..RecoverOptions::default()
     };
-    let recovered = zk_server_lite::storage::recover(
+    let recovered = zk_server_lite::storage::format::recover(
         &RealDisk,
         dir.snap_dir(),
         dir.log_dir(),

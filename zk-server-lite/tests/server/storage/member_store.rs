@@ -11,10 +11,10 @@ use testkit::wait::wait_until;
 use zk_proto::Zxid;
 use zk_server_lite::ServerConfig;
 use zk_server_lite::engine::{Engine, EngineConfig, Work};
-use zk_server_lite::storage::memory::{CrashMode, MemoryDisk};
-use zk_server_lite::storage::{Disk, StorageError, log_bytes_after};
-use zk_server_lite::store::Store;
-use zk_server_lite::types::Time;
+use zk_server_lite::state::Time;
+use zk_server_lite::storage::format::memory::{CrashMode, MemoryDisk};
+use zk_server_lite::storage::format::{Disk, StorageError, log_bytes_after};
+use zk_server_lite::storage::store::Store;
 use zk_zab::{Epoch, RecoveredState, Txn, Write};
 
 use super::support::{create, stage};

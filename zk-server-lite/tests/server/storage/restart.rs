@@ -7,8 +7,8 @@
 use std::sync::Arc;
 
 use zk_proto::Zxid;
-use zk_server_lite::storage::memory::{CrashMode, MemoryDisk};
-use zk_server_lite::storage::{LogOptions, StorageError, TxnLog};
+use zk_server_lite::storage::format::memory::{CrashMode, MemoryDisk};
+use zk_server_lite::storage::format::{LogOptions, StorageError, TxnLog};
 
 use super::support::{LOG, create, initialized_disk, recover_model, truncate};
 

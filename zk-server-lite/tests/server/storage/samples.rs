@@ -10,8 +10,8 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use zk_proto::txn::{Txn, TxnHeader, encode_txn};
 use zk_proto::{ErrorCode, OpCode, SessionId, Xid, Zxid};
-use zk_server_lite::storage::memory::MemoryDisk;
-use zk_server_lite::storage::{
+use zk_server_lite::storage::format::memory::MemoryDisk;
+use zk_server_lite::storage::format::{
     Corruption, Disk, EpochFiles, LogOptions, LogReader, RecoverOptions, RecoveryReport,
     RecoveryWarning, StorageError,
 };

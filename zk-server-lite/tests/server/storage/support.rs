@@ -11,12 +11,12 @@ use zk_proto::txn::{
     NodeEntry, SessionEntry, SnapshotDigest, Txn, TxnDigest, TxnHeader, encode_txn,
 };
 use zk_proto::{Acl, OpCode, SessionId, StatPersisted, Xid, Zxid};
-use zk_server_lite::storage::memory::MemoryDisk;
-use zk_server_lite::storage::{
+use zk_server_lite::storage::format::memory::MemoryDisk;
+use zk_server_lite::storage::format::{
     Compression, Disk, DisplacedSet, LogOptions, RecoverOptions, RecoveryReport, Restore,
     RestoreError, SnapshotWriter, StorageError, TxnLog, recover,
 };
-use zk_server_lite::store::{Job, Store};
+use zk_server_lite::storage::store::{Job, Store};
 
 pub(crate) const SNAP: &str = "/snap";
 pub(crate) const LOG: &str = "/log";

@@ -1,0 +1,101 @@
+//! The periodic tasks that purge and scrub the data directory, on tokio's blocking thread pool.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, MissedTickBehavior};
+
+use super::shared::Shared;
+use crate::storage::store::{Files, Job};
+use crate::sync::Mutex;
+
+/// A scrub pauses for [`SCRUB_PAUSE`] after this many bytes, which limits it to 5 MiB/s.
+const SCRUB_BURST_BYTES: usize = 256 << 10;
+const SCRUB_PAUSE: Duration = Duration::from_millis(50);
+
+/// Purges at startup and then periodically, like Apache ZooKeeper's `DatadirCleanupManager`.
+pub(crate) async fn purge(shared: Arc<Shared>, files: Arc<Files>) {
+    let _guard = shared.shutdown.panic_guard("purge task");
+    let retain = shared.config.snap_retain_count;
+    let interval = Duration::from_secs(shared.config.purge_interval_hours.saturating_mul(3600));
+    let purging = run_periodically("purge", Instant::now(), interval, move || {
+        files.purge(retain)
+    });
+    shared.shutdown.token().run_until_cancelled(purging).await;
+}
+
+/// Scrubs the files and expires displaced ones periodically. Recovery has just read the newest.
+pub(crate) async fn scrub(shared: Arc<Shared>, files: Arc<Files>) {
+    let _guard = shared.shutdown.panic_guard("scrub task");
+    let (interval, reported) = (shared.config.scrub_interval, Mutex::new(BTreeSet::new()));
+    let server = Arc::clone(&shared);
+    let scrub = move || {
+        files.maintain_displaced();
+        let mut unpaced = 0;
+        let mut pace = |bytes| {
+            unpaced += bytes;
+            while unpaced >= SCRUB_BURST_BYTES && !server.shutdown.token().is_cancelled() {
+                unpaced -= SCRUB_BURST_BYTES;
+                std::thread::park_timeout(SCRUB_PAUSE);
+            }
+            unpaced < SCRUB_BURST_BYTES
+        };
+        if files.scrub(&mut reported.lock(), &mut pace) {
+            server.log.push([Job::ForceSnapshot]);
+        }
+    };
+    let scrubbing = run_periodically("scrub", Instant::now() + interval, interval, scrub);
+    shared.shutdown.token().run_until_cancelled(scrubbing).await;
+}
+
+/// Runs `work` at `start` and then every `interval`, measured from the start of the previous run.
+async fn run_periodically(
+    name: &str,
+    start: Instant,
+    interval: Duration,
+    work: impl Fn() + Send + Sync + 'static,
+) {
+    let work = Arc::new(work);
+    let mut ticks = tokio::time::interval_at(start, interval);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    loop {
+        ticks.tick().await;
+        let work = Arc::clone(&work);
+        // `spawn_blocking` panics if the OS cannot create a thread. Call it from a separate task so
+        // that such a panic does not end this loop.
+        let task = tokio::spawn(async move { tokio::task::spawn_blocking(move || work()).await });
+        if !matches!(task.await, Ok(Ok(()))) {
+            tracing::warn!(
+                "failed to {name} the data directory: the task panicked or its thread could not be \
+                 spawned; retrying at the next interval"
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::channel;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn purge_keeps_running_on_schedule_after_panic() {
+        let hours = |hours: u64| Duration::from_secs(hours * 3600);
+        let (sender, receiver) = channel();
+        let start = Instant::now();
+        let purge = move || {
+            sender.send(start.elapsed()).unwrap();
+            panic!("injected purge failure");
+        };
+        let purging = run_periodically("purge", start, hours(24), purge);
+        let purging = tokio::time::timeout(hours(100), purging);
+        assert!(
+            purging.await.is_err(),
+            "the purge loop should survive panics"
+        );
+        let times: Vec<_> = receiver.try_iter().collect();
+        assert_eq!(times, [0, 24, 48, 72, 96].map(hours));
+    }
+}

@@ -1,0 +1,277 @@
+//! Storage error types.
+//!
+//! Every error includes the affected path. Corruption errors also include the byte offset.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use crate::state::RestoreError;
+use zk_proto::{DecodeError, Zxid};
+
+/// An error opening, reading or writing a data directory.
+#[derive(Debug, Clone, thiserror::Error)]
+#[non_exhaustive]
+pub enum StorageError {
+    /// An I/O operation failed.
+    #[error("failed to {action} {}", path.display())]
+    Io {
+        /// The operation that failed, such as `open` or `fsync`.
+        action: &'static str,
+        /// The file or directory that the operation was applied to.
+        path: PathBuf,
+        /// The underlying I/O error.
+        source: Arc<io::Error>,
+    },
+    /// A file is corrupt, and the damage cannot have been caused by a crash.
+    #[error("{} is corrupt at byte {offset}: {corruption}", file.display())]
+    Corrupt {
+        /// The corrupt file.
+        file: PathBuf,
+        /// The byte offset of the corrupt record.
+        offset: u64,
+        /// The kind of corruption.
+        corruption: Corruption,
+    },
+    /// There is a gap in the transaction log.
+    #[error(
+        "transactions are missing between zxid {previous} and zxid {found} in {} at byte {offset}",
+        file.display()
+    )]
+    ZxidGap {
+        /// The log file that contains the first transaction after the gap.
+        file: PathBuf,
+        /// The byte offset of the first entry after the gap.
+        offset: u64,
+        /// The last zxid before the gap.
+        previous: Zxid,
+        /// The first zxid after the gap.
+        found: Zxid,
+    },
+    /// The log ends before a transaction that is known to have been logged.
+    #[error("the log in {} ends at zxid {last}, but had reached zxid {expected}", dir.display())]
+    ShortLog {
+        /// The log directory.
+        dir: PathBuf,
+        /// The last zxid that was found.
+        last: Zxid,
+        /// A zxid that the log had reached.
+        expected: Zxid,
+    },
+    /// The log file that the server was writing is missing.
+    #[error("{} is missing", file.display())]
+    MissingLog {
+        /// The missing file.
+        file: PathBuf,
+    },
+    /// The log directory was written together with other snapshots.
+    #[error("{} does not belong to the snapshots; check dataDir and dataLogDir", dir.display())]
+    UnrelatedLog {
+        /// The log directory.
+        dir: PathBuf,
+    },
+    /// Part of the history is damaged or missing, and the server may not drop it by itself.
+    #[error("{}. No file was changed. {remedy}", cause.chain())]
+    Damaged {
+        /// The first problem that was found.
+        cause: Box<Self>,
+        /// What the operator can do.
+        remedy: String,
+    },
+    /// The newest snapshot is corrupt, and the log lacks transactions needed to recover from an
+    /// older snapshot.
+    #[error(
+        "snapshot {corrupt} in {} is corrupt, and the log is missing transactions needed to \
+         recover from the older snapshot {fallback}",
+        dir.display()
+    )]
+    CannotFallBack {
+        /// The snapshot directory.
+        dir: PathBuf,
+        /// The zxid of the corrupt snapshot.
+        corrupt: Zxid,
+        /// The zxid of the older, valid snapshot.
+        fallback: Zxid,
+    },
+    /// All snapshots are corrupt.
+    #[error("no valid snapshot in {} ({count} found)", dir.display())]
+    NoValidSnapshot {
+        /// The snapshot directory.
+        dir: PathBuf,
+        /// The number of snapshot files found.
+        count: usize,
+        /// The error from loading the newest snapshot.
+        source: Box<Self>,
+    },
+    /// The log contains transactions, but there is no snapshot to replay them onto.
+    #[error(
+        "no snapshot found, but {} contains transactions; if the log is known to be complete, set \
+         snapshot.trust.empty=true",
+        log.display()
+    )]
+    NoSnapshot {
+        /// The first non-empty log file.
+        log: PathBuf,
+    },
+    /// The last zxid is implausibly close to the maximum value.
+    ///
+    /// No real server logs that many transactions, so the files must be corrupt.
+    #[error(
+        "last zxid {last} in {} is implausibly close to the maximum value; the data files must be \
+         corrupt",
+        dir.display()
+    )]
+    ZxidExhausted {
+        /// The snapshot directory.
+        dir: PathBuf,
+        /// The last recovered zxid.
+        last: Zxid,
+    },
+    /// A snapshot or log file is in the wrong directory.
+    ///
+    /// This usually means that `dataDir` or `dataLogDir` was changed (ZOOKEEPER-2967).
+    #[error("{} is in the wrong directory; check dataDir and dataLogDir", file.display())]
+    MisplacedFile {
+        /// The misplaced file.
+        file: PathBuf,
+    },
+    /// A standalone server was given the directory of an ensemble member.
+    #[error(
+        "{} belongs to an ensemble member, so a standalone server does not use it; no data was \
+         changed. Restore the server.N lines. To leave the ensemble for good, delete currentEpoch, \
+         acceptedEpoch and ensembleId from that directory",
+        dir.display()
+    )]
+    MemberDirectory {
+        /// The snapshot directory.
+        dir: PathBuf,
+    },
+    /// An offline tool found a member that is waiting to resync.
+    #[error(
+        "this member found damage and kept its history up to zxid {last}, but had logged up to \
+         {logged}; whatever remains of the rest is in displaced-*. Start it, and it resyncs from \
+         the others"
+    )]
+    NotResynced {
+        /// The last zxid of the history that was kept.
+        last: Zxid,
+        /// The highest zxid that the member is known to have logged.
+        logged: Zxid,
+    },
+    /// Another server holds the lock on the data directory.
+    #[error("{} is locked by another server process", file.display())]
+    Locked {
+        /// The lock file.
+        file: PathBuf,
+    },
+    /// An offline tool was given the directories of several servers.
+    #[error("{} belongs to another server; pass one server's directories at a time", dir.display())]
+    SeveralServers {
+        /// The second directory with snapshots, or with logs.
+        dir: PathBuf,
+    },
+    /// An offline tool was given a path that holds no data files.
+    #[error("{} is not {expected}", path.display())]
+    WrongPath {
+        /// The path.
+        path: PathBuf,
+        /// What the tool accepts.
+        expected: &'static str,
+    },
+    /// A metadata file is malformed, or does not match its checksum.
+    #[error("{} is damaged or malformed: expected {expected}", file.display())]
+    Malformed {
+        /// The malformed file.
+        file: PathBuf,
+        /// A description of the expected contents.
+        expected: &'static str,
+    },
+    /// The member cannot tell which epoch it has promised to follow.
+    #[error(
+        "{} {problem}, so this member could break its promise to a leader. Write the highest \
+         acceptedEpoch or currentEpoch of any member to that file, in decimal, and delete \
+         currentEpoch beside it; the member then resyncs",
+        file.display()
+    )]
+    AcceptedEpochLost {
+        /// The `acceptedEpoch` file.
+        file: PathBuf,
+        /// What is wrong with it.
+        problem: &'static str,
+    },
+    /// An earlier write or fsync of the log failed, so further appends would be unsafe.
+    #[error("transaction log in {} is unusable after an earlier write or fsync failure", dir.display())]
+    LogFailed {
+        /// The log directory.
+        dir: PathBuf,
+    },
+}
+
+impl StorageError {
+    /// Formats the error and its chain of sources on one line.
+    pub(crate) fn chain(&self) -> String {
+        let chain =
+            std::iter::successors(Some::<&dyn std::error::Error>(self), |error| error.source());
+        chain
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join(": ")
+    }
+
+    /// Returns a closure for `map_err` that wraps an I/O error in [`StorageError::Io`].
+    pub(crate) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+        let path = path.to_owned();
+        move |source| Self::Io {
+            action,
+            path,
+            source: Arc::new(crate::sys::explain_fd_limit(source)),
+        }
+    }
+
+    pub(crate) fn corrupt(file: &Path, offset: u64, corruption: impl Into<Corruption>) -> Self {
+        Self::Corrupt {
+            file: file.to_owned(),
+            offset,
+            corruption: corruption.into(),
+        }
+    }
+}
+
+/// The kind of corruption found in a log or snapshot file.
+#[derive(Debug, Clone, thiserror::Error)]
+#[non_exhaustive]
+pub enum Corruption {
+    /// The file does not start with the expected magic number.
+    #[error("bad magic number")]
+    BadMagic,
+    /// A stored checksum does not match the data.
+    #[error("checksum mismatch")]
+    ChecksumMismatch,
+    /// An incomplete or corrupt log entry is followed by valid entries.
+    #[error("invalid log entry is followed by a valid entry at byte {next}")]
+    TornEntry {
+        /// The byte offset of the next valid entry.
+        next: u64,
+    },
+    /// A transaction's zxid is lower than the preceding zxid.
+    #[error("transaction is out of order: its zxid is lower than the preceding zxid {previous}")]
+    ZxidOutOfOrder {
+        /// The zxid of the preceding transaction.
+        previous: Zxid,
+    },
+    /// A record could not be decoded.
+    #[error("{0}")]
+    Decode(#[from] DecodeError),
+    /// The compressed stream could not be decompressed.
+    #[error("decompression failed: {0}")]
+    Compression(String),
+    /// There is unexpected data after the last record.
+    #[error("unexpected data after the last record")]
+    TrailingBytes,
+    /// The file or one of its records is truncated.
+    #[error("unexpected end of data")]
+    Truncated,
+    /// A record is well formed but inconsistent with earlier records.
+    #[error("{0}")]
+    InvalidContent(#[from] RestoreError),
+}

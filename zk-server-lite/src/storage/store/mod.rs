@@ -1,0 +1,522 @@
+//! A server's data directory: recovery, the transaction log, snapshots and epochs.
+//!
+//! All operations use blocking I/O. The log thread and
+//! the simulator both drive a [`Store`] through [`Store::run_next`] and [`SnapshotJob`].
+
+mod config_files;
+mod jobs;
+mod open;
+mod repair;
+mod restore;
+mod scrub;
+mod snapshot;
+mod snapshot_policy;
+
+pub use jobs::Job;
+pub(crate) use jobs::next_batch;
+pub(crate) use snapshot::CHUNK_LIMIT;
+pub use snapshot::SnapshotJob;
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+
+use zk_proto::Zxid;
+use zk_zab::{Txn, Write};
+
+use crate::engine::Database;
+use crate::metrics::Summary;
+use crate::storage::format::manifest::{ManifestFile, TOKEN_FILE};
+use crate::storage::format::{
+    Compression, DataDir, Disk, DisplacedSet, EpochFiles, HistoryReader, LogEntry, LogOptions,
+    MIN_RETAIN_COUNT, Recovery, Restore, SnapshotWriter, StorageError, TxnLog, expire_displaced,
+    file_len, list_logs, log_bytes_after, names, purge, write_checksummed,
+};
+use crate::sync::Mutex;
+use config_files::ConfigFiles;
+use snapshot_policy::SnapshotPolicy;
+
+/// The file in the snapshot directory that holds a member's ensemble id.
+const ENSEMBLE_ID_FILE: &str = "ensembleId";
+/// Maximum number of bytes to read from the log at a time when syncing a learner.
+const MAX_LOG_CHUNK_BYTES: usize = 1 << 20;
+
+/// If a learner is at most this many bytes behind, a DIFF is used even if a snapshot would be
+/// smaller.
+///
+/// A SNAP is more disruptive, because it replaces the learner's entire state and disconnects its
+/// clients.
+const ALWAYS_DIFF_BYTES: u64 = 8 << 20;
+
+/// The disk metrics that `mntr` reports.
+#[derive(Debug, Default)]
+pub(crate) struct StoreMetrics {
+    pub(crate) fsync: Arc<Summary>,
+    pub(crate) snapshot: Summary,
+    pub(crate) snapshot_errors: AtomicU64,
+    pub(crate) recovery: Summary,
+    /// The number of times that damage was found in a file.
+    pub(crate) damage: AtomicU64,
+    pub(crate) displaced_bytes: AtomicU64,
+}
+
+/// The part of a store that snapshots and purges share with it. It keeps the directory locked.
+#[derive(Debug)]
+pub(crate) struct Files {
+    disk: Arc<dyn Disk>,
+    dir: DataDir,
+    compression: Compression,
+    /// Excludes purges while the history is rewritten. Otherwise a purge could delete the older
+    /// snapshots while a truncation displaces the newer ones. It counts the rewrites.
+    rewrite_lock: Mutex<u64>,
+    manifest: Arc<ManifestFile>,
+    /// The zxid of the last durable transaction.
+    last_logged: AtomicI64,
+    /// The unfinished file of the running [`SnapshotJob`].
+    snapshot_writer: Mutex<Option<SnapshotWriter>>,
+    is_snapshot_running: AtomicBool,
+    /// The uncompressed size of the last snapshot.
+    snapshot_bytes: AtomicU64,
+    /// The number of bytes logged since the last snapshot started.
+    log_bytes: AtomicU64,
+    pub(crate) metrics: Arc<StoreMetrics>,
+}
+
+impl Files {
+    fn new(disk: Arc<dyn Disk>, dir: DataDir, compression: Compression) -> Self {
+        Self {
+            manifest: Arc::new(ManifestFile::new(Arc::clone(&disk), dir.snap_dir())),
+            last_logged: AtomicI64::new(0),
+            disk,
+            dir,
+            compression,
+            rewrite_lock: Mutex::default(),
+            snapshot_writer: Mutex::default(),
+            is_snapshot_running: AtomicBool::new(false),
+            snapshot_bytes: AtomicU64::new(0),
+            log_bytes: AtomicU64::new(0),
+            metrics: Arc::default(),
+        }
+    }
+
+    /// Deletes all but the newest `retain` snapshots and the logs that they need. Errors are
+    /// logged.
+    pub(crate) fn purge(&self, retain: usize) {
+        let _guard = self.rewrite_lock.lock();
+        match purge(&*self.disk, self.dir.snap_dir(), self.dir.log_dir(), retain) {
+            Ok(removed) => tracing::info!(files = removed.len(), "purged old snapshots and logs"),
+            Err(error) => tracing::warn!(%error, "failed to purge old snapshots and logs"),
+        }
+    }
+
+    /// Deletes the displaced files that need not be kept, and measures the rest. Errors are logged.
+    ///
+    /// The caller must hold `rewrite_lock`, or be the only user of the files.
+    fn expire_displaced(&self) {
+        let dirs = [self.dir.snap_dir(), self.dir.log_dir()];
+        let sizes = dirs[usize::from(dirs[0] == dirs[1])..].iter();
+        match sizes.map(|dir| expire_displaced(&*self.disk, dir)).sum() {
+            Ok(bytes) => self.metrics.displaced_bytes.store(bytes, Ordering::Relaxed),
+            Err(error) => tracing::warn!(error = error.chain(), "failed to expire displaced files"),
+        }
+    }
+
+    /// Expires displaced files while the server is running.
+    pub(crate) fn maintain_displaced(&self) {
+        let _guard = self.rewrite_lock.lock();
+        self.expire_displaced();
+    }
+
+    fn write_token(&self) -> Result<(), StorageError> {
+        let path = self.dir.log_dir().join(TOKEN_FILE);
+        write_checksummed(&*self.disk, &path, self.manifest.get().token)
+    }
+
+    fn scan(
+        &self,
+        trust_empty: bool,
+        restore: &mut impl Restore,
+    ) -> Result<Recovery<'_>, StorageError> {
+        let (snap_dir, log_dir) = (self.dir.snap_dir(), self.dir.log_dir());
+        Recovery::scan(&*self.disk, snap_dir, log_dir, trust_empty, restore)
+    }
+
+    fn create_snapshot(&self) -> Result<SnapshotWriter, StorageError> {
+        SnapshotWriter::create(
+            Arc::clone(&self.disk),
+            self.dir.snap_dir(),
+            self.compression,
+        )
+    }
+
+    /// See [`Store::stage_snapshot`].
+    pub(crate) fn stage_snapshot(&self) -> Result<SnapshotWriter, StorageError> {
+        SnapshotWriter::stage(
+            Arc::clone(&self.disk),
+            self.dir.snap_dir(),
+            self.compression,
+        )
+    }
+}
+
+/// The open data directory of a standalone server or an ensemble member.
+#[derive(Debug)]
+pub struct Store {
+    /// The transaction log. `None` only during recovery and while the history is rewritten.
+    ///
+    /// Declared before `files`, so that it closes before the directory is unlocked.
+    log: Option<TxnLog>,
+    pub(crate) files: Arc<Files>,
+    log_options: LogOptions,
+    extended_types: bool,
+    trust_empty: bool,
+    policy: SnapshotPolicy,
+    /// `None` on a standalone server.
+    epochs: Option<EpochFiles>,
+    /// `None` until [`open_config`](Self::open_config) is called.
+    config_files: Option<ConfigFiles>,
+    /// The snapshot from a leader or a backup that is awaiting installation.
+    staged_snapshot: Option<Box<SnapshotWriter>>,
+    pending_appends: Vec<Txn>,
+    /// The log is known to be complete from this zxid onward.
+    log_start: Zxid,
+    /// The reader of the last chunk for a learner, and the zxid up to which it may read.
+    chunk_reader: Option<(HistoryReader, Zxid)>,
+}
+
+impl Store {
+    /// Executes `writes` in order and returns once all of them are durable.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the writes could not all be made durable. In that case, the caller must
+    /// not acknowledge any of them and must not write to the store again.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a standalone server's store is given an epoch, if a configuration is written
+    /// before [`open_config`](Self::open_config) is called, or if no snapshot has been staged for
+    /// [`Write::InstallSnapshot`].
+    pub fn write(&mut self, writes: impl IntoIterator<Item = Write>) -> Result<(), StorageError> {
+        for write in writes {
+            if !matches!(write, Write::Append(_)) {
+                self.sync_appends()?;
+            }
+            match write {
+                Write::Append(txn) => self.pending_appends.push(txn),
+                Write::AcceptedEpoch(epoch) => self.epochs().set_accepted(epoch.0)?,
+                Write::CurrentEpoch(epoch) => self.epochs().set_current(epoch.0)?,
+                Write::Truncate(zxid) => self.rewrite(|store| store.truncate(zxid))?,
+                Write::InstallSnapshot(zxid) => {
+                    self.rewrite(|store| store.install_snapshot(zxid))?
+                }
+                Write::MayHaveLostLog(is_lost) => self.files.manifest.update(|manifest| {
+                    manifest.lost = is_lost.then(|| manifest.lost.unwrap_or_default());
+                })?,
+                Write::PendingConfig(config) => self.config_files().set_pending(config)?,
+                Write::CommittedConfig(config) => self.config_files().set_committed(&config)?,
+                Write::EnsembleId(id) => {
+                    write_checksummed(self.disk(), &self.snap_dir().join(ENSEMBLE_ID_FILE), id)?;
+                }
+            }
+        }
+        self.sync_appends()
+    }
+
+    /// Creates a file for [`Job::StageSnapshot`], which any thread may write.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the file cannot be created.
+    pub fn stage_snapshot(&self) -> Result<SnapshotWriter, StorageError> {
+        self.files.stage_snapshot()
+    }
+
+    /// Returns whether the log has grown enough for a new snapshot.
+    pub(crate) fn is_snapshot_due(&self) -> bool {
+        self.policy
+            .is_due(self.files.snapshot_bytes.load(Ordering::Acquire))
+    }
+
+    /// Rolls over to a new log file and starts a snapshot, unless one is in progress.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the log file cannot be finished. The server must then stop.
+    pub fn start_snapshot(&mut self) -> Result<Option<SnapshotJob>, StorageError> {
+        let Some(job) = SnapshotJob::start(&self.files) else {
+            return Ok(None);
+        };
+        self.policy.reset();
+        self.files.log_bytes.store(0, Ordering::Relaxed);
+        self.log.as_mut().map_or(Ok(()), TxnLog::roll)?;
+        // Nothing else can free an in-memory disk.
+        if !self.disk().is_shared() {
+            self.files.purge(MIN_RETAIN_COUNT);
+        }
+        Ok(Some(job))
+    }
+
+    /// Reads the next batch of transactions after `last_zxid`.
+    ///
+    /// Returns the zxid immediately before the batch, and the batch itself. Returns `None` if the
+    /// log may have gaps after `last_zxid`, or if `allow_snapshot` is set and a snapshot would be
+    /// smaller than the rest of the log.
+    ///
+    /// If reading fails, this logs the error and returns `None`, also for later requests for the
+    /// same part of the log. The learners then receive a snapshot.
+    pub fn read_log(&mut self, last_zxid: Zxid, allow_snapshot: bool) -> Option<(Zxid, Vec<Txn>)> {
+        self.try_read_log(last_zxid, allow_snapshot)
+            .unwrap_or_else(|error| {
+                tracing::error!(
+                    zxid = %last_zxid,
+                    error = error.chain(),
+                    "failed to read the transaction log for a learner; falling back to a SNAP sync"
+                );
+                // A purge can remove an old file at any time.
+                if !matches!(error, StorageError::Io { .. }) {
+                    self.files.metrics.damage.fetch_add(1, Ordering::Relaxed);
+                    self.policy.force();
+                }
+                self.log_start = self.files.last_logged();
+                None
+            })
+    }
+
+    fn try_read_log(
+        &mut self,
+        last_zxid: Zxid,
+        allow_snapshot: bool,
+    ) -> Result<Option<(Zxid, Vec<Txn>)>, StorageError> {
+        if last_zxid < self.log_start || allow_snapshot && self.is_snapshot_smaller(last_zxid)? {
+            return Ok(None);
+        }
+        let resumed = self.chunk_reader.take();
+        let resumed = resumed.filter(|(it, end)| it.last == last_zxid && last_zxid < *end);
+        let (mut history, end) = match resumed {
+            Some(resumed) => resumed,
+            None => {
+                // If no file starts this early, a purge may have removed a whole epoch.
+                let logs = list_logs(self.disk(), self.log_dir())?;
+                let Some((first, _)) = logs.iter().rfind(|(first, _)| *first <= last_zxid) else {
+                    return Ok(None);
+                };
+                let (base, manifest) = (self.log_start.max(*first), self.files.manifest.get());
+                let history = HistoryReader::new(self.log_dir(), logs, base, manifest);
+                (history, self.files.last_logged())
+            }
+        };
+        let (mut floor, mut txns, mut bytes) = (history.last, Vec::new(), 0);
+        while bytes < MAX_LOG_CHUNK_BYTES
+            && let Some(entry) = history.next_until(self.disk(), end)?
+        {
+            if entry.zxid <= last_zxid {
+                floor = entry.zxid;
+            } else {
+                bytes += entry.payload.len();
+                txns.push(entry_to_txn(entry));
+            }
+        }
+        self.chunk_reader = (history.last < end).then_some((history, end));
+        Ok((!txns.is_empty()).then_some((floor, txns)))
+    }
+
+    fn is_snapshot_smaller(&self, last_zxid: Zxid) -> Result<bool, StorageError> {
+        let diff_bytes = log_bytes_after(self.disk(), self.log_dir(), last_zxid)?;
+        if diff_bytes <= ALWAYS_DIFF_BYTES {
+            return Ok(false);
+        }
+        // Estimate the size of the current tree from the latest snapshot.
+        match names::list_snapshots(self.disk(), self.snap_dir())?.first() {
+            Some((.., newest)) => Ok(file_len(self.disk(), newest)? < diff_bytes),
+            None => Ok(false),
+        }
+    }
+
+    /// Reloads the database from disk after the log has been truncated.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the files cannot be read or are corrupt.
+    pub fn rebuild(&mut self) -> Result<Database, StorageError> {
+        Ok(self.rewrite(|store| store.recover(false))?.0)
+    }
+
+    /// Closes the transaction log cleanly.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if pending writes could not be made durable.
+    pub fn close(mut self) -> Result<(), StorageError> {
+        self.log.take().map_or(Ok(()), TxnLog::close)
+    }
+
+    fn sync_appends(&mut self) -> Result<(), StorageError> {
+        if self.pending_appends.is_empty() {
+            return Ok(());
+        }
+        let log = self
+            .log
+            .as_mut()
+            .expect("a store is not written to after an error");
+        let size_before = log.size();
+        log.append(
+            self.pending_appends
+                .iter()
+                .map(|txn| (txn.zxid, &txn.bytes[..])),
+        )?;
+        log.fsync()?;
+        let growth = &mut self.policy.since_snapshot;
+        growth.transactions += self.pending_appends.len() as u64;
+        growth.bytes += log.size() - size_before;
+        self.files.log_bytes.store(growth.bytes, Ordering::Relaxed);
+        if let Some(txn) = self.pending_appends.last() {
+            self.files.last_logged.store(txn.zxid.0, Ordering::Release);
+        }
+        self.pending_appends.clear();
+        Ok(())
+    }
+
+    /// Runs `change` with the log closed, after canceling any snapshot in progress.
+    fn rewrite<T>(
+        &mut self,
+        change: impl FnOnce(&mut Self) -> Result<T, StorageError>,
+    ) -> Result<T, StorageError> {
+        let files = Arc::clone(&self.files);
+        let mut rewrites = files.rewrite_lock.lock();
+        *rewrites += 1;
+        let mut snapshot_writer = files.snapshot_writer.lock();
+        *snapshot_writer = None;
+        self.chunk_reader = None;
+        self.log.take().map_or(Ok(()), TxnLog::close)?;
+        let result = change(self)?;
+        self.open_log();
+        Ok(result)
+    }
+
+    /// Displaces all transactions after `last_zxid`, which may be the start of an epoch.
+    fn truncate(&mut self, last_zxid: Zxid) -> Result<(), StorageError> {
+        // Verify what stays, or the new end of the log would hide any damage to it.
+        let snapshots = names::list_snapshots(self.disk(), self.snap_dir())?.into_iter();
+        let base = snapshots.map(|it| it.0).find(|zxid| *zxid <= last_zxid);
+        let (mut kept, end) = (base.unwrap_or_default(), self.files.last_logged());
+        let logs = list_logs(self.disk(), self.log_dir())?;
+        let mut history = HistoryReader::new(self.log_dir(), logs, kept, self.files.manifest.get());
+        while kept < last_zxid
+            && let Some(entry) = history.next_until(self.disk(), end)?
+            && entry.zxid <= last_zxid
+        {
+            kept = entry.zxid;
+        }
+        self.displace(kept, kept, |zxid| zxid > last_zxid)?;
+        self.log_start = self.log_start.min(last_zxid);
+        if last_zxid == Zxid(0) {
+            // A SNAP sync may have displaced `snapshot.0`, and recovery rejects a log without one.
+            self.write_snapshot(&Database::empty(self.extended_types))?;
+        }
+        Ok(())
+    }
+
+    fn install_snapshot(&mut self, last_zxid: Zxid) -> Result<(), StorageError> {
+        let current_epoch = |epochs: &EpochFiles| epochs.current().max(last_zxid.epoch());
+        if let Some(epochs) = &self.epochs {
+            epochs.stage_current(current_epoch(epochs))?;
+        }
+        let writer = self.staged_snapshot.take().expect("a snapshot is staged");
+        self.files
+            .snapshot_bytes
+            .store(writer.bytes_written(), Ordering::Release);
+        let (disk, snap_dir, log_dir) = (self.disk(), self.snap_dir(), self.log_dir());
+        let set = DisplacedSet::new(disk, [snap_dir, log_dir])?;
+        let (same, others): (Vec<_>, Vec<_>) = (names::list_snapshots(disk, snap_dir)?.into_iter())
+            .partition(|(zxid, ..)| *zxid == last_zxid);
+        for (.., overwritten) in same {
+            set.copy(snap_dir, &overwritten)?;
+        }
+        writer.finish(last_zxid, None)?;
+        // The existing logs and snapshots belong to the history that is being replaced.
+        self.end_history_at(last_zxid, || {
+            set.truncate_log(log_dir, Zxid(0))?;
+            set.move_files(snap_dir, &Vec::from_iter(others.into_iter().map(|it| it.2)))
+        })?;
+        self.log_start = last_zxid;
+        self.policy.reset();
+        match &mut self.epochs {
+            Some(epochs) => epochs.commit_current(current_epoch(epochs)),
+            None => Ok(()),
+        }
+    }
+
+    /// Displaces the matching snapshots and then the log after `kept_log`, which leaves a history
+    /// that ends at `last`. A snapshot that outlived its log would restore the displaced writes.
+    fn displace(
+        &self,
+        last: Zxid,
+        kept_log: Zxid,
+        is_displaced: impl Fn(Zxid) -> bool,
+    ) -> Result<(), StorageError> {
+        let (disk, snap_dir, log_dir) = (self.disk(), self.snap_dir(), self.log_dir());
+        let set = DisplacedSet::new(disk, [snap_dir, log_dir])?;
+        let snapshots = names::list_snapshots(disk, snap_dir)?.into_iter();
+        let snapshots = snapshots.filter_map(|(zxid, _, path)| is_displaced(zxid).then_some(path));
+        self.end_history_at(last, || {
+            set.move_files(snap_dir, &Vec::from_iter(snapshots))?;
+            set.truncate_log(log_dir, kept_log)
+        })
+    }
+
+    /// Runs `displace`, after which the history ends at `last`.
+    ///
+    /// The later checkpoints stay until then, so that recovery notices if a crash leaves a hole.
+    fn end_history_at(
+        &self,
+        last: Zxid,
+        displace: impl FnOnce() -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
+        let manifest = &self.files.manifest;
+        manifest.update(|manifest| manifest.seal(last))?;
+        displace()?;
+        manifest.update(|manifest| manifest.checkpoints.retain(|zxid| *zxid <= last))?;
+        self.files.last_logged.store(last.0, Ordering::Release);
+        self.files.expire_displaced();
+        Ok(())
+    }
+
+    fn open_log(&mut self) {
+        let (disk, dir) = (Arc::clone(&self.files.disk), self.log_dir().to_owned());
+        let log = self.log.insert(TxnLog::open(disk, dir, self.log_options));
+        log.fsync_times = Arc::clone(&self.files.metrics.fsync);
+        // Without fsyncs, a standalone server must start on whatever a power failure leaves.
+        let is_recorded = self.log_options.force_sync || self.epochs.is_some();
+        log.manifest = is_recorded.then(|| Arc::clone(&self.files.manifest));
+    }
+
+    fn epochs(&mut self) -> &mut EpochFiles {
+        self.epochs.as_mut().expect("only a member writes epochs")
+    }
+
+    fn config_files(&mut self) -> &mut ConfigFiles {
+        self.config_files
+            .as_mut()
+            .expect("the configuration is open")
+    }
+
+    fn disk(&self) -> &dyn Disk {
+        &*self.files.disk
+    }
+
+    fn snap_dir(&self) -> &Path {
+        self.files.dir.snap_dir()
+    }
+
+    fn log_dir(&self) -> &Path {
+        self.files.dir.log_dir()
+    }
+}
+
+fn entry_to_txn(entry: LogEntry) -> Txn {
+    Txn {
+        zxid: entry.zxid,
+        bytes: entry.payload,
+    }
+}
