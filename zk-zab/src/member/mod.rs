@@ -72,6 +72,7 @@
 //!   startup or by [`Output::Rebuild`], which may later be truncated.
 
 mod core;
+mod election_port;
 mod end_reason;
 mod heartbeat;
 mod invariants;
@@ -79,31 +80,29 @@ mod leader;
 mod learner;
 mod output;
 mod pending_learners;
+mod quorum_port;
+mod requests;
+mod sync_stage;
 mod timeouts;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use zk_proto::quorum::{
-    ForwardedRequest, Notification, PeerState, QuorumMessage, ServerId, TouchedSession, Vote,
-};
-use zk_proto::session::ReconfigRequest;
-use zk_proto::{OpCode, SessionId, Zxid};
+use zk_proto::Zxid;
+use zk_proto::quorum::{ForwardedRequest, ServerId, TouchedSession, Vote};
 
 use crate::disk::{DiskState, DiskTracker, Ticket, Write};
 use crate::election::{Action, Election};
 use crate::epoch::Epoch;
 use crate::history::{History, Txn};
-use crate::membership::{Membership, ReconfigError};
-use crate::origin::Extension;
-use crate::quorum_config::{QuorumConfig, decode_config, peek_version};
+use crate::membership::Membership;
 use core::{Core, MIN_PROBE_INTERVAL};
 pub use end_reason::EndReason;
 use leader::Leader;
 use learner::Learner;
-pub use learner::SyncStage;
 pub use output::{Counters, LearnerStats, Output, QuorumConnId, RecoveredState, Role};
 use pending_learners::PendingLearners;
+pub use sync_stage::SyncStage;
 pub use timeouts::Timeouts;
 
 /// The ZAB state machine of one ensemble member.
@@ -278,205 +277,6 @@ impl Member {
         self.core.membership.is_observer(self.core.my_id)
     }
 
-    /// Handles a change in the state of the election port connection to `peer`. `is_up` is `true`
-    /// if the peer is now connected.
-    pub fn on_peer_connectivity(&mut self, now: Duration, peer: ServerId, is_up: bool) {
-        self.election.on_peer_connectivity(now, peer, is_up);
-        self.advance(now);
-    }
-
-    /// Handles a notification received on the election port.
-    pub fn on_notification(&mut self, now: Duration, from: ServerId, notification: &Notification) {
-        if self.adopt_config(notification) {
-            return self.advance(now);
-        }
-        self.election.on_notification(now, from, notification);
-        if matches!(self.phase, Phase::Draining) {
-            self.report_history(now, notification);
-        }
-        let (core, election) = (&self.core, &self.election);
-        let result = match &mut self.phase {
-            Phase::Leading(leader) => {
-                leader.on_notification(core, now, from, notification);
-                // Round 0 marks a probe, whose sender has not started a new election.
-                let is_looking = notification.state == PeerState::Looking && notification.round > 0;
-                match is_looking && election.has_voted_for_leader(from) {
-                    true => leader.on_supporter_looking(core, now),
-                    false => Ok(()),
-                }
-                .and_then(|()| leader.check_support(core, election))
-            }
-            Phase::Learning(learner) => {
-                learner.on_notification(core, now, from, notification, election)
-            }
-            _ => Ok(()),
-        };
-        self.advance_or_end_role(now, result);
-    }
-
-    /// Adopts a later committed configuration from a notification and restarts the election (R8).
-    ///
-    /// A member that has a leader, or is an established one, learns of changes on the quorum port.
-    fn adopt_config(&mut self, notification: &Notification) -> bool {
-        let text = notification.config.as_deref().unwrap_or_default();
-        let core = &mut self.core;
-        let has_leader = match &self.phase {
-            Phase::Leading(leader) => leader.role() != Role::Looking,
-            Phase::Learning(_) => true,
-            Phase::Draining | Phase::Looking => false,
-        };
-        let origin = Extension::decode(&notification.extension)
-            .unwrap_or_default()
-            .origin;
-        if peek_version(text) <= core.known_version() || core.origin().conflicts_with(origin) {
-            return false;
-        }
-        let Some(config) = decode_config(text).filter(|it| it.version() > core.known_version())
-        else {
-            return false;
-        };
-        if !core.membership.reconfig_enabled {
-            core.accept_if_equivalent(&config);
-            return false;
-        }
-        if has_leader {
-            return false;
-        }
-        core.commit_config(config.into());
-        core.next_leader = None;
-        if matches!(self.phase, Phase::Leading(_)) {
-            core.outputs
-                .push_back(Output::RoleEnded(core.reconfigured()));
-        }
-        self.end_role();
-        true
-    }
-
-    /// Handles a newly established quorum port connection.
-    ///
-    /// The connection is either outbound, requested by [`Output::Connect`], or inbound from a
-    /// learner. The id of an inbound connection must be greater than all earlier connection ids.
-    pub fn on_connect(&mut self, now: Duration, conn_id: QuorumConnId) {
-        match &mut self.phase {
-            Phase::Learning(learner) if learner.is_connecting(conn_id) => {
-                learner.on_connect(&mut self.core);
-            }
-            Phase::Leading(leader) => leader.on_connect(now, conn_id),
-            // P10: keep the connection open briefly, in case this member is about to win the
-            // election.
-            Phase::Draining | Phase::Looking if self.pending_learners.on_connect(now, conn_id) => {}
-            // R5: or is about to be designated.
-            Phase::Learning(_)
-                if self.core.membership.pending.is_some()
-                    && self.pending_learners.on_connect(now, conn_id) => {}
-            _ => self.core.close(conn_id),
-        }
-        self.advance(now);
-    }
-
-    /// Allocates an id for an inbound quorum port connection.
-    pub fn next_conn_id(&mut self) -> QuorumConnId {
-        self.core.next_conn_id()
-    }
-
-    /// Handles a closed quorum port connection or a failed connection attempt.
-    pub fn on_disconnect(&mut self, now: Duration, conn_id: QuorumConnId) {
-        self.pending_learners.on_disconnect(conn_id);
-        let result = match &mut self.phase {
-            Phase::Leading(leader) => leader.on_disconnect(&mut self.core, conn_id),
-            Phase::Learning(learner) => learner.on_disconnect(now, conn_id),
-            _ => Ok(()),
-        };
-        self.advance_or_end_role(now, result);
-    }
-
-    /// Handles a packet received on the quorum port.
-    pub fn on_message(&mut self, now: Duration, conn_id: QuorumConnId, message: QuorumMessage) {
-        let result = match &mut self.phase {
-            Phase::Leading(leader) => leader.on_message(&mut self.core, now, conn_id, message),
-            Phase::Learning(learner) if learner.is_connected(conn_id) => {
-                learner.on_message(&mut self.core, now, message)
-            }
-            _ => {
-                if !self.pending_learners.on_message(conn_id, message) {
-                    self.core.close(conn_id);
-                }
-                Ok(())
-            }
-        };
-        self.advance_or_end_role(now, result);
-    }
-
-    /// Reports that part of a packet has arrived on `conn_id`, which shows that the peer is alive.
-    ///
-    /// Also call this for each snapshot chunk that is sent or received, and periodically while the
-    /// caller does not read from `conn_id` to apply backpressure.
-    pub fn on_partial_packet(&mut self, now: Duration, conn_id: QuorumConnId) {
-        match &mut self.phase {
-            Phase::Leading(leader) => leader.on_partial_packet(&self.core, now, conn_id),
-            Phase::Learning(learner) if learner.is_connected(conn_id) => {
-                learner.on_data(&self.core, now);
-            }
-            _ => {}
-        }
-    }
-
-    /// Handles a PROPOSAL or INFORM whose transaction the caller cannot decode. The connection is
-    /// closed, and the transaction is never logged.
-    pub fn on_malformed_txn(
-        &mut self,
-        now: Duration,
-        conn_id: QuorumConnId,
-        message: QuorumMessage,
-    ) {
-        match &self.phase {
-            Phase::Learning(learner) if learner.is_connected(conn_id) => {
-                let packet = message.to_packet();
-                let (packet, zxid) = (packet.kind, packet.zxid);
-                self.advance_or_end_role(now, Err(EndReason::MalformedTxn { packet, zxid }));
-            }
-            // Only a learner accepts transactions, so the packet is rejected like a valid one.
-            _ => self.on_message(now, conn_id, message),
-        }
-    }
-
-    /// Reports that the snapshot requested by [`Output::SendSnapshot`] has been sent in full.
-    pub fn on_snapshot_sent(&mut self, now: Duration, conn_id: QuorumConnId) {
-        if let Phase::Leading(leader) = &mut self.phase {
-            leader.on_learner_progress(&self.core, now, conn_id);
-            leader.on_snapshot_sent(&mut self.core, conn_id);
-        }
-        self.advance(now);
-    }
-
-    /// Returns whether this member has received SNAP on `conn_id` and is waiting for the snapshot
-    /// data.
-    ///
-    /// Once this returns `false`, the caller must discard any partially received snapshot,
-    /// regardless of which side closed the connection.
-    #[must_use]
-    pub fn expects_snapshot(&self, conn_id: QuorumConnId) -> bool {
-        matches!(&self.phase, Phase::Learning(learner) if learner.expects_snapshot(conn_id))
-    }
-
-    /// Reports that the snapshot announced by a [`Snap`](QuorumMessage::Snap) packet has been
-    /// received in full.
-    ///
-    /// Returns `false` if the snapshot is late or unexpected, in which case no
-    /// [`InstallSnapshot`](Output::InstallSnapshot) follows.
-    pub fn on_snapshot_received(&mut self, now: Duration, conn_id: QuorumConnId) -> bool {
-        let result = match &mut self.phase {
-            Phase::Learning(learner) if learner.is_connected(conn_id) => {
-                learner.on_data(&self.core, now);
-                learner.on_snapshot_received(&mut self.core)
-            }
-            _ => return false,
-        };
-        let is_installed = result.is_ok();
-        self.advance_or_end_role(now, result);
-        is_installed
-    }
-
     /// Reports that all writes up to and including `ticket` are durable.
     pub fn on_persisted(&mut self, now: Duration, ticket: Ticket) {
         self.core.disk.on_persisted(ticket);
@@ -487,116 +287,6 @@ impl Member {
             _ => {}
         }
         self.advance(now);
-    }
-
-    /// Forwards a client request to the leader.
-    ///
-    /// The request must be a write, or a request to create or close a session. The resulting
-    /// transaction arrives in a [`Deliver`](Output::Deliver) output with the same session id and
-    /// cxid. The server must assign the cxid itself, because clients reset their xid counter on
-    /// each new connection.
-    ///
-    /// If there is no leader, this method sends nothing and returns `false`.
-    ///
-    /// # Panics
-    ///
-    /// Panics if `request` is a sync. Use [`sync`](Self::sync) instead.
-    pub fn forward(&mut self, request: ForwardedRequest) -> bool {
-        assert_ne!(
-            request.op,
-            OpCode::SYNC,
-            "sync requests must be submitted with `Member::sync`"
-        );
-        self.submit(ClientOp::Request(request))
-    }
-
-    /// Submits a client's sync request to the leader.
-    ///
-    /// The member emits [`Synced`](Output::Synced) with `token` when the sync completes. At that
-    /// point, the replica contains every write that was acknowledged to any client before this
-    /// call.
-    ///
-    /// Returns `false` if there is no leader.
-    pub fn sync(&mut self, now: Duration, token: u64) -> bool {
-        let is_submitted = self.submit(ClientOp::Sync(token));
-        self.advance(now);
-        is_submitted
-    }
-
-    /// Asks the leader whether a session is still valid, so that a client can resume the session on
-    /// this member.
-    ///
-    /// `timeout` is the session timeout in milliseconds. The result arrives in a
-    /// [`Revalidated`](Output::Revalidated) output. Returns `false` if there is no leader.
-    pub fn revalidate(&mut self, session: SessionId, timeout: i32) -> bool {
-        self.submit(ClientOp::Revalidate(TouchedSession {
-            id: session,
-            timeout,
-        }))
-    }
-
-    /// Replies to an [`Output::Revalidate`].
-    ///
-    /// If the session is valid, the member on connection `from` becomes the session's owner.
-    /// `attached_at` is passed on to that member, unless it runs Apache ZooKeeper. See
-    /// [`QuorumMessage::Revalidated`].
-    pub fn reply_to_revalidation(
-        &mut self,
-        from: QuorumConnId,
-        session: SessionId,
-        is_valid: bool,
-        attached_at: Option<Zxid>,
-    ) {
-        if let Phase::Leading(leader) = &self.phase {
-            leader.reply_to_revalidation(&mut self.core, from, session, is_valid, attached_at);
-        }
-    }
-
-    /// Records activity on a local client's session. `timeout` is the session timeout in
-    /// milliseconds.
-    ///
-    /// Shortly afterward, the leader emits a [`Touched`](Output::Touched) output that includes the
-    /// session.
-    pub fn touch(&mut self, session: SessionId, timeout: i32) {
-        if self.role() != Role::Looking {
-            self.core.touched_sessions.insert(session, timeout);
-        }
-        self.check_invariants();
-    }
-
-    /// Returns whether this member is the leader and the learner on `conn_id` is still connected.
-    ///
-    /// Check this before handling a deferred [`Prepare`](Output::Prepare). A request from a closed
-    /// connection must not be proposed, because its client may have sent a newer one.
-    #[must_use]
-    pub fn is_connected(&self, conn_id: QuorumConnId) -> bool {
-        match &self.phase {
-            Phase::Leading(leader) => {
-                conn_id == QuorumConnId::LOCAL || leader.is_connected(conn_id)
-            }
-            _ => false,
-        }
-    }
-
-    /// Returns the id of the member on `conn_id`, if this member is its leader.
-    #[must_use]
-    pub fn learner_id(&self, conn_id: QuorumConnId) -> Option<ServerId> {
-        match &self.phase {
-            Phase::Leading(_) if conn_id == QuorumConnId::LOCAL => Some(self.core.my_id),
-            Phase::Leading(leader) => leader.learner_id(conn_id),
-            _ => None,
-        }
-    }
-
-    /// Returns whether this member is the leader and the member on `conn_id` also runs `zk-zab`.
-    #[must_use]
-    pub fn learner_has_extensions(&self, conn_id: QuorumConnId) -> bool {
-        match &self.phase {
-            Phase::Leading(leader) => {
-                conn_id == QuorumConnId::LOCAL || leader.learner_has_extensions(conn_id)
-            }
-            _ => false,
-        }
     }
 
     /// Returns whether this member follows a leader that does not run `zk-zab`.
@@ -610,64 +300,6 @@ impl Member {
     #[must_use]
     pub fn may_have_lost_log(&self) -> bool {
         self.core.may_have_lost_log
-    }
-
-    /// Returns the zxid for the next proposal.
-    ///
-    /// Returns `None` if this member is not the leader or is about to step down, because it has
-    /// exhausted the zxid counter or has proposed a configuration that needs another leader.
-    #[must_use]
-    pub fn next_zxid(&self) -> Option<Zxid> {
-        match &self.phase {
-            Phase::Leading(leader) => leader.next_zxid(&self.core),
-            _ => None,
-        }
-    }
-
-    /// Validates a reconfig request, and returns the configuration to propose (R1).
-    ///
-    /// The caller must set its version to the zxid of the transaction, and must have proposed all
-    /// earlier transactions. `allow_single_voter` is the opposite of `standaloneEnabled`.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the request is invalid or cannot be committed now.
-    pub fn prepare_reconfig(
-        &self,
-        request: &ReconfigRequest<'_>,
-        allow_single_voter: bool,
-    ) -> Result<QuorumConfig, ReconfigError> {
-        if !self.core.membership.reconfig_enabled {
-            return Err(ReconfigError::Disabled);
-        }
-        let config = self.core.membership.apply(request)?;
-        if config.voters().count() == 1 && !allow_single_voter {
-            return Err(ReconfigError::TooFewVoters);
-        }
-        match &self.phase {
-            Phase::Leading(leader) if leader.is_quorum_synced(&self.core, &config) => Ok(config),
-            _ => Err(ReconfigError::NoQuorum),
-        }
-    }
-
-    /// Proposes a transaction. Returns `false` if its zxid is not [`next_zxid`](Self::next_zxid).
-    ///
-    /// # Panics
-    ///
-    /// Panics if the transaction is a reconfig that did not come from
-    /// [`prepare_reconfig`](Self::prepare_reconfig).
-    pub fn propose(&mut self, txn: Txn) -> bool {
-        if self.next_zxid() != Some(txn.zxid) {
-            return false;
-        }
-        if let Phase::Leading(leader) = &mut self.phase {
-            self.core.counters.proposals += 1;
-            leader.propose(&mut self.core, txn);
-        }
-        // There is no need to call `advance`: the proposal cannot commit until the local disk or a
-        // learner acknowledges it.
-        self.check_invariants();
-        true
     }
 
     /// Completes a [`ReadLog`](Output::ReadLog) request with a chunk of the log.
@@ -776,19 +408,6 @@ impl Member {
             .min()
     }
 
-    fn submit(&mut self, op: ClientOp) -> bool {
-        let is_serving = self.role() != Role::Looking;
-        match &mut self.phase {
-            Phase::Leading(leader) if is_serving => {
-                leader.submit(&mut self.core, QuorumConnId::LOCAL, op)
-            }
-            Phase::Learning(learner) if is_serving => learner.submit(&mut self.core, op),
-            _ => {}
-        }
-        self.check_invariants();
-        is_serving
-    }
-
     fn advance_or_end_role(&mut self, now: Duration, result: Result<(), EndReason>) {
         if let Err(reason) = result {
             if let EndReason::LeaderMovedOn { .. } | EndReason::VotersMovedOn = reason {
@@ -872,18 +491,6 @@ impl Member {
             Role::Looking => {}
         }
         self.check_invariants();
-    }
-
-    /// Lets empty peers know that a history exists while this member waits for its disk. They would
-    /// otherwise start a new ensemble (L3).
-    fn report_history(&mut self, now: Duration, received: &Notification) {
-        let extension = Extension::decode(&received.extension).unwrap_or_default();
-        if extension.may_have_lost_log && self.core.take_probe_turn(now) {
-            let voters = self.core.membership.committed.voters();
-            let others = voters.filter(|id| *id != self.core.my_id);
-            let outputs = others.map(|to| Output::SendNotification(to, self.election.abstention()));
-            self.core.outputs.extend(outputs);
-        }
     }
 
     fn on_elected(&mut self, now: Duration, vote: Vote) {

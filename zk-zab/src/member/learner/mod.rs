@@ -6,7 +6,6 @@
 mod reconfig;
 
 use std::collections::{BTreeSet, VecDeque};
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +16,7 @@ use zk_proto::quorum::{
 use zk_proto::{OpCode, SessionId, Xid, Zxid};
 
 use super::heartbeat::{Activity, heartbeat, reported_progress};
+use super::sync_stage::SyncStage;
 use super::{ClientOp, Core, EndReason, Output, QuorumConnId, Role};
 use crate::disk::{Ticket, Write};
 use crate::election::Election;
@@ -66,42 +66,6 @@ pub(super) struct Learner {
     has_progress: bool,
     /// Whether this role has lasted for at least one PING interval.
     has_waited: bool,
-}
-
-/// The progress of a learner, from connecting to its leader to serving clients.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum SyncStage {
-    /// The learner is waiting to reconnect at the given time.
-    Backoff(Duration),
-    /// The connection to the leader is being established.
-    Connecting,
-    /// FOLLOWERINFO or OBSERVERINFO has been sent.
-    AwaitLeaderInfo,
-    /// The learner has accepted the epoch and is waiting for DIFF, TRUNC or SNAP.
-    AwaitSyncMode,
-    /// Receiving a snapshot that ends at this zxid.
-    AwaitSnapshot(Zxid),
-    /// Receiving the leader's history, up to NEWLEADER.
-    AwaitNewLeader,
-    /// The learner has received the leader's history and is waiting for UPTODATE. The leader sends
-    /// UPTODATE once a quorum has acknowledged NEWLEADER.
-    AwaitUpToDate,
-    /// The learner is serving clients.
-    Following,
-}
-
-impl fmt::Display for SyncStage {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Backoff(_) | Self::Connecting => "connecting",
-            Self::AwaitLeaderInfo => "expecting LEADERINFO",
-            Self::AwaitSyncMode => "expecting DIFF, TRUNC or SNAP",
-            Self::AwaitSnapshot(_) => "receiving a snapshot",
-            Self::AwaitNewLeader => "expecting NEWLEADER",
-            Self::AwaitUpToDate => "expecting UPTODATE",
-            Self::Following => "serving clients",
-        })
-    }
 }
 
 impl Learner {

@@ -3,9 +3,10 @@
 use zk_proto::Zxid;
 use zk_proto::quorum::{PacketKind, ServerId};
 
-use super::{Core, EndReason, Learner, SyncStage};
+use super::{Core, EndReason, Learner};
 use crate::epoch::Epoch;
 use crate::history::Txn;
+use crate::member::sync_stage::SyncStage;
 use crate::origin::Extension;
 use crate::quorum_config::{QuorumConfig, decode_config, peek_version};
 
