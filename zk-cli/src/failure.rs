@@ -28,6 +28,8 @@ pub(crate) const EXIT_NOT_FOUND: u8 = 127;
 /// The base exit status for a command killed by a signal. By shell convention, the signal number is
 /// added to it.
 pub(crate) const EXIT_SIGNAL_BASE: u8 = 128;
+/// The status of a process that was killed by SIGPIPE.
+pub(crate) const EXIT_BROKEN_PIPE: u8 = EXIT_SIGNAL_BASE + 13;
 
 /// The text that error messages use to tell the user where the connect string is set.
 const SERVERS_SOURCE: &str = "-s or ZK_SERVERS";
@@ -232,8 +234,7 @@ impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         if error.kind() == io::ErrorKind::BrokenPipe {
             // The reader closed the pipe, as `head` does. Exit silently, as if killed by SIGPIPE.
-            let signal = u8::try_from(crate::sys::Signal::SIGPIPE as i32).unwrap_or_default();
-            return Self::silent(EXIT_SIGNAL_BASE + signal);
+            return Self::silent(EXIT_BROKEN_PIPE);
         }
         Self::new(format!("failed to write output: {error}"))
     }

@@ -14,6 +14,9 @@ use zk_client::{
 use crate::failure::Failure;
 use crate::watches::Watches;
 
+/// The default limit on the size of a reply to a scan, and thereby on the memory it takes.
+const MAX_SCAN_REPLY_BYTES: usize = 3 << 20;
+
 /// Maximum time to wait for a session to close. After that, the session is left to expire.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -102,6 +105,17 @@ impl Session {
         }
         self.added_auth.borrow_mut().push(added);
         Ok(())
+    }
+
+    /// Returns the client for scanning the tree, which has a lower default limit on replies unless
+    /// it has already started.
+    pub(crate) fn scan_client(&self) -> Result<&Client, Failure> {
+        let limit = self.settings.max_reply_bytes;
+        self.start_client(|builder| match self.watches {
+            // The shell's other commands share the client.
+            Some(_) => builder,
+            None => builder.max_reply_bytes(limit.unwrap_or(MAX_SCAN_REPLY_BYTES)),
+        })
     }
 
     /// Returns the shell's watches, or `None` outside `zk shell`.

@@ -12,9 +12,10 @@ use zk_server_lite::storage::format::memory::{CrashMode, MemoryDisk};
 use zk_server_lite::storage::format::{Disk, VERSION_DIR};
 use zk_zab::Write;
 
-use super::member::{DATA_DIR, RunningMember};
+use super::member::RunningMember;
 use super::rollout::wait_all_serving;
 use super::scenario::{Scenario, catch_panic};
+use crate::DATA_DIR;
 
 /// The damaged member has the highest id, so it wins the elections that end in a tie.
 const VICTIM: usize = 2;

@@ -9,8 +9,7 @@ use fastrand::Rng;
 use zk_server_lite::storage::format::memory::CrashMode;
 use zk_zab::Role;
 
-use super::run::random_crash;
-use super::scenario::Scenario;
+use super::scenario::{Scenario, random_crash};
 use super::world::Loss;
 
 /// Longer than the time for which empty members wait before they start a new ensemble.

@@ -18,6 +18,14 @@ mod member;
 pub mod mistakes;
 pub mod reconfig;
 mod recorder;
+
+fn index_of(id: zk_proto::quorum::ServerId) -> usize {
+    usize::try_from(id.0 - 1).expect("server ids start at 1")
+}
+
+/// The data directory on each member's disk.
+const DATA_DIR: &str = "/data";
+
 #[cfg(test)]
 mod regressions;
 pub mod rollout;
@@ -25,7 +33,9 @@ pub mod run;
 mod scenario;
 mod tamper;
 mod trace;
+mod tree_checks;
 mod world;
 
 pub use recorder::Recorder;
+pub use tree_checks::Checks;
 pub use world::{ClientConnId, Interruption, World};

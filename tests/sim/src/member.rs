@@ -1,24 +1,22 @@
 //! The state of a running member in the simulation: its engine, its storage and its queued disk
 //! operations.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use zk_proto::Zxid;
 use zk_proto::quorum::ServerId;
 use zk_server_lite::ServerConfig;
 use zk_server_lite::engine::{Budget, ConnId, Database, Engine, EngineConfig, Work};
 use zk_server_lite::state::Time;
 use zk_server_lite::storage::format::{Disk, StorageError};
 use zk_server_lite::storage::store::{Job, SnapshotJob, Store};
-use zk_zab::{Member, Membership, RecoveredState, Ticket, Timeouts};
+use zk_zab::{Member, Membership, RecoveredState, Ticket, Timeouts, Write};
 
 use super::checks::DiskState;
-use super::world::BugState;
-
-/// The data directory on each member's disk.
-pub(super) const DATA_DIR: &str = "/data";
+use crate::DATA_DIR;
 
 /// The `tickTime` of every member.
 pub(super) const TICK: Duration = Duration::from_millis(500);
@@ -168,4 +166,19 @@ impl RunningMember {
         self.last_conn_id += 1;
         ConnId(self.last_conn_id)
     }
+}
+
+/// Per-member state used by the injected bugs.
+#[derive(Debug, Default)]
+pub(crate) struct BugState {
+    /// Writes held back until NEWLEADER arrives.
+    pub(super) deferred: Vec<(Ticket, Write)>,
+    /// Whether the log was truncated or replaced during the current sync.
+    pub(super) is_truncated: bool,
+    /// The database as it was before the log was truncated.
+    pub(super) stale_database: Option<Database>,
+    /// The most recently appended transaction.
+    pub(super) last_append: Option<(Zxid, Write)>,
+    /// The zxids committed during a sync, before NEWLEADER.
+    pub(super) synced: BTreeSet<Zxid>,
 }

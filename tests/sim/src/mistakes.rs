@@ -12,8 +12,7 @@ use zk_proto::{Acl, CreateMode, OpCode, Xid};
 use zk_server_lite::storage::format::memory::CrashMode;
 use zk_zab::{Epoch, Role};
 
-use super::run::random_crash;
-use super::scenario::{RECOVERY_TIMEOUT, Scenario};
+use super::scenario::{RECOVERY_TIMEOUT, Scenario, random_crash};
 
 /// Longer than it takes a leader to expire a session that it does not know.
 const SETTLE_TIME: Duration = Duration::from_secs(3);

@@ -7,7 +7,8 @@ use zk_proto::session::ReconfigRequest;
 
 use super::rollout::wait_all_serving;
 use super::scenario::Scenario;
-use super::world::{index_of, server_line};
+use super::world::server_line;
+use crate::index_of;
 
 /// The number of hosts, which is enough for two disjoint configurations of three voters.
 const HOSTS: usize = 6;

@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
-use super::run::random_crash;
-use super::scenario::Scenario;
+use super::scenario::{Scenario, random_crash};
 use super::world::Layout;
 
 /// The time allowed for all members to serve again after one step of an orderly rollout.

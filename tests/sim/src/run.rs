@@ -16,7 +16,7 @@ use super::liveness::LivenessFault;
 use super::mistakes::{Mistakes, is_mistake_seed};
 use super::reconfig::is_reconfig_seed;
 use super::rollout::Rollout;
-use super::scenario::{Scenario, catch_panic};
+use super::scenario::{Scenario, catch_panic, random_crash};
 use super::world::{Layout, Loss};
 
 /// Seeds that exposed bugs in the past.
@@ -357,13 +357,5 @@ fn random_interruption(rng: &mut Rng) -> Option<Interruption> {
         2 | 3 => Some(Interruption::Learner(rng.u64(0..25))),
         4 => Some(Interruption::Write(rng.u64(0..5))),
         _ => None,
-    }
-}
-
-pub(super) fn random_crash(rng: &mut Rng) -> CrashMode {
-    match rng.u8(0..3) {
-        0 => CrashMode::KeepAll,
-        1 => CrashMode::LoseAll,
-        _ => CrashMode::Tear(rng.u64(..)),
     }
 }

@@ -7,11 +7,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use fastrand::Rng;
+use zk_server_lite::storage::format::memory::CrashMode;
 
 use super::World;
-use super::checks::Checks;
 use super::clients::{Client, SharedState};
 use super::world::Layout;
+use crate::tree_checks::Checks;
 
 /// The time allowed for the ensemble to resume serving.
 ///
@@ -200,5 +201,13 @@ impl Scenario {
         let mut last: Vec<_> = engines.map(|engine| engine.tree().last_zxid()).collect();
         last.dedup();
         last.len() == 1 && self.clients.iter().all(Client::is_idle)
+    }
+}
+
+pub(super) fn random_crash(rng: &mut Rng) -> CrashMode {
+    match rng.u8(0..3) {
+        0 => CrashMode::KeepAll,
+        1 => CrashMode::LoseAll,
+        _ => CrashMode::Tear(rng.u64(..)),
     }
 }

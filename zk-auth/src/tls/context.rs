@@ -17,10 +17,12 @@ use rustls::{
 };
 use webpki::KeyUsage;
 
+use super::certificate::parse_certificate;
+use super::contents::{StoreContents, WRONG_PASSWORD};
 use super::crl::{self, Crl};
 use super::explain::explain_certificate;
-use super::store::{StoreContents, WRONG_PASSWORD, certified_key};
-use super::verify::{Trust, check_validity, other, parse_certificate, verify_tls12, verify_tls13};
+use super::store::certified_key;
+use super::verify::{Trust, check_validity, other, verify_tls12, verify_tls13};
 use super::{ClientAuth, Setting, Store, TlsError, TlsSettings, Version};
 use crate::Secret;
 

@@ -7,7 +7,7 @@ use webpki::{CertRevocationList, OwnedCertRevocationList};
 use x509_cert::crl::CertificateList;
 use x509_cert::der::{self, AnyRef, Decode as _, Encode as _};
 
-use super::verify::{Certificate, bad_encoding};
+use super::certificate::{Certificate, bad_encoding};
 
 pub(super) type Crl = CertRevocationList<'static>;
 

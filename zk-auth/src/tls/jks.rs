@@ -9,7 +9,7 @@ use pkcs8::spki::AlgorithmIdentifierRef;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use sha1::{Digest as _, Sha1};
 
-use super::store::{StoreContents, WRONG_PASSWORD};
+use super::contents::{StoreContents, WRONG_PASSWORD};
 
 pub(super) const MAGIC: [u8; 4] = [0xfe, 0xed, 0xfe, 0xed];
 const VERSION: u32 = 2;

@@ -4,6 +4,10 @@
 //! rustls configurations for either side of a connection.
 
 #[cfg(feature = "tls")]
+mod certificate;
+#[cfg(feature = "tls")]
+mod contents;
+#[cfg(feature = "tls")]
 mod context;
 #[cfg(feature = "tls")]
 mod crl;
@@ -26,10 +30,10 @@ use std::sync::Arc;
 
 #[cfg(feature = "tls")]
 pub use {
+    contents::StoreContents,
     context::TlsContext,
     explain::{Side, explain},
     rustls,
-    store::StoreContents,
     subject::subject,
 };
 

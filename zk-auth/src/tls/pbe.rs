@@ -11,7 +11,7 @@ use pkcs12::kdf::{Pkcs12KeyType, derive_key_utf8};
 use pkcs12::pbe_params::{EncryptedPrivateKeyInfo, Pkcs12PbeParams};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-use super::store::{ENCRYPTED_KEY_LABEL, StoreContents, WRONG_PASSWORD};
+use super::contents::{ENCRYPTED_KEY_LABEL, StoreContents, WRONG_PASSWORD};
 
 /// Keeps a corrupt iteration count from hanging the caller.
 const MAX_ITERATIONS: u32 = 10_000_000;

@@ -9,29 +9,14 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 use sec1::EcPrivateKey;
 
+use super::certificate::parse_certificate;
+use super::contents::{ENCRYPTED_KEY_LABEL, StoreContents};
 use super::jks;
 #[cfg(feature = "pkcs12")]
 use super::pbe::{decrypt_pem_key, parse_pkcs12};
-use super::verify::parse_certificate;
 
-pub(super) const WRONG_PASSWORD: &str =
-    "the password is wrong, or the file is corrupt; check the store's password";
-pub(super) const ENCRYPTED_KEY_LABEL: &str = "ENCRYPTED PRIVATE KEY";
 const DER_SEQUENCE: u8 = 0x30;
 const JCEKS_MAGIC: [u8; 4] = [0xce; 4];
-
-/// The contents of a PEM, PKCS12 or JKS file.
-#[derive(Debug, Default)]
-#[non_exhaustive]
-pub struct StoreContents {
-    /// The private key.
-    pub key: Option<PrivateKeyDer<'static>>,
-    /// The key's certificate, followed by its issuers.
-    pub chain: Vec<CertificateDer<'static>>,
-    /// The certificates to trust if the file is used as a trust store.
-    pub trusted: Vec<CertificateDer<'static>>,
-    pub(super) key_count: usize,
-}
 
 impl StoreContents {
     /// Parses a store. The format is detected from the contents, because `keytool` writes PKCS12

@@ -4,7 +4,7 @@ use x509_cert::attr::AttributeTypeAndValue;
 use x509_cert::der::{Any, Encode as _, Tag, Tagged as _};
 use x509_cert::name::Name;
 
-use super::verify::parse_certificate;
+use super::certificate::parse_certificate;
 
 pub(super) const COMMON_NAME: &str = "2.5.4.3";
 

@@ -30,7 +30,7 @@ use rustls::{CertificateError, DigitallySignedStruct, Error, OtherError};
 use webpki::{
     EndEntityCert, ExpirationPolicy, RawPublicKeyEntity, RevocationOptionsBuilder, VerifiedPath,
 };
-use x509_cert::certificate::{CertificateInner, Raw, Version};
+use x509_cert::certificate::Version;
 use x509_cert::der::oid::{AssociatedOid as _, ObjectIdentifier};
 use x509_cert::der::{self, AnyRef, Decode as _, Encode as _, Reader as _, SliceReader};
 use x509_cert::ext::pkix::name::GeneralName;
@@ -39,10 +39,9 @@ use x509_cert::ext::pkix::{
     NameConstraints, SubjectAltName,
 };
 
+use super::certificate::{Certificate, bad_encoding, parse_certificate};
 use super::crl::{Crl, check_unlisted};
 use super::subject::{COMMON_NAME, decode_string, format_name};
-
-pub(super) type Certificate = CertificateInner<Raw>;
 
 /// The extensions that may be critical in a trusted certificate.
 const KNOWN_EXTENSIONS: [ObjectIdentifier; 7] = [
@@ -54,10 +53,6 @@ const KNOWN_EXTENSIONS: [ObjectIdentifier; 7] = [
     NameConstraints::OID,
     SubjectAltName::OID,
 ];
-
-pub(super) fn parse_certificate(der: &[u8]) -> der::Result<Certificate> {
-    Certificate::from_der(der)
-}
 
 /// A parsed trust store.
 #[derive(Debug)]
@@ -477,10 +472,6 @@ fn check_common_name(leaf: &Certificate, name: &ServerName<'_>) -> Result<(), Ce
             expected: name.to_owned(),
             presented: format_name(subject).into_iter().collect(),
         })
-}
-
-pub(super) fn bad_encoding(_: der::Error) -> CertificateError {
-    CertificateError::BadEncoding
 }
 
 pub(super) fn other(

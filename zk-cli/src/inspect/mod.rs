@@ -15,13 +15,10 @@ use zk_client::{Client, Error, ErrorCode};
 use zk_recipes::inspect::{Contenders, Participant};
 
 use crate::failure::Failure;
-use crate::session::Session;
 use deadlock::{Cycle, WaitGraph};
 use layout::KAZOO_SEMAPHORE_SUFFIX;
 use scan::{Coverage, Scan};
 
-/// The default limit on the size of a reply, and thereby on the memory that a listing takes.
-const MAX_REPLY_BYTES: usize = 3 << 20;
 /// The memory that reading a participant takes, besides three copies of its lock's path.
 const PARTICIPANT_BYTES: usize = 600;
 /// The memory that reading one lock may take.
@@ -30,16 +27,6 @@ pub(crate) const MAX_LOCK_BYTES: usize = 32 << 20;
 const SMALL_LOCK_BYTES: usize = 8 << 10;
 /// The maximum length of the node data that labels a participant.
 const MAX_LABEL_BYTES: usize = 200;
-
-/// Returns the session's client, with a lower default limit on replies unless it has started.
-pub(crate) fn client(session: &Session) -> Result<&Client, Failure> {
-    let limit = session.settings().max_reply_bytes;
-    session.start_client(|builder| match session.watches() {
-        // The shell's other commands share the client.
-        Some(_) => builder,
-        None => builder.max_reply_bytes(limit.unwrap_or(MAX_REPLY_BYTES)),
-    })
-}
 
 /// The result of [`read_lock`].
 pub(crate) enum LockRead {

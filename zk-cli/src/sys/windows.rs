@@ -22,7 +22,6 @@ pub(crate) enum Signal {
     SIGINT = 2,
     SIGQUIT = 3,
     SIGKILL = 9,
-    SIGPIPE = 13,
     SIGTERM = 15,
 }
 

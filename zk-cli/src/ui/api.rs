@@ -1,7 +1,6 @@
 //! The console's JSON API. It serves only the embedded front end and is not a stable interface.
 
 use std::convert::Infallible;
-use std::fmt::Display;
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -12,71 +11,14 @@ use axum::routing::{get, post};
 use axum::{Json, Router, middleware};
 use futures_util::stream;
 use serde_json::{Value, json};
-use zk_client::{ErrorCode, ErrorKind, SessionState};
+use zk_client::SessionState;
 
+use super::error::ApiError;
 use super::load::{Feed, Reply};
 use super::security::{self, Token};
 use super::{Console, assets, demo, tree};
-use crate::failure::REPLY_TOO_LARGE_MESSAGE;
 
 type Shared = State<Arc<Console>>;
-
-/// A failed API request.
-#[derive(Clone, Debug)]
-pub(super) struct ApiError {
-    status: StatusCode,
-    message: String,
-}
-
-impl ApiError {
-    pub(super) fn new(status: StatusCode, message: impl Display) -> Self {
-        let message = message.to_string();
-        Self { status, message }
-    }
-}
-
-impl From<zk_client::Error> for ApiError {
-    fn from(error: zk_client::Error) -> Self {
-        // The client's messages for these errors suggest calls to the SDK.
-        let path = error.path().unwrap_or_default();
-        let known = |status, message| Self::new(status, format!("{path}: {message}"));
-        let status = match error.kind() {
-            ErrorKind::Server(ErrorCode::NO_NODE) => {
-                return known(
-                    StatusCode::NOT_FOUND,
-                    "the node or its parent does not exist (NoNode)",
-                );
-            }
-            ErrorKind::Server(ErrorCode::BAD_VERSION) => {
-                let message = "not changed, because another client has modified the node \
-                               (BadVersion); review its current data and try again";
-                return known(StatusCode::CONFLICT, message);
-            }
-            ErrorKind::Server(ErrorCode::NOT_EMPTY) => {
-                let message = "not deleted, because it has children (NotEmpty); delete them first";
-                return known(StatusCode::CONFLICT, message);
-            }
-            ErrorKind::Server(ErrorCode::NO_AUTH) => {
-                let message = "permission denied (NoAuth); restart `zk ui` with other credentials";
-                return known(StatusCode::FORBIDDEN, message);
-            }
-            ErrorKind::ReplyTooLarge { .. } => {
-                return known(StatusCode::BAD_GATEWAY, REPLY_TOO_LARGE_MESSAGE);
-            }
-            _ if error.is_transient() => StatusCode::SERVICE_UNAVAILABLE,
-            ErrorKind::Server(_) => StatusCode::CONFLICT,
-            ErrorKind::BadPath(_) | ErrorKind::RequestTooLarge { .. } => StatusCode::BAD_REQUEST,
-            _ => StatusCode::BAD_GATEWAY,
-        };
-        Self::new(status, error)
-    }
-}
-
-impl IntoResponse for ApiError {
-    fn into_response(self) -> Response {
-        (self.status, Json(json!({ "error": self.message }))).into_response()
-    }
-}
 
 pub(super) fn router(console: Arc<Console>, token: Token) -> Router {
     let api = Router::new()

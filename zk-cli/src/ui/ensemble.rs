@@ -12,7 +12,7 @@ use zk_client::{Client, Host, Zxid};
 
 use super::load::{Feed, REFRESH_INTERVAL, millis};
 use crate::command::admin::four_letter_word::send_four_letter_word;
-use crate::command::admin::top::stats::{ServerStats, lag, parse_zxid};
+use crate::command::admin::stats::{ServerStats, lag, parse_zxid};
 use crate::session::Session;
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);

@@ -8,7 +8,7 @@ use serde_json::Value;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::api::ApiError;
+use super::error::ApiError;
 use crate::inspect::scan::{Listing, Names};
 
 /// The time after which a report or a cached reply is read again.

@@ -15,6 +15,7 @@ mod api;
 mod assets;
 mod demo;
 mod ensemble;
+mod error;
 mod load;
 mod recipes;
 mod security;
@@ -94,7 +95,7 @@ impl Ui {
         demo: Option<Demo>,
         output: &mut Output,
     ) -> Result<(), Failure> {
-        let client = crate::inspect::client(session)?;
+        let client = session.scan_client()?;
         let hosts = session.hosts()?;
         let names: Vec<_> = hosts.iter().map(ToString::to_string).collect();
         let console = Arc::new(Console {

@@ -15,7 +15,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ctutils::CtEq as _;
 
-use super::api::ApiError;
+use super::error::ApiError;
 use crate::failure::Failure;
 
 const RESPONSE_HEADERS: [(&str, &str); 6] = [

@@ -14,7 +14,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 use zk_client::{Acl, Client, Stat, Zxid};
 
-use super::api::ApiError;
+use super::error::ApiError;
 use super::load::{Cost, PacedCache, REFRESH_INTERVAL, Reply};
 use super::recipes::coverage_json;
 use crate::inspect::scan::{Names, Scan};

@@ -8,8 +8,8 @@ use zk_proto::properties::Property;
 
 use super::diagnostics::{ConfigError, ConfigWarning};
 use super::security::{SecurityConfig, TlsMode};
-use super::security_keys::{TlsKeys, list};
-use super::value::{Value, resolve};
+use super::tls_keys::TlsKeys;
+use super::value::{Value, list, resolve};
 
 const PROMETHEUS_PROVIDER: &str =
     "org.apache.zookeeper.metrics.prometheus.PrometheusMetricsProvider";

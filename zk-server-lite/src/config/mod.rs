@@ -5,12 +5,14 @@
 mod diagnostics;
 mod ensemble;
 mod http;
+mod key;
 mod members;
 mod no_effect;
 mod restrictions;
 mod security;
 mod security_keys;
 pub(crate) mod suspicious;
+mod tls_keys;
 mod value;
 mod word;
 pub mod zoo_cfg;

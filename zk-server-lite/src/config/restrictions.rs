@@ -6,9 +6,9 @@
 use zk_proto::properties::Property;
 
 use super::diagnostics::ConfigError;
+use super::key::{strip_byte_order_mark, strip_jvm_prefix};
 use super::security::JAAS_KEY;
 use super::value::Value;
-use super::zoo_cfg::{strip_byte_order_mark, strip_jvm_prefix};
 
 const DIGEST_ALGORITHM: &str = "DigestAuthenticationProvider.digestAlg";
 

@@ -159,3 +159,11 @@ pub(crate) fn resolve_host(host: &str) -> Option<IpAddr> {
     let mut addresses = (host, 0).to_socket_addrs().ok()?;
     addresses.next().map(|address| address.ip())
 }
+
+pub(super) fn list(text: &str) -> Vec<String> {
+    let items = text
+        .split(',')
+        .map(str::trim)
+        .filter(|item| !item.is_empty());
+    items.map(str::to_owned).collect()
+}

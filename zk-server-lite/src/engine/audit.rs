@@ -14,7 +14,7 @@ use zk_proto::session::{MultiOp, Request, RequestHeader};
 use zk_proto::txn::{Txn, decode_txn};
 use zk_proto::{Acl, CreateMode, Id, OpCode, Perms, SessionId, Xid, Zxid};
 
-use super::replica::created_path;
+use super::classify::created_path;
 use crate::state::tree::{DataTree, acl};
 
 /// The `tracing` target of audit records.

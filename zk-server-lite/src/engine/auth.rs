@@ -14,7 +14,7 @@ use zk_proto::session::{SaslRequest, SaslResponse, Secret};
 use zk_proto::{ErrorCode, Id, Xid, Zxid};
 
 use super::prep::Timestamp;
-use super::replica::conn::{CloseReason, ImmediateReply};
+use super::replica::conn::{CloseReason, ImmediateReply, PendingSasl};
 use super::{ConnId, Engine};
 use crate::state::Time;
 
@@ -128,19 +128,6 @@ impl Engine {
         {
             self.reattach(conn, session, now);
         }
-    }
-}
-
-/// A SASL request that the driver has yet to evaluate.
-pub(crate) struct PendingSasl {
-    xid: Xid,
-    token: Option<Bytes>,
-}
-
-/// The `Debug` output omits the token.
-impl std::fmt::Debug for PendingSasl {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("PendingSasl").field(&self.xid).finish()
     }
 }
 

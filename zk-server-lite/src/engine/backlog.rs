@@ -15,13 +15,12 @@ use std::collections::BTreeSet;
 
 use zk_proto::{SessionId, Xid};
 
-use super::admin::range_after;
 use super::prep::outstanding::ReplyTo;
 use super::prep::sweep::SweepOutcome;
 use super::prep::{Prep, Timestamp};
 use super::replica::Replica;
 use super::replica::conn::CloseReason;
-use super::{Budget, ConnId, Engine, Mode};
+use super::{Budget, ConnId, Engine, Mode, range_after};
 use crate::state::Time;
 use crate::state::session::tracker::Expiry;
 

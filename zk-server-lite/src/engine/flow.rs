@@ -13,10 +13,9 @@ use zk_proto::OpCode;
 use zk_proto::jute::{Decode, Reader};
 use zk_proto::session::{PathWatchRequest, RequestHeader};
 
-use super::admin::range_after;
 use super::prep::outstanding::{Load, normalize_root};
-use super::replica::conn::Conn;
-use super::{ConnId, Engine};
+use super::replica::conn::{Conn, PauseReason};
+use super::{ConnId, Engine, range_after};
 use crate::state::Time;
 
 /// The maximum total size of outstanding transactions.
@@ -30,26 +29,6 @@ const MAX_OUTSTANDING_BYTES: usize = 64 << 20;
 const MAX_QUEUED_BYTES: usize = 4 << 20;
 /// Estimated size of a reply, excluding its path and data.
 const REPLY_OVERHEAD_BYTES: usize = 128;
-
-/// The reason why the server has stopped reading requests from a connection.
-///
-/// If the pause is caused by the server, the session is kept alive. This cannot keep a dead
-/// client's session alive forever, because the pause ends once the client's requests have
-/// completed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum PauseReason {
-    /// The server has too many outstanding requests, and this connection is awaiting a reply.
-    ServerOverloaded,
-    /// The connection has too many requests in flight.
-    QueueFull,
-    /// The member has no leader. The next leader resets every session's timeout.
-    NoLeader,
-    /// The client is not reading its replies fast enough.
-    ///
-    /// The session stays alive as long as the client keeps reading. The server knows that the
-    /// client is reading when a previously full socket accepts more data.
-    OutputFull,
-}
 
 /// The server-wide limits and state used to decide whether to accept a request.
 #[derive(Debug, Clone, Copy)]

@@ -42,9 +42,12 @@ mod auth;
 mod backlog;
 #[cfg(feature = "http")]
 pub(crate) mod backup;
+mod classify;
 mod connect;
+mod counters;
 mod database;
 mod flow;
+mod in_flight;
 mod invariants;
 mod prep;
 mod quorum;
@@ -56,8 +59,9 @@ mod timings;
 
 pub use crate::metrics::Latency;
 pub use crate::state::{Budget, ConnId, Work};
-pub use admin::{ConnectionInfo, ConnectionStats, Counters, Sizes};
+pub use admin::ConnectionInfo;
 pub use audit::AUDIT_TARGET;
+pub use counters::{ConnectionStats, Counters, Sizes};
 pub use database::Database;
 pub use quorum::{Command, PeerEvent};
 pub use replica::conn::CloseReason;
@@ -66,6 +70,7 @@ pub(crate) use timings::Timings;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -491,7 +496,7 @@ impl Engine {
         &self,
         last: Option<SessionId>,
     ) -> impl Iterator<Item = (SessionId, i32)> {
-        let sessions = self.replica.sessions.range(admin::range_after(last));
+        let sessions = self.replica.sessions.range(range_after(last));
         sessions.map(|(id, timeout_ms)| (*id, *timeout_ms))
     }
 
@@ -500,4 +505,12 @@ impl Engine {
     pub fn connection_of(&self, session: SessionId) -> Option<ConnId> {
         self.replica.clients.session_conns.get(&session).copied()
     }
+}
+
+/// Returns the range of keys greater than `last`, or the full range if `last` is `None`.
+fn range_after<T>(last: Option<T>) -> (Bound<T>, Bound<T>) {
+    (
+        last.map_or(Bound::Unbounded, Bound::Excluded),
+        Bound::Unbounded,
+    )
 }

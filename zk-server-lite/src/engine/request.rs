@@ -7,6 +7,7 @@ use zk_proto::{ErrorCode, OpCode, Xid, Zxid};
 
 use super::audit::{AuditedWrite, TxnId};
 use super::auth::auth_required;
+use super::classify::is_write;
 use super::flow::estimate_write_reply_len;
 use super::prep::outstanding::ReplyTo;
 use super::prep::{Requester, Timestamp};
@@ -177,22 +178,4 @@ impl Engine {
         }
         true
     }
-}
-
-/// Returns whether a request of this type produces a transaction.
-pub(super) fn is_write(op: OpCode) -> bool {
-    matches!(
-        op,
-        OpCode::CREATE
-            | OpCode::CREATE2
-            | OpCode::CREATE_CONTAINER
-            | OpCode::CREATE_TTL
-            | OpCode::DELETE
-            | OpCode::DELETE_CONTAINER
-            | OpCode::SET_DATA
-            | OpCode::SET_ACL
-            | OpCode::MULTI
-            | OpCode::RECONFIG
-            | OpCode::CLOSE_SESSION
-    )
 }

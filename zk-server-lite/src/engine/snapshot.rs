@@ -19,8 +19,7 @@ use zk_proto::jute::{Decode, Encode, Reader, put_count};
 use zk_proto::txn::{AclEntry, NodeEntry, SessionEntry};
 use zk_proto::{DecodeError, SessionId, Zxid};
 
-use crate::engine::admin::range_after;
-use crate::engine::{Database, Work};
+use crate::engine::{Database, Work, range_after};
 use crate::state::tree::{DataTree, SnapshotCursor};
 
 /// The marker that ends the list of nodes in a snapshot: the encoded path `/`.

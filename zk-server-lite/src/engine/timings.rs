@@ -4,7 +4,7 @@ use zk_proto::OpCode;
 use zk_zab::{Member, Role};
 
 use super::Engine;
-use super::request::is_write;
+use super::classify::is_write;
 use crate::metrics::Distribution;
 use crate::state::Time;
 

@@ -10,6 +10,8 @@ use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 
 use super::in_process::CurrentServer;
+use super::runtime::log_thread::{run_log_thread, run_snapshot_thread};
+use super::runtime::peer_thread::run_peer_thread;
 use super::{StartError, ZkServer};
 use crate::Secret;
 use crate::admin::{self, http::HttpServer};
@@ -21,11 +23,9 @@ use crate::net::client::auth::{AuthWorker, Authenticator};
 use crate::net::client::connection::Handlers;
 use crate::net::client::poller::PreparedPoller;
 use crate::server::runtime::clock::Clock;
-use crate::server::runtime::log_writer::{
-    JobQueue, LogWriter, Worker, run_log_thread, run_snapshot_thread,
-};
+use crate::server::runtime::log_writer::{JobQueue, LogWriter, Worker};
 use crate::server::runtime::paused_time::inhibit_auto_advance;
-use crate::server::runtime::quorum_peer::{QuorumPeer, run_peer_thread};
+use crate::server::runtime::quorum_peer::QuorumPeer;
 use crate::server::runtime::shared::Shared;
 use crate::server::runtime::shutdown::ShuttingDown;
 use crate::server::runtime::{backlog, maintenance, ticker};
@@ -338,7 +338,7 @@ impl Prepared {
         if let Some(quorum) = &shared.quorum {
             quorum.leave();
         }
-        shared.log.close(&shared);
+        shared.log.close(&shared.hooks);
         threads.into_iter().for_each(|thread| drop(thread.join()));
         shared.finish_pending();
         drop(runtime);

@@ -12,8 +12,8 @@ use zk_proto::quorum::ServerId;
 use zk_zab::{Membership, QuorumConnId, Role};
 
 use crate::engine::{Command, PeerEvent};
-use crate::server::runtime::inbox::{Inbox, Incoming};
-use crate::server::runtime::transport::{AcceptId, PeerTransport};
+use crate::server::runtime::inbox::{AcceptId, Inbox, Incoming};
+use crate::server::runtime::transport::PeerTransport;
 use crate::sync::Mutex;
 
 /// One end of a quorum connection.

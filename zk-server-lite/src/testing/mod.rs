@@ -3,9 +3,7 @@
 #[cfg(feature = "test-certs")]
 mod certificates;
 mod ensemble;
-mod ensemble_builder;
 mod faults;
-pub(crate) mod membership;
 mod memory_transport;
 mod network;
 mod read_only;
@@ -14,8 +12,6 @@ mod server;
 
 #[cfg(feature = "test-certs")]
 pub use certificates::TestCertificates;
-pub use ensemble::ZkEnsemble;
-pub use ensemble_builder::ZkEnsembleBuilder;
+pub use ensemble::{MembershipError, ZkEnsemble, ZkEnsembleBuilder};
 pub use faults::{AfterDrop, Fault, Operation, RequestFilter};
-pub use membership::MembershipError;
 pub use network::{Connecting, Network, NetworkStream};

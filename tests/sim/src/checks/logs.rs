@@ -14,7 +14,7 @@ use zk_proto::Zxid;
 use zk_proto::quorum::ServerId;
 use zk_zab::{Epoch, QuorumConfig, Role, Ticket, Write};
 
-use crate::world::index_of;
+use crate::index_of;
 
 /// A summary of a member's persistent state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

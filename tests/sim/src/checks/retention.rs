@@ -8,7 +8,7 @@ use zk_proto::Zxid;
 use zk_server_lite::storage::format::memory::MemoryDisk;
 use zk_server_lite::storage::format::{Disk, LogReader, VERSION_DIR};
 
-use crate::member::DATA_DIR;
+use crate::DATA_DIR;
 
 /// Everything that can be read from a member's disk, including its displaced files.
 #[derive(Debug, Default)]

@@ -12,6 +12,8 @@ use zk_proto::{ErrorCode, SessionId, Stat, Xid, Zxid};
 use zk_server_lite::state::Time;
 use zk_zab::{Epoch, Role, Ticket, Write as DiskWrite};
 
+use crate::Checks;
+
 use super::*;
 
 const SESSION: SessionId = SessionId(7);

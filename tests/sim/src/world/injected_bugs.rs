@@ -3,7 +3,7 @@
 //! `World::bug_triggers` counts how often a bug actually changes the simulation's behavior. A bug
 //! that is never triggered cannot be detected.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -12,30 +12,16 @@ use std::time::Duration;
 
 use zk_proto::Zxid;
 use zk_proto::quorum::{Notification, QuorumMessage};
-use zk_server_lite::engine::{Database, PeerEvent};
+use zk_server_lite::engine::PeerEvent;
 use zk_server_lite::storage::format::memory::{CrashMode, MemoryDisk};
 use zk_server_lite::storage::format::{Disk, DiskFile, StorageError, VERSION_DIR};
 use zk_server_lite::storage::store::Job;
 use zk_zab::{QuorumConnId, Ticket, Write};
 
 use super::{Event, MemberIndex, World};
+use crate::DATA_DIR;
 use crate::bugs::Bug;
-use crate::member::{DATA_DIR, DiskJob, RunningMember, SyncPhase};
-
-/// Per-member state used by the injected bugs.
-#[derive(Debug, Default)]
-pub(crate) struct BugState {
-    /// Writes held back until NEWLEADER arrives.
-    deferred: Vec<(Ticket, Write)>,
-    /// Whether the log was truncated or replaced during the current sync.
-    is_truncated: bool,
-    /// The database as it was before the log was truncated.
-    stale_database: Option<Database>,
-    /// The most recently appended transaction.
-    last_append: Option<(Zxid, Write)>,
-    /// The zxids committed during a sync, before NEWLEADER.
-    synced: BTreeSet<Zxid>,
-}
+use crate::member::{DiskJob, RunningMember, SyncPhase};
 
 impl World {
     fn count_bug_trigger(&mut self) {

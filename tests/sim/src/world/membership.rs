@@ -1,7 +1,6 @@
 //! The configuration of each member, which differs between members during a rollout or a
 //! reconfiguration.
 
-use zk_proto::quorum::ServerId;
 use zk_proto::session::ReconfigRequest;
 use zk_zab::{Membership, QuorumConfig};
 
@@ -44,10 +43,6 @@ impl Layout {
 pub(crate) fn server_line(member: usize, role: &str, port_offset: u16) -> String {
     let (id, port) = (member + 1, 2888 + port_offset);
     format!("server.{id}=zk{id}:{port}:3888:{role};2181")
-}
-
-pub(crate) fn index_of(id: ServerId) -> MemberIndex {
-    usize::try_from(id.0 - 1).expect("server ids start at 1")
 }
 
 impl World {

@@ -32,10 +32,9 @@ use super::checks::DiskContents;
 use super::member::{DiskJob, RunningMember, SyncPhase};
 pub use client_conns::ClientConnId;
 use client_conns::ClientConns;
-pub(super) use injected_bugs::BugState;
 pub use interruption::Interruption;
 use interruption::Interruptions;
-pub(super) use membership::{Layout, index_of, server_line};
+pub(super) use membership::{Layout, server_line};
 use network::Network;
 pub(super) use volumes::Loss;
 

@@ -13,8 +13,9 @@ use zk_server_lite::state::Time;
 use zk_server_lite::storage::store::Job;
 use zk_zab::QuorumConnId;
 
-use super::{Event, MemberIndex, World, index_of};
+use super::{Event, MemberIndex, World};
 use crate::bugs::Bug;
+use crate::index_of;
 use crate::member::SyncPhase;
 use crate::tamper::corrupt_digest;
 

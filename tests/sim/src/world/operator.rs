@@ -13,7 +13,8 @@ use zk_server_lite::storage::store::Store;
 use zk_zab::{Epoch, RecoveredState, Write};
 
 use super::World;
-use crate::member::{DATA_DIR, RunningMember};
+use crate::DATA_DIR;
+use crate::member::RunningMember;
 
 /// A node that only the history of another installation has.
 const FOREIGN_NODE: &str = "/foreign";

@@ -9,7 +9,8 @@ use zk_server_lite::storage::format::{Disk, VERSION_DIR};
 use zk_zab::{Epoch, Write};
 
 use super::World;
-use crate::member::{DATA_DIR, RunningMember};
+use crate::DATA_DIR;
+use crate::member::RunningMember;
 
 /// The files that a member loses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -25,7 +25,7 @@ use tokio::task::{AbortHandle, LocalSet};
 use zk_client::{Client, ClientConfig, SessionState};
 
 use crate::cli::dispatch::{Command, TerminalUse};
-use crate::failure::{EXIT_SIGNAL_BASE, EXIT_UNREACHABLE, Failure};
+use crate::failure::{EXIT_BROKEN_PIPE, EXIT_SIGNAL_BASE, EXIT_UNREACHABLE, Failure};
 use crate::input::LineReader;
 use crate::output::{Output, view};
 use crate::session::Session;
@@ -48,8 +48,6 @@ const MAX_QUEUED_EVENTS: usize = 1_024;
 const UNSUPPORTED_TERMS: [&str; 3] = ["dumb", "cons25", "emacs"];
 /// The conventional exit status after SIGINT (Ctrl-C).
 const EXIT_INTERRUPTED: u8 = EXIT_SIGNAL_BASE + 2;
-/// The conventional exit status after SIGPIPE.
-const EXIT_BROKEN_PIPE: u8 = EXIT_SIGNAL_BASE + 13;
 
 /// Run commands interactively or from a script, like zkCli.sh
 ///

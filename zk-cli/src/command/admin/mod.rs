@@ -5,5 +5,6 @@ pub(crate) mod four_letter_word;
 pub(crate) mod info;
 pub(crate) mod quota;
 pub(crate) mod reconfig;
+pub(crate) mod stats;
 pub(crate) mod status;
 pub(crate) mod top;

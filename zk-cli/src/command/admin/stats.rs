@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use zk_proto::Zxid;
+
 /// Text that appears in the reply of a server that has no quorum or is still starting.
 const NOT_SERVING_MESSAGE: &str = "not currently serving requests";
-
-use zk_proto::Zxid;
 
 /// A snapshot of a server's statistics. A field is `None` if the server does not report it.
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use zk_client::{ErrorCode, Host};
 
 use super::four_letter_word::{not_allowed_message, send_with_timeout};
-use super::top::stats::{ServerStats, lag, parse_zxid};
+use super::stats::{ServerStats, lag, parse_zxid};
 use crate::failure::{EXIT_UNREACHABLE, Failure};
 use crate::inspect::if_readable;
 use crate::output::Output;

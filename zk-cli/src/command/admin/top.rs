@@ -2,8 +2,6 @@
 //!
 //! It uses four-letter words and needs no session, so it also works on servers that have no quorum.
 
-pub(crate) mod stats;
-
 use std::io;
 use std::time::{Duration, SystemTime};
 
@@ -13,13 +11,13 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use zk_client::Host;
 
 use super::four_letter_word::{REPLY_TIMEOUT, send_four_letter_word};
+use super::stats::{ConnectionStats, ServerStats};
 use super::status::{claims_quorum, to_result};
 use crate::failure::Failure;
 use crate::output::Output;
 use crate::output::view::{ConnectionLoad, Load, ServerLoad, Verdict};
 use crate::session::Session;
 use crate::values::parse_duration;
-use stats::{ConnectionStats, ServerStats};
 
 const MAX_CONNECTIONS_SHOWN: usize = 10;
 

@@ -67,7 +67,7 @@ pub(crate) struct Explain {
 
 impl Explain {
     pub(crate) async fn run(self, session: &Session, output: &mut Output) -> Result<(), Failure> {
-        let client = inspect::client(session)?;
+        let client = session.scan_client()?;
         let contenders = match inspect::read_lock(client, &self.path, MAX_LOCK_BYTES).await? {
             LockRead::Read(contenders) => contenders,
             LockRead::TooLarge(nodes) => {

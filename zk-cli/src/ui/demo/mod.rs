@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use zk_server_lite::{Whitelist, ZkEnsemble};
 
-use super::api::ApiError;
+use super::error::ApiError;
 use crate::failure::Failure;
 use workload::Workload;
 

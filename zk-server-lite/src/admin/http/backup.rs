@@ -18,8 +18,8 @@ use zk_proto::{Id, SessionId, Zxid};
 
 use super::commands;
 use super::job_queue::JobQueue;
-use super::listener::Peer;
 use super::login::Logins;
+use super::peer::Peer;
 use super::response::{self, Response};
 use crate::engine::Database;
 use crate::engine::audit::{self, Operation};

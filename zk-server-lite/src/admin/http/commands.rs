@@ -3,17 +3,14 @@
 use std::sync::Arc;
 
 use hyper::StatusCode;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::job_queue::JobQueue;
-use super::response::{self, Budget, JSON, Response};
+use super::response::{self, Budget, Fields, JSON, Response};
 use super::{ensemble, reports};
 use crate::admin::NOT_SERVING;
 use crate::server::runtime::shared::Shared;
 use crate::server::runtime::shutdown::ShuttingDown;
-
-/// A JSON object with the fields of a reply. The envelope adds `command`, and `error` if absent.
-pub(super) type Fields = Result<Value, ShuttingDown>;
 
 /// When a command may run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,7 +7,7 @@ use zk_proto::Zxid;
 use zk_proto::quorum::ServerId;
 use zk_zab::{MemberConfig, QuorumConfig, Role, join_host};
 
-use super::commands::Fields;
+use super::response::Fields;
 use crate::server::runtime::shared::Shared;
 use crate::server::runtime::shutdown::ShuttingDown;
 

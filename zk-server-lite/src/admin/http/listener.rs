@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::convert::Infallible;
 use std::net::{IpAddr, Shutdown, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use hyper::server::conn::http1;
@@ -16,9 +16,10 @@ use tokio::task::JoinHandle;
 use zk_auth::tls::rustls::Error;
 use zk_auth::tls::{Side, explain};
 
+use super::peer::{Flags, Peer};
 use super::routes::{Port, Router};
 use super::stream::{LastActive, Stream};
-use super::tls::{Https, Io, Session};
+use super::tls::{Https, Io};
 use crate::net::client::accept::is_connection_error;
 use crate::net::descriptors::FdLimit;
 
@@ -27,21 +28,6 @@ const MAX_CONNECTIONS: usize = 64;
 /// The size of a connection's buffers, and therefore the limit for a request's headers.
 const MAX_BUFFER_BYTES: usize = 16 << 10;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-
-/// The client on a connection.
-pub(super) struct Peer {
-    pub(super) address: SocketAddr,
-    pub(super) tls: Option<Session>,
-    pub(super) flags: Arc<Flags>,
-}
-
-/// The reasons to evict a connection last.
-#[derive(Default)]
-pub(super) struct Flags {
-    pub(super) is_authorized: AtomicBool,
-    /// Whether its login is throttled. Such connections have their own limit.
-    pub(super) is_waiting: AtomicBool,
-}
 
 struct Connection {
     ip: IpAddr,

@@ -12,7 +12,7 @@ use hyper::StatusCode;
 use hyper::header::HeaderValue;
 use zk_proto::Id;
 
-use super::listener::Peer;
+use super::peer::Peer;
 use crate::config::ServerConfig;
 use crate::server::runtime::login_throttle::{Key, LoginThrottle};
 use crate::state::tree::acl;

@@ -10,6 +10,7 @@ mod ensemble;
 mod job_queue;
 mod listener;
 mod login;
+mod peer;
 mod reports;
 mod response;
 mod routes;

@@ -6,7 +6,7 @@ use std::time::UNIX_EPOCH;
 use serde_json::{Value, json};
 use zk_proto::SessionId;
 
-use super::commands::Fields;
+use super::response::Fields;
 use crate::admin::status::Status;
 use crate::admin::{VERSION, conf, metrics, stats, watches};
 use crate::engine::Sizes;

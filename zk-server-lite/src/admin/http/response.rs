@@ -11,6 +11,8 @@ use hyper::header::{CONTENT_TYPE, HeaderValue};
 use serde_json::{Value, json};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::server::runtime::shutdown::ShuttingDown;
+
 /// A response whose body may be streamed.
 pub(super) type Response = hyper::Response<UnsyncBoxBody<Bytes, io::Error>>;
 
@@ -92,6 +94,9 @@ impl Budget {
         }
     }
 }
+
+/// A JSON object with the fields of a reply. The envelope adds `command`, and `error` if absent.
+pub(super) type Fields = Result<Value, ShuttingDown>;
 
 #[cfg(test)]
 mod tests {

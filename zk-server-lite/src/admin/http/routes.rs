@@ -13,7 +13,7 @@ use serde_json::json;
 use super::backup::{self, Backups};
 use super::commands::{self, Commands};
 use super::job_queue::JobQueue;
-use super::listener::Peer;
+use super::peer::Peer;
 use super::response::{self, Budget, Response};
 use crate::admin::metrics;
 use crate::config::ServerConfig;

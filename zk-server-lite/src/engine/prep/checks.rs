@@ -4,11 +4,10 @@ use std::ops::Range;
 
 use zk_proto::jute::Encode;
 use zk_proto::quota::{self, StatsTrack};
-use zk_proto::session::Request;
+use zk_proto::session::{CreateRequest, CreateTtlRequest, Request};
 use zk_proto::txn::{Txn, TxnDigest};
 use zk_proto::{Acl, ErrorCode, Id, OpCode, Perms, SessionId, Zxid};
 
-use super::create::split_ttl;
 use super::outstanding::{NodeView, PreparedOp, RecordEntry, SharedAcl, Slot, normalize_root};
 use super::{Prep, Work};
 use crate::state::tree::{DataTree, acl, split_path};
@@ -241,4 +240,22 @@ pub(crate) fn check_version(current: i32, expected: i32) -> Result<(), ErrorCode
     } else {
         Err(ErrorCode::BAD_VERSION)
     }
+}
+
+/// Splits a createTTL request into a plain create request and its TTL in milliseconds.
+pub(crate) fn split_ttl(request: CreateTtlRequest<'_>) -> (CreateRequest<'_>, i64) {
+    let CreateTtlRequest {
+        path,
+        data,
+        acl,
+        flags,
+        ttl,
+    } = request;
+    let create = CreateRequest {
+        path,
+        data,
+        acl,
+        flags,
+    };
+    (create, ttl)
 }

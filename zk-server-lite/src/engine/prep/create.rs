@@ -2,7 +2,7 @@
 
 use zk_proto::create_mode::MAX_TTL_MS;
 use zk_proto::path::check_path;
-use zk_proto::session::{CreateRequest, CreateTtlRequest};
+use zk_proto::session::CreateRequest;
 use zk_proto::txn::{CreateContainerTxn, CreateTtlTxn, CreateTxn, Txn};
 use zk_proto::{CreateMode, EphemeralOwner, ErrorCode, OpCode, Perms, SessionId};
 
@@ -10,24 +10,6 @@ use super::Prep;
 use super::checks::{PrepContext, parent_of};
 use super::outstanding::{NodeView, PreparedOp};
 use crate::state::tree::split_path;
-
-/// Splits a createTTL request into a plain create request and its TTL in milliseconds.
-pub(crate) fn split_ttl(request: CreateTtlRequest<'_>) -> (CreateRequest<'_>, i64) {
-    let CreateTtlRequest {
-        path,
-        data,
-        acl,
-        flags,
-        ttl,
-    } = request;
-    let create = CreateRequest {
-        path,
-        data,
-        acl,
-        flags,
-    };
-    (create, ttl)
-}
 
 impl Prep {
     pub(crate) fn prepare_create(

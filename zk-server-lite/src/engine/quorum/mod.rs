@@ -15,7 +15,6 @@
 //! leader. After [`LEADER_WAIT`], it closes those too, so that their clients try other members. It
 //! may later enter [`read_only`] mode.
 
-mod in_flight;
 mod leader;
 mod local_sessions;
 mod read_only;
@@ -24,8 +23,6 @@ mod requests;
 mod sessions;
 #[cfg(test)]
 mod tests;
-
-pub(super) use in_flight::InFlightGuard;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -39,6 +36,7 @@ use zk_zab::{
     EndReason, Member, Membership, Output, QuorumConfig, QuorumConnId, Role, Ticket, Txn, Write,
 };
 
+use super::in_flight::InFlightRequests;
 use super::prep::outstanding::Load;
 use super::prep::{Prep, Timestamp};
 use super::replica::Replica;
@@ -174,7 +172,7 @@ pub(crate) struct Quorum {
     /// The learners whose latest report to this member, as their leader, showed local sessions.
     learners_with_local_sessions: BTreeSet<QuorumConnId>,
     request_ids: requests::RequestIds,
-    in_flight: in_flight::InFlightRequests,
+    in_flight: InFlightRequests,
 }
 
 impl Engine {
@@ -217,7 +215,7 @@ impl Engine {
             outgoing_snapshots: BTreeMap::new(),
             learners_with_local_sessions: BTreeSet::new(),
             request_ids: requests::RequestIds::new(config.session_id_seed),
-            in_flight: in_flight::InFlightRequests::default(),
+            in_flight: InFlightRequests::default(),
         });
         quorum.collect_outputs();
         Self::with_mode(Arc::new(config), database, Mode::Quorum(quorum))

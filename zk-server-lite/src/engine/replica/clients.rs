@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use bytes::BytesMut;
 use zk_proto::txn::TxnHeader;
 use zk_proto::{Id, SessionId, Zxid};
 
-use super::conn::{CloseReason, Conn, IpIdentityCache, QueueItem, SessionScope};
-use super::events::Notifications;
+use super::conn::{CloseReason, Conn, IpIdentityCache, PauseReason, QueueItem, SessionScope};
+use super::notifications::Notifications;
 use super::unsent::UnsentOutput;
 use crate::engine::Timings;
 use crate::engine::audit::{self, AuditLog, Operation, TxnId};
-use crate::engine::flow::PauseReason;
 use crate::engine::{ConnId, Counters, EngineConfig, Work};
 use crate::state::Time;
 use crate::state::session::tracker::SessionTracker;
@@ -298,6 +298,37 @@ impl Clients {
         let state = self.conns.get(&conn);
         if state.is_some_and(|state| state.queue.has_ready_request()) {
             self.ready.push_back(conn);
+        }
+    }
+}
+
+impl Clients {
+    /// Returns whether connections with unsent output must be paused.
+    pub(crate) fn is_congested(&self) -> bool {
+        self.unsent.is_congested(self.config.max_total_unsent_bytes)
+    }
+
+    /// Returns the connection to close because there is too much unsent output, if any.
+    pub(crate) fn next_eviction(&self) -> Option<ConnId> {
+        self.unsent
+            .next_eviction(self.config.max_total_unsent_bytes)
+    }
+
+    /// Closes the next connection that is over the budget. Returns `false` if there is none.
+    pub(crate) fn evict_next(&mut self) -> bool {
+        let next = self.next_eviction();
+        next.inspect(|conn| self.abort(*conn, CloseReason::UnsentBudgetExceeded))
+            .is_some()
+    }
+
+    /// Closes a connection and discards its output.
+    pub(super) fn abort(&mut self, conn: ConnId, reason: CloseReason) {
+        self.work.add(1, 0);
+        self.unsent.set(conn, 0);
+        self.close(conn, reason);
+        if let Some(state) = self.conns.get_mut(&conn) {
+            (state.out, state.unsent_bytes) = (BytesMut::new(), 0);
+            state.close_reason = Some(reason);
         }
     }
 }

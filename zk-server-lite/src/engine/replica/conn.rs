@@ -8,11 +8,10 @@ use bytes::{Bytes, BytesMut};
 use zk_proto::quorum::ForwardedRequest;
 use zk_proto::{ErrorCode, Id, OpCode, SessionId, Xid, Zxid};
 
-use super::watch_ops::PendingSetWatches;
+use super::set_watches::PendingSetWatches;
 use crate::engine::ConnectionStats;
 use crate::engine::audit::TxnId;
-use crate::engine::auth::PendingSasl;
-use crate::engine::quorum::InFlightGuard;
+use crate::engine::in_flight::InFlightGuard;
 use crate::state::Time;
 use crate::state::tree::acl::ip_identity;
 
@@ -480,6 +479,39 @@ impl IpIdentityCache {
             .or_insert_with(|| [ip_identity(peer)].into());
         Arc::clone(ids)
     }
+}
+
+/// A SASL request that the driver has yet to evaluate.
+pub(crate) struct PendingSasl {
+    pub(crate) xid: Xid,
+    pub(crate) token: Option<Bytes>,
+}
+
+/// The `Debug` output omits the token.
+impl std::fmt::Debug for PendingSasl {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("PendingSasl").field(&self.xid).finish()
+    }
+}
+
+/// The reason why the server has stopped reading requests from a connection.
+///
+/// If the pause is caused by the server, the session is kept alive. This cannot keep a dead
+/// client's session alive forever, because the pause ends once the client's requests have
+/// completed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PauseReason {
+    /// The server has too many outstanding requests, and this connection is awaiting a reply.
+    ServerOverloaded,
+    /// The connection has too many requests in flight.
+    QueueFull,
+    /// The member has no leader. The next leader resets every session's timeout.
+    NoLeader,
+    /// The client is not reading its replies fast enough.
+    ///
+    /// The session stays alive as long as the client keeps reading. The server knows that the
+    /// client is reading when a previously full socket accepts more data.
+    OutputFull,
 }
 
 #[cfg(test)]

@@ -7,7 +7,6 @@
 //! sends it anything else or registers a watch for it. A client therefore never sees a change
 //! before the corresponding event.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::BytesMut;
@@ -18,6 +17,7 @@ use zk_proto::{Acl, ErrorCode, Perms, Xid, Zxid};
 
 use super::Clients;
 use super::conn::CloseReason;
+use super::notifications::{Event, Notification};
 use crate::engine::ConnId;
 use crate::state::tree::acl;
 use crate::state::tree::watches::{EventReceiver, TableKind};
@@ -29,68 +29,6 @@ const MAX_INLINE_RECEIVERS: usize = 8;
 
 /// The maximum number of receivers notified in one step.
 const RECEIVERS_PER_STEP: usize = 32;
-
-/// The number of undelivered events above which no further transactions are applied.
-const MAX_UNDELIVERED_EVENTS: usize = 1 << 20;
-/// The total size of undelivered events above which no further transactions are applied.
-const MAX_UNDELIVERED_EVENT_BYTES: usize = 16 << 20;
-
-/// A queued watch event with many receivers.
-#[derive(Debug)]
-struct Notification {
-    /// The sequence number, starting at 1.
-    seq: u64,
-    path: Box<str>,
-    acl: Arc<[Acl]>,
-    frame: BytesMut,
-    /// The receivers of the event, sorted by connection id.
-    receivers: Vec<EventReceiver>,
-    /// The number of receivers processed so far.
-    delivered: usize,
-}
-
-impl Notification {
-    fn event(&self) -> Event<'_> {
-        Event {
-            path: &self.path,
-            acl: Some(&self.acl),
-            frame: &self.frame,
-        }
-    }
-}
-
-/// An encoded watch event and the ACL that determines who may receive it.
-#[derive(Debug, Clone, Copy)]
-struct Event<'a> {
-    path: &'a str,
-    /// The node's ACL, or `None` if the caller has already checked it. The latter applies to events
-    /// that the client missed while it was disconnected.
-    acl: Option<&'a [Acl]>,
-    frame: &'a [u8],
-}
-
-/// The queue of pending notifications, oldest first.
-#[derive(Debug, Default)]
-pub(crate) struct Notifications {
-    queue: VecDeque<Notification>,
-    /// The sequence number of the most recently queued notification.
-    last_seq: u64,
-    /// The number of undelivered events, counting each event once per receiver.
-    undelivered: usize,
-    /// The total size of the queued events.
-    pub(crate) bytes: usize,
-}
-
-impl Notifications {
-    pub(crate) fn is_empty(&self) -> bool {
-        self.undelivered == 0
-    }
-
-    /// Returns whether there are too many undelivered events to apply another transaction.
-    pub(crate) fn is_full(&self) -> bool {
-        self.undelivered > MAX_UNDELIVERED_EVENTS || self.bytes > MAX_UNDELIVERED_EVENT_BYTES
-    }
-}
 
 impl Clients {
     /// Triggers the watches for one transaction's changes, in order.

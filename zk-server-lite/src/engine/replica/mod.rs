@@ -9,8 +9,10 @@ mod clients;
 pub(crate) mod conn;
 mod events;
 mod local_sessions;
+mod notifications;
 mod read;
 pub(crate) mod reply;
+mod set_watches;
 mod unsent;
 mod watch_ops;
 mod write_reply;
@@ -25,7 +27,6 @@ use super::{Database, EngineConfig, Work};
 use crate::state::tree::{Change, DataTree};
 pub(crate) use clients::Clients;
 use conn::CloseReason;
-pub(crate) use write_reply::created_path;
 
 /// One server's copy of the replicated state, and the clients that it serves from that state.
 #[derive(Debug)]

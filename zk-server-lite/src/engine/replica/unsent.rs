@@ -6,10 +6,6 @@
 
 use std::collections::BTreeMap;
 
-use bytes::BytesMut;
-
-use super::Clients;
-use super::conn::CloseReason;
 use crate::engine::ConnId;
 
 /// The unsent output of all connections.
@@ -39,44 +35,18 @@ impl UnsentOutput {
             self.total_bytes += bytes;
         }
     }
-}
 
-impl Clients {
     /// Returns whether connections with unsent output must be paused.
-    pub(crate) fn is_congested(&self) -> bool {
-        self.unsent.total_bytes > self.config.max_total_unsent_bytes / 2
+    pub(super) fn is_congested(&self, budget: usize) -> bool {
+        self.total_bytes > budget / 2
     }
 
     /// Returns the connection to close in order to get back under the budget, if any.
     ///
     /// A single connection is only subject to its own limits, so any reply can be delivered.
-    pub(crate) fn next_eviction(&self) -> Option<ConnId> {
-        let unsent = &self.unsent;
-        let is_over =
-            unsent.total_bytes > self.config.max_total_unsent_bytes && unsent.conns.len() > 1;
-        unsent
-            .by_progress
-            .values()
-            .next()
-            .copied()
-            .filter(|_| is_over)
-    }
-
-    /// Closes the next connection that is over the budget. Returns `false` if there is none.
-    pub(crate) fn evict_next(&mut self) -> bool {
-        let next = self.next_eviction();
-        next.inspect(|conn| self.abort(*conn, CloseReason::UnsentBudgetExceeded))
-            .is_some()
-    }
-
-    /// Closes a connection and discards its output.
-    pub(super) fn abort(&mut self, conn: ConnId, reason: CloseReason) {
-        self.work.add(1, 0);
-        self.unsent.set(conn, 0);
-        self.close(conn, reason);
-        if let Some(state) = self.conns.get_mut(&conn) {
-            (state.out, state.unsent_bytes) = (BytesMut::new(), 0);
-            state.close_reason = Some(reason);
-        }
+    pub(super) fn next_eviction(&self, budget: usize) -> Option<ConnId> {
+        let is_over = self.total_bytes > budget && self.conns.len() > 1;
+        let longest_stuck = self.by_progress.values().next();
+        longest_stuck.copied().filter(|_| is_over)
     }
 }

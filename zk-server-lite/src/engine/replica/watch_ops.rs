@@ -1,17 +1,18 @@
 //! Handles the watch requests: addWatch, setWatches, checkWatches and removeWatches.
 
 use bytes::Bytes;
-use zk_proto::jute::{Decode, Reader, Ustring};
+use zk_proto::jute::{Decode, Reader};
 use zk_proto::session::{
     AddWatchMode, AddWatchRequest, ErrorResponse, EventType, ReplyHeader, RequestHeader,
     WatcherType, WatcherTypeRequest,
 };
 use zk_proto::txn::TxnHeader;
-use zk_proto::{DecodeError, ErrorCode, OpCode, Perms, Xid};
+use zk_proto::{ErrorCode, OpCode, Perms};
 
 use super::Replica;
 use super::conn::{ImmediateReply, QueueItem};
 use super::read::decode_body;
+use super::set_watches::{PendingSetWatches, WATCH_LISTS, WatchList};
 use crate::engine::{Budget, ConnId};
 use crate::state::tree::watches::{TableKind, WatchModes};
 
@@ -220,76 +221,3 @@ impl Replica {
 
 /// The maximum number of setWatches paths registered in one step.
 const PATHS_PER_BATCH: usize = 200;
-
-/// One of the path lists in a setWatches request.
-#[derive(Debug, Clone, Copy)]
-enum WatchList {
-    Data,
-    Exist,
-    Child,
-    Persistent,
-    Recursive,
-}
-
-/// The path lists of a setWatches2 request, in wire order. The older setWatches request contains
-/// only the first three.
-const WATCH_LISTS: [WatchList; 5] = [
-    WatchList::Data,
-    WatchList::Exist,
-    WatchList::Child,
-    WatchList::Persistent,
-    WatchList::Recursive,
-];
-
-/// The part of a setWatches request that has not been processed yet.
-///
-/// Transactions may be applied between batches. The client still does not miss any changes, because
-/// each node is checked for changes when its watch is registered.
-#[derive(Debug, Clone)]
-pub(crate) struct PendingSetWatches {
-    xid: Xid,
-    /// The last zxid that the client has seen.
-    relative_zxid: i64,
-    /// The path lists that remain to be processed after the current one.
-    lists: &'static [WatchList],
-    /// The current list and the number of paths remaining in it.
-    current: Option<(WatchList, i32)>,
-    /// The rest of the request body, still encoded.
-    paths: Bytes,
-}
-
-impl PendingSetWatches {
-    /// Returns the size of the buffered request data.
-    pub(crate) fn bytes(&self) -> usize {
-        self.paths.len()
-    }
-
-    /// Checks that the rest of the request can be decoded.
-    fn validate(&self) -> Result<(), DecodeError> {
-        let mut probe = self.clone();
-        let mut reader = Reader::new(&self.paths, "SetWatches");
-        while probe.next_path(&mut reader)?.is_some() {}
-        Ok(())
-    }
-
-    /// Decodes the next path and returns it with the list it belongs to.
-    fn next_path<'a>(
-        &mut self,
-        reader: &mut Reader<'a>,
-    ) -> Result<Option<(WatchList, Ustring<'a>)>, DecodeError> {
-        loop {
-            if let Some((list, remaining)) = &mut self.current
-                && *remaining > 0
-            {
-                *remaining -= 1;
-                return Ok(Some((*list, reader.ustring("path")?)));
-            }
-            let Some((next, others)) = self.lists.split_first() else {
-                return Ok(None);
-            };
-            self.lists = others;
-            // A negative count encodes a null list, which is treated as empty.
-            self.current = Some((*next, reader.int("paths")?));
-        }
-    }
-}

@@ -4,7 +4,7 @@
 //! Otherwise, it decodes the transaction and builds the reply from that.
 
 use bytes::{Bytes, BytesMut};
-use zk_proto::jute::{Encode, Reader, Ustring};
+use zk_proto::jute::{Encode, Reader};
 use zk_proto::session::{
     CreateResponse, GetDataResponse, MultiOp, MultiResult, PathResponse, ReplyHeader, StatResponse,
     put_multi_end,
@@ -16,6 +16,7 @@ use super::Clients;
 use super::apply::TxnBody;
 use super::conn::LeaderRequestKind;
 use crate::engine::ConnId;
+use crate::engine::classify::created_path;
 use crate::engine::prep::outstanding::{OutstandingChanges, PreparedOp};
 
 impl Clients {
@@ -148,16 +149,6 @@ fn put_multi_reply_from_txns(
         result.encode(out);
     }
     put_multi_end(out);
-}
-
-/// Returns the path of the node that a transaction creates, if any.
-pub(crate) fn created_path<'a>(txn: &Txn<'a>) -> Option<Ustring<'a>> {
-    match txn {
-        Txn::Create(create) | Txn::Create2(create) => Some(create.path.clone()),
-        Txn::CreateContainer(create) => Some(create.path.clone()),
-        Txn::CreateTtl(create) => Some(create.path.clone()),
-        _ => None,
-    }
 }
 
 /// Encodes the reply body for a multi from its prepared operations and the resulting stats.

@@ -132,7 +132,7 @@ impl Authenticator {
 
 /// The result of a step on the worker.
 enum Step {
-    Tls(HandshakeStep),
+    Tls(HandshakeStep<TlsSession>),
     Sasl(Box<dyn ServerExchange>, Result<ServerStep, SaslError>),
 }
 

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use zk_proto::SessionId;
 use zk_proto::quorum::{InitialMessage, ServerId};
 
-use super::election_conn::announced_address;
+use super::announced_address;
 use crate::config::{EnsembleConfig, ServerConfig};
 use crate::state::session::password;
 

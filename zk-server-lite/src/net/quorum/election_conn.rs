@@ -1,7 +1,6 @@
 //! Peer connections on the election port.
 
 use std::io;
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
@@ -177,12 +176,4 @@ pub(super) async fn read_handshake(stream: &mut PeerStream) -> io::Result<Initia
         }
         buffer.extend_from_slice(&[stream.io().read_u8().await?]);
     }
-}
-
-/// Returns the host and port that a handshake announces, unless the host is a wildcard address.
-pub(super) fn announced_address(handshake: &InitialMessage) -> Option<(String, u16)> {
-    let (host, port) = handshake.addresses.first()?.rsplit_once(':')?;
-    let host = host.trim_matches(['[', ']']);
-    let is_wildcard = host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
-    Some((host.to_owned(), port.parse().ok()?)).filter(|_| !is_wildcard)
 }

@@ -29,7 +29,7 @@ mod tls;
 
 use std::collections::HashMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -49,10 +49,10 @@ use zk_zab::{
 use crate::config::EnsembleConfig;
 use crate::engine::{Command, PeerEvent};
 use crate::net::descriptors::FdLimit;
-use crate::server::runtime::inbox::{Inbox, Incoming};
+use crate::server::runtime::inbox::{AcceptId, Inbox, Incoming};
 use crate::server::runtime::log_rate_limiter::LogRateLimiter;
 use crate::server::runtime::shutdown::Failure;
-use crate::server::runtime::transport::{AcceptId, PeerTransport};
+use crate::server::runtime::transport::PeerTransport;
 use crate::state::Time;
 use crate::sync::Mutex;
 pub(crate) use auth::PeerAuth;
@@ -466,7 +466,7 @@ impl EventLoop {
                 {
                     tracing::warn!(peer_sid = from.0, address, "{problem}");
                 }
-                if let Some(address) = election_conn::announced_address(&handshake) {
+                if let Some(address) = announced_address(&handshake) {
                     // An unknown server is dialed at once or never, so only this one is kept.
                     self.announced
                         .retain(|id, _| self.config.ensemble.member(*id).is_some());
@@ -733,6 +733,14 @@ impl EventLoop {
         );
         self.quorum_conns.insert(conn_id, conn);
     }
+}
+
+/// Returns the host and port that a handshake announces, unless the host is a wildcard address.
+fn announced_address(handshake: &InitialMessage) -> Option<(String, u16)> {
+    let (host, port) = handshake.addresses.first()?.rsplit_once(':')?;
+    let host = host.trim_matches(['[', ']']);
+    let is_wildcard = host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
+    Some((host.to_owned(), port.parse().ok()?)).filter(|_| !is_wildcard)
 }
 
 #[cfg(test)]

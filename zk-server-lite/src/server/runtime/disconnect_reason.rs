@@ -5,12 +5,9 @@
 //! `debug` level.
 
 use std::fmt;
-use std::net::SocketAddr;
 
-use zk_proto::SessionId;
 use zk_proto::frame::FrameError;
 
-use super::shared::Shared;
 use crate::engine::CloseReason;
 
 /// The reason the server closed a client connection.
@@ -40,7 +37,7 @@ pub(crate) enum DisconnectReason {
 }
 
 impl DisconnectReason {
-    fn is_routine(&self) -> bool {
+    pub(super) fn is_routine(&self) -> bool {
         matches!(
             self,
             Self::Engine(
@@ -53,7 +50,7 @@ impl DisconnectReason {
 
     /// Returns the log message without its variable fields. The message is also used as the key for
     /// rate limiting.
-    fn message(&self) -> &'static str {
+    pub(super) fn message(&self) -> &'static str {
         match self {
             Self::Engine(CloseReason::BadHandshake) => {
                 "first frame was not a connect request; the client is not using the plaintext \
@@ -154,26 +151,6 @@ impl fmt::Display for DisconnectReason {
                 write!(f, ": {reason}")
             }
             _ => Ok(()),
-        }
-    }
-}
-
-impl Shared {
-    /// Logs why a connection was closed. `session` is 0 if the connection had no session.
-    pub(crate) fn log_disconnect(
-        &self,
-        peer: SocketAddr,
-        session: SessionId,
-        reason: DisconnectReason,
-    ) {
-        let kind = match reason {
-            DisconnectReason::CertificateRejected { kind, .. } => kind,
-            _ => reason.message(),
-        };
-        if reason.is_routine() {
-            tracing::debug!(%peer, session_id = %session, %reason, "closed client connection");
-        } else if self.log_limiter.should_log(kind, self.clock.now()) {
-            tracing::info!(%peer, session_id = %session, %reason, "closed client connection");
         }
     }
 }

@@ -6,19 +6,14 @@
 
 use bytes::BytesMut;
 
-use super::tls::TlsSession;
+pub(crate) type HandshakeStep<Session> = Result<Progress<Session>, HandshakeFailure>;
 
-pub(crate) type HandshakeStep = Result<Progress, HandshakeFailure>;
-
-pub(crate) enum Progress {
+pub(crate) enum Progress<Session> {
     /// The client must receive `flight` and reply.
-    Continue {
-        session: TlsSession,
-        flight: BytesMut,
-    },
+    Continue { session: Session, flight: BytesMut },
     /// The handshake is complete, though `session` may still have its last flight to write.
     Established {
-        session: TlsSession,
+        session: Session,
         /// The subject of the client's certificate.
         subject: Option<String>,
         /// The data that arrived with the client's last flight.

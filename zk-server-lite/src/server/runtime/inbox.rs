@@ -2,6 +2,7 @@
 //! in-memory transports.
 
 use std::collections::VecDeque;
+use std::fmt::Debug;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
@@ -10,7 +11,6 @@ use zk_proto::Zxid;
 use zk_zab::QuorumConnId;
 
 use super::shutdown::Failure;
-use super::transport::AcceptId;
 use crate::engine::PeerEvent;
 use crate::state::Time;
 use crate::sync::Mutex;
@@ -178,3 +178,7 @@ impl Inbox {
         self.wakeup.notify_one();
     }
 }
+
+/// A unique id for an inbound quorum connection that has not been accepted yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct AcceptId(pub(crate) u64);

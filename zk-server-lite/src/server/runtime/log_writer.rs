@@ -1,4 +1,4 @@
-//! The log thread and the snapshot thread, which execute the engine's disk commands.
+//! The destination of the engine's disk commands: the log thread's queue, or the store itself.
 //!
 //! The log thread performs group commit: it writes and fsyncs one batch while the next accumulates.
 //! A standalone server without fsyncs has nothing to wait for, so the thread that handles a request
@@ -13,17 +13,12 @@ use std::time::{Duration, Instant};
 
 use zk_zab::Ticket;
 
-use super::clock::wall_ms;
-use super::disk_watchdog::{MAX_BULK_TIME, MAX_WRITE_TIME};
-use super::shared::Shared;
-use super::shutdown::{Failure, ShuttingDown};
+use super::hooks::Hooks;
+use super::inbox::Inbox;
+use super::shutdown::{Failure, Shutdown, ShuttingDown};
 use crate::engine::{Command, PeerEvent};
-use crate::storage::store::{CHUNK_LIMIT, Job, SnapshotJob, Store, next_batch};
+use crate::storage::store::{Job, SnapshotJob, Store};
 use crate::sync::{Condvar, Mutex};
-
-/// The minimum batch size for handing replies off to the backlog task, so that the log thread can
-/// keep the disk busy. For smaller batches, waking the task costs more than sending the replies.
-const MIN_HANDOFF_BATCH_TXNS: usize = 16;
 
 /// The destination of the engine's disk commands.
 #[derive(Debug)]
@@ -56,13 +51,13 @@ struct QueueState {
 /// A store, and the channel that hands its snapshots to the snapshot thread.
 #[derive(Debug)]
 pub(crate) struct Worker {
-    store: Store,
-    jobs: VecDeque<Job>,
+    pub(super) store: Store,
+    pub(super) jobs: VecDeque<Job>,
     snapshots: Sender<SnapshotJob>,
 }
 
 impl Worker {
-    /// Returns a worker, and the receiver to pass to [`run_snapshot_thread`].
+    /// Returns a worker, and the receiver to pass to the snapshot thread.
     pub(crate) fn new(store: Store) -> (Self, Receiver<SnapshotJob>) {
         let (snapshots, receiver) = mpsc::channel();
         let jobs = VecDeque::new();
@@ -76,7 +71,10 @@ impl Worker {
         )
     }
 
-    fn run_next(&mut self, shared: &Shared) -> Result<Option<PeerEvent>, ShuttingDown> {
+    pub(super) fn run_next(
+        &mut self,
+        shutdown: &Shutdown,
+    ) -> Result<Option<PeerEvent>, ShuttingDown> {
         let result = self.store.run_next(&mut self.jobs).and_then(|event| {
             if self.store.is_snapshot_due()
                 && let Some(job) = self.store.start_snapshot()?
@@ -87,13 +85,13 @@ impl Worker {
             Ok(event)
         });
         result.map_err(|error| {
-            shared.shutdown.fail(Failure::Disk(error.chain()));
+            shutdown.fail(Failure::Disk(error.chain()));
             ShuttingDown
         })
     }
 
-    fn close(self, shared: &Shared) {
-        if !shared.hooks.is_crashed()
+    pub(super) fn close(self, hooks: &Hooks) {
+        if !hooks.is_crashed()
             && let Err(error) = self.store.close()
         {
             tracing::error!(%error, "failed to close the transaction log");
@@ -106,8 +104,9 @@ impl LogWriter {
     /// completed. The caller must hold the engine lock, which keeps the commands in order.
     pub(super) fn submit(
         &self,
-        shared: &Shared,
         commands: &mut Vec<Command>,
+        inbox: Option<&Inbox>,
+        shutdown: &Shutdown,
     ) -> Result<Option<Ticket>, ShuttingDown> {
         let is_job =
             |command: &mut Command| matches!(command, Command::Write(..) | Command::Rebuild);
@@ -132,15 +131,15 @@ impl LogWriter {
                 };
                 worker.jobs.extend(jobs);
                 while !worker.jobs.is_empty() {
-                    if let Some(PeerEvent::Persisted(ticket)) = worker.run_next(shared)? {
+                    if let Some(PeerEvent::Persisted(ticket)) = worker.run_next(shutdown)? {
                         persisted = Some(ticket);
                     }
                 }
                 *slot = Some(worker);
             }
             Self::Thread(_) => self.push(jobs.inspect(|job| {
-                if let Some(quorum) = &shared.quorum {
-                    quorum.inbox.on_write_queued(job.log_bytes());
+                if let Some(inbox) = inbox {
+                    inbox.on_write_queued(job.log_bytes());
                 }
             })),
         }
@@ -188,12 +187,12 @@ impl LogWriter {
     /// Closes the log, which also stops the log and snapshot threads.
     ///
     /// Submitted transactions are fsynced and acknowledged first, unless the server has crashed.
-    pub(crate) fn close(&self, shared: &Shared) {
+    pub(crate) fn close(&self, hooks: &Hooks) {
         match self {
             Self::InMemory => {}
             Self::Inline(worker) => {
                 if let Some(worker) = worker.lock().take() {
-                    worker.close(shared);
+                    worker.close(hooks);
                 }
             }
             Self::Thread(queue) => {
@@ -207,7 +206,7 @@ impl LogWriter {
 impl JobQueue {
     /// Adds the queued jobs to `jobs`, waiting until there is one. Returns `false` once the queue
     /// is closed and empty.
-    fn refill(&self, jobs: &mut VecDeque<Job>) -> bool {
+    pub(super) fn refill(&self, jobs: &mut VecDeque<Job>) -> bool {
         let mut state = self.state.lock();
         while jobs.is_empty() && state.jobs.is_empty() && !state.is_closed {
             state.is_sleeping = true;
@@ -221,81 +220,9 @@ impl JobQueue {
     }
 
     /// Returns how long the job took, and whether more jobs have been queued since it started.
-    fn on_job_done(&self) -> (Option<Duration>, bool) {
+    pub(super) fn on_job_done(&self) -> (Option<Duration>, bool) {
         let mut state = self.state.lock();
         let elapsed = state.busy_since.take().map(|start| start.elapsed());
         (elapsed, !state.jobs.is_empty())
     }
-}
-
-impl Shared {
-    /// Logs a warning if the disk has been busy with one job for too long.
-    pub(super) fn warn_if_disk_is_slow(&self, busy_time: Option<Duration>) {
-        const MESSAGE: &str = "slow fsync: the transaction log is delaying writes; check the disk, or move dataLogDir to a dedicated one";
-        if let Some(elapsed) = busy_time.filter(|time| *time > self.config.fsync_warning_threshold)
-            && self.log_limiter.should_log(MESSAGE, self.clock.now())
-        {
-            tracing::warn!(elapsed_ms = elapsed.as_millis() as u64, "{MESSAGE}");
-        }
-    }
-}
-
-/// Runs the queued jobs until the log is closed.
-pub(crate) fn run_log_thread(shared: &Shared, mut worker: Worker) -> Result<(), ShuttingDown> {
-    let LogWriter::Thread(queue) = &shared.log else {
-        unreachable!("only a threaded log writer has a log thread");
-    };
-    while queue.refill(&mut worker.jobs) {
-        shared.hooks.checkpoint(&shared.shutdown)?;
-        let (count, bytes, _) = next_batch(&worker.jobs);
-        let is_bulk = worker.jobs.iter().take(count.max(1)).any(Job::is_bulk);
-        let limit = if is_bulk {
-            MAX_BULK_TIME
-        } else {
-            MAX_WRITE_TIME
-        };
-        let watch = shared.disk_watchdog.watch(limit);
-        let event = worker.run_next(shared)?;
-        drop(watch);
-        let (elapsed, has_more) = queue.on_job_done();
-        shared.warn_if_disk_is_slow(elapsed);
-        if let Some(quorum) = &shared.quorum {
-            quorum.inbox.on_write_persisted(bytes);
-        }
-        shared.hooks.checkpoint(&shared.shutdown)?;
-        match event {
-            Some(PeerEvent::Persisted(ticket)) if has_more && count >= MIN_HANDOFF_BATCH_TXNS => {
-                shared.defer_persisted(ticket);
-            }
-            Some(event) => {
-                shared.with_engine(|engine, now| engine.on_peer_event(event, now, wall_ms()))?
-            }
-            None => {}
-        }
-    }
-    worker.close(shared);
-    Ok(())
-}
-
-/// Writes snapshots until the log is closed, taking the engine lock for one chunk at a time.
-pub(crate) fn run_snapshot_thread(
-    shared: &Shared,
-    jobs: Receiver<SnapshotJob>,
-) -> Result<(), ShuttingDown> {
-    for mut job in jobs {
-        while !shared.shutdown.token().is_cancelled() {
-            let start = Instant::now();
-            let is_valid = job.encode(&shared.lock()?.engine, CHUNK_LIMIT);
-            let watch = shared.disk_watchdog.watch(MAX_WRITE_TIME);
-            if !is_valid || !job.write() {
-                break;
-            }
-            drop(watch);
-            // Stay busy at most 25% of the time, so that snapshots do not slow down writes.
-            if !job.is_behind_log() {
-                std::thread::park_timeout(start.elapsed() * 3);
-            }
-        }
-    }
-    Ok(())
 }

@@ -9,6 +9,7 @@ use std::sync::{Arc, MutexGuard, Weak};
 
 use bytes::{Bytes, BytesMut};
 use tokio::sync::Notify;
+use zk_proto::SessionId;
 use zk_zab::Ticket;
 
 use super::clock::{Clock, wall_ms};
@@ -432,8 +433,11 @@ impl Shared {
         to_flush: &mut Vec<Arc<ConnHandle>>,
     ) -> Result<(), ShuttingDown> {
         locked.engine.take_commands(&mut locked.commands);
+        let inbox = self.quorum.as_ref().map(|quorum| &*quorum.inbox);
         while !locked.commands.is_empty()
-            && let Some(ticket) = self.log.submit(self, &mut locked.commands)?
+            && let Some(ticket) = self
+                .log
+                .submit(&mut locked.commands, inbox, &self.shutdown)?
         {
             locked
                 .engine
@@ -493,6 +497,24 @@ impl Shared {
         if was_open {
             let session = locked.engine.session_of(conn.id);
             self.log_disconnect(conn.peer(), session, DisconnectReason::Engine(reason));
+        }
+    }
+
+    /// Logs why a connection was closed. `session` is 0 if the connection had no session.
+    pub(crate) fn log_disconnect(
+        &self,
+        peer: SocketAddr,
+        session: SessionId,
+        reason: DisconnectReason,
+    ) {
+        let kind = match reason {
+            DisconnectReason::CertificateRejected { kind, .. } => kind,
+            _ => reason.message(),
+        };
+        if reason.is_routine() {
+            tracing::debug!(%peer, session_id = %session, %reason, "closed client connection");
+        } else if self.log_limiter.should_log(kind, self.clock.now()) {
+            tracing::info!(%peer, session_id = %session, %reason, "closed client connection");
         }
     }
 }

@@ -50,7 +50,7 @@ impl TlsAcceptor {
         session: Option<TlsSession>,
         input: &[u8],
         peer: IpAddr,
-    ) -> HandshakeStep {
+    ) -> HandshakeStep<TlsSession> {
         let new = || ServerConnection::new(Arc::clone(&self.config)).map(TlsSession::new);
         let mut session = session
             .map_or_else(new, Ok)

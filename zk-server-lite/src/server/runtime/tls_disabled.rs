@@ -25,7 +25,12 @@ impl TlsAcceptor {
         Err(security.blame(key, COMPILED_OUT))
     }
 
-    pub(crate) fn advance(&self, _: Option<TlsSession>, _: &[u8], _: IpAddr) -> HandshakeStep {
+    pub(crate) fn advance(
+        &self,
+        _: Option<TlsSession>,
+        _: &[u8],
+        _: IpAddr,
+    ) -> HandshakeStep<TlsSession> {
         match self.0 {}
     }
 }

@@ -9,12 +9,8 @@ use std::sync::Arc;
 use tokio::runtime::Runtime;
 use zk_zab::QuorumConnId;
 
-use super::inbox::Inbox;
+use super::inbox::{AcceptId, Inbox};
 use crate::engine::Command;
-
-/// A unique id for an inbound quorum connection that has not been accepted yet.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct AcceptId(pub(crate) u64);
 
 /// A transport that manages a member's election port, quorum port and peer connections.
 pub(crate) trait PeerTransport: Debug + Send + Sync {

@@ -9,8 +9,7 @@ use std::time::Duration;
 
 use zk_zab::{MemberConfig, Membership, QuorumConfig, Timeouts};
 
-use super::ensemble::{MemberSlot, MemberState, ZkEnsemble};
-use super::memory_transport::{MemberTransport, MemoryTransport, server_id};
+use super::{MemberSlot, MemberState, ZkEnsemble};
 use crate::Secret;
 use crate::config::ServerConfig;
 use crate::net::client::accept::connectable;
@@ -18,6 +17,7 @@ use crate::server::runtime::quorum_peer::QuorumPeer;
 use crate::server::{StartError, ZkServer, ZkServerBuilder};
 use crate::storage::format::memory::MemoryDisk;
 use crate::storage::format::{Disk, RealDisk, random_session_secret};
+use crate::testing::memory_transport::{MemberTransport, MemoryTransport, server_id};
 
 /// The data directory path for members that use in-memory storage.
 const MEMORY_DATA_DIR: &str = "/zookeeper";

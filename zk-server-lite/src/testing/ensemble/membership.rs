@@ -5,11 +5,11 @@ use zk_proto::session::ReconfigRequest;
 use zk_zab::{MemberConfig, Membership, ReconfigError, Role};
 
 use super::ZkEnsemble;
-use super::ensemble::find_leader;
-use super::memory_transport::server_id;
+use super::find_leader;
 use crate::server::StartError;
 use crate::server::runtime::clock::wall_ms;
 use crate::server::runtime::paused_time::inhibit_auto_advance;
+use crate::testing::memory_transport::server_id;
 
 /// The error returned when a member cannot be added to or removed from a [`ZkEnsemble`].
 #[derive(Debug, thiserror::Error)]

@@ -1,5 +1,11 @@
 //! An in-process ensemble.
 
+mod builder;
+mod membership;
+
+pub use builder::ZkEnsembleBuilder;
+pub use membership::MembershipError;
+
 use std::fmt::Display;
 use std::future::{Ready, ready};
 use std::io;
@@ -8,8 +14,6 @@ use std::sync::Arc;
 
 use zk_zab::Role;
 
-use super::ZkEnsembleBuilder;
-use super::ensemble_builder::{MemberStorage, MemberTemplate};
 use super::memory_transport::MemoryTransport;
 use crate::server::runtime::paused_time::inhibit_auto_advance;
 use crate::server::{
@@ -17,6 +21,7 @@ use crate::server::{
 };
 use crate::storage::format::Disk;
 use crate::sync::Mutex;
+use builder::{MemberStorage, MemberTemplate};
 
 /// An in-process ensemble for tests. Its members can be killed, paused, partitioned, added and
 /// removed.
@@ -45,26 +50,26 @@ use crate::sync::Mutex;
 /// ```
 #[doc(alias = "TestingCluster")]
 pub struct ZkEnsemble {
-    pub(super) transport: Arc<MemoryTransport>,
-    pub(super) members: Vec<MemberSlot>,
+    transport: Arc<MemoryTransport>,
+    members: Vec<MemberSlot>,
     /// Each member's client address and server, shared with the connectors.
-    pub(super) servers: Arc<Mutex<Vec<(String, CurrentServer)>>>,
-    pub(super) credentials: ClientCredentials,
-    pub(super) template: Box<MemberTemplate>,
+    servers: Arc<Mutex<Vec<(String, CurrentServer)>>>,
+    credentials: ClientCredentials,
+    template: Box<MemberTemplate>,
 }
 
 /// A running or stopped member of the ensemble.
 #[derive(Debug)]
-pub(super) struct MemberSlot {
+struct MemberSlot {
     /// `None` if the member has no client port or has been removed.
-    pub(super) address: Option<SocketAddr>,
-    pub(super) state: MemberState,
+    address: Option<SocketAddr>,
+    state: MemberState,
     /// Where the member's data is stored. Needed to wipe the data.
-    pub(super) storage: MemberStorage,
+    storage: MemberStorage,
 }
 
 #[derive(Debug)]
-pub(super) enum MemberState {
+enum MemberState {
     Running(ZkServer),
     Stopped(Box<StoppedServer>),
     /// The member is being killed or restarted. It stays in this state if that operation fails or
@@ -394,7 +399,7 @@ impl ZkEnsemble {
     ///
     /// This catches tests that mistakenly use 1-based indices. Without the check, they would
     /// silently test the wrong scenario.
-    pub(super) fn assert_member_exists(&self, member: usize) {
+    fn assert_member_exists(&self, member: usize) {
         let members = self.members.len();
         assert!(
             member < members,
@@ -404,7 +409,7 @@ impl ZkEnsemble {
     }
 }
 
-pub(super) fn find_leader(roles: &[Role]) -> Option<usize> {
+fn find_leader(roles: &[Role]) -> Option<usize> {
     let leading = roles
         .iter()
         .enumerate()

@@ -17,7 +17,7 @@ use crate::machine::procfs;
 use crate::report::{Figures, Report};
 use crate::server::{Fsync, Server};
 use crate::suites::sdk::curator::{LIBRARIES, curator_jars, start_libraries};
-use crate::suites::sdk::recipes::{Load, Recipe, connect, runtime};
+use crate::suites::sdk::load::{Load, Recipe, connect, runtime};
 use crate::suites::{Harness, warm_up};
 
 const NODE_DATA: [u8; 100] = [b'x'; 100];

@@ -18,8 +18,7 @@ use crate::error::{BenchError, BenchResult, Context};
 use crate::load::workload::Span;
 use crate::report::{Figures, Report};
 use crate::server::{Fsync, Server, ServerKind, current_exe};
-use crate::suites::sdk::elections::StepDown;
-use crate::suites::sdk::recipes::{Load, Recipe};
+use crate::suites::sdk::load::{Load, Recipe, StepDown};
 use crate::suites::{Harness, warm_up};
 
 pub(crate) const OURS: &str = "zk-recipes";

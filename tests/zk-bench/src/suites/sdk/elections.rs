@@ -16,20 +16,12 @@ use zk_client::Client;
 use zk_recipes::LeaderLatch;
 
 use crate::load::wire;
-use crate::suites::sdk::recipes::{self, GrantTracker, Load};
+use crate::suites::sdk::load::connect;
+use crate::suites::sdk::load::{GrantTracker, Load, StepDown};
 
 /// How long the leader waits before stepping down, once all other participants have joined the
 /// election.
 const TERM_DURATION: Duration = Duration::from_millis(20);
-
-/// How a leader gives up leadership.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum StepDown {
-    /// The leader closes its latch.
-    CloseLatch,
-    /// The leader's session is closed from another connection, simulating session expiry.
-    KillSession,
-}
 
 /// Runs one participant, which repeatedly joins the election until the measurement period ends.
 pub(crate) async fn run_participant(
@@ -56,7 +48,7 @@ pub(crate) async fn run_participant(
         } else {
             // Open the replacement session before killing the current one. This participant can
             // then rejoin quickly, so the next leader does not have to wait long for it.
-            let next_client = recipes::connect(&load.server).await?;
+            let next_client = connect(&load.server).await?;
             let kill_task = {
                 let (tracker, server) = (Arc::clone(&tracker), load.server.parse()?);
                 let client = client.clone();

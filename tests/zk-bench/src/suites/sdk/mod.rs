@@ -9,6 +9,7 @@ pub(crate) mod caches;
 pub(crate) mod client;
 pub(crate) mod curator;
 pub(crate) mod elections;
+mod load;
 pub(crate) mod queues;
 pub(crate) mod recipes;
 pub(crate) mod scaling;

@@ -18,7 +18,7 @@ use zk_client::Client;
 use zk_recipes::DistributedQueue;
 
 use crate::machine::procfs;
-use crate::suites::sdk::recipes::{Load, LoadResult, Recipe, connect};
+use crate::suites::sdk::load::{Load, LoadResult, Recipe, connect};
 
 /// The payload of every item.
 const ITEM: [u8; 100] = [b'x'; 100];

@@ -9,12 +9,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use testkit::dump::SUPER_DIGEST;
-use testkit::raw::four_letter;
 use zk_client::Client;
 use zk_client::retry::RetryForever;
 
 use super::member_join::Dataset;
-use super::reconfig;
+use super::{BoxError, find_leader, reconfig};
 use crate::error::{BenchError, BenchResult, Context};
 use crate::load::workload::{PIPELINED_CREATES, Run, SINGLE_CREATES, Span, Target};
 use crate::machine::{fsync, procfs};
@@ -141,20 +140,6 @@ fn create_on_all(members: &[Server], span: Span) -> BenchResult<(f64, Duration)>
     runs.iter().try_for_each(Run::clean_up)?;
     Ok((runs.iter().map(|run| run.sample.rate).sum(), cpu_used))
 }
-
-/// Returns the index of the leader in `members`.
-pub(super) fn find_leader(members: &[Server]) -> BenchResult<usize> {
-    for (index, member) in members.iter().enumerate() {
-        let addr = member.target().addr;
-        let reply = four_letter(addr, "srvr").with_context(|| format!("send srvr to {addr}"))?;
-        if reply.contains("Mode: leader") {
-            return Ok(index);
-        }
-    }
-    Err(BenchError::Validation("the ensemble has no leader".into()))
-}
-
-pub(super) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 async fn measure_failover(mut members: Vec<Server>, leader: usize) -> Result<f64, BoxError> {
     let hosts: Vec<_> = members

@@ -13,3 +13,22 @@ mod member_join;
 pub(crate) mod members;
 mod reconfig;
 pub(crate) mod snapshots;
+
+use testkit::raw::four_letter;
+
+use crate::error::{BenchError, BenchResult, Context as _};
+use crate::server::Server;
+
+pub(super) type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// Returns the index of the leader in `members`.
+pub(super) fn find_leader(members: &[Server]) -> BenchResult<usize> {
+    for (index, member) in members.iter().enumerate() {
+        let addr = member.target().addr;
+        let reply = four_letter(addr, "srvr").with_context(|| format!("send srvr to {addr}"))?;
+        if reply.contains("Mode: leader") {
+            return Ok(index);
+        }
+    }
+    Err(BenchError::Validation("the ensemble has no leader".into()))
+}

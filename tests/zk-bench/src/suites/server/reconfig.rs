@@ -6,7 +6,7 @@ use testkit::dump::SUPER_PASSWORD;
 use zk_client::retry::RetryForever;
 use zk_client::{Client, Outcome};
 
-use super::members::{BoxError, find_leader};
+use super::{BoxError, find_leader};
 use crate::server::Server;
 
 /// How long writes are observed after a change, which also lets the members resync.

@@ -6,6 +6,7 @@
 //! ten ZooKeeper clients per second.
 
 mod relay;
+mod run;
 pub(crate) mod scenarios;
 pub(crate) mod worker;
 
@@ -27,7 +28,7 @@ use crate::machine::procfs;
 use crate::report::table::{self, Table};
 use crate::server::current_exe;
 use crate::suites::sdk::curator::{self, CURATOR, LoadProcess, OURS};
-use crate::suites::sdk::recipes::connect;
+use crate::suites::sdk::load::connect;
 
 /// The name of the recipe's node under the root path of a run.
 const RECIPE_NODE: &str = "recipe";

@@ -33,7 +33,7 @@ use zk_recipes::{
 };
 
 use super::RECIPE_NODE;
-use super::worker::{Participant, Run, RunResult, check, join_all};
+use super::run::{Participant, Run, RunResult, check, join_all};
 use crate::error::{BenchError, BenchResult};
 
 /// The number of changes, puts or generations in the scenarios that repeat a step.
