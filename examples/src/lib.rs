@@ -18,6 +18,8 @@ pub mod sys;
 mod guide {
     #[doc = include_str!("../../README.md")]
     mod readme {}
+    #[doc = include_str!("../../docs/blocking.md")]
+    mod blocking {}
     #[doc = include_str!("../../docs/getting-started.md")]
     mod getting_started {}
     #[doc = include_str!("../../docs/migration/curator.md")]

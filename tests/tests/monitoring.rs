@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use testkit::log::{Level, LogCapture};
 use testkit::metrics::MetricsCapture;
-use testkit::wait::with_timeout;
+use testkit::wait::{wait_until, with_timeout};
 use tests::recipe_fixture::spawn_queued;
 use tests::server::TestServer;
 use tokio::runtime::{Builder, Handle};
@@ -27,7 +27,7 @@ use zk_recipes::nodes::{GroupMember, PersistentNode};
 use zk_recipes::partitions::Partitioner;
 use zk_recipes::queues::SimpleDistributedQueue;
 use zk_recipes::{
-    DistributedBarrier, DistributedQueue, InterProcessMutex, LeaderLatch, LeaderSelector,
+    DistributedBarrier, DistributedQueue, InterProcessMutex, LeaderLatch, LeaderSelector, blocking,
 };
 use zk_server_lite::ZkServer;
 
@@ -111,6 +111,42 @@ async fn keys_share_one_series_and_other_locks_are_labeled_by_kind() {
     assert_eq!(held("path=/rw,lock=read"), 1.0);
     let waits = "zk_recipes_lock_wait_seconds{path=/pool,lock=semaphore,result=acquired}";
     assert_eq!(metrics.samples(waits).len(), 1);
+}
+
+#[test]
+fn blocking_recipes_report_like_the_async_ones() {
+    // A local recorder would miss the client's thread.
+    let metrics = MetricsCapture::install_globally();
+    let server = ZkServer::start_blocking().unwrap();
+    let client = blocking::Client::connect(server.connect_string()).unwrap();
+    let value = |series: &str| metrics.value(&format!("zk_recipes_{series}"));
+    let count = |series: &str| metrics.samples(&format!("zk_recipes_{series}")).len();
+
+    let mutex = blocking::InterProcessMutex::new(&client, "/blocking").unwrap();
+    let guards = [mutex.acquire().unwrap(), mutex.acquire().unwrap()];
+    assert_eq!(value("locks_held{path=/blocking,lock=mutex}"), 1.0);
+    guards
+        .into_iter()
+        .for_each(|guard| guard.release().unwrap());
+    let labels = "path=/blocking,lock=mutex";
+    assert_eq!(
+        count(&format!("lock_wait_seconds{{{labels},result=acquired}}")),
+        1
+    );
+    wait_until("the hold to be recorded", || {
+        count(&format!("lock_hold_seconds{{{labels},result=released}}")) == 1
+    });
+
+    let latch = blocking::LeaderLatch::start(&client, "/blocking", "web-1").unwrap();
+    drop(latch.leadership().unwrap());
+    wait_until("the term to be recorded", || {
+        value("leader{path=/blocking}") == 1.0
+    });
+    latch.close().unwrap();
+    assert_eq!(
+        count("leader_term_seconds{path=/blocking,result=closed}"),
+        1
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -819,7 +819,7 @@ impl ClientBuilder {
     }
 }
 
-fn invalid_config(cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
+pub(crate) fn invalid_config(cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
     let kind = ErrorKind::InvalidRequest(cause.into().into());
     Error::new(OpCode::CREATE_SESSION, None, kind, Outcome::NotDone)
 }

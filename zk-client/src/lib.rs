@@ -63,6 +63,7 @@
 //!
 //! No features are enabled by default.
 //!
+//! * `blocking` adds the `blocking` module, for programs without an async runtime.
 //! * `rustls` enables TLS, with `ring` as the crypto provider unless the application installs
 //!   another. `rustls-no-provider` enables TLS without compiling `ring`.
 //! * `pkcs12` adds PKCS12 stores and encrypted PEM keys to TLS.
@@ -87,6 +88,8 @@
 
 mod background;
 mod background_delete;
+#[cfg(feature = "blocking")]
+pub mod blocking;
 mod builder;
 mod client;
 mod clock;

@@ -52,6 +52,7 @@
 //!
 //! No features are enabled by default.
 //!
+//! * `blocking` adds a mutex and a latch for programs without an async runtime.
 //! * `serde` adds the `config` module and JSON queue items. Your crate also needs `serde` with the
 //!   `derive` feature.
 //! * `group` adds `nodes::GroupMember` and `nodes::Group`.
@@ -168,6 +169,8 @@
 
 pub mod atomic;
 pub mod barriers;
+#[cfg(feature = "blocking")]
+pub mod blocking;
 pub mod cache;
 #[cfg(feature = "serde")]
 pub mod config;

@@ -25,6 +25,7 @@
 //! | Task | API |
 //! |---|---|
 //! | Start a server for a test | [`ZkServer::start`] |
+//! | Start one without an async runtime | [`ZkServer::start_blocking`], [`block_on`] |
 //! | Set the port, data directory or limits | [`ZkServer::builder`] |
 //! | Restart with the same data and port | [`ZkServer::stop`], then [`StoppedServer::restart`] |
 //! | Start from a `zoo.cfg` | [`zoo_cfg::read`], then [`ZkServerBuilder::from_config`] |
@@ -121,7 +122,7 @@ pub use testing::TestCertificates;
 #[cfg(feature = "testing")]
 pub use testing::{
     AfterDrop, Connecting, Fault, MembershipError, Network, NetworkStream, Operation,
-    RequestFilter, ZkEnsemble, ZkEnsembleBuilder,
+    RequestFilter, ZkEnsemble, ZkEnsembleBuilder, block_on,
 };
 
 pub use zk_auth::Secret;

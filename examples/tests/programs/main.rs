@@ -58,6 +58,11 @@ fn semaphore_example_succeeds() -> Result<(), BoxError> {
 }
 
 #[test]
+fn blocking_example_succeeds() -> Result<(), BoxError> {
+    runs(env!("CARGO_BIN_EXE_blocking"))
+}
+
+#[test]
 fn queue_example_succeeds() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_queue"))
 }

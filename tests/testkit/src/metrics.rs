@@ -30,6 +30,18 @@ impl MetricsCapture {
         metrics::set_default_local_recorder(self)
     }
 
+    /// Captures the metrics of all threads that have no recorder of their own.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the process already has a global recorder.
+    #[must_use]
+    pub fn install_globally() -> &'static Self {
+        let capture = &*Box::leak(Box::<Self>::default());
+        metrics::set_global_recorder(capture).expect("only one test may install a global recorder");
+        capture
+    }
+
     /// Returns the samples of a histogram, which are empty if it does not exist.
     #[must_use]
     pub fn samples(&self, series: &str) -> Vec<f64> {

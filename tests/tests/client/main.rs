@@ -4,6 +4,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a test failure")]
 
+mod blocking;
 mod chaos;
 mod compatibility;
 mod error_messages;

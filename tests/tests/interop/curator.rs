@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use testkit::curator::{CuratorClient, HeldNode, Recipe};
-use testkit::wait::WAIT_TIMEOUT;
-use tests::recipe_fixture::participant_paths;
+use testkit::wait::{WAIT_TIMEOUT, wait_until};
+use tests::recipe_fixture::{LONG_SESSION, participant_paths};
 use zk_client::{Client, CreateMode};
-use zk_recipes::{Guard, InterProcessMutex};
+use zk_recipes::{Guard, InterProcessMutex, blocking};
 
 use crate::support::{client, hold, on_both_servers, wait_children, with_both_clients};
 
@@ -159,5 +159,36 @@ fn curator_recipes_are_mutually_exclusive_on_both_servers() {
             assert!(next.czxid > node.czxid, "{wanted_recipe:?}");
             other.release(wanted_recipe, &path).await;
         }
+    });
+}
+
+#[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
+fn blocking_mutex_and_curator_exclude_each_other() {
+    on_both_servers(async |curator, target| {
+        let (curator, observer) = (curator.connect(target.addr()).await, client(&target).await);
+        let builder = target.builder(LONG_SESSION);
+        curator_acquire(&curator).await;
+        let worker = tokio::task::spawn_blocking(move || {
+            let client = blocking::Client::connect_with(builder).unwrap();
+            let mutex = blocking::InterProcessMutex::new(&client, LOCK).unwrap();
+            for _ in 0..5 {
+                let (outer, inner) = (mutex.acquire().unwrap(), mutex.acquire().unwrap());
+                client.create(HOLDER_MARKER, "").send().unwrap();
+                wait_until("Curator to queue up", || {
+                    mutex.participants().unwrap().len() == 2
+                });
+                outer.release().unwrap();
+                inner.verify().unwrap();
+                client.delete(HOLDER_MARKER).send().unwrap();
+                inner.release().unwrap();
+            }
+        });
+        for _ in 0..5 {
+            wait_children(&observer, LOCK, 2).await;
+            curator_release(&curator).await;
+            curator_acquire(&curator).await;
+        }
+        worker.await.unwrap();
     });
 }

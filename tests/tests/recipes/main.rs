@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a test failure")]
 
 mod barriers;
+mod blocking;
 mod bounds;
 mod cache;
 mod cancel;

@@ -239,6 +239,17 @@ impl<'c> Multi<'c> {
         self.ops.is_empty()
     }
 
+    /// Returns a function that wraps an error for which no single operation is to blame.
+    pub(crate) fn request_error(&self) -> impl Fn(Error) -> MultiError + Copy + use<> {
+        let id = self.id;
+        move |error| MultiError {
+            id,
+            error,
+            failed_index: None,
+            codes: Vec::new(),
+        }
+    }
+
     /// Adds an operation that creates a node.
     pub fn create<'p>(&mut self, path: impl IntoPath<'p>, data: impl IntoData) -> MultiCreate<'_> {
         let (op, handle) = self.add(OpKind::Create, path, data.into_data());
@@ -286,18 +297,13 @@ impl<'c> Multi<'c> {
     /// is dropped. To detect this, create a uniquely named node in the transaction and check
     /// whether it exists.
     pub async fn commit(self) -> Result<MultiResults, MultiError> {
+        let request_error = self.request_error();
         let Self { client, id, ops } = self;
         let op_error = |index: usize, error: Error, codes| MultiError {
             id,
             error: error.with_multi_position(index, ops.len()),
             failed_index: Some(index),
             codes,
-        };
-        let request_error = |error| MultiError {
-            id,
-            error,
-            failed_index: None,
-            codes: Vec::new(),
         };
         let with_index = |index| move |error| (index, error);
         let paths = ops.iter().enumerate();

@@ -298,7 +298,7 @@ impl Guard {
         &self.inner.watcher.path
     }
 
-    fn state_to_result(&self, state: LockState) -> Result<(), Error> {
+    pub(crate) fn state_to_result(&self, state: LockState) -> Result<(), Error> {
         let path = self.recipe_path();
         match state {
             LockState::Held => Ok(()),

@@ -1,5 +1,6 @@
 //! Test support: an in-process ensemble, a simulated network, fault injection and credentials.
 
+mod blocking;
 #[cfg(feature = "test-certs")]
 mod certificates;
 mod ensemble;
@@ -10,6 +11,7 @@ mod read_only;
 mod security;
 mod server;
 
+pub use blocking::block_on;
 #[cfg(feature = "test-certs")]
 pub use certificates::TestCertificates;
 pub use ensemble::{MembershipError, ZkEnsemble, ZkEnsembleBuilder};

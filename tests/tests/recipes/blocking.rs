@@ -1,0 +1,306 @@
+//! Tests of the blocking mutex and latch.
+//!
+//! The client's thread has its own clock, so these run in real time and wait for conditions.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use testkit::options::Options;
+use testkit::wait::wait_until;
+use tests::recipe_fixture::{LONG_SESSION, SHORT_SESSION};
+use tests::server::TestServer;
+use tokio::runtime::{Builder, Runtime};
+use tokio::task::spawn_blocking;
+use zk_client::Outcome;
+use zk_recipes::blocking::{Client, InterProcessMutex, LeaderLatch};
+use zk_recipes::error::{ErrorKind, LockError};
+use zk_recipes::guard::LockState;
+use zk_server_lite::{AfterDrop, Operation, ZkEnsemble, block_on};
+
+fn start() -> (TestServer, Client) {
+    let server = TestServer::real_blocking(Options::default()).pinned();
+    let client = connect(&server, LONG_SESSION);
+    (server, client)
+}
+
+fn connect(server: &TestServer, session_timeout: Duration) -> Client {
+    Client::connect_with(server.builder(session_timeout)).unwrap()
+}
+
+fn new_mutex(client: &Client) -> InterProcessMutex {
+    InterProcessMutex::new(client, "/lock").unwrap()
+}
+
+fn new_runtime() -> Runtime {
+    Builder::new_current_thread().enable_all().build().unwrap()
+}
+
+fn wait_for_contenders(mutex: &InterProcessMutex, count: usize) {
+    wait_until("the queue to change", || {
+        mutex.participants().unwrap().len() == count
+    });
+}
+
+#[test]
+fn lock_is_released_with_the_last_guard_of_its_thread() {
+    let (_server, client) = start();
+    let mutex = new_mutex(&client);
+    let outer = mutex.acquire().unwrap();
+    let inner = mutex.clone().try_acquire().unwrap();
+    let token = outer.fencing_token();
+    assert_eq!(inner.fencing_token(), token);
+
+    thread::scope(|scope| {
+        let waiter = scope.spawn(|| {
+            assert!(!mutex.is_owned_by_current_thread());
+            mutex.acquire().unwrap().fencing_token()
+        });
+        wait_for_contenders(&mutex, 2);
+        outer.release().unwrap();
+        // Reentry does not queue behind the waiter, even after the first guard is gone.
+        drop(mutex.acquire_timeout(Duration::ZERO).unwrap());
+        assert!(mutex.is_owned_by_current_thread());
+        assert_eq!(mutex.participants().unwrap().len(), 2);
+        inner.verify().unwrap();
+
+        inner.release().unwrap();
+        assert!(!mutex.is_owned_by_current_thread());
+        assert!(waiter.join().unwrap() > token);
+    });
+    wait_for_contenders(&mutex, 0);
+}
+
+#[test]
+fn threads_and_clients_exclude_each_other() {
+    let (server, client) = start();
+    let mutexes = [
+        new_mutex(&client),
+        new_mutex(&connect(&server, LONG_SESSION)),
+    ];
+    let owner = AtomicU64::new(0);
+    let contend = |mutex: &InterProcessMutex| {
+        for _ in 0..10 {
+            let (outer, inner) = (mutex.acquire().unwrap(), mutex.acquire().unwrap());
+            assert_eq!(owner.swap(outer.fencing_token().get(), Ordering::SeqCst), 0);
+            drop(outer);
+            inner.verify().unwrap();
+            assert_eq!(owner.swap(0, Ordering::SeqCst), inner.fencing_token().get());
+        }
+    };
+    thread::scope(|scope| {
+        for mutex in mutexes.iter().chain(&mutexes) {
+            scope.spawn(|| contend(mutex));
+        }
+    });
+}
+
+#[test]
+fn second_mutex_on_the_same_thread_fails_instead_of_hanging() {
+    let (_server, client) = start();
+    let _guard = new_mutex(&client).acquire().unwrap();
+    let error = new_mutex(&client).acquire().unwrap_err();
+    assert!(
+        matches!(error.kind(), ErrorKind::Lock(LockError::WouldDeadlock)),
+        "{error}"
+    );
+    assert!(error.to_string().contains("use the same mutex"), "{error}");
+}
+
+#[test]
+fn lock_and_leadership_outlast_the_session_timeout_between_calls() {
+    let (server, observer) = start();
+    let client = connect(&server, SHORT_SESSION);
+    let guard = new_mutex(&client).acquire().unwrap();
+    let latch = LeaderLatch::start(&client, "/leader", "web-1").unwrap();
+    let term = latch.leadership().unwrap();
+
+    // For comparison, `block_on` with the async mutex, which nothing drives between calls.
+    let runtime = new_runtime();
+    let async_guard = runtime.block_on(async {
+        let client = server.client(SHORT_SESSION).await;
+        let mutex = zk_recipes::InterProcessMutex::new(&client, "/async").unwrap();
+        mutex.acquire().await.unwrap()
+    });
+    wait_until("the async session to expire", || {
+        observer
+            .exists(async_guard.path())
+            .send()
+            .unwrap()
+            .is_none()
+    });
+
+    wait_until("a new safety deadline", || !guard.safe_for().is_zero());
+    term.verify().unwrap();
+    guard.release().unwrap();
+}
+
+#[test]
+fn lost_lock_is_neither_reentered_nor_written_under() {
+    let (server, client) = start();
+    let mutex = new_mutex(&client);
+    let guard = mutex.acquire().unwrap();
+    let mut states = guard.state_changes();
+    new_runtime().block_on(server.kill_session(client.as_async()));
+    while !matches!(states.recv().unwrap(), LockState::Lost(_)) {}
+
+    let error = mutex.acquire().unwrap_err();
+    assert!(
+        error.is_lost() && error.to_string().contains("guards"),
+        "{error}"
+    );
+    assert!(guard.ensure_safe_for(Duration::ZERO).unwrap_err().is_lost());
+    let mut multi = guard.fenced_multi();
+    multi.create("/stale", "");
+    multi.commit().unwrap_err();
+    assert_eq!(client.exists("/stale").send().unwrap(), None);
+
+    // The stale guard does not keep other threads out, and their hold does not revive it.
+    thread::scope(|scope| drop(scope.spawn(|| mutex.acquire().unwrap().release().unwrap())));
+    assert!(mutex.acquire().unwrap_err().is_lost());
+    assert!(guard.release().unwrap_err().is_lost());
+    mutex.acquire().unwrap().release().unwrap();
+}
+
+#[test]
+fn close_keeps_the_lock_until_its_guard_is_dropped() {
+    let (server, client) = start();
+    let (mutex, other) = (
+        new_mutex(&client),
+        new_mutex(&connect(&server, LONG_SESSION)),
+    );
+    let guard = mutex.acquire().unwrap();
+    let error = guard.ensure_safe_for(2 * LONG_SESSION).unwrap_err();
+    assert!(
+        error.is_in_doubt() && error.to_string().contains("this step"),
+        "{error}"
+    );
+    thread::scope(|scope| {
+        let waiter = scope.spawn(|| mutex.acquire().map(drop));
+        wait_for_contenders(&mutex, 2);
+        client.close().unwrap();
+        assert!(waiter.join().unwrap().unwrap_err().is_closed());
+    });
+    assert!(guard.ensure_safe_for(Duration::ZERO).unwrap_err().is_lost());
+    assert!(other.try_acquire().unwrap_err().is_timed_out());
+    drop(guard);
+    other
+        .acquire_timeout(LONG_SESSION / 2)
+        .unwrap()
+        .release()
+        .unwrap();
+}
+
+#[test]
+fn next_leader_waits_for_the_guards_of_the_last() {
+    let (server, client) = start();
+    let first = LeaderLatch::start(&client, "/leader", "first").unwrap();
+    let term = first.leadership().unwrap();
+    let second = LeaderLatch::start(&connect(&server, LONG_SESSION), "/leader", "second").unwrap();
+    wait_until("the second latch to join", || {
+        first.participants().unwrap().len() == 2
+    });
+    assert_eq!(second.leader().unwrap().unwrap().id(), "first");
+
+    assert!(first.resign());
+    assert!(term.ensure_safe_for(Duration::ZERO).unwrap_err().is_lost());
+    let error = second
+        .leadership_timeout(Duration::from_millis(20))
+        .unwrap_err();
+    assert!(error.is_timed_out(), "{error}");
+    let token = term.fencing_token();
+    drop(term);
+    assert!(second.leadership().unwrap().fencing_token() > token);
+
+    // No thread waits on the first latch, which has rejoined by itself.
+    second.close().unwrap();
+    wait_until("the first latch to lead again", || first.is_leading());
+    assert!(second.leadership().unwrap_err().is_closed());
+}
+
+#[test]
+fn async_code_gets_an_error_and_can_drop_the_recipes() {
+    let (server, client) = start();
+    let (mutex, other) = (
+        new_mutex(&client),
+        new_mutex(&connect(&server, LONG_SESSION)),
+    );
+    let latch = LeaderLatch::start(&client, "/leader", "").unwrap();
+    let guard = mutex.acquire().unwrap();
+    new_runtime().block_on(async {
+        let errors = [
+            mutex.acquire().unwrap_err(),
+            latch.leadership().unwrap_err(),
+            LeaderLatch::start(&client, "/leader", "").unwrap_err(),
+            guard.release().unwrap_err(),
+        ];
+        for error in &errors {
+            assert!(
+                error.to_string().contains("called from async code"),
+                "{error}"
+            );
+        }
+        assert_eq!(errors[3].outcome(), Outcome::Unknown);
+        let work = spawn_blocking(move || other.acquire()?.release());
+        work.await.unwrap().unwrap();
+        drop((client, mutex, latch));
+    });
+}
+
+/// Connects to one member of `ensemble` through a network that the test can cut.
+fn connect_to_member(
+    ensemble: &ZkEnsemble,
+    member: usize,
+    session_timeout: Duration,
+) -> (Client, zk_server_lite::Network) {
+    let member = ensemble.member(member).unwrap();
+    let (network, builder) = (
+        member.network(),
+        zk_client::Client::builder(member.connect_string()),
+    );
+    let builder = builder.unwrap().connector(network.connector());
+    let client = Client::connect_with(builder.session_timeout(session_timeout));
+    (client.unwrap(), network)
+}
+
+#[test]
+fn partitioned_holder_is_unsafe_before_its_successor_starts() {
+    let ensemble = ZkEnsemble::start_blocking(3).unwrap();
+    let (client, network) = connect_to_member(&ensemble, 0, SHORT_SESSION);
+    let mutex = new_mutex(&client);
+    let guard = mutex.acquire().unwrap();
+    network.disconnect();
+
+    let (other, _network) = connect_to_member(&ensemble, 1, LONG_SESSION);
+    let successor = new_mutex(&other).acquire().unwrap();
+    for error in [
+        guard.ensure_safe_for(Duration::ZERO),
+        mutex.acquire().map(drop),
+    ] {
+        let error = error.unwrap_err();
+        assert!(error.is_lost() || error.is_in_doubt(), "{error}");
+    }
+    assert!(successor.fencing_token() > guard.fencing_token());
+}
+
+#[test]
+fn lock_survives_a_lost_reply_and_the_loss_of_the_leader() {
+    let mut ensemble = ZkEnsemble::start_blocking(3).unwrap();
+    let leader = block_on(ensemble.wait_for_leader());
+    let (client, _network) = connect_to_member(&ensemble, (leader + 1) % 3, LONG_SESSION);
+    client.create("/lock", "").send().unwrap();
+    let follower = ensemble.member((leader + 1) % 3).unwrap();
+    let fault = follower.drop_next_reply(Operation::Create.succeeded(), AfterDrop::Close);
+    let mutex = new_mutex(&client);
+    let guard = mutex.acquire().unwrap();
+    assert!(fault.triggered());
+
+    block_on(ensemble.kill(leader));
+    block_on(ensemble.wait_for_leader());
+    assert_eq!(mutex.participants().unwrap().len(), 1);
+    wait_until("the lock to be confirmed", || guard.verify().is_ok());
+    let mut multi = guard.fenced_multi();
+    multi.create("/report", "");
+    multi.commit().unwrap();
+    guard.release().unwrap();
+}

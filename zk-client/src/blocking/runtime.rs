@@ -1,0 +1,176 @@
+//! The thread that runs a blocking client's tasks, and the executor that blocks its callers.
+//!
+//! A call's future is polled on the calling thread, so it can borrow its arguments and keeps the
+//! caller's tracing span. Its timers, and any tasks that it spawns, belong to the client's thread.
+
+use std::convert::Infallible;
+use std::io;
+use std::pin::pin;
+use std::sync::{Arc, mpsc};
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{self, Thread, ThreadId};
+use std::time::Duration;
+
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::oneshot;
+use tokio::task::coop;
+
+use crate::sync::Mutex;
+
+/// How long dropping the last handle waits for the thread to send the session's close request.
+///
+/// That normally takes at most 100 ms, but a user-supplied stream may block for longer.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The error for a blocking call that was made from async code. The call had no effect.
+///
+/// Requests report it as the cause in [`InvalidRequest`](crate::ErrorKind::InvalidRequest).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the blocking API was called from async code, where it would stall the runtime; use the async \
+     API, or make the call in tokio::task::spawn_blocking"
+)]
+#[non_exhaustive]
+pub struct AsyncContextError;
+
+/// Fails if tokio is polling a future on this thread.
+///
+/// The presence of a runtime handle does not show that, because `spawn_blocking` threads have one
+/// too. But only futures have a limited cooperative budget, so this tries to use the budget up.
+pub(super) fn check_may_block() -> Result<(), AsyncContextError> {
+    if Handle::try_current().is_err() {
+        return Ok(());
+    }
+    let mut cx = Context::from_waker(Waker::noop());
+    // Dropping this restores the budget.
+    let Poll::Ready(_restore) = coop::poll_proceed(&mut cx) else {
+        return Err(AsyncContextError);
+    };
+    // The budget is a `u8`.
+    for _ in 0..u8::MAX {
+        match coop::poll_proceed(&mut cx) {
+            Poll::Ready(unit) => unit.made_progress(),
+            Poll::Pending => return Err(AsyncContextError),
+        }
+    }
+    Ok(())
+}
+
+/// A tokio runtime on its own thread. Dropping it shuts the runtime down, which closes the session.
+#[derive(Debug)]
+pub(super) struct Runtime {
+    handle: Handle,
+    thread: ThreadId,
+    stop: Option<oneshot::Sender<Infallible>>,
+    /// Disconnects when the thread exits. The mutex only makes it `Sync`.
+    exited: Mutex<mpsc::Receiver<Infallible>>,
+}
+
+impl Runtime {
+    pub(super) fn start() -> io::Result<Self> {
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let handle = runtime.handle().clone();
+        let (stop, stopped) = oneshot::channel();
+        let (exit_sender, exited) = mpsc::channel();
+        let thread = thread::Builder::new().name("zk-client".to_owned());
+        let thread = thread.spawn(move || {
+            // This only ever reports that the sender was dropped.
+            let _ = runtime.block_on(stopped);
+            // Do not wait for a slow DNS lookup whose result is no longer needed.
+            runtime.shutdown_background();
+            drop(exit_sender);
+        })?;
+        Ok(Self {
+            handle,
+            thread: thread.thread().id(),
+            stop: Some(stop),
+            exited: Mutex::new(exited),
+        })
+    }
+
+    /// Polls `future` on the calling thread until it completes.
+    ///
+    /// `Handle::block_on` would panic in the async code that [`check_may_block`] cannot recognize,
+    /// such as an `unconstrained` future.
+    pub(super) fn block_on<F: IntoFuture>(
+        &self,
+        future: F,
+    ) -> Result<F::Output, AsyncContextError> {
+        check_may_block()?;
+        // No task makes progress while the client's own thread is blocked.
+        if thread::current().id() == self.thread {
+            return Err(AsyncContextError);
+        }
+        let _context = self.handle.enter();
+        let waker = Waker::from(Arc::new(Unpark(thread::current())));
+        let mut future = pin!(future.into_future());
+        loop {
+            match future.as_mut().poll(&mut Context::from_waker(&waker)) {
+                Poll::Ready(output) => return Ok(output),
+                Poll::Pending => thread::park(),
+            }
+        }
+    }
+}
+
+impl Drop for Runtime {
+    fn drop(&mut self) {
+        self.stop = None;
+        // The process may be about to exit, and its locks would then outlive it by a session
+        // timeout. Async code must not wait, though.
+        if check_may_block().is_ok()
+            && thread::current().id() != self.thread
+            && let Err(mpsc::RecvTimeoutError::Timeout) =
+                self.exited.lock().recv_timeout(SHUTDOWN_TIMEOUT)
+        {
+            tracing::warn!("timed out waiting for the blocking client's thread to exit");
+        }
+    }
+}
+
+struct Unpark(Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::task::{block_in_place, spawn_blocking};
+
+    use super::*;
+
+    #[test]
+    fn only_code_that_tokio_polls_may_not_block() {
+        assert!(check_may_block().is_ok());
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(1)
+            .build()
+            .unwrap();
+        runtime.block_on(async {
+            assert!(check_may_block().is_err());
+            assert!(spawn_blocking(check_may_block).await.unwrap().is_ok());
+            let task = tokio::spawn(async { (check_may_block(), block_in_place(check_may_block)) });
+            assert_eq!(task.await.unwrap(), (Err(AsyncContextError), Ok(())));
+        });
+        let _context = runtime.enter();
+        assert!(check_may_block().is_ok());
+    }
+
+    #[tokio::test]
+    async fn check_leaves_the_budget_of_the_task_intact() {
+        assert!(check_may_block().is_err());
+        assert!(coop::has_budget_remaining());
+    }
+
+    #[test]
+    fn own_thread_may_not_block_even_without_a_budget() {
+        let runtime = Arc::new(Runtime::start().unwrap());
+        let inner = Arc::clone(&runtime);
+        let task = coop::unconstrained(async move { inner.block_on(async {}) });
+        let result = runtime.block_on(runtime.handle.spawn(task));
+        assert_eq!(result.unwrap().unwrap(), Err(AsyncContextError));
+    }
+}

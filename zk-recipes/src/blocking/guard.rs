@@ -1,0 +1,190 @@
+//! The guard of a blocking mutex or latch.
+
+use std::marker::PhantomData;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use zk_client::blocking::{Client, Multi, Receiver};
+use zk_client::{CloseGuard, Outcome};
+use zk_proto::ZPath;
+
+use super::block_on;
+use crate::error::{Error, ErrorKind};
+use crate::guard::{FencingToken, GuardWatcher, LockState};
+
+/// A thread's ownership of a blocking [mutex](super::InterProcessMutex), or of a term of a blocking
+/// [latch](super::LeaderLatch).
+///
+/// Dropping the guard releases it in the background. [`release`](Self::release) also waits for the
+/// server, and reports whether the lock was lost.
+///
+/// # Losing the lock
+///
+/// The lock is lost if the client is cut off for longer than its session timeout, and **nothing
+/// interrupts your thread when that happens**. Protect the work in one of these ways:
+///
+/// * Split it into short steps, and call [`ensure_safe_for`](Self::ensure_safe_for) before each.
+/// * Have the resource check the [`fencing_token`](Self::fencing_token). Only this protects against
+///   a pause of the process between a check and its step.
+/// * Write to ZooKeeper through [`fenced_multi`](Self::fenced_multi).
+///
+/// ```
+/// # let server = zk_server_lite::ZkServer::start_blocking()?;
+/// # let client = zk_recipes::blocking::Client::connect(server.connect_string())?;
+/// # let mutex = zk_recipes::blocking::InterProcessMutex::new(&client, "/locks/report")?;
+/// let guard = mutex.acquire()?;
+/// let mut multi = guard.fenced_multi();
+/// multi.create("/report", "done");
+/// multi.commit()?; // fails if the lock is lost
+/// guard.release()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+///
+/// # Threads
+///
+/// Only the thread that acquired a guard can release it, so the guard is not `Send`. Scoped threads
+/// can borrow it, and any thread can have a [`watcher`](Self::watcher).
+///
+/// ```compile_fail,E0277
+/// fn release_elsewhere(guard: zk_recipes::blocking::Guard) {
+///     std::thread::spawn(move || guard.release());
+/// }
+/// ```
+#[derive(Debug)]
+#[must_use = "dropping the guard releases the lock immediately"]
+pub struct Guard {
+    held: Arc<Held>,
+    /// Makes the guard `Sync` but not `Send`.
+    _not_send: PhantomData<std::sync::MutexGuard<'static, ()>>,
+}
+
+/// One acquisition, which a thread's nested guards share. The fields are dropped in order.
+#[derive(Debug)]
+pub(super) struct Held {
+    guard: crate::Guard,
+    /// Keeps `close` on another thread from ending the session in the middle of a step.
+    close_guard: CloseGuard,
+    client: Client,
+}
+
+impl Guard {
+    pub(super) fn new(client: &Client, guard: crate::Guard) -> Result<Self, Error> {
+        let Some(close_guard) = guard.client().defer_close() else {
+            return Err(Error::new(guard.recipe_path(), ErrorKind::Closed));
+        };
+        Ok(Self::share(Arc::new(Held {
+            guard,
+            close_guard,
+            client: client.clone(),
+        })))
+    }
+
+    pub(super) fn share(held: Arc<Held>) -> Self {
+        Self {
+            held,
+            _not_send: PhantomData,
+        }
+    }
+
+    pub(super) fn downgrade(&self) -> Weak<Held> {
+        Arc::downgrade(&self.held)
+    }
+
+    /// Returns the path of the holder's node.
+    pub fn path(&self) -> ZPath<'_> {
+        self.held.guard.path()
+    }
+
+    /// Returns the fencing token, which is greater than that of any earlier holder.
+    pub fn fencing_token(&self) -> FencingToken {
+        self.held.guard.fencing_token()
+    }
+
+    /// Returns the state of the lock, as far as this client knows.
+    pub fn state(&self) -> LockState {
+        self.held.guard.state()
+    }
+
+    /// Returns a receiver of the current state and of each change, up to `Lost` or `Released`.
+    pub fn state_changes(&self) -> Receiver<LockState> {
+        self.held.client.receiver(self.held.guard.state_changes())
+    }
+
+    /// Returns a handle with which other threads can observe the lock without keeping it held.
+    pub fn watcher(&self) -> GuardWatcher {
+        self.held.guard.watcher()
+    }
+
+    /// Returns how much longer the lock is guaranteed to be held. See the async
+    /// [`safe_for`](crate::Guard::safe_for).
+    pub fn safe_for(&self) -> Duration {
+        self.held.guard.safe_for()
+    }
+
+    /// Checks that no other client can acquire the lock within `step`, without contacting the
+    /// server.
+    ///
+    /// On a healthy connection, this succeeds for steps of up to a third of the session timeout.
+    ///
+    /// # Errors
+    ///
+    /// * [`Lost`](ErrorKind::Lost) if the lock is lost, the term has ended or the client is closed.
+    /// * [`MayHaveExpired`](ErrorKind::MayHaveExpired) if the lock is not guaranteed for that long.
+    ///   A later check can succeed again.
+    pub fn ensure_safe_for(&self, step: Duration) -> Result<(), Error> {
+        let (guard, safe_for) = (&self.held.guard, self.safe_for());
+        if safe_for > step {
+            return Ok(());
+        }
+        let lost = guard.state_to_result(guard.state()).err();
+        let lost = lost.filter(Error::is_lost);
+        Err(lost.unwrap_or_else(|| {
+            let error = Error::new(guard.recipe_path(), ErrorKind::MayHaveExpired);
+            match safe_for {
+                Duration::ZERO => error,
+                _ => error.with_hint(
+                    "the deadline has not passed, but is too close for this step; check again \
+                     later, and keep steps shorter than a third of the session timeout",
+                ),
+            }
+        }))
+    }
+
+    /// Checks with the server that the holder's node exists and belongs to this session.
+    ///
+    /// # Errors
+    ///
+    /// The errors of the async [`verify`](crate::Guard::verify).
+    pub fn verify(&self) -> Result<(), Error> {
+        let Held { guard, client, .. } = &*self.held;
+        block_on(client, guard.recipe_path(), guard.verify())
+    }
+
+    /// Starts a transaction that commits only if the lock is still held. See the async
+    /// [`fenced_multi`](crate::Guard::fenced_multi).
+    pub fn fenced_multi(&self) -> Multi<'_> {
+        self.held.client.multi_from(self.held.guard.fenced_multi())
+    }
+
+    /// Releases this guard. If it is the thread's last guard for a mutex, this also releases the
+    /// lock, and waits up to three seconds for the server to confirm that.
+    ///
+    /// A latch remains the leader after its guard is released.
+    ///
+    /// # Errors
+    ///
+    /// The errors of the async [`release`](crate::Guard::release). After an error, including that
+    /// for a call from async code, the release completes in the background.
+    pub fn release(self) -> Result<(), Error> {
+        let Some(held) = Arc::into_inner(self.held) else {
+            return Ok(());
+        };
+        let path = held.guard.recipe_path().to_owned();
+        let result = block_on(&held.client, path, held.guard.release());
+        drop(held.close_guard);
+        result.map_err(|error| match error.kind() {
+            ErrorKind::InvalidArgument(_) => error.with_outcome(Outcome::Unknown),
+            _ => error,
+        })
+    }
+}

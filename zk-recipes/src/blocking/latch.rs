@@ -1,0 +1,155 @@
+//! The blocking leader latch.
+
+use std::time::Duration;
+
+use zk_client::IntoPath;
+use zk_client::blocking::{Client, Receiver};
+use zk_proto::ZPath;
+
+use super::block_on;
+use super::guard::Guard;
+use crate::error::Error;
+use crate::inspect::Participant;
+use crate::leader::LeaderState;
+
+/// A leader election participant that stays in the election until it is closed or dropped.
+///
+/// The client's thread takes part in the election, and rejoins it after a lost session, whether or
+/// not a thread is waiting here. Clones refer to the same participant. The async
+/// [`LeaderLatch`](crate::LeaderLatch) describes the election.
+///
+/// ```
+/// # let server = zk_server_lite::ZkServer::start_blocking()?;
+/// # let client = zk_recipes::blocking::Client::connect(server.connect_string())?;
+/// use std::time::Duration;
+/// use zk_recipes::blocking::LeaderLatch;
+///
+/// let latch = LeaderLatch::start(&client, "/app/leader", "web-3")?;
+/// let term = latch.leadership()?;
+/// for batch in 0..3 {
+///     term.ensure_safe_for(Duration::from_secs(1))?;
+///     println!("batch {batch}, token {}", term.fencing_token());
+/// }
+/// drop(term);
+/// latch.close()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone, Debug)]
+#[must_use = "dropping the latch leaves the election"]
+pub struct LeaderLatch {
+    inner: crate::LeaderLatch,
+    client: Client,
+}
+
+impl LeaderLatch {
+    /// Starts a latch on `path` that joins the election in the background.
+    ///
+    /// `id` identifies it to the other participants, and does not need to be unique.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`LeaderLatchBuilder::start`](crate::leader::LeaderLatchBuilder::start).
+    pub fn start<'p>(
+        client: &Client,
+        path: impl IntoPath<'p>,
+        id: impl Into<String>,
+    ) -> Result<Self, Error> {
+        let path = path.into_path();
+        let builder = crate::LeaderLatch::builder(client.as_async(), &*path).id(id);
+        Ok(Self {
+            inner: block_on(client, path, async { builder.start() })?,
+            client: client.clone(),
+        })
+    }
+
+    /// Returns the path of the election.
+    pub fn path(&self) -> ZPath<'_> {
+        self.inner.path()
+    }
+
+    /// Returns the id that identifies this latch to other participants.
+    pub fn id(&self) -> &str {
+        self.inner.id()
+    }
+
+    /// Returns the current state. It can change at any moment, so do the leader's work under a
+    /// [guard](Self::leadership).
+    pub fn state(&self) -> LeaderState {
+        self.inner.state()
+    }
+
+    /// Returns whether this latch is the leader. The caveat of [`state`](Self::state) applies.
+    #[doc(alias = "hasLeadership")]
+    pub fn is_leading(&self) -> bool {
+        self.inner.is_leading()
+    }
+
+    /// Returns a receiver of the current state and of each change, up to `Closed`.
+    pub fn state_changes(&self) -> Receiver<LeaderState> {
+        self.client.receiver(self.inner.state_changes())
+    }
+
+    /// Blocks until this latch is the leader, and returns a guard for the term. Closing the latch
+    /// or the client ends the wait.
+    ///
+    /// # Errors
+    ///
+    /// The errors of the async [`leadership`](crate::LeaderLatch::leadership).
+    #[doc(alias = "await")]
+    pub fn leadership(&self) -> Result<Guard, Error> {
+        Guard::new(&self.client, self.block_on(self.inner.leadership())?)
+    }
+
+    /// Like [`leadership`](Self::leadership), but fails if the latch is not elected within
+    /// `timeout`. The latch keeps its place in the queue.
+    ///
+    /// # Errors
+    ///
+    /// The errors of the async [`leadership_timeout`](crate::LeaderLatch::leadership_timeout).
+    pub fn leadership_timeout(&self, timeout: Duration) -> Result<Guard, Error> {
+        let term = self.block_on(self.inner.leadership_timeout(timeout))?;
+        Guard::new(&self.client, term)
+    }
+
+    /// Reads the current leader from the server, or `None` if the election is empty.
+    ///
+    /// # Errors
+    ///
+    /// The errors of the async [`leader`](crate::LeaderLatch::leader).
+    pub fn leader(&self) -> Result<Option<Participant>, Error> {
+        self.block_on(self.inner.leader())
+    }
+
+    /// Lists the participants in queue order.
+    ///
+    /// # Errors
+    ///
+    /// The errors of the async [`participants`](crate::LeaderLatch::participants).
+    pub fn participants(&self) -> Result<Vec<Participant>, Error> {
+        self.block_on(self.inner.participants())
+    }
+
+    /// Ends the current term and rejoins at the back of the queue, without waiting for the server.
+    /// Returns `false` if this latch is not the leader.
+    ///
+    /// The term's guards report the loss, and the next leader is elected once they are dropped.
+    pub fn resign(&self) -> bool {
+        self.inner.resign()
+    }
+
+    /// Leaves the election, and waits up to three seconds for the server to confirm that.
+    ///
+    /// If guards for the current term exist, they report the loss and this call returns
+    /// immediately. The next leader is elected once they are dropped.
+    ///
+    /// # Errors
+    ///
+    /// The errors of the async [`close`](crate::LeaderLatch::close).
+    pub fn close(&self) -> Result<(), Error> {
+        self.block_on(self.inner.close())
+    }
+
+    fn block_on<T>(&self, work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+        block_on(&self.client, self.path(), work)
+    }
+}
