@@ -61,9 +61,9 @@
 //! # Cargo features
 //!
 //! * `bin` (default) builds the `zk-server` binary and pulls in its dependencies. To embed the
-//!   server, depend on this crate with `default-features = false`.
-//! * `testing` (default) enables [`ZkEnsemble`], fault injection and the simulated network. The
-//!   binary does not need it.
+//!   server, depend on this crate with `default-features = false, features = ["testing"]`.
+//! * `testing` (default) enables [`ZkEnsemble`], fault injection, the simulated network and
+//!   [`block_on`]. The binary does not need it.
 //! * `tls`, `pkcs12` and `sasl` (default) enable TLS, PKCS12 stores and DIGEST-MD5.
 //! * `kerberos` enables GSSAPI, and needs the system's Kerberos headers and libclang to build.
 //! * `test-certs` enables `ZkServerBuilder::tls`, which generates certificates.

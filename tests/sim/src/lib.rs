@@ -18,14 +18,6 @@ mod member;
 pub mod mistakes;
 pub mod reconfig;
 mod recorder;
-
-fn index_of(id: zk_proto::quorum::ServerId) -> usize {
-    usize::try_from(id.0 - 1).expect("server ids start at 1")
-}
-
-/// The data directory on each member's disk.
-const DATA_DIR: &str = "/data";
-
 #[cfg(test)]
 mod regressions;
 pub mod rollout;
@@ -36,6 +28,15 @@ mod trace;
 mod tree_checks;
 mod world;
 
+use zk_proto::quorum::ServerId;
+
 pub use recorder::Recorder;
 pub use tree_checks::Checks;
 pub use world::{ClientConnId, Interruption, World};
+
+/// The data directory on each member's disk.
+const DATA_DIR: &str = "/data";
+
+fn index_of(id: ServerId) -> usize {
+    usize::try_from(id.0 - 1).expect("server ids start at 1")
+}

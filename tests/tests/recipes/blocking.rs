@@ -183,7 +183,8 @@ fn close_keeps_the_lock_until_its_guard_is_dropped() {
     });
     assert!(guard.ensure_safe_for(Duration::ZERO).unwrap_err().is_lost());
     assert!(other.try_acquire().unwrap_err().is_timed_out());
-    drop(guard);
+    // The thread that would send the deferred close request stops at the same time.
+    drop((guard, mutex, client));
     other
         .acquire_timeout(LONG_SESSION / 2)
         .unwrap()

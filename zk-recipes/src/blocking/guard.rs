@@ -95,7 +95,7 @@ impl Guard {
         self.held.guard.path()
     }
 
-    /// Returns the fencing token, which is greater than that of any earlier holder.
+    /// Returns the fencing token, which is greater than any earlier holder's token.
     pub fn fencing_token(&self) -> FencingToken {
         self.held.guard.fencing_token()
     }

@@ -212,8 +212,8 @@ impl World {
         }
     }
 
-    /// Calls [`Store::run_next`](zk_server_lite::storage::store::Store::run_next), applying the effects of
-    /// the injected bug, if any.
+    /// Calls [`Store::run_next`](zk_server_lite::storage::store::Store::run_next), applying the
+    /// effects of the injected bug, if any.
     pub(super) fn run_next_job(
         &mut self,
         member: MemberIndex,
