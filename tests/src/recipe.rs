@@ -50,6 +50,28 @@ pub trait LockRecipe: Clone + Send + Sync + 'static {
     fn parents(path: &str) -> Vec<String>;
 }
 
+/// Spawns a task that acquires `lock`, and returns once its node is in the queue.
+///
+/// # Panics
+/// If a request fails.
+pub async fn spawn_queued<R: LockRecipe>(lock: &R) -> JoinHandle<Result<R::Held, Error>> {
+    let paths = async || {
+        let participants = lock.participants().await;
+        let participants = participants.expect("listing participants should succeed");
+        Vec::from_iter(participants.into_iter().map(|node| node.path))
+    };
+    let (before, waiter) = (paths().await, lock.clone());
+    let task = tokio::spawn(async move { waiter.acquire().await });
+    let joined = async || {
+        paths()
+            .await
+            .into_iter()
+            .find(|path| !before.contains(path))
+    };
+    eventually("the waiter is queued", WAIT_TIMEOUT, joined).await;
+    task
+}
+
 /// A handle to an acquired lock, lease or leadership.
 ///
 /// Dropping the handle starts a release in the background.

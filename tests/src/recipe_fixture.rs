@@ -6,14 +6,11 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::recipe::LockRecipe;
 use testkit::options::Options;
 use testkit::proxy::Proxy;
 use testkit::wait::{WAIT_TIMEOUT, eventually, wait_stable};
-use tokio::task::JoinHandle;
 use zk_client::{Client, IntoPath, OpCode, SessionState, Stat};
 use zk_proto::ZPathBuf;
-use zk_recipes::Error;
 use zk_recipes::InterProcessMutex;
 use zk_recipes::inspect::Participant;
 
@@ -140,28 +137,6 @@ pub async fn participant_paths(mutex: &InterProcessMutex) -> Vec<ZPathBuf> {
         .expect("listing participants should succeed")
         .into_iter();
     participants.map(|participant| participant.path).collect()
-}
-
-/// Spawns a task that acquires `lock`, and returns once its node is in the queue.
-///
-/// # Panics
-/// If a request fails.
-pub async fn spawn_queued<R: LockRecipe>(lock: &R) -> JoinHandle<Result<R::Held, Error>> {
-    let paths = async || {
-        let participants = lock.participants().await;
-        let participants = participants.expect("listing participants should succeed");
-        Vec::from_iter(participants.into_iter().map(|node| node.path))
-    };
-    let (before, waiter) = (paths().await, lock.clone());
-    let task = tokio::spawn(async move { waiter.acquire().await });
-    let joined = async || {
-        paths()
-            .await
-            .into_iter()
-            .find(|path| !before.contains(path))
-    };
-    eventually("the waiter is queued", WAIT_TIMEOUT, joined).await;
-    task
 }
 
 /// Returns the current holder of a mutex, if any.

@@ -12,7 +12,7 @@ use std::time::Duration;
 use testkit::log::{Level, LogCapture};
 use testkit::metrics::MetricsCapture;
 use testkit::wait::{wait_until, with_timeout};
-use tests::recipe_fixture::spawn_queued;
+use tests::recipe::spawn_queued;
 use tests::server::TestServer;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::mpsc::error::SendError;

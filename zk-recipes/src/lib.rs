@@ -50,7 +50,7 @@
 //!
 //! # Cargo features
 //!
-//! No features are enabled by default.
+//! No features are enabled by default, and `full` enables all of them.
 //!
 //! * `blocking` adds a mutex and a latch for programs without an async runtime.
 //! * `serde` adds the `config` module and JSON queue items. Your crate also needs `serde` with the

@@ -84,10 +84,13 @@
 )]
 
 #[cfg(feature = "unstable-internals")]
+#[doc(hidden)]
 pub mod engine;
 #[cfg(feature = "unstable-internals")]
+#[doc(hidden)]
 pub mod state;
 #[cfg(feature = "unstable-internals")]
+#[doc(hidden)]
 pub mod storage;
 
 #[cfg(not(feature = "unstable-internals"))]

@@ -3,7 +3,7 @@
 //! Such recipes cannot provide mutual exclusion with each other. The one that arrives second fails
 //! with `RecipeConflict`, and the first one is unaffected.
 
-use tests::recipe_fixture::spawn_queued;
+use tests::recipe::spawn_queued;
 use zk_client::{Client, CreateMode, OpCode};
 use zk_proto::ZPathBuf;
 use zk_recipes::locks::{InterProcessReadWriteLock, InterProcessSemaphoreV2};

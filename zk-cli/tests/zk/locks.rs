@@ -135,7 +135,7 @@ async fn partitioned_holder_kills_command_before_another_client_gets_lock() {
 
     let other = fixture.client().await;
     let other = InterProcessMutex::new(&other, "/a").unwrap();
-    let waiter = tests::recipe_fixture::spawn_queued(&other).await;
+    let waiter = tests::recipe::spawn_queued(&other).await;
     proxy.stall(Direction::ToServer, true);
     proxy.stall(Direction::ToClient, true);
     let guard = with_timeout(waiter).await.unwrap().unwrap();

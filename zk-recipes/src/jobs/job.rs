@@ -18,6 +18,7 @@ use super::status::{JobStatus, Paths};
 use crate::error::{Error, ErrorKind};
 use crate::guard::LossReason;
 use crate::locks::InterProcessMutex;
+use crate::operation::Operation;
 
 const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 const DEFAULT_MAX_CLOCK_SKEW: Duration = Duration::from_secs(300);
@@ -97,8 +98,8 @@ impl ScheduledJob {
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub async fn status(&self) -> Result<Option<JobStatus>, Error> {
-        JobStatus::read(&self.client, &self.path).await
+    pub fn status(&self) -> Operation<'_, Option<JobStatus>> {
+        JobStatus::read(&self.client, &self.path)
     }
 
     /// Stops this replica. The others continue to run the job.

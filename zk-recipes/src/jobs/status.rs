@@ -6,6 +6,8 @@ use zk_client::{Client, IntoPath, ZPath, ZPathBuf};
 
 use crate::error::{Error, ErrorKind};
 use crate::guard::FencingToken;
+use crate::operation::Operation;
+use crate::session::client_views::with_unlimited_retry;
 
 /// The last run of a job, its outcome, and the next run.
 ///
@@ -98,8 +100,15 @@ impl JobStatus {
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub async fn read<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Option<Self>, Error> {
-        let paths = Paths::new(&path.into_path())?;
+    pub fn read<'p>(client: &Client, path: impl IntoPath<'p>) -> Operation<'static, Option<Self>> {
+        let (view, path) = (with_unlimited_retry(client), path.into_path().into_owned());
+        Operation::read(client, path.clone(), async move {
+            Self::fetch(&view, &path).await
+        })
+    }
+
+    async fn fetch(client: &Client, path: &str) -> Result<Option<Self>, Error> {
+        let paths = Paths::new(path)?;
         client.sync(&paths.state).await?;
         let mut batch = client.multi_read();
         let state = batch.get_data(&paths.state);

@@ -19,6 +19,7 @@ use crate::error::{Error, ErrorKind};
 use crate::guard::LossReason;
 use crate::locks::KeyedMutex;
 use crate::nodes::PersistentNode;
+use crate::operation::Operation;
 
 const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 const MAX_ID_BYTES: usize = 256;
@@ -106,8 +107,8 @@ impl Partitioner {
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub async fn assignment(&self) -> Result<Vec<Share>, Error> {
-        Share::read_all(&self.member.client, &self.member.paths.root).await
+    pub fn assignment(&self) -> Operation<'_, Vec<Share>> {
+        Share::read_all(&self.member.client, &self.member.paths.root)
     }
 
     /// Leaves the group, and hands this member's partitions to the others.

@@ -5,6 +5,8 @@ use zk_client::{Client, IntoPath};
 use super::layout::{Paths, decode, member_id};
 use crate::error::Error;
 use crate::nodes::Group;
+use crate::operation::Operation;
+use crate::session::client_views::with_unlimited_retry;
 
 /// The partitions that are assigned to one member.
 ///
@@ -46,11 +48,15 @@ impl Share {
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub async fn read_all<'p>(
-        client: &Client,
-        path: impl IntoPath<'p>,
-    ) -> Result<Vec<Self>, Error> {
-        let path = Paths::new(&path.into_path())?.assignments;
+    pub fn read_all<'p>(client: &Client, path: impl IntoPath<'p>) -> Operation<'static, Vec<Self>> {
+        let (view, path) = (with_unlimited_retry(client), path.into_path().into_owned());
+        Operation::read(client, path.clone(), async move {
+            Self::fetch(&view, &path).await
+        })
+    }
+
+    async fn fetch(client: &Client, path: &str) -> Result<Vec<Self>, Error> {
+        let path = Paths::new(path)?.assignments;
         let mut shares = Vec::new();
         for node in Group::new(client, &path)?.members().await? {
             if let Some(member) = member_id(&node.id) {

@@ -3,7 +3,7 @@
 use testkit::cancel::{drop_at, drop_points};
 use testkit::proxy::{Proxy, RequestFate};
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
-use tests::recipe_fixture::spawn_queued;
+use tests::recipe::spawn_queued;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use zk_client::{Client, CreateMode};
 use zk_proto::OpCode;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use tests::recipe::spawn_queued;
 use tests::recipe_fixture::LONG_SESSION;
-use tests::recipe_fixture::spawn_queued;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use zk_recipes::InterProcessMutex;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use testkit::cancel::{drop_after, is_pending};
 use testkit::proxy::RequestFate;
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
-use tests::recipe_fixture::spawn_queued;
+use tests::recipe::spawn_queued;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use tokio::task::{JoinHandle, JoinSet};
 use zk_client::{Client, OpCode};

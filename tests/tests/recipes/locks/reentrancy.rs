@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use testkit::cancel::{drop_after, is_pending};
 use testkit::wait::{WAIT_TIMEOUT, with_timeout};
-use tests::recipe_fixture::spawn_queued;
+use tests::recipe::spawn_queued;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat};
 use tokio::runtime::Handle;
 use tokio::sync::Barrier;
