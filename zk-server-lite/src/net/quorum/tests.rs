@@ -206,16 +206,21 @@ async fn slow_follower_disk_applies_backpressure_to_leader() {
     let mut wire = BytesMut::new();
     QuorumMessage::Commit(Zxid(7)).encode(&mut wire);
     leader.write_all(&wire).await.unwrap();
-    let mut incoming = VecDeque::new();
+    let has_message = || {
+        let mut incoming = VecDeque::new();
+        inbox.drain(&mut incoming);
+        // A paused reader still reports from time to time that the leader is alive.
+        let is_progress =
+            |it: &Incoming| matches!(it, Incoming::Event(PeerEvent::PartialMessage(_)));
+        !incoming.iter().all(is_progress)
+    };
     for _ in 0..1000 {
         tokio::task::yield_now().await;
     }
-    inbox.drain(&mut incoming);
-    assert!(incoming.is_empty(), "{incoming:?}");
+    assert!(!has_message());
     inbox.on_write_persisted(100 << 20);
-    while incoming.is_empty() {
+    while !has_message() {
         tokio::task::yield_now().await;
-        inbox.drain(&mut incoming);
     }
     conn.abort();
 }

@@ -85,7 +85,7 @@ struct Segment {
 /// ```
 /// use std::sync::Arc;
 /// use zk_proto::Zxid;
-/// use zk_server_lite::storage::{LogOptions, RealDisk, TxnLog};
+/// use zk_server_lite::storage::format::{LogOptions, RealDisk, TxnLog};
 ///
 /// # let dir = tempfile::tempdir()?;
 /// let mut log = TxnLog::open(Arc::new(RealDisk), dir.path().to_owned(), LogOptions::default());
