@@ -407,7 +407,7 @@ impl Client {
     /// disconnected, it first tries to reconnect. The call takes at most three seconds, or a third
     /// of the session timeout if that is shorter. Calling `close` again returns the same result.
     ///
-    /// If blocking work is running under a lock, the close request and that time limit wait until
+    /// If work under a lock is blocking a thread, the close request and that time limit wait until
     /// the work has returned. See [`defer_close`](Self::defer_close).
     ///
     /// # Errors

@@ -96,7 +96,10 @@ impl Driver {
         let registration = reply.watcher.map(|watcher| {
             let (registration, sink) =
                 Registration::new(watcher.clone(), self.control_sender.clone());
-            self.publisher.sinks.add(&watcher, sink);
+            // While a close is deferred, dropping the sink ends the watch.
+            if self.accepting_requests {
+                self.publisher.sinks.add(&watcher, sink);
+            }
             Box::new(registration)
         });
         RawReply {

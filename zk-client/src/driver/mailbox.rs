@@ -172,6 +172,14 @@ impl EventSinks {
         }
     }
 
+    /// Removes every watcher, which ends its watch with a `Closed` event.
+    pub(crate) fn close_all(&self) {
+        let mut all = Vec::from_iter(std::mem::take(&mut *self.0.lock()));
+        // Dropping wakes the receivers. A fixed order keeps simulations reproducible.
+        all.sort_unstable_by_key(|(id, _)| *id);
+        drop(all);
+    }
+
     /// Delivers a session expiry event to every watcher and removes them all.
     pub(crate) fn expire_all(&self) {
         let mut all = Vec::from_iter(std::mem::take(&mut *self.0.lock()));

@@ -320,6 +320,7 @@ impl Driver {
                     self.close_and_drain_requests();
                     self.accepting_requests = false;
                     self.publisher.publish(SessionState::Closed, None, None);
+                    self.publisher.sinks.close_all();
                 }
                 Control::Close(waiter) => {
                     self.close_waiters.push(waiter);

@@ -9,6 +9,7 @@
 //!
 //! * The clock is checked before each poll of the work and after it completes. A missed deadline is
 //!   therefore always detected, even after a process pause or a blocking call.
+//! * Closing the client does not end the session during a poll of the work, which may block.
 //! * The timer runs on the caller's runtime, which may differ from the runtime of the monitoring
 //!   task.
 
@@ -20,6 +21,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::coop;
 
+use crate::error::LossReason;
 use crate::hold::HoldWatcher;
 use crate::hold::state::LockState;
 use crate::hold::stop::{StopReason, StopWhen};
@@ -99,6 +101,10 @@ impl HoldSet {
             if let Poll::Ready(stop) = stopped.as_mut().poll(cx) {
                 return Poll::Ready(Err(stop));
             }
+            let close_guards = self.0.iter().map(|hold| hold.client.defer_close());
+            let Some(_close_guards) = close_guards.collect::<Option<Vec<_>>>() else {
+                return Poll::Ready(Err(StopReason::Lost(LossReason::ClientClosed)));
+            };
             work.as_mut()
                 .poll(cx)
                 .map(|output| self.time_until_stop(when).map(|_| output))

@@ -87,6 +87,18 @@ async fn blocking_step_of_a_canceled_nested_call_excludes_its_siblings() {
     ok(outer).await.unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn close_waits_for_async_work_that_blocks_its_thread() {
+    let (fixture, client, other) = setup("close-in-place").await;
+    let guard = ok(fixture.mutex(&client).acquire()).await;
+    let (mut step, work) = blocking_step();
+    let task = guard.spawn(async { tokio::task::block_in_place(work) });
+    ok(&mut step.started).await;
+    task.abort();
+    assert!(is_pending(std::pin::pin!(client.close())).await);
+    assert_held_until_end(step, &other, &fixture.path).await;
+}
+
 #[tokio::test]
 async fn close_waits_for_blocking_step_even_if_it_is_canceled() {
     let (fixture, client, other) = setup("close").await;
