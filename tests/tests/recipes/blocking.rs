@@ -178,10 +178,12 @@ fn close_keeps_the_lock_until_its_guard_is_dropped() {
     thread::scope(|scope| {
         let waiter = scope.spawn(|| mutex.acquire().map(drop));
         wait_for_contenders(&mutex, 2);
+        let mut watch = client.watch("/other").send().unwrap();
         client.close().unwrap();
+        assert!(guard.ensure_safe_for(Duration::ZERO).unwrap_err().is_lost());
         assert!(waiter.join().unwrap().unwrap_err().is_closed());
+        assert_eq!(watch.recv().unwrap().kind, zk_client::EventKind::Closed);
     });
-    assert!(guard.ensure_safe_for(Duration::ZERO).unwrap_err().is_lost());
     assert!(other.try_acquire().unwrap_err().is_timed_out());
     // The thread that would send the deferred close request stops at the same time.
     drop((guard, mutex, client));
@@ -209,6 +211,11 @@ fn next_leader_waits_for_the_guards_of_the_last() {
         .leadership_timeout(Duration::from_millis(20))
         .unwrap_err();
     assert!(error.is_timed_out(), "{error}");
+    let error = first.leadership().unwrap_err();
+    assert!(
+        matches!(error.kind(), ErrorKind::Lock(LockError::WouldDeadlock)),
+        "{error}"
+    );
     let token = term.fencing_token();
     drop(term);
     assert!(second.leadership().unwrap().fencing_token() > token);

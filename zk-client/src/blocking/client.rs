@@ -195,6 +195,8 @@ impl Client {
 
     /// Returns the async client, for [`block_on`](Self::block_on) and for methods that do not wait,
     /// such as [`health`](crate::Client::health). It works for as long as this client exists.
+    ///
+    /// Call functions that spawn a task, such as a recipe's `start`, inside `block_on`.
     pub fn as_async(&self) -> &crate::Client {
         &self.inner
     }
@@ -229,8 +231,8 @@ impl Client {
     /// the server for at most three seconds.
     ///
     /// Blocking code cannot be canceled, so the session outlives the guards of blocking locks. If
-    /// any exist, they report the loss and this call returns immediately. The session then ends
-    /// when the last guard is dropped.
+    /// any exist, they report the loss and this call does not wait for the server. The session
+    /// then ends when the last guard is dropped.
     ///
     /// # Errors
     ///
@@ -242,6 +244,10 @@ impl Client {
             if !self.inner.shared().close_gate.has_guards() {
                 pending().await
             }
+            let mut states = self.inner.state_changes();
+            states
+                .wait_for(|state| *state == SessionState::Closed)
+                .await;
         };
         Call::new(&self.runtime, OpCode::CLOSE_SESSION, None).run(async {
             tokio::select! {

@@ -6,9 +6,9 @@
 use std::convert::Infallible;
 use std::io;
 use std::pin::pin;
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Condvar, PoisonError, mpsc};
 use std::task::{Context, Poll, Wake, Waker};
-use std::thread::{self, Thread, ThreadId};
+use std::thread::{self, ThreadId};
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle};
@@ -22,13 +22,14 @@ use crate::sync::Mutex;
 /// That normally takes at most 100 ms, but a user-supplied stream may block for longer.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The error for a blocking call that was made from async code. The call had no effect.
+/// The error for a blocking call that was made from async code, or from the destructor of a
+/// thread-local after tokio's own have been destroyed. The call had no effect.
 ///
 /// Requests report it as the cause in [`InvalidRequest`](crate::ErrorKind::InvalidRequest).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the blocking API was called from async code, where it would stall the runtime; use the async \
-     API, or make the call in tokio::task::spawn_blocking"
+    "the blocking API was called from async code, where it would stall the runtime, or while the \
+     thread was exiting; use the async API, or make the call in tokio::task::spawn_blocking"
 )]
 #[non_exhaustive]
 pub struct AsyncContextError;
@@ -101,13 +102,19 @@ impl Runtime {
         if thread::current().id() == self.thread {
             return Err(AsyncContextError);
         }
+        // Entering the runtime would panic, which aborts the process in a thread-local's
+        // destructor.
+        if Handle::try_current().is_err_and(|error| error.is_thread_local_destroyed()) {
+            return Err(AsyncContextError);
+        }
         let _context = self.handle.enter();
-        let waker = Waker::from(Arc::new(Unpark(thread::current())));
+        let signal = Arc::new(Signal::default());
+        let waker = Waker::from(Arc::clone(&signal));
         let mut future = pin!(future.into_future());
         loop {
             match future.as_mut().poll(&mut Context::from_waker(&waker)) {
                 Poll::Ready(output) => return Ok(output),
-                Poll::Pending => thread::park(),
+                Poll::Pending => signal.wait(),
             }
         }
     }
@@ -128,11 +135,24 @@ impl Drop for Runtime {
     }
 }
 
-struct Unpark(Thread);
+/// Wakes a blocked caller. Parking the thread instead would consume the application's `unpark`.
+#[derive(Default)]
+struct Signal {
+    is_woken: Mutex<bool>,
+    changed: Condvar,
+}
 
-impl Wake for Unpark {
+impl Signal {
+    fn wait(&self) {
+        let is_woken = self.changed.wait_while(self.is_woken.lock(), |it| !*it);
+        *is_woken.unwrap_or_else(PoisonError::into_inner) = false;
+    }
+}
+
+impl Wake for Signal {
     fn wake(self: Arc<Self>) {
-        self.0.unpark();
+        *self.is_woken.lock() = true;
+        self.changed.notify_one();
     }
 }
 
@@ -163,6 +183,37 @@ mod tests {
     async fn check_leaves_the_budget_of_the_task_intact() {
         assert!(check_may_block().is_err());
         assert!(coop::has_budget_remaining());
+    }
+
+    #[test]
+    fn call_leaves_the_threads_unpark_token_alone() {
+        let runtime = Runtime::start().unwrap();
+        thread::current().unpark();
+        let sleep = async { tokio::time::sleep(Duration::from_millis(1)).await };
+        runtime.block_on(sleep).unwrap();
+        thread::park();
+    }
+
+    #[test]
+    fn call_from_the_destructor_of_a_thread_local_does_not_abort() {
+        struct CallOnDrop(Runtime, mpsc::Sender<()>);
+        impl Drop for CallOnDrop {
+            fn drop(&mut self) {
+                // The result depends on the platform's order of destructors.
+                let _ = self.0.block_on(async {});
+                self.1.send(()).unwrap();
+            }
+        }
+        thread_local!(static VALUE: std::cell::OnceCell<CallOnDrop> = const { std::cell::OnceCell::new() });
+        let (runtime, (sender, returned)) = (Runtime::start().unwrap(), mpsc::channel());
+        thread::spawn(move || {
+            VALUE.with(|it| {
+                it.get_or_init(|| CallOnDrop(runtime, sender))
+                    .0
+                    .block_on(async {})
+            })
+        });
+        returned.recv().unwrap();
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! The blocking leader latch.
 
+use std::sync::{Arc, Weak};
+use std::thread::{self, ThreadId};
 use std::time::Duration;
 
 use zk_client::IntoPath;
@@ -7,10 +9,12 @@ use zk_client::blocking::{Client, Receiver};
 use zk_proto::ZPath;
 
 use super::block_on;
-use super::guard::Guard;
-use crate::error::Error;
+use super::guard::{Guard, Held};
+use crate::error::{Error, ErrorKind, LockError};
+use crate::guard::{LockState, LossReason};
 use crate::inspect::Participant;
 use crate::leader::LeaderState;
+use crate::sync::Mutex;
 
 /// A leader election participant that stays in the election until it is closed or dropped.
 ///
@@ -38,8 +42,12 @@ use crate::leader::LeaderState;
 #[must_use = "dropping the latch leaves the election"]
 pub struct LeaderLatch {
     inner: crate::LeaderLatch,
+    /// The guards that have been returned, and the threads that own them.
+    guards: Arc<Mutex<Vec<ThreadGuard>>>,
     client: Client,
 }
+
+type ThreadGuard = (ThreadId, Weak<Held>);
 
 impl LeaderLatch {
     /// Starts a latch on `path` that joins the election in the background.
@@ -58,6 +66,7 @@ impl LeaderLatch {
         let builder = crate::LeaderLatch::builder(client.as_async(), &*path).id(id);
         Ok(Self {
             inner: block_on(client, path, async { builder.start() })?,
+            guards: Arc::default(),
             client: client.clone(),
         })
     }
@@ -94,10 +103,12 @@ impl LeaderLatch {
     ///
     /// # Errors
     ///
-    /// The errors of the async [`leadership`](crate::LeaderLatch::leadership).
+    /// * [`WouldDeadlock`](LockError::WouldDeadlock) if this thread still has a guard for a term
+    ///   that was resigned. That guard blocks the election.
+    /// * The errors of the async [`leadership`](crate::LeaderLatch::leadership).
     #[doc(alias = "await")]
     pub fn leadership(&self) -> Result<Guard, Error> {
-        Guard::new(&self.client, self.block_on(self.inner.leadership())?)
+        self.wait_for_term(self.inner.leadership())
     }
 
     /// Like [`leadership`](Self::leadership), but fails if the latch is not elected within
@@ -105,10 +116,10 @@ impl LeaderLatch {
     ///
     /// # Errors
     ///
-    /// The errors of the async [`leadership_timeout`](crate::LeaderLatch::leadership_timeout).
+    /// * [`WouldDeadlock`](LockError::WouldDeadlock), as for [`leadership`](Self::leadership).
+    /// * The errors of the async [`leadership_timeout`](crate::LeaderLatch::leadership_timeout).
     pub fn leadership_timeout(&self, timeout: Duration) -> Result<Guard, Error> {
-        let term = self.block_on(self.inner.leadership_timeout(timeout))?;
-        Guard::new(&self.client, term)
+        self.wait_for_term(self.inner.leadership_timeout(timeout))
     }
 
     /// Reads the current leader from the server, or `None` if the election is empty.
@@ -147,6 +158,33 @@ impl LeaderLatch {
     /// The errors of the async [`close`](crate::LeaderLatch::close).
     pub fn close(&self) -> Result<(), Error> {
         self.block_on(self.inner.close())
+    }
+
+    fn wait_for_term(
+        &self,
+        term: impl Future<Output = Result<crate::Guard, Error>>,
+    ) -> Result<Guard, Error> {
+        let thread = thread::current().id();
+        let blocks_election = |(owner, held): &ThreadGuard| {
+            let own = (*owner == thread).then(|| held.upgrade()).flatten();
+            own.is_some_and(|held| {
+                Guard::share(held).state() == LockState::Lost(LossReason::HandedOver)
+            })
+        };
+        if self.state() != LeaderState::Closed && self.guards.lock().iter().any(blocks_election) {
+            let error = Error::new(
+                self.path().as_str(),
+                ErrorKind::Lock(LockError::WouldDeadlock),
+            );
+            return Err(
+                error.with_hint("drop the guard of the last term before waiting for the next")
+            );
+        }
+        let guard = Guard::new(&self.client, self.block_on(term)?)?;
+        let mut guards = self.guards.lock();
+        guards.retain(|(_, held)| held.strong_count() > 0);
+        guards.push((thread, guard.downgrade()));
+        Ok(guard)
     }
 
     fn block_on<T>(&self, work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
