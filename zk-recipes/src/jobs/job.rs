@@ -107,7 +107,8 @@ impl ScheduledJob {
     /// A run in progress has its [token](Run::cancellation_token) canceled, and is dropped after
     /// the [grace period](JobBuilder::grace_period). Unless it returns `Ok` by then, it counts as
     /// [interrupted](super::RunOutcome::Interrupted). This call returns within the grace period
-    /// plus five seconds, even during an outage.
+    /// plus five seconds, even during an outage. A run that blocks its thread cannot be dropped; it
+    /// keeps the lock, and [`Client::close`] waits for it.
     ///
     /// # Errors
     ///

@@ -14,7 +14,7 @@ use zk_client::retry::{BoundedExponentialBackoff, RetryPolicy as _};
 use zk_client::{BoxFuture, Client, Outcome};
 
 use super::clock::{Clock, add, between};
-use super::rules::{Period, Rules, Step};
+use super::rules::{Guarantee, Period, Rules, Step};
 use super::run::Run;
 use super::status::{JobStatus, Paths, RunOutcome};
 use crate::error::{Error, ErrorKind, JobError};
@@ -49,14 +49,22 @@ pub(super) struct Replica {
     pub(super) shutdown: CancellationToken,
 }
 
+/// The times of a replica's earlier turns.
+#[derive(Default)]
+struct Turns {
+    /// The first turn that left nothing to save.
+    joined: Option<Timestamp>,
+    last: Option<Timestamp>,
+}
+
 impl Replica {
     /// Takes turns until the replica is shut down or the client is closed.
     pub(super) async fn run(self, mut job: impl FnMut() -> Job) -> Result<(), Error> {
         let backoff = BoundedExponentialBackoff::new(MIN_BACKOFF, MAX_BACKOFF, u32::MAX);
-        let (mut joined, mut failures) = (None, 0);
+        let (mut turns, mut failures) = (Turns::default(), 0);
         let mut states = self.client.state_changes();
         loop {
-            let wait = match self.take_turn(&mut joined, job()).await {
+            let wait = match self.take_turn(&mut turns, job()).await {
                 result if self.shutdown.is_cancelled() => return result.map(drop),
                 Err(error) if error.is_closed() => return Err(error),
                 Err(error) => {
@@ -80,7 +88,7 @@ impl Replica {
     }
 
     /// Runs at most one period, and returns how long to wait for the next turn.
-    async fn take_turn(&self, joined: &mut Option<Timestamp>, job: Job) -> Result<Duration, Error> {
+    async fn take_turn(&self, turns: &mut Turns, job: Job) -> Result<Duration, Error> {
         // An untimed wait would mistake work that the last run has spawned for a deadlock.
         let acquire = self.mutex.acquire_timeout(Duration::MAX);
         let Some(guard) = self.shutdown.run_until_cancelled(acquire).await else {
@@ -90,7 +98,7 @@ impl Replica {
         let limit = self.grace_period.saturating_add(RECORD_TIMEOUT);
         let result = tokio::select! {
             biased;
-            result = self.advance(&guard, joined, job) => result,
+            result = self.advance(&guard, turns, job) => result,
             // The next holder records the run as interrupted.
             () = self.after_shutdown(limit) => Ok(Duration::ZERO),
         };
@@ -98,12 +106,7 @@ impl Replica {
         result.and_then(|wait| released.map(|()| wait))
     }
 
-    async fn advance(
-        &self,
-        guard: &Guard,
-        joined: &mut Option<Timestamp>,
-        job: Job,
-    ) -> Result<Duration, Error> {
+    async fn advance(&self, guard: &Guard, turns: &mut Turns, job: Job) -> Result<Duration, Error> {
         let (start, started) = (self.read_time(guard).await?, Instant::now());
         let now = || add(start, started.elapsed());
         let (mut status, mut version) = self.load().await?.unzip();
@@ -115,8 +118,15 @@ impl Replica {
         }
         // All steps use the same time, or slow writes could keep skipping periods forever.
         let (path, time, token) = (&self.paths.root, now(), guard.fencing_token());
+        // If the status was deleted, the period that this turn is for must not be skipped, unless
+        // it may have run and must not be repeated.
+        let last_turn = turns.last.replace(time);
+        let restart = last_turn.filter(|_| self.rules.guarantee == Guarantee::AtLeastOnce);
         while !self.shutdown.is_cancelled() {
-            let changed = match self.rules.step(status, time, *joined, token) {
+            let time = restart
+                .filter(|_| status.is_none())
+                .map_or(time, |last| last.min(time));
+            let changed = match self.rules.step(status, time, turns.joined, token) {
                 Step::Save(status) => status,
                 Step::Skip(status, from) => {
                     let next = status.next_run;
@@ -125,11 +135,11 @@ impl Replica {
                     status
                 }
                 Step::Wait(until) => {
-                    joined.get_or_insert(start);
+                    turns.joined.get_or_insert(start);
                     return Ok(between(now(), until));
                 }
                 Step::Start(status, period) => {
-                    joined.get_or_insert(start);
+                    turns.joined.get_or_insert(start);
                     let version = self.save(guard, &status, version).await?;
                     let outcome = self.call(guard, period, now(), job).await;
                     let status = self.rules.finish(status, outcome, now());

@@ -53,7 +53,7 @@ impl Schedule {
     /// The fields are minute, hour, day of month, month and day of week. A sixth field at the front
     /// gives the second. See [`croner`] for the full syntax.
     ///
-    /// Daylight-saving changes work as in Vixie cron. A job with a fixed time of day, such as
+    /// When daylight-saving time starts or ends, a job with a fixed time of day, such as
     /// `30 2 * * *`, is due once: right after the gap if its time is skipped, and on the first pass
     /// if its time is repeated. A job with a wildcard or a step in its time, such as
     /// `*/15 * * * *`, is due whenever the local time matches.
@@ -137,12 +137,19 @@ impl fmt::Display for Schedule {
 }
 
 /// The error returned for an invalid [`Schedule`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct ScheduleError(String);
 
 impl fmt::Display for ScheduleError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "invalid schedule: {}", self.0)
+    }
+}
+
+/// Prints the same message as `Display`, so that it is readable when `main` returns the error.
+impl fmt::Debug for ScheduleError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
     }
 }
 

@@ -27,8 +27,6 @@ use crate::session::client_views::with_unlimited_retry;
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-// Rewriting the node would erase unknown fields.
-#[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct JobStatus {
     /// The schedule that `next_run` comes from.
@@ -50,7 +48,6 @@ pub struct JobStatus {
 
 /// One attempt to run a period. See [`JobStatus::last_run`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct RunRecord {
     /// The scheduled time of the period.

@@ -21,12 +21,14 @@ use super::leader::lead;
 use super::partition::Partition;
 use crate::cache::{CacheChange, CuratorCache};
 use crate::error::{Error, ErrorKind};
-use crate::leader::{LeaderSelector, LeaderTerm};
+use crate::leader::{LeaderSelector, LeaderSelectorHandle, LeaderState, LeaderTerm};
 use crate::nodes::PersistentNode;
 use crate::telemetry;
 
 /// The delay before restarting a selector that has stopped, for example because of a conflict.
 const RESTART_DELAY: Duration = Duration::from_secs(10);
+/// How long a shutdown waits for a lock to be released, after its task has ended.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The state that a member's tasks share.
 #[derive(Debug)]
@@ -136,7 +138,12 @@ impl Member {
             .build()?;
         loop {
             let handle = selector.spawn(job.clone());
-            match handle.stopped().await {
+            let result = tokio::select! {
+                biased;
+                result = handle.stopped() => result,
+                result = finish_shutdown(&handle, &stop) => result,
+            };
+            match result {
                 // The selector has reported the error.
                 Err(error) if !error.is_closed() && !stop.is_cancelled() => {}
                 result => return result,
@@ -179,16 +186,31 @@ impl Member {
         let (path, token) = (self.paths.root.as_path(), guard.fencing_token());
         let activity = telemetry::partitions::task(path, &name, token);
         let partition = Partition {
-            name,
+            name: name.clone(),
             guard,
             cancellation: cancellation.clone(),
         };
         let result = match task(partition).instrument(activity.span()).await {
             Ok(()) if cancellation.is_cancelled() => Ok(()),
-            Ok(()) => Err("the partition's task returned before it was canceled".to_owned()),
-            Err(error) => Err(format!("{error:#}")),
+            Ok(()) => Err(format!(
+                "the task of partition {name:?} returned before it was canceled"
+            )),
+            Err(error) => Err(format!("the task of partition {name:?} failed: {error:#}")),
         };
         activity.finish(if result.is_ok() { "released" } else { "failed" });
         result
     }
+}
+
+/// Once `stop` is canceled and the job has ended, waits briefly for the release. By itself, a
+/// selector would spend the rest of the grace period on an unreachable ensemble.
+async fn finish_shutdown(
+    handle: &LeaderSelectorHandle,
+    stop: &CancellationToken,
+) -> Result<(), Error> {
+    stop.cancelled().await;
+    let has_ended =
+        |state: &_| !matches!(state, LeaderState::Leading(_) | LeaderState::Suspended(_));
+    handle.state_changes().wait_for(has_ended).await;
+    handle.shutdown().timeout(RELEASE_TIMEOUT).await
 }

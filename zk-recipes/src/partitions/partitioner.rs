@@ -114,8 +114,8 @@ impl Partitioner {
     /// Leaves the group, and hands this member's partitions to the others.
     ///
     /// Each task has its [token](Partition::cancellation_token) canceled, and is dropped after the
-    /// [grace period](PartitionerBuilder::grace_period). This call returns within the grace period
-    /// plus three seconds, even during an outage.
+    /// [grace period](PartitionerBuilder::grace_period). This call returns within three seconds
+    /// after the last task has ended, even during an outage.
     ///
     /// # Errors
     ///
@@ -234,7 +234,7 @@ impl PartitionerBuilder {
             path_bytes += overhead + lock.as_str().len();
             if path_bytes > MAX_LOCK_PATH_BYTES {
                 let reason = "too many partitions: the paths of their locks exceed the 512 KiB \
-                              that one session can safely hold; use fewer or shorter names";
+                              that a session can safely hold; use fewer or shorter names";
                 return Err(Error::new(self.path, ErrorKind::InvalidArgument(reason)));
             }
             let tasks = Arc::default();

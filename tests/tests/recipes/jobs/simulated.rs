@@ -223,6 +223,22 @@ async fn job_does_not_run_while_its_start_cannot_be_recorded() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn deleting_the_status_skips_no_period_under_at_least_once() {
+    let service = Service::new().await;
+    let _job = service
+        .history
+        .start_sleeper(service.minutely(AtLeastOnce), SECOND);
+    service.until("22:14:30").await;
+    service
+        .client
+        .delete(format!("{PATH}/state"))
+        .await
+        .unwrap();
+    service.until("22:16:30").await;
+    assert_eq!(service.history.times(), ["22:14", "22:15", "22:16"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn closing_the_client_stops_the_replica() {
     let service = Service::new().await;
     let builder = service.minutely(AtMostOnce);

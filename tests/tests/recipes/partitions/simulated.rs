@@ -17,7 +17,7 @@ use zk_server_lite::ZkEnsemble;
 
 use crate::locks::helpers::{alive_tasks, proxied, simulated_server};
 use crate::locks::simulated_chaos::{TIMEOUT, network_faults, random_millis, run_time};
-use crate::support::{FATES, TICK, request_count, simulate};
+use crate::support::{FATES, TICK, request_count, simulate, start_outage, wait_for};
 
 const PATH: &str = "/group";
 const SECOND: Duration = Duration::from_secs(1);
@@ -50,6 +50,22 @@ async fn next_owner_waits_for_the_task_or_the_grace_period() {
         assert_eq!(owners.settle(2, [1]).await, 4);
         assert_eq!(started.elapsed().as_secs(), seconds * 2);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn shutdown_during_an_outage_does_not_wait_out_the_grace_period() {
+    let (client, proxy) = proxied(&simulated_server(), Duration::from_secs(30)).await;
+    let member = Partitioner::builder(&client, PATH, ["a"]).start(async |partition| {
+        partition.cancellation_token().cancelled().await;
+        sleep(Duration::from_secs(4)).await;
+        Ok::<_, String>(())
+    });
+    let member = member.unwrap();
+    wait_for("the task runs", async || !member.owned().is_empty()).await;
+    start_outage(&client, &proxy).await;
+    let started = Instant::now();
+    assert!(member.shutdown().await.unwrap_err().is_unreachable());
+    assert_eq!(started.elapsed().as_secs(), 4 + 3);
 }
 
 #[tokio::test(start_paused = true)]
