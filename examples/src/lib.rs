@@ -28,6 +28,8 @@ mod guide {
     mod kazoo {}
     #[doc = include_str!("../../docs/migration/rust-clients.md")]
     mod rust_clients {}
+    #[doc = include_str!("../../docs/operations/deployment.md")]
+    mod deployment {}
     #[doc = include_str!("../../docs/operations/security.md")]
     mod security {}
     #[doc = include_str!("../../docs/recipes/barriers.md")]
