@@ -132,7 +132,8 @@ fn check_leader_without_clients(program: &Program) {
     let leader = &json["servers"][usize::from(json["servers"][0]["role"] == "follower")];
     assert_eq!(leader["role"], "leader", "{json}");
     let leader = leader["server"].as_str().expect("the server has a name");
-    assert_eq!(status(leader, "5s").1["verdict"], "unconfirmed");
+    let alone = status(leader, "5s").1;
+    assert_eq!(alone["verdict"], "unconfirmed", "{alone} after {json}");
 }
 
 #[test]

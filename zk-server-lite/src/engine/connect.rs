@@ -15,6 +15,12 @@ use crate::state::session::password;
 
 impl Engine {
     pub(super) fn handle_connect_request(&mut self, conn: ConnId, frame: &Bytes, at: Timestamp) {
+        if !self.accepts_requests() {
+            return self
+                .replica
+                .clients
+                .close(conn, CloseReason::DedicatedLeader);
+        }
         if self.quorum().is_some_and(Quorum::is_refusing_clients) {
             return self
                 .replica

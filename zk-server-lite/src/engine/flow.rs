@@ -85,7 +85,7 @@ impl Engine {
             max_requests: self.config.global_outstanding_limit,
             is_overloaded: self.is_overloaded(),
             is_congested: self.replica.clients.is_congested(),
-            accepts_requests: self.accepts_requests(),
+            accepts_requests: !self.pauses_clients(),
         }
     }
 

@@ -313,11 +313,16 @@ impl Engine {
     #[must_use]
     pub fn quorum_deadline(&self) -> Option<Time> {
         let quorum = self.quorum()?;
-        let client_deadline = (!self.accepts_requests() && !self.replica.clients.conns.is_empty())
-            .then(|| quorum.client_close_deadline(&self.config).0);
+        let client_deadline = (self.pauses_clients() && !self.replica.clients.conns.is_empty())
+            .then(|| quorum.not_serving_since + LEADER_WAIT);
         let zab_deadline = quorum.zab.next_deadline().map(Time::from_duration);
         let deadlines = [zab_deadline, client_deadline, quorum.read_only.deadline()];
         deadlines.into_iter().flatten().min()
+    }
+
+    pub(crate) fn pauses_clients(&self) -> bool {
+        self.quorum()
+            .is_some_and(|quorum| quorum.pauses_clients(&self.config))
     }
 
     /// Advances the ensemble member's timers.
@@ -332,12 +337,12 @@ impl Engine {
             }
             quorum.zab.tick(zab_time(now));
             quorum.tick_read_only(&mut self.replica, now);
-            let (deadline, reason) = quorum.client_close_deadline(&self.config);
-            if !quorum.is_serving() && !quorum.is_read_only() && now >= deadline {
+            if quorum.pauses_clients(&self.config) && now >= quorum.not_serving_since + LEADER_WAIT
+            {
                 // Restart the timer, so that clients that connect later also get time to wait for
                 // a leader.
                 quorum.not_serving_since = now;
-                self.replica.clients.close_all(reason);
+                self.replica.clients.close_all(CloseReason::NoLeader);
             }
         }
         self.finish_call(Timestamp { now, wall_ms });
@@ -388,13 +393,11 @@ impl Quorum {
         self.in_flight.load()
     }
 
-    /// Returns when and why this member will close its client connections if it is still not
-    /// serving.
-    fn client_close_deadline(&self, config: &EngineConfig) -> (Time, CloseReason) {
-        match self.leader.is_some() && !config.leader_serves {
-            true => (self.not_serving_since, CloseReason::DedicatedLeader),
-            false => (self.not_serving_since + LEADER_WAIT, CloseReason::NoLeader),
-        }
+    /// Returns whether connections must wait for a leader. A leader that serves no clients reads
+    /// them, because it rejects handshakes but still responds to four-letter words.
+    fn pauses_clients(&self, config: &EngineConfig) -> bool {
+        let is_dedicated_leader = self.leader.is_some() && !config.leader_serves;
+        !self.is_serving() && !self.is_read_only() && !is_dedicated_leader
     }
 
     pub(super) fn on_event(&mut self, replica: &mut Replica, event: PeerEvent, now: Time) {

@@ -162,7 +162,7 @@ fn leader_counts_digest_mismatch_and_keeps_serving() {
 }
 
 #[test]
-fn non_serving_leader_closes_client_connections_immediately() {
+fn non_serving_leader_rejects_handshakes_but_waits_for_four_letter_words() {
     let mut member = IsolatedMember::start(EngineConfig {
         leader_serves: false,
         ..EngineConfig::default()
@@ -172,8 +172,10 @@ fn non_serving_leader_closes_client_connections_immediately() {
     member
         .engine
         .attach(CONN, [127, 0, 0, 1].into(), member.now);
-    assert!(member.engine.quorum_deadline().unwrap() <= member.now);
-    member.engine.tick_quorum(member.now, 0);
+    member.engine.tick_quorum(member.now + LEADER_WAIT, 0);
+    assert_eq!(member.engine.close_reason(CONN), None);
+    assert!(member.engine.can_read(CONN));
+    member.send(CONN, |_| {});
     assert_eq!(
         member.engine.close_reason(CONN),
         Some(CloseReason::DedicatedLeader)

@@ -108,7 +108,7 @@ impl Shared {
             // the member will soon either find a leader or close the client connections.
             let awaits_quorum = self.quorum.as_ref().is_some_and(|quorum| {
                 let has_waiting_clients =
-                    !locked.engine.accepts_requests() && locked.conns().next().is_some();
+                    locked.engine.pauses_clients() && locked.conns().next().is_some();
                 has_waiting_clients
                     || !quorum.inbox.is_idle()
                     || !self.log.is_idle()
