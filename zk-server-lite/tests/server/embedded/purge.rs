@@ -24,18 +24,32 @@ in_every_mode! {
     zero_purge_interval_disables_purging,
 }
 
-/// Starts a server that takes frequent snapshots and uses separate data and log directories.
+/// The `snapCount` of a server that takes frequent snapshots.
 ///
-/// The server purges at startup unless `interval_hours` is 0.
-fn start(mode: Mode, dir: &Path, disk: &FailingDisk, interval_hours: u64, retain: usize) -> Server {
+/// Replayed transactions count, so such a server may also take one at startup, either before or
+/// after its purge.
+const FREQUENT: u32 = 10;
+/// The `snapCount` of a server that takes no snapshot during a test.
+const NEVER: u32 = 100_000;
+
+/// Starts a server that uses separate data and log directories.
+///
+/// If `retain` is set, the server purges at startup.
+fn start(
+    mode: Mode,
+    dir: &Path,
+    disk: &FailingDisk,
+    snap_count: u32,
+    retain: Option<usize>,
+) -> Server {
     let builder = ZkServer::builder()
         .data_dir(dir.join("data"))
         .data_log_dir(dir.join("logs"))
         .configure(|config| {
             config.pre_alloc_kb = 0;
-            config.snap_count = 10;
-            config.purge_interval_hours = interval_hours;
-            config.snap_retain_count = retain;
+            config.snap_count = snap_count;
+            config.purge_interval_hours = retain.is_some().into();
+            config.snap_retain_count = retain.unwrap_or(3);
         })
         .on_disk(Arc::new(disk.clone()));
     mode.try_start(builder).unwrap()
@@ -89,13 +103,13 @@ fn purge_at_startup_keeps_newest_snapshots_and_the_logs_they_need(mode: Mode) {
     let mut created = 0;
     // Test one retain count that is below the minimum of 3 and one that is above it.
     for (retain, kept) in [(1, 3), (4, 4)] {
-        let server = start(mode, dir, &disk, 0, retain);
+        let server = start(mode, dir, &disk, FREQUENT, None);
         created = fill(dir, &disk, &server, created, 12);
         drop(server);
         let logs = zxids(dir, &disk, "log.");
         let snapshots = zxids(dir, &disk, "snapshot.");
 
-        let server = start(mode, dir, &disk, 1, retain);
+        let server = start(mode, dir, &disk, NEVER, Some(retain));
         wait_until("old snapshots are purged", || {
             zxids(dir, &disk, "snapshot.").len() == kept
         });
@@ -120,7 +134,7 @@ fn purge_at_startup_keeps_newest_snapshots_and_the_logs_they_need(mode: Mode) {
         for lost in remaining.iter().rev().take(kept - 1) {
             let path = dir.join(format!("data/version-2/snapshot.{lost:x}"));
             damaged.remove(&path).unwrap();
-            assert_nodes_exist(&start(mode, dir, &damaged, 0, 3), created);
+            assert_nodes_exist(&start(mode, dir, &damaged, FREQUENT, None), created);
         }
     }
 }
@@ -128,12 +142,12 @@ fn purge_at_startup_keeps_newest_snapshots_and_the_logs_they_need(mode: Mode) {
 fn fs_d11_power_failure_during_purge_loses_no_data(mode: Mode) {
     let (temp_dir, disk) = setup();
     let dir = temp_dir.path();
-    let server = start(mode, dir, &disk, 0, 3);
+    let server = start(mode, dir, &disk, FREQUENT, None);
     let created = fill(dir, &disk, &server, 0, 8);
     drop(server);
     let count = |disk: &FailingDisk, prefix| zxids(dir, disk, prefix).len();
     let purged = disk.crash(CrashMode::KeepAll);
-    let server = start(mode, dir, &purged, 1, 3);
+    let server = start(mode, dir, &purged, NEVER, Some(3));
     wait_until("the purge finishes", || count(&purged, "snapshot.") == 3);
     // Dropping the server waits for a running purge to finish.
     drop(server);
@@ -143,7 +157,7 @@ fn fs_d11_power_failure_during_purge_loses_no_data(mode: Mode) {
         for completed in (0..removed).step_by(testkit::scaled(3, 1)) {
             let disk = disk.crash(CrashMode::KeepAll);
             disk.stall_after(completed, role, FileOp::Remove);
-            let server = start(mode, dir, &disk, 1, 3);
+            let server = start(mode, dir, &disk, NEVER, Some(3));
             disk.wait_until_stalled();
             let tear = CrashMode::Tear(completed as u64);
             let crashes =
@@ -151,7 +165,7 @@ fn fs_d11_power_failure_during_purge_loses_no_data(mode: Mode) {
             disk.resume();
             drop(server);
             for crash in crashes {
-                assert_nodes_exist(&start(mode, dir, &crash, 0, 3), created);
+                assert_nodes_exist(&start(mode, dir, &crash, FREQUENT, None), created);
             }
         }
     }
@@ -160,25 +174,26 @@ fn fs_d11_power_failure_during_purge_loses_no_data(mode: Mode) {
 fn purge_runs_concurrently_with_writes_and_snapshots(mode: Mode) {
     let (temp_dir, disk) = setup();
     let dir = temp_dir.path();
-    let server = start(mode, dir, &disk, 0, 3);
+    let server = start(mode, dir, &disk, FREQUENT, None);
     let created = fill(dir, &disk, &server, 0, 8);
     drop(server);
     let old = zxids(dir, &disk, "snapshot.");
-    let oldest_kept = old[old.len() - 3];
+    // The second one is the oldest to stay if the purge sees a snapshot taken at startup.
+    let oldest_kept = &old[old.len() - 3..old.len() - 1];
     disk.stall(FileKind::Snapshot, FileOp::Remove);
-    let server = start(mode, dir, &disk, 1, 3);
+    let server = start(mode, dir, &disk, FREQUENT, Some(3));
     disk.wait_until_stalled();
     // Write new snapshots and logs while the purge is paused midway.
     let created = fill(dir, &disk, &server, created, 13);
     disk.resume();
     wait_until(
         "the purge removes the snapshots that were obsolete when it started",
-        || zxids(dir, &disk, "snapshot.")[0] == oldest_kept,
+        || oldest_kept.contains(&zxids(dir, &disk, "snapshot.")[0]),
     );
     assert_nodes_exist(&server, created);
     drop(server);
     assert_nodes_exist(
-        &start(mode, dir, &disk.crash(CrashMode::LoseAll), 0, 3),
+        &start(mode, dir, &disk.crash(CrashMode::LoseAll), FREQUENT, None),
         created,
     );
 }
@@ -186,10 +201,10 @@ fn purge_runs_concurrently_with_writes_and_snapshots(mode: Mode) {
 fn zero_purge_interval_disables_purging(mode: Mode) {
     let (temp_dir, disk) = setup();
     let dir = temp_dir.path();
-    let server = start(mode, dir, &disk, 0, 3);
+    let server = start(mode, dir, &disk, FREQUENT, None);
     let created = fill(dir, &disk, &server, 0, 8);
     drop(server);
-    let server = start(mode, dir, &disk, 0, 3);
+    let server = start(mode, dir, &disk, FREQUENT, None);
     assert_nodes_exist(&server, created);
     drop(server);
     let snapshots = zxids(dir, &disk, "snapshot.");
