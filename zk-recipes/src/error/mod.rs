@@ -112,7 +112,7 @@ pub enum ErrorKind {
     /// [unreachable](Error::is_unreachable) instead.
     #[doc(alias = "WouldBlock")]
     TimedOut(Duration),
-    /// The client was closed and can no longer send requests.
+    /// The recipe or its client was closed, and can no longer send requests.
     Closed,
     /// A request failed and will not be retried, because the server rejected it or no server was
     /// reachable.
@@ -420,7 +420,10 @@ impl fmt::Display for Error {
                  timeout",
                 self.hint.unwrap_or("other holders or participants")
             ),
-            ErrorKind::Closed => write!(f, "{path}: the client is closed; use a new client"),
+            ErrorKind::Closed => write!(
+                f,
+                "{path}: the recipe or its client is closed; create a new one"
+            ),
             ErrorKind::Request(error) => write!(f, "{path}: {error}"),
             ErrorKind::Deserialize(reason) => {
                 write!(f, "{path}: failed to deserialize the value: {reason}")
@@ -533,7 +536,7 @@ mod tests {
             ),
             (
                 ErrorKind::Closed,
-                "/locks/a: the client is closed; use a new client".to_owned(),
+                "/locks/a: the recipe or its client is closed; create a new one".to_owned(),
             ),
             (
                 ErrorKind::BadPath(ZPath::new("locks").unwrap_err()),

@@ -193,9 +193,9 @@ impl Member {
         let result = match task(partition).instrument(activity.span()).await {
             Ok(()) if cancellation.is_cancelled() => Ok(()),
             Ok(()) => Err(format!(
-                "the task of partition {name:?} returned before it was canceled"
+                "partition {name:?}: the task returned before it was canceled"
             )),
-            Err(error) => Err(format!("the task of partition {name:?} failed: {error:#}")),
+            Err(error) => Err(format!("partition {name:?}: {error:#}")),
         };
         activity.finish(if result.is_ok() { "released" } else { "failed" });
         result
