@@ -587,6 +587,12 @@ mod tests {
         fn assert_converts<E: Into<Error>>() {}
         assert_converts::<zk_client::Error>();
         assert_converts::<zk_client::MultiError>();
+        assert_converts::<zk_client::ConfigError>();
+    }
+
+    #[test]
+    #[cfg(feature = "serde")]
+    fn config_error_is_permanent_and_has_no_effect() {
         let invalid = zk_client::ClientConfig::parse_duration("soon").unwrap_err();
         let error = Error::from(invalid);
         assert!(error.outcome() == Outcome::NotDone && !error.is_transient());

@@ -43,6 +43,7 @@ pub(crate) struct ClientCredentials {
     /// A SASL user and its password.
     pub(crate) user: Option<(String, Secret)>,
     /// The owner of the certificate files, which are deleted with the last server that uses them.
+    #[cfg(feature = "test-certs")]
     pub(crate) certificates: Option<Arc<dyn std::any::Any + Send + Sync>>,
 }
 
