@@ -179,9 +179,11 @@ fn stdout_of(command: &mut Command) -> Result<String, String> {
 }
 
 /// JVM flags that reduce the startup time and memory use of a short-lived process.
-pub const FAST_STARTUP_FLAGS: [&str; 4] = [
+pub const FAST_STARTUP_FLAGS: [&str; 5] = [
     "-Xshare:auto",
     "-XX:TieredStopAtLevel=1",
+    // Otherwise a third of the CPU time goes into compiling code that only runs at startup.
+    "-XX:CompileThresholdScaling=10",
     "-XX:+UseSerialGC",
     "-Xmx512m",
 ];
