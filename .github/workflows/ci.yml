@@ -32,6 +32,7 @@ jobs:
           - apache ensemble secure
           - sim chaos bench
           - kerberos
+          - crash_points
           - deny
           - msrv
     steps:
