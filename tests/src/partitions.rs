@@ -72,7 +72,7 @@ pub async fn isolated_holders_stop_in_time(
                 // `Guard::run` checks `safe_for` before each poll. Once `safe_for` is zero, the old
                 // holder's work cannot continue, even if its task has not woken up yet.
                 assert!(guard.safe_for().is_zero(), "{path} has two holders");
-                assert!(work.await.expect("the task should not panic").is_err());
+                assert!(work.await.is_err_and(|it| it.is_in_doubt() || it.is_lost()));
             });
         }
         outlive_first_deadline(&holders[1]).await;
@@ -114,7 +114,7 @@ pub async fn work_survives_rolling_restart_but_not_quorum_loss(
 
     ensemble.kill(0).await;
     ensemble.kill(1).await;
-    let stopped = with_timeout(work).await.expect("the task should not panic");
+    let stopped = with_timeout(work).await;
     assert!(stopped.is_err_and(|error| error.is_in_doubt()));
 }
 

@@ -214,8 +214,8 @@ async fn apply(app: &App, delivery: Delivery<Deposit>) -> Result<(), BoxError> {
         write.commit().await?;
         Ok::<_, BoxError>(())
     });
-    // The three errors are a lost claim, a lost lock and a failed update.
-    delivery.run(update).await???;
+    // Losing the claim cancels the update, and also the wait for its lock.
+    delivery.run(async { update.await? }).await??;
     Ok(delivery.ack().await?)
 }
 

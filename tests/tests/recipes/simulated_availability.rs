@@ -77,7 +77,7 @@ async fn work_stops_promptly_after_the_machine_resumes() {
         client.simulate_suspend(suspended);
         assert_eq!(guard.safe_for(), left);
         let stopped = timeout(left + SECOND / 4, work).await.unwrap();
-        assert_eq!(stopped.unwrap().unwrap_err().outcome(), Outcome::Unknown);
+        assert_eq!(stopped.unwrap_err().outcome(), Outcome::Unknown);
     }
 }
 

@@ -61,7 +61,7 @@ pub struct Guard {
 /// One acquisition, which a thread's nested guards share. The fields are dropped in order.
 #[derive(Debug)]
 pub(super) struct Held {
-    guard: crate::Guard,
+    pub(super) guard: crate::Guard,
     /// Keeps `close` on another thread from ending the session in the middle of a step.
     close_guard: CloseGuard,
     client: Client,

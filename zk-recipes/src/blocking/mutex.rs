@@ -1,6 +1,5 @@
 //! The blocking mutex, which is reentrant per thread.
 
-use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::thread::{self, ThreadId};
 use std::time::Duration;
@@ -47,14 +46,17 @@ use crate::sync::Mutex;
 ///   if another client may hold the lock. Release the thread's guards, and acquire it again.
 /// * A second mutex for the same path is a separate contender, even on the same thread. In Curator,
 ///   waiting for it hangs. Here, `acquire` fails with [`WouldDeadlock`](LockError::WouldDeadlock)
-///   after about five seconds if both use the same client.
+///   at once if both use the same client.
 #[derive(Clone, Debug)]
 pub struct InterProcessMutex {
     inner: crate::InterProcessMutex,
-    /// There can be several, because a thread keeps its guards after it has lost the lock.
-    holders: Arc<Mutex<HashMap<ThreadId, Weak<Held>>>>,
+    /// Identifies this mutex and its clones.
+    id: Arc<()>,
     client: Client,
 }
+
+/// The acquisitions of all of a client's blocking mutexes, with their threads and mutex ids.
+type Holders = Mutex<Vec<(ThreadId, Arc<()>, Weak<Held>)>>;
 
 impl InterProcessMutex {
     /// Creates a mutex on `path` with the default options, without contacting the server.
@@ -79,7 +81,7 @@ impl InterProcessMutex {
     ) -> Result<Self, Error> {
         Ok(Self {
             inner: configure(crate::InterProcessMutex::builder(client.as_async(), path)).build()?,
-            holders: Arc::default(),
+            id: Arc::default(),
             client: client.clone(),
         })
     }
@@ -96,14 +98,18 @@ impl InterProcessMutex {
     /// The errors of the async [`acquire`](crate::InterProcessMutex::acquire), or of
     /// [reentry](Self#reentrancy).
     pub fn acquire(&self) -> Result<Guard, Error> {
-        self.acquire_with(self.inner.acquire())
-            .map_err(|error| match error.kind() {
-                ErrorKind::Lock(LockError::WouldDeadlock) => error.with_hint(
+        self.acquire_with(async {
+            // No other thread can release these guards, because they are not `Send`.
+            let held = self.held_by_thread(|_| true);
+            if held.iter().any(|held| self.inner.waits_for(&held.guard)) {
+                let kind = ErrorKind::Lock(LockError::WouldDeadlock);
+                return Err(Error::new(self.path().as_str(), kind).with_hint(
                     "this thread holds it through another mutex; use the same mutex or a clone of \
                      it for both calls",
-                ),
-                _ => error,
-            })
+                ));
+            }
+            self.inner.acquire().await
+        })
     }
 
     /// Like [`acquire`](Self::acquire), but leaves the queue after waiting for `timeout`.
@@ -142,9 +148,24 @@ impl InterProcessMutex {
         block_on(&self.client, self.path(), self.inner.participants())
     }
 
+    fn holders(&self) -> Arc<Holders> {
+        self.client.as_async().extension()
+    }
+
+    /// Returns what this thread holds through the mutexes whose ids match `filter`.
+    fn held_by_thread(&self, filter: impl Fn(&Arc<()>) -> bool) -> Vec<Arc<Held>> {
+        let (holders, current) = (self.holders(), thread::current().id());
+        let mut holders = holders.lock();
+        holders.retain(|(.., held)| held.strong_count() > 0);
+        let own = holders
+            .iter()
+            .filter(|(thread, id, _)| *thread == current && filter(id));
+        own.filter_map(|(.., held)| held.upgrade()).collect()
+    }
+
     fn own_guard(&self) -> Option<Guard> {
-        let held = self.holders.lock().get(&thread::current().id())?.upgrade();
-        held.map(Guard::share)
+        let mut held = self.held_by_thread(|id| Arc::ptr_eq(id, &self.id));
+        held.pop().map(Guard::share)
     }
 
     fn acquire_with(
@@ -159,9 +180,8 @@ impl InterProcessMutex {
                 return safe.map(|()| guard).map_err(|error| error.with_hint(hint));
             }
             let guard = Guard::new(&self.client, acquire.await?)?;
-            let mut holders = self.holders.lock();
-            holders.retain(|_, held| held.strong_count() > 0);
-            holders.insert(thread::current().id(), guard.downgrade());
+            let (thread, id) = (thread::current().id(), Arc::clone(&self.id));
+            self.holders().lock().push((thread, id, guard.downgrade()));
             Ok(guard)
         })
     }

@@ -20,12 +20,17 @@ pub enum LockError {
     /// No request was sent. Release the read lock first.
     #[doc(alias = "upgrade")]
     UpgradeWouldDeadlock,
-    /// The task has waited about five seconds for itself: for an idle guard that it acquired, for a
-    /// guard whose work cannot end before this call does, or behind a future that it no longer
-    /// polls. The error's message says which, and names the remedy.
+    /// The call would wait for a guard that it cannot reenter, and that cannot be released before
+    /// the call returns, as in `acquire` inside `with_lock` on a semaphore with one lease.
     ///
-    /// See [Reentrancy](crate::InterProcessMutex#reentrancy). The earlier guard is not affected.
+    /// No request was sent, and the earlier guard is not affected.
     WouldDeadlock,
+    /// Concurrent futures of one [`reentrant`](crate::locks::reentrant#concurrency) scope tried to
+    /// acquire the lock. It was not acquired, and further attempts in that scope fail too.
+    ConcurrentAcquire,
+    /// Another guard of the same [`reentrant`](crate::locks::reentrant#concurrency) scope has
+    /// unfinished work, so this call did not start. A spawned task counts until it is awaited.
+    ConcurrentWork,
     /// The given guard was not acquired from the write lock of this read-write lock. No request was
     /// sent.
     WriteLockNotHeld,
@@ -51,7 +56,18 @@ impl fmt::Display for LockError {
                 "acquiring the write lock would deadlock because the caller holds the read lock; \
                  release the read lock first"
             ),
-            Self::WouldDeadlock => write!(f, "this task would deadlock waiting for itself"),
+            Self::WouldDeadlock => write!(f, "the caller would deadlock waiting for its own guard"),
+            Self::ConcurrentAcquire => write!(
+                f,
+                "not acquired: concurrent futures in one reentrant scope would not exclude each \
+                 other; use with_lock in concurrent code, or give each future its own scope"
+            ),
+            Self::ConcurrentWork => write!(
+                f,
+                "not started: another guard in this reentrant scope has work that has not been \
+                 awaited; await it first, make this call inside that guard's run, or use with_lock \
+                 in concurrent code instead of acquire"
+            ),
             Self::WriteLockNotHeld => write!(
                 f,
                 "the guard was not acquired from this lock's write_lock()"

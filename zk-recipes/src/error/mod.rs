@@ -168,6 +168,10 @@ pub enum ErrorKind {
         /// The maximum size, in bytes.
         limit: usize,
     },
+    /// A [spawned task](crate::guard::GuardTask) panicked with this message.
+    TaskPanicked(Arc<str>),
+    /// A [spawned task](crate::guard::GuardTask) was aborted, or its runtime shut down.
+    TaskAborted,
     /// A failure that is specific to locks and semaphores.
     Lock(LockError),
     /// A failure that is specific to leader elections.
@@ -464,6 +468,8 @@ impl fmt::Display for Error {
                 Ok(())
             }
             ErrorKind::BadPath(error) => write!(f, "{error}"),
+            ErrorKind::TaskPanicked(message) => write!(f, "{path}: the task panicked: {message}"),
+            ErrorKind::TaskAborted => write!(f, "{path}: the task was aborted before it finished"),
             ErrorKind::Lock(error) => match self.hint {
                 Some(hint) => write!(f, "{path}: {error}: {hint}"),
                 None => write!(f, "{path}: {error}"),

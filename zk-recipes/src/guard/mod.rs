@@ -13,16 +13,17 @@ use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::task::{JoinHandle, coop};
 use zk_client::{Client, Multi, Outcome};
 use zk_proto::{SessionId, ZPath, ZPathBuf};
 
 pub use self::work::GuardTask;
-pub(crate) use self::work::Owning;
+pub(crate) use self::work::{Owning, panic_message};
 pub use crate::error::loss::LossReason;
 use crate::error::{Error, ErrorKind};
 pub use crate::fencing_token::FencingToken;
-use crate::guard::reentrancy::{Share, WeakUsage};
+use crate::guard::reentrancy::Share;
 use crate::hold::set::HoldSet;
 pub use crate::hold::state::LockState;
 use crate::hold::stop::StopReason;
@@ -249,8 +250,6 @@ impl Guard {
     /// The result refers to the session that acquired this guard, even if the client has since
     /// opened a new one. The caveats of [`run`](Self::run) apply.
     pub fn safe_for(&self) -> Duration {
-        // A thread that checks the deadline is working, so its guard is not a deadlock.
-        drop(WeakUsage::of(self).start());
         self.inner.watcher.safe_for()
     }
 
@@ -399,9 +398,10 @@ impl Guard {
             return Ok(());
         };
         let path = &inner.watcher.path;
-        let mut released = Ok(());
-        for hold in inner.shares.into_iter().rev().filter_map(Share::into_hold) {
-            let result = match hold.watcher().state() {
+        let holds = inner.shares.into_iter().rev().filter_map(Share::into_hold);
+        // The deletes are pipelined, so that any number of them fits in the default timeout.
+        let deletes = Vec::from_iter(holds.map(|hold| async move {
+            match hold.watcher().state() {
                 // A handover does not count as a loss here. The node still blocks the successor, so
                 // it must be deleted.
                 LockState::Lost(loss) if loss != LossReason::HandedOver => {
@@ -411,9 +411,10 @@ impl Guard {
                     AttemptError::Closed => Error::lost(path, LossReason::ClientClosed),
                     error => Error::from_attempt(path, error),
                 }),
-            };
-            released = released.and(result);
-        }
+            }
+        }));
+        let results = coop::unconstrained(join_all(deletes)).await;
+        let released: Result<(), Error> = results.into_iter().collect();
         released.map_err(|error| inner.watcher.add_loss_detail(error))
     }
 }

@@ -1,30 +1,21 @@
 //! Running and spawning work under a [`Guard`].
 
-use std::future::ready;
-use std::panic::resume_unwind;
+use std::any::Any;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Weak};
-use std::task::{Context, Poll, Waker};
-use std::time::Duration;
+use std::task::{Context, Poll, ready};
 
-use tokio::task::{JoinError, JoinHandle, coop};
-use tokio::time::sleep;
+use tokio::task::JoinHandle;
 #[cfg(doc)]
 use zk_client::Client;
-use zk_client::{BoxFuture, Outcome};
+use zk_client::Outcome;
 
 use super::Guard;
-use crate::error::Error;
-#[cfg(doc)]
-use crate::error::ErrorKind;
-use crate::error::LossReason;
-use crate::guard::reentrancy::{Cause, InUse, WeakUsage, call_under, poll_under};
+use crate::error::{Error, ErrorKind, LockError};
+use crate::guard::reentrancy::level::CountedWork;
+use crate::guard::reentrancy::{Share, call_under, poll_under};
 use crate::hold::stop::StopWhen;
 use crate::sync::Mutex;
-
-/// How long a multi-lock's guard waits for its turn. It keeps its other locks meanwhile, so the
-/// work that it waits for may be waiting for it, in a task that deadlock detection cannot see.
-const MULTI_LOCK_TURN_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Guard {
     /// Runs `work`, canceling it before another client can acquire the lock.
@@ -33,9 +24,7 @@ impl Guard {
     /// explains why. `work` can be any [`IntoFuture`], including a client request.
     ///
     /// If this guard holds a mutex, a read lock or a write lock, `work` can
-    /// [acquire it again](crate::InterProcessMutex#reentrancy) without waiting. If the guard was
-    /// acquired in a [`reentrant`](crate::locks::reentrant) scope, `work` starts once the work of
-    /// the scope's other guards for that lock has ended.
+    /// [acquire it again](crate::InterProcessMutex#reentrancy) without waiting.
     ///
     /// A connection loss alone does not interrupt the work. The work is canceled at the session's
     /// [safety deadline](Client::safe_for), the earliest time at which the ensemble could expire
@@ -90,8 +79,8 @@ impl Guard {
     ///   succeeds, resume the work under this guard. Alternatively, drop the guard and acquire the
     ///   lock again.
     /// * [`Lost`](ErrorKind::Lost) if the lock is no longer held. Acquire it again.
-    /// * [`WouldDeadlock`](crate::error::LockError::WouldDeadlock) if the guard's turn in a
-    ///   `reentrant` scope cannot come, or takes more than five seconds for a multi-lock.
+    /// * [`ConcurrentWork`](LockError::ConcurrentWork) if another guard of the same
+    ///   [`reentrant`](crate::locks::reentrant#concurrency) scope has unfinished work.
     ///
     /// # Panics
     ///
@@ -150,20 +139,9 @@ impl Guard {
         when: StopWhen,
         work: Pin<&mut F>,
     ) -> Result<F::Output, Error> {
-        if !self.shares().iter().any(|share| share.takes_turns()) {
-            return self.run_here(when, work).await;
-        }
-        let guard = self.take_turn(when, false).wait().await?;
-        guard.run_here(when, work).await
-    }
-
-    /// Runs `work` at this guard's own level, without waiting for a turn.
-    pub(crate) async fn run_here<F: Future>(
-        &self,
-        when: StopWhen,
-        work: Pin<&mut F>,
-    ) -> Result<F::Output, Error> {
-        let work = poll_under(self, work);
+        let is_counted = self.counted_work().next().is_some();
+        let guard = is_counted.then(|| self.for_work()).transpose()?;
+        let work = poll_under(guard.as_ref().unwrap_or(self), work);
         self.inner.watcher.run_until(when, work).await
     }
 
@@ -183,13 +161,10 @@ impl Guard {
     /// let uploads: Vec<_> = (0..3).map(|part| guard.spawn(upload(part))).collect();
     /// drop(guard); // held until the last upload ends
     /// for upload in uploads {
-    ///     // The outer error comes from tokio, the inner error from the lock.
-    ///     upload.await??;
+    ///     upload.await?;
     /// }
     /// # Ok(()) }
     /// ```
-    ///
-    /// The task's result has the errors of [`run`](Self::run).
     ///
     /// # Panics
     ///
@@ -198,27 +173,22 @@ impl Guard {
     where
         F: Future<Output: Send> + Send + 'static,
     {
-        let task = Owning {
-            work: Box::pin(work),
-            owner: self.take_turn(StopWhen::default(), true),
-        };
-        let run = async move |_awaited| {
-            // Moves the whole value into the task, instead of its fields.
-            let task = task;
-            let owner = task.owner.wait().await?;
-            let work = task.work;
-            let mut task = Owning { work, owner };
-            let work = task.work.as_mut();
-            task.owner.run_here(StopWhen::default(), work).await
-        };
-        GuardTask::new(Some(self), |awaited| tokio::spawn(run(awaited)))
+        let work = Box::pin(work);
+        self.spawn_with(|owner| {
+            let task = Owning { work, owner };
+            tokio::spawn(async move {
+                // Moves the whole value into the task, instead of its fields.
+                let mut task = task;
+                let work = task.work.as_mut();
+                task.owner.run_pinned(StopWhen::default(), work).await
+            })
+        })
     }
 
     /// Runs `work` on tokio's blocking thread pool, and keeps the lock held until it returns.
     ///
     /// That holds even if the caller is canceled, leadership ends, [`Client::close`] is called or
-    /// the runtime shuts down. After a runtime shutdown, though, the session times out if it uses
-    /// TLS or loses its connection, so prefer to await `close`.
+    /// the runtime shuts down.
     ///
     /// Nothing can keep the lock during a network partition, so split the
     /// work into steps, and start a step only if [`safe_for`](Self::safe_for) is long enough.
@@ -243,14 +213,13 @@ impl Guard {
     ///     }
     ///     100
     /// });
-    /// assert_eq!(task.await??, 100);
+    /// assert_eq!(task.await?, 100);
     /// guard.release().await?;
     /// # Ok(()) }
     /// ```
     ///
-    /// The task's result has the errors of [`run`](Self::run). If the lock is already lost, `work`
-    /// is not called. If the lock may have been lost or the client has been closed by the time
-    /// `work` returns, its output is discarded.
+    /// If the lock is already lost, `work` is not called. If the lock may have been lost or the
+    /// client has been closed by the time `work` returns, its output is discarded.
     ///
     /// # Panics
     ///
@@ -259,75 +228,42 @@ impl Guard {
         &self,
         work: impl FnOnce(&Self) -> R + Send + 'static,
     ) -> GuardTask<R> {
-        let start = |guard: Self, awaited| {
+        self.spawn_with(|guard| {
             let watcher = guard.watcher();
-            watcher.spawn_blocking(move || {
-                let _awaited = awaited;
-                call_under(&guard, || work(&guard))
-            })
-        };
-        let turn = self.take_turn(StopWhen::default(), true);
-        GuardTask::new(Some(self), |awaited| match turn {
-            Turn::Ready(guard) => start(guard, awaited),
-            Turn::Waiting(turn) => {
-                let path = self.recipe_path().to_owned();
-                tokio::spawn(async move {
-                    let result = start(turn.await?, awaited).await;
-                    match result.map_err(JoinError::try_into_panic) {
-                        Ok(result) => result,
-                        Err(Ok(panic)) => resume_unwind(panic),
-                        Err(Err(_)) => Err(Error::lost(&path, LossReason::RuntimeShutdown)),
-                    }
-                })
-            }
+            watcher.spawn_blocking(move || call_under(&guard, || work(&guard)))
         })
     }
 
-    /// Queues for this guard's turn. Only the guards of a `reentrant` scope ever have to wait.
-    fn take_turn(&self, when: StopWhen, is_spawned: bool) -> Turn {
-        let turns = self.shares().iter().map(|it| it.for_work(is_spawned));
-        let (turns, watcher) = (turns.collect::<Vec<_>>(), self.watcher());
-        let path = self.recipe_path().to_owned();
-        let mut turn: BoxFuture<'static, _> = Box::pin(coop::unconstrained(async move {
-            let mut shares = Vec::new();
-            for turn in turns {
-                shares.push(turn.await.map_err(|cause| cause.into_error(&path))?);
+    /// Calls `spawn` with the guard that its task must keep.
+    fn spawn_with<T: Send + 'static>(
+        &self,
+        spawn: impl FnOnce(Self) -> JoinHandle<Result<T, Error>>,
+    ) -> GuardTask<T> {
+        let mut task = match self.for_work() {
+            Ok(guard) => GuardTask::new(self.recipe_path(), spawn(guard)),
+            Err(error) => {
+                // The caller may drop the handle.
+                tracing::warn!(path = error.path(), %error, "not starting a task under a lock");
+                return GuardTask::failed(error);
             }
-            Ok(Self::from_shares(path, shares))
-        }));
-        let is_multi_lock = self.shares().len() > 1;
-        // Polling now gives turns in call order, whenever the spawned tasks start.
-        match turn.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(Ok(guard)) => Turn::Ready(guard),
-            Poll::Ready(Err(error)) => Turn::Waiting(Box::pin(ready(Err(error)))),
-            Poll::Pending => Turn::Waiting(Box::pin(async move {
-                let turn = tokio::select! {
-                    biased;
-                    turn = watcher.run_until(when, turn) => turn,
-                    () = async { sleep(MULTI_LOCK_TURN_TIMEOUT).await }, if is_multi_lock => {
-                        let error = Cause::MultiLockTurn.into_error(watcher.recipe_path());
-                        // Nobody sees the result of a detached task.
-                        tracing::warn!(%error, "not starting work under a multi-lock");
-                        Err(error)
-                    }
-                };
-                turn.map_err(|error| error.with_outcome(Outcome::NotDone))?
-            })),
+        };
+        for work in self.counted_work() {
+            work.lock().unjoined_tasks += 1;
+            task.counted.push(Arc::downgrade(work));
         }
+        task
     }
-}
 
-/// The guard that some work runs under, which it may have to wait for.
-enum Turn {
-    Ready(Guard),
-    Waiting(BoxFuture<'static, Result<Guard, Error>>),
-}
+    fn counted_work(&self) -> impl Iterator<Item = &Arc<Mutex<CountedWork>>> {
+        self.shares().iter().filter_map(|share| share.work.as_ref())
+    }
 
-impl Turn {
-    async fn wait(self) -> Result<Guard, Error> {
-        match self {
-            Self::Ready(guard) => Ok(guard),
-            Self::Waiting(turn) => turn.await,
+    /// Returns the guard that new work runs under.
+    fn for_work(&self) -> Result<Self, Error> {
+        let path = self.recipe_path();
+        match self.shares().iter().map(Share::for_work).collect() {
+            Some(shares) => Ok(Self::from_shares(path, shares)),
+            None => Err(Error::new(path, ErrorKind::Lock(LockError::ConcurrentWork))),
         }
     }
 }
@@ -339,32 +275,34 @@ pub(crate) struct Owning<W, T> {
     pub(crate) owner: T,
 }
 
-/// A handle to a task from [`Guard::spawn`] or [`Guard::spawn_blocking`].
+/// A handle to a task that a [`Guard`], a [`LeaderTerm`](crate::leader::LeaderTerm) or a
+/// [`Delivery`](crate::queues::Delivery) has spawned. See [`Guard::spawn`] for an example.
 ///
-/// It works like tokio's [`JoinHandle`]: await it for the task's result, or drop it to detach the
-/// task. In addition, awaiting it counts as using the guard, so a concurrent acquire in the same
-/// task waits instead of failing with [`WouldDeadlock`](crate::error::LockError::WouldDeadlock).
+/// Await it for the task's output, or drop it to detach the task.
+///
+/// # Errors
+///
+/// * The errors of [`Guard::run`].
+/// * [`TaskPanicked`](ErrorKind::TaskPanicked) if the work panicked.
+/// * [`TaskAborted`](ErrorKind::TaskAborted) after [`abort`](Self::abort) or a runtime shutdown.
+///
+/// # Cancellation
+///
+/// Awaiting `&mut task` is cancel safe.
 #[derive(Debug)]
+#[doc(alias = "JoinHandle")]
 pub struct GuardTask<T> {
     handle: JoinHandle<Result<T, Error>>,
-    usage: Option<WeakUsage>,
-    awaited: Weak<Awaited>,
+    path: String,
+    counted: Vec<Weak<Mutex<CountedWork>>>,
 }
 
-/// Set while a task's handle is being awaited. The task owns it, so the use ends with the task.
-type Awaited = Mutex<Option<InUse>>;
-
 impl<T> GuardTask<T> {
-    /// Calls `spawn`, whose task must keep its argument until it ends.
-    fn new(
-        guard: Option<&Guard>,
-        spawn: impl FnOnce(Arc<Awaited>) -> JoinHandle<Result<T, Error>>,
-    ) -> Self {
-        let awaited = Arc::default();
+    pub(crate) fn new(path: impl Into<String>, handle: JoinHandle<Result<T, Error>>) -> Self {
         Self {
-            usage: guard.map(WeakUsage::of),
-            awaited: Arc::downgrade(&awaited),
-            handle: spawn(awaited),
+            handle,
+            path: path.into(),
+            counted: Vec::new(),
         }
     }
 
@@ -372,7 +310,7 @@ impl<T> GuardTask<T> {
     where
         T: Send + 'static,
     {
-        Self::new(None, |_| tokio::spawn(ready(Err(error))))
+        Self::new(error.path().to_owned(), tokio::spawn(async { Err(error) }))
     }
 
     /// Cancels the task. Blocking work that has started runs to completion, and keeps the lock.
@@ -387,20 +325,25 @@ impl<T> GuardTask<T> {
 }
 
 impl<T> Future for GuardTask<T> {
-    type Output = Result<Result<T, Error>, JoinError>;
+    type Output = Result<T, Error>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        if let Some((usage, awaited)) = self.usage.take().zip(self.awaited.upgrade()) {
-            *awaited.lock() = Some(usage.start());
+        let joined = ready!(Pin::new(&mut self.handle).poll(cx));
+        for work in self.counted.drain(..).filter_map(|work| work.upgrade()) {
+            work.lock().unjoined_tasks -= 1;
         }
-        Pin::new(&mut self.handle).poll(cx)
+        Poll::Ready(joined.unwrap_or_else(|error| {
+            let kind = match error.try_into_panic() {
+                Ok(panic) => ErrorKind::TaskPanicked(panic_message(&*panic).into()),
+                Err(_) => ErrorKind::TaskAborted,
+            };
+            Err(Error::new(&self.path, kind).with_outcome(Outcome::Unknown))
+        }))
     }
 }
 
-impl<T> Drop for GuardTask<T> {
-    fn drop(&mut self) {
-        if let Some(awaited) = self.awaited.upgrade() {
-            *awaited.lock() = None;
-        }
-    }
+pub(crate) fn panic_message(panic: &dyn Any) -> &str {
+    let message = panic.downcast_ref::<String>().map(String::as_str);
+    let message = message.or_else(|| panic.downcast_ref::<&str>().copied());
+    message.unwrap_or("no message")
 }

@@ -89,8 +89,7 @@ impl Replica {
 
     /// Runs at most one period, and returns how long to wait for the next turn.
     async fn take_turn(&self, turns: &mut Turns, job: Job) -> Result<Duration, Error> {
-        // An untimed wait would mistake work that the last run has spawned for a deadlock.
-        let acquire = self.mutex.acquire_timeout(Duration::MAX);
+        let acquire = self.mutex.acquire();
         let Some(guard) = self.shutdown.run_until_cancelled(acquire).await else {
             return Ok(Duration::ZERO);
         };
@@ -259,18 +258,20 @@ impl Replica {
             }
         };
         let message = match result {
-            Ok(Ok(Ok(()))) => {
+            Ok(Ok(())) => {
                 activity.finish("succeeded");
                 return RunOutcome::Succeeded;
             }
-            Ok(Err(error)) => return self.interrupted(error),
-            Err(error) if error.is_cancelled() => return RunOutcome::Interrupted,
-            Err(panic) => panic.to_string(),
-            Ok(Ok(Err(message))) if self.shutdown.is_cancelled() => {
+            Err(error) => match error.kind() {
+                ErrorKind::TaskAborted => return RunOutcome::Interrupted,
+                ErrorKind::TaskPanicked(message) => format!("panicked: {message}"),
+                _ => return self.interrupted(error),
+            },
+            Ok(Err(message)) if self.shutdown.is_cancelled() => {
                 tracing::info!(%path, error = message, "job stopped for a shutdown");
                 return RunOutcome::Interrupted;
             }
-            Ok(Ok(Err(message))) => message,
+            Ok(Err(message)) => message,
         };
         activity.finish("failed");
         let outcome = RunOutcome::Failed(message.chars().take(MAX_MESSAGE_CHARS).collect());

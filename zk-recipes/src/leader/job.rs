@@ -23,7 +23,7 @@ use crate::error::LossReason;
 use crate::error::{ElectionError, Error, ErrorKind};
 use crate::fencing_token::FencingToken;
 use crate::guard::reentrancy::poll_under;
-use crate::guard::{Guard, GuardTask, GuardWatcher, WeakGuard};
+use crate::guard::{Guard, GuardTask, GuardWatcher, WeakGuard, panic_message};
 use crate::hold::state::LockState;
 
 /// Limits the advance warning of the safety deadline to this fraction of the session timeout.
@@ -124,6 +124,7 @@ impl LeaderTerm {
     ///
     /// Once the job has ended, the guard's [`safe_for`](Guard::safe_for) is zero. To finish within
     /// the grace period, also check [`is_cancelled`](Self::is_cancelled) on a clone of the term.
+    /// A job can return the handle, as in `selector.spawn(|term| term.spawn_blocking(compact))`.
     ///
     /// # Panics
     ///
@@ -192,12 +193,9 @@ pub(super) fn job_failure<T, E: fmt::Display>(result: &JobResult<T, E>) -> Optio
         Ok(Err(error)) => Some(ElectionError::JobFailed {
             message: format!("{error:#}"),
         }),
-        Err(panic) => {
-            let message = panic.downcast_ref::<String>().map(String::as_str);
-            let message = message.or_else(|| panic.downcast_ref::<&str>().copied());
-            let message = message.unwrap_or("no message").to_owned();
-            Some(ElectionError::JobPanicked { message })
-        }
+        Err(panic) => Some(ElectionError::JobPanicked {
+            message: panic_message(&**panic).to_owned(),
+        }),
     }
 }
 

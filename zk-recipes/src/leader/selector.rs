@@ -576,7 +576,7 @@ impl Run {
             let failure = result.as_ref().ok().and_then(job_failure);
             let job_failed = failure.is_some();
             if should_requeue && let Some(failure) = failure {
-                let context = "requeueing for the lock after a delay";
+                let context = "the job failed; requeueing after a delay";
                 self.selector.report(context, candidate.error(failure));
             }
             let delay = delay.after_term(started.elapsed(), job_failed);

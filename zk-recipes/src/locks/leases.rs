@@ -22,7 +22,8 @@ use zk_proto::{ZPath, ZPathBuf};
 
 use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::Guard;
-use crate::guard::reentrancy::deadlock::{Cause, Location, Wait};
+use crate::guard::reentrancy::scope;
+use crate::guard::reentrancy::self_wait::Location;
 use crate::hold::{Hold, LastRead};
 use crate::operation::Operation;
 use crate::queue_rules::names::{LEASE_NAME, LOCK_NAME, SEMAPHORE_CHILDREN};
@@ -103,6 +104,7 @@ pub(super) struct Semaphore {
 #[derive(Debug)]
 struct Inner {
     path: ZPathBuf,
+    location: Location,
     /// The wait queue for the internal mutex, which lets only one client acquire leases at a time.
     locks: Arc<WaitQueue>,
     leases: WaitQueue,
@@ -173,6 +175,7 @@ impl Semaphore {
         locks.leases_path = Some(leases.path.clone());
         Ok(Self {
             inner: Arc::new(Inner {
+                location: Location::new(client, path.as_path()),
                 path,
                 locks: Arc::new(locks),
                 leases,
@@ -192,29 +195,19 @@ impl Semaphore {
 
     pub(super) async fn acquire_many(&self, requested: u32) -> Result<Guard, Error> {
         self.validate_count(requested)?;
+        let inner = &self.inner;
+        let own = scope::count_enclosing(|share| share.contends_in(&inner.location, &inner.leases));
+        // A shared limit proves nothing, because it may be raised.
+        if let Some(limit) = inner.count.fixed()
+            && own > (limit - requested) as usize
+        {
+            let kind = ErrorKind::Lock(LockError::WouldDeadlock);
+            let hint = "leases are not reentrant; release the enclosing lease first";
+            return Err(Error::new(inner.path.as_str(), kind).with_hint(hint));
+        }
         let timeout = WaitTimeout::default();
         let guard = Box::pin(self.acquire_with_retry(requested, &timeout)).await?;
         Ok(guard.expect("an untimed wait does not time out"))
-    }
-
-    /// Completes if the caller's own leases leave too few for `requested` more.
-    async fn deadlock(&self, requested: u32, timeout: &WaitTimeout) -> Error {
-        let location = Location::new(&self.inner.leases.client, self.path());
-        let is_semaphore = self.inner.count.fixed() != Some(1);
-        let wait = Wait::for_node(&location, !timeout.is_unlimited(), is_semaphore);
-        loop {
-            let (cause, own) = wait.stuck().await;
-            let own = i64::try_from(own).unwrap_or(i64::MAX);
-            let cause = match cause {
-                Cause::Idle => Cause::NotReentrant,
-                cause => cause,
-            };
-            match self.inner.count.get().await {
-                Ok(limit) if own <= limit - i64::from(requested) => {}
-                Ok(_) => return cause.into_error(self.path().as_str()),
-                Err(error) => return error,
-            }
-        }
     }
 
     /// Waits for the deletes of the nodes that this client has dropped.
@@ -268,7 +261,7 @@ impl Semaphore {
         let holds = tokio::select! {
             biased;
             holds = info.wait(wait) => holds?,
-            error = self.deadlock(requested, timeout) => return Err(error),
+            never = self.inner.location.warn_of_self_wait(0, timeout.is_unlimited()) => never,
         };
         holds.iter().flatten().for_each(|hold| hold.report_as(info));
         Ok(holds.map(|holds| Guard::from_holds(self.path(), holds)))

@@ -17,14 +17,13 @@ use zk_proto::ZPath;
 
 use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::Guard;
-use crate::guard::reentrancy::deadlock::{Location, Wait};
-use crate::guard::reentrancy::grant::{Grant, LockId, LockKind, Share, deepest};
+use crate::guard::reentrancy::grant::{Grant, LockKind, Share, deepest};
 use crate::guard::reentrancy::level::Level;
 use crate::guard::reentrancy::scope;
+use crate::guard::reentrancy::self_wait::Location;
 use crate::hold::Hold;
 use crate::hold::local_turn::LocalTurn;
 use crate::hold::state::LockState;
-use crate::hold::stop::StopWhen;
 use crate::operation::Operation;
 use crate::session::attempt_error::AttemptError;
 use crate::session::wait_timeout::WaitTimeout;
@@ -80,6 +79,12 @@ impl QueueLock {
     }
 
     pub(super) async fn acquire(&self) -> Result<Guard, Error> {
+        let _pending = self.begin_acquire().await?;
+        if scope::count_enclosing(|share| self.waits_for(share)) > 0 && !self.can_reenter() {
+            let hint = "a leader's job or a mutex with other lock names cannot be reentered; make \
+                        this call outside it";
+            return Err(self.error(LockError::WouldDeadlock).with_hint(hint));
+        }
         let timeout = WaitTimeout::default();
         let join_queue = || acquisition::acquire(&self.queue, &timeout);
         let guard = self.attempt(&timeout, join_queue).await?;
@@ -87,6 +92,7 @@ impl QueueLock {
     }
 
     pub(super) async fn acquire_timeout(&self, timeout: Duration) -> Result<Guard, Error> {
+        let _pending = self.begin_acquire().await?;
         let (queue, timeout) = (&self.queue, WaitTimeout::new(timeout));
         let attempt = self.attempt(&timeout, || acquisition::acquire(queue, &timeout));
         timeout
@@ -96,11 +102,27 @@ impl QueueLock {
 
     pub(super) fn try_acquire(&self) -> Operation<'_, Guard> {
         Operation::read(&self.queue.user_client, self.queue.path.as_str(), async {
+            let _pending = self.begin_acquire().await?;
             let timeout = WaitTimeout::new(Duration::ZERO);
             let guard = self.attempt(&timeout, || acquisition::try_acquire(&self.queue));
             let timed_out = || Error::timed_out(self.path(), Duration::ZERO);
             guard.await?.ok_or_else(timed_out)
         })
+    }
+
+    /// Returns whether a new contender would queue behind `share`.
+    pub(super) fn waits_for(&self, share: &Share) -> bool {
+        share.contends_in(&self.location, &self.queue)
+    }
+
+    async fn begin_acquire(&self) -> Result<Option<scope::Pending>, Error> {
+        let is_writer = |share: &Share| self.held_kind(share) == Some(LockKind::Write);
+        // Readers need not exclude each other.
+        if self.kind == LockKind::Read && scope::held(is_writer).shares.is_empty() {
+            return Ok(None);
+        }
+        let pending = scope::begin_acquire(&self.location).await;
+        pending.map_err(|error| self.error(error))
     }
 
     /// Reenters the lock if the caller holds it, and otherwise runs `join_queue`. Returns `None` on
@@ -130,21 +152,11 @@ impl QueueLock {
             let hold = join_queue().await?;
             Ok(hold.inspect(|hold| hold.keep_until_ended(turn)))
         });
-        self.wait_in_queue(timeout, wait).await
-    }
-
-    /// Runs `wait`, which waits for a node of this lock, and returns a guard for that node.
-    async fn wait_in_queue(
-        &self,
-        timeout: &WaitTimeout,
-        wait: impl Future<Output = Result<Option<Hold>, AttemptError>>,
-    ) -> Result<Option<Guard>, Error> {
-        let (wait, is_timed) = (pin!(wait), !timeout.is_unlimited());
-        let registered = Wait::for_node(&self.location, is_timed, false);
+        let wait = pin!(wait);
         let hold = tokio::select! {
             biased;
             hold = self.info().wait(wait) => hold,
-            (cause, _) = registered.stuck() => return Err(cause.into_error(self.path().as_str())),
+            never = self.location.warn_of_self_wait(0, timeout.is_unlimited()) => never,
         };
         let hold = hold.map_err(|error| {
             Error::from_attempt(self.path(), error).with_outcome(Outcome::NotDone)
@@ -159,13 +171,13 @@ impl QueueLock {
 
     /// Returns which side of this lock `share` holds, or `None` if it holds a different lock.
     fn held_kind(&self, share: &Share) -> Option<LockKind> {
-        let held = share.grant.lock.as_ref()?;
-        let is_same_lock = match (self.kind, held.kind) {
+        let (queue, kind) = share.grant.lock.as_ref()?;
+        let is_same_lock = match (self.kind, kind) {
             // Mutexes with different lock names do not exclude the same contenders.
-            (LockKind::Mutex, _) | (_, LockKind::Mutex) => self.queue.rules == held.queue.rules,
+            (LockKind::Mutex, _) | (_, LockKind::Mutex) => self.queue.rules == queue.rules,
             _ => true,
         };
-        (self.location == held.location && is_same_lock).then_some(held.kind)
+        (self.location == share.grant.location && is_same_lock).then_some(*kind)
     }
 
     /// Returns whether an enclosing guard or `reentrant` scope holds either side of this lock.
@@ -186,22 +198,27 @@ impl QueueLock {
         let Some(share) = same_side.or(exclusive) else {
             return Err(self.error(LockError::UpgradeWouldDeadlock));
         };
-        let level = deepest(&held.shares);
+        let mut level = Arc::clone(deepest(&held.shares));
         // Readers exclude each other only while they are nested in the write lock.
-        let must_wait = exclusive.is_some() && !held.is_counted;
-        let outer = Guard::from_shares(self.path(), vec![Arc::clone(share)]);
-        let wait = must_wait.then(|| Wait::inside(&self.location, level, !timeout.is_unlimited()));
-        let level = match wait {
-            None => Arc::clone(level),
-            Some(wait) => tokio::select! {
+        if exclusive.is_some() {
+            // That work may run until the scope ends it, so the scope must not wait for it.
+            if level.has_counted_work() && scope::is_in_scope() {
+                return Err(self.error(LockError::ConcurrentWork));
+            }
+            let outer = Guard::from_shares(self.path(), vec![Arc::clone(share)]);
+            let (depth, is_untimed) = (level.depth + 1, timeout.is_unlimited());
+            let inner = tokio::select! {
                 biased;
                 inner = level.enter() => inner,
                 // The error is returned below.
                 _ = outer.lost() => Level::outermost(false),
                 () = timeout.expired() => return Ok(None),
-                (cause, _) = wait.stuck() => return Err(cause.into_error(self.path().as_str())),
-            },
-        };
+                never = self.location.warn_of_self_wait(depth, is_untimed) => never,
+            };
+            if !held.is_counted {
+                level = inner;
+            }
+        }
         let watcher = share.hold().watcher();
         if let LockState::Lost(loss) = watcher.state() {
             let error = Error::lost(self.path(), loss);
@@ -214,7 +231,7 @@ impl QueueLock {
             return Ok(Some(self.first_guard(reader, level)));
         }
         let (grant, view) = (Arc::clone(&share.grant), Arc::clone(&self.queue));
-        let share = Share::acquired(&self.location, grant, level, Some(view));
+        let share = Share::acquired(grant, level, Some(view));
         if !held.is_counted {
             scope::record(&share);
         }
@@ -233,12 +250,12 @@ impl QueueLock {
     /// Returns the first guard for a node of this lock.
     pub(super) fn first_guard(&self, hold: Hold, level: Arc<Level>) -> Guard {
         hold.report_as(self.info());
-        let lock = Some(LockId {
-            queue: Arc::clone(&self.queue),
+        let grant = Arc::new(Grant {
+            hold,
             location: self.location.clone(),
-            kind: self.kind,
+            lock: Some((Arc::clone(&self.queue), self.kind)),
         });
-        let share = Share::acquired(&self.location, Arc::new(Grant { hold, lock }), level, None);
+        let share = Share::acquired(grant, level, None);
         scope::record(&share);
         Guard::from_shares(self.path(), vec![share])
     }
@@ -251,9 +268,8 @@ pub(super) async fn with_lock<W: IntoFuture>(
 ) -> Result<W::Output, Error> {
     let guard = scope::uncounted(Box::pin(acquire)).await?;
     // Without the box, the size of the future would multiply with each nested call.
-    let mut work = Box::pin(async { work(guard.clone()).await });
-    let output = guard.run_here(StopWhen::default(), work.as_mut()).await;
-    drop(work);
+    let work = Box::pin(async { work(guard.clone()).await });
+    let output = guard.run(work).await;
     if guard.is_held()
         && let Err(error) = guard.release().timeout(RELEASE_WAIT).await
     {
@@ -363,8 +379,10 @@ macro_rules! acquiring {
             ///   [reenter](crate::InterProcessMutex#reentrancy) a lock that has been lost.
             /// * [`UpgradeWouldDeadlock`](crate::error::LockError::UpgradeWouldDeadlock) if the
             ///   call is for a write lock and the caller holds only the read lock.
-            /// * [`WouldDeadlock`](crate::error::LockError::WouldDeadlock) if the task has been
-            ///   waiting for itself for about five seconds.
+            /// * [`WouldDeadlock`](crate::error::LockError::WouldDeadlock) if the caller is the
+            ///   work of a guard that blocks it and cannot be reentered. Timed calls time out instead.
+            /// * The errors for [concurrency](crate::locks::reentrant#concurrency) inside
+            ///   `reentrant`.
             ///
             /// # Panics
             ///

@@ -17,7 +17,6 @@ use super::read_write::{ReadLock, WriteLock};
 use super::semaphore::{InterProcessSemaphoreMutex, InterProcessSemaphoreV2};
 use crate::error::{Error, ErrorKind};
 use crate::guard::Guard;
-use crate::guard::reentrancy::scope::poll_under;
 use crate::hold::state::LockState;
 use crate::operation::Operation;
 use crate::session::connection::ConnectionMonitor;
@@ -306,14 +305,13 @@ impl InterProcessMultiLock {
         loop {
             let mut held = None::<Guard>;
             for member in &*self.members {
-                let mut acquire = Box::pin(member.acquire(mode));
+                let acquire = Box::pin(member.acquire(mode));
                 let next = match &held {
                     None => acquire.await,
                     Some(held) => tokio::select! {
                         biased;
                         _ = held.lost() => break,
-                        // To deadlock detection, this wait is the work of the earlier members.
-                        next = poll_under(held, acquire.as_mut()) => next,
+                        next = acquire => next,
                     },
                 };
                 held = Some(match (held, next) {

@@ -85,28 +85,8 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 ///
 /// Merely owning a guard is not enough, because two calls in a row look the same as two branches of
 /// a `join!`. To call `acquire` twice in a row, as Java code does, declare that the calls belong to
-/// one thread with [`reentrant`](crate::locks::reentrant):
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let server = zk_server_lite::ZkServer::start().await?;
-/// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// # let mutex = zk_recipes::InterProcessMutex::new(&client, "/locks/report")?;
-/// zk_recipes::locks::reentrant(async {
-///     let outer = mutex.acquire().await?;
-///     let inner = mutex.acquire().await?;
-///     inner.release().await?;
-///     outer.release().await
-/// })
-/// .await?;
-/// # Ok(()) }
-/// ```
-///
-/// Without it, the second call fails with [`WouldDeadlock`](crate::error::LockError::WouldDeadlock)
-/// after about five seconds. That happens whenever a task waits without a timeout for a guard that
-/// it acquired itself and that is not in use. A guard is in use while its `run` is being polled, or
-/// a task that it spawned is being awaited. Calling `safe_for` also counts as use.
+/// one thread with [`reentrant`](crate::locks::reentrant). Without it, the second call waits
+/// forever, as with tokio's mutex, and logs a warning after five seconds.
 ///
 /// # Other recipes on the same path
 ///
@@ -251,5 +231,11 @@ impl InterProcessMutex {
             rules: mutex_rules(LOCK_NAME),
             options: QueueOptions::default(),
         }
+    }
+
+    /// Returns whether a new contender would queue behind `guard`.
+    #[cfg(feature = "blocking")]
+    pub(crate) fn waits_for(&self, guard: &crate::Guard) -> bool {
+        guard.shares().iter().any(|it| self.lock.waits_for(it))
     }
 }

@@ -59,7 +59,7 @@ use crate::wait_queue::queue::{QueueOptions, WaitQueue};
 /// would deadlock. Release the read lock first. Wherever the read lock could be reentered, an
 /// attempt to upgrade fails at once with
 /// [`UpgradeWouldDeadlock`](crate::error::LockError::UpgradeWouldDeadlock). Elsewhere, it waits
-/// like any other writer, or fails with [`WouldDeadlock`](crate::error::LockError::WouldDeadlock).
+/// like any other writer.
 ///
 /// # Fencing tokens
 ///

@@ -6,14 +6,13 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use tokio::task::JoinHandle;
 use tracing::{Instrument as _, Span};
 
 use super::claim::{Claim, REDELIVERY_HINT};
 use super::names::ItemKey;
 use super::redelivery::{History, wall_ms};
 use crate::error::{Error, ErrorKind};
-use crate::guard::{GuardWatcher, Owning};
+use crate::guard::{GuardTask, GuardWatcher, Owning};
 use crate::operation::{Operation, WriteFlag};
 use crate::session::background_result::BackgroundResult;
 use crate::telemetry::{self, Activity};
@@ -231,17 +230,19 @@ impl<T> Delivery<T> {
     /// # Panics
     ///
     /// Panics if called outside a tokio runtime.
-    pub fn spawn<F>(self, work: impl FnOnce(Self) -> F) -> JoinHandle<Result<F::Output, Error>>
+    pub fn spawn<F>(self, work: impl FnOnce(Self) -> F) -> GuardTask<F::Output>
     where
         F: Future<Output: Send> + Send + 'static,
     {
         let (owner, span) = (Arc::clone(&self.claim), self.span());
+        let path = owner.claimer.store.path.to_string();
         let work = Box::pin(work(self).instrument(span));
         let task = Owning { work, owner };
-        tokio::spawn(async move {
+        let handle = tokio::spawn(async move {
             let mut task = task;
             run_claimed(&task.owner, task.work.as_mut()).await
-        })
+        });
+        GuardTask::new(path, handle)
     }
 
     /// Moves the delivery to tokio's blocking thread pool, and keeps the claim until `work`
@@ -264,7 +265,7 @@ impl<T> Delivery<T> {
     ///         job
     ///     })
     /// });
-    /// if let Some(job) = task.await?? {
+    /// if let Some(job) = task.await? {
     ///     job.ack().await?;
     /// }
     /// # Ok(()) }
@@ -276,19 +277,21 @@ impl<T> Delivery<T> {
     pub fn spawn_blocking<R: Send + 'static>(
         self,
         work: impl FnOnce(Self) -> R + Send + 'static,
-    ) -> JoinHandle<Result<R, Error>>
+    ) -> GuardTask<R>
     where
         T: Send + 'static,
     {
         let (claim, span, watcher) = (Arc::clone(&self.claim), self.span(), self.watcher());
+        let path = claim.claimer.store.path.to_string();
         let work = move || {
             let _claim = claim;
             span.in_scope(|| work(self))
         };
-        match watcher {
+        let handle = match watcher {
             Some(watcher) => watcher.spawn_blocking(work),
             None => tokio::task::spawn_blocking(|| Ok(work())),
-        }
+        };
+        GuardTask::new(path, handle)
     }
 
     /// Returns how much longer no other consumer can receive the item. See

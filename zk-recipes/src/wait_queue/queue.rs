@@ -5,9 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicBool;
-use std::task::Poll;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use uuid::Uuid;
 use zk_client::Client;
 use zk_proto::{ErrorCode, Stat, ZPath, ZPathBuf, Zxid};
@@ -412,29 +412,4 @@ pub(crate) async fn find_older(
         }
     }
     Ok(None)
-}
-
-/// Runs `requests` concurrently and returns their results. The requests are sent in iteration
-/// order.
-async fn join_all<F: Future>(requests: impl Iterator<Item = F>) -> Vec<F::Output> {
-    let mut requests: Vec<_> = requests.map(|request| (Box::pin(request), None)).collect();
-    std::future::poll_fn(|cx| {
-        let mut is_pending = false;
-        for (request, reply) in requests.iter_mut().filter(|(_, reply)| reply.is_none()) {
-            match request.as_mut().poll(cx) {
-                Poll::Ready(output) => *reply = Some(output),
-                Poll::Pending => is_pending = true,
-            }
-        }
-        if is_pending {
-            Poll::Pending
-        } else {
-            Poll::Ready(())
-        }
-    })
-    .await;
-    requests
-        .into_iter()
-        .filter_map(|(_, reply)| reply)
-        .collect()
 }

@@ -17,6 +17,7 @@ pub(crate) mod simulated_chaos;
 mod simulated_deadlines;
 mod simulated_deadlock;
 mod simulated_overlap;
+mod simulated_programs;
 mod simulated_safety_deadline;
 mod simulated_semaphore;
 mod simulated_server_faults;

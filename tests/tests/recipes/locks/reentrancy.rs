@@ -283,23 +283,19 @@ async fn concurrent_nested_acquisitions_exclude_each_other() {
             1 => guard.spawn(visit),
             _ => guard.spawn_blocking(move |_| runtime.block_on(visit)),
         };
-        task.await.unwrap()
+        task.await
     };
     let visit_all = || try_join_all((0..20).map(&visit));
-    ok(mutex.with_lock(|_| visit_all())).await.unwrap();
-    ok(mutex.with_lock(|_| reentrant(visit_all())))
-        .await
-        .unwrap();
-    ok(reentrant(mutex.with_lock(|_| visit_all())))
-        .await
-        .unwrap();
-    ok(reentrant(visit_all())).await;
+    ok(mutex.with_lock(|_| ok(visit_all()))).await;
+    let in_scopes = || try_join_all((0..20).map(|n| reentrant(visit(n))));
+    ok(in_scopes()).await;
+    ok(mutex.with_lock(|_| ok(in_scopes()))).await;
     let under_bare_guard = async {
         let _outer = mutex.acquire().await?;
-        visit_all().await
+        in_scopes().await
     };
     ok(reentrant(under_bare_guard)).await;
-    assert_eq!(section.visits(), 5 * 20);
+    assert_eq!(section.visits(), 4 * 20);
 }
 
 #[tokio::test]
@@ -317,7 +313,7 @@ async fn work_under_one_guard_of_a_reentrant_scope_is_concurrent_and_reenters() 
         let wait_for_tasks = guard.run(async {
             barrier.wait().await;
             for task in tasks {
-                task.await.unwrap().unwrap();
+                task.await.unwrap();
             }
         });
         wait_for_tasks.await.unwrap();
@@ -325,7 +321,7 @@ async fn work_under_one_guard_of_a_reentrant_scope_is_concurrent_and_reenters() 
     with_timeout(reentrant(async {
         work().await;
         let _outer = mutex.acquire().await.unwrap();
-        tokio::join!(work(), work(), work());
+        work().await;
     }))
     .await;
 }
@@ -340,25 +336,28 @@ async fn guard_of_a_reentrant_scope_does_not_follow_its_own_work_into_other_work
             guard.run(yield_now()).await.unwrap();
             section.visit().await;
         });
-        tokio::try_join!(biased; nested, guard.run(section.visit()))
+        let (nested, beside) = tokio::join!(biased; nested, guard.run(section.visit()));
+        assert_kind!(beside.unwrap_err(), Lock(LockError::ConcurrentWork));
+        nested
     };
     ok(reentrant(work)).await;
-    assert_eq!(section.visits(), 2);
+    assert_eq!(section.visits(), 1);
 }
 
 #[tokio::test]
-async fn reader_in_a_reentrant_scope_waits_for_the_work_of_a_released_writer() {
+async fn reader_in_a_reentrant_scope_does_not_overlap_the_work_of_a_released_writer() {
     let (fixture, client, _) = setup("released-writer").await;
     let lock = InterProcessReadWriteLock::new(&client, &fixture.path).unwrap();
     let work = async {
         let writer = lock.write_lock().acquire().await?;
-        let task = writer.spawn(std::future::pending::<()>());
         let reader = lock.read_lock().acquire().await?;
+        let task = writer.spawn(std::future::pending::<()>());
         writer.release().await?;
-        let mut read = std::pin::pin!(reader.run(async {}));
-        assert!(is_pending(read.as_mut()).await);
+        let error = fails(reader.run(async {})).await;
+        assert_kind!(error, Lock(LockError::ConcurrentWork));
         task.abort();
-        read.await
+        assert_kind!(fails(task).await, TaskAborted);
+        reader.run(async {}).await
     };
     ok(reentrant(work)).await;
 }
@@ -537,14 +536,12 @@ async fn overlapping_guards_in_one_scope_do_not_starve_another_client() {
     let server = simulated_server();
     let [mutex, remote] = [0, 1].map(|_| async { new_mutex(&server.client(LONG_SESSION).await) });
     let (mutex, remote) = (mutex.await, remote.await);
-    let hold_repeatedly = async |millis| loop {
-        let _guard = mutex.acquire().await.unwrap();
-        sleep(Duration::from_millis(millis)).await;
-    };
     let local = reentrant(async {
-        let first = mutex.acquire().await.unwrap();
-        let loops = async { tokio::join!(hold_repeatedly(7), hold_repeatedly(11)) };
-        tokio::join!(biased; loops, async { drop(first) });
+        loop {
+            let guard = mutex.acquire().await.unwrap();
+            tokio::spawn(async { (sleep(Duration::from_millis(11)).await, drop(guard)) });
+            sleep(Duration::from_millis(7)).await;
+        }
     });
     let remote = async {
         sleep(Duration::from_millis(50)).await;

@@ -79,10 +79,10 @@ impl Resource {
 async fn work_under(guard: &Guard, pattern: Pattern, resource: Arc<Resource>) -> Result<(), Error> {
     match pattern {
         Pattern::Run => guard.run(resource.work()).await,
-        Pattern::Spawn => guard.spawn(resource.work()).await.unwrap(),
+        Pattern::Spawn => guard.spawn(resource.work()).await,
         Pattern::SpawnBlocking => {
             let work = move |guard: &Guard| resource.blocking_work(|| guard.safe_for());
-            guard.spawn_blocking(work).await.unwrap()
+            guard.spawn_blocking(work).await
         }
     }
 }
@@ -90,10 +90,10 @@ async fn work_under(guard: &Guard, pattern: Pattern, resource: Arc<Resource>) ->
 async fn lead(term: LeaderTerm, pattern: Pattern, resource: Arc<Resource>) -> Result<(), Error> {
     match pattern {
         Pattern::Run => resource.work().await,
-        Pattern::Spawn => term.spawn(resource.work()).await.unwrap()?,
+        Pattern::Spawn => term.spawn(resource.work()).await?,
         Pattern::SpawnBlocking => {
             let work = move |guard: &Guard| resource.blocking_work(|| guard.safe_for());
-            term.spawn_blocking(work).await.unwrap()?;
+            term.spawn_blocking(work).await?;
         }
     }
     Ok(())
@@ -120,12 +120,12 @@ impl Recipe {
                 let job = consumer.next().await.unwrap()?;
                 match pattern {
                     Pattern::Run => job.run(it.work()).await,
-                    Pattern::Spawn => job.spawn(|_| it.work()).await.unwrap(),
+                    Pattern::Spawn => job.spawn(|_| it.work()).await,
                     Pattern::SpawnBlocking => {
                         let task = job.spawn_blocking(move |job| {
                             it.blocking_work(|| job.safe_for());
                         });
-                        task.await.unwrap()
+                        task.await
                     }
                 }
             }

@@ -112,12 +112,12 @@ async fn close_waits_for_blocking_step_even_if_it_is_canceled() {
     ok(&mut step.started).await;
     assert!(is_pending(std::pin::pin!(client.close())).await);
     // The step could be waiting for async work, or for a recipe, to stop.
-    assert!(ok(endless).await.unwrap_err().is_lost());
+    assert!(fails(endless).await.is_lost());
     assert!(fails(fixture.mutex(&client).acquire()).await.is_closed());
-    let late = ok(guard.spawn_blocking(|_| ())).await;
-    assert_eq!(late.unwrap_err().outcome(), Outcome::NotDone);
+    let late = fails(guard.spawn_blocking(|_| ())).await;
+    assert_eq!(late.outcome(), Outcome::NotDone);
     assert_held_until_end(step, &other, &fixture.path).await;
-    assert!(ok(task).await.unwrap_err().is_lost());
+    assert!(fails(task).await.is_lost());
 }
 
 #[tokio::test]
@@ -199,10 +199,10 @@ async fn next_leader_waits_for_blocking_step_but_not_for_a_forgotten_term() {
     let endless = term.spawn(std::future::pending::<()>());
     ok(&mut step.started).await;
     ok(handle.shutdown()).await;
-    assert!(ok(endless).await.unwrap_err().is_lost() && term.guard().is_none());
+    assert!(fails(endless).await.is_lost() && term.guard().is_none());
     assert_held_until_end(step, &other, &fixture.path).await;
-    ok(blocking).await.unwrap();
-    let late = ok(term.spawn_blocking(|_| ())).await.unwrap_err();
+    ok(blocking).await;
+    let late = fails(term.spawn_blocking(|_| ())).await;
     assert_eq!((late.is_lost(), late.outcome()), (true, Outcome::NotDone));
 }
 
@@ -226,7 +226,6 @@ async fn delivery_keeps_its_claim_for_spawned_work() {
     let job = next_ok(consumer.next()).await;
     ok(job.spawn(zk_recipes::queues::Delivery::ack))
         .await
-        .unwrap()
         .unwrap();
 
     let (mut step, work) = blocking_step();
@@ -275,7 +274,7 @@ async fn spawned_task_stops_before_session_expiry_although_its_parent_is_not_pol
     let before = steps.load(Ordering::SeqCst);
     sleep(timeout).await;
     assert!(before > 0 && steps.load(Ordering::SeqCst) == before);
-    let late = ok(guard.spawn_blocking(|_| ())).await.unwrap_err();
+    let late = fails(guard.spawn_blocking(|_| ())).await;
     assert_eq!(late.outcome(), Outcome::NotDone);
 }
 
@@ -301,17 +300,15 @@ async fn deferred_close_keeps_the_session_alive_through_reconnects() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn guard_whose_deadline_is_checked_is_not_a_deadlock() {
-    let server = simulated_server();
-    let mutex = new_mutex(&server.client(LONG_SESSION).await);
-    let guard = ok(mutex.acquire()).await;
-    tokio::spawn(async move {
-        for _ in 0..10 {
-            assert!(!guard.safe_for().is_zero());
-            sleep(Duration::from_secs(1)).await;
-        }
-    });
-    drop(ok(mutex.acquire()).await);
+async fn selector_job_returns_its_task_and_a_panic_is_an_error() {
+    let client = simulated_server().client(LONG_SESSION).await;
+    let selector = LeaderSelector::new(&client, "/leader").unwrap();
+    let output = ok(selector.run(|term| term.spawn_blocking(|_| 7))).await;
+    assert_eq!(output.unwrap(), 7);
+    let output = ok(selector.run(|term| term.spawn(async { panic!("boom") }))).await;
+    let error = output.map(|()| ()).unwrap_err();
+    assert_eq!(error.to_string(), "/leader: the task panicked: boom");
+    assert_eq!(error.outcome(), Outcome::Unknown);
 }
 
 #[tokio::test(start_paused = true)]

@@ -157,7 +157,7 @@ async fn spawned_work_is_not_stopped_by_its_own_ack() {
         sleep(SECOND).await;
         job.ack().await
     });
-    ok(task).await.unwrap().unwrap();
+    ok(task).await.unwrap();
 }
 
 #[derive(Clone)]

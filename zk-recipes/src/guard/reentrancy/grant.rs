@@ -4,33 +4,24 @@
 //! holds, and the node is deleted when the last share is released. Counting per node lets a
 //! multi-lock and its members reenter each other and be released in any order.
 
-use std::cmp::max_by_key;
-use std::pin::pin;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
-use tokio::sync::watch;
 use zk_client::Client;
 
-use super::deadlock::{Cause, Location, Usage, Wait};
-use super::level::Level;
+use super::level::{CountedWork, Level};
 use super::scope;
+use super::self_wait::{Location, Registration};
 use crate::hold::{Hold, HoldWatcher};
+use crate::sync::Mutex;
 use crate::wait_queue::queue::WaitQueue;
 
 /// A granted node.
 #[derive(Debug)]
 pub(crate) struct Grant {
     pub(crate) hold: Hold,
-    /// The lock that acquired the node, or `None` if the recipe is not reentrant.
-    pub(crate) lock: Option<LockId>,
-}
-
-/// Identifies a reentrant lock, so that a later acquisition can recognize it.
-#[derive(Debug)]
-pub(crate) struct LockId {
-    pub(crate) queue: Arc<WaitQueue>,
     pub(crate) location: Location,
-    pub(crate) kind: LockKind,
+    /// The lock that acquired the node, or `None` if the recipe is not reentrant.
+    pub(crate) lock: Option<(Arc<WaitQueue>, LockKind)>,
 }
 
 /// A guard's reference to a granted node.
@@ -38,117 +29,80 @@ pub(crate) struct LockId {
 pub(crate) struct Share {
     pub(crate) grant: Arc<Grant>,
     pub(crate) level: Arc<Level>,
-    pub(crate) usage: Arc<Usage>,
+    /// Set if a `reentrant` scope counts this guard of an exclusive lock.
+    pub(crate) work: Option<Arc<Mutex<CountedWork>>>,
     /// The queue of the lock instance that reentered the node. Its client may have a different
     /// namespace than the client that acquired the node.
     view: Option<Arc<WaitQueue>>,
+    _registrations: Vec<Registration>,
 }
 
 impl Share {
     /// Creates the first share of a node that cannot be reentered.
     pub(crate) fn new(path: zk_proto::ZPath<'_>, hold: Hold) -> Arc<Self> {
         let location = Location::new(hold.user_client(), path);
-        let grant = Arc::new(Grant { hold, lock: None });
-        Self::acquired(&location, grant, Level::outermost(false), None)
+        let grant = Arc::new(Grant {
+            hold,
+            location,
+            lock: None,
+        });
+        Self::acquired(grant, Level::outermost(false), None)
     }
 
     /// Creates the share of a guard that the current task has acquired.
     pub(crate) fn acquired(
-        location: &Location,
         grant: Arc<Grant>,
         level: Arc<Level>,
         view: Option<Arc<WaitQueue>>,
     ) -> Arc<Self> {
-        let mut usage = Usage::new(location, &grant.hold, &level);
-        // The guards of a `reentrant` scope share a level, so their work must take turns.
-        usage.turn = (level.is_exclusive && scope::is_counting()).then(watch::Sender::default);
+        // A nested guard blocks its siblings, and also the waiters for the node.
+        let depths = std::iter::once(0).chain((level.depth > 0).then_some(level.depth));
+        let state = &grant.hold.watcher().state;
+        let register = |depth| grant.location.register(depth, Some(state.clone()));
         Arc::new(Self {
+            _registrations: depths.map(register).collect(),
+            work: (level.is_exclusive && scope::is_counting()).then(Arc::default),
             grant,
             level,
-            usage: usage.register(),
             view,
         })
     }
 
-    pub(crate) fn location(&self) -> &Location {
-        &self.usage.location
-    }
-
-    /// Returns whether this share's work must call [`for_work`](Self::for_work) first.
-    pub(crate) fn takes_turns(&self) -> bool {
-        self.usage.turn.is_some()
-    }
-
-    /// Returns the share that this one's work runs under, once it is this share's turn.
+    /// Returns the share that this one's work runs under, or `None` if the work would overlap that
+    /// of another guard in a `reentrant` scope.
     ///
-    /// The work excludes what the caller excludes, wherever the future is polled.
-    pub(crate) fn for_work(
-        self: &Arc<Self>,
-        is_spawned: bool,
-    ) -> impl Future<Output = Result<Arc<Self>, Cause>> + use<> {
+    /// The work excludes what the caller excludes, wherever it runs.
+    pub(crate) fn for_work(self: &Arc<Self>) -> Option<Arc<Self>> {
         let is_related = |other: &Self| {
-            other.location() == self.location() && other.hold().token() == self.hold().token()
+            other.grant.location == self.grant.location
+                && other.hold().token() == self.hold().token()
         };
         let mut related = scope::held(is_related).shares;
         related.push(Arc::clone(self));
-        let (share, mut level) = (Arc::clone(self), Arc::clone(deepest(&related)));
-        async move {
-            if let Some(turn) = &share.usage.turn {
-                level = share.take_turn(turn, level, is_spawned).await?;
-            }
-            let usage = match is_spawned {
-                // The spawned task is not the caller, and may run without anyone waiting for it.
-                true => Arc::new(Usage::new(share.location(), share.hold(), &level)),
-                false => Arc::clone(&share.usage),
-            };
-            Ok(Arc::new(Self {
-                grant: Arc::clone(&share.grant),
-                level,
-                usage,
-                view: share.view.clone(),
-            }))
-        }
+        Some(Arc::new(Self {
+            grant: Arc::clone(&self.grant),
+            level: match &self.work {
+                Some(work) => deepest(&related).start_work(work)?,
+                None => Arc::clone(deepest(&related)),
+            },
+            work: None,
+            view: self.view.clone(),
+            _registrations: Vec::new(),
+        }))
     }
 
-    /// Enters `outer`, or joins this share's other work if that has already entered a level.
-    async fn take_turn(
-        &self,
-        turn: &watch::Sender<Weak<Level>>,
-        outer: Arc<Level>,
-        is_spawned: bool,
-    ) -> Result<Arc<Level>, Cause> {
-        let mut current = turn.subscribe();
-        let wait = Wait::for_turn(&self.usage, &outer);
-        let (mut enter, mut stuck) = (pin!(outer.enter()), pin!(wait.stuck()));
-        loop {
-            // A deeper level lies inside other work, which the caller must wait for.
-            if let Some(level) = current.borrow_and_update().upgrade()
-                && level.depth <= outer.depth + 1
-            {
-                return Ok(max_by_key(level, Arc::clone(&outer), |it| it.depth));
-            }
-            tokio::select! {
-                biased;
-                level = &mut enter => {
-                    turn.send_replace(Arc::downgrade(&level));
-                    return Ok(level);
-                }
-                _ = current.changed() => {}
-                (cause, _) = &mut stuck => {
-                    // A task that nobody awaits blocks nobody, and its error would go unseen.
-                    if !is_spawned || !self.usage.is_idle() {
-                        return Err(cause);
-                    }
-                    stuck.set(wait.stuck());
-                }
-            }
-        }
+    /// Returns whether the node is a contender in `queue`, of the recipe at `location`.
+    pub(crate) fn contends_in(&self, location: &Location, queue: &WaitQueue) -> bool {
+        let name = self.hold().path().name().unwrap_or_default();
+        self.grant.location == *location
+            && queue.rules.is_contender(name)
+            && !self.hold().watcher().state().is_final()
     }
 
     /// Returns whether the node is a reentrant lock that excludes all other holders.
     pub(crate) fn is_exclusive(&self) -> bool {
         let lock = self.grant.lock.as_ref();
-        lock.is_some_and(|lock| lock.kind != LockKind::Read)
+        lock.is_some_and(|(_, kind)| *kind != LockKind::Read)
     }
 
     pub(crate) fn hold(&self) -> &Hold {

@@ -5,13 +5,12 @@
 //! | [`grant`] | Sharing a granted node between guards |
 //! | [`scope`] | Finding the guards that the caller is nested in |
 //! | [`level`] | Excluding concurrent nested acquisitions |
-//! | [`deadlock`] | Detecting a task that waits for itself |
+//! | [`self_wait`] | Warning of a task that seems to wait for itself |
 
-pub(crate) mod deadlock;
 pub(crate) mod grant;
 pub(crate) mod level;
 pub(crate) mod scope;
+pub(crate) mod self_wait;
 
-pub(crate) use deadlock::{Cause, InUse, WeakUsage};
 pub(crate) use grant::Share;
 pub(crate) use scope::{call_under, poll_under};

@@ -7,14 +7,16 @@
 //! tasks while its frames are on the stack.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Weak};
 
 use tokio::task;
 
-use super::deadlock::{Usage, WeakUsage};
 use super::grant::Share;
+use super::self_wait::Location;
+use crate::error::LockError;
 use crate::guard::Guard;
 use crate::sync::Mutex;
 
@@ -28,10 +30,20 @@ type TaskFrame = (Option<task::Id>, Frame);
 #[derive(Clone)]
 enum Frame {
     Guard(Guard),
-    /// The scope's first share of each lock that it holds.
-    Reentrant(Arc<Mutex<Vec<Weak<Share>>>>),
+    Reentrant(Arc<Mutex<Scope>>),
     /// Hides the enclosing `reentrant` scope from an acquisition, which is then never counted.
     Uncounted,
+}
+
+#[derive(Default)]
+struct Scope {
+    /// The first share of each lock that the scope holds.
+    held: Vec<Weak<Share>>,
+    /// The locks with a counted acquisition in progress.
+    pending: Vec<Location>,
+    /// The locks that the scope has tried to acquire concurrently. They stay refused, because a
+    /// later acquisition could not be told from a nested one.
+    refused: Vec<Location>,
 }
 
 impl Frame {
@@ -85,10 +97,18 @@ impl Frame {
 ///   guards in reverse order. Later acquisitions join the queue, which keeps overlapping guards
 ///   from starving other clients.
 /// * Tasks that `work` spawns are not in the scope.
-/// * The work of different guards never overlaps, even if `work` starts it concurrently, as with
-///   `join!`. [`run`](Guard::run), [`spawn`](Guard::spawn),
-///   [`spawn_blocking`](Guard::spawn_blocking) and `with_lock` wait for their turn. **Guards that
-///   are merely held may not exclude each other.**
+///
+/// # Concurrency
+///
+/// **`work` must not call `acquire` on one lock from concurrent futures**, as with `join!`: to the
+/// scope, one that starts while another merely holds its guard looks like a nested call, and is
+/// let in. Have such futures use `with_lock`, or give each its own scope. Concurrency that can be
+/// proven fails at once:
+///
+/// * [`ConcurrentAcquire`](LockError::ConcurrentAcquire) if two acquisitions are pending together.
+/// * [`ConcurrentWork`](LockError::ConcurrentWork) if the lock is used beside a guard's unfinished
+///   [`run`](Guard::run), [`spawn`](Guard::spawn) or [`spawn_blocking`](Guard::spawn_blocking).
+///   The work of different guards therefore never overlaps.
 ///
 /// # Cancellation
 ///
@@ -106,7 +126,6 @@ pub(crate) async fn uncounted<F: Future>(mut acquire: Pin<Box<F>>) -> F::Output 
 
 /// Calls `work` under `guard`, so that it can reenter the guard's locks.
 pub(crate) fn call_under<R>(guard: &Guard, work: impl FnOnce() -> R) -> R {
-    let _in_use = WeakUsage::of(guard).start();
     Frame::Guard(guard.clone()).enter(work)
 }
 
@@ -124,29 +143,71 @@ fn own_frames() -> Vec<Frame> {
     })
 }
 
-/// Returns the first shares of the [`reentrant`] scope that counts the caller's acquisitions.
-fn counting_scope() -> Option<Arc<Mutex<Vec<Weak<Share>>>>> {
-    let is_scope = |frame: &Frame| !matches!(frame, Frame::Guard(_));
-    match own_frames().into_iter().find(is_scope)? {
-        Frame::Reentrant(acquired) => Some(acquired),
-        _ => None,
+/// Returns the innermost [`reentrant`] scope, and whether it counts the caller's acquisitions.
+fn innermost_scope() -> Option<(Arc<Mutex<Scope>>, bool)> {
+    let mut is_counting = true;
+    for frame in own_frames() {
+        match frame {
+            Frame::Reentrant(scope) => return Some((scope, is_counting)),
+            Frame::Uncounted => is_counting = false,
+            Frame::Guard(_) => {}
+        }
     }
+    None
+}
+
+pub(crate) fn is_in_scope() -> bool {
+    innermost_scope().is_some()
 }
 
 /// Returns whether a [`reentrant`] scope counts the caller's acquisitions.
 pub(crate) fn is_counting() -> bool {
-    counting_scope().is_some()
+    matches!(innermost_scope(), Some((_, true)))
 }
 
-/// Returns the usage of each guard whose work is the caller.
-pub(crate) fn running() -> Vec<Arc<Usage>> {
-    let mut usages = Vec::new();
+/// A counted acquisition that is in progress.
+pub(crate) struct Pending(Arc<Mutex<Scope>>, Location);
+
+impl Drop for Pending {
+    fn drop(&mut self) {
+        self.0.lock().pending.retain(|it| *it != self.1);
+    }
+}
+
+/// Starts an acquisition, unless the caller's scope has another one pending, which no thread could.
+pub(crate) async fn begin_acquire(location: &Location) -> Result<Option<Pending>, LockError> {
+    let Some((scope, is_counting)) = innermost_scope() else {
+        return Ok(None);
+    };
+    {
+        let mut scope = scope.lock();
+        if scope.refused.contains(location) {
+            return Err(LockError::ConcurrentAcquire);
+        } else if scope.pending.contains(location) {
+            scope.refused.push(location.clone());
+            return Err(LockError::ConcurrentAcquire);
+        } else if !is_counting {
+            return Ok(None);
+        }
+        scope.pending.push(location.clone());
+    }
+    let pending = Pending(scope, location.clone());
+    // Reentry never has to wait, so let joined futures reveal themselves.
+    task::yield_now().await;
+    Ok(Some(pending))
+}
+
+/// Counts the nodes that match `filter` and cannot be released before the caller returns, because
+/// it is their guard's work.
+pub(crate) fn count_enclosing(filter: impl Fn(&Share) -> bool) -> usize {
+    let mut nodes = BTreeSet::new();
     for frame in own_frames() {
         if let Frame::Guard(guard) = frame {
-            usages.extend(guard.shares().iter().map(|it| Arc::clone(&it.usage)));
+            let shares = guard.shares().iter().filter(|share| filter(share));
+            nodes.extend(shares.map(|share| Arc::as_ptr(&share.grant)));
         }
     }
-    usages
+    nodes.len()
 }
 
 /// The caller's shares of one lock.
@@ -166,9 +227,9 @@ pub(crate) fn held(filter: impl Fn(&Share) -> bool) -> Held {
             Frame::Guard(guard) => {
                 shares.extend(guard.shares().iter().filter(|it| filter(it)).cloned());
             }
-            Frame::Reentrant(acquired) => {
-                let acquired = acquired.lock();
-                let live = acquired.iter().filter_map(Weak::upgrade);
+            Frame::Reentrant(scope) => {
+                let scope = scope.lock();
+                let live = scope.held.iter().filter_map(Weak::upgrade);
                 shares.extend(live.filter(|it| filter(it)));
                 is_counted.get_or_insert(!shares.is_empty());
             }
@@ -181,9 +242,9 @@ pub(crate) fn held(filter: impl Fn(&Share) -> bool) -> Held {
 
 /// Lets the innermost [`reentrant`] scope, if any, reenter `share` for as long as it exists.
 pub(crate) fn record(share: &Arc<Share>) {
-    if let Some(acquired) = counting_scope() {
-        let mut acquired = acquired.lock();
-        acquired.retain(|share| share.strong_count() > 0);
-        acquired.push(Arc::downgrade(share));
+    if let Some((scope, true)) = innermost_scope() {
+        let held = &mut scope.lock().held;
+        held.retain(|share| share.strong_count() > 0);
+        held.push(Arc::downgrade(share));
     }
 }
