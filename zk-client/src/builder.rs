@@ -57,6 +57,8 @@ const DEFAULT_MAX_REPLY_BYTES: usize = 64 << 20;
 /// Because of this overhead, the reply to a read can be larger than the request that wrote the
 /// data.
 const REPLY_OVERHEAD_BYTES: usize = 1024;
+/// An upper bound on the size of a `closeSession` transaction without its paths.
+const CLOSE_OVERHEAD_BYTES: usize = 128;
 /// The largest frame length that the protocol can encode.
 const MAX_FRAME_BYTES: usize = i32::MAX as usize;
 /// The default maximum number of in-flight requests.
@@ -124,6 +126,7 @@ pub struct ClientBuilder {
     credentials: Vec<(String, Secret)>,
     max_request_bytes: usize,
     max_reply_bytes: usize,
+    max_ephemeral_bytes: Option<usize>,
     max_in_flight: usize,
     reconnect_jitter: Duration,
     seed: Option<u64>,
@@ -208,6 +211,7 @@ impl ClientBuilder {
             credentials: Vec::new(),
             max_request_bytes: DEFAULT_MAX_FRAME_BYTES,
             max_reply_bytes: DEFAULT_MAX_REPLY_BYTES,
+            max_ephemeral_bytes: None,
             max_in_flight: DEFAULT_MAX_IN_FLIGHT,
             reconnect_jitter: RECONNECT_JITTER,
             seed: None,
@@ -390,6 +394,18 @@ impl ClientBuilder {
     #[doc(alias = "jute.maxbuffer")]
     pub fn max_reply_bytes(mut self, bytes: usize) -> Self {
         self.max_reply_bytes = bytes;
+        self
+    }
+
+    /// Limits the total size of the paths of a session's ephemeral nodes, in bytes. Defaults to
+    /// just under [`max_request_bytes`](Self::max_request_bytes), or about 10,000 locks.
+    ///
+    /// Apache ZooKeeper logs these paths in one record when the session ends, and may be unable to
+    /// restart if that exceeds `jute.maxbuffer`. A create that could exceed this limit fails with
+    /// [`TooManyEphemerals`](ErrorKind::TooManyEphemerals). A node counts as its full path on the
+    /// server plus four bytes. Raise this only after raising `jute.maxbuffer` on every server.
+    pub fn max_ephemeral_bytes(mut self, bytes: usize) -> Self {
+        self.max_ephemeral_bytes = Some(bytes);
         self
     }
 
@@ -707,6 +723,9 @@ impl ClientBuilder {
             max_reply_bytes: self
                 .max_reply_bytes
                 .max(max_request_bytes.saturating_add(REPLY_OVERHEAD_BYTES)),
+            max_ephemeral_bytes: self
+                .max_ephemeral_bytes
+                .unwrap_or_else(|| max_request_bytes.saturating_sub(CLOSE_OVERHEAD_BYTES)),
             max_in_flight: self.max_in_flight,
             connection_timeout_ms: saturating_millis(self.connection_timeout),
             jitter_ms: saturating_millis(self.reconnect_jitter),

@@ -110,6 +110,14 @@ pub enum ErrorKind {
         /// The maximum reply size in bytes.
         limit: usize,
     },
+    /// The create would take the session's ephemeral nodes over
+    /// [`max_ephemeral_bytes`](crate::ClientBuilder::max_ephemeral_bytes). It was not sent.
+    TooManyEphemerals {
+        /// The size of the existing nodes' paths, in bytes.
+        bytes: usize,
+        /// The maximum size in bytes.
+        limit: usize,
+    },
     /// The node's data is gzip-compressed but could not be decompressed. Contains the reason.
     ///
     /// Only views created with `Client::with_gzip` (feature `gzip`) return this error.

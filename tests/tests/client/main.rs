@@ -7,6 +7,7 @@
 mod blocking;
 mod chaos;
 mod compatibility;
+mod ephemerals;
 mod error_messages;
 mod exit;
 mod faults;

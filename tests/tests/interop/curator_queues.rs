@@ -302,7 +302,7 @@ fn simple_queue_is_fifo_across_libraries() {
 /// 1 MB. With this path, that is 1,000 commit markers.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn server_restarts_after_a_producer_of_large_bursts_has_closed() {
+fn server_restarts_after_large_bursts_of_puts_and_ephemeral_nodes() {
     on_both_servers(async |_, target| {
         let (proxy, path) = (target.proxy(), format!("/{}", "q".repeat(1_000)));
         let producer = proxy.client(LONG_SESSION).await;
@@ -312,6 +312,10 @@ fn server_restarts_after_a_producer_of_large_bursts_has_closed() {
             let burst = try_join_all((0..1_000).map(|_| queue.put("x").send()));
             with_timeout(burst).await.unwrap();
         }
+        let mode = zk_client::CreateMode::EphemeralSequential;
+        let creates = (0..3_000).map(|_| producer.create(&path, "").mode(mode).send());
+        let results = with_timeout(futures_util::future::join_all(creates)).await;
+        assert!((700..1_100).contains(&results.iter().flatten().count()));
         producer.close().await.unwrap();
         // A damaged last record would be ignored.
         client(&target).await.create("/later", "").await.unwrap();

@@ -73,6 +73,7 @@ impl ClientConfig {
             "ZK_DEDICATED_THREAD" => self.dedicated_thread = flag()?,
             "ZK_WITHOUT_CONTAINERS" => self.without_containers = flag()?,
             "ZK_MAX_REQUEST_BYTES" => self.max_request_bytes = number()?,
+            "ZK_MAX_EPHEMERAL_BYTES" => self.max_ephemeral_bytes = number()?,
             "ZK_MAX_REPLY_BYTES" => self.max_reply_bytes = number()?,
             "ZK_MAX_IN_FLIGHT" => self.max_in_flight = number()?,
             "ZK_CLIENT_CONFIGURATION" => self.client_configuration = Some(value.into()),

@@ -112,6 +112,9 @@ pub struct ClientConfig {
     /// See [`ClientBuilder::max_reply_bytes`].
     #[cfg_attr(feature = "serde", serde(skip_serializing_if = "Option::is_none"))]
     pub max_reply_bytes: Option<usize>,
+    /// See [`ClientBuilder::max_ephemeral_bytes`].
+    #[cfg_attr(feature = "serde", serde(skip_serializing_if = "Option::is_none"))]
+    pub max_ephemeral_bytes: Option<usize>,
     /// See [`ClientBuilder::max_in_flight`].
     #[cfg_attr(feature = "serde", serde(skip_serializing_if = "Option::is_none"))]
     pub max_in_flight: Option<usize>,
@@ -151,6 +154,7 @@ impl ClientConfig {
             without_containers,
             max_request_bytes,
             max_reply_bytes,
+            max_ephemeral_bytes,
             max_in_flight,
         } = self;
         let servers = servers.as_ref().ok_or_else(|| {
@@ -172,7 +176,8 @@ impl ClientConfig {
         }
         apply!(session_timeout, connection_timeout);
         apply!(allow_read_only, follow_ensemble, quorum_heartbeat);
-        apply!(max_request_bytes, max_reply_bytes, max_in_flight);
+        apply!(max_request_bytes, max_reply_bytes);
+        apply!(max_ephemeral_bytes, max_in_flight);
         if *dedicated_thread == Some(true) {
             builder = builder.dedicated_thread();
         }

@@ -94,6 +94,14 @@ impl Submission<'_> {
     }
 }
 
+/// What one operation of a request does to the session's ephemeral nodes, if it succeeds.
+#[derive(Debug)]
+pub(crate) enum EphemeralChange {
+    Create { bytes: usize, is_new: bool },
+    Delete(Box<str>),
+    None,
+}
+
 /// Returns whether `op` may change server state. Other operations are always safe to retry.
 pub(crate) fn is_write(op: OpCode) -> bool {
     !matches!(

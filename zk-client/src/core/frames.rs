@@ -332,8 +332,13 @@ impl<S: ReplyTo> SessionCore<S> {
         if committed {
             self.evidence.on_commit(sent.stamp);
         }
+        // A closing client sends creates behind a listing, which would then undercount.
+        if self.close_deadline.is_none() {
+            self.ephemerals.on_reply(now, &sent, header.err, &body);
+        }
         let slot = match sent.purpose {
             Purpose::User(slot) => slot,
+            Purpose::ListEphemerals => return Ok(()),
             Purpose::Heartbeat => {
                 self.on_heartbeat_reply(now, header.err, committed);
                 return Ok(());

@@ -12,7 +12,7 @@ use zk_proto::jute::Encode;
 use zk_proto::{OpCode, Xid};
 
 use super::encode::write_frame;
-use super::event::{Submission, Time, WatchKind};
+use super::event::{EphemeralChange, Submission, Time, WatchKind};
 use super::poison::Fingerprint;
 
 /// The reason a request was sent. This determines how the reply is handled.
@@ -27,6 +27,8 @@ pub(crate) enum Purpose<S> {
     RemovePersistentWatch(String),
     /// A heartbeat that confirms that the quorum has renewed the session.
     Heartbeat,
+    /// A request that corrects the count of the session's ephemeral nodes.
+    ListEphemerals,
     /// The `closeSession` request.
     Close,
 }
@@ -43,6 +45,7 @@ pub(crate) struct SentRequest<S> {
     /// When the request was sent. A reply proves that the server renewed the session at or after
     /// this time (fs K3).
     pub(crate) sent_at: Time,
+    pub(crate) ephemerals: Vec<EphemeralChange>,
     pub(crate) stamp: Stamp,
     pub(crate) fingerprint: Option<Fingerprint>,
 }
@@ -86,10 +89,10 @@ impl<S> InFlight<S> {
     }
 
     /// Attaches `stamp` to the most recently sent request, so that the safety deadline can advance
-    /// if the request commits.
-    pub(crate) fn stamp_last(&mut self, stamp: Stamp) {
+    /// if the request commits, along with its changes to ephemeral nodes.
+    pub(crate) fn stamp_last(&mut self, stamp: Stamp, ephemerals: Vec<EphemeralChange>) {
         if let Some(sent) = self.sent.back_mut() {
-            sent.stamp = stamp;
+            (sent.stamp, sent.ephemerals) = (stamp, ephemerals);
         }
     }
 
@@ -155,6 +158,7 @@ impl<S> InFlight<S> {
             purpose: Purpose::User(slot),
             bytes,
             sent_at,
+            ephemerals: Vec::new(),
             stamp: Stamp::default(),
             fingerprint,
         });
@@ -185,6 +189,7 @@ impl<S> InFlight<S> {
             purpose,
             bytes,
             sent_at,
+            ephemerals: Vec::new(),
             stamp: Stamp::default(),
             fingerprint: None,
         });

@@ -27,6 +27,7 @@
 //! | `capabilities` | operations that the server is too old for |
 //! | `poison` | requests that close the connection every time |
 //! | `frame_limits` | request and reply size limits |
+//! | `ephemerals` | the limit on the session's ephemeral nodes |
 //! | `disconnect_hint` | likely causes when a server closes the connection silently |
 //! | `teardown` | ending a connection, a session or the client |
 //! | `connection_timeout` | timing out requests that wait for a connection |
@@ -49,6 +50,7 @@ mod capabilities;
 mod connection_timeout;
 mod disconnect_hint;
 mod encode;
+mod ephemerals;
 mod event;
 mod frame_limits;
 mod frames;
@@ -88,6 +90,7 @@ pub(crate) use self::login::{LoginError, SaslLogin};
 use attempts::{ConnectAttempts, FailureReason};
 use auth::Credentials;
 use capabilities::Capabilities;
+use ephemerals::Ephemerals;
 pub(crate) use event::{
     Input, Output, ReplyTo, ServerReply, SessionEvent, Submission, Time, WatchKind, Watcher,
     WatcherId,
@@ -131,6 +134,7 @@ pub(crate) struct Config {
     pub(crate) credentials: Vec<(String, Secret)>,
     pub(crate) max_request_bytes: usize,
     pub(crate) max_reply_bytes: usize,
+    pub(crate) max_ephemeral_bytes: usize,
     pub(crate) max_in_flight: usize,
     pub(crate) connection_timeout_ms: u64,
     /// The maximum delay before the first reconnect attempt.
@@ -202,6 +206,7 @@ pub(crate) struct SessionCore<S> {
     /// after the stall.
     stall_ms: Option<u64>,
     requests: InFlight<S>,
+    ephemerals: Ephemerals,
     window: Window,
     capabilities: Capabilities,
     poison: PoisonDetector,
@@ -252,6 +257,7 @@ impl<S: ReplyTo> SessionCore<S> {
             last_input_at: now,
             stall_ms: None,
             requests: InFlight::new(config.max_in_flight),
+            ephemerals: Ephemerals::default(),
             window: Window::default(),
             capabilities: Capabilities::new(),
             poison: PoisonDetector::default(),

@@ -284,7 +284,8 @@ impl<S: ReplyTo> SessionCore<S> {
         }
         let (requests, out) = (&mut self.requests, &mut self.out);
         requests.send_internal(now, OpCode::MULTI, &Heartbeat, Purpose::Heartbeat, out);
-        self.requests.stamp_last(self.evidence.stamp(now));
+        self.requests
+            .stamp_last(self.evidence.stamp(now), Vec::new());
         self.evidence.heartbeat_sent = Some(now);
         self.keepalive.on_send(now);
     }

@@ -9,7 +9,7 @@ use zk_proto::session::{Secret, SetWatches, SetWatches2, WatcherType, WatcherTyp
 use zk_proto::{ErrorCode, OpCode, Xid, Zxid};
 
 use super::encode::{HEADER_BYTES, write_frame};
-use super::event::{ReplyTo, Submission, Time};
+use super::event::{EphemeralChange, ReplyTo, Submission, Time};
 use super::frame_limits::check_credentials;
 use super::inflight::{InFlight, Purpose};
 use super::poison::{Fingerprint, Verdict};
@@ -84,11 +84,24 @@ impl<S: ReplyTo> SessionCore<S> {
             );
             return true;
         }
+        let changes = self.ephemerals.changes(&submission);
+        let limit = self.config.max_ephemeral_bytes;
+        if !self.ephemerals.fits(&changes, limit) {
+            if self.recount_ephemerals(now) {
+                self.requests.requeue(submission, slot);
+                self.requests.drain();
+                return false;
+            }
+            let bytes = self.ephemerals.bytes;
+            let kind = ErrorKind::TooManyEphemerals { bytes, limit };
+            self.fail_submission(submission, slot, kind);
+            return true;
+        }
         let is_risky =
             verdict != Verdict::Innocent || self.capabilities.is_unconfirmed(submission.op);
         // A closing client has no time to wait.
         if !is_risky || self.close_deadline.is_some() {
-            self.send(now, submission, fingerprint, slot);
+            self.send(now, submission, fingerprint, changes, slot);
             return true;
         }
         let awaits_ping = verdict != Verdict::Innocent && self.keepalive.pings_in_flight() > 0;
@@ -98,7 +111,7 @@ impl<S: ReplyTo> SessionCore<S> {
             if verdict == Verdict::Suspect {
                 self.poison.on_isolated(now, fingerprint);
             }
-            self.send(now, submission, fingerprint, slot);
+            self.send(now, submission, fingerprint, changes, slot);
         } else {
             if is_idle {
                 self.poison.on_ping_sent();
@@ -120,6 +133,7 @@ impl<S: ReplyTo> SessionCore<S> {
         now: Time,
         submission: Submission<'_>,
         fingerprint: Option<Fingerprint>,
+        changes: Vec<EphemeralChange>,
         slot: S,
     ) {
         let strategy = match (submission.watch, &submission.path) {
@@ -165,7 +179,8 @@ impl<S: ReplyTo> SessionCore<S> {
         let op = submission.op;
         let bytes = requests.send(now, submission, replacement, fingerprint, slot, out);
         self.window.on_send(op, bytes);
-        requests.stamp_last(self.evidence.stamp(now));
+        self.ephemerals.on_send(&changes);
+        requests.stamp_last(self.evidence.stamp(now), changes);
         self.keepalive.on_send(now);
     }
 

@@ -10,6 +10,7 @@ use bytes::BytesMut;
 use zk_proto::{OpCode, Zxid};
 
 use super::attempts::FailureReason;
+use super::ephemerals::Ephemerals;
 use super::event::{EndReason, Output, ReplyTo, Submission, Time, is_write};
 use super::inflight::{Purpose, SentRequest};
 use super::quorum::Evidence;
@@ -199,6 +200,7 @@ impl<S: ReplyTo> SessionCore<S> {
         let timeout_ms = u64::try_from(self.config.timeout_ms).unwrap_or(1);
         self.keepalive.on_session_ended(timeout_ms);
         self.evidence = Evidence::default();
+        self.ephemerals = Ephemerals::default();
     }
 
     pub(super) fn terminate(&mut self, end: EndReason) {

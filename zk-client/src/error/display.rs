@@ -286,6 +286,13 @@ impl fmt::Display for Error {
                 ": the reply is {bytes} bytes, which exceeds the client's limit of {limit} bytes; \
                  raise ClientBuilder::max_reply_bytes or request less data at once"
             ),
+            ErrorKind::TooManyEphemerals { bytes, limit } => write!(
+                f,
+                ": too many ephemeral nodes: this session's paths take {bytes} of {limit} bytes, \
+                 and exceeding that could keep ZooKeeper from restarting; use fewer nodes, shorter \
+                 paths or more clients, or raise jute.maxbuffer on every server and then \
+                 ClientBuilder::max_ephemeral_bytes"
+            ),
             ErrorKind::BadGzip(reason) => write!(
                 f,
                 ": failed to decompress the node's gzip data: {reason}; use a client without \

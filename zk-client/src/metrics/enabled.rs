@@ -64,7 +64,9 @@ fn error_label(error: &Error) -> &'static str {
         ErrorKind::SessionExpired => "SESSION_EXPIRED",
         ErrorKind::AuthFailed => "AUTH_FAILED",
         ErrorKind::Closed => "CLOSED",
-        ErrorKind::RequestTooLarge { .. } | ErrorKind::ReplyTooLarge { .. } => "TOO_LARGE",
+        ErrorKind::RequestTooLarge { .. }
+        | ErrorKind::ReplyTooLarge { .. }
+        | ErrorKind::TooManyEphemerals { .. } => "TOO_LARGE",
         _ => "OTHER",
     }
 }

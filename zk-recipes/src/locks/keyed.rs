@@ -10,8 +10,7 @@ use super::mutex::{InterProcessMutex, MutexBuilder};
 use crate::error::{Error, ErrorKind};
 use crate::guard::reentrancy::grant::LockKind;
 
-/// The maximum length of a key. Escaping can triple it, and Apache ZooKeeper cannot restart after
-/// closing a session whose ephemeral paths add up to 1 MB.
+/// Keys often come from untrusted input, and one must not use up the session's ephemeral bytes.
 const MAX_KEY_BYTES: usize = 256;
 
 /// A family of mutexes, with one lock for each account, file name or other key.

@@ -23,11 +23,6 @@ use crate::operation::Operation;
 
 const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 const MAX_ID_BYTES: usize = 256;
-/// The limit on the total length of the lock nodes' paths. One member may hold all of them, and
-/// Apache ZooKeeper cannot restart after closing a session whose ephemeral paths add up to 1 MB.
-const MAX_LOCK_PATH_BYTES: usize = 512 * 1024;
-/// The length of `/_c_<uuid>-lock-<sequence>`, plus a length prefix.
-const LOCK_NODE_BYTES: usize = 60;
 
 /// One member of a group that divides named partitions among itself.
 ///
@@ -185,9 +180,8 @@ impl PartitionerBuilder {
     ///
     /// * [`BadPath`](ErrorKind::BadPath) if the path or the id is malformed.
     /// * [`BadName`](ErrorKind::BadName) if the id contains a slash.
-    /// * [`TooLarge`](ErrorKind::TooLarge) if the id or a name is longer than 256 bytes.
-    /// * [`InvalidArgument`](ErrorKind::InvalidArgument) if one session cannot safely hold the
-    ///   locks of all partitions. The limit is about 5,000 partitions with short names.
+    /// * [`TooLarge`](ErrorKind::TooLarge) if the id or a name is longer than 256 bytes, or the
+    ///   names do not fit in one node.
     ///
     /// # Panics
     ///
@@ -227,16 +221,9 @@ impl PartitionerBuilder {
         }
         // Only used to turn names into paths.
         let locks = KeyedMutex::new(&self.client, &paths.locks)?;
-        let overhead = self.client.root().as_str().len() + LOCK_NODE_BYTES;
-        let (mut partitions, mut path_bytes) = (BTreeMap::new(), 0);
+        let mut partitions = BTreeMap::new();
         for name in self.partitions {
             let lock = locks.key(&name)?.path().to_owned();
-            path_bytes += overhead + lock.as_str().len();
-            if path_bytes > MAX_LOCK_PATH_BYTES {
-                let reason = "too many partitions: the paths of their locks exceed the 512 KiB \
-                              that a session can safely hold; use fewer or shorter names";
-                return Err(Error::new(self.path, ErrorKind::InvalidArgument(reason)));
-            }
             let tasks = Arc::default();
             partitions.insert(name, Slot { lock, tasks });
         }

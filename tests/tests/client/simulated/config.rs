@@ -8,7 +8,7 @@ use zk_client::{Client, ClientConfig, ConfigError, Credentials, ErrorKind, OpCod
 
 use super::embedded;
 
-const ALL_VARS: [(&str, &str); 17] = [
+const ALL_VARS: [(&str, &str); 18] = [
     ("ZK_SERVERS", "zk1,zk2/app"),
     ("ZK_SESSION_TIMEOUT", "1m30s"),
     ("ZK_CONNECTION_TIMEOUT", "2s"),
@@ -24,6 +24,7 @@ const ALL_VARS: [(&str, &str); 17] = [
     ("ZK_DEDICATED_THREAD", "false"),
     ("ZK_WITHOUT_CONTAINERS", "true"),
     ("ZK_MAX_REQUEST_BYTES", "1000"),
+    ("ZK_MAX_EPHEMERAL_BYTES", "500"),
     ("ZK_MAX_REPLY_BYTES", "2000"),
     ("ZK_MAX_IN_FLIGHT", "3"),
 ];
@@ -46,6 +47,7 @@ fn every_variable_sets_its_field() {
     expected.tls = Some(tls);
     (expected.allow_read_only, expected.follow_ensemble) = (Some(true), Some(true));
     (expected.quorum_heartbeat, expected.dedicated_thread) = (Some(false), Some(false));
+    expected.max_ephemeral_bytes = Some(500);
     (expected.max_request_bytes, expected.max_reply_bytes) = (Some(1000), Some(2000));
     expected.without_containers = Some(true);
     expected.max_in_flight = Some(3);

@@ -112,7 +112,8 @@ async fn oversized_or_malformed_arguments_are_rejected() {
         let builder = Partitioner::builder(&client, &fixture.path, names).id(id);
         builder.start(async |_| Ok::<_, String>(())).unwrap_err()
     };
-    assert_kind!(start("a", names(10_000)), InvalidArgument(_));
+    let long_names = (0..5_000).map(|n| format!("{n:0256}")).collect();
+    assert_kind!(start("a", long_names), TooLarge { .. });
     assert_kind!(start("a", vec!["x".repeat(257)]), TooLarge { .. });
     assert_kind!(start(&"x".repeat(257), names(1)), TooLarge { .. });
     assert_kind!(start("a/b", names(1)), BadName(_));

@@ -64,6 +64,7 @@ fn config(hosts: usize) -> Config {
         credentials: Vec::new(),
         max_request_bytes: 0xf_ffff,
         max_reply_bytes: 1 << 21,
+        max_ephemeral_bytes: 1 << 20,
         max_in_flight: 100,
         connection_timeout_ms: CONNECTION_TIMEOUT_MS,
         jitter_ms: 100,
