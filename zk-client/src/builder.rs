@@ -29,7 +29,7 @@ use crate::driver::stream::{Transport, time_is_paused};
 #[cfg(feature = "rustls-no-provider")]
 use crate::driver::tls::Tls;
 use crate::driver::transport::Connector;
-use crate::driver::{Driver, DriverChannels, watchdog};
+use crate::driver::{Driver, DriverChannels};
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::error_context::ErrorContext;
 use crate::extensions::Extensions;
@@ -766,27 +766,18 @@ impl ClientBuilder {
                 .as_ref()
                 .map_or_else(Handle::current, |thread| thread.handle().clone()),
         });
-        let publisher = Arc::new(Publisher {
+        let publisher = Publisher {
             states: states_sender,
             liveness,
             credentials: credentials_sender,
             sinks: EventSinks::default(),
             monitor,
-        });
-        // Skip the watchdog if tokio's time is paused. The watchdog thread reads the system clock,
-        // so it would expire sessions whenever a test runs slowly or stops in a debugger.
-        if !time_is_paused() {
-            watchdog::register(
-                shared.request_queue.monitor(),
-                &publisher,
-                self.connection_timeout,
-            );
-        }
+        };
         let channels = DriverChannels {
             requests,
             control: control_receiver,
             control_sender: control,
-            publisher: Arc::clone(&publisher),
+            publisher,
             guards,
             close_gate,
         };

@@ -106,8 +106,8 @@ use crate::view::View;
 ///
 /// The session is driven by a task on the runtime that started the client. That runtime can stall
 /// if its thread is blocked, or if it is a `current_thread` runtime that nothing is driving.
-/// Timeouts still apply during a stall: requests from other threads fail with `Unreachable` after
-/// the connection timeout, and the session is reported as lost once its expiry time passes.
+/// Requests and notifications then wait until it runs again, even on other threads. However,
+/// [`state`](Self::state) and [`safe_for`](Self::safe_for) read the clock, so they stay accurate.
 ///
 /// Blocking a runtime thread can also expire the session, along with its locks and ephemeral nodes,
 /// because no pings are sent while the task cannot run. This can happen even on a multi-threaded
@@ -383,9 +383,7 @@ impl Client {
         self.error_context()
             .add_identity(&credential.0, &credential.1);
         match poll_fn(|cx| pending.poll_reply(cx)).await {
-            Some(result) => result
-                .map(drop)
-                .map_err(|error| error.with_op_and_path(OpCode::AUTH, None)),
+            Some(result) => result.map(drop),
             // The runtime shut down and dropped the session task.
             None => Err(self.closed_error(OpCode::AUTH, None, Outcome::Unknown)),
         }
@@ -428,16 +426,10 @@ impl Client {
             ..
         } = &*self.shared;
         close_gate.close(control).await;
-        let stalled = liveness.stalled().notified();
         let (close_waiter, closed) = oneshot::channel();
         if control.send(Control::Close(close_waiter)).is_ok() {
-            self.request_queue().expect_turn();
-            tokio::select! {
-                biased;
-                // No value is ever sent; the session task drops the sender when it finishes.
-                _ = closed => {}
-                () = stalled => {}
-            }
+            // No value is ever sent; the session task drops the sender when it finishes.
+            let _ = closed.await;
         } else {
             tokio::task::coop::consume_budget().await;
         }
@@ -544,10 +536,7 @@ impl Client {
     ///
     /// See [`RetryMode::start_time`](crate::retry::RetryMode::start_time).
     pub(crate) fn retry_budget_since(&self, started_at: Option<Instant>) -> RetryBudget {
-        let Shared {
-            runtime, liveness, ..
-        } = &*self.shared;
-        RetryBudget::new(self.view.retries(), started_at, runtime, liveness)
+        RetryBudget::new(self.view.retries(), started_at, &self.shared.runtime)
     }
 
     pub(crate) fn view(&self) -> &View {

@@ -106,7 +106,6 @@ struct History {
     server: Option<Host>,
     reconnects: u64,
     sessions_lost: u64,
-    last_lost_session: Option<SessionId>,
     last_disconnect: Option<Arc<str>>,
     /// The most recent I/O error since the client was last connected.
     io_error: Option<Arc<io::Error>>,
@@ -161,7 +160,7 @@ impl SessionMonitor {
     /// Records a state that is about to be published.
     pub(crate) fn on_state(&self, state: SessionState, reason: Option<&Arc<str>>) {
         let mut connection = self.connection.lock();
-        let is_new_loss = self.history.lock().record(&connection, state, reason);
+        self.history.lock().record(&connection, state, reason);
         if matches!(*connection, Connection::Up(_)) != state.is_connected() {
             self.metrics.connection_changed(state.is_connected());
         }
@@ -188,7 +187,7 @@ impl SessionMonitor {
             }
             _ => {}
         }
-        if is_new_loss {
+        if matches!(state, SessionState::Lost { .. }) {
             self.metrics.session_lost();
             if let Connection::Down { span, .. } = &*connection {
                 span.record("session_lost", true);
@@ -198,14 +197,7 @@ impl SessionMonitor {
 }
 
 impl History {
-    /// Updates the counters, and returns whether `state` reports a session loss for the first time.
-    /// The watchdog and the session task may both report the same loss.
-    fn record(
-        &mut self,
-        previous: &Connection,
-        state: SessionState,
-        reason: Option<&Arc<str>>,
-    ) -> bool {
+    fn record(&mut self, previous: &Connection, state: SessionState, reason: Option<&Arc<str>>) {
         match state {
             SessionState::Connected { .. } => {
                 self.reconnects += u64::from(matches!(previous, Connection::Down { .. }));
@@ -214,14 +206,11 @@ impl History {
             SessionState::Suspended { .. } | SessionState::AuthFailed => {
                 self.last_disconnect = reason.cloned()
             }
-            SessionState::Lost { session } if self.last_lost_session != Some(session) => {
-                self.last_lost_session = Some(session);
+            SessionState::Lost { .. } => {
                 self.sessions_lost += 1;
                 self.last_disconnect = reason.cloned();
-                return true;
             }
             _ => {}
         }
-        false
     }
 }

@@ -16,11 +16,6 @@ use crate::session::SessionState;
 /// delays on a busy machine.
 const SCHEDULING_TOLERANCE: Duration = Duration::from_millis(500);
 
-/// A sentinel value for `expiry_ms` which means that the session has been marked as expired.
-///
-/// When read as a timestamp, this value is always in the past.
-const DECLARED_EXPIRED: u64 = 0;
-
 /// Session deadlines and counters that handles can read without involving the session task.
 ///
 /// The task may not have run recently, for example after the process was paused, so handles compare
@@ -59,9 +54,6 @@ pub(crate) struct Liveness {
     /// The duration of the session task's last stall, or 0 if no stall has put the session at risk
     /// of expiring.
     stall_ms: AtomicU64,
-    /// Notified when the watchdog detects that the session task is stalled, so that callers stop
-    /// waiting for the task.
-    stalled: Notify,
 }
 
 impl Liveness {
@@ -80,7 +72,6 @@ impl Liveness {
             timeout_ms: AtomicU64::new(0),
             next_wake_ms: AtomicU64::new(0),
             stall_ms: AtomicU64::new(0),
-            stalled: Notify::new(),
         }
     }
 
@@ -109,11 +100,6 @@ impl Liveness {
         self.next_wake_ms.store(next_wake_ms, Ordering::Relaxed);
     }
 
-    /// Returns true if the session task should have woken up by now but has not.
-    pub(crate) fn is_overdue(&self) -> bool {
-        self.clock.elapsed() > Duration::from_millis(self.next_wake_ms.load(Ordering::Relaxed))
-    }
-
     /// Records how long the session task was stalled. The task passes `None` if the connection is
     /// still alive after the stall.
     pub(crate) fn set_stall(&self, ms: Option<u64>) {
@@ -134,10 +120,6 @@ impl Liveness {
         };
         let longest = late_ms.max(self.stall_ms.load(Ordering::Relaxed));
         (longest > 0).then_some(longest)
-    }
-
-    pub(crate) fn stalled(&self) -> &Notify {
-        &self.stalled
     }
 
     /// Records whether the session is known to have ended on the server. Called when the client
@@ -167,16 +149,12 @@ impl Liveness {
     }
 
     /// Publishes new deadlines.
-    ///
-    /// Returns true if [`declare_expired`](Self::declare_expired) has marked the session as expired
-    /// since the previous call.
-    #[must_use]
     pub(crate) fn set_deadlines(
         &self,
         health_deadline_ms: u64,
         safety_deadline_ms: u64,
         expiry_ms: u64,
-    ) -> bool {
+    ) {
         self.health_deadline_ms
             .store(health_deadline_ms, Ordering::Release);
         if self
@@ -187,36 +165,7 @@ impl Liveness {
         {
             self.extended.notify_waiters();
         }
-        self.expiry_ms.swap(expiry_ms, Ordering::AcqRel) == DECLARED_EXPIRED
-    }
-
-    /// Marks the session as expired if its deadline has passed. Returns false if the deadline has
-    /// not passed or the session was already marked.
-    ///
-    /// The next call to [`set_deadlines`](Self::set_deadlines) reports the expiry to the session
-    /// task.
-    pub(crate) fn declare_expired(&self) -> bool {
-        let expiry_ms = self.expiry_ms.load(Ordering::Acquire);
-        expiry_ms != DECLARED_EXPIRED
-            && self.has_passed(expiry_ms)
-            && self
-                .expiry_ms
-                .compare_exchange(
-                    expiry_ms,
-                    DECLARED_EXPIRED,
-                    Ordering::AcqRel,
-                    Ordering::Relaxed,
-                )
-                .is_ok()
-    }
-
-    /// Returns the time until the client considers the session expired, or `None` if there is no
-    /// live session.
-    pub(crate) fn expires_in(&self) -> Option<Duration> {
-        match self.expiry_ms.load(Ordering::Acquire) {
-            DECLARED_EXPIRED | u64::MAX => None,
-            ms => Some(Duration::from_millis(ms).saturating_sub(self.clock.elapsed())),
-        }
+        self.expiry_ms.store(expiry_ms, Ordering::Release);
     }
 
     /// Returns how much longer the connection is considered healthy, or zero if there is no
@@ -261,11 +210,7 @@ impl Liveness {
 
     /// Returns true if the session has expired according to the local clock.
     pub(crate) fn is_expired(&self) -> bool {
-        self.has_passed(self.expiry_ms.load(Ordering::Acquire))
-    }
-
-    fn has_passed(&self, ms: u64) -> bool {
-        ms != u64::MAX && self.clock.elapsed() >= Duration::from_millis(ms)
+        self.clock.elapsed() >= Duration::from_millis(self.expiry_ms.load(Ordering::Acquire))
     }
 }
 
@@ -321,36 +266,11 @@ mod tests {
         let zero = (Duration::ZERO, Duration::ZERO);
         assert_eq!((liveness.healthy_for(), liveness.safe_for()), zero);
         assert!(!liveness.is_expired());
-        assert!(!liveness.set_deadlines(0, 3_600_000, 3_600_000));
+        liveness.set_deadlines(0, 3_600_000, 3_600_000);
         assert!(
             liveness.healthy_for().is_zero()
                 && !liveness.safe_for().is_zero()
                 && !liveness.is_expired()
         );
-    }
-
-    #[test]
-    fn fs_k3_session_task_is_notified_of_expiry_only_once() {
-        let origin = Instant::now()
-            .checked_sub(Duration::from_secs(1))
-            .expect("system uptime should exceed one second");
-        let liveness = Liveness::new(origin);
-        assert!(!liveness.declare_expired(), "there is no session to expire");
-        assert!(!liveness.set_deadlines(2_000, 2_000, 3_600_000));
-        assert!(
-            !liveness.declare_expired(),
-            "the deadline has not passed yet"
-        );
-        assert!(!liveness.set_deadlines(900, 900, 900));
-        assert!(liveness.is_expired() && liveness.expires_in() == Some(Duration::ZERO));
-        assert!(liveness.declare_expired());
-        assert!(
-            !liveness.declare_expired(),
-            "expiry must be declared only once"
-        );
-        assert!(liveness.is_expired() && liveness.expires_in().is_none());
-        // The task is notified exactly once, even if a server reply has extended the deadlines.
-        assert!(liveness.set_deadlines(2_000, 2_000, 3_600_000));
-        assert!(!liveness.set_deadlines(2_000, 2_000, 3_600_000));
     }
 }

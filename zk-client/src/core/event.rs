@@ -172,8 +172,6 @@ pub(crate) enum Input<'a, S> {
     Close,
     /// The last client handle was dropped.
     HandlesDropped,
-    /// The session was reported to the application as expired while the session task was stalled.
-    DeclaredExpired,
     /// The driver is shutting down. The core stops checking deadlines.
     ShuttingDown,
     /// The driver was dropped and performs no more I/O.

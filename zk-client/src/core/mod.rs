@@ -312,7 +312,6 @@ impl<S: ReplyTo> SessionCore<S> {
             Input::Holding(holding) => self.holding = holding,
             Input::Close => self.close(now, self.keepalive.close_timeout_ms()),
             Input::HandlesDropped => self.on_handles_dropped(now),
-            Input::DeclaredExpired => self.expire_locally(now),
             Input::DriverDropped => self.terminate(EndReason::Closed { confirmed: false }),
             Input::Tick | Input::ShuttingDown => {}
         }

@@ -16,7 +16,6 @@ use zk_proto::{ErrorCode, SessionId, Xid, Zxid};
 
 use crate::core::{SessionEvent, WatchKind, Watcher, WatcherId};
 use crate::hosts::Host;
-use crate::sync::Mutex;
 use crate::watch::PersistentWatch;
 
 /// A message to the session task that bypasses the request queue.
@@ -85,8 +84,7 @@ impl Backlog {
     /// Returns the event to enqueue: `event` itself, a `Gap` event if the buffer has just
     /// overflowed, or `None` if `event` must be dropped.
     ///
-    /// Only the session task sends node events. The end-of-session event may come from other
-    /// threads and is never dropped.
+    /// The end-of-session event is never dropped.
     fn admit(&self, event: SessionEvent, path: &Arc<str>) -> Option<SessionEvent> {
         let is_end = event.kind == EventType::NONE && event.state != KeeperState::SYNC_CONNECTED;
         let is_full = self.queued.load(Ordering::Acquire) >= self.capacity.load(Ordering::Relaxed);
@@ -118,82 +116,41 @@ impl Backlog {
     }
 }
 
-impl EventSink {
-    fn send(self, event: SessionEvent, path: &Arc<str>) {
-        // Send errors only mean that the receiver was dropped.
-        match self {
-            Self::Once(sink) => drop(sink.send(event)),
-            Self::Stream(sink, backlog) => {
-                if let Some(event) = backlog.admit(event, path) {
-                    drop(sink.send(event));
-                }
-            }
-        }
-    }
-}
-
 /// The event senders of all registered watches.
-///
-/// Events are normally sent by the session task. If the task is stalled, another thread may send
-/// the session expiry event instead.
 #[derive(Debug, Default)]
-pub(crate) struct EventSinks(Mutex<HashMap<WatcherId, (Arc<str>, EventSink)>>);
+pub(crate) struct EventSinks(HashMap<WatcherId, (Arc<str>, EventSink)>);
 
 impl EventSinks {
-    pub(crate) fn add(&self, watcher: &Watcher, sink: EventSink) {
-        let entry = (Arc::clone(&watcher.path), sink);
-        self.0.lock().insert(watcher.id, entry);
+    pub(crate) fn add(&mut self, watcher: &Watcher, sink: EventSink) {
+        self.0.insert(watcher.id, (Arc::clone(&watcher.path), sink));
     }
 
-    pub(crate) fn remove(&self, watcher: WatcherId) {
-        let removed = self.0.lock().remove(&watcher);
-        drop(removed);
+    pub(crate) fn remove(&mut self, watcher: WatcherId) {
+        self.0.remove(&watcher);
     }
 
     /// Delivers an event to a watcher, and removes the watcher if `last` is set.
     ///
     /// If the receiver was dropped, its pending `Unwatch` message cleans up the entry.
-    pub(crate) fn notify(&self, watcher: WatcherId, event: SessionEvent, last: bool) {
-        let sink = if last {
-            self.0.lock().remove(&watcher)
-        } else {
-            let sinks = self.0.lock();
-            match sinks.get(&watcher) {
-                Some((path, EventSink::Stream(sink, backlog))) => {
-                    let sink = EventSink::Stream(sink.clone(), Arc::clone(backlog));
-                    Some((Arc::clone(path), sink))
-                }
-                _ => None,
+    pub(crate) fn notify(&mut self, watcher: WatcherId, event: SessionEvent, last: bool) {
+        if let Some((path, EventSink::Stream(sink, backlog))) = self.0.get(&watcher) {
+            if let Some(event) = backlog.admit(event, path) {
+                drop(sink.send(event));
             }
-        };
-        // Send outside the lock, since sending runs the receiver's waker.
-        if let Some((path, sink)) = sink {
-            sink.send(event, &path);
+            if last {
+                self.remove(watcher);
+            }
+        } else if last && let Some((_, EventSink::Once(sink))) = self.0.remove(&watcher) {
+            drop(sink.send(event));
         }
     }
 
     /// Removes every watcher, which ends its watch with a `Closed` event.
-    pub(crate) fn close_all(&self) {
-        let mut all = Vec::from_iter(std::mem::take(&mut *self.0.lock()));
+    pub(crate) fn close_all(&mut self) {
+        let mut all = Vec::from_iter(self.0.drain());
         // Dropping wakes the receivers. A fixed order keeps simulations reproducible.
         all.sort_unstable_by_key(|(id, _)| *id);
         drop(all);
-    }
-
-    /// Delivers a session expiry event to every watcher and removes them all.
-    pub(crate) fn expire_all(&self) {
-        let mut all = Vec::from_iter(std::mem::take(&mut *self.0.lock()));
-        // Notify watchers in registration order, so that simulations are reproducible.
-        all.sort_unstable_by_key(|(id, _)| *id);
-        for (_, (path, sink)) in all {
-            let expired = SessionEvent {
-                kind: EventType::NONE,
-                state: KeeperState::EXPIRED,
-                path: path.to_string(),
-                zxid: None,
-            };
-            sink.send(expired, &path);
-        }
     }
 }
 

@@ -5,8 +5,6 @@
 //! dispatches the core's outputs and writes the outgoing bytes in one batch. Reading continues
 //! while a write is pending, so the client and the server cannot deadlock on full buffers.
 //!
-//! The request queue counts these iterations in its `turns` field.
-//!
 //! When the runtime shuts down, it may drop the task at any await point. `Drop` then makes a
 //! best-effort attempt to close the session on the server, and fails all requests with
 //! `ErrorKind::Closed`.
@@ -23,7 +21,6 @@ pub(crate) mod stream;
 #[cfg(feature = "rustls-no-provider")]
 pub(crate) mod tls;
 pub(crate) mod transport;
-pub(crate) mod watchdog;
 
 use std::convert::Infallible;
 use std::pin::{Pin, pin};
@@ -100,7 +97,7 @@ pub(crate) struct Driver {
     /// One sender per caller that is waiting for the client to close. Dropping the senders on
     /// termination wakes the callers.
     close_waiters: Vec<oneshot::Sender<Infallible>>,
-    publisher: Arc<Publisher>,
+    publisher: Publisher,
     guards: Arc<GuardRegistry>,
     close_gate: CloseGate,
     unwritten_turns: u32,
@@ -113,7 +110,7 @@ pub(crate) struct DriverChannels {
     pub(crate) requests: RequestReceiver,
     pub(crate) control: mpsc::UnboundedReceiver<Control>,
     pub(crate) control_sender: mpsc::UnboundedSender<Control>,
-    pub(crate) publisher: Arc<Publisher>,
+    pub(crate) publisher: Publisher,
     pub(crate) guards: Arc<GuardRegistry>,
     pub(crate) close_gate: CloseGate,
 }
@@ -224,7 +221,6 @@ impl Driver {
 
     /// Processes everything that is ready. Returns `Pending` if no further progress is possible.
     fn poll_turn(&mut self, cx: &mut Context<'_>, mut timer: Pin<&mut Sleep>) -> Poll<()> {
-        self.requests.record_turn();
         let mut progressed = self.update_holding();
         if timer.as_mut().poll(cx).is_ready() {
             self.handle(Input::Tick);
@@ -502,19 +498,14 @@ impl Driver {
     }
 
     /// Publishes the core's current session deadlines to the client handles.
-    fn publish_deadlines(&mut self) {
+    fn publish_deadlines(&self) {
         let stall_ms = self.core.stall_ms();
         self.publisher.liveness.set_stall(stall_ms);
-        let declared_expired = self.publisher.liveness.set_deadlines(
+        self.publisher.liveness.set_deadlines(
             deadline_ms(self.core.health_deadline()),
             deadline_ms(self.core.safety_deadline()),
             deadline_ms(self.core.session_expiry()),
         );
-        if declared_expired {
-            // The session was reported as expired while the task was stalled. Expiry cannot be
-            // undone, so the core must end the session.
-            self.core.handle(self.now(), Input::DeclaredExpired);
-        }
     }
 }
 

@@ -1,7 +1,4 @@
 //! Session state shared with the client handles.
-//!
-//! The session task normally publishes the state. If the task is stalled, the
-//! [watchdog](super::watchdog) publishes session expiry instead.
 
 use std::sync::Arc;
 
@@ -10,7 +7,6 @@ use zk_proto::SessionId;
 use zk_proto::session::Password;
 
 use super::mailbox::EventSinks;
-use crate::core::stall_reason;
 use crate::health::SessionMonitor;
 use crate::liveness::Liveness;
 use crate::session::{SessionState, StateHistory};
@@ -45,28 +41,5 @@ impl Publisher {
             }
             states.push(state)
         });
-    }
-
-    /// Reports the session as expired if its expiry deadline has passed and the session task has
-    /// not reported the expiry yet.
-    ///
-    /// Expiry is final. When the task resumes, it ends the session even if a reply has arrived in
-    /// the meantime.
-    pub(crate) fn publish_expiry_if_due(&self) {
-        let state = self.states.borrow().latest();
-        if let Some(session) = state.session_id()
-            && self.liveness.declare_expired()
-        {
-            tracing::debug!(
-                session_id = %session,
-                "session expiry deadline passed; reporting the session as lost"
-            );
-            let reason = match self.liveness.stall_ms() {
-                Some(ms) => stall_reason(ms).into(),
-                None => "no server responded within the session timeout".into(),
-            };
-            self.publish(SessionState::Lost { session }, None, Some(reason));
-            self.sinks.expire_all();
-        }
     }
 }

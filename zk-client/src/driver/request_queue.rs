@@ -14,8 +14,8 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, MutexGuard, Weak};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, MutexGuard};
 use std::task::{Context, Poll, Waker};
 
 use bytes::BytesMut;
@@ -25,7 +25,7 @@ use zk_proto::session::Secret;
 use zk_proto::{OpCode, SessionId};
 
 use crate::core::{ReplyTo, WatchKind};
-use crate::error::{Error, ErrorKind, Outcome};
+use crate::error::Error;
 use crate::sync::Mutex;
 
 use super::mailbox::RawReply;
@@ -68,9 +68,6 @@ enum SlotState {
     Replied(ReplyResult),
     /// The task shut down without replying.
     Dropped,
-    /// The request timed out because the session task stalled after dequeuing it. The caller
-    /// receives an error with this reason. The slot remains allocated until the task releases it.
-    TimedOut(Arc<str>),
     /// The caller stopped waiting.
     Abandoned,
 }
@@ -119,22 +116,11 @@ struct RequestQueue {
     /// The number of abandoned slots. If this is zero, `is_abandoned` does not need to take the
     /// lock.
     abandoned: AtomicUsize,
-    /// The number of loop iterations that the session task has run.
-    turns: AtomicU64,
-    /// The value that `turns` should reach after the latest wakeup. If `turns` is lower, the task
-    /// has been woken but has not run yet.
-    expected_turn: AtomicU64,
 }
 
 impl RequestQueue {
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock()
-    }
-
-    /// Records that the task is being woken, so that the watchdog can detect a stall.
-    fn expect_turn(&self) {
-        let next = self.turns.load(Ordering::Acquire).wrapping_add(1);
-        self.expected_turn.store(next, Ordering::Release);
     }
 }
 
@@ -144,8 +130,6 @@ pub(crate) fn request_channel(capacity: usize) -> (RequestSender, RequestReceive
         inner: Mutex::default(),
         permits: Semaphore::new(capacity),
         abandoned: AtomicUsize::new(0),
-        turns: AtomicU64::new(0),
-        expected_turn: AtomicU64::new(0),
     });
     let receiver = RequestReceiver {
         queue: Arc::clone(&queue),
@@ -218,17 +202,6 @@ impl RequestSender {
         self.push(permit, waker, |_| Command::AddAuth { scheme, auth })
     }
 
-    /// Records that the task was woken through another channel, so that the watchdog can detect a
-    /// stall.
-    pub(crate) fn expect_turn(&self) {
-        self.0.expect_turn();
-    }
-
-    /// Returns a weak handle to the queue for the watchdog.
-    pub(crate) fn monitor(&self) -> QueueMonitor {
-        QueueMonitor(Arc::downgrade(&self.0))
-    }
-
     fn push(
         &self,
         permit: Permit<'_>,
@@ -247,7 +220,6 @@ impl RequestSender {
         let task = inner.task.take();
         drop(inner);
         if let Some(task) = task {
-            self.0.expect_turn();
             task.wake();
         }
         Some(PendingReply {
@@ -290,14 +262,6 @@ impl PendingReply<'_> {
             return Poll::Pending;
         }
         self.slot_id = None;
-        if let SlotState::TimedOut(reason) = &inner.slots[index(slot_id)] {
-            let kind = ErrorKind::Unreachable(Arc::clone(reason));
-            self.queue.abandoned.fetch_add(1, Ordering::Relaxed);
-            inner.slots[index(slot_id)] = SlotState::Abandoned;
-            // The caller fills in the operation and path.
-            let error = Error::new(OpCode::ERROR, None, kind, Outcome::Unknown);
-            return Poll::Ready(Some(Err(error)));
-        }
         match inner.release(slot_id) {
             SlotState::Replied(result) => Poll::Ready(Some(result)),
             _ => Poll::Ready(None),
@@ -310,7 +274,7 @@ impl Drop for PendingReply<'_> {
         let Some(slot_id) = self.slot_id else { return };
         let mut inner = self.queue.lock();
         let state = &inner.slots[index(slot_id)];
-        let previous = if matches!(state, SlotState::Waiting(_) | SlotState::TimedOut(_)) {
+        let previous = if matches!(state, SlotState::Waiting(_)) {
             self.queue.abandoned.fetch_add(1, Ordering::Relaxed);
             std::mem::replace(&mut inner.slots[index(slot_id)], SlotState::Abandoned)
         } else {
@@ -364,59 +328,6 @@ fn drop_slot(queue: &RequestQueue, slot_id: u32) {
     }
 }
 
-/// A weak handle to the request queue. The watchdog uses it to detect a stalled session task and to
-/// fail the pending requests.
-#[derive(Debug)]
-pub(crate) struct QueueMonitor(Weak<RequestQueue>);
-
-impl QueueMonitor {
-    /// Returns whether the session task has been woken but has not run yet. Returns `None` if the
-    /// queue was dropped.
-    pub(crate) fn is_overdue(&self) -> Option<bool> {
-        let queue = self.0.upgrade()?;
-        let expected_turn = queue.expected_turn.load(Ordering::Acquire);
-        Some(expected_turn > queue.turns.load(Ordering::Acquire))
-    }
-
-    /// Fails all pending requests with `reason`.
-    ///
-    /// Requests that are still queued are removed and fail with `Outcome::NotDone`. Requests that
-    /// the task has dequeued fail with `Outcome::Unknown`.
-    pub(crate) fn fail_waiters(&self, reason: &Arc<str>) {
-        let Some(queue) = self.0.upgrade() else {
-            return;
-        };
-        let mut wakers = Vec::new();
-        let mut inner = queue.lock();
-        let commands = std::mem::take(&mut inner.commands);
-        inner.bytes.clear();
-        for (slot_id, _) in &commands {
-            let kind = ErrorKind::Unreachable(Arc::clone(reason));
-            let error = Error::new(OpCode::ERROR, None, kind, Outcome::NotDone);
-            let state = &mut inner.slots[index(*slot_id)];
-            if let SlotState::Waiting(waker) =
-                std::mem::replace(state, SlotState::Replied(Err(error)))
-            {
-                wakers.push(waker);
-            } else {
-                queue.abandoned.fetch_sub(1, Ordering::Relaxed);
-                inner.release(*slot_id);
-            }
-        }
-        for state in &mut inner.slots {
-            if matches!(state, SlotState::Waiting(_))
-                && let SlotState::Waiting(waker) =
-                    std::mem::replace(state, SlotState::TimedOut(Arc::clone(reason)))
-            {
-                wakers.push(waker);
-            }
-        }
-        drop(inner);
-        queue.permits.add_permits(commands.len());
-        wakers.into_iter().for_each(Waker::wake);
-    }
-}
-
 /// The receiving half of the request queue, owned by the session task.
 #[derive(Debug)]
 pub(crate) struct RequestReceiver {
@@ -431,15 +342,6 @@ pub(crate) struct RequestReceiver {
 }
 
 impl RequestReceiver {
-    /// Records that the task is running.
-    pub(crate) fn record_turn(&self) {
-        // Only the task writes this counter, so a separate load and store cannot race.
-        let turns = self.queue.turns.load(Ordering::Relaxed);
-        self.queue
-            .turns
-            .store(turns.wrapping_add(1), Ordering::Release);
-    }
-
     /// Polls for commands. Returns `true` if a command is available from [`next`](Self::next), or
     /// `false` if no more commands will arrive.
     pub(crate) fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
@@ -517,8 +419,6 @@ impl RequestReceiver {
             {
                 self.wakers.push(waker);
             }
-            // If the slot was `TimedOut`, the caller has not seen the timeout yet and gets the
-            // reply instead.
         }
         drop(inner);
         self.discarded.clear();
@@ -679,44 +579,6 @@ mod tests {
         all_resolved.await;
         assert!(sender.reserve().await.is_none());
         assert!(submit_text(&sender, "late").is_none());
-    }
-
-    #[test]
-    fn stalled_task_can_still_reply_to_dequeued_requests() {
-        let (sender, mut receiver) = request_channel(3);
-        let monitor = sender.monitor();
-        assert_eq!(monitor.is_overdue(), Some(false));
-        let mut taken = submit_text(&sender, "taken").unwrap();
-        let mut timed_out = submit_text(&sender, "taken, then timed out").unwrap();
-        let slots = drain(&mut receiver);
-        assert!(poll(|cx| receiver.poll_ready(cx)).is_pending());
-        let mut queued = submit_text(&sender, "queued").unwrap();
-        drop(submit_text(&sender, "queued, then abandoned").unwrap());
-        assert_eq!(monitor.is_overdue(), Some(true));
-        monitor.fail_waiters(&"stalled".into());
-        let outcome = |pending: &mut PendingReply<'_>| match poll(|cx| pending.poll_reply(cx)) {
-            Poll::Ready(Some(Err(error))) => error.outcome(),
-            other => panic!("{other:?}"),
-        };
-        assert_eq!(outcome(&mut queued), Outcome::NotDone);
-        assert_eq!(outcome(&mut timed_out), Outcome::Unknown);
-        // The task resumes. The queued requests are gone, and the caller that has not polled yet
-        // gets its real reply.
-        receiver.record_turn();
-        assert_eq!(monitor.is_overdue(), Some(false));
-        assert!(drain(&mut receiver).is_empty());
-        let mut replies = slots.into_iter().map(|(_, slot)| (slot, ok_reply(7)));
-        receiver.send_replies(&mut replies.by_ref().collect());
-        assert!(matches!(
-            poll(|cx| taken.poll_reply(cx)),
-            Poll::Ready(Some(Ok(_)))
-        ));
-        // All slots and permits are free again.
-        let inner = sender.0.lock();
-        assert_eq!(inner.free.len(), inner.slots.len());
-        drop(inner);
-        assert_eq!(sender.0.abandoned.load(Ordering::Relaxed), 0);
-        assert_eq!(sender.0.permits.available_permits(), 3);
     }
 
     #[test]

@@ -13,7 +13,6 @@ use zk_proto::OpCode;
 
 use super::policy::{BoundedExponentialBackoff, RetryPolicy};
 use crate::error::{Error, ErrorKind, Outcome};
-use crate::liveness::Liveness;
 
 /// The condition under which an operation may be retried after a transient error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -261,26 +260,21 @@ pub(crate) struct RetryBudget {
     /// When the operation started, if tracked. See [`RetryMode::start_time`].
     started_at: Option<Instant>,
     attempt: u32,
-    /// The client's runtime, and a `Liveness` that detects when it stalls.
+    /// The client's runtime.
     ///
     /// Backoff timers run on this runtime because the caller's executor may not support timers.
-    runtime: Option<(Handle, Arc<Liveness>)>,
+    runtime: Option<Handle>,
 }
 
 impl RetryBudget {
     /// Creates a budget whose backoff timers run on `runtime`. `started_at` comes from
     /// [`RetryMode::start_time`].
-    pub(crate) fn new(
-        retries: &RetryMode,
-        started_at: Option<Instant>,
-        runtime: &Handle,
-        liveness: &Arc<Liveness>,
-    ) -> Self {
+    pub(crate) fn new(retries: &RetryMode, started_at: Option<Instant>, runtime: &Handle) -> Self {
         Self {
             retries: retries.clone(),
             started_at,
             attempt: 0,
-            runtime: Some((runtime.clone(), Arc::clone(liveness))),
+            runtime: Some(runtime.clone()),
         }
     }
 
@@ -351,18 +345,11 @@ impl RetryBudget {
         );
         match &self.runtime {
             None => tokio::time::sleep_until(wake).await,
-            Some((runtime, liveness)) => {
-                let stalled = liveness.stalled().notified();
+            Some(runtime) => {
                 let mut timer =
                     AbortOnDrop(runtime.spawn(async move { tokio::time::sleep_until(wake).await }));
-                let woken = tokio::select! {
-                    biased;
-                    slept = &mut timer.0 => slept.is_ok(),
-                    () = stalled => false,
-                };
-                if !woken {
-                    // The client's runtime has shut down or stalled, so a retry would never be
-                    // sent.
+                if (&mut timer.0).await.is_err() {
+                    // The client's runtime has shut down, so a retry would never be sent.
                     return RetryDecision::GiveUp(error);
                 }
             }

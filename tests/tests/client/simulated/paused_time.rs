@@ -143,24 +143,3 @@ async fn double_barrier_waits_for_read_write_server() {
     let children = client.get_children("/gate").await.unwrap();
     assert_eq!(children.names, [""; 0]);
 }
-
-/// Regression test: the client's watchdog thread used to compare the system clock with deadlines
-/// that were computed from tokio's paused clock.
-#[tokio::test(start_paused = true)]
-async fn session_does_not_expire_in_real_time_while_clock_is_paused() {
-    let session_timeout = Duration::from_millis(50);
-    let server = TestServer::simulated(Duration::from_millis(10));
-    let builder = server.proxy().builder(session_timeout);
-    let client = builder.connection_timeout(Duration::from_secs(1)).connect();
-    let client = client.await.unwrap();
-    let state = client.state();
-    // Sleep long enough for the watchdog to run several times. It runs eight times per connection
-    // timeout.
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "the test needs real time to pass"
-    )]
-    std::thread::sleep(Duration::from_millis(400));
-    assert_eq!(client.state(), state);
-    client.create("/a", "").await.unwrap();
-}

@@ -2,7 +2,7 @@
 //! clients with a dedicated session thread.
 //!
 //! On shutdown, the client sends all submitted requests, closes the session, and notifies every
-//! waiter. If the runtime stalls, calls fail instead of waiting forever.
+//! waiter. If the runtime stalls, calls wait for it.
 
 use std::io;
 use std::pin::Pin;
@@ -12,15 +12,14 @@ use std::time::Duration;
 use testkit::proxy::Proxy;
 use testkit::wait::{WAIT_TIMEOUT, wait_until, with_timeout};
 use tests::server::TestServer;
-use tests::session_fixture::wait_connected;
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::runtime::{Builder, Runtime};
 use zk_client::{
     Client, ClientBuilder, Error, ErrorKind, EventKind, OpCode, Outcome, SessionState,
 };
 
-use super::{children, embedded, lose_requests, sent, wait_children};
-use crate::support::{create_ephemeral, poll_once, until};
+use super::{children, embedded, sent, wait_children};
+use crate::support::{create_ephemeral, poll_once};
 
 /// A server behind a proxy, whose runtime keeps running whatever happens to the client's.
 struct Background {
@@ -256,9 +255,7 @@ fn fs_c16_runtime_shutdown_closes_client_even_if_custom_stream_panics() {
 /// Connects a client on a current-thread runtime, which is idle except during calls to `block_on`.
 fn connect_on_idle_runtime(builder: ClientBuilder) -> (Runtime, Client) {
     let runtime = current_thread();
-    // Use `start`, because `connect` could fail on the short connection timeouts that some tests set.
-    let client = runtime.block_on(async { builder.start().unwrap() });
-    runtime.block_on(wait_connected(&client));
+    let client = runtime.block_on(builder.connect()).unwrap();
     (runtime, client)
 }
 
@@ -280,67 +277,18 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     }
 }
 
-/// Asserts that `error` reports a stalled runtime. Returns its [`Outcome`], which tells whether the
-/// request may have been applied.
-fn assert_stalled(error: &Error) -> Outcome {
-    assert!(matches!(error.kind(), ErrorKind::Unreachable(_)), "{error}");
-    assert!(error.is_transient());
-    assert!(error.to_string().contains("has not run for 1s"), "{error}");
-    error.outcome()
-}
-
 #[test]
-fn calls_time_out_when_runtime_is_not_driven() {
+fn call_from_another_thread_waits_until_runtime_is_driven() {
     let background = Background::start();
-    let timeout = Duration::from_millis(700);
-    let builder = background.builder().connection_timeout(timeout);
-    let (runtime, client) = connect_on_idle_runtime(builder);
-
-    // Call from another runtime, then from outside any runtime.
-    let (created, added) = background.block_on(async {
-        tokio::join!(client.create("/a", ""), client.add_auth("digest", "a:b"))
-    });
-    assert_eq!(assert_stalled(&created.unwrap_err()), Outcome::NotDone);
-    assert_eq!(assert_stalled(&added.unwrap_err()), Outcome::NotDone);
-    let error = block_on(client.create("/b", "")).unwrap_err();
-    assert_eq!(assert_stalled(&error), Outcome::NotDone);
-    assert_eq!((error.op(), error.path()), (OpCode::CREATE2, Some("/b")));
-    // Once the runtime is driven again, new requests succeed. The requests that failed with
-    // `NotDone` are never sent.
-    runtime.block_on(client.create("/c", "")).unwrap();
+    let (runtime, client) = connect_on_idle_runtime(background.builder());
+    let mut create = client.create("/a", "");
+    assert!(poll_once(&mut create).is_none());
+    runtime.block_on(client.sync("/")).unwrap();
+    block_on(create).unwrap();
     assert_eq!(
         background.block_on(children(&background.server, "/")),
-        ["c"]
+        ["a"]
     );
-    assert_eq!(sent(&background.proxy), [OpCode::CREATE2]);
-    // `close` times out too, but still takes effect when the runtime resumes.
-    let error = block_on(client.close()).unwrap_err();
-    assert_eq!(error.outcome(), Outcome::Unknown);
-    let closes = || background.proxy.request_count(OpCode::CLOSE_SESSION);
-    runtime.block_on(until("the session is closed", || closes() == 1));
-    runtime.block_on(client.close()).unwrap();
-}
-
-#[test]
-fn in_flight_request_times_out_when_runtime_is_not_driven() {
-    let background = Background::start();
-    // To keep this session alive, the session task must run every third of a second.
-    let timeout = Duration::from_secs(1);
-    let builder = background
-        .builder()
-        .connection_timeout(timeout)
-        .session_timeout(timeout);
-    let (runtime, client) = connect_on_idle_runtime(builder);
-    background.proxy.discard(|op| op == OpCode::CREATE2);
-    let mut create = client.create("/a", "");
-    runtime.block_on(async {
-        assert!(poll_once(&mut create).is_none());
-        until("the create is sent", || !sent(&background.proxy).is_empty()).await;
-    });
-    let error = background.block_on(create).unwrap_err();
-    assert_eq!(assert_stalled(&error), Outcome::Unknown);
-    background.proxy.heal();
-    runtime.block_on(async { while client.create("/a", "").await.is_err() {} });
 }
 
 #[test]
@@ -360,22 +308,20 @@ fn fs_k3_session_expiry_is_reported_while_runtime_is_stalled() {
     let resumed = runtime.block_on(with_timeout(events.wait_for(|state| state.is_connected())));
     assert_eq!(resumed.unwrap().session_id(), Some(session));
     proxy.override_session_timeout(WAIT_TIMEOUT);
-    background.block_on(async {
+    wait_until("the session expires", || client.state() == lost);
+    assert_eq!(client.session_id(), session);
+    assert_eq!(client.session_credentials(), None);
+    let reason = client.loss_reason(session).unwrap();
+    assert!(reason.contains("could not run for"), "{reason}");
+    assert!(client.healthy_for().is_zero() && client.safe_for().is_zero());
+    // When the runtime resumes, it notifies the watchers and starts a new session.
+    runtime.block_on(async {
         let last_events = [one_shot.await, stream.next().await.unwrap()];
         for event in last_events {
             assert_eq!(event.kind, EventKind::Closed);
         }
         assert_eq!(stream.next().await, None);
         assert_eq!(events.next().await, Some(lost));
-    });
-    assert_eq!(client.state(), lost);
-    assert_eq!(client.session_id(), session);
-    assert_eq!(client.session_credentials(), None);
-    let reason = client.loss_reason(session).unwrap();
-    assert!(reason.contains("could not run for"), "{reason}");
-    assert!(client.healthy_for().is_zero() && client.safe_for().is_zero());
-    // When the runtime resumes, a new session starts and the loss is not reported again.
-    runtime.block_on(async {
         let next = events.next().await.unwrap();
         assert!(
             next.is_connected() && next.session_id() != Some(session),
@@ -383,25 +329,6 @@ fn fs_k3_session_expiry_is_reported_while_runtime_is_stalled() {
         );
         client.exists("/").await.unwrap();
     });
-}
-
-#[test]
-fn read_stops_retrying_when_runtime_is_not_driven() {
-    let background = Background::start();
-    let builder = background
-        .builder()
-        .connection_timeout(Duration::from_secs(1));
-    let (runtime, client) = connect_on_idle_runtime(builder);
-    lose_requests(&background.proxy, OpCode::EXISTS, 1);
-    let mut read = client.exists("/a");
-    let mut states = client.state_changes();
-    runtime.block_on(async {
-        assert!(poll_once(&mut read).is_none());
-        states.wait_for(|state| !state.is_connected()).await;
-    });
-    // The connection is lost. The read cannot be retried because the client's runtime is stalled.
-    let error = background.block_on(read).unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::ConnectionLost), "{error}");
 }
 
 fn connect_with_dedicated_thread(background: &Background) -> (Runtime, Client) {
