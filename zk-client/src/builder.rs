@@ -39,7 +39,6 @@ use crate::hosts::list::ServerList;
 use crate::hosts::{ConnectString, Host};
 use crate::liveness::Liveness;
 use crate::retry::{Retry, RetryMode};
-use crate::safety::CloseGate;
 use crate::security::{ConfigError, SaslConfig};
 use crate::session::{SessionState, StateHistory};
 use crate::view::View;
@@ -743,11 +742,10 @@ impl ClientBuilder {
         liveness.set_timeout(u64::try_from(timeout_ms).unwrap_or(0));
         let (credentials_sender, credentials) = watch::channel(None);
         let (delete_queue, jobs) = DeleteQueue::new();
-        let (guards, close_gate) = (Arc::default(), CloseGate::default());
+        let guards = Arc::default();
         let monitor = Arc::new(SessionMonitor::new());
         let shared = Arc::new(Shared {
             extensions: Extensions::default(),
-            close_gate: close_gate.clone(),
             request_queue,
             control: control.clone(),
             delete_queue,
@@ -779,7 +777,6 @@ impl ClientBuilder {
             control_sender: control,
             publisher,
             guards,
-            close_gate,
         };
         let core = SessionCore::new(Time(0), config);
         let driver = Driver::new(core, hosts, self.connector, sasl, channels);

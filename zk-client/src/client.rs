@@ -18,9 +18,9 @@ use zk_proto::{OpCode, SessionId};
 use crate::background::ErrorListeners;
 use crate::background_delete::queue::DeleteQueue;
 use crate::core::stall_reason;
+use crate::driver::guards::{GuardRegistry, SessionGuard};
 use crate::driver::mailbox::Control;
 use crate::driver::request_queue::RequestSender;
-use crate::driver::shutdown::{GuardRegistry, SessionGuard};
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::error_context::ErrorContext;
 use crate::extensions::Extensions;
@@ -28,7 +28,6 @@ use crate::health::SessionMonitor;
 use crate::hosts::list::ServerList;
 use crate::liveness::{Liveness, read_consistent};
 use crate::retry::RetryBudget;
-use crate::safety::CloseGate;
 use crate::session::{SessionState, StateChanges, StateHistory};
 use crate::view::View;
 
@@ -72,8 +71,8 @@ use crate::view::View;
 /// * The runtime is never dropped (for example, because it is in a `static`), or is [shut down in
 ///   the background](tokio::runtime::Runtime::shutdown_background) just before the process exits.
 /// * The client is disconnected when the runtime shuts down, or its socket's send buffer is full.
-/// * The client uses TLS or a custom connector, and a thread that holds a session guard outlives
-///   the runtime.
+/// * The client uses TLS or a custom connector, and a thread that holds a lock outlives the
+///   runtime without a [`defer_close`](Self::defer_close) guard.
 ///
 /// # Request ordering and connection loss
 ///
@@ -130,7 +129,6 @@ pub struct Client {
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) extensions: Extensions,
-    pub(crate) close_gate: CloseGate,
     pub(crate) request_queue: RequestSender,
     pub(crate) control: mpsc::UnboundedSender<Control>,
     pub(crate) delete_queue: DeleteQueue,
@@ -422,10 +420,10 @@ impl Client {
         let Shared {
             liveness,
             control,
-            close_gate,
+            guards,
             ..
         } = &*self.shared;
-        close_gate.close(control).await;
+        guards.close(control).await;
         let (close_waiter, closed) = oneshot::channel();
         if control.send(Control::Close(close_waiter)).is_ok() {
             // No value is ever sent; the session task drops the sender when it finishes.
@@ -452,7 +450,7 @@ impl Client {
     /// The lock guards and queue deliveries in `zk-recipes` hold a session guard.
     #[doc(hidden)]
     pub fn session_guard(&self) -> SessionGuard {
-        SessionGuard::new(&self.shared.guards)
+        self.shared.guards.session_guard()
     }
 
     /// Builds the error to return after timing out while waiting for a connection.

@@ -132,15 +132,16 @@ pub use client::Client;
 pub use config::{ClientConfig, Credentials};
 #[cfg(feature = "digest")]
 pub use digest::digest_id;
+pub use driver::guards::CloseGuard;
 #[doc(hidden)]
-pub use driver::shutdown::SessionGuard;
+pub use driver::guards::SessionGuard;
 pub use driver::stream::Transport;
 pub use error::{Error, ErrorKind, Outcome};
 pub use health::Health;
 pub use hosts::{DEFAULT_PORT, Host, HostsError};
 pub use local_address::local_address;
 pub use ops::*;
-pub use safety::{CloseGuard, QuorumHeartbeat};
+pub use safety::QuorumHeartbeat;
 #[cfg(feature = "schema")]
 pub use schema::{Allowance, Schema, SchemaSet, SchemaViolation};
 pub use security::{ConfigError, Password, SaslConfig, TlsConfig, TlsVersion};

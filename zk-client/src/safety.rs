@@ -5,10 +5,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{mpsc, oneshot, watch};
 use zk_proto::SessionId;
 
 use crate::Client;
+use crate::driver::guards::CloseGuard;
 use crate::driver::mailbox::Control;
 use crate::liveness::Liveness;
 
@@ -54,55 +54,6 @@ impl Drop for QuorumHeartbeat {
     }
 }
 
-/// A guard that makes [`Client::close`] wait, created by [`Client::defer_close`].
-#[derive(Debug)]
-#[must_use = "`close` waits only until the guard is dropped"]
-pub struct CloseGuard(CloseGate);
-
-impl Drop for CloseGuard {
-    fn drop(&mut self) {
-        self.0.0.send_modify(|state| {
-            state.guards -= 1;
-            if let (0, Some(control)) = (state.guards, &state.closing) {
-                // `close` may have been canceled. This fails only if the client is already closed.
-                drop(control.send(Control::Close(oneshot::channel().0)));
-            }
-        });
-    }
-}
-
-/// Counts the [`CloseGuard`]s of a client.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct CloseGate(watch::Sender<GateState>);
-
-#[derive(Debug, Default)]
-struct GateState {
-    guards: usize,
-    /// The channel through which the last guard closes the client, once `close` has been called.
-    closing: Option<mpsc::UnboundedSender<Control>>,
-}
-
-impl CloseGate {
-    pub(crate) fn has_guards(&self) -> bool {
-        self.0.borrow().guards > 0
-    }
-
-    /// Refuses new guards. If any exist, stops the client and waits until they have been dropped.
-    pub(crate) async fn close(&self, control: &mpsc::UnboundedSender<Control>) {
-        self.0.send_modify(|state| {
-            state.closing = Some(control.clone());
-            if state.guards > 0 {
-                // This fails only if the client is already closed.
-                drop(control.send(Control::Stop));
-            }
-        });
-        if self.has_guards() {
-            // This cannot fail, because `self` is the sender.
-            drop(self.0.subscribe().wait_for(|state| state.guards == 0).await);
-        }
-    }
-}
-
 impl Client {
     /// Returns a guard that makes [`close`](Self::close) wait until it is dropped, or `None` if
     /// `close` has already been called.
@@ -110,6 +61,9 @@ impl Client {
     /// Closing the session releases its locks, so hold this guard during work that needs a lock and
     /// cannot be canceled. `close` still changes the state to `Closed` at once, so requests fail
     /// and recipes stop. Only the session stays alive, with all of its ephemeral nodes.
+    ///
+    /// If the runtime shuts down while the guard exists, the session reconnects on a new thread.
+    /// Dropping the last guard then closes it, which blocks for up to a second.
     ///
     /// Do not wait for `close` while holding the guard. The `spawn_blocking` methods in
     /// `zk-recipes` hold this guard for you.
@@ -128,12 +82,7 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub fn defer_close(&self) -> Option<CloseGuard> {
-        let gate = &self.shared().close_gate;
-        let is_open = gate.0.send_if_modified(|state| {
-            state.guards += usize::from(state.closing.is_none());
-            state.closing.is_none()
-        });
-        is_open.then(|| CloseGuard(gate.clone()))
+        self.shared().guards.close_guard()
     }
 
     /// Starts sending quorum heartbeats, and keeps sending them until the returned guard is

@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use testkit::options::Options;
-use testkit::wait::WAIT_TIMEOUT;
+use testkit::wait::{WAIT_TIMEOUT, wait_until};
 use tests::server::TestServer;
 use tokio::io::BufWriter;
 use tokio::net::TcpStream;
@@ -86,7 +86,7 @@ fn child_main(spec: &str) {
         } else {
             SESSION_TIMEOUT
         };
-        let client = if matches!(mode, "wrapped" | "waits") {
+        let client = if matches!(mode, "wrapped" | "waits" | "blocks") {
             connect_with_custom_stream(address).await
         } else {
             connect(address, timeout).await
@@ -96,6 +96,14 @@ fn child_main(spec: &str) {
             "forgets" => std::mem::forget(client),
             "panics" => panic!("deliberate panic while holding the lock"),
             "exits" => std::process::exit(0),
+            "blocks" => {
+                let (start, started) = tokio::sync::oneshot::channel();
+                drop(guard.spawn_blocking(move |_| {
+                    start.send(()).unwrap();
+                    wait_until("shutdown", || client.state() == SessionState::Closed);
+                }));
+                started.await.unwrap();
+            }
             "busy" | "wrapped" => {
                 keep_busy(&client);
                 client.sync("/").await.expect("sync should succeed");
@@ -183,6 +191,7 @@ async fn parent_main() {
             ("busy", proxy.addr()),
             ("authenticates", proxy.addr()),
             ("wrapped", proxy.addr()),
+            ("blocks", proxy.addr()),
         ] {
             run_child(server, flavor, mode).await;
             assert_lock_is_released(&target, &format!("{flavor} {mode}")).await;

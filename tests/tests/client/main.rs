@@ -19,5 +19,6 @@ mod rules;
 mod session;
 mod simulated;
 mod support;
+mod threads;
 mod watch_kinds;
 mod watches;

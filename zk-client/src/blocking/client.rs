@@ -241,7 +241,7 @@ impl Client {
     pub fn close(&self) -> Result<(), Error> {
         // Waiting for the guards would deadlock if this thread owns one.
         let is_deferred = async {
-            if !self.inner.shared().close_gate.has_guards() {
+            if !self.inner.shared().guards.has_close_guards() {
                 pending().await
             }
             let mut states = self.inner.state_changes();

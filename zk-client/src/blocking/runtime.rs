@@ -6,21 +6,16 @@
 use std::convert::Infallible;
 use std::io;
 use std::pin::pin;
-use std::sync::{Arc, Condvar, PoisonError, mpsc};
+use std::sync::{Arc, Condvar, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, ThreadId};
-use std::time::Duration;
 
-use tokio::runtime::{Builder, Handle};
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::coop;
 
+use crate::driver::dedicated_thread::{DedicatedThread, ThreadHandle};
 use crate::sync::Mutex;
-
-/// How long dropping the last handle waits for the thread to send the session's close request.
-///
-/// That normally takes at most 100 ms, but a user-supplied stream may block for longer.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The error for a blocking call that was made from async code, or from the destructor of a
 /// thread-local after tokio's own have been destroyed. The call had no effect.
@@ -63,29 +58,21 @@ pub(super) struct Runtime {
     handle: Handle,
     thread: ThreadId,
     stop: Option<oneshot::Sender<Infallible>>,
-    /// Disconnects when the thread exits. The mutex only makes it `Sync`.
-    exited: Mutex<mpsc::Receiver<Infallible>>,
+    /// The mutex only makes it `Sync`.
+    join_handle: Mutex<ThreadHandle>,
 }
 
 impl Runtime {
     pub(super) fn start() -> io::Result<Self> {
-        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let runtime = DedicatedThread::new()?;
         let handle = runtime.handle().clone();
         let (stop, stopped) = oneshot::channel();
-        let (exit_sender, exited) = mpsc::channel();
-        let thread = thread::Builder::new().name("zk-client".to_owned());
-        let thread = thread.spawn(move || {
-            // This only ever reports that the sender was dropped.
-            let _ = runtime.block_on(stopped);
-            // Do not wait for a slow DNS lookup whose result is no longer needed.
-            runtime.shutdown_background();
-            drop(exit_sender);
-        })?;
+        let thread = runtime.spawn(stopped)?;
         Ok(Self {
             handle,
-            thread: thread.thread().id(),
+            thread: thread.id,
             stop: Some(stop),
-            exited: Mutex::new(exited),
+            join_handle: Mutex::new(thread),
         })
     }
 
@@ -123,14 +110,8 @@ impl Runtime {
 impl Drop for Runtime {
     fn drop(&mut self) {
         self.stop = None;
-        // The process may be about to exit, and its locks would then outlive it by a session
-        // timeout. Async code must not wait, though.
-        if check_may_block().is_ok()
-            && thread::current().id() != self.thread
-            && let Err(mpsc::RecvTimeoutError::Timeout) =
-                self.exited.lock().recv_timeout(SHUTDOWN_TIMEOUT)
-        {
-            tracing::warn!("timed out waiting for the blocking client's thread to exit");
+        if check_may_block().is_ok() {
+            self.join_handle.lock().join();
         }
     }
 }
@@ -158,6 +139,10 @@ impl Wake for Signal {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::mpsc;
+    use std::time::Duration;
+
+    use tokio::runtime::Builder;
     use tokio::task::{block_in_place, spawn_blocking};
 
     use super::*;

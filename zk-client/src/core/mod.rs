@@ -82,7 +82,6 @@ use zk_proto::{SessionId, Zxid};
 
 use crate::session::SessionState;
 
-pub(crate) use self::encode::write_frame;
 use self::event::EndReason;
 #[cfg(feature = "sasl")]
 pub(crate) use self::login::Exchange;

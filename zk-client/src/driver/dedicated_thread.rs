@@ -1,10 +1,4 @@
-//! A dedicated thread and runtime that keep a session running while the application's runtime is
-//! blocked.
-//!
-//! The thread exits when the session ends. Shutting down the application's runtime ends the
-//! session, just as it would without a dedicated thread. To detect the shutdown, a task on that
-//! runtime holds a [`ShutdownGuard`]. Dropping the guard blocks until the close request has been
-//! sent.
+//! A thread with its own runtime, which runs a session independently of the application's runtime.
 
 use std::convert::Infallible;
 use std::io;
@@ -15,13 +9,13 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
 
-/// How long to wait for the dedicated thread to exit when the application's runtime shuts down.
+/// How long to wait for the thread to close its session and exit.
 ///
-/// Sending the close request normally takes at most 100 ms, but a user-supplied stream may block
-/// for longer.
+/// That normally takes at most 100 ms, but an outage or a user-supplied stream may delay it.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(crate) struct DedicatedThread(Runtime);
+/// The runtime of a dedicated thread. It is `None` only while it is being dropped.
+pub(crate) struct DedicatedThread(Option<Runtime>);
 
 impl DedicatedThread {
     /// Creates the runtime without starting the thread.
@@ -30,76 +24,95 @@ impl DedicatedThread {
     ///
     /// Returns an error if the runtime cannot allocate its file descriptors.
     pub(crate) fn new() -> io::Result<Self> {
-        Ok(Self(Builder::new_current_thread().enable_all().build()?))
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        Ok(Self(Some(runtime)))
+    }
+
+    fn runtime(&self) -> &Runtime {
+        self.0.as_ref().expect("only `drop` takes the runtime")
     }
 
     pub(crate) fn handle(&self) -> &Handle {
-        self.0.handle()
+        self.runtime().handle()
+    }
+
+    /// Spawns the thread, which shuts its runtime down once `main` has completed.
+    pub(crate) fn spawn(self, main: impl Future + Send + 'static) -> io::Result<ThreadHandle> {
+        let (exit_sender, exited) = mpsc::channel();
+        let builder = thread::Builder::new().name("zk-client".to_owned());
+        let thread = builder.spawn(move || {
+            self.runtime().block_on(main);
+            drop((self, exit_sender));
+        })?;
+        let id = thread.thread().id();
+        Ok(ThreadHandle { id, exited })
     }
 
     /// Spawns the thread and runs `session` until it completes or the calling runtime shuts down.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the thread cannot be spawned, in which case `session` never runs.
     ///
     /// # Panics
     ///
     /// Panics if called outside a tokio runtime.
     pub(crate) fn run(self, session: impl Future<Output = ()> + Send + 'static) -> io::Result<()> {
-        let Self(runtime) = self;
-        let (stop_sender, stop) = oneshot::channel::<Infallible>();
-        let (done_sender, done) = oneshot::channel::<Infallible>();
-        let (exit_sender, exited) = mpsc::channel::<Infallible>();
-        let main_task = async move {
-            // Dropped when the session ends.
-            let _done_sender = done_sender;
+        let (stop_sender, stop) = oneshot::channel();
+        let thread = self.spawn(async move {
             tokio::select! {
                 biased;
                 () = session => {}
                 // Dropping the session future sends `closeSession`.
                 _ = stop => {}
             }
-        };
-        thread::Builder::new()
-            .name("zk-client".to_owned())
-            .spawn(move || {
-                runtime.block_on(main_task);
-                // Do not wait for a slow DNS lookup whose result is no longer needed.
-                runtime.shutdown_background();
-                drop(exit_sender);
-            })?;
-        let guard = ShutdownGuard(Some((stop_sender, exited)));
-        tokio::spawn(async move {
-            // Resolves when the sender is dropped at the end of the session.
-            let _ = done.await;
-            guard.disarm();
-        });
+        })?;
+        tokio::spawn(ShutdownGuard(Some((stop_sender, thread))).disarm_after_session());
         Ok(())
     }
 }
 
+impl Drop for DedicatedThread {
+    fn drop(&mut self) {
+        // Do not wait for a slow DNS lookup whose result is no longer needed.
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct ThreadHandle {
+    pub(crate) id: thread::ThreadId,
+    /// Disconnects when the thread exits.
+    exited: mpsc::Receiver<Infallible>,
+}
+
+impl ThreadHandle {
+    /// Waits for the thread to exit. If the process exited first, its locks would outlive it by a
+    /// session timeout.
+    pub(crate) fn join(&self) {
+        if thread::current().id() != self.id
+            && self.exited.recv_timeout(SHUTDOWN_TIMEOUT) == Err(mpsc::RecvTimeoutError::Timeout)
+        {
+            tracing::warn!("timed out waiting for the client's thread to close the session");
+        }
+    }
+}
+
 /// A guard that, when dropped, stops the session and waits for the dedicated thread to exit.
-struct ShutdownGuard(Option<(oneshot::Sender<Infallible>, mpsc::Receiver<Infallible>)>);
+struct ShutdownGuard(Option<(oneshot::Sender<Infallible>, ThreadHandle)>);
 
 impl ShutdownGuard {
-    /// Drops the guard without waiting for the thread. Call this when the session has already
-    /// ended.
-    fn disarm(mut self) {
+    async fn disarm_after_session(mut self) {
+        if let Some((stop_sender, _)) = &mut self.0 {
+            stop_sender.closed().await;
+        }
         self.0 = None;
     }
 }
 
 impl Drop for ShutdownGuard {
     fn drop(&mut self) {
-        if let Some((stop_sender, exited)) = self.0.take() {
+        if let Some((stop_sender, thread)) = self.0.take() {
             drop(stop_sender);
-            if exited.recv_timeout(SHUTDOWN_TIMEOUT) == Err(mpsc::RecvTimeoutError::Timeout) {
-                tracing::warn!(
-                    "timed out waiting for the client's dedicated thread to exit; continuing \
-                     runtime shutdown"
-                );
-            }
+            thread.join();
         }
     }
 }

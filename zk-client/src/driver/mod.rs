@@ -7,16 +7,17 @@
 //!
 //! When the runtime shuts down, it may drop the task at any await point. `Drop` then makes a
 //! best-effort attempt to close the session on the server, and fails all requests with
-//! `ErrorKind::Closed`.
+//! `ErrorKind::Closed`. If blocking work still needs the session, it moves to a thread instead.
 
 pub(crate) mod dedicated_thread;
 mod dispatch;
+pub(crate) mod guards;
 pub(crate) mod mailbox;
 pub(crate) mod publisher;
 pub(crate) mod request_queue;
 #[cfg_attr(not(feature = "sasl"), path = "sasl_disabled.rs")]
 pub(crate) mod sasl;
-pub(crate) mod shutdown;
+mod shutdown;
 pub(crate) mod stream;
 #[cfg(feature = "rustls-no-provider")]
 pub(crate) mod tls;
@@ -33,19 +34,20 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Sleep;
 
-use self::stream::Stream;
+use self::stream::{Stream, time_is_paused};
 use self::transport::Connector;
 use crate::core::{Input, LoginError, SaslLogin, SessionCore, Submission, Time};
 use crate::error::Error;
 use crate::hosts::Host;
 use crate::liveness::Liveness;
-use crate::safety::CloseGate;
 use crate::session::SessionState;
+use dedicated_thread::DedicatedThread;
+use guards::GuardRegistry;
 use mailbox::{Control, RawReply};
 use publisher::Publisher;
 use request_queue::{Command, ReplySlot, Request, RequestReceiver};
 use sasl::Sasl;
-use shutdown::{FinalWrite, GuardRegistry};
+use shutdown::FinalWrite;
 
 /// The buffer space to reserve for reads.
 const READ_CHUNK_BYTES: usize = 32 * 1024;
@@ -99,7 +101,6 @@ pub(crate) struct Driver {
     close_waiters: Vec<oneshot::Sender<Infallible>>,
     publisher: Publisher,
     guards: Arc<GuardRegistry>,
-    close_gate: CloseGate,
     unwritten_turns: u32,
     /// Whether the runtime is shutting down. No new connections can be opened once this is set.
     shutting_down: bool,
@@ -112,7 +113,6 @@ pub(crate) struct DriverChannels {
     pub(crate) control_sender: mpsc::UnboundedSender<Control>,
     pub(crate) publisher: Publisher,
     pub(crate) guards: Arc<GuardRegistry>,
-    pub(crate) close_gate: CloseGate,
 }
 
 impl Driver {
@@ -141,7 +141,6 @@ impl Driver {
             close_waiters: Vec::new(),
             publisher: channels.publisher,
             guards: channels.guards,
-            close_gate: channels.close_gate,
             unwritten_turns: 0,
             shutting_down: false,
         }
@@ -149,7 +148,11 @@ impl Driver {
 
     /// Runs the session until the core terminates, for example because the client is closed or
     /// authentication fails.
-    pub(crate) async fn run(mut self) {
+    pub(crate) async fn run(self) {
+        SessionTask(None).0.insert(self).drive().await;
+    }
+
+    async fn drive(&mut self) {
         let mut timer = pin!(tokio::time::sleep(Duration::ZERO));
         self.handle(Input::Tick);
         while !self.core.is_terminated() {
@@ -175,6 +178,36 @@ impl Driver {
         }
     }
 
+    /// Closes the client for the application, but keeps the session alive.
+    fn stop(&mut self) {
+        self.close_and_drain_requests();
+        self.accepting_requests = false;
+        self.publisher.publish(SessionState::Closed, None, None);
+        self.publisher.sinks.close_all();
+    }
+
+    /// Keeps the session alive on a new thread until the last guard is dropped.
+    fn move_to_thread(mut self) -> std::io::Result<()> {
+        let (guards, control) = (Arc::clone(&self.guards), self.control_sender.clone());
+        self.publisher.liveness.set_runtime_shut_down();
+        self.requests.close();
+        self.publisher.publish(SessionState::Closed, None, None);
+        // The tasks that owned the heartbeat are gone, but a lock still needs fast failover.
+        self.publisher.liveness.add_holder();
+        let thread = DedicatedThread::new()?.spawn(async move {
+            // The connection's socket and timers belong to the old runtime.
+            self.handle(Input::Disconnected("the runtime shut down".to_owned()));
+            self.stop();
+            self.drive().await;
+        })?;
+        guards.when_unguarded(move || {
+            // This fails only if the client is already closed.
+            drop(control.send(Control::Close(oneshot::channel().0)));
+            thread.join();
+        });
+        Ok(())
+    }
+
     /// Closes the session if the task is dropped while the client is still running.
     ///
     /// This writes any submitted requests followed by `closeSession`, and then fails all pending
@@ -191,11 +224,7 @@ impl Driver {
             let replies_outstanding = self.core.has_multiple_outstanding();
             let bytes = std::mem::take(self.core.outgoing());
             match FinalWrite::new(stream, bytes, replies_outstanding) {
-                Ok(final_write) => {
-                    self.guards.send_when_unguarded(final_write);
-                    let interval = Duration::from_millis(self.core.timeout_ms() / 4);
-                    self.guards.keep_alive(self.close_gate.clone(), interval);
-                }
+                Ok(final_write) => self.guards.when_unguarded(|| final_write.send()),
                 Err(error) => {
                     tracing::warn!(
                         %error,
@@ -312,12 +341,7 @@ impl Driver {
                     self.core.handle(now, Input::UpdateHosts(names));
                     self.dispatch();
                 }
-                Control::Stop => {
-                    self.close_and_drain_requests();
-                    self.accepting_requests = false;
-                    self.publisher.publish(SessionState::Closed, None, None);
-                    self.publisher.sinks.close_all();
-                }
+                Control::Stop => self.stop(),
                 Control::Close(waiter) => {
                     self.close_waiters.push(waiter);
                     // Drain the queue first, so that requests submitted earlier are sent before
@@ -506,6 +530,27 @@ impl Driver {
             deadline_ms(self.core.safety_deadline()),
             deadline_ms(self.core.session_expiry()),
         );
+    }
+}
+
+/// The owner of a running driver, which moves it to a thread if blocking work outlives the runtime.
+struct SessionTask(Option<Driver>);
+
+impl Drop for SessionTask {
+    fn drop(&mut self) {
+        // Another runtime could not share a paused clock.
+        if let Some(driver) = self.0.take()
+            && !driver.core.is_terminated()
+            && driver.guards.has_close_guards()
+            && !time_is_paused()
+            && let Err(error) = driver.move_to_thread()
+        {
+            tracing::warn!(
+                %error,
+                "cannot keep the session alive after runtime shutdown; its locks may be lost \
+                 before the blocking work ends"
+            );
+        }
     }
 }
 

@@ -5,8 +5,7 @@
 //!
 //! Closing the session releases its ephemeral nodes and locks. However, other tasks keep running
 //! until their next await point and may still rely on those locks. The write is therefore deferred
-//! until the last [`SessionGuard`] is dropped. Blocking work can outlast the session timeout, so a
-//! thread pings the server for as long as there is any.
+//! until the last of the client's [guards](super::guards) is dropped.
 //!
 //! The server may never read the close request if the connection closes too early. Apache ZooKeeper
 //! reads requests one at a time and drops a connection as soon as it fails to deliver a reply. In a
@@ -14,22 +13,17 @@
 //! never reached the close request. If replies are outstanding, the client therefore keeps the
 //! connection open until the server closes it, or until a short process-wide grace period ends.
 
-use std::fmt;
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
-use std::sync::{Arc, MutexGuard};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, BytesMut};
 use tokio::io::AsyncWrite;
-use zk_proto::{OpCode, Xid};
 
 use super::stream::{Stream, Transport};
-use crate::core::write_frame;
-use crate::safety::CloseGate;
 use crate::sync::Mutex;
 
 /// How long connections are kept open at runtime shutdown. All clients in the process share this
@@ -38,9 +32,6 @@ const GRACE_PERIOD: Duration = Duration::from_millis(100);
 /// How long after the start of a grace period other runtime shutdowns still share that period. A
 /// later shutdown starts a new grace period.
 const GRACE_PERIOD_REUSE_WINDOW: Duration = Duration::from_secs(1);
-
-/// The size of the `closeSession` request: a length, an xid and an opcode.
-const CLOSE_FRAME_BYTES: usize = 12;
 
 /// The last bytes to send before disconnecting, and the connection to send them on. The bytes end
 /// with the `closeSession` request.
@@ -80,26 +71,8 @@ impl FinalWrite {
         })
     }
 
-    /// Writes everything before the close request, and a ping. Only plain TCP works without a
-    /// runtime, and there is no close request unless a session was attached.
-    fn ping(&mut self) -> io::Result<()> {
-        let has_close = self.bytes.ends_with(&OpCode::CLOSE_SESSION.0.to_be_bytes());
-        let (DetachedStream::Tcp(stream), true) = (&mut self.stream, has_close) else {
-            return Err(io::ErrorKind::Unsupported.into());
-        };
-        let mut bytes = (self.bytes).split_to(self.bytes.len().saturating_sub(CLOSE_FRAME_BYTES));
-        write_frame(&mut bytes, Xid::PING, OpCode::PING, &[]);
-        self.replies_outstanding = true;
-        // A server stops reading from a client that leaves its replies unread.
-        while matches!(stream.read(&mut [0; 4096]), Ok(1..)) {}
-        let result = write_nonblocking(stream, &mut bytes);
-        bytes.unsplit(std::mem::take(&mut self.bytes));
-        self.bytes = bytes;
-        result
-    }
-
     /// Writes the bytes and closes the connection.
-    fn send(mut self) {
+    pub(super) fn send(mut self) {
         // Start the grace period lazily, so that a failed write does not use up time that all
         // connections share.
         let grace_deadline = || {
@@ -109,7 +82,7 @@ impl FinalWrite {
         // A custom stream may panic when used without its runtime. If the runtime is being dropped
         // during unwinding, a second panic would abort the process.
         let result = catch_unwind(AssertUnwindSafe(|| match self.stream {
-            DetachedStream::Tcp(stream) => write_tcp(stream, &mut self.bytes, grace_deadline),
+            DetachedStream::Tcp(stream) => write_tcp(stream, &self.bytes, grace_deadline),
             DetachedStream::Custom(stream) => write_custom(stream, &mut self.bytes, grace_deadline),
         }));
         match result.unwrap_or_else(|_| Err(io::Error::other("the stream panicked"))) {
@@ -123,121 +96,13 @@ impl FinalWrite {
     }
 }
 
-/// Counts live [`SessionGuard`]s and defers sending the close request until all of them are
-/// dropped.
-#[derive(Default)]
-pub(crate) struct GuardRegistry(Mutex<RegistryState>);
-
-#[derive(Default)]
-struct RegistryState {
-    guard_count: usize,
-    final_write: Option<FinalWrite>,
-}
-
-impl GuardRegistry {
-    /// Sends `final_write` immediately if no guards exist. Otherwise, it is sent when the last
-    /// guard is dropped.
-    pub(super) fn send_when_unguarded(&self, final_write: FinalWrite) {
-        let mut state = self.lock();
-        if state.guard_count > 0 {
-            tracing::debug!(
-                guards = state.guard_count,
-                "runtime shut down; deferring session close until all session guards are dropped"
-            );
-            state.final_write = Some(final_write);
-            return;
-        }
-        drop(state);
-        final_write.send();
-    }
-
-    /// Pings every `interval` while the close request is deferred and `gate` has guards.
-    pub(super) fn keep_alive(self: &Arc<Self>, gate: CloseGate, interval: Duration) {
-        if !gate.has_guards() {
-            return;
-        }
-        let registry = Arc::clone(self);
-        let warn = |error: io::Error| {
-            tracing::warn!(
-                %error,
-                "cannot keep the session alive after runtime shutdown; its locks may be lost \
-                 before the blocking work ends"
-            );
-        };
-        let run = move || {
-            while gate.has_guards() {
-                let pinged = registry.lock().final_write.as_mut().map(FinalWrite::ping);
-                match pinged {
-                    Some(Ok(())) => std::thread::park_timeout(interval),
-                    Some(Err(error)) => return warn(error),
-                    None => return,
-                }
-            }
-        };
-        let thread = std::thread::Builder::new().name("zk-keepalive".into());
-        thread.spawn(run).map_or_else(warn, drop);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, RegistryState> {
-        self.0.lock()
-    }
-}
-
-impl fmt::Debug for GuardRegistry {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("GuardRegistry")
-            .field(&self.lock().guard_count)
-            .finish()
-    }
-}
-
-/// A guard that keeps the client from closing its session when the runtime shuts down.
-///
-/// Created by [`Client::session_guard`](crate::Client::session_guard). If the runtime has shut
-/// down, the session is closed when the last guard is dropped.
-#[derive(Debug)]
-#[must_use = "the guard only protects the session until it is dropped"]
-pub struct SessionGuard(Arc<GuardRegistry>);
-
-impl SessionGuard {
-    pub(crate) fn new(registry: &Arc<GuardRegistry>) -> Self {
-        registry.lock().guard_count += 1;
-        Self(Arc::clone(registry))
-    }
-}
-
-impl Drop for SessionGuard {
-    fn drop(&mut self) {
-        let mut state = self.0.lock();
-        state.guard_count -= 1;
-        let final_write = match state.guard_count {
-            0 => state.final_write.take(),
-            _ => None,
-        };
-        drop(state);
-        if let Some(final_write) = final_write {
-            final_write.send();
-        }
-    }
-}
-
-fn write_nonblocking(stream: &mut std::net::TcpStream, bytes: &mut BytesMut) -> io::Result<()> {
-    // Tokio leaves the socket in non-blocking mode, so these writes do not block.
-    while !bytes.is_empty() {
-        match stream.write(bytes)? {
-            0 => return Err(io::ErrorKind::WriteZero.into()),
-            count => bytes.advance(count),
-        }
-    }
-    Ok(())
-}
-
 fn write_tcp(
     mut stream: std::net::TcpStream,
-    bytes: &mut BytesMut,
+    bytes: &[u8],
     grace_deadline: impl FnOnce() -> Option<Instant>,
 ) -> io::Result<()> {
-    write_nonblocking(&mut stream, bytes)?;
+    // Tokio leaves the socket in non-blocking mode, so this write does not block.
+    stream.write_all(bytes)?;
     stream.shutdown(Shutdown::Write)?;
     // Drain the receive buffer: closing a socket with unread data resets the connection.
     let mut unread = [0; 4096];
@@ -318,8 +183,7 @@ mod tests {
         server.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         server.set_write_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let grace_deadline = || Some(Instant::now() + WAIT_TIMEOUT);
-        let closing =
-            std::thread::spawn(move || write_tcp(client, &mut "close".into(), grace_deadline));
+        let closing = std::thread::spawn(move || write_tcp(client, b"close", grace_deadline));
 
         assert_eq!(io::read_to_string(&mut server).unwrap(), "close");
         // This write is larger than the socket buffers, so it fails unless the client keeps

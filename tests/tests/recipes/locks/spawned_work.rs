@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use testkit::cancel::is_pending;
 use testkit::wait::with_timeout;
-use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, SHORT_SESSION};
+use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 use zk_client::{Client, Outcome, SessionState};
@@ -152,33 +152,6 @@ async fn runtime_shutdown_keeps_the_lock_for_every_thread_that_has_a_guard() {
         ok(exited).await;
         assert_held_until_end(step, &other, &fixture.path).await;
     }
-}
-
-#[tokio::test]
-async fn blocking_step_keeps_the_lock_beyond_the_session_timeout_after_runtime_shutdown() {
-    let (fixture, _, other) = setup("keepalive").await;
-    let builder = Client::builder(fixture.server.addr().to_string()).unwrap();
-    let (path, (step, work)) = (fixture.path.clone(), blocking_step());
-    let (exit, exited) = oneshot::channel();
-    let main = async move {
-        let builder = builder.session_timeout(SHORT_SESSION);
-        let client = builder.connect().await.unwrap();
-        let mutex = InterProcessMutex::new(&client, path).unwrap();
-        let (start, started) = oneshot::channel();
-        let guard = mutex.acquire().await.unwrap();
-        drop(guard.spawn_blocking(|_| (start.send(()), work())));
-        started.await.unwrap();
-        client.session_timeout()
-    };
-    std::thread::spawn(move || {
-        let runtime = tokio::runtime::Runtime::new().unwrap();
-        let session_timeout = runtime.block_on(main);
-        runtime.shutdown_background();
-        exit.send(session_timeout).unwrap();
-    });
-    let session_timeout = ok(exited).await;
-    assert_times_out(fixture.mutex(&other).acquire_timeout(session_timeout * 2)).await;
-    assert_held_until_end(step, &other, &fixture.path).await;
 }
 
 #[tokio::test]
