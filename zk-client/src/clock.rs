@@ -50,7 +50,8 @@ impl Clock {
         self.suspended_ms.fetch_add(millis, Ordering::Relaxed);
     }
 
-    fn suspended(&self) -> Duration {
+    /// Returns the total time that the machine was suspended, as of the last reading.
+    pub(crate) fn suspended(&self) -> Duration {
         Duration::from_millis(self.suspended_ms.load(Ordering::Relaxed))
     }
 }

@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::clock::Clock;
@@ -37,6 +37,8 @@ pub(crate) struct Liveness {
     holders: AtomicUsize,
     /// Notified when `safety_deadline_ms` changes while a `QuorumHeartbeat` guard exists.
     extended: Notify,
+    /// See [`Client::deadline_jumps`](crate::Client::deadline_jumps).
+    pub(crate) jumps: watch::Sender<()>,
     /// How many times pending requests have been lost because of a failure, such as connection loss
     /// or session expiry.
     loss_count: AtomicU64,
@@ -65,6 +67,7 @@ impl Liveness {
             health_deadline_ms: AtomicU64::new(u64::MAX),
             holders: AtomicUsize::new(0),
             extended: Notify::new(),
+            jumps: watch::Sender::new(()),
             loss_count: AtomicU64::new(0),
             connection_count: AtomicU64::new(0),
             close_confirmed: AtomicBool::new(false),
@@ -155,17 +158,23 @@ impl Liveness {
         safety_deadline_ms: u64,
         expiry_ms: u64,
     ) {
-        self.health_deadline_ms
-            .store(health_deadline_ms, Ordering::Release);
-        if self
+        self.expiry_ms.store(expiry_ms, Ordering::Release);
+        let health = self
+            .health_deadline_ms
+            .swap(health_deadline_ms, Ordering::SeqCst);
+        let safety = self
             .safety_deadline_ms
-            .swap(safety_deadline_ms, Ordering::SeqCst)
-            != safety_deadline_ms
-            && self.is_holding()
-        {
+            .swap(safety_deadline_ms, Ordering::SeqCst);
+        if safety != safety_deadline_ms && self.is_holding() {
             self.extended.notify_waiters();
         }
-        self.expiry_ms.store(expiry_ms, Ordering::Release);
+        let (old, new) = (
+            health.min(safety),
+            health_deadline_ms.min(safety_deadline_ms),
+        );
+        if old < new && Duration::from_millis(old) <= self.clock.elapsed() {
+            self.jumps.send_replace(());
+        }
     }
 
     /// Returns how much longer the connection is considered healthy, or zero if there is no
@@ -181,9 +190,11 @@ impl Liveness {
     }
 
     fn time_until(&self, deadline_ms: &AtomicU64) -> Duration {
+        // Read the clock first. If this sees the deadline pass, `set_deadlines` then sees it too.
+        let now = self.clock.elapsed();
         match deadline_ms.load(Ordering::Acquire) {
             u64::MAX => Duration::ZERO,
-            ms => Duration::from_millis(ms).saturating_sub(self.clock.elapsed()),
+            ms => Duration::from_millis(ms).saturating_sub(now),
         }
     }
 

@@ -26,6 +26,7 @@ mod simulated_refusals;
 mod simulated_request_counts;
 mod simulated_transitions;
 mod simulated_update_costs;
+mod simulated_wakeups;
 mod support;
 mod two_phase_commit;
 mod typed;

@@ -59,6 +59,9 @@ const MAX_UNWRITTEN_TURNS: u32 = 4;
 /// The session is considered busy, and batches its socket writes, when at least this many requests
 /// are in flight.
 const BUSY_IN_FLIGHT_THRESHOLD: usize = 16;
+/// How often to read the clock while a lock is held. Timers stop while the machine is suspended,
+/// and no event announces that it has resumed.
+const SUSPEND_CHECK_INTERVAL_MS: u64 = 250;
 
 type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
@@ -102,6 +105,8 @@ pub(crate) struct Driver {
     publisher: Publisher,
     guards: Arc<GuardRegistry>,
     unwritten_turns: u32,
+    /// The clock's suspended time when lock holders were last notified of it.
+    suspended: Duration,
     /// Whether the runtime is shutting down. No new connections can be opened once this is set.
     shutting_down: bool,
 }
@@ -142,6 +147,7 @@ impl Driver {
             publisher: channels.publisher,
             guards: channels.guards,
             unwritten_turns: 0,
+            suspended: Duration::ZERO,
             shutting_down: false,
         }
     }
@@ -168,7 +174,12 @@ impl Driver {
     }
 
     fn set_timer(&self, timer: Pin<&mut Sleep>) {
-        if let Some(deadline) = self.core.next_deadline() {
+        if let Some(mut deadline) = self.core.next_deadline() {
+            if self.core.is_holding() {
+                // Rounding avoids resetting the timer on every turn.
+                let check_at = (self.now().0 + 1).next_multiple_of(SUSPEND_CHECK_INTERVAL_MS);
+                deadline = deadline.min(Time(check_at));
+            }
             let liveness = &self.publisher.liveness;
             liveness.set_next_wake(deadline.0);
             let at = liveness.clock.instant_at(Duration::from_millis(deadline.0));
@@ -522,7 +533,11 @@ impl Driver {
     }
 
     /// Publishes the core's current session deadlines to the client handles.
-    fn publish_deadlines(&self) {
+    fn publish_deadlines(&mut self) {
+        let suspended = self.publisher.liveness.clock.suspended();
+        if std::mem::replace(&mut self.suspended, suspended) != suspended {
+            self.publisher.liveness.jumps.send_replace(());
+        }
         let stall_ms = self.core.stall_ms();
         self.publisher.liveness.set_stall(stall_ms);
         self.publisher.liveness.set_deadlines(

@@ -11,7 +11,7 @@
 //!   therefore always detected, even after a process pause or a blocking call.
 //! * Closing the client does not end the session during a poll of the work, which may block.
 //! * The timer runs on the caller's runtime, which may differ from the runtime of the monitoring
-//!   task.
+//!   task. It is set for the deadline itself, and the client reports when a suspend makes it late.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -26,15 +26,6 @@ use crate::hold::HoldWatcher;
 use crate::hold::state::LockState;
 use crate::hold::stop::{StopReason, StopWhen};
 use crate::session::connection::{ConnectionMonitor, ConnectionState};
-
-/// How often to recheck a suspended lock. Polling is needed because no event is emitted when an
-/// unresponsive server starts responding again.
-const SUSPENDED_POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// How often to recheck the deadline of running work. Timers stop while the machine is suspended,
-/// so one that is set for the deadline itself would fire late. The polls also show deadlock
-/// detection that the work has not been abandoned.
-const DEADLINE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// One or more locks or leases that must all be held. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -91,18 +82,16 @@ impl HoldSet {
         when: StopWhen,
         work: F,
     ) -> Result<F::Output, StopReason> {
-        let mut stopped = pin!(self.wait_until(|| {
-            let remaining = self.time_until_stop(when)?;
-            let remaining = remaining.unwrap_or(Duration::MAX);
-            Ok(Some(remaining.min(DEADLINE_POLL_INTERVAL)))
-        }));
+        let mut stopped = pin!(self.wait_until(|| self.time_until_stop(when)));
         let mut work = pin!(work);
         std::future::poll_fn(|cx| {
             if let Poll::Ready(stop) = stopped.as_mut().poll(cx) {
                 return Poll::Ready(Err(stop));
             }
-            let close_guards = self.0.iter().map(|hold| hold.client.defer_close());
-            let Some(_close_guards) = close_guards.collect::<Option<Vec<_>>>() else {
+            let mut close_guards = self.0.iter().map(|hold| hold.client.defer_close());
+            // The first guard is kept apart, so that a single lock does not allocate.
+            let first = close_guards.next().flatten();
+            let Some(_close_guards) = first.zip(close_guards.collect::<Option<Vec<_>>>()) else {
                 return Poll::Ready(Err(StopReason::Lost(LossReason::ClientClosed)));
             };
             work.as_mut()
@@ -152,7 +141,6 @@ impl HoldSet {
             LockState::Held => self
                 .time_until_stop(StopWhen::Suspended)
                 .or(Ok(Some(Duration::ZERO))),
-            LockState::Suspended => Ok(Some(SUSPENDED_POLL_INTERVAL)),
             _ => Ok(None),
         })
         .await
@@ -193,43 +181,31 @@ impl HoldSet {
 
 /// A listener for the events that can change the state of one lock in a [`HoldSet`].
 struct ChangeListener {
-    /// The receiver for state changes, or `None` if the channel has closed.
-    state: Option<watch::Receiver<LockState>>,
-    connection: Option<ConnectionMonitor>,
+    state: watch::Receiver<LockState>,
+    deadline_jumps: watch::Receiver<()>,
+    connection: ConnectionMonitor,
+    is_closed: bool,
 }
 
 impl ChangeListener {
     fn new(hold: &HoldWatcher) -> Self {
         Self {
-            state: Some(hold.state.clone()),
-            connection: Some(hold.connection.clone()),
+            state: hold.state.clone(),
+            deadline_jumps: hold.client.deadline_jumps(),
+            connection: hold.connection.clone(),
+            is_closed: false,
         }
     }
 
     async fn changed(&mut self) {
-        let state = async {
-            match &mut self.state {
-                Some(state) => state.changed().await.is_err(),
-                None => std::future::pending().await,
-            }
-        };
-        let connection = async {
-            match &mut self.connection {
-                Some(connection) => connection.changed().await == ConnectionState::Closed,
-                None => std::future::pending().await,
-            }
-        };
-        let (mut state_ended, mut connection_ended) = (false, false);
         tokio::select! {
             biased;
-            ended = state => state_ended = ended,
-            ended = connection => connection_ended = ended,
-        }
-        if state_ended {
-            self.state = None;
-        }
-        if connection_ended {
-            self.connection = None;
+            Ok(()) = self.state.changed() => {}
+            state = self.connection.changed(), if !self.is_closed => {
+                self.is_closed = state == ConnectionState::Closed;
+            }
+            // This cannot fail, because `connection` keeps the client alive.
+            _ = self.deadline_jumps.changed() => {}
         }
     }
 }

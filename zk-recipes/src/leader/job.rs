@@ -12,9 +12,9 @@ use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use zk_client::Multi;
+use zk_client::{Client, Multi};
 
 use super::active_term::ActiveTerm;
 use super::candidate::Candidate;
@@ -241,7 +241,7 @@ where
             () = shutdown.cancelled() => TermEnd::Closed,
             reason = candidate.wait_for_step_down(watcher.fencing_token()) => reason,
             () = cancellation.cancelled() => TermEnd::Interrupted,
-            () = deadline_within(watcher, warning) => TermEnd::MayHaveExpired,
+            () = deadline_within(client, watcher, warning) => TermEnd::MayHaveExpired,
         };
         signaled = Some(reason);
         cancellation.cancel();
@@ -271,13 +271,14 @@ where
 }
 
 /// Completes when the term's safety deadline is at most `warning` away.
-async fn deadline_within(term: &GuardWatcher, warning: Duration) {
+async fn deadline_within(client: &Client, term: &GuardWatcher, warning: Duration) {
+    let mut jumps = client.deadline_jumps();
     loop {
         match term.safe_for().saturating_sub(warning) {
             // The term is lost, and `run` reports the reason.
             Duration::ZERO if term.state().is_final() => std::future::pending().await,
             Duration::ZERO => return,
-            remaining => sleep(remaining).await,
+            remaining => drop(timeout(remaining, jumps.changed()).await),
         }
     }
 }
