@@ -91,12 +91,12 @@ pub enum ErrorKind {
         /// The maximum request size in bytes.
         limit: usize,
     },
-    /// The connection was closed every time that this exact request was sent, even with no other
-    /// request in flight. It was not sent again.
+    /// The server replies to small requests, but closes the connection on every request of this
+    /// size. The request was not sent.
     ///
     /// The usual cause is a server whose `jute.maxbuffer` is lower than
-    /// [`max_request_bytes`](crate::ClientBuilder::max_request_bytes). The client rejects identical
-    /// requests for 30 seconds, and for longer if the next attempt closes the connection too.
+    /// [`max_request_bytes`](crate::ClientBuilder::max_request_bytes). The client tests the size
+    /// again after a reconnect, or after a delay of 30 seconds to eight minutes.
     RequestClosesConnection {
         /// The request size in bytes.
         bytes: usize,

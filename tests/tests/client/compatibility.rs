@@ -10,9 +10,9 @@ use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use tests::server::{Connect as _, TestServer};
 use zk_client::retry::RetryForever;
 use zk_client::{Client, CreateMode, ErrorCode, ErrorKind, OpCode, ZPath};
+use zk_recipes::InterProcessMutex;
 use zk_recipes::cache::{CacheState, CuratorCache, PersistentWatcher};
 use zk_recipes::nodes::PersistentNode;
-use zk_recipes::{DistributedQueue, InterProcessMutex, LeaderLatch};
 
 /// Starts ten caches and a watcher on a server older than 3.6, while the client keeps writing.
 async fn assert_caches_are_refused(
@@ -76,7 +76,7 @@ async fn old_server_costs_one_reconnect_and_caches_recover_after_upgrade() {
     .await;
 }
 
-fn is_poison(error: &zk_client::Error) -> bool {
+fn is_oversized(error: &zk_client::Error) -> bool {
     matches!(error.kind(), ErrorKind::RequestClosesConnection { .. }) && !error.is_transient()
 }
 
@@ -94,11 +94,20 @@ async fn request_over_server_limit_fails_under_unlimited_retries() {
     let failures = async {
         let mutex = InterProcessMutex::new(&oversized, "/lock").unwrap();
         let error = with_timeout(mutex.acquire()).await.unwrap_err();
-        assert!(error.client_error().is_some_and(is_poison), "{error}");
+        assert!(error.client_error().is_some_and(is_oversized), "{error}");
 
         let _node = PersistentNode::start(&client, "/node", oversized.default_data()).unwrap();
         let error = with_timeout(errors.next()).await.unwrap();
         assert!(error.to_string().contains("jute.maxbuffer"), "{error}");
+
+        let path = "/a".repeat(20_000);
+        client.delete_unique_in_background(ZPath::new(&path).unwrap());
+        while !with_timeout(errors.next())
+            .await
+            .unwrap()
+            .context
+            .contains("delete")
+        {}
     };
     let innocent = async {
         loop {
@@ -111,23 +120,6 @@ async fn request_over_server_limit_fails_under_unlimited_retries() {
         () = failures => {}
     }
     assert_eq!(client.session_id(), session);
-}
-
-#[tokio::test]
-async fn background_delete_that_closes_connection_is_reported() {
-    let fixture = RecipeFixture::new("compatibility-delete").await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    // A large request is rejected after fewer attempts.
-    let path = format!("{}{}", fixture.path, "x".repeat(1024));
-    client.create(&path, "").await.unwrap();
-    for nth in 1..=20 {
-        proxy.disconnect_at_request(OpCode::DELETE, nth, RequestFate::Withheld);
-    }
-    let mut errors = client.background_errors();
-    client.delete_unique_in_background(ZPath::new(&path).unwrap());
-    let error = with_timeout(errors.next()).await.unwrap();
-    assert!(error.to_string().contains("closes every time"), "{error}");
-    assert_eq!(proxy.accepted(), 1 + 8);
 }
 
 #[tokio::test]
@@ -145,45 +137,16 @@ async fn client_without_containers_creates_persistent_nodes() {
     assert!(!proxy.requests().contains(&OpCode::CREATE_CONTAINER));
 }
 
-/// Closes the connection on `op` until `work` reports a backoff, then waits for `work`.
-async fn recover_from_backoff(client: &Client, proxy: &Proxy, op: OpCode, work: impl Future) {
-    for nth in 1..=20 {
-        proxy.disconnect_at_request(op, nth, RequestFate::Withheld);
-    }
-    let mut errors = client.background_errors();
-    let heal = async {
-        let error = with_timeout(errors.next()).await.unwrap();
-        assert!(error.to_string().contains("closes every time"), "{error}");
-        proxy.heal();
-    };
-    let recovered = tokio::time::timeout(Duration::from_secs(120), work);
-    assert!(tokio::join!(heal, recovered).1.is_ok());
-}
-
 #[tokio::test]
-async fn consumer_delivers_item_after_backoff() {
-    let fixture = RecipeFixture::new("compatibility-consumer").await;
+async fn large_request_within_server_limit_outlasts_a_run_of_closed_connections() {
+    let fixture = RecipeFixture::new("compatibility-flaky").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
-    queue.put("item").await.unwrap();
-    for nth in 1..=20 {
-        proxy.disconnect_at_request(OpCode::GET_DATA, nth, RequestFate::Withheld);
+    let client = client.with_namespace(&fixture.path).unwrap();
+    for nth in 1..=12 {
+        proxy.disconnect_at_request(OpCode::CREATE2, nth, RequestFate::Withheld);
     }
-    let mut consumer = queue.consume();
-    let error = with_timeout(consumer.next()).await.unwrap().unwrap_err();
-    assert!(error.to_string().contains("closes every time"), "{error}");
-    proxy.heal();
-    let job = tokio::time::timeout(Duration::from_secs(120), consumer.next());
-    job.await.unwrap().unwrap().unwrap().ack().await.unwrap();
-}
-
-#[tokio::test]
-async fn latch_is_elected_after_backoff() {
-    let fixture = RecipeFixture::new("compatibility-latch").await;
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    recover_from_backoff(&client, &proxy, OpCode::GET_CHILDREN2, async {
-        let latch = LeaderLatch::start(&client, &fixture.path).unwrap();
-        drop(latch.leadership().await.unwrap());
-    })
-    .await;
+    let large = client.with_default_data(vec![7; 20_000]);
+    let mutex = InterProcessMutex::new(&large, "/lock").unwrap();
+    drop(with_timeout(mutex.acquire()).await.unwrap());
+    assert_eq!(proxy.accepted(), 1 + 12);
 }

@@ -161,6 +161,7 @@ impl<S: ReplyTo> SessionCore<S> {
         }
         match header.xid {
             Xid::PING => {
+                self.size_probe.take_if(|probe| probe.is_in_flight);
                 if let Some(sent) = self.keepalive.oldest_ping().filter(|_| self.is_writable()) {
                     self.evidence.on_reply(now, sent);
                 }
@@ -288,9 +289,6 @@ impl<S: ReplyTo> SessionCore<S> {
             let timeout_ms = self.timeout_ms();
             self.window
                 .on_reply(now, timeout_ms, sent.op, sent.bytes, reply_bytes);
-        }
-        if let Some(fingerprint) = sent.fingerprint {
-            self.poison.on_reply(fingerprint);
         }
         if header.err != ErrorCode::UNIMPLEMENTED {
             self.capabilities.on_supported(sent.op);

@@ -13,7 +13,6 @@ use zk_proto::{OpCode, Xid};
 
 use super::encode::write_frame;
 use super::event::{EphemeralChange, Submission, Time, WatchKind};
-use super::poison::Fingerprint;
 
 /// The reason a request was sent. This determines how the reply is handled.
 #[derive(Debug)]
@@ -47,7 +46,6 @@ pub(crate) struct SentRequest<S> {
     pub(crate) sent_at: Time,
     pub(crate) ephemerals: Vec<EphemeralChange>,
     pub(crate) stamp: Stamp,
-    pub(crate) fingerprint: Option<Fingerprint>,
 }
 
 #[derive(Debug)]
@@ -141,7 +139,6 @@ impl<S> InFlight<S> {
         sent_at: Time,
         submission: Submission<'_>,
         replacement: Option<(OpCode, BytesMut)>,
-        fingerprint: Option<Fingerprint>,
         slot: S,
         out: &mut BytesMut,
     ) -> usize {
@@ -160,7 +157,6 @@ impl<S> InFlight<S> {
             sent_at,
             ephemerals: Vec::new(),
             stamp: Stamp::default(),
-            fingerprint,
         });
         bytes
     }
@@ -191,7 +187,6 @@ impl<S> InFlight<S> {
             sent_at,
             ephemerals: Vec::new(),
             stamp: Stamp::default(),
-            fingerprint: None,
         });
     }
 
@@ -212,14 +207,6 @@ impl<S> InFlight<S> {
     pub(crate) fn largest(&self) -> Option<(OpCode, usize)> {
         let sent = self.sent.iter().max_by_key(|sent| sent.bytes)?;
         Some((sent.op, sent.bytes))
-    }
-
-    /// Returns the fingerprint of each application request in flight.
-    pub(crate) fn fingerprints(&self) -> Vec<Option<Fingerprint>> {
-        let sent = self.sent.iter();
-        sent.filter(|sent| matches!(sent.purpose, Purpose::User(_)))
-            .map(|sent| sent.fingerprint)
-            .collect()
     }
 
     /// Removes and returns all in-flight requests. Called when the connection is lost.

@@ -25,7 +25,7 @@
 //! | `frames` | handling incoming frames |
 //! | `sending` | sending or queuing requests |
 //! | `capabilities` | operations that the server is too old for |
-//! | `poison` | requests that close the connection every time |
+//! | `size_probe` | detecting that the server has a lower request size limit |
 //! | `frame_limits` | request and reply size limits |
 //! | `ephemerals` | the limit on the session's ephemeral nodes |
 //! | `disconnect_hint` | likely causes when a server closes the connection silently |
@@ -59,12 +59,12 @@ mod inflight;
 mod invariants;
 mod keepalive;
 mod login;
-mod poison;
 mod quorum;
 mod rebalance;
 mod reconnect;
 mod sasl;
 mod sending;
+mod size_probe;
 mod stall;
 mod teardown;
 #[cfg(test)]
@@ -98,10 +98,10 @@ pub(crate) use frame_limits::check_credentials;
 use handshake::{Attached, Session};
 use inflight::InFlight;
 use keepalive::Keepalive;
-use poison::PoisonDetector;
 use quorum::Evidence;
 use rebalance::PendingMove;
 use reconnect::HostRotation;
+use size_probe::SizeProbe;
 pub(crate) use stall::stall_reason;
 use watches::{Delivery, WatchRegistry};
 use window::Window;
@@ -208,7 +208,7 @@ pub(crate) struct SessionCore<S> {
     ephemerals: Ephemerals,
     window: Window,
     capabilities: Capabilities,
-    poison: PoisonDetector,
+    size_probe: Option<SizeProbe>,
     watches: WatchRegistry,
     credentials: Credentials<S>,
     /// The SASL login of the current handshake.
@@ -259,7 +259,7 @@ impl<S: ReplyTo> SessionCore<S> {
             ephemerals: Ephemerals::default(),
             window: Window::default(),
             capabilities: Capabilities::new(),
-            poison: PoisonDetector::default(),
+            size_probe: None,
             watches: WatchRegistry::default(),
             credentials,
             login: None,
@@ -626,19 +626,10 @@ impl<S: ReplyTo> SessionCore<S> {
     /// Drops a connection that the peer closed or that violated the protocol. Unlike a timeout or a
     /// deliberate disconnect, this may have been caused by a request.
     fn on_connection_broken(&mut self, now: Time, reason: FailureReason) {
-        if matches!(self.phase, Phase::Connected { .. })
-            && self.poison.on_closed(now, &self.requests.fingerprints())
-            && let Some((op, bytes)) = self.requests.largest()
-        {
-            tracing::warn!(
-                session_id = %self.session_id(),
-                %op,
-                bytes,
-                %reason,
-                "a request closes the connection every time it is sent; rejecting its retries"
-            );
-        }
+        let next_probe = self.next_size_probe(now);
         self.drop_connection(now, reason);
+        // A failed connection attempt does not affect a test that is under way.
+        self.size_probe = next_probe.or(self.size_probe);
     }
 
     /// Returns the id and password of the current session, if any.

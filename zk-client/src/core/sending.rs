@@ -12,7 +12,6 @@ use super::encode::{HEADER_BYTES, write_frame};
 use super::event::{EphemeralChange, ReplyTo, Submission, Time};
 use super::frame_limits::check_credentials;
 use super::inflight::{InFlight, Purpose};
-use super::poison::{Fingerprint, Verdict};
 use super::watches::{WatchStrategy, set_watches_bytes};
 use super::{Phase, SessionCore};
 use crate::error::{ErrorKind, Outcome};
@@ -66,22 +65,19 @@ impl<S: ReplyTo> SessionCore<S> {
 
     /// Sends, rejects or requeues the next request. Returns `false` if it was requeued.
     ///
-    /// A request that may close the connection is sent alone, so that it cannot fail others.
+    /// A request that may close the connection waits for a size probe or is sent alone, so that it
+    /// cannot fail others.
     fn admit(&mut self, now: Time, submission: Submission<'_>, slot: S) -> bool {
-        let fingerprint = self.poison.fingerprint(now, &submission);
-        let verdict = self.poison.verdict(now, fingerprint);
         if self.capabilities.lacks(submission.op) {
             let kind = ErrorKind::Server(ErrorCode::UNIMPLEMENTED);
             self.fail_submission(submission, slot, kind);
             return true;
         }
-        if verdict == Verdict::BackingOff {
-            let bytes = HEADER_BYTES + submission.body.len();
-            self.fail_submission(
-                submission,
-                slot,
-                ErrorKind::RequestClosesConnection { bytes },
-            );
+        let bytes = HEADER_BYTES + submission.body.len();
+        let probe = self.size_probe.filter(|probe| bytes >= probe.bytes);
+        if probe.is_some_and(|probe| now < probe.rejects_until) {
+            let kind = ErrorKind::RequestClosesConnection { bytes };
+            self.fail_submission(submission, slot, kind);
             return true;
         }
         let changes = self.ephemerals.changes(&submission);
@@ -97,26 +93,19 @@ impl<S: ReplyTo> SessionCore<S> {
             self.fail_submission(submission, slot, kind);
             return true;
         }
-        let is_risky =
-            verdict != Verdict::Innocent || self.capabilities.is_unconfirmed(submission.op);
+        let is_risky = probe.is_some() || self.capabilities.is_unconfirmed(submission.op);
         // A closing client has no time to wait.
         if !is_risky || self.close_deadline.is_some() {
-            self.send(now, submission, fingerprint, changes, slot);
+            self.send(now, submission, changes, slot);
             return true;
         }
-        let awaits_ping = verdict != Verdict::Innocent && self.keepalive.pings_in_flight() > 0;
-        let is_idle = self.requests.in_flight() == 0 && !awaits_ping;
-        let is_ready = is_idle && verdict != Verdict::NeedsPing;
+        if probe.is_some() {
+            self.advance_size_probe(now);
+        }
+        let is_ready = probe.is_none() && self.requests.in_flight() == 0;
         if is_ready {
-            if verdict == Verdict::Suspect {
-                self.poison.on_isolated(now, fingerprint);
-            }
-            self.send(now, submission, fingerprint, changes, slot);
+            self.send(now, submission, changes, slot);
         } else {
-            if is_idle {
-                self.poison.on_ping_sent();
-                self.send_ping(now);
-            }
             self.requests.requeue(submission, slot);
         }
         self.requests.drain();
@@ -132,7 +121,6 @@ impl<S: ReplyTo> SessionCore<S> {
         &mut self,
         now: Time,
         submission: Submission<'_>,
-        fingerprint: Option<Fingerprint>,
         changes: Vec<EphemeralChange>,
         slot: S,
     ) {
@@ -177,7 +165,7 @@ impl<S: ReplyTo> SessionCore<S> {
         };
         let (requests, out) = (&mut self.requests, &mut self.out);
         let op = submission.op;
-        let bytes = requests.send(now, submission, replacement, fingerprint, slot, out);
+        let bytes = requests.send(now, submission, replacement, slot, out);
         self.window.on_send(op, bytes);
         self.ephemerals.on_send(&changes);
         requests.stamp_last(self.evidence.stamp(now), changes);

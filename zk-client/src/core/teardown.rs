@@ -85,7 +85,7 @@ impl<S: ReplyTo> SessionCore<S> {
         self.credentials.on_connection_lost();
         self.watches.on_connection_lost();
         self.capabilities.on_connection_lost();
-        self.poison.on_connection_lost();
+        self.size_probe.take_if(|_| was_connected);
         let sent = self.requests.take_sent();
         let writes_lost = has_writes(&sent);
         self.outputs.push_back(Output::Disconnect { writes_lost });
@@ -184,7 +184,7 @@ impl<S: ReplyTo> SessionCore<S> {
         self.keepalive.on_connection_lost();
         self.credentials.on_connection_lost();
         self.capabilities.on_connection_lost();
-        self.poison.on_connection_lost();
+        self.size_probe = None;
         let deliveries = self.watches.end_session(end.keeper_state());
         self.deliver(deliveries);
         self.fail_sent(sent, || end.error_kind());

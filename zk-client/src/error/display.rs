@@ -277,7 +277,7 @@ impl fmt::Display for Error {
             ),
             ErrorKind::RequestClosesConnection { bytes } => write!(
                 f,
-                ": the connection closes every time this request of {bytes} bytes is sent, so it \
+                ": the connection closes every time a request of {bytes} bytes is sent, so it \
                  was not sent again; check the server's log and its jute.maxbuffer, which must not \
                  be lower than ClientBuilder::max_request_bytes"
             ),

@@ -32,8 +32,7 @@
 //! Only [transient](crate::Error::is_transient) errors, such as connection loss or a moved session,
 //! are retried. Errors such as `NO_NODE` and `BAD_VERSION` are never retried.
 //!
-//! No policy retries a request forever if it closes the connection at once every time. After eight
-//! such attempts, or twenty if it is smaller than 1 KiB, it fails with
+//! No policy keeps retrying a request that exceeds the server's `jute.maxbuffer`. It fails with
 //! [`RequestClosesConnection`](crate::ErrorKind::RequestClosesConnection).
 //!
 //! Any operation can be retried after a transient error if the request was definitely *not*

@@ -6,7 +6,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use tokio::sync::watch;
 
@@ -28,18 +27,6 @@ use crate::wait_queue::acquisition::Acquisition;
 use crate::wait_queue::contender::Contender;
 use crate::wait_queue::participant::Participant;
 use crate::wait_queue::queue::WaitQueue;
-
-/// The delay before rejoining after a request kept closing the connection. It is long because a new
-/// node has a new name, so the client does not recognize its create and may lose the connection
-/// again.
-const QUARANTINE_REJOIN_DELAY: Duration = Duration::from_secs(30);
-
-fn closes_connection(error: &zk_client::Error) -> bool {
-    matches!(
-        error.kind(),
-        zk_client::ErrorKind::RequestClosesConnection { .. }
-    )
-}
 
 /// The recipe that a [`Candidate`] belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -169,8 +156,7 @@ impl Candidate {
                 }
                 Ok(None) => return Ok(None),
                 Err(AttemptError::Request(error))
-                    if timeout.is_unlimited()
-                        && (self.retries_refusals || closes_connection(&error)) =>
+                    if timeout.is_unlimited() && self.retries_refusals =>
                 {
                     self.back_off(acquisition, error, &mut backoff).await;
                 }
@@ -190,21 +176,17 @@ impl Candidate {
     ) {
         let (client, mut refusal) = (&self.queue.client, Some(error));
         while let Some(error) = refusal.take() {
-            let (delay, is_refused) = match closes_connection(&error) {
-                true => (QUARANTINE_REJOIN_DELAY, false),
-                false => (backoff.next_delay(), true),
-            };
             let error = Error::from_client(self.queue.path(), error);
             let context = "failed to take part in an election; retrying after a delay";
             client.report_background_error(context, error.clone());
-            if is_refused && !self.has_joined.load(Ordering::Relaxed) {
+            if !self.has_joined.load(Ordering::Relaxed) {
                 *self.join_error.lock() = Some(error);
             }
             drop(self.apply(CandidateEvent::Enqueuing));
             if let Err(AttemptError::Request(error)) = acquisition.delete_node().await {
                 refusal = Some(error);
             }
-            pause(client, delay).await;
+            pause(client, backoff.next_delay()).await;
         }
     }
 

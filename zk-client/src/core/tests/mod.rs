@@ -11,10 +11,10 @@ mod credentials;
 mod expiry;
 mod frame_limits;
 mod malformed_input;
-mod poison;
 mod quorum;
 mod rebalance;
 mod requests;
+mod size_probe;
 mod watch_restore;
 mod watches;
 
