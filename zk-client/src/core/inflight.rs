@@ -77,10 +77,6 @@ impl<S> InFlight<S> {
         self.paused = paused;
     }
 
-    pub(crate) fn is_paused(&self) -> bool {
-        self.paused
-    }
-
     /// Holds back queued requests until every in-flight request has completed.
     pub(crate) fn drain(&mut self) {
         self.draining = !self.sent.is_empty();

@@ -23,7 +23,8 @@ use super::event::Time;
 const PING_MARGIN_MS: u64 = 1_000;
 /// The maximum idle time before a ping is sent. The Java client uses the same value.
 const MAX_PING_INTERVAL_MS: u64 = 10_000;
-/// The maximum duration of one connection attempt. The Java client has no such limit.
+/// The maximum duration of a first connection attempt. It doubles after each timeout, because the
+/// server may just be slow. The Java client has no such limit.
 ///
 /// While Apache ZooKeeper 3.8.0 is starting, it may accept a connection and never reply to it or
 /// close it, even though it serves later connections. Without this limit, a client with one host
@@ -142,10 +143,11 @@ impl Keepalive {
         self.pings.clear();
     }
 
-    /// Returns the timeout for connecting to one server and completing the handshake.
-    pub(crate) fn connect_timeout_ms(&self, hosts: usize) -> u64 {
+    /// Returns the timeout for connecting to one server and completing the handshake, after
+    /// `timeouts` attempts in a row have timed out.
+    pub(crate) fn connect_timeout_ms(&self, hosts: usize, timeouts: u32) -> u64 {
         let share = self.timeout_ms / u64::try_from(hosts).unwrap_or(u64::MAX).max(1);
-        share.clamp(1, MAX_CONNECT_TIMEOUT_MS)
+        share.clamp(1, MAX_CONNECT_TIMEOUT_MS << timeouts.min(16))
     }
 
     /// Returns the timeout for closing the session, including any reconnect.
@@ -216,9 +218,10 @@ mod tests {
         keepalive.on_recv(Time(100));
         keepalive.on_send(Time(200));
         keepalive.record_renewal(Time(100));
-        assert_eq!(keepalive.connect_timeout_ms(3), 3_333);
+        assert_eq!(keepalive.connect_timeout_ms(3, 0), 3_333);
+        assert_eq!(Keepalive::new(60_000).connect_timeout_ms(1, 9), 60_000);
         assert_eq!(
-            Keepalive::new(60_000).connect_timeout_ms(1),
+            Keepalive::new(60_000).connect_timeout_ms(1, 0),
             MAX_CONNECT_TIMEOUT_MS
         );
         assert_eq!(keepalive.read_deadline(), Time(6_766));

@@ -99,7 +99,6 @@ use handshake::{Attached, Session};
 use inflight::InFlight;
 use keepalive::Keepalive;
 use quorum::Evidence;
-use rebalance::PendingMove;
 use reconnect::HostRotation;
 use size_probe::SizeProbe;
 pub(crate) use stall::stall_reason;
@@ -219,7 +218,8 @@ pub(crate) struct SessionCore<S> {
     /// Whether the data received so far ends with a partial frame.
     mid_frame: bool,
     close_deadline: Option<Time>,
-    pending_move: Option<PendingMove>,
+    /// When to stop sending requests in order to switch servers.
+    pending_move: Option<Time>,
     /// Whether the driver is shutting down.
     ///
     /// Deadlines are not checked during shutdown. Even if the connection has been idle for a long
@@ -411,6 +411,13 @@ impl<S: ReplyTo> SessionCore<S> {
         self.keepalive.timeout_ms()
     }
 
+    /// Returns the time allowed for one attempt to reach a server.
+    pub(crate) fn connect_timeout_ms(&self) -> u64 {
+        let hosts = self.rotation.host_count();
+        self.keepalive
+            .connect_timeout_ms(hosts, self.connect_timeouts)
+    }
+
     /// Returns the number of requests that are awaiting a reply.
     pub(crate) fn in_flight(&self) -> usize {
         self.requests.in_flight()
@@ -458,18 +465,10 @@ impl<S: ReplyTo> SessionCore<S> {
                 if let Some(probing) = probing
                     && probing.next.is_some_and(|at| now >= at)
                 {
-                    match self.rotation.peek_other(*host) {
-                        Some(other) => {
-                            probing.next = None;
-                            self.outputs.push_back(Output::Probe { host: other });
-                        }
-                        // With only one host, probe that host, since it may have rejoined its
-                        // quorum.
-                        None => {
-                            probing.next = None;
-                            self.outputs.push_back(Output::Probe { host: *host });
-                        }
-                    }
+                    // With only one host, probe that host, since it may have rejoined its quorum.
+                    let host = self.rotation.peek_other(*host).unwrap_or(*host);
+                    probing.next = None;
+                    self.outputs.push_back(Output::Probe { host });
                 }
                 if now >= self.keepalive.ping_at() {
                     // Keep the connection while a frame is still arriving, because the ping replies

@@ -221,8 +221,9 @@ impl<S: ReplyTo> SessionCore<S> {
 
     /// Returns when the next heartbeat is due, or `None` if no heartbeat should be sent.
     pub(super) fn heartbeat_at(&self) -> Option<Time> {
-        let wanted = self.wants_heartbeats() && !self.requests.is_paused();
-        wanted.then(|| self.evidence.heartbeat_at()).flatten()
+        self.evidence
+            .heartbeat_at()
+            .filter(|_| self.wants_heartbeats())
     }
 
     /// Returns the time at which to drop the connection if the in-flight heartbeat gets no reply.
@@ -238,10 +239,7 @@ impl<S: ReplyTo> SessionCore<S> {
     /// all the remaining time. It doubles after each timeout, because the network may just be slow.
     pub(super) fn next_attempt(&mut self, now: Time) -> (usize, u64) {
         let hosts = self.rotation.host_count();
-        let (host, default_timeout_ms) = (
-            self.rotation.next_host(),
-            self.keepalive.connect_timeout_ms(hosts),
-        );
+        let (host, default_timeout_ms) = (self.rotation.next_host(), self.connect_timeout_ms());
         let deadline_applies = self.holding && self.safety_deadline().is_some_and(|at| now < at);
         if !deadline_applies || hosts == 1 {
             return (host, default_timeout_ms);

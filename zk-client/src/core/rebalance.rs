@@ -7,20 +7,8 @@
 use super::event::{Output, ReplyTo, Time};
 use super::{Phase, SessionCore};
 
-/// How long to wait for outstanding replies before switching to another server.
-const DRAIN_TIMEOUT_MS: u64 = 1_000;
-
 /// The placeholder index for a host that has been removed from the list.
 const REMOVED_HOST: usize = usize::MAX;
-
-/// A scheduled switch to another server after a change to the host list.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct PendingMove {
-    /// When to stop sending requests.
-    drain_at: Time,
-    /// When to drop the connection even if replies are outstanding.
-    deadline: Time,
-}
 
 impl<S: ReplyTo> SessionCore<S> {
     /// Replaces the host list and, if necessary, schedules a switch to another server.
@@ -62,9 +50,7 @@ impl<S: ReplyTo> SessionCore<S> {
             self.cancel_move(now);
         } else if is_connected {
             let drain_at = now.plus(self.rotation.random_jitter_ms());
-            let deadline = drain_at.plus(DRAIN_TIMEOUT_MS);
-            self.pending_move
-                .get_or_insert(PendingMove { drain_at, deadline });
+            self.pending_move.get_or_insert(drain_at);
         } else {
             self.drop_connection(
                 now,
@@ -73,21 +59,15 @@ impl<S: ReplyTo> SessionCore<S> {
         }
     }
 
-    /// Returns the next deadline of the pending server switch: either the time to stop sending
-    /// requests or the time to disconnect.
+    /// Returns the time at which to stop sending requests, if that is still ahead.
     pub(super) fn next_move_deadline(&self) -> Option<Time> {
-        let PendingMove { drain_at, deadline } = self.pending_move?;
-        Some(if self.last_input_at < drain_at {
-            drain_at
-        } else {
-            deadline
-        })
+        self.pending_move.filter(|at| self.last_input_at < *at)
     }
 
     /// Performs the pending server switch if it is due. The client stops sending, waits for
     /// outstanding replies, and then connects to the next host.
     pub(super) fn advance_move(&mut self, now: Time) {
-        let Some(PendingMove { drain_at, deadline }) = self.pending_move else {
+        let Some(drain_at) = self.pending_move else {
             return;
         };
         if !matches!(self.phase, Phase::Connected { .. }) || self.close_deadline.is_some() {
@@ -98,8 +78,7 @@ impl<S: ReplyTo> SessionCore<S> {
             return;
         }
         self.requests.set_paused(true);
-        let is_drained = self.requests.in_flight() == 0 && self.credentials.in_flight() == 0;
-        if is_drained || now >= deadline {
+        if self.requests.in_flight() == 0 && self.credentials.in_flight() == 0 {
             self.pending_move = None;
             self.requests.set_paused(false);
             // A deliberate disconnect must not increase the backoff.

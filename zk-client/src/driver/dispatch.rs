@@ -80,7 +80,9 @@ impl Driver {
                 Output::ConnectionTimedOut => self.publisher.liveness.record_loss(),
                 Output::Probe { host } => {
                     let (connector, name) = (self.connector.clone(), self.hosts[host].clone());
-                    self.probe = Some(Box::pin(async move { (host, connector.probe(name).await) }));
+                    let timeout = Duration::from_millis(self.core.connect_timeout_ms());
+                    let probe = connector.probe(name, timeout);
+                    self.probe = Some(Box::pin(async move { (host, probe.await) }));
                 }
                 Output::Terminated { confirmed } => {
                     self.publisher.credentials.send_replace(None);

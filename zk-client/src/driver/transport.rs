@@ -13,10 +13,6 @@ use super::stream::{Stream, Transport, connect_tcp};
 use super::tls::Tls;
 use crate::hosts::Host;
 
-/// Timeout for the `isro` probe, which checks whether a server is read-only
-/// (client-protocol, 15.7).
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
 
 type ConnectFuture = Pin<Box<dyn Future<Output = io::Result<Stream>> + Send>>;
@@ -69,10 +65,11 @@ impl Connector {
         }
     }
 
-    /// Returns whether the server accepts writes. An error or a timeout counts as `false`.
-    pub(crate) async fn probe(self, host: Host) -> bool {
+    /// Returns whether the server accepts writes (client-protocol, 15.7). An error or a timeout
+    /// counts as `false`.
+    pub(crate) async fn probe(self, host: Host, timeout: Duration) -> bool {
         let query = async {
-            let mut stream = self.open(host, PROBE_TIMEOUT, 0).await?;
+            let mut stream = self.open(host, timeout, 0).await?;
             stream.write_all(b"isro").await?;
             stream.flush().await?;
             let mut reply = Vec::new();
@@ -80,9 +77,6 @@ impl Connector {
             stream.take(16).read_to_end(&mut reply).await?;
             io::Result::Ok(reply.trim_ascii() == b"rw")
         };
-        matches!(
-            tokio::time::timeout(PROBE_TIMEOUT, query).await,
-            Ok(Ok(true))
-        )
+        matches!(tokio::time::timeout(timeout, query).await, Ok(Ok(true)))
     }
 }

@@ -38,8 +38,7 @@ impl Client {
     ///
     /// If the client has to switch servers, it first waits for its in-flight requests to complete.
     /// The session is briefly [`Suspended`](crate::SessionState::Suspended). New requests wait for
-    /// the new connection. No request fails unless the old server takes more than a second to
-    /// reply.
+    /// the new connection. No request fails unless the old server stops responding.
     ///
     /// `hosts` is a connect string. The chroot may be omitted; if present, it must match the
     /// client's chroot, which cannot change.

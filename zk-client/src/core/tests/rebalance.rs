@@ -54,13 +54,13 @@ fn client_waits_for_replies_before_disconnecting_from_removed_host() {
 }
 
 #[test]
-fn client_disconnects_from_removed_host_after_drain_timeout() {
+fn client_waits_for_slow_removed_host_until_the_read_timeout() {
     let mut script = Script::connected(config(1));
     let in_flight = script.submit(OpCode::CREATE, "/a", None);
     script.input(Input::UpdateHosts(host_names(&[2])));
-    script.advance(999);
+    script.advance(T * 2 / 3 - 1);
     assert!(!has_disconnected(&script));
-    script.advance(101);
+    script.advance(1);
     let (kind, outcome) = script.failure(in_flight);
     assert!(matches!(kind, ErrorKind::ConnectionLost));
     assert_eq!(outcome, Outcome::Unknown);
