@@ -5,10 +5,10 @@ use std::future::{pending, poll_fn};
 use std::pin::pin;
 use std::time::Duration;
 
-use testkit::proxy::Proxy;
+use testkit::proxy::{HEARTBEAT, Proxy};
 use tests::server::{Connect as _, TestServer};
 use tokio::time::{Instant, sleep, timeout};
-use zk_client::{Client, ErrorCode, OpCode};
+use zk_client::{Client, ErrorCode};
 use zk_recipes::guard::LockState;
 use zk_recipes::leader::LeaderTerm;
 use zk_recipes::{InterProcessMutex, LeaderSelector};
@@ -45,7 +45,7 @@ async fn idle_work_is_polled_a_few_times_per_session_timeout() {
     let selector = LeaderSelector::builder(&client, "/leader").build().unwrap();
     let job = async |_| Ok::<_, Infallible>(poll_rate(pending::<()>()).await);
     let rate = selector.run(job).await.unwrap().unwrap();
-    assert!(rate <= 5, "{rate}");
+    assert!(rate <= 3, "{rate}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -56,7 +56,7 @@ async fn suspended_lock_reports_its_recovery_without_polling() {
     let mut states = guard.state_changes();
     assert_eq!(states.next().await, Some(LockState::Held));
     // The deadline passes and is extended again without any change to the connection.
-    proxy.reject(OpCode::MULTI, ErrorCode::THROTTLED_OP);
+    proxy.reject(HEARTBEAT, ErrorCode::THROTTLED_OP);
     let state = timeout(SESSION * 2, states.next()).await.unwrap();
     assert_eq!(state, Some(LockState::Suspended));
     assert_eq!(poll_rate(states.next()).await, 0);

@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::task::coop;
+use tokio::time::{Instant, Sleep, sleep};
 
 use crate::error::LossReason;
 use crate::hold::HoldWatcher;
@@ -151,31 +152,25 @@ impl HoldSet {
     /// `check` is called on every poll and on every state change. If it returns a delay, it is also
     /// called after that delay.
     async fn wait_until<T>(&self, check: impl Fn() -> CheckResult<T>) -> T {
-        let mut wait = pin!(async {
-            let mut listeners: Vec<_> = self.0.iter().map(ChangeListener::new).collect();
-            loop {
-                let recheck_in = match check() {
-                    Ok(recheck_in) => recheck_in,
-                    Err(found) => return found,
-                };
-                let timer = async {
-                    match recheck_in {
-                        Some(remaining) => tokio::time::sleep(remaining).await,
-                        None => std::future::pending().await,
-                    }
-                };
-                tokio::select! {
-                    biased;
-                    () = any_changed(&mut listeners) => {}
-                    () = timer => {}
+        let mut listeners: Vec<_> = self.0.iter().map(ChangeListener::new).collect();
+        let mut timer = pin!(None);
+        loop {
+            let mut changed = pin!(any_changed(&mut listeners));
+            let woken = std::future::poll_fn(|cx| {
+                // Every poll postpones the timer, so it rarely wakes a task that has other timers.
+                match (check()?, timer.as_mut().as_pin_mut()) {
+                    (Some(delay), Some(timer)) => Sleep::reset(timer, Instant::now() + delay),
+                    (delay, _) => timer.set(delay.map(sleep)),
                 }
+                match timer.as_mut().as_pin_mut().map(|timer| timer.poll(cx)) {
+                    Some(Poll::Ready(())) => Poll::Ready(Ok(())),
+                    _ => changed.as_mut().poll(cx).map(Ok),
+                }
+            });
+            if let Err(found) = woken.await {
+                return found;
             }
-        });
-        std::future::poll_fn(|cx| match check() {
-            Err(found) => Poll::Ready(found),
-            Ok(_) => wait.as_mut().poll(cx),
-        })
-        .await
+        }
     }
 }
 
