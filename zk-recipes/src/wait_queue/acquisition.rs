@@ -7,12 +7,10 @@
 //! errors are recoverable, and [`wait_timeout`](crate::session::wait_timeout) decides how long
 //! to wait for other clients.
 
-use std::fmt;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use zk_client::CreateMode;
+use zk_client::{BoxFuture, CreateMode};
 
 use super::contender::Contender;
 use crate::error::LossReason;
@@ -21,50 +19,17 @@ use crate::hold::{Hold, LastRead};
 use crate::session::attempt_error::AttemptError;
 use crate::session::connection::{ConnectionMonitor, ConnectionState};
 use crate::session::wait_timeout::WaitTimeout;
-use crate::sync::Mutex;
 use crate::wait_queue::queue::WaitQueue;
 use crate::znode::OwnedNode;
 
 /// The state of an attempt to acquire a lock, lease or leadership. The attempt may rejoin the queue
 /// several times.
-#[derive(Debug)]
 pub(crate) struct Acquisition {
     queue: Arc<WaitQueue>,
     contender: Option<Contender>,
     /// The in-flight request that creates the contender's node. It is stored here so that it
     /// survives cancellation, and so that `leave` can wait for it to complete.
-    pending: Option<PendingContender>,
-}
-
-type CreateFuture = Pin<Box<dyn Future<Output = Result<Contender, AttemptError>> + Send>>;
-
-/// A future that is creating a contender's node. The mutex is never locked; it exists only to make
-/// [`Acquisition`] `Sync`.
-struct PendingContender(Mutex<CreateFuture>);
-
-impl PendingContender {
-    fn start(queue: &Arc<WaitQueue>) -> Self {
-        let queue = Arc::clone(queue);
-        Self(Mutex::new(Box::pin(async move {
-            Contender::enqueue(&queue).await
-        })))
-    }
-
-    /// Waits for the contender's node to be created.
-    ///
-    /// # Cancellation
-    ///
-    /// Cancel safe. The next call continues to wait for the same request.
-    async fn wait(&mut self) -> Result<Contender, AttemptError> {
-        let future = self.0.get_mut();
-        future.await
-    }
-}
-
-impl fmt::Debug for PendingContender {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("PendingContender")
-    }
+    pending: Option<BoxFuture<'static, Result<Contender, AttemptError>>>,
 }
 
 impl Acquisition {
@@ -109,8 +74,11 @@ impl Acquisition {
     /// Cancel safe. The next call continues to wait for the same request.
     async fn create_contender(&mut self) -> Result<(), AttemptError> {
         let is_resumed = self.pending.is_some();
-        let start = || PendingContender::start(&self.queue);
-        let created = self.pending.get_or_insert_with(start).wait().await;
+        let pending = self.pending.get_or_insert_with(|| {
+            let queue = Arc::clone(&self.queue);
+            Box::pin(async move { Contender::enqueue(&queue).await })
+        });
+        let created = pending.await;
         self.pending = None;
         let mut contender = created?;
         if is_resumed {
@@ -171,12 +139,12 @@ impl Acquisition {
     /// Cancel safe. The client's background worker completes the delete.
     pub(crate) async fn leave(self) -> Result<(), AttemptError> {
         let mut contender = self.contender;
-        if let Some(mut pending) = self.pending {
+        if let Some(pending) = self.pending {
             // An in-flight create must complete before its node can be deleted. Stop waiting if the
             // session ends, because the server then deletes the node.
             let connection = ConnectionMonitor::new(&self.queue.client);
             if let Some(session) = connection.state().session()
-                && let Ok(created) = connection.run_in_session(session, pending.wait()).await
+                && let Ok(created) = connection.run_in_session(session, pending).await
             {
                 contender = created.ok();
             }
