@@ -89,31 +89,12 @@ impl Acquisition {
         Ok(())
     }
 
-    /// Waits until the lock is acquired, rejoining the queue if the contender's node is lost.
-    ///
-    /// Returns `None` if `timeout` expires first.
+    /// Waits until the lock is acquired. Returns `None` if `timeout` expires first, and an error if
+    /// the contender's node is lost.
     ///
     /// # Cancellation
     ///
     /// Cancel safe. The node stays in the queue until `self` is dropped.
-    pub(crate) async fn acquire(
-        &mut self,
-        timeout: &WaitTimeout,
-    ) -> Result<Option<Hold>, AttemptError> {
-        loop {
-            match self.acquire_once(timeout).await {
-                Err(error) => self.recover(error).await?,
-                result => return result,
-            }
-        }
-    }
-
-    /// Like [`acquire`](Self::acquire), but returns an error instead of rejoining the queue if the
-    /// contender's node is lost.
-    ///
-    /// # Cancellation
-    ///
-    /// Same as [`acquire`](Self::acquire).
     pub(crate) async fn acquire_once(
         &mut self,
         timeout: &WaitTimeout,
@@ -276,7 +257,7 @@ pub(crate) async fn downgrade(
 /// Joins `queue` and waits until the lock is acquired. Leaves the queue and returns `None` if other
 /// contenders block the attempt until `timeout` expires.
 ///
-/// The caller must bound the wait for a connection.
+/// Rejoins the queue if the node is lost. The caller must bound the wait for a connection.
 ///
 /// # Cancellation
 ///
@@ -289,7 +270,12 @@ pub(crate) async fn acquire(
         queue.flush_deletes().await;
     }
     let mut acquisition = Acquisition::new(queue);
-    let hold = acquisition.acquire(timeout).await?;
+    let hold = loop {
+        match acquisition.acquire_once(timeout).await {
+            Ok(hold) => break hold,
+            Err(error) => acquisition.recover(error).await?,
+        }
+    };
     if hold.is_none() {
         // Wait until our node is deleted. Otherwise it could block other clients or our next
         // attempt.
