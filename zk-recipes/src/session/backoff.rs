@@ -50,12 +50,7 @@ impl Backoff {
 /// failed, because retrying is then pointless.
 pub(crate) async fn pause(client: &Client, delay: Duration) -> bool {
     let mut connection = ConnectionMonitor::new(client);
-    let client_closed = async {
-        let mut state = connection.state();
-        while state != ConnectionState::Closed {
-            state = connection.changed().await;
-        }
-    };
+    let client_closed = connection.wait_while(|state| state != ConnectionState::Closed);
     tokio::time::timeout(delay, client_closed).await.is_err()
 }
 

@@ -207,11 +207,8 @@ impl ConnectionMonitor {
     ///
     /// Cancel safe.
     pub(crate) async fn wait_session_end(&mut self, session: SessionId) -> ConnectionState {
-        let mut state = self.state();
-        while state.session() == Some(session) {
-            state = self.changed().await;
-        }
-        state
+        self.wait_while(|state| state.session() == Some(session))
+            .await
     }
 
     /// Waits until the session is no longer suspended, which happens when it reconnects or ends.
@@ -220,11 +217,8 @@ impl ConnectionMonitor {
     ///
     /// Cancel safe.
     pub(crate) async fn wait_resolved(&mut self) -> ConnectionState {
-        let mut state = self.state();
-        while matches!(state, ConnectionState::Suspended(_)) {
-            state = self.changed().await;
-        }
-        state
+        self.wait_while(|state| matches!(state, ConnectionState::Suspended(_)))
+            .await
     }
 
     /// Checks that `session` is still alive, so that the caller can trust a reply that it just
@@ -263,11 +257,18 @@ impl ConnectionMonitor {
     ///
     /// Cancel safe.
     pub(crate) async fn wait_connected(&mut self) -> ConnectionState {
+        use ConnectionState::{NoSession, Suspended};
+        self.wait_while(|state| matches!(state, Suspended(_) | NoSession))
+            .await
+    }
+
+    /// Waits for a state that does not satisfy `condition`, and returns it. Cancel safe.
+    pub(super) async fn wait_while(
+        &mut self,
+        condition: impl Fn(ConnectionState) -> bool,
+    ) -> ConnectionState {
         let mut state = self.state();
-        while matches!(
-            state,
-            ConnectionState::Suspended(_) | ConnectionState::NoSession
-        ) {
+        while condition(state) {
             state = self.changed().await;
         }
         state
