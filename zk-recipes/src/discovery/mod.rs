@@ -54,7 +54,7 @@ use crate::error::{Error, ErrorKind};
 use crate::operation::Operation;
 use crate::session::client_views::with_unlimited_retry;
 use crate::validate::{validate_child_path, validate_path};
-use crate::watch::children::{child_path, read_readable_children};
+use crate::watch::children::{child_names, child_path, read_readable_children};
 
 /// A service registry, in which servers register their instances and clients look them up.
 ///
@@ -183,15 +183,10 @@ impl<T> ServiceDiscovery<T> {
     pub fn names(&self) -> Operation<'_, Vec<String>> {
         Operation::read(&self.client, self.base.as_str(), async {
             let client = with_unlimited_retry(&self.client);
-            match client.get_children(&self.base).send().await {
-                Ok(children) => {
-                    let mut names = children.names;
-                    names.sort();
-                    Ok(names)
-                }
-                Err(error) if error.is_no_node() => Ok(Vec::new()),
-                Err(error) => Err(Error::from_client(&self.base, error)),
-            }
+            let names = child_names(&client, self.path()).await;
+            let mut names = names.map_err(|error| Error::from_client(&self.base, error))?;
+            names.sort();
+            Ok(names)
         })
     }
 }

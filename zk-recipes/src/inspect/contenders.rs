@@ -20,8 +20,10 @@ use crate::queue_rules::names::{
 use crate::queue_rules::order::{Czxids, known_contender};
 use crate::queue_rules::sequence;
 use crate::session::client_views::with_unlimited_retry;
+use crate::validate::validate_path;
 use crate::wait_queue::participant::{Ambiguity, Participant};
-use crate::wait_queue::queue::{MAX_CONCURRENT_READS, QueueOptions, WaitQueue};
+use crate::wait_queue::queue::MAX_CONCURRENT_READS;
+use crate::watch::children::child_names;
 
 /// The maximum amount of node data read per listing.
 const MAX_DATA_BYTES: usize = 1 << 20;
@@ -100,12 +102,10 @@ fn child_path(path: &str, child: &str) -> String {
 
 /// Returns the validated path and the names of its children.
 async fn list_children(client: &Client, path: &str) -> Result<(ZPathBuf, Vec<String>), Error> {
-    // The recipe kind is irrelevant here, because listing children does not interpret their names.
-    let rules = RecipeKind::Mutex.rules();
-    let any_queue = WaitQueue::new(client, path, rules, QueueOptions::default())?;
-    let names = any_queue.children(client).await;
-    let names = names.map_err(|error| Error::from_client(any_queue.path(), error))?;
-    Ok((any_queue.path, names))
+    let path = validate_path(path)?;
+    let names = child_names(client, path.as_path()).await;
+    let names = names.map_err(|error| Error::from_client(&path, error))?;
+    Ok((path, names))
 }
 
 /// Returns a participant without data for each of the children `names` that still exists.

@@ -364,8 +364,7 @@ impl Semaphore {
     }
 
     async fn has_free_leases(&self, requested: u32) -> Result<bool, AcquireError> {
-        let leases = &self.inner.leases;
-        let taken = leases.count(&leases.children(&leases.client).await?);
+        let taken = self.inner.leases.fetch_count().await?;
         Ok(i64::from(taken) + i64::from(requested) <= self.inner.count.get().await?)
     }
 
@@ -556,7 +555,8 @@ impl Semaphore {
             self.flush_deletes().await;
             // Check availability with a read first, which saves four writes if the semaphore is
             // full.
-            let taken = leases.fetch_count().await?;
+            let taken = leases.fetch_count().await;
+            let taken = taken.map_err(|error| Error::from_client(leases.path(), error))?;
             if i64::from(taken) >= count.get().await? {
                 return Err(unavailable());
             }

@@ -193,7 +193,7 @@ impl Contender {
         loop {
             let prefetched = self.prefetched.take();
             let fresh = prefetched.is_none();
-            let (queue, client) = (&self.queue, &self.queue.client);
+            let queue = &self.queue;
             let listing = match prefetched {
                 Some(listing) => listing,
                 None => {
@@ -220,11 +220,7 @@ impl Contender {
                 let result = queue.rules.assess(names, self.node.name(), &self.czxids);
                 let gone = match result {
                     Ok(assessment) => break assessment,
-                    Err(missing) => {
-                        queue
-                            .fetch_czxids(client, &missing, &mut self.czxids)
-                            .await?
-                    }
+                    Err(missing) => queue.fetch_czxids(&missing, &mut self.czxids).await?,
                 };
                 children.retain(|name| !gone.contains(name));
             };

@@ -21,7 +21,7 @@ use crate::session::attempt_error::AttemptError;
 use crate::session::client_views::with_unlimited_retry;
 use crate::wait_queue::movable::new_id;
 use crate::wait_queue::participant::{Explanation, Participant};
-use crate::watch::children::{child_path, is_unreadable};
+use crate::watch::children::{child_names, child_path, is_unreadable};
 use crate::watch::wait_until;
 use crate::znode::MAX_DATA_BYTES;
 
@@ -139,15 +139,13 @@ impl WaitQueue {
 
     /// Returns whether a new contender would have to wait.
     pub(crate) async fn would_block(&self) -> Result<bool, AttemptError> {
-        let children = self.children(&self.client).await?;
+        let children = child_names(&self.client, self.path()).await?;
         Ok(self.rules.would_block(children.iter().map(String::as_str)))
     }
 
     /// Fetches the current number of contenders.
-    pub(crate) async fn fetch_count(&self) -> Result<u32, Error> {
-        let children = self.children(&self.client).await;
-        let children = children.map_err(|error| Error::from_client(self.path(), error))?;
-        Ok(self.count(&children))
+    pub(crate) async fn fetch_count(&self) -> Result<u32, zk_client::Error> {
+        Ok(self.count(&child_names(&self.client, self.path()).await?))
     }
 
     /// Counts the contenders among `children`.
@@ -156,20 +154,11 @@ impl WaitQueue {
         u32::try_from(contenders.count()).unwrap_or(u32::MAX)
     }
 
-    /// Lists the children of the queue's path. Returns an empty list if the path does not exist.
-    pub(crate) async fn children(&self, client: &Client) -> Result<Vec<String>, zk_client::Error> {
-        match client.get_children(self.path()).send().await {
-            Ok(children) => Ok(children.names),
-            Err(error) if error.is_no_node() => Ok(Vec::new()),
-            Err(error) => Err(error),
-        }
-    }
-
     /// Lists the children. For a semaphore's internal mutex, the same request counts the leases.
     pub(crate) async fn listing(&self) -> Result<Listing, zk_client::Error> {
         let Some(leases_path) = &self.leases_path else {
             return Ok(Listing {
-                children: self.children(&self.client).await?,
+                children: child_names(&self.client, self.path()).await?,
                 lease_nodes: None,
             });
         };
@@ -231,7 +220,7 @@ impl WaitQueue {
 
     /// Returns the paths of the contenders in queue order, without reading their data.
     pub(crate) async fn ordered(&self) -> Result<Vec<ZPathBuf>, zk_client::Error> {
-        let (children, czxids) = self.list(&self.client).await?;
+        let (children, czxids) = self.list().await?;
         let names = children.iter().map(String::as_str);
         let queue = self.rules.sort(names, &czxids);
         let queue = queue.expect("`list` fetched all required czxids");
@@ -244,22 +233,22 @@ impl WaitQueue {
     }
 
     /// Lists the children and fetches any czxids that are needed to sort them.
-    async fn list(&self, client: &Client) -> Result<(Vec<String>, Czxids), zk_client::Error> {
-        let mut children = self.children(client).await?;
+    async fn list(&self) -> Result<(Vec<String>, Czxids), zk_client::Error> {
+        let mut children = child_names(&self.client, self.path()).await?;
         let mut czxids = Czxids::default();
         loop {
             let names = children.iter().map(String::as_str);
             let Err(missing) = self.rules.sort(names, &czxids) else {
                 return Ok((children, czxids));
             };
-            let gone = self.fetch_czxids(client, &missing, &mut czxids).await?;
+            let gone = self.fetch_czxids(&missing, &mut czxids).await?;
             children.retain(|name| !gone.contains(name));
         }
     }
 
     async fn read_explanation(&self) -> Result<Explanation, zk_client::Error> {
         let (mut children, czxids, nodes) = loop {
-            let (children, czxids) = self.list(&self.client).await?;
+            let (children, czxids) = self.list().await?;
             let nodes = self.read_contenders(&children).await?;
             // If every listed contender is gone, list again. Others may have joined in the
             // meantime, so the queue may never have been empty.
@@ -360,7 +349,6 @@ impl WaitQueue {
     /// children cannot reappear.
     pub(crate) async fn fetch_czxids(
         &self,
-        client: &Client,
         missing: &MissingCzxids<'_>,
         czxids: &mut Czxids,
     ) -> Result<BTreeSet<String>, zk_client::Error> {
@@ -373,7 +361,7 @@ impl WaitQueue {
         for names in missing.0.chunks(MAX_CONCURRENT_READS) {
             let reads = names
                 .iter()
-                .map(|name| client.exists(self.child_path(name)).send());
+                .map(|name| self.client.exists(self.child_path(name)).send());
             for (name, found) in names.iter().zip(join_all(reads).await) {
                 match found? {
                     Some(stat) => czxids.insert(*name, stat.czxid),

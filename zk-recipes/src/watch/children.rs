@@ -14,6 +14,15 @@ pub(crate) const MAX_BATCH_NODES: usize = 32;
 /// Child nodes, keyed by name.
 pub(crate) type ChildMap = BTreeMap<String, NodeData>;
 
+/// Lists the children of `path`. Returns an empty list if `path` does not exist.
+pub(crate) async fn child_names(client: &Client, path: ZPath<'_>) -> Result<Vec<String>, Error> {
+    match client.get_children(path).send().await {
+        Ok(children) => Ok(children.names),
+        Err(error) if error.is_no_node() => Ok(Vec::new()),
+        Err(error) => Err(error),
+    }
+}
+
 /// Reads all children of `path` with their data. Returns an empty map if `path` does not exist.
 ///
 /// A child that [is unreadable](is_unreadable) is skipped with a logged warning.
@@ -33,11 +42,7 @@ pub(crate) async fn read_readable_children(
         }
         is_unreadable || error.is_no_node()
     };
-    let names = match client.get_children(path).send().await {
-        Ok(children) => children.names,
-        Err(error) if error.is_no_node() => Vec::new(),
-        Err(error) => return Err(error),
-    };
+    let names = child_names(client, path).await?;
     read_named(client, path, names, should_skip).await
 }
 
