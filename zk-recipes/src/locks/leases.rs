@@ -518,17 +518,11 @@ impl Semaphore {
         // twice.
         let already_listed = leases.participants.len().saturating_sub(count).min(1);
         let first = leases.participants.first().map(|first| first.path.clone());
-        for waiting in leases.participants.iter_mut().skip(count) {
-            waiting.waits_for.clone_from(&first);
-        }
         leases
             .participants
             .extend(locks.participants.into_iter().skip(already_listed));
-        if let Some(waiters) = leases.participants.get_mut(count..) {
-            for waiting in waiters
-                .iter_mut()
-                .filter(|participant| participant.waits_for.is_none())
-            {
+        for waiting in leases.participants.iter_mut().skip(count) {
+            if waiting.waits_for.is_none() {
                 waiting.waits_for.clone_from(&first);
             }
         }

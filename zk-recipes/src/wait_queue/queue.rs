@@ -224,12 +224,7 @@ impl WaitQueue {
         let names = children.iter().map(String::as_str);
         let queue = self.rules.sort(names, &czxids);
         let queue = queue.expect("`list` fetched all required czxids");
-        let path = |name| {
-            self.path
-                .join(name)
-                .expect("child names from the server are valid")
-        };
-        Ok(queue.iter().map(|entry| path(entry.name)).collect())
+        Ok(queue.iter().map(|entry| self.path_of(entry.name)).collect())
     }
 
     /// Lists the children and fetches any czxids that are needed to sort them.
@@ -262,16 +257,11 @@ impl WaitQueue {
         let names = children.iter().map(String::as_str);
         let queue = self.rules.sort(names, &czxids);
         let queue = queue.expect("`list` fetched all required czxids and no child was added");
-        let path = |name: &str| {
-            self.path
-                .join(name)
-                .expect("child names from the server are valid")
-        };
         let participants = queue.iter().enumerate().filter_map(|(position, entry)| {
-            let waits_for = entry.waits_for.map(|index| path(queue[index].name));
+            let waits_for = entry.waits_for.map(|index| self.path_of(queue[index].name));
             let node = nodes.get(entry.name)?;
             Some(Participant::new(
-                path(entry.name),
+                self.path_of(entry.name),
                 position,
                 waits_for,
                 node.data.clone(),
@@ -370,6 +360,11 @@ impl WaitQueue {
             }
         }
         Ok(gone)
+    }
+
+    fn path_of(&self, name: &str) -> ZPathBuf {
+        let path = self.path.join(name);
+        path.expect("child names from the server are valid")
     }
 
     fn child_path(&self, name: &str) -> String {
