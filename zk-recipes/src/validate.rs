@@ -14,14 +14,16 @@ pub(crate) fn validate_path(path: &str) -> Result<ZPathBuf, Error> {
 ///
 /// Sending oversized data would cause the server to drop the connection on every retry.
 pub(crate) fn check_size(path: ZPath<'_>, data: Bytes) -> Result<Bytes, Error> {
-    let (bytes, limit) = (data.len(), MAX_DATA_BYTES);
-    if bytes > limit {
-        return Err(Error::new(
-            path.as_str(),
-            ErrorKind::TooLarge { bytes, limit },
-        ));
-    }
+    check_limit(path.as_str(), data.len(), MAX_DATA_BYTES)?;
     Ok(data)
+}
+
+/// Returns an error for `path` if `bytes` exceeds `limit`.
+pub(crate) fn check_limit(path: &str, bytes: usize, limit: usize) -> Result<(), Error> {
+    if bytes > limit {
+        return Err(Error::new(path, ErrorKind::TooLarge { bytes, limit }));
+    }
+    Ok(())
 }
 
 /// Returns the path of the child `name` under `parent`. Returns an error if `name` is not a single

@@ -33,6 +33,7 @@ use crate::error::{Error, ErrorKind};
 use crate::operation::{Operation, WriteFlag};
 use crate::session::client_views::with_unlimited_retry;
 use crate::stream::Changes;
+use crate::validate::{check_limit, validate_path};
 use crate::znode::MAX_DATA_BYTES;
 
 /// The maximum depth of the cached subtree, which matches the JSON nesting limit.
@@ -187,8 +188,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> ConfigurationBuild
             path,
             loader,
         } = self;
-        let path =
-            ZPathBuf::new(&*path).map_err(|error| Error::new(&*path, ErrorKind::BadPath(error)))?;
+        let path = validate_path(&path)?;
         let scope = CacheScope {
             path: path.clone(),
             max_depth: MAX_DEPTH,
@@ -529,11 +529,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
         conflicts: &mut ConflictCounter,
     ) -> Result<bool, Error> {
         let (path, client) = (self.path(), &self.inner.client);
-        let (bytes, limit) = (ops.iter().map(Op::len).sum(), MAX_DATA_BYTES);
-        if bytes > limit {
-            let kind = ErrorKind::TooLarge { bytes, limit };
-            return Err(Error::new(path.as_str(), kind));
-        }
+        check_limit(path.as_str(), ops.iter().map(Op::len).sum(), MAX_DATA_BYTES)?;
         let czxid = tree.root().map(|root| root.record.stat().czxid);
         let mut unknown_outcome = None;
         let error = loop {

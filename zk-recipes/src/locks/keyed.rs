@@ -7,8 +7,9 @@ use zk_proto::{ZPath, ZPathBuf};
 
 use super::lock::QueueLock;
 use super::mutex::{InterProcessMutex, MutexBuilder};
-use crate::error::{Error, ErrorKind};
+use crate::error::Error;
 use crate::guard::reentrancy::grant::LockKind;
+use crate::validate::check_limit;
 
 /// Keys often come from untrusted input, and one must not use up the session's ephemeral bytes.
 const MAX_KEY_BYTES: usize = 256;
@@ -75,7 +76,7 @@ impl KeyedMutex {
     ///
     /// # Errors
     ///
-    /// Returns [`BadPath`](ErrorKind::BadPath) if the path is malformed.
+    /// Returns [`BadPath`](crate::error::ErrorKind::BadPath) if the path is malformed.
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
         InterProcessMutex::builder(client, path).build_keyed()
     }
@@ -91,14 +92,10 @@ impl KeyedMutex {
     ///
     /// # Errors
     ///
-    /// Returns [`TooLarge`](ErrorKind::TooLarge) if the key is longer than 256 bytes. Lock a hash
-    /// of such a key instead.
+    /// Returns [`TooLarge`](crate::error::ErrorKind::TooLarge) if the key is longer than 256 bytes.
+    /// Lock a hash of such a key instead.
     pub fn key(&self, key: impl AsRef<[u8]>) -> Result<InterProcessMutex, Error> {
-        let (bytes, limit) = (key.as_ref().len(), MAX_KEY_BYTES);
-        if bytes > limit {
-            let kind = ErrorKind::TooLarge { bytes, limit };
-            return Err(Error::new(self.path.as_str(), kind));
-        }
+        check_limit(self.path.as_str(), key.as_ref().len(), MAX_KEY_BYTES)?;
         let path = self.path.join(&escape(key.as_ref()));
         let path = path.expect("an escaped key is a valid node name");
         let mut lock = QueueLock::new(self.template.queue(path.as_str())?, LockKind::Mutex);

@@ -20,6 +20,7 @@ use crate::guard::LossReason;
 use crate::locks::KeyedMutex;
 use crate::nodes::PersistentNode;
 use crate::operation::Operation;
+use crate::validate::check_limit;
 
 const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 const MAX_ID_BYTES: usize = 256;
@@ -212,10 +213,7 @@ impl PartitionerBuilder {
 
     fn into_member(self) -> Result<Member, Error> {
         let paths = Paths::new(&self.path)?;
-        let (bytes, limit) = (self.id.len(), MAX_ID_BYTES);
-        if bytes > limit {
-            return Err(Error::new(self.path, ErrorKind::TooLarge { bytes, limit }));
-        }
+        check_limit(&self.path, self.id.len(), MAX_ID_BYTES)?;
         if self.id.contains('/') {
             return Err(Error::new(self.path, ErrorKind::BadName(self.id)));
         }

@@ -14,6 +14,7 @@ use crate::error::{Error, ErrorKind, TransactionError};
 use crate::session::backoff::ConflictBackoff;
 use crate::session::client_views::with_unlimited_retry;
 use crate::session::connection::ConnectionMonitor;
+use crate::validate::{check_limit, validate_path};
 use crate::watch::children::child_path;
 use crate::znode::MAX_DATA_BYTES;
 
@@ -68,12 +69,11 @@ impl LostReplies {
 
 impl TransactionStore {
     pub(super) fn new(client: &Client, path: &str) -> Result<Self, Error> {
-        let parsed = ZPathBuf::new(path);
         Ok(Self {
             client: with_unlimited_retry(client),
             user_client: client.clone(),
             connection: ConnectionMonitor::new(client),
-            path: parsed.map_err(|error| Error::new(path, ErrorKind::BadPath(error)))?,
+            path: validate_path(path)?,
         })
     }
 
@@ -190,20 +190,12 @@ impl TransactionStore {
             nodes.push((self.copy_path(name, &key), encode(data)));
         }
         for (path, _) in &nodes {
-            let parsed = ZPathBuf::new(path.as_str());
-            parsed.map_err(|error| Error::new(path, ErrorKind::BadPath(error)))?;
+            validate_path(path)?;
         }
         let size = |(path, data): &(String, Bytes)| {
             path.len() + data.len() + MAX_REASON_BYTES + OP_OVERHEAD_BYTES
         };
-        let bytes = nodes.iter().map(size).sum();
-        if bytes > MAX_DATA_BYTES {
-            let limit = MAX_DATA_BYTES;
-            return Err(Error::new(
-                record_path,
-                ErrorKind::TooLarge { bytes, limit },
-            ));
-        }
+        check_limit(&record_path, nodes.iter().map(size).sum(), MAX_DATA_BYTES)?;
         for attempt in 1.. {
             let begin = || async {
                 let mut multi = self.client.multi();

@@ -19,6 +19,7 @@ use crate::queue_rules::order::{Czxids, MissingCzxids, QueueRules};
 use crate::queue_rules::sequence;
 use crate::session::attempt_error::AttemptError;
 use crate::session::client_views::with_unlimited_retry;
+use crate::validate::check_limit;
 use crate::wait_queue::movable::new_id;
 use crate::wait_queue::participant::{Explanation, Participant};
 use crate::watch::children::{child_names, child_path, is_unreadable};
@@ -92,13 +93,7 @@ impl WaitQueue {
             .join(&format!("{marker}0000000000"))
             .map_err(bad_path)?;
         let bytes = options.data.as_ref().map_or(0, Bytes::len);
-        if bytes > MAX_DATA_BYTES {
-            let kind = ErrorKind::TooLarge {
-                bytes,
-                limit: MAX_DATA_BYTES,
-            };
-            return Err(Error::new(path, kind));
-        }
+        check_limit(path, bytes, MAX_DATA_BYTES)?;
         Ok(Self {
             client: with_unlimited_retry(client),
             user_client: client.clone(),
