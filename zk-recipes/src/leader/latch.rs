@@ -333,18 +333,11 @@ impl LeaderLatch {
                     std::future::pending().await
                 }
             };
-            let timed_out = async {
-                if is_queued {
-                    timeout.expired().await;
-                } else {
-                    std::future::pending().await
-                }
-            };
             tokio::select! {
                 biased;
                 _ = state.changed() => {}
                 () = held_again => {}
-                () = timed_out => return Ok(None),
+                () = timeout.expired(), if is_queued => return Ok(None),
             }
         }
     }

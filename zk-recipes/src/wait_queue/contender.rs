@@ -21,6 +21,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use futures_util::future::OptionFuture;
 use zk_client::{CreateMode, EventKind, WatchedEvent};
 use zk_proto::{SessionId, ZPath, ZPathBuf};
 
@@ -324,14 +325,7 @@ impl Contender {
     /// be first.
     async fn wait_for_predecessor(&mut self, predecessor: &ZPathBuf) -> Result<bool, AttemptError> {
         let queue = Arc::clone(&self.queue);
-        let watched = async {
-            queue
-                .client
-                .get_data(predecessor.as_path())
-                .watch()
-                .send()
-                .await
-        };
+        let watched = queue.client.get_data(predecessor).watch().send();
         // Pipeline both reads. The watch on our node is set before the wait starts.
         let watched = if self.last_read.watch.is_none() {
             let (own, watched) = tokio::join!(biased; self.watch_own_node(), watched);
@@ -366,21 +360,17 @@ impl Contender {
             Err(error) => return Err(error.into()),
         };
         loop {
-            let own_watch = self.last_read.watch.as_mut();
-            let event = tokio::select! {
+            let own_watch = OptionFuture::from(self.last_read.watch.as_mut());
+            tokio::select! {
                 biased;
-                event = async { match own_watch { Some(watch) => watch.await, None => std::future::pending().await } } => {
+                Some(event) = own_watch => {
                     self.last_read.watch = None;
                     self.check_watch_alive(&event)?;
                     if event.kind == EventKind::Deleted {
                         return Err(self.node_gone_error());
                     }
-                    None
                 }
-                event = &mut predecessor_watch => Some(event),
-            };
-            match event {
-                Some(event) => {
+                event = &mut predecessor_watch => {
                     self.check_watch_alive(&event)?;
                     // If the predecessor was in our session, its deletion may be the first event of
                     // a session expiry that also deletes our node.
@@ -390,10 +380,10 @@ impl Contender {
                         && queue.rules.is_append_only()
                         && self.connection.has_stayed_connected(self.session()));
                 }
-                // Our node's data changed, which means that another client requested revocation
-                // before we acquired the lock. Record the data and set the watch again.
-                None => self.watch_own_node().await?,
             }
+            // Our node's data changed, which means that another client requested revocation before
+            // we acquired the lock. Record the data and set the watch again.
+            self.watch_own_node().await?;
         }
     }
 }

@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::OptionFuture;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 use zk_client::{
@@ -421,16 +422,11 @@ impl NodeTask {
             };
             self.backoff.reset();
             self.publish(TaskStatus::Present(session, czxid));
-            let touch = async {
-                match next_touch {
-                    Some(deadline) => tokio::time::sleep_until(deadline).await,
-                    None => std::future::pending().await,
-                }
-            };
+            let touch = OptionFuture::from(next_touch.map(tokio::time::sleep_until));
             tokio::select! {
                 biased;
                 _ = &mut changed => return Ok(()),
-                () = touch => {}
+                Some(()) = touch => {}
                 () = self.wait_data_change() => {}
             }
         }
