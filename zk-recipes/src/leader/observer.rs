@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use zk_client::{Client, EventKind, IntoPath, OneshotWatch};
+use zk_client::{Client, IntoPath, OneshotWatch};
 use zk_proto::{ZPath, ZPathBuf};
 
 use super::participants;
@@ -15,7 +15,6 @@ use crate::operation::Operation;
 use crate::queue_rules::names::{LATCH_NAME, LOCK_NAME};
 use crate::queue_rules::order::{QueueRules, Role};
 use crate::session::attempt_error::AttemptError;
-use crate::session::connection::{ConnectionMonitor, ConnectionState};
 use crate::stream::Changes;
 use crate::wait_queue::participant::Participant;
 use crate::wait_queue::queue::{QueueOptions, WaitQueue};
@@ -176,15 +175,8 @@ impl Source {
         let queue = Arc::clone(&self.queue);
         let client = &queue.client;
         loop {
-            if let Some(watch) = &mut self.watch {
-                let event = watch.await;
-                self.watch = None;
-                if event.kind == EventKind::Closed
-                    && ConnectionMonitor::new(client).wait_connected().await
-                        == ConnectionState::Closed
-                {
-                    return Err(AttemptError::Closed);
-                }
+            if let Some(watch) = self.watch.take() {
+                wait_until::wait_for_event(client, watch).await?;
             }
             let Some(path) = queue.ordered().await?.into_iter().next() else {
                 if self.last != LastYielded::NoLeader {

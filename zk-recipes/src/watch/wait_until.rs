@@ -94,7 +94,10 @@ async fn watch_creation(
 /// Waits for the watch to fire.
 ///
 /// If the session ends first, waits for a new session so that the caller can read again.
-async fn wait_for_event(client: &Client, changed: OneshotWatch) -> Result<(), AttemptError> {
+pub(crate) async fn wait_for_event(
+    client: &Client,
+    changed: OneshotWatch,
+) -> Result<(), AttemptError> {
     if changed.await.kind == EventKind::Closed
         && ConnectionMonitor::new(client).wait_connected().await == ConnectionState::Closed
     {
