@@ -5,12 +5,12 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, VecDeque};
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use futures_util::future::Either;
+use futures_util::future::{BoxFuture, Either, FutureExt as _, MaybeDone, maybe_done};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{coop, yield_now};
 use tokio::time::{Instant, sleep_until};
@@ -48,7 +48,7 @@ pub(super) struct CacheTask {
     /// The current limit on reads per request.
     batch_size: usize,
     /// Requests whose replies have not been processed yet, in the order they were sent.
-    in_flight: VecDeque<PendingRead>,
+    in_flight: VecDeque<MaybeDone<BoxFuture<'static, ReadResult>>>,
     /// The pending `sync` calls. Each is paired with the value that [`ReadPlanner::mark`] returned
     /// for it, which is used to check whether the sync has completed.
     sync_waiters: Vec<(u64, SyncWaiter)>,
@@ -65,11 +65,6 @@ pub(super) struct CacheTask {
 }
 
 type ReadResult = Result<Vec<Found>, zk_client::Error>;
-
-enum PendingRead {
-    InFlight(Pin<Box<dyn Future<Output = ReadResult> + Send>>),
-    Done(ReadResult),
-}
 
 impl CacheTask {
     pub(super) fn new(
@@ -214,7 +209,7 @@ impl CacheTask {
             }
             let has_reply = match self.in_flight.front_mut() {
                 None => false,
-                Some(first) => first.poll(cx),
+                Some(first) => first.poll_unpin(cx).is_ready(),
             };
             if !has_reply {
                 self.publish();
@@ -229,7 +224,7 @@ impl CacheTask {
             if !coop::has_budget_remaining() {
                 break;
             }
-            if let Some(PendingRead::Done(result)) = self.in_flight.pop_front() {
+            if let Some(MaybeDone::Done(result)) = self.in_flight.pop_front() {
                 match result {
                     Ok(reply) => self.on_reply(reply),
                     Err(error) => return Poll::Ready(error.into()),
@@ -276,12 +271,12 @@ impl CacheTask {
     fn send_reads(&mut self, cx: &mut Context<'_>) {
         while let Some(request) = self.next_request() {
             let (client, scope) = (self.client.clone(), self.scope.clone());
-            let mut read = PendingRead::InFlight(match request {
-                ReadRequest::Reads(reads) => Box::pin(read_all(client, scope, reads)),
-                ReadRequest::Sync => Box::pin(sync(client, self.connection.clone(), scope)),
+            let mut read = maybe_done(match request {
+                ReadRequest::Reads(reads) => read_all(client, scope, reads).boxed(),
+                ReadRequest::Sync => sync(client, self.connection.clone(), scope).boxed(),
             });
             // The first poll sends the request, so poll now to preserve the order.
-            read.poll(cx);
+            let _ = read.poll_unpin(cx);
             self.in_flight.push_back(read);
         }
     }
@@ -344,19 +339,6 @@ impl CacheTask {
             status.mark_stale();
             status.error = Some(error);
         });
-    }
-}
-
-impl PendingRead {
-    /// Polls the request and returns `true` once it has completed.
-    fn poll(&mut self, cx: &mut Context<'_>) -> bool {
-        if let Self::InFlight(request) = self {
-            let Poll::Ready(result) = request.as_mut().poll(cx) else {
-                return false;
-            };
-            *self = Self::Done(result);
-        }
-        true
     }
 }
 
