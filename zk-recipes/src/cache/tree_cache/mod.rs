@@ -107,11 +107,6 @@ enum Command {
 /// A channel used to notify a caller of `TreeCache::sync` that the cache has caught up.
 type SyncWaiter = oneshot::Sender<()>;
 
-#[derive(Debug)]
-struct Shared {
-    tree: RwLock<Tree>,
-}
-
 /// The status of the cache. The cache task publishes it whenever the status or the tree changes.
 #[derive(Clone, Debug, Default)]
 struct CacheStatus {
@@ -142,7 +137,7 @@ pub(crate) struct TreeCache {
 #[derive(Clone, Debug)]
 pub(crate) struct TreeCacheWatcher {
     path: ZPathBuf,
-    shared: Arc<Shared>,
+    tree: Arc<RwLock<Tree>>,
     status: watch::Receiver<CacheStatus>,
     connection: ConnectionMonitor,
 }
@@ -167,18 +162,16 @@ pub(crate) struct TreeSnapshot {
 impl TreeCache {
     /// Spawns the cache task. Must be called from within a tokio runtime.
     pub(crate) fn start(client: &Client, scope: CacheScope) -> Self {
-        let shared = Arc::new(Shared {
-            tree: RwLock::new(Tree::new(scope.path.as_path())),
-        });
+        let tree = Arc::new(RwLock::new(Tree::new(scope.path.as_path())));
         let (status_tx, status) = watch::channel(CacheStatus::default());
         let (commands, command_rx) = mpsc::unbounded_channel();
         let watcher = TreeCacheWatcher {
             path: scope.path.clone(),
-            shared: Arc::clone(&shared),
+            tree: Arc::clone(&tree),
             status,
             connection: ConnectionMonitor::new(client),
         };
-        let task = CacheTask::new(with_unlimited_retry(client), scope, shared, status_tx);
+        let task = CacheTask::new(with_unlimited_retry(client), scope, tree, status_tx);
         tokio::spawn(task.run(command_rx));
         Self { watcher, commands }
     }
@@ -223,7 +216,7 @@ impl TreeCacheWatcher {
 
     /// Calls `f` on the current tree under the read lock, without taking a snapshot.
     pub(crate) fn with_tree<T>(&self, f: impl FnOnce(&Tree) -> T) -> T {
-        f(&self.shared.tree.read())
+        f(&self.tree.read())
     }
 
     /// Returns the cache state.

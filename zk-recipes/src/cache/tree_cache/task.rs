@@ -17,11 +17,13 @@ use tokio::time::{Instant, sleep_until};
 use zk_client::{Client, ErrorCode, ErrorKind, EventKind, NodeData, ZPathBuf};
 
 use super::planner::{Found, Names, Read, ReadPlanner, ReadRequest};
-use super::{CacheScope, CacheStatus, Command, Shared, SyncWaiter};
+use super::tree::Tree;
+use super::{CacheScope, CacheStatus, Command, SyncWaiter};
 use crate::error::Error;
 use crate::session::attempt_error::AttemptError;
 use crate::session::backoff::{Backoff, MAX_DELAY};
 use crate::session::connection::{ConnectionMonitor, ConnectionState};
+use crate::sync::RwLock;
 use crate::watch::persistent::{ManagedWatch, WatchScope};
 
 /// The maximum number of reads in one request.
@@ -41,7 +43,7 @@ pub(super) struct CacheTask {
     client: Client,
     connection: ConnectionMonitor,
     scope: CacheScope,
-    shared: Arc<Shared>,
+    tree: Arc<RwLock<Tree>>,
     status: watch::Sender<CacheStatus>,
     watch: ManagedWatch,
     planner: ReadPlanner,
@@ -70,7 +72,7 @@ impl CacheTask {
     pub(super) fn new(
         client: Client,
         scope: CacheScope,
-        shared: Arc<Shared>,
+        tree: Arc<RwLock<Tree>>,
         status: watch::Sender<CacheStatus>,
     ) -> Self {
         Self {
@@ -80,7 +82,7 @@ impl CacheTask {
             batch_size: MAX_BATCH_NODES,
             client,
             scope,
-            shared,
+            tree,
             status,
             in_flight: VecDeque::new(),
             sync_waiters: Vec::new(),
@@ -154,7 +156,7 @@ impl CacheTask {
         if !self.planner.is_live() {
             return;
         }
-        let mut tree = self.shared.tree.write();
+        let mut tree = self.tree.write();
         if self.scope.poll_missing_root && tree.root().is_none() {
             self.denied.insert(self.scope.path.clone());
         }
@@ -178,10 +180,7 @@ impl CacheTask {
         self.is_rescan_due = false;
         self.connection.mark_seen();
         self.in_flight.clear();
-        let shared = Arc::clone(&self.shared);
-        let tree = shared.tree.read();
-        self.planner.rescan(&tree);
-        drop(tree);
+        self.planner.rescan(&self.tree.read());
         self.status.send_modify(CacheStatus::mark_stale);
         for (_, waiter) in std::mem::take(&mut self.sync_waiters) {
             self.add_sync_waiter(waiter);
@@ -252,11 +251,7 @@ impl CacheTask {
                     self.is_rescan_due = true;
                 }
                 EventKind::Gap => self.rescan(),
-                _ => {
-                    let shared = Arc::clone(&self.shared);
-                    let mut tree = shared.tree.write();
-                    self.has_changed |= self.planner.on_event(&mut tree, &event);
-                }
+                _ => self.has_changed |= self.planner.on_event(&mut self.tree.write(), &event),
             }
         }
     }
@@ -282,7 +277,7 @@ impl CacheTask {
     }
 
     fn next_request(&mut self) -> Option<ReadRequest> {
-        self.planner.next_request(&self.shared.tree.read())
+        self.planner.next_request(&self.tree.read())
     }
 
     fn on_reply(&mut self, reply: Vec<Found>) {
@@ -298,7 +293,7 @@ impl CacheTask {
                 }
             }
         }
-        self.has_changed |= self.planner.on_reply(&mut self.shared.tree.write(), reply);
+        self.has_changed |= self.planner.on_reply(&mut self.tree.write(), reply);
     }
 
     /// Notifies subscribers of any changes, and wakes the callers whose `sync` has completed.
