@@ -2,7 +2,7 @@
 //!
 //! The node is maintained for as long as its handle exists. [`ownership::Ownership::decide`] is a
 //! pure function that picks an action based on the node currently at the path. A background
-//! [`NodeTask`] performs the action and publishes the [`NodeState`]. This module is independent of
+//! [`task`] performs the action and publishes the [`NodeState`]. This module is independent of
 //! any particular recipe.
 //!
 //! Invariants:
@@ -36,7 +36,7 @@ use zk_client::{Client, Outcome, ZPathBuf};
 
 pub(crate) use self::ownership::NodeKind;
 pub use self::state::NodeState;
-use self::task::{Desired, NodeTask, PendingWrite, TaskStatus, prune_abandoned};
+use self::task::{Desired, PendingWrite, TaskStatus, prune_abandoned};
 use crate::error::{Error, ErrorKind};
 use crate::operation::Operation;
 use crate::session::background_result::BackgroundResult;
@@ -70,48 +70,6 @@ pub(crate) struct ManagedNodeWatcher {
 }
 
 impl ManagedNode {
-    /// Spawns the task that creates the node and keeps it alive. Must be called within a tokio
-    /// runtime.
-    ///
-    /// If `take_over` is set, an ephemeral node that another client has at the path is replaced.
-    pub(crate) fn start(
-        client: &Client,
-        path: ZPathBuf,
-        kind: NodeKind,
-        take_over: bool,
-        data: Bytes,
-    ) -> Self {
-        let (desired, desired_rx) = watch::channel(Desired {
-            generation: 1,
-            data,
-            is_closed: false,
-        });
-        let (status, status_rx) = watch::channel(TaskStatus::Absent);
-        let (delete_result_tx, delete_result) = oneshot::channel();
-        let connection = ConnectionMonitor::new(client);
-        let pending_writes = NodeTask::spawn(
-            client,
-            path.clone(),
-            kind,
-            take_over,
-            desired_rx,
-            status,
-            delete_result_tx,
-        );
-        Self {
-            client: client.clone(),
-            path,
-            desired,
-            pending_writes,
-            delete_result,
-            watcher: ManagedNodeWatcher {
-                kind,
-                status: status_rx,
-                connection,
-            },
-        }
-    }
-
     pub(crate) fn path(&self) -> &ZPathBuf {
         &self.path
     }

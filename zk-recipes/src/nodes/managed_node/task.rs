@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::pin::pin;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use zk_client::{
 };
 
 use super::ownership::{Action, NodeKind, Ownership};
+use super::{ManagedNode, ManagedNodeWatcher};
 use crate::error::{Error, ErrorKind};
 use crate::session::attempt_error::AttemptError;
 use crate::session::background_result::BackgroundResult;
@@ -62,7 +63,7 @@ impl From<&Stat> for Write {
 }
 
 /// The background task that creates and maintains the node.
-pub(super) struct NodeTask {
+struct NodeTask {
     client: Client,
     /// A client with the user's retry policy. It deletes a non-ephemeral node whose handle was
     /// dropped, so that an outage does not make this task keep the client open forever.
@@ -97,25 +98,33 @@ pub(super) struct NodeTask {
     backoff: Backoff,
 }
 
-impl NodeTask {
-    /// Spawns the task, and returns its queue of pending writes.
-    pub(super) fn spawn(
+impl ManagedNode {
+    /// Spawns the task that creates the node and keeps it alive. Must be called within a tokio
+    /// runtime.
+    ///
+    /// If `take_over` is set, an ephemeral node that another client has at the path is replaced.
+    pub(crate) fn start(
         client: &Client,
         path: ZPathBuf,
         kind: NodeKind,
         take_over: bool,
-        desired: watch::Receiver<Desired>,
-        status: watch::Sender<TaskStatus>,
-        delete_result_tx: oneshot::Sender<BackgroundResult>,
-    ) -> Weak<Mutex<VecDeque<PendingWrite>>> {
-        let last_data = desired.borrow().data.clone();
-        let task = Self {
+        data: Bytes,
+    ) -> Self {
+        let (desired, desired_rx) = watch::channel(Desired {
+            generation: 1,
+            data: data.clone(),
+            is_closed: false,
+        });
+        let (status, status_rx) = watch::channel(TaskStatus::Absent);
+        let (delete_result_tx, delete_result) = oneshot::channel();
+        let connection = ConnectionMonitor::new(client);
+        let task = NodeTask {
             client: with_unlimited_retry(client),
             user_client: client.clone(),
-            path,
+            path: path.clone(),
             kind,
             connection: ConnectionMonitor::new(client),
-            desired,
+            desired: desired_rx,
             status,
             pending_writes: Arc::new(Mutex::new(VecDeque::new())),
             // The other kinds often exist already, and their cleanup could mistake that node for
@@ -126,7 +135,7 @@ impl NodeTask {
             written: None,
             last_write: None,
             unconfirmed: None,
-            last_data,
+            last_data: data,
             interrupted_generation: 0,
             refused_generation: 0,
             last_touch: None,
@@ -134,9 +143,22 @@ impl NodeTask {
         };
         let pending_writes = Arc::downgrade(&task.pending_writes);
         tokio::spawn(task.run(delete_result_tx));
-        pending_writes
+        Self {
+            client: client.clone(),
+            path,
+            desired,
+            pending_writes,
+            delete_result,
+            watcher: ManagedNodeWatcher {
+                kind,
+                status: status_rx,
+                connection,
+            },
+        }
     }
+}
 
+impl NodeTask {
     async fn run(mut self, delete_result_tx: oneshot::Sender<BackgroundResult>) {
         let mut handle = self.desired.clone();
         let mut dropped = pin!(async move { while handle.changed().await.is_ok() {} });
