@@ -10,9 +10,7 @@ use zk_client::{Client, ZPath, ZPathBuf};
 
 use super::instance::{self, ServiceInstance, ServiceType};
 use crate::error::{Error, ErrorKind};
-use crate::nodes::managed_node::ManagedNode;
-use crate::nodes::managed_node::NodeKind;
-use crate::nodes::managed_node::NodeState;
+use crate::nodes::managed_node::{ManagedNode, NodeKind, NodeState};
 use crate::operation::Operation;
 use crate::stream::Changes;
 

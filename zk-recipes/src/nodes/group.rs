@@ -6,9 +6,7 @@ use bytes::Bytes;
 use futures_util::TryFutureExt as _;
 use zk_client::{Client, IntoData, IntoPath, SessionId, Stat, ZPath, ZPathBuf};
 
-use super::managed_node::ManagedNode;
-use super::managed_node::NodeKind;
-use super::managed_node::NodeState;
+use super::managed_node::{ManagedNode, NodeKind, NodeState};
 use crate::cache::parsed_children::{ParsedChildren, Subscriber, partition};
 use crate::cache::snapshot::Snapshot;
 use crate::cache::tree_cache::node::CachedNode;

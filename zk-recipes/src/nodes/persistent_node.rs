@@ -2,9 +2,7 @@
 
 use zk_client::{Client, IntoData, IntoPath, ZPath};
 
-use super::managed_node::ManagedNode;
-use super::managed_node::NodeKind;
-use super::managed_node::NodeState;
+use super::managed_node::{ManagedNode, NodeKind, NodeState};
 use crate::error::Error;
 use crate::operation::Operation;
 use crate::stream::Changes;

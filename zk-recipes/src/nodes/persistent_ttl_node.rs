@@ -4,9 +4,7 @@ use std::time::Duration;
 
 use zk_client::{Client, IntoData, IntoPath, ZPath};
 
-use super::managed_node::ManagedNode;
-use super::managed_node::NodeKind;
-use super::managed_node::NodeState;
+use super::managed_node::{ManagedNode, NodeKind, NodeState};
 use crate::error::Error;
 use crate::operation::Operation;
 use crate::stream::Changes;
