@@ -10,7 +10,6 @@ use jiff::Timestamp;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
-use zk_client::retry::{BoundedExponentialBackoff, RetryPolicy as _};
 use zk_client::{BoxFuture, Client, Outcome};
 
 use super::clock::{Clock, add, between};
@@ -20,6 +19,7 @@ use super::status::{JobStatus, Paths, RunOutcome};
 use crate::error::{Error, ErrorKind, JobError};
 use crate::guard::{Guard, LossReason};
 use crate::locks::InterProcessMutex;
+use crate::session::backoff::Backoff;
 use crate::telemetry;
 
 /// The longest time between turns. It bounds the delay after a clock step or a machine suspend,
@@ -27,8 +27,6 @@ use crate::telemetry;
 const MAX_WAIT: Duration = Duration::from_secs(300);
 /// How far in the future a status may be dated, for example by a server with a faster clock.
 const MAX_STATUS_AHEAD: Duration = Duration::from_secs(300);
-const MIN_BACKOFF: Duration = Duration::from_millis(250);
-const MAX_BACKOFF: Duration = Duration::from_secs(10);
 const RESEND_DELAY: Duration = Duration::from_millis(20);
 /// How long a shutdown waits for the outcome to be recorded, after the grace period.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
@@ -60,8 +58,7 @@ struct Turns {
 impl Replica {
     /// Takes turns until the replica is shut down or the client is closed.
     pub(super) async fn run(self, mut job: impl FnMut() -> Job) -> Result<(), Error> {
-        let backoff = BoundedExponentialBackoff::new(MIN_BACKOFF, MAX_BACKOFF, u32::MAX);
-        let (mut turns, mut failures) = (Turns::default(), 0);
+        let (mut turns, mut backoff) = (Turns::default(), Backoff::new());
         let mut states = self.client.state_changes();
         loop {
             let wait = match self.take_turn(&mut turns, job()).await {
@@ -69,12 +66,10 @@ impl Replica {
                 Err(error) if error.is_closed() => return Err(error),
                 Err(error) => {
                     self.report("failed to schedule a job; retrying after a delay", error);
-                    let delay = backoff.delay(failures, Duration::ZERO);
-                    failures = failures.saturating_add(1);
-                    delay.unwrap_or(MAX_BACKOFF)
+                    backoff.next_delay()
                 }
                 Ok(wait) => {
-                    failures = 0;
+                    backoff.reset();
                     wait
                 }
             };
