@@ -136,7 +136,6 @@ impl<T> Changes<T> {
     }
 
     /// Converts each item when the reader takes it.
-    #[cfg(feature = "serde")]
     pub(crate) fn map<U>(mut self, convert: impl FnMut(T) -> U + Send + 'static) -> Changes<U>
     where
         T: 'static,

@@ -2,7 +2,6 @@
 //!
 //! The encoding matches Curator's: a 32-bit signed integer in big-endian byte order.
 
-use bytes::Bytes;
 use zk_client::{Client, IntoPath, NodeData};
 use zk_proto::{ZPath, Zxid};
 
@@ -166,7 +165,8 @@ impl SharedCount {
     #[doc(alias = "SharedCountListener")]
     #[doc(alias = "addListener")]
     pub fn changes(&self) -> Changes<Result<i32, Error>> {
-        Changes::new((self.clone(), self.value.changes()), next_change)
+        let (count, values) = (self.clone(), self.value.changes());
+        values.map(move |data| count.decode(&data?))
     }
 
     /// Waits until the count differs from `last`, and returns the new count.
@@ -189,11 +189,4 @@ impl SharedCount {
 
 fn encode(value: i32) -> Vec<u8> {
     value.to_be_bytes().to_vec()
-}
-
-type Source = (SharedCount, Changes<Result<Bytes, Error>>);
-
-async fn next_change((count, mut values): Source) -> Option<(Result<i32, Error>, Source)> {
-    let item = values.next().await?.and_then(|data| count.decode(&data));
-    Some((item, (count, values)))
 }

@@ -275,11 +275,7 @@ impl SharedValue {
     #[doc(alias = "addListener")]
     pub fn changes(&self) -> Changes<Result<Bytes, Error>> {
         let source = (self.clone(), None, NodeWatch::default());
-        Changes::retrying(self.client(), source, next_change)
-    }
-
-    pub(super) fn client(&self) -> &Client {
-        &self.inner.client
+        Changes::retrying(&self.inner.client, source, next_change)
     }
 
     /// Watches the node until `condition` returns `Some`.
