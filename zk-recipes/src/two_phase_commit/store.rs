@@ -67,6 +67,12 @@ impl LostReplies {
     }
 }
 
+impl TransactionError {
+    fn at(self, path: impl Into<String>) -> Error {
+        Error::new(path, ErrorKind::Transaction(self))
+    }
+}
+
 impl TransactionStore {
     pub(super) fn new(client: &Client, path: &str) -> Result<Self, Error> {
         Ok(Self {
@@ -215,18 +221,10 @@ impl TransactionStore {
             }
             match self.read(id).await? {
                 Some((existing, _)) if existing.nonce == record.nonce => break,
-                Some(_) => {
-                    return Err(Error::new(
-                        record_path,
-                        ErrorKind::Transaction(TransactionError::Exists),
-                    ));
-                }
+                Some(_) => return Err(TransactionError::Exists.at(record_path)),
                 None if is_stale_term => {
                     let path = self.path().as_str();
-                    return Err(Error::new(
-                        path,
-                        ErrorKind::Transaction(TransactionError::NotCoordinator),
-                    ));
+                    return Err(TransactionError::NotCoordinator.at(path));
                 }
                 None if is_missing && attempt == MAX_BEGIN_ATTEMPTS => {
                     return Err(Error::from_client(record_path, error));
@@ -268,12 +266,7 @@ impl TransactionStore {
     /// Parses the data of the record node for transaction `id`.
     pub(super) fn parse(&self, id: &str, data: &Bytes) -> Result<Record, Error> {
         let record = Record::parse(data).map(|(record, _)| record);
-        record.ok_or_else(|| {
-            Error::new(
-                self.record_path(id),
-                ErrorKind::Transaction(TransactionError::InvalidRecord),
-            )
-        })
+        record.ok_or_else(|| TransactionError::InvalidRecord.at(self.record_path(id)))
     }
 
     /// Reads the record for transaction `id`, along with its node version.
@@ -320,10 +313,7 @@ impl TransactionStore {
                 Transition::Unchanged => return Ok(Some(record)),
                 Transition::Reject => {
                     let path = self.record_path(&key.id);
-                    return Err(Error::new(
-                        path,
-                        ErrorKind::Transaction(TransactionError::ConflictingVote),
-                    ));
+                    return Err(TransactionError::ConflictingVote.at(path));
                 }
             };
             let written = self.write(key, &next, version, event).await;
