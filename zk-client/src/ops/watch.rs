@@ -11,7 +11,7 @@ use std::borrow::Cow;
 use zk_proto::session::{AddWatchMode, AddWatchRequest, PathWatchRequest, StatResponse};
 use zk_proto::{ErrorCode, OpCode, Stat};
 
-use super::call::{Call, ViewPath};
+use super::call::{Call, Reply, ViewPath};
 use super::children::Children;
 use super::data::NodeData;
 use super::error_hints::await_reply;
@@ -58,6 +58,28 @@ watched! {
     WatchedGetChildren => (Children, OneshotWatch)
 }
 
+/// Sends a read that sets a one-shot watch. `decode` receives the reply and the client path.
+async fn read_and_watch<T>(
+    client: &Client,
+    op: OpCode,
+    kind: WatchKind,
+    path: Cow<'_, str>,
+    decode: impl FnOnce(&Reply<'_>, &str) -> Result<T, Error>,
+) -> Result<(T, OneshotWatch), Error> {
+    let path = ViewPath::new(client, op, path)?;
+    path.check_schema(client, op, SchemaAction::Watch)?;
+    let request = PathWatchRequest {
+        path: path.server_path().into(),
+        watch: true,
+    };
+    let call = Call::read(client, op, Some(&path)).watch(kind);
+    let mut reply = await_reply!(client, call.send(&request));
+    let value = decode(&reply, path.client_path())?;
+    let (registration, path) = reply.take_registration(&path)?;
+    let watch = OneshotWatch::new(registration, client.shared_view(), path);
+    Ok((value, watch))
+}
+
 impl WatchedExists<'_> {
     /// Returns the node's metadata, or `None` if it does not exist, along with the watch.
     ///
@@ -70,23 +92,14 @@ impl WatchedExists<'_> {
     /// Cancel safe. Dropping the future leaves no watch behind.
     pub async fn send(mut self) -> Result<(Option<Stat>, OneshotWatch), Error> {
         resume!(self);
-        let path = ViewPath::new(self.client, OpCode::EXISTS, self.path)?;
-        path.check_schema(self.client, OpCode::EXISTS, SchemaAction::Watch)?;
-        let request = PathWatchRequest {
-            path: path.server_path().into(),
-            watch: true,
-        };
-        let call = Call::read(self.client, OpCode::EXISTS, Some(&path)).watch(WatchKind::Exists);
-        let mut reply = await_reply!(self.client, call.send(&request));
-        let stat = match reply.code() {
-            ErrorCode::OK => Some(reply.decode::<StatResponse>("StatResponse")?.stat),
-            _ => None,
-        };
-        let (registration, path) = reply.take_registration(&path)?;
-        Ok((
-            stat,
-            OneshotWatch::new(registration, self.client.shared_view(), path),
-        ))
+        let (op, kind) = (OpCode::EXISTS, WatchKind::Exists);
+        read_and_watch(self.client, op, kind, self.path, |reply, _| {
+            match reply.code() {
+                ErrorCode::OK => Ok(Some(reply.decode::<StatResponse>("StatResponse")?.stat)),
+                _ => Ok(None),
+            }
+        })
+        .await
     }
 }
 
@@ -104,20 +117,11 @@ impl WatchedGetData<'_> {
     /// Cancel safe. Dropping the future leaves no watch behind.
     pub async fn send(mut self) -> Result<(NodeData, OneshotWatch), Error> {
         resume!(self);
-        let path = ViewPath::new(self.client, OpCode::GET_DATA, self.path)?;
-        path.check_schema(self.client, OpCode::GET_DATA, SchemaAction::Watch)?;
-        let request = PathWatchRequest {
-            path: path.server_path().into(),
-            watch: true,
-        };
-        let call = Call::read(self.client, OpCode::GET_DATA, Some(&path)).watch(WatchKind::Data);
-        let mut reply = await_reply!(self.client, call.send(&request));
-        let node = NodeData::from_reply(&reply)?.decoded_for(self.client, path.client_path())?;
-        let (registration, path) = reply.take_registration(&path)?;
-        Ok((
-            node,
-            OneshotWatch::new(registration, self.client.shared_view(), path),
-        ))
+        let (op, kind) = (OpCode::GET_DATA, WatchKind::Data);
+        read_and_watch(self.client, op, kind, self.path, |reply, path| {
+            NodeData::from_reply(reply)?.decoded_for(self.client, path)
+        })
+        .await
     }
 }
 
@@ -135,21 +139,11 @@ impl WatchedGetChildren<'_> {
     /// Cancel safe. Dropping the future leaves no watch behind.
     pub async fn send(mut self) -> Result<(Children, OneshotWatch), Error> {
         resume!(self);
-        let path = ViewPath::new(self.client, OpCode::GET_CHILDREN2, self.path)?;
-        path.check_schema(self.client, OpCode::GET_CHILDREN2, SchemaAction::Watch)?;
-        let request = PathWatchRequest {
-            path: path.server_path().into(),
-            watch: true,
-        };
-        let call =
-            Call::read(self.client, OpCode::GET_CHILDREN2, Some(&path)).watch(WatchKind::Child);
-        let mut reply = await_reply!(self.client, call.send(&request));
-        let children = Children::from_reply(&reply)?;
-        let (registration, path) = reply.take_registration(&path)?;
-        Ok((
-            children,
-            OneshotWatch::new(registration, self.client.shared_view(), path),
-        ))
+        let (op, kind) = (OpCode::GET_CHILDREN2, WatchKind::Child);
+        read_and_watch(self.client, op, kind, self.path, |reply, _| {
+            Children::from_reply(reply)
+        })
+        .await
     }
 }
 
