@@ -178,10 +178,7 @@ impl Future for OneshotWatch {
     type Output = WatchedEvent;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<WatchedEvent> {
-        // If the registration ends without an event, the client was closed.
-        self.inner
-            .poll(cx)
-            .map(|event| event.unwrap_or_else(|| self.inner.closed_event()))
+        self.inner.poll(cx)
     }
 }
 
@@ -242,7 +239,6 @@ impl Stream for PersistentWatch {
             return Poll::Ready(None);
         }
         self.inner.poll(cx).map(|event| {
-            let event = event.unwrap_or_else(|| self.inner.closed_event());
             self.closed = event.kind == EventKind::Closed;
             Some(event)
         })
@@ -257,10 +253,16 @@ struct Inner {
 }
 
 impl Inner {
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<WatchedEvent>> {
-        self.registration
-            .poll_event(cx)
-            .map(|event| event.map(|event| self.to_watched_event(event)))
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<WatchedEvent> {
+        self.registration.poll_event(cx).map(|event| match event {
+            Some(event) => self.to_watched_event(event),
+            // If the registration ends without an event, the client was closed.
+            None => WatchedEvent {
+                kind: EventKind::Closed,
+                path: self.path.clone(),
+                zxid: None,
+            },
+        })
     }
 
     fn to_watched_event(&self, event: SessionEvent) -> WatchedEvent {
@@ -281,14 +283,6 @@ impl Inner {
             },
             path,
             zxid: event.zxid,
-        }
-    }
-
-    fn closed_event(&self) -> WatchedEvent {
-        WatchedEvent {
-            kind: EventKind::Closed,
-            path: self.path.clone(),
-            zxid: None,
         }
     }
 }
