@@ -101,7 +101,7 @@ impl<'a> Create<'a> {
     /// Sets the create mode. Defaults to persistent.
     #[doc(alias = "withMode")]
     pub fn mode(mut self, mode: CreateMode) -> Self {
-        self.options.set_mode(mode);
+        self.options.mode = mode;
         self
     }
 
@@ -111,7 +111,7 @@ impl<'a> Create<'a> {
     /// with all others.
     #[doc(alias = "withTtl")]
     pub fn ttl(mut self, ttl: Duration) -> Self {
-        self.options.set_ttl(ttl);
+        self.options.ttl = Some(ttl);
         self
     }
 
@@ -120,7 +120,7 @@ impl<'a> Create<'a> {
     /// Defaults to the [view's ACL](Client::with_acl), or to an open ACL if the view has none.
     #[doc(alias = "withACL")]
     pub fn acl(mut self, acl: impl Into<Vec<Acl>>) -> Self {
-        self.options.set_acl(acl.into());
+        self.options.acl = Some(acl.into());
         self
     }
 
@@ -390,7 +390,7 @@ struct CreateOperation<'b> {
 
 impl<'b> CreateOperation<'b> {
     fn new(builder: &'b Create<'b>) -> Result<Self, Error> {
-        let mode = builder.options.mode();
+        let mode = builder.options.mode;
         let path = ViewPath::for_create(
             builder.client,
             OpCode::CREATE2,
@@ -406,14 +406,14 @@ impl<'b> CreateOperation<'b> {
             .options
             .resolve(builder.client.view(), &builder.path)
             .map_err(|error| Error::invalid_request(OpCode::CREATE2, &builder.path, error))?;
-        if builder.idempotent && builder.options.mode().is_sequential() {
+        if builder.idempotent && builder.options.mode.is_sequential() {
             return Err(Error::invalid_request(
                 OpCode::CREATE2,
                 &builder.path,
                 OptionConflict::IdempotentSequential,
             ));
         }
-        let is_new = builder.options.mode().is_sequential() || builder.protection.is_some();
+        let is_new = builder.options.mode.is_sequential() || builder.protection.is_some();
         if builder.or_set_data && is_new {
             return Err(Error::invalid_request(
                 OpCode::CREATE2,
@@ -483,7 +483,7 @@ impl<'b> CreateOperation<'b> {
             client,
             OpCode::CREATE2,
             target_path.into(),
-            self.builder.options.mode(),
+            self.builder.options.mode,
         )?;
         // Use one cleanup guard for all attempts with the same UUID. Dropping a guard enqueues a
         // background delete, which could remove the node that a later attempt creates.
@@ -492,7 +492,7 @@ impl<'b> CreateOperation<'b> {
                 .view()
                 .server_path(self.parent().into(), false)
                 .into_owned();
-            let is_ephemeral = self.builder.options.mode().is_ephemeral();
+            let is_ephemeral = self.builder.options.mode.is_ephemeral();
             let session = is_ephemeral.then(|| client.session_id());
             let job = Job::DeleteProtected {
                 parent,
@@ -589,7 +589,7 @@ impl<'b> CreateOperation<'b> {
             Err(error) => return Err(error),
         };
         let StatResponse { stat } = reply.decode("StatResponse")?;
-        if self.builder.options.mode().is_ephemeral() && stat.ephemeral_owner != reply.session() {
+        if self.builder.options.mode.is_ephemeral() && stat.ephemeral_owner != reply.session() {
             // The node belongs to an expired session of this client and is about to disappear.
             // Delete it and start over with a new UUID.
             client
@@ -624,7 +624,7 @@ impl<'b> CreateOperation<'b> {
             Err(error) => return Err(error),
         };
         let GetDataResponse { data, stat } = reply.decode("GetDataResponse")?;
-        let owner = if self.builder.options.mode().is_ephemeral() {
+        let owner = if self.builder.options.mode.is_ephemeral() {
             reply.session()
         } else {
             SessionId(0)

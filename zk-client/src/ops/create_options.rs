@@ -16,10 +16,11 @@ use crate::view::View;
 /// The mode, TTL and ACL of a node to create.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CreateOptions {
-    mode: CreateMode,
-    ttl: Option<Duration>,
+    pub(super) mode: CreateMode,
+    /// The TTL, which is rounded up to whole milliseconds when sent.
+    pub(super) ttl: Option<Duration>,
     /// The node's ACL, or `None` to use the client's default ACL.
-    acl: Option<Vec<Acl>>,
+    pub(super) acl: Option<Vec<Acl>>,
 }
 
 impl From<CreateMode> for CreateOptions {
@@ -62,23 +63,6 @@ pub(crate) enum CreateOptionsError {
 }
 
 impl CreateOptions {
-    pub(crate) fn mode(&self) -> CreateMode {
-        self.mode
-    }
-
-    pub(crate) fn set_mode(&mut self, mode: CreateMode) {
-        self.mode = mode;
-    }
-
-    /// Sets the TTL, which is rounded up to whole milliseconds when sent.
-    pub(crate) fn set_ttl(&mut self, ttl: Duration) {
-        self.ttl = Some(ttl);
-    }
-
-    pub(crate) fn set_acl(&mut self, acl: Vec<Acl>) {
-        self.acl = Some(acl);
-    }
-
     /// Applies the view's settings for a node at `path`, and validates the result.
     pub(crate) fn resolve(
         &self,
@@ -168,12 +152,12 @@ mod tests {
 
     impl CreateOptions {
         fn ttl(mut self, ttl: Duration) -> Self {
-            self.set_ttl(ttl);
+            self.ttl = Some(ttl);
             self
         }
 
         fn acl(mut self, acl: Vec<Acl>) -> Self {
-            self.set_acl(acl);
+            self.acl = Some(acl);
             self
         }
     }

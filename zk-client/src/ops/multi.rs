@@ -80,14 +80,14 @@ impl PendingOp {
     fn path<'p>(&'p self, client: &Client) -> Result<ViewPath<'p>, Error> {
         let path = self.path.as_str().into();
         match self.kind {
-            OpKind::Create => ViewPath::for_create(client, self.op(), path, self.options.mode()),
+            OpKind::Create => ViewPath::for_create(client, self.op(), path, self.options.mode),
             _ => ViewPath::new(client, self.op(), path),
         }
     }
 
     fn op(&self) -> OpCode {
         match self.kind {
-            OpKind::Create if self.options.mode().is_ttl() => OpCode::CREATE_TTL,
+            OpKind::Create if self.options.mode.is_ttl() => OpCode::CREATE_TTL,
             OpKind::Create => OpCode::CREATE2,
             OpKind::Delete => OpCode::DELETE,
             OpKind::SetData => OpCode::SET_DATA,
@@ -98,7 +98,7 @@ impl PendingOp {
     fn request<'p>(&self, client: &Client, path: &'p ViewPath<'_>) -> Result<MultiOp<'p>, Error> {
         let (version, data) = (self.version, client.view().encode_data(&self.data));
         let action = match self.kind {
-            OpKind::Create => Some(SchemaAction::Create(self.options.mode(), &self.data)),
+            OpKind::Create => Some(SchemaAction::Create(self.options.mode, &self.data)),
             OpKind::Delete => Some(SchemaAction::Delete),
             OpKind::SetData => Some(SchemaAction::SetData(&self.data)),
             OpKind::Check => None,
@@ -182,14 +182,14 @@ versioned!(MultiDelete MultiSetData MultiCheck);
 impl MultiCreate<'_> {
     /// Sets the create mode. Defaults to persistent.
     pub fn mode(self, mode: CreateMode) -> Self {
-        self.op.options.set_mode(mode);
+        self.op.options.mode = mode;
         self
     }
 
     /// Sets the node's TTL, which requires a TTL create mode. See
     /// [`Create::ttl`](super::Create::ttl).
     pub fn ttl(self, ttl: Duration) -> Self {
-        self.op.options.set_ttl(ttl);
+        self.op.options.ttl = Some(ttl);
         self
     }
 
@@ -197,7 +197,7 @@ impl MultiCreate<'_> {
     ///
     /// Defaults to the [view's ACL](Client::with_acl), or to an open ACL if the view has none.
     pub fn acl(self, acl: impl Into<Vec<Acl>>) -> Self {
-        self.op.options.set_acl(acl.into());
+        self.op.options.acl = Some(acl.into());
         self
     }
 }

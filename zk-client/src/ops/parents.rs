@@ -31,9 +31,7 @@ pub(crate) async fn make_path(
     budget: &mut RetryBudget,
 ) -> Result<bool, Error> {
     let mut options = CreateOptions::from(mode);
-    if let Some(acl) = acl {
-        options.set_acl(acl.to_vec());
-    }
+    options.acl = acl.map(<[Acl]>::to_vec);
     // Switch to a view without a namespace, so that missing namespace nodes are created like any
     // other ancestor.
     let server_path = client.view().server_path(path.into(), false).into_owned();
