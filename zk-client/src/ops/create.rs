@@ -390,41 +390,25 @@ struct CreateOperation<'b> {
 
 impl<'b> CreateOperation<'b> {
     fn new(builder: &'b Create<'b>) -> Result<Self, Error> {
-        let mode = builder.options.mode;
-        let path = ViewPath::for_create(
-            builder.client,
-            OpCode::CREATE2,
-            builder.path.as_ref().into(),
-            mode,
-        )?;
-        path.check_schema(
-            builder.client,
-            OpCode::CREATE2,
-            SchemaAction::Create(mode, &builder.data),
-        )?;
+        let (client, op, mode) = (builder.client, OpCode::CREATE2, builder.options.mode);
+        let path = ViewPath::for_create(client, op, builder.path.as_ref().into(), mode)?;
+        path.check_schema(client, op, SchemaAction::Create(mode, &builder.data))?;
         let options = builder
             .options
-            .resolve(builder.client.view(), &builder.path)
-            .map_err(|error| Error::invalid_request(OpCode::CREATE2, &builder.path, error))?;
-        if builder.idempotent && builder.options.mode.is_sequential() {
-            return Err(Error::invalid_request(
-                OpCode::CREATE2,
-                &builder.path,
-                OptionConflict::IdempotentSequential,
-            ));
+            .resolve(client.view(), &builder.path)
+            .map_err(|error| Error::invalid_request(op, &builder.path, error))?;
+        let conflict = |cause: OptionConflict| Error::invalid_request(op, &builder.path, cause);
+        if builder.idempotent && mode.is_sequential() {
+            return Err(conflict(OptionConflict::IdempotentSequential));
         }
-        let is_new = builder.options.mode.is_sequential() || builder.protection.is_some();
+        let is_new = mode.is_sequential() || builder.protection.is_some();
         if builder.or_set_data && is_new {
-            return Err(Error::invalid_request(
-                OpCode::CREATE2,
-                &builder.path,
-                OptionConflict::OrSetDataWithUniqueName,
-            ));
+            return Err(conflict(OptionConflict::OrSetDataWithUniqueName));
         }
         Ok(Self {
             builder,
             options,
-            data: builder.client.view().encode_data(&builder.data),
+            data: client.view().encode_data(&builder.data),
             id: builder.protection,
             maybe_applied: false,
             cleanup: None,

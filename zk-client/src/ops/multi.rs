@@ -305,20 +305,17 @@ impl<'c> Multi<'c> {
             failed_index: Some(index),
             codes,
         };
-        let with_index = |index| move |error| (index, error);
-        let paths = ops.iter().enumerate();
-        let paths = paths.map(|(index, op)| op.path(client).map_err(with_index(index)));
-        let paths = paths
-            .collect::<Result<Vec<_>, _>>()
-            .map_err(|(index, error)| op_error(index, error, Vec::new()))?;
-        let requests = ops.iter().zip(&paths).enumerate();
-        let requests =
-            requests.map(|(index, (op, path))| op.request(client, path).map_err(with_index(index)));
-        let request = MultiRequest {
-            ops: requests
-                .collect::<Result<_, _>>()
-                .map_err(|(index, error)| op_error(index, error, Vec::new()))?,
-        };
+        let invalid = |index, error| op_error(index, error, Vec::new());
+        let mut paths = Vec::with_capacity(ops.len());
+        for (index, op) in ops.iter().enumerate() {
+            paths.push(op.path(client).map_err(|error| invalid(index, error))?);
+        }
+        let mut requests = Vec::with_capacity(ops.len());
+        for (index, (op, path)) in ops.iter().zip(&paths).enumerate() {
+            let request = op.request(client, path);
+            requests.push(request.map_err(|error| invalid(index, error))?);
+        }
+        let request = MultiRequest { ops: requests };
         // A multi that contains only checks has no side effects, so it is always safe to retry.
         let has_writes = ops.iter().any(|op| !matches!(op.kind, OpKind::Check));
         let retry_when = if has_writes {
