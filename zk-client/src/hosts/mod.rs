@@ -46,94 +46,70 @@ impl std::str::FromStr for Host {
 }
 
 /// An error from parsing or applying a connect string.
-#[derive(Debug, Clone, PartialEq, Eq)]
+///
+/// `source` returns `None` because the message already includes the cause.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum HostsError {
     /// The connect string contains no hosts.
+    #[error("the connect string contains no hosts")]
     Empty,
     /// An entry in the connect string has no host name.
+    #[error("missing host name in connect string entry {0:?}")]
     MissingName(String),
     /// An entry in the connect string has a port that is not a number from 1 to 65535.
+    #[error("invalid port in connect string entry {0:?}: expected a number from 1 to 65535")]
     BadPort(String),
     /// An entry in the connect string is not a valid address.
     ///
     /// This is returned if a bracket is not closed, if something other than a port follows the
     /// closing bracket, or if the entry has several colons but is not an IPv6 address.
+    #[error("invalid connect string entry {0:?}: expected host:port or [IPv6 address]:port")]
     BadAddress(String),
     /// An entry in the connect string is an ambiguous IPv6 address.
     ///
     /// The address has no brackets, so its last group could be either a port or part of the
     /// address.
+    #[error(
+        "ambiguous connect string entry {0:?}: {hint}[{0}] if it is part of the address",
+        hint = port_hint(.0).unwrap_or_default()
+    )]
     Ambiguous(String),
     /// Hosts are separated by a semicolon or whitespace instead of a comma.
+    #[error(
+        "connect string entry {0:?} separates hosts with a semicolon or whitespace; use commas, \
+         as in host1:2181,host2:2181"
+    )]
     BadSeparator(String),
     /// A host starts with a URL scheme, such as `zk://`. Contains the scheme name.
+    #[error(
+        "unexpected URL scheme {0}:// in the connect string; list hosts without a scheme, as in \
+         host1:2181,host2:2181/chroot"
+    )]
     Scheme(String),
     /// Two entries in the connect string have different chroots, or only one of them has a chroot.
+    #[error(
+        "connect string entries {0:?} and {1:?} have different chroots; put a single chroot after \
+         the last host, as in host1:2181,host2:2181/chroot"
+    )]
     DifferentChroots(String, String),
     /// The chroot is malformed.
+    #[error("invalid chroot in the connect string: {0}")]
     BadChroot(PathError),
     /// A new server list has a different chroot than the client.
     ///
     /// Contains the new chroot and the client's chroot, in that order.
+    #[error(
+        "chroot {0} in the new server list differs from the client's chroot {1}; omit the chroot \
+         or create a new client"
+    )]
     ChrootMismatch(String, String),
 }
 
-impl fmt::Display for HostsError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Empty => f.write_str("the connect string contains no hosts"),
-            Self::MissingName(entry) => {
-                write!(f, "missing host name in connect string entry {entry:?}")
-            }
-            Self::BadPort(entry) => {
-                write!(
-                    f,
-                    "invalid port in connect string entry {entry:?}: expected a number from 1 to \
-                     65535"
-                )
-            }
-            Self::BadAddress(entry) => {
-                write!(
-                    f,
-                    "invalid connect string entry {entry:?}: expected host:port or [IPv6 \
-                     address]:port"
-                )
-            }
-            Self::Ambiguous(entry) => {
-                write!(f, "ambiguous connect string entry {entry:?}: ")?;
-                if let Some((address, port)) = entry.rsplit_once(':') {
-                    write!(f, "use [{address}]:{port} if {port} is the port, or ")?;
-                }
-                write!(f, "[{entry}] if it is part of the address")
-            }
-            Self::BadSeparator(entry) => write!(
-                f,
-                "connect string entry {entry:?} separates hosts with a semicolon or whitespace; \
-                 use commas, as in host1:2181,host2:2181"
-            ),
-            Self::Scheme(scheme) => write!(
-                f,
-                "unexpected URL scheme {scheme}:// in the connect string; list hosts without a \
-                 scheme, as in host1:2181,host2:2181/chroot"
-            ),
-            Self::DifferentChroots(one, other) => write!(
-                f,
-                "connect string entries {one:?} and {other:?} have different chroots; put a single \
-                 chroot after the last host, as in host1:2181,host2:2181/chroot"
-            ),
-            Self::BadChroot(error) => write!(f, "invalid chroot in the connect string: {error}"),
-            Self::ChrootMismatch(new, current) => write!(
-                f,
-                "chroot {new} in the new server list differs from the client's chroot {current}; \
-                 omit the chroot or create a new client"
-            ),
-        }
-    }
+fn port_hint(entry: &str) -> Option<String> {
+    let (address, port) = entry.rsplit_once(':')?;
+    Some(format!("use [{address}]:{port} if {port} is the port, or "))
 }
-
-/// `source` returns `None` because the message already includes the cause.
-impl std::error::Error for HostsError {}
 
 /// A parsed connect string: `host[:port][,host[:port]...][/chroot]`.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -166,10 +166,12 @@ outcome!(Done, Done);
 ///
 /// Either nothing was changed or the outcome is unknown. Use [`Error::outcome`] to distinguish the
 /// two cases.
-#[derive(Clone)]
+#[derive(Clone, thiserror::Error)]
+#[error("{error}")]
 #[doc(alias = "RolledBackError")]
 pub struct MultiError {
     pub(super) id: u64,
+    #[source]
     pub(super) error: Error,
     pub(super) failed_index: Option<usize>,
     pub(super) codes: Vec<ErrorCode>,
@@ -224,17 +226,5 @@ impl MultiError {
 impl From<MultiError> for Error {
     fn from(multi: MultiError) -> Self {
         multi.error
-    }
-}
-
-impl fmt::Display for MultiError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.error.fmt(f)
-    }
-}
-
-impl std::error::Error for MultiError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        Some(&self.error)
     }
 }
