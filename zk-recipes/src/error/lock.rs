@@ -1,14 +1,13 @@
 //! Errors that are specific to locks and semaphores.
 
-use std::fmt;
-
 /// A failure that is specific to locks and semaphores. See
 /// [`ErrorKind::Lock`](crate::error::ErrorKind::Lock).
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LockError {
     /// The number of leases requested is zero or exceeds the semaphore's limit. No request was
     /// sent.
+    #[error("invalid lease count {requested}; request between 1 and {max_leases} leases")]
     InvalidLeaseCount {
         /// The number of leases requested.
         requested: u32,
@@ -19,66 +18,43 @@ pub enum LockError {
     ///
     /// No request was sent. Release the read lock first.
     #[doc(alias = "upgrade")]
+    #[error(
+        "acquiring the write lock would deadlock because the caller holds the read lock; release \
+         the read lock first"
+    )]
     UpgradeWouldDeadlock,
     /// The call would wait for a guard that it cannot reenter, and that cannot be released before
     /// the call returns, as in `acquire` inside `with_lock` on a semaphore with one lease.
     ///
     /// No request was sent, and the earlier guard is not affected.
+    #[error("the caller would deadlock waiting for its own guard")]
     WouldDeadlock,
     /// Concurrent futures of one [`reentrant`](crate::locks::reentrant#concurrency) scope tried to
     /// acquire the lock. It was not acquired, and further attempts in that scope fail too.
+    #[error(
+        "not acquired: concurrent futures in one reentrant scope would not exclude each other; \
+         use with_lock in concurrent code, or give each future its own scope"
+    )]
     ConcurrentAcquire,
     /// Another guard of the same [`reentrant`](crate::locks::reentrant#concurrency) scope has
     /// unfinished work, so this call did not start. A spawned task counts until it is awaited.
+    #[error(
+        "not started: another guard in this reentrant scope has work that has not been awaited; \
+         await it first, make this call inside that guard's run, or use with_lock in concurrent \
+         code instead of acquire"
+    )]
     ConcurrentWork,
     /// The given guard was not acquired from the write lock of this read-write lock. No request was
     /// sent.
+    #[error("the guard was not acquired from this lock's write_lock()")]
     WriteLockNotHeld,
     /// The node cannot be revoked because it belongs to a leader latch. No request was sent.
     ///
     /// A revocation is a write to the node. That write would use up the one-shot watches of the
     /// waiting latches, so they would miss the deletion of the node.
+    #[error(
+        "a leader latch cannot be revoked; to end its leadership, close the latch or delete this \
+         node"
+    )]
     NotRevocable,
 }
-
-impl fmt::Display for LockError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::InvalidLeaseCount {
-                requested,
-                max_leases,
-            } => write!(
-                f,
-                "invalid lease count {requested}; request between 1 and {max_leases} leases"
-            ),
-            Self::UpgradeWouldDeadlock => write!(
-                f,
-                "acquiring the write lock would deadlock because the caller holds the read lock; \
-                 release the read lock first"
-            ),
-            Self::WouldDeadlock => write!(f, "the caller would deadlock waiting for its own guard"),
-            Self::ConcurrentAcquire => write!(
-                f,
-                "not acquired: concurrent futures in one reentrant scope would not exclude each \
-                 other; use with_lock in concurrent code, or give each future its own scope"
-            ),
-            Self::ConcurrentWork => write!(
-                f,
-                "not started: another guard in this reentrant scope has work that has not been \
-                 awaited; await it first, make this call inside that guard's run, or use with_lock \
-                 in concurrent code instead of acquire"
-            ),
-            Self::WriteLockNotHeld => write!(
-                f,
-                "the guard was not acquired from this lock's write_lock()"
-            ),
-            Self::NotRevocable => write!(
-                f,
-                "a leader latch cannot be revoked; to end its leadership, close the latch or \
-                 delete this node"
-            ),
-        }
-    }
-}
-
-impl std::error::Error for LockError {}

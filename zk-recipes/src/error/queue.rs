@@ -1,14 +1,13 @@
 //! Errors that are specific to queues.
 
-use std::fmt;
-
 use bytes::Bytes;
 
 /// A failure that is specific to queues. See [`ErrorKind::Queue`](crate::error::ErrorKind::Queue).
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum QueueError {
     /// The batch has more items than the queue's capacity. No request was sent.
+    #[error("cannot put {items} items at once: the queue's capacity is {limit}")]
     TooManyItems {
         /// The number of items in the batch.
         items: usize,
@@ -18,6 +17,10 @@ pub enum QueueError {
     /// A node in the queue is malformed, or its item could not be deserialized.
     ///
     /// The node was moved to the dead-letter path, and the consumer remains usable.
+    #[error(
+        "invalid queue item {node}: {reason}; the item was moved to the dead-letter path for \
+         inspection"
+    )]
     InvalidItem {
         /// The name of the node.
         node: String,
@@ -28,6 +31,10 @@ pub enum QueueError {
     /// a [`DistributedQueue`](crate::DistributedQueue).
     ///
     /// Such items are left in the queue. A consumer reports only the first one, and remains usable.
+    #[error(
+        "item {node} belongs to a {found} and was left in the queue; use the same kind of queue \
+         as the producer"
+    )]
     WrongKind {
         /// The name of the item's node.
         node: String,
@@ -39,38 +46,14 @@ pub enum QueueError {
     ///
     /// If the item was removed, this error contains the only remaining copy of its data. If you
     /// cannot afford to lose the item, process this copy, at the risk of processing the item twice.
+    #[error(
+        "the session ended while taking an item ({} bytes), so the item may have been removed \
+         from the queue; process the copy attached to this error, or check whether the item is \
+         still in the queue",
+        .data.len()
+    )]
     TakeOutcomeUnknown {
         /// The item's data.
         data: Bytes,
     },
 }
-
-impl fmt::Display for QueueError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::TooManyItems { items, limit } => write!(
-                f,
-                "cannot put {items} items at once: the queue's capacity is {limit}"
-            ),
-            Self::InvalidItem { node, reason } => write!(
-                f,
-                "invalid queue item {node}: {reason}; the item was moved to the dead-letter path \
-                 for inspection"
-            ),
-            Self::WrongKind { node, found } => write!(
-                f,
-                "item {node} belongs to a {found} and was left in the queue; use the same kind of \
-                 queue as the producer"
-            ),
-            Self::TakeOutcomeUnknown { data } => write!(
-                f,
-                "the session ended while taking an item ({} bytes), so the item may have been \
-                 removed from the queue; process the copy attached to this error, or check whether \
-                 the item is still in the queue",
-                data.len()
-            ),
-        }
-    }
-}
-
-impl std::error::Error for QueueError {}

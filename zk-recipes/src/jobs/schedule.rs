@@ -137,14 +137,9 @@ impl fmt::Display for Schedule {
 }
 
 /// The error returned for an invalid [`Schedule`].
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
+#[error("invalid schedule: {0}")]
 pub struct ScheduleError(String);
-
-impl fmt::Display for ScheduleError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "invalid schedule: {}", self.0)
-    }
-}
 
 /// Prints the same message as `Display`, so that it is readable when `main` returns the error.
 impl fmt::Debug for ScheduleError {
@@ -152,8 +147,6 @@ impl fmt::Debug for ScheduleError {
         fmt::Display::fmt(self, f)
     }
 }
-
-impl std::error::Error for ScheduleError {}
 
 #[cfg(test)]
 mod tests {
