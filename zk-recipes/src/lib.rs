@@ -143,6 +143,11 @@
 //! by `select!`, a timeout or a task abort. Doing so does not leak nodes, watches or tasks, even if
 //! connections or replies were lost.
 //!
+//! Streams, queue consumers and waits keep their progress when a call is canceled, so a `select!`
+//! loop can call them again on each iteration. Calls that queue for a lock, run a selector, or join
+//! a double or cyclic barrier withdraw instead, and an [`Operation`](operation::Operation) starts
+//! over. [Pin](std::pin::pin) such a future outside the loop, and select on `&mut future`.
+//!
 //! Guards can be dropped anywhere, even outside a runtime. When the client and all its guards are
 //! dropped, the client tries to close its session. If it cannot reach a server within one second,
 //! any remaining nodes are deleted when the session expires.
@@ -200,6 +205,7 @@ mod hold;
 #[cfg(feature = "serde")]
 mod payload;
 mod queue_rules;
+mod resumable;
 mod session;
 mod sync;
 mod telemetry;

@@ -98,6 +98,8 @@ async fn cancelled_queries_leak_no_watches() {
         barrier.wait(),
         barrier.wait_timeout(WAIT_TIMEOUT),
     ];
+    // The handle keeps the progress of its last wait.
+    drop(barrier);
     wait_watches(&fixture, watches).await;
     // The latch keeps its queue position after `leadership` is canceled.
     assert_eq!(follower.position().await.unwrap(), Some(1));

@@ -22,6 +22,7 @@ mod partitions;
 mod queues;
 mod simulated_availability;
 mod simulated_outage;
+mod simulated_polling;
 mod simulated_refusals;
 mod simulated_request_counts;
 mod simulated_transitions;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::sync::Notify;
 use tokio::task::coop;
 use zk_client::{Client, IntoPath, ZPath, ZPathBuf};
@@ -9,7 +10,10 @@ use zk_client::{Client, IntoPath, ZPath, ZPathBuf};
 use super::wait_deleted;
 use crate::error::{Error, ErrorKind};
 use crate::operation::Operation;
+use crate::resumable::Resumable;
+use crate::session::attempt_error::AttemptError;
 use crate::session::client_views::with_unlimited_retry;
+use crate::session::connection::ConnectionMonitor;
 use crate::session::wait_timeout::WaitTimeout;
 
 /// A barrier that blocks clients for as long as its node exists.
@@ -39,6 +43,7 @@ use crate::session::wait_timeout::WaitTimeout;
 pub struct DistributedBarrier {
     client: Client,
     path: ZPathBuf,
+    absent: Resumable<Result<(), AttemptError>>,
 }
 
 impl DistributedBarrier {
@@ -53,6 +58,7 @@ impl DistributedBarrier {
         Ok(Self {
             client: client.clone(),
             path: parsed.map_err(|error| Error::new(&*path, ErrorKind::BadPath(error)))?,
+            absent: Resumable::default(),
         })
     }
 
@@ -122,7 +128,8 @@ impl DistributedBarrier {
     ///
     /// # Cancellation
     ///
-    /// Cancel safe.
+    /// Cancel safe. Repeated calls on one handle make progress however briefly each is polled, for
+    /// which the handle may keep a watch. They miss a removal that is undone between two calls.
     #[doc(alias = "waitOnBarrier")]
     pub async fn wait(&self) -> Result<(), Error> {
         self.wait_with(&WaitTimeout::default()).await
@@ -149,21 +156,48 @@ impl DistributedBarrier {
         // Apply the timeout only after the first reply, so that even a zero timeout checks the
         // barrier once.
         let is_set = Notify::new();
-        let removed = async {
-            wait_deleted(&client, self.path(), || is_set.notify_one()).await?;
-            Ok(Some(()))
+        // Only a call that follows a canceled one pays for a watch on a missing node.
+        let resumed = self.absent.resume();
+        let is_resumed = resumed.is_some();
+        let start = || {
+            self.absent
+                .start(wait_absent(client.clone(), self.path.clone()))
         };
+        let mut absent = resumed.unwrap_or_else(start);
         let timed_out = async {
             is_set.notified().await;
             deadline.expired().await;
         };
         let wait = async {
-            tokio::select! {
+            let removed = tokio::select! {
                 biased;
-                removed = removed => removed.map_err(|error| Error::from_attempt(self.path(), error)),
-                () = timed_out => Ok(None),
-            }
+                removed = &mut absent, if is_resumed => removed,
+                removed = wait_deleted(&client, self.path(), || is_set.notify_one()) => removed,
+                () = timed_out => return Ok(None),
+            };
+            removed
+                .map(Some)
+                .map_err(|error| Error::from_attempt(self.path(), error))
         };
-        deadline.wait(&self.client, self.path.as_str(), wait).await
+        let result = deadline.wait(&self.client, self.path.as_str(), wait).await;
+        absent.discard();
+        result
+    }
+}
+
+/// Waits until there is no node at `path`. The result is current however late this is polled.
+async fn wait_absent(client: Client, path: ZPathBuf) -> Result<(), AttemptError> {
+    loop {
+        let mut connection = ConnectionMonitor::new(&client);
+        let session = connection.wait_connected().await.session();
+        let session = session.ok_or(AttemptError::Closed)?;
+        let (stat, changed) = client.exists(&path).watch().send().await?;
+        if stat.is_some() {
+            changed.await;
+        } else if coop::unconstrained(changed).now_or_never().is_none()
+            && connection.has_stayed_connected(session)
+        {
+            return Ok(());
+        }
     }
 }

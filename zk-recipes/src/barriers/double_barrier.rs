@@ -187,7 +187,8 @@ impl DistributedDoubleBarrier {
     /// # Cancellation
     ///
     /// Cancel safe. Dropping the future removes this member from the barrier. If the barrier has
-    /// just opened, the other members continue without this member.
+    /// just opened, the other members continue without this member. In a `select!` loop,
+    /// [pin the future](crate#cancellation) outside the loop.
     pub async fn enter(&self) -> Result<DoubleBarrierGuard, Error> {
         self.enter_with(&WaitTimeout::default()).await
     }

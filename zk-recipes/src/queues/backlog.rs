@@ -23,7 +23,7 @@ use zk_client::Stat;
 use super::names::{ItemKey, Kind};
 use super::redelivery::{Backoff, History};
 
-/// How long a consumer can go without being polled before it releases its prefetched items.
+/// How long a consumer keeps unused items, in addition to twice the [`Demand::pickup_delay`].
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of items in one read or claim.
 const MAX_BATCH_ITEMS: usize = 32;
@@ -61,12 +61,15 @@ pub(super) struct Now {
 /// What the application wants from the consumer.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Demand {
-    /// Whether a caller is waiting for an item.
-    pub(super) is_waiting: bool,
+    /// Whether a caller has requested an item. The call may have been canceled since.
+    pub(super) is_requested: bool,
     /// The number of items that are claimed and not yet delivered.
     pub(super) buffered: usize,
     /// When the consumer was last polled, on the monotonic clock.
     pub(super) polled_at: Duration,
+    /// How long the caller took to return for the last item that it requested. With a fixed
+    /// timeout, a caller that works for longer between polls would always find its item released.
+    pub(super) pickup_delay: Duration,
 }
 
 /// An item's node, as it was read.
@@ -184,7 +187,9 @@ impl Backlog {
 
     /// Returns `true` if a request for an item would lead to an attempt to claim one.
     pub(super) fn has_candidates(&self) -> bool {
-        !self.is_idle && self.paused_until <= self.step_started_at
+        // A delete cannot be undone, so it must not follow from a request for an unknown item.
+        let is_unknown = self.needs_listing && self.is_at_most_once;
+        !is_unknown && !self.is_idle && self.paused_until <= self.step_started_at
     }
 
     pub(super) fn next(&mut self, now: Now, demand: Demand) -> Step {
@@ -225,8 +230,9 @@ impl Backlog {
         }
 
         // An at-most-once consumer keeps its items, because they would lose their position.
-        let release_at = (demand.buffered > 0 && !self.is_at_most_once)
-            .then_some(demand.polled_at.max(self.buffered_at) + IDLE_TIMEOUT);
+        let release_at = (demand.buffered > 0 && !self.is_at_most_once).then_some(
+            demand.polled_at.max(self.buffered_at) + IDLE_TIMEOUT + 2 * demand.pickup_delay,
+        );
         if release_at.is_some_and(|at| at <= now.monotonic) {
             self.buffered_at = now.monotonic;
             return Step::ReleaseBuffered;
@@ -257,8 +263,8 @@ impl Backlog {
 
     /// Returns the next step toward claiming the items that `demand` calls for, if any.
     fn plan_attempt(&mut self, now: Now, demand: Demand, is_contended: bool) -> Option<Step> {
-        let is_requested = demand.is_waiting && demand.buffered == 0;
-        let is_active = now.monotonic < demand.polled_at + IDLE_TIMEOUT;
+        let is_requested = demand.is_requested && demand.buffered == 0;
+        let is_active = now.monotonic + demand.pickup_delay < demand.polled_at + IDLE_TIMEOUT;
         let count = match is_active && demand.buffered <= self.prefetch / 2 {
             true => (self.prefetch - demand.buffered).min(MAX_BATCH_ITEMS),
             false => 0,

@@ -93,8 +93,7 @@ impl<T> Source<T> {
 ///
 /// To process several items concurrently, request the next item before acknowledging the previous
 /// one. The consumer claims an item only when one is requested, unless the queue was built with a
-/// [prefetch](super::QueueBuilder::prefetch). If the request is canceled, an item that was already
-/// claimed for it is kept for one second and then released.
+/// [prefetch](super::QueueBuilder::prefetch).
 ///
 /// A single consumer receives items in queue order. Competing consumers skip a few items so that
 /// they do not all race for the first, and an item is overtaken by about one item per consumer (or
@@ -157,7 +156,7 @@ impl<T: Send + 'static> QueueConsumer<T> {
 
     fn poll(&self, cx: &mut Context<'_>) -> Poll<Option<Result<Delivery<T>, Error>>> {
         let budget = ready!(coop::poll_proceed(cx));
-        let next = ready!(self.buffer.poll(cx));
+        let next = ready!(self.buffer.poll(cx, &mut true));
         budget.made_progress();
         Poll::Ready(next)
     }
@@ -166,12 +165,13 @@ impl<T: Send + 'static> QueueConsumer<T> {
     ///
     /// # Cancellation
     ///
-    /// Cancel safe. An at-most-once consumer deletes an item from the queue only while a call to
-    /// this method is pending. Polling the future once and then dropping it never deletes an item.
-    /// If the call is canceled while a delete is in flight, the item is returned by the next call
-    /// or by [`close`](Self::close).
+    /// Cancel safe. If an item is available, the consumer fetches it for the next call, so calls
+    /// make progress however briefly they are polled. It releases that item after one second, plus
+    /// twice the time that the caller took to return for the previous one.
+    ///
+    /// An at-most-once consumer has removed the item from the queue, and keeps it for the next call
+    /// or for [`close`](Self::close). A call that is canceled on an empty queue removes nothing.
     pub async fn next(&mut self) -> Option<Result<Delivery<T>, Error>> {
-        let _waiter = WaiterGuard(&self.buffer);
         poll_fn(|cx| self.poll(cx)).await
     }
 
@@ -217,15 +217,6 @@ impl<T: Send + 'static> QueueConsumer<T> {
     pub(super) fn take_leftovers(&self) -> impl Iterator<Item = Result<Delivery<T>, Error>> {
         let errors = self.buffer.take_errors().into_iter().map(Err);
         errors.chain(self.buffer.drain().into_iter().map(Ok))
-    }
-}
-
-/// A guard that withdraws the request of a `next` call when the call completes or is canceled.
-struct WaiterGuard<'s, T>(&'s PrefetchBuffer<T>);
-
-impl<T> Drop for WaiterGuard<'_, T> {
-    fn drop(&mut self) {
-        self.0.state().waiter = None;
     }
 }
 
@@ -574,11 +565,8 @@ impl<T: Send + 'static> ConsumerTask<T> {
         Ok(())
     }
 
-    /// Deletes an item from the queue and delivers it, unless the request for it was canceled.
+    /// Deletes an item from the queue and delivers it.
     async fn take(&mut self, node: ItemNode) -> Result<(), AttemptError> {
-        if !self.buffer.has_waiting_caller().await {
-            return Ok(());
-        }
         let path = self.store.item_path(&node.key);
         match take_item(&self.store, &path, node.stat.version).await? {
             TakeResult::Taken => {

@@ -21,7 +21,6 @@
 // | `claim` | Claims, acknowledges and moves items | yes |
 // | `claim_nodes` | Keeps a stale claim from affecting a later claim on the same item | yes |
 // | `failures` | Records background failures for `flush` to report | no |
-// | `removal` | Recovers the item of a canceled `take` | yes |
 // | `consumer` | Runs the consumer's event loop | yes |
 // | `store` | Puts each item exactly once | yes |
 // | `capacity` | Makes puts wait while the queue is full | yes |
@@ -61,8 +60,6 @@ mod names;
 mod prefetch_buffer;
 mod put;
 mod redelivery;
-#[cfg(feature = "simple-queue")]
-mod removal;
 mod serializer;
 #[cfg(feature = "queue-sharder")]
 mod sharder;

@@ -1,4 +1,8 @@
 //! The buffer that holds claimed items until the application requests them.
+//!
+//! A poll requests an item if the task knows of one. The request outlives the call, so even a
+//! single poll makes progress. It ends whenever the caller is woken, and a caller that is still
+//! waiting renews it. A call that was canceled on an empty queue therefore takes no later item.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, MutexGuard};
@@ -8,7 +12,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::backlog::{Demand, IDLE_TIMEOUT};
+use super::backlog::Demand;
 use super::delivery::Delivery;
 use super::names::ItemKey;
 use crate::error::Error;
@@ -23,8 +27,6 @@ pub(super) struct PrefetchBuffer<T> {
     /// Notified when the consumer is closed. This interrupts operations in the background task that
     /// could otherwise wait forever.
     closed: Notify,
-    /// Notified when a caller starts waiting for an item or the consumer is closed.
-    polled: Notify,
 }
 
 pub(super) struct State<T> {
@@ -32,10 +34,12 @@ pub(super) struct State<T> {
     pub(super) errors: VecDeque<Error>,
     /// Whether the background task knows of an item that it could claim.
     has_candidates: bool,
-    /// The waker of a caller that wants to be notified of items, but has not requested one.
-    observer: Option<Waker>,
-    /// The waker of the caller that is waiting for an item.
-    pub(super) waiter: Option<Waker>,
+    waker: Option<Waker>,
+    pub(super) is_requested: bool,
+    /// When a request was served, if the consumer has not been polled since.
+    served_at: Option<Duration>,
+    /// See [`Demand::pickup_delay`].
+    pickup_delay: Duration,
     /// When the consumer was last polled.
     last_poll: Duration,
     /// Whether the consumer has been closed. If so, the background task must stop claiming items.
@@ -52,15 +56,16 @@ impl<T> PrefetchBuffer<T> {
                 ready: BTreeMap::new(),
                 errors: VecDeque::new(),
                 has_candidates: false,
-                observer: None,
-                waiter: None,
+                waker: None,
+                is_requested: false,
+                served_at: None,
+                pickup_delay: Duration::ZERO,
                 last_poll: Duration::ZERO,
                 is_closed: false,
                 has_task_exited: false,
             }),
             wake_task: Notify::new(),
             closed: Notify::new(),
-            polled: Notify::new(),
         }
     }
 
@@ -69,13 +74,12 @@ impl<T> PrefetchBuffer<T> {
         self.state().is_closed = true;
         self.wake_task.notify_one();
         self.closed.notify_waiters();
-        self.polled.notify_waiters();
     }
 
     /// Polls for the background task to stop claiming items.
     pub(super) fn poll_stopped(&self, cx: &Context<'_>) -> Poll<()> {
         let mut state = self.state();
-        state.observer = Some(cx.waker().clone());
+        state.waker = Some(cx.waker().clone());
         match state.has_task_exited {
             true => Poll::Ready(()),
             false => Poll::Pending,
@@ -85,43 +89,9 @@ impl<T> PrefetchBuffer<T> {
     /// Records whether the background task could claim an item if one were requested.
     pub(super) fn set_has_candidates(&self, has_candidates: bool) {
         let mut state = self.state();
-        if std::mem::replace(&mut state.has_candidates, has_candidates) != has_candidates
-            && let Some(observer) = state.observer.take()
-        {
-            observer.wake();
+        if std::mem::replace(&mut state.has_candidates, has_candidates) != has_candidates {
+            state.wake();
         }
-    }
-
-    /// Like [`poll`](Self::poll), but requests an item only if `*may_request` is set and this
-    /// consumer is likely to get one. In that case, clears `*may_request`.
-    ///
-    /// This lets a caller wait on several consumers while only one of them claims an item.
-    #[cfg(feature = "queue-sharder")]
-    pub(super) fn poll_shared(
-        &self,
-        cx: &Context<'_>,
-        may_request: &mut bool,
-    ) -> Poll<Option<Result<Delivery<T>, Error>>> {
-        let mut state = self.state();
-        state.observer = Some(cx.waker().clone());
-        let is_request = state.has_candidates && std::mem::take(may_request);
-        self.poll_state(&mut state, is_request.then(|| cx.waker()))
-    }
-
-    /// Returns `true` if a caller is still waiting for an item.
-    ///
-    /// A stream is not notified when a call is canceled. To detect cancellation, this method wakes
-    /// the caller and checks whether the caller polls again.
-    pub(super) async fn has_waiting_caller(&self) -> bool {
-        let polled = self.polled.notified();
-        self.state().wake();
-        if !self.state().is_closed {
-            // The timeout error can be ignored: if the caller never polls again, `waiter` stays
-            // `None`.
-            let _ = tokio::time::timeout(IDLE_TIMEOUT, polled).await;
-        }
-        let state = self.state();
-        state.waiter.is_some() && !state.is_closed
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, State<T>> {
@@ -150,18 +120,20 @@ impl<T> PrefetchBuffer<T> {
         }
     }
 
-    /// Returns the next item or error, or requests one from the background task.
-    pub(super) fn poll(&self, cx: &Context<'_>) -> Poll<Option<Result<Delivery<T>, Error>>> {
-        self.poll_state(&mut self.state(), Some(cx.waker()))
-    }
-
-    fn poll_state(
+    /// Returns the next item or error, or requests one if `*may_request` is set.
+    ///
+    /// A request clears `*may_request`. This lets a caller wait on several consumers while only one
+    /// of them claims an item.
+    pub(super) fn poll(
         &self,
-        state: &mut State<T>,
-        waiter: Option<&Waker>,
+        cx: &Context<'_>,
+        may_request: &mut bool,
     ) -> Poll<Option<Result<Delivery<T>, Error>>> {
-        state.waiter = None;
-        state.last_poll = self.now();
+        let mut state = self.state();
+        (state.is_requested, state.last_poll) = (false, self.now());
+        if let Some(served_at) = state.served_at.take() {
+            state.pickup_delay = state.last_poll - served_at;
+        }
         if let Some(error) = state.errors.pop_front() {
             return Poll::Ready(Some(Err(error)));
         }
@@ -176,10 +148,10 @@ impl<T> PrefetchBuffer<T> {
         if state.has_task_exited {
             return Poll::Ready(None);
         }
-        if let Some(waiter) = waiter {
-            state.waiter = Some(waiter.clone());
+        state.waker = Some(cx.waker().clone());
+        if state.has_candidates && std::mem::take(may_request) {
+            state.is_requested = true;
             self.wake_task.notify_one();
-            self.polled.notify_waiters();
         }
         Poll::Pending
     }
@@ -190,6 +162,9 @@ impl<T> PrefetchBuffer<T> {
         state
             .ready
             .extend(deliveries.map(|delivery| (delivery.sort_key(), delivery)));
+        if state.is_requested {
+            state.served_at = Some(self.now());
+        }
         state.wake();
     }
 
@@ -222,7 +197,8 @@ impl<T> PrefetchBuffer<T> {
     pub(super) fn demand(&self) -> Demand {
         let state = self.state();
         Demand {
-            is_waiting: state.waiter.is_some(),
+            is_requested: state.is_requested,
+            pickup_delay: state.pickup_delay,
             buffered: state.ready.len(),
             polled_at: state.last_poll,
         }
@@ -231,10 +207,8 @@ impl<T> PrefetchBuffer<T> {
 
 impl<T> State<T> {
     fn wake(&mut self) {
-        for waker in [self.waiter.take(), self.observer.take()]
-            .into_iter()
-            .flatten()
-        {
+        self.is_requested = false;
+        if let Some(waker) = self.waker.take() {
             waker.wake();
         }
     }

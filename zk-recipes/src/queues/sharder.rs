@@ -578,13 +578,10 @@ impl<T: Send + 'static> ShardedConsumer<T> {
         while polled < self.consumers.len() {
             let index = (first + polled) % self.consumers.len();
             let could_request = may_request;
-            match self.consumers[index]
-                .buffer
-                .poll_shared(cx, &mut may_request)
-            {
+            match self.consumers[index].buffer.poll(cx, &mut may_request) {
                 Poll::Ready(Some(item)) => {
                     for consumer in &self.consumers {
-                        consumer.buffer.state().waiter = None;
+                        consumer.buffer.state().is_requested = false;
                     }
                     self.next_index = index + 1;
                     return Poll::Ready(Some(item));

@@ -1,6 +1,8 @@
 //! `SimpleDistributedQueue`: the classic ZooKeeper queue recipe.
 //!
-//! Each item is removed from the queue before it is processed.
+//! Each item is removed from the queue before it is processed. A task reads and deletes the item,
+//! and hands it to the caller. If the call was canceled, the next call receives the item instead.
+//! If the queue's last handle is dropped first, the task puts the item back.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -8,22 +10,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::sync::watch;
 use tokio::task::coop;
 use tokio::time::Instant;
 use zk_client::{Client, EventKind, IntoPath, Outcome, ZPath, Zxid};
 
 use super::backlog::{IDLE_PAUSE_ROUND_TRIPS, herd_pause};
 use super::builder::{Queue, QueueBuilder, RawQueue};
+use super::claim::{TakeResult, in_doubt_error, take_item};
 use super::consumer::{QueueConsumer, Source};
 use super::failures::FailureCursor;
 use super::kinds::common_methods;
 use super::names::{ItemKey, Kind};
 use super::put::{Put, Shared};
-use super::removal::Removals;
 use super::serializer::{IntoItem, Serializer};
-use super::store::QueuedItem;
-use crate::error::Error;
+use super::store::{ItemStore, Listing, NewItem, QueuedItem};
+use crate::error::{Error, ErrorKind};
 use crate::operation::{Operation, WriteFlag};
+use crate::resumable::Resumable;
 use crate::session::attempt_error::AttemptError;
 use crate::session::connection::ConnectionMonitor;
 use crate::session::wait_timeout::WaitTimeout;
@@ -64,9 +68,13 @@ const CHECK_BATCH_KEYS: usize = 128;
 pub struct SimpleDistributedQueue {
     shared: Arc<Shared>,
     cache: Arc<Mutex<KeyCache>>,
-    removals: Arc<Removals>,
+    removals: Arc<Resumable<Removed>>,
+    listings: Arc<Resumable<Result<Listing, zk_client::Error>>>,
     failures: FailureCursor,
 }
+
+/// The data of a removed item, or `None` if nothing was removed.
+type Removed = Result<Option<Bytes>, Error>;
 
 /// What a queue remembers between takes.
 #[derive(Debug, Default)]
@@ -74,7 +82,7 @@ struct KeyCache {
     /// The items from the most recent listing that this queue has not tried to remove yet. Items
     /// that were added later sort after all of them.
     keys: BTreeSet<ItemKey>,
-    /// The [`pzxid`](super::store::Listing::pzxid) of that listing.
+    /// The [`pzxid`](Listing::pzxid) of that listing.
     listed_at: Zxid,
     /// The items that could not be read. Each is reported once and then skipped.
     unreadable: BTreeSet<ItemKey>,
@@ -100,6 +108,7 @@ impl RawQueue for SimpleDistributedQueue {
             shared,
             cache: Arc::default(),
             removals: Arc::default(),
+            listings: Arc::default(),
         }
     }
 }
@@ -150,13 +159,13 @@ impl SimpleDistributedQueue {
     ///
     /// # Cancellation
     ///
-    /// Cancel safe. If the future is dropped after the delete has started, the delete still runs to
-    /// completion. Its result is returned by the next call to `take` or
+    /// Cancel safe. If the future is dropped after it has found an item, the removal continues in
+    /// the background. Its result is returned by the next call to `take` or
     /// [`take_cancelled`](Self::take_cancelled) on any clone of this queue. If all clones are
     /// dropped before such a call, a background task puts the item back at the end of the queue.
     pub async fn take(&self) -> Result<Bytes, Error> {
         let taken = self
-            .take_with(Some(&WaitTimeout::default()), &WriteFlag::default())
+            .take_with(Some(&Arc::default()), &WriteFlag::default())
             .await?;
         Ok(taken.expect("a take without a timeout returns an item or an error"))
     }
@@ -175,7 +184,7 @@ impl SimpleDistributedQueue {
     ///
     /// Cancel safe, in the same way as [`take`](Self::take).
     pub async fn take_timeout(&self, timeout: Duration) -> Result<Option<Bytes>, Error> {
-        let (deadline, written) = (WaitTimeout::new(timeout), WriteFlag::default());
+        let (deadline, written) = (Arc::new(WaitTimeout::new(timeout)), WriteFlag::default());
         let take = self.take_with(Some(&deadline), &written);
         match deadline
             .wait(&self.shared.store.client, self.path().as_str(), take)
@@ -183,7 +192,7 @@ impl SimpleDistributedQueue {
         {
             Ok(item) => Ok(Some(item)),
             Err(error) if error.is_timed_out() => Ok(None),
-            Err(error) if error.is_unreachable() && self.removals.has_abandoned() => {
+            Err(error) if error.is_unreachable() && !self.removals.is_empty() => {
                 Err(error.with_outcome(Outcome::Unknown))
             }
             Err(error) => Err(error),
@@ -211,7 +220,7 @@ impl SimpleDistributedQueue {
 
     /// Recovers an item that was removed from the queue by a canceled call to [`take`](Self::take).
     ///
-    /// Returns `None` if there is no such item. This method waits for an in-flight delete to
+    /// Returns `None` if there is no such item. This method waits for an in-flight removal to
     /// complete, but never starts a new one. To avoid losing items, call it repeatedly until it
     /// returns `None` before you close the client.
     ///
@@ -234,8 +243,7 @@ impl SimpleDistributedQueue {
 
     async fn resume_removals(&self) -> Result<Option<Bytes>, Error> {
         while let Some(removal) = self.removals.resume() {
-            if let Some(data) = removal.finish(self.path().as_str()).await? {
-                telemetry::count_delivery(self.path(), 1);
+            if let Some(data) = removal.await? {
                 return Ok(Some(data));
             }
         }
@@ -256,121 +264,46 @@ impl SimpleDistributedQueue {
     }
 
     /// Removes the first item. If the queue is empty, waits until `deadline`, if there is one.
-    async fn take_with(
-        &self,
-        deadline: Option<&WaitTimeout>,
-        written: &WriteFlag,
-    ) -> Result<Option<Bytes>, Error> {
+    async fn take_with(&self, deadline: Option<&Arc<WaitTimeout>>, written: &WriteFlag) -> Removed {
         let store = &self.shared.store;
-        let not_taken = |error| store.request_error(error).with_outcome(Outcome::NotDone);
         coop::consume_budget().await;
         let (mut spread, mut watch) = (1_usize, None);
         loop {
             // Register for the notification before checking for canceled calls. Otherwise we could
             // miss a call that is canceled right after the check.
-            let abandoned = self.removals.added.notified();
+            let canceled = self.removals.canceled.notified();
             // A resumed removal may have deleted its item, so its error must keep its outcome.
             let resumed = self.resume_removals().await;
             if let Some(data) = resumed.inspect_err(|_| written.set())? {
                 return Ok(Some(data));
             }
-            let first = self.cache.lock().keys.pop_first();
-            let Some(key) = first else {
+            if self.cache.lock().keys.is_empty() {
                 tokio::select! {
                     biased;
-                    () = abandoned => continue,
-                    found = self.wait_for_items(deadline, &mut watch) => if !found? {
+                    () = canceled => {}
+                    found = self.wait_for_items(deadline.map(Arc::as_ref), &mut watch) => if !found? {
                         return Ok(None);
                     },
                 }
                 continue;
+            }
+            // The removal outlives this call, so it must not start while a timeout would still
+            // report "not done".
+            let mut connection = ConnectionMonitor::new(&store.client);
+            connection.wait_connected().await;
+            written.set();
+            let removal = Removal {
+                store: Arc::clone(store),
+                cache: Arc::clone(&self.cache),
+                deadline: deadline.cloned().unwrap_or_default(),
+                connection,
+                result: watch::Sender::default(),
             };
-            let item_path = store.item_path(&key);
-            let mut restore = RestoreKeyGuard(self, Some(key));
-            let started = Instant::now();
-            match store.client.get_data(&item_path).send().await {
-                // The queue was recreated and has reused the name, so earlier items may be missing.
-                Ok(node) if node.stat.czxid > self.cache.lock().listed_at => {
-                    restore.1 = None;
-                    self.cache.lock().keys.clear();
-                    continue;
-                }
-                Ok(node) => {
-                    // Copy the data so that it does not keep the receive buffer alive.
-                    let data = Bytes::copy_from_slice(&node.data);
-                    // A read-only server may have served the read. The removal outlives this call,
-                    // so it must not start while a timeout would still report "not done".
-                    let mut connection = ConnectionMonitor::new(&store.client);
-                    connection.wait_connected().await;
-                    written.set();
-                    let removal = self
-                        .removals
-                        .start(store, item_path, node.stat.version, data);
-                    if let Some(data) = removal.finish(self.path().as_str()).await? {
-                        telemetry::count_delivery(self.path(), 1);
-                        restore.1 = None;
-                        self.cache.lock().has_won = true;
-                        return Ok(Some(data));
-                    }
-                    written.clear();
-                }
-                Err(error) if error.is_no_node() => {}
-                Err(error) => {
-                    if is_unreadable(&error) {
-                        self.cache.lock().unreadable.extend(restore.1.take());
-                    }
-                    return Err(not_taken(error));
-                }
+            if let Some(data) = self.removals.start(removal.spawn(spread)).await? {
+                return Ok(Some(data));
             }
-            restore.1 = None;
-            self.cache.lock().has_won = false;
-            // Only one client can take the first item. The first miss is usually a stale cache, but
-            // further misses indicate a herd.
-            if spread > 1 && !self.cache.lock().keys.is_empty() {
-                pause(spread, started.elapsed(), deadline).await;
-            }
-            self.forget_taken_keys().await.map_err(not_taken)?;
+            written.clear();
             spread = spread.saturating_mul(8);
-        }
-    }
-
-    /// Removes the keys that other clients have taken from the front of the cache.
-    ///
-    /// Trying them one by one would cost each consumer a request for every item in the queue, and
-    /// listing the queue again would transfer all names for every item.
-    async fn forget_taken_keys(&self) -> Result<(), zk_client::Error> {
-        let store = &self.shared.store;
-        loop {
-            let front = self
-                .cache
-                .lock()
-                .keys
-                .iter()
-                .take(CHECK_BATCH_KEYS)
-                .cloned()
-                .collect::<Vec<_>>();
-            if front.is_empty() {
-                return Ok(());
-            }
-            // A multi-read has no `exists`, but an item's list of children is just as small.
-            let mut multi = store.client.multi_read();
-            let reads: Vec<_> = front
-                .iter()
-                .map(|key| multi.get_children(store.item_path(key)))
-                .collect();
-            let results = multi.commit().await?;
-            let mut cache = self.cache.lock();
-            let mut has_found_item = false;
-            for (key, read) in front.iter().zip(reads) {
-                if results.get(read).is_err_and(|error| error.is_no_node()) {
-                    cache.keys.remove(key);
-                } else {
-                    has_found_item = true;
-                }
-            }
-            if has_found_item {
-                return Ok(());
-            }
         }
     }
 
@@ -442,9 +375,18 @@ impl SimpleDistributedQueue {
 
     /// Lists the queue and caches its items. Returns `false` if there are none.
     async fn refill(&self) -> Result<bool, Error> {
-        let store = &self.shared.store;
-        let failed = |error| store.request_error(error).with_outcome(Outcome::NotDone);
-        let mut listing = store.list().await.map_err(failed)?;
+        // The listing of a canceled call is too old to show that the queue is empty.
+        if let Some(listing) = self.listings.resume()
+            && self.cache_listing(listing.await)?
+        {
+            return Ok(true);
+        }
+        let store = Arc::clone(&self.shared.store);
+        self.cache_listing(self.listings.start(async move { store.list().await }).await)
+    }
+
+    fn cache_listing(&self, listing: Result<Listing, zk_client::Error>) -> Result<bool, Error> {
+        let mut listing = listing.map_err(|error| not_taken(&self.shared.store, error))?;
         let mut cache = self.cache.lock();
         cache.unreadable.retain(|key| listing.keys.remove(key));
         if !listing.keys.is_empty() {
@@ -460,20 +402,147 @@ impl SimpleDistributedQueue {
     }
 }
 
-/// Sleeps for a [`herd_pause`], but not beyond `deadline`.
-async fn pause(round_trips: usize, latency: Duration, deadline: Option<&WaitTimeout>) {
-    let unlimited = WaitTimeout::default();
-    let expired = deadline.unwrap_or(&unlimited).expired();
-    let _ = tokio::time::timeout(herd_pause(round_trips, latency, fastrand::f64()), expired).await;
+fn not_taken(store: &ItemStore, error: zk_client::Error) -> Error {
+    store.request_error(error).with_outcome(Outcome::NotDone)
 }
 
-/// A guard that puts an item's key back in the cache when dropped.
-///
-/// Set the key to `None` to disarm the guard.
-struct RestoreKeyGuard<'q>(&'q SimpleDistributedQueue, Option<ItemKey>);
+/// The task that removes one of the cached items.
+struct Removal {
+    store: Arc<ItemStore>,
+    cache: Arc<Mutex<KeyCache>>,
+    deadline: Arc<WaitTimeout>,
+    connection: ConnectionMonitor,
+    /// A caller or the task takes the result out, and is then responsible for the item.
+    result: watch::Sender<Mutex<Option<Removed>>>,
+}
 
-impl Drop for RestoreKeyGuard<'_> {
-    fn drop(&mut self) {
-        self.0.cache.lock().keys.extend(self.1.take());
+impl Removal {
+    fn spawn(self, spread: usize) -> impl Future<Output = Removed> {
+        let (mut result, path) = (self.result.subscribe(), self.store.path.clone());
+        tokio::spawn(async move {
+            if let Err(error) = self.run(spread).await {
+                let context = "a canceled take failed; its queue item may be lost";
+                self.store.client.report_background_error(context, error);
+            }
+        });
+        async move {
+            let closed = |_| Error::new(path.as_str(), ErrorKind::Closed);
+            result.changed().await.map_err(closed)?;
+            let data = result.borrow().lock().take().unwrap_or(Ok(None))?;
+            Ok(data.inspect(|_| telemetry::count_delivery(path.as_path(), 1)))
+        }
+    }
+
+    /// Removes an item, and puts it back if no caller receives it.
+    async fn run(&self, spread: usize) -> Result<(), Error> {
+        let removed = self.remove_first(spread).await;
+        self.result.send_replace(Mutex::new(Some(removed)));
+        self.result.closed().await;
+        let Some(data) = self.result.borrow().lock().take().unwrap_or(Ok(None))? else {
+            return Ok(());
+        };
+        let (name, written) = (Kind::Simple.item_prefix().into(), WriteFlag::default());
+        let items = [NewItem { name, data }];
+        self.store.put_ignoring_capacity(&items, &written).await
+    }
+
+    /// Tries the cached items in order. `spread` is the range of the next pause, in round trips.
+    async fn remove_first(&self, mut spread: usize) -> Removed {
+        let (store, session) = (&self.store, self.store.client.session_id());
+        loop {
+            let Some(key) = self.cache.lock().keys.pop_first() else {
+                return Ok(None);
+            };
+            let (path, started) = (store.item_path(&key), Instant::now());
+            match store.client.get_data(&path).send().await {
+                // The caller may be long gone. If not, it starts another removal.
+                Ok(_)
+                    if self.result.is_closed()
+                        || !self.connection.has_stayed_connected(session) =>
+                {
+                    self.cache.lock().keys.insert(key);
+                    return Ok(None);
+                }
+                // The queue was recreated and has reused the name, so earlier items may be missing.
+                Ok(node) if node.stat.czxid > self.cache.lock().listed_at => {
+                    self.cache.lock().keys.clear();
+                }
+                Ok(node) => {
+                    // Copy the data so that it does not keep the receive buffer alive.
+                    let data = Bytes::copy_from_slice(&node.data);
+                    let error = match take_item(store, &path, node.stat.version).await {
+                        Ok(TakeResult::Taken) => {
+                            self.cache.lock().has_won = true;
+                            return Ok(Some(data));
+                        }
+                        Ok(TakeResult::Gone) => None,
+                        Ok(TakeResult::InDoubt) => Some(in_doubt_error(&path, data)),
+                        Err(error) => Some(Error::from_attempt(store.path(), error)),
+                    };
+                    if let Some(error) = error {
+                        self.cache.lock().keys.insert(key);
+                        return Err(error);
+                    }
+                }
+                Err(error) if error.is_no_node() => {}
+                Err(error) => {
+                    match is_unreadable(&error) {
+                        true => self.cache.lock().unreadable.insert(key),
+                        false => self.cache.lock().keys.insert(key),
+                    };
+                    return Err(not_taken(store, error));
+                }
+            }
+            self.cache.lock().has_won = false;
+            // Only one client can take the first item. The first miss is usually a stale cache, but
+            // further misses indicate a herd.
+            if spread > 1 && !self.cache.lock().keys.is_empty() {
+                let pause = herd_pause(spread, started.elapsed(), fastrand::f64());
+                let _ = tokio::time::timeout(pause, self.deadline.expired()).await;
+            }
+            let checked = self.forget_taken_keys().await;
+            checked.map_err(|error| not_taken(store, error))?;
+            spread = spread.saturating_mul(8);
+        }
+    }
+
+    /// Removes the keys that other clients have taken from the front of the cache.
+    ///
+    /// Trying them one by one would cost each consumer a request for every item in the queue, and
+    /// listing the queue again would transfer all names for every item.
+    async fn forget_taken_keys(&self) -> Result<(), zk_client::Error> {
+        let store = &self.store;
+        loop {
+            let front = self
+                .cache
+                .lock()
+                .keys
+                .iter()
+                .take(CHECK_BATCH_KEYS)
+                .cloned()
+                .collect::<Vec<_>>();
+            if front.is_empty() {
+                return Ok(());
+            }
+            // A multi-read has no `exists`, but an item's list of children is just as small.
+            let mut multi = store.client.multi_read();
+            let reads: Vec<_> = front
+                .iter()
+                .map(|key| multi.get_children(store.item_path(key)))
+                .collect();
+            let results = multi.commit().await?;
+            let mut cache = self.cache.lock();
+            let mut has_found_item = false;
+            for (key, read) in front.iter().zip(reads) {
+                if results.get(read).is_err_and(|error| error.is_no_node()) {
+                    cache.keys.remove(key);
+                } else {
+                    has_found_item = true;
+                }
+            }
+            if has_found_item {
+                return Ok(());
+            }
+        }
     }
 }

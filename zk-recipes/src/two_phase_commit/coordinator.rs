@@ -16,6 +16,7 @@ use super::rules::Event;
 use super::store::{LostReplies, TransactionKey, TransactionStore};
 use crate::error::{Error, ErrorKind, TransactionError};
 use crate::operation::{Operation, WriteFlag};
+use crate::resumable::Resumable;
 use crate::watch::children::read_readable_children;
 use crate::watch::wait_until::NodeWatch;
 
@@ -106,6 +107,8 @@ pub struct Transaction {
     participants: Vec<String>,
     /// The voting deadline, or `None` if it would overflow `Instant`.
     deadline: Option<Instant>,
+    decision: Resumable<Result<TransactionDecision, Error>>,
+    applied: Resumable<Result<(), Error>>,
 }
 
 impl TransactionCoordinator {
@@ -329,6 +332,8 @@ impl Transaction {
             },
             participants: record.votes.keys().cloned().collect(),
             deadline: Instant::now().checked_add(record.timeout),
+            decision: Resumable::default(),
+            applied: Resumable::default(),
         }
     }
 
@@ -360,6 +365,11 @@ impl Transaction {
     ///
     /// Cancel safe. Call it again to continue waiting.
     pub async fn decision(&self) -> Result<TransactionDecision, Error> {
+        let start = || self.decision.start(self.clone().watch_decision());
+        self.decision.resume().unwrap_or_else(start).await
+    }
+
+    async fn watch_decision(self) -> Result<TransactionDecision, Error> {
         coop::consume_budget().await;
         let path = self.store.record_path(&self.key.id);
         let not_found = || Error::new(&path, ErrorKind::Transaction(TransactionError::NotFound));
@@ -403,8 +413,13 @@ impl Transaction {
     ///
     /// # Cancellation
     ///
-    /// Cancel safe.
+    /// Cancel safe. Call it again to continue waiting.
     pub async fn wait_applied(&self) -> Result<(), Error> {
+        let start = || self.applied.start(self.clone().watch_applied());
+        self.applied.resume().unwrap_or_else(start).await
+    }
+
+    async fn watch_applied(self) -> Result<(), Error> {
         for name in &self.participants {
             coop::consume_budget().await;
             let copy_path = self.store.copy_path(name, &self.key);

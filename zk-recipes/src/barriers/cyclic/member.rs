@@ -116,7 +116,8 @@ impl CyclicMember {
     ///
     /// Cancel safe. If the future is dropped, this member's arrival node is deleted in the
     /// background. If the generation completes before the node is deleted, the next call returns
-    /// that generation immediately.
+    /// that generation immediately. In a `select!` loop, [pin the future](crate#cancellation)
+    /// outside the loop.
     #[doc(alias = "await")]
     pub async fn wait(&mut self) -> Result<PassedGeneration, Error> {
         self.wait_with(&WaitTimeout::default()).await

@@ -106,7 +106,7 @@ impl World {
     fn request(&mut self, index: usize) {
         let consumer = &mut self.consumers[index];
         let key = consumer.buffered.pop_front();
-        (consumer.demand.is_waiting, consumer.demand.polled_at) =
+        (consumer.demand.is_requested, consumer.demand.polled_at) =
             (key.is_none(), self.now.monotonic);
         consumer.delivered.extend(key);
         consumer.wake_at = Some(Duration::ZERO);
@@ -194,7 +194,7 @@ impl World {
     fn check_claim(&self, index: usize, nodes: &[ItemNode], may_recover: bool) {
         let (config, consumer) = (self.config, &self.consumers[index]);
         let Demand {
-            is_waiting,
+            is_requested,
             buffered,
             ..
         } = consumer.demand;
@@ -203,9 +203,9 @@ impl World {
         } else {
             config.prefetch
         };
-        assert!(buffered + nodes.len() <= prefetch.max(usize::from(is_waiting)));
+        assert!(buffered + nodes.len() <= prefetch.max(usize::from(is_requested)));
         if may_recover || nodes.iter().any(|node| node.history.failures > 0) {
-            assert!(is_waiting && buffered == 0 && nodes.len() == 1);
+            assert!(is_requested && buffered == 0 && nodes.len() == 1);
         }
         let is_due = |node: &ItemNode| node.key.rank <= self.now.wall_ms;
         assert!(config.kind != Kind::Delay || nodes.iter().all(is_due));
@@ -312,7 +312,7 @@ impl World {
             1 => self.lose_events(index),
             2 => self.advance(IDLE_TIMEOUT),
             3..6 => self.finish(index, false),
-            6..8 => self.consumers[index].demand.is_waiting = false,
+            6..8 => self.consumers[index].demand.is_requested = false,
             8..14 => self.put(),
             14..24 => self.advance(Duration::from_millis(20)),
             24..34 => self.finish(index, true),
@@ -332,10 +332,10 @@ impl World {
             for index in 0..self.consumers.len() {
                 is_busy |= !self.consumers[index].delivered.is_empty();
                 self.finish(index, index == 0);
-                self.consumers[index].demand.is_waiting &= index == 0;
+                self.consumers[index].demand.is_requested &= index == 0;
                 is_busy |= self.run(index, usize::MAX);
             }
-            if !self.consumers[0].demand.is_waiting || !self.consumers[0].buffered.is_empty() {
+            if !self.consumers[0].demand.is_requested || !self.consumers[0].buffered.is_empty() {
                 self.request(0);
             } else if self.items.is_empty() {
                 return;
@@ -389,9 +389,9 @@ fn curator_116_clock_change_is_noticed_within_one_second() {
     for (seconds, wall_ms) in (0..).zip([0, hour, 5]) {
         let monotonic = Duration::from_secs(seconds);
         let demand = Demand {
-            is_waiting: true,
-            buffered: 0,
+            is_requested: true,
             polled_at: monotonic,
+            ..Demand::default()
         };
         match backlog.next(Now { wall_ms, monotonic }, demand) {
             Step::Read(_) => assert_eq!(wall_ms, hour),
