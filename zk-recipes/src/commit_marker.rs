@@ -7,17 +7,13 @@
 //!
 //! If the session ends before the node can be read, the returned error reports that the outcome is
 //! unknown.
-//!
-//! A client never has more than [`MAX_MARKERS`] markers. Apache ZooKeeper logs all of a session's
-//! ephemeral nodes in one record when the session ends, and cannot restart if that record exceeds
-//! `jute.maxbuffer` (ZOOKEEPER-4306).
 
 use std::collections::VecDeque;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 use uuid::Uuid;
 use zk_client::protected::random_id;
@@ -36,13 +32,14 @@ pub(crate) fn is_commit_marker(name: &str) -> bool {
     id.is_some_and(|id| id.is_ok())
 }
 
-/// The maximum number of markers per client.
-const MAX_MARKERS: usize = 256;
+/// The number of markers that a client keeps for reuse.
+const MAX_POOLED_MARKERS: usize = 128;
 /// The number of markers under one parent beyond which concurrent transactions share them.
 const MAX_MARKERS_PER_PARENT: usize = 32;
 /// The number of concurrent transactions beyond which further ones wait. More would overflow the
 /// client's request queue, whose waiters can overtake each other and so break a shared marker.
 const MAX_TRANSACTIONS: usize = 1_000;
+/// How long no transaction must start before the waiting ones exceed [`MAX_TRANSACTIONS`].
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The version at which a marker is replaced, long before it could overflow.
 const MAX_MARKER_VERSION: i32 = 1 << 30;
@@ -156,52 +153,11 @@ async fn synced_stat(client: &Client, path: &ZPathBuf) -> Result<Option<Stat>, E
     client.exists(path).send().await
 }
 
-/// A semaphore whose waiters give up once nobody has got a permit for [`STALL_TIMEOUT`].
-///
-/// The permits may belong to futures that are not being polled, as in a `buffer_unordered` whose
-/// loop body is the waiter, or to markers that cannot be deleted.
-#[derive(Debug)]
-struct Limit {
-    permits: Arc<Semaphore>,
-    last_grant: Mutex<Instant>,
-}
-
-impl Limit {
-    fn new(permits: usize) -> Self {
-        Self {
-            permits: Arc::new(Semaphore::new(permits)),
-            last_grant: Mutex::new(Instant::now()),
-        }
-    }
-
-    fn try_acquire(&self) -> Option<OwnedSemaphorePermit> {
-        let permit = Arc::clone(&self.permits).try_acquire_owned().ok()?;
-        *self.last_grant.lock() = Instant::now();
-        Some(permit)
-    }
-
-    async fn acquire(&self) -> Option<OwnedSemaphorePermit> {
-        if let Some(permit) = self.try_acquire() {
-            return Some(permit);
-        }
-        let mut permit = pin!(Arc::clone(&self.permits).acquire_owned());
-        loop {
-            let remaining = STALL_TIMEOUT.checked_sub(self.last_grant.lock().elapsed());
-            let remaining = remaining.filter(|remaining| !remaining.is_zero())?;
-            if let Ok(permit) = tokio::time::timeout(remaining, permit.as_mut()).await {
-                *self.last_grant.lock() = Instant::now();
-                return permit.ok();
-            }
-        }
-    }
-}
-
 /// The markers of one client.
 #[derive(Debug)]
 struct Pool {
-    /// A marker keeps its permit until it is known to be deleted.
-    nodes: Limit,
-    transactions: Limit,
+    transactions: Semaphore,
+    last_admission: Mutex<Instant>,
     /// The reusable markers, least recently used first, each with the id of the [`CommitMarkers`]
     /// that used it last. That handle removes the marker on drop.
     markers: Mutex<VecDeque<(Arc<Marker>, Uuid)>>,
@@ -210,10 +166,29 @@ struct Pool {
 impl Default for Pool {
     fn default() -> Self {
         Self {
-            nodes: Limit::new(MAX_MARKERS),
-            transactions: Limit::new(MAX_TRANSACTIONS),
+            transactions: Semaphore::new(MAX_TRANSACTIONS),
+            last_admission: Mutex::new(Instant::now()),
             markers: Mutex::default(),
         }
+    }
+}
+
+impl Pool {
+    /// Waits until another transaction may start.
+    ///
+    /// Returns without a permit after a stall, because the permits may belong to futures that are
+    /// not being polled, as in a `buffer_unordered` whose loop body is the caller.
+    async fn admit(&self) -> Option<SemaphorePermit<'_>> {
+        let mut permit = self.transactions.try_acquire().ok();
+        let mut acquire = pin!(self.transactions.acquire());
+        while permit.is_none() {
+            let remaining = STALL_TIMEOUT.checked_sub(self.last_admission.lock().elapsed());
+            let remaining = remaining.filter(|remaining| !remaining.is_zero())?;
+            let acquired = tokio::time::timeout(remaining, acquire.as_mut()).await;
+            permit = acquired.ok().and_then(Result::ok);
+        }
+        *self.last_admission.lock() = Instant::now();
+        permit
     }
 }
 
@@ -230,7 +205,6 @@ struct Marker {
     path: ZPathBuf,
     session: SessionId,
     state: Mutex<MarkerState>,
-    permit: Option<OwnedSemaphorePermit>,
 }
 
 #[derive(Debug, Default)]
@@ -296,8 +270,7 @@ impl Drop for Marker {
     fn drop(&mut self) {
         // The marker of an earlier session ends with that session.
         if self.state.lock().next_number > 0 && self.session == self.client.session_id() {
-            let (path, permit) = (self.path.as_path(), self.permit.take());
-            self.client.delete_unique_with_permit(path, permit);
+            self.client.delete_unique_in_background(self.path.as_path());
         }
     }
 }
@@ -338,7 +311,7 @@ impl CommitMarkers {
     ///
     /// # Errors
     ///
-    /// Same as [`commit`], or as [`commit_unmarked`] if the client has run out of markers.
+    /// Same as [`commit`].
     ///
     /// # Cancellation
     ///
@@ -355,18 +328,20 @@ impl CommitMarkers {
     ///
     /// The check is atomic with the commit, because the transaction writes to a marker under that
     /// parent. If the parent has been deleted, the marker has been deleted too, so the write fails.
-    /// A transaction that gets no marker is not checked.
     pub(crate) async fn commit_fenced(
         &self,
         parent_czxid: Option<Zxid>,
         build: impl Fn(&mut Multi<'_>),
     ) -> Result<bool, Error> {
-        let _permit = self.pool.transactions.acquire().await;
+        let _permit = self.pool.admit().await;
+        let mut connection = ConnectionMonitor::new(&self.client);
         loop {
-            let Some(marker) = self.wait_for_marker().await else {
-                // If the client is closed, this fails with an error that explains why.
-                return commit_unmarked(&self.client, build).await.map(|()| true);
+            let Some(session) = connection.wait_connected().await.session() else {
+                // The client is closed, so this fails with an error that explains why.
+                commit_unmarked(&self.client, |multi| _ = multi.check(&self.parent)).await?;
+                continue;
             };
+            let marker = self.take_marker(session);
             let client = self.client.with_session(marker.session);
             let path = self.parent.join(marker.path.name().unwrap_or_default());
             let path = path.expect("the name comes from a valid path");
@@ -386,49 +361,30 @@ impl CommitMarkers {
         }
     }
 
-    /// Returns a marker for one transaction, or `None` if the client is closed or has run out of
-    /// markers.
-    async fn wait_for_marker(&self) -> Option<Arc<Marker>> {
-        let (mut connection, mut permit) = (ConnectionMonitor::new(&self.client), None);
-        loop {
-            let session = connection.wait_connected().await.session()?;
-            if let Some(marker) = self.take_marker(session, permit) {
-                return Some(marker);
-            }
-            permit = Some(self.pool.nodes.acquire().await?);
-        }
-    }
-
-    /// Picks a marker from the pool, or adds one if `permit` or another permit is available.
-    fn take_marker(
-        &self,
-        session: SessionId,
-        permit: Option<OwnedSemaphorePermit>,
-    ) -> Option<Arc<Marker>> {
+    /// Picks a marker from the pool, or adds one.
+    fn take_marker(&self, session: SessionId) -> Arc<Marker> {
         let mut markers = self.pool.markers.lock();
         markers.retain(|(it, _)| it.session == session && !it.state.lock().is_retired);
         let is_ours =
             |&index: &usize| markers[index].0.path.parent() == Some(self.server_parent.as_path());
         let ours: Vec<_> = (0..markers.len()).filter(is_ours).collect();
         let is_idle = |&&index: &&usize| Arc::strong_count(&markers[index].0) == 1;
-        let idle = ours.iter().rfind(is_idle);
-        let permit = (idle.is_none() && ours.len() < MAX_MARKERS_PER_PARENT)
-            .then(|| permit.or_else(|| self.pool.nodes.try_acquire()));
-        let marker = match permit.flatten() {
-            Some(permit) => self.new_marker(session, permit),
-            // Sharing the least recently used marker keeps its transactions far apart, so that
-            // threads rarely send them out of order.
-            None => markers.remove(*idle.or_else(|| ours.first())?)?.0,
-        };
+        // Sharing the least recently used marker keeps its transactions far apart, so that threads
+        // rarely send them out of order.
+        let shared = ours
+            .first()
+            .filter(|_| ours.len() >= MAX_MARKERS_PER_PARENT);
+        let reused = ours.iter().rfind(is_idle).or(shared);
+        let reused = reused.and_then(|&index| markers.remove(index));
+        let marker = reused.map_or_else(|| self.new_marker(session), |(marker, _)| marker);
         markers.push_back((Arc::clone(&marker), self.id));
-        // The other half of the permits covers the time that it takes to delete markers.
-        if markers.len() > MAX_MARKERS / 2 {
+        if markers.len() > MAX_POOLED_MARKERS {
             markers.pop_front();
         }
-        Some(marker)
+        marker
     }
 
-    fn new_marker(&self, session: SessionId, permit: OwnedSemaphorePermit) -> Arc<Marker> {
+    fn new_marker(&self, session: SessionId) -> Arc<Marker> {
         let name = format!("{MARKER_PREFIX}{}", random_id());
         let path = self.server_parent.join(&name);
         Arc::new(Marker {
@@ -436,7 +392,6 @@ impl CommitMarkers {
             path: path.expect("a UUID is a valid node name"),
             session,
             state: Mutex::default(),
-            permit: Some(permit),
         })
     }
 

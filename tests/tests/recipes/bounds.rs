@@ -15,9 +15,9 @@ use zk_recipes::cache::CuratorCache;
 use zk_recipes::locks::KeyedMutex;
 use zk_recipes::{DistributedQueue, InterProcessMutex};
 
-use crate::support::{TICK, anyone, create, ok, setup_proxied, simulate, wait_for};
+use crate::support::{TICK, anyone, create, ok, setup_proxied, simulate, wait_for, wait_request};
 
-const MAX_MARKERS: usize = 256;
+const POOLED_MARKERS: usize = 128;
 const BURST: usize = 300;
 
 async fn setup(name: &str) -> (RecipeFixture, Client) {
@@ -33,7 +33,7 @@ async fn ephemerals(client: &Client) -> usize {
 }
 
 #[tokio::test]
-async fn commit_markers_are_bounded_for_any_concurrency_and_number_of_handles() {
+async fn commit_markers_are_bounded_by_the_transactions_in_progress() {
     let (fixture, client) = setup("markers").await;
     let path = |name: &str| format!("{}/{name}", fixture.path);
     let queue = || DistributedQueue::new(&client, path("jobs")).unwrap();
@@ -54,13 +54,15 @@ async fn commit_markers_are_bounded_for_any_concurrency_and_number_of_handles() 
     let sample = async {
         loop {
             let count = ephemerals(&client).await;
-            assert!(count <= MAX_MARKERS, "{count} ephemeral nodes");
+            assert!(count <= POOLED_MARKERS + BURST, "{count} ephemeral nodes");
         }
     };
     tokio::select! {
         sums = bursts => assert_eq!(sums, [2; BURST]),
         () = sample => {}
     }
+    let is_trimmed = async || ephemerals(&client).await <= POOLED_MARKERS;
+    wait_for("only pooled markers remain", is_trimmed).await;
     assert!(shared.len().await.unwrap() as usize >= 2 * BURST);
     let locks = client.exists(path("jobs-locks")).await.unwrap();
     assert_eq!(locks, None, "a producer's ACL could lock the consumers out");
@@ -117,16 +119,28 @@ async fn puts_that_are_not_being_polled_do_not_block_other_transactions() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn simulated_markers_that_cannot_be_deleted_are_bounded_and_fail_nothing() {
-    let (_server, _proxy, client) = simulate(TICK, Duration::from_secs(30)).await;
-    let counter = || DistributedAtomicLong::new(&client, "/count").unwrap();
-    ok(counter().increment()).await;
+async fn simulated_update_is_fenced_however_many_markers_are_in_use() {
+    let (server, proxy, client) = simulate(TICK, Duration::from_secs(30)).await;
+    let counter = |client, path| DistributedAtomicLong::new(client, path).unwrap();
+    ok(counter(&client, "/count").increment()).await;
     let acl = anyone(Perms(Perms::ALL.0 & !Perms::DELETE.0));
     client.set_acl("/count", [acl]).await.unwrap();
     for _ in 0..BURST {
-        ok(counter().increment()).await;
+        ok(counter(&client, "/count").increment()).await;
     }
-    assert_eq!(ephemerals(&client).await, MAX_MARKERS);
+
+    // Replace the node between the update's read and its write.
+    let other = server.client(Duration::from_secs(30)).await;
+    create(&other, "/reused", 1_i64.to_be_bytes().to_vec()).await;
+    let (reused, before) = (counter(&client, "/reused"), proxy.requests().len());
+    proxy.stall_at_request(&[OpCode::MULTI]);
+    let replace = async {
+        wait_request(&proxy, before, &[OpCode::MULTI]).await;
+        other.delete("/reused").await.unwrap();
+        create(&other, "/reused", 100_i64.to_be_bytes().to_vec()).await;
+        proxy.heal();
+    };
+    assert_eq!(tokio::join!(ok(reused.increment()), replace).0, 101);
 }
 
 #[tokio::test]

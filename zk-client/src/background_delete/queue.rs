@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use uuid::Uuid;
 use zk_proto::{ErrorCode, SessionId};
 
@@ -90,7 +90,6 @@ pub(crate) struct PendingJob {
     pub(super) job: Option<Job>,
     /// Present until the server has accepted or refused the delete of one of this client's nodes.
     pub(super) ticket: Option<Ticket>,
-    _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl PendingJob {
@@ -150,11 +149,6 @@ impl DeleteQueue {
     /// Enqueues a job without blocking. If the client has shut down, the job is logged and
     /// discarded.
     pub(crate) fn push(&self, job: Job) {
-        self.push_with_permit(job, None);
-    }
-
-    /// Like [`push`](Self::push), and keeps `permit` until the job has ended.
-    pub(super) fn push_with_permit(&self, job: Job, permit: Option<OwnedSemaphorePermit>) {
         let ticket = job.parent_of_own_node().map(|parent| {
             let mut key = (parent.to_owned(), 0);
             self.in_progress.send_if_modified(|in_progress| {
@@ -168,7 +162,6 @@ impl DeleteQueue {
         drop(self.queue.send(PendingJob {
             job: Some(job),
             ticket,
-            _permit: permit,
         }));
     }
 

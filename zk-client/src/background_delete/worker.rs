@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use zk_proto::{ErrorCode, ZPath, Zxid};
 
@@ -79,19 +79,11 @@ impl Client {
     /// [reported](Self::background_errors) and retried with backoff until the session ends.
     #[doc(hidden)]
     pub fn delete_unique_in_background(&self, path: ZPath<'_>) {
-        self.delete_unique_with_permit(path, None);
-    }
-
-    /// Like [`delete_unique_in_background`](Self::delete_unique_in_background), and keeps `permit`
-    /// for as long as the node may exist.
-    #[doc(hidden)]
-    pub fn delete_unique_with_permit(&self, path: ZPath<'_>, permit: Option<OwnedSemaphorePermit>) {
         let path = self
             .view()
             .server_path(path.as_str().into(), false)
             .into_owned();
-        self.delete_queue()
-            .push_with_permit(Job::delete_unique(path), permit);
+        self.delete_queue().push(Job::delete_unique(path));
     }
 
     /// Waits until the server has accepted or refused the pending background deletes of uniquely

@@ -1,7 +1,6 @@
 //! The [`QueueBuilder`] type, which is shared by the queue recipes.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use tokio::sync::Semaphore;
@@ -239,7 +238,6 @@ impl<Q: RawQueue> QueueBuilder<Q> {
             dead_letter_path,
             options: self.options,
             capacity: Capacity::default(),
-            are_markers_denied: AtomicBool::new(false),
         };
         Ok(Q::from_shared(Arc::new(Shared::new(store))))
     }

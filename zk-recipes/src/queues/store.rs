@@ -7,7 +7,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
 
 use bytes::Bytes;
@@ -81,8 +80,6 @@ pub(super) struct ItemStore {
     pub(super) options: Options,
     pub(super) capacity: Capacity,
     pub(super) commit_markers: CommitMarkers,
-    /// Whether an ACL has prevented this client from writing a commit marker.
-    pub(super) are_markers_denied: AtomicBool,
     /// Each background ack holds one of [`MAX_BACKGROUND_ACKS`] permits.
     pub(super) acks: Arc<Semaphore>,
     pub(super) failures: Failures,
@@ -132,24 +129,8 @@ impl ItemStore {
     ///
     /// Curator's producers need permissions only on the queue's path. If this client may not create
     /// a commit marker, the transaction is sent without one, and a lost reply leaves its outcome
-    /// unknown.
+    /// unknown. Each transaction tries a marker first, because ACLs and credentials can change.
     pub(super) async fn commit(
-        &self,
-        build: impl Fn(&mut Multi<'_>),
-    ) -> Result<(), zk_client::Error> {
-        if !self.are_markers_denied.load(Ordering::Relaxed) {
-            match self.commit_with_marker(&build).await {
-                Err(error) if is_no_auth(&error) => {}
-                result => return result,
-            }
-        }
-        commit_unmarked(&self.client, build).await?;
-        self.are_markers_denied.store(true, Ordering::Relaxed);
-        Ok(())
-    }
-
-    /// Commits a transaction with a commit marker, creating the marker's parent if necessary.
-    async fn commit_with_marker(
         &self,
         build: impl Fn(&mut Multi<'_>),
     ) -> Result<(), zk_client::Error> {
@@ -159,11 +140,21 @@ impl ItemStore {
                 .is_some_and(|(it, _)| parent.as_str() == it)
         };
         loop {
-            match self.commit_markers.commit(&build).await {
-                Err(error) if error.is_no_node() && error.path().is_some_and(is_marker) => {}
+            let mut error = match self.commit_markers.commit(&build).await {
+                Err(error) if error.path().is_some_and(is_marker) => error,
                 result => return result,
+            };
+            if error.is_no_node() {
+                let mode = CreateMode::Container;
+                match create_missing(&self.client, parent, Bytes::new(), mode).await {
+                    Ok(()) => continue,
+                    Err(refused) => error = refused,
+                }
             }
-            create_missing(&self.client, parent, Bytes::new(), CreateMode::Container).await?;
+            return match is_no_auth(&error) {
+                true => commit_unmarked(&self.client, build).await,
+                false => Err(error),
+            };
         }
     }
 
