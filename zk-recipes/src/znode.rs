@@ -119,6 +119,16 @@ impl OwnedNode {
         }
     }
 
+    /// Refers to a node that the caller deletes by other means.
+    pub(crate) fn unmanaged(client: &Client, path: ZPathBuf, stat: Stat) -> Self {
+        Self {
+            client: client.clone(),
+            path,
+            stat,
+            gone: AtomicBool::new(true),
+        }
+    }
+
     pub(crate) fn path(&self) -> ZPath<'_> {
         self.path.as_path()
     }

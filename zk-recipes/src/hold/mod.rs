@@ -1,4 +1,4 @@
-//! Tracking of an acquired lock, lease or leadership until it is released or lost.
+//! Tracking of an acquired lock, lease, leadership or queue claim until it is released or lost.
 //!
 //! A [`Hold`] owns the underlying node. A background [`HoldTask`] watches the node and its session,
 //! and publishes the state computed by [`hold_state`](crate::hold::state). A [`HoldWatcher`]
@@ -99,6 +99,19 @@ impl Hold {
         last_read: LastRead,
         connection: ConnectionMonitor,
     ) -> Self {
+        let (hold, task) = Self::new(client, node, last_read, connection);
+        tokio::spawn(task.run());
+        hold
+    }
+
+    /// Like [`start`](Self::start), but the caller runs the task. Until then, the state follows
+    /// only the session.
+    pub(crate) fn new(
+        client: &Client,
+        node: OwnedNode,
+        last_read: LastRead,
+        connection: ConnectionMonitor,
+    ) -> (Self, HoldTask) {
         let shared = Arc::new(Shared {
             client: client.clone(),
             path: node.path().to_owned(),
@@ -115,7 +128,6 @@ impl Hold {
             is_unreadable: false,
             _heartbeat: client.quorum_heartbeat(),
         };
-        tokio::spawn(task.run());
         let watcher = HoldWatcher {
             client: client.clone(),
             path: shared.path.clone(),
@@ -125,13 +137,14 @@ impl Hold {
             data: shared.data.subscribe(),
             connection,
         };
-        Self {
+        let hold = Self {
             shared,
             watcher,
             node,
             user_client: client.clone(),
             _session: client.session_guard(),
-        }
+        };
+        (hold, task)
     }
 
     /// Sets the client whose retry policy bounds one-shot operations on the guard.
@@ -245,7 +258,7 @@ impl Hold {
     /// The session is checked here because a [`HoldWatcher`] may report `Lost` before the
     /// monitoring task notices that the session has ended. The state must not then change to
     /// `Released`.
-    fn mark_released(&self) -> LockState {
+    pub(crate) fn mark_released(&self) -> LockState {
         let connection = self.watcher.connection.state();
         self.shared.apply(HoldEvent::Connection(connection));
         self.shared.apply(HoldEvent::Released)
@@ -338,7 +351,7 @@ impl Shared {
 }
 
 /// The background task that monitors the node and session of a [`Hold`].
-struct HoldTask {
+pub(crate) struct HoldTask {
     shared: Arc<Shared>,
     connection: ConnectionMonitor,
     watch: Option<OneshotWatch>,
@@ -354,7 +367,7 @@ type ReadFuture = Pin<Box<dyn Future<Output = ReadResult> + Send>>;
 type ReadResult = Result<(NodeData, Option<OneshotWatch>), Error>;
 
 impl HoldTask {
-    async fn run(mut self) {
+    pub(crate) async fn run(mut self) {
         let session = self.shared.stat.ephemeral_owner;
         let mut pending_read: Option<ReadFuture> = self.watch.is_none().then(|| self.read_node());
         while !self.is_finished(pending_read.is_some()) {
@@ -455,7 +468,8 @@ impl HoldTask {
                 Ok(state) => state.is_final(),
                 Err(error) => {
                     if !was_unreadable {
-                        let context = "failed to verify ownership of a lock, lease or leader node";
+                        let context =
+                            "failed to verify ownership of a lock, lease, leader or claim node";
                         self.shared.client.report_background_error(context, error);
                     }
                     self.shared.apply(HoldEvent::NodeUnreadable).is_final()

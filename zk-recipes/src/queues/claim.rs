@@ -11,13 +11,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::FutureExt as _;
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, Notify, mpsc, watch};
-use zk_client::{
-    Client, CreateMode, ErrorCode, EventKind, Multi, NodeData, Outcome, QuorumHeartbeat,
-    SessionGuard,
-};
+use tokio::task::AbortHandle;
+use zk_client::{Client, CreateMode, ErrorCode, Multi, NodeData, Outcome, QuorumHeartbeat, Stat};
 use zk_proto::{SessionId, ZPathBuf, Zxid};
 
 use super::backlog::{Attempt, ItemNode};
@@ -30,15 +27,15 @@ use crate::commit_marker::{CommitProof, commit};
 use crate::error::LossReason;
 use crate::error::{Error, ErrorKind, QueueError};
 use crate::guard::GuardWatcher;
-use crate::hold::HoldWatcher;
-use crate::hold::state::{HoldEvent, LockState};
+use crate::hold::state::LockState;
+use crate::hold::{Hold, LastRead};
 use crate::operation::WriteFlag;
 use crate::session::attempt_error::AttemptError;
 use crate::session::backoff;
 use crate::session::connection::ConnectionMonitor;
 use crate::telemetry;
 use crate::watch::children::child_path;
-use crate::znode::ANY_VERSION;
+use crate::znode::OwnedNode;
 
 /// How long a claim goes unwatched unless the application asks about it. This saves a request for
 /// items that are finished sooner.
@@ -175,9 +172,16 @@ impl Claimer {
                 None => return Err(AttemptError::NodeGone.into()),
             },
         };
-        let claims = items.into_iter().zip(nodes);
-        let claims =
-            claims.map(|(item, nodes)| Claim::new(self, item, Some((nodes, session, token))));
+        let stat = Stat {
+            czxid: token,
+            ephemeral_owner: session,
+            ..Stat::default()
+        };
+        let claims = items.into_iter().zip(nodes).map(|(item, nodes)| {
+            let node = OwnedNode::unmanaged(&store.client, nodes.claim.clone(), stat);
+            let monitor = self.monitor(item.key.clone(), node, connection.clone());
+            Claim::new(self, item, Some((nodes, monitor)))
+        });
         let claims: Vec<_> = claims.collect();
         if !client.wait_until_safe(session).await {
             return Err(connection.state().into());
@@ -185,7 +189,7 @@ impl Claimer {
         // The queue may have been replaced while the transaction waited for a connection.
         if !connection.has_stayed_connected(session) {
             for (claim, _) in &claims {
-                if let Some(lease) = &claim.lease
+                if let Some((lease, _)) = &claim.lease
                     && !lease.is_current(&*lease.contents.lock().await).await?
                 {
                     return Err(ClaimError::Lost(Attempt::Changed(claim.key.clone())));
@@ -193,6 +197,29 @@ impl Claimer {
             }
         }
         Ok(claims)
+    }
+
+    /// Monitors a claim's node, and notifies the consumer if another client deletes it.
+    fn monitor(&self, key: ItemKey, node: OwnedNode, connection: ConnectionMonitor) -> Monitor {
+        let (client, released_tx) = (&self.store.client, self.released_tx.clone());
+        let (hold, task) = Hold::new(client, node, LastRead::default(), connection);
+        let start = Arc::new(Notify::new());
+        let (state, started) = (hold.watcher().state.clone(), Arc::clone(&start));
+        let task = tokio::spawn(async move {
+            let _ = tokio::time::timeout(WATCH_DELAY, started.notified()).await;
+            if !state.borrow().is_final() {
+                task.run().await;
+            }
+            if *state.borrow() == LockState::Lost(LossReason::NodeDeleted) {
+                let _ = released_tx.send((key, None));
+            }
+        });
+        Monitor {
+            hold,
+            start,
+            task: task.abort_handle(),
+            _heartbeat: client.quorum_heartbeat(),
+        }
     }
 }
 
@@ -254,9 +281,18 @@ pub(super) struct Claim {
     /// Why the node could not be decoded. Its data is then treated as a single item.
     pub(super) defect: Option<&'static str>,
     /// `None` in at-most-once mode.
-    lease: Option<Arc<Lease>>,
-    /// Keeps the session open and its heartbeat running.
-    _session_guards: Option<(QuorumHeartbeat, SessionGuard)>,
+    lease: Option<(Lease, Monitor)>,
+}
+
+/// The ownership of a claim's node.
+#[derive(Debug)]
+pub(super) struct Monitor {
+    hold: Hold,
+    /// Ends the [`WATCH_DELAY`].
+    start: Arc<Notify>,
+    task: AbortHandle,
+    /// Spawned work can continue after its ack has ended the hold.
+    _heartbeat: QuorumHeartbeat,
 }
 
 /// The nodes that exclude other consumers from an item node.
@@ -269,9 +305,6 @@ struct Lease {
     nodes: ClaimNodes,
     /// The fencing token, which is the czxid of the claim node.
     token: Zxid,
-    state: watch::Sender<LockState>,
-    /// Starts the [watch](Self::watch) on the claim node at once.
-    start_watch: Notify,
     contents: Mutex<Contents>,
 }
 
@@ -296,38 +329,30 @@ impl Claim {
     pub(super) fn new(
         claimer: &Arc<Claimer>,
         item: ItemNode,
-        nodes: Option<(ClaimNodes, SessionId, Zxid)>,
+        nodes: Option<(ClaimNodes, Monitor)>,
     ) -> Claimed {
         let store = &claimer.store;
         let (items, defect) = match store.decode(item.data.clone()) {
             Ok(envelope) => (envelope.items, None),
             Err(reason) => (vec![item.data], Some(reason)),
         };
-        let lease = nodes.map(|(nodes, session, token)| {
-            let lease = Arc::new(Lease {
+        let lease = nodes.map(|(nodes, monitor)| {
+            let (session, token) = (monitor.hold.watcher().session, monitor.hold.token());
+            let lease = Lease {
                 client: store.client.with_session(session),
                 session,
                 item_path: store.item_path(&item.key),
                 nodes,
                 token,
-                state: watch::Sender::new(LockState::Held),
-                start_watch: Notify::new(),
                 contents: Mutex::new(Contents {
                     czxid: item.stat.czxid,
                     version: item.stat.version,
                     items: items.iter().cloned().enumerate().collect(),
                     ..Contents::default()
                 }),
-            });
-            tokio::spawn(Arc::clone(&lease).watch(claimer.released_tx.clone(), item.key.clone()));
-            lease
+            };
+            (lease, monitor)
         });
-        let guards = |_| {
-            (
-                store.client.quorum_heartbeat(),
-                store.client.session_guard(),
-            )
-        };
         let claim = Self {
             claimer: Arc::clone(claimer),
             key: item.key,
@@ -335,7 +360,6 @@ impl Claim {
             deliveries: Arc::default(),
             history: item.history,
             defect,
-            _session_guards: lease.as_ref().map(guards),
             lease,
         };
         (Arc::new(claim), items)
@@ -363,14 +387,10 @@ impl Claim {
         self.lease.is_some()
     }
 
-    /// Returns the reason if another consumer may have claimed the node by now.
-    pub(super) fn loss(&self) -> Option<LossReason> {
-        let lease = self.lease.as_ref()?;
-        let connection = HoldEvent::Connection(self.claimer.connection.state());
-        match lease.state.borrow().transition(lease.session, connection) {
-            LockState::Lost(reason) => Some(reason),
-            _ => None,
-        }
+    /// Returns `true` if another consumer may have claimed the node by now.
+    pub(super) fn is_lost(&self) -> bool {
+        let state = self.lease.as_ref().map(|(_, it)| it.hold.watcher().state());
+        matches!(state, Some(LockState::Lost(_)))
     }
 
     /// Removes the item with the given index in this node from the queue.
@@ -384,7 +404,7 @@ impl Claim {
         written: &WriteFlag,
     ) -> Result<(), Error> {
         let store = &self.claimer.store;
-        let Some(lease) = &self.lease else {
+        let Some((lease, monitor)) = &self.lease else {
             return match move_to {
                 // The item was already admitted once, so skip the capacity check.
                 Some((path, data)) => {
@@ -399,7 +419,7 @@ impl Claim {
         // After a failure, every ack is written, so that further crashes affect only their item.
         let may_defer = !is_last && move_to.is_none() && self.history.failures == 0;
         let has_more = Arc::strong_count(&self.deliveries) > 1;
-        if may_defer && has_more && !node.is_in_doubt && self.loss().is_none() {
+        if may_defer && has_more && !node.is_in_doubt && !self.is_lost() {
             node.items.remove(&index);
             node.has_unwritten_acks = true;
             return Ok(());
@@ -437,6 +457,10 @@ impl Claim {
             true => CommitProof::Deletes(item_path, node.czxid),
             false => CommitProof::Version(&lease.nodes.token, Some(node.token_version)),
         };
+        if is_last {
+            // As for a lock, the delete must not be mistaken for a loss.
+            monitor.hold.mark_released();
+        }
         written.set();
         let mut result = commit(client, write, proof).await;
         if let (Err(failed), Some((path, _))) = (&result, &move_to)
@@ -455,11 +479,8 @@ impl Claim {
         let zxid = result.map_err(|failed| {
             to_error(failed.error().clone()).with_outcome(failed.error().outcome())
         })?;
-        if is_last {
-            lease.state.send_replace(LockState::Released);
-            // If the reply was lost, another client may have deleted the item and left our claim.
-            node.is_released = zxid.is_some();
-        }
+        // If the reply was lost, another client may have deleted the item and left our claim.
+        node.is_released = is_last && zxid.is_some();
         node.items.remove(&index);
         (node.has_unwritten_acks, node.is_in_doubt) = (false, false);
         node.version = version.wrapping_add(1);
@@ -469,29 +490,22 @@ impl Claim {
 
     /// Returns `None` in at-most-once mode.
     pub(super) fn watcher(&self) -> Option<GuardWatcher> {
-        let lease = self.lease.as_ref()?;
-        lease.start_watch.notify_one();
-        let hold = HoldWatcher {
-            client: self.claimer.store.client.clone(),
-            path: lease.nodes.claim.clone(),
-            session: lease.session,
-            token: lease.token,
-            state: lease.state.subscribe(),
-            data: watch::channel((ANY_VERSION, Bytes::new())).1,
-            connection: self.claimer.connection.clone(),
-        };
+        let (lease, monitor) = self.lease.as_ref()?;
+        monitor.start.notify_one();
+        let hold = monitor.hold.watcher().clone();
         Some(GuardWatcher::from_hold(hold, lease.nodes.fence_checks()))
     }
 }
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        // The consumer knows of a lost claim, and may hold a new one on the same item.
-        let is_lost = self.loss().is_some();
-        let Some(lease) = self.lease.take() else {
+        let Some((lease, monitor)) = self.lease.take() else {
             return;
         };
-        lease.apply(HoldEvent::Released);
+        // The consumer knows of a lost claim, and may hold a new one on the same item.
+        let is_lost = monitor.hold.mark_released() != LockState::Released
+            || self.claimer.connection.state().session() != Some(lease.session);
+        monitor.task.abort();
         let (claimer, key) = (Arc::clone(&self.claimer), self.key.clone());
         let has_failed = self.unfinished.load(Ordering::Relaxed) > 0;
         // The release may have acks to write, so `flush` waits for it too.
@@ -522,59 +536,6 @@ impl Drop for Claim {
 }
 
 impl Lease {
-    fn apply(&self, event: HoldEvent) {
-        self.state
-            .send_modify(|state| *state = state.transition(self.session, event));
-    }
-
-    /// Marks the claim as lost and tells the consumer if another client deletes its node.
-    async fn watch(self: Arc<Self>, released_tx: ReleasedSender, key: ItemKey) {
-        let mut state = self.state.subscribe();
-        tokio::select! {
-            biased;
-            _ = state.wait_for(|state| state.is_final()).map(drop) => {}
-            Ok(()) = self.wait_deleted() => {
-                // The last ack deletes the claim too, and holds this lock until it has the reply.
-                let _contents = self.contents.lock().await;
-                if !self.state.borrow().is_final() {
-                    self.apply(HoldEvent::NodeGone);
-                    let _ = released_tx.send((key, None));
-                }
-            }
-        }
-    }
-
-    /// Fails if the session ends, which watchers notice by themselves.
-    async fn wait_deleted(&self) -> Result<(), AttemptError> {
-        let _ = tokio::time::timeout(WATCH_DELAY, self.start_watch.notified()).await;
-        let (path, mut backoff) = (&self.nodes.claim, backoff::Backoff::new());
-        loop {
-            match self
-                .client
-                .get_data(path)
-                .watch()
-                .send()
-                .await
-                .map_err(AttemptError::from)
-            {
-                Ok((node, changed)) if node.stat.czxid == self.token => {
-                    if changed.await.kind == EventKind::Deleted {
-                        return Ok(());
-                    }
-                }
-                Err(AttemptError::Request(error)) if !error.is_no_node() => {
-                    let context =
-                        "failed to watch a queue claim, whose deletion would go unnoticed";
-                    self.client
-                        .report_background_error(context, Error::from_client(path, error));
-                    tokio::time::sleep(backoff.next_delay()).await;
-                }
-                Ok(_) | Err(AttemptError::Request(_)) => return Ok(()),
-                Err(ended) => return Err(ended),
-            }
-        }
-    }
-
     /// Checks that the item node is unchanged. Names are reused if the queue is deleted and
     /// recreated, and a multi cannot check a czxid, so this needs a read.
     async fn is_current(&self, node: &Contents) -> Result<bool, zk_client::Error> {

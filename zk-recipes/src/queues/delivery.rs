@@ -106,7 +106,7 @@ impl<T> Delivery<T> {
 
     /// Returns `true` if another consumer may have claimed the item by now.
     pub(super) fn is_lost(&self) -> bool {
-        self.claim.loss().is_some()
+        self.claim.is_lost()
     }
 
     /// Returns `true` if the application is processing another item from the same node.

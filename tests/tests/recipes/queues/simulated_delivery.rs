@@ -17,6 +17,7 @@ use zk_client::retry::{Retry, RetryOneTime};
 use zk_client::{Client, OpCode, Outcome, Perms};
 use zk_recipes::error::QueueError::{InvalidItem, TakeOutcomeUnknown};
 use zk_recipes::error::{ErrorKind, QueueError};
+use zk_recipes::guard::LockState;
 use zk_recipes::queues::{
     DistributedDelayQueue, DistributedPriorityQueue, QueueSharder, SimpleDistributedQueue,
 };
@@ -481,6 +482,41 @@ async fn poll_that_times_out_on_read_only_server_removes_nothing_later() {
     proxy.disconnect_all();
     sleep(TIMEOUT).await;
     assert_eq!(queue.len().await.unwrap(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn put_is_exactly_once_again_as_soon_as_markers_are_allowed() {
+    let (_server, proxy, client) = simulate(TICK, TIMEOUT).await;
+    let queue = queue(&client);
+    client.create("/jobs-commits", "").await.unwrap();
+    let allow = |perms| client.set_acl("/jobs-commits", [anyone(perms)]);
+    allow(Perms::READ | Perms::ADMIN).await.unwrap();
+    queue.put("unmarked").await.unwrap();
+    allow(Perms::ALL).await.unwrap();
+    for fate in crate::support::FATES {
+        proxy.disconnect_at_request(zk_client::OpCode::MULTI, 1, fate);
+        queue.put("marked").await.unwrap();
+    }
+    assert_eq!(queue.len().await.unwrap(), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn claim_is_suspended_while_its_node_cannot_be_verified() {
+    let (_server, _, client) = simulate(TICK, TIMEOUT).await;
+    queue(&client).put("job").await.unwrap();
+    let job = next_delivery(&mut queue(&client).consume()).await;
+    let claim = format!("/jobs-locks/{}", job.node());
+    for (perms, state) in [
+        (Perms::ADMIN, LockState::Suspended),
+        (Perms::ALL, LockState::Held),
+    ] {
+        client.set_acl(&claim, [anyone(perms)]).await.unwrap();
+        let mut states = job.watcher().unwrap().state_changes();
+        with_timeout(states.wait_for(|it| *it == state))
+            .await
+            .unwrap();
+    }
+    job.ack().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
