@@ -339,7 +339,9 @@ impl Driver {
                     self.publisher.sinks.remove(watcher.id);
                     self.handle(Input::Unwatch(watcher));
                 }
-                Control::Holding => drop(self.update_holding()),
+                // Send a due heartbeat even if the guard is already gone, so that a canceled
+                // `wait_until_safe` makes progress. The next turn corrects the setting.
+                Control::Holding => self.handle(Input::Holding(true)),
                 Control::UpdateHosts(hosts) => {
                     let now = self.now();
                     // Dispatch pending outputs first, since their host indices refer to the old
