@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use uuid::Uuid;
 use zk_client::protected::random_id;
 use zk_client::{Client, CreateMode, Error, ErrorCode, Multi, MultiError, Outcome};
-use zk_proto::{SessionId, Stat, ZPathBuf, Zxid};
+use zk_proto::{SessionId, ZPathBuf, Zxid};
 
 use crate::session::connection::{ConnectionMonitor, ConnectionState};
 use crate::sync::Mutex;
@@ -46,39 +46,30 @@ const MAX_MARKER_VERSION: i32 = 1 << 30;
 
 /// Describes how to check whether a transaction committed after its reply was lost.
 ///
-/// Each variant identifies a node that only this transaction changes, and records the node's state
-/// before the transaction.
+/// Each variant identifies a change that only this transaction makes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum CommitProof<'p> {
     /// The transaction deletes the node with this czxid.
     Deletes(&'p ZPathBuf, Zxid),
-    /// The transaction writes to the node. Contains the node's version before the transaction, or
-    /// `None` if the transaction creates the node.
-    Version(&'p ZPathBuf, Option<i32>),
-    /// The transaction gives a [`Marker`] this version. The flag is set if the node is known to
-    /// have been created.
-    Marker(&'p ZPathBuf, i32, bool),
+    /// The transaction gives the node this version, which is 0 if it creates the node. The flag is
+    /// set if the node is known to have been created.
+    Version(&'p ZPathBuf, i32, bool),
 }
 
 impl CommitProof<'_> {
     /// Returns whether the transaction committed, or `None` if that can no longer be determined.
     async fn is_committed(self, client: &Client) -> Result<Option<bool>, Error> {
-        match self {
+        let (Self::Deletes(path, _) | Self::Version(path, ..)) = self;
+        // Sync first, because the lost request may have gone through another server.
+        let connection = ConnectionMonitor::new(client);
+        connection.sync(client, path.as_path()).await?;
+        Ok(match (self, client.exists(path).send().await?) {
             // Another task in this session may have re-created the node.
-            Self::Deletes(path, czxid) => {
-                let found = synced_stat(client, path).await?;
-                Ok(Some(found.is_none_or(|stat| stat.czxid != czxid)))
-            }
+            (Self::Deletes(_, czxid), found) => Some(found.is_none_or(|stat| stat.czxid != czxid)),
+            (Self::Version(_, version, _), Some(stat)) => Some(stat.version >= version),
             // If another client deleted the node, the outcome cannot be determined.
-            Self::Version(path, before) => {
-                let found = synced_stat(client, path).await?.map(|stat| stat.version);
-                Ok((found.is_some() || before.is_none()).then_some(found != before))
-            }
-            Self::Marker(path, version, is_created) => {
-                let found = synced_stat(client, path).await?.map(|stat| stat.version);
-                Ok((found.is_some() || !is_created).then_some(found >= Some(version)))
-            }
-        }
+            (Self::Version(.., is_created), None) => (!is_created).then_some(false),
+        })
     }
 }
 
@@ -144,13 +135,6 @@ pub(crate) async fn commit_unmarked(
             return Err(error);
         }
     }
-}
-
-/// Syncs before it reads, because the lost request may have gone through another server.
-async fn synced_stat(client: &Client, path: &ZPathBuf) -> Result<Option<Stat>, Error> {
-    let connection = ConnectionMonitor::new(client);
-    connection.sync(client, path.as_path()).await?;
-    client.exists(path).send().await
 }
 
 /// The markers of one client.
@@ -241,7 +225,7 @@ impl Marker {
                 _ => _ = multi.set_data(path, "").version(number - 1),
             }
         };
-        let proof = CommitProof::Marker(path, number, is_created);
+        let proof = CommitProof::Version(path, number, is_created);
         let result = commit(client, with_marker, proof).await;
         let mut state = self.state.lock();
         let Err(failed) = result else {

@@ -106,15 +106,15 @@ impl Claimer {
                     }
                 }
             };
-            let failed =
-                match commit(&client, write, CommitProof::Version(&nodes[0].token, None)).await {
-                    Ok(zxid) => break zxid,
-                    // If the claims were created, the server deletes them along with the session.
-                    Err(_) if connection.state().session() != Some(session) => {
-                        return Err(connection.state().into());
-                    }
-                    Err(failed) => failed,
-                };
+            let proof = CommitProof::Version(&nodes[0].token, 0, false);
+            let failed = match commit(&client, write, proof).await {
+                Ok(zxid) => break zxid,
+                // If the claims were created, the server deletes them along with the session.
+                Err(_) if connection.state().session() != Some(session) => {
+                    return Err(connection.state().into());
+                }
+                Err(failed) => failed,
+            };
             let (Some(op), Some(code)) = (failed.failed_index(), failed.code()) else {
                 // The count can make the request too large.
                 if counted.take().is_some() && failed.error().outcome() == Outcome::NotDone {
@@ -455,7 +455,7 @@ impl Claim {
         // client may have deleted only the claim, in which case the item is redelivered.
         let proof = match is_last {
             true => CommitProof::Deletes(item_path, node.czxid),
-            false => CommitProof::Version(&lease.nodes.token, Some(node.token_version)),
+            false => CommitProof::Version(&lease.nodes.token, node.token_version + 1, true),
         };
         if is_last {
             // As for a lock, the delete must not be mistaken for a loss.
