@@ -128,7 +128,8 @@ impl Client {
     ///
     /// # Cancellation
     ///
-    /// Cancel safe.
+    /// Cancel safe. A confirmation expires, so if canceled calls are seconds apart, keep a
+    /// [`quorum_heartbeat`](Self::quorum_heartbeat) between them.
     pub async fn wait_until_safe(&self, session: SessionId) -> bool {
         let liveness = &self.shared().liveness;
         let (mut deadline, mut extensions) = (liveness.safety_deadline(), 0);

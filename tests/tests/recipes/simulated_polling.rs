@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::LocalBoxFuture;
 use futures_util::{FutureExt as _, StreamExt};
 use testkit::proxy::Proxy;
-use tests::server::{Connect as _, TestServer};
+use tests::server::TestServer;
 use tokio::time::{sleep, timeout};
 use zk_client::Client;
 use zk_recipes::barriers::CyclicBarrier;
@@ -73,14 +73,14 @@ type Row = fn(&Client, Pace) -> LocalBoxFuture<'_, Result<bool, Error>>;
 
 /// Builds the table. After its setup, a row repeats its call until that matches the pattern.
 macro_rules! rows {
-    ($client:ident; $($name:literal: { $($setup:tt)* } $(each $item:ident:)? ($call:expr)
+    ($client:ident, $pace:ident; $($name:literal: { $($setup:tt)* } $(each $item:ident:)? ($call:expr)
         => $pattern:pat $(if $guard:expr)?,)*) => {
-        vec![$(($name, (|$client, pace| Box::pin(async move {
+        vec![$(($name, (|$client, $pace| Box::pin(async move {
             $($setup)*
             'results: for rows!(@item $($item)?) in rows!(@items $($item)?) {
                 for _ in 0..MAX_CALLS {
                     let call = async { matches!($call.await, $pattern $(if $guard)?) };
-                    if pace.step(Box::pin(call)).await {
+                    if $pace.step(Box::pin(call)).await {
                         continue 'results;
                     }
                 }
@@ -164,7 +164,7 @@ fn instance() -> ServiceInstance {
 
 #[rustfmt::skip]
 fn table() -> Vec<(&'static str, Row)> {
-    rows! { c;
+    rows! { c, pace;
         "queue": { let mut r = filled(c, PATH).await.consume(); }
             each item: (acked(r.next())) => data if data == item,
         "queue as a stream": { let mut r = filled(c, PATH).await.consume(); }
@@ -238,7 +238,9 @@ fn table() -> Vec<(&'static str, Row)> {
             (r.wait_for(|it| !it.is_connected())) => Some(_),
         "background errors": { create(c, "/recipe/a", "").await; let mut r = c.background_errors(); c.delete_in_background(zk_client::zpath!("/recipe")); }
             (r.next()) => Some(_),
-        "wait_until_safe": { sleep(2 * SESSION).await; } (c.wait_until_safe(c.session_id())) => true,
+        // A confirmation expires, so calls that are far apart need the heartbeat in between.
+        "wait_until_safe": { sleep(2 * SESSION).await; let _heartbeat = (pace.1 > SECOND).then(|| c.quorum_heartbeat()); }
+            (c.wait_until_safe(c.session_id())) => true,
 
         // Dropping one of these futures withdraws the call, so the loop must keep it.
         "acquire": { let m = InterProcessMutex::new(c, PATH)?; let mut r = pin!(m.acquire()); } (&mut r) => Ok(_),

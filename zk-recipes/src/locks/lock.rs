@@ -394,7 +394,8 @@ macro_rules! acquiring {
             /// # Cancellation
             ///
             /// Cancel safe. If the future is dropped, the caller loses its place in the queue and
-            /// its node is deleted in the background.
+            /// its node is deleted in the background. In a `select!` loop, [pin the
+            /// future](crate#cancellation) outside the loop.
             pub async fn acquire(&self) -> Result<crate::Guard, crate::Error> {
                 self.lock.acquire().await
             }

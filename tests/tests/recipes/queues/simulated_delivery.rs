@@ -339,7 +339,8 @@ async fn producer_needs_permission_only_on_queue_path() {
         client.set_acl("/", [anyone(Perms::READ)]).await.unwrap();
         let queue = queue(&client);
         queue.put("1").await.unwrap();
-        proxy.disconnect_at_request(OpCode::MULTI, 1, RequestFate::Delivered);
+        // The first multi tries a commit marker.
+        proxy.disconnect_at_request(OpCode::MULTI, 2, RequestFate::Delivered);
         assert_eq!(fails(queue.put("2")).await.outcome(), Outcome::Unknown);
         assert_eq!(queue.len().await.unwrap(), 2);
 
@@ -494,7 +495,7 @@ async fn put_is_exactly_once_again_as_soon_as_markers_are_allowed() {
     queue.put("unmarked").await.unwrap();
     allow(Perms::ALL).await.unwrap();
     for fate in crate::support::FATES {
-        proxy.disconnect_at_request(zk_client::OpCode::MULTI, 1, fate);
+        proxy.disconnect_at_request(OpCode::MULTI, 1, fate);
         queue.put("marked").await.unwrap();
     }
     assert_eq!(queue.len().await.unwrap(), 3);
