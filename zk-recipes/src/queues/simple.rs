@@ -278,10 +278,11 @@ impl SimpleDistributedQueue {
                 return Ok(Some(data));
             }
             if self.cache.lock().keys.is_empty() {
+                let found = self.wait_for_items(deadline.map(Arc::as_ref), &mut watch);
                 tokio::select! {
                     biased;
                     () = canceled => {}
-                    found = self.wait_for_items(deadline.map(Arc::as_ref), &mut watch) => if !found? {
+                    found = found => if !found? {
                         return Ok(None);
                     },
                 }
