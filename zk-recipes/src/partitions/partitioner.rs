@@ -20,7 +20,7 @@ use crate::guard::LossReason;
 use crate::locks::KeyedMutex;
 use crate::nodes::PersistentNode;
 use crate::operation::Operation;
-use crate::validate::check_limit;
+use crate::validate::{check_limit, check_size};
 
 const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 const MAX_ID_BYTES: usize = 256;
@@ -197,8 +197,9 @@ impl PartitionerBuilder {
         let (client, name) = (&member.client, node_name(&member.id));
         let list = child(member.paths.members.as_path(), &name)?;
         let share = child(member.paths.assignments.as_path(), &name)?;
+        let names = check_size(list.as_path(), encode(member.partitions.keys()).into())?;
         let nodes = [
-            PersistentNode::start(client, &list, encode(member.partitions.keys()))?,
+            PersistentNode::start(client, &list, names)?,
             PersistentNode::start(client, &share, encode([]))?,
         ];
         let share = CuratorCache::builder(client, &share).single_node();
