@@ -214,8 +214,8 @@ async fn apply(app: &App, delivery: Delivery<Deposit>) -> Result<(), BoxError> {
         write.commit().await?;
         Ok::<_, BoxError>(())
     });
-    // Losing the claim cancels the update, and also the wait for its lock.
-    delivery.run(async { update.await? }).await??;
+    // Losing the claim or the lock cancels the update.
+    delivery.run(update).await.flatten()??;
     Ok(delivery.ack().await?)
 }
 

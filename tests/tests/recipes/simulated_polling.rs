@@ -79,7 +79,7 @@ macro_rules! rows {
             $($setup)*
             'results: for rows!(@item $($item)?) in rows!(@items $($item)?) {
                 for _ in 0..MAX_CALLS {
-                    let call = async { matches!($call.await, $pattern $(if $guard)?) };
+                    let call = async { matches!([$call.await], [$pattern] $(if $guard)?) };
                     if $pace.step(Box::pin(call)).await {
                         continue 'results;
                     }

@@ -279,7 +279,7 @@ async fn selector_job_returns_its_task_and_a_panic_is_an_error() {
     let output = ok(selector.run(|term| term.spawn_blocking(|_| 7))).await;
     assert_eq!(output.unwrap(), 7);
     let output = ok(selector.run(|term| term.spawn(async { panic!("boom") }))).await;
-    let error = output.map(|()| ()).unwrap_err();
+    let error = Result::<(), _>::unwrap_err(output);
     assert_eq!(error.to_string(), "/leader: the task panicked: boom");
     assert_eq!(error.outcome(), Outcome::Unknown);
 }
