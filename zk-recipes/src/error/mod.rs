@@ -198,7 +198,10 @@ impl Error {
     pub(crate) fn new(path: impl Into<String>, kind: ErrorKind) -> Self {
         let outcome = match &kind {
             ErrorKind::Request(error) => error.outcome(),
-            ErrorKind::Queue(QueueError::TakeOutcomeUnknown { .. }) => Outcome::Unknown,
+            ErrorKind::Queue(QueueError::TakeOutcomeUnknown { .. })
+            | ErrorKind::Election(
+                ElectionError::JobFailed { .. } | ElectionError::JobPanicked { .. },
+            ) => Outcome::Unknown,
             _ => Outcome::NotDone,
         };
         Self {

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use zk_client::{Client, Multi};
+use zk_client::{Client, Multi, Outcome};
 
 use super::active_term::ActiveTerm;
 use super::candidate::Candidate;
@@ -80,6 +80,9 @@ const WARNING_DIVISOR: u32 = 10;
 /// [`spawn_blocking`](Self::spawn_blocking). The next leader then waits until they have stopped,
 /// even after the grace period. A `LeaderTerm` itself does not hold leadership, so a forgotten
 /// clone cannot block a failover.
+///
+/// The handle can be the job itself, as in `selector.spawn(|term| term.spawn_blocking(compact))`.
+/// An `async` job must await it, because the term ends when the job returns.
 #[derive(Clone, Debug)]
 pub struct LeaderTerm {
     guard: WeakGuard,
@@ -124,7 +127,6 @@ impl LeaderTerm {
     ///
     /// Once the job has ended, the guard's [`safe_for`](Guard::safe_for) is zero. To finish within
     /// the grace period, also check [`is_cancelled`](Self::is_cancelled) on a clone of the term.
-    /// A job can return the handle, as in `selector.spawn(|term| term.spawn_blocking(compact))`.
     ///
     /// # Panics
     ///
@@ -259,7 +261,7 @@ where
             }
             TermEnd::Lost(loss) => Error::lost(candidate.queue.path(), loss),
             _ => candidate.error(ElectionError::Interrupted),
-        }),
+        }.with_outcome(Outcome::Unknown)),
         result = Box::pin(watcher.run(job)) => result,
     };
     term.end = signaled.unwrap_or(match &result {

@@ -600,7 +600,9 @@ impl Run {
             }
             match result {
                 _ if should_requeue => {}
-                Err(_) if is_shutting_down => return Err(self.closed_error()),
+                Err(error) if is_shutting_down => {
+                    return Err(self.closed_error().with_outcome(error.outcome()));
+                }
                 result => return result,
             }
             self.pause(delay).await;

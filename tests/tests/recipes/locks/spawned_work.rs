@@ -282,6 +282,13 @@ async fn selector_job_returns_its_task_and_a_panic_is_an_error() {
     let error = Result::<(), _>::unwrap_err(output);
     assert_eq!(error.to_string(), "/leader: the task panicked: boom");
     assert_eq!(error.outcome(), Outcome::Unknown);
+    let handle = selector.spawn(|term| term.spawn(async { panic!("boom") }));
+    assert_eq!(fails(handle.stopped()).await.outcome(), Outcome::Unknown);
+    let interrupted = selector.run(|term| {
+        term.cancellation_token().cancel();
+        term.spawn(std::future::pending::<()>())
+    });
+    assert_eq!(fails(interrupted).await.outcome(), Outcome::Unknown);
 }
 
 #[tokio::test(start_paused = true)]
