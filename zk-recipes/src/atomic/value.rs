@@ -63,11 +63,11 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// If the reply to an update is lost, the client checks whether the update was applied and retries
 /// only if it was not. The update is therefore applied exactly once. The [outcome](Error::outcome)
 /// can remain unknown only if the session ends, the client is closed or the [operation](Operation)
-/// gives up before that check completes, or if the client has been out of markers for five seconds.
+/// gives up before that check completes.
 ///
 /// The check relies on a *commit marker*, which is an ephemeral child node named `commit-<uuid>`.
-/// The marker exists until this value and its clones are dropped, or until the client needs it
-/// elsewhere: a client has at most 256. This has three consequences:
+/// The marker exists until this value and its clones are dropped, or until it is no longer among
+/// the 128 that the client used last. This has three consequences:
 ///
 /// * The client needs permission to create children of the value's node.
 /// * The markers must be deleted before the value's node can be deleted. [`delete`](Self::delete)

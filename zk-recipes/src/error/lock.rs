@@ -32,16 +32,18 @@ pub enum LockError {
     /// Concurrent futures of one [`reentrant`](crate::locks::reentrant#concurrency) scope tried to
     /// acquire the lock. It was not acquired, and further attempts in that scope fail too.
     #[error(
-        "not acquired: concurrent futures in one reentrant scope would not exclude each other; \
-         use with_lock in concurrent code, or give each future its own scope"
+        "not acquired: concurrent futures in this reentrant scope would not exclude each other, so \
+         it can no longer take the lock; use with_lock in concurrent code, or give each future its \
+         own scope"
     )]
     ConcurrentAcquire,
     /// Another guard of the same [`reentrant`](crate::locks::reentrant#concurrency) scope has
-    /// unfinished work, so this call did not start. A spawned task counts until it is awaited.
+    /// unfinished work, so this call did not start. A spawned task counts until it is awaited or
+    /// its guard is released, so that the result does not depend on how fast it runs.
     #[error(
         "not started: another guard in this reentrant scope has work that has not been awaited; \
-         await it first, make this call inside that guard's run, or use with_lock in concurrent \
-         code instead of acquire"
+         make this call inside that guard's run, await the work (after aborting it, if it never \
+         ends), or take that guard with with_lock instead of acquire"
     )]
     ConcurrentWork,
     /// The given guard was not acquired from the write lock of this read-write lock. No request was

@@ -365,7 +365,8 @@ impl Guard {
     /// retried in the background until the session ends. If the guard holds several nodes, they are
     /// released in reverse order of acquisition.
     ///
-    /// A node that other guards still hold is not deleted, so its lock stays held.
+    /// The lock stays held if other guards or [spawned](Self::spawn) tasks remain. This call does
+    /// not wait for them.
     ///
     /// # Errors
     ///

@@ -278,7 +278,8 @@ pub(crate) struct Owning<W, T> {
 /// A handle to a task that a [`Guard`], a [`LeaderTerm`](crate::leader::LeaderTerm) or a
 /// [`Delivery`](crate::queues::Delivery) has spawned. See [`Guard::spawn`] for an example.
 ///
-/// Await it for the task's output, or drop it to detach the task.
+/// Await it for the task's output, or drop it to detach the task. A `reentrant` scope
+/// [cannot reenter](LockError::ConcurrentWork) a guard whose task it has not awaited.
 ///
 /// # Errors
 ///

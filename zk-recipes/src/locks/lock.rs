@@ -370,7 +370,8 @@ macro_rules! acquiring {
             ///
             /// * [`Closed`](crate::error::ErrorKind::Closed) if the client is closed.
             /// * [`Request`](crate::error::ErrorKind::Request) if the server rejects a request, for
-            ///   example because of an ACL or a quota, or because the path is an ephemeral node.
+            ///   example because of an ACL or a quota, or if the session has [too
+            ///   many](zk_client::ErrorKind::TooManyEphemerals) ephemeral nodes.
             /// * [`Lost`](crate::error::ErrorKind::Lost) if `fail_on_session_loss` is set and the
             ///   session ends or the queue node is deleted during the wait.
             /// * [`RecipeConflict`](crate::error::ErrorKind::RecipeConflict) if an incompatible

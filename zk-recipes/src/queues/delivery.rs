@@ -225,7 +225,8 @@ impl<T> Delivery<T> {
     /// Moves the delivery to a new task, which keeps the claim and runs `work` as
     /// [`run`](Self::run) does. See [`Guard::spawn`](crate::Guard::spawn).
     ///
-    /// `work` can acknowledge the item, or return the delivery.
+    /// `work` can acknowledge the item, or return the delivery. If it panics or is aborted first,
+    /// the item is redelivered.
     ///
     /// # Panics
     ///

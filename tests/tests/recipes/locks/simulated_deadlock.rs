@@ -178,7 +178,7 @@ async fn concurrent_helpers_in_a_scope_lose_no_update() {
         assert_eq!(counter.take(), 20 - errors.len(), "case {case}");
         assert_eq!(errors.is_empty(), case >= 3, "case {case}");
         for error in errors {
-            assert_message(&error, CONCURRENT);
+            assert_message(&error, if case == 2 { WORK_RUNNING } else { CONCURRENT });
         }
     }
 }

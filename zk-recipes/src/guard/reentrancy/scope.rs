@@ -106,7 +106,7 @@ impl Frame {
 /// proven fails at once:
 ///
 /// * [`ConcurrentAcquire`](LockError::ConcurrentAcquire) if two acquisitions are pending together.
-/// * [`ConcurrentWork`](LockError::ConcurrentWork) if the lock is used beside a guard's unfinished
+/// * [`ConcurrentWork`](LockError::ConcurrentWork) if the lock is used beside a guard's unawaited
 ///   [`run`](Guard::run), [`spawn`](Guard::spawn) or [`spawn_blocking`](Guard::spawn_blocking).
 ///   The work of different guards therefore never overlaps.
 ///

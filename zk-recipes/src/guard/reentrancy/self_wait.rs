@@ -86,10 +86,9 @@ impl Location {
             if waiter.should_warn() {
                 tracing::warn!(
                     path = %self.path,
-                    "this task may be waiting for itself: it has already acquired or requested \
-                     the lock {}; ignore this if another future or task will release it, and \
-                     otherwise release the earlier guard, poll or drop the earlier call, or reenter \
-                     a mutex by nesting with_lock calls or inside zk_recipes::locks::reentrant",
+                    "this task may be waiting for itself at {}: release its earlier guard, poll or \
+                     drop its earlier call, or reenter a mutex with nested with_lock calls or \
+                     reentrant; ignore this if another future or task will release the lock",
                     self.path
                 );
             }
