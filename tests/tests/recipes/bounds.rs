@@ -8,14 +8,18 @@ use futures_util::future::{join_all, try_join_all};
 use futures_util::{StreamExt as _, stream};
 use testkit::cancel::drop_after;
 use testkit::wait::with_timeout;
-use tests::recipe_fixture::RecipeFixture;
+use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
+use tests::server::{Connect as _, TestServer};
 use zk_client::{Client, OpCode, Perms};
 use zk_recipes::atomic::DistributedAtomicLong;
 use zk_recipes::cache::CuratorCache;
 use zk_recipes::locks::KeyedMutex;
 use zk_recipes::{DistributedQueue, InterProcessMutex};
 
-use crate::support::{TICK, anyone, create, ok, setup_proxied, simulate, wait_for, wait_request};
+use crate::support::{
+    TICK, anyone, assert_message, create, next_ok, ok, setup_proxied, simulate, wait_for,
+    wait_request,
+};
 
 const POOLED_MARKERS: usize = 128;
 const BURST: usize = 300;
@@ -197,4 +201,23 @@ async fn simulated_cleanup_takes_a_few_round_trips_for_any_number_of_nodes() {
         let left = observer.get_children("/lock").await.unwrap().names;
         assert_eq!(left.len(), 1, "{count} canceled after {canceled_after}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_session_refuses_locks_without_stalling_and_still_requeues_items() {
+    let proxy = TestServer::simulated(TICK).proxy();
+    let client = ok(proxy.builder(LONG_SESSION).max_ephemeral_bytes(0).connect()).await;
+    proxy.latency(Duration::from_millis(15));
+    let mutex = InterProcessMutex::new(&client, "/lock").unwrap();
+    let start = tokio::time::Instant::now();
+    for result in join_all((0..BURST).map(|_| mutex.acquire())).await {
+        assert_message(&result.unwrap_err(), "too many ephemeral nodes");
+    }
+    assert!(start.elapsed() < Duration::from_secs(1));
+
+    let queue = DistributedQueue::new(&client, "/jobs").unwrap();
+    ok(queue.put("x")).await;
+    let mut consumer = queue.consume_at_most_once();
+    ok(next_ok(consumer.next()).await.requeue()).await;
+    assert_eq!(next_ok(consumer.next()).await.data(), "x");
 }

@@ -166,8 +166,7 @@ impl<S: ReplyTo> SessionCore<S> {
         if self.close_deadline.is_some() {
             return false;
         }
-        if self.requests.in_flight() == 0
-            && now >= self.ephemerals.next_listing
+        if now >= self.ephemerals.next_listing
             && self.is_writable()
             && !self.capabilities.lacks(OpCode::GET_EPHEMERALS)
         {
@@ -179,7 +178,10 @@ impl<S: ReplyTo> SessionCore<S> {
                 self.requests
                     .send_internal(now, op, &request, Purpose::ListEphemerals, out);
             }
+            return true;
         }
-        self.requests.in_flight() > 0
+        // Waiting for any other reply would stall the session for a round trip per refusal.
+        let mut changes = self.requests.sent().flat_map(|sent| &sent.ephemerals);
+        changes.any(|it| matches!(it, Change::Delete(path) if self.ephemerals.paths.contains(path)))
     }
 }

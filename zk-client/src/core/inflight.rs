@@ -99,6 +99,10 @@ impl<S> InFlight<S> {
         self.sent.len()
     }
 
+    pub(crate) fn sent(&self) -> impl Iterator<Item = &SentRequest<S>> {
+        self.sent.iter()
+    }
+
     pub(crate) fn can_send(&self) -> bool {
         self.sent.len() < self.max_in_flight && !self.paused && !self.draining
     }

@@ -142,6 +142,12 @@ impl ItemStore {
         loop {
             let mut error = match self.commit_markers.commit(&build).await {
                 Err(error) if error.path().is_some_and(is_marker) => error,
+                // The transaction may be putting back the only copy of an item.
+                Err(error)
+                    if matches!(error.kind(), zk_client::ErrorKind::TooManyEphemerals { .. }) =>
+                {
+                    return commit_unmarked(&self.client, build).await;
+                }
                 result => return result,
             };
             if error.is_no_node() {
