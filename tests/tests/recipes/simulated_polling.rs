@@ -277,10 +277,10 @@ async fn item_claimed_for_a_canceled_call_is_released_if_the_caller_stays_away()
     ok(queue.put("x")).await;
     let mut consumer = queue.consume();
     for _ in 0..2 {
-        sleep(3 * SECOND).await;
+        sleep(60 * SECOND).await;
         assert!(consumer.next().now_or_never().is_none());
     }
-    sleep(3 * SECOND).await;
+    sleep(2 * SECOND).await;
     assert!(!ok(client.get_ephemerals("/recipe-locks")).await.is_empty());
     let job = next_delivery(&mut queue_at(&other, PATH).consume()).await;
     assert_eq!(job.attempt(), 1);

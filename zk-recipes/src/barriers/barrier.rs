@@ -130,6 +130,8 @@ impl DistributedBarrier {
     ///
     /// Cancel safe. Repeated calls on one handle make progress however briefly each is polled, for
     /// which the handle may keep a watch. They miss a removal that is undone between two calls.
+    /// After a canceled call, the next one can succeed without a request, if the barrier was absent
+    /// and no event has reported it since. For a fresh check, wait on a clone.
     #[doc(alias = "waitOnBarrier")]
     pub async fn wait(&self) -> Result<(), Error> {
         self.wait_with(&WaitTimeout::default()).await
@@ -185,7 +187,7 @@ impl DistributedBarrier {
     }
 }
 
-/// Waits until there is no node at `path`. The result is current however late this is polled.
+/// Waits until there is no node at `path`. The result reflects every event received so far.
 async fn wait_absent(client: Client, path: ZPathBuf) -> Result<(), AttemptError> {
     loop {
         let mut connection = ConnectionMonitor::new(&client);

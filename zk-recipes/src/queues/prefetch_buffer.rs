@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::backlog::Demand;
+use super::backlog::{Demand, IDLE_TIMEOUT};
 use super::delivery::Delivery;
 use super::names::ItemKey;
 use crate::error::Error;
@@ -132,7 +132,9 @@ impl<T> PrefetchBuffer<T> {
         let mut state = self.state();
         (state.is_requested, state.last_poll) = (false, self.now());
         if let Some(served_at) = state.served_at.take() {
-            state.pickup_delay = state.last_poll - served_at;
+            // Growing gradually keeps one long pause from hoarding the next item for as long.
+            state.pickup_delay =
+                (state.last_poll - served_at).min(4 * state.pickup_delay + IDLE_TIMEOUT);
         }
         if let Some(error) = state.errors.pop_front() {
             return Poll::Ready(Some(Err(error)));
