@@ -38,8 +38,8 @@ pub enum LockError {
     )]
     ConcurrentAcquire,
     /// Another guard of the same [`reentrant`](crate::locks::reentrant#concurrency) scope has
-    /// unfinished work, so this call did not start. A spawned task counts until it is awaited or
-    /// its guard is released, so that the result does not depend on how fast it runs.
+    /// unfinished work, so this call did not start. A spawned task counts until it is awaited, so
+    /// that the result does not depend on how fast it runs.
     #[error(
         "not started: another guard in this reentrant scope has work that has not been awaited; \
          make this call inside that guard's run, await the work (after aborting it, if it never \

@@ -122,6 +122,10 @@ async fn scope_is_refused_beside_a_spawned_task_however_long_that_takes() {
             // Both remedies work.
             outer.run(helper()).await??;
             reporter.await?;
+            // An acquisition waits for the task of a released guard, but other work cannot.
+            drop((inner.spawn(sleep(duration)), inner));
+            sleep(FAST).await;
+            is_refused(WORK_RUNNING, outer.run(async {})).await;
             helper().await
         });
         ok(scope).await;
@@ -161,7 +165,7 @@ async fn concurrent_helpers_in_a_scope_lose_no_update() {
         sleep(FAST * n / 3).await;
         mutex.acquire().await?.run(increment()).await
     };
-    for (case, is_held) in (0..5).flat_map(|case| [(case, true), (case, false)]) {
+    for (case, is_held) in (0..6).flat_map(|case| [(case, true), (case, false)]) {
         let results = reentrant(async {
             let _outer = Some(ok(mutex.acquire()).await).filter(|_| is_held);
             let buffered = stream::iter(0..20).map(&helper).buffer_unordered(8);
@@ -171,6 +175,7 @@ async fn concurrent_helpers_in_a_scope_lose_no_update() {
                 2 => join_all((0..20).map(&staggered)).await,
                 // The remedies.
                 3 => join_all((0..20).map(|_| mutex.with_lock(|_| increment()))).await,
+                4 => join_all((0..20).map(async |n| mutex.with_lock(|_| helper(n)).await?)).await,
                 _ => join_all((0..20).map(|n| reentrant(helper(n)))).await,
             }
         });
@@ -181,6 +186,38 @@ async fn concurrent_helpers_in_a_scope_lose_no_update() {
             assert_message(&error, if case == 2 { WORK_RUNNING } else { CONCURRENT });
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn plain_guard_inside_a_scopes_work_excludes_that_works_tasks() {
+    let ((_client, mutex), start) = (setup().await, Instant::now());
+    let shared = mutex.clone();
+    let work = mutex.with_lock(async |guard| {
+        let task = guard.spawn(async move {
+            sleep(FAST).await;
+            shared.with_lock(async |_| start.elapsed()).await
+        });
+        let guards = (mutex.acquire().await?, mutex.acquire().await?);
+        sleep(SLOW).await;
+        drop(guards);
+        task.await?
+    });
+    assert!(ok(reentrant(work)).await.unwrap() >= SLOW);
+}
+
+#[tokio::test(start_paused = true)]
+async fn scope_reenters_the_guards_that_its_work_returns() {
+    let (client, mutex) = setup().await;
+    let other = InterProcessMutex::new(&client, "/other").unwrap();
+    let scope = reentrant(async {
+        let outer = mutex.acquire().await?;
+        for lock in [&other, &mutex] {
+            let _returned = outer.run(lock.acquire()).await??;
+            lock.acquire().await?.release().await?;
+        }
+        outer.release().await
+    });
+    ok(scope).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -253,6 +290,12 @@ async fn task_that_seems_to_wait_for_itself_warns_once_and_keeps_waiting() {
         (calls.next().await, mutex.acquire().await)
     };
     warns(behind_unpolled_future).await;
+    let behind_endless_task = async {
+        let _outer = mutex.acquire().await?;
+        drop(mutex.acquire().await?.spawn(pending::<()>()));
+        mutex.acquire().await
+    };
+    warns(reentrant(behind_endless_task)).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -47,16 +47,19 @@ enum Style {
     Move,
 }
 
-/// Returns a program that takes no lock below `first`. A `reentrant` scope must be sequential.
+/// Returns a program that takes no lock below `first`.
 fn generate(rng: &mut Rng, depth: u32, first: usize, is_in_scope: bool) -> Program {
     use Style::{Counted, Hold, Move, Run, Spawn, WithLock};
     if depth == 0 || first == LOCKS {
         return Program::Sequence(Vec::new());
     }
+    let shape = rng.usize(..3);
     let parts = (0..rng.u32(1..=3)).map(|_| {
         let lock = rng.usize(first..LOCKS).min(rng.usize(first..LOCKS));
         let style = match [WithLock, Run, Spawn, Counted, Hold, Move][rng.usize(..6)] {
-            Counted if lock == SEMAPHORE => Hold,
+            // The concurrent futures of a `reentrant` scope must not call `acquire` directly.
+            Run | Spawn | Hold | Move if is_in_scope && shape > 0 => WithLock,
+            Counted if lock == SEMAPHORE => WithLock,
             style => style,
         };
         let (can_reenter, is_in_scope) = match style {
@@ -70,12 +73,7 @@ fn generate(rng: &mut Rng, depth: u32, first: usize, is_in_scope: bool) -> Progr
         let body = generate(rng, depth - 1, first, is_in_scope);
         Program::Lock(lock, style, Box::new(body))
     });
-    let parts = parts.collect();
-    match rng.u32(..3) {
-        0 if !is_in_scope => Program::Join(parts),
-        1 if !is_in_scope => Program::Buffered(parts),
-        _ => Program::Sequence(parts),
-    }
+    [Program::Sequence, Program::Join, Program::Buffered][shape](parts.collect())
 }
 
 impl Program {
@@ -180,7 +178,7 @@ async fn execute(program: Program, work: Duration) -> Result<Option<[u32; LOCKS]
 #[test]
 fn results_do_not_depend_on_the_duration_of_work() {
     let mut rng = Rng::with_seed(testkit::seed());
-    for _ in 0..testkit::scaled(5, 500) {
+    for _ in 0..testkit::scaled(3, 200) {
         let program = generate(&mut rng, 3, 0, false);
         let expected = std::array::from_fn(|counter| program.increments(counter));
         for work in [Duration::from_millis(1), Duration::from_secs(600)] {

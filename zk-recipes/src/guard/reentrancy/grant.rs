@@ -24,6 +24,15 @@ pub(crate) struct Grant {
     pub(crate) lock: Option<(Arc<WaitQueue>, LockKind)>,
 }
 
+impl Grant {
+    /// Registers a holder at `level`, which blocks its siblings and also the waiters for the node.
+    fn register(&self, level: &Level) -> Vec<Registration> {
+        let depths = std::iter::once(0).chain((level.depth > 0).then_some(level.depth));
+        let state = &self.hold.watcher().state;
+        Vec::from_iter(depths.map(|depth| self.location.register(depth, Some(state.clone()))))
+    }
+}
+
 /// A guard's reference to a granted node.
 #[derive(Debug)]
 pub(crate) struct Share {
@@ -55,12 +64,8 @@ impl Share {
         level: Arc<Level>,
         view: Option<Arc<WaitQueue>>,
     ) -> Arc<Self> {
-        // A nested guard blocks its siblings, and also the waiters for the node.
-        let depths = std::iter::once(0).chain((level.depth > 0).then_some(level.depth));
-        let state = &grant.hold.watcher().state;
-        let register = |depth| grant.location.register(depth, Some(state.clone()));
         Arc::new(Self {
-            _registrations: depths.map(register).collect(),
+            _registrations: grant.register(&level),
             work: (level.is_exclusive && scope::is_counting()).then(Arc::default),
             grant,
             level,
@@ -79,15 +84,17 @@ impl Share {
         };
         let mut related = scope::held(is_related).shares;
         related.push(Arc::clone(self));
+        let (mut level, mut registrations) = (Arc::clone(deepest(&related)), Vec::new());
+        if let Some(work) = &self.work {
+            level = level.start_work(work)?;
+            registrations = self.grant.register(&level);
+        }
         Some(Arc::new(Self {
             grant: Arc::clone(&self.grant),
-            level: match &self.work {
-                Some(work) => deepest(&related).start_work(work)?,
-                None => Arc::clone(deepest(&related)),
-            },
+            level,
             work: None,
             view: self.view.clone(),
-            _registrations: Vec::new(),
+            _registrations: registrations,
         }))
     }
 

@@ -20,8 +20,8 @@ use crate::sync::Mutex;
 pub(crate) struct Level {
     /// The mutex that nested acquisitions lock.
     gate: Arc<tokio::sync::Mutex<()>>,
-    /// The counted guard whose work locked the gate most recently.
-    last_work: Mutex<Weak<Mutex<CountedWork>>>,
+    /// The most recent holder of the gate, if that was the work of a counted guard.
+    last_work: Mutex<Option<Arc<Mutex<CountedWork>>>>,
     /// The number of ancestors.
     pub(crate) depth: usize,
     /// Whether the outermost guard is of a mutex or a write lock.
@@ -52,7 +52,9 @@ impl Level {
     /// Waits for the exclusive position inside this level.
     pub(crate) async fn enter(self: &Arc<Self>) -> Arc<Self> {
         // An exhausted cooperative budget must not make a free gate look taken.
-        self.nest(coop::unconstrained(Arc::clone(&self.gate).lock_owned()).await)
+        let permit = coop::unconstrained(Arc::clone(&self.gate).lock_owned()).await;
+        *self.last_work.lock() = None;
+        self.nest(permit)
     }
 
     fn nest(self: &Arc<Self>, permit: OwnedMutexGuard<()>) -> Arc<Self> {
@@ -67,8 +69,9 @@ impl Level {
 
     /// Returns whether a counted guard that still exists has unfinished work inside this level.
     pub(crate) fn has_counted_work(&self) -> bool {
-        let last = self.last_work.lock().upgrade();
-        last.is_some_and(|last| {
+        let last = self.last_work.lock();
+        let live = last.as_ref().filter(|last| Arc::strong_count(last) > 1);
+        live.is_some_and(|last| {
             let last = last.lock();
             let depth = last.level.upgrade().map(|level| level.depth);
             last.unjoined_tasks > 0 || depth == Some(self.depth + 1)
@@ -80,8 +83,9 @@ impl Level {
         self: &Arc<Self>,
         work: &Arc<Mutex<CountedWork>>,
     ) -> Option<Arc<Self>> {
-        let is_last = self.last_work.lock().as_ptr() == Arc::as_ptr(work);
-        if !is_last && self.has_counted_work() {
+        let mut last = self.last_work.lock();
+        let other = last.as_ref().filter(|last| !Arc::ptr_eq(last, work));
+        if other.is_some_and(|other| other.lock().unjoined_tasks > 0) {
             return None;
         }
         let mut own = work.lock();
@@ -91,7 +95,7 @@ impl Level {
         }
         let level = self.nest(Arc::clone(&self.gate).try_lock_owned().ok()?);
         own.level = Arc::downgrade(&level);
-        *self.last_work.lock() = Arc::downgrade(work);
+        *last = Some(Arc::clone(work));
         Some(level)
     }
 }

@@ -102,7 +102,7 @@ impl Frame {
 ///
 /// **`work` must not call `acquire` on one lock from concurrent futures**, as with `join!`: to the
 /// scope, one that starts while another merely holds its guard looks like a nested call, and is
-/// let in. Have such futures use `with_lock`, or give each its own scope. Concurrency that can be
+/// let in. Have every such future use `with_lock`, or a scope of its own. Concurrency that can be
 /// proven fails at once:
 ///
 /// * [`ConcurrentAcquire`](LockError::ConcurrentAcquire) if two acquisitions are pending together.
@@ -130,8 +130,25 @@ pub(crate) fn call_under<R>(guard: &Guard, work: impl FnOnce() -> R) -> R {
 }
 
 /// Like [`call_under`], for a future.
+///
+/// Inside a [`reentrant`] scope, the work gets a scope of its own. Its acquisitions must exclude
+/// the guard's tasks, and are not concurrent with those of a sibling that waits for the guard.
 pub(crate) async fn poll_under<F: Future>(guard: &Guard, mut work: Pin<&mut F>) -> F::Output {
-    poll_fn(|cx| call_under(guard, || work.as_mut().poll(cx))).await
+    let scope = is_counting().then(Arc::<Mutex<Scope>>::default);
+    let frame = scope.clone().map(Frame::Reentrant);
+    let output = poll_fn(|cx| {
+        call_under(guard, || match &frame {
+            Some(frame) => frame.enter(|| work.as_mut().poll(cx)),
+            None => work.as_mut().poll(cx),
+        })
+    })
+    .await;
+    // The guards that the work returns now belong to the caller's scope.
+    let held = scope.map(|scope| std::mem::take(&mut scope.lock().held));
+    for share in held.iter().flatten().filter_map(Weak::upgrade) {
+        record(&share);
+    }
+    output
 }
 
 /// Returns the frames of the current task, innermost first.
