@@ -381,7 +381,7 @@ macro_rules! acquiring {
             /// * [`UpgradeWouldDeadlock`](crate::error::LockError::UpgradeWouldDeadlock) if the
             ///   call is for a write lock and the caller holds only the read lock.
             /// * [`WouldDeadlock`](crate::error::LockError::WouldDeadlock) if the caller is the
-            ///   work of a guard that blocks it and cannot be reentered. Timed calls time out instead.
+            ///   work of a guard that blocks it and cannot be reentered. Timed calls just time out.
             /// * The errors for [concurrency](crate::locks::reentrant#concurrency) inside
             ///   `reentrant`.
             ///
