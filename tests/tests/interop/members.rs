@@ -470,7 +470,9 @@ async fn apache_followers_close_large_session_when_our_leader_is_killed() {
     reader.create("/e", "").await.unwrap();
     let path = |node: usize| format!("/e/{node:0500}");
     let start_close = async || {
-        let owner = Client::connect(ensemble.connect_string()).await.unwrap();
+        let owner = Client::builder(ensemble.connect_string()).unwrap();
+        let owner = owner.max_ephemeral_bytes(usize::MAX);
+        let owner = owner.connect().await.unwrap();
         for first in (0..3000).step_by(500) {
             let mut multi = owner.multi();
             for node in first..first + 500 {
