@@ -351,8 +351,10 @@ async fn queue_order_survives_sequence_counter_overflow() {
         assert!(is_exclusive, "two holders at once");
         guard.release().await.unwrap();
     }
-    // Now acquire concurrently so that the creates are pipelined.
-    let paths = join_contenders(spawn_visitors(mutexes.iter().cycle().take(200))).await;
+    // Now acquire concurrently so that the creates are pipelined. Each contender reads the czxid of
+    // every other one, so the cost is quadratic.
+    let contenders = mutexes.iter().cycle().take(testkit::scaled(60, 200));
+    let paths = join_contenders(spawn_visitors(contenders)).await;
     let is_negative = |path: &zk_proto::ZPathBuf| path.as_str().contains("-lock--");
     let has_overflowed = |path| is_saturated(path) || is_negative(path);
     assert!(paths.iter().all(has_overflowed), "{paths:?}");
