@@ -61,7 +61,6 @@
 //!   `discovery`.
 //! * `jobs` and `partitions` add the modules of the same names. Both imply `serde`, and
 //!   `partitions` implies `group`.
-//! * `cyclic-barrier` adds `barriers::CyclicBarrier`.
 //! * `queue-sharder` adds `queues::QueueSharder`, and `simple-queue` adds
 //!   `queues::SimpleDistributedQueue`.
 //! * `two-phase-commit` adds the `two_phase_commit` module.
@@ -144,9 +143,9 @@
 //! connections or replies were lost.
 //!
 //! Streams, queue consumers and waits keep their progress when a call is canceled, so a `select!`
-//! loop can call them again on each iteration. Calls that queue for a lock, run a selector, or join
-//! a double or cyclic barrier withdraw instead, and an [`Operation`](operation::Operation) starts
-//! over. [Pin](std::pin::pin) such a future outside the loop, and select on `&mut future`.
+//! loop can call them again on each iteration. Calls that queue for a lock, run a selector or enter
+//! a double barrier withdraw instead, and an [`Operation`](operation::Operation) starts over.
+//! [Pin](std::pin::pin) such a future outside the loop, and select on `&mut future`.
 //!
 //! Guards can be dropped anywhere, even outside a runtime. When the client and all its guards are
 //! dropped, the client tries to close its session. If it cannot reach a server within one second,

@@ -100,25 +100,6 @@ impl OwnedNode {
         Ok(node)
     }
 
-    /// Creates an `OwnedNode` for a node that does not exist yet. The caller must create the node
-    /// in `session`, and its name must be unique.
-    ///
-    /// If the caller's transaction is known to have failed, call [`mark_gone`](Self::mark_gone) so
-    /// that no delete is sent on drop.
-    #[cfg(feature = "cyclic-barrier")]
-    pub(crate) fn planned(client: &Client, path: String, session: SessionId) -> Self {
-        Self {
-            client: client.clone(),
-            path: ZPathBuf::new(path)
-                .expect("a valid parent path and a generated name form a valid path"),
-            stat: Stat {
-                ephemeral_owner: session,
-                ..Stat::default()
-            },
-            gone: AtomicBool::new(false),
-        }
-    }
-
     /// Refers to a node that the caller deletes by other means.
     pub(crate) fn unmanaged(client: &Client, path: ZPathBuf, stat: Stat) -> Self {
         Self {

@@ -107,11 +107,6 @@ fn partitions_example_succeeds() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_partitions"))
 }
 
-#[test]
-fn cyclic_barrier_example_succeeds() -> Result<(), BoxError> {
-    runs(env!("CARGO_BIN_EXE_cyclic_barrier"))
-}
-
 /// The example kills each of its two services at every step of the protocol.
 #[test]
 fn two_phase_commit_example_succeeds() -> Result<(), BoxError> {

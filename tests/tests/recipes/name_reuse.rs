@@ -9,7 +9,6 @@ use testkit::wait::with_timeout;
 use tests::recipe_fixture::{LONG_SESSION, stable_request_count, synced_stat};
 use zk_client::{Client, CreateMode, OpCode, Perms, ZPath};
 use zk_recipes::atomic::DistributedAtomicLong;
-use zk_recipes::barriers::CyclicBarrier;
 use zk_recipes::config::Configuration;
 use zk_recipes::nodes::PersistentNode;
 use zk_recipes::queues::Delivery;
@@ -297,33 +296,6 @@ async fn cleanup_of_stale_ready_node_does_not_delete_its_replacement() {
     let (slow, (_fast, opened)) = race(&proxy, &[OpCode::MULTI], slow.enter(), open).await;
     let _slow = slow.unwrap();
     assert_eq!(czxid(&other, &ready).await, opened);
-}
-
-#[tokio::test]
-async fn member_indexes_are_unique_if_cyclic_barrier_is_recreated_during_join() {
-    let (fixture, client, proxy, other) = setup_proxied_pair("reuse-cyclic").await;
-    let slow = CyclicBarrier::new(&client, &fixture.path, 3).unwrap();
-    let fast = CyclicBarrier::new(&other, &fixture.path, 3).unwrap();
-    for stays in [false, true] {
-        // Advance the `members` node to the version that it will have again after it is recreated,
-        // so that a version check alone cannot tell the two nodes apart.
-        let first = fast.join().await.unwrap();
-        let second = fast.join().await.unwrap();
-        first.leave().await.unwrap();
-        let second = match stays {
-            true => Some(second),
-            false => second.leave().await.map(|()| None).unwrap(),
-        };
-        client.sync(&fixture.path).await.unwrap();
-        let recreate = async {
-            drop(second);
-            ok(other.delete(&fixture.path).with_children().quietly()).await;
-            (fast.join().await.unwrap(), fast.join().await.unwrap())
-        };
-        let (late, _others) = race(&proxy, &[OpCode::MULTI], slow.join(), recreate).await;
-        assert_eq!(late.unwrap().index(), 2);
-        ok(other.delete(&fixture.path).with_children().quietly()).await;
-    }
 }
 
 #[tokio::test]

@@ -18,7 +18,6 @@ use tokio::time::{Instant, sleep, timeout};
 use zk_client::retry::{Retry, RetryForever, RetryOneTime};
 use zk_client::{Acl, Client, Outcome};
 use zk_recipes::atomic::{CachedAtomicLong, DistributedAtomicLong, DistributedAtomicValue};
-use zk_recipes::barriers::CyclicBarrier;
 use zk_recipes::cache::{CuratorCache, PersistentWatcher};
 use zk_recipes::config::{Configuration, TypedNode};
 use zk_recipes::discovery::{ServiceDiscovery, ServiceInstance};
@@ -484,12 +483,6 @@ fn table() -> Vec<Case> {
         }
         "barriers/double_barrier": held c, r = DistributedDoubleBarrier::new(c, PATH, 1)?.enter().await? => r {
             leave() => Waits, leave_timeout(SECOND) => TimedWrite,
-        }
-        "barriers/cyclic/barrier": handle c, r = CyclicBarrier::new(c, PATH, 2)? => r {
-            join() => Waits, join_timeout(SECOND) => Timed, participants() => Read,
-        }
-        "barriers/cyclic/member": held c, mut r = CyclicBarrier::new(c, PATH, 2)?.join().await? => r {
-            wait() => Returns, wait_timeout(SECOND) => TimedWrite, leave() => Shutdown,
         }
 
         "atomic/number": handle c, r = DistributedAtomicLong::new(c, PATH)? => r {

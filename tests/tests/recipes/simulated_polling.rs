@@ -10,7 +10,6 @@ use testkit::proxy::Proxy;
 use tests::server::TestServer;
 use tokio::time::{sleep, timeout};
 use zk_client::Client;
-use zk_recipes::barriers::CyclicBarrier;
 use zk_recipes::cache::{CuratorCache, PersistentWatcher};
 use zk_recipes::config::{Configuration, TypedNode};
 use zk_recipes::discovery::{ServiceDiscovery, ServiceInstance};
@@ -248,8 +247,6 @@ fn table() -> Vec<(&'static str, Row)> {
         "selector run": { let s = LeaderSelector::new(c, PATH)?; let mut r = pin!(s.run(async |_| Ok::<_, Error>(()))); } (&mut r) => Ok(_),
         "double barrier": { let b = DistributedDoubleBarrier::new(c, PATH, 1)?; let mut r = pin!(async { b.enter().await?.leave().await }); }
             (&mut r) => Ok(()),
-        "cyclic barrier": { let b = CyclicBarrier::new(c, PATH, 1)?; let mut r = pin!(async { b.join().await?.wait().await }); }
-            (&mut r) => Ok(_),
         "operation": { let q = queue_at(c, PATH); let mut r = q.put("x"); } (&mut r) => Ok(()),
     }
 }

@@ -10,7 +10,6 @@ use tests::server::{Connect as _, TestServer};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use zk_client::{Client, OpCode};
-use zk_recipes::barriers::CyclicBarrier;
 use zk_recipes::guard::LossReason;
 use zk_recipes::locks::{InterProcessReadWriteLock, InterProcessSemaphoreV2};
 use zk_recipes::nodes::{PersistentNode, PersistentTtlNode};
@@ -187,44 +186,6 @@ async fn double_barrier_round_has_linear_cost() {
         for cost in costs.await {
             cost.assert_at_most(if is_ready_stale { 11 } else { 9 });
         }
-    }
-}
-
-#[tokio::test(start_paused = true)]
-#[ignore = "slow: hundreds of participants"]
-async fn cyclic_barrier_has_linear_cost() {
-    for break_on_loss in [false, true] {
-        let costs = measure(move |client, index, members| async move {
-            create_parents(&client, index, &["", "/members", "/joiners"]).await?;
-            let mut barrier = CyclicBarrier::builder(&client, PATH, members);
-            if break_on_loss {
-                barrier = barrier.break_on_loss();
-            }
-            let mut member = barrier.build()?.join().await?;
-            member.wait().await?;
-            member.wait().await?;
-            Ok(member)
-        });
-        for cost in costs.await {
-            cost.assert_at_most(if break_on_loss { 30 } else { 19 });
-            // Each member joins in two attempts and arrives twice. Only one completes a generation.
-            let limit = 4 * cost.participants + 4;
-            assert!(cost.count(OpCode::MULTI) <= limit, "{cost:?}");
-        }
-    }
-}
-
-#[tokio::test(start_paused = true)]
-#[ignore = "slow: hundreds of participants"]
-async fn free_slot_of_cyclic_barrier_wakes_one_spare() {
-    let costs = measure(async |client, index, _| {
-        create_parents(&client, index, &["", "/members", "/joiners"]).await?;
-        let member = CyclicBarrier::new(&client, PATH, 1)?.join().await?;
-        sleep(LATENCY * 100).await;
-        member.leave().await
-    });
-    for cost in costs.await {
-        cost.assert_at_most(19);
     }
 }
 

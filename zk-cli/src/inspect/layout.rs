@@ -13,8 +13,6 @@ pub(crate) const CLAIMS_SUFFIX: &str = "-locks";
 pub(crate) const DEAD_LETTERS_SUFFIX: &str = "-dead-letters";
 /// The node that opens a double barrier.
 pub(crate) const READY_NODE: &str = "ready";
-/// The node that holds the settings and members of a cyclic barrier.
-pub(crate) const MEMBERS_NODE: &str = "members";
 /// The children of a kazoo `LockingQueue`, which hold its items and its claims.
 pub(crate) const LOCKING_QUEUE_NODES: [&str; 2] = ["entries", "taken"];
 /// The suffix of the path at which the waiters of a kazoo `Semaphore` queue.
@@ -31,7 +29,6 @@ pub(crate) enum Layout {
     Queue,
     LockingQueue,
     DoubleBarrier,
-    CyclicBarrier,
     Service,
 }
 
@@ -69,8 +66,7 @@ pub(crate) fn sample_name(names: &Names) -> Option<&str> {
     // The newest item is the least likely to be consumed before it is read.
     let item = names.iter().filter(|name| is_queue_item(name)).max();
     let is_candidate = |name: &&str| *name != READY_NODE && !is_contender(name) && !is_lease(name);
-    item.or_else(|| names.iter().find(|name| *name == MEMBERS_NODE))
-        .or_else(|| names.iter().find(is_candidate))
+    item.or_else(|| names.iter().find(is_candidate))
 }
 
 /// Returns the layout that the children of `path` have, given a sample. The sample is `None` if the
@@ -86,9 +82,6 @@ pub(crate) fn from_sample(path: &str, names: &Names, sample: Option<Sample<'_>>)
         return Some(Layout::LockingQueue);
     }
     let sample = sample?;
-    if name == MEMBERS_NODE && cyclic_barrier_size(sample.data).is_some() {
-        return Some(Layout::CyclicBarrier);
-    }
     if is_service_instance(sample.data) {
         return Some(Layout::Service);
     }
@@ -159,15 +152,6 @@ pub(crate) fn is_uuid(name: &str) -> bool {
         && name.chars().all(|ch| ch == '-' || ch.is_ascii_hexdigit())
 }
 
-/// Parses the number of members from the data of a cyclic barrier's [`MEMBERS_NODE`].
-pub(crate) fn cyclic_barrier_size(data: &[u8]) -> Option<usize> {
-    let fields: Vec<_> = std::str::from_utf8(data).ok()?.split(' ').collect();
-    match fields[..] {
-        [size, "-" | "break-on-loss", "-" | "complete"] => size.parse().ok(),
-        _ => None,
-    }
-}
-
 fn is_service_instance(data: &[u8]) -> bool {
     // Parsing arbitrary JSON can take many times its size.
     let key = b"\"registrationTimeUTC\"";
@@ -212,7 +196,6 @@ mod tests {
             (UUID, true, "10.0.0.1", Some(Layout::DoubleBarrier)),
             (UUID, false, "10.0.0.1", None),
             (UUID, true, instance, Some(Layout::Service)),
-            ("members", false, "3 - -", Some(Layout::CyclicBarrier)),
             ("members", false, "ada bob eve", None),
         ] {
             assert_eq!(layout_at("/a", name, is_ephemeral, data), layout, "{name}");

@@ -289,7 +289,6 @@ impl Reading<'_> {
             Some(Layout::LockingQueue) => self.locking_queue(client, path).await?,
             Some(Layout::Queue) => self.queue(client, path).await?,
             Some(Layout::DoubleBarrier) => self.double_barrier(client, path).await?,
-            Some(Layout::CyclicBarrier) => self.cyclic_barrier(client, path).await?,
             Some(Layout::Service) => self.service(client, path).await?,
             None => {
                 self.cost.add_requests(1);
@@ -400,27 +399,6 @@ impl Reading<'_> {
             "kind": "double barrier",
             "is_open": is_open,
             "count": members.count(),
-            "rows": rows,
-        }))
-    }
-
-    async fn cyclic_barrier(&mut self, client: &Client, path: &str) -> Result<Value, Error> {
-        self.cost.add_requests(1);
-        let members = if_readable(
-            client
-                .get_data(child_path(path, layout::MEMBERS_NODE))
-                .await,
-        )?;
-        let names = self.list(client, path).await?;
-        // An arrival is named `<member>.<generation>.<attempt>`.
-        let arrivals = names.iter().filter(|name| name.split('.').count() == 3);
-        let rows = self
-            .rows(client, path, arrivals.clone(), member_json)
-            .await?;
-        Ok(json!({
-            "kind": "cyclic barrier",
-            "size": members.and_then(|node| layout::cyclic_barrier_size(&node.data)),
-            "count": arrivals.count(),
             "rows": rows,
         }))
     }

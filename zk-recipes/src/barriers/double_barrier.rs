@@ -92,9 +92,6 @@ const READY_NODE: &str = "ready";
 /// `ready` node of a later round. To guarantee this, the member that opens a round increments the
 /// version of `<path>` by rewriting its data. If a Curator client opens the round, or `<path>` is
 /// not writable, a delete that is already in flight can still remove the new `ready` node.
-///
-/// For work with multiple steps, prefer [`CyclicBarrier`](crate::barriers::CyclicBarrier). It needs
-/// fewer requests per step and tracks membership between steps.
 #[derive(Clone, Debug)]
 #[doc(alias = "DoubleBarrier")]
 pub struct DistributedDoubleBarrier {

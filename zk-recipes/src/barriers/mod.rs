@@ -2,11 +2,8 @@
 //!
 //! * [`DistributedBarrier`] blocks clients until the barrier is removed.
 //! * [`DistributedDoubleBarrier`] makes clients start and finish a computation together.
-//! * `CyclicBarrier` (feature `cyclic-barrier`) makes clients wait for each other after each step.
 
 mod barrier;
-#[cfg(feature = "cyclic-barrier")]
-mod cyclic;
 mod double_barrier;
 
 use std::time::Duration;
@@ -19,8 +16,6 @@ use crate::session::connection::{ConnectionMonitor, ConnectionState};
 use crate::watch::children::{ChildMap, is_unreadable, read_named};
 
 pub use barrier::DistributedBarrier;
-#[cfg(feature = "cyclic-barrier")]
-pub use cyclic::{CyclicBarrier, CyclicBarrierBuilder, CyclicMember, PassedGeneration};
 pub use double_barrier::{DistributedDoubleBarrier, DoubleBarrierGuard};
 
 const NO_MEMBERS_MESSAGE: &str = "a barrier requires at least one member";

@@ -12,8 +12,6 @@ use zk_proto::{PathError, SessionId};
 
 use crate::queue_rules::kind::RecipeKind;
 
-#[cfg(feature = "cyclic-barrier")]
-mod barrier;
 #[cfg(feature = "serde")]
 mod configuration;
 mod election;
@@ -26,8 +24,6 @@ mod queue;
 mod transaction;
 mod value;
 
-#[cfg(feature = "cyclic-barrier")]
-pub use barrier::BarrierError;
 #[cfg(feature = "serde")]
 pub use configuration::ConfigurationError;
 pub use election::ElectionError;
@@ -176,9 +172,6 @@ pub enum ErrorKind {
     Lock(LockError),
     /// A failure that is specific to leader elections.
     Election(ElectionError),
-    /// A failure that is specific to barriers.
-    #[cfg(feature = "cyclic-barrier")]
-    Barrier(BarrierError),
     /// A failure that is specific to two-phase commit.
     #[cfg(feature = "two-phase-commit")]
     Transaction(TransactionError),
@@ -326,8 +319,6 @@ impl Error {
                 matches!(loss, LossReason::SessionEnded | LossReason::NodeDeleted)
             }
             ErrorKind::MayHaveExpired | ErrorKind::Suspended | ErrorKind::TimedOut(_) => true,
-            #[cfg(feature = "cyclic-barrier")]
-            ErrorKind::Barrier(BarrierError::Broken { .. }) => true,
             _ => false,
         }
     }
@@ -478,8 +469,6 @@ impl fmt::Display for Error {
                 None => write!(f, "{path}: {error}"),
             },
             ErrorKind::Election(error) => write!(f, "{path}: {error}"),
-            #[cfg(feature = "cyclic-barrier")]
-            ErrorKind::Barrier(error) => write!(f, "{path}: {error}"),
             #[cfg(feature = "two-phase-commit")]
             ErrorKind::Transaction(error) => write!(f, "{path}: {error}"),
             #[cfg(feature = "serde")]

@@ -1,6 +1,5 @@
 //! Barriers.
 
 mod basics;
-mod cyclic;
 mod faults;
 mod simulated;

@@ -4,7 +4,6 @@
 //! sessions, and are canceled at arbitrary points. No member may pass the barrier before all have
 //! arrived, no member may hang, and no nodes or watches may leak.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -16,13 +15,10 @@ use tests::server::{Connect as _, TestServer};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use zk_client::{Client, CreateMode, OpCode, Outcome};
-use zk_recipes::barriers::CyclicBarrier;
-use zk_recipes::error::BarrierError::Broken;
-use zk_recipes::error::ErrorKind;
 use zk_recipes::{DistributedBarrier, DistributedDoubleBarrier, Error};
 
 use crate::locks::simulated_chaos::{network_faults, random_millis, run_time};
-use crate::support::{TICK, assert_kind, assert_times_out, assert_unreachable, child_names, fails};
+use crate::support::{TICK, assert_times_out, assert_unreachable, child_names, fails};
 
 const PATH: &str = "/barriers/a";
 const TIMEOUT: Duration = Duration::from_secs(9);
@@ -38,113 +34,6 @@ fn unless_expired<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
     }
 }
 
-/// Records what the members of a cyclic barrier observed in each generation.
-#[derive(Debug, Default)]
-struct Generations {
-    /// Maps each generation to the indices of the members that have started waiting in it.
-    arrived: BTreeMap<u64, BTreeSet<usize>>,
-    passed: BTreeSet<u64>,
-    broken: BTreeSet<u64>,
-    leaders: BTreeSet<u64>,
-}
-
-/// Repeatedly joins the barrier and waits on it, until the run ends.
-///
-/// Panics on any error other than a broken barrier or a lost membership.
-async fn run_member(
-    barrier: CyclicBarrier,
-    generations: Arc<Mutex<Generations>>,
-    mut rng: fastrand::Rng,
-    seed: u64,
-) {
-    let started = Instant::now();
-    while started.elapsed() < run_time() {
-        let Some(mut member) = drop_after(barrier.join(), rng.usize(1..40)).await else {
-            continue;
-        };
-        let member = member.as_mut().unwrap();
-        while started.elapsed() < run_time() && rng.u8(..20) > 0 {
-            sleep(random_millis(&mut rng, 3_000)).await;
-            let generation = member.generation();
-            let record_arrival = |generations: &mut Generations| {
-                let indices = generations.arrived.entry(generation).or_default();
-                indices.insert(member.index());
-            };
-            record_arrival(&mut generations.lock().unwrap());
-            let result = match rng.u8(..4) {
-                0 => unless_expired(member.wait_timeout(random_millis(&mut rng, 5_000)).await),
-                1 => {
-                    let polls = rng.usize(1..12);
-                    drop_after(member.wait(), polls).await.transpose()
-                }
-                _ => {
-                    // A timeout is expected only once the other members have finished the run.
-                    let waited = timeout(STEP_TIMEOUT, member.wait()).await;
-                    let is_over = started.elapsed() > run_time();
-                    assert!(waited.is_ok() || is_over, "wait hung; seed {seed}");
-                    waited.ok().transpose()
-                }
-            };
-            let mut generations = generations.lock().unwrap();
-            match result {
-                Ok(None) => {}
-                Ok(Some(passage)) => {
-                    assert_eq!(passage.generation, generation, "seed {seed}");
-                    let context = format!("generation {generation}; seed {seed}");
-                    let arrived = generations.arrived[&generation].len();
-                    assert_eq!(arrived, MEMBERS as usize, "passed early: {context}");
-                    let is_unique = !passage.is_leader || generations.leaders.insert(generation);
-                    assert!(is_unique, "two leaders: {context}");
-                    generations.passed.insert(generation);
-                }
-                Err(error) if matches!(error.kind(), ErrorKind::Barrier(Broken { .. })) => {
-                    generations.broken.insert(generation);
-                }
-                Err(error) => {
-                    assert!(error.is_lost(), "{error}; seed {seed}");
-                    break;
-                }
-            }
-        }
-    }
-}
-
-async fn run_cyclic_barrier_chaos(break_on_loss: bool) {
-    let seed = seed();
-    let server = TestServer::simulated(TICK);
-    let generations = Arc::new(Mutex::new(Generations::default()));
-    let (mut fault_tasks, mut members) = (Vec::new(), JoinSet::new());
-    // Start one more member than the barrier needs, as a spare.
-    for index in 0..=u64::from(MEMBERS) {
-        let proxy = server.proxy();
-        proxy.latency(Duration::from_millis(1));
-        let client = proxy.builder(TIMEOUT).allow_read_only(true).connect();
-        let client = client.await.unwrap();
-        let rng = |salt| fastrand::Rng::with_seed(seed ^ (index << 8) ^ salt);
-        let mut barrier = CyclicBarrier::builder(&client, PATH, MEMBERS);
-        if break_on_loss {
-            barrier = barrier.break_on_loss();
-        }
-        let barrier = barrier.build().unwrap();
-        members.spawn(run_member(barrier, Arc::clone(&generations), rng(2), seed));
-        fault_tasks.push((proxy.clone(), tokio::spawn(network_faults(proxy, rng(1)))));
-    }
-    // The last members to finish may block in `join` or `wait`, because the others are gone.
-    let joined = timeout(run_time() + 2 * STEP_TIMEOUT, members.join_all()).await;
-    assert!(joined.is_ok(), "a member hung; seed {seed}");
-    for (proxy, fault_task) in fault_tasks {
-        fault_task.abort();
-        proxy.heal();
-        proxy.disconnect_all();
-    }
-    let Generations { passed, broken, .. } = std::mem::take(&mut *generations.lock().unwrap());
-    let summary = format!("{} passed, {} broken", passed.len(), broken.len());
-    assert!(passed.len() > scaled(5, 50), "{summary}; seed {seed}");
-    assert!(passed.is_disjoint(&broken), "seed {seed}");
-    assert_eq!(broken.is_empty(), !break_on_loss, "seed {seed}");
-    wait_until_empty(&server, &format!("{PATH}/members"), &[]).await;
-}
-
 /// Waits until the server has no watches and `path` has no children other than `allowed`.
 async fn wait_until_empty(server: &TestServer, path: &str, allowed: &[&str]) {
     let client: Client = server.proxy().client(TIMEOUT).await;
@@ -154,16 +43,6 @@ async fn wait_until_empty(server: &TestServer, path: &str, allowed: &[&str]) {
         (is_empty && server.watches() == 0).then_some(())
     })
     .await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn cyclic_barrier_replaces_lost_members_under_chaos() {
-    run_cyclic_barrier_chaos(false).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn cyclic_barrier_breaks_when_member_is_lost_under_chaos() {
-    run_cyclic_barrier_chaos(true).await;
 }
 
 /// Members repeatedly enter and leave, sometimes timing out or being canceled.
@@ -269,23 +148,6 @@ async fn double_barrier_opens_if_last_arrival_does_not_open_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn cyclic_barrier_passes_if_last_arrival_does_not_complete_generation() {
-    let server = TestServer::simulated(TICK);
-    let ((client, proxy), (other, other_proxy)) = (connect(&server).await, connect(&server).await);
-    let join = async |client| CyclicBarrier::new(client, PATH, 2).unwrap().join().await;
-    let (mut first, mut last) = (join(&client).await.unwrap(), join(&other).await.unwrap());
-    proxy.delay(Direction::ToClient, SETTLE * 2);
-    other_proxy.stall(Direction::ToClient, true);
-    let _last = tokio::spawn(async move {
-        sleep(SETTLE).await;
-        last.wait().await
-    });
-    let passed = timeout(TIMEOUT, first.wait()).await;
-    let passed = passed.expect("the first member should take over");
-    assert!(passed.unwrap().is_leader);
-}
-
-#[tokio::test(start_paused = true)]
 async fn waiting_double_barrier_member_ignores_write_and_replaces_deleted_node() {
     let server = TestServer::simulated(TICK);
     let (client, _proxy) = connect(&server).await;
@@ -324,33 +186,13 @@ async fn double_barrier_member_is_not_admitted_by_round_that_ended_before_it_arr
     assert!(!entering.is_finished());
 }
 
-/// The first member arrives while the barrier is filling up, and does not watch the members yet.
-#[tokio::test(start_paused = true)]
-async fn early_arrival_is_notified_of_loss_after_cyclic_barrier_fills() {
-    let server = TestServer::simulated(TICK);
-    let (client, _proxy) = connect(&server).await;
-    let barrier = CyclicBarrier::builder(&client, PATH, 2).break_on_loss();
-    let barrier = barrier.build().unwrap();
-    let mut first = barrier.join().await.unwrap();
-    let lose_member = async {
-        sleep(SETTLE).await;
-        let second = barrier.join().await.unwrap();
-        sleep(SETTLE).await;
-        second.leave().await.unwrap();
-    };
-    let (waited, ()) = tokio::join!(first.wait_timeout(TIMEOUT), lose_member);
-    assert_kind!(waited.unwrap_err(), Barrier(Broken { .. }));
-}
-
 #[tokio::test(start_paused = true)]
 async fn timed_waits_report_outage_as_unreachable() {
     let server = TestServer::simulated(TICK);
     let (client, proxy) = connect(&server).await;
     let single = DistributedBarrier::new(&client, "/single").unwrap();
     let double = DistributedDoubleBarrier::new(&client, "/double", 1).unwrap();
-    let cyclic = CyclicBarrier::new(&client, "/cyclic", 2).unwrap();
     let guard = double.enter().await.unwrap();
-    let mut member = cyclic.join().await.unwrap();
     proxy.refuse(true);
     proxy.disconnect_all();
     sleep(SETTLE).await;
@@ -358,10 +200,7 @@ async fn timed_waits_report_outage_as_unreachable() {
     assert_unreachable(&fails(single.wait_timeout(SETTLE)).await, Outcome::NotDone);
     assert_unreachable(&fails(double.enter_timeout(SETTLE)).await, Outcome::NotDone);
     assert_unreachable(&fails(guard.leave_timeout(SETTLE)).await, Outcome::Unknown);
-    assert_unreachable(&fails(cyclic.join_timeout(SETTLE)).await, Outcome::NotDone);
-    assert_unreachable(&fails(member.wait_timeout(SETTLE)).await, Outcome::Unknown);
-    assert_unreachable(&fails(member.leave()).await, Outcome::Unknown);
     assert!(started.elapsed() < Duration::from_secs(4));
     proxy.heal();
-    wait_until_empty(&server, "/cyclic/members", &[]).await;
+    wait_until_empty(&server, "/double", &["ready"]).await;
 }

@@ -21,7 +21,6 @@ const KINDS = {
   "kazoo semaphore": ["Semaphores", contenders],
   barrier: ["Barriers", (gate) => note(gate.is_set ? "Set: clients wait." : "Not set.")],
   "double barrier": ["Barriers", barrier],
-  "cyclic barrier": ["Barriers", barrier],
   queue: ["Queues", queue],
   service: ["Services", service],
   unreadable: ["Other", (recipe) => note(recipe.error)],
@@ -164,11 +163,10 @@ function contenders({ rows }, holds = "holds", waits = "waits") {
   ];
 }
 
-function barrier({ rows, count: arrived, size, is_open: isOpen }) {
-  const progress = `${number(arrived)}${size ? ` of ${number(size)}` : ""} arrived`;
+function barrier({ rows, count: arrived, is_open: isOpen }) {
   return [
     members(rows, () => (isOpen ? badge("entered", "good") : badge("waits"))),
-    note(`${isOpen ? "Open" : "Closed"}, ${progress}.`),
+    note(`${isOpen ? "Open" : "Closed"}, ${number(arrived)} arrived.`),
   ];
 }
 

@@ -5,7 +5,7 @@ use testkit::curator::{Curator, Queue, Recipe};
 use testkit::options::Options;
 use testkit::wait::WAIT_TIMEOUT;
 use zk_recipes::DistributedQueue;
-use zk_recipes::barriers::CyclicBarrier;
+use zk_recipes::barriers::DistributedDoubleBarrier;
 use zk_recipes::discovery::{ServiceDiscovery, ServiceInstance};
 use zk_server_lite::ZkServer;
 
@@ -141,8 +141,8 @@ async fn recipes_are_found_without_naming_their_paths() {
     let poison = consumer.next().await.unwrap().unwrap();
     poison.dead_letter().await.unwrap();
     let _claimed = consumer.next().await.unwrap().unwrap();
-    let barrier = CyclicBarrier::new(&client, "/app/rounds", 1).unwrap();
-    let _member = barrier.join().await.unwrap();
+    let barrier = DistributedDoubleBarrier::new(&client, "/app/rounds", 1).unwrap();
+    let _member = barrier.enter().await.unwrap();
     let instance = ServiceInstance::builder("web").address("10.0.0.1").port(80);
     let discovery = ServiceDiscovery::new(&client, "/services").unwrap();
     let registration = discovery.register(instance.build()).unwrap();
@@ -152,7 +152,7 @@ async fn recipes_are_found_without_naming_their_paths() {
     let report = console.wait_for("recipes", Value::is_object);
     let expected = [
         ("/app/jobs", "queue"),
-        ("/app/rounds", "cyclic barrier"),
+        ("/app/rounds", "double barrier"),
         ("/gate", "barrier"),
         ("/services/web", "service"),
     ];
@@ -160,7 +160,7 @@ async fn recipes_are_found_without_naming_their_paths() {
     let recipes = &report["recipes"];
     assert_eq!([&recipes[0]["depth"], &recipes[0]["dead_letters"]], [2, 1]);
     assert!(recipes[0]["claimed"].as_u64() >= Some(1), "{report}");
-    assert_eq!(recipes[1]["size"], 1);
+    assert_eq!(recipes[1]["count"], 1);
     assert_eq!(recipes[3]["rows"][0]["label"], "10.0.0.1:80");
     assert_eq!(recipes[2]["is_set"], false);
 }

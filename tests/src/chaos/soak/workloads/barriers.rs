@@ -5,12 +5,10 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 use tokio::try_join;
-use zk_recipes::barriers::CyclicBarrier;
-use zk_recipes::error::ErrorKind;
 use zk_recipes::two_phase_commit::{
     Transaction, TransactionCoordinator, TransactionParticipant, TransactionTask,
 };
-use zk_recipes::{DistributedBarrier, DistributedDoubleBarrier, Error};
+use zk_recipes::{DistributedBarrier, DistributedDoubleBarrier};
 
 use super::{Checked, Failure, Scope, check, item, parse_round};
 
@@ -74,48 +72,6 @@ pub(super) async fn double_barrier(scope: &Scope<'_>) -> Checked {
                 () = expired => return Err(Failure::Interrupted("the session expired".to_owned())),
             };
             barriers = Some(pair);
-            Ok(())
-        })
-        .await
-}
-
-pub(super) async fn cyclic_barrier(scope: &Scope<'_>) -> Checked {
-    let [one, other] = scope.pair(|client, path| CyclicBarrier::new(client, path, 2))?;
-    // A lost member breaks the barrier for the other one.
-    let classify = |error: Error| match error.kind() {
-        ErrorKind::Barrier(_) => Failure::Interrupted(error.to_string()),
-        _ => error.into(),
-    };
-    let mut members = None;
-    scope
-        .repeat(async |_| {
-            let (mut first, mut second) = match members.take() {
-                Some(members) => members,
-                None => try_join!(one.join(), other.join()).map_err(classify)?,
-            };
-            // After an interruption, one member may have to catch up with the other.
-            let generation = first.generation().max(second.generation());
-            let has_arrived = Cell::new(second.generation() > first.generation());
-            let early = async {
-                while first.generation() <= generation {
-                    first.wait().await.map_err(classify)?;
-                }
-                check!(
-                    has_arrived.get(),
-                    "a member passed generation {generation} alone"
-                );
-                Ok(())
-            };
-            let late = async {
-                sleep(ARRIVAL_DELAY).await;
-                has_arrived.set(true);
-                while second.generation() <= generation {
-                    second.wait().await.map_err(classify)?;
-                }
-                Ok(())
-            };
-            try_join!(early, late)?;
-            members = Some((first, second));
             Ok(())
         })
         .await

@@ -43,7 +43,6 @@ const WORKLOADS: &[(&str, Workload)] = workloads![
     locks::session,
     barriers::barrier,
     barriers::double_barrier,
-    barriers::cyclic_barrier,
     barriers::transaction,
     queues::queue,
     queues::ordered_queues,
