@@ -192,16 +192,10 @@ impl Failure {
         failure
     }
 
-    /// Replaces every occurrence of `from` in the message with `to`. Notes are not affected.
-    pub(crate) fn replace_in_message(mut self, from: &str, to: &str) -> Self {
-        self.message = self.message.map(|message| message.replace(from, to));
-        self
-    }
-
     /// Rewrites the hints in the message for `zk shell`.
     pub(crate) fn for_shell(mut self) -> Self {
         for (from, to) in SHELL_REPLACEMENTS {
-            self = self.replace_in_message(from, to);
+            self.message = self.message.map(|message| message.replace(from, to));
         }
         self
     }

@@ -155,9 +155,7 @@
 //!
 //! Nodes follow Curator 5's naming scheme (`_c_<uuid>-lock-<sequence>`) and, as in Curator, contain
 //! the address of the local host. Their parents are container nodes, which the server deletes some
-//! time after they become empty. Election candidates use version 8 UUIDs, which Java programs do
-//! not generate. [`hand_over`](LeaderLatch::hand_over) relies on this to recognize candidates from
-//! this crate.
+//! time after they become empty.
 //!
 //! After 2^31 nodes have been created under one parent, the sequence counter overflows and the
 //! server gives every new node the same number. At 2,000 acquisitions per second this takes twelve

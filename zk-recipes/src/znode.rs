@@ -14,7 +14,6 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use uuid::Uuid;
 use zk_client::protected::random_id;
 use zk_client::{Client, Error};
 use zk_proto::frame::DEFAULT_MAX_FRAME_BYTES;
@@ -42,7 +41,7 @@ pub(crate) struct OwnedNode {
 }
 
 impl OwnedNode {
-    /// Creates `<parent>/_c_<id>-<name>`, with a sequence number if `mode` is sequential.
+    /// Creates `<parent>/_c_<uuid>-<name>`, with a sequence number if `mode` is sequential.
     ///
     /// Missing parents are created as containers.
     ///
@@ -52,17 +51,12 @@ impl OwnedNode {
     pub(crate) async fn create(
         client: &Client,
         parent: ZPath<'_>,
-        id: Uuid,
         name: &str,
         mode: CreateMode,
         data: Bytes,
     ) -> Result<Self, Error> {
         let create = client.create(child_path(parent, name), data).mode(mode);
-        let created = create
-            .with_container_parents()
-            .protected_with(id)
-            .send()
-            .await?;
+        let created = create.with_container_parents().protected().send().await?;
         Ok(Self {
             client: client.clone(),
             path: created.path,

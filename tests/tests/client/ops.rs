@@ -68,18 +68,14 @@ async fn create_supports_every_mode() {
 
 #[tokio::test]
 async fn protected_node_name_matches_curator_format() {
-    let id = "870f69b4-5e3c-4dcb-94b0-278556d7761f";
     let (_server, clients) = clients().await;
     for client in clients {
         let create = client.create("/locks/lock-", "").with_container_parents();
         let create = create.mode(CreateMode::EphemeralSequential);
-        let path = create
-            .protected_with(id.parse().unwrap())
-            .await
-            .unwrap()
-            .path;
-        assert_eq!(path.as_str(), format!("/locks/_c_{id}-lock-0000000000"));
+        let path = create.protected().await.unwrap().path;
         let name = path.name().unwrap();
+        let id = zk_client::protected::id(name).unwrap();
+        assert_eq!(path.as_str(), format!("/locks/_c_{id}-lock-0000000000"));
         assert_eq!(zk_client::protected::normalize(name), "lock-0000000000");
         client.delete(&path).guaranteed().await.unwrap();
     }

@@ -6,8 +6,6 @@ use std::time::Duration;
 
 use testkit::curator::Recipe;
 use testkit::wait::{WAIT_TIMEOUT, with_timeout};
-use zk_recipes::error::{ElectionError, ErrorKind};
-use zk_recipes::leader::LeaderObserver;
 use zk_recipes::locks::{InterProcessReadWriteLock, InterProcessSemaphoreV2};
 use zk_recipes::shared::SharedCount;
 use zk_recipes::{LeaderLatch, LeaderSelector};
@@ -195,65 +193,6 @@ fn latches_from_both_libraries_elect_single_leader() {
             last_token = wait_leading(&latch).await;
             assert!(last_token > node.czxid.unsigned_abs());
         }
-    });
-}
-
-/// During a handover, all latches ahead of the successor are moved to the back of the queue. A
-/// Curator latch cannot be moved reliably.
-///
-/// The handover must therefore fail if Curator's latch is ahead of the successor. It succeeds if
-/// Curator's latch is queued after the successor or is the successor itself.
-#[test]
-#[ignore = "needs Curator and Apache ZooKeeper"]
-fn handover_never_requeues_curator_latch() {
-    on_both_servers(async |curator, target| {
-        let mut latches = Vec::new();
-        for (index, id) in ["first", "second", "third"].into_iter().enumerate() {
-            let latch = LeaderLatch::builder(&client(&target).await, PATH).id(id);
-            latches.push(latch.start().unwrap());
-            wait_position(&latches[index], index).await;
-        }
-        let theirs = curator.connect(target.addr()).await;
-        let name = theirs.name().to_owned();
-        let waiting = tokio::spawn(async move {
-            let node = hold(&theirs, Recipe::LeaderLatch, PATH).await;
-            (theirs, node)
-        });
-        let first = &latches[0];
-        until("Curator's latch is queued", async || {
-            first.participants().await.unwrap().len() == 4
-        })
-        .await;
-        let last = LeaderLatch::builder(&client(&target).await, PATH).id("last");
-        let last = last.start().unwrap();
-        wait_position(&last, 4).await;
-        let token = wait_leading(first).await;
-        let error = with_timeout(first.hand_over("last")).await.unwrap_err();
-        assert!(
-            matches!(error.kind(), ErrorKind::Election(ElectionError::NotMovable { node }) if node.contains("latch-")),
-            "{error}"
-        );
-        assert!(first.is_leading());
-
-        let observer = LeaderObserver::new(&client(&target).await, PATH).unwrap();
-        with_timeout(observer.set_successor("third")).await.unwrap();
-        wait_position(&latches[1], 4).await;
-        wait_position(&latches[2], 1).await;
-        wait_position(&last, 3).await;
-        assert!(first.is_leading() && !waiting.is_finished());
-
-        // This handover requeues the third latch, which deletes the node that Curator's latch is
-        // watching.
-        assert_eq!(
-            with_timeout(first.hand_over(&name)).await.unwrap().id(),
-            name
-        );
-        let (theirs, node) = with_timeout(waiting).await.unwrap();
-        assert!(node.czxid.unsigned_abs() > token);
-        assert!(!last.is_leading() && !latches.iter().any(LeaderLatch::is_leading));
-        theirs.release(Recipe::LeaderLatch, PATH).await;
-        let next = wait_leading(&last).await;
-        assert!(next > node.czxid.unsigned_abs());
     });
 }
 

@@ -383,7 +383,7 @@ async fn decided(client: &Client) -> Result<DecidedTransaction, Error> {
 async fn latches(client: &Client) -> Result<(LeaderLatch, LeaderLatch), Error> {
     let leader = LeaderLatch::start(client, PATH)?;
     drop(leader.leadership().await?);
-    let next = LeaderLatch::builder(client, PATH).id("next").start()?;
+    let next = LeaderLatch::start(client, PATH)?;
     Ok((leader, next))
 }
 
@@ -462,10 +462,10 @@ fn table() -> Vec<Case> {
         }
         "leader/candidate": held c, (r, _next) = latches(c).await? => r {
             participants() => Read, leader() => Read, position() => Read, explain() => Read,
-            hand_over("next") => Write, close() => Shutdown,
+            close() => Shutdown,
         }
         "leader/observer": handle c, r = LeaderObserver::new(c, PATH)? => r {
-            leader() => Read, set_successor("next") => Write,
+            leader() => Read,
         }
         "leader/selector": handle c, r = LeaderSelector::new(c, PATH)? => r {
             run(|_| endless()) => Waits, run_timeout(SECOND, |_| endless()) => Timed,

@@ -74,38 +74,6 @@ fn leadership_is_held_until_eof_or_signal_if_no_command_is_given() {
 }
 
 #[test]
-fn successor_can_be_chosen_with_next_option() {
-    let fixture = Fixture::start();
-    for command in COMMANDS {
-        let start = |id: &str| fixture.spawn_zk(&[command, "/a", "--id", id]);
-        let mut one = start("one");
-        expect_leader(&one.read_line(), "one");
-        let mut two = start("two");
-        fixture.wait_for_participants("/a", 2);
-        let mut three = start("three");
-        fixture.wait_for_participants("/a", 3);
-
-        let rejected = fixture.zk(&["leader", "/a", "--next", "nobody"]);
-        rejected.assert_status(1);
-        let reason = "has the id \"nobody\"";
-        rejected.assert_stderr_has(reason);
-        fixture.zk_ok(&["leader", "/a", "--next", "three"]);
-        expect_leader(fixture.zk_ok(&["leader", "/a"]).trim_end(), "one");
-        // The candidate that was skipped rejoins the queue.
-        fixture.wait_for_participants("/a", 3);
-        one.signal("TERM");
-        assert_eq!(one.finish().status, 0);
-        for (id, leader) in [("three", &mut three), ("two", &mut two)] {
-            expect_leader(&leader.read_line(), id);
-            leader.signal("TERM");
-        }
-        for process in [two, three] {
-            assert_eq!(process.finish().status, 0);
-        }
-    }
-}
-
-#[test]
 #[ignore = "slow: waits for real timeouts"]
 fn next_candidate_takes_over_when_leader_is_killed() {
     let fixture = Fixture::start();

@@ -4,7 +4,6 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::time::Duration;
 
-use uuid::Uuid;
 use zk_proto::{Acl, CreateMode, OpCode, Stat, Zxid};
 
 use super::receiver::{Once, Receiver};
@@ -114,7 +113,7 @@ macro_rules! request {
 request!(Create -> Created;
     mode(mode: CreateMode), ttl(ttl: Duration), acl(acl: impl Into<Vec<Acl>>), with_parents(),
     with_container_parents(), parents_acl(acl: impl Into<Vec<Acl>>), protected(),
-    protected_with(id: Uuid), idempotent(), or_set_data());
+    idempotent(), or_set_data());
 request!(Delete -> ();
     version(version: i32), quietly(), czxid(czxid: Zxid), unique_name(), idempotent(), guaranteed(),
     with_children(), batch(nodes: usize));

@@ -165,17 +165,8 @@ impl<'a> Create<'a> {
     /// the create fails with an unknown outcome or its future is dropped, the client's background
     /// worker looks for the node and deletes it.
     #[doc(alias = "withProtection")]
-    pub fn protected(self) -> Self {
-        self.protected_with(protected::random_id())
-    }
-
-    /// Like [`protected`](Self::protected), but uses the given UUID.
-    ///
-    /// Do not reuse the UUID for another create. If the session expires during the create, the
-    /// client may retry in the next session with a newly generated UUID. The new UUID has the same
-    /// version number as the original.
-    pub fn protected_with(mut self, id: Uuid) -> Self {
-        self.protection = Some(id);
+    pub fn protected(mut self) -> Self {
+        self.protection = Some(protected::random_id());
         self
     }
 
@@ -579,7 +570,7 @@ impl<'b> CreateOperation<'b> {
             client
                 .delete_queue()
                 .push(Job::delete_unique(node.server_path().to_owned()));
-            self.id = Some(protected::regenerate_id(id));
+            self.id = Some(protected::random_id());
             // Dropping the guard makes the worker delete any other node with the old UUID.
             self.cleanup = None;
             return Ok(None);

@@ -49,17 +49,6 @@ pub fn prefix(id: Uuid) -> String {
     .concat()
 }
 
-/// Generates a new UUID to replace `id`. Used when a stale node still has the old UUID.
-///
-/// The new UUID has the same version number, because callers may rely on the version to recognize
-/// their nodes.
-pub(crate) fn regenerate_id(id: Uuid) -> Uuid {
-    const VERSION_BYTE: usize = 6;
-    let mut bytes = random_id().into_bytes();
-    bytes[VERSION_BYTE] = (id.as_bytes()[VERSION_BYTE] & 0xf0) | (bytes[VERSION_BYTE] & 0x0f);
-    Uuid::from_bytes(bytes)
-}
-
 /// Returns the UUID in a protected name, or `None` if `name` is not protected.
 ///
 /// Corresponds to Curator's `ProtectedUtils.isProtectedZNode`.

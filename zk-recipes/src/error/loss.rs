@@ -18,12 +18,10 @@ pub enum LossReason {
     /// The tokio runtime on which the lock, lease or leadership was acquired has shut down, so the
     /// client can no longer monitor the node.
     RuntimeShutdown,
-    /// This process handed leadership over to another participant, or
-    /// [resigned](crate::LeaderLatch::resign).
+    /// This process ended the term, for example by [resigning](crate::LeaderLatch::resign).
     ///
-    /// The successor takes over once the last guard is released or dropped.
-    /// [Releasing](crate::Guard::release) a guard in this state is therefore not an error. See
-    /// [`LeaderLatch::hand_over`](crate::LeaderLatch::hand_over) for details.
+    /// The next leader takes over once the last guard is released or dropped.
+    /// [Releasing](crate::Guard::release) a guard in this state is therefore not an error.
     HandedOver,
 }
 

@@ -541,13 +541,6 @@ mod tests {
                 "path \"locks\" does not start with '/' (byte 0)".to_owned(),
             ),
             (
-                ErrorKind::Election(ElectionError::ParticipantNotFound {
-                    id: "web-5".to_owned(),
-                }),
-                "/locks/a: no waiting candidate has the id \"web-5\"; see participants()"
-                    .to_owned(),
-            ),
-            (
                 ErrorKind::TooLarge { bytes: 7, limit: 5 },
                 "/locks/a: data too large: 7 bytes exceeds the limit of 5".to_owned(),
             ),

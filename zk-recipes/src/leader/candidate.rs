@@ -11,7 +11,6 @@ use tokio::sync::watch;
 
 use super::active_term::ActiveTerm;
 use super::state::{CandidateEvent, CandidateState, LeaderState, ReportedState, Term};
-use super::succession::set_successor;
 use super::term_end::TermEnd;
 use crate::error::{ElectionError, Error, ErrorKind};
 use crate::fencing_token::FencingToken;
@@ -25,7 +24,6 @@ use crate::stream::Changes;
 use crate::sync::Mutex;
 use crate::wait_queue::acquisition::Acquisition;
 use crate::wait_queue::contender::Contender;
-use crate::wait_queue::participant::Participant;
 use crate::wait_queue::queue::WaitQueue;
 
 /// The recipe that a [`Candidate`] belongs to.
@@ -43,8 +41,6 @@ pub(super) struct Candidate {
     pub(super) state: watch::Sender<CandidateState<Guard>>,
     /// The most recent request to end a term early, with the fencing token of that term.
     step_down: watch::Sender<Option<(FencingToken, TermEnd)>>,
-    /// Serializes handovers, so that the second of two concurrent calls fails with `NotLeader`.
-    handover_lock: tokio::sync::Mutex<()>,
     /// Whether the candidate rejoins the election after the server has refused a request.
     retries_refusals: bool,
     has_joined: AtomicBool,
@@ -109,7 +105,6 @@ impl Candidate {
             queue: Arc::new(queue),
             state: watch::Sender::new(state),
             step_down: watch::Sender::new(None),
-            handover_lock: tokio::sync::Mutex::default(),
             retries_refusals,
             has_joined: AtomicBool::new(false),
             join_error: Mutex::new(None),
@@ -261,30 +256,20 @@ impl Candidate {
         Changes::buffered(source, next_state)
     }
 
-    /// Returns a watcher for the current term, unless that term has ended.
-    pub(super) fn current_term(&self) -> Option<GuardWatcher> {
-        match &*self.state.borrow() {
-            CandidateState::Leading(guard) if !guard.state().is_final() => Some(guard.watcher()),
-            _ => None,
-        }
-    }
-
-    /// Ends the term with the fencing token `token`, if that term is still in progress.
+    /// Ends the current term. Returns `false` if there is none.
     ///
     /// A latch's term ends immediately. A selector first gives its job the grace period.
-    pub(super) fn step_down(&self, token: FencingToken, reason: TermEnd) {
-        if let CandidateState::Leading(guard) = &*self.state.borrow()
-            && guard.fencing_token() == token
-        {
-            self.step_down.send_modify(|request| {
-                // A handover is final. Forgetting it would allow a second one in the same term.
-                if *request != Some((token, TermEnd::HANDED_OVER)) {
-                    *request = Some((token, reason));
+    pub(super) fn step_down(&self, reason: TermEnd) -> bool {
+        match &*self.state.borrow() {
+            CandidateState::Leading(guard) if !guard.state().is_final() => {
+                self.step_down
+                    .send_replace(Some((guard.fencing_token(), reason)));
+                if self.recipe == Recipe::Latch {
+                    guard.hand_over();
                 }
-            });
-            if self.recipe == Recipe::Latch {
-                guard.hand_over();
+                true
             }
+            _ => false,
         }
     }
 
@@ -304,21 +289,6 @@ impl Candidate {
             // `changed` cannot fail, because `self` keeps the sender alive.
             let _ = requests.changed().await;
         }
-    }
-
-    pub(super) fn hand_over(&self, id: &str) -> Operation<'_, Participant> {
-        let (queue, id) = (&self.queue, id.to_owned());
-        Operation::staged_write(&queue.user_client, queue.path.as_str(), |flag| async move {
-            let _handover_guard = self.handover_lock.lock().await;
-            let term = self.current_term().filter(|term| {
-                self.step_down_reason(term.fencing_token()) != Some(TermEnd::HANDED_OVER)
-            });
-            let term = term.ok_or_else(|| self.error(ElectionError::NotLeader))?;
-            let successor = set_successor(queue, Some(term.path()), &id, &flag).await?;
-            // If the term has already ended, the successor is still next in line.
-            self.step_down(term.fencing_token(), TermEnd::HANDED_OVER);
-            Ok(successor)
-        })
     }
 
     pub(super) fn position(&self) -> Operation<'_, Option<usize>> {
@@ -474,51 +444,6 @@ macro_rules! candidate {
             /// Cancel safe.
             pub fn position(&self) -> crate::operation::Operation<'_, Option<usize>> {
                 self.candidate.position()
-            }
-
-            /// Transfers leadership to the first waiting participant with the given id.
-            ///
-            /// Returns the successor once it is next in the queue.
-            ///
-            /// The current term ends with [`HandedOver`](crate::guard::LossReason::HandedOver). For
-            /// a latch, this immediately cancels any work started with [`run`](crate::Guard::run).
-            /// A selector signals its job and drops it after the [grace
-            /// period](crate::leader::LeaderSelectorBuilder::grace_period). The successor becomes
-            /// leader once that work and all guards for the term have been dropped, or this process
-            /// dies. If the successor dies first, the next participant in the queue becomes leader.
-            ///
-            /// This participant rejoins at the back of the queue, as do any participants that were
-            /// waiting ahead of the successor. This ensures that fencing tokens keep increasing.
-            ///
-            /// The successor and the participants after it may be Java Curator clients. A Java
-            /// client ahead of the successor cannot be moved to the back of the queue reliably, so
-            /// the handover is rejected in that case.
-            ///
-            /// # Errors
-            ///
-            /// The current term continues after an error. Unless the error's
-            /// [outcome](crate::Error::outcome) is `NotDone`, the successor may already be next in
-            /// the queue.
-            ///
-            /// * [`NotLeader`](crate::error::ElectionError::NotLeader) if this participant is not
-            ///   the leader. The second of two concurrent handovers also fails this way.
-            /// * [`ParticipantNotFound`](crate::error::ElectionError::ParticipantNotFound) if no
-            ///   waiting participant has this id.
-            /// * [`NotMovable`](crate::error::ElectionError::NotMovable) if a Java client, a mutex
-            ///   or an older version of this crate is waiting ahead of the successor.
-            /// * [`Request`](crate::error::ErrorKind::Request) if the server rejects a request, or
-            ///   if the ensemble is [unreachable](crate::Error::is_unreachable).
-            /// * [`Closed`](crate::error::ErrorKind::Closed) if the client is closed.
-            ///
-            /// # Cancellation
-            ///
-            /// The outcome is unknown if the future is dropped. The current term continues, but the
-            /// successor may already be next in the queue.
-            pub fn hand_over(
-                &self,
-                id: &str,
-            ) -> crate::operation::Operation<'_, crate::inspect::Participant> {
-                self.candidate.hand_over(id)
             }
 
             /// Returns a human-readable report of the participants and any other nodes under the

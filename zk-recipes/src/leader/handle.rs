@@ -74,8 +74,7 @@ impl LeaderSelectorHandle {
         }
     }
 
-    /// Returns the selector, which can list the participants, interrupt the job or hand over
-    /// leadership.
+    /// Returns the selector, which can list the participants or interrupt the job.
     pub fn selector(&self) -> &LeaderSelector {
         &self.selector
     }

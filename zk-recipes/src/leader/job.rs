@@ -62,8 +62,7 @@ const WARNING_DIVISOR: u32 = 10;
 ///
 /// The term's token tells the job to finish. It is canceled when:
 ///
-/// * The selector shuts down, is [interrupted](crate::LeaderSelector::interrupt_leadership), or
-///   [hands over](crate::LeaderSelector::hand_over) leadership.
+/// * The selector shuts down or is [interrupted](crate::LeaderSelector::interrupt_leadership).
 /// * The [safety deadline](zk_client::Client::safe_for) is close, because no quorum has confirmed
 ///   the session. The advance warning is the grace period, but at most a tenth of the session
 ///   timeout. The term then ends even if the session recovers.
@@ -259,7 +258,6 @@ where
                 Error::new(candidate.queue.path.as_str(), ErrorKind::MayHaveExpired)
                     .with_loss_detail(client, watcher.session_id())
             }
-            TermEnd::Lost(loss) => Error::lost(candidate.queue.path(), loss),
             _ => candidate.error(ElectionError::Interrupted),
         }.with_outcome(Outcome::Unknown)),
         result = Box::pin(watcher.run(job)) => result,

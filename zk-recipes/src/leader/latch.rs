@@ -82,39 +82,6 @@ use crate::wait_queue::queue::{QueueOptions, WaitQueue};
 /// Clones refer to the same participant. Any clone can [`resign`](Self::resign) or
 /// [`close`](Self::close) the latch. Dropping the last clone leaves the election in the background.
 ///
-/// # Handing over
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let server = zk_server_lite::ZkServer::start().await?;
-/// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// # use zk_recipes::error::ErrorKind;
-/// # use zk_recipes::guard::LossReason;
-/// # use zk_recipes::LeaderLatch;
-/// # let start = |id: &str| LeaderLatch::builder(&client, "/app/leader").id(id).start();
-/// # let latch = start("web-1")?;
-/// # latch.leadership().await?;
-/// # let _web_2 = start("web-2")?;
-/// # while latch.participants().await?.len() < 2 { tokio::task::yield_now().await; }
-/// # let web_3 = start("web-3")?;
-/// # while latch.participants().await?.len() < 3 { tokio::task::yield_now().await; }
-/// let term = latch.leadership().await?;
-/// let work = term.run(std::future::pending::<()>());
-/// // Hand over to web-3, even though web-2 has waited longer.
-/// let (stopped, next) = tokio::join!(work, latch.hand_over("web-3"));
-/// assert_eq!(next?.id(), "web-3");
-/// assert!(matches!(stopped.unwrap_err().kind(), ErrorKind::Lost(LossReason::HandedOver)));
-///
-/// drop(term); // web-3 now becomes leader
-/// # web_3.leadership().await?;
-/// # Ok(()) }
-/// ```
-///
-/// See [`hand_over`](Self::hand_over) for details. A process outside the election can choose the
-/// next leader with
-/// [`LeaderObserver::set_successor`](crate::leader::LeaderObserver::set_successor).
-///
 /// # Other recipes on the same path
 ///
 /// Do not share a path between latches and other recipes, because they do not exclude each other. A
@@ -180,7 +147,6 @@ impl LeaderLatchBuilder {
         let options = QueueOptions {
             data: Some(self.id.clone().into()),
             fail_on_session_loss: false,
-            movable: true,
         };
         let rules = QueueRules::new(Role::exclusive(LATCH_NAME)).reject_other_recipes();
         let queue = WaitQueue::new(&self.client, &self.path, rules, options)?;
@@ -369,12 +335,7 @@ impl LeaderLatch {
     /// ```
     #[doc(alias = "step_down")]
     pub fn resign(&self) -> bool {
-        let Some(term) = self.candidate.current_term() else {
-            return false;
-        };
-        self.candidate
-            .step_down(term.fencing_token(), TermEnd::Resigned);
-        true
+        self.candidate.step_down(TermEnd::Resigned)
     }
 
     /// Leaves the election and waits until the latch's node has been deleted, for up to three

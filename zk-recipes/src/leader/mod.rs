@@ -4,9 +4,6 @@
 //! * [`LeaderSelector`] holds leadership while it runs a job. [`spawn`](LeaderSelector::spawn) runs
 //!   it in the background and supports graceful shutdown.
 //! * [`LeaderObserver`] tracks the leader without joining the election.
-//!
-//! [`LeaderLatch::hand_over`] and [`LeaderSelector::hand_over`] transfer leadership to a specific
-//! participant. [`LeaderObserver::set_successor`] chooses the next leader.
 
 // | Module | Responsibility |
 // |---|---|
@@ -14,7 +11,6 @@
 // | `state` | State transitions and subscriber notifications; performs no I/O |
 // | `active_term` | Logging the start and end of each term |
 // | `participants` | Reading the front of the queue |
-// | `succession` | Leadership transfer |
 // | `job` | Running, signaling and dropping a selector's job |
 // | `requeue` | The delay between a selector's terms; performs no I/O |
 // | `handle` | Controlling a spawned selector |
@@ -29,7 +25,6 @@ mod participants;
 mod requeue;
 mod selector;
 mod state;
-mod succession;
 mod term_end;
 
 pub use handle::LeaderSelectorHandle;

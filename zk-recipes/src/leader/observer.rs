@@ -9,7 +9,6 @@ use zk_client::{Client, IntoPath, OneshotWatch};
 use zk_proto::{ZPath, ZPathBuf};
 
 use super::participants;
-use super::succession::set_successor;
 use crate::error::Error;
 use crate::operation::Operation;
 use crate::queue_rules::names::{LATCH_NAME, LOCK_NAME};
@@ -81,51 +80,6 @@ impl LeaderObserver {
     #[doc(alias = "getLeader")]
     pub fn leader(&self) -> Operation<'_, Option<Participant>> {
         participants::leader(&self.queue)
-    }
-
-    /// Chooses the next leader. The successor is the first waiting participant with the given id.
-    ///
-    /// Returns the successor once it is next in the queue. The current term is not interrupted. The
-    /// successor takes over when that term ends normally, for example when the leader exits.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let server = zk_server_lite::ZkServer::start().await?;
-    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-    /// use zk_recipes::LeaderLatch;
-    /// use zk_recipes::leader::LeaderObserver;
-    ///
-    /// let start = |id: &str| LeaderLatch::builder(&client, "/app/leader").id(id).start();
-    /// let leader = start("web-1")?;
-    /// drop(leader.leadership().await?);
-    /// let waiting = [start("web-2")?, start("web-3")?];
-    /// # while leader.participants().await?.len() < 3 { tokio::task::yield_now().await; }
-    ///
-    /// LeaderObserver::new(&client, "/app/leader")?.set_successor("web-3").await?;
-    /// leader.close().await?;
-    /// waiting[1].leadership().await?;
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// Participants that were waiting ahead of the successor rejoin at the back of the queue. If
-    /// there are several concurrent calls, the last one wins. This includes calls to
-    /// [`hand_over`](crate::LeaderLatch::hand_over) by the leader.
-    ///
-    /// # Errors
-    ///
-    /// Same as [`LeaderLatch::hand_over`](crate::LeaderLatch::hand_over), except that the caller
-    /// does not need to be the leader.
-    ///
-    /// # Cancellation
-    ///
-    /// The outcome is unknown if the future is dropped. The successor may already be next in the
-    /// queue.
-    pub fn set_successor(&self, id: &str) -> Operation<'_, Participant> {
-        let (queue, id) = (&self.queue, id.to_owned());
-        Operation::staged_write(&queue.user_client, queue.path.as_str(), |flag| async move {
-            set_successor(queue, None, &id, &flag).await
-        })
     }
 
     /// Returns a stream that yields the current leader and then each change of leader.

@@ -203,7 +203,6 @@ impl LeaderSelectorBuilder {
         let options = QueueOptions {
             data: (!self.id.is_empty()).then(|| self.id.clone().into()),
             fail_on_session_loss: false,
-            movable: true,
         };
         let rules = QueueRules::new(Role::exclusive(LOCK_NAME)).reject_other_recipes();
         let queue = WaitQueue::new(&self.client, &self.path, rules, options)?;
@@ -339,7 +338,7 @@ impl LeaderSelector {
                 // The application asked for these, so they are not worth a warning.
                 ErrorKind::Closed
                 | ErrorKind::Election(ElectionError::Interrupted)
-                | ErrorKind::Lost(LossReason::HandedOver | LossReason::ClientClosed) => {}
+                | ErrorKind::Lost(LossReason::ClientClosed) => {}
                 _ => selector.report("leader selector stopped", error.clone()),
             }
             Err(error)
@@ -368,8 +367,7 @@ impl LeaderSelector {
     /// is one of:
     ///
     /// * [`MayHaveExpired`](ErrorKind::MayHaveExpired) or [`Lost`](ErrorKind::Lost) if the job was
-    ///   dropped because leadership could not be confirmed, was lost, or was
-    ///   [handed over](Self::hand_over).
+    ///   dropped because leadership could not be confirmed or was lost.
     /// * [`Interrupted`](ElectionError::Interrupted) if the job was dropped after
     ///   [`interrupt_leadership`](Self::interrupt_leadership).
     /// * A [closed](Error::is_closed) error if the client is closed, or if the selector was shut
@@ -513,12 +511,7 @@ impl LeaderSelector {
     #[doc(alias = "CancelLeadershipException")]
     #[doc(alias = "resign")]
     pub fn interrupt_leadership(&self) -> bool {
-        let Some(term) = self.candidate.current_term() else {
-            return false;
-        };
-        self.candidate
-            .step_down(term.fencing_token(), TermEnd::Interrupted);
-        true
+        self.candidate.step_down(TermEnd::Interrupted)
     }
 }
 
@@ -668,11 +661,6 @@ impl Run {
     /// the job has spawned still holds the node.
     fn end_term(&self, term: ActiveTerm) -> Option<Guard> {
         let candidate = &self.selector.candidate;
-        if let CandidateState::Leading(guard) = &*candidate.state.borrow()
-            && candidate.step_down_reason(guard.fencing_token()) == Some(TermEnd::HANDED_OVER)
-        {
-            guard.hand_over();
-        }
         let guard = candidate.apply(CandidateEvent::Enqueuing);
         let guard = guard.and_then(Guard::into_last);
         drop(term);

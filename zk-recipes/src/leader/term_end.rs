@@ -19,8 +19,6 @@ pub(super) enum TermEnd {
 }
 
 impl TermEnd {
-    pub(super) const HANDED_OVER: Self = Self::Lost(LossReason::HandedOver);
-
     /// Returns the value of the `result` label.
     pub(super) fn label(self) -> &'static str {
         match self {
@@ -29,7 +27,6 @@ impl TermEnd {
             Self::Interrupted => "interrupted",
             Self::JobCompleted => "completed",
             Self::JobFailed => "failed",
-            Self::Lost(LossReason::HandedOver) => "handed_over",
             Self::MayHaveExpired | Self::Lost(_) => "lost",
         }
     }

@@ -383,14 +383,7 @@ impl Semaphore {
             let connection = ConnectionMonitor::new(client);
             let create = || {
                 let mode = CreateMode::EphemeralSequential;
-                OwnedNode::create(
-                    client,
-                    leases.path(),
-                    leases.new_id(),
-                    LEASE_NAME,
-                    mode,
-                    leases.data(),
-                )
+                OwnedNode::create(client, leases.path(), LEASE_NAME, mode, leases.data())
             };
             // `biased` ensures that the create request is sent first, so the list of children
             // normally includes the new node. Pipelining the two requests saves a round trip.

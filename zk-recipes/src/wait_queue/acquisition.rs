@@ -230,14 +230,7 @@ pub(crate) async fn downgrade(
     let connection = ConnectionMonitor::new(&client);
     let create = || {
         let mode = CreateMode::Ephemeral;
-        OwnedNode::create(
-            &client,
-            queue.path(),
-            queue.new_id(),
-            &name,
-            mode,
-            queue.data(),
-        )
+        OwnedNode::create(&client, queue.path(), &name, mode, queue.data())
     };
     let node = connection.retry_on_read_only(create).await?;
     // Check that the original node still exists. Otherwise another client may have acquired the

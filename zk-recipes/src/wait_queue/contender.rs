@@ -76,8 +76,7 @@ impl Contender {
         // order, so the listing normally includes our node.
         let create = || {
             let (marker, mode) = (queue.rules.marker(), CreateMode::EphemeralSequential);
-            let id = queue.new_id();
-            OwnedNode::create(client, queue.path(), id, marker, mode, data.clone())
+            OwnedNode::create(client, queue.path(), marker, mode, data.clone())
         };
         let (node, prefetched) =
             tokio::join!(biased; connection.retry_on_read_only(create), queue.listing());

@@ -4,12 +4,10 @@
 //! |---|---|---|
 //! | [`queue`] | Listing the contenders in a queue | |
 //! | [`participant`] | The public description of a contender | yes |
-//! | [`movable`] | Marking contenders that can be moved to the back of a queue | yes |
 //! | [`contender`] | Waiting in a queue to acquire a lock, lease or leadership | |
 //! | [`acquisition`] | Requeueing or failing after session expiry | |
 
 pub(crate) mod acquisition;
 pub(crate) mod contender;
-pub(crate) mod movable;
 pub(crate) mod participant;
 pub(crate) mod queue;

@@ -8,7 +8,6 @@ use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use uuid::Uuid;
 use zk_client::Client;
 use zk_proto::{ErrorCode, Stat, ZPath, ZPathBuf, Zxid};
 
@@ -20,7 +19,6 @@ use crate::queue_rules::sequence;
 use crate::session::attempt_error::AttemptError;
 use crate::session::client_views::with_unlimited_retry;
 use crate::validate::check_limit;
-use crate::wait_queue::movable::new_id;
 use crate::wait_queue::participant::{Explanation, Participant};
 use crate::watch::children::{child_names, child_path, is_unreadable};
 use crate::watch::wait_until;
@@ -42,7 +40,6 @@ pub(crate) struct WaitQueue {
     data: Option<Bytes>,
     /// Whether a waiter fails instead of requeueing when its session or node is lost.
     pub(crate) fail_on_session_loss: bool,
-    movable: bool,
     /// The parent of the lease nodes, if this queue is a semaphore's internal mutex.
     pub(crate) leases_path: Option<ZPathBuf>,
     /// Whether a contender has read its own node, which shows that the client's ACL allows it.
@@ -70,9 +67,6 @@ pub(crate) struct ContenderNode {
 pub(crate) struct QueueOptions {
     pub(crate) data: Option<Bytes>,
     pub(crate) fail_on_session_loss: bool,
-    /// Whether other clients may [move](crate::wait_queue::movable) our node to the back of
-    /// the queue.
-    pub(crate) movable: bool,
 }
 
 impl WaitQueue {
@@ -101,7 +95,6 @@ impl WaitQueue {
             rules,
             data: options.data,
             fail_on_session_loss: options.fail_on_session_loss,
-            movable: options.movable,
             leases_path: None,
             can_read_own_nodes: AtomicBool::new(false),
         })
@@ -115,11 +108,6 @@ impl WaitQueue {
     pub(crate) fn data(&self) -> Bytes {
         let given = self.data.clone();
         given.unwrap_or_else(|| self.client.default_data())
-    }
-
-    /// Returns a fresh UUID for a contender node's name.
-    pub(crate) fn new_id(&self) -> Uuid {
-        new_id(self.movable)
     }
 
     /// Waits for the deletes of the contenders that this client has dropped, so that they do not

@@ -1,7 +1,6 @@
 //! Leader election.
 
 mod faults;
-mod hand_over;
 mod helpers;
 mod latch;
 mod observer;

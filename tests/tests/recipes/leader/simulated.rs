@@ -367,53 +367,6 @@ async fn job_gets_no_grace_period_once_leadership_is_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn selector_hand_over_lets_job_finish_before_successor_leads() {
-    let (client, _proxy) = connect(&simulated_server()).await;
-    let mut handles = Vec::new();
-    for id in ["a", "b", "c"] {
-        handles.push(selector(&client, id).build().unwrap().spawn(polite_job));
-        settle().await;
-    }
-    let (leader, mut states) = (handles[0].selector(), handles[0].state_changes());
-    let Some(LeaderState::Leading(token)) = states.next().await else {
-        panic!("the first selector is not the leader");
-    };
-    let started = Instant::now();
-    assert_eq!(leader.hand_over("c").await.unwrap().position, 1);
-    let second = leader.hand_over("b").await.unwrap_err();
-    assert_eq!(election_error(&second), Some(&ElectionError::NotLeader));
-    let reason = LossReason::HandedOver;
-    assert_eq!(
-        states.next().await,
-        Some(LeaderState::Lost { token, reason })
-    );
-    assert_elapsed(started, SECOND);
-    handles[0].stopped().await.unwrap();
-    settle().await;
-    assert!(handles[2].is_leading());
-}
-
-#[tokio::test(start_paused = true)]
-async fn interrupt_during_grace_period_does_not_undo_hand_over() {
-    let (client, _proxy) = connect(&simulated_server()).await;
-    let (handle, job) = spawn_stubborn(selector(&client, "a")).await;
-    let successor = selector(&client, "b").build().unwrap().spawn(polite_job);
-    settle().await;
-    let _last = selector(&client, "c").build().unwrap().spawn(polite_job);
-    settle().await;
-
-    let leader = handle.selector();
-    leader.hand_over("b").await.unwrap();
-    assert!(leader.interrupt_leadership());
-    let second = leader.hand_over("c").await.unwrap_err();
-    assert_eq!(election_error(&second), Some(&ElectionError::NotLeader));
-    job.dropped.cancelled().await;
-    assert!(handle.stopped().await.unwrap_err().is_lost());
-    settle().await;
-    assert!(successor.is_leading());
-}
-
-#[tokio::test(start_paused = true)]
 async fn latch_is_closed_through_any_clone_or_by_dropping_all() {
     let (client, _proxy) = connect(&simulated_server()).await;
     let (first, second) = (latch(&client, "a").await, latch(&client, "b").await);
@@ -444,11 +397,19 @@ async fn resigning_latch_stops_its_work_and_goes_to_back_of_queue() {
     let first = latch(&client, "a").await;
     let (second, _third) = (latch(&client, "b").await, latch(&client, "c").await);
     let term = first.leadership().await.unwrap();
+    let (token, reason) = (term.fencing_token(), LossReason::HandedOver);
+    let mut states = first.state_changes();
+    assert_eq!(states.next().await, Some(LeaderState::Leading(token)));
     assert!(!second.resign() && first.resign() && !first.resign());
-    assert!(term.run(pending::<()>()).await.unwrap_err().is_lost());
+    let stopped = term.run(pending::<()>()).await.unwrap_err();
+    assert_kind!(stopped, Lost(LossReason::HandedOver));
+    assert_eq!(
+        states.next().await,
+        Some(LeaderState::Lost { token, reason })
+    );
     settle().await;
     assert!(!second.is_leading(), "the old term still has a guard");
-    drop(term);
+    term.release().await.unwrap();
     settle().await;
     assert!(second.is_leading());
     assert_eq!(first.position().await.unwrap(), Some(2));
@@ -495,7 +456,7 @@ async fn timed_waits_distinguish_outage_from_contention() {
     let error = waiter.leader().timeout(SECOND).await.unwrap_err();
     assert!(error.is_unreachable());
     let observer = LeaderObserver::new(&client, PATH).unwrap();
-    let error = observer.set_successor("b").await.unwrap_err();
+    let error = observer.leader().await.unwrap_err();
     assert!(error.is_unreachable() && error.outcome() == Outcome::NotDone);
 }
 
@@ -668,15 +629,11 @@ async fn request_counts_do_not_grow_with_1000_participants() {
     assert_eq!(cost(&proxies, latches[0].close()).await, 1);
     assert!(latches[1].is_leading());
 
-    let moving = cost(&proxies, async { latches[1].hand_over("4").await.unwrap() }).await;
-    assert!(latches[4].is_leading());
-    assert!(moving <= 35, "{moving}");
-
     for _ in 0..OBSERVERS {
         let mut leaders = LeaderObserver::new(&clients[0], PATH).unwrap().changes();
         tokio::spawn(async move { while leaders.next().await.is_some() {} });
     }
     settle().await;
     assert_eq!(cost(&proxies, latches[700].close()).await, 4);
-    assert!(cost(&proxies, latches[4].close()).await <= 2 + OBSERVERS * 2);
+    assert!(cost(&proxies, latches[1].close()).await <= 2 + OBSERVERS * 2);
 }

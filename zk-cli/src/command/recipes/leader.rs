@@ -1,4 +1,4 @@
-//! The `leader` command, which shows the current leader of an election or chooses the next one.
+//! The `leader` command, which shows the current leader of an election.
 //!
 //! The command does not take part in the election.
 
@@ -10,7 +10,7 @@ use crate::failure::Failure;
 use crate::output::{Output, View, view};
 use crate::session::Session;
 
-/// Show an election's leader, or choose the next one
+/// Show an election's leader
 ///
 /// Prints "leader PATH id=ID token=N" without joining the election, or exits with status 1 if there
 /// is no leader. Works with latch and elect, and with Curator's LeaderLatch and LeaderSelector.
@@ -24,26 +24,12 @@ pub(crate) struct Leader {
     /// Prints "no-leader PATH" when there is no leader.
     #[arg(short, long)]
     watch: bool,
-    /// Make the waiting candidate with this ID the next leader
-    ///
-    /// The candidate takes over once you stop the current leader.
-    #[arg(long, value_name = "ID", conflicts_with = "watch")]
-    next: Option<String>,
 }
 
 impl Leader {
     pub(crate) async fn run(self, session: &Session, output: &mut Output) -> Result<(), Failure> {
         let path = self.path.as_str();
         let observer = LeaderObserver::new(session.client()?, path)?;
-        if let Some(id) = &self.next {
-            // The library's error suggests a Rust method, so replace it with the equivalent
-            // command.
-            let result = observer.set_successor(id).await;
-            return result.map(drop).map_err(|error| {
-                let hint = format!("use `explain {path}` to list the waiting candidates");
-                Failure::from(error).replace_in_message("see participants()", &hint)
-            });
-        }
         // Read the leader even with `--watch`, so that the command fails instead of waiting forever
         // if no server is reachable.
         let leader = observer.leader().await?;
