@@ -8,41 +8,36 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
-use tests::recipe::{Held as _, LatchRecipe, LockRecipe, SelectorRecipe, node_count};
+use tests::recipe::LockKind;
 use tokio::task::JoinSet;
 use zk_client::Client;
-use zk_recipes::InterProcessMutex;
-use zk_recipes::locks::{
-    InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreMutex,
-    InterProcessSemaphoreV2, ReadLock,
-};
 
 use crate::support::start_ensemble;
 
 const CONTENDERS: usize = 4;
 
 macro_rules! check {
-    ($($test:ident: $recipe:ty, $max_holders:expr;)*) => {
+    ($($test:ident: $kind:ident, $max_holders:expr;)*) => {
         $(#[tokio::test]
         async fn $test() {
-            contend_under_leader_churn::<$recipe>($max_holders).await;
+            contend_under_leader_churn(LockKind::$kind, $max_holders).await;
         })*
     };
 }
 
 // Each entry gives the test name, the recipe and its maximum number of concurrent holders.
 check! {
-    mutex_survives_leader_restarts: InterProcessMutex, 1;
-    write_lock_survives_leader_restarts: InterProcessReadWriteLock, 1;
-    semaphore_mutex_survives_leader_restarts: InterProcessSemaphoreMutex, 1;
-    multi_lock_survives_leader_restarts: InterProcessMultiLock, 1;
-    latch_survives_leader_restarts: LatchRecipe, 1;
-    selector_survives_leader_restarts: SelectorRecipe, 1;
-    semaphore_survives_leader_restarts: InterProcessSemaphoreV2, 3;
+    mutex_survives_leader_restarts: Mutex, 1;
+    write_lock_survives_leader_restarts: WriteLock, 1;
+    semaphore_mutex_survives_leader_restarts: SemaphoreMutex, 1;
+    multi_lock_survives_leader_restarts: MultiLock, 1;
+    latch_survives_leader_restarts: Latch, 1;
+    selector_survives_leader_restarts: Selector, 1;
+    semaphore_survives_leader_restarts: Semaphore, 3;
     read_lock_survives_leader_restarts: ReadLock, CONTENDERS;
 }
 
-async fn contend_under_leader_churn<R: LockRecipe>(max_holders: usize) {
+async fn contend_under_leader_churn(kind: LockKind, max_holders: usize) {
     let mut ensemble = start_ensemble(3).await;
     let holders = Arc::new(AtomicUsize::new(0));
     let stop = Arc::new(AtomicBool::new(false));
@@ -51,10 +46,10 @@ async fn contend_under_leader_churn<R: LockRecipe>(max_holders: usize) {
         let client = Client::connect(ensemble.connect_string()).await.unwrap();
         let (holders, stop) = (Arc::clone(&holders), Arc::clone(&stop));
         tasks.spawn(async move {
-            let recipe = R::on(&client, "/recipe");
+            let recipe = kind.on(&client, "/recipe");
             let mut acquisitions = 0;
             while !stop.load(Ordering::Acquire) {
-                let held = with_timeout(recipe.acquire()).await.unwrap();
+                let held = with_timeout(recipe.hold()).await.unwrap();
                 let others = holders.fetch_add(1, Ordering::SeqCst);
                 assert!(
                     others < max_holders,
@@ -84,7 +79,7 @@ async fn contend_under_leader_churn<R: LockRecipe>(max_holders: usize) {
     );
     let client = Client::connect(ensemble.connect_string()).await.unwrap();
     eventually("all nodes are removed", WAIT_TIMEOUT, async || {
-        (node_count::<R>(&client, "/recipe").await == 0).then_some(())
+        (kind.node_count(&client, "/recipe").await == 0).then_some(())
     })
     .await;
 }

@@ -17,7 +17,7 @@ use testkit::curator::{Curator, CuratorClient, Recipe};
 use testkit::line_process::LineProcess;
 use testkit::options::Options;
 use testkit::wait::{WAIT_TIMEOUT, blocking, with_timeout};
-use tests::recipe::{Held as _, LatchRecipe, LockRecipe as _, SelectorRecipe, SelectorTerm};
+use tests::recipe::{self, LockKind};
 use tests::recipe_fixture::{LONG_SESSION, connect};
 use tests::server::TestServer;
 use tokio::task::JoinHandle;
@@ -27,7 +27,7 @@ use zk_recipes::locks::{
     InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreMutex,
     InterProcessSemaphoreV2, Revoker,
 };
-use zk_recipes::{Error, Guard, InterProcessMutex};
+use zk_recipes::{Error, InterProcessMutex};
 
 use crate::support::{client, hold, on_both_servers, until};
 
@@ -60,31 +60,12 @@ fn recipe_path(recipe: Recipe) -> String {
     }
 }
 
-/// A lock or leadership term that was acquired with `zk-recipes`.
-enum RustHold {
-    Guard(Guard),
-    Selector(SelectorTerm),
-}
-
-impl RustHold {
-    fn token(&self) -> u64 {
-        let token = match self {
-            Self::Guard(guard) => guard.fencing_token(),
-            Self::Selector(term) => term.fencing_token(),
-        };
-        token.get()
-    }
-
-    async fn release(self) -> Result<(), Error> {
-        match self {
-            Self::Guard(guard) => guard.release().await,
-            Self::Selector(term) => term.release().await,
-        }
-    }
-}
-
 /// Acquires the `zk-recipes` equivalent of a Curator recipe.
-async fn acquire_recipe(client: &Client, recipe: Recipe, path: &str) -> Result<RustHold, Error> {
+async fn acquire_recipe(
+    client: &Client,
+    recipe: Recipe,
+    path: &str,
+) -> Result<recipe::Held, Error> {
     let read_write = || InterProcessReadWriteLock::new(client, path);
     let guard = match recipe {
         Recipe::Mutex => InterProcessMutex::new(client, path)?.acquire().await,
@@ -105,14 +86,11 @@ async fn acquire_recipe(client: &Client, recipe: Recipe, path: &str) -> Result<R
             }
             both.build()?.acquire().await
         }
-        Recipe::LeaderLatch => LatchRecipe::on(client, path).acquire().await,
-        Recipe::LeaderSelector => {
-            let term = SelectorRecipe::on(client, path).acquire().await?;
-            return Ok(RustHold::Selector(term));
-        }
+        Recipe::LeaderLatch => LockKind::Latch.on(client, path).acquire().await,
+        Recipe::LeaderSelector => return LockKind::Selector.on(client, path).hold().await,
         other => unreachable!("{other} is not a lock recipe"),
     };
-    guard.map(RustHold::Guard)
+    guard.map(recipe::Held::from)
 }
 
 enum ContenderClient {
@@ -131,7 +109,7 @@ struct Contender {
 
 /// A lock or leadership term that was acquired with either Curator or `zk-recipes`.
 struct Held {
-    ours: Option<RustHold>,
+    ours: Option<recipe::Held>,
     /// The czxid of the contender's node.
     token: u64,
 }
@@ -158,7 +136,7 @@ impl Contender {
                 let acquire = acquire_recipe(client, self.recipe, &self.path);
                 let ours = tokio::time::timeout(timeout, acquire).await.ok()?.unwrap();
                 Some(Held {
-                    token: ours.token(),
+                    token: ours.fencing_token().get(),
                     ours: Some(ours),
                 })
             }

@@ -89,7 +89,7 @@ async fn curator_376_lock_is_always_released_when_tasks_share_an_instance() {
                 let outer = mutex.acquire().await.unwrap();
                 let inner = mutex.acquire().await.unwrap();
                 drop(outer);
-                exclusion.visit(&inner, 1).await;
+                exclusion.visit(inner.fencing_token(), 1).await;
                 release_or_drop(inner, round % 2 == 1).await;
             }
         }));

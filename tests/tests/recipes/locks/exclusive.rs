@@ -10,57 +10,44 @@ use std::time::Duration;
 use testkit::cancel::drop_after;
 use testkit::proxy::Direction;
 use testkit::wait::{WAIT_TIMEOUT, eventually, wait_stable, with_timeout};
-use tests::recipe::{
-    ExclusiveRecipe, Held as _, LatchRecipe, SelectorRecipe, TimedRecipe, fixture, spawn_contender,
-    synced_contender_sessions, wait_clean, wait_contenders,
-};
+use tests::recipe::{LockKind, assert_node_exists, spawn_hold};
 use tests::recipe_fixture::{LONG_SESSION, SHORT_SESSION, wait_state};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use zk_client::{OpCode, SessionState};
-use zk_recipes::InterProcessMutex;
 use zk_recipes::error::ErrorKind;
 use zk_recipes::guard::LossReason;
 use zk_recipes::inspect::Participant;
-use zk_recipes::locks::{
-    InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreMutex,
-};
 
 use super::helpers::{
     Exclusion, count_op, join_contenders, release_or_drop, release_when_granted, setup_for,
-    spawn_acquire,
+    shared_tests,
 };
 use crate::support::{assert_kind, fails, ok, start_outage, wait_for};
 
-/// Instantiates this file's tests for each recipe. Recipes listed under `others` skip the tests
-/// that need a guard.
-macro_rules! check {
-    (guarded: $($module:ident: $recipe:ty),* ; others: $($other:ident: $unguarded:ty),* $(;)?) => {
-        $(mod $module {
-            use super::*;
-            check!(@all $recipe);
-            check!(@guarded $recipe);
-        })*
-        $(mod $other {
-            use super::*;
-            check!(@all $unguarded);
-        })*
-    };
-    (@all $recipe:ty) => {
-        check!(@each $recipe, "current_thread", [
+shared_tests! {
+    recipes: [
+        mutex: Mutex
+        write_lock: WriteLock
+        semaphore_mutex: SemaphoreMutex
+        multi_lock: MultiLock
+        latch: Latch
+    ]
+    all: {
+        new_current_thread [
             contenders_acquire_in_fifo_order
             cancelled_waiter_is_skipped
             curator_604_waiter_requeues_at_back_after_session_expiry
             waiter_keeps_position_across_reconnects
             curator_527_waiter_proceeds_if_predecessor_is_deleted_before_watch_is_set
-        ]);
-        check!(@each $recipe, "multi_thread", [
+        ]
+        new_multi_thread [
             curator_376_shared_instance_is_exclusive_across_tasks
-        ]);
-    };
-    (@guarded $recipe:ty) => {
-        check!(@each $recipe, "current_thread", [
+        ]
+    }
+    guarded: {
+        new_current_thread [
             timed_out_acquire_deletes_its_node
             acquire_with_zero_timeout_succeeds_if_lock_is_free
             concurrent_try_acquire_has_at_most_one_winner_and_leaks_no_nodes
@@ -68,53 +55,36 @@ macro_rules! check {
             curator_206_lock_is_lost_if_partition_outlasts_session_timeout
             fs_k3_partitioned_holder_stops_work_before_next_holder_starts
             fs_r7_each_release_wakes_one_of_200_waiters
-        ]);
-        check!(@each $recipe, "multi_thread", [
+        ]
+        new_multi_thread [
             random_schedules_preserve_mutual_exclusion
-        ]);
-    };
-    (@each $recipe:ty, $flavor:literal, [$($test:ident)*]) => {
-        $(#[tokio::test(flavor = $flavor)]
-        async fn $test() {
-            super::$test::<$recipe>().await;
-        })*
-    };
-}
-
-check! {
-    guarded:
-        mutex: InterProcessMutex,
-        write_lock: InterProcessReadWriteLock,
-        semaphore_mutex: InterProcessSemaphoreMutex,
-        multi_lock: InterProcessMultiLock,
-        latch: LatchRecipe;
-    others:
-        selector: SelectorRecipe;
+        ]
+    }
 }
 
 /// Contenders must acquire the lock in FIFO order, and each one must get a higher fencing token
 /// than the previous holder.
-async fn contenders_acquire_in_fifo_order<R: ExclusiveRecipe>() {
-    let (fixture, observer) = setup_for::<R>("fifo").await;
+async fn contenders_acquire_in_fifo_order(kind: LockKind) {
+    let (fixture, observer) = setup_for(kind, "fifo").await;
     let mut clients = Vec::new();
     for _ in 0..4 {
         clients.push(fixture.client().await);
     }
-    let mut held = ok(R::on(&clients[0], &fixture.path).acquire()).await;
+    let mut held = ok(kind.on(&clients[0], &fixture.path).hold()).await;
     let mut waiting = Vec::new();
     for client in &clients[1..] {
-        waiting.push(spawn_contender::<R>(client, &fixture.path).await);
+        waiting.push(kind.spawn_contender(client, &fixture.path).await);
     }
     // A second contender that shares the holder's session must also wait in the queue.
-    waiting.push(spawn_contender::<R>(&clients[0], &fixture.path).await);
-    let queue = synced_contender_sessions::<R>(&observer, &fixture.path).await;
+    waiting.push(kind.spawn_contender(&clients[0], &fixture.path).await);
+    let queue = kind.synced_sessions(&observer, &fixture.path).await;
     assert_eq!(queue.len(), 5);
     for (position, waiter) in waiting.into_iter().enumerate() {
         assert!(!waiter.is_finished());
         let token = held.fencing_token();
         assert_eq!(queue[position], held.session_id());
         observer.sync(&fixture.path).await.unwrap();
-        let mut holders = ok(R::on(&observer, &fixture.path).participants()).await;
+        let mut holders = ok(kind.on(&observer, &fixture.path).participants()).await;
         holders.retain(Participant::is_holder);
         assert_eq!(holders.len(), 1, "{holders:?}");
         assert_eq!(holders[0].session, held.session_id());
@@ -123,48 +93,46 @@ async fn contenders_acquire_in_fifo_order<R: ExclusiveRecipe>() {
         assert!(held.fencing_token() > token && held.is_held());
     }
     held.release().await.unwrap();
-    wait_clean::<R>(&fixture, &observer).await;
+    kind.wait_clean(&fixture, &observer).await;
 }
 
-async fn timed_out_acquire_deletes_its_node<R: ExclusiveRecipe + TimedRecipe>() {
-    let fixture = fixture::<R>("timeout").await;
+async fn timed_out_acquire_deletes_its_node(kind: LockKind) {
+    let fixture = kind.fixture("timeout").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
-    let guard = ok(R::on(&client, &fixture.path).acquire()).await;
-    let recipe = R::on(&other, &fixture.path);
+    let guard = ok(kind.on(&client, &fixture.path).acquire()).await;
+    let recipe = kind.on(&other, &fixture.path);
     let waited = recipe.acquire_timeout(Duration::from_millis(100));
     assert!(ok(waited).await.is_none());
-    wait_contenders::<R>(&fixture, &client, 1).await;
+    kind.wait_contenders(&fixture, &client, 1).await;
     guard.release().await.unwrap();
     let won = ok(recipe.acquire_timeout(WAIT_TIMEOUT)).await;
     won.unwrap().release().await.unwrap();
-    wait_clean::<R>(&fixture, &client).await;
+    kind.wait_clean(&fixture, &client).await;
 }
 
 /// The timeout limits only the time spent waiting for other contenders. It does not apply to the
 /// requests that determine whether the lock is free.
-async fn acquire_with_zero_timeout_succeeds_if_lock_is_free<R: ExclusiveRecipe + TimedRecipe>() {
-    let fixture = fixture::<R>("no-time").await;
+async fn acquire_with_zero_timeout_succeeds_if_lock_is_free(kind: LockKind) {
+    let fixture = kind.fixture("no-time").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
-    let recipe = R::on(&client, &fixture.path);
+    let recipe = kind.on(&client, &fixture.path);
     for round in 0..100 {
         let guard = ok(recipe.acquire_timeout(Duration::ZERO)).await;
         let guard = guard.unwrap_or_else(|| panic!("round {round}: failed to acquire a free lock"));
-        let rival = R::on(&other, &fixture.path);
+        let rival = kind.on(&other, &fixture.path);
         let blocked = ok(rival.acquire_timeout(Duration::ZERO)).await;
         assert!(blocked.is_none());
         // A dropped guard's node is still being deleted when the next round starts.
         release_or_drop(guard, round % 2 == 1).await;
     }
-    wait_clean::<R>(&fixture, &client).await;
+    kind.wait_clean(&fixture, &client).await;
 }
 
-async fn concurrent_try_acquire_has_at_most_one_winner_and_leaks_no_nodes<
-    R: ExclusiveRecipe + TimedRecipe,
->() {
-    let fixture = fixture::<R>("try-race").await;
+async fn concurrent_try_acquire_has_at_most_one_winner_and_leaks_no_nodes(kind: LockKind) {
+    let fixture = kind.fixture("try-race").await;
     let mut recipes = Vec::new();
     for _ in 0..6 {
-        recipes.push(R::on(&fixture.client().await, &fixture.path));
+        recipes.push(kind.on(&fixture.client().await, &fixture.path));
     }
     let observer = fixture.client().await;
     for _ in 0..10 {
@@ -175,7 +143,7 @@ async fn concurrent_try_acquire_has_at_most_one_winner_and_leaks_no_nodes<
         let results = with_timeout(attempts.join_all()).await;
         let won: Vec<_> = results.into_iter().flatten().collect();
         assert!(won.len() <= 1);
-        let queue = synced_contender_sessions::<R>(&observer, &fixture.path).await;
+        let queue = kind.synced_sessions(&observer, &fixture.path).await;
         assert_eq!(queue.len(), won.len());
         for guard in won {
             guard.release().await.unwrap();
@@ -183,30 +151,30 @@ async fn concurrent_try_acquire_has_at_most_one_winner_and_leaks_no_nodes<
     }
 }
 
-async fn cancelled_waiter_is_skipped<R: ExclusiveRecipe>() {
-    let (fixture, client) = setup_for::<R>("pass-over").await;
-    let guard = ok(R::on(&client, &fixture.path).acquire()).await;
-    let second = spawn_contender::<R>(&client, &fixture.path).await;
-    let third = spawn_contender::<R>(&client, &fixture.path).await;
+async fn cancelled_waiter_is_skipped(kind: LockKind) {
+    let (fixture, client) = setup_for(kind, "pass-over").await;
+    let guard = ok(kind.on(&client, &fixture.path).hold()).await;
+    let second = kind.spawn_contender(&client, &fixture.path).await;
+    let third = kind.spawn_contender(&client, &fixture.path).await;
     second.abort();
-    wait_contenders::<R>(&fixture, &client, 2).await;
+    kind.wait_contenders(&fixture, &client, 2).await;
     assert!(!third.is_finished() && guard.is_held());
     guard.release().await.unwrap();
     release_when_granted(third).await;
-    wait_clean::<R>(&fixture, &client).await;
+    kind.wait_clean(&fixture, &client).await;
 }
 
-async fn holder_and_waiters_fail_when_their_client_is_closed<R: ExclusiveRecipe + TimedRecipe>() {
-    let fixture = fixture::<R>("closed").await;
+async fn holder_and_waiters_fail_when_their_client_is_closed(kind: LockKind) {
+    let fixture = kind.fixture("closed").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
-    let guard = ok(R::on(&client, &fixture.path).acquire()).await;
-    let waiting = spawn_contender::<R>(&other, &fixture.path).await;
+    let guard = ok(kind.on(&client, &fixture.path).acquire()).await;
+    let waiting = kind.spawn_contender(&other, &fixture.path).await;
     other.close().await.unwrap();
-    let error = ok(waiting).await.unwrap_err();
+    let error = fails(async { waiting.await.unwrap() }).await;
     assert!(error.is_closed(), "{error:?}");
-    let late = fails(R::on(&other, &fixture.path).acquire()).await;
+    let late = fails(kind.on(&other, &fixture.path).acquire()).await;
     assert!(late.is_closed(), "{late:?}");
-    wait_contenders::<R>(&fixture, &client, 1).await;
+    kind.wait_contenders(&fixture, &client, 1).await;
     client.close().await.unwrap();
     // The server deletes the node before it confirms the close, so the guard may report either the
     // deletion or the close as the reason for the loss.
@@ -217,17 +185,17 @@ async fn holder_and_waiters_fail_when_their_client_is_closed<R: ExclusiveRecipe 
     );
     assert!(guard.release().await.unwrap_err().is_lost());
     let after = fixture.client().await;
-    wait_clean::<R>(&fixture, &after).await;
+    kind.wait_clean(&fixture, &after).await;
 }
 
 /// Mutual exclusion must hold when tasks randomly call `acquire`, `try_acquire` and
 /// `acquire_timeout`, cancel those calls, and drop or release their guards.
-async fn random_schedules_preserve_mutual_exclusion<R: ExclusiveRecipe + TimedRecipe>() {
-    let (fixture, observer) = setup_for::<R>("random").await;
+async fn random_schedules_preserve_mutual_exclusion(kind: LockKind) {
+    let (fixture, observer) = setup_for(kind, "random").await;
     let (seed, exclusion) = (testkit::seed(), Exclusion::default());
     let mut tasks = JoinSet::new();
     for number in 0..8u64 {
-        let recipe = R::on(&fixture.client().await, &fixture.path);
+        let recipe = kind.on(&fixture.client().await, &fixture.path);
         let exclusion = exclusion.clone();
         tasks.spawn(async move {
             let mut rng = fastrand::Rng::with_seed(seed.wrapping_add(number));
@@ -247,28 +215,26 @@ async fn random_schedules_preserve_mutual_exclusion<R: ExclusiveRecipe + TimedRe
                 let Some(guard) = guard.unwrap() else {
                     continue;
                 };
-                exclusion.visit(&guard, rng.u8(..4)).await;
+                exclusion.visit(guard.fencing_token(), rng.u8(..4)).await;
                 assert!(guard.is_held());
                 release_or_drop(guard, !rng.bool()).await;
             }
         });
     }
     join_contenders(tasks).await;
-    wait_clean::<R>(&fixture, &observer).await;
+    kind.wait_clean(&fixture, &observer).await;
 }
 
 /// Regression test for CURATOR-206 (fs K3). A partitioned holder must notice that it has lost the
 /// lock before another client acquires it. The holder can only rely on its local clock for this.
-async fn curator_206_lock_is_lost_if_partition_outlasts_session_timeout<
-    R: ExclusiveRecipe + TimedRecipe,
->() {
-    let (fixture, other) = setup_for::<R>("partition").await;
+async fn curator_206_lock_is_lost_if_partition_outlasts_session_timeout(kind: LockKind) {
+    let (fixture, other) = setup_for(kind, "partition").await;
     let (client, proxy) = fixture.proxied(SHORT_SESSION).await;
-    let guard = ok(R::on(&client, &fixture.path).acquire()).await;
+    let guard = ok(kind.on(&client, &fixture.path).acquire()).await;
     let token = guard.fencing_token();
     proxy.stall(Direction::ToServer, true);
     proxy.stall(Direction::ToClient, true);
-    let recipe = R::on(&other, &fixture.path);
+    let recipe = kind.on(&other, &fixture.path);
     // The old guard must already report that it is not held.
     let next = async { (ok(recipe.acquire()).await, guard.is_held()) };
     let (lost, (next, still_held)) = tokio::join!(with_timeout(guard.lost()), next);
@@ -280,19 +246,17 @@ async fn curator_206_lock_is_lost_if_partition_outlasts_session_timeout<
     next.release().await.unwrap();
     proxy.disconnect_all();
     proxy.heal();
-    wait_clean::<R>(&fixture, &other).await;
+    kind.wait_clean(&fixture, &other).await;
 }
 
 /// Stalls the holder's connection in one or both directions. The critical sections of the old and
 /// the new holder must not overlap.
-async fn fs_k3_partitioned_holder_stops_work_before_next_holder_starts<
-    R: ExclusiveRecipe + TimedRecipe,
->() {
-    let (fixture, other) = setup_for::<R>("two-at-work").await;
+async fn fs_k3_partitioned_holder_stops_work_before_next_holder_starts(kind: LockKind) {
+    let (fixture, other) = setup_for(kind, "two-at-work").await;
     let both = [Direction::ToServer, Direction::ToClient];
     for stalled in [&both[..], &[Direction::ToClient]] {
         let (client, proxy) = fixture.proxied(SHORT_SESSION).await;
-        let guard = ok(R::on(&client, &fixture.path).acquire()).await;
+        let guard = ok(kind.on(&client, &fixture.path).acquire()).await;
         let mut last_step = Instant::now();
         let work = guard.run(async {
             for direction in stalled {
@@ -303,7 +267,7 @@ async fn fs_k3_partitioned_holder_stops_work_before_next_holder_starts<
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         });
-        let recipe = R::on(&other, &fixture.path);
+        let recipe = kind.on(&other, &fixture.path);
         let next = async { (recipe.acquire().await.unwrap(), Instant::now()) };
         let (stopped, (next, next_start)) = with_timeout(async { tokio::join!(work, next) }).await;
         assert!(
@@ -323,19 +287,19 @@ async fn fs_k3_partitioned_holder_stops_work_before_next_holder_starts<
 
 /// Regression test for CURATOR-604 and CURATOR-498 (fs C3, R4). After its session expires, a waiter
 /// must create a new node before it can acquire the lock.
-async fn curator_604_waiter_requeues_at_back_after_session_expiry<R: ExclusiveRecipe>() {
-    let fixture = fixture::<R>("expired-waiter").await;
+async fn curator_604_waiter_requeues_at_back_after_session_expiry(kind: LockKind) {
+    let fixture = kind.fixture("expired-waiter").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let holder = fixture.client().await;
-    let guard = ok(R::on(&holder, &fixture.path).acquire()).await;
-    let first = spawn_acquire(&R::on(&client, &fixture.path));
-    wait_contenders::<R>(&fixture, &holder, 2).await;
-    let second = spawn_acquire(&R::on(&other, &fixture.path));
-    wait_contenders::<R>(&fixture, &holder, 3).await;
-    let queue = synced_contender_sessions::<R>(&holder, &fixture.path).await;
+    let guard = ok(kind.on(&holder, &fixture.path).hold()).await;
+    let first = spawn_hold(kind.on(&client, &fixture.path));
+    kind.wait_contenders(&fixture, &holder, 2).await;
+    let second = spawn_hold(kind.on(&other, &fixture.path));
+    kind.wait_contenders(&fixture, &holder, 3).await;
+    let queue = kind.synced_sessions(&holder, &fixture.path).await;
     fixture.kill_session(&client).await;
     let new_session = eventually("the waiter is requeued", WAIT_TIMEOUT, async || {
-        let sessions = synced_contender_sessions::<R>(&holder, &fixture.path).await;
+        let sessions = kind.synced_sessions(&holder, &fixture.path).await;
         (sessions.len() == 3 && sessions[1] == queue[2]).then(|| sessions[2])
     })
     .await;
@@ -346,25 +310,25 @@ async fn curator_604_waiter_requeues_at_back_after_session_expiry<R: ExclusiveRe
     second.release().await.unwrap();
     let first = ok(first).await.unwrap();
     assert_eq!([first.session_id(), client.session_id()], [new_session; 2]);
-    first.assert_node_exists(&client).await;
+    assert_node_exists(&client, &first).await;
     first.release().await.unwrap();
-    wait_clean::<R>(&fixture, &holder).await;
+    kind.wait_clean(&fixture, &holder).await;
 }
 
-async fn waiter_keeps_position_across_reconnects<R: ExclusiveRecipe>() {
-    let (fixture, holder) = setup_for::<R>("place-kept").await;
+async fn waiter_keeps_position_across_reconnects(kind: LockKind) {
+    let (fixture, holder) = setup_for(kind, "place-kept").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let guard = ok(R::on(&holder, &fixture.path).acquire()).await;
-    let waiting = spawn_contender::<R>(&client, &fixture.path).await;
-    let next_waiter = spawn_contender::<R>(&holder, &fixture.path).await;
-    let queue = synced_contender_sessions::<R>(&holder, &fixture.path).await;
+    let guard = ok(kind.on(&holder, &fixture.path).hold()).await;
+    let waiting = kind.spawn_contender(&client, &fixture.path).await;
+    let next_waiter = kind.spawn_contender(&holder, &fixture.path).await;
+    let queue = kind.synced_sessions(&holder, &fixture.path).await;
     for _ in 0..5 {
         let accepted = proxy.accepted();
         proxy.disconnect_all();
         wait_for("a new connection", async || proxy.accepted() > accepted).await;
         wait_state(&client, SessionState::is_connected).await;
     }
-    let after = synced_contender_sessions::<R>(&holder, &fixture.path).await;
+    let after = kind.synced_sessions(&holder, &fixture.path).await;
     assert_eq!(after, queue);
     // Release the lock while the waiter is disconnected.
     start_outage(&client, &proxy).await;
@@ -377,16 +341,16 @@ async fn waiter_keeps_position_across_reconnects<R: ExclusiveRecipe>() {
 }
 
 /// Checks that releasing the lock does not wake all waiters at once (the herd effect, fs R7).
-pub(super) async fn fs_r7_each_release_wakes_one_of_200_waiters<R: TimedRecipe>() {
+pub(super) async fn fs_r7_each_release_wakes_one_of_200_waiters(kind: LockKind) {
     for use_timeout in [false, true] {
-        one_release_wakes_one::<R>(use_timeout).await;
+        one_release_wakes_one(kind, use_timeout).await;
     }
 }
 
-async fn one_release_wakes_one<R: TimedRecipe>(use_timeout: bool) {
+async fn one_release_wakes_one(kind: LockKind, use_timeout: bool) {
     const WAITERS: usize = 200;
-    let (fixture, observer) = setup_for::<R>("herd").await;
-    let recipe = R::on(&observer, &fixture.path);
+    let (fixture, observer) = setup_for(kind, "herd").await;
+    let recipe = kind.on(&observer, &fixture.path);
     // Take every lease, since a semaphore has more than one.
     let mut held = VecDeque::new();
     while let Some(guard) = ok(recipe.try_acquire()).await {
@@ -396,7 +360,7 @@ async fn one_release_wakes_one<R: TimedRecipe>(use_timeout: bool) {
     let (granted, mut grants) = mpsc::unbounded_channel();
     let mut waiting = JoinSet::new();
     for _ in 0..WAITERS {
-        let (recipe, granted) = (R::on(&waiter_client, &fixture.path), granted.clone());
+        let (recipe, granted) = (kind.on(&waiter_client, &fixture.path), granted.clone());
         waiting.spawn(async move {
             let guard = if use_timeout {
                 let guard = recipe.acquire_timeout(LONG_SESSION * 10).await;
@@ -407,7 +371,8 @@ async fn one_release_wakes_one<R: TimedRecipe>(use_timeout: bool) {
             granted.send(guard).unwrap();
         });
     }
-    wait_contenders::<R>(&fixture, &observer, held.len() + WAITERS).await;
+    kind.wait_contenders(&fixture, &observer, held.len() + WAITERS)
+        .await;
     let requests = || {
         let requests = proxy.requests();
         let is_counted = |op: &&OpCode| ![OpCode::PING, OpCode::SYNC].contains(op);
@@ -433,27 +398,25 @@ async fn one_release_wakes_one<R: TimedRecipe>(use_timeout: bool) {
     }
     waiting.shutdown().await;
     drop((held, grants));
-    wait_clean::<R>(&fixture, &observer).await;
+    kind.wait_clean(&fixture, &observer).await;
 }
 
 /// Regression test for CURATOR-527 and CURATOR-641 (fs R7). A waiter must not hang if its
 /// predecessor is deleted while the getChildren reply is in flight.
-async fn curator_527_waiter_proceeds_if_predecessor_is_deleted_before_watch_is_set<
-    R: ExclusiveRecipe,
->() {
-    let (fixture, holder) = setup_for::<R>("gone").await;
+async fn curator_527_waiter_proceeds_if_predecessor_is_deleted_before_watch_is_set(kind: LockKind) {
+    let (fixture, holder) = setup_for(kind, "gone").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let recipe = R::on(&client, &fixture.path);
+    let recipe = kind.on(&client, &fixture.path);
     let lists = || {
         let requests = proxy.requests();
         count_op(&requests, OpCode::GET_CHILDREN2) + count_op(&requests, OpCode::MULTI_READ)
     };
     let mut relisted = 0;
     for _ in 0..10 {
-        let guard = ok(R::on(&holder, &fixture.path).acquire()).await;
+        let guard = ok(kind.on(&holder, &fixture.path).hold()).await;
         let before = lists();
         proxy.delay(Direction::ToClient, Duration::from_millis(20));
-        let waiting = spawn_acquire(&recipe);
+        let waiting = spawn_hold(recipe.clone());
         wait_for("the waiter lists the children", async || lists() > before).await;
         guard.release().await.unwrap();
         let guard = ok(waiting).await.unwrap();
@@ -463,25 +426,25 @@ async fn curator_527_waiter_proceeds_if_predecessor_is_deleted_before_watch_is_s
     }
     // Not every round hits the race, since the holder's server may be ahead of the waiter's.
     assert!(relisted > 0, "no round hit the race");
-    wait_clean::<R>(&fixture, &holder).await;
+    kind.wait_clean(&fixture, &holder).await;
 }
 
 /// Regression test for CURATOR-376. Mutual exclusion must hold when several tasks use the same
 /// recipe instance concurrently.
-async fn curator_376_shared_instance_is_exclusive_across_tasks<R: ExclusiveRecipe>() {
-    let (fixture, client) = setup_for::<R>("hammer").await;
-    let (recipe, exclusion) = (R::on(&client, &fixture.path), Exclusion::default());
+async fn curator_376_shared_instance_is_exclusive_across_tasks(kind: LockKind) {
+    let (fixture, client) = setup_for(kind, "hammer").await;
+    let (recipe, exclusion) = (kind.on(&client, &fixture.path), Exclusion::default());
     let mut tasks = JoinSet::new();
     for task in 0..8 {
         let (recipe, exclusion) = (recipe.clone(), exclusion.clone());
         tasks.spawn(async move {
             for round in 0..20 {
-                let guard = recipe.acquire().await.unwrap();
-                exclusion.visit(&guard, 1).await;
+                let guard = recipe.hold().await.unwrap();
+                exclusion.visit(guard.fencing_token(), 1).await;
                 release_or_drop(guard, (task + round) % 2 == 1).await;
             }
         });
     }
     join_contenders(tasks).await;
-    wait_clean::<R>(&fixture, &client).await;
+    kind.wait_clean(&fixture, &client).await;
 }

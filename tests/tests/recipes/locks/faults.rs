@@ -3,7 +3,7 @@
 
 use testkit::proxy::{Direction, RequestFate};
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
-use tests::recipe::Held as _;
+use tests::recipe::assert_node_exists;
 use tests::recipe_fixture::{
     LONG_SESSION, RecipeFixture, SHORT_SESSION, participant_paths, wait_state,
 };
@@ -218,7 +218,7 @@ async fn curator_604_first_contender_requeues_if_session_expires_before_create_r
     let guard = ok(acquiring).await.unwrap();
     assert_ne!(guard.path().name(), Some(old[0].as_str()));
     assert_eq!(guard.session_id(), client.session_id());
-    guard.assert_node_exists(&watcher).await;
+    assert_node_exists(&watcher, &guard.watcher()).await;
     guard.release().await.unwrap();
 }
 
@@ -255,7 +255,7 @@ async fn curator_604_node_from_previous_session_does_not_grant_lock() {
     let guard = ok(acquiring).await.unwrap();
     assert_ne!(guard.session_id(), old);
     assert_eq!(guard.session_id(), client.session_id());
-    guard.assert_node_exists(&watcher).await;
+    assert_node_exists(&watcher, &guard.watcher()).await;
     guard.release().await.unwrap();
     fixture.wait_clean(&watcher).await;
 }

@@ -3,13 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::LocalBoxFuture;
 use testkit::cancel::drop_after;
 use testkit::proxy::Proxy;
 use testkit::sync::Mutex;
 use testkit::wait::{WAIT_TIMEOUT, with_timeout};
-use tests::recipe::{Held, LockRecipe};
+use tests::recipe::{Held, LockKind, LockRecipe};
 use tests::recipe_fixture::RecipeFixture;
 use tests::server::{Connect as _, TestServer};
+use tokio::runtime::Builder;
 use tokio::task::{JoinHandle, JoinSet};
 use zk_client::{Acl, Client, CreateMode, ErrorCode, OpCode, Perms, SessionState};
 use zk_proto::ZPathBuf;
@@ -23,9 +25,42 @@ pub(crate) const LOCK_PATH: &str = "/locks/a";
 /// The timing tolerance in simulated time: timers and the client have millisecond resolution.
 pub(crate) const TOLERANCE: Duration = Duration::from_millis(2);
 
+/// Defines a module per recipe, with a test for each listed function of a [`LockKind`].
+///
+/// The functions are grouped by the [`Builder`] of their runtime. The selector always gets a module,
+/// without the `guarded` tests.
+macro_rules! shared_tests {
+    (recipes: [$($module:ident: $kind:ident)*] all: $all:tt guarded: $guarded:tt) => {
+        $(mod $module {
+            super::shared_tests!($kind $all);
+            super::shared_tests!($kind $guarded);
+        })*
+        mod selector {
+            super::shared_tests!(Selector $all);
+        }
+    };
+    ($kind:ident { $($builder:ident [$($test:ident)*])* }) => {$($(
+        #[test]
+        fn $test() {
+            let (builder, kind) = (tokio::runtime::Builder::$builder(), super::LockKind::$kind);
+            $crate::locks::helpers::run(builder, kind, |kind| Box::pin(super::$test(kind)));
+        }
+    )*)*};
+}
+pub(super) use shared_tests;
+
+/// Runs a shared test. Unlike `#[tokio::test]`, this is compiled once rather than for each test.
+pub(super) fn run(
+    mut builder: Builder,
+    kind: LockKind,
+    test: fn(LockKind) -> LocalBoxFuture<'static, ()>,
+) {
+    builder.enable_all().build().unwrap().block_on(test(kind));
+}
+
 /// Like [`setup`], with a path that is unique to the recipe.
-pub(crate) async fn setup_for<R: LockRecipe>(name: &str) -> (RecipeFixture, Client) {
-    setup(&format!("{}-{name}", R::NAME)).await
+pub(crate) async fn setup_for(kind: LockKind, name: &str) -> (RecipeFixture, Client) {
+    setup(&format!("{kind:?}-{name}")).await
 }
 
 pub(crate) fn simulated_server() -> TestServer {
@@ -83,11 +118,13 @@ pub(crate) fn alive_tasks() -> usize {
     runtime.metrics().num_alive_tasks()
 }
 
-pub(crate) async fn acquire_and_release(recipe: &impl LockRecipe) {
-    ok(recipe.acquire()).await.release().await.unwrap();
+pub(crate) async fn acquire_and_release(recipe: &dyn LockRecipe) {
+    ok(recipe.hold()).await.release().await.unwrap();
 }
 
-pub(crate) fn spawn_acquire<R: LockRecipe>(recipe: &R) -> JoinHandle<Result<R::Held, Error>> {
+pub(crate) fn spawn_acquire(
+    recipe: &(impl LockRecipe + Clone),
+) -> JoinHandle<Result<Guard, Error>> {
     let recipe = recipe.clone();
     tokio::spawn(async move { recipe.acquire().await })
 }
@@ -108,14 +145,14 @@ pub(crate) async fn spawn_waiter(
 }
 
 /// Waits until a spawned contender has acquired the lock, then releases it.
-pub(crate) async fn release_when_granted(waiter: JoinHandle<Result<impl Held, Error>>) {
-    ok(waiter).await.unwrap().release().await.unwrap();
+pub(crate) async fn release_when_granted(waiter: JoinHandle<Result<impl Into<Held>, Error>>) {
+    release_or_drop(ok(waiter).await.unwrap(), true).await;
 }
 
 /// Releases a lock explicitly, or by dropping its guard.
-pub(crate) async fn release_or_drop(held: impl Held, release: bool) {
+pub(crate) async fn release_or_drop(held: impl Into<Held>, release: bool) {
     if release {
-        held.release().await.unwrap();
+        held.into().release().await.unwrap();
     }
 }
 
@@ -157,8 +194,8 @@ pub(crate) struct Exclusion {
 
 impl Exclusion {
     /// Stays in the critical section while yielding `yields` times.
-    pub(crate) async fn visit(&self, held: &impl Held, yields: u8) {
-        let (token, seed) = (held.fencing_token(), testkit::seed());
+    pub(crate) async fn visit(&self, token: FencingToken, yields: u8) {
+        let seed = testkit::seed();
         let section = self.section.try_lock();
         assert!(section.is_ok(), "two holders at once; seed {seed}");
         let last = self.last_token.lock().replace(token);
@@ -179,7 +216,7 @@ pub(crate) fn spawn_visitors<'a>(
         tasks.spawn(async move {
             let guard = mutex.acquire().await.unwrap();
             let path = guard.path().to_owned();
-            exclusion.visit(&guard, 1).await;
+            exclusion.visit(guard.fencing_token(), 1).await;
             // After a sequence overflow, the delete queues behind thousands of czxid reads.
             guard.release().timeout(WAIT_TIMEOUT).await.unwrap();
             path

@@ -97,7 +97,10 @@ async fn tasks_of_one_client_queue_locally_and_take_turns_with_other_clients() {
     let (exclusion, mut tasks) = (Exclusion::default(), JoinSet::new());
     for _ in 0..30 {
         let (mutex, exclusion) = (key(&client).unwrap(), exclusion.clone());
-        tasks.spawn(async move { exclusion.visit(&mutex.acquire().await.unwrap(), 1).await });
+        tasks.spawn(async move {
+            let guard = mutex.acquire().await.unwrap();
+            exclusion.visit(guard.fencing_token(), 1).await;
+        });
     }
     let other = fixture.client().await;
     let remote = spawn_queued(&key(&other).unwrap()).await;

@@ -11,16 +11,16 @@ use std::time::Duration;
 use testkit::cancel::drop_after;
 use testkit::proxy::{Direction, RequestFate};
 use testkit::wait::with_timeout;
-use tests::recipe::{node_count, unless_timed_out};
+use tests::recipe::{LockKind, unless_timed_out};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use tokio::task::JoinSet;
 use zk_client::{Client, OpCode};
+use zk_recipes::Guard;
 use zk_recipes::error::{ErrorKind, LockError};
 use zk_recipes::guard::LossReason;
 use zk_recipes::inspect::Participant;
 use zk_recipes::locks::{InterProcessSemaphoreMutex, InterProcessSemaphoreV2};
 use zk_recipes::shared::SharedCount;
-use zk_recipes::{Guard, InterProcessMutex};
 
 use super::helpers::{
     acquire_and_release, cancel_at_each_poll, join_contenders, release_or_drop,
@@ -34,7 +34,8 @@ fn semaphore(fixture: &RecipeFixture, client: &Client, leases: u32) -> InterProc
 
 /// Counts the nodes under the semaphore's `locks` or `leases` node.
 async fn count_nodes(fixture: &RecipeFixture, client: &Client, parent: &str) -> usize {
-    node_count::<InterProcessMutex>(client, &format!("{}/{parent}", fixture.path)).await
+    let path = format!("{}/{parent}", fixture.path);
+    LockKind::Mutex.node_count(client, &path).await
 }
 
 async fn wait_queue_len(semaphore: &InterProcessSemaphoreV2, len: usize) {
@@ -43,7 +44,7 @@ async fn wait_queue_len(semaphore: &InterProcessSemaphoreV2, len: usize) {
 }
 
 async fn wait_clean(fixture: &RecipeFixture, client: &Client) {
-    tests::recipe::wait_clean::<InterProcessSemaphoreV2>(fixture, client).await;
+    LockKind::Semaphore.wait_clean(fixture, client).await;
 }
 
 #[tokio::test]
@@ -231,8 +232,7 @@ async fn fs_r12_leases_pass_to_waiters_after_session_expiry() {
 
 #[tokio::test]
 async fn fs_r7_release_wakes_one_of_200_waiters() {
-    super::exclusive::fs_r7_each_release_wakes_one_of_200_waiters::<InterProcessSemaphoreV2>()
-        .await;
+    super::exclusive::fs_r7_each_release_wakes_one_of_200_waiters(LockKind::Semaphore).await;
 }
 
 /// The session expires after the semaphore's internal lock is acquired, but before the lease node

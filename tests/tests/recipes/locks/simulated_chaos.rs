@@ -14,17 +14,15 @@ use testkit::proxy::Proxy;
 use testkit::scaled;
 use testkit::sync::Mutex;
 use testkit::wait::eventually;
-use tests::recipe::{TimedRecipe, node_count};
+use tests::recipe::LockKind::{self, MultiLock, ReadLock, Semaphore, SemaphoreMutex, WriteLock};
+use tests::recipe::LockRecipe;
 use tests::server::Connect as _;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use zk_client::Client;
 use zk_recipes::error::ErrorKind;
-use zk_recipes::locks::{
-    InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreMutex,
-    InterProcessSemaphoreV2, ReadLock, Revoker,
-};
-use zk_recipes::{Error, Guard, InterProcessMutex};
+use zk_recipes::locks::{InterProcessReadWriteLock, InterProcessSemaphoreV2, Revoker};
+use zk_recipes::{Error, Guard};
 
 use super::helpers::{alive_tasks, simulated_server};
 
@@ -138,10 +136,10 @@ pub(crate) async fn network_faults(proxy: Proxy, mut rng: fastrand::Rng) {
 ///
 /// The contenders ignore these requests, but each request writes to a lock node and so triggers the
 /// next waiter's watch.
-async fn revoke_randomly<R: TimedRecipe>(client: Client, mut rng: fastrand::Rng) {
+async fn revoke_randomly(kind: LockKind, client: Client, mut rng: fastrand::Rng) {
     loop {
         tokio::time::sleep(random_millis(&mut rng, 10_000)).await;
-        for parent in R::parents(PATH) {
+        for parent in kind.parents(PATH) {
             let Ok(children) = client.get_children(&parent).await else {
                 continue;
             };
@@ -155,8 +153,8 @@ async fn revoke_randomly<R: TimedRecipe>(client: Client, mut rng: fastrand::Rng)
 
 /// Acquires the lock using a randomly chosen method. Returns the guard and the number of permits
 /// acquired.
-async fn acquire_randomly<R: TimedRecipe>(
-    recipe: &R,
+async fn acquire_randomly(
+    recipe: &dyn LockRecipe,
     share: u32,
     rng: &mut fastrand::Rng,
 ) -> Result<Option<(Guard, u32)>, Error> {
@@ -184,8 +182,8 @@ async fn acquire_randomly<R: TimedRecipe>(
     Ok(guard.map(|guard| (guard, share)))
 }
 
-struct Contender<R> {
-    recipe: R,
+struct Contender {
+    recipe: Arc<dyn LockRecipe>,
     /// The number of permits that this contender takes while it holds the lock. The total number of
     /// permits is [`History::capacity`].
     share: u32,
@@ -194,23 +192,23 @@ struct Contender<R> {
     seed: u64,
 }
 
-impl<R: TimedRecipe> Contender<R> {
+impl Contender {
     async fn run(mut self) {
         let (started, seed) = (Instant::now(), self.seed);
         while started.elapsed() < run_time() {
             let result = tokio::time::timeout(STEP_TIMEOUT, self.step()).await;
-            match result.unwrap_or_else(|_| panic!("{}: a step hung; seed {seed}", R::NAME)) {
+            match result.unwrap_or_else(|_| panic!("a step hung; seed {seed}")) {
                 Ok(()) => {}
                 // A non-blocking attempt fails if its session expires or no server is reachable.
                 Err(error) if error.client_error().is_some() && error.is_transient() => {}
-                Err(error) => assert!(error.is_lost(), "{}: {error}; seed {seed}", R::NAME),
+                Err(error) => assert!(error.is_lost(), "{error}; seed {seed}"),
             }
             tokio::time::sleep(random_millis(&mut self.rng, 2_000)).await;
         }
     }
 
     async fn step(&mut self) -> Result<(), Error> {
-        let acquired = acquire_randomly(&self.recipe, self.share, &mut self.rng).await?;
+        let acquired = acquire_randomly(&*self.recipe, self.share, &mut self.rng).await?;
         let Some((mut guard, mut share)) = acquired else {
             return Ok(());
         };
@@ -223,7 +221,7 @@ impl<R: TimedRecipe> Contender<R> {
             });
             match work.await {
                 Ok(()) => {
-                    let any: &dyn Any = &self.recipe;
+                    let any: &dyn Any = &*self.recipe;
                     match any.downcast_ref::<InterProcessReadWriteLock>() {
                         // Continue as a reader.
                         Some(lock) if share == RW_PERMITS && self.rng.bool() => {
@@ -252,12 +250,9 @@ impl<R: TimedRecipe> Contender<R> {
     }
 }
 
-/// Runs the chaos workload with four contenders of type `R` and two of type `Other`.
-async fn run_chaos<R: TimedRecipe, Other: TimedRecipe>(
-    capacity: u32,
-    share: u32,
-    other_share: u32,
-) {
+/// Runs the chaos workload with four contenders of `kind` and two of `other`. Each comes with the
+/// number of permits that it takes.
+async fn run_chaos(capacity: u32, (kind, share): (LockKind, u32), other: (LockKind, u32)) {
     let seed = testkit::seed();
     let server = simulated_server();
     let history = Arc::new(Mutex::new(History::new(capacity)));
@@ -273,35 +268,22 @@ async fn run_chaos<R: TimedRecipe, Other: TimedRecipe>(
         let rng = |salt| fastrand::Rng::with_seed(seed ^ (index << 8) ^ salt);
         // Every second client has two contenders that share its session.
         for salt in 2..=2 + index % 2 {
-            let (history, rng) = (Arc::clone(&history), rng(salt));
-            if salt == 2 {
-                let recipe = R::on(&client, PATH);
-                let contender = Contender {
-                    recipe,
-                    share,
-                    history,
-                    rng,
-                    seed,
-                };
-                contenders.spawn(contender.run());
-            } else {
-                let (recipe, share) = (Other::on(&client, PATH), other_share);
-                let contender = Contender {
-                    recipe,
-                    share,
-                    history,
-                    rng,
-                    seed,
-                };
-                contenders.spawn(contender.run());
-            }
+            let (kind, share) = if salt == 2 { (kind, share) } else { other };
+            let contender = Contender {
+                recipe: kind.on(&client, PATH),
+                share,
+                history: Arc::clone(&history),
+                rng: rng(salt),
+                seed,
+            };
+            contenders.spawn(contender.run());
         }
         fault_tasks.push(tokio::spawn(network_faults(proxy.clone(), rng(1))));
         proxies.push(proxy);
     }
     let revoker = server.proxy().client(TIMEOUT).await;
     let rng = fastrand::Rng::with_seed(seed);
-    let revoker_task = tokio::spawn(revoke_randomly::<R>(revoker, rng));
+    let revoker_task = tokio::spawn(revoke_randomly(kind, revoker, rng));
     contenders.join_all().await;
     assert!(!revoker_task.is_finished());
     revoker_task.abort();
@@ -325,7 +307,7 @@ async fn run_chaos<R: TimedRecipe, Other: TimedRecipe>(
     }
     let observer = server.proxy().client(TIMEOUT).await;
     eventually("nothing is left", STEP_TIMEOUT, async || {
-        let nodes = node_count::<R>(&observer, PATH).await;
+        let nodes = kind.node_count(&observer, PATH).await;
         (nodes == 0 && server.watches() == 0).then_some(())
     })
     .await;
@@ -338,25 +320,25 @@ async fn run_chaos<R: TimedRecipe, Other: TimedRecipe>(
 
 #[tokio::test(start_paused = true)]
 async fn mutex_preserves_mutual_exclusion_under_chaos() {
-    run_chaos::<InterProcessMutex, InterProcessMutex>(1, 1, 1).await;
+    run_chaos(1, (LockKind::Mutex, 1), (LockKind::Mutex, 1)).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn read_write_lock_keeps_writers_exclusive_under_chaos() {
-    run_chaos::<ReadLock, InterProcessReadWriteLock>(RW_PERMITS, 1, RW_PERMITS).await;
+    run_chaos(RW_PERMITS, (ReadLock, 1), (WriteLock, RW_PERMITS)).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn semaphore_respects_lease_limit_under_chaos() {
-    run_chaos::<InterProcessSemaphoreV2, InterProcessSemaphoreV2>(3, 1, 1).await;
+    run_chaos(3, (Semaphore, 1), (Semaphore, 1)).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn semaphore_mutex_preserves_mutual_exclusion_under_chaos() {
-    run_chaos::<InterProcessSemaphoreMutex, InterProcessSemaphoreMutex>(1, 1, 1).await;
+    run_chaos(1, (SemaphoreMutex, 1), (SemaphoreMutex, 1)).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn multi_lock_preserves_mutual_exclusion_under_chaos() {
-    run_chaos::<InterProcessMultiLock, InterProcessMultiLock>(1, 1, 1).await;
+    run_chaos(1, (MultiLock, 1), (MultiLock, 1)).await;
 }

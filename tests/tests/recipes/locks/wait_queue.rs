@@ -10,44 +10,32 @@ use std::time::Duration;
 use testkit::options::Options;
 use testkit::proxy::{Direction, RequestFate};
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
-use tests::recipe::{
-    Held as _, LatchRecipe, LockRecipe, SelectorRecipe, TimedRecipe, contender_sessions, fixture,
-    node_count, synced_contender_sessions, wait_clean, wait_contenders,
-};
+use tests::recipe::{Held, LockKind, assert_node_exists, contender_sessions, spawn_hold};
 use tests::recipe_fixture::{LONG_SESSION, SHORT_SESSION, wait_state};
 use tests::server::TestServer;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use zk_client::{OpCode, SessionState};
-use zk_recipes::InterProcessMutex;
 use zk_recipes::guard::LockState;
-use zk_recipes::locks::{
-    InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreMutex,
-    InterProcessSemaphoreV2, ReadLock,
-};
 
 use super::helpers::{
     acquire_and_release, assert_pending_for, cancel_at_each_poll, completes_within,
-    release_or_drop, setup_for, spawn_acquire,
+    release_or_drop, setup_for, shared_tests,
 };
 use crate::support::{ok, start_outage, wait_for, wait_watches};
 
-/// Instantiates this file's tests for each recipe. Recipes listed under `others` skip the tests
-/// that need a guard.
-macro_rules! check {
-    (guarded: $($module:ident: $recipe:ty),* ; others: $($other:ident: $unguarded:ty),* $(;)?) => {
-        $(mod $module {
-            use super::*;
-            check!(@all $recipe);
-            check!(@guarded $recipe);
-        })*
-        $(mod $other {
-            use super::*;
-            check!(@all $unguarded);
-        })*
-    };
-    (@all $recipe:ty) => {
-        check!(@each $recipe, "current_thread", [
+shared_tests! {
+    recipes: [
+        mutex: Mutex
+        read_lock: ReadLock
+        write_lock: WriteLock
+        semaphore: Semaphore
+        semaphore_mutex: SemaphoreMutex
+        multi_lock: MultiLock
+        latch: Latch
+    ]
+    all: {
+        new_current_thread [
             guard_can_be_released_from_another_task_or_thread
             curator_79_acquire_cancelled_at_any_await_point_leaks_nothing
             cancelled_release_completes_in_background
@@ -57,14 +45,14 @@ macro_rules! check {
             curator_498_node_of_previous_session_is_not_adopted
             curator_678_release_is_retried_after_disconnect
             client_closes_when_last_handle_is_dropped
-        ]);
-        check!(@each $recipe, "multi_thread", [
+        ]
+        new_multi_thread [
             curator_161_repeated_use_leaks_no_watches
             fs_r20_container_path_is_recreated_after_server_deletes_it
-        ]);
-    };
-    (@guarded $recipe:ty) => {
-        check!(@each $recipe, "current_thread", [
+        ]
+    }
+    guarded: {
+        new_current_thread [
             curator_678_try_acquire_succeeds_right_after_guard_is_dropped
             try_acquire_cancelled_at_any_await_point_leaks_nothing
             fs_r2_lock_is_suspended_after_disconnect_until_node_is_verified
@@ -72,48 +60,29 @@ macro_rules! check {
             fs_r4_lock_is_lost_on_expiry_and_can_be_reacquired_in_new_session
             curator_678_guard_dropped_while_disconnected_is_cleaned_up
             kazoo_732_try_acquire_cancelled_while_suspended_leaks_nothing
-        ]);
-        check!(@each $recipe, "multi_thread", [
+        ]
+        new_multi_thread [
             node_is_deleted_when_reentrant_guards_are_released_concurrently
-        ]);
-    };
-    (@each $recipe:ty, $flavor:literal, [$($test:ident)*]) => {
-        $(#[tokio::test(flavor = $flavor)]
-        async fn $test() {
-            super::$test::<$recipe>().await;
-        })*
-    };
+        ]
+    }
 }
 
-check! {
-    guarded:
-        mutex: InterProcessMutex,
-        read_lock: ReadLock,
-        write_lock: InterProcessReadWriteLock,
-        semaphore: InterProcessSemaphoreV2,
-        semaphore_mutex: InterProcessSemaphoreMutex,
-        multi_lock: InterProcessMultiLock,
-        latch: LatchRecipe;
-    others:
-        selector: SelectorRecipe;
-}
-
-async fn guard_can_be_released_from_another_task_or_thread<R: LockRecipe>() {
-    let (fixture, client) = setup_for::<R>("send").await;
-    let guard = ok(R::on(&client, &fixture.path).acquire()).await;
+async fn guard_can_be_released_from_another_task_or_thread(kind: LockKind) {
+    let (fixture, client) = setup_for(kind, "send").await;
+    let guard = ok(kind.on(&client, &fixture.path).hold()).await;
     let task = tokio::spawn(async move { guard.release().await });
     ok(task).await.unwrap();
-    let guard = ok(R::on(&client, &fixture.path).acquire()).await;
+    let guard = ok(kind.on(&client, &fixture.path).hold()).await;
     // Drop the guard on a thread that has no tokio runtime.
     std::thread::spawn(move || drop(guard)).join().unwrap();
-    wait_clean::<R>(&fixture, &client).await;
+    kind.wait_clean(&fixture, &client).await;
 }
 
 /// When guards are released concurrently, the last release must not return before the node is
 /// deleted (fs R9).
-async fn node_is_deleted_when_reentrant_guards_are_released_concurrently<R: TimedRecipe>() {
-    let (fixture, client) = setup_for::<R>("reenter-race").await;
-    let recipe = R::on(&client, &fixture.path);
+async fn node_is_deleted_when_reentrant_guards_are_released_concurrently(kind: LockKind) {
+    let (fixture, client) = setup_for(kind, "reenter-race").await;
+    let recipe = kind.on(&client, &fixture.path);
     let runtime = tokio::runtime::Handle::current();
     for _ in 0..testkit::scaled(20, 300) {
         let guard = ok(recipe.acquire()).await;
@@ -137,42 +106,42 @@ async fn node_is_deleted_when_reentrant_guards_are_released_concurrently<R: Time
             });
         };
         ok(tokio::task::spawn_blocking(release)).await;
-        assert_eq!(node_count::<R>(&client, &fixture.path).await, 0);
+        assert_eq!(kind.node_count(&client, &fixture.path).await, 0);
     }
 }
 
 /// `try_acquire` must not fail just because the node of a dropped guard has not been deleted yet.
 /// This is a variant of CURATOR-678 that does not involve a network fault.
-async fn curator_678_try_acquire_succeeds_right_after_guard_is_dropped<R: TimedRecipe>() {
-    let (fixture, client) = setup_for::<R>("drop-try").await;
-    let recipe = R::on(&client, &fixture.path);
+async fn curator_678_try_acquire_succeeds_right_after_guard_is_dropped(kind: LockKind) {
+    let (fixture, client) = setup_for(kind, "drop-try").await;
+    let recipe = kind.on(&client, &fixture.path);
     for _ in 0..30 {
         let guard = ok(recipe.try_acquire()).await;
         drop(guard.expect("lock has no other contenders"));
     }
-    wait_clean::<R>(&fixture, &client).await;
+    kind.wait_clean(&fixture, &client).await;
 }
 
-async fn curator_161_repeated_use_leaks_no_watches<R: LockRecipe>() {
+async fn curator_161_repeated_use_leaks_no_watches(kind: LockKind) {
     const INSTANCES: usize = 50;
     let uses = std::env::var("ZK_TEST_USES").map_or_else(
         |_| testkit::scaled(200, 1_000),
         |uses| uses.parse().unwrap(),
     );
-    let fixture = fixture::<R>("watches").await;
+    let fixture = kind.fixture("watches").await;
     let clients = [fixture.client().await, fixture.client().await];
     // Five instances share each path, so they contend with each other.
     let mut running = JoinSet::new();
     // Hold the lock on the first path until a watch is counted, to prove that `fixture.watches()`
     // detects the recipe's watches.
-    let first = R::on(&clients[0], &format!("{}/0", fixture.path));
-    let first = ok(first.acquire()).await;
+    let first = kind.on(&clients[0], &format!("{}/0", fixture.path));
+    let first = ok(first.hold()).await;
     for instance in 0..INSTANCES {
         let path = format!("{}/{}", fixture.path, instance / 5);
-        let recipe = R::on(&clients[instance % 2], &path);
+        let recipe = kind.on(&clients[instance % 2], &path);
         running.spawn(async move {
             for round in 0..uses / INSTANCES {
-                let guard = recipe.acquire().await.unwrap();
+                let guard = recipe.hold().await.unwrap();
                 release_or_drop(guard, round % 3 != 0).await;
             }
         });
@@ -197,27 +166,27 @@ async fn curator_161_repeated_use_leaks_no_watches<R: LockRecipe>() {
 
 /// Canceling `acquire` must never leak a node or watch. Regression test for CURATOR-79 and
 /// CURATOR-205 (fs R6).
-async fn curator_79_acquire_cancelled_at_any_await_point_leaks_nothing<R: LockRecipe>() {
-    let (fixture, client) = setup_for::<R>("cancel").await;
+async fn curator_79_acquire_cancelled_at_any_await_point_leaks_nothing(kind: LockKind) {
+    let (fixture, client) = setup_for(kind, "cancel").await;
     let other = fixture.client().await;
     for contended in [false, true] {
         for polls in 1.. {
             let guard = match contended {
-                true => Some(ok(R::on(&other, &fixture.path).acquire()).await),
+                true => Some(ok(kind.on(&other, &fixture.path).hold()).await),
                 false => None,
             };
-            let recipe = R::on(&client, &fixture.path);
+            let recipe = kind.on(&client, &fixture.path);
             // Release once the contender has queued, so that cancellation during the handover is
             // covered too.
             let release = async {
                 if let Some(guard) = guard {
-                    wait_contenders::<R>(&fixture, &other, 2).await;
+                    kind.wait_contenders(&fixture, &other, 2).await;
                     guard.release().await.unwrap();
                 }
             };
-            let acquire = async { tokio::join!(recipe.acquire(), release).0 };
+            let acquire = async { tokio::join!(recipe.hold(), release).0 };
             let finished = completes_within(polls, acquire).await;
-            wait_clean::<R>(&fixture, &other).await;
+            kind.wait_clean(&fixture, &other).await;
             if finished {
                 assert!(polls > 1, "acquire completed before it could be cancelled");
                 break;
@@ -226,26 +195,26 @@ async fn curator_79_acquire_cancelled_at_any_await_point_leaks_nothing<R: LockRe
     }
 }
 
-async fn try_acquire_cancelled_at_any_await_point_leaks_nothing<R: TimedRecipe>() {
-    let (fixture, client) = setup_for::<R>("cancel-try").await;
-    let attempt = async || R::on(&client, &fixture.path).try_acquire().await;
-    cancel_at_each_poll(attempt, async || wait_clean::<R>(&fixture, &client).await).await;
+async fn try_acquire_cancelled_at_any_await_point_leaks_nothing(kind: LockKind) {
+    let (fixture, client) = setup_for(kind, "cancel-try").await;
+    let attempt = async || kind.on(&client, &fixture.path).try_acquire().await;
+    cancel_at_each_poll(attempt, async || kind.wait_clean(&fixture, &client).await).await;
 }
 
-async fn cancelled_release_completes_in_background<R: LockRecipe>() {
-    let (fixture, client) = setup_for::<R>("cancel-release").await;
+async fn cancelled_release_completes_in_background(kind: LockKind) {
+    let (fixture, client) = setup_for(kind, "cancel-release").await;
     for polls in 1.. {
-        let guard = ok(R::on(&client, &fixture.path).acquire()).await;
+        let guard = ok(kind.on(&client, &fixture.path).hold()).await;
         let finished = completes_within(polls, guard.release()).await;
-        wait_clean::<R>(&fixture, &client).await;
+        kind.wait_clean(&fixture, &client).await;
         if finished {
             break;
         }
     }
 }
 
-async fn curator_79_acquire_cancelled_with_lost_replies_leaks_nothing<R: LockRecipe>() {
-    let (fixture, observer) = setup_for::<R>("cancel-faults").await;
+async fn curator_79_acquire_cancelled_with_lost_replies_leaks_nothing(kind: LockKind) {
+    let (fixture, observer) = setup_for(kind, "cancel-faults").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     for op in [
         OpCode::CREATE2,
@@ -255,11 +224,11 @@ async fn curator_79_acquire_cancelled_with_lost_replies_leaks_nothing<R: LockRec
     ] {
         let acquire = async || {
             proxy.drop_next_reply(op, true);
-            R::on(&client, &fixture.path).acquire().await
+            kind.on(&client, &fixture.path).hold().await
         };
         let check = async || {
             proxy.heal();
-            wait_clean::<R>(&fixture, &observer).await;
+            kind.wait_clean(&fixture, &observer).await;
         };
         cancel_at_each_poll(acquire, check).await;
     }
@@ -267,8 +236,8 @@ async fn curator_79_acquire_cancelled_with_lost_replies_leaks_nothing<R: LockRec
 
 /// Drops the connection once for each request type, both before and after the request reaches the
 /// server.
-async fn acquire_and_release_survive_disconnect_at_each_request<R: LockRecipe>() {
-    let (fixture, observer) = setup_for::<R>("each-request").await;
+async fn acquire_and_release_survive_disconnect_at_each_request(kind: LockKind) {
+    let (fixture, observer) = setup_for(kind, "each-request").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     for op in [
         OpCode::CREATE_CONTAINER,
@@ -280,15 +249,15 @@ async fn acquire_and_release_survive_disconnect_at_each_request<R: LockRecipe>()
     ] {
         for fate in [RequestFate::Withheld, RequestFate::Delivered] {
             let path = format!("{}/{op}-{fate:?}", fixture.path).replace(' ', "");
-            let recipe = R::on(&client, &path);
+            let recipe = kind.on(&client, &path);
             proxy.disconnect_at_request(op, 1, fate);
-            let guard = ok(recipe.acquire()).await;
-            let mut states = guard.watcher().state_changes();
+            let guard = ok(recipe.hold()).await;
+            let mut states = guard.state_changes();
             let held = with_timeout(states.wait_for(|state| *state == LockState::Held)).await;
             held.expect("the lock should still be held after the disconnect");
-            assert_eq!(contender_sessions(&recipe).await, [guard.session_id()]);
+            assert_eq!(contender_sessions(&*recipe).await, [guard.session_id()]);
             ok(guard.release()).await;
-            assert_eq!(synced_contender_sessions::<R>(&observer, &path).await, []);
+            assert_eq!(kind.synced_sessions(&observer, &path).await, []);
             proxy.heal();
         }
     }
@@ -296,10 +265,10 @@ async fn acquire_and_release_survive_disconnect_at_each_request<R: LockRecipe>()
 
 /// A disconnect suspends the lock immediately. The lock counts as held again only after its node
 /// has been reread (fs R2).
-async fn fs_r2_lock_is_suspended_after_disconnect_until_node_is_verified<R: TimedRecipe>() {
-    let fixture = fixture::<R>("suspended").await;
+async fn fs_r2_lock_is_suspended_after_disconnect_until_node_is_verified(kind: LockKind) {
+    let fixture = kind.fixture("suspended").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let guard = ok(R::on(&client, &fixture.path).acquire()).await;
+    let guard = ok(kind.on(&client, &fixture.path).acquire()).await;
     let token = guard.fencing_token();
     proxy.refuse(true);
     proxy.disconnect_all();
@@ -321,10 +290,10 @@ async fn fs_r2_lock_is_suspended_after_disconnect_until_node_is_verified<R: Time
     guard.release().await.unwrap();
 }
 
-async fn fs_r4_lock_is_lost_on_expiry_and_can_be_reacquired_in_new_session<R: TimedRecipe>() {
-    let fixture = fixture::<R>("expired-holder").await;
+async fn fs_r4_lock_is_lost_on_expiry_and_can_be_reacquired_in_new_session(kind: LockKind) {
+    let fixture = kind.fixture("expired-holder").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
-    let recipe = R::on(&client, &fixture.path);
+    let recipe = kind.on(&client, &fixture.path);
     let guard = ok(recipe.acquire()).await;
     let session = guard.session_id();
     let work = with_timeout(guard.run(std::future::pending::<()>()));
@@ -338,31 +307,31 @@ async fn fs_r4_lock_is_lost_on_expiry_and_can_be_reacquired_in_new_session<R: Ti
     drop(guard);
     next.verify().await.unwrap();
     next.release().await.unwrap();
-    wait_clean::<R>(&fixture, &other).await;
+    kind.wait_clean(&fixture, &other).await;
 }
 
 /// Regression test for CURATOR-678 (fs R5, R9). Even if the connection drops, `release` must not
 /// return until the node is deleted.
-async fn curator_678_release_is_retried_after_disconnect<R: LockRecipe>() {
-    let (fixture, observer) = setup_for::<R>("release-cut").await;
+async fn curator_678_release_is_retried_after_disconnect(kind: LockKind) {
+    let (fixture, observer) = setup_for(kind, "release-cut").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let recipe = R::on(&client, &fixture.path);
+    let recipe = kind.on(&client, &fixture.path);
     for fate in [RequestFate::Withheld, RequestFate::Delivered] {
-        let guard = ok(recipe.acquire()).await;
+        let guard = ok(recipe.hold()).await;
         proxy.disconnect_at_request(OpCode::DELETE, 1, fate);
         ok(guard.release()).await;
-        let left = node_count::<R>(&observer, &fixture.path).await;
+        let left = kind.node_count(&observer, &fixture.path).await;
         assert_eq!(left, 0, "release returned before the node was deleted");
-        acquire_and_release(&recipe).await;
+        acquire_and_release(&*recipe).await;
     }
 }
 
 /// Regression test for CURATOR-678. A guard that is dropped while the client is disconnected must
 /// not block the next `acquire` on the same recipe instance.
-async fn curator_678_guard_dropped_while_disconnected_is_cleaned_up<R: TimedRecipe>() {
-    let fixture = fixture::<R>("drop-cut").await;
+async fn curator_678_guard_dropped_while_disconnected_is_cleaned_up(kind: LockKind) {
+    let fixture = kind.fixture("drop-cut").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let recipe = R::on(&client, &fixture.path);
+    let recipe = kind.on(&client, &fixture.path);
     for use_try_acquire in [false, true] {
         let guard = ok(recipe.acquire()).await;
         start_outage(&client, &proxy).await;
@@ -384,52 +353,51 @@ async fn curator_678_guard_dropped_while_disconnected_is_cleaned_up<R: TimedReci
 }
 
 /// Regression test for kazoo issues 732 and 760.
-async fn kazoo_732_try_acquire_cancelled_while_suspended_leaks_nothing<R: TimedRecipe>() {
-    let (fixture, observer) = setup_for::<R>("try-suspended").await;
+async fn kazoo_732_try_acquire_cancelled_while_suspended_leaks_nothing(kind: LockKind) {
+    let (fixture, observer) = setup_for(kind, "try-suspended").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    acquire_and_release(&R::on(&observer, &fixture.path)).await;
+    acquire_and_release(&*kind.on(&observer, &fixture.path)).await;
     for direction in [Direction::ToServer, Direction::ToClient] {
-        let recipe = R::on(&client, &fixture.path);
+        let recipe = kind.on(&client, &fixture.path);
         proxy.stall(direction, true);
         assert_pending_for(200, recipe.try_acquire()).await;
         proxy.disconnect_all();
         proxy.heal();
         wait_state(&client, SessionState::is_connected).await;
-        wait_clean::<R>(&fixture, &observer).await;
+        kind.wait_clean(&fixture, &observer).await;
         let guard = ok(recipe.try_acquire()).await;
         guard.expect("lock should be free").release().await.unwrap();
     }
 }
 
 /// A recipe's background tasks must not keep the client alive.
-async fn client_closes_when_last_handle_is_dropped<R: LockRecipe>() {
-    let (fixture, observer) = setup_for::<R>("last-handle").await;
+async fn client_closes_when_last_handle_is_dropped(kind: LockKind) {
+    let (fixture, observer) = setup_for(kind, "last-handle").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let recipe = R::on(&client, &fixture.path);
-    let guard = ok(recipe.acquire()).await;
+    let recipe = kind.on(&client, &fixture.path);
+    let guard = ok(recipe.hold()).await;
     drop((recipe, client));
     assert!(guard.is_held(), "a guard should keep the client alive");
     drop(guard);
-    wait_clean::<R>(&fixture, &observer).await;
+    kind.wait_clean(&fixture, &observer).await;
     wait_for("the connection is closed", async || proxy.open() == 0).await;
 }
 
 /// Fencing must reject the write even if the former holder has not noticed the loss yet (fs R1).
-async fn fs_r1_fenced_write_by_former_holder_fails<R: LockRecipe>() {
-    let fixture = fixture::<R>("former").await;
+async fn fs_r1_fenced_write_by_former_holder_fails(kind: LockKind) {
+    let fixture = kind.fixture("former").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let register = format!("{}-register", fixture.path);
     other.create(&register, "").await.unwrap();
-    let write = async |held: &R::Held, text: &'static str| {
-        let held = held.watcher();
+    let write = async |held: &Held, text: &'static str| {
         let mut multi = held.fenced_multi();
         multi.set_data(&register, text);
         multi.commit().await
     };
-    let former = ok(R::on(&client, &fixture.path).acquire()).await;
+    let former = ok(kind.on(&client, &fixture.path).hold()).await;
     write(&former, "former").await.unwrap();
     fixture.kill_session(&client).await;
-    let next = ok(R::on(&other, &fixture.path).acquire()).await;
+    let next = ok(kind.on(&other, &fixture.path).hold()).await;
     assert!(next.fencing_token() > former.fencing_token());
     write(&next, "next").await.unwrap();
     write(&former, "former").await.unwrap_err();
@@ -442,17 +410,17 @@ async fn fs_r1_fenced_write_by_former_holder_fails<R: LockRecipe>() {
 ///
 /// The server applies the create request, but the reply is lost and the client expires the session
 /// locally. The old session and its node still exist on the server when the client reconnects.
-async fn curator_498_node_of_previous_session_is_not_adopted<R: LockRecipe>() {
-    let (fixture, observer) = setup_for::<R>("last-session").await;
+async fn curator_498_node_of_previous_session_is_not_adopted(kind: LockKind) {
+    let (fixture, observer) = setup_for(kind, "last-session").await;
     // Use a longer session timeout. The test needs time to inspect the old node between the client
     // expiring the session and the server expiring it.
     let (client, proxy) = fixture.proxied(SHORT_SESSION * 3).await;
     // Create the parents in advance, so that the contender's create is the first request.
-    acquire_and_release(&R::on(&observer, &fixture.path)).await;
+    acquire_and_release(&*kind.on(&observer, &fixture.path)).await;
     // The server receives every reconnect attempt, but the client receives no replies.
     proxy.stall(Direction::ToClient, true);
-    let acquiring = spawn_acquire(&R::on(&client, &fixture.path));
-    let nodes = || node_count::<R>(&observer, &fixture.path);
+    let acquiring = spawn_hold(kind.on(&client, &fixture.path));
+    let nodes = || kind.node_count(&observer, &fixture.path);
     wait_for("the node is created", async || nodes().await == 1).await;
     let old_session = client.session_id();
     wait_state(&client, |state| matches!(state, SessionState::Lost { .. })).await;
@@ -460,24 +428,24 @@ async fn curator_498_node_of_previous_session_is_not_adopted<R: LockRecipe>() {
     proxy.heal();
     let guard = ok(acquiring).await.unwrap();
     assert_ne!(guard.session_id(), old_session);
-    guard.assert_node_exists(&observer).await;
+    assert_node_exists(&observer, &guard).await;
     guard.release().await.unwrap();
-    wait_clean::<R>(&fixture, &observer).await;
+    kind.wait_clean(&fixture, &observer).await;
 }
 
 /// Regression test for CURATOR-724 (fs R20). The server may delete the empty container node
 /// whenever the lock is not in use, so the recipe must be able to recreate it.
-async fn fs_r20_container_path_is_recreated_after_server_deletes_it<R: LockRecipe>() {
+async fn fs_r20_container_path_is_recreated_after_server_deletes_it(kind: LockKind) {
     let options = Options::default()
         .set("znode.container.checkIntervalMs", 10)
         .set("znode.container.maxPerMinute", 60_000_000);
     let server = TestServer::start(options).await;
     let client = server.client(LONG_SESSION).await;
     let path = "/locks/deep/below";
-    let recipe = R::on(&client, path);
+    let recipe = kind.on(&client, path);
     for round in 0..testkit::scaled(30, 90) {
-        let guard = ok(recipe.acquire()).await;
-        guard.assert_node_exists(&client).await;
+        let guard = ok(recipe.hold()).await;
+        assert_node_exists(&client, &guard).await;
         guard.release().await.unwrap();
         if round % 15 == 0 {
             let is_deleted = async || client.exists(path).await.unwrap().is_none();
@@ -490,10 +458,10 @@ async fn fs_r20_container_path_is_recreated_after_server_deletes_it<R: LockRecip
 
 /// `release` must not hang if the session expires, even though the client cannot tell whether its
 /// delete was applied (fs R4).
-async fn fs_r4_release_reports_lost_lock_if_session_expires<R: TimedRecipe>() {
-    let (fixture, observer) = setup_for::<R>("expired-release").await;
+async fn fs_r4_release_reports_lost_lock_if_session_expires(kind: LockKind) {
+    let (fixture, observer) = setup_for(kind, "expired-release").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let recipe = R::on(&client, &fixture.path);
+    let recipe = kind.on(&client, &fixture.path);
     for fate in [RequestFate::Withheld, RequestFate::Delivered] {
         let guard = ok(recipe.acquire()).await;
         proxy.disconnect_at_request(OpCode::DELETE, 1, fate);
@@ -504,6 +472,6 @@ async fn fs_r4_release_reports_lost_lock_if_session_expires<R: TimedRecipe>() {
         proxy.refuse(false);
         let released = ok(release).await;
         assert!(released.unwrap_err().is_lost());
-        wait_clean::<R>(&fixture, &observer).await;
+        kind.wait_clean(&fixture, &observer).await;
     }
 }
