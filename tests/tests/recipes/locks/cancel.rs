@@ -10,21 +10,25 @@ use std::time::Duration;
 
 use testkit::cancel::{DropFlag, drop_after};
 use testkit::proxy::{Direction, Proxy};
-use testkit::wait::{WAIT_TIMEOUT, with_timeout};
+use testkit::wait::{WAIT_TIMEOUT, wait_stable, with_timeout};
+use tests::recipe::LockKind;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, holder, participant_paths};
 use zk_client::Client;
 use zk_recipes::InterProcessMutex;
 use zk_recipes::locks::{Revoker, reentrant};
 
-use super::helpers::{alive_tasks, cancel_at_each_poll, completes_within};
-use crate::support::{assert_times_out, ok, setup, start_outage, wait_for, wait_watches};
+use super::helpers::{
+    acquire_and_release, alive_tasks, cancel_at_each_poll, completes_within, setup_for,
+};
+use crate::support::{assert_times_out, ok, start_outage, wait_for, wait_watches};
 
 /// A fixture with two clients. The operations to be canceled run on `client`, which connects
 /// through a slow proxy. `watcher` connects directly and is used to check for leaks.
-struct Scenario {
-    fixture: RecipeFixture,
-    watcher: Client,
-    client: Client,
+pub(super) struct Scenario {
+    kind: LockKind,
+    pub(super) fixture: RecipeFixture,
+    pub(super) watcher: Client,
+    pub(super) client: Client,
     proxy: Proxy,
     /// The number of live tasks when the test is idle.
     idle_tasks: usize,
@@ -32,17 +36,20 @@ struct Scenario {
 
 impl Scenario {
     async fn new(name: &str) -> Self {
-        let (fixture, watcher) = setup(&format!("cancel-{name}")).await;
-        let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+        let scenario = Self::for_kind(LockKind::Mutex, &format!("cancel-{name}")).await;
         // Create the parent nodes up front so that every run sends the same requests.
-        let warm = ok(fixture.mutex(&client).acquire()).await;
-        let tasks_while_held = alive_tasks();
-        warm.release().await.expect("the lock is still held");
-        let has_exited = async || alive_tasks() < tasks_while_held;
-        wait_for("the guard's background task exits", has_exited).await;
-        let idle_tasks = alive_tasks();
+        acquire_and_release(&scenario.mutex()).await;
+        scenario.wait_no_leaks().await;
+        scenario
+    }
+
+    pub(super) async fn for_kind(kind: LockKind, name: &str) -> Self {
+        let (fixture, watcher) = setup_for(kind, name).await;
+        let (client, proxy) = fixture.proxied(LONG_SESSION).await;
         proxy.delay(Direction::ToClient, Duration::from_millis(1));
+        let idle_tasks = wait_stable("tasks", async || alive_tasks()).await;
         Self {
+            kind,
             fixture,
             watcher,
             client,
@@ -55,13 +62,13 @@ impl Scenario {
         self.fixture.mutex(&self.client)
     }
 
-    async fn wait_no_leaks(&self) {
-        self.fixture.wait_clean(&self.watcher).await;
+    pub(super) async fn wait_no_leaks(&self) {
+        self.kind.wait_clean(&self.fixture, &self.watcher).await;
         wait_for("all tasks exit", async || alive_tasks() == self.idle_tasks).await;
     }
 
     /// Cancels `op` at each await point, and checks that nothing leaks.
-    async fn assert_cancel_safe<T>(&self, op: impl AsyncFnMut() -> T) {
+    pub(super) async fn assert_cancel_safe<T>(&self, op: impl AsyncFnMut() -> T) {
         cancel_everywhere(op, async || self.wait_no_leaks().await).await;
     }
 }
@@ -69,22 +76,6 @@ impl Scenario {
 async fn cancel_everywhere<T>(op: impl AsyncFnMut() -> T, check: impl AsyncFnMut()) {
     let polls = cancel_at_each_poll(op, check).await;
     assert!(polls > 1, "no cancellation was tested");
-}
-
-#[tokio::test]
-async fn cancelled_acquire_and_try_acquire_leak_nothing() {
-    let scenario = Scenario::new("acquire").await;
-    let mutex = scenario.mutex();
-    let acquire = async || mutex.acquire().await.unwrap();
-    scenario.assert_cancel_safe(acquire).await;
-    let attempt = async || mutex.try_acquire().await.unwrap();
-    scenario.assert_cancel_safe(attempt).await;
-    // Right after a guard is dropped, `try_acquire` must first wait for its node to be deleted.
-    let again = async || {
-        drop(mutex.try_acquire().await.unwrap());
-        mutex.try_acquire().await.unwrap()
-    };
-    scenario.assert_cancel_safe(again).await;
 }
 
 #[tokio::test]
@@ -100,35 +91,6 @@ async fn acquire_cancelled_while_creating_parents_leaks_nothing() {
         assert!(left.is_err() || left.unwrap().names.is_empty());
         if finished {
             assert!(polls > 6, "parent creation was not canceled");
-            break;
-        }
-    }
-}
-
-#[tokio::test]
-async fn acquire_cancelled_while_waiting_for_holder_leaks_nothing() {
-    let scenario = Scenario::new("hand-over").await;
-    let mutex = scenario.mutex();
-    for polls in 1.. {
-        let holder = ok(scenario.fixture.mutex(&scenario.watcher).acquire()).await;
-        let (fixture, watcher) = (&scenario.fixture, &scenario.watcher);
-        let acquire = drop_after(mutex.acquire(), polls);
-        let release_holder = async {
-            // The acquire may be canceled before it is queued, so this wait needs a timeout.
-            let queued = async {
-                while fixture.children(watcher).await.len() < 2 {
-                    tokio::time::sleep(Duration::from_millis(1)).await;
-                }
-            };
-            let _ = tokio::time::timeout(Duration::from_millis(100), queued).await;
-            holder.release().await.unwrap();
-        };
-        let (done, ()) = with_timeout(async { tokio::join!(acquire, release_holder) }).await;
-        let finished = done.is_some();
-        drop(done);
-        scenario.wait_no_leaks().await;
-        if finished {
-            assert!(polls > 3, "the wait was not canceled");
             break;
         }
     }
@@ -175,20 +137,6 @@ async fn try_acquire_cancelled_after_losing_race_leaks_nothing() {
     let (first, second) = with_timeout(both()).await;
     assert!(first.map(drop).is_ok() && second.unwrap_err().is_timed_out());
     scenario.wait_no_leaks().await;
-}
-
-#[tokio::test]
-async fn lock_is_released_even_if_release_is_cancelled() {
-    let scenario = Scenario::new("release").await;
-    let mutex = scenario.mutex();
-    for polls in 1.. {
-        let guard = ok(mutex.acquire()).await;
-        let done = with_timeout(drop_after(guard.release(), polls)).await;
-        scenario.wait_no_leaks().await;
-        if done.is_some() {
-            break;
-        }
-    }
 }
 
 #[tokio::test]

@@ -24,7 +24,7 @@ use super::helpers::{
     Exclusion, count_op, join_contenders, release_or_drop, release_when_granted, setup_for,
     shared_tests,
 };
-use crate::support::{assert_kind, fails, ok, start_outage, wait_for};
+use crate::support::{assert_kind, fails, ok, start_outage, wait_for, wait_watches};
 
 shared_tests! {
     recipes: [
@@ -384,10 +384,29 @@ async fn one_release_wakes_one(kind: LockKind, use_timeout: bool) {
         requests()
     })
     .await;
-    for _ in 0..10 {
-        let before = requests();
+    // The mutex drains the whole queue, and its requests are counted exactly.
+    let is_mutex = kind == LockKind::Mutex;
+    let counts = || {
+        let ops = [
+            OpCode::GET_DATA,
+            OpCode::GET_CHILDREN2,
+            OpCode::DELETE,
+            OpCode::EXISTS,
+        ];
+        ops.map(|op| proxy.request_count(op))
+    };
+    let [reads, lists, deletes, exists] = counts();
+    if is_mutex {
+        // Each waiter watches its own node and its predecessor's. The waiters share one session, so
+        // they add only one server-side watch per node.
+        assert_eq!(reads, WAITERS * 2);
+        wait_watches(&fixture, WAITERS + 2).await;
+    }
+    for _ in 0..if is_mutex { WAITERS } else { 10 } {
+        let (before, token) = (requests(), held.back().unwrap().fencing_token());
         held.pop_front().unwrap().release().await.unwrap();
         held.push_back(with_timeout(grants.recv()).await.unwrap());
+        assert!(held.back().unwrap().fencing_token() > token);
         // A few round trips give any other woken waiters time to send their requests.
         for _ in 0..5 {
             waiter_client.sync(&fixture.path).await.unwrap();
@@ -395,6 +414,12 @@ async fn one_release_wakes_one(kind: LockKind, use_timeout: bool) {
         let sent = requests() - before;
         assert!(sent < 30, "one release caused {sent} requests");
         assert!(grants.try_recv().is_err());
+    }
+    if is_mutex {
+        held.pop_front().unwrap().release().await.unwrap();
+        // Each waiter except the first lists the queue once, and its guard reuses its watch.
+        let expected = [reads, lists + WAITERS - 1, deletes + WAITERS, exists];
+        assert_eq!(counts(), expected);
     }
     waiting.shutdown().await;
     drop((held, grants));

@@ -14,9 +14,9 @@ use zk_recipes::locks::{REVOKE_MESSAGE, Revoker};
 
 use super::helpers::{
     acquire_and_release, assert_no_auth, assert_pending_for, count_op, create_contender,
-    join_contenders, release_when_granted, spawn_acquire, spawn_visitors, spawn_waiter, world_acl,
+    release_when_granted, spawn_acquire, spawn_waiter, world_acl,
 };
-use crate::support::{assert_kind, assert_times_out, fails, ok, setup, wait_for, wait_watches};
+use crate::support::{assert_kind, assert_times_out, fails, ok, setup, wait_for};
 
 #[tokio::test]
 async fn lock_node_matches_curator_format() {
@@ -164,24 +164,6 @@ async fn lock_is_lost_and_work_is_cancelled_when_holder_node_is_deleted() {
 }
 
 #[tokio::test]
-async fn fenced_write_fails_after_lock_is_lost() {
-    let (fixture, client) = setup("fence").await;
-    let register = format!("{}-register", fixture.path);
-    client.create(&register, "0").await.unwrap();
-    let guard = ok(fixture.mutex(&client).acquire()).await;
-    let mut multi = guard.fenced_multi();
-    multi.set_data(&register, "1");
-    multi.commit().await.unwrap();
-    client.delete(guard.path()).await.unwrap();
-    let mut multi = guard.fenced_multi();
-    multi.set_data(&register, "2");
-    let error = multi.commit().await.unwrap_err();
-    assert_eq!(error.code(), Some(ErrorCode::NO_NODE));
-    assert_eq!(error.failed_index(), Some(0));
-    assert_eq!(client.get_data(&register).await.unwrap().data, "1");
-}
-
-#[tokio::test]
 async fn revocation_requests_reach_holders_and_waiters() {
     let (fixture, client) = setup("revoke").await;
     let other = fixture.client().await;
@@ -215,38 +197,6 @@ async fn revocation_requests_reach_holders_and_waiters() {
     guard.release().await.unwrap();
     Revoker::attempt_revoke(&other, &gone).await.unwrap();
     fixture.wait_clean(&client).await;
-}
-
-/// Releasing the lock must wake only the next waiter, to avoid the herd effect.
-#[tokio::test]
-async fn fs_r7_release_wakes_one_of_200_waiters() {
-    let (fixture, watcher) = setup("herd").await;
-    let (waiters_client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let guard = ok(fixture.mutex(&watcher).acquire()).await;
-    let mutex = fixture.mutex(&waiters_client);
-    let waiting = spawn_visitors([&mutex; 200]);
-    fixture.wait_children(&watcher, 201).await;
-    // Each waiter reads and watches two nodes: its own and its predecessor's.
-    let reads = || proxy.request_count(OpCode::GET_DATA);
-    wait_for("all reads are sent", async || reads() == 400).await;
-    // The waiters share one session, so they add only one server-side watch per node.
-    wait_watches(&fixture, 202).await;
-    let before = proxy.requests().len();
-    guard.release().await.unwrap();
-    join_contenders(waiting).await;
-    let sent = proxy.requests().split_off(before);
-    let count = |op| count_op(&sent, op);
-    // Each woken waiter except the first lists the queue once. A herd effect would cause about
-    // 20,000 listings. On a slow machine, a waiter that has waited a long time lists the queue once
-    // more, to decide whether to log the "possible deadlock" warning.
-    let lists = count(OpCode::GET_CHILDREN2);
-    assert!((199..400).contains(&lists), "{lists} listings");
-    assert_eq!(count(OpCode::DELETE), 200);
-    // The guard reuses the watch that was registered while waiting.
-    assert_eq!(count(OpCode::GET_DATA), 0);
-    // `exists` must not be called on a node that may have been deleted.
-    assert_eq!(count(OpCode::EXISTS), 0);
-    fixture.wait_clean(&watcher).await;
 }
 
 /// A waiter with one node ahead of it acquires the lock as soon as that node is deleted. A waiter

@@ -15,9 +15,10 @@ use tests::recipe_fixture::{LONG_SESSION, SHORT_SESSION, wait_state};
 use tests::server::TestServer;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use zk_client::{OpCode, SessionState};
+use zk_client::{ErrorCode, OpCode, SessionState};
 use zk_recipes::guard::LockState;
 
+use super::cancel::Scenario;
 use super::helpers::{
     acquire_and_release, assert_pending_for, cancel_at_each_poll, completes_within,
     release_or_drop, setup_for, shared_tests,
@@ -164,31 +165,33 @@ async fn curator_161_repeated_use_leaks_no_watches(kind: LockKind) {
     wait_watches(&fixture, 0).await;
 }
 
-/// Canceling `acquire` must never leak a node or watch. Regression test for CURATOR-79 and
+/// Canceling `acquire` must never leak a node, watch or task. Regression test for CURATOR-79 and
 /// CURATOR-205 (fs R6).
 async fn curator_79_acquire_cancelled_at_any_await_point_leaks_nothing(kind: LockKind) {
-    let (fixture, client) = setup_for(kind, "cancel").await;
-    let other = fixture.client().await;
-    for contended in [false, true] {
+    let scenario = Scenario::for_kind(kind, "cancel").await;
+    let (fixture, other) = (&scenario.fixture, &scenario.watcher);
+    let recipe = kind.on(&scenario.client, &fixture.path);
+    // Only the first pass has to create the parent nodes.
+    for contended in [false, false, true] {
         for polls in 1.. {
             let guard = match contended {
-                true => Some(ok(kind.on(&other, &fixture.path).hold()).await),
+                true => Some(ok(kind.on(other, &fixture.path).hold()).await),
                 false => None,
             };
-            let recipe = kind.on(&client, &fixture.path);
             // Release once the contender has queued, so that cancellation during the handover is
             // covered too.
             let release = async {
                 if let Some(guard) = guard {
-                    kind.wait_contenders(&fixture, &other, 2).await;
+                    kind.wait_contenders(fixture, other, 2).await;
                     guard.release().await.unwrap();
                 }
             };
-            let acquire = async { tokio::join!(recipe.hold(), release).0 };
+            let acquire = async { tokio::join!(recipe.hold(), release).0.unwrap() };
             let finished = completes_within(polls, acquire).await;
-            kind.wait_clean(&fixture, &other).await;
+            scenario.wait_no_leaks().await;
             if finished {
-                assert!(polls > 1, "acquire completed before it could be cancelled");
+                let min_polls = if contended { 4 } else { 2 };
+                assert!(polls >= min_polls, "acquire completed too early to cancel");
                 break;
             }
         }
@@ -196,17 +199,29 @@ async fn curator_79_acquire_cancelled_at_any_await_point_leaks_nothing(kind: Loc
 }
 
 async fn try_acquire_cancelled_at_any_await_point_leaks_nothing(kind: LockKind) {
-    let (fixture, client) = setup_for(kind, "cancel-try").await;
-    let attempt = async || kind.on(&client, &fixture.path).try_acquire().await;
-    cancel_at_each_poll(attempt, async || kind.wait_clean(&fixture, &client).await).await;
+    let scenario = Scenario::for_kind(kind, "cancel-try").await;
+    let recipe = kind.on(&scenario.client, &scenario.fixture.path);
+    // The first pass creates the parent nodes. In the last, `try_acquire` must first wait until the
+    // node of a dropped guard is deleted.
+    for attempts in [1, 1, 2] {
+        let attempt = async || {
+            for _ in 0..attempts {
+                let guard = recipe.try_acquire().await.unwrap();
+                // A new latch does not wait until the node of a canceled one is deleted.
+                assert!(guard.is_some() || kind == LockKind::Latch);
+            }
+        };
+        scenario.assert_cancel_safe(attempt).await;
+    }
 }
 
 async fn cancelled_release_completes_in_background(kind: LockKind) {
-    let (fixture, client) = setup_for(kind, "cancel-release").await;
+    let scenario = Scenario::for_kind(kind, "cancel-release").await;
+    let recipe = kind.on(&scenario.client, &scenario.fixture.path);
     for polls in 1.. {
-        let guard = ok(kind.on(&client, &fixture.path).hold()).await;
+        let guard = ok(recipe.hold()).await;
         let finished = completes_within(polls, guard.release()).await;
-        kind.wait_clean(&fixture, &client).await;
+        scenario.wait_no_leaks().await;
         if finished {
             break;
         }
@@ -401,8 +416,15 @@ async fn fs_r1_fenced_write_by_former_holder_fails(kind: LockKind) {
     assert!(next.fencing_token() > former.fencing_token());
     write(&next, "next").await.unwrap();
     write(&former, "former").await.unwrap_err();
-    assert_eq!(other.get_data(&register).await.unwrap().data, "next");
     next.release().await.unwrap();
+    // The node can also be deleted while its session is alive.
+    let deposed = ok(kind.on(&other, &fixture.path).hold()).await;
+    other.delete(deposed.path()).await.unwrap();
+    let error = write(&deposed, "deposed").await.unwrap_err();
+    assert_eq!(error.code(), Some(ErrorCode::NO_NODE));
+    let last_check = usize::from(kind == LockKind::MultiLock);
+    assert_eq!(error.failed_index(), Some(last_check));
+    assert_eq!(other.get_data(&register).await.unwrap().data, "next");
 }
 
 /// Regression test for CURATOR-498 (fs C3). A recipe must not reuse a node from its previous
