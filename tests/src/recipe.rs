@@ -276,7 +276,7 @@ pub fn unless_timed_out<T>(result: Result<T, Error>) -> Result<Option<T>, Error>
     }
 }
 
-/// Implements [`LockRecipe`] with the inherent methods of `$lock`, and the participants of `$queue`.
+/// Implements [`LockRecipe`] with the methods of `$lock` and the participants of `$queue`.
 macro_rules! impl_lock_recipe {
     ($($recipe:ty: |$this:ident| $lock:expr, $queue:expr;)*) => {$(
         impl LockRecipe for $recipe {

@@ -27,8 +27,8 @@ pub(crate) const TOLERANCE: Duration = Duration::from_millis(2);
 
 /// Defines a module per recipe, with a test for each listed function of a [`LockKind`].
 ///
-/// The functions are grouped by the [`Builder`] of their runtime. The selector always gets a module,
-/// without the `guarded` tests.
+/// The functions are grouped by the [`Builder`] of their runtime. The selector always gets a
+/// module, without the `guarded` tests.
 macro_rules! shared_tests {
     (recipes: [$($module:ident: $kind:ident)*] all: $all:tt guarded: $guarded:tt) => {
         $(mod $module {
