@@ -39,14 +39,6 @@ const SUITES: &[Suite] = &[
         bars: client_bars,
     },
     Suite {
-        name: "requests",
-        command: "scaling --participants 100 --items 0 --scenario \
-            mutex,read-write-lock,semaphore-exhausted,latch,atomic-counter,cache,queue-backlog",
-        title: "Requests sent by recipes with 100 participants, in one round (lower is better)",
-        unit: "requests",
-        bars: request_bars,
-    },
-    Suite {
         name: "locks",
         command: "locks --without-apache --rounds 5 --seconds 1",
         title: "Lock throughput on zk-server (higher is better)",
@@ -170,21 +162,6 @@ fn recipe_bars(results: &Value) -> Option<Vec<(String, Bar)>> {
     Some(bars)
 }
 
-fn request_bars(results: &Value) -> Option<Vec<(String, Bar)>> {
-    let mut bars = Vec::new();
-    for row in results["scaling"].as_array()? {
-        for library in [OURS, CURATOR] {
-            let value = Spread::of(row.get(library)?["requests"].as_f64());
-            let bar = Bar {
-                label: library.to_owned(),
-                value,
-            };
-            bars.push((row["scenario"].as_str()?.to_owned(), bar));
-        }
-    }
-    Some(bars)
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -199,12 +176,10 @@ mod tests {
         let mut results = json!({
             "version": "1", "machine": "<m>", "date": "today", "warning": "busy",
             "clients": { "clients": [{ "client": "zk-client", "in_flight": 1, "rounds": fast }] },
-            "requests": { "scaling": [{ "scenario": "mutex", OURS: { "requests": 5 }, CURATOR: {} }] },
             "locks": { "recipes": [{ "work": "mutex", "forcing": true, OURS: slow, CURATOR: fast }] },
             "server": { "results": [{ "workload": "get", "forcing": true, "server": "zk-server", "rounds": fast }] },
         });
         let charts = render(&results).unwrap();
-        assert!(charts[1].1.contains("did not finish"));
         for expected in [
             r#"class="ours" width="60.0""#,
             r#"class="peer" width="300.0""#,
@@ -213,9 +188,9 @@ mod tests {
             "UNRELIABLE: busy",
         ] {
             assert!(
-                charts[2].1.contains(expected),
+                charts[1].1.contains(expected),
                 "{expected}: {}",
-                charts[2].1
+                charts[1].1
             );
         }
         results["locks"] = json!({});

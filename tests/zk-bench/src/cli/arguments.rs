@@ -124,8 +124,6 @@ pub(super) enum Command {
         #[arg(long, default_value = "60", value_parser = seconds)]
         seconds: Duration,
     },
-    /// Compare how long `zk` and `zkCli.sh` take to run a single command and a script.
-    Shell,
     /// Compare zk-client with other client libraries, using a null server that sends canned
     /// replies.
     Client {
@@ -167,11 +165,6 @@ pub(super) enum Command {
         #[arg(long, default_value_t = 100_000)]
         nodes: usize,
     },
-    /// Measure how the cost of each recipe grows with its size, in zk-recipes and Apache Curator.
-    ///
-    /// Counts requests, bytes and watch events on the wire, and measures client CPU time and the
-    /// longest executor stall. A scenario that fails or times out is reported without figures.
-    Scaling(ScalingArgs),
     /// Run the benchmarks that the documentation's charts show.
     ///
     /// Requires an optimized build, an idle machine, Java and the other Rust clients (see
@@ -188,9 +181,6 @@ pub(super) enum Command {
         /// File that `chart-data` wrote.
         results: PathBuf,
     },
-    /// Read scenarios from stdin and run them with zk-recipes (used by `scaling`).
-    #[command(hide = true)]
-    ScalingWorker,
     /// Read zk-recipes workloads from stdin and run them (used by `locks`, `leader`, `queue` and
     /// `cache`).
     #[command(hide = true)]
@@ -240,44 +230,6 @@ impl SpanArgs {
             measure: self.seconds,
         }
     }
-}
-
-#[derive(Args)]
-pub(super) struct ScalingArgs {
-    /// Scenarios to run, such as mutex or queue-idle [default: all]
-    #[arg(long, value_name = "NAME", value_delimiter = ',')]
-    pub(super) scenario: Vec<String>,
-    /// Numbers of participants, each with its own session; 0 skips these runs.
-    #[arg(
-        long,
-        value_name = "N",
-        value_delimiter = ',',
-        default_value = "10,100,1000"
-    )]
-    pub(super) participants: Vec<usize>,
-    /// Numbers of items or members, for runs with one participant; 0 skips these runs.
-    #[arg(
-        long,
-        value_name = "N",
-        value_delimiter = ',',
-        default_value = "1000,100000"
-    )]
-    pub(super) items: Vec<usize>,
-    /// Time limit in seconds for one scenario at one size.
-    #[arg(long, value_name = "SECONDS", default_value = "10", value_parser = seconds)]
-    pub(super) timeout: Duration,
-    /// Measure only zk-recipes, for machines without Java.
-    #[arg(long, conflicts_with = "only_curator")]
-    pub(super) without_curator: bool,
-    /// Measure only Apache Curator.
-    #[arg(long)]
-    pub(super) only_curator: bool,
-    /// Start Apache ZooKeeper instead of zk-server.
-    #[arg(long, conflicts_with = "connect")]
-    pub(super) apache: bool,
-    /// Use a running server. Each scenario uses a dedicated subtree, which is deleted afterward.
-    #[arg(long, value_name = "HOST:PORT")]
-    pub(super) connect: Option<String>,
 }
 
 fn seconds(text: &str) -> Result<Duration, String> {

@@ -8,17 +8,16 @@ use std::time::Duration;
 
 use clap::Parser as _;
 
-use self::arguments::{Cli, Command, CommonArgs, ScalingArgs};
+use self::arguments::{Cli, Command, CommonArgs};
 use crate::charts;
-use crate::error::{BenchError, BenchResult, Context, ensure};
+use crate::error::{BenchError, BenchResult, Context};
 use crate::load::workload::{Span, Target, Workload};
 use crate::machine::awake::{self, IdleLoops};
 use crate::report::{Figures, Report};
-use crate::server::{Fsync, Programs, Server, ServerKind, current_exe, null};
-use crate::suites::sdk::scaling::{self, Library, scenarios};
+use crate::server::{Programs, ServerKind, current_exe, null};
+use crate::suites::Harness;
 use crate::suites::sdk::{caches, client, curator, recipes};
 use crate::suites::server::{compare, lifecycle, members, snapshots};
-use crate::suites::{Harness, shells};
 
 /// Parses the command line and runs the subcommand.
 pub(crate) fn run() -> BenchResult<()> {
@@ -32,8 +31,6 @@ pub(crate) fn run() -> BenchResult<()> {
         Command::ChartData { results, force } => return common.measure_charts(&results, force),
         Command::Charts { results } => return charts::write(&results),
         Command::Recipes => return recipes::run_from_stdin(),
-        Command::Scaling(args) => return common.run_scaling(&args),
-        Command::ScalingWorker => return scaling::worker::run_from_stdin(),
         Command::Null { listen } => return null::serve(listen, |addr| println!("{addr}")),
         Command::Run {
             connect,
@@ -78,7 +75,6 @@ pub(crate) fn run() -> BenchResult<()> {
             curator::run(&common.harness(5)?, curator::QUEUES, span)
         }
         Command::Cache { nodes } => caches::run(&common.harness(5)?, nodes),
-        Command::Shell => shells::run(&common.harness(5)?),
         Command::Start => lifecycle::start(&common.harness(5)?),
         Command::Memory { nodes, sessions } => {
             lifecycle::memory(&common.harness(1)?, nodes, sessions)
@@ -145,54 +141,6 @@ impl CommonArgs {
         let results = charts::measure::run(&options, &dir, force)?;
         std::fs::write(file, format!("{results:#}\n"))
             .with_context(|| format!("write {}", file.display()))
-    }
-
-    fn run_scaling(&self, args: &ScalingArgs) -> BenchResult<()> {
-        let selected = args.scenario.iter().map(|name| scenarios::find(name));
-        let mut selected = selected.collect::<BenchResult<Vec<_>>>()?;
-        if selected.is_empty() {
-            selected.extend(scenarios::ALL);
-        }
-        let harness = self.harness(1)?;
-        let scratch = harness.scratch()?;
-        let (server, addr, _process) = if let Some(connect) = &args.connect {
-            (connect.clone(), resolve(connect)?, None)
-        } else {
-            let kind = if args.apache {
-                ServerKind::Apache
-            } else {
-                ServerKind::Ours
-            };
-            let (programs, data_dir) = (&harness.programs, scratch.path().join("server"));
-            programs.require(&[kind])?;
-            let (process, _) = Server::start(kind, programs, &data_dir, Fsync::Off)?;
-            (
-                format!("{kind}, {}", Fsync::Off),
-                process.target().addr,
-                Some(process),
-            )
-        };
-        let libraries = [
-            (!args.only_curator).then_some(Library::Ours),
-            (!args.without_curator).then_some(Library::Curator),
-        ];
-        let plan = scaling::Plan {
-            scenarios: selected,
-            participants: args.participants.clone(),
-            items: args.items.clone(),
-            libraries: libraries.into_iter().flatten().collect(),
-            timeout: args.timeout,
-            server,
-            addr,
-        };
-        let rows = scaling::run(&plan, scratch.path())?;
-        let (text, json) = (scaling::text(&plan, &rows), scaling::json(&plan, &rows));
-        self.print(Report::new(&text, json))?;
-        ensure!(
-            !scaling::has_failures(&rows),
-            "a zk-recipes scenario failed"
-        );
-        Ok(())
     }
 
     fn print(&self, Report { text, mut json }: Report) -> BenchResult<()> {

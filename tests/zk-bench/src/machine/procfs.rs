@@ -33,20 +33,11 @@ fn parse_cpu_time(stat: &str) -> Option<Duration> {
 
 /// Returns the CPU time of the calling thread, with nanosecond resolution.
 pub(crate) fn thread_cpu_time() -> BenchResult<Duration> {
-    thread_schedstat(0)
-}
-
-/// Returns how long the calling thread has waited for a CPU that other threads were using.
-pub(crate) fn thread_run_delay() -> BenchResult<Duration> {
-    thread_schedstat(1)
-}
-
-fn thread_schedstat(field: usize) -> BenchResult<Duration> {
     let path = "/proc/thread-self/schedstat";
     let text = fs::read_to_string(path).with_context(|| format!("read {path}"))?;
     let nanos = text
         .split_whitespace()
-        .nth(field)
+        .next()
         .and_then(|field| field.parse().ok());
     nanos
         .map(Duration::from_nanos)

@@ -1,11 +1,10 @@
 //! The benchmarks behind the subcommands, and the [`Harness`] that they share.
 //!
-//! [`server`] measures servers, [`sdk`] measures client libraries and recipes, and [`shells`]
-//! compares `zk` with `zkCli.sh`. [`warm_up`] waits for throughput to stabilize.
+//! [`server`] measures servers, and [`sdk`] measures client libraries and recipes. [`warm_up`]
+//! waits for throughput to stabilize.
 
 pub(crate) mod sdk;
 pub(crate) mod server;
-pub(crate) mod shells;
 pub(crate) mod warm_up;
 
 use std::path::{Path, PathBuf};

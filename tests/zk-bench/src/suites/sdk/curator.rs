@@ -5,10 +5,9 @@
 //! long-lived process, so that the JIT has to warm up only once. Both run the same workload, which
 //! is implemented in [`recipes`](super::recipes) and `tests/zk-bench/java/CuratorLoad.java`.
 
-use std::io::{BufRead as _, BufReader, Write as _};
+use std::io::{BufRead as _, BufReader, Lines, Write as _};
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdin, Command, Stdio};
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -158,11 +157,11 @@ fn add_result(figures: &mut Figures, label: &str, library: &str, recipe: Recipe,
 pub(crate) struct LoadProcess {
     child: Child,
     stdin: ChildStdin,
-    lines: Receiver<String>,
+    lines: Lines<BufReader<ChildStdout>>,
 }
 
 impl LoadProcess {
-    pub(crate) fn start(command: &mut Command) -> BenchResult<Self> {
+    fn start(command: &mut Command) -> BenchResult<Self> {
         let mut child = command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -170,11 +169,7 @@ impl LoadProcess {
             .with_context(|| format!("start {command:?}"))?;
         let pipes = child.stdin.take().zip(child.stdout.take());
         let (stdin, stdout) = pipes.expect("stdin and stdout are piped");
-        let (sender, lines) = mpsc::channel();
-        std::thread::spawn(move || {
-            let mut output = BufReader::new(stdout).lines().map_while(Result::ok);
-            output.try_for_each(|line| sender.send(line))
-        });
+        let lines = BufReader::new(stdout).lines();
         Ok(Self {
             child,
             stdin,
@@ -182,34 +177,16 @@ impl LoadProcess {
         })
     }
 
-    pub(crate) fn pid(&self) -> u32 {
-        self.child.id()
-    }
-
-    pub(crate) fn send(&mut self, line: &str) -> BenchResult<()> {
-        writeln!(self.stdin, "{line}")
-            .with_context(|| format!("send `{line}` to the client process"))
-    }
-
-    /// Returns the next line of output, parsed as JSON.
-    pub(crate) fn recv(&mut self, timeout: Duration) -> BenchResult<Value> {
-        match self.lines.recv_timeout(timeout) {
-            Ok(line) => serde_json::from_str(&line).map_err(|_| {
-                BenchError::Validation(format!("the client process printed `{line}`"))
-            }),
-            Err(RecvTimeoutError::Timeout) => Err(BenchError::TimedOut(
-                "waiting for the client process".into(),
-            )),
-            // The child has already printed the cause to stderr.
-            Err(RecvTimeoutError::Disconnected) => Err(BenchError::Validation(
-                "the client process exited without returning results".into(),
-            )),
-        }
-    }
-
+    /// Runs `load` and returns its result.
     pub(crate) fn run(&mut self, load: &Load) -> BenchResult<Value> {
-        self.send(&load.to_string())?;
-        self.recv(Duration::MAX)
+        writeln!(self.stdin, "{load}")
+            .with_context(|| format!("send `{load}` to the client process"))?;
+        // If there is no result, the child has already printed the cause to stderr.
+        let line = self.lines.next().and_then(Result::ok).ok_or_else(|| {
+            BenchError::Validation("the client process exited without returning results".into())
+        })?;
+        serde_json::from_str(&line)
+            .map_err(|_| BenchError::Validation(format!("the client process printed `{line}`")))
     }
 }
 
@@ -232,25 +209,15 @@ pub(crate) fn curator_jars() -> BenchResult<Vec<PathBuf>> {
 
 /// Starts the load process of each of the [`LIBRARIES`]. Compiles Curator's in `dir`.
 pub(crate) fn start_libraries(jars: &[PathBuf], dir: &Path) -> BenchResult<[LoadProcess; 2]> {
-    let source = include_str!("../../../java/CuratorLoad.java");
-    Ok([
-        LoadProcess::start(Command::new(current_exe()?).arg("recipes"))?,
-        LoadProcess::start(&mut java_command("CuratorLoad", source, jars, dir)?)?,
-    ])
-}
-
-/// Compiles the source code of `class` in `dir`, and returns the command that runs it.
-pub(crate) fn java_command(
-    class: &str,
-    source: &str,
-    jars: &[PathBuf],
-    dir: &Path,
-) -> BenchResult<Command> {
-    let file = dir.join(format!("{class}.java"));
-    std::fs::write(&file, source).with_context(|| format!("write {}", file.display()))?;
+    let file = dir.join("CuratorLoad.java");
+    std::fs::write(&file, include_str!("../../../java/CuratorLoad.java"))
+        .with_context(|| format!("write {}", file.display()))?;
     java::compile(&file, jars, dir).map_err(BenchError::Setup)?;
     let class_path = [jars, &[dir.to_owned()]].concat();
-    let mut command = Command::new(java::runtime().map_err(BenchError::Setup)?);
-    command.args(["-cp", &java::class_path(&class_path), class]);
-    Ok(command)
+    let mut curator = Command::new(java::runtime().map_err(BenchError::Setup)?);
+    curator.args(["-cp", &java::class_path(&class_path), "CuratorLoad"]);
+    Ok([
+        LoadProcess::start(Command::new(current_exe()?).arg("recipes"))?,
+        LoadProcess::start(&mut curator)?,
+    ])
 }

@@ -3,7 +3,6 @@
 //! * [`client`]: client libraries, against the null server.
 //! * [`recipes`], [`elections`], [`queues`], [`caches`], [`curator`]: workloads for `zk-recipes`,
 //!   and the comparison with Apache Curator.
-//! * [`scaling`]: how the cost of each recipe grows with participants and items, next to Curator.
 
 pub(crate) mod caches;
 pub(crate) mod client;
@@ -12,4 +11,3 @@ pub(crate) mod elections;
 mod load;
 pub(crate) mod queues;
 pub(crate) mod recipes;
-pub(crate) mod scaling;
