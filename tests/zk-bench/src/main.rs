@@ -2,7 +2,7 @@
 //! ZooKeeper.
 //!
 //! The load generator is single-threaded and does not use a ZooKeeper client library. It validates
-//! every reply and watch event, and prints no results if validation fails.
+//! every reply, and prints no results if validation fails.
 //!
 //! Absolute numbers depend on the machine. Compare only figures from the same run.
 //! `docs/performance.md` has the published results and the command behind each.
@@ -17,7 +17,7 @@
 //! * [`report`]: the results as tables and JSON.
 //! * [`server`]: the server processes under test, and a "null server" that sends canned replies.
 //! * [`load`]: the load generator.
-//! * [`machine`]: fsync latency, idle states and process statistics.
+//! * [`machine`]: idle states and process statistics.
 //! * [`sample`], [`error`]: measurements and errors.
 
 mod charts;

@@ -47,7 +47,7 @@ fn failure(command: &mut Command, status: i32) -> String {
 /// Runs `test` with the address of a new embedded server.
 fn with_server<T>(test: impl FnOnce(&str) -> T) -> T {
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let builder = ZkServer::builder().ttl_nodes(true);
+    let builder = ZkServer::builder();
     let server = runtime.block_on(builder.start()).unwrap();
     let result = test(&server.addr().unwrap().to_string());
     runtime.block_on(server.stop());
@@ -79,7 +79,7 @@ fn assert_measured(report: &Value, metric: &str) {
 
 #[test]
 fn workloads_pass_against_embedded_server_and_delete_their_nodes() {
-    let names = "get-4x64,set-4x64,create-4x64,lock-8";
+    let names = "get-4x64,set-4x64";
     let seconds = testkit::scaled(0.02, 0.25);
     let (_, json) = report_on_server(&format!(
         "run --workload {names} --seconds {seconds} --warm 0.01"
@@ -145,13 +145,4 @@ fn recipes_command_prints_one_result_per_input_line() {
             assert_eq!(is_positive, has_handoff.then_some(true), "{load}: {result}");
         }
     });
-}
-
-#[test]
-#[ignore = "slow: starts an ensemble of processes twice"]
-fn snapshots_command_measures_writes_and_recovery() {
-    let (_, json) = report("snapshots --without-apache --megabytes 1 --seconds 0.3");
-    assert_measured(&json, "writes/s");
-    assert_measured(&json, "slowest write, ms");
-    assert_measured(&json, "recovery (until all servers serve reads), ms");
 }

@@ -47,7 +47,7 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "server",
-        command: "compare --rounds 3 --seconds 2 --workload get-4x64,set-4x64,lock-8",
+        command: "compare --rounds 3 --seconds 2 --workload get-4x64,set-4x64",
         title: "Standalone server throughput (higher is better)",
         unit: "ops/s",
         bars: server_bars,

@@ -36,7 +36,7 @@ pub(super) struct CommonArgs {
     /// wake-up time skews the results of workloads that send one request at a time.
     #[arg(long, global = true)]
     pub(super) awake: bool,
-    /// Number of rounds [default: 1 for memory, recovery and snapshots, otherwise 5]
+    /// Number of rounds [default: 5]
     #[arg(long, global = true)]
     pub(super) rounds: Option<usize>,
     /// Do not measure on Apache ZooKeeper's server, for machines without it.
@@ -65,64 +65,8 @@ pub(super) enum Command {
     Compare {
         #[command(flatten)]
         workloads: WorkloadArgs,
-        /// Send the measured requests over mutual TLS (not for lock workloads).
-        #[arg(long, conflicts_with = "members")]
-        tls: bool,
-        /// Compare ensembles of N members instead of standalone servers.
-        ///
-        /// Measures startup time, create throughput, how long writes are unavailable during a
-        /// reconfiguration and after the leader is killed, and how long a new member takes to join.
-        #[arg(long, value_name = "N", conflicts_with = "workload", value_parser = clap::value_parser!(u8).range(3..=9))]
-        members: Option<u8>,
-        /// Number of znodes in the data tree when a new member joins; 0 skips the join benchmark.
-        ///
-        /// With a million znodes, Apache ZooKeeper takes about a minute per round.
-        #[arg(
-            long,
-            value_name = "N",
-            requires = "members",
-            default_value_t = 100_000
-        )]
-        nodes: usize,
         #[command(flatten)]
         span: SpanArgs,
-    },
-    /// Measure the time from process start to the first successful read.
-    Start,
-    /// Measure the resident memory of an idle server, and the memory cost per idle session and per
-    /// node.
-    Memory {
-        /// Number of nodes to create.
-        #[arg(long, default_value_t = 1_000_000)]
-        nodes: usize,
-        /// Number of idle sessions to open. The open file limit must allow this many connections.
-        #[arg(long, default_value_t = 10_000)]
-        sessions: usize,
-    },
-    /// Measure the time to recover a large data tree after SIGKILL.
-    Recovery {
-        /// Number of nodes to create.
-        #[arg(long, default_value_t = 1_000_000)]
-        nodes: usize,
-        /// Number of times to kill the server in each round.
-        #[arg(long, default_value_t = 3)]
-        kills: usize,
-    },
-    /// Measure snapshots, log growth and recovery of a large data tree under sustained writes.
-    ///
-    /// Overwrites nodes of 1 KiB through every server, each with 4 connections and 64 requests in
-    /// flight per connection. Then sends SIGKILL to all servers and restarts them. Deletes obsolete
-    /// snapshots and logs as it runs, and stops writing early rather than use 10 GB of disk space.
-    Snapshots {
-        /// Number of members in the ensemble.
-        #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(3..=5))]
-        members: u8,
-        /// Size of the node data in the tree, in MB.
-        #[arg(long, default_value_t = 250, value_parser = clap::value_parser!(u16).range(1..=500))]
-        megabytes: u16,
-        /// Duration of the writes, in seconds.
-        #[arg(long, default_value = "60", value_parser = seconds)]
-        seconds: Duration,
     },
     /// Compare zk-client with other client libraries, using a null server that sends canned
     /// replies.
@@ -200,15 +144,15 @@ pub(super) enum Command {
 
 #[derive(Args)]
 pub(super) struct WorkloadArgs {
-    /// Workloads to run: get-CxW, set-CxW, create-CxW or lock-N.
+    /// Workloads to run: get-CxW or set-CxW.
     ///
     /// CxW means C connections with W requests in flight on each. Gets and sets are spread over
-    /// 1,000 nodes of 1 KiB, and creates have 100 bytes. N clients contend for a lock.
+    /// 1,000 nodes of 1 KiB.
     #[arg(
         long,
         value_name = "NAME",
         value_delimiter = ',',
-        default_value = "get-4x64,set-4x64,lock-8"
+        default_value = "get-4x64,set-4x64"
     )]
     pub(super) workload: Vec<Workload>,
 }

@@ -16,8 +16,8 @@ use crate::machine::awake::{self, IdleLoops};
 use crate::report::{Figures, Report};
 use crate::server::{Programs, ServerKind, current_exe, null};
 use crate::suites::Harness;
+use crate::suites::compare;
 use crate::suites::sdk::{caches, client, curator, recipes};
-use crate::suites::server::{compare, lifecycle, members, snapshots};
 
 /// Parses the command line and runs the subcommand.
 pub(crate) fn run() -> BenchResult<()> {
@@ -38,26 +38,9 @@ pub(crate) fn run() -> BenchResult<()> {
             pid,
             span,
         } => run_workloads(&connect, pid, &workloads.workload, span.span()),
-        Command::Compare {
-            members: Some(members),
-            nodes,
-            span,
-            ..
-        } => {
-            let (members, span) = (usize::from(members), span.span());
-            let plan = members::Plan {
-                members,
-                span,
-                nodes,
-            };
-            members::run(&common.harness(5)?, &plan)
+        Command::Compare { workloads, span } => {
+            compare::run(&common.harness(5)?, &workloads.workload, span.span())
         }
-        Command::Compare {
-            workloads,
-            tls,
-            span,
-            ..
-        } => compare::run(&common.harness(5)?, &workloads.workload, span.span(), tls),
         Command::Client {
             seconds,
             without_peers,
@@ -75,25 +58,6 @@ pub(crate) fn run() -> BenchResult<()> {
             curator::run(&common.harness(5)?, curator::QUEUES, span)
         }
         Command::Cache { nodes } => caches::run(&common.harness(5)?, nodes),
-        Command::Start => lifecycle::start(&common.harness(5)?),
-        Command::Memory { nodes, sessions } => {
-            lifecycle::memory(&common.harness(1)?, nodes, sessions)
-        }
-        Command::Recovery { nodes, kills } => {
-            lifecycle::recovery(&common.harness(1)?, nodes, kills)
-        }
-        Command::Snapshots {
-            members,
-            megabytes,
-            seconds,
-        } => {
-            let plan = snapshots::Plan {
-                members: usize::from(members),
-                megabytes: usize::from(megabytes),
-                duration: seconds,
-            };
-            snapshots::run(&common.harness(1)?, &plan)
-        }
     };
     common.print(report?)
 }
@@ -176,9 +140,8 @@ fn run_workloads(
     };
     let mut figures = Figures::default();
     for workload in workloads {
-        let run = workload.run(target, span)?;
-        run.clean_up()?;
-        figures.add_sample(&workload.to_string(), server, &run.sample);
+        let sample = workload.run(target, span)?;
+        figures.add_sample(&workload.to_string(), server, &sample);
     }
     Ok(figures.report())
 }

@@ -13,12 +13,10 @@ use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Token};
 
 use crate::error::{BenchError, BenchResult, Context, ensure};
-use crate::load::tls::{TlsEndpoint, TlsSession};
 use crate::load::wire;
 
-/// Initial read buffer size for a high-traffic connection. It has room for about 256 replies of 1
-/// KiB each.
-const LARGE_BUFFER_BYTES: usize = 256 * 1024;
+/// Initial read buffer size. It has room for about 256 replies of 1 KiB each.
+const READ_BUFFER_BYTES: usize = 256 * 1024;
 
 /// Maximum number of concurrent handshakes. Kept below Apache ZooKeeper's listen backlog of 50.
 const CONNECT_BATCH_SIZE: usize = 32;
@@ -26,7 +24,6 @@ const CONNECT_BATCH_SIZE: usize = 32;
 /// A nonblocking connection with its read and write buffers.
 pub(crate) struct Conn {
     stream: TcpStream,
-    tls: Option<Box<TlsSession>>,
     read_buf: Vec<u8>,
     /// Offset of the first unconsumed byte in `read_buf`.
     start: usize,
@@ -39,7 +36,7 @@ pub(crate) struct Conn {
 }
 
 impl Conn {
-    fn new(stream: StdStream, read_size: usize) -> BenchResult<Self> {
+    fn new(stream: StdStream) -> BenchResult<Self> {
         stream
             .set_nodelay(true)
             .with_context(|| "set TCP_NODELAY".into())?;
@@ -48,8 +45,7 @@ impl Conn {
             .with_context(|| "make a socket nonblocking".into())?;
         Ok(Self {
             stream: TcpStream::from_std(stream),
-            tls: None,
-            read_buf: vec![0; read_size],
+            read_buf: vec![0; READ_BUFFER_BYTES],
             start: 0,
             end: 0,
             out: Vec::new(),
@@ -68,15 +64,6 @@ impl Conn {
             self.read_buf.copy_within(self.start..self.end, 0);
             self.end -= self.start;
             self.start = 0;
-        }
-        if let Some(tls) = &mut self.tls {
-            let is_open = tls.read(&mut self.stream, |plaintext| {
-                self.read_buf.truncate(self.end);
-                self.read_buf.extend_from_slice(plaintext);
-                self.end = self.read_buf.len();
-            });
-            self.closed = !is_open.with_context(|| "read from the server".into())?;
-            return Ok(());
         }
         loop {
             if self.end == self.read_buf.len() {
@@ -130,11 +117,6 @@ impl Conn {
 
     /// Writes queued requests until all are sent or the socket would block.
     pub(crate) fn flush(&mut self) -> BenchResult<()> {
-        if let Some(tls) = &mut self.tls {
-            let written = tls.write(&mut self.stream, &self.out);
-            self.out.clear();
-            return written.with_context(|| "write to the server".into());
-        }
         while self.sent < self.out.len() {
             match self.stream.write(&self.out[self.sent..]) {
                 Ok(len) => self.sent += len,
@@ -159,8 +141,6 @@ pub(crate) struct ConnPool {
     poll: Poll,
     events: Events,
     conns: Vec<Conn>,
-    /// If set, connections go to this TLS port instead of the given address.
-    pub(crate) tls: Option<TlsEndpoint>,
 }
 
 impl ConnPool {
@@ -169,22 +149,16 @@ impl ConnPool {
             poll: Poll::new().with_context(|| "create a poller".into())?,
             events: Events::with_capacity(1024),
             conns: Vec::new(),
-            tls: None,
         })
     }
 
     /// Opens `count` sessions in batches of [`CONNECT_BATCH_SIZE`], and waits until all are
     /// established.
-    pub(crate) fn open_sessions(
-        &mut self,
-        addr: SocketAddr,
-        count: usize,
-        buffer: BufferSize,
-    ) -> BenchResult<()> {
+    pub(crate) fn open_sessions(&mut self, addr: SocketAddr, count: usize) -> BenchResult<()> {
         for opened in (0..count).step_by(CONNECT_BATCH_SIZE) {
             let mut remaining = (count - opened).min(CONNECT_BATCH_SIZE);
             for _ in 0..remaining {
-                self.connect(addr, buffer)?;
+                self.connect(addr)?;
             }
             let deadline = Instant::now() + REPLY_TIMEOUT;
             while remaining > 0 {
@@ -202,17 +176,9 @@ impl ConnPool {
 
     /// Opens a connection in the next slot and sends the connect request, without waiting for the
     /// reply.
-    fn connect(&mut self, addr: SocketAddr, buffer: BufferSize) -> BenchResult<()> {
-        let addr = self.tls.as_ref().map_or(addr, |tls| tls.addr);
+    fn connect(&mut self, addr: SocketAddr) -> BenchResult<()> {
         let stream = StdStream::connect(addr).with_context(|| format!("connect to {addr}"))?;
-        let mut conn = Conn::new(stream, buffer.bytes())?;
-        let tls = self
-            .tls
-            .as_ref()
-            .map(|tls| TlsSession::new(tls, buffer.bytes()).map(Box::new));
-        conn.tls = tls
-            .transpose()
-            .with_context(|| "start a TLS handshake".into())?;
+        let mut conn = Conn::new(stream)?;
         conn.out
             .extend_from_slice(&wire::connect(SESSION_TIMEOUT_MS));
         self.poll
@@ -267,36 +233,16 @@ impl ConnPool {
     }
 }
 
-/// The initial size of a connection's read buffer.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum BufferSize {
-    /// A large buffer, for workloads with a few high-traffic connections.
-    Large,
-    /// A small buffer, for workloads with thousands of connections.
-    Small,
-}
-
-impl BufferSize {
-    fn bytes(self) -> usize {
-        match self {
-            Self::Large => LARGE_BUFFER_BYTES,
-            Self::Small => 1024,
-        }
-    }
-}
-
 /// The session timeout that the load generator requests for every session.
 pub(crate) const SESSION_TIMEOUT_MS: i32 = 40_000;
 
 /// How long to wait for a reply before failing the run.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A blocking connection, used to set up workloads, check server readiness and verify results.
+/// A blocking connection, used to set up workloads and check server readiness.
 pub(crate) struct BlockingConn {
     stream: StdStream,
     xid: i32,
-    /// Leaves that [`Self::remove_tree`] has listed but not yet deleted.
-    pending_deletes: Vec<String>,
 }
 
 impl BlockingConn {
@@ -312,11 +258,7 @@ impl BlockingConn {
         let stream = StdStream::connect_timeout(&addr, timeout)?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(timeout))?;
-        let mut conn = Self {
-            stream,
-            xid: 0,
-            pending_deletes: Vec::new(),
-        };
+        let mut conn = Self { stream, xid: 0 };
         conn.stream.write_all(&wire::connect(SESSION_TIMEOUT_MS))?;
         let frame = conn.recv_frame()?;
         wire::check_connect_response(&frame).map_err(std::io::Error::other)?;
@@ -387,43 +329,6 @@ impl BlockingConn {
             }
         }
         Ok(())
-    }
-
-    /// Returns the names of a node's children in the order the server sent them.
-    pub(crate) fn children(&mut self, path: &str) -> BenchResult<Vec<String>> {
-        let (err, body) = self.call(wire::get_children(path))?;
-        ensure!(err == 0, "getChildren({path}) failed with error code {err}");
-        let mut cursor = wire::Cursor::new(&body);
-        let count = cursor.int()?;
-        let mut names = Vec::new();
-        for _ in 0..count {
-            names.push(String::from_utf8_lossy(cursor.buffer()?).into_owned());
-        }
-        cursor.expect_end()?;
-        Ok(names)
-    }
-
-    /// Deletes `path` and its descendants, which must be at most `levels` levels below it.
-    ///
-    /// Nodes at the deepest level are assumed to be leaves. This avoids a `getChildren` round trip
-    /// for each leaf, which matters when there are a million of them.
-    pub(crate) fn remove_tree(&mut self, path: &str, levels: usize) -> BenchResult<()> {
-        if levels > 0 {
-            for name in self.children(path)? {
-                if levels > 1 {
-                    self.remove_tree(&format!("{path}/{name}"), levels - 1)?;
-                } else {
-                    self.pending_deletes.push(format!("{path}/{name}"));
-                }
-            }
-        }
-        let pending_deletes = std::mem::take(&mut self.pending_deletes);
-        self.call_all(
-            pending_deletes
-                .into_iter()
-                .chain([path.to_owned()])
-                .map(|path| wire::delete(&path)),
-        )
     }
 
     /// Closes the session.

@@ -1,6 +1,5 @@
 //! The load generator: its workloads, connections and wire format.
 
 pub(crate) mod conn;
-pub(crate) mod tls;
 pub(crate) mod wire;
 pub(crate) mod workload;

@@ -15,28 +15,12 @@ pub(crate) mod op {
     pub(crate) const EXISTS: i32 = 3;
     pub(crate) const GET_DATA: i32 = 4;
     pub(crate) const SET_DATA: i32 = 5;
-    pub(crate) const GET_CHILDREN: i32 = 8;
     pub(crate) const PING: i32 = 11;
-    pub(crate) const MULTI: i32 = 14;
-    pub(crate) const GET_ALL_CHILDREN_NUMBER: i32 = 104;
     pub(crate) const CLOSE_SESSION: i32 = -11;
 }
 
 /// The create flag for a persistent node.
-pub(crate) const PERSISTENT: i32 = 0;
-pub(crate) const EPHEMERAL_SEQUENTIAL: i32 = 3;
-
-/// The watch event type `NodeDeleted`.
-pub(crate) const EVENT_DELETED: i32 = 2;
-
-/// The xid that identifies a watch notification.
-pub(crate) const XID_NOTIFICATION: i32 = -1;
-
-/// The xid of a ping and its reply.
-pub(crate) const XID_PING: i32 = -2;
-
-/// The `NoNode` error code.
-pub(crate) const NO_NODE: i32 = -101;
+const PERSISTENT: i32 = 0;
 
 /// Offset of the xid in a request frame.
 const XID_OFFSET: usize = 4;
@@ -110,7 +94,7 @@ pub(crate) fn resume_session(timeout_ms: i32, session_id: i64, password: &[u8]) 
     out
 }
 
-pub(crate) fn create(path: &str, data: &[u8], flags: i32) -> Vec<u8> {
+pub(crate) fn create(path: &str, data: &[u8]) -> Vec<u8> {
     request(op::CREATE, |out| {
         put_buffer(out, path.as_bytes());
         put_buffer(out, data);
@@ -119,7 +103,7 @@ pub(crate) fn create(path: &str, data: &[u8], flags: i32) -> Vec<u8> {
         put_int(out, 31);
         put_buffer(out, b"world");
         put_buffer(out, b"anyone");
-        put_int(out, flags);
+        put_int(out, PERSISTENT);
     })
 }
 
@@ -130,23 +114,12 @@ pub(crate) fn delete(path: &str) -> Vec<u8> {
     })
 }
 
-fn path_watch(op: i32, path: &str, watch: bool) -> Vec<u8> {
-    request(op, |out| {
+pub(crate) fn get_data(path: &str) -> Vec<u8> {
+    request(op::GET_DATA, |out| {
         put_buffer(out, path.as_bytes());
-        out.push(u8::from(watch));
+        // No watch.
+        out.push(0);
     })
-}
-
-pub(crate) fn exists(path: &str, watch: bool) -> Vec<u8> {
-    path_watch(op::EXISTS, path, watch)
-}
-
-pub(crate) fn get_data(path: &str, watch: bool) -> Vec<u8> {
-    path_watch(op::GET_DATA, path, watch)
-}
-
-pub(crate) fn get_children(path: &str) -> Vec<u8> {
-    path_watch(op::GET_CHILDREN, path, false)
 }
 
 pub(crate) fn set_data(path: &str, data: &[u8]) -> Vec<u8> {
@@ -154,12 +127,6 @@ pub(crate) fn set_data(path: &str, data: &[u8]) -> Vec<u8> {
         put_buffer(out, path.as_bytes());
         put_buffer(out, data);
         put_int(out, -1);
-    })
-}
-
-pub(crate) fn get_all_children_number(path: &str) -> Vec<u8> {
-    request(op::GET_ALL_CHILDREN_NUMBER, |out| {
-        put_buffer(out, path.as_bytes())
     })
 }
 
@@ -173,14 +140,6 @@ pub(crate) fn kill_session(session_id: i64, password: &[u8]) -> Vec<u8> {
     let mut requests = resume_session(10_000, session_id, password);
     put_request(&mut requests, &close_session(), 1);
     requests
-}
-
-/// Writes `value` as ten zero-padded decimal digits, like the suffix of a sequential node.
-pub(crate) fn put_digits(dest: &mut [u8], mut value: u64) {
-    for digit in dest.iter_mut().take(10).rev() {
-        *digit = b'0' + u8::try_from(value % 10).expect("a decimal digit fits in a u8");
-        value /= 10;
-    }
 }
 
 /// A cursor for reading the fields of a frame in order. The input does not include the length
@@ -289,19 +248,6 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// Parses the body of a watch notification and returns its event type and path.
-pub(crate) fn parse_watch_event<'a>(cursor: &mut Cursor<'a>) -> BenchResult<(i32, &'a [u8])> {
-    let kind = cursor.int()?;
-    let state = cursor.int()?;
-    ensure!(
-        state == 3,
-        "watch notification has state {state}, expected SyncConnected (3)"
-    );
-    let path = cursor.buffer()?;
-    cursor.expect_end()?;
-    Ok((kind, path))
-}
-
 /// Checks that a connect response grants a read-write session.
 pub(crate) fn check_connect_response(frame: &[u8]) -> BenchResult<()> {
     let mut cursor = Cursor::new(frame);
@@ -326,17 +272,10 @@ mod tests {
 
     #[test]
     fn put_request_changes_only_the_xid() {
-        let template = get_data("/a", true);
+        let template = get_data("/a");
         let mut out = Vec::new();
         put_request(&mut out, &template, 7);
-        assert_eq!(out, b"\0\0\0\x0f\0\0\0\x07\0\0\0\x04\0\0\0\x02/a\x01");
-    }
-
-    #[test]
-    fn put_digits_adds_leading_zeros() {
-        let mut dest = *b"xxxxxxxxxx";
-        put_digits(&mut dest, 1_234);
-        assert_eq!(&dest, b"0000001234");
+        assert_eq!(out, b"\0\0\0\x0f\0\0\0\x07\0\0\0\x04\0\0\0\x02/a\0");
     }
 
     #[test]

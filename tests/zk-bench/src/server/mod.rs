@@ -13,37 +13,28 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use testkit::options::Options;
-use testkit::ports::reserve_loopback_port;
-use testkit::process::{self, Cluster, Program};
-use testkit::tls::Certificates;
+use testkit::process::{self, Program};
 
 use crate::error::{BenchError, BenchResult, Context, ensure};
 use crate::load::conn::BlockingConn;
-use crate::load::tls::TlsEndpoint;
 use crate::load::wire;
 use crate::load::workload::Target;
 
-/// How long to wait for a server to start. This allows enough time to recover a million nodes on a
-/// busy machine.
+/// How long to wait for a server to start.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Timeout for one attempt to open a session. It is kept short because a server that is still
 /// starting may never reply.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
 
-/// Delay between connection attempts while a server is starting. This limits the resolution of the
-/// measured startup and recovery times.
-const RETRY_INTERVAL: Duration = Duration::from_millis(1);
+/// Delay between connection attempts while a server is starting.
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Debian's directory for Java libraries.
 const JAR_DIR: &str = "/usr/share/java";
 
-/// The name of the directory, inside the data directory, where transaction logs and snapshots are
-/// stored.
-pub(crate) const VERSION_DIR: &str = "version-2";
-
 /// The jars on Apache ZooKeeper's class path. The manifest of `zookeeper.jar` pulls in its
-/// dependencies except the parts of Netty that TLS needs, and `slf4j-nop.jar` disables logging.
+/// dependencies except parts of Netty, and `slf4j-nop.jar` disables logging.
 const APACHE_JARS: [&str; 5] = [
     "zookeeper.jar",
     "slf4j-nop.jar",
@@ -156,22 +147,6 @@ pub(crate) fn current_exe() -> BenchResult<PathBuf> {
     std::env::current_exe().with_context(|| "locate the current executable".into())
 }
 
-/// Configures an ensemble in `dir` without starting it.
-///
-/// If all members have the same transaction history, the last member in the returned list wins the
-/// election.
-pub(crate) fn prepare_ensemble(
-    kind: ServerKind,
-    dir: &Path,
-    fsync: Fsync,
-    members: usize,
-) -> BenchResult<Vec<Server>> {
-    let options = options(fsync).set("initLimit", 30).set("syncLimit", 5);
-    let cluster = Cluster::new(&options, dir, members, 0).map_err(BenchError::Setup)?;
-    let members = cluster.members.into_iter();
-    Ok(members.map(|process| Server { kind, process }).collect())
-}
-
 fn options(fsync: Fsync) -> Options {
     let options = Options::empty().set("tickTime", 2000);
     let options = options.set("maxClientCnxns", 0);
@@ -184,55 +159,27 @@ fn options(fsync: Fsync) -> Options {
 
 /// A server under test. Dropping it kills the process.
 pub(crate) struct Server {
-    pub(crate) kind: ServerKind,
+    kind: ServerKind,
     process: process::Server,
 }
 
 impl Server {
-    /// Spawns a standalone server without waiting for it to become ready. The server stores its
-    /// data in `dir`, which may contain data from an earlier run.
-    pub(crate) fn spawn(
+    /// Starts a standalone server with its data in `dir`, and waits until it is serving.
+    pub(crate) fn start(
         kind: ServerKind,
         programs: &Programs,
         dir: &Path,
         fsync: Fsync,
     ) -> BenchResult<Self> {
-        let mut server = Self::prepare(kind, dir, fsync)?;
+        let process = process::Server::new(&options(fsync), dir).map_err(BenchError::Setup)?;
+        let mut server = Self { kind, process };
         server.launch(programs)?;
+        server.wait_until_serving()?;
         Ok(server)
     }
 
-    /// Configures a standalone server in `dir` without starting it.
-    pub(crate) fn prepare(kind: ServerKind, dir: &Path, fsync: Fsync) -> BenchResult<Self> {
-        let process = process::Server::new(&options(fsync), dir).map_err(BenchError::Setup)?;
-        Ok(Self { kind, process })
-    }
-
-    /// Changes a `zoo.cfg` setting for the next [`launch`](Self::launch).
-    pub(crate) fn configure(&mut self, key: &str, value: &impl fmt::Display) {
-        self.process.options = self.process.options.clone().set(key, value);
-    }
-
-    /// Adds a port with mutual TLS for the next [`launch`](Self::launch).
-    pub(crate) fn enable_tls(&mut self, certificates: &Certificates) -> BenchResult<TlsEndpoint> {
-        let addr = reserve_loopback_port().with_context(|| "reserve a port".into())?;
-        self.configure("secureClientPort", &addr.port());
-        self.configure(
-            "serverCnxnFactory",
-            &"org.apache.zookeeper.server.NettyServerCnxnFactory",
-        );
-        self.configure("ssl.keyStore.location", &certificates.server().display());
-        self.configure("ssl.trustStore.location", &certificates.ca().display());
-        // Give both servers the same protocol and cipher.
-        self.configure("ssl.enabledProtocols", &"TLSv1.3");
-        self.configure("ssl.protocol", &"TLSv1.3");
-        self.configure("ssl.ciphersuites", &"TLS_AES_128_GCM_SHA256");
-        let config = certificates.client_config().into();
-        Ok(TlsEndpoint { addr, config })
-    }
-
     /// Spawns the server process without waiting for it to start serving.
-    pub(crate) fn launch(&mut self, programs: &Programs) -> BenchResult<()> {
+    fn launch(&mut self, programs: &Programs) -> BenchResult<()> {
         let command_for = |program| self.process.command(&program).map_err(BenchError::Setup);
         let mut command = match self.kind {
             ServerKind::Ours => command_for(Program::Ours(programs.ours.clone()))?,
@@ -255,42 +202,21 @@ impl Server {
         self.process.spawn(command).map_err(BenchError::Setup)
     }
 
-    /// Returns the directory that holds the server's transaction logs and snapshots.
-    pub(crate) fn version_dir(&self) -> PathBuf {
-        self.process.data_dir().join(VERSION_DIR)
-    }
-
-    /// Starts a standalone server and waits until it is serving.
-    ///
-    /// Also returns the time from spawning the process to the first successful read.
-    pub(crate) fn start(
-        kind: ServerKind,
-        programs: &Programs,
-        dir: &Path,
-        fsync: Fsync,
-    ) -> BenchResult<(Self, Duration)> {
-        let start = Instant::now();
-        let mut server = Self::spawn(kind, programs, dir, fsync)?;
-        server.wait_until_serving("/")?;
-        Ok((server, start.elapsed()))
-    }
-
-    /// Waits until the server has started and `path` can be read. This includes any time spent on
-    /// recovery.
-    pub(crate) fn wait_until_serving(&mut self, path: &str) -> BenchResult<()> {
+    /// Waits until a session can be opened and the root can be read.
+    fn wait_until_serving(&mut self) -> BenchResult<()> {
         let deadline = Instant::now() + STARTUP_TIMEOUT;
         loop {
             let served = match BlockingConn::try_open(self.process.addr(), CONNECT_TIMEOUT) {
                 // The read can fail, because a server that is still starting may drop a new
                 // session.
-                Ok(mut conn) => conn.call(wire::get_data(path, false)).map(|(err, _)| err),
+                Ok(mut conn) => conn.call(wire::get_data("/")).map(|(err, _)| err),
                 Err(error) => Err(BenchError::Io("failed to open a session".into(), error)),
             };
             match served {
                 Ok(err) => {
                     ensure!(
                         err == 0,
-                        "reading {path} from {} failed with error code {err}",
+                        "reading / from {} failed with error code {err}",
                         self.kind
                     );
                     return Ok(());
@@ -315,26 +241,12 @@ impl Server {
         }
     }
 
-    pub(crate) fn pid(&self) -> u32 {
-        self.process.pid().expect("the server was launched")
-    }
-
     pub(crate) fn target(&self) -> Target {
         Target {
             addr: self.process.addr(),
-            pid: Some(self.pid()),
+            pid: self.process.pid(),
             has_data_tree: self.kind != ServerKind::Null,
         }
-    }
-
-    /// Sends SIGKILL and reaps the process.
-    pub(crate) fn kill(mut self) {
-        self.crash();
-    }
-
-    /// Like [`kill`](Self::kill), but the server can be [launched](Self::launch) again.
-    pub(crate) fn crash(&mut self) {
-        self.process.kill();
     }
 }
 

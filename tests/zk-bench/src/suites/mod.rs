@@ -1,18 +1,17 @@
 //! The benchmarks behind the subcommands, and the [`Harness`] that they share.
 //!
-//! [`server`] measures servers, and [`sdk`] measures client libraries and recipes. [`warm_up`]
+//! [`compare`] measures servers, and [`sdk`] measures client libraries and recipes. [`warm_up`]
 //! waits for throughput to stabilize.
 
+pub(crate) mod compare;
 pub(crate) mod sdk;
-pub(crate) mod server;
 pub(crate) mod warm_up;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use tempfile::TempDir;
 
 use crate::error::{BenchResult, Context};
-use crate::report::{Figures, Report};
 use crate::server::{Programs, ServerKind};
 
 /// The settings that all benchmarks have.
@@ -41,19 +40,5 @@ impl Harness {
                 _ => competitors - 1 - turn,
             })
         })
-    }
-
-    /// Calls `measure` once per server in each round, passing it a new scratch directory.
-    fn run_rounds(
-        &self,
-        mut measure: impl FnMut(ServerKind, &Path, &mut Figures) -> BenchResult<()>,
-    ) -> BenchResult<Report> {
-        self.programs.require(&self.kinds)?;
-        let mut figures = Figures::default();
-        for index in self.turns(self.kinds.len()) {
-            eprintln!("measuring {}", self.kinds[index]);
-            measure(self.kinds[index], self.scratch()?.path(), &mut figures)?;
-        }
-        Ok(figures.report())
     }
 }

@@ -11,29 +11,12 @@ use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 
+use super::requests::DataRequests;
 use crate::error::{BenchError, BenchResult, ensure};
-use crate::load::conn::{BufferSize, ConnPool, REPLY_TIMEOUT};
-use crate::load::tls::TlsEndpoint;
+use crate::load::conn::{ConnPool, REPLY_TIMEOUT};
 use crate::load::wire::Cursor;
 use crate::machine::procfs;
 use crate::sample::{Latency, Sample};
-
-/// Generates the requests for one connection and verifies the replies.
-pub(super) trait RequestSource {
-    /// Appends the next request, using the given xid.
-    fn put_request(&mut self, xid: i32, out: &mut Vec<u8>);
-
-    /// Verifies the reply to the oldest outstanding request.
-    ///
-    /// The caller has already consumed the reply header from `body` and checked that its error code
-    /// is 0.
-    fn check_reply(&mut self, body: Cursor<'_>) -> BenchResult<()>;
-
-    /// Returns `true` if the run should end before its deadline.
-    fn is_stopped(&self) -> bool {
-        false
-    }
-}
 
 /// The warm-up and measurement durations of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,17 +41,15 @@ struct InFlight {
 
 /// Runs a pipelined workload. Opens one connection per request source and keeps `window` requests
 /// in flight on each.
-pub(super) fn drive<S: RequestSource>(
+pub(super) fn drive(
     addr: SocketAddr,
-    tls: Option<&TlsEndpoint>,
     pid: Option<u32>,
-    sources: &mut [S],
+    sources: &mut [DataRequests],
     window: usize,
     span: Span,
 ) -> BenchResult<Sample> {
     let mut pool = ConnPool::new()?;
-    pool.tls = tls.cloned();
-    pool.open_sessions(addr, sources.len(), BufferSize::Large)?;
+    pool.open_sessions(addr, sources.len())?;
     let start = Instant::now();
     let mut in_flight: Vec<InFlight> = Vec::new();
     for (slot, source) in sources.iter_mut().enumerate() {
@@ -99,7 +80,7 @@ pub(super) fn drive<S: RequestSource>(
         if !meter.running && elapsed >= span.warm_up {
             meter.start(now)?;
         }
-        let is_over = elapsed >= span.warm_up + span.measure || sources.iter().any(S::is_stopped);
+        let is_over = elapsed >= span.warm_up + span.measure;
         if !stopping && is_over && meter.recorded() > 0 {
             meter.stop(now)?;
             stopping = true;
@@ -174,13 +155,13 @@ fn nanos(elapsed: Duration) -> u64 {
 }
 
 /// Records latencies, elapsed time and CPU time for a workload.
-pub(super) struct Meter {
+struct Meter {
     pid: Option<u32>,
     histogram: Histogram<u64>,
     /// The most recent latency and its repeat count. Consecutive equal latencies are batched into a
     /// single histogram update.
     pending: (u64, u64),
-    pub(super) running: bool,
+    running: bool,
     started: Option<(Instant, Option<Duration>, Duration)>,
     elapsed: Duration,
     server_cpu: Option<Duration>,
@@ -188,7 +169,7 @@ pub(super) struct Meter {
 }
 
 impl Meter {
-    pub(super) fn new(pid: Option<u32>) -> Self {
+    fn new(pid: Option<u32>) -> Self {
         Self {
             pid,
             histogram: crate::sample::latency_histogram(),
@@ -201,7 +182,7 @@ impl Meter {
         }
     }
 
-    pub(super) fn start(&mut self, now: Instant) -> BenchResult<()> {
+    fn start(&mut self, now: Instant) -> BenchResult<()> {
         self.running = true;
         self.started = Some((
             now,
@@ -212,7 +193,7 @@ impl Meter {
     }
 
     /// Stops the meter and adds the elapsed time and CPU time since [`Self::start`] to the totals.
-    pub(super) fn stop(&mut self, now: Instant) -> BenchResult<()> {
+    fn stop(&mut self, now: Instant) -> BenchResult<()> {
         let (started, server_cpu, generator_cpu) =
             self.started.take().expect("the meter was started");
         self.elapsed += now - started;
@@ -225,7 +206,7 @@ impl Meter {
         Ok(())
     }
 
-    pub(super) fn record(&mut self, nanos: u64) {
+    fn record(&mut self, nanos: u64) {
         if self.pending.0 != nanos {
             self.flush_pending();
             self.pending.0 = nanos;
@@ -244,23 +225,18 @@ impl Meter {
     ///
     /// A workload keeps running past its deadline until it has recorded at least one latency. If
     /// the machine stalls, the run then reports a low rate instead of failing.
-    pub(super) fn recorded(&self) -> u64 {
+    fn recorded(&self) -> u64 {
         self.histogram.len() + self.pending.1
     }
 
     /// Converts the measurements into a [`Sample`]. The operation count is the number of recorded
     /// latencies.
-    pub(super) fn into_sample(self) -> BenchResult<Sample> {
-        let ops = self.recorded();
-        self.into_sample_with_ops(ops)
-    }
-
-    /// Like [`Self::into_sample`], but uses `ops` as the operation count.
     #[expect(
         clippy::cast_precision_loss,
         reason = "the operation count of a short run is far below 2^52"
     )]
-    pub(super) fn into_sample_with_ops(mut self, ops: u64) -> BenchResult<Sample> {
+    fn into_sample(mut self) -> BenchResult<Sample> {
+        let ops = self.recorded();
         self.flush_pending();
         if ops == 0 || self.elapsed.is_zero() {
             return Err(BenchError::TimedOut(

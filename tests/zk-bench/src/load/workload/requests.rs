@@ -1,19 +1,16 @@
 //! Request generation and reply verification for the pipelined workloads.
 //!
 //! Each connection uses its own set of nodes and receives its replies in order. It can therefore
-//! predict the version, path and data in every reply. Versions and data are not verified for the
+//! predict the version and data in every reply. Versions and data are not verified for the
 //! null server, which has no data tree.
 
 use std::rc::Rc;
 
-use super::pipelined::RequestSource;
 use crate::error::{BenchResult, ensure};
 use crate::load::wire::{self, Cursor};
 
 /// Data size for getData and setData, in bytes.
 pub(crate) const DATA_LEN: usize = 1024;
-/// Data size for create, in bytes.
-const CREATE_DATA_LEN: usize = 100;
 
 /// Returns the expected data of a node at the given version. The data consists of the node number,
 /// the version and filler bytes.
@@ -95,10 +92,9 @@ impl DataRequests {
         usize::try_from(scattered).expect("a 32-bit value fits in a usize")
             % self.sent_versions.len()
     }
-}
 
-impl RequestSource for DataRequests {
-    fn put_request(&mut self, xid: i32, out: &mut Vec<u8>) {
+    /// Appends the next request, using the given xid.
+    pub(super) fn put_request(&mut self, xid: i32, out: &mut Vec<u8>) {
         let node = self.node_index(self.sent_count);
         if self.is_write {
             self.sent_versions[node] += 1;
@@ -113,7 +109,8 @@ impl RequestSource for DataRequests {
         self.sent_count += 1;
     }
 
-    fn check_reply(&mut self, mut body: Cursor<'_>) -> BenchResult<()> {
+    /// Verifies the body of the reply to the oldest outstanding request.
+    pub(super) fn check_reply(&mut self, mut body: Cursor<'_>) -> BenchResult<()> {
         let node = self.node_index(self.checked_count);
         self.checked_count += 1;
         if self.is_write {
@@ -156,80 +153,9 @@ impl RequestSource for DataRequests {
     }
 }
 
-/// Generates the create requests for one connection, for the nodes `parent/0000000000` and up.
-pub(super) struct CreateRequests {
-    template: Vec<u8>,
-    /// Buffer for the path expected in the next reply.
-    path: Vec<u8>,
-    sent_count: u64,
-    checked_count: u64,
-}
-
-impl CreateRequests {
-    pub(super) fn new(parent: &str) -> Self {
-        let path = format!("{parent}/0000000000");
-        Self {
-            template: wire::create(&path, &[b'c'; CREATE_DATA_LEN], wire::PERSISTENT),
-            path: path.into_bytes(),
-            sent_count: 0,
-            checked_count: 0,
-        }
-    }
-}
-
-impl RequestSource for CreateRequests {
-    fn put_request(&mut self, xid: i32, out: &mut Vec<u8>) {
-        // The path follows the frame length, xid, opcode and path length.
-        let digit_offset = out.len() + 4 + 8 + 4 + self.path.len() - 10;
-        wire::put_request(out, &self.template, xid);
-        wire::put_digits(&mut out[digit_offset..], self.sent_count);
-        self.sent_count += 1;
-    }
-
-    fn check_reply(&mut self, mut body: Cursor<'_>) -> BenchResult<()> {
-        let digit_offset = self.path.len() - 10;
-        wire::put_digits(&mut self.path[digit_offset..], self.checked_count);
-        self.checked_count += 1;
-        let path = body.buffer()?;
-        ensure!(
-            path == self.path,
-            "create returned path {}, expected {}",
-            path.escape_ascii(),
-            self.path.escape_ascii()
-        );
-        body.expect_end()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn create_reply(path: &str) -> Vec<u8> {
-        let mut body = Vec::new();
-        wire::put_buffer(&mut body, path.as_bytes());
-        body
-    }
-
-    #[test]
-    fn create_reply_is_rejected_if_path_is_wrong() {
-        let mut source = CreateRequests::new("/p");
-        let mut out = Vec::new();
-        source.put_request(1, &mut out);
-        source.put_request(2, &mut out);
-        assert!(out.windows(13).any(|path| path == b"/p/0000000001"));
-        assert!(
-            source
-                .check_reply(Cursor::new(&create_reply("/p/0000000000")))
-                .is_ok()
-        );
-        assert!(
-            source
-                .check_reply(Cursor::new(&create_reply("/p/0000000000")))
-                .is_err(),
-            "the second reply must be for node 1"
-        );
-    }
 
     fn stat(version: i32) -> [u8; wire::STAT_LEN] {
         let mut stat = [0; wire::STAT_LEN];
@@ -241,7 +167,7 @@ mod tests {
     #[test]
     fn set_data_reply_is_rejected_if_it_skips_a_version() {
         let paths = vec!["/n/0".to_owned()];
-        let gets = Rc::new(vec![wire::get_data(&paths[0], false)]);
+        let gets = Rc::new(vec![wire::get_data(&paths[0])]);
         let mut source = DataRequests::new(&paths, &gets, 0, 1, true, true);
         let mut out = Vec::new();
         source.put_request(1, &mut out);
@@ -257,7 +183,7 @@ mod tests {
     #[test]
     fn get_data_reply_is_rejected_if_data_is_from_wrong_version() {
         let paths = vec!["/n/0".to_owned()];
-        let gets = Rc::new(vec![wire::get_data(&paths[0], false)]);
+        let gets = Rc::new(vec![wire::get_data(&paths[0])]);
         let mut source = DataRequests::new(&paths, &gets, 0, 1, false, true);
         source.put_request(1, &mut Vec::new());
         let mut body = Vec::new();

@@ -91,7 +91,7 @@ pub(crate) fn run(harness: &Harness, nodes: usize) -> BenchResult<Report> {
         // is not counted.
         let mut clients = start_libraries(&jars, scratch.path())?;
         let data_dir = scratch.path().join("server");
-        let (server, _) = Server::start(*kind, &harness.programs, &data_dir, Fsync::Off)?;
+        let server = Server::start(*kind, &harness.programs, &data_dir, Fsync::Off)?;
         let addr = server.target().addr.to_string();
         let load = Load {
             recipe: Recipe::Cache,

@@ -66,7 +66,7 @@ fn find_peers() -> BenchResult<PathBuf> {
 pub(crate) fn run(harness: &Harness, duration: Duration, with_peers: bool) -> BenchResult<Report> {
     let (probe, peers) = (find_probe()?, with_peers.then(find_peers).transpose()?);
     let scratch = harness.scratch()?;
-    let (server, _) = Server::start(
+    let server = Server::start(
         ServerKind::Null,
         &harness.programs,
         scratch.path(),
@@ -139,13 +139,12 @@ fn run_raw_protocol(server: &Server, window: usize, duration: Duration) -> Bench
         warm_up: Duration::from_millis(300),
         measure: duration,
     };
-    let sample = Workload::Data {
+    let sample = Workload {
         is_write: false,
         conns: 1,
         window,
     }
-    .run(server.target(), span)?
-    .sample;
+    .run(server.target(), span)?;
     Ok(json!({
         "rate": sample.rate,
         "cpu_us": sample.generator_cores * 1e6 / sample.rate,

@@ -88,7 +88,7 @@ pub(crate) fn run(harness: &Harness, scenarios: &[Scenario], span: Span) -> Benc
     let modes = |kind: &ServerKind| [(*kind, Fsync::On), (*kind, Fsync::Off)];
     for (kind, fsync) in harness.kinds.iter().flat_map(modes) {
         let scratch = harness.scratch()?;
-        let (server, _) = Server::start(kind, &harness.programs, scratch.path(), fsync)?;
+        let server = Server::start(kind, &harness.programs, scratch.path(), fsync)?;
         let load = |(_, recipe, contenders): Scenario, span| Load {
             server: server.target().addr.to_string(),
             path: format!("/zk-bench-{:016x}", fastrand::u64(..)),
