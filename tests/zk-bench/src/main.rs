@@ -5,14 +5,14 @@
 //! every reply, and prints no results if validation fails.
 //!
 //! Absolute numbers depend on the machine. Compare only figures from the same run.
-//! `docs/performance.md` has the published results and the command behind each.
+//! `docs/performance.md` has the published results.
 //!
 //! # Modules
 //!
 //! Each module imports only from later ones.
 //!
 //! * [`cli`]: the command-line interface.
-//! * [`charts`]: the documentation's charts.
+//! * [`publish`]: the run behind the documentation's tables and charts.
 //! * [`suites`]: the benchmarks.
 //! * [`report`]: the results as tables and JSON.
 //! * [`server`]: the server processes under test, and a "null server" that sends canned replies.
@@ -20,11 +20,11 @@
 //! * [`machine`]: idle states and process statistics.
 //! * [`sample`], [`error`]: measurements and errors.
 
-mod charts;
 mod cli;
 mod error;
 mod load;
 mod machine;
+mod publish;
 mod report;
 mod sample;
 mod server;

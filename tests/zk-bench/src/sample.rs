@@ -1,7 +1,6 @@
 //! The measurements from one workload run, and summary statistics across runs.
 
 use hdrhistogram::Histogram;
-use serde_json::{Value, json};
 
 /// The measurements from one run.
 #[derive(Debug, Clone, PartialEq)]
@@ -24,7 +23,6 @@ pub(crate) struct Sample {
 pub(crate) struct Latency {
     pub(crate) p50: f64,
     pub(crate) p99: f64,
-    pub(crate) max: f64,
 }
 
 impl Latency {
@@ -35,7 +33,6 @@ impl Latency {
         (!histogram.is_empty()).then(|| Self {
             p50: quantile_us(0.5),
             p99: quantile_us(0.99),
-            max: quantile_us(1.0),
         })
     }
 }
@@ -51,19 +48,6 @@ pub(crate) fn latency_histogram() -> Histogram<u64> {
 #[expect(clippy::cast_precision_loss, reason = "a latency is far below 2^52 ns")]
 fn nanos_to_micros(nanos: u64) -> f64 {
     nanos as f64 / 1_000.0
-}
-
-impl Sample {
-    pub(crate) fn json(&self) -> Value {
-        json!({
-            "rate": self.rate,
-            "p50_us": self.latency.map(|latency| latency.p50),
-            "p99_us": self.latency.map(|latency| latency.p99),
-            "max_us": self.latency.map(|latency| latency.max),
-            "server_cpu_us": self.cpu_us,
-            "generator_cores": self.generator_cores,
-        })
-    }
 }
 
 /// The median and range of a set of values.

@@ -19,8 +19,8 @@ fn zk_bench(args: &str) -> Command {
     command
 }
 
-/// Runs a benchmark that must succeed, and returns its text and JSON reports.
-fn report(args: &str) -> (String, Value) {
+/// Runs a benchmark that must succeed, and returns its JSON report.
+fn report(args: &str) -> Value {
     let dir = tempfile::tempdir().unwrap();
     let json_path = dir.path().join("report.json");
     let mut command = zk_bench(args);
@@ -32,7 +32,7 @@ fn report(args: &str) -> (String, Value) {
     let entries = std::fs::read_dir(dir.path()).unwrap();
     assert_eq!(entries.count(), 1, "only the report may remain");
     let json = std::fs::read(&json_path).unwrap();
-    (text, serde_json::from_slice(&json).unwrap())
+    serde_json::from_slice(&json).unwrap()
 }
 
 /// Runs a command that must exit with `status` and print no results. Returns its stderr.
@@ -45,17 +45,28 @@ fn failure(command: &mut Command, status: i32) -> String {
 }
 
 /// Runs `test` with the address of a new embedded server.
-fn with_server<T>(test: impl FnOnce(&str) -> T) -> T {
+fn with_server(test: impl FnOnce(&str)) {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let builder = ZkServer::builder();
     let server = runtime.block_on(builder.start()).unwrap();
-    let result = test(&server.addr().unwrap().to_string());
+    test(&server.addr().unwrap().to_string());
     runtime.block_on(server.stop());
-    result
 }
 
-/// Like [`report`], but connects to an embedded server and checks that no node is left on it.
-fn report_on_server(args: &str) -> (String, Value) {
+/// Asserts that `competitor` has a positive figure for `metric` in `case`.
+#[track_caller]
+fn assert_measured(report: &Value, case: &str, metric: &str, competitor: &str) {
+    let is_measured = report["figures"].as_array().unwrap().iter().any(|series| {
+        series["case"] == case
+            && series["metric"] == metric
+            && series["competitor"] == competitor
+            && series["rounds"][0].as_f64().unwrap() > 0.0
+    });
+    assert!(is_measured, "{case}, {metric}: {report}");
+}
+
+#[test]
+fn workloads_pass_against_embedded_server_and_delete_their_nodes() {
     with_server(|addr| {
         let node_count = || {
             let srvr = four_letter(addr.parse().unwrap(), "srvr").unwrap();
@@ -63,31 +74,16 @@ fn report_on_server(args: &str) -> (String, Value) {
             line.unwrap().to_owned()
         };
         let before = node_count();
-        let reports = report(&format!("{args} --connect {addr}"));
+        let seconds = testkit::scaled(0.02, 0.25);
+        let json = report(&format!(
+            "run --connect {addr} --seconds {seconds} --warm 0.01"
+        ));
         assert_eq!(node_count(), before, "a run must delete its nodes");
-        reports
-    })
-}
-
-/// Asserts that the first competitor has a positive figure for `metric`.
-#[track_caller]
-fn assert_measured(report: &Value, metric: &str) {
-    let competitors = report["figures"][metric].as_object();
-    let value = competitors.and_then(|all| all.values().next()?[0].as_f64());
-    assert!(value.is_some_and(|value| value > 0.0), "{metric}: {report}");
-}
-
-#[test]
-fn workloads_pass_against_embedded_server_and_delete_their_nodes() {
-    let names = "get-4x64,set-4x64";
-    let seconds = testkit::scaled(0.02, 0.25);
-    let (_, json) = report_on_server(&format!(
-        "run --workload {names} --seconds {seconds} --warm 0.01"
-    ));
-    for name in names.split(',') {
-        assert_measured(&json, &format!("{name}: ops/s"));
-        assert_measured(&json, &format!("{name}: p50 us"));
-    }
+        for workload in ["get-4x64", "set-4x64"] {
+            assert_measured(&json, workload, "ops/s", addr);
+            assert_measured(&json, workload, "p50 µs", addr);
+        }
+    });
 }
 
 #[test]
@@ -119,10 +115,10 @@ fn locks_command_suggests_installing_jdk_when_java_is_missing() {
 #[test]
 #[ignore = "slow: runs a benchmark for several seconds"]
 fn client_command_finds_and_runs_zk_client_probe() {
-    let (text, json) = report("client --without-peers --rounds 1 --seconds 0.3");
-    let rows = json["clients"].as_array().unwrap().iter();
-    let ours = rows.filter(|row| row["client"] == "zk-client");
-    assert_eq!(ours.count(), 3, "{text}");
+    let json = report("client --without-peers --rounds 1 --seconds 0.3");
+    for case in ["1 in flight", "64 in flight", "512 in flight"] {
+        assert_measured(&json, case, "gets/s", "zk-client");
+    }
 }
 
 #[test]

@@ -36,7 +36,7 @@ pub(super) struct CommonArgs {
     /// wake-up time skews the results of workloads that send one request at a time.
     #[arg(long, global = true)]
     pub(super) awake: bool,
-    /// Number of rounds [default: 5]
+    /// Number of rounds [default: 3 for publish, otherwise 5]
     #[arg(long, global = true)]
     pub(super) rounds: Option<usize>,
     /// Do not measure on Apache ZooKeeper's server, for machines without it.
@@ -109,21 +109,23 @@ pub(super) enum Command {
         #[arg(long, default_value_t = 100_000)]
         nodes: usize,
     },
-    /// Run the benchmarks that the documentation's charts show.
+    /// Run the benchmarks of docs/performance.md, and update its tables and charts.
     ///
     /// Requires an optimized build, an idle machine, Java and the other Rust clients (see
     /// `client`).
-    ChartData {
-        /// File to write the results to, as JSON.
-        results: PathBuf,
-        /// Accept a busy machine or a debug build, and mark the charts as unreliable.
+    Publish {
+        /// The documentation directory.
+        #[arg(default_value = "docs")]
+        docs: PathBuf,
+        /// Continue an interrupted run, skipping the suites whose results were saved.
         #[arg(long)]
-        force: bool,
+        resume: bool,
     },
-    /// Render the results of `chart-data` as SVG files, in the same directory.
-    Charts {
-        /// File that `chart-data` wrote.
-        results: PathBuf,
+    /// Update the tables and charts from the results that `publish` saved.
+    Render {
+        /// The documentation directory.
+        #[arg(default_value = "docs")]
+        docs: PathBuf,
     },
     /// Read zk-recipes workloads from stdin and run them (used by `locks`, `leader`, `queue` and
     /// `cache`).

@@ -7,14 +7,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Parser as _;
+use serde_json::json;
 
 use self::arguments::{Cli, Command, CommonArgs};
-use crate::charts;
 use crate::error::{BenchError, BenchResult, Context};
 use crate::load::workload::{Span, Target, Workload};
 use crate::machine::awake::{self, IdleLoops};
-use crate::report::{Figures, Report};
-use crate::server::{Programs, ServerKind, current_exe, null};
+use crate::machine::procfs;
+use crate::publish;
+use crate::report::Figures;
+use crate::server::{Fsync, Programs, ServerKind, current_exe, null};
 use crate::suites::Harness;
 use crate::suites::compare;
 use crate::suites::sdk::{caches, client, curator, recipes};
@@ -23,13 +25,13 @@ use crate::suites::sdk::{caches, client, curator, recipes};
 pub(crate) fn run() -> BenchResult<()> {
     let Cli { command, common } = Cli::parse();
     let _awake = common.awake.then(IdleLoops::start).transpose()?;
-    let report = match command {
+    let figures = match command {
         Command::Spin => {
             awake::spin();
             return Ok(());
         }
-        Command::ChartData { results, force } => return common.measure_charts(&results, force),
-        Command::Charts { results } => return charts::write(&results),
+        Command::Publish { docs, resume } => return common.publish(&docs, resume),
+        Command::Render { docs } => return publish::render::run(&docs),
         Command::Recipes => return recipes::run_from_stdin(),
         Command::Null { listen } => return null::serve(listen, |addr| println!("{addr}")),
         Command::Run {
@@ -59,7 +61,7 @@ pub(crate) fn run() -> BenchResult<()> {
         }
         Command::Cache { nodes } => caches::run(&common.harness(5)?, nodes),
     };
-    common.print(report?)
+    common.print(&figures?)
 }
 
 impl CommonArgs {
@@ -70,6 +72,7 @@ impl CommonArgs {
             programs: Programs::find(self.server.clone())?,
             dir: self.scratch_dir()?,
             kinds,
+            fsync_modes: vec![Fsync::On, Fsync::Off],
             rounds: self.rounds.unwrap_or(default_rounds),
         })
     }
@@ -87,35 +90,30 @@ impl CommonArgs {
         std::path::absolute(&dir).with_context(|| format!("resolve {}", dir.display()))
     }
 
-    fn measure_charts(&self, file: &Path, force: bool) -> BenchResult<()> {
-        if self.json.is_some() || self.awake || self.rounds.is_some() || self.without_apache {
+    fn publish(&self, docs: &Path, resume: bool) -> BenchResult<()> {
+        if self.json.is_some() || self.awake || self.without_apache {
             return Err(BenchError::Setup(
-                "chart-data does not accept --json, --awake, --rounds or --without-apache".into(),
+                "publish does not accept --json, --awake or --without-apache".into(),
             ));
         }
-        if let Some(parent) = file.parent() {
-            std::fs::create_dir_all(parent)
-                .with_context(|| format!("create {}", parent.display()))?;
-        }
-        let dir = self.scratch_dir()?;
-        let mut options = vec!["--dir".into(), dir.clone().into()];
-        if let Some(server) = &self.server {
-            options.extend(["--server".into(), server.into()]);
-        }
-        let results = charts::measure::run(&options, &dir, force)?;
-        std::fs::write(file, format!("{results:#}\n"))
-            .with_context(|| format!("write {}", file.display()))
+        publish::run(&self.harness(3)?, docs, resume)
     }
 
-    fn print(&self, Report { text, mut json }: Report) -> BenchResult<()> {
+    fn print(&self, figures: &Figures) -> BenchResult<()> {
         if self.awake {
             println!("cores kept awake");
         }
-        print!("{text}");
+        let (machine, load) = (procfs::machine(), procfs::load_average());
+        print!("{machine}, load {load}\n\n{}", figures.text());
         let Some(path) = &self.json else {
             return Ok(());
         };
-        json["command"] = std::env::args().collect::<Vec<_>>().join(" ").into();
+        let json = json!({
+            "command": std::env::args().collect::<Vec<_>>().join(" "),
+            "machine": machine,
+            "load": load,
+            "figures": figures.json(),
+        });
         std::fs::write(path, format!("{json:#}\n"))
             .with_context(|| format!("write {}", path.display()))
     }
@@ -132,7 +130,7 @@ fn run_workloads(
     pid: Option<u32>,
     workloads: &[Workload],
     span: Span,
-) -> BenchResult<Report> {
+) -> BenchResult<Figures> {
     let target = Target {
         addr: resolve(server)?,
         pid,
@@ -143,5 +141,5 @@ fn run_workloads(
         let sample = workload.run(target, span)?;
         figures.add_sample(&workload.to_string(), server, &sample);
     }
-    Ok(figures.report())
+    Ok(figures)
 }

@@ -7,103 +7,131 @@ use std::fmt::Display;
 use serde_json::{Value, json};
 
 use self::table::Table;
-use crate::machine::procfs;
 use crate::sample::{Sample, Spread};
 
-/// The output of a subcommand.
-pub(crate) struct Report {
-    pub(crate) text: String,
-    pub(crate) json: Value,
-}
-
-impl Report {
-    /// Adds a description of the machine and its load to `text`, and to the object `json`.
-    pub(crate) fn new(text: &str, mut json: Value) -> Self {
-        let (machine, load) = (procfs::machine(), procfs::load_average());
-        let text = format!("{machine}, load {load}\n\n{text}");
-        json["machine"] = machine.into();
-        json["load"] = load.into();
-        Self { text, json }
-    }
-}
-
-/// Measurements by metric and by competitor, such as a server or a library. Both are reported in
-/// the order in which they were first added.
+/// Measurements, in the order in which they were first added.
 #[derive(Default)]
-pub(crate) struct Figures {
-    metrics: Vec<String>,
-    competitors: Vec<String>,
-    /// The index of the metric, the index of the competitor, and the measurement.
-    values: Vec<(usize, usize, f64)>,
-}
+pub(crate) struct Figures(Vec<Series>);
 
-fn index_of(names: &mut Vec<String>, name: String) -> usize {
-    let index = names.iter().position(|other| *other == name);
-    index.unwrap_or_else(|| {
-        names.push(name);
-        names.len() - 1
-    })
+/// One metric of one competitor, such as a server or a library, in one case.
+struct Series {
+    case: String,
+    metric: String,
+    competitor: String,
+    rounds: Vec<f64>,
 }
 
 impl Figures {
-    pub(crate) fn add(&mut self, metric: impl Display, competitor: impl Display, value: f64) {
-        let metric = index_of(&mut self.metrics, metric.to_string());
-        let competitor = index_of(&mut self.competitors, competitor.to_string());
-        self.values.push((metric, competitor, value));
+    pub(crate) fn add(&mut self, case: &str, metric: &str, competitor: impl Display, value: f64) {
+        let competitor = competitor.to_string();
+        match self.position(case, metric, &competitor) {
+            Some(index) => self.0[index].rounds.push(value),
+            None => self.0.push(Series {
+                case: case.to_owned(),
+                metric: metric.to_owned(),
+                competitor,
+                rounds: vec![value],
+            }),
+        }
     }
 
     /// Adds the rate, latency and CPU usage of one run of `workload`.
     pub(crate) fn add_sample(&mut self, workload: &str, server: impl Display, sample: &Sample) {
         for (metric, value) in [
             ("ops/s", Some(sample.rate)),
-            ("p50 us", sample.latency.map(|latency| latency.p50)),
-            ("p99 us", sample.latency.map(|latency| latency.p99)),
-            ("server CPU us/op", sample.cpu_us),
+            ("p50 µs", sample.latency.map(|latency| latency.p50)),
+            ("p99 µs", sample.latency.map(|latency| latency.p99)),
+            ("server CPU µs/op", sample.cpu_us),
             ("generator cores", Some(sample.generator_cores)),
         ] {
             if let Some(value) = value {
-                self.add(format!("{workload}: {metric}"), &server, value);
+                self.add(workload, metric, &server, value);
             }
         }
     }
 
-    fn series(&self, metric: usize, competitor: usize) -> Vec<f64> {
-        let values = self.values.iter();
-        let values = values.filter(|value| (value.0, value.1) == (metric, competitor));
-        values.map(|value| value.2).collect()
+    fn position(&self, case: &str, metric: &str, competitor: &str) -> Option<usize> {
+        self.0.iter().position(|series| {
+            series.case == case && series.metric == metric && series.competitor == competitor
+        })
+    }
+
+    pub(crate) fn spread(&self, case: &str, metric: &str, competitor: &str) -> Option<Spread> {
+        let series = &self.0[self.position(case, metric, competitor)?];
+        Spread::of(series.rounds.iter().copied())
+    }
+
+    pub(crate) fn median(&self, case: &str, metric: &str, competitor: &str) -> Option<f64> {
+        Some(self.spread(case, metric, competitor)?.median)
+    }
+
+    /// Returns the cases that have `metric`.
+    pub(crate) fn cases(&self, metric: &str) -> Vec<&str> {
+        let series = self.0.iter().filter(|series| series.metric == metric);
+        distinct(series.map(|series| series.case.as_str()))
+    }
+
+    pub(crate) fn competitors(&self) -> Vec<&str> {
+        distinct(self.0.iter().map(|series| series.competitor.as_str()))
     }
 
     /// Formats a table of medians and ranges. With two competitors, it also has the ratio of the
     /// first one's median to the second one's.
     pub(crate) fn text(&self) -> String {
-        let mut heading = vec!["metric"];
-        heading.extend(self.competitors.iter().map(String::as_str));
-        heading.extend((self.competitors.len() == 2).then_some("ratio"));
+        let competitors = self.competitors();
+        let mut heading = [&["metric"], &competitors[..]].concat();
+        heading.extend((competitors.len() == 2).then_some("ratio"));
         let mut rows = Table::new(&heading);
-        for (metric, name) in self.metrics.iter().enumerate() {
-            let spreads: Vec<_> = (0..self.competitors.len())
-                .map(|competitor| Spread::of(self.series(metric, competitor)))
-                .collect();
-            let mut cells = vec![name.clone()];
-            cells.extend(spreads.iter().copied().map(table::spread));
-            if let [Some(first), Some(second)] = spreads[..] {
-                cells.push(table::number(first.median / second.median));
+        for (case, metric) in distinct(self.0.iter().map(|series| (&series.case, &series.metric))) {
+            let mut cells = vec![format!("{case}: {metric}")];
+            let spreads = competitors
+                .iter()
+                .map(|name| self.spread(case, metric, name));
+            cells.extend(spreads.map(table::spread));
+            if let [first, second] = competitors[..] {
+                let median = |name| self.median(case, metric, name);
+                cells.push(table::ratio(median(first), median(second)));
             }
             rows.add_row(cells);
         }
         rows.text()
     }
 
-    /// Returns the table, and every measurement as JSON.
-    pub(crate) fn report(&self) -> Report {
-        let mut figures = json!({});
-        for (metric, metric_name) in self.metrics.iter().enumerate() {
-            for (competitor, name) in self.competitors.iter().enumerate() {
-                figures[metric_name][name] = self.series(metric, competitor).into();
+    /// Returns every measurement.
+    pub(crate) fn json(&self) -> Value {
+        let json = |series: &Series| {
+            json!({
+                "case": series.case,
+                "metric": series.metric,
+                "competitor": series.competitor,
+                "rounds": series.rounds,
+            })
+        };
+        self.0.iter().map(json).collect()
+    }
+
+    /// Parses the output of [`Self::json`].
+    pub(crate) fn from_json(json: &Value) -> Option<Self> {
+        let mut figures = Self::default();
+        for series in json.as_array()? {
+            let [case, metric, competitor] =
+                ["case", "metric", "competitor"].map(|key| series[key].as_str());
+            for value in series["rounds"].as_array()? {
+                figures.add(case?, metric?, competitor?, value.as_f64()?);
             }
         }
-        Report::new(&self.text(), json!({ "figures": figures }))
+        Some(figures)
     }
+}
+
+fn distinct<T: PartialEq>(items: impl Iterator<Item = T>) -> Vec<T> {
+    let mut distinct = Vec::new();
+    for item in items {
+        if !distinct.contains(&item) {
+            distinct.push(item);
+        }
+    }
+    distinct
 }
 
 #[cfg(test)]
@@ -114,8 +142,8 @@ mod tests {
     fn ratio_compares_the_medians_of_all_rounds() {
         let mut figures = Figures::default();
         for (ours, theirs) in [(60.0, 200.0), (500.0, 100.0), (10.0, 900.0)] {
-            figures.add("p50", "ours", ours);
-            figures.add("p50", "theirs", theirs);
+            figures.add("get", "p50", "ours", ours);
+            figures.add("get", "p50", "theirs", theirs);
         }
         let text = figures.text();
         let row = "| 60.0 [10.0-500] | 200 [100-900] |  0.30 |";

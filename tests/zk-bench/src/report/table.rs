@@ -71,7 +71,7 @@ pub(crate) fn number(value: f64) -> String {
 }
 
 /// Formats a number as an integer, such as `12,345`.
-pub(crate) fn with_thousands_separators(value: f64) -> String {
+fn with_thousands_separators(value: f64) -> String {
     let digits = format!("{value:.0}");
     let mut out = String::new();
     for (index, digit) in digits.chars().enumerate() {
@@ -101,6 +101,11 @@ pub(crate) fn spread(spread: Option<Spread>) -> String {
 /// Formats a value with [`number`]. Returns a dash for `None`.
 pub(crate) fn optional(value: Option<f64>) -> String {
     value.map_or_else(|| "-".to_owned(), number)
+}
+
+/// Formats `ours / theirs`. Returns a dash if either is missing.
+pub(crate) fn ratio(ours: Option<f64>, theirs: Option<f64>) -> String {
+    optional(ours.zip(theirs).map(|(ours, theirs)| ours / theirs))
 }
 
 #[cfg(test)]

@@ -12,15 +12,18 @@ use std::path::PathBuf;
 use tempfile::TempDir;
 
 use crate::error::{BenchResult, Context};
-use crate::server::{Programs, ServerKind};
+use crate::server::{Fsync, Programs, ServerKind};
 
 /// The settings that all benchmarks have.
+#[derive(Clone)]
 pub(crate) struct Harness {
     pub(crate) programs: Programs,
     /// The parent of the scratch directories.
     pub(crate) dir: PathBuf,
     /// The servers to measure, with `zk-server` first.
     pub(crate) kinds: Vec<ServerKind>,
+    /// The modes in which to measure workloads that write.
+    pub(crate) fsync_modes: Vec<Fsync>,
     pub(crate) rounds: usize,
 }
 

@@ -14,7 +14,7 @@ use zk_recipes::cache::CuratorCache;
 use crate::error::{BenchError, BenchResult};
 use crate::load::workload::Span;
 use crate::machine::procfs;
-use crate::report::{Figures, Report};
+use crate::report::Figures;
 use crate::server::{Fsync, Server};
 use crate::suites::sdk::curator::{LIBRARIES, curator_jars, start_libraries};
 use crate::suites::sdk::load::{Load, Recipe, connect, runtime};
@@ -32,11 +32,11 @@ const PATH: &str = "/zk-bench-cache";
 
 /// The label, JSON field and divisor of each reported metric.
 const METRICS: [(&str, &str, f64); 4] = [
-    ("initial load, ms", "live_ms", 1.0),
-    ("client CPU, ms", "cpu_ms", 1.0),
-    ("cache memory, MiB", "kept", 1_048_576.0),
+    ("initial load ms", "live_ms", 1.0),
+    ("client CPU ms", "cpu_ms", 1.0),
+    ("cache memory MiB", "kept", 1_048_576.0),
     // A JVM's RSS depends on its heap settings more than on the cache.
-    ("process RSS, MiB", "resident", 1_048_576.0),
+    ("process RSS MiB", "resident", 1_048_576.0),
 ];
 
 /// Loads the test tree into a `zk-recipes` cache and returns the load time, memory use and CPU
@@ -81,7 +81,7 @@ pub(crate) fn measure_cache(load: &Load) -> BenchResult<Value> {
 
 /// Runs the cache benchmark. For each server, creates the test tree and then measures the two
 /// libraries in turn.
-pub(crate) fn run(harness: &Harness, nodes: usize) -> BenchResult<Report> {
+pub(crate) fn run(harness: &Harness, nodes: usize) -> BenchResult<Figures> {
     let jars = curator_jars()?;
     harness.programs.require(&harness.kinds)?;
     let mut figures = Figures::default();
@@ -115,12 +115,12 @@ pub(crate) fn run(harness: &Harness, nodes: usize) -> BenchResult<Report> {
             let result = clients[index].run(&load)?;
             for (label, field, unit) in METRICS {
                 if let Some(value) = result[field].as_f64() {
-                    figures.add(format!("{kind}: {label}"), LIBRARIES[index], value / unit);
+                    figures.add(&kind.to_string(), label, LIBRARIES[index], value / unit);
                 }
             }
         }
     }
-    Ok(figures.report())
+    Ok(figures)
 }
 
 /// Creates the test tree and returns its total node count, including parent nodes.

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use crate::error::{BenchError, BenchResult, Context};
 use crate::load::workload::{Span, Workload};
-use crate::report::{Figures, Report};
+use crate::report::Figures;
 use crate::server::{Fsync, Server, ServerKind, current_exe};
 use crate::suites::Harness;
 
@@ -30,9 +30,9 @@ const WINDOWS: [usize; 3] = [1, 64, 512];
 /// The label, JSON field and divisor of each reported metric.
 const METRICS: [(&str, &str, f64); 4] = [
     ("gets/s", "rate", 1.0),
-    ("client CPU us/op", "cpu_us", 1.0),
-    ("p50 us", "p50_us", 1.0),
-    ("RSS, MiB", "resident", 1_048_576.0),
+    ("client CPU µs/op", "cpu_us", 1.0),
+    ("p50 µs", "p50_us", 1.0),
+    ("RSS MiB", "resident", 1_048_576.0),
 ];
 
 /// Locates `zk-client-probe`, which is built alongside this executable.
@@ -63,7 +63,7 @@ fn find_peers() -> BenchResult<PathBuf> {
 }
 
 /// Starts a null server and measures every client against it.
-pub(crate) fn run(harness: &Harness, duration: Duration, with_peers: bool) -> BenchResult<Report> {
+pub(crate) fn run(harness: &Harness, duration: Duration, with_peers: bool) -> BenchResult<Figures> {
     let (probe, peers) = (find_probe()?, with_peers.then(find_peers).transpose()?);
     let scratch = harness.scratch()?;
     let server = Server::start(
@@ -77,12 +77,11 @@ pub(crate) fn run(harness: &Harness, duration: Duration, with_peers: bool) -> Be
     for window in WINDOWS {
         let clients = [RAW, OURS].into_iter();
         let clients = clients.chain(PEERS.into_iter().filter(|_| with_peers));
-        rows.extend(clients.map(|client| (client, window, Vec::new())));
+        rows.extend(clients.map(|client| (client, window)));
     }
     let mut figures = Figures::default();
     for _ in 0..harness.rounds {
-        for (client, window, rounds) in &mut rows {
-            let (client, window) = (*client, *window);
+        for &(client, window) in &rows {
             eprintln!("measuring {client}, {window} in flight");
             let result = match &peers {
                 _ if client == RAW => run_raw_protocol(&server, window, duration)?,
@@ -93,17 +92,12 @@ pub(crate) fn run(harness: &Harness, duration: Duration, with_peers: bool) -> Be
             };
             for (label, field, unit) in METRICS {
                 if let Some(value) = result[field].as_f64() {
-                    figures.add(format!("{window} in flight: {label}"), client, value / unit);
+                    figures.add(&format!("{window} in flight"), label, client, value / unit);
                 }
             }
-            rounds.push(result);
         }
     }
-    let rows = rows.iter().map(|(client, window, rounds)| {
-        json!({ "client": client, "in_flight": window, "rounds": rounds })
-    });
-    let json = json!({ "clients": rows.collect::<Vec<_>>() });
-    Ok(Report::new(&figures.text(), json))
+    Ok(figures)
 }
 
 fn run_client_process(

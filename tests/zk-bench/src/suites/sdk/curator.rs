@@ -10,18 +10,18 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde_json::Value;
 use testkit::java;
 
 use crate::error::{BenchError, BenchResult, Context};
 use crate::load::workload::Span;
-use crate::report::{Figures, Report};
+use crate::report::Figures;
 use crate::server::{Fsync, Server, ServerKind, current_exe};
 use crate::suites::sdk::load::{Load, Recipe, StepDown};
 use crate::suites::{Harness, warm_up};
 
-pub(crate) const OURS: &str = "zk-recipes";
-pub(crate) const CURATOR: &str = "Curator 5.4";
+const OURS: &str = "zk-recipes";
+const CURATOR: &str = "Curator 5.4";
 /// The libraries, in the order of [`start_libraries`].
 pub(crate) const LIBRARIES: [&str; 2] = [OURS, CURATOR];
 
@@ -78,15 +78,16 @@ pub(crate) const QUEUES: &[Scenario] = &[
     ),
 ];
 
-/// Runs every scenario with both libraries on each server, with fsync on and off.
-pub(crate) fn run(harness: &Harness, scenarios: &[Scenario], span: Span) -> BenchResult<Report> {
+/// Runs every scenario with both libraries on each server, in each fsync mode.
+pub(crate) fn run(harness: &Harness, scenarios: &[Scenario], span: Span) -> BenchResult<Figures> {
     let jars = curator_jars()?;
     harness.programs.require(&harness.kinds)?;
     let classes = harness.scratch()?;
     let mut clients = start_libraries(&jars, classes.path())?;
-    let (mut figures, mut rows) = (Figures::default(), Vec::new());
-    let modes = |kind: &ServerKind| [(*kind, Fsync::On), (*kind, Fsync::Off)];
-    for (kind, fsync) in harness.kinds.iter().flat_map(modes) {
+    let mut figures = Figures::default();
+    let modes = |&kind| harness.fsync_modes.iter().map(move |&fsync| (kind, fsync));
+    let setups: Vec<(ServerKind, Fsync)> = harness.kinds.iter().flat_map(modes).collect();
+    for &(kind, fsync) in &setups {
         let scratch = harness.scratch()?;
         let server = Server::start(kind, &harness.programs, scratch.path(), fsync)?;
         let load = |(_, recipe, contenders): Scenario, span| Load {
@@ -114,41 +115,40 @@ pub(crate) fn run(harness: &Harness, scenarios: &[Scenario], span: Span) -> Benc
             warm_client(ours, OURS, scenario, Duration::ZERO)?;
         }
         for &scenario in scenarios {
-            let label = format!("{kind}, {fsync}, {}", scenario.0);
-            let mut rounds = [Vec::new(), Vec::new()];
+            let case = match setups.len() {
+                1 => scenario.0.to_owned(),
+                _ => format!("{kind}, {fsync}, {}", scenario.0),
+            };
             for index in harness.turns(clients.len()) {
                 let result = clients[index].run(&load(scenario, span))?;
-                add_result(&mut figures, &label, LIBRARIES[index], scenario.1, &result);
-                rounds[index].push(result);
+                add_result(&mut figures, &case, LIBRARIES[index], scenario.1, &result);
             }
-            rows.push(json!({
-                "server": kind.to_string(),
-                "forcing": fsync == Fsync::On,
-                "work": scenario.0,
-                OURS: rounds[0],
-                CURATOR: rounds[1],
-            }));
         }
     }
-    Ok(Report::new(&figures.text(), json!({ "recipes": rows })))
+    Ok(figures)
 }
 
-fn add_result(figures: &mut Figures, label: &str, library: &str, recipe: Recipe, result: &Value) {
-    // A leader sleeps before it steps down, so an election has no meaningful rate or CPU time.
-    let is_election = matches!(recipe, Recipe::Latch(_));
-    let rate = result["rate"].as_f64().filter(|_| !is_election);
-    let cpu_us = result["cores"].as_f64().zip(rate);
-    for (metric, value) in [
-        ("grants or items/s", rate),
-        ("handoff p50 us", result["p50_us"].as_f64()),
-        ("handoff p99 us", result["p99_us"].as_f64()),
-        (
-            "client CPU us/op",
-            cpu_us.map(|(cores, rate)| cores * 1e6 / rate),
-        ),
-    ] {
+fn add_result(figures: &mut Figures, case: &str, library: &str, recipe: Recipe, result: &Value) {
+    let [rate, p50, p99, cores] =
+        ["rate", "p50_us", "p99_us", "cores"].map(|key| result[key].as_f64());
+    let cpu = (
+        "client CPU µs/op",
+        cores.zip(rate).map(|(cores, rate)| cores * 1e6 / rate),
+    );
+    let metrics: &[_] = match recipe {
+        Recipe::Mutex | Recipe::Semaphore(_) => &[
+            ("grants/s", rate),
+            ("handoff p50 µs", p50),
+            ("handoff p99 µs", p99),
+            cpu,
+        ],
+        // A leader sleeps before it steps down, so an election has no meaningful rate or CPU time.
+        Recipe::Latch(_) => &[("failover p50 µs", p50), ("failover p99 µs", p99)],
+        _ => &[("items/s", rate), cpu],
+    };
+    for &(metric, value) in metrics {
         if let Some(value) = value {
-            figures.add(format!("{label}: {metric}"), library, value);
+            figures.add(case, metric, library, value);
         }
     }
 }

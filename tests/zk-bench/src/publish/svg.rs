@@ -30,8 +30,7 @@ pub(super) struct Group {
 
 pub(super) struct Bar {
     pub(super) label: String,
-    /// `None` if the competitor did not finish.
-    pub(super) value: Option<Spread>,
+    pub(super) value: Spread,
 }
 
 impl Chart {
@@ -42,7 +41,7 @@ impl Chart {
         for Group { label, bars } in &self.groups {
             y += ROW_HEIGHT + 10;
             body.push(text("group", MARGIN, y, label));
-            let values = bars.iter().filter_map(|bar| bar.value);
+            let values = bars.iter().map(|bar| bar.value);
             let max = values.fold(f64::MIN_POSITIVE, |max, value| max.max(value.max));
             body.push(format!(
                 r#"<path d="M{AXIS_X} {}v{}"/>"#,
@@ -75,9 +74,7 @@ impl Chart {
 impl Bar {
     fn render(&self, y: usize, scale_max: f64, unit: &str) -> String {
         let label = text("label", 2 * MARGIN, y, &self.label);
-        let Some(value) = self.value else {
-            return label + &text("note", AXIS_X + 8, y, "did not finish");
-        };
+        let value = self.value;
         let [min, median, max] =
             [value.min, value.median, value.max].map(|value| value / scale_max * MAX_BAR_LENGTH);
         let class = if self.label.starts_with("zk-") {
