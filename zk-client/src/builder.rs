@@ -38,6 +38,7 @@ use crate::hosts::ensemble;
 use crate::hosts::list::ServerList;
 use crate::hosts::{ConnectString, Host};
 use crate::liveness::Liveness;
+use crate::ops::BoxFuture;
 use crate::retry::{Retry, RetryMode};
 use crate::security::{ConfigError, SaslConfig};
 use crate::session::{SessionState, StateHistory};
@@ -641,24 +642,31 @@ impl ClientBuilder {
     /// Cancel safe. If a session was already established, it is closed in the background.
     #[doc(alias = "blockUntilConnected")]
     pub async fn connect(self) -> Result<Client, Error> {
-        let timeout = self.connection_timeout;
-        let client = self.start()?;
-        let failed = |kind| Error::new(OpCode::CREATE_SESSION, None, kind, Outcome::NotDone);
-        let mut states = client.state_changes();
-        let resolved = states.wait_for(|state| {
-            state.is_connected() || matches!(state, SessionState::AuthFailed | SessionState::Closed)
-        });
-        let Ok(state) = tokio::time::timeout(timeout, resolved).await else {
-            let error = failed(client.unreachable_error(timeout).await);
-            return Err(client.shared().monitor.add_io_cause(error));
-        };
-        match state {
-            Some(SessionState::AuthFailed) => {
-                Err(client.terminated_error(OpCode::CREATE_SESSION, None))
+        self.start_and_wait().await
+    }
+
+    fn start_and_wait(self) -> BoxFuture<'static, Result<Client, Error>> {
+        Box::pin(async move {
+            let timeout = self.connection_timeout;
+            let client = self.start()?;
+            let failed = |kind| Error::new(OpCode::CREATE_SESSION, None, kind, Outcome::NotDone);
+            let mut states = client.state_changes();
+            let resolved = states.wait_for(|state| {
+                state.is_connected()
+                    || matches!(state, SessionState::AuthFailed | SessionState::Closed)
+            });
+            let Ok(state) = tokio::time::timeout(timeout, resolved).await else {
+                let error = failed(client.unreachable_error(timeout).await);
+                return Err(client.shared().monitor.add_io_cause(error));
+            };
+            match state {
+                Some(SessionState::AuthFailed) => {
+                    Err(client.terminated_error(OpCode::CREATE_SESSION, None))
+                }
+                Some(SessionState::Closed) | None => Err(failed(ErrorKind::Closed)),
+                Some(_) => Ok(client),
             }
-            Some(SessionState::Closed) | None => Err(failed(ErrorKind::Closed)),
-            Some(_) => Ok(client),
-        }
+        })
     }
 
     /// Starts the client without waiting for a connection.

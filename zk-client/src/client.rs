@@ -27,6 +27,7 @@ use crate::extensions::Extensions;
 use crate::health::SessionMonitor;
 use crate::hosts::list::ServerList;
 use crate::liveness::{Liveness, read_consistent};
+use crate::ops::BoxFuture;
 use crate::retry::RetryBudget;
 use crate::session::{SessionState, StateChanges, StateHistory};
 use crate::view::View;
@@ -417,26 +418,33 @@ impl Client {
     /// Once the future has been polled, the client closes even if the future is dropped.
     #[doc(alias = "stop")]
     pub async fn close(&self) -> Result<(), Error> {
-        let Shared {
-            liveness,
-            control,
-            guards,
-            ..
-        } = &*self.shared;
-        guards.close(control).await;
-        let (close_waiter, closed) = oneshot::channel();
-        if control.send(Control::Close(close_waiter)).is_ok() {
-            // No value is ever sent; the session task drops the sender when it finishes.
-            let _ = closed.await;
-        } else {
-            tokio::task::coop::consume_budget().await;
-        }
-        if liveness.is_close_confirmed() {
-            return Ok(());
-        }
-        let reason = "no server acknowledged the close; the session may remain until it times out";
-        let lost = Error::connection_lost(OpCode::CLOSE_SESSION, None, Outcome::Unknown);
-        Err(lost.with_reason(Some(reason.into())))
+        self.close_session().await
+    }
+
+    fn close_session(&self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            let Shared {
+                liveness,
+                control,
+                guards,
+                ..
+            } = &*self.shared;
+            guards.close(control).await;
+            let (close_waiter, closed) = oneshot::channel();
+            if control.send(Control::Close(close_waiter)).is_ok() {
+                // No value is ever sent; the session task drops the sender when it finishes.
+                let _ = closed.await;
+            } else {
+                tokio::task::coop::consume_budget().await;
+            }
+            if liveness.is_close_confirmed() {
+                return Ok(());
+            }
+            let reason =
+                "no server acknowledged the close; the session may remain until it times out";
+            let lost = Error::connection_lost(OpCode::CLOSE_SESSION, None, Outcome::Unknown);
+            Err(lost.with_reason(Some(reason.into())))
+        })
     }
 
     /// Returns a guard that prevents the session from being closed when the runtime shuts down.

@@ -49,12 +49,18 @@ pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 #[must_use = "an operation does nothing unless awaited"]
 pub struct Operation<'a, T> {
     work: Option<BoxFuture<'a, Result<T, Error>>>,
+    limits: Limits<'a>,
+    /// Whether `work` already enforces the limits.
+    is_bounded: bool,
+}
+
+/// The part of an [`Operation`] that does not depend on its output, and is compiled only once.
+#[derive(Clone)]
+struct Limits<'a> {
     client: Client,
     path: Cow<'a, str>,
     effect: Effect,
     timeout: Option<Duration>,
-    /// Whether `work` already enforces the limits.
-    is_bounded: bool,
 }
 
 /// What an abandoned operation may have changed.
@@ -155,10 +161,12 @@ impl<'a, T: Send + 'a> Operation<'a, T> {
     ) -> Self {
         Self {
             work: Some(Box::pin(work)),
-            client: client.clone(),
-            path: path.into(),
-            effect,
-            timeout: None,
+            limits: Limits {
+                client: client.clone(),
+                path: path.into(),
+                effect,
+                timeout: None,
+            },
             is_bounded: false,
         }
     }
@@ -173,10 +181,7 @@ impl<'a, T: Send + 'a> Operation<'a, T> {
         };
         Operation {
             work: self.work.map(convert),
-            client: self.client,
-            path: self.path,
-            effect: self.effect,
-            timeout: self.timeout,
+            limits: self.limits,
             is_bounded: self.is_bounded,
         }
     }
@@ -188,11 +193,11 @@ impl<'a, T: Send + 'a> Operation<'a, T> {
     /// [unreachable](Error::is_unreachable) if the client is disconnected, and its
     /// [`outcome`](Error::outcome) shows whether the operation may have taken effect.
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        if std::mem::take(&mut self.is_bounded) && matches!(self.effect, Effect::Write(_)) {
+        if std::mem::take(&mut self.is_bounded) && matches!(self.limits.effect, Effect::Write(_)) {
             // The operation was already polled, so it may have sent a write.
-            self.effect = Effect::Detached;
+            self.limits.effect = Effect::Detached;
         }
-        self.timeout = Some(timeout);
+        self.limits.timeout = Some(timeout);
         self
     }
 
@@ -202,9 +207,33 @@ impl<'a, T: Send + 'a> Operation<'a, T> {
         self.timeout(deadline.saturating_duration_since(tokio::time::Instant::now()))
     }
 
-    fn bound(&self, mut work: BoxFuture<'a, Result<T, Error>>) -> BoxFuture<'a, Result<T, Error>> {
+    fn bound(&self, work: BoxFuture<'a, Result<T, Error>>) -> BoxFuture<'a, Result<T, Error>> {
+        let limits = self.limits.clone();
+        Box::pin(async move {
+            let mut output = None;
+            let work = Box::pin(async {
+                output = Some(work.await?);
+                Ok(())
+            });
+            limits.enforce(work).await?;
+            Ok(output.expect("the work has succeeded"))
+        })
+    }
+}
+
+impl<'a> Limits<'a> {
+    /// Runs `work` until it completes or a limit is reached.
+    fn enforce(
+        self,
+        mut work: BoxFuture<'a, Result<(), Error>>,
+    ) -> BoxFuture<'a, Result<(), Error>> {
         let mut tracker = self.client.retry_tracker();
-        let (path, effect, timeout) = (self.path.clone(), self.effect.clone(), self.timeout);
+        let Self {
+            path,
+            effect,
+            timeout,
+            ..
+        } = self;
         Box::pin(async move {
             let timed_out = async {
                 match timeout {
@@ -255,8 +284,8 @@ impl<'a, T: Send + 'a> Future for Operation<'a, T> {
 impl<T> fmt::Debug for Operation<'_, T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Operation")
-            .field("path", &self.path)
-            .field("timeout", &self.timeout)
+            .field("path", &self.limits.path)
+            .field("timeout", &self.limits.timeout)
             .finish_non_exhaustive()
     }
 }

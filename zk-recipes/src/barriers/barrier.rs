@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use tokio::sync::Notify;
 use tokio::task::coop;
-use zk_client::{Client, IntoPath, ZPath, ZPathBuf};
+use zk_client::{BoxFuture, Client, IntoPath, ZPath, ZPathBuf};
 
 use super::wait_deleted;
 use crate::error::{Error, ErrorKind};
@@ -152,38 +152,40 @@ impl DistributedBarrier {
         self.wait_with(&WaitTimeout::new(timeout)).await
     }
 
-    async fn wait_with(&self, deadline: &WaitTimeout) -> Result<(), Error> {
-        coop::consume_budget().await;
-        let client = with_unlimited_retry(&self.client);
-        // Apply the timeout only after the first reply, so that even a zero timeout checks the
-        // barrier once.
-        let is_set = Notify::new();
-        // Only a call that follows a canceled one pays for a watch on a missing node.
-        let resumed = self.absent.resume();
-        let is_resumed = resumed.is_some();
-        let start = || {
-            self.absent
-                .start(wait_absent(client.clone(), self.path.clone()))
-        };
-        let mut absent = resumed.unwrap_or_else(start);
-        let timed_out = async {
-            is_set.notified().await;
-            deadline.expired().await;
-        };
-        let wait = async {
-            let removed = tokio::select! {
-                biased;
-                removed = &mut absent, if is_resumed => removed,
-                removed = wait_deleted(&client, self.path(), || is_set.notify_one()) => removed,
-                () = timed_out => return Ok(None),
+    fn wait_with<'a>(&'a self, deadline: &'a WaitTimeout) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(async move {
+            coop::consume_budget().await;
+            let client = with_unlimited_retry(&self.client);
+            // Apply the timeout only after the first reply, so that even a zero timeout checks the
+            // barrier once.
+            let is_set = Notify::new();
+            // Only a call that follows a canceled one pays for a watch on a missing node.
+            let resumed = self.absent.resume();
+            let is_resumed = resumed.is_some();
+            let start = || {
+                self.absent
+                    .start(wait_absent(client.clone(), self.path.clone()))
             };
-            removed
-                .map(Some)
-                .map_err(|error| Error::from_attempt(self.path(), error))
-        };
-        let result = deadline.wait(&self.client, self.path.as_str(), wait).await;
-        absent.discard();
-        result
+            let mut absent = resumed.unwrap_or_else(start);
+            let timed_out = async {
+                is_set.notified().await;
+                deadline.expired().await;
+            };
+            let wait = async {
+                let removed = tokio::select! {
+                    biased;
+                    removed = &mut absent, if is_resumed => removed,
+                    removed = wait_deleted(&client, self.path(), || is_set.notify_one()) => removed,
+                    () = timed_out => return Ok(None),
+                };
+                removed
+                    .map(Some)
+                    .map_err(|error| Error::from_attempt(self.path(), error))
+            };
+            let result = deadline.wait(&self.client, self.path.as_str(), wait).await;
+            absent.discard();
+            result
+        })
     }
 }
 

@@ -33,7 +33,8 @@ use tokio::task::coop;
 use tokio::time::sleep_until;
 use uuid::Uuid;
 use zk_client::{
-    Client, EventKind, IntoPath, NodeData, OneshotWatch, Outcome, WatchedEvent, ZPath, ZPathBuf,
+    BoxFuture, Client, EventKind, IntoPath, NodeData, OneshotWatch, Outcome, WatchedEvent, ZPath,
+    ZPathBuf,
 };
 use zk_proto::Stat;
 
@@ -207,24 +208,30 @@ impl DistributedDoubleBarrier {
         self.enter_with(&WaitTimeout::new(timeout)).await
     }
 
-    async fn enter_with(&self, deadline: &WaitTimeout) -> Result<DoubleBarrierGuard, Error> {
-        coop::consume_budget().await;
-        let entering = async {
-            loop {
-                // Boxed to keep this large future off the caller's stack.
-                match Box::pin(self.try_enter(deadline)).await {
-                    // The member node expired or was deleted. Retry with a new one.
-                    Err(AttemptError::SessionEnded | AttemptError::NodeGone) => {}
-                    Err(error) if should_retry(&self.client, &error).await => {}
-                    entered => {
-                        return entered.map_err(|error| Error::from_attempt(self.path(), error));
+    fn enter_with<'a>(
+        &'a self,
+        deadline: &'a WaitTimeout,
+    ) -> BoxFuture<'a, Result<DoubleBarrierGuard, Error>> {
+        Box::pin(async move {
+            coop::consume_budget().await;
+            let entering = async {
+                loop {
+                    // Boxed to keep this large future off the caller's stack.
+                    match Box::pin(self.try_enter(deadline)).await {
+                        // The member node expired or was deleted. Retry with a new one.
+                        Err(AttemptError::SessionEnded | AttemptError::NodeGone) => {}
+                        Err(error) if should_retry(&self.client, &error).await => {}
+                        entered => {
+                            return entered
+                                .map_err(|error| Error::from_attempt(self.path(), error));
+                        }
                     }
                 }
-            }
-        };
-        deadline
-            .wait(&self.client, self.path.as_str(), entering)
-            .await
+            };
+            deadline
+                .wait(&self.client, self.path.as_str(), entering)
+                .await
+        })
     }
 
     /// Creates a member node and makes one attempt to enter the barrier. Fails if the node is
@@ -696,19 +703,21 @@ impl DoubleBarrierGuard {
         self.leave_with(&WaitTimeout::new(timeout)).await
     }
 
-    async fn leave_with(&self, deadline: &WaitTimeout) -> Result<(), Error> {
-        let (client, path) = (&self.barrier.client, self.barrier.path.as_str());
-        let leaving = async {
-            let left = self.leave_with_others(deadline).await;
-            let left = left.map_err(|error| Error::from_attempt(path, error))?;
-            Ok(left.then_some(()))
-        };
-        let left = deadline.wait(client, path, leaving).await;
-        left.map_err(|error| match error.kind() {
-            ErrorKind::TimedOut(_) => error.with_outcome(Outcome::Done),
-            // Dropping the guard deletes the node in the background.
-            ErrorKind::Request(_) => error.with_outcome(Outcome::Unknown),
-            _ => error,
+    fn leave_with<'a>(&'a self, deadline: &'a WaitTimeout) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(async move {
+            let (client, path) = (&self.barrier.client, self.barrier.path.as_str());
+            let leaving = async {
+                let left = self.leave_with_others(deadline).await;
+                let left = left.map_err(|error| Error::from_attempt(path, error))?;
+                Ok(left.then_some(()))
+            };
+            let left = deadline.wait(client, path, leaving).await;
+            left.map_err(|error| match error.kind() {
+                ErrorKind::TimedOut(_) => error.with_outcome(Outcome::Done),
+                // Dropping the guard deletes the node in the background.
+                ErrorKind::Request(_) => error.with_outcome(Outcome::Unknown),
+                _ => error,
+            })
         })
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures_util::TryFutureExt as _;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use zk_client::{Client, ZPath};
+use zk_client::{BoxFuture, Client, ZPath};
 
 use super::instance::{self, ServiceInstance};
 use super::{Instances, Service};
@@ -127,10 +127,16 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
     /// Cancel safe.
     #[doc(alias("start", "startImmediate"))]
     pub async fn wait_live(&self) -> Result<(), Error> {
-        self.watcher().wait_live().await?;
-        // Parse the instances here, where it is possible to yield.
-        self.children.snapshot().await;
-        Ok(())
+        self.wait_parsed().await
+    }
+
+    fn wait_parsed(&self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            self.watcher().wait_live().await?;
+            // Parse the instances here, where it is possible to yield.
+            self.children.snapshot().await;
+            Ok(())
+        })
     }
 
     /// Waits for the initial load to complete, and returns the current instances.

@@ -6,20 +6,18 @@
 
 pub(crate) mod reentrancy;
 pub(crate) mod revocations;
-mod work;
+pub(crate) mod task;
+pub(crate) mod work;
 
-use std::future::poll_fn;
-use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::task::{JoinHandle, coop};
-use zk_client::{Client, Multi, Outcome};
+use tokio::task::coop;
+use zk_client::{BoxFuture, Client, Multi, Outcome};
 use zk_proto::{SessionId, ZPath, ZPathBuf};
 
-pub use self::work::GuardTask;
-pub(crate) use self::work::{Owning, panic_message};
+pub use self::task::GuardTask;
 pub use crate::error::loss::LossReason;
 use crate::error::{Error, ErrorKind};
 pub use crate::fencing_token::FencingToken;
@@ -321,11 +319,15 @@ impl Guard {
     ///
     /// Cancel safe.
     pub async fn lost(&self) -> LossReason {
+        self.wait_lost().await
+    }
+
+    fn wait_lost(&self) -> BoxFuture<'_, LossReason> {
         let loss = |state| match state {
             LockState::Lost(loss) => Some(loss),
             _ => None,
         };
-        self.hold_set().wait_for_state(loss).await
+        Box::pin(self.hold_set().wait_for_state(loss))
     }
 
     /// Starts a multi that commits only if the holder's node still exists.
@@ -507,31 +509,6 @@ impl GuardWatcher {
         &self.path
     }
 
-    /// Implements [`Guard::spawn_blocking`]. `work` must keep the node alive.
-    pub(crate) fn spawn_blocking<R: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> R + Send + 'static,
-    ) -> JoinHandle<Result<R, Error>> {
-        let holds = self.hold_set.holds().iter();
-        let close_guards: Option<Vec<_>> = holds.map(|hold| hold.client.defer_close()).collect();
-        let watcher = self.clone();
-        tokio::task::spawn_blocking(move || {
-            let Some(_close_guards) = close_guards else {
-                return Err(Error::lost(&watcher.path, LossReason::ClientClosed));
-            };
-            let check = || watcher.hold_set.time_until_stop(StopWhen::default());
-            check().map_err(|stop| watcher.stop_error(stop, Outcome::NotDone))?;
-            let output = work();
-            let is_session_safe = !watcher.fence.client.safe_for().is_zero();
-            match check() {
-                Ok(_) => Ok(output),
-                // The successor has waited for the work.
-                Err(StopReason::Lost(LossReason::HandedOver)) if is_session_safe => Ok(output),
-                Err(stop) => Err(watcher.stop_error(stop, Outcome::Unknown)),
-            }
-        })
-    }
-
     fn stop_error(&self, stop: StopReason, outcome: Outcome) -> Error {
         self.add_loss_detail(Error::from_stop(&self.path, stop).with_outcome(outcome))
     }
@@ -540,25 +517,6 @@ impl GuardWatcher {
     pub fn state_changes(&self) -> Changes<LockState> {
         let source = (self.hold_set.clone(), None);
         Changes::buffered(source, next_state)
-    }
-
-    /// Runs `work` like [`Guard::run`].
-    ///
-    /// This method is not public, because the guard could be released while the work is still
-    /// running.
-    pub(crate) async fn run<F: Future>(&self, work: F) -> Result<F::Output, Error> {
-        self.run_until(StopWhen::default(), work).await
-    }
-
-    async fn run_until<F: Future>(&self, when: StopWhen, work: F) -> Result<F::Output, Error> {
-        coop::consume_budget().await;
-        let (mut work, mut outcome) = (pin!(work), Outcome::NotDone);
-        let tracked = poll_fn(|cx| {
-            outcome = Outcome::Unknown;
-            work.as_mut().poll(cx)
-        });
-        let result = self.hold_set.run(when, tracked).await;
-        result.map_err(|stop| self.stop_error(stop, outcome))
     }
 
     /// Waits until the state differs from `from`, and returns the new state.

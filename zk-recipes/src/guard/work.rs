@@ -1,20 +1,30 @@
-//! Running and spawning work under a [`Guard`].
+//! Running work under a [`Guard`].
+//!
+//! Whatever is generic over the work is compiled again for each call site in the user's crate. The
+//! rules therefore live in a [`Supervisor`], which sees the work only as a callback.
+//!
+//! Invariants:
+//!
+//! * The clock is checked before each poll of the work and after it completes. A missed deadline is
+//!   therefore always detected, even after a process pause or a blocking call.
+//! * Closing the client does not end the session during a poll of the work, which may block.
+//! * The work is dropped before its supervisor, which may be what keeps the lock held.
 
-use std::any::Any;
 use std::pin::{Pin, pin};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use tokio::task::JoinHandle;
+use tokio::task::coop;
 #[cfg(doc)]
 use zk_client::Client;
-use zk_client::Outcome;
+use zk_client::{BoxFuture, Outcome};
 
-use super::Guard;
-use crate::error::{Error, ErrorKind, LockError};
+use super::{Guard, GuardWatcher};
+use crate::error::{Error, ErrorKind, LockError, LossReason};
+use crate::guard::reentrancy::Share;
 use crate::guard::reentrancy::level::CountedWork;
-use crate::guard::reentrancy::{Share, call_under, poll_under};
-use crate::hold::stop::StopWhen;
+use crate::guard::reentrancy::scope::{self, Scope};
+use crate::hold::stop::{StopReason, StopWhen};
 use crate::sync::Mutex;
 
 impl Guard {
@@ -90,8 +100,8 @@ impl Guard {
     ///
     /// Cancel safe if `work` is. Dropping the future drops `work`.
     pub async fn run<F: IntoFuture>(&self, work: F) -> Result<F::Output, Error> {
-        self.run_pinned(StopWhen::default(), pin!(work.into_future()))
-            .await
+        let mut runner = Runner::new(self);
+        Supervised(&mut runner, pin!(work.into_future())).await
     }
 
     /// Runs `work` like [`run`](Self::run), but lets you choose when it is canceled.
@@ -130,136 +140,16 @@ impl Guard {
         when: StopWhen,
         work: F,
     ) -> Result<F::Output, Error> {
-        self.run_pinned(when, pin!(work.into_future())).await
+        let mut runner = Runner::with(self.watcher(), Some(self.clone()), when);
+        Supervised(&mut runner, pin!(work.into_future())).await
     }
 
-    /// Takes `work` by reference, because every async layer that owned it would double its size.
-    async fn run_pinned<F: Future>(
-        &self,
-        when: StopWhen,
-        work: Pin<&mut F>,
-    ) -> Result<F::Output, Error> {
-        let is_counted = self.counted_work().next().is_some();
-        let guard = is_counted.then(|| self.for_work()).transpose()?;
-        let work = poll_under(guard.as_ref().unwrap_or(self), work);
-        self.inner.watcher.run_until(when, work).await
-    }
-
-    /// Spawns a task that keeps the lock held, and runs `work` as [`run`](Self::run) does.
-    ///
-    /// The task watches the safety deadline itself, so it stops in time whatever happens to its
-    /// parent. Dropping the handle does not stop it. Call [`abort`](GuardTask::abort) to do so.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let server = zk_server_lite::ZkServer::start().await?;
-    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-    /// # let mutex = zk_recipes::InterProcessMutex::new(&client, "/locks/report")?;
-    /// # async fn upload(_part: u32) {}
-    /// let guard = mutex.acquire().await?;
-    /// let uploads: Vec<_> = (0..3).map(|part| guard.spawn(upload(part))).collect();
-    /// drop(guard); // held until the last upload ends
-    /// for upload in uploads {
-    ///     upload.await?;
-    /// }
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Panics
-    ///
-    /// Panics if called outside a tokio runtime.
-    pub fn spawn<F>(&self, work: F) -> GuardTask<F::Output>
-    where
-        F: Future<Output: Send> + Send + 'static,
-    {
-        let work = Box::pin(work);
-        self.spawn_with(|owner| {
-            let task = Owning { work, owner };
-            tokio::spawn(async move {
-                // Moves the whole value into the task, instead of its fields.
-                let mut task = task;
-                let work = task.work.as_mut();
-                task.owner.run_pinned(StopWhen::default(), work).await
-            })
-        })
-    }
-
-    /// Runs `work` on tokio's blocking thread pool, and keeps the lock held until it returns.
-    ///
-    /// That holds even if the caller is canceled, leadership ends, [`Client::close`] is called or
-    /// the runtime shuts down.
-    ///
-    /// Nothing can keep the lock during a network partition, so split the
-    /// work into steps, and start a step only if [`safe_for`](Self::safe_for) is long enough.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let server = zk_server_lite::ZkServer::start().await?;
-    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-    /// # let mutex = zk_recipes::InterProcessMutex::new(&client, "/locks/report")?;
-    /// # fn write_page(_page: u32) {}
-    /// use std::time::Duration;
-    ///
-    /// let guard = mutex.acquire().await?;
-    /// let task = guard.spawn_blocking(|guard| {
-    ///     for page in 0..100 {
-    ///         // Writing a page takes less than a second.
-    ///         if guard.safe_for() < Duration::from_secs(1) {
-    ///             return page;
-    ///         }
-    ///         write_page(page);
-    ///     }
-    ///     100
-    /// });
-    /// assert_eq!(task.await?, 100);
-    /// guard.release().await?;
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// If the lock is already lost, `work` is not called. If the lock may have been lost or the
-    /// client has been closed by the time `work` returns, its output is discarded.
-    ///
-    /// # Panics
-    ///
-    /// Panics if called outside a tokio runtime.
-    pub fn spawn_blocking<R: Send + 'static>(
-        &self,
-        work: impl FnOnce(&Self) -> R + Send + 'static,
-    ) -> GuardTask<R> {
-        self.spawn_with(|guard| {
-            let watcher = guard.watcher();
-            watcher.spawn_blocking(move || call_under(&guard, || work(&guard)))
-        })
-    }
-
-    /// Calls `spawn` with the guard that its task must keep.
-    fn spawn_with<T: Send + 'static>(
-        &self,
-        spawn: impl FnOnce(Self) -> JoinHandle<Result<T, Error>>,
-    ) -> GuardTask<T> {
-        let mut task = match self.for_work() {
-            Ok(guard) => GuardTask::new(self.recipe_path(), spawn(guard)),
-            Err(error) => {
-                // The caller may drop the handle.
-                tracing::warn!(path = error.path(), %error, "not starting a task under a lock");
-                return GuardTask::failed(error);
-            }
-        };
-        for work in self.counted_work() {
-            work.lock().unjoined_tasks += 1;
-            task.counted.push(Arc::downgrade(work));
-        }
-        task
-    }
-
-    fn counted_work(&self) -> impl Iterator<Item = &Arc<Mutex<CountedWork>>> {
+    pub(super) fn counted_work(&self) -> impl Iterator<Item = &Arc<Mutex<CountedWork>>> {
         self.shares().iter().filter_map(|share| share.work.as_ref())
     }
 
     /// Returns the guard that new work runs under.
-    fn for_work(&self) -> Result<Self, Error> {
+    pub(super) fn for_work(&self) -> Result<Self, Error> {
         let path = self.recipe_path();
         match self.shares().iter().map(Share::for_work).collect() {
             Some(shares) => Ok(Self::from_shares(path, shares)),
@@ -268,83 +158,124 @@ impl Guard {
     }
 }
 
-/// Work and the value that holds its lock. The field order drops the work first, even if its task
-/// is aborted or never polled.
-pub(crate) struct Owning<W, T> {
-    pub(crate) work: W,
-    pub(crate) owner: T,
+/// Polls the user's work once. The output stays with the generic caller.
+pub(crate) type PollWork<'a> = &'a mut dyn FnMut(&mut Context<'_>) -> Poll<()>;
+
+/// Decides when the user's work may be polled, and when it must stop.
+pub(crate) trait Supervisor {
+    /// Polls `work` unless it must stop. Returns `Ok` only if `work` has just completed.
+    fn poll(&mut self, cx: &mut Context<'_>, work: PollWork<'_>) -> Poll<Result<(), Error>>;
 }
 
-/// A handle to a task that a [`Guard`], a [`LeaderTerm`](crate::leader::LeaderTerm) or a
-/// [`Delivery`](crate::queues::Delivery) has spawned. See [`Guard::spawn`] for an example.
-///
-/// Await it for the task's output, or drop it to detach the task. A `reentrant` scope
-/// [cannot reenter](LockError::ConcurrentWork) a guard whose task it has not awaited.
-///
-/// # Errors
-///
-/// * The errors of [`Guard::run`].
-/// * [`TaskPanicked`](ErrorKind::TaskPanicked) if the work panicked.
-/// * [`TaskAborted`](ErrorKind::TaskAborted) after [`abort`](Self::abort) or a runtime shutdown.
-///
-/// # Cancellation
-///
-/// Awaiting `&mut task` is cancel safe.
-#[derive(Debug)]
-#[doc(alias = "JoinHandle")]
-pub struct GuardTask<T> {
-    handle: JoinHandle<Result<T, Error>>,
-    path: String,
-    counted: Vec<Weak<Mutex<CountedWork>>>,
+/// Work and its supervisor. It is `Send` if both are.
+pub(crate) struct Supervised<'a, S, F>(pub(crate) &'a mut S, pub(crate) Pin<&'a mut F>);
+
+impl<S: Supervisor, F: Future> Future for Supervised<'_, S, F> {
+    type Output = Result<F::Output, Error>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let Self(supervisor, work) = self.get_mut();
+        poll_supervised(*supervisor, cx, work.as_mut())
+    }
 }
 
-impl<T> GuardTask<T> {
-    pub(crate) fn new(path: impl Into<String>, handle: JoinHandle<Result<T, Error>>) -> Self {
+/// Polls `work` through `supervisor`. Call sites with the same output type share this code.
+pub(crate) fn poll_supervised<T>(
+    supervisor: &mut dyn Supervisor,
+    cx: &mut Context<'_>,
+    mut work: Pin<&mut dyn Future<Output = T>>,
+) -> Poll<Result<T, Error>> {
+    let mut output = None;
+    let result = supervisor.poll(cx, &mut |cx| {
+        output = Some(ready!(work.as_mut().poll(cx)));
+        Poll::Ready(())
+    });
+    Poll::Ready(match (ready!(result), output) {
+        (Ok(()), Some(output)) => Ok(output),
+        (Ok(()), None) => unreachable!("a supervisor succeeds only if its work has completed"),
+        (Err(error), _) => Err(error),
+    })
+}
+
+/// The supervisor that stops work before another client can acquire its lock.
+pub(crate) struct Runner {
+    stopped: BoxFuture<'static, StopReason>,
+    watcher: GuardWatcher,
+    when: StopWhen,
+    /// The guard that the work can reenter.
+    guard: Option<Guard>,
+    /// Inside a `reentrant` scope, the work gets a scope of its own. Its acquisitions must exclude
+    /// the guard's tasks, and are not concurrent with those of a sibling that waits for the guard.
+    scope: Option<Scope>,
+    has_started: bool,
+    /// `NotDone` until the work has been polled.
+    outcome: Outcome,
+}
+
+impl Runner {
+    pub(crate) fn new(guard: &Guard) -> Self {
+        Self::with(guard.watcher(), Some(guard.clone()), StopWhen::default())
+    }
+
+    /// Without a `guard`, the caller must keep the node alive.
+    pub(crate) fn with(watcher: GuardWatcher, guard: Option<Guard>, when: StopWhen) -> Self {
         Self {
-            handle,
-            path: path.into(),
-            counted: Vec::new(),
+            stopped: Box::pin(watcher.hold_set.clone().stopped(when)),
+            watcher,
+            when,
+            guard,
+            scope: None,
+            has_started: false,
+            outcome: Outcome::NotDone,
         }
     }
 
-    pub(crate) fn failed(error: Error) -> Self
-    where
-        T: Send + 'static,
-    {
-        Self::new(error.path().to_owned(), tokio::spawn(async { Err(error) }))
-    }
-
-    /// Cancels the task. Blocking work that has started runs to completion, and keeps the lock.
-    pub fn abort(&self) {
-        self.handle.abort();
-    }
-
-    /// Returns `true` if the task has finished.
-    pub fn is_finished(&self) -> bool {
-        self.handle.is_finished()
-    }
-}
-
-impl<T> Future for GuardTask<T> {
-    type Output = Result<T, Error>;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let joined = ready!(Pin::new(&mut self.handle).poll(cx));
-        for work in self.counted.drain(..).filter_map(|work| work.upgrade()) {
-            work.lock().unjoined_tasks -= 1;
+    fn poll_start(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
+        if let Some(guard) = &mut self.guard {
+            if guard.counted_work().next().is_some() {
+                *guard = guard.for_work()?;
+            }
+            self.scope = scope::is_counting().then(Scope::new);
         }
-        Poll::Ready(joined.unwrap_or_else(|error| {
-            let kind = match error.try_into_panic() {
-                Ok(panic) => ErrorKind::TaskPanicked(panic_message(&*panic).into()),
-                Err(_) => ErrorKind::TaskAborted,
-            };
-            Err(Error::new(&self.path, kind).with_outcome(Outcome::Unknown))
-        }))
+        ready!(coop::poll_proceed(cx)).made_progress();
+        self.has_started = true;
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_work(
+        &mut self,
+        cx: &mut Context<'_>,
+        work: PollWork<'_>,
+    ) -> Poll<Result<(), StopReason>> {
+        if let Poll::Ready(stop) = self.stopped.as_mut().poll(cx) {
+            return Poll::Ready(Err(stop));
+        }
+        let holds = &self.watcher.hold_set;
+        let mut close_guards = holds.holds().iter().map(|hold| hold.client.defer_close());
+        // The first guard is kept apart, so that a single lock does not allocate.
+        let first = close_guards.next().flatten();
+        let Some(_close_guards) = first.zip(close_guards.collect::<Option<Vec<_>>>()) else {
+            return Poll::Ready(Err(StopReason::Lost(LossReason::ClientClosed)));
+        };
+        self.outcome = Outcome::Unknown;
+        {
+            let _guard = self.guard.as_ref().map(scope::enter);
+            let _scope = self.scope.as_ref().map(Scope::enter);
+            ready!(work(cx));
+        }
+        if let Some(scope) = self.scope.take() {
+            scope.close();
+        }
+        Poll::Ready(holds.time_until_stop(self.when).map(drop))
     }
 }
 
-pub(crate) fn panic_message(panic: &dyn Any) -> &str {
-    let message = panic.downcast_ref::<String>().map(String::as_str);
-    let message = message.or_else(|| panic.downcast_ref::<&str>().copied());
-    message.unwrap_or("no message")
+impl Supervisor for Runner {
+    fn poll(&mut self, cx: &mut Context<'_>, work: PollWork<'_>) -> Poll<Result<(), Error>> {
+        if !self.has_started {
+            ready!(self.poll_start(cx))?;
+        }
+        let result = ready!(self.poll_work(cx, work));
+        Poll::Ready(result.map_err(|stop| self.watcher.stop_error(stop, self.outcome)))
+    }
 }

@@ -5,13 +5,8 @@
 //! lost as soon as any of its nodes is lost. [`stop`](crate::hold::stop) decides when to
 //! cancel the work, and this module provides the timer and wakers.
 //!
-//! Invariants:
-//!
-//! * The clock is checked before each poll of the work and after it completes. A missed deadline is
-//!   therefore always detected, even after a process pause or a blocking call.
-//! * Closing the client does not end the session during a poll of the work, which may block.
-//! * The timer runs on the caller's runtime, which may differ from the runtime of the monitoring
-//!   task. It is set for the deadline itself, and the client reports when a suspend makes it late.
+//! The timer runs on the caller's runtime, which may differ from the runtime of the monitoring
+//! task. It is set for the deadline itself, and the client reports when a suspend makes it late.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -22,7 +17,6 @@ use tokio::sync::watch;
 use tokio::task::coop;
 use tokio::time::{Instant, Sleep, sleep};
 
-use crate::error::LossReason;
 use crate::hold::HoldWatcher;
 use crate::hold::state::LockState;
 use crate::hold::stop::{StopReason, StopWhen};
@@ -71,35 +65,9 @@ impl HoldSet {
         holds.min().unwrap_or_default()
     }
 
-    /// Runs `work` to completion, or cancels it when the stop condition `when` is met.
-    ///
-    /// If the condition is already met when the work completes, the output is discarded.
-    ///
-    /// # Cancellation
-    ///
-    /// Cancel safe if `work` is cancel safe.
-    pub(crate) async fn run<F: Future>(
-        &self,
-        when: StopWhen,
-        work: F,
-    ) -> Result<F::Output, StopReason> {
-        let mut stopped = pin!(self.wait_until(|| self.time_until_stop(when)));
-        let mut work = pin!(work);
-        std::future::poll_fn(|cx| {
-            if let Poll::Ready(stop) = stopped.as_mut().poll(cx) {
-                return Poll::Ready(Err(stop));
-            }
-            let mut close_guards = self.0.iter().map(|hold| hold.client.defer_close());
-            // The first guard is kept apart, so that a single lock does not allocate.
-            let first = close_guards.next().flatten();
-            let Some(_close_guards) = first.zip(close_guards.collect::<Option<Vec<_>>>()) else {
-                return Poll::Ready(Err(StopReason::Lost(LossReason::ClientClosed)));
-            };
-            work.as_mut()
-                .poll(cx)
-                .map(|output| self.time_until_stop(when).map(|_| output))
-        })
-        .await
+    /// Waits until the stop condition `when` is met. Each poll checks the clock.
+    pub(crate) async fn stopped(self, when: StopWhen) -> StopReason {
+        self.wait_until(|| self.time_until_stop(when)).await
     }
 
     /// Returns how long work may continue before any lock in the set meets the stop condition

@@ -10,13 +10,14 @@ use zk_client::retry::{BoundedExponentialBackoff, RetryPolicy};
 use zk_client::{Client, IntoPath, ZPathBuf, local_address};
 
 use super::clock::Clock;
-use super::replica::{Job, Replica};
+use super::replica::Replica;
 use super::rules::{Guarantee, MissedPeriods, Rules};
 use super::run::Run;
 use super::schedule::Schedule;
 use super::status::{JobStatus, Paths};
 use crate::error::{Error, ErrorKind};
 use crate::guard::LossReason;
+use crate::guard::task::Job;
 use crate::locks::InterProcessMutex;
 use crate::operation::Operation;
 
@@ -213,17 +214,16 @@ impl JobBuilder {
         F: Future<Output = Result<(), E>> + Send + 'static,
         E: fmt::Display,
     {
+        self.start_job(Job::new(job))
+    }
+
+    fn start_job(self, job: Job<Run>) -> Result<ScheduledJob, Error> {
         let replica = self.into_replica()?;
-        let next_job = move || -> Job {
-            let job = job.clone();
-            // The alternate format includes the causes of an `anyhow` error.
-            Box::new(|run| Box::pin(async { job(run).await.map_err(|error| format!("{error:#}")) }))
-        };
         Ok(ScheduledJob {
             client: replica.client.clone(),
             path: replica.paths.root.clone(),
             shutdown: replica.shutdown.clone().drop_guard(),
-            task: tokio::spawn(replica.run(next_job)),
+            task: tokio::spawn(replica.run(job)),
         })
     }
 

@@ -10,13 +10,14 @@ use jiff::Timestamp;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
-use zk_client::{BoxFuture, Client, Outcome};
+use zk_client::{Client, Outcome};
 
 use super::clock::{Clock, add, between};
 use super::rules::{Guarantee, Period, Rules, Step};
 use super::run::Run;
 use super::status::{JobStatus, Paths, RunOutcome};
 use crate::error::{Error, ErrorKind, JobError};
+use crate::guard::task::Job;
 use crate::guard::{Guard, LossReason};
 use crate::locks::InterProcessMutex;
 use crate::session::backoff::Backoff;
@@ -31,9 +32,6 @@ const RESEND_DELAY: Duration = Duration::from_millis(20);
 /// How long a shutdown waits for the outcome to be recorded, after the grace period.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_MESSAGE_CHARS: usize = 1_000;
-
-/// One call of the user's job.
-pub(super) type Job = Box<dyn FnOnce(Run) -> BoxFuture<'static, Result<(), String>> + Send>;
 
 #[derive(Debug)]
 pub(super) struct Replica {
@@ -57,11 +55,11 @@ struct Turns {
 
 impl Replica {
     /// Takes turns until the replica is shut down or the client is closed.
-    pub(super) async fn run(self, mut job: impl FnMut() -> Job) -> Result<(), Error> {
+    pub(super) async fn run(self, job: Job<Run>) -> Result<(), Error> {
         let (mut turns, mut backoff) = (Turns::default(), Backoff::new());
         let mut states = self.client.state_changes();
         loop {
-            let wait = match self.take_turn(&mut turns, job()).await {
+            let wait = match self.take_turn(&mut turns, job.clone()).await {
                 result if self.shutdown.is_cancelled() => return result.map(drop),
                 Err(error) if error.is_closed() => return Err(error),
                 Err(error) => {
@@ -83,7 +81,7 @@ impl Replica {
     }
 
     /// Runs at most one period, and returns how long to wait for the next turn.
-    async fn take_turn(&self, turns: &mut Turns, job: Job) -> Result<Duration, Error> {
+    async fn take_turn(&self, turns: &mut Turns, job: Job<Run>) -> Result<Duration, Error> {
         let acquire = self.mutex.acquire();
         let Some(guard) = self.shutdown.run_until_cancelled(acquire).await else {
             return Ok(Duration::ZERO);
@@ -100,7 +98,12 @@ impl Replica {
         result.and_then(|wait| released.map(|()| wait))
     }
 
-    async fn advance(&self, guard: &Guard, turns: &mut Turns, job: Job) -> Result<Duration, Error> {
+    async fn advance(
+        &self,
+        guard: &Guard,
+        turns: &mut Turns,
+        job: Job<Run>,
+    ) -> Result<Duration, Error> {
         let (start, started) = (self.read_time(guard).await?, Instant::now());
         let now = || add(start, started.elapsed());
         let (mut status, mut version) = self.load().await?.unzip();
@@ -222,7 +225,13 @@ impl Replica {
     }
 
     /// Calls the job, and reports how it ended.
-    async fn call(&self, guard: &Guard, period: Period, now: Timestamp, job: Job) -> RunOutcome {
+    async fn call(
+        &self,
+        guard: &Guard,
+        period: Period,
+        now: Timestamp,
+        job: Job<Run>,
+    ) -> RunOutcome {
         let (path, scheduled) = (self.paths.root.as_path(), period.scheduled);
         let (token, delay) = (guard.fencing_token(), between(scheduled, now));
         let activity = telemetry::jobs::run(path, scheduled, period.attempt, token, delay);
@@ -243,7 +252,7 @@ impl Replica {
             guard: guard.clone(),
             cancellation: cancellation.clone(),
         };
-        let mut task = guard.spawn(async { job(run).await }.instrument(activity.span()));
+        let mut task = guard.spawn(job.call(run).instrument(activity.span()));
         let result = tokio::select! {
             biased;
             result = &mut task => result,

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use tokio::time::Instant;
+
 use super::candidate::Candidate;
 use super::term_end::TermEnd;
 use crate::error::LossReason;
@@ -13,11 +15,12 @@ use crate::telemetry::Activity;
 /// leadership was lost, so each is reported exactly once however the term ends.
 #[derive(Debug)]
 pub(super) struct ActiveTerm {
-    candidate: Arc<Candidate>,
+    pub(super) candidate: Arc<Candidate>,
     pub(super) guard: WeakGuard,
     pub(super) watcher: GuardWatcher,
     /// The reason to report, unless the term was lost or the candidate was asked to step down.
     pub(super) end: TermEnd,
+    pub(super) started: Instant,
     activity: Activity,
 }
 
@@ -43,6 +46,7 @@ impl ActiveTerm {
             guard,
             watcher,
             end: TermEnd::Closed,
+            started: Instant::now(),
         }
     }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tokio::task::coop;
 use tokio_util::sync::{CancellationToken, DropGuard};
+use zk_client::BoxFuture;
 
 use super::candidate::RunWatcher;
 use super::{LeaderSelector, LeaderState};
@@ -154,12 +155,18 @@ impl LeaderSelectorHandle {
     /// Cancel safe. The selector keeps running.
     #[doc(alias = "join")]
     pub async fn stopped(&self) -> Result<(), Error> {
-        coop::consume_budget().await;
-        tokio::select! {
-            biased;
-            result = self.result() => result,
-            () = self.shutdown.cancelled() => self.shutdown().await,
-        }
+        self.wait_stopped().await
+    }
+
+    fn wait_stopped(&self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            coop::consume_budget().await;
+            tokio::select! {
+                biased;
+                result = self.result() => result,
+                () = self.shutdown.cancelled() => self.shutdown().await,
+            }
+        })
     }
 
     async fn result(&self) -> Result<(), Error> {

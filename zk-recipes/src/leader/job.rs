@@ -2,19 +2,19 @@
 //!
 //! Invariants:
 //!
-//! * The job runs inside [`GuardWatcher::run`], so no grace period outlasts the safety deadline.
+//! * The job runs under a [`Runner`], so no grace period outlasts the safety deadline.
 //! * The job's token is canceled before the job is dropped.
 //! * Once the token is canceled, the term ends within the grace period.
 
-use std::fmt;
+use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::pin::pin;
-use std::task::Poll;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
-use zk_client::{Client, Multi, Outcome};
+use tokio_util::sync::{CancellationToken, DropGuard};
+use zk_client::{BoxFuture, Client, Multi, Outcome};
 
 use super::active_term::ActiveTerm;
 use super::candidate::Candidate;
@@ -22,8 +22,9 @@ use super::term_end::TermEnd;
 use crate::error::LossReason;
 use crate::error::{ElectionError, Error, ErrorKind};
 use crate::fencing_token::FencingToken;
-use crate::guard::reentrancy::poll_under;
-use crate::guard::{Guard, GuardTask, GuardWatcher, WeakGuard, panic_message};
+use crate::guard::task::{Task, describe, panic_message};
+use crate::guard::work::{PollWork, Runner, Supervisor};
+use crate::guard::{Guard, GuardTask, GuardWatcher, StopWhen, WeakGuard};
 use crate::hold::state::LockState;
 
 /// Limits the advance warning of the safety deadline to this fraction of the session timeout.
@@ -118,7 +119,7 @@ impl LeaderTerm {
     {
         match self.guard() {
             Some(guard) => guard.spawn(work),
-            None => self.ended(),
+            None => self.ended().typed(),
         }
     }
 
@@ -136,18 +137,18 @@ impl LeaderTerm {
     ) -> GuardTask<R> {
         match self.guard() {
             Some(guard) => guard.spawn_blocking(work),
-            None => self.ended(),
+            None => self.ended().typed(),
         }
     }
 
     /// Returns a task that reports why the term has ended.
-    fn ended<R: Send + 'static>(&self) -> GuardTask<R> {
+    fn ended(&self) -> Task {
         let loss = match self.watcher.state() {
             LockState::Lost(loss) => loss,
             _ => LossReason::HandedOver,
         };
         let error = Error::lost(self.watcher.recipe_path(), loss);
-        GuardTask::failed(error)
+        Task::failed(error)
     }
 
     /// Starts a multi that commits only if the leader's node still exists. See
@@ -183,91 +184,139 @@ impl LeaderTerm {
     }
 }
 
-/// What a job returned, or the payload of its panic.
-pub(super) type JobResult<T, E> = std::thread::Result<Result<T, E>>;
+/// The supervisor of a job during one term.
+pub(super) struct JobRunner {
+    runner: Runner,
+    grace_period_ended: BoxFuture<'static, Error>,
+    /// Why the job was told to stop.
+    signaled: Arc<OnceLock<TermEnd>>,
+    job_term: LeaderTerm,
+    term: ActiveTerm,
+    panic: Option<Panic>,
+}
 
-/// Describes how a job failed. Returns `None` if it succeeded.
-pub(super) fn job_failure<T, E: fmt::Display>(result: &JobResult<T, E>) -> Option<ElectionError> {
-    match result {
-        Ok(Ok(_)) => None,
-        // The alternate format includes the causes of an `anyhow` error.
-        Ok(Err(error)) => Some(ElectionError::JobFailed {
-            message: format!("{error:#}"),
-        }),
-        Err(panic) => Some(ElectionError::JobPanicked {
-            message: panic_message(&**panic).to_owned(),
-        }),
+pub(super) type Panic = Box<dyn Any + Send>;
+
+impl JobRunner {
+    pub(super) fn new(
+        term: ActiveTerm,
+        shutdown: &CancellationToken,
+        grace_period: Duration,
+    ) -> Self {
+        let job_term = LeaderTerm {
+            guard: term.guard.clone(),
+            watcher: term.watcher.clone(),
+            cancellation: shutdown.child_token(),
+        };
+        let signaled = Arc::default();
+        Self {
+            runner: Runner::with(
+                term.watcher.clone(),
+                term.guard.upgrade(),
+                StopWhen::default(),
+            ),
+            grace_period_ended: Box::pin(signal_job(
+                Arc::clone(&term.candidate),
+                job_term.clone(),
+                shutdown.clone(),
+                grace_period,
+                Arc::clone(&signaled),
+            )),
+            signaled,
+            job_term,
+            term,
+            panic: None,
+        }
+    }
+
+    pub(super) fn job_term(&self) -> LeaderTerm {
+        self.job_term.clone()
+    }
+
+    /// Returns a guard that cancels the job's token. Drop it before the job.
+    pub(super) fn cancel_on_drop(&self) -> DropGuard {
+        self.job_term.cancellation.clone().drop_guard()
+    }
+
+    pub(super) fn job_failed(&self, error: &dyn std::fmt::Display) -> Error {
+        let message = describe(error);
+        (self.term.candidate).error(ElectionError::JobFailed { message })
+    }
+
+    /// Records why the term ended, after the job has been dropped. Returns the job's panic too.
+    pub(super) fn finish(mut self, result: &Result<(), Error>) -> (ActiveTerm, Option<Panic>) {
+        self.term.end = match (self.signaled.get(), result) {
+            (Some(reason), _) => *reason,
+            (None, Ok(())) => TermEnd::JobCompleted,
+            (None, Err(error)) if is_job_failure(error) => TermEnd::JobFailed,
+            (None, Err(_)) => TermEnd::MayHaveExpired,
+        };
+        (self.term, self.panic)
     }
 }
 
-/// Runs `job` until it finishes or must be dropped, and records the reason in `term`.
-pub(super) async fn run_job<T, E, F>(
-    candidate: &Candidate,
-    term: &mut ActiveTerm,
-    shutdown: &CancellationToken,
-    grace_period: Duration,
-    job: impl FnOnce(LeaderTerm) -> F,
-) -> Result<JobResult<T, E>, Error>
-where
-    F: IntoFuture<Output = Result<T, E>>,
-{
-    let (watcher, cancellation) = (&term.watcher, shutdown.child_token());
-    let job_term = LeaderTerm {
-        guard: term.guard.clone(),
-        watcher: watcher.clone(),
-        cancellation: cancellation.clone(),
-    };
-    let guard = term.guard.upgrade();
-    let job = async {
-        let mut job = Box::pin(async move { job(job_term).await });
-        // Declared after the job, so that it is dropped first.
-        let _cancel_on_drop = cancellation.drop_guard_ref();
-        let job = pin!(std::future::poll_fn(|cx| {
-            match catch_unwind(AssertUnwindSafe(|| job.as_mut().poll(cx))) {
-                Ok(poll) => poll.map(Ok),
-                Err(panic) => Poll::Ready(Err(panic)),
-            }
-        }));
-        match &guard {
-            Some(guard) => poll_under(guard, job).await,
-            None => job.await,
-        }
-    };
-    let client = &candidate.queue.client;
-    let warning = grace_period.min(client.session_timeout() / WARNING_DIVISOR);
-    let mut signaled = None;
-    let grace_period_ended = async {
-        let reason = tokio::select! {
-            biased;
-            () = shutdown.cancelled() => TermEnd::Closed,
-            reason = candidate.wait_for_step_down(watcher.fencing_token()) => reason,
-            () = cancellation.cancelled() => TermEnd::Interrupted,
-            () = deadline_within(client, watcher, warning) => TermEnd::MayHaveExpired,
-        };
-        signaled = Some(reason);
-        cancellation.cancel();
-        sleep(grace_period).await;
-        reason
-    };
-    let result = tokio::select! {
-        biased;
+impl Supervisor for JobRunner {
+    fn poll(&mut self, cx: &mut Context<'_>, job: PollWork<'_>) -> Poll<Result<(), Error>> {
         // Polled first, so that a job that exhausts the cooperative budget cannot starve it.
-        reason = grace_period_ended => Err(match reason {
-            TermEnd::Closed => candidate.error(ElectionError::Closed),
-            TermEnd::MayHaveExpired => {
-                Error::new(candidate.queue.path.as_str(), ErrorKind::MayHaveExpired)
-                    .with_loss_detail(client, watcher.session_id())
-            }
-            _ => candidate.error(ElectionError::Interrupted),
-        }.with_outcome(Outcome::Unknown)),
-        result = Box::pin(watcher.run(job)) => result,
+        if let Poll::Ready(error) = self.grace_period_ended.as_mut().poll(cx) {
+            return Poll::Ready(Err(error));
+        }
+        let mut panic = None;
+        ready!(self.runner.poll(cx, &mut |cx| {
+            catch_unwind(AssertUnwindSafe(|| job(cx))).unwrap_or_else(|payload| {
+                panic = Some(payload);
+                Poll::Ready(())
+            })
+        }))?;
+        let Some(panic) = panic else {
+            return Poll::Ready(Ok(()));
+        };
+        let message = panic_message(&*panic).to_owned();
+        self.panic = Some(panic);
+        let error = ElectionError::JobPanicked { message };
+        Poll::Ready(Err(self.term.candidate.error(error)))
+    }
+}
+
+/// Returns whether the job itself failed, as opposed to being stopped.
+pub(super) fn is_job_failure(error: &Error) -> bool {
+    use ElectionError::{JobFailed, JobPanicked};
+    matches!(
+        error.kind(),
+        ErrorKind::Election(JobFailed { .. } | JobPanicked { .. })
+    )
+}
+
+/// Cancels the job's token once the term must end, and returns after the grace period.
+async fn signal_job(
+    candidate: Arc<Candidate>,
+    term: LeaderTerm,
+    shutdown: CancellationToken,
+    grace_period: Duration,
+    signaled: Arc<OnceLock<TermEnd>>,
+) -> Error {
+    let (client, watcher, cancellation) =
+        (&candidate.queue.client, &term.watcher, &term.cancellation);
+    let warning = grace_period.min(client.session_timeout() / WARNING_DIVISOR);
+    let reason = tokio::select! {
+        biased;
+        () = shutdown.cancelled() => TermEnd::Closed,
+        reason = candidate.wait_for_step_down(watcher.fencing_token()) => reason,
+        () = cancellation.cancelled() => TermEnd::Interrupted,
+        () = deadline_within(client, watcher, warning) => TermEnd::MayHaveExpired,
     };
-    term.end = signaled.unwrap_or(match &result {
-        Ok(Ok(Ok(_))) => TermEnd::JobCompleted,
-        Ok(_) => TermEnd::JobFailed,
-        Err(_) => TermEnd::MayHaveExpired,
-    });
-    result
+    signaled.get_or_init(|| reason);
+    cancellation.cancel();
+    sleep(grace_period).await;
+    let error = match reason {
+        TermEnd::Closed => candidate.error(ElectionError::Closed),
+        TermEnd::MayHaveExpired => {
+            Error::new(candidate.queue.path.as_str(), ErrorKind::MayHaveExpired)
+                .with_loss_detail(client, watcher.session_id())
+        }
+        _ => candidate.error(ElectionError::Interrupted),
+    };
+    error.with_outcome(Outcome::Unknown)
 }
 
 /// Completes when the term's safety deadline is at most `warning` away.

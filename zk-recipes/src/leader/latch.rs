@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::task::coop;
-use zk_client::{Client, IntoPath};
+use zk_client::{BoxFuture, Client, IntoPath};
 
 use super::LeaderState;
 use super::active_term::ActiveTerm;
@@ -265,47 +265,58 @@ impl LeaderLatch {
     ///
     /// Cancel safe. The latch keeps its place in the queue.
     pub async fn leadership_timeout(&self, timeout: Duration) -> Result<Guard, Error> {
-        let (queue, timeout) = (&self.candidate.queue, WaitTimeout::new(timeout));
-        let elected = self.wait_for_leadership(&timeout);
-        timeout
-            .wait(&queue.client, queue.path.as_str(), elected)
-            .await
+        self.leadership_within(timeout).await
     }
 
-    async fn wait_for_leadership(&self, timeout: &WaitTimeout) -> Result<Option<Guard>, Error> {
-        // The leader returns without waiting, so a loop over terms would never yield.
-        coop::consume_budget().await;
-        let mut state = self.candidate.state.subscribe();
-        loop {
-            let (term, is_queued) = match &*state.borrow_and_update() {
-                CandidateState::Closed(error) => return Err(self.closed_error(error.as_ref())),
-                CandidateState::Leading(guard) if guard.is_held() => {
-                    return Ok(Some(guard.clone()));
-                }
-                CandidateState::Leading(guard) => (Some(guard.watcher()), false),
-                CandidateState::Queued(_) => (None, true),
-                CandidateState::Enqueuing => match &*self.candidate.join_error.lock() {
-                    Some(error) => return Err(error.clone()),
-                    None => (None, false),
-                },
-            };
-            let held_again = async {
-                let resolved = match term {
-                    Some(term) => term.changed(LockState::Suspended).await,
-                    None => std::future::pending().await,
+    fn leadership_within(&self, timeout: Duration) -> BoxFuture<'_, Result<Guard, Error>> {
+        Box::pin(async move {
+            let (queue, timeout) = (&self.candidate.queue, WaitTimeout::new(timeout));
+            let elected = self.wait_for_leadership(&timeout);
+            timeout
+                .wait(&queue.client, queue.path.as_str(), elected)
+                .await
+        })
+    }
+
+    fn wait_for_leadership<'a>(
+        &'a self,
+        timeout: &'a WaitTimeout,
+    ) -> BoxFuture<'a, Result<Option<Guard>, Error>> {
+        Box::pin(async move {
+            // The leader returns without waiting, so a loop over terms would never yield.
+            coop::consume_budget().await;
+            let mut state = self.candidate.state.subscribe();
+            loop {
+                let (term, is_queued) = match &*state.borrow_and_update() {
+                    CandidateState::Closed(error) => return Err(self.closed_error(error.as_ref())),
+                    CandidateState::Leading(guard) if guard.is_held() => {
+                        return Ok(Some(guard.clone()));
+                    }
+                    CandidateState::Leading(guard) => (Some(guard.watcher()), false),
+                    CandidateState::Queued(_) => (None, true),
+                    CandidateState::Enqueuing => match &*self.candidate.join_error.lock() {
+                        Some(error) => return Err(error.clone()),
+                        None => (None, false),
+                    },
                 };
-                // The term has ended. Wait for the latch task to notice and update the state.
-                if resolved.is_final() {
-                    std::future::pending().await
+                let held_again = async {
+                    let resolved = match term {
+                        Some(term) => term.changed(LockState::Suspended).await,
+                        None => std::future::pending().await,
+                    };
+                    // The term has ended. Wait for the latch task to notice and update the state.
+                    if resolved.is_final() {
+                        std::future::pending().await
+                    }
+                };
+                tokio::select! {
+                    biased;
+                    _ = state.changed() => {}
+                    () = held_again => {}
+                    () = timeout.expired(), if is_queued => return Ok(None),
                 }
-            };
-            tokio::select! {
-                biased;
-                _ = state.changed() => {}
-                () = held_again => {}
-                () = timeout.expired(), if is_queued => return Ok(None),
             }
-        }
+        })
     }
 
     fn closed_error(&self, error: Option<&Error>) -> Error {

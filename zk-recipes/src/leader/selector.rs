@@ -6,20 +6,21 @@
 
 use std::fmt;
 use std::panic::resume_unwind;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::task::coop;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
-use zk_client::{Client, IntoPath};
+use zk_client::{BoxFuture, Client, IntoPath};
 
 use super::LeaderState;
 use super::active_term::ActiveTerm;
 use super::candidate::{Candidate, Recipe, RunWatcher, candidate, release};
 use super::handle::LeaderSelectorHandle;
-use super::job::{JobResult, LeaderTerm, job_failure, run_job};
+use super::job::{JobRunner, LeaderTerm, is_job_failure};
 use super::requeue::RequeueDelay;
 use super::state::{CandidateEvent, CandidateState};
 use super::term_end::TermEnd;
@@ -27,6 +28,8 @@ use crate::error::LossReason;
 use crate::error::{ElectionError, Error, ErrorKind};
 use crate::fencing_token::FencingToken;
 use crate::guard::Guard;
+use crate::guard::task::Job;
+use crate::guard::work::Supervised;
 use crate::operation::SHUTDOWN_TIMEOUT;
 use crate::queue_rules::names::LOCK_NAME;
 use crate::queue_rules::order::{QueueRules, Role};
@@ -311,26 +314,23 @@ impl LeaderSelector {
         F: IntoFuture<Output = Result<(), E>, IntoFuture: Send> + Send + 'static,
         E: fmt::Display + Send + 'static,
     {
+        self.spawn_job(Job::new(job))
+    }
+
+    fn spawn_job(&self, job: Job<LeaderTerm>) -> LeaderSelectorHandle {
         let shutdown = self.control.options.shutdown.child_token();
-        let (has_started, watcher) = watch::channel(false);
+        let mut run = self.new_run(WaitTimeout::default());
+        (run.shutdown, run.is_spawned) = (shutdown.clone(), true);
+        let watcher = run.has_started.subscribe();
         // Start now if possible, so that the selector does not report `Closed`.
-        let participation = Participation::try_start(self, &has_started);
-        let run = Run {
-            selector: self.clone(),
-            shutdown: shutdown.clone(),
-            timeout: WaitTimeout::default(),
-            // The handle bounds the caller's wait instead.
-            cleanup_timeout: Duration::MAX,
-            has_started,
-            participation,
-        };
+        run.participation = Participation::try_start(self, &run.has_started);
         let selector = self.clone();
         let task = async move {
-            let error = match run.terms(job).await {
-                Ok(result) => match job_failure(&result) {
-                    Some(failure) => selector.candidate.error(failure),
-                    None => return Ok(()),
-                },
+            let error = match run.terms(move |term| job.call(term)).await {
+                Ok(Ok(())) => return Ok(()),
+                Ok(Err(message)) => selector
+                    .candidate
+                    .error(ElectionError::JobFailed { message }),
                 Err(error) => error,
             };
             match error.kind() {
@@ -405,8 +405,7 @@ impl LeaderSelector {
         F: IntoFuture<Output = Result<T, E>>,
         E: fmt::Display,
     {
-        let result = self.new_run(WaitTimeout::default()).terms(job).await?;
-        Ok(result.unwrap_or_else(|panic| resume_unwind(panic)))
+        self.new_run(WaitTimeout::default()).terms(job).await
     }
 
     /// Like [`run`](Self::run), but fails if the selector is not elected within `timeout`.
@@ -462,16 +461,17 @@ impl LeaderSelector {
         F: IntoFuture<Output = Result<T, E>>,
         E: fmt::Display,
     {
-        let result = self.new_run(WaitTimeout::new(timeout)).terms(job).await?;
-        Ok(result.unwrap_or_else(|panic| resume_unwind(panic)))
+        self.new_run(WaitTimeout::new(timeout)).terms(job).await
     }
 
     fn new_run(&self, timeout: WaitTimeout) -> Run {
+        let options = &self.control.options;
         Run {
             selector: self.clone(),
-            shutdown: self.control.options.shutdown.clone(),
+            shutdown: options.shutdown.clone(),
             timeout,
-            cleanup_timeout: SHUTDOWN_TIMEOUT,
+            delay: RequeueDelay::new(options.min_requeue_delay, options.max_requeue_delay),
+            is_spawned: false,
             has_started: watch::Sender::new(false),
             participation: None,
         }
@@ -521,8 +521,8 @@ struct Run {
     shutdown: CancellationToken,
     /// The limit on the wait for the next term.
     timeout: WaitTimeout,
-    /// How long to wait for the node to be deleted during a shutdown.
-    cleanup_timeout: Duration,
+    delay: RequeueDelay,
+    is_spawned: bool,
     /// The sender for a [`RunWatcher`]. It must be dropped before `participation`.
     has_started: watch::Sender<bool>,
     /// `None` until concurrent calls on the same selector have finished.
@@ -531,56 +531,86 @@ struct Run {
 
 impl Run {
     /// Runs `job` in each term, until the selector does not requeue.
+    ///
+    /// This is compiled for each job, so the rules are in the functions that it calls.
     async fn terms<T, E, F>(
         mut self,
         job: impl FnOnce(LeaderTerm) -> F + Clone,
-    ) -> Result<JobResult<T, E>, Error>
+    ) -> Result<Result<T, E>, Error>
     where
         F: IntoFuture<Output = Result<T, E>>,
         E: fmt::Display,
     {
-        // A selector that was shut down fails without waiting.
-        coop::consume_budget().await;
-        if self.participation.is_none() {
-            self.participation = Some(self.wait_for_concurrent_runs().await?);
-        }
-        let LeaderSelector { candidate, control } = &self.selector;
-        let options = &control.options;
-        let mut delay = RequeueDelay::new(options.min_requeue_delay, options.max_requeue_delay);
         loop {
-            let mut term = self.wait_for_term().await?;
-            self.timeout = WaitTimeout::default();
-            let (token, started) = (term.watcher.fencing_token(), Instant::now());
-            let job = job.clone();
-            let result = run_job(
-                candidate,
-                &mut term,
-                &self.shutdown,
-                options.grace_period,
-                job,
-            )
-            .await;
-            // The job has been dropped, so it is now safe to release leadership.
-            let guard = self.end_term(term);
-
-            let is_shutting_down = self.shutdown.is_cancelled();
-            let requeue_requested = *control.requeue.borrow() == Some(token);
-            let should_requeue = (requeue_requested || options.auto_requeue) && !is_shutting_down;
-            let failure = result.as_ref().ok().and_then(job_failure);
-            let job_failed = failure.is_some();
-            if should_requeue && let Some(failure) = failure {
-                let context = "the job failed; requeueing after a delay";
-                self.selector.report(context, candidate.error(failure));
+            let mut runner = self.start_term().await?;
+            let result = {
+                let (job, term) = (job.clone(), runner.job_term());
+                let job = pin!(async { job(term).await });
+                let _cancel_on_drop = runner.cancel_on_drop();
+                Supervised(&mut runner, job).await
+            };
+            let summary = match &result {
+                Ok(Ok(_)) => Ok(()),
+                Ok(Err(error)) => Err(runner.job_failed(error)),
+                Err(error) => Err(error.clone()),
+            };
+            if !self.finish_term(runner, summary).await? {
+                return result;
             }
-            let delay = delay.after_term(started.elapsed(), job_failed);
+        }
+    }
+
+    fn start_term(&mut self) -> BoxFuture<'_, Result<JobRunner, Error>> {
+        Box::pin(async move {
+            // A selector that was shut down fails without waiting.
+            coop::consume_budget().await;
+            if self.participation.is_none() {
+                self.participation = Some(self.wait_for_concurrent_runs().await?);
+            }
+            let term = self.wait_for_term().await?;
+            self.timeout = WaitTimeout::default();
+            Ok(JobRunner::new(
+                term,
+                &self.shutdown,
+                self.selector.grace_period(),
+            ))
+        })
+    }
+
+    /// Releases leadership after the job has been dropped. Returns whether to requeue.
+    fn finish_term(
+        &mut self,
+        runner: JobRunner,
+        result: Result<(), Error>,
+    ) -> BoxFuture<'_, Result<bool, Error>> {
+        let (term, panic) = runner.finish(&result);
+        let (token, duration) = (term.watcher.fencing_token(), term.started.elapsed());
+        let guard = self.end_term(term);
+
+        let control = &self.selector.control;
+        let is_shutting_down = self.shutdown.is_cancelled();
+        let requeue_requested = *control.requeue.borrow() == Some(token);
+        let should_requeue =
+            (requeue_requested || control.options.auto_requeue) && !is_shutting_down;
+        let failure = result.as_ref().err().filter(|error| is_job_failure(error));
+        let job_failed = failure.is_some();
+        if should_requeue && let Some(failure) = failure {
+            let context = "the job failed; requeueing after a delay";
+            self.selector.report(context, failure.clone());
+        }
+        let delay = self.delay.after_term(duration, job_failed);
+        Box::pin(async move {
             let released = match guard {
-                Some(guard) => self.clean_up(Box::pin(release(guard))).await,
+                Some(guard) => self.clean_up(release(guard)).await,
                 None => Ok(()),
             };
             if job_failed && !should_requeue {
                 // Return the job's error in any case. The background worker retries a failed delete
                 // and reports its error.
-                return result;
+                return match panic {
+                    Some(panic) if !self.is_spawned => resume_unwind(panic),
+                    _ => Ok(false),
+                };
             }
             match released {
                 // The background worker keeps retrying, and the next node queues behind the old
@@ -592,14 +622,14 @@ impl Run {
                 released => released?,
             }
             match result {
-                _ if should_requeue => {}
+                _ if should_requeue => self.pause(delay).await,
                 Err(error) if is_shutting_down => {
                     return Err(self.closed_error().with_outcome(error.outcome()));
                 }
-                result => return result,
+                _ => {}
             }
-            self.pause(delay).await;
-        }
+            Ok(should_requeue)
+        })
     }
 
     fn closed_error(&self) -> Error {
@@ -628,7 +658,7 @@ impl Run {
     async fn wait_for_term(&self) -> Result<ActiveTerm, Error> {
         let candidate = &self.selector.candidate;
         let queue = &candidate.queue;
-        // The futures are boxed because they are large, and would be embedded in the caller's.
+        // The futures are boxed because they are large, and each async layer copies them.
         let elected = Box::pin(async {
             let mut acquisition = Acquisition::new(queue);
             let elected = Box::pin(async {
@@ -672,7 +702,11 @@ impl Run {
     async fn clean_up(&self, delete: impl Future<Output = Result<(), Error>>) -> Result<(), Error> {
         let timed_out = async {
             self.shutdown.cancelled().await;
-            sleep(self.cleanup_timeout).await;
+            match self.is_spawned {
+                // The handle bounds the caller's wait instead.
+                true => std::future::pending().await,
+                false => sleep(SHUTDOWN_TIMEOUT).await,
+            }
         };
         tokio::select! {
             biased;

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
-use zk_client::{Client, CreateMode, ErrorCode};
+use zk_client::{BoxFuture, Client, CreateMode, ErrorCode};
 use zk_proto::{ZPath, ZPathBuf};
 
 use crate::error::{Error, ErrorKind, LockError};
@@ -193,21 +193,24 @@ impl Semaphore {
         self.inner.path.as_path()
     }
 
-    pub(super) async fn acquire_many(&self, requested: u32) -> Result<Guard, Error> {
-        self.validate_count(requested)?;
-        let inner = &self.inner;
-        let own = scope::count_enclosing(|share| share.contends_in(&inner.location, &inner.leases));
-        // A shared limit proves nothing, because it may be raised.
-        if let Some(limit) = inner.count.fixed()
-            && own > (limit - requested) as usize
-        {
-            let kind = ErrorKind::Lock(LockError::WouldDeadlock);
-            let hint = "leases are not reentrant; release the enclosing lease first";
-            return Err(Error::new(inner.path.as_str(), kind).with_hint(hint));
-        }
-        let timeout = WaitTimeout::default();
-        let guard = Box::pin(self.acquire_with_retry(requested, &timeout)).await?;
-        Ok(guard.expect("an untimed wait does not time out"))
+    pub(super) fn acquire_many(&self, requested: u32) -> BoxFuture<'_, Result<Guard, Error>> {
+        Box::pin(async move {
+            self.validate_count(requested)?;
+            let inner = &self.inner;
+            let own =
+                scope::count_enclosing(|share| share.contends_in(&inner.location, &inner.leases));
+            // A shared limit proves nothing, because it may be raised.
+            if let Some(limit) = inner.count.fixed()
+                && own > (limit - requested) as usize
+            {
+                let kind = ErrorKind::Lock(LockError::WouldDeadlock);
+                let hint = "leases are not reentrant; release the enclosing lease first";
+                return Err(Error::new(inner.path.as_str(), kind).with_hint(hint));
+            }
+            let timeout = WaitTimeout::default();
+            let guard = self.acquire_with_retry(requested, &timeout).await?;
+            Ok(guard.expect("an untimed wait does not time out"))
+        })
     }
 
     /// Waits for the deletes of the nodes that this client has dropped.
@@ -216,21 +219,23 @@ impl Semaphore {
         self.inner.locks.flush_deletes().await;
     }
 
-    pub(super) async fn acquire_many_timeout(
+    pub(super) fn acquire_many_timeout(
         &self,
         requested: u32,
         timeout: Duration,
-    ) -> Result<Guard, Error> {
-        self.validate_count(requested)?;
-        let client = &self.inner.locks.client;
-        let wait_timeout = WaitTimeout::new(timeout);
-        let acquire = async {
-            self.flush_deletes().await;
-            self.acquire_with_retry(requested, &wait_timeout).await
-        };
-        wait_timeout
-            .wait(client, self.inner.path.as_str(), acquire)
-            .await
+    ) -> BoxFuture<'_, Result<Guard, Error>> {
+        Box::pin(async move {
+            self.validate_count(requested)?;
+            let client = &self.inner.locks.client;
+            let wait_timeout = WaitTimeout::new(timeout);
+            let acquire = async {
+                self.flush_deletes().await;
+                self.acquire_with_retry(requested, &wait_timeout).await
+            };
+            wait_timeout
+                .wait(client, self.inner.path.as_str(), acquire)
+                .await
+        })
     }
 
     /// Returns an error if `requested` is zero or exceeds the semaphore's fixed limit.

@@ -7,12 +7,13 @@
 //! [`acquiring`]. The protocols for waiting in the queue and holding the lock are in
 //! [`wait_queue`](crate::wait_queue).
 
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::task::coop;
-use zk_client::Outcome;
+use zk_client::{BoxFuture, Outcome};
 use zk_proto::ZPath;
 
 use crate::error::{Error, ErrorKind, LockError};
@@ -21,6 +22,7 @@ use crate::guard::reentrancy::grant::{Grant, LockKind, Share, deepest};
 use crate::guard::reentrancy::level::Level;
 use crate::guard::reentrancy::scope;
 use crate::guard::reentrancy::self_wait::Location;
+use crate::guard::work::{PollWork, Runner, Supervisor, poll_supervised};
 use crate::hold::Hold;
 use crate::hold::local_turn::LocalTurn;
 use crate::hold::state::LockState;
@@ -78,26 +80,30 @@ impl QueueLock {
         self.queue.explain()
     }
 
-    pub(super) async fn acquire(&self) -> Result<Guard, Error> {
-        let _pending = self.begin_acquire().await?;
-        if scope::count_enclosing(|share| self.waits_for(share)) > 0 && !self.can_reenter() {
-            let hint = "a leader's job or a mutex with other lock names cannot be reentered; make \
+    pub(super) fn acquire(&self) -> BoxFuture<'_, Result<Guard, Error>> {
+        Box::pin(async move {
+            let _pending = self.begin_acquire().await?;
+            if scope::count_enclosing(|share| self.waits_for(share)) > 0 && !self.can_reenter() {
+                let hint = "a leader's job or a mutex with other lock names cannot be reentered; make \
                         this call outside it";
-            return Err(self.error(LockError::WouldDeadlock).with_hint(hint));
-        }
-        let timeout = WaitTimeout::default();
-        let join_queue = || acquisition::acquire(&self.queue, &timeout);
-        let guard = self.attempt(&timeout, join_queue).await?;
-        Ok(guard.expect("an untimed wait does not time out"))
+                return Err(self.error(LockError::WouldDeadlock).with_hint(hint));
+            }
+            let timeout = WaitTimeout::default();
+            let join_queue = || acquisition::acquire(&self.queue, &timeout);
+            let guard = self.attempt(&timeout, join_queue).await?;
+            Ok(guard.expect("an untimed wait does not time out"))
+        })
     }
 
-    pub(super) async fn acquire_timeout(&self, timeout: Duration) -> Result<Guard, Error> {
-        let _pending = self.begin_acquire().await?;
-        let (queue, timeout) = (&self.queue, WaitTimeout::new(timeout));
-        let attempt = self.attempt(&timeout, || acquisition::acquire(queue, &timeout));
-        timeout
-            .wait(&queue.client, queue.path.as_str(), attempt)
-            .await
+    pub(super) fn acquire_timeout(&self, timeout: Duration) -> BoxFuture<'_, Result<Guard, Error>> {
+        Box::pin(async move {
+            let _pending = self.begin_acquire().await?;
+            let (queue, timeout) = (&self.queue, WaitTimeout::new(timeout));
+            let attempt = self.attempt(&timeout, || acquisition::acquire(queue, &timeout));
+            timeout
+                .wait(&queue.client, queue.path.as_str(), attempt)
+                .await
+        })
     }
 
     pub(super) fn try_acquire(&self) -> Operation<'_, Guard> {
@@ -261,18 +267,106 @@ impl QueueLock {
     }
 }
 
-/// Awaits `acquire`, runs `work` under the guard, and releases the guard.
-pub(super) async fn with_lock<W: IntoFuture>(
-    acquire: impl Future<Output = Result<Guard, Error>>,
+/// Runs `work` in `section`.
+///
+/// This is compiled for each call site, so it is a hand-written future that does as little as
+/// possible. The box also keeps the future's size from multiplying with each nested call.
+pub(super) fn with_lock<W: IntoFuture>(
+    section: Section<'_>,
     work: impl FnOnce(Guard) -> W,
-) -> Result<W::Output, Error> {
-    let guard = scope::uncounted(Box::pin(acquire)).await?;
-    // Without the box, the size of the future would multiply with each nested call.
-    let work = Box::pin(async { work(guard.clone()).await });
-    let output = guard.run(work).await;
-    if guard.is_held()
-        && let Err(error) = guard.release().timeout(RELEASE_WAIT).await
-    {
+) -> impl Future<Output = Result<W::Output, Error>> {
+    WithLock {
+        work: Some(Box::pin(async { work(scope::current_guard()).await })),
+        pending: Pending {
+            section,
+            result: None,
+        },
+    }
+}
+
+struct WithLock<'a, F, T> {
+    /// Dropped first, because the section holds the lock.
+    work: Option<Pin<Box<F>>>,
+    pending: Pending<'a, T>,
+}
+
+impl<F, T> Unpin for WithLock<'_, F, T> {}
+
+impl<F: Future<Output = T>, T> Future for WithLock<'_, F, T> {
+    type Output = Result<T, Error>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let this = self.get_mut();
+        if let Some(work) = &mut this.work {
+            ready!(this.pending.poll_work(cx, work.as_mut()));
+            this.work = None;
+        }
+        this.pending.poll_release(cx)
+    }
+}
+
+/// A section, and the result that it returns after the release.
+struct Pending<'a, T> {
+    result: Option<Result<T, Error>>,
+    section: Section<'a>,
+}
+
+impl<T> Pending<'_, T> {
+    fn poll_work(
+        &mut self,
+        cx: &mut Context<'_>,
+        work: Pin<&mut dyn Future<Output = T>>,
+    ) -> Poll<()> {
+        self.result = Some(ready!(poll_supervised(&mut self.section, cx, work)));
+        Poll::Ready(())
+    }
+
+    fn poll_release(&mut self, cx: &mut Context<'_>) -> Poll<Result<T, Error>> {
+        ready!(self.section.poll_release(cx));
+        Poll::Ready(self.result.take().expect("polled after completion"))
+    }
+}
+
+/// The progress of a critical section.
+pub(super) enum Section<'a> {
+    Acquiring(BoxFuture<'a, Result<Guard, Error>>),
+    Running(Guard, Runner),
+    Releasing(BoxFuture<'static, ()>),
+    Done,
+}
+
+impl Supervisor for Section<'_> {
+    fn poll(&mut self, cx: &mut Context<'_>, work: PollWork<'_>) -> Poll<Result<(), Error>> {
+        if let Self::Acquiring(acquire) = self {
+            let _uncounted = scope::enter_uncounted();
+            let guard = ready!(acquire.as_mut().poll(cx))?;
+            let runner = Runner::new(&guard);
+            *self = Self::Running(guard, runner);
+        }
+        let Self::Running(_, runner) = self else {
+            unreachable!("the work is dropped before the release");
+        };
+        runner.poll(cx, work)
+    }
+}
+
+impl Section<'_> {
+    fn poll_release(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if let Self::Running(guard, _) = self
+            && guard.is_held()
+        {
+            *self = Self::Releasing(Box::pin(release(guard.clone())));
+        }
+        if let Self::Releasing(release) = self {
+            ready!(release.as_mut().poll(cx));
+        }
+        *self = Self::Done;
+        Poll::Ready(())
+    }
+}
+
+async fn release(guard: Guard) {
+    if let Err(error) = guard.release().timeout(RELEASE_WAIT).await {
         let path = error.path();
         if error.is_unreachable() {
             tracing::debug!(path, %error, "releasing the lock in the background");
@@ -280,7 +374,6 @@ pub(super) async fn with_lock<W: IntoFuture>(
             tracing::warn!(path, %error, "failed to release the lock after its work ended");
         }
     }
-    output
 }
 
 /// Implements `with_lock` and its variants in terms of the type's `acquire` methods.
@@ -307,12 +400,15 @@ macro_rules! scoped_locking {
             ///
             /// Dropping the future drops `work` or its output. The guard is released in the
             /// background, once any work spawned through it has stopped.
-            pub async fn with_lock<F, W>(&self, work: F) -> Result<W::Output, crate::Error>
+            pub fn with_lock<F, W>(
+                &self,
+                work: F,
+            ) -> impl Future<Output = Result<W::Output, crate::Error>>
             where
                 F: FnOnce(crate::Guard) -> W,
                 W: IntoFuture,
             {
-                super::lock::with_lock(self.acquire(), work).await
+                super::lock::with_lock(self.section(None), work)
             }
 
             /// Like [`with_lock`](Self::with_lock), but waits only as long as
@@ -330,16 +426,23 @@ macro_rules! scoped_locking {
             /// # Cancellation
             ///
             /// Same as [`with_lock`](Self::with_lock).
-            pub async fn with_lock_timeout<F, W>(
+            pub fn with_lock_timeout<F, W>(
                 &self,
                 timeout: std::time::Duration,
                 work: F,
-            ) -> Result<W::Output, crate::Error>
+            ) -> impl Future<Output = Result<W::Output, crate::Error>>
             where
                 F: FnOnce(crate::Guard) -> W,
                 W: IntoFuture,
             {
-                super::lock::with_lock(self.acquire_timeout(timeout), work).await
+                super::lock::with_lock(self.section(Some(timeout)), work)
+            }
+
+            fn section(&self, timeout: Option<std::time::Duration>) -> super::lock::Section<'_> {
+                super::lock::Section::Acquiring(match timeout {
+                    None => Box::pin(self.acquire()),
+                    Some(timeout) => Box::pin(self.acquire_timeout(timeout)),
+                })
             }
         }
     };

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use zk_client::BoxFuture;
 use zk_proto::ZPath;
 
 use super::leases::Semaphore;
@@ -300,43 +301,45 @@ impl InterProcessMultiLock {
     }
 
     /// Acquires the member locks in order, and starts over if an already acquired lock is lost.
-    async fn acquire_all(&self, mode: WaitMode) -> Result<Guard, Error> {
-        let paths = self.paths();
-        loop {
-            let mut held = None::<Guard>;
-            for member in &*self.members {
-                let acquire = Box::pin(member.acquire(mode));
-                let next = match &held {
-                    None => acquire.await,
-                    Some(held) => tokio::select! {
-                        biased;
-                        _ = held.lost() => break,
-                        next = acquire => next,
-                    },
-                };
-                held = Some(match (held, next) {
-                    (None, Ok(next)) => next,
-                    (Some(held), Ok(next)) => held.merge(next, &paths),
-                    (Some(held), Err(error)) if error.is_timed_out() => {
-                        release_partial(held).await?;
-                        return Err(error);
+    fn acquire_all(&self, mode: WaitMode) -> BoxFuture<'_, Result<Guard, Error>> {
+        Box::pin(async move {
+            let paths = self.paths();
+            loop {
+                let mut held = None::<Guard>;
+                for member in &*self.members {
+                    let acquire = member.acquire(mode);
+                    let next = match &held {
+                        None => acquire.await,
+                        Some(held) => tokio::select! {
+                            biased;
+                            _ = held.lost() => break,
+                            next = acquire => next,
+                        },
+                    };
+                    held = Some(match (held, next) {
+                        (None, Ok(next)) => next,
+                        (Some(held), Ok(next)) => held.merge(next, &paths),
+                        (Some(held), Err(error)) if error.is_timed_out() => {
+                            release_partial(held).await?;
+                            return Err(error);
+                        }
+                        (_, Err(error)) => return Err(error),
+                    });
+                }
+                let held = held.expect("a multi-lock has at least one member");
+                let mut is_lost = false;
+                for (member, share) in self.members.iter().zip(held.shares()) {
+                    if let LockState::Lost(loss) = share.hold().watcher().state() {
+                        if member.queue().fail_on_session_loss {
+                            return Err(Error::lost(paths, loss));
+                        }
+                        is_lost = true;
                     }
-                    (_, Err(error)) => return Err(error),
-                });
-            }
-            let held = held.expect("a multi-lock has at least one member");
-            let mut is_lost = false;
-            for (member, share) in self.members.iter().zip(held.shares()) {
-                if let LockState::Lost(loss) = share.hold().watcher().state() {
-                    if member.queue().fail_on_session_loss {
-                        return Err(Error::lost(paths, loss));
-                    }
-                    is_lost = true;
+                }
+                if !is_lost {
+                    return Ok(held);
                 }
             }
-            if !is_lost {
-                return Ok(held);
-            }
-        }
+        })
     }
 }

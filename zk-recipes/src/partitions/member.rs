@@ -21,6 +21,7 @@ use super::leader::lead;
 use super::partition::Partition;
 use crate::cache::{CacheChange, CuratorCache};
 use crate::error::{Error, ErrorKind};
+use crate::guard::task::Job;
 use crate::leader::{LeaderSelector, LeaderSelectorHandle, LeaderState, LeaderTerm};
 use crate::nodes::PersistentNode;
 use crate::telemetry;
@@ -51,18 +52,13 @@ pub(super) struct Slot {
 impl Member {
     /// Follows the member's `share` until `shutdown` is canceled or the client is closed, and then
     /// closes its `nodes`.
-    pub(super) async fn run<T, F, E>(
+    pub(super) async fn run(
         self: Arc<Self>,
         nodes: [PersistentNode; 2],
         share: CuratorCache,
         shutdown: CancellationToken,
-        task: T,
-    ) -> Result<(), Error>
-    where
-        T: FnOnce(Partition) -> F + Clone + Send + 'static,
-        F: Future<Output = Result<(), E>> + Send + 'static,
-        E: fmt::Display + 'static,
-    {
+        task: Job<Partition>,
+    ) -> Result<(), Error> {
         let mut selectors = JoinSet::new();
         let member = Arc::clone(&self);
         let election = self.paths.leader.clone();
@@ -168,16 +164,12 @@ impl Member {
     }
 
     /// Runs the user's task for one term of owning the partition `name`.
-    async fn own<F, E>(
+    async fn own(
         self: Arc<Self>,
         name: String,
         term: LeaderTerm,
-        task: impl FnOnce(Partition) -> F,
-    ) -> Result<(), String>
-    where
-        F: Future<Output = Result<(), E>>,
-        E: fmt::Display,
-    {
+        task: Job<Partition>,
+    ) -> Result<(), String> {
         let cancellation = term.cancellation_token();
         let Some(guard) = term.guard().filter(|_| !cancellation.is_cancelled()) else {
             return Ok(());
@@ -190,12 +182,12 @@ impl Member {
             guard,
             cancellation: cancellation.clone(),
         };
-        let result = match task(partition).instrument(activity.span()).await {
+        let result = match task.call(partition).instrument(activity.span()).await {
             Ok(()) if cancellation.is_cancelled() => Ok(()),
             Ok(()) => Err(format!(
                 "partition {name:?}: the task returned before it was canceled"
             )),
-            Err(error) => Err(format!("partition {name:?}: {error:#}")),
+            Err(error) => Err(format!("partition {name:?}: {error}")),
         };
         activity.finish(if result.is_ok() { "released" } else { "failed" });
         result

@@ -17,6 +17,7 @@ use super::share::Share;
 use crate::cache::CuratorCache;
 use crate::error::{Error, ErrorKind};
 use crate::guard::LossReason;
+use crate::guard::task::Job;
 use crate::locks::KeyedMutex;
 use crate::nodes::PersistentNode;
 use crate::operation::Operation;
@@ -193,6 +194,10 @@ impl PartitionerBuilder {
         F: Future<Output = Result<(), E>> + Send + 'static,
         E: fmt::Display + 'static,
     {
+        self.start_task(Job::new(task))
+    }
+
+    fn start_task(self, task: Job<Partition>) -> Result<Partitioner, Error> {
         let member = Arc::new(self.into_member()?);
         let (client, name) = (&member.client, node_name(&member.id));
         let list = child(member.paths.members.as_path(), &name)?;

@@ -23,7 +23,7 @@ pub(super) trait Queue: Clone + Send + Sync + 'static {
     type Item: Send + 'static;
 
     /// Returns what a consumer needs to receive this handle's items.
-    fn source(&self) -> Source<Self::Item>;
+    fn source(&self) -> Source;
 }
 
 /// A queue type that [`QueueBuilder`] can build.
@@ -81,13 +81,14 @@ impl<Q: RawQueue> QueueBuilder<Q> {
     }
 
     /// Converts the builder into one for another type of queue.
-    #[cfg(feature = "queue-sharder")]
-    pub(super) fn cast<R: RawQueue>(self) -> QueueBuilder<R> {
+    pub(super) fn cast<R>(self) -> QueueBuilder<R> {
         QueueBuilder {
             lock_path: self.lock_path,
             dead_letter_path: self.dead_letter_path,
             options: self.options,
-            ..QueueBuilder::new(&self.client, &self.path)
+            client: self.client,
+            path: self.path,
+            queue: std::marker::PhantomData,
         }
     }
 
@@ -184,6 +185,12 @@ impl<Q: RawQueue> QueueBuilder<Q> {
     ///   `/`. Also if the delivery limit is zero, or one with a prefetch, or if the initial backoff
     ///   exceeds the maximum.
     pub fn build(self) -> Result<Q, Error> {
+        self.cast().build_shared(Q::KIND).map(Q::from_shared)
+    }
+}
+
+impl QueueBuilder<()> {
+    fn build_shared(self, kind: Kind) -> Result<Arc<Shared>, Error> {
         let parse_path = |path: String| {
             let path = ZPathBuf::new(&path).map_err(|error| (path, error));
             path.map_err(|(path, error)| Error::new(path, ErrorKind::BadPath(error)))
@@ -228,7 +235,7 @@ impl<Q: RawQueue> QueueBuilder<Q> {
         let client = with_unlimited_retry(&self.client);
         let store = ItemStore {
             user_client: self.client,
-            kind: Q::KIND,
+            kind,
             path,
             acks: Arc::new(Semaphore::new(MAX_BACKGROUND_ACKS as usize)),
             failures: Failures::default(),
@@ -239,6 +246,6 @@ impl<Q: RawQueue> QueueBuilder<Q> {
             options: self.options,
             capacity: Capacity::default(),
         };
-        Ok(Q::from_shared(Arc::new(Shared::new(store))))
+        Ok(Arc::new(Shared::new(store)))
     }
 }

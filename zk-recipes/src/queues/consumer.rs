@@ -5,6 +5,7 @@
 
 use std::fmt;
 use std::future::poll_fn;
+use std::marker::PhantomData;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
@@ -23,9 +24,10 @@ use super::delivery::Delivery;
 use super::names::ItemKey;
 use super::prefetch_buffer::{PrefetchBuffer, TaskExitGuard};
 use super::redelivery::{Backoff, History, wall_ms};
-use super::serializer::Serializer;
+use super::serializer::{Deserializer, Serializer};
 use super::store::{ItemStore, is_no_auth, list_children};
 use crate::error::{Error, ErrorKind, QueueError};
+use crate::guard::task::AnyValue;
 use crate::operation::Operation;
 use crate::session::attempt_error::AttemptError;
 use crate::session::backoff;
@@ -37,16 +39,20 @@ use crate::watch::persistent::{ManagedWatch, WatchScope};
 const MAX_BATCH_EVENTS: usize = 1024;
 
 /// A queue, and the function that deserializes its items.
-pub(super) struct Source<T> {
+#[derive(Clone)]
+pub(super) struct Source {
     pub(super) store: Arc<ItemStore>,
-    serializer: Serializer<T>,
+    deserializer: Deserializer,
 }
 
-impl<T> Source<T> {
-    pub(super) fn new(store: &Arc<ItemStore>, serializer: &Serializer<T>) -> Self {
+impl Source {
+    pub(super) fn new<T: Send + 'static>(
+        store: &Arc<ItemStore>,
+        serializer: &Serializer<T>,
+    ) -> Self {
         Self {
             store: Arc::clone(store),
-            serializer: serializer.clone(),
+            deserializer: serializer.deserializer(),
         }
     }
 }
@@ -113,52 +119,16 @@ impl<T> Source<T> {
 #[must_use = "the consumer stops when it is dropped"]
 #[doc(alias = "BlockingQueueConsumer")]
 pub struct QueueConsumer<T = Bytes> {
-    pub(super) buffer: Arc<PrefetchBuffer<T>>,
-    pub(super) store: Arc<ItemStore>,
-    pending_releases: watch::Sender<()>,
-    /// Tells the task when the consumer is dropped.
-    _alive: oneshot::Sender<()>,
+    consumer: Consumer,
+    item: PhantomData<fn() -> T>,
 }
 
 impl<T: Send + 'static> QueueConsumer<T> {
-    pub(super) fn start(source: Source<T>, at_most_once: bool) -> Self {
-        let (store, buffer) = (source.store, Arc::new(PrefetchBuffer::new()));
-        let (released_tx, released_rx) = mpsc::unbounded_channel();
-        let (pending_releases, (alive, dropped)) = (watch::Sender::new(()), oneshot::channel());
-        let prefetch = store.options.prefetch;
-        let task = ConsumerTask {
-            backlog: Backlog::new(store.kind, at_most_once, prefetch, fastrand::u64(..)),
-            item_watch: None,
-            claim_watch: None,
-            store: Arc::clone(&store),
-            buffer: Arc::clone(&buffer),
-            serializer: source.serializer,
-            claimer: Arc::new(Claimer {
-                store: Arc::clone(&store),
-                connection: ConnectionMonitor::new(&store.client),
-                runtime: tokio::runtime::Handle::current(),
-                released_tx,
-                pending_releases: pending_releases.clone(),
-            }),
-            released_rx,
-            at_most_once,
-            has_warned: false,
-            has_reported_wrong_kind: false,
-        };
-        tokio::spawn(task.run(TaskExitGuard(Arc::clone(&buffer)), dropped));
+    pub(super) fn start(source: Source, at_most_once: bool) -> Self {
         Self {
-            buffer,
-            store,
-            pending_releases,
-            _alive: alive,
+            consumer: Consumer::start(source, at_most_once),
+            item: PhantomData,
         }
-    }
-
-    fn poll(&self, cx: &mut Context<'_>) -> Poll<Option<Result<Delivery<T>, Error>>> {
-        let budget = ready!(coop::poll_proceed(cx));
-        let next = ready!(self.buffer.poll(cx, &mut true));
-        budget.made_progress();
-        Poll::Ready(next)
     }
 
     /// Waits for the next item, or returns `None` once the consumer has stopped.
@@ -172,7 +142,7 @@ impl<T: Send + 'static> QueueConsumer<T> {
     /// An at-most-once consumer has removed the item from the queue, and keeps it for the next call
     /// or for [`close`](Self::close). A call that is canceled on an empty queue removes nothing.
     pub async fn next(&mut self) -> Option<Result<Delivery<T>, Error>> {
-        poll_fn(|cx| self.poll(cx)).await
+        poll_fn(|cx| self.consumer.poll(cx)).await.map(typed)
     }
 
     /// Stops the consumer and returns the items and errors that would otherwise be lost.
@@ -195,15 +165,99 @@ impl<T: Send + 'static> QueueConsumer<T> {
     ///
     /// Cancel safe. If the future is dropped or fails, call this method again to get the items.
     pub fn close(&mut self) -> Operation<'_, Vec<Result<Delivery<T>, Error>>> {
-        let this = &*self;
-        Operation::shutdown(
-            &this.store.user_client,
-            this.store.path.as_str(),
-            async move {
-                this.stop().await;
-                Ok(this.take_leftovers().collect())
-            },
-        )
+        self.consumer.close().and_then(typed_all)
+    }
+}
+
+impl<T: Send + 'static> futures_core::Stream for QueueConsumer<T> {
+    type Item = Result<Delivery<T>, Error>;
+
+    fn poll_next(self: std::pin::Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        Poll::Ready(ready!(self.consumer.poll(cx)).map(typed))
+    }
+}
+
+impl<T> fmt::Debug for QueueConsumer<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("QueueConsumer")
+            .field("path", &self.consumer.store.path)
+            .finish_non_exhaustive()
+    }
+}
+
+/// An item whose type is hidden, or an error.
+pub(super) type Received = Result<Delivery<AnyValue>, Error>;
+
+pub(super) fn typed<T: 'static>(received: Received) -> Result<Delivery<T>, Error> {
+    Ok(received?.downcast())
+}
+
+pub(super) fn typed_all<T: 'static>(
+    received: Vec<Received>,
+) -> Result<Vec<Result<Delivery<T>, Error>>, Error> {
+    let mut items = Vec::with_capacity(received.len());
+    // `collect` would compile far more code for each item type.
+    for item in received {
+        items.push(typed(item));
+    }
+    Ok(items)
+}
+
+/// A [`QueueConsumer`] without its item type.
+pub(super) struct Consumer {
+    pub(super) buffer: Arc<PrefetchBuffer>,
+    pub(super) store: Arc<ItemStore>,
+    pending_releases: watch::Sender<()>,
+    /// Tells the task when the consumer is dropped.
+    _alive: oneshot::Sender<()>,
+}
+
+impl Consumer {
+    pub(super) fn start(source: Source, at_most_once: bool) -> Self {
+        let (store, buffer) = (source.store, Arc::new(PrefetchBuffer::new()));
+        let (released_tx, released_rx) = mpsc::unbounded_channel();
+        let (pending_releases, (alive, dropped)) = (watch::Sender::new(()), oneshot::channel());
+        let prefetch = store.options.prefetch;
+        let task = ConsumerTask {
+            backlog: Backlog::new(store.kind, at_most_once, prefetch, fastrand::u64(..)),
+            item_watch: None,
+            claim_watch: None,
+            store: Arc::clone(&store),
+            buffer: Arc::clone(&buffer),
+            deserializer: source.deserializer,
+            claimer: Arc::new(Claimer {
+                store: Arc::clone(&store),
+                connection: ConnectionMonitor::new(&store.client),
+                runtime: tokio::runtime::Handle::current(),
+                released_tx,
+                pending_releases: pending_releases.clone(),
+            }),
+            released_rx,
+            at_most_once,
+            has_warned: false,
+            has_reported_wrong_kind: false,
+        };
+        tokio::spawn(task.run(TaskExitGuard(Arc::clone(&buffer)), dropped));
+        Self {
+            buffer,
+            store,
+            pending_releases,
+            _alive: alive,
+        }
+    }
+
+    fn poll(&self, cx: &mut Context<'_>) -> Poll<Option<Received>> {
+        let budget = ready!(coop::poll_proceed(cx));
+        let next = ready!(self.buffer.poll(cx, &mut true));
+        budget.made_progress();
+        Poll::Ready(next)
+    }
+
+    fn close(&self) -> Operation<'_, Vec<Received>> {
+        Operation::shutdown(&self.store.user_client, self.store.path.as_str(), async {
+            self.stop().await;
+            Ok(self.take_leftovers().collect())
+        })
     }
 
     /// Stops claiming items, and waits until the undelivered ones are released.
@@ -214,42 +268,26 @@ impl<T: Send + 'static> QueueConsumer<T> {
     }
 
     /// Returns the errors and removed items that remain after [`stop`](Self::stop).
-    pub(super) fn take_leftovers(&self) -> impl Iterator<Item = Result<Delivery<T>, Error>> {
+    pub(super) fn take_leftovers(&self) -> impl Iterator<Item = Received> {
         let errors = self.buffer.take_errors().into_iter().map(Err);
         errors.chain(self.buffer.drain().into_iter().map(Ok))
     }
 }
 
-impl<T: Send + 'static> futures_core::Stream for QueueConsumer<T> {
-    type Item = Result<Delivery<T>, Error>;
-
-    fn poll_next(self: std::pin::Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.poll(cx)
-    }
-}
-
-impl<T> fmt::Debug for QueueConsumer<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("QueueConsumer")
-            .field("path", &self.store.path)
-            .finish_non_exhaustive()
-    }
-}
-
-impl<T> Drop for QueueConsumer<T> {
+impl Drop for Consumer {
     fn drop(&mut self) {
         self.buffer.close();
     }
 }
 
 /// The background task that watches the queue and claims items for one consumer.
-struct ConsumerTask<T> {
+struct ConsumerTask {
     backlog: Backlog,
     item_watch: Option<ManagedWatch>,
     claim_watch: Option<ManagedWatch>,
     store: Arc<ItemStore>,
-    buffer: Arc<PrefetchBuffer<T>>,
-    serializer: Serializer<T>,
+    buffer: Arc<PrefetchBuffer>,
+    deserializer: Deserializer,
     claimer: Arc<Claimer>,
     released_rx: mpsc::UnboundedReceiver<(ItemKey, Option<Backoff>)>,
     at_most_once: bool,
@@ -257,12 +295,12 @@ struct ConsumerTask<T> {
     has_reported_wrong_kind: bool,
 }
 
-impl<T: Send + 'static> ConsumerTask<T> {
+impl ConsumerTask {
     /// Runs the event loop, and cleans up after the consumer has been `dropped`.
     ///
     /// Dropping `exit_guard` wakes any pending `next` call, so the caller is notified even if this
     /// task is aborted.
-    async fn run(mut self, exit_guard: TaskExitGuard<T>, dropped: oneshot::Receiver<()>) {
+    async fn run(mut self, exit_guard: TaskExitGuard, dropped: oneshot::Receiver<()>) {
         let error = self.run_with_recovery().await;
         let (store, buffer) = (Arc::clone(&self.store), Arc::clone(&self.buffer));
         if !(matches!(error, AttemptError::Closed) && buffer.state().is_closed) {
@@ -599,7 +637,7 @@ impl<T: Send + 'static> ConsumerTask<T> {
                 let reason = match claim.defect {
                     Some(defect) => Some(defect.to_owned()),
                     None if is_exhausted => None,
-                    None => match self.serializer.deserialize(&data) {
+                    None => match self.deserializer.deserialize(&data) {
                         Ok(item) => {
                             deliveries.push(Delivery::new(&claim, index, data, item));
                             continue;

@@ -1,18 +1,24 @@
 //! The [`Delivery`] type, which represents an item received from a queue.
 
 use std::fmt;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::task::{Context, Poll, ready};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use tracing::{Instrument as _, Span};
+use tokio::task::coop;
+use tracing::Span;
+use zk_client::BoxFuture;
 
 use super::claim::{Claim, REDELIVERY_HINT};
 use super::names::ItemKey;
 use super::redelivery::{History, wall_ms};
 use crate::error::{Error, ErrorKind};
-use crate::guard::{GuardTask, GuardWatcher, Owning};
+use crate::guard::task::{AnyValue, BlockingWork, Task, erase};
+use crate::guard::work::{PollWork, Runner, Supervised, Supervisor};
+use crate::guard::{GuardTask, GuardWatcher, StopWhen};
 use crate::operation::{Operation, WriteFlag};
 use crate::session::background_result::BackgroundResult;
 use crate::telemetry::{self, Activity};
@@ -69,10 +75,15 @@ const MOVE_FAILED_MESSAGE: &str =
 /// delete, `ack` deletes the new item. Counting a failed attempt can overwrite it in the same way.
 #[must_use = "a dropped item is redelivered, or lost if it came from an at-most-once consumer"]
 pub struct Delivery<T = Bytes> {
+    receipt: Receipt,
+    item: T,
+}
+
+/// The part of a [`Delivery`] that does not depend on the item type, and is compiled only once.
+struct Receipt {
     claim: Arc<Claim>,
     index: usize,
     data: Bytes,
-    item: T,
     /// Set once the application has received the item.
     activity: Option<Box<Activity>>,
     _alive: Arc<()>,
@@ -86,65 +97,76 @@ enum Action {
     DeadLetter,
 }
 
-impl<T> Delivery<T> {
-    pub(super) fn new(claim: &Arc<Claim>, index: usize, data: Bytes, item: T) -> Self {
-        Self {
+impl Delivery<AnyValue> {
+    pub(super) fn new(claim: &Arc<Claim>, index: usize, data: Bytes, item: AnyValue) -> Self {
+        let receipt = Receipt {
             claim: Arc::clone(claim),
             index,
             data,
-            item,
             activity: None,
             _alive: Arc::clone(&claim.deliveries),
+        };
+        Self { item, receipt }
+    }
+
+    pub(super) fn downcast<T: 'static>(self) -> Delivery<T> {
+        let Ok(item) = self.item.downcast() else {
+            unreachable!("a consumer has its queue's item type");
+        };
+        Delivery {
+            item: *item,
+            receipt: self.receipt,
         }
     }
 
     /// Returns the key used to sort deliveries. They are sorted first by the node's position in the
     /// queue, and then by the item's index within the node.
     pub(super) fn sort_key(&self) -> (ItemKey, usize) {
-        (self.claim.key.clone(), self.index)
+        (self.receipt.claim.key.clone(), self.receipt.index)
     }
 
     /// Returns `true` if another consumer may have claimed the item by now.
     pub(super) fn is_lost(&self) -> bool {
-        self.claim.is_lost()
+        self.receipt.claim.is_lost()
     }
 
     /// Returns `true` if the application is processing another item from the same node.
     pub(super) fn is_node_in_use(&self) -> bool {
-        self.claim.unfinished.load(Ordering::Relaxed) > 0
+        self.receipt.claim.unfinished.load(Ordering::Relaxed) > 0
     }
 
     pub(super) fn mark_delivered(&mut self) {
-        let queue = self.claim.claimer.store.path();
-        self.activity = Some(Activity::delivery(queue, self.node(), self.attempt()).into());
-        self.claim.unfinished.fetch_add(1, Ordering::Relaxed);
+        let queue = self.receipt.claim.claimer.store.path();
+        self.receipt.activity = Some(Activity::delivery(queue, self.node(), self.attempt()).into());
+        self.receipt
+            .claim
+            .unfinished
+            .fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns `true` if the item has already been deleted from the queue.
     pub(super) fn is_removed(&self) -> bool {
-        !self.claim.is_at_least_once()
-    }
-
-    fn report(&mut self, action: Action) {
-        if let Some(activity) = self.activity.take() {
-            activity.finish(match action {
-                Action::Ack => "ack",
-                Action::Requeue => "requeue",
-                Action::DeadLetter => "dead_letter",
-            });
-        }
+        !self.receipt.claim.is_at_least_once()
     }
 
     /// Adds an item that was removed and never delivered to the end of its queue.
     pub(super) async fn put_back(self) {
-        let (claim, written) = (self.claim, WriteFlag::default());
+        let (claim, written) = (self.receipt.claim, WriteFlag::default());
         let store = &claim.claimer.store;
-        let target = (store.path.clone(), store.encode(&self.data, claim.history));
-        if let Err(error) = claim.finish(self.index, Some(target), &written).await {
+        let target = (
+            store.path.clone(),
+            store.encode(&self.receipt.data, claim.history),
+        );
+        if let Err(error) = claim
+            .finish(self.receipt.index, Some(target), &written)
+            .await
+        {
             (store.client).report_background_error(MOVE_FAILED_MESSAGE, error);
         }
     }
+}
 
+impl<T> Delivery<T> {
     /// Returns the item, as deserialized by the queue's [format](crate::format::Format).
     pub fn item(&self) -> &T {
         &self.item
@@ -163,36 +185,45 @@ impl<T> Delivery<T> {
     ///   this always returns 1.
     #[doc(alias("delivery_count", "redelivered"))]
     pub fn attempt(&self) -> u32 {
-        self.claim.history.failures.saturating_add(1)
+        self.receipt.claim.history.failures.saturating_add(1)
     }
 
     /// Returns the item's serialized payload.
     pub fn data(&self) -> &Bytes {
-        &self.data
+        &self.receipt.data
     }
 
     /// Returns the name of the item's node.
     ///
     /// Items added by one call to Curator's `putMulti` share a node.
     pub fn node(&self) -> &str {
-        &self.claim.key.name
+        &self.receipt.claim.key.name
     }
 
     /// Returns the item's id, if it came from a [`DistributedIdQueue`](super::DistributedIdQueue).
     pub fn id(&self) -> Option<&str> {
-        self.claim.key.id(self.claim.claimer.store.kind)
+        self.receipt
+            .claim
+            .key
+            .id(self.receipt.claim.claimer.store.kind)
     }
 
     /// Returns the item's priority, if it came from a
     /// [`DistributedPriorityQueue`](super::DistributedPriorityQueue).
     pub fn priority(&self) -> Option<i32> {
-        self.claim.key.priority(self.claim.claimer.store.kind)
+        self.receipt
+            .claim
+            .key
+            .priority(self.receipt.claim.claimer.store.kind)
     }
 
     /// Returns the item's due time, if it came from a
     /// [`DistributedDelayQueue`](super::DistributedDelayQueue).
     pub fn due(&self) -> Option<SystemTime> {
-        self.claim.key.due(self.claim.claimer.store.kind)
+        self.receipt
+            .claim
+            .key
+            .due(self.receipt.claim.claimer.store.kind)
     }
 
     /// Runs `work` while the claim on this item is held.
@@ -213,13 +244,8 @@ impl<T> Delivery<T> {
     ///
     /// Cancel safe if `work` is. Dropping the future drops `work`.
     pub async fn run<F: IntoFuture>(&self, work: F) -> Result<F::Output, Error> {
-        let work = work.into_future().instrument(self.span());
-        run_claimed(&self.claim, work).await
-    }
-
-    fn span(&self) -> Span {
-        let activity = self.activity.as_deref();
-        activity.map_or_else(Span::none, Activity::span)
+        let mut runner = self.receipt.runner();
+        Supervised(&mut runner, pin!(work.into_future())).await
     }
 
     /// Moves the delivery to a new task, which keeps the claim and runs `work` as
@@ -235,15 +261,8 @@ impl<T> Delivery<T> {
     where
         F: Future<Output: Send> + Send + 'static,
     {
-        let (owner, span) = (Arc::clone(&self.claim), self.span());
-        let path = owner.claimer.store.path.to_string();
-        let work = Box::pin(work(self).instrument(span));
-        let task = Owning { work, owner };
-        let handle = tokio::spawn(async move {
-            let mut task = task;
-            run_claimed(&task.owner, task.work.as_mut()).await
-        });
-        GuardTask::new(path, handle)
+        let runner = self.receipt.runner();
+        runner.spawn(erase(work(self))).typed()
     }
 
     /// Moves the delivery to tokio's blocking thread pool, and keeps the claim until `work`
@@ -282,17 +301,10 @@ impl<T> Delivery<T> {
     where
         T: Send + 'static,
     {
-        let (claim, span, watcher) = (Arc::clone(&self.claim), self.span(), self.watcher());
-        let path = claim.claimer.store.path.to_string();
-        let work = move || {
-            let _claim = claim;
-            span.in_scope(|| work(self))
-        };
-        let handle = match watcher {
-            Some(watcher) => watcher.spawn_blocking(work),
-            None => tokio::task::spawn_blocking(|| Ok(work())),
-        };
-        GuardTask::new(path, handle)
+        let runner = self.receipt.runner();
+        runner
+            .spawn_blocking(Box::new(|| Box::new(work(self))))
+            .typed()
     }
 
     /// Returns how much longer no other consumer can receive the item. See
@@ -314,7 +326,7 @@ impl<T> Delivery<T> {
     /// `SessionExpired`. The first two operations in the transaction are the checks that enforce
     /// this.
     pub fn watcher(&self) -> Option<GuardWatcher> {
-        self.claim.watcher()
+        self.receipt.claim.watcher()
     }
 
     /// Acknowledges the item, removing it from the queue.
@@ -336,7 +348,7 @@ impl<T> Delivery<T> {
     /// If the future is dropped, the item is either removed from the queue or redelivered.
     #[doc(alias("acknowledge", "consume", "task_done"))]
     pub fn ack(self) -> Operation<'static, ()> {
-        self.finish(Action::Ack)
+        self.receipt.finish(Action::Ack)
     }
 
     /// Like [`ack`](Self::ack), but does not wait for the server's reply.
@@ -358,26 +370,8 @@ impl<T> Delivery<T> {
     /// # Panics
     ///
     /// Panics if called outside a tokio runtime.
-    pub fn ack_in_background(mut self) -> Operation<'static, ()> {
-        self.report(Action::Ack);
-        let store = Arc::clone(&self.claim.claimer.store);
-        let (client, path) = (store.user_client.clone(), store.path.to_string());
-        let Self {
-            claim, index, data, ..
-        } = self;
-        Operation::read(&client, path, async move {
-            let permit = Arc::clone(&store.acks).acquire_owned().await;
-            tokio::spawn(async move {
-                if let Err(error) =
-                    apply(claim, index, data, Action::Ack, WriteFlag::default()).await
-                {
-                    let context = "background ack failed; the queue item may be redelivered";
-                    store.failures.record(&store.client, context, error);
-                }
-                drop(permit);
-            });
-            Ok(())
-        })
+    pub fn ack_in_background(self) -> Operation<'static, ()> {
+        self.receipt.ack_in_background()
     }
 
     /// Counts a failed attempt, and atomically moves the item to the end of the queue.
@@ -403,7 +397,7 @@ impl<T> Delivery<T> {
     /// For an at-most-once consumer, panics if called outside a tokio runtime.
     #[doc(alias("nack", "REQUEUE"))]
     pub fn requeue(self) -> Operation<'static, ()> {
-        self.finish(Action::Requeue)
+        self.receipt.finish(Action::Requeue)
     }
 
     /// Atomically moves the item to the dead-letter queue.
@@ -421,14 +415,58 @@ impl<T> Delivery<T> {
     /// at-most-once consumer, see [`requeue`](Self::requeue).
     #[doc(alias("dead letter", "reject"))]
     pub fn dead_letter(self) -> Operation<'static, ()> {
-        self.finish(Action::DeadLetter)
+        self.receipt.finish(Action::DeadLetter)
+    }
+}
+
+impl Receipt {
+    fn report(&mut self, action: Action) {
+        if let Some(activity) = self.activity.take() {
+            activity.finish(match action {
+                Action::Ack => "ack",
+                Action::Requeue => "requeue",
+                Action::DeadLetter => "dead_letter",
+            });
+        }
+    }
+
+    fn runner(&self) -> ClaimRunner {
+        let runner = |watcher| Runner::with(watcher, None, StopWhen::default());
+        ClaimRunner {
+            runner: self.claim.watcher().map(runner),
+            has_started: false,
+            span: (self.activity.as_deref()).map_or_else(Span::none, Activity::span),
+            claim: Arc::clone(&self.claim),
+        }
+    }
+
+    fn ack_in_background(mut self) -> Operation<'static, ()> {
+        self.report(Action::Ack);
+        let store = Arc::clone(&self.claim.claimer.store);
+        let (client, path) = (store.user_client.clone(), store.path.to_string());
+        let Self {
+            claim, index, data, ..
+        } = self;
+        Operation::read(&client, path, async move {
+            let permit = Arc::clone(&store.acks).acquire_owned().await;
+            tokio::spawn(async move {
+                if let Err(error) =
+                    apply(claim, index, data, Action::Ack, WriteFlag::default()).await
+                {
+                    let context = "background ack failed; the queue item may be redelivered";
+                    store.failures.record(&store.client, context, error);
+                }
+                drop(permit);
+            });
+            Ok(())
+        })
     }
 
     fn finish(mut self, action: Action) -> Operation<'static, ()> {
         self.report(action);
         let store = Arc::clone(&self.claim.claimer.store);
         let path = store.item_path(&self.claim.key).to_string();
-        let is_only_copy = self.is_removed() && action != Action::Ack;
+        let is_only_copy = !self.claim.is_at_least_once() && action != Action::Ack;
         let Self {
             claim, index, data, ..
         } = self;
@@ -450,14 +488,54 @@ impl<T> Delivery<T> {
     }
 }
 
-/// Runs `work`, canceling it before another consumer can claim the item.
-async fn run_claimed<F: Future>(claim: &Claim, work: F) -> Result<F::Output, Error> {
-    if let Some(watcher) = claim.watcher() {
-        let result = watcher.run(work).await;
-        result.map_err(|error| error.with_hint(REDELIVERY_HINT))
-    } else {
-        tokio::task::coop::consume_budget().await;
-        Ok(work.await)
+/// The supervisor that keeps a claim, and stops work before another consumer can claim the item.
+struct ClaimRunner {
+    /// `None` for an at-most-once consumer.
+    runner: Option<Runner>,
+    has_started: bool,
+    span: Span,
+    claim: Arc<Claim>,
+}
+
+impl ClaimRunner {
+    fn spawn(self, work: BoxFuture<'static, AnyValue>) -> Task {
+        let store = Arc::clone(&self.claim.claimer.store);
+        Task::spawn(store.path.as_str(), self, work)
+    }
+
+    fn spawn_blocking(self, work: BlockingWork) -> Task {
+        let Self { span, claim, .. } = self;
+        let (store, watcher) = (Arc::clone(&claim.claimer.store), claim.watcher());
+        let work = move || {
+            let _claim = claim;
+            span.in_scope(work)
+        };
+        match watcher {
+            Some(watcher) => watcher.spawn_blocking(Box::new(work)),
+            None => Task::new(
+                store.path.as_str(),
+                tokio::task::spawn_blocking(|| Ok(work())),
+            ),
+        }
+    }
+}
+
+impl Supervisor for ClaimRunner {
+    fn poll(&mut self, cx: &mut Context<'_>, work: PollWork<'_>) -> Poll<Result<(), Error>> {
+        let _span = self.span.enter();
+        match &mut self.runner {
+            Some(runner) => {
+                (runner.poll(cx, work)).map_err(|error| error.with_hint(REDELIVERY_HINT))
+            }
+            None => {
+                // Work that is always ready must not starve the runtime.
+                if !self.has_started {
+                    ready!(coop::poll_proceed(cx)).made_progress();
+                    self.has_started = true;
+                }
+                work(cx).map(Ok)
+            }
+        }
     }
 }
 
@@ -499,7 +577,7 @@ impl<T> fmt::Debug for Delivery<T> {
         f.debug_struct("Delivery")
             .field("node", &self.node())
             .field("attempt", &self.attempt())
-            .field("data", &self.data)
+            .field("data", &self.receipt.data)
             .finish_non_exhaustive()
     }
 }

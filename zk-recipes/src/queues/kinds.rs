@@ -44,7 +44,7 @@ macro_rules! common_methods {
         ///
         /// Cancel safe.
         pub fn peek(&self) -> Operation<'_, Option<QueuedItem>> {
-            self.peek_many(1).and_then(|mut items| Ok(items.pop()))
+            self.shared.peek()
         }
 
         /// Returns up to `count` items from the front of the queue, in order, without removing
@@ -60,7 +60,7 @@ macro_rules! common_methods {
         ///
         /// Cancel safe.
         pub fn peek_many(&self, count: usize) -> Operation<'_, Vec<QueuedItem>> {
-            self.shared.read(self.shared.store.peek_many(count))
+            self.shared.peek_many(count)
         }
 
         /// Returns the number of items in the queue, including those being processed.
@@ -76,7 +76,7 @@ macro_rules! common_methods {
         /// Cancel safe.
         #[doc(alias = "getLastMessageCount")]
         pub fn len(&self) -> Operation<'_, u32> {
-            self.shared.read(self.shared.store.len())
+            self.shared.len()
         }
 
         /// Returns `true` if the queue contains no items.
@@ -89,7 +89,7 @@ macro_rules! common_methods {
         ///
         /// Cancel safe.
         pub fn is_empty(&self) -> Operation<'_, bool> {
-            self.len().and_then(|len| Ok(len == 0))
+            self.shared.is_empty()
         }
 
         /// Waits for all pending background puts and acks to complete.
@@ -133,7 +133,7 @@ macro_rules! queue {
         impl<T: Send + 'static> Queue for $queue<T> {
             type Item = T;
 
-            fn source(&self) -> Source<T> {
+            fn source(&self) -> Source {
                 Source::new(&self.shared.store, &self.serializer)
             }
         }
@@ -482,11 +482,6 @@ impl<T: Send + 'static> DistributedIdQueue<T> {
     ///
     /// If the future is dropped, some items may already have been removed.
     pub fn remove(&self, id: &str) -> Operation<'_, u32> {
-        let (store, id) = (&self.shared.store, id.to_owned());
-        Operation::staged_write(
-            &store.user_client,
-            store.path.as_str(),
-            |written| async move { store.remove(&id, &written).await },
-        )
+        self.shared.remove(id)
     }
 }

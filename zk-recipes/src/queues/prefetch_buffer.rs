@@ -16,21 +16,22 @@ use super::backlog::{Demand, IDLE_TIMEOUT};
 use super::delivery::Delivery;
 use super::names::ItemKey;
 use crate::error::Error;
+use crate::guard::task::AnyValue;
 use crate::session::attempt_error::AttemptError;
 use crate::sync::Mutex;
 
 /// The state shared between a consumer and its background task.
-pub(super) struct PrefetchBuffer<T> {
+pub(super) struct PrefetchBuffer {
     started: Instant,
-    state: Mutex<State<T>>,
+    state: Mutex<State>,
     pub(super) wake_task: Notify,
     /// Notified when the consumer is closed. This interrupts operations in the background task that
     /// could otherwise wait forever.
     closed: Notify,
 }
 
-pub(super) struct State<T> {
-    ready: BTreeMap<(ItemKey, usize), Delivery<T>>,
+pub(super) struct State {
+    ready: BTreeMap<(ItemKey, usize), Delivery<AnyValue>>,
     pub(super) errors: VecDeque<Error>,
     /// Whether the background task knows of an item that it could claim.
     has_candidates: bool,
@@ -48,7 +49,7 @@ pub(super) struct State<T> {
     has_task_exited: bool,
 }
 
-impl<T> PrefetchBuffer<T> {
+impl PrefetchBuffer {
     pub(super) fn new() -> Self {
         Self {
             started: Instant::now(),
@@ -94,7 +95,7 @@ impl<T> PrefetchBuffer<T> {
         }
     }
 
-    pub(super) fn state(&self) -> MutexGuard<'_, State<T>> {
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock()
     }
 
@@ -128,7 +129,7 @@ impl<T> PrefetchBuffer<T> {
         &self,
         cx: &Context<'_>,
         may_request: &mut bool,
-    ) -> Poll<Option<Result<Delivery<T>, Error>>> {
+    ) -> Poll<Option<Result<Delivery<AnyValue>, Error>>> {
         let mut state = self.state();
         (state.is_requested, state.last_poll) = (false, self.now());
         if let Some(served_at) = state.served_at.take() {
@@ -158,7 +159,7 @@ impl<T> PrefetchBuffer<T> {
         Poll::Pending
     }
 
-    pub(super) fn push(&self, deliveries: Vec<Delivery<T>>) {
+    pub(super) fn push(&self, deliveries: Vec<Delivery<AnyValue>>) {
         let mut state = self.state();
         let deliveries = deliveries.into_iter();
         state
@@ -171,7 +172,7 @@ impl<T> PrefetchBuffer<T> {
     }
 
     /// Removes and returns all buffered items.
-    pub(super) fn drain(&self) -> Vec<Delivery<T>> {
+    pub(super) fn drain(&self) -> Vec<Delivery<AnyValue>> {
         std::mem::take(&mut self.state().ready)
             .into_values()
             .collect()
@@ -207,7 +208,7 @@ impl<T> PrefetchBuffer<T> {
     }
 }
 
-impl<T> State<T> {
+impl State {
     fn wake(&mut self) {
         self.is_requested = false;
         if let Some(waker) = self.waker.take() {
@@ -219,9 +220,9 @@ impl<T> State<T> {
 /// A drop guard that records that the background task has exited.
 ///
 /// Using a guard ensures that the exit is recorded even if a runtime shutdown cancels the task.
-pub(super) struct TaskExitGuard<T>(pub(super) Arc<PrefetchBuffer<T>>);
+pub(super) struct TaskExitGuard(pub(super) Arc<PrefetchBuffer>);
 
-impl<T> Drop for TaskExitGuard<T> {
+impl Drop for TaskExitGuard {
     fn drop(&mut self) {
         let mut state = self.0.state();
         state.has_task_exited = true;

@@ -9,12 +9,13 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
-use zk_client::Outcome;
+use zk_client::{BoxFuture, Outcome};
 
 use super::failures::FailureCursor;
 use super::serializer::{IntoItem, Serializer};
-use super::store::{ItemStore, MAX_BACKGROUND_ACKS, NewItem};
+use super::store::{ItemStore, MAX_BACKGROUND_ACKS, NewItem, QueuedItem};
 use crate::error::{Error, ErrorKind};
 use crate::operation::{Operation, WriteFlag};
 use crate::session::connection::{ConnectionMonitor, ConnectionState};
@@ -68,23 +69,35 @@ impl<'q> Put<'q> {
         name: &str,
         items: impl IntoIterator<Item = impl IntoItem<T>>,
     ) -> Self {
-        let name: Arc<str> = name.into();
-        let items = items.into_iter().map(|item| {
-            let data = serializer.serialize(item).map_err(|reason| {
-                Error::new(
-                    queue.store.path.as_str(),
-                    ErrorKind::Serialize(reason.into()),
-                )
-            })?;
-            let name = Arc::clone(&name);
-            Ok(NewItem { name, data })
-        });
+        let (mut put, name) = (Self::empty(queue), name.into());
+        for item in items {
+            if !put.push(&name, serializer.serialize(item)) {
+                break;
+            }
+        }
+        put
+    }
+
+    fn empty(queue: &'q Shared) -> Self {
         Self {
             queue,
-            items: items.collect(),
+            items: Ok(Vec::new()),
             timeout: None,
             started: None,
         }
+    }
+
+    /// Adds a serialized item. Returns `false` if its serialization has failed.
+    fn push(&mut self, name: &Arc<str>, data: Result<Bytes, String>) -> bool {
+        let (name, path) = (Arc::clone(name), self.queue.store.path.as_str());
+        match (&mut self.items, data) {
+            (Ok(items), Ok(data)) => items.push(NewItem { name, data }),
+            (items, Err(reason)) => {
+                *items = Err(Error::new(path, ErrorKind::Serialize(reason.into())))
+            }
+            (Err(_), Ok(_)) => {}
+        }
+        self.items.is_ok()
     }
 
     /// Fails the put if it has not completed `timeout` after it is first polled.
@@ -270,35 +283,37 @@ impl Shared {
         Error::new(self.store.path.as_str(), ErrorKind::Closed)
     }
 
-    async fn put_in_background(
+    fn put_in_background(
         &self,
         items: Vec<NewItem>,
         timeout: Option<Duration>,
-    ) -> Result<(), Error> {
-        self.store.check_limits(&items)?;
-        let size = u32::try_from(self.store.request_size(&items)).unwrap_or(MAX_BUFFERED_BYTES);
-        let background = self.background();
-        if background.connection.state() == ConnectionState::Closed {
-            return Err(self.closed_error());
-        }
-        let permits = || Arc::clone(&background.buffer_permits);
-        let permit = match permits().try_acquire_many_owned(size) {
-            Ok(permit) => permit,
-            Err(_) => {
-                let room =
-                    Operation::read(&self.store.user_client, self.store.path.as_str(), async {
-                        let permit = permits().acquire_many_owned(size).await;
-                        Ok(permit.expect("the semaphore is never closed"))
-                    });
-                let permit = with_timeout(room, timeout).await;
-                permit.map_err(|error| blocked_error(error, timeout))?
+    ) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            self.store.check_limits(&items)?;
+            let size = u32::try_from(self.store.request_size(&items)).unwrap_or(MAX_BUFFERED_BYTES);
+            let background = self.background();
+            if background.connection.state() == ConnectionState::Closed {
+                return Err(self.closed_error());
             }
-        };
-        let command = Command::Put(items, permit);
-        background
-            .commands
-            .send(command)
-            .map_err(|_| self.closed_error())
+            let permits = || Arc::clone(&background.buffer_permits);
+            let permit = match permits().try_acquire_many_owned(size) {
+                Ok(permit) => permit,
+                Err(_) => {
+                    let room =
+                        Operation::read(&self.store.user_client, self.store.path.as_str(), async {
+                            let permit = permits().acquire_many_owned(size).await;
+                            Ok(permit.expect("the semaphore is never closed"))
+                        });
+                    let permit = with_timeout(room, timeout).await;
+                    permit.map_err(|error| blocked_error(error, timeout))?
+                }
+            };
+            let command = Command::Put(items, permit);
+            background
+                .commands
+                .send(command)
+                .map_err(|_| self.closed_error())
+        })
     }
 
     /// Bounds a query by the user's retry policy.
@@ -307,6 +322,30 @@ impl Shared {
         query: impl Future<Output = Result<T, Error>> + Send + 'a,
     ) -> Operation<'a, T> {
         Operation::read(&self.store.user_client, self.store.path.as_str(), query)
+    }
+
+    // The queue types are generic, and would compile these again for each item type.
+
+    pub(super) fn peek(&self) -> Operation<'_, Option<QueuedItem>> {
+        self.read(async { Ok(self.store.peek_many(1).await?.pop()) })
+    }
+
+    pub(super) fn peek_many(&self, count: usize) -> Operation<'_, Vec<QueuedItem>> {
+        self.read(self.store.peek_many(count))
+    }
+
+    pub(super) fn len(&self) -> Operation<'_, u32> {
+        self.read(self.store.len())
+    }
+
+    pub(super) fn is_empty(&self) -> Operation<'_, bool> {
+        self.read(async { Ok(self.store.len().await? == 0) })
+    }
+
+    pub(super) fn remove(&self, id: &str) -> Operation<'_, u32> {
+        let (store, id) = (&self.store, id.to_owned());
+        let remove = |written| async move { store.remove(&id, &written).await };
+        Operation::staged_write(&store.user_client, store.path.as_str(), remove)
     }
 
     /// Waits for all background puts and acks, and then reports the failures that `failures` has

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use zk_client::IntoData;
 
 use crate::format::Format;
+use crate::guard::task::{AnyValue, panic_message};
 
 /// A value that can be put in a queue of `T`.
 ///
@@ -75,13 +76,27 @@ impl<T> Serializer<T> {
         item.with_item(&*self.serialize)
     }
 
+    pub(super) fn deserializer(&self) -> Deserializer
+    where
+        T: Send + 'static,
+    {
+        let deserialize = Arc::clone(&self.deserialize);
+        Deserializer(Arc::new(move |data| Ok(Box::new(deserialize(data)?))))
+    }
+}
+
+/// A deserializer that hides its item type, so that the consumer is compiled only once.
+#[derive(Clone)]
+pub(super) struct Deserializer(Convert<Bytes, AnyValue>);
+
+impl Deserializer {
     /// Deserializes an item, and turns a panic into an error.
-    pub(super) fn deserialize(&self, data: &Bytes) -> Result<T, String> {
-        catch_unwind(AssertUnwindSafe(|| (self.deserialize)(data))).unwrap_or_else(|panic| {
-            let text = panic.downcast_ref::<String>().map(String::as_str);
-            let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
-            let text = text.unwrap_or("no message");
-            Err(format!("the deserializer panicked: {text}"))
+    pub(super) fn deserialize(&self, data: &Bytes) -> Result<AnyValue, String> {
+        catch_unwind(AssertUnwindSafe(|| self.0(data))).unwrap_or_else(|panic| {
+            Err(format!(
+                "the deserializer panicked: {}",
+                panic_message(&*panic)
+            ))
         })
     }
 }

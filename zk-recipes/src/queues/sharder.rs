@@ -6,7 +6,9 @@
 //! shards and periodically counts their items. All sharders that use the same path elect a leader,
 //! which creates a new shard when all shards are full.
 
+use std::any::Any;
 use std::fmt;
+use std::marker::PhantomData;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -20,7 +22,7 @@ use zk_client::protected::random_id;
 use zk_client::{Client, IntoPath, OneshotWatch, ZPath, ZPathBuf};
 
 use super::builder::{Queue, QueueBuilder, RawQueue};
-use super::consumer::{QueueConsumer, Source};
+use super::consumer::{Consumer, Received, Source, typed, typed_all};
 use super::delivery::Delivery;
 use super::kinds::DistributedQueue;
 use super::store::{create_path, is_no_auth};
@@ -70,34 +72,59 @@ use crate::watch::children::child_path;
 /// queues obtained from the sharder keep working after that.
 #[derive(Clone)]
 pub struct QueueSharder<Q> {
+    sharder: Sharder,
+    queue: PhantomData<fn() -> Q>,
+}
+
+/// A [`QueueSharder`] without its queue type.
+#[derive(Clone)]
+struct Sharder {
     client: Client,
     path: ZPathBuf,
     /// The background task stops when the last receiver is dropped.
-    shards: watch::Receiver<Shards<Q>>,
+    shards: watch::Receiver<Shards>,
     threshold: u32,
 }
 
 /// The state published by the background task.
 #[derive(Clone)]
-struct Shards<Q> {
-    list: Vec<Shard<Q>>,
+struct Shards {
+    list: Vec<Shard>,
     /// The error from the last refresh, if it failed.
     error: Option<Error>,
 }
 
 #[derive(Clone)]
-struct Shard<Q> {
+struct Shard<Q = AnyQueue> {
     name: String,
     queue: Q,
     /// The number of items at the last refresh.
     item_count: u32,
 }
 
+/// A queue whose type is hidden, so that the sharder is compiled only once.
+#[derive(Clone)]
+struct AnyQueue(Arc<dyn Any + Send + Sync>, Source);
+
+impl AnyQueue {
+    fn new<Q: Queue>(queue: Q) -> Self {
+        let source = queue.source();
+        Self(Arc::new(queue), source)
+    }
+
+    fn typed<Q: Queue>(&self) -> Q {
+        let queue = self.0.downcast_ref::<Q>();
+        queue
+            .expect("a sharder has its allocator's queue type")
+            .clone()
+    }
+}
+
 impl<Q> fmt::Debug for QueueSharder<Q> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("QueueSharder")
-            .field("path", &self.path)
-            .field("shards", &self.shards.borrow().list.len())
+            .field("path", &self.sharder.path)
+            .field("shards", &self.sharder.shards.borrow().list.len())
             .finish_non_exhaustive()
     }
 }
@@ -110,7 +137,7 @@ impl<Q: RawQueue> QueueSharder<Q> {
     /// Returns a builder for a sharder whose shards are the children of `path`.
     pub fn builder<'p>(client: &Client, path: impl IntoPath<'p>) -> QueueSharderBuilder<Q> {
         let path = path.into_path();
-        QueueSharderBuilder {
+        let options = Options {
             client: client.clone(),
             lock_path: format!("{path}-locks"),
             leader_path: format!("{path}-leader"),
@@ -118,7 +145,11 @@ impl<Q: RawQueue> QueueSharder<Q> {
             threshold: 10_000,
             max_queues: 10,
             interval: Duration::from_secs(30),
-            allocator: Arc::new(|shard| shard.cast().build()),
+            allocator: Arc::new(|shard| shard.cast::<Q>().build().map(AnyQueue::new)),
+        };
+        QueueSharderBuilder {
+            options,
+            queue: PhantomData,
         }
     }
 }
@@ -130,7 +161,7 @@ impl<Q: RawQueue> QueueSharder<Q> {
 impl<Q: Queue> QueueSharder<Q> {
     /// Returns the parent path of the shards.
     pub fn path(&self) -> ZPath<'_> {
-        self.path.as_path()
+        self.sharder.path.as_path()
     }
 
     /// Selects a shard for adding new items.
@@ -151,12 +182,44 @@ impl<Q: Queue> QueueSharder<Q> {
     /// Cancel safe.
     #[doc(alias = "getQueue")]
     pub fn queue(&self) -> Operation<'_, Q> {
+        self.sharder.queue().and_then(|queue| Ok(queue.typed()))
+    }
+
+    /// Returns all currently known shards.
+    #[doc(alias("getQueuePaths", "getShardQty"))]
+    pub fn queues(&self) -> Vec<Q> {
+        let shards = self.sharder.shards.borrow();
+        shards
+            .list
+            .iter()
+            .map(|shard| shard.queue.typed())
+            .collect()
+    }
+
+    /// Starts consuming items from all shards, including shards created later.
+    ///
+    /// # Panics
+    ///
+    /// Panics if called outside a tokio runtime, or if the runtime's time driver is disabled.
+    pub fn consume<T: Send + 'static>(&self) -> ShardedConsumer<T>
+    where
+        Q: Queue<Item = T>,
+    {
+        ShardedConsumer {
+            consumers: self.sharder.consume(),
+            item: PhantomData,
+        }
+    }
+}
+
+impl Sharder {
+    fn queue(&self) -> Operation<'_, AnyQueue> {
         Operation::read(&self.client, self.path.as_str(), self.select_shard())
     }
 
-    async fn select_shard(&self) -> Result<Q, Error> {
+    async fn select_shard(&self) -> Result<AnyQueue, Error> {
         let mut shards = self.shards.clone();
-        let is_ready = |shards: &Shards<Q>| !shards.list.is_empty() || shards.error.is_some();
+        let is_ready = |shards: &Shards| !shards.list.is_empty() || shards.error.is_some();
         let Ok(shards) = shards.wait_for(is_ready).await else {
             return Err(Error::new(self.path.as_str(), ErrorKind::Closed));
         };
@@ -170,35 +233,16 @@ impl<Q: Queue> QueueSharder<Q> {
         }
     }
 
-    /// Returns all currently known shards.
-    #[doc(alias("getQueuePaths", "getShardQty"))]
-    pub fn queues(&self) -> Vec<Q> {
-        let shards = self.shards.borrow();
-        shards
-            .list
-            .iter()
-            .map(|shard| shard.queue.clone())
-            .collect()
-    }
-
-    /// Starts consuming items from all shards, including shards created later.
-    ///
-    /// # Panics
-    ///
-    /// Panics if called outside a tokio runtime, or if the runtime's time driver is disabled.
-    pub fn consume<T: Send + 'static>(&self) -> ShardedConsumer<T>
-    where
-        Q: Queue<Item = T>,
-    {
+    fn consume(&self) -> ShardConsumers {
         let mut shards = self.shards.clone();
         shards.mark_changed();
         let changes = Changes::new(shards, |mut shards| async move {
             shards.changed().await.ok()?;
             let Shards { list, error } = shards.borrow().clone();
-            let sources = list.iter().map(|shard| shard.queue.source()).collect();
+            let sources = list.iter().map(|shard| shard.queue.1.clone()).collect();
             Some(((sources, error), shards))
         });
-        ShardedConsumer {
+        ShardConsumers {
             client: self.client.clone(),
             path: self.path.clone(),
             changes: Some(changes),
@@ -225,6 +269,12 @@ fn choose<Q>(shards: &[Shard<Q>], threshold: u32, random: usize) -> Option<&Shar
 #[must_use = "a builder does nothing until it is started"]
 #[doc(alias = "QueueSharderPolicies")]
 pub struct QueueSharderBuilder<Q> {
+    options: Options,
+    queue: PhantomData<fn() -> Q>,
+}
+
+#[derive(Clone)]
+struct Options {
     client: Client,
     path: String,
     lock_path: String,
@@ -232,18 +282,19 @@ pub struct QueueSharderBuilder<Q> {
     threshold: u32,
     max_queues: usize,
     interval: Duration,
-    allocator: Allocator<Q>,
+    allocator: Allocator,
 }
 
 /// A function that builds the queue handle for a shard.
-type Allocator<Q> = Arc<dyn Fn(QueueBuilder<DistributedQueue>) -> Result<Q, Error> + Send + Sync>;
+type Allocator =
+    Arc<dyn Fn(QueueBuilder<DistributedQueue>) -> Result<AnyQueue, Error> + Send + Sync>;
 
 impl<Q> fmt::Debug for QueueSharderBuilder<Q> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("QueueSharderBuilder")
-            .field("path", &self.path)
-            .field("threshold", &self.threshold)
-            .field("max_queues", &self.max_queues)
+            .field("path", &self.options.path)
+            .field("threshold", &self.options.threshold)
+            .field("max_queues", &self.options.max_queues)
             .finish_non_exhaustive()
     }
 }
@@ -274,15 +325,13 @@ impl<Q: RawQueue> QueueSharderBuilder<Q> {
         self,
         build: impl Fn(QueueBuilder<Q>) -> Result<R, Error> + Send + Sync + 'static,
     ) -> QueueSharderBuilder<R> {
+        let allocator: Allocator = Arc::new(move |shard| build(shard.cast()).map(AnyQueue::new));
         QueueSharderBuilder {
-            client: self.client,
-            path: self.path,
-            lock_path: self.lock_path,
-            leader_path: self.leader_path,
-            threshold: self.threshold,
-            max_queues: self.max_queues,
-            interval: self.interval,
-            allocator: Arc::new(move |shard| build(shard.cast())),
+            options: Options {
+                allocator,
+                ..self.options
+            },
+            queue: PhantomData,
         }
     }
 }
@@ -296,7 +345,7 @@ impl<Q: Queue> QueueSharderBuilder<Q> {
     ///
     /// Each shard uses a child of this path as its [`lock_path`](QueueBuilder::lock_path).
     pub fn lock_path(mut self, path: impl Into<String>) -> Self {
-        self.lock_path = path.into();
+        self.options.lock_path = path.into();
         self
     }
 
@@ -305,7 +354,7 @@ impl<Q: Queue> QueueSharderBuilder<Q> {
     /// The elected sharder is responsible for adding new shards.
     #[doc(alias = "leaderPath")]
     pub fn leader_path(mut self, path: impl Into<String>) -> Self {
-        self.leader_path = path.into();
+        self.options.leader_path = path.into();
         self
     }
 
@@ -314,21 +363,21 @@ impl<Q: Queue> QueueSharderBuilder<Q> {
     /// A new shard is created when all shards are full.
     #[doc(alias = "newQueueThreshold")]
     pub fn threshold(mut self, items: u32) -> Self {
-        self.threshold = items;
+        self.options.threshold = items;
         self
     }
 
     /// Sets the maximum number of shards. Defaults to 10.
     #[doc(alias = "maxQueues")]
     pub fn max_queues(mut self, queues: usize) -> Self {
-        self.max_queues = queues;
+        self.options.max_queues = queues;
         self
     }
 
     /// Sets how often the items in each shard are counted. Defaults to 30 seconds.
     #[doc(alias = "thresholdCheckMs")]
     pub fn interval(mut self, interval: Duration) -> Self {
-        self.interval = interval;
+        self.options.interval = interval;
         self
     }
 
@@ -342,13 +391,22 @@ impl<Q: Queue> QueueSharderBuilder<Q> {
     ///
     /// Panics if called outside a tokio runtime, or if the runtime's time driver is disabled.
     pub fn start(self) -> Result<QueueSharder<Q>, Error> {
+        Ok(QueueSharder {
+            sharder: self.options.start()?,
+            queue: PhantomData,
+        })
+    }
+}
+
+impl Options {
+    fn start(self) -> Result<Sharder, Error> {
         let parse = |path: &str| {
             ZPathBuf::new(path).map_err(|error| Error::new(path, ErrorKind::BadPath(error)))
         };
         let (path, lock_path) = (parse(&self.path)?, parse(&self.lock_path)?);
         let (list, error) = (Vec::new(), None);
         let (shards_tx, shards) = watch::channel(Shards { list, error });
-        let sharder = QueueSharder {
+        let sharder = Sharder {
             client: self.client.clone(),
             path: path.clone(),
             shards,
@@ -374,16 +432,16 @@ impl<Q: Queue> QueueSharderBuilder<Q> {
 }
 
 /// The background task that tracks the shards and creates new ones.
-struct SharderTask<Q> {
+struct SharderTask {
     client: Client,
     path: ZPathBuf,
     lock_path: ZPathBuf,
-    options: QueueSharderBuilder<Q>,
+    options: Options,
     latch: LeaderLatch,
-    shards_tx: watch::Sender<Shards<Q>>,
+    shards_tx: watch::Sender<Shards>,
 }
 
-impl<Q: Queue> SharderTask<Q> {
+impl SharderTask {
     async fn run(&self) {
         let mut backoff = Backoff::new();
         loop {
@@ -501,18 +559,24 @@ fn dead_letter_path(path: &ZPathBuf) -> String {
 }
 
 /// A stream of the current shards, each time with the error from the last refresh.
-type ShardChanges<T> = Changes<(Vec<Source<T>>, Option<Error>)>;
+type ShardChanges = Changes<(Vec<Source>, Option<Error>)>;
 
 /// A consumer that receives items from all shards, returned by [`QueueSharder::consume`].
 ///
 /// It takes items from the non-empty shards in round-robin order, and claims in only one shard at a
-/// time. In all other respects, it behaves like a [`QueueConsumer`].
+/// time. In all other respects, it behaves like a [`QueueConsumer`](super::QueueConsumer).
 #[must_use = "dropping a consumer stops it from taking items"]
 pub struct ShardedConsumer<T = Bytes> {
+    consumers: ShardConsumers,
+    item: PhantomData<fn() -> T>,
+}
+
+/// A [`ShardedConsumer`] without its item type.
+struct ShardConsumers {
     client: Client,
     path: ZPathBuf,
-    changes: Option<ShardChanges<T>>,
-    consumers: Vec<QueueConsumer<T>>,
+    changes: Option<ShardChanges>,
+    consumers: Vec<Consumer>,
     /// The index of the consumer to poll first.
     next_index: usize,
 }
@@ -520,8 +584,8 @@ pub struct ShardedConsumer<T = Bytes> {
 impl<T> fmt::Debug for ShardedConsumer<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ShardedConsumer")
-            .field("path", &self.path)
-            .field("shards", &self.consumers.len())
+            .field("path", &self.consumers.path)
+            .field("shards", &self.consumers.consumers.len())
             .finish_non_exhaustive()
     }
 }
@@ -536,28 +600,35 @@ impl<T: Send + 'static> ShardedConsumer<T> {
         std::future::poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }
 
-    /// Stops the consumer and releases its undelivered items, like [`QueueConsumer::close`].
+    /// Stops the consumer and releases its undelivered items, like
+    /// [`QueueConsumer::close`](super::QueueConsumer::close).
     ///
     /// # Errors
     ///
-    /// See [`QueueConsumer::close`].
+    /// See [`QueueConsumer::close`](super::QueueConsumer::close).
     ///
     /// # Cancellation
     ///
     /// Cancel safe.
     pub fn close(&mut self) -> Operation<'_, Vec<Result<Delivery<T>, Error>>> {
+        self.consumers.close().and_then(typed_all)
+    }
+}
+
+impl ShardConsumers {
+    fn close(&mut self) -> Operation<'_, Vec<Received>> {
         let (changes, consumers) = (&mut self.changes, &self.consumers);
         Operation::shutdown(&self.client, self.path.as_str(), async move {
             *changes = None;
-            futures_util::future::join_all(consumers.iter().map(QueueConsumer::stop)).await;
+            futures_util::future::join_all(consumers.iter().map(Consumer::stop)).await;
             Ok(consumers
                 .iter()
-                .flat_map(QueueConsumer::take_leftovers)
+                .flat_map(Consumer::take_leftovers)
                 .collect())
         })
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Delivery<T>, Error>>> {
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Received>> {
         while let Some(changes) = &mut self.changes
             && let Poll::Ready(change) = Pin::new(changes).poll_next(cx)
         {
@@ -567,7 +638,7 @@ impl<T: Send + 'static> ShardedConsumer<T> {
             };
             for source in sources {
                 if (self.consumers.iter()).all(|it| it.store.path != source.store.path) {
-                    self.consumers.push(QueueConsumer::start(source, false));
+                    self.consumers.push(Consumer::start(source, false));
                 }
             }
             if let Some(error) = error.filter(|_| self.consumers.is_empty()) {
@@ -613,9 +684,9 @@ impl<T: Send + 'static> Stream for ShardedConsumer<T> {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let budget = ready!(coop::poll_proceed(cx));
-        let next = ready!(self.poll(cx));
+        let next = ready!(self.consumers.poll(cx));
         budget.made_progress();
-        Poll::Ready(next)
+        Poll::Ready(next.map(typed))
     }
 }
 

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::task::coop;
 use tokio::time::Instant;
-use zk_client::{Client, EventKind, IntoPath, Outcome, ZPath, Zxid};
+use zk_client::{BoxFuture, Client, EventKind, IntoPath, Outcome, ZPath, Zxid};
 
 use super::backlog::{IDLE_PAUSE_ROUND_TRIPS, herd_pause};
 use super::builder::{Queue, QueueBuilder, RawQueue};
@@ -94,7 +94,7 @@ struct KeyCache {
 impl Queue for SimpleDistributedQueue {
     type Item = Bytes;
 
-    fn source(&self) -> Source<Bytes> {
+    fn source(&self) -> Source {
         Source::new(&self.shared.store, &Serializer::raw())
     }
 }
@@ -184,19 +184,25 @@ impl SimpleDistributedQueue {
     ///
     /// Cancel safe, in the same way as [`take`](Self::take).
     pub async fn take_timeout(&self, timeout: Duration) -> Result<Option<Bytes>, Error> {
-        let (deadline, written) = (Arc::new(WaitTimeout::new(timeout)), WriteFlag::default());
-        let take = self.take_with(Some(&deadline), &written);
-        match deadline
-            .wait(&self.shared.store.client, self.path().as_str(), take)
-            .await
-        {
-            Ok(item) => Ok(Some(item)),
-            Err(error) if error.is_timed_out() => Ok(None),
-            Err(error) if error.is_unreachable() && !self.removals.is_empty() => {
-                Err(error.with_outcome(Outcome::Unknown))
+        self.take_within(timeout).await
+    }
+
+    fn take_within(&self, timeout: Duration) -> BoxFuture<'_, Result<Option<Bytes>, Error>> {
+        Box::pin(async move {
+            let (deadline, written) = (Arc::new(WaitTimeout::new(timeout)), WriteFlag::default());
+            let take = self.take_with(Some(&deadline), &written);
+            match deadline
+                .wait(&self.shared.store.client, self.path().as_str(), take)
+                .await
+            {
+                Ok(item) => Ok(Some(item)),
+                Err(error) if error.is_timed_out() => Ok(None),
+                Err(error) if error.is_unreachable() && !self.removals.is_empty() => {
+                    Err(error.with_outcome(Outcome::Unknown))
+                }
+                Err(error) => Err(error),
             }
-            Err(error) => Err(error),
-        }
+        })
     }
 
     /// Removes and returns the first item, or returns `None` if the queue is empty.
@@ -264,48 +270,54 @@ impl SimpleDistributedQueue {
     }
 
     /// Removes the first item. If the queue is empty, waits until `deadline`, if there is one.
-    async fn take_with(&self, deadline: Option<&Arc<WaitTimeout>>, written: &WriteFlag) -> Removed {
-        let store = &self.shared.store;
-        coop::consume_budget().await;
-        let (mut spread, mut watch) = (1_usize, None);
-        loop {
-            // Register for the notification before checking for canceled calls. Otherwise we could
-            // miss a call that is canceled right after the check.
-            let canceled = self.removals.canceled.notified();
-            // A resumed removal may have deleted its item, so its error must keep its outcome.
-            let resumed = self.resume_removals().await;
-            if let Some(data) = resumed.inspect_err(|_| written.set())? {
-                return Ok(Some(data));
-            }
-            if self.cache.lock().keys.is_empty() {
-                let found = self.wait_for_items(deadline.map(Arc::as_ref), &mut watch);
-                tokio::select! {
-                    biased;
-                    () = canceled => {}
-                    found = found => if !found? {
-                        return Ok(None);
-                    },
+    fn take_with<'a>(
+        &'a self,
+        deadline: Option<&'a Arc<WaitTimeout>>,
+        written: &'a WriteFlag,
+    ) -> BoxFuture<'a, Removed> {
+        Box::pin(async move {
+            let store = &self.shared.store;
+            coop::consume_budget().await;
+            let (mut spread, mut watch) = (1_usize, None);
+            loop {
+                // Register for the notification before checking for canceled calls. Otherwise we could
+                // miss a call that is canceled right after the check.
+                let canceled = self.removals.canceled.notified();
+                // A resumed removal may have deleted its item, so its error must keep its outcome.
+                let resumed = self.resume_removals().await;
+                if let Some(data) = resumed.inspect_err(|_| written.set())? {
+                    return Ok(Some(data));
                 }
-                continue;
+                if self.cache.lock().keys.is_empty() {
+                    let found = self.wait_for_items(deadline.map(Arc::as_ref), &mut watch);
+                    tokio::select! {
+                        biased;
+                        () = canceled => {}
+                        found = found => if !found? {
+                            return Ok(None);
+                        },
+                    }
+                    continue;
+                }
+                // The removal outlives this call, so it must not start while a timeout would still
+                // report "not done".
+                let mut connection = ConnectionMonitor::new(&store.client);
+                connection.wait_connected().await;
+                written.set();
+                let removal = Removal {
+                    store: Arc::clone(store),
+                    cache: Arc::clone(&self.cache),
+                    deadline: deadline.cloned().unwrap_or_default(),
+                    connection,
+                    result: watch::Sender::default(),
+                };
+                if let Some(data) = self.removals.start(removal.spawn(spread)).await? {
+                    return Ok(Some(data));
+                }
+                written.clear();
+                spread = spread.saturating_mul(8);
             }
-            // The removal outlives this call, so it must not start while a timeout would still
-            // report "not done".
-            let mut connection = ConnectionMonitor::new(&store.client);
-            connection.wait_connected().await;
-            written.set();
-            let removal = Removal {
-                store: Arc::clone(store),
-                cache: Arc::clone(&self.cache),
-                deadline: deadline.cloned().unwrap_or_default(),
-                connection,
-                result: watch::Sender::default(),
-            };
-            if let Some(data) = self.removals.start(removal.spawn(spread)).await? {
-                return Ok(Some(data));
-            }
-            written.clear();
-            spread = spread.saturating_mul(8);
-        }
+        })
     }
 
     /// Refills the key cache. Returns `false` if the queue is still empty at `deadline`.

@@ -9,7 +9,7 @@ use tokio::sync::Mutex;
 use tokio::task::coop;
 use tokio::time::Instant;
 use zk_client::protected::random_id;
-use zk_client::{Client, IntoData, IntoPath, ZPath};
+use zk_client::{BoxFuture, Client, IntoData, IntoPath, ZPath};
 
 use super::record::{MAX_TIMEOUT, Record, TransactionDecision, Vote};
 use super::rules::Event;
@@ -365,8 +365,14 @@ impl Transaction {
     ///
     /// Cancel safe. Call it again to continue waiting.
     pub async fn decision(&self) -> Result<TransactionDecision, Error> {
-        let start = || self.decision.start(self.clone().watch_decision());
-        self.decision.resume().unwrap_or_else(start).await
+        self.wait_for_decision().await
+    }
+
+    fn wait_for_decision(&self) -> BoxFuture<'_, Result<TransactionDecision, Error>> {
+        Box::pin(async move {
+            let start = || self.decision.start(self.clone().watch_decision());
+            self.decision.resume().unwrap_or_else(start).await
+        })
     }
 
     async fn watch_decision(self) -> Result<TransactionDecision, Error> {
@@ -415,8 +421,14 @@ impl Transaction {
     ///
     /// Cancel safe. Call it again to continue waiting.
     pub async fn wait_applied(&self) -> Result<(), Error> {
-        let start = || self.applied.start(self.clone().watch_applied());
-        self.applied.resume().unwrap_or_else(start).await
+        self.wait_until_applied().await
+    }
+
+    fn wait_until_applied(&self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            let start = || self.applied.start(self.clone().watch_applied());
+            self.applied.resume().unwrap_or_else(start).await
+        })
     }
 
     async fn watch_applied(self) -> Result<(), Error> {

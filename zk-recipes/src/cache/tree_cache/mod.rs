@@ -20,7 +20,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use tokio::sync::{mpsc, oneshot, watch};
-use zk_client::{Client, ZPathBuf};
+use zk_client::{BoxFuture, Client, ZPathBuf};
 
 use self::task::CacheTask;
 use self::tree::Tree;
@@ -242,11 +242,13 @@ impl TreeCacheWatcher {
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub(crate) async fn wait_live(&self) -> Result<(), Error> {
-        // The cache may go live and then stale again before this task runs.
-        let stale_count = self.status.borrow().stale_count;
-        self.wait_until(|status| status.is_live || status.stale_count > stale_count)
-            .await
+    pub(crate) fn wait_live(&self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            // The cache may go live and then stale again before this task runs.
+            let stale_count = self.status.borrow().stale_count;
+            self.wait_until(|status| status.is_live || status.stale_count > stale_count)
+                .await
+        })
     }
 
     /// Waits until the initial load has completed. Unlike `wait_live`, this also succeeds if the

@@ -13,4 +13,3 @@ pub(crate) mod scope;
 pub(crate) mod self_wait;
 
 pub(crate) use grant::Share;
-pub(crate) use scope::{call_under, poll_under};

@@ -9,7 +9,8 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::future::poll_fn;
-use std::pin::{Pin, pin};
+use std::marker::PhantomData;
+use std::pin::pin;
 use std::sync::{Arc, Weak};
 
 use tokio::task;
@@ -30,13 +31,17 @@ type TaskFrame = (Option<task::Id>, Frame);
 #[derive(Clone)]
 enum Frame {
     Guard(Guard),
-    Reentrant(Arc<Mutex<Scope>>),
+    Reentrant(Scope),
     /// Hides the enclosing `reentrant` scope from an acquisition, which is then never counted.
     Uncounted,
 }
 
+/// A [`reentrant`] scope.
+#[derive(Clone)]
+pub(crate) struct Scope(Arc<Mutex<ScopeState>>);
+
 #[derive(Default)]
-struct Scope {
+struct ScopeState {
     /// The first share of each lock that the scope holds.
     held: Vec<Weak<Share>>,
     /// The locks with a counted acquisition in progress.
@@ -47,20 +52,20 @@ struct Scope {
 }
 
 impl Frame {
-    /// Calls `work` with this frame on the stack.
-    fn enter<R>(&self, work: impl FnOnce() -> R) -> R {
-        /// Pops the frame even if the work panics.
-        struct Pop;
+    /// Pushes this frame until the result is dropped.
+    fn enter(self) -> Entered {
+        FRAMES.with_borrow_mut(|frames| frames.push((task::try_id(), self)));
+        Entered(PhantomData)
+    }
+}
 
-        impl Drop for Pop {
-            fn drop(&mut self) {
-                FRAMES.with_borrow_mut(Vec::pop);
-            }
-        }
+/// Pops a frame on drop, even if the work panics. It is not `Send`, so it cannot cross an await.
+#[must_use]
+pub(crate) struct Entered(PhantomData<*const ()>);
 
-        FRAMES.with_borrow_mut(|frames| frames.push((task::try_id(), self.clone())));
-        let _pop = Pop;
-        work()
+impl Drop for Entered {
+    fn drop(&mut self) {
+        FRAMES.with_borrow_mut(Vec::pop);
     }
 }
 
@@ -115,40 +120,51 @@ impl Frame {
 /// Cancel safe if `work` is.
 #[doc(alias("Owner", "thread"))]
 pub async fn reentrant<F: IntoFuture>(work: F) -> F::Output {
-    let (frame, mut work) = (Frame::Reentrant(Arc::default()), pin!(work.into_future()));
-    poll_fn(|cx| frame.enter(|| work.as_mut().poll(cx))).await
-}
-
-/// Runs `acquire` so that it excludes the other guards of an enclosing [`reentrant`] scope.
-pub(crate) async fn uncounted<F: Future>(mut acquire: Pin<Box<F>>) -> F::Output {
-    poll_fn(|cx| Frame::Uncounted.enter(|| acquire.as_mut().poll(cx))).await
-}
-
-/// Calls `work` under `guard`, so that it can reenter the guard's locks.
-pub(crate) fn call_under<R>(guard: &Guard, work: impl FnOnce() -> R) -> R {
-    Frame::Guard(guard.clone()).enter(work)
-}
-
-/// Like [`call_under`], for a future.
-///
-/// Inside a [`reentrant`] scope, the work gets a scope of its own. Its acquisitions must exclude
-/// the guard's tasks, and are not concurrent with those of a sibling that waits for the guard.
-pub(crate) async fn poll_under<F: Future>(guard: &Guard, mut work: Pin<&mut F>) -> F::Output {
-    let scope = is_counting().then(Arc::<Mutex<Scope>>::default);
-    let frame = scope.clone().map(Frame::Reentrant);
-    let output = poll_fn(|cx| {
-        call_under(guard, || match &frame {
-            Some(frame) => frame.enter(|| work.as_mut().poll(cx)),
-            None => work.as_mut().poll(cx),
-        })
+    let (scope, mut work) = (Scope::new(), pin!(work.into_future()));
+    poll_fn(|cx| {
+        let _entered = scope.enter();
+        work.as_mut().poll(cx)
     })
-    .await;
-    // The guards that the work returns now belong to the caller's scope.
-    let held = scope.map(|scope| std::mem::take(&mut scope.lock().held));
-    for share in held.iter().flatten().filter_map(Weak::upgrade) {
-        record(&share);
+    .await
+}
+
+impl Scope {
+    pub(crate) fn new() -> Self {
+        Self(Arc::default())
     }
-    output
+
+    pub(crate) fn enter(&self) -> Entered {
+        Frame::Reentrant(self.clone()).enter()
+    }
+
+    /// Moves the guards that outlive this scope to the caller's scope.
+    pub(crate) fn close(self) {
+        let held = std::mem::take(&mut self.0.lock().held);
+        for share in held.iter().filter_map(Weak::upgrade) {
+            record(&share);
+        }
+    }
+}
+
+/// Makes acquisitions exclude the other guards of an enclosing [`reentrant`] scope.
+pub(crate) fn enter_uncounted() -> Entered {
+    Frame::Uncounted.enter()
+}
+
+/// Lets the caller reenter the locks of `guard`.
+pub(crate) fn enter(guard: &Guard) -> Entered {
+    Frame::Guard(guard.clone()).enter()
+}
+
+/// Returns the guard whose work is being polled.
+pub(crate) fn current_guard() -> Guard {
+    let guard = FRAMES.with_borrow(|frames| {
+        frames.iter().rev().find_map(|(_, frame)| match frame {
+            Frame::Guard(guard) => Some(guard.clone()),
+            _ => None,
+        })
+    });
+    guard.expect("work is polled only under its guard")
 }
 
 /// Returns the frames of the current task, innermost first.
@@ -161,7 +177,7 @@ fn own_frames() -> Vec<Frame> {
 }
 
 /// Returns the innermost [`reentrant`] scope, and whether it counts the caller's acquisitions.
-fn innermost_scope() -> Option<(Arc<Mutex<Scope>>, bool)> {
+fn innermost_scope() -> Option<(Scope, bool)> {
     let mut is_counting = true;
     for frame in own_frames() {
         match frame {
@@ -183,11 +199,11 @@ pub(crate) fn is_counting() -> bool {
 }
 
 /// A counted acquisition that is in progress.
-pub(crate) struct Pending(Arc<Mutex<Scope>>, Location);
+pub(crate) struct Pending(Scope, Location);
 
 impl Drop for Pending {
     fn drop(&mut self) {
-        self.0.lock().pending.retain(|it| *it != self.1);
+        self.0.0.lock().pending.retain(|it| *it != self.1);
     }
 }
 
@@ -197,7 +213,7 @@ pub(crate) async fn begin_acquire(location: &Location) -> Result<Option<Pending>
         return Ok(None);
     };
     {
-        let mut scope = scope.lock();
+        let mut scope = scope.0.lock();
         if scope.refused.contains(location) {
             return Err(LockError::ConcurrentAcquire);
         } else if scope.pending.contains(location) {
@@ -245,7 +261,7 @@ pub(crate) fn held(filter: impl Fn(&Share) -> bool) -> Held {
                 shares.extend(guard.shares().iter().filter(|it| filter(it)).cloned());
             }
             Frame::Reentrant(scope) => {
-                let scope = scope.lock();
+                let scope = scope.0.lock();
                 let live = scope.held.iter().filter_map(Weak::upgrade);
                 shares.extend(live.filter(|it| filter(it)));
                 is_counted.get_or_insert(!shares.is_empty());
@@ -260,7 +276,7 @@ pub(crate) fn held(filter: impl Fn(&Share) -> bool) -> Held {
 /// Lets the innermost [`reentrant`] scope, if any, reenter `share` for as long as it exists.
 pub(crate) fn record(share: &Arc<Share>) {
     if let Some((scope, true)) = innermost_scope() {
-        let held = &mut scope.lock().held;
+        let held = &mut scope.0.lock().held;
         held.retain(|share| share.strong_count() > 0);
         held.push(Arc::downgrade(share));
     }

@@ -32,7 +32,7 @@ use std::sync::Weak;
 use bytes::Bytes;
 use tokio::sync::{oneshot, watch};
 use tokio::task::coop;
-use zk_client::{Client, Outcome, ZPathBuf};
+use zk_client::{BoxFuture, Client, Outcome, ZPathBuf};
 
 pub(crate) use self::ownership::NodeKind;
 pub use self::state::NodeState;
@@ -83,17 +83,19 @@ impl ManagedNode {
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub(crate) async fn wait_created(&self) -> Result<(), Error> {
-        coop::consume_budget().await;
-        let mut state = self.watcher.state();
-        loop {
-            match state {
-                NodeState::Present(_) => return Ok(()),
-                NodeState::Refused(error) => return Err(error),
-                NodeState::Closed => return Err(self.closed_error()),
-                other => state = self.watcher.next_state(Some(&other)).await,
+    pub(crate) fn wait_created(&self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            coop::consume_budget().await;
+            let mut state = self.watcher.state();
+            loop {
+                match state {
+                    NodeState::Present(_) => return Ok(()),
+                    NodeState::Refused(error) => return Err(error),
+                    NodeState::Closed => return Err(self.closed_error()),
+                    other => state = self.watcher.next_state(Some(&other)).await,
+                }
             }
-        }
+        })
     }
 
     /// Sets the node's data and waits until it has been written.
