@@ -276,7 +276,7 @@ impl From<zk_recipes::Error> for Failure {
     fn from(error: zk_recipes::Error) -> Self {
         // Commands check for conflicting recipes before they join the queue, so this error means
         // that another client joined after the check.
-        if let zk_recipes::error::ErrorKind::RecipeConflict { node } = error.kind() {
+        if let zk_recipes::error::ErrorKind::RecipeConflict { node, .. } = error.kind() {
             let path = error.path();
             let message = format!(
                 "{path}: not acquired because a different kind of lock or election uses this path \

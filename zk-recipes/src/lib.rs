@@ -196,19 +196,10 @@ pub mod stream;
 #[cfg(feature = "two-phase-commit")]
 pub mod two_phase_commit;
 
-mod commit_marker;
-mod fencing_token;
-mod hold;
-#[cfg(feature = "serde")]
-mod payload;
-mod queue_rules;
-mod resumable;
+mod contender;
 mod session;
 mod sync;
 mod telemetry;
-mod validate;
-mod wait_queue;
-mod watch;
 mod znode;
 
 pub use barriers::{DistributedBarrier, DistributedDoubleBarrier};

@@ -36,7 +36,7 @@ async fn create_foreign_contender(client: &Client, path: &str, marker: &str) -> 
 /// Asserts that `error` reports a conflict with `node`, which belongs to `recipe`.
 #[track_caller]
 fn assert_conflict(error: &Error, node: &str, recipe: &str) {
-    assert_kind!(error, RecipeConflict { node: found } if found == node);
+    assert_kind!(error, RecipeConflict { node: found, .. } if found == node);
     assert_message(error, &format!("is in use by {recipe} (node "));
 }
 

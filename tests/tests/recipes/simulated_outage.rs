@@ -437,7 +437,7 @@ fn table() -> Vec<Case> {
             let writer = lock.write_lock().acquire().await?;
             (lock, writer)
         } => r { downgrade(writer) => Returns, }
-        "guard/reentrancy/scope": handle c, r = Calls(c.clone()) => r { reentrant() => Waits, }
+        "guard/reentrancy": handle c, r = Calls(c.clone()) => r { reentrant() => Waits, }
         "inspect/contenders": handle c, r = Calls(c.clone()) => r { detect() => Read, read() => Read, }
         "locks/revocation": handle c, r = Calls(c.clone()) => r { attempt_revoke() => Write, }
         "guard/work": held c, r = InterProcessMutex::new(c, PATH)?.acquire().await? => r {
@@ -634,7 +634,8 @@ fn outage_table_covers_every_async_method() {
         let text = std::fs::read_to_string(&path).unwrap();
         for item in text.split(" pub ").skip(1) {
             let signature = item.split('{').next().unwrap();
-            let returns_future = signature.contains("Operation<") || signature.contains("-> Put<");
+            let futures = ["Operation<", "-> Put<", "-> impl Future<"];
+            let returns_future = futures.iter().any(|future| signature.contains(future));
             let function = signature.strip_prefix("fn ").filter(|_| returns_future);
             if let Some(function) = signature.strip_prefix("async fn ").or(function) {
                 found += 1;

@@ -66,7 +66,7 @@ fn fs_k1_client_and_recipes_do_not_read_wall_clock() {
         .into_iter()
         .chain(find_files("zk-recipes/src", &[".rs"]))
         // This file reads the wall clock to compute a node's age, for display only.
-        .filter(|path| path != "zk-recipes/src/wait_queue/participant.rs")
+        .filter(|path| path != "zk-recipes/src/contender/participant.rs")
         // This file records a service instance's registration time, also for display only.
         .filter(|path| path != "zk-recipes/src/discovery/instance.rs")
         // The node name of a delayed queue item contains its due time, so it needs a clock that all

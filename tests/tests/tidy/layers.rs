@@ -1,14 +1,12 @@
-//! Checks that the modules of `zk-server-lite` import only from lower layers.
+//! Checks that the modules of `zk-server-lite` and `zk-recipes` import only from lower layers.
 
 use std::collections::BTreeMap;
 
 use super::{assert_no_violations, find_files, read};
 
-const SOURCES: &str = "zk-server-lite/src";
-
 /// The layers. Each may use only the ones after it, which rules out import cycles. A path belongs
 /// to the longest entry that it starts with.
-const LAYERS: &[&str] = &[
+const SERVER_LAYERS: &[&str] = &[
     "testing",
     "server",
     "admin",
@@ -28,10 +26,38 @@ const LAYERS: &[&str] = &[
     "sys",
 ];
 
-/// Returns the index in [`LAYERS`] of the module or item at `path`.
-fn layer(path: &[&str]) -> Option<usize> {
+const RECIPE_LAYERS: &[&str] = &[
+    "blocking",
+    "partitions",
+    "jobs",
+    "discovery",
+    "two_phase_commit",
+    "config",
+    "queues",
+    "barriers",
+    "leader",
+    "atomic",
+    "locks",
+    "shared",
+    "nodes",
+    "cache",
+    "inspect",
+    "contender",
+    "guard",
+    "stream",
+    "operation",
+    "znode",
+    "session",
+    "telemetry",
+    "error",
+    "format",
+    "sync",
+];
+
+/// Returns the index in `layers` of the module or item at `path`.
+fn layer(layers: &[&str], path: &[&str]) -> Option<usize> {
     let mut prefixes = (1..=path.len()).rev().map(|len| path[..len].join("::"));
-    prefixes.find_map(|prefix| LAYERS.iter().position(|layer| *layer == prefix))
+    prefixes.find_map(|prefix| layers.iter().position(|layer| *layer == prefix))
 }
 
 /// Splits `source` into words and punctuation, without comments and string or character literals.
@@ -145,24 +171,33 @@ fn root_imports(lib: &str) -> BTreeMap<&str, Vec<&str>> {
 
 #[test]
 fn server_modules_import_only_from_lower_layers() {
-    let lib = read(&format!("{SOURCES}/lib.rs"));
-    let imports = root_imports(&lib);
+    let lib = read("zk-server-lite/src/lib.rs");
+    check_layers("zk-server-lite/src", SERVER_LAYERS, &root_imports(&lib));
+}
+
+#[test]
+fn recipe_modules_import_only_from_lower_layers_and_never_from_the_root() {
+    check_layers("zk-recipes/src", RECIPE_LAYERS, &BTreeMap::new());
+}
+
+/// `imports` has the names that modules may import from the crate root.
+fn check_layers(sources: &str, layers: &[&str], imports: &BTreeMap<&str, Vec<&str>>) {
     let mut violations = Vec::new();
-    for path in find_files(SOURCES, &[".rs"]) {
-        let module = path[SOURCES.len() + 1..].trim_end_matches(".rs");
+    for path in find_files(sources, &[".rs"]) {
+        let module = path[sources.len() + 1..].trim_end_matches(".rs");
         let module: Vec<_> = module.trim_end_matches("/mod").split('/').collect();
         if matches!(module[0], "lib" | "bin") {
             continue;
         }
-        let Some(own) = layer(&module) else {
-            violations.push(format!("{path}: add `{}` to LAYERS", module[0]));
+        let Some(own) = layer(layers, &module) else {
+            violations.push(format!("{path}: add `{}` to the layers", module[0]));
             continue;
         };
         for used in used_paths(&module, &read(&path)) {
             let import = used.first().and_then(|name| imports.get(name));
             // Any other name, such as a glob or an alias of the root, could hide an upward import.
             let is_external = import.is_some();
-            if !layer(import.unwrap_or(&used)).map_or(is_external, |used| used >= own) {
+            if !layer(layers, import.unwrap_or(&used)).map_or(is_external, |used| used >= own) {
                 violations.push(format!("{path}: uses crate::{}", used.join("::")));
             }
         }
@@ -197,7 +232,7 @@ fn imports_are_resolved_in_every_form() {
 
 #[test]
 fn a_path_belongs_to_its_innermost_layer() {
-    let name = |path: &[&str]| layer(path).map(|index| LAYERS[index]);
+    let name = |path: &[&str]| layer(SERVER_LAYERS, path).map(|index| SERVER_LAYERS[index]);
     assert_eq!(name(&["server", "builder"]), Some("server"));
     assert_eq!(
         name(&["server", "runtime", "clock"]),

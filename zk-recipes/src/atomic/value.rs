@@ -13,16 +13,13 @@ use tokio::sync::Mutex;
 use zk_client::{Client, CreateMode, ErrorCode, IntoData, IntoPath, Multi, NodeData, Outcome};
 use zk_proto::{ZPath, ZPathBuf, Zxid};
 
-use crate::commit_marker::{CommitMarkers, commit_unmarked, is_commit_marker};
 use crate::error::{Error, ErrorKind, ValueError};
 use crate::locks::InterProcessMutex;
 use crate::operation::{Operation, WriteFlag};
 use crate::session::backoff::ConflictBackoff;
-use crate::session::client_views::with_unlimited_retry;
-use crate::session::connection::ConnectionMonitor;
-use crate::validate::{check_size, validate_path};
-use crate::watch::children::child_path;
-use crate::znode::ANY_VERSION;
+use crate::session::{ConnectionMonitor, with_unlimited_retry};
+use crate::znode::commit_marker::{CommitMarkers, commit_unmarked, is_commit_marker};
+use crate::znode::{ANY_VERSION, check_size, child_path, validate_path};
 
 /// The number of conflicts after which an update acquires the lock set by `promote_to`.
 const CONFLICTS_BEFORE_LOCK: u32 = 3;

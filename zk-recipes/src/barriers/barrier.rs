@@ -10,11 +10,8 @@ use zk_client::{BoxFuture, Client, IntoPath, ZPath, ZPathBuf};
 use super::wait_deleted;
 use crate::error::{Error, ErrorKind};
 use crate::operation::Operation;
-use crate::resumable::Resumable;
-use crate::session::attempt_error::AttemptError;
-use crate::session::client_views::with_unlimited_retry;
-use crate::session::connection::ConnectionMonitor;
-use crate::session::wait_timeout::WaitTimeout;
+use crate::operation::resumable::Resumable;
+use crate::session::{AttemptError, ConnectionMonitor, WaitTimeout, with_unlimited_retry};
 
 /// A barrier that blocks clients for as long as its node exists.
 ///

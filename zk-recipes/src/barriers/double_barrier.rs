@@ -42,16 +42,14 @@ use super::{
     NO_MEMBERS_MESSAGE, check_committed, is_unreadable, read_readable, should_retry, takeover_time,
     wait_deleted,
 };
+use crate::contender::participant::Participant;
 use crate::error::{Error, ErrorKind};
+use crate::guard::hold::OwnedNode;
 use crate::operation::Operation;
-use crate::session::attempt_error::AttemptError;
-use crate::session::client_views::with_unlimited_retry;
-use crate::session::connection::{ConnectionMonitor, ConnectionState};
-use crate::session::wait_timeout::WaitTimeout;
-use crate::wait_queue::participant::Participant;
-use crate::watch::children::{ChildMap, MAX_BATCH_NODES, child_path};
-use crate::watch::wait_until;
-use crate::znode::OwnedNode;
+use crate::session::{
+    AttemptError, ConnectionMonitor, ConnectionState, WaitTimeout, with_unlimited_retry,
+};
+use crate::znode::{ChildMap, MAX_BATCH_NODES, child_path, wait_until};
 
 /// How many member nodes may reject the write that opens a round before it skips all of them.
 const MAX_DENIED_MEMBERS: usize = 8;

@@ -11,9 +11,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use zk_client::{Client, ErrorCode, EventKind, MultiError, ZPath};
 
-use crate::session::attempt_error::AttemptError;
-use crate::session::connection::{ConnectionMonitor, ConnectionState};
-use crate::watch::children::{ChildMap, is_unreadable, read_named};
+use crate::session::{AttemptError, ConnectionMonitor, ConnectionState};
+use crate::znode::{ChildMap, is_unreadable, read_named};
 
 pub use barrier::DistributedBarrier;
 pub use double_barrier::{DistributedDoubleBarrier, DoubleBarrierGuard};

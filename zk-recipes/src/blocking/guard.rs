@@ -61,14 +61,14 @@ pub struct Guard {
 /// One acquisition, which a thread's nested guards share. The fields are dropped in order.
 #[derive(Debug)]
 pub(super) struct Held {
-    pub(super) guard: crate::Guard,
+    pub(super) guard: crate::guard::Guard,
     /// Keeps `close` on another thread from ending the session in the middle of a step.
     close_guard: CloseGuard,
     client: Client,
 }
 
 impl Guard {
-    pub(super) fn new(client: &Client, guard: crate::Guard) -> Result<Self, Error> {
+    pub(super) fn new(client: &Client, guard: crate::guard::Guard) -> Result<Self, Error> {
         let Some(close_guard) = guard.client().defer_close() else {
             return Err(Error::new(guard.recipe_path(), ErrorKind::Closed));
         };

@@ -41,7 +41,7 @@ use crate::sync::Mutex;
 #[derive(Clone, Debug)]
 #[must_use = "dropping the latch leaves the election"]
 pub struct LeaderLatch {
-    inner: crate::LeaderLatch,
+    inner: crate::leader::LeaderLatch,
     /// The guards that have been returned, and the threads that own them.
     guards: Arc<Mutex<Vec<ThreadGuard>>>,
     client: Client,
@@ -63,7 +63,7 @@ impl LeaderLatch {
         id: impl Into<String>,
     ) -> Result<Self, Error> {
         let path = path.into_path();
-        let builder = crate::LeaderLatch::builder(client.as_async(), &*path).id(id);
+        let builder = crate::leader::LeaderLatch::builder(client.as_async(), &*path).id(id);
         Ok(Self {
             inner: block_on(client, path, async { builder.start() })?,
             guards: Arc::default(),
@@ -162,13 +162,13 @@ impl LeaderLatch {
 
     fn wait_for_term(
         &self,
-        term: impl Future<Output = Result<crate::Guard, Error>>,
+        term: impl Future<Output = Result<crate::guard::Guard, Error>>,
     ) -> Result<Guard, Error> {
         let thread = thread::current().id();
         let blocks_election = |(owner, held): &ThreadGuard| {
             let own = (*owner == thread).then(|| held.upgrade()).flatten();
             own.is_some_and(|held| {
-                Guard::share(held).state() == LockState::Lost(LossReason::HandedOver)
+                Guard::share(held).state() == LockState::Lost(LossReason::Resigned)
             })
         };
         if self.state() != LeaderState::Closed && self.guards.lock().iter().any(blocks_election) {

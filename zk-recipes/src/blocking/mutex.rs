@@ -49,7 +49,7 @@ use crate::sync::Mutex;
 ///   at once if both use the same client.
 #[derive(Clone, Debug)]
 pub struct InterProcessMutex {
-    inner: crate::InterProcessMutex,
+    inner: crate::locks::InterProcessMutex,
     /// Identifies this mutex and its clones.
     id: Arc<()>,
     client: Client,
@@ -80,7 +80,11 @@ impl InterProcessMutex {
         configure: impl FnOnce(MutexBuilder) -> MutexBuilder,
     ) -> Result<Self, Error> {
         Ok(Self {
-            inner: configure(crate::InterProcessMutex::builder(client.as_async(), path)).build()?,
+            inner: configure(crate::locks::InterProcessMutex::builder(
+                client.as_async(),
+                path,
+            ))
+            .build()?,
             id: Arc::default(),
             client: client.clone(),
         })
@@ -170,7 +174,7 @@ impl InterProcessMutex {
 
     fn acquire_with(
         &self,
-        acquire: impl Future<Output = Result<crate::Guard, Error>>,
+        acquire: impl Future<Output = Result<crate::guard::Guard, Error>>,
     ) -> Result<Guard, Error> {
         // Reentry does not block, but is refused in async code too: tasks share their threads.
         block_on(&self.client, self.path(), async {

@@ -9,7 +9,7 @@ use crate::cache::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatch
 use crate::error::Error;
 use crate::operation::Operation;
 use crate::stream::Changes;
-use crate::validate::validate_path;
+use crate::znode::validate_path;
 
 /// An in-memory copy of a subtree that is kept in sync with the server.
 ///

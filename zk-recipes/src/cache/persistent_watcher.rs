@@ -9,9 +9,9 @@ use zk_client::{Client, IntoPath, PersistentWatch, WatchedEvent, ZPath};
 
 use crate::error::Error;
 use crate::operation::Operation;
-use crate::session::client_views::with_unlimited_retry;
-use crate::validate::validate_path;
-use crate::watch::persistent::{ManagedWatch, WatchScope};
+use crate::session::with_unlimited_retry;
+use crate::znode::persistent_watch::{ManagedWatch, WatchScope};
+use crate::znode::validate_path;
 
 /// A stream of watch events for a node or subtree.
 ///

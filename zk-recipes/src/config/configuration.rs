@@ -28,13 +28,12 @@ use crate::cache::tree_cache::node::CachedNode;
 use crate::cache::tree_cache::record::Record;
 use crate::cache::tree_cache::tree::Tree;
 use crate::cache::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher};
-use crate::commit_marker::CommitMarkers;
 use crate::error::{Error, ErrorKind};
 use crate::operation::{Operation, WriteFlag};
-use crate::session::client_views::with_unlimited_retry;
+use crate::session::with_unlimited_retry;
 use crate::stream::Changes;
-use crate::validate::{check_limit, validate_path};
-use crate::znode::MAX_DATA_BYTES;
+use crate::znode::commit_marker::CommitMarkers;
+use crate::znode::{MAX_DATA_BYTES, check_limit, validate_path};
 
 /// The maximum depth of the cached subtree, which matches the JSON nesting limit.
 const MAX_DEPTH: usize = 127;

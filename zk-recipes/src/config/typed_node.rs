@@ -11,10 +11,10 @@ use crate::atomic::DistributedAtomicValue;
 use crate::error::{Error, ErrorKind};
 use crate::format::{Format, Json};
 use crate::operation::Operation;
-use crate::session::client_views::with_unlimited_retry;
+use crate::session::with_unlimited_retry;
 use crate::stream::Changes;
 use crate::sync::Mutex;
-use crate::watch::wait_until::NodeWatch;
+use crate::znode::wait_until::NodeWatch;
 
 /// A node that holds a value of type `T`, encoded as JSON or in another [`Format`].
 ///

@@ -13,7 +13,7 @@ use zk_client::protected::random_id;
 use super::uri_spec::UriSpec;
 use super::{Service, address};
 use crate::error::{Error, ErrorKind};
-use crate::watch::children::child_path;
+use crate::znode::child_path;
 
 /// A single instance of a service.
 ///

@@ -52,9 +52,10 @@ pub use self::uri_spec::UriSpec;
 use crate::cache::snapshot::Snapshot;
 use crate::error::{Error, ErrorKind};
 use crate::operation::Operation;
-use crate::session::client_views::with_unlimited_retry;
-use crate::validate::{validate_child_path, validate_path};
-use crate::watch::children::{child_names, child_path, read_readable_children};
+use crate::session::with_unlimited_retry;
+use crate::znode::{
+    child_names, child_path, read_readable_children, validate_child_path, validate_path,
+};
 
 /// A service registry, in which servers register their instances and clients look them up.
 ///

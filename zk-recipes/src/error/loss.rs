@@ -22,7 +22,7 @@ pub enum LossReason {
     ///
     /// The next leader takes over once the last guard is released or dropped.
     /// [Releasing](crate::Guard::release) a guard in this state is therefore not an error.
-    HandedOver,
+    Resigned,
 }
 
 impl fmt::Display for LossReason {
@@ -32,7 +32,7 @@ impl fmt::Display for LossReason {
             Self::NodeDeleted => "its node was deleted",
             Self::ClientClosed => "the client was closed",
             Self::RuntimeShutdown => "the runtime that acquired it was shut down",
-            Self::HandedOver => "this process resigned or handed over the leadership",
+            Self::Resigned => "this process gave up the leadership",
         })
     }
 }

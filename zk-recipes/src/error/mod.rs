@@ -10,8 +10,6 @@ use std::time::Duration;
 use zk_client::{Client, ErrorCode, Outcome};
 use zk_proto::{PathError, SessionId};
 
-use crate::queue_rules::kind::RecipeKind;
-
 #[cfg(feature = "serde")]
 mod configuration;
 mod election;
@@ -20,6 +18,7 @@ mod job;
 mod lock;
 pub(crate) mod loss;
 mod queue;
+pub(crate) mod recipe_kind;
 #[cfg(feature = "two-phase-commit")]
 mod transaction;
 mod value;
@@ -32,6 +31,7 @@ pub use job::JobError;
 pub use lock::LockError;
 pub(crate) use loss::LossReason;
 pub use queue::QueueError;
+pub(crate) use recipe_kind::RecipeKind;
 #[cfg(feature = "two-phase-commit")]
 pub use transaction::TransactionError;
 pub use value::ValueError;
@@ -146,6 +146,8 @@ pub enum ErrorKind {
         /// The path of the other recipe's node, relative to the lock path. This is a child name, or
         /// `leases/<name>` for a semaphore.
         node: String,
+        /// The recipe that created the node, if its name shows that.
+        recipe: Option<RecipeKind>,
     },
     /// The recipe's path, or a node path derived from it, is malformed. No request was sent.
     BadPath(PathError),
@@ -443,17 +445,16 @@ impl fmt::Display for Error {
                      recipe; delete the node, or choose another path"
                 )
             }
-            ErrorKind::RecipeConflict { node } => {
-                let kind = RecipeKind::from_conflicting_node(node);
+            ErrorKind::RecipeConflict { node, recipe } => {
                 let other =
-                    kind.map_or_else(|| "another recipe".to_owned(), |kind| format!("a {kind}"));
+                    recipe.map_or_else(|| "another recipe".to_owned(), |kind| format!("a {kind}"));
                 write!(
                     f,
                     "{path}: failed to acquire the lock: the path is in use by {other} (node \
                      {node}), and the two recipes would not exclude each other; use a separate \
                      path for each recipe"
                 )?;
-                if kind == Some(RecipeKind::KazooLock) {
+                if *recipe == Some(RecipeKind::KazooLock) {
                     f.write_str(
                         ", or share the lock with kazoo by building an InterProcessMutex with \
                          lock_name(\"__lock__\") and extra_lock_name(\"__rlock__\")",

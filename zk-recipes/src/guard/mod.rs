@@ -4,39 +4,43 @@
 //! lock. Its [`FencingToken`] protects a resource from a paused process. A [`GuardWatcher`]
 //! observes the [`LockState`] without keeping the lock held.
 
+// | Module | Responsibility |
+// |---|---|
+// | `hold` | Owning a node, and monitoring it and its session |
+// | `state` | A hold's states, and when its work must stop; performs no I/O |
+// | `work`, `task` | Running and spawning the user's work |
+// | `reentrancy` | Sharing a hold between nested guards |
+// | `local_turn` | Queueing the tasks of one client for a keyed lock |
+// | `revocations` | Requests to release a lock |
+pub(crate) mod hold;
+pub(crate) mod local_turn;
 pub(crate) mod reentrancy;
 pub(crate) mod revocations;
+mod state;
 pub(crate) mod task;
 pub(crate) mod work;
 
+use std::fmt;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::task::coop;
 use zk_client::{BoxFuture, Client, Multi, Outcome};
-use zk_proto::{SessionId, ZPath, ZPathBuf};
+use zk_proto::{SessionId, ZPath, ZPathBuf, Zxid};
 
+pub use self::state::{LockState, StopWhen};
 pub use self::task::GuardTask;
 pub use crate::error::loss::LossReason;
 use crate::error::{Error, ErrorKind};
-pub use crate::fencing_token::FencingToken;
+use crate::guard::hold::{Hold, HoldWatcher};
 use crate::guard::reentrancy::Share;
-use crate::hold::set::HoldSet;
-pub use crate::hold::state::LockState;
-use crate::hold::stop::StopReason;
-pub use crate::hold::stop::StopWhen;
-use crate::hold::{Hold, HoldWatcher};
+use crate::guard::state::StopReason;
+use crate::guard::work::HoldSet;
 use crate::operation::Operation;
-use crate::session::attempt_error::AttemptError;
+use crate::session::AttemptError;
 use crate::stream::Changes;
 use crate::znode::ANY_VERSION;
-
-impl From<FencingToken> for u64 {
-    fn from(token: FencingToken) -> Self {
-        token.get()
-    }
-}
 
 /// An RAII guard that represents ownership of a lock, semaphore leases or leadership.
 ///
@@ -157,16 +161,16 @@ impl Guard {
         self.shares().iter().map(|share| share.hold())
     }
 
-    /// Cancels any work started with [`run`](Self::run), in preparation for a leadership handover.
+    /// Cancels any work started with [`run`](Self::run), because the leader is stepping down.
     ///
     /// This affects all guards from the same acquisition. As usual, the nodes are deleted when the
     /// last guard is released or dropped.
-    pub(crate) fn hand_over(&self) {
-        self.holds().for_each(Hold::hand_over);
+    pub(crate) fn resign(&self) {
+        self.holds().for_each(Hold::resign);
     }
 
     /// Returns the guard if no other one holds its nodes, after which none can appear. Otherwise
-    /// [stops](Self::hand_over) the work under the others, which would block the successor.
+    /// [stops](Self::resign) the work under the others, which would block the successor.
     pub(crate) fn into_last(self) -> Option<Self> {
         // Unwrapping invalidates the weak references.
         let (is_unique, inner) = match Arc::try_unwrap(self.inner) {
@@ -177,7 +181,7 @@ impl Guard {
         if is_unique && guard.shares().iter().all(Share::is_last) {
             return Some(guard);
         }
-        guard.hand_over();
+        guard.resign();
         None
     }
 
@@ -405,9 +409,9 @@ impl Guard {
         // The deletes are pipelined, so that any number of them fits in the default timeout.
         let deletes = Vec::from_iter(holds.map(|hold| async move {
             match hold.watcher().state() {
-                // A handover does not count as a loss here. The node still blocks the successor, so
+                // Resigning does not count as a loss here. The node still blocks the successor, so
                 // it must be deleted.
-                LockState::Lost(loss) if loss != LossReason::HandedOver => {
+                LockState::Lost(loss) if loss != LossReason::Resigned => {
                     Err(Error::lost(path, loss))
                 }
                 _ => hold.release().await.map_err(|error| match error {
@@ -568,6 +572,81 @@ async fn next_state(
     }
     let state = hold_set.next_state(last).await;
     Some((state, (hold_set, Some(state))))
+}
+
+/// A number that increases each time a lock is granted, returned by
+/// [`Guard::fencing_token`](crate::Guard::fencing_token).
+///
+/// Send the token with every request to the protected resource, and have the resource reject any
+/// token lower than the highest it has seen. This prevents a paused process from corrupting the
+/// resource if it resumes after its session has expired.
+///
+/// The token is the creation zxid (`czxid`) of the holder's node. Tokens therefore restart when an
+/// ensemble is wiped, and go backward when it is restored from a backup. When you restore a backup,
+/// stop all lock holders and reset the highest token that the resource has recorded.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let server = zk_server_lite::ZkServer::start().await?;
+/// # let client = zk_client::Client::connect(server.connect_string()).await?;
+/// # let mutex = zk_recipes::InterProcessMutex::new(&client, "/locks/report")?;
+/// let guard = mutex.acquire().await?;
+/// let earlier = guard.fencing_token();
+/// guard.release().await?;
+///
+/// let guard = mutex.acquire().await?;
+/// assert!(guard.fencing_token() > earlier);
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct FencingToken(Zxid);
+
+impl FencingToken {
+    pub(crate) fn new(czxid: Zxid) -> Self {
+        Self(czxid)
+    }
+
+    /// Returns the token as an integer.
+    pub fn get(self) -> u64 {
+        // Zxids are never negative: the upper 32 bits are an epoch that starts at 0.
+        self.0.0.cast_unsigned()
+    }
+}
+
+impl From<FencingToken> for u64 {
+    fn from(token: FencingToken) -> Self {
+        token.get()
+    }
+}
+
+/// Serializes as the integer that [`get`](FencingToken::get) returns.
+#[cfg(feature = "serde")]
+impl serde::Serialize for FencingToken {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_u64(self.get())
+    }
+}
+
+#[cfg(feature = "serde")]
+impl<'de> serde::Deserialize<'de> for FencingToken {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let zxid = i64::try_from(u64::deserialize(deserializer)?);
+        Ok(Self(Zxid(zxid.map_err(serde::de::Error::custom)?)))
+    }
+}
+
+impl fmt::Display for FencingToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.get().fmt(f)
+    }
+}
+
+/// Prints the token in decimal, as `Display` does.
+impl fmt::Debug for FencingToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("FencingToken").field(&self.get()).finish()
+    }
 }
 
 /// Discarding an acquisition must trigger `unused_must_use`. The first example shows that the

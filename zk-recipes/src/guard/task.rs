@@ -19,9 +19,9 @@ use super::{Guard, GuardWatcher};
 #[cfg(doc)]
 use crate::error::LockError;
 use crate::error::{Error, ErrorKind, LossReason};
-use crate::guard::reentrancy::level::CountedWork;
-use crate::guard::reentrancy::scope;
-use crate::hold::stop::{StopReason, StopWhen};
+use crate::guard::StopWhen;
+use crate::guard::reentrancy::{self, CountedWork};
+use crate::guard::state::StopReason;
 use crate::sync::Mutex;
 
 /// A value whose type only the generic caller knows.
@@ -120,7 +120,7 @@ impl Guard {
     fn spawn_blocking_erased(&self, work: Box<dyn FnOnce(&Self) -> AnyValue + Send>) -> Task {
         self.spawn_with(|guard| {
             guard.watcher().spawn_blocking(Box::new(move || {
-                let _entered = scope::enter(&guard);
+                let _entered = reentrancy::enter(&guard);
                 work(&guard)
             }))
         })
@@ -161,7 +161,7 @@ impl GuardWatcher {
             match check() {
                 Ok(_) => Ok(output),
                 // The successor has waited for the work.
-                Err(StopReason::Lost(LossReason::HandedOver)) if is_session_safe => Ok(output),
+                Err(StopReason::Lost(LossReason::Resigned)) if is_session_safe => Ok(output),
                 Err(stop) => Err(self.stop_error(stop, Outcome::Unknown)),
             }
         });

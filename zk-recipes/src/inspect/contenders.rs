@@ -1,7 +1,7 @@
 //! Lists the contenders at a path, for tools that do not know which recipe uses that path.
 //!
 //! The recipe is inferred from the node names. As in the recipes themselves,
-//! [`order`](crate::queue_rules::order) determines which contender waits for which.
+//! [`order`](crate::contender::order) determines which contender waits for which.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,19 +11,16 @@ use futures_util::future::join_all;
 use zk_client::{Client, ErrorCode, IntoPath};
 use zk_proto::{Stat, ZPathBuf};
 
-use crate::error::Error;
-use crate::operation::Operation;
-use crate::queue_rules::kind::RecipeKind;
-use crate::queue_rules::names::{
-    KAZOO_SEMAPHORE_SUFFIX, LEASE_NAME, READER_NAME, SEMAPHORE_CHILDREN, WRITER_NAME,
+use crate::contender::order::{
+    Czxids, KAZOO_SEMAPHORE_SUFFIX, LEASE_NAME, READER_NAME, SEMAPHORE_CHILDREN, WRITER_NAME,
+    known_contender, split_name,
 };
-use crate::queue_rules::order::{Czxids, known_contender};
-use crate::queue_rules::sequence;
-use crate::session::client_views::with_unlimited_retry;
-use crate::validate::validate_path;
-use crate::wait_queue::participant::{Ambiguity, Participant};
-use crate::wait_queue::queue::MAX_CONCURRENT_READS;
-use crate::watch::children::child_names;
+use crate::contender::participant::{Ambiguity, Participant};
+use crate::contender::wait_queue::MAX_CONCURRENT_READS;
+use crate::error::{Error, RecipeKind};
+use crate::operation::Operation;
+use crate::session::with_unlimited_retry;
+use crate::znode::{child_names, validate_path};
 
 /// The maximum amount of node data read per listing.
 const MAX_DATA_BYTES: usize = 1 << 20;
@@ -180,7 +177,7 @@ async fn read_queue(
 
 fn has_overflowed(participant: &Participant) -> bool {
     let name = name_of(participant);
-    let lease = || Some(sequence::split(name, LEASE_NAME)?.1);
+    let lease = || Some(split_name(name, LEASE_NAME)?.1);
     (known_contender(name).or_else(lease)).is_some_and(|number| !number.is_ordered())
 }
 
@@ -212,7 +209,7 @@ async fn read_data(client: &Client, participants: Vec<&mut Participant>) -> Resu
 
 /// Grants the read lock to the readers of the session that holds the write lock.
 fn grant_downgrades(queue: &mut [Participant]) {
-    let has_marker = |one: &Participant, marker| sequence::split(name_of(one), marker).is_some();
+    let has_marker = |one: &Participant, marker| split_name(name_of(one), marker).is_some();
     let writer = (queue.iter()).find(|one| one.is_holder() && has_marker(one, WRITER_NAME));
     let Some(session) = writer
         .map(|one| one.session)
@@ -446,7 +443,7 @@ impl Contenders {
                 (RecipeKind::ReadWriteLock, _, foreign, queue) => {
                     grant_downgrades(queue);
                     if let (Some(foreign), [holder, ..]) = (foreign, queue)
-                        && sequence::split(name_of(holder), WRITER_NAME).is_some()
+                        && split_name(name_of(holder), WRITER_NAME).is_some()
                     {
                         flag_foreign_blocker(holder, foreign);
                     }

@@ -9,5 +9,5 @@ mod contenders;
 #[cfg(feature = "inspect")]
 pub use contenders::Contenders;
 
-pub use crate::queue_rules::kind::RecipeKind;
-pub use crate::wait_queue::participant::{Ambiguity, Explanation, Participant};
+pub use crate::contender::participant::{Ambiguity, Explanation, Participant};
+pub use crate::error::recipe_kind::RecipeKind;

@@ -234,7 +234,7 @@ impl Replica {
     ) -> RunOutcome {
         let (path, scheduled) = (self.paths.root.as_path(), period.scheduled);
         let (token, delay) = (guard.fencing_token(), between(scheduled, now));
-        let activity = telemetry::jobs::run(path, scheduled, period.attempt, token, delay);
+        let activity = telemetry::jobs::run(path, scheduled, period.attempt, token.get(), delay);
         if period.covers_from < scheduled && period.attempt == 1 {
             tracing::warn!(%path, from = %period.covers_from, %scheduled, "merging missed periods");
             telemetry::jobs::count_skip(path);

@@ -7,7 +7,7 @@ use zk_client::{Client, IntoPath, ZPath, ZPathBuf};
 use crate::error::{Error, ErrorKind};
 use crate::guard::FencingToken;
 use crate::operation::Operation;
-use crate::session::client_views::with_unlimited_retry;
+use crate::session::with_unlimited_retry;
 
 /// The last run of a job, its outcome, and the next run.
 ///

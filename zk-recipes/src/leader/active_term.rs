@@ -7,8 +7,7 @@ use tokio::time::Instant;
 use super::candidate::Candidate;
 use super::term_end::TermEnd;
 use crate::error::LossReason;
-use crate::guard::{GuardWatcher, WeakGuard};
-use crate::hold::state::LockState;
+use crate::guard::{GuardWatcher, LockState, WeakGuard};
 use crate::telemetry::Activity;
 
 /// A term in progress. Creating it reports that leadership was gained, and dropping it reports that
@@ -40,7 +39,7 @@ impl ActiveTerm {
             activity: Activity::leadership(
                 candidate.queue.path(),
                 &candidate.id,
-                watcher.fencing_token(),
+                watcher.fencing_token().get(),
             ),
             candidate: Arc::clone(candidate),
             guard,
@@ -52,7 +51,7 @@ impl ActiveTerm {
 
     fn reason(&self) -> TermEnd {
         match self.watcher.state() {
-            LockState::Lost(loss) if loss != LossReason::HandedOver => TermEnd::Lost(loss),
+            LockState::Lost(loss) if loss != LossReason::Resigned => TermEnd::Lost(loss),
             _ => {
                 let requested = self
                     .candidate

@@ -1,6 +1,6 @@
 //! The election participant shared by the leader latch and the leader selector.
 //!
-//! A candidate waits for leadership in a [wait queue](crate::wait_queue) and tracks its progress
+//! A candidate waits for leadership in a [wait queue](crate::contender) and tracks its progress
 //! with the state machine in [`state`](super::state). The latch or selector decides when to step
 //! down.
 
@@ -12,19 +12,15 @@ use tokio::sync::watch;
 use super::active_term::ActiveTerm;
 use super::state::{CandidateEvent, CandidateState, LeaderState, ReportedState, Term};
 use super::term_end::TermEnd;
+use crate::contender::wait_queue::WaitQueue;
+use crate::contender::{Acquisition, Contender};
 use crate::error::{ElectionError, Error, ErrorKind};
-use crate::fencing_token::FencingToken;
-use crate::guard::{Guard, GuardWatcher};
-use crate::hold::state::LockState;
+use crate::guard::{FencingToken, Guard, GuardWatcher, LockState};
 use crate::operation::Operation;
-use crate::session::attempt_error::AttemptError;
 use crate::session::backoff::{Backoff, pause};
-use crate::session::wait_timeout::WaitTimeout;
+use crate::session::{AttemptError, WaitTimeout};
 use crate::stream::Changes;
 use crate::sync::Mutex;
-use crate::wait_queue::acquisition::Acquisition;
-use crate::wait_queue::contender::Contender;
-use crate::wait_queue::queue::WaitQueue;
 
 /// The recipe that a [`Candidate`] belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -265,7 +261,7 @@ impl Candidate {
                 self.step_down
                     .send_replace(Some((guard.fencing_token(), reason)));
                 if self.recipe == Recipe::Latch {
-                    guard.hand_over();
+                    guard.resign();
                 }
                 true
             }

@@ -19,13 +19,10 @@ use zk_client::{BoxFuture, Client, Multi, Outcome};
 use super::active_term::ActiveTerm;
 use super::candidate::Candidate;
 use super::term_end::TermEnd;
-use crate::error::LossReason;
-use crate::error::{ElectionError, Error, ErrorKind};
-use crate::fencing_token::FencingToken;
+use crate::error::{ElectionError, Error, ErrorKind, LossReason};
 use crate::guard::task::{Task, describe, panic_message};
 use crate::guard::work::{PollWork, Runner, Supervisor};
-use crate::guard::{Guard, GuardTask, GuardWatcher, StopWhen, WeakGuard};
-use crate::hold::state::LockState;
+use crate::guard::{FencingToken, Guard, GuardTask, GuardWatcher, LockState, StopWhen, WeakGuard};
 
 /// Limits the advance warning of the safety deadline to this fraction of the session timeout.
 ///
@@ -100,7 +97,7 @@ impl LeaderTerm {
     ///
     /// Use it to call [`safe_for`](Guard::safe_for), or to protect work on a thread of your own.
     /// Such a thread also needs [`Client::defer_close`](zk_client::Client::defer_close).
-    /// When the term ends, the guard reports [`HandedOver`](LossReason::HandedOver).
+    /// When the term ends, the guard reports [`Resigned`](LossReason::Resigned).
     pub fn guard(&self) -> Option<Guard> {
         self.guard
             .upgrade()
@@ -145,7 +142,7 @@ impl LeaderTerm {
     fn ended(&self) -> Task {
         let loss = match self.watcher.state() {
             LockState::Lost(loss) => loss,
-            _ => LossReason::HandedOver,
+            _ => LossReason::Resigned,
         };
         let error = Error::lost(self.watcher.recipe_path(), loss);
         Task::failed(error)

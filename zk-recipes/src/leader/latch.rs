@@ -16,19 +16,15 @@ use super::active_term::ActiveTerm;
 use super::candidate::{Candidate, Recipe, candidate, release};
 use super::state::{CandidateEvent, CandidateState};
 use super::term_end::TermEnd;
-use crate::error::LossReason;
-use crate::error::{ElectionError, Error};
-use crate::guard::Guard;
-use crate::hold::state::LockState;
+use crate::contender::Acquisition;
+use crate::contender::order::{LATCH_NAME, QueueRules, Role};
+use crate::contender::wait_queue::{QueueOptions, WaitQueue};
+use crate::error::{ElectionError, Error, LossReason};
+use crate::guard::{Guard, LockState};
 use crate::operation::Operation;
-use crate::queue_rules::names::LATCH_NAME;
-use crate::queue_rules::order::{QueueRules, Role};
-use crate::session::attempt_error::AttemptError;
-use crate::session::wait_timeout::WaitTimeout;
+use crate::session::{AttemptError, WaitTimeout};
 use crate::stream::Changes;
 use crate::sync::Mutex;
-use crate::wait_queue::acquisition::Acquisition;
-use crate::wait_queue::queue::{QueueOptions, WaitQueue};
 
 /// A leader election participant that stays in the election until it is closed or dropped.
 ///
@@ -329,7 +325,7 @@ impl LeaderLatch {
     /// Returns `false` and does nothing if this latch is not the leader. This method does not wait
     /// for the server.
     ///
-    /// The term ends with [`HandedOver`](LossReason::HandedOver), which cancels any work started
+    /// The term ends with [`Resigned`](LossReason::Resigned), which cancels any work started
     /// with [`run`](Guard::run). The next participant becomes leader once all guards for the term
     /// have been dropped. If there is no other participant, this latch is elected again.
     ///

@@ -9,16 +9,14 @@ use zk_client::{Client, IntoPath, OneshotWatch};
 use zk_proto::{ZPath, ZPathBuf};
 
 use super::participants;
+use crate::contender::order::{LATCH_NAME, LOCK_NAME, QueueRules, Role};
+use crate::contender::participant::Participant;
+use crate::contender::wait_queue::{QueueOptions, WaitQueue};
 use crate::error::Error;
 use crate::operation::Operation;
-use crate::queue_rules::names::{LATCH_NAME, LOCK_NAME};
-use crate::queue_rules::order::{QueueRules, Role};
-use crate::session::attempt_error::AttemptError;
+use crate::session::AttemptError;
 use crate::stream::Changes;
-use crate::wait_queue::participant::Participant;
-use crate::wait_queue::queue::{QueueOptions, WaitQueue};
-use crate::watch::children::is_unreadable;
-use crate::watch::wait_until;
+use crate::znode::{is_unreadable, wait_until};
 
 /// An observer that tracks the leader of an election without participating in it.
 ///

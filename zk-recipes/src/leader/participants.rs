@@ -2,10 +2,10 @@
 
 use zk_proto::ZPathBuf;
 
+use crate::contender::participant::Participant;
+use crate::contender::wait_queue::WaitQueue;
 use crate::error::Error;
 use crate::operation::Operation;
-use crate::wait_queue::participant::Participant;
-use crate::wait_queue::queue::WaitQueue;
 
 /// Returns the current leader, or `None` if the queue is empty.
 pub(super) fn leader(queue: &WaitQueue) -> Operation<'_, Option<Participant>> {

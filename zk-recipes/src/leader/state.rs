@@ -11,10 +11,8 @@
 
 use std::fmt;
 
-use crate::error::Error;
-use crate::error::LossReason;
-use crate::fencing_token::FencingToken;
-use crate::hold::state::LockState;
+use crate::error::{Error, LossReason};
+use crate::guard::{FencingToken, LockState};
 
 /// The leadership state of a [`LeaderLatch`](crate::LeaderLatch) or
 /// [`LeaderSelector`](crate::LeaderSelector).

@@ -20,23 +20,21 @@ use tokio::time::{Instant, sleep_until};
 use zk_client::{BoxFuture, Client, CreateMode, ErrorCode};
 use zk_proto::{ZPath, ZPathBuf};
 
+use crate::contender::Contender;
+use crate::contender::kind::conflict;
+use crate::contender::order::{
+    LEASE_NAME, LOCK_NAME, QueueRules, Role, SEMAPHORE_CHILDREN, known_contender,
+};
+use crate::contender::participant::Explanation;
+use crate::contender::wait_queue::{QueueOptions, WaitQueue, find_older};
 use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::Guard;
-use crate::guard::reentrancy::scope;
-use crate::guard::reentrancy::self_wait::Location;
-use crate::hold::{Hold, LastRead};
+use crate::guard::hold::{Hold, LastRead, OwnedNode};
+use crate::guard::reentrancy::{self, Location};
 use crate::operation::Operation;
-use crate::queue_rules::names::{LEASE_NAME, LOCK_NAME, SEMAPHORE_CHILDREN};
-use crate::queue_rules::order::{QueueRules, Role, known_contender};
-use crate::session::attempt_error::AttemptError;
-use crate::session::connection::ConnectionMonitor;
-use crate::session::wait_timeout::{REPLY_TIMEOUT, WaitTimeout};
+use crate::session::{AttemptError, ConnectionMonitor, REPLY_TIMEOUT, WaitTimeout};
 use crate::shared::SharedCount;
 use crate::telemetry::LockInfo;
-use crate::wait_queue::contender::Contender;
-use crate::wait_queue::participant::Explanation;
-use crate::wait_queue::queue::{QueueOptions, WaitQueue, find_older};
-use crate::znode::OwnedNode;
 
 /// How long an expired wait continues while leases are free but the internal mutex is not.
 ///
@@ -198,7 +196,7 @@ impl Semaphore {
             self.validate_count(requested)?;
             let inner = &self.inner;
             let own =
-                scope::count_enclosing(|share| share.contends_in(&inner.location, &inner.leases));
+                reentrancy::count_enclosing(|share| inner.leases.contains(&inner.location, share));
             // A shared limit proves nothing, because it may be raised.
             if let Some(limit) = inner.count.fixed()
                 && own > (limit - requested) as usize
@@ -460,7 +458,7 @@ impl Semaphore {
             }
             let czxid = node.stat().czxid;
             if let Some(other) = find_older(client, self.path(), listing.conflicts, czxid).await? {
-                return Err(AttemptError::RecipeConflict(other).into());
+                return Err(conflict(other).into());
             }
             // Read the limit last, in case it was lowered before a lease was returned.
             let limit = self.inner.count.get().await?;

@@ -5,7 +5,7 @@
 //!
 //! Each lock type stores a [`QueueLock`] in a field named `lock` and gets its methods from
 //! [`acquiring`]. The protocols for waiting in the queue and holding the lock are in
-//! [`wait_queue`](crate::wait_queue).
+//! [`wait_queue`](crate::contender).
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -16,23 +16,18 @@ use tokio::task::coop;
 use zk_client::{BoxFuture, Outcome};
 use zk_proto::ZPath;
 
+use crate::contender;
+use crate::contender::participant::Explanation;
+use crate::contender::wait_queue::WaitQueue;
 use crate::error::{Error, ErrorKind, LockError};
-use crate::guard::Guard;
-use crate::guard::reentrancy::grant::{Grant, LockKind, Share, deepest};
-use crate::guard::reentrancy::level::Level;
-use crate::guard::reentrancy::scope;
-use crate::guard::reentrancy::self_wait::Location;
+use crate::guard::hold::Hold;
+use crate::guard::local_turn::LocalTurn;
+use crate::guard::reentrancy::{self, Grant, Level, Location, Lock, LockKind, Share, deepest};
 use crate::guard::work::{PollWork, Runner, Supervisor, poll_supervised};
-use crate::hold::Hold;
-use crate::hold::local_turn::LocalTurn;
-use crate::hold::state::LockState;
+use crate::guard::{Guard, LockState};
 use crate::operation::Operation;
-use crate::session::attempt_error::AttemptError;
-use crate::session::wait_timeout::WaitTimeout;
+use crate::session::{AttemptError, WaitTimeout};
 use crate::telemetry::LockInfo;
-use crate::wait_queue::acquisition;
-use crate::wait_queue::participant::Explanation;
-use crate::wait_queue::queue::WaitQueue;
 
 /// How long `with_lock` waits for the server to confirm the release.
 ///
@@ -45,7 +40,7 @@ const RELEASE_WAIT: Duration = Duration::from_secs(1);
 pub(super) struct QueueLock {
     pub(super) queue: Arc<WaitQueue>,
     location: Location,
-    pub(super) kind: LockKind,
+    lock: Arc<Lock>,
     /// Whether the lock belongs to a [`KeyedMutex`](crate::locks::KeyedMutex).
     pub(super) is_keyed: bool,
 }
@@ -54,8 +49,14 @@ impl QueueLock {
     pub(super) fn new(queue: WaitQueue, kind: LockKind) -> Self {
         Self {
             location: Location::new(&queue.client, queue.path()),
+            lock: Arc::new(Lock {
+                kind,
+                names: queue.rules.markers(),
+                path: queue.path.clone(),
+                client: queue.client.clone(),
+                user_client: queue.user_client.clone(),
+            }),
             queue: Arc::new(queue),
-            kind,
             is_keyed: false,
         }
     }
@@ -66,7 +67,7 @@ impl QueueLock {
 
     fn info(&self) -> LockInfo<'_> {
         LockInfo {
-            kind: match self.kind {
+            kind: match self.lock.kind {
                 LockKind::Mutex => "mutex",
                 LockKind::Read => "read",
                 LockKind::Write => "write",
@@ -83,13 +84,14 @@ impl QueueLock {
     pub(super) fn acquire(&self) -> BoxFuture<'_, Result<Guard, Error>> {
         Box::pin(async move {
             let _pending = self.begin_acquire().await?;
-            if scope::count_enclosing(|share| self.waits_for(share)) > 0 && !self.can_reenter() {
+            if reentrancy::count_enclosing(|share| self.waits_for(share)) > 0 && !self.can_reenter()
+            {
                 let hint = "a leader's job or a mutex with other lock names cannot be reentered; make \
                         this call outside it";
                 return Err(self.error(LockError::WouldDeadlock).with_hint(hint));
             }
             let timeout = WaitTimeout::default();
-            let join_queue = || acquisition::acquire(&self.queue, &timeout);
+            let join_queue = || contender::acquire(&self.queue, &timeout);
             let guard = self.attempt(&timeout, join_queue).await?;
             Ok(guard.expect("an untimed wait does not time out"))
         })
@@ -99,7 +101,7 @@ impl QueueLock {
         Box::pin(async move {
             let _pending = self.begin_acquire().await?;
             let (queue, timeout) = (&self.queue, WaitTimeout::new(timeout));
-            let attempt = self.attempt(&timeout, || acquisition::acquire(queue, &timeout));
+            let attempt = self.attempt(&timeout, || contender::acquire(queue, &timeout));
             timeout
                 .wait(&queue.client, queue.path.as_str(), attempt)
                 .await
@@ -110,7 +112,7 @@ impl QueueLock {
         Operation::read(&self.queue.user_client, self.queue.path.as_str(), async {
             let _pending = self.begin_acquire().await?;
             let timeout = WaitTimeout::new(Duration::ZERO);
-            let guard = self.attempt(&timeout, || acquisition::try_acquire(&self.queue));
+            let guard = self.attempt(&timeout, || contender::try_acquire(&self.queue));
             let timed_out = || Error::timed_out(self.path(), Duration::ZERO);
             guard.await?.ok_or_else(timed_out)
         })
@@ -118,16 +120,16 @@ impl QueueLock {
 
     /// Returns whether a new contender would queue behind `share`.
     pub(super) fn waits_for(&self, share: &Share) -> bool {
-        share.contends_in(&self.location, &self.queue)
+        self.queue.contains(&self.location, share)
     }
 
-    async fn begin_acquire(&self) -> Result<Option<scope::Pending>, Error> {
+    async fn begin_acquire(&self) -> Result<Option<reentrancy::Pending>, Error> {
         let is_writer = |share: &Share| self.held_kind(share) == Some(LockKind::Write);
         // Readers need not exclude each other.
-        if self.kind == LockKind::Read && scope::held(is_writer).shares.is_empty() {
+        if self.lock.kind == LockKind::Read && reentrancy::held(is_writer).shares.is_empty() {
             return Ok(None);
         }
-        let pending = scope::begin_acquire(&self.location).await;
+        let pending = reentrancy::begin_acquire(&self.location).await;
         pending.map_err(|error| self.error(error))
     }
 
@@ -167,7 +169,7 @@ impl QueueLock {
         let hold = hold.map_err(|error| {
             Error::from_attempt(self.path(), error).with_outcome(Outcome::NotDone)
         })?;
-        let level = Level::outermost(self.kind != LockKind::Read);
+        let level = Level::outermost(self.lock.kind != LockKind::Read);
         Ok(hold.map(|hold| self.first_guard(hold, level)))
     }
 
@@ -177,18 +179,19 @@ impl QueueLock {
 
     /// Returns which side of this lock `share` holds, or `None` if it holds a different lock.
     fn held_kind(&self, share: &Share) -> Option<LockKind> {
-        let (queue, kind) = share.grant.lock.as_ref()?;
-        let is_same_lock = match (self.kind, kind) {
+        let (own, held) = (&self.lock, share.grant.lock.as_ref()?);
+        let is_same_lock = match (own.kind, held.kind) {
             // Mutexes with different lock names do not exclude the same contenders.
-            (LockKind::Mutex, _) | (_, LockKind::Mutex) => self.queue.rules == queue.rules,
+            (LockKind::Mutex, LockKind::Mutex) => own.names == held.names,
+            (LockKind::Mutex, _) | (_, LockKind::Mutex) => false,
             _ => true,
         };
-        (self.location == share.grant.location && is_same_lock).then_some(*kind)
+        (self.location == share.grant.location && is_same_lock).then_some(held.kind)
     }
 
     /// Returns whether an enclosing guard or `reentrant` scope holds either side of this lock.
     fn can_reenter(&self) -> bool {
-        let held = scope::held(|share| self.held_kind(share).is_some());
+        let held = reentrancy::held(|share| self.held_kind(share).is_some());
         !held.shares.is_empty()
     }
 
@@ -197,9 +200,9 @@ impl QueueLock {
     ///
     /// A suspended lock is reentered too. Its node may still exist, and would block a new one.
     async fn reenter(&self, timeout: &WaitTimeout) -> Result<Option<Guard>, Error> {
-        let held = scope::held(|share| self.held_kind(share).is_some());
+        let held = reentrancy::held(|share| self.held_kind(share).is_some());
         let mut shares = held.shares.iter();
-        let same_side = shares.find(|share| self.held_kind(share) == Some(self.kind));
+        let same_side = shares.find(|share| self.held_kind(share) == Some(self.lock.kind));
         let exclusive = held.shares.iter().find(|share| share.is_exclusive());
         let Some(share) = same_side.or(exclusive) else {
             return Err(self.error(LockError::UpgradeWouldDeadlock));
@@ -208,7 +211,7 @@ impl QueueLock {
         // Readers exclude each other only while they are nested in the write lock.
         if exclusive.is_some() {
             // That work may run until the scope ends it, so the scope must not wait for it.
-            if level.has_counted_work() && scope::is_in_scope() {
+            if level.has_counted_work() && reentrancy::is_in_scope() {
                 return Err(self.error(LockError::ConcurrentWork));
             }
             let outer = Guard::from_shares(self.path(), vec![Arc::clone(share)]);
@@ -236,10 +239,10 @@ impl QueueLock {
         {
             return Ok(Some(self.first_guard(reader, level)));
         }
-        let (grant, view) = (Arc::clone(&share.grant), Arc::clone(&self.queue));
+        let (grant, view) = (Arc::clone(&share.grant), Arc::clone(&self.lock));
         let share = Share::acquired(grant, level, Some(view));
         if !held.is_counted {
-            scope::record(&share);
+            reentrancy::record(&share);
         }
         Ok(Some(Guard::from_shares(self.path(), vec![share])))
     }
@@ -249,7 +252,7 @@ impl QueueLock {
     ///
     /// The reader has its own node, so that it admits other readers once the writer is released.
     pub(super) async fn downgrade(&self, writer: &Share) -> Result<Option<Hold>, Error> {
-        let hold = acquisition::downgrade(&self.queue, writer.hold()).await;
+        let hold = contender::downgrade(&self.queue, writer.hold()).await;
         hold.map_err(|error| Error::from_attempt(self.path(), error))
     }
 
@@ -259,10 +262,10 @@ impl QueueLock {
         let grant = Arc::new(Grant {
             hold,
             location: self.location.clone(),
-            lock: Some((Arc::clone(&self.queue), self.kind)),
+            lock: Some(Arc::clone(&self.lock)),
         });
         let share = Share::acquired(grant, level, None);
-        scope::record(&share);
+        reentrancy::record(&share);
         Guard::from_shares(self.path(), vec![share])
     }
 }
@@ -276,7 +279,7 @@ pub(super) fn with_lock<W: IntoFuture>(
     work: impl FnOnce(Guard) -> W,
 ) -> impl Future<Output = Result<W::Output, Error>> {
     WithLock {
-        work: Some(Box::pin(async { work(scope::current_guard()).await })),
+        work: Some(Box::pin(async { work(reentrancy::current_guard()).await })),
         pending: Pending {
             section,
             result: None,
@@ -338,7 +341,7 @@ pub(super) enum Section<'a> {
 impl Supervisor for Section<'_> {
     fn poll(&mut self, cx: &mut Context<'_>, work: PollWork<'_>) -> Poll<Result<(), Error>> {
         if let Self::Acquiring(acquire) = self {
-            let _uncounted = scope::enter_uncounted();
+            let _uncounted = reentrancy::enter_uncounted();
             let guard = ready!(acquire.as_mut().poll(cx))?;
             let runner = Runner::new(&guard);
             *self = Self::Running(guard, runner);
@@ -403,9 +406,9 @@ macro_rules! scoped_locking {
             pub fn with_lock<F, W>(
                 &self,
                 work: F,
-            ) -> impl Future<Output = Result<W::Output, crate::Error>>
+            ) -> impl Future<Output = Result<W::Output, crate::error::Error>>
             where
-                F: FnOnce(crate::Guard) -> W,
+                F: FnOnce(crate::guard::Guard) -> W,
                 W: IntoFuture,
             {
                 super::lock::with_lock(self.section(None), work)
@@ -430,9 +433,9 @@ macro_rules! scoped_locking {
                 &self,
                 timeout: std::time::Duration,
                 work: F,
-            ) -> impl Future<Output = Result<W::Output, crate::Error>>
+            ) -> impl Future<Output = Result<W::Output, crate::error::Error>>
             where
-                F: FnOnce(crate::Guard) -> W,
+                F: FnOnce(crate::guard::Guard) -> W,
                 W: IntoFuture,
             {
                 super::lock::with_lock(self.section(Some(timeout)), work)
@@ -500,7 +503,7 @@ macro_rules! acquiring {
             /// Cancel safe. If the future is dropped, the caller loses its place in the queue and
             /// its node is deleted in the background. In a `select!` loop, [pin the
             /// future](crate#cancellation) outside the loop.
-            pub async fn acquire(&self) -> Result<crate::Guard, crate::Error> {
+            pub async fn acquire(&self) -> Result<crate::guard::Guard, crate::error::Error> {
                 self.lock.acquire().await
             }
 
@@ -527,7 +530,7 @@ macro_rules! acquiring {
             pub async fn acquire_timeout(
                 &self,
                 timeout: std::time::Duration,
-            ) -> Result<crate::Guard, crate::Error> {
+            ) -> Result<crate::guard::Guard, crate::error::Error> {
                 self.lock.acquire_timeout(timeout).await
             }
 
@@ -546,7 +549,7 @@ macro_rules! acquiring {
             /// # Cancellation
             ///
             /// Same as [`acquire`](Self::acquire).
-            pub fn try_acquire(&self) -> crate::operation::Operation<'_, crate::Guard> {
+            pub fn try_acquire(&self) -> crate::operation::Operation<'_, crate::guard::Guard> {
                 self.lock.try_acquire()
             }
 

@@ -31,7 +31,7 @@ pub use mutex::{InterProcessMutex, MutexBuilder};
 pub use read_write::{InterProcessReadWriteLock, ReadLock, ReadWriteLockBuilder, WriteLock};
 pub use revocation::Revoker;
 
-pub use crate::guard::reentrancy::scope::reentrant;
+pub use crate::guard::reentrancy::reentrant;
 pub use crate::guard::revocations::REVOKE_MESSAGE;
 
 pub use semaphore::{InterProcessSemaphoreMutex, InterProcessSemaphoreV2, SemaphoreBuilder};

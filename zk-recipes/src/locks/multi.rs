@@ -16,14 +16,12 @@ use super::lock::{QueueLock, scoped_locking};
 use super::mutex::InterProcessMutex;
 use super::read_write::{ReadLock, WriteLock};
 use super::semaphore::{InterProcessSemaphoreMutex, InterProcessSemaphoreV2};
+use crate::contender::participant::Participant;
+use crate::contender::wait_queue::WaitQueue;
 use crate::error::{Error, ErrorKind};
-use crate::guard::Guard;
-use crate::hold::state::LockState;
+use crate::guard::{Guard, LockState};
 use crate::operation::Operation;
-use crate::session::connection::ConnectionMonitor;
-use crate::session::wait_timeout::WaitTimeout;
-use crate::wait_queue::participant::Participant;
-use crate::wait_queue::queue::WaitQueue;
+use crate::session::{ConnectionMonitor, WaitTimeout};
 
 /// A lock or semaphore that is part of an [`InterProcessMultiLock`].
 #[derive(Clone, Debug)]

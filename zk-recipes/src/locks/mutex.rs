@@ -6,11 +6,10 @@
 use zk_client::{Client, IntoPath};
 
 use super::lock::{QueueLock, acquiring, queueing_options};
+use crate::contender::order::{LOCK_NAME, QueueRules, Role};
+use crate::contender::wait_queue::{QueueOptions, WaitQueue};
 use crate::error::Error;
-use crate::guard::reentrancy::grant::LockKind;
-use crate::queue_rules::names::LOCK_NAME;
-use crate::queue_rules::order::{QueueRules, Role};
-use crate::wait_queue::queue::{QueueOptions, WaitQueue};
+use crate::guard::reentrancy::LockKind;
 
 fn mutex_rules(name: impl Into<String>) -> QueueRules {
     QueueRules::new(Role::exclusive(name)).reject_other_recipes()
@@ -235,7 +234,7 @@ impl InterProcessMutex {
 
     /// Returns whether a new contender would queue behind `guard`.
     #[cfg(feature = "blocking")]
-    pub(crate) fn waits_for(&self, guard: &crate::Guard) -> bool {
+    pub(crate) fn waits_for(&self, guard: &crate::guard::Guard) -> bool {
         guard.shares().iter().any(|it| self.lock.waits_for(it))
     }
 }

@@ -9,13 +9,12 @@ use zk_client::{Client, IntoPath};
 use zk_proto::ZPath;
 
 use super::lock::{QueueLock, acquiring, queueing_options};
+use crate::contender::order::{QueueRules, READER_NAME, Role, WRITER_NAME};
+use crate::contender::wait_queue::{QueueOptions, WaitQueue};
 use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::Guard;
-use crate::guard::reentrancy::grant::LockKind;
+use crate::guard::reentrancy::LockKind;
 use crate::operation::Operation;
-use crate::queue_rules::names::{READER_NAME, WRITER_NAME};
-use crate::queue_rules::order::{QueueRules, Role};
-use crate::wait_queue::queue::{QueueOptions, WaitQueue};
 
 /// A fair distributed lock that is held by either many readers or one writer.
 ///

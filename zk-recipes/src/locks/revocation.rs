@@ -6,12 +6,11 @@
 use zk_client::{Client, IntoPath};
 use zk_proto::ZPath;
 
+use crate::contender::order::{LATCH_NAME, split_name};
 use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::revocations::REVOKE_MESSAGE;
 use crate::operation::Operation;
-use crate::queue_rules::names::LATCH_NAME;
-use crate::queue_rules::sequence;
-use crate::session::client_views::with_unlimited_retry;
+use crate::session::with_unlimited_retry;
 
 /// A helper for asking a lock holder to release its lock.
 ///
@@ -70,7 +69,7 @@ impl Revoker {
         let name = ZPath::new(&path).ok().and_then(|path| path.name());
         // Curator's latches wait on this node with a one-shot watch. A write would consume the
         // watch, and no successor would be elected.
-        if name.is_some_and(|name| sequence::split(name, LATCH_NAME).is_some()) {
+        if name.is_some_and(|name| split_name(name, LATCH_NAME).is_some()) {
             return Err(Error::new(&*path, ErrorKind::Lock(LockError::NotRevocable)));
         }
         // Repeating the write after a lost reply only repeats the request.

@@ -8,9 +8,9 @@ use zk_client::{Client, IntoPath};
 
 use super::leases::{LeaseCount, Semaphore};
 use super::lock::{acquiring, queueing_options};
+use crate::contender::wait_queue::QueueOptions;
 use crate::error::Error;
 use crate::guard::Guard;
-use crate::wait_queue::queue::QueueOptions;
 
 /// A fair distributed semaphore with a limited number of leases.
 ///

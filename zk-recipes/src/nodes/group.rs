@@ -12,10 +12,9 @@ use crate::cache::snapshot::Snapshot;
 use crate::cache::tree_cache::node::CachedNode;
 use crate::error::Error;
 use crate::operation::Operation;
-use crate::session::client_views::with_unlimited_retry;
+use crate::session::with_unlimited_retry;
 use crate::stream::Changes;
-use crate::validate::{validate_child_path, validate_path};
-use crate::watch::children::read_readable_children;
+use crate::znode::{read_readable_children, validate_child_path, validate_path};
 
 /// A read-only view of a group's members, such as the live workers of a service.
 ///
@@ -54,7 +53,7 @@ pub struct Member {
     /// The member's id, which is unique within the group.
     pub id: String,
     /// The data that the member has published.
-    #[cfg_attr(feature = "serde", serde(with = "crate::payload"))]
+    #[cfg_attr(feature = "serde", serde(with = "crate::format::payload"))]
     pub data: Bytes,
     /// The session that owns the member's ephemeral node.
     pub session: SessionId,

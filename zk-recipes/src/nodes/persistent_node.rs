@@ -6,7 +6,7 @@ use super::managed_node::{ManagedNode, NodeKind, NodeState};
 use crate::error::Error;
 use crate::operation::Operation;
 use crate::stream::Changes;
-use crate::validate::validate_path;
+use crate::znode::validate_path;
 
 /// A node that is automatically recreated after session expiry or deletion.
 ///

@@ -8,7 +8,7 @@ use super::managed_node::{ManagedNode, NodeKind, NodeState};
 use crate::error::Error;
 use crate::operation::Operation;
 use crate::stream::Changes;
-use crate::validate::validate_path;
+use crate::znode::validate_path;
 
 /// A TTL node that is kept alive for as long as this process runs.
 ///

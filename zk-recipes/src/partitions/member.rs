@@ -176,7 +176,7 @@ impl Member {
         };
         let _running = Arc::clone(&self.partitions[&name].tasks);
         let (path, token) = (self.paths.root.as_path(), guard.fencing_token());
-        let activity = telemetry::partitions::task(path, &name, token);
+        let activity = telemetry::partitions::task(path, &name, token.get());
         let partition = Partition {
             name: name.clone(),
             guard,

@@ -21,7 +21,7 @@ use crate::guard::task::Job;
 use crate::locks::KeyedMutex;
 use crate::nodes::PersistentNode;
 use crate::operation::Operation;
-use crate::validate::{check_limit, check_size};
+use crate::znode::{check_limit, check_size};
 
 const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 const MAX_ID_BYTES: usize = 256;

@@ -6,7 +6,7 @@ use super::layout::{Paths, decode, member_id};
 use crate::error::Error;
 use crate::nodes::Group;
 use crate::operation::Operation;
-use crate::session::client_views::with_unlimited_retry;
+use crate::session::with_unlimited_retry;
 
 /// The partitions that are assigned to one member.
 ///

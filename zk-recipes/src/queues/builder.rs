@@ -13,10 +13,10 @@ use super::failures::Failures;
 use super::names::Kind;
 use super::put::Shared;
 use super::store::{ItemStore, MAX_BACKGROUND_ACKS, Options};
-use crate::commit_marker::CommitMarkers;
 use crate::error::{Error, ErrorKind};
-use crate::session::client_views::with_unlimited_retry;
-use crate::watch::children::child_path;
+use crate::session::with_unlimited_retry;
+use crate::znode::child_path;
+use crate::znode::commit_marker::CommitMarkers;
 
 /// A queue handle of any type.
 pub(super) trait Queue: Clone + Send + Sync + 'static {

@@ -12,8 +12,8 @@ use zk_client::Outcome;
 
 use super::store::ItemStore;
 use crate::error::Error;
-use crate::session::attempt_error::AttemptError;
-use crate::watch::persistent::{ManagedWatch, WatchScope};
+use crate::session::AttemptError;
+use crate::znode::persistent_watch::{ManagedWatch, WatchScope};
 
 #[derive(Debug, Default)]
 pub(super) struct Capacity {

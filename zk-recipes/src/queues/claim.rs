@@ -23,19 +23,14 @@ use super::envelope;
 use super::names::ItemKey;
 use super::redelivery::{Backoff, History, RedeliveryPolicy, wall_ms};
 use super::store::{ItemStore, create_path};
-use crate::commit_marker::{CommitProof, commit};
-use crate::error::LossReason;
-use crate::error::{Error, ErrorKind, QueueError};
-use crate::guard::GuardWatcher;
-use crate::hold::state::LockState;
-use crate::hold::{Hold, LastRead};
+use crate::error::{Error, ErrorKind, LossReason, QueueError};
+use crate::guard::hold::{Hold, LastRead, OwnedNode};
+use crate::guard::{GuardWatcher, LockState};
 use crate::operation::WriteFlag;
-use crate::session::attempt_error::AttemptError;
-use crate::session::backoff;
-use crate::session::connection::ConnectionMonitor;
+use crate::session::{AttemptError, ConnectionMonitor, backoff};
 use crate::telemetry;
-use crate::watch::children::child_path;
-use crate::znode::OwnedNode;
+use crate::znode::child_path;
+use crate::znode::commit_marker::{CommitProof, commit};
 
 /// How long a claim goes unwatched unless the application asks about it. This saves a request for
 /// items that are finished sooner.

@@ -23,9 +23,8 @@ use zk_client::protected::random_id;
 use zk_client::{Client, CreateMode, ErrorCode, Multi, Outcome};
 use zk_proto::{ZPath, ZPathBuf, Zxid};
 
-use crate::session::connection::ConnectionMonitor;
-use crate::watch::children::child_path;
-use crate::znode::ANY_VERSION;
+use crate::session::ConnectionMonitor;
+use crate::znode::{ANY_VERSION, child_path};
 
 const CLAIM_VERSION: i32 = 1;
 const OWNER_PREFIX: &str = "owner-";

@@ -29,11 +29,9 @@ use super::store::{ItemStore, is_no_auth, list_children};
 use crate::error::{Error, ErrorKind, QueueError};
 use crate::guard::task::AnyValue;
 use crate::operation::Operation;
-use crate::session::attempt_error::AttemptError;
-use crate::session::backoff;
-use crate::session::connection::ConnectionMonitor;
-use crate::watch::children::{child_path, is_unreadable};
-use crate::watch::persistent::{ManagedWatch, WatchScope};
+use crate::session::{AttemptError, ConnectionMonitor, backoff};
+use crate::znode::persistent_watch::{ManagedWatch, WatchScope};
+use crate::znode::{child_path, is_unreadable};
 
 /// The maximum number of watch events to handle before yielding to other tasks.
 const MAX_BATCH_EVENTS: usize = 1024;

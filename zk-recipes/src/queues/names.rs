@@ -21,7 +21,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use crate::queue_rules::sequence::Sequence;
+use crate::contender::order::Sequence;
 
 /// The type of a queue, which determines the format of its item names.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -17,7 +17,7 @@ use super::delivery::Delivery;
 use super::names::ItemKey;
 use crate::error::Error;
 use crate::guard::task::AnyValue;
-use crate::session::attempt_error::AttemptError;
+use crate::session::AttemptError;
 use crate::sync::Mutex;
 
 /// The state shared between a consumer and its background task.

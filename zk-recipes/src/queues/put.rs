@@ -18,7 +18,7 @@ use super::serializer::{IntoItem, Serializer};
 use super::store::{ItemStore, MAX_BACKGROUND_ACKS, NewItem, QueuedItem};
 use crate::error::{Error, ErrorKind};
 use crate::operation::{Operation, WriteFlag};
-use crate::session::connection::{ConnectionMonitor, ConnectionState};
+use crate::session::{ConnectionMonitor, ConnectionState};
 use crate::znode::MAX_DATA_BYTES;
 
 /// The capacity of the buffer for background puts.

@@ -30,9 +30,9 @@ use crate::error::{Error, ErrorKind};
 use crate::leader::LeaderLatch;
 use crate::operation::Operation;
 use crate::session::backoff::{Backoff, pause};
-use crate::session::client_views::with_unlimited_retry;
+use crate::session::with_unlimited_retry;
 use crate::stream::Changes;
-use crate::watch::children::child_path;
+use crate::znode::child_path;
 
 /// A queue that spreads its items across several underlying queues (shards) of the same type.
 ///

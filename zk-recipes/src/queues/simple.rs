@@ -26,15 +26,13 @@ use super::put::{Put, Shared};
 use super::serializer::{IntoItem, Serializer};
 use super::store::{ItemStore, Listing, NewItem, QueuedItem};
 use crate::error::{Error, ErrorKind};
+use crate::operation::resumable::Resumable;
 use crate::operation::{Operation, WriteFlag};
-use crate::resumable::Resumable;
-use crate::session::attempt_error::AttemptError;
-use crate::session::connection::ConnectionMonitor;
-use crate::session::wait_timeout::WaitTimeout;
+use crate::session::{AttemptError, ConnectionMonitor, WaitTimeout};
 use crate::sync::Mutex;
 use crate::telemetry;
-use crate::watch::children::is_unreadable;
-use crate::watch::persistent::{ManagedWatch, WatchScope};
+use crate::znode::is_unreadable;
+use crate::znode::persistent_watch::{ManagedWatch, WatchScope};
 
 /// How many cached keys to check in one request after another client has taken the first.
 const CHECK_BATCH_KEYS: usize = 128;

@@ -19,11 +19,10 @@ use super::envelope::{self, Envelope};
 use super::failures::Failures;
 use super::names::{self, ItemKey, Kind};
 use super::redelivery::{History, RedeliveryPolicy};
-use crate::commit_marker::{CommitMarkers, commit_unmarked};
 use crate::error::{Error, ErrorKind, QueueError};
 use crate::operation::WriteFlag;
-use crate::watch::children::{child_path, is_unreadable};
-use crate::znode::MAX_DATA_BYTES;
+use crate::znode::commit_marker::{CommitMarkers, commit_unmarked};
+use crate::znode::{MAX_DATA_BYTES, child_path, is_unreadable};
 
 /// The estimated size that each item adds to a multi request, excluding the item's data and path.
 const OP_OVERHEAD_BYTES: usize = 100;
@@ -421,7 +420,7 @@ pub(super) fn is_no_auth(error: &zk_client::Error) -> bool {
 #[non_exhaustive]
 pub struct QueuedItem {
     /// The item's payload. It is not deserialized, even if the queue is typed.
-    #[cfg_attr(feature = "serde", serde(with = "crate::payload"))]
+    #[cfg_attr(feature = "serde", serde(with = "crate::format::payload"))]
     pub data: Bytes,
     /// The name of the item's node.
     pub node: String,

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use zk_client::Client;
 use zk_client::retry::{BoundedExponentialBackoff, RetryPolicy as _};
 
-use super::connection::{ConnectionMonitor, ConnectionState};
+use super::{ConnectionMonitor, ConnectionState};
 
 const BASE_DELAY: Duration = Duration::from_millis(250);
 pub(crate) const MAX_DELAY: Duration = Duration::from_secs(10);

@@ -1,17 +1,533 @@
-//! Connection state, retries and timeouts.
+//! The client's session as recipes see it: its state, and waits that span a connection loss.
 //!
-//! | Module | Responsibility | Pure |
-//! |---|---|---|
-//! | [`connection`] | Connection state: connected, suspended or without a session | |
-//! | [`client_views`] | Retry policies | |
-//! | [`backoff`] | Delays after a rejected request | |
-//! | [`wait_timeout`] | Timeouts for waiting on other clients | |
-//! | [`background_result`] | Reporting errors after the caller was canceled | |
-//! | [`attempt_error`] | The error of a single attempt | yes |
+//! This is the only module that reads the client's session state. It does not deal with nodes.
 
-pub(crate) mod attempt_error;
 pub(crate) mod background_result;
 pub(crate) mod backoff;
-pub(crate) mod client_views;
-pub(crate) mod connection;
-pub(crate) mod wait_timeout;
+
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use zk_client::retry::{Retry, RetryForever};
+use zk_client::{Client, Outcome, SessionState, StateChanges};
+use zk_proto::{ErrorCode, SessionId, ZPath};
+
+use crate::error::{Error, ErrorKind, LossReason, RecipeKind};
+
+/// The state of the client's connection. Variants include the session id, so that callers can
+/// detect a session change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ConnectionState {
+    /// Connected to a read-write server.
+    Connected(SessionId),
+    /// Not connected to a read-write server. The session may still be alive.
+    Suspended(SessionId),
+    /// No session has been established yet, or the last session ended and has not been replaced
+    /// yet.
+    NoSession,
+    /// The client is closed or can never establish another session.
+    Closed,
+}
+
+impl ConnectionState {
+    /// Returns the session id if the session is connected or suspended.
+    pub(crate) fn session(self) -> Option<SessionId> {
+        match self {
+            Self::Connected(session) | Self::Suspended(session) => Some(session),
+            Self::NoSession | Self::Closed => None,
+        }
+    }
+}
+
+impl From<SessionState> for ConnectionState {
+    fn from(state: SessionState) -> Self {
+        match state {
+            SessionState::Connected {
+                session,
+                read_only: false,
+            } => Self::Connected(session),
+            // A read-only server is partitioned from the quorum. Its data is stale, and the session
+            // may have expired long ago.
+            SessionState::Connected { session, .. } | SessionState::Suspended { session } => {
+                Self::Suspended(session)
+            }
+            SessionState::AuthFailed | SessionState::Closed => Self::Closed,
+            _ => Self::NoSession,
+        }
+    }
+}
+
+/// A subscription to a client's connection state.
+#[derive(Clone, Debug)]
+pub(crate) struct ConnectionMonitor {
+    client: Client,
+    changes: StateChanges,
+}
+
+impl ConnectionMonitor {
+    /// Creates a monitor that reports only future changes.
+    pub(crate) fn new(client: &Client) -> Self {
+        let mut connection = Self {
+            client: client.clone(),
+            changes: client.state_changes(),
+        };
+        connection.mark_seen();
+        connection
+    }
+
+    /// Returns the current state.
+    ///
+    /// This also checks the session's deadlines against the clock, because the client's connection
+    /// task may not have run yet after a process pause.
+    pub(crate) fn state(&self) -> ConnectionState {
+        ConnectionState::from(self.client.state())
+    }
+
+    /// Returns whether the session must be treated as suspended.
+    ///
+    /// This is the case if the server has not responded for too long, or if the [safety
+    /// deadline](Client::safe_for) has passed.
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.time_left().0.is_zero()
+    }
+
+    /// Returns two durations: the time until the session must be treated as suspended, and the time
+    /// until its [safety deadline](Client::safe_for).
+    pub(crate) fn time_left(&self) -> (Duration, Duration) {
+        let safe_for = self.client.safe_for();
+        (self.client.healthy_for().min(safe_for), safe_for)
+    }
+
+    /// Runs `request` until it completes or `session` ends.
+    ///
+    /// If the session ends first, this drops the request, because its reply may never arrive. The
+    /// error contains the new connection state.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe if `request` is cancel safe.
+    pub(crate) async fn run_in_session<T>(
+        &self,
+        session: SessionId,
+        request: impl Future<Output = T>,
+    ) -> Result<T, ConnectionState> {
+        let mut connection = self.clone();
+        tokio::select! {
+            biased;
+            reply = request => Ok(reply),
+            state = connection.wait_session_end(session) => Err(state),
+        }
+    }
+
+    /// Runs `requests` to completion, or returns `None` if the connection is lost first.
+    ///
+    /// Use this for requests that depend on data that was read over the current connection. Other
+    /// clients may change that data while this client is disconnected. Any unsent requests are
+    /// therefore dropped, and the caller must read the data again.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe if `requests` is cancel safe.
+    pub(crate) async fn run_while_connected<T>(
+        &self,
+        session: SessionId,
+        requests: impl Future<Output = T>,
+    ) -> Option<T> {
+        let mut connection = self.clone();
+        connection.mark_seen();
+        if connection.state() != ConnectionState::Connected(session) {
+            return None;
+        }
+        tokio::select! {
+            biased;
+            _ = connection.changed() => None,
+            result = requests => Some(result),
+        }
+    }
+
+    /// Runs `write`. If it fails with `NotReadOnly`, waits for a connection to a read-write server
+    /// and retries.
+    ///
+    /// In effect, a connection to a read-only server is treated as a connection loss.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe if `write` is cancel safe.
+    pub(crate) async fn retry_on_read_only<T, F>(
+        &self,
+        write: impl Fn() -> F,
+    ) -> Result<T, zk_client::Error>
+    where
+        F: Future<Output = Result<T, zk_client::Error>>,
+    {
+        loop {
+            match write().await {
+                Err(error) if error.code() == Some(ErrorCode::NOT_READ_ONLY) => {
+                    if self.clone().wait_connected().await == ConnectionState::Closed {
+                        return Err(error);
+                    }
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Syncs with the leader, so that later reads reflect all earlier writes.
+    ///
+    /// `client` must be the monitored client or a view of it. A read-only server rejects the sync,
+    /// in which case this waits for a read-write server.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    pub(crate) async fn sync(
+        &self,
+        client: &Client,
+        path: ZPath<'_>,
+    ) -> Result<(), zk_client::Error> {
+        self.retry_on_read_only(|| client.sync(path)).await
+    }
+
+    /// Marks all state changes so far as seen.
+    pub(crate) fn mark_seen(&mut self) {
+        while self.changes.try_next().is_some() {}
+    }
+
+    /// Returns whether `session` has stayed connected since the last
+    /// [`mark_seen`](Self::mark_seen).
+    pub(crate) fn has_stayed_connected(&self, session: SessionId) -> bool {
+        self.state() == ConnectionState::Connected(session)
+            && self.changes.clone().try_next().is_none()
+    }
+
+    /// Waits for a state change that this monitor has not seen yet, then returns the current state.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    pub(crate) async fn changed(&mut self) -> ConnectionState {
+        // Report a buffered change even if the task's cooperative budget is exhausted. Callers rely
+        // on this branch of a `select!` to take priority.
+        if self.changes.try_next().is_none() && self.changes.next().await.is_none() {
+            return ConnectionState::Closed;
+        }
+        self.mark_seen();
+        self.state()
+    }
+
+    /// Waits until `session` ends and returns the new state.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    pub(crate) async fn wait_session_end(&mut self, session: SessionId) -> ConnectionState {
+        self.wait_while(|state| state.session() == Some(session))
+            .await
+    }
+
+    /// Waits until the session is no longer suspended, which happens when it reconnects or ends.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    pub(crate) async fn wait_resolved(&mut self) -> ConnectionState {
+        self.wait_while(|state| matches!(state, ConnectionState::Suspended(_)))
+            .await
+    }
+
+    /// Checks that `session` is still alive, so that the caller can trust a reply that it just
+    /// received.
+    ///
+    /// Returns `true` if the session is known to be alive. Returns `false` if this cannot be
+    /// confirmed, in which case the caller must retry its request. If the connection is suspended,
+    /// this waits until the session reconnects or ends, and then returns `false`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the new connection state if the session has already ended.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    pub(crate) async fn confirm_session(
+        &mut self,
+        session: SessionId,
+    ) -> Result<bool, ConnectionState> {
+        // The result can be ignored: if the session ends, the state below reflects it.
+        self.client.wait_until_safe(session).await;
+        match self.state() {
+            ConnectionState::Connected(current) if current == session => Ok(!self.is_in_doubt()),
+            ConnectionState::Suspended(current) if current == session => {
+                self.wait_resolved().await;
+                Ok(false)
+            }
+            state => Err(state),
+        }
+    }
+
+    /// Waits until the client is connected or closed. The connection may belong to a new session.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    pub(crate) async fn wait_connected(&mut self) -> ConnectionState {
+        use ConnectionState::{NoSession, Suspended};
+        self.wait_while(|state| matches!(state, Suspended(_) | NoSession))
+            .await
+    }
+
+    /// Waits for a state that does not satisfy `condition`, and returns it. Cancel safe.
+    async fn wait_while(&mut self, condition: impl Fn(ConnectionState) -> bool) -> ConnectionState {
+        let mut state = self.state();
+        while condition(state) {
+            state = self.changed().await;
+        }
+        state
+    }
+}
+
+/// The error of a single attempt. Each recipe decides which of these to retry, and reports the rest
+/// as an [`Error`].
+#[derive(Clone, Debug)]
+pub(crate) enum AttemptError {
+    /// The session ended, so its ephemeral nodes are gone.
+    SessionEnded,
+    /// The recipe's node was deleted externally, for example by another client.
+    NodeGone,
+    /// The client is closed.
+    Closed,
+    /// An incompatible recipe is using the same path.
+    RecipeConflict {
+        node: String,
+        recipe: Option<RecipeKind>,
+    },
+    /// A request failed and will not be retried by the client.
+    Request(zk_client::Error),
+}
+
+impl From<ConnectionState> for AttemptError {
+    /// Returns `Closed` if the client is closed and `SessionEnded` otherwise. Use this conversion
+    /// only after the operation's session has ended.
+    fn from(state: ConnectionState) -> Self {
+        match state {
+            ConnectionState::Closed => Self::Closed,
+            _ => Self::SessionEnded,
+        }
+    }
+}
+
+impl From<zk_client::Error> for AttemptError {
+    fn from(error: zk_client::Error) -> Self {
+        use zk_client::ErrorKind;
+        match error.kind() {
+            ErrorKind::SessionExpired | ErrorKind::Server(ErrorCode::SESSION_EXPIRED) => {
+                Self::SessionEnded
+            }
+            ErrorKind::Closed => Self::Closed,
+            _ => Self::Request(error),
+        }
+    }
+}
+
+impl Error {
+    pub(crate) fn from_attempt(path: impl AsRef<str>, error: AttemptError) -> Self {
+        let kind = match error {
+            AttemptError::SessionEnded => ErrorKind::Lost(LossReason::SessionEnded),
+            AttemptError::NodeGone => ErrorKind::Lost(LossReason::NodeDeleted),
+            AttemptError::Closed => ErrorKind::Closed,
+            AttemptError::RecipeConflict { node, recipe } => {
+                ErrorKind::RecipeConflict { node, recipe }
+            }
+            AttemptError::Request(error) => ErrorKind::Request(error),
+        };
+        Self::new(path.as_ref(), kind)
+    }
+}
+
+/// How long an attempt may wait for server replies, in addition to the caller's timeout.
+///
+/// A responsive server replies much faster than this.
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A timeout that starts when the caller first has to wait for another client or for a connection.
+/// The default value never expires.
+///
+/// Sending a request does not start the timer, so an uncontended lock can be acquired even with a
+/// zero timeout. Requests have a [separate timeout](REPLY_TIMEOUT), because the client takes a long
+/// time to detect an unresponsive server.
+#[derive(Debug, Default)]
+pub(crate) struct WaitTimeout {
+    /// The length of the timeout, or `None` to wait indefinitely.
+    duration: Option<Duration>,
+    /// The deadline, which is set when the timer starts. The inner value is `None` if the deadline
+    /// is too far in the future to represent.
+    deadline: OnceLock<Option<Instant>>,
+}
+
+impl WaitTimeout {
+    pub(crate) fn new(duration: Duration) -> Self {
+        Self {
+            duration: Some(duration),
+            deadline: OnceLock::new(),
+        }
+    }
+
+    /// Starts the timer if it is not already running, and returns the deadline.
+    fn deadline(&self) -> Option<Instant> {
+        let duration = self.duration?;
+        *self
+            .deadline
+            .get_or_init(|| Instant::now().checked_add(duration))
+    }
+
+    pub(crate) fn is_unlimited(&self) -> bool {
+        self.duration.is_none()
+    }
+
+    /// Returns `true` if the deadline has passed. Starts the timer if it is not already running.
+    pub(crate) fn is_expired(&self) -> bool {
+        self.deadline()
+            .is_some_and(|deadline| deadline <= Instant::now())
+    }
+
+    /// Waits until the deadline, starting the timer if it is not already running.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe. The timer keeps running.
+    pub(crate) async fn expired(&self) {
+        match self.deadline() {
+            Some(deadline) => tokio::time::sleep_until(deadline).await,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Runs a timed wait to completion. `work` returns `None` if other clients block it until this
+    /// timeout expires.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`TimedOut`](ErrorKind::TimedOut) if `work` returns `None`, and an
+    /// [unreachable](Error::is_unreachable) error if the timeout expires while waiting for a
+    /// connection or a reply.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe if `work` is cancel safe.
+    pub(crate) async fn wait<T>(
+        &self,
+        client: &Client,
+        path: &str,
+        work: impl Future<Output = Result<Option<T>, Error>>,
+    ) -> Result<T, Error> {
+        let tracker = client.retry_tracker();
+        let kind = match self.run(ConnectionMonitor::new(client), work).await {
+            Some(Ok(Some(output))) => return Ok(output),
+            Some(Err(error)) => return Err(error),
+            // While disconnected, the client cannot tell whether it is still blocked.
+            Some(Ok(None)) if client.state().is_connected() => {
+                ErrorKind::TimedOut(self.duration.unwrap_or(Duration::MAX))
+            }
+            Some(Ok(None)) | None => ErrorKind::Request(tracker.into_error().await),
+        };
+        Err(Error::new(path, kind).with_outcome(Outcome::NotDone))
+    }
+
+    /// Runs `work` and returns its output. Returns `None` if the timeout expires while waiting for
+    /// a connection or for a server reply.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe if `work` is cancel safe.
+    pub(crate) async fn run<T>(
+        &self,
+        connection: ConnectionMonitor,
+        work: impl Future<Output = T>,
+    ) -> Option<T> {
+        tokio::select! {
+            biased;
+            output = work => Some(output),
+            () = self.expired_while_unresponsive(connection) => None,
+        }
+    }
+
+    /// Completes when the client has waited too long for a connection or for a server reply.
+    ///
+    /// A closed client is not treated as disconnected. This lets the pending operation fail with a
+    /// `Closed` error instead of timing out.
+    async fn expired_while_unresponsive(&self, mut connection: ConnectionMonitor) {
+        let reply_timeout = async {
+            match self
+                .duration
+                .and_then(|duration| duration.checked_add(REPLY_TIMEOUT))
+            {
+                Some(total) => tokio::time::sleep(total).await,
+                None => std::future::pending().await,
+            }
+        };
+        let connection_timeout = async {
+            let mut state = connection.state();
+            while state != ConnectionState::Closed {
+                state = match state {
+                    ConnectionState::Connected(_) => connection.changed().await,
+                    _ => tokio::select! {
+                        biased;
+                        state = connection.changed() => state,
+                        () = self.expired() => return,
+                    },
+                };
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            () = reply_timeout => {}
+            () = connection_timeout => {}
+        }
+    }
+}
+
+/// The delay before retrying a request that failed with connection loss.
+///
+/// The delay can be short because it only limits the retry rate on a flapping connection. While the
+/// client is disconnected, each attempt already waits in the session's request queue for up to 15
+/// seconds.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+
+/// Returns a client view that retries until the client is closed.
+///
+/// A recipe must find out what happened to a write before it can give up. The user's retry policy
+/// bounds the caller's wait instead; see [`Operation`](crate::operation::Operation). The view
+/// inherits the client's namespace, ACL and default data.
+///
+/// Only idempotent requests are retried. A request that the server rejects is never retried.
+pub(crate) fn with_unlimited_retry(client: &Client) -> Client {
+    client.with_retry(Retry::new(RetryForever::new(RETRY_DELAY)))
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    #[test]
+    fn session_state_maps_to_connection_state() {
+        let session = SessionId(7);
+        let connected = |read_only| SessionState::Connected { session, read_only };
+        for (client, connection) in [
+            (SessionState::Connecting, ConnectionState::NoSession),
+            (connected(false), ConnectionState::Connected(session)),
+            (connected(true), ConnectionState::Suspended(session)),
+            (
+                SessionState::Suspended { session },
+                ConnectionState::Suspended(session),
+            ),
+            (SessionState::Lost { session }, ConnectionState::NoSession),
+            (SessionState::AuthFailed, ConnectionState::Closed),
+            (SessionState::Closed, ConnectionState::Closed),
+        ] {
+            assert_eq!(ConnectionState::from(client), connection);
+        }
+    }
+}

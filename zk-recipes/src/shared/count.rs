@@ -9,7 +9,7 @@ use super::value::{SharedValue, VersionedValue};
 use crate::error::{Error, ErrorKind, ValueError};
 use crate::operation::Operation;
 use crate::stream::Changes;
-use crate::watch::wait_until::NodeWatch;
+use crate::znode::wait_until::NodeWatch;
 
 /// An integer that multiple clients can read, set and watch.
 ///

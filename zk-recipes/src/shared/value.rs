@@ -8,11 +8,10 @@ use zk_proto::{ZPath, ZPathBuf, Zxid};
 
 use crate::error::{Error, ErrorKind, ValueError};
 use crate::operation::{Operation, WriteFlag};
-use crate::session::client_views::with_unlimited_retry;
+use crate::session::with_unlimited_retry;
 use crate::stream::Changes;
-use crate::validate::{check_size, validate_path};
-use crate::watch::wait_until::NodeWatch;
-use crate::znode::ANY_VERSION;
+use crate::znode::wait_until::NodeWatch;
+use crate::znode::{ANY_VERSION, check_size, validate_path};
 
 /// A byte string that multiple clients can read, set and watch.
 ///
@@ -63,7 +62,7 @@ struct Inner {
 #[non_exhaustive]
 pub struct VersionedValue {
     /// The node's data.
-    #[cfg_attr(feature = "serde", serde(with = "crate::payload"))]
+    #[cfg_attr(feature = "serde", serde(with = "crate::format::payload"))]
     pub data: Bytes,
     /// The node's version, which increases with each write and can wrap around.
     pub version: i32,

@@ -8,7 +8,6 @@ use tracing::info_span;
 use zk_proto::ZPath;
 
 use super::Activity;
-use crate::guard::FencingToken;
 
 pub(crate) use self::recorder::count_skip;
 
@@ -17,7 +16,7 @@ pub(crate) fn run(
     path: ZPath<'_>,
     scheduled: Timestamp,
     attempt: u32,
-    token: FencingToken,
+    token: u64,
     delay: Duration,
 ) -> Activity {
     Activity {

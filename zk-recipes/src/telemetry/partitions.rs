@@ -5,12 +5,11 @@ use tracing::info_span;
 use zk_proto::ZPath;
 
 use super::Activity;
-use crate::guard::FencingToken;
 
 pub(crate) use self::recorder::count_moves;
 
 /// Starts the task of the partition `name`.
-pub(crate) fn task(path: ZPath<'_>, name: &str, token: FencingToken) -> Activity {
+pub(crate) fn task(path: ZPath<'_>, name: &str, token: u64) -> Activity {
     Activity {
         span: info_span!("zk_partition", %path, name, %token, result = Empty),
         timer: recorder::start(path),

@@ -15,10 +15,10 @@ use super::record::{MAX_TIMEOUT, Record, TransactionDecision, Vote};
 use super::rules::Event;
 use super::store::{LostReplies, TransactionKey, TransactionStore};
 use crate::error::{Error, ErrorKind, TransactionError};
+use crate::operation::resumable::Resumable;
 use crate::operation::{Operation, WriteFlag};
-use crate::resumable::Resumable;
-use crate::watch::children::read_readable_children;
-use crate::watch::wait_until::NodeWatch;
+use crate::znode::read_readable_children;
+use crate::znode::wait_until::NodeWatch;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 

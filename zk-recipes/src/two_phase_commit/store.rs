@@ -12,11 +12,8 @@ use super::record::{MAX_REASON_BYTES, Record};
 use super::rules::{Event, Transition};
 use crate::error::{Error, ErrorKind, TransactionError};
 use crate::session::backoff::ConflictBackoff;
-use crate::session::client_views::with_unlimited_retry;
-use crate::session::connection::ConnectionMonitor;
-use crate::validate::{check_limit, validate_path};
-use crate::watch::children::child_path;
-use crate::znode::MAX_DATA_BYTES;
+use crate::session::{ConnectionMonitor, with_unlimited_retry};
+use crate::znode::{MAX_DATA_BYTES, check_limit, child_path, validate_path};
 
 /// The estimated size that each node adds to a multi request, excluding the node's path and data.
 /// The ACL accounts for most of this size.

@@ -233,7 +233,7 @@ async fn latch_fails_with_recipe_conflict_if_path_is_used_by_lock() {
     let latch = start_latch(&client, &fixture, "late");
     let error = fails(latch.leadership()).await;
     let node = guard.path().name().unwrap().to_owned();
-    assert_kind!(error, RecipeConflict { node: found } if *found == node);
+    assert_kind!(error, RecipeConflict { node: found, .. } if *found == node);
     assert_eq!(latch.state(), LeaderState::Closed);
     fixture.wait_children(&client, 1).await;
     ok(latch.close()).await;
@@ -262,7 +262,7 @@ async fn locks_and_selector_detect_conflicting_latch_without_extra_request() {
             3 => fails(lock.read_lock().acquire()).await,
             _ => fails(selector.run(async |_| Ok::<_, String>(()))).await,
         };
-        assert_kind!(error, RecipeConflict { node } if node.contains("latch-"));
+        assert_kind!(error, RecipeConflict { node, .. } if node.contains("latch-"));
         // The rejected lock's node is deleted in the background. Wait for the deletion, or the next
         // attempt would report a conflict with that node instead of the latch's.
         fixture.wait_children(&client, 1).await;

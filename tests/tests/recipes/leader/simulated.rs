@@ -397,12 +397,12 @@ async fn resigning_latch_stops_its_work_and_goes_to_back_of_queue() {
     let first = latch(&client, "a").await;
     let (second, _third) = (latch(&client, "b").await, latch(&client, "c").await);
     let term = first.leadership().await.unwrap();
-    let (token, reason) = (term.fencing_token(), LossReason::HandedOver);
+    let (token, reason) = (term.fencing_token(), LossReason::Resigned);
     let mut states = first.state_changes();
     assert_eq!(states.next().await, Some(LeaderState::Leading(token)));
     assert!(!second.resign() && first.resign() && !first.resign());
     let stopped = term.run(pending::<()>()).await.unwrap_err();
-    assert_kind!(stopped, Lost(LossReason::HandedOver));
+    assert_kind!(stopped, Lost(LossReason::Resigned));
     assert_eq!(
         states.next().await,
         Some(LeaderState::Lost { token, reason })

@@ -75,7 +75,7 @@ impl Candidate {
         match result.map_err(|error| error.kind().clone()) {
             Ok(()) => {}
             Err(ErrorKind::MayHaveExpired) => self.history.lock().interrupted += 1,
-            Err(ErrorKind::Lost(LossReason::HandedOver)) => *self.resignations.lock() += 1,
+            Err(ErrorKind::Lost(LossReason::Resigned)) => *self.resignations.lock() += 1,
             Err(ErrorKind::Lost(_)) => {}
             Err(other) => panic!("{other:?}; seed {}", self.seed),
         }

@@ -25,8 +25,7 @@ use zk_client::{BoxFuture, Client, ZPathBuf};
 use self::task::CacheTask;
 use self::tree::Tree;
 use crate::error::{Error, ErrorKind};
-use crate::session::client_views::with_unlimited_retry;
-use crate::session::connection::{ConnectionMonitor, ConnectionState};
+use crate::session::{ConnectionMonitor, ConnectionState, with_unlimited_retry};
 use crate::sync::RwLock;
 
 pub(crate) mod diff;

@@ -20,11 +20,10 @@ use super::planner::{Found, Names, Read, ReadPlanner, ReadRequest};
 use super::tree::Tree;
 use super::{CacheScope, CacheStatus, Command, SyncWaiter};
 use crate::error::Error;
-use crate::session::attempt_error::AttemptError;
 use crate::session::backoff::{Backoff, MAX_DELAY};
-use crate::session::connection::{ConnectionMonitor, ConnectionState};
+use crate::session::{AttemptError, ConnectionMonitor, ConnectionState};
 use crate::sync::RwLock;
-use crate::watch::persistent::{ManagedWatch, WatchScope};
+use crate::znode::persistent_watch::{ManagedWatch, WatchScope};
 
 /// The maximum number of reads in one request.
 ///

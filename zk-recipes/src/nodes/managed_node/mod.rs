@@ -40,7 +40,7 @@ use self::task::{Desired, PendingWrite, TaskStatus, prune_abandoned};
 use crate::error::{Error, ErrorKind};
 use crate::operation::Operation;
 use crate::session::background_result::BackgroundResult;
-use crate::session::connection::{ConnectionMonitor, ConnectionState};
+use crate::session::{ConnectionMonitor, ConnectionState};
 use crate::stream::Changes;
 use crate::sync::Mutex;
 

@@ -16,11 +16,9 @@ use zk_client::{
 use super::ownership::{Action, NodeKind, Ownership};
 use super::{ManagedNode, ManagedNodeWatcher};
 use crate::error::{Error, ErrorKind};
-use crate::session::attempt_error::AttemptError;
 use crate::session::background_result::BackgroundResult;
 use crate::session::backoff::Backoff;
-use crate::session::client_views::with_unlimited_retry;
-use crate::session::connection::{ConnectionMonitor, ConnectionState};
+use crate::session::{AttemptError, ConnectionMonitor, ConnectionState, with_unlimited_retry};
 use crate::sync::Mutex;
 use crate::znode::{ANY_VERSION, MAX_DATA_BYTES};
 

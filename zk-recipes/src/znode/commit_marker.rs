@@ -20,7 +20,7 @@ use zk_client::protected::random_id;
 use zk_client::{Client, CreateMode, Error, ErrorCode, Multi, MultiError, Outcome};
 use zk_proto::{SessionId, ZPathBuf, Zxid};
 
-use crate::session::connection::{ConnectionMonitor, ConnectionState};
+use crate::session::{ConnectionMonitor, ConnectionState};
 use crate::sync::Mutex;
 
 /// The name prefix of commit marker nodes.

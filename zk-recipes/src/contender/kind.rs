@@ -1,39 +1,19 @@
 //! Recognizing a recipe by the names of its nodes.
 
-use std::fmt;
-
-use crate::queue_rules::names::{
-    KAZOO_LOCK_NAME, KAZOO_READER_NAME, LATCH_NAME, LEASE_NAME, LOCK_NAME, READER_NAME, WRITER_NAME,
+use crate::contender::order::{
+    KAZOO_LOCK_NAME, KAZOO_READER_NAME, LATCH_NAME, LEASE_NAME, LOCK_NAME, QueueRules, READER_NAME,
+    Role, WRITER_NAME,
 };
-use crate::queue_rules::order::{QueueRules, Role};
+use crate::error::RecipeKind;
+use crate::session::AttemptError;
 
-/// The kind of recipe that created a contender node.
-///
-/// Different kinds of recipe do not block each other, even if they use the same path.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-#[non_exhaustive]
-pub enum RecipeKind {
-    /// An [`InterProcessMutex`](crate::InterProcessMutex), from this crate or Curator.
-    Mutex,
-    /// An [`InterProcessReadWriteLock`](crate::locks::InterProcessReadWriteLock), from this crate
-    /// or Curator.
-    ReadWriteLock,
-    /// A [`LeaderLatch`](crate::LeaderLatch), from this crate or Curator.
-    LeaderLatch,
-    /// A kazoo `Lock`, `ReadLock` or `WriteLock`, or a recipe built on them, such as `Election`.
-    ///
-    /// A kazoo `WriteLock` waits for readers, while a plain `Lock` does not. However, both use the
-    /// same node names, so this crate cannot tell them apart.
-    KazooLock,
-    /// An [`InterProcessSemaphoreV2`](crate::locks::InterProcessSemaphoreV2) or
-    /// `InterProcessSemaphoreMutex`, from this crate or Curator.
-    ///
-    /// A semaphore stores its nodes under `<path>/locks` and `<path>/leases`.
-    Semaphore,
-    /// A kazoo `Semaphore`, which stores its leases under `<path>` and its waiters under
-    /// `<path>-__lock__`. Only `Contenders::read` reports it.
-    KazooSemaphore,
+/// Returns the error for a `node` of another recipe, which is a direct child or a semaphore lease.
+pub(crate) fn conflict(node: String) -> AttemptError {
+    let recipe = match node.split_once('/') {
+        Some(_) => Some(RecipeKind::Semaphore),
+        None => RecipeKind::from_child_name(&node),
+    };
+    AttemptError::RecipeConflict { node, recipe }
 }
 
 impl RecipeKind {
@@ -54,17 +34,6 @@ impl RecipeKind {
         kinds.find(|kind| kind.rules().is_contender(name))
     }
 
-    /// Returns the recipe that owns the node named in a
-    /// [`RecipeConflict`](crate::error::ErrorKind::RecipeConflict) error.
-    ///
-    /// The node is either a direct child or a semaphore lease.
-    pub(crate) fn from_conflicting_node(node: &str) -> Option<Self> {
-        match node.split_once('/') {
-            Some(_) => Some(Self::Semaphore),
-            None => Self::from_child_name(node),
-        }
-    }
-
     pub(crate) fn rules(self) -> QueueRules {
         match self {
             Self::Mutex => QueueRules::new(Role::exclusive(LOCK_NAME)),
@@ -82,21 +51,9 @@ impl RecipeKind {
     }
 }
 
-impl fmt::Display for RecipeKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Mutex => "mutex",
-            Self::ReadWriteLock => "read-write lock",
-            Self::LeaderLatch => "leader latch",
-            Self::KazooLock => "kazoo lock",
-            Self::Semaphore => "semaphore",
-            Self::KazooSemaphore => "kazoo semaphore",
-        })
-    }
-}
-
 #[cfg(test)]
 mod tests {
+
     use super::*;
 
     #[test]

@@ -1,5 +1,7 @@
 //! The future returned by one-shot recipe operations.
 
+pub(crate) mod resumable;
+
 use std::borrow::Cow;
 use std::fmt;
 use std::pin::Pin;

@@ -1,9 +1,57 @@
-//! Reads a node's children and their data, in batches.
+//! Reading, watching and writing nodes, across lost replies and sessions.
+//!
+//! This file has the checks that run before a request is sent, and reads a node's children.
+
+pub(crate) mod commit_marker;
+pub(crate) mod persistent_watch;
+pub(crate) mod wait_until;
 
 use std::collections::BTreeMap;
 
-use zk_client::{Client, Error, ErrorKind, NodeData};
-use zk_proto::ZPath;
+use bytes::Bytes;
+use zk_client::{Client, NodeData};
+use zk_proto::frame::DEFAULT_MAX_FRAME_BYTES;
+use zk_proto::{ZPath, ZPathBuf};
+
+use crate::error::{Error, ErrorKind};
+
+/// The maximum total size of the node data in a single request.
+///
+/// This is the server's default frame size limit, minus an allowance for paths and ACLs.
+pub(crate) const MAX_DATA_BYTES: usize = DEFAULT_MAX_FRAME_BYTES - (64 << 10);
+/// The wildcard that matches any node version.
+pub(crate) const ANY_VERSION: i32 = -1;
+
+pub(crate) fn validate_path(path: &str) -> Result<ZPathBuf, Error> {
+    ZPathBuf::new(path).map_err(|error| Error::new(path, ErrorKind::BadPath(error)))
+}
+
+/// Returns an error if `data` exceeds the node size limit.
+///
+/// Sending oversized data would cause the server to drop the connection on every retry.
+pub(crate) fn check_size(path: ZPath<'_>, data: Bytes) -> Result<Bytes, Error> {
+    check_limit(path.as_str(), data.len(), MAX_DATA_BYTES)?;
+    Ok(data)
+}
+
+/// Returns an error for `path` if `bytes` exceeds `limit`.
+pub(crate) fn check_limit(path: &str, bytes: usize, limit: usize) -> Result<(), Error> {
+    if bytes > limit {
+        return Err(Error::new(path, ErrorKind::TooLarge { bytes, limit }));
+    }
+    Ok(())
+}
+
+/// Returns the path of the child `name` under `parent`. Returns an error if `name` is not a single
+/// valid path segment.
+#[cfg(feature = "group")]
+pub(crate) fn validate_child_path(parent: ZPath<'_>, name: &str) -> Result<ZPathBuf, Error> {
+    if name.contains('/') {
+        let kind = ErrorKind::BadName(name.to_owned());
+        return Err(Error::new(parent.as_str(), kind));
+    }
+    validate_path(&child_path(parent, name))
+}
 
 /// The maximum number of children to read in one multi-read request.
 ///
@@ -15,7 +63,10 @@ pub(crate) const MAX_BATCH_NODES: usize = 32;
 pub(crate) type ChildMap = BTreeMap<String, NodeData>;
 
 /// Lists the children of `path`. Returns an empty list if `path` does not exist.
-pub(crate) async fn child_names(client: &Client, path: ZPath<'_>) -> Result<Vec<String>, Error> {
+pub(crate) async fn child_names(
+    client: &Client,
+    path: ZPath<'_>,
+) -> Result<Vec<String>, zk_client::Error> {
     match client.get_children(path).send().await {
         Ok(children) => Ok(children.names),
         Err(error) if error.is_no_node() => Ok(Vec::new()),
@@ -34,8 +85,8 @@ pub(crate) async fn child_names(client: &Client, path: ZPath<'_>) -> Result<Vec<
 pub(crate) async fn read_readable_children(
     client: &Client,
     path: ZPath<'_>,
-) -> Result<ChildMap, Error> {
-    let should_skip = |error: &Error| {
+) -> Result<ChildMap, zk_client::Error> {
+    let should_skip = |error: &zk_client::Error| {
         let is_unreadable = is_unreadable(error);
         if is_unreadable {
             tracing::warn!(%error, "skipping unreadable child node");
@@ -47,11 +98,11 @@ pub(crate) async fn read_readable_children(
 }
 
 /// Returns `true` if a read failed because of the node's ACL or data.
-pub(crate) fn is_unreadable(error: &Error) -> bool {
+pub(crate) fn is_unreadable(error: &zk_client::Error) -> bool {
     error.code() == Some(zk_client::ErrorCode::NO_AUTH)
         || matches!(
             error.kind(),
-            ErrorKind::BadGzip(_) | ErrorKind::ReplyTooLarge { .. }
+            zk_client::ErrorKind::BadGzip(_) | zk_client::ErrorKind::ReplyTooLarge { .. }
         )
 }
 
@@ -63,8 +114,8 @@ pub(crate) async fn read_named(
     client: &Client,
     path: ZPath<'_>,
     names: impl IntoIterator<Item = String>,
-    should_skip: impl Fn(&Error) -> bool,
-) -> Result<ChildMap, Error> {
+    should_skip: impl Fn(&zk_client::Error) -> bool,
+) -> Result<ChildMap, zk_client::Error> {
     let mut found = ChildMap::new();
     let mut names = names.into_iter().peekable();
     while names.peek().is_some() {
@@ -76,7 +127,9 @@ pub(crate) async fn read_named(
             .collect();
         let results = match reads.commit().await {
             // The reply exceeded the size limit, so read the children one at a time.
-            Err(error) if matches!(error.kind(), ErrorKind::ReplyTooLarge { .. }) => None,
+            Err(error) if matches!(error.kind(), zk_client::ErrorKind::ReplyTooLarge { .. }) => {
+                None
+            }
             results => Some(results?),
         };
         for (read, name) in batch {

@@ -1,7 +1,7 @@
 //! The queue of contenders for a lock, lease or leadership, stored as the children of a path.
 //!
-//! This module reads the queue from the server. [`order`](crate::queue_rules::order) determines
-//! the order, and [`contender`](crate::wait_queue::contender) implements waiting.
+//! This module reads the queue from the server. [`order`](crate::contender::order) determines
+//! the order, and [`contender`](crate::contender) implements waiting.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicBool;
@@ -11,18 +11,17 @@ use futures_util::future::join_all;
 use zk_client::Client;
 use zk_proto::{ErrorCode, Stat, ZPath, ZPathBuf, Zxid};
 
+use crate::contender::order::{
+    Czxids, LEASE_NAME, MissingCzxids, QueueRules, SEMAPHORE_CHILDREN, split_name,
+};
+use crate::contender::participant::{Explanation, Participant};
 use crate::error::{Error, ErrorKind};
+use crate::guard::reentrancy::{Location, Share};
 use crate::operation::Operation;
-use crate::queue_rules::names::{LEASE_NAME, SEMAPHORE_CHILDREN};
-use crate::queue_rules::order::{Czxids, MissingCzxids, QueueRules};
-use crate::queue_rules::sequence;
-use crate::session::attempt_error::AttemptError;
-use crate::session::client_views::with_unlimited_retry;
-use crate::validate::check_limit;
-use crate::wait_queue::participant::{Explanation, Participant};
-use crate::watch::children::{child_names, child_path, is_unreadable};
-use crate::watch::wait_until;
-use crate::znode::MAX_DATA_BYTES;
+use crate::session::{AttemptError, with_unlimited_retry};
+use crate::znode::{
+    MAX_DATA_BYTES, check_limit, child_names, child_path, is_unreadable, wait_until,
+};
 
 /// The maximum number of pipelined node reads.
 pub(crate) const MAX_CONCURRENT_READS: usize = 256;
@@ -120,6 +119,14 @@ impl WaitQueue {
         self.client.flush_background_deletes(self.path()).await;
     }
 
+    /// Returns whether the node of `share` is in this queue, of the recipe at `location`.
+    pub(crate) fn contains(&self, location: &Location, share: &Share) -> bool {
+        let name = share.hold().path().name().unwrap_or_default();
+        share.grant.location == *location
+            && self.rules.is_contender(name)
+            && !share.hold().watcher().state().is_final()
+    }
+
     /// Returns whether a new contender would have to wait.
     pub(crate) async fn would_block(&self) -> Result<bool, AttemptError> {
         let children = child_names(&self.client, self.path()).await?;
@@ -186,7 +193,7 @@ impl WaitQueue {
         };
         let found = found
             .iter()
-            .filter(|name| sequence::split(name, LEASE_NAME).is_some())
+            .filter(|name| split_name(name, LEASE_NAME).is_some())
             .map(|name| format!("{leases}/{name}"));
         find_older(&self.client, self.path(), found.collect(), czxid).await
     }

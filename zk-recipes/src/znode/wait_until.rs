@@ -9,8 +9,7 @@
 use zk_client::{Client, EventKind, NodeData, OneshotWatch};
 use zk_proto::ZPath;
 
-use crate::session::attempt_error::AttemptError;
-use crate::session::connection::{ConnectionMonitor, ConnectionState};
+use crate::session::{AttemptError, ConnectionMonitor, ConnectionState};
 
 /// Waits until `predicate` returns `Some` for the child names of `path`.
 ///

@@ -14,7 +14,7 @@ use futures_core::Stream as _;
 use zk_client::{Client, EventKind, PersistentWatch, WatchedEvent};
 use zk_proto::{ZPath, ZPathBuf};
 
-use crate::session::attempt_error::AttemptError;
+use crate::session::AttemptError;
 use crate::session::backoff::{Backoff, pause};
 use crate::sync::Mutex;
 

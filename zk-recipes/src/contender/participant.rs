@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use zk_proto::{SessionId, Stat, ZPathBuf};
 
-use crate::fencing_token::FencingToken;
+use crate::guard::FencingToken;
 
 /// A client that holds or is waiting for a lock, lease or leadership.
 ///
@@ -25,7 +25,7 @@ pub struct Participant {
     /// This is empty if the client cannot read the node. If the server also denies `exists`, the
     /// session, age and fencing token are meaningless. [`Contenders`](crate::inspect::Contenders)
     /// also leaves it empty to limit its memory use.
-    #[cfg_attr(feature = "serde", serde(with = "crate::payload"))]
+    #[cfg_attr(feature = "serde", serde(with = "crate::format::payload"))]
     pub data: Bytes,
     /// The size of the node's data in bytes, even if [`data`](Self::data) was not read.
     pub data_length: usize,
