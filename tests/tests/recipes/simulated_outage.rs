@@ -127,14 +127,14 @@ impl Scenario {
     }
 
     /// Starts the outage, makes the call, and then ends the outage.
-    async fn observe<R: Report>(&self, call: impl Future<Output = R>) -> Observation {
+    async fn observe(&self, call: LocalBoxFuture<'_, Result<(), Error>>) -> Observation {
         let observer = self.server.proxy().client(SESSION_TIMEOUT).await;
         // Let background work finish, so that it is not attributed to the call.
         sleep(SECOND / 10).await;
         let before = stored_data(&observer).await;
         self.start_outage().await;
         let started = Instant::now();
-        let result = timeout(FOREVER, call).await.ok().map(Report::report);
+        let result = timeout(FOREVER, call).await.ok();
         let elapsed = started.elapsed();
         self.proxy.heal();
         sleep(SESSION_TIMEOUT).await;
@@ -316,7 +316,7 @@ macro_rules! cases {
                 #[allow(unused_mut, unused_variables, reason = "the rows share their setup")]
                 let $binding = $setup;
                 cases!(@warm $kind, scenario, $receiver.$method $args);
-                Ok(scenario.observe(async { $receiver.$method $args.await }).await)
+                Ok(scenario.observe(Box::pin(async { $receiver.$method $args.await.report() })).await)
             }),
         },)*)*]
     };
