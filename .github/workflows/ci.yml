@@ -27,10 +27,10 @@ jobs:
       fail-fast: false
       matrix:
         steps:
-          - format lint docs package
-          - readme slow
+          - format lint lint_tests docs package
+          - readme workspace slow
           - apache ensemble secure
-          - sim chaos bench
+          - sim chaos
           - kerberos
           - crash_points
           - deny

@@ -22,6 +22,9 @@ jobs:
       fail-fast: false
       matrix:
         step:
+          - bench
+          - build_cost
+          - integrations
           - features
           - full
           - matrix

@@ -144,6 +144,8 @@ fn declared_dependencies_are_used() {
                 "md-5" => "md5".to_owned(),
                 "rustls-webpki" => "webpki".to_owned(),
                 _ if name == member => continue,
+                // These only unify features.
+                "axum" | "nix" | "regex" if member == "tests" => continue,
                 _ => name.replace('-', "_"),
             };
             let (path, import) = (format!("{name}::"), format!("use {name} "));
@@ -258,11 +260,11 @@ fn lockfile_has_no_banned_crates() {
     );
 }
 
-/// Runs `cargo tree` and returns one line per compiled package, with its name and version.
+/// Runs `cargo tree` and returns one line per compiled package, with its name, version and features.
 fn cargo_tree(options: &[&str]) -> String {
     let output = Command::new(env!("CARGO"))
         .args(["tree", "--locked", "--offline", "--prefix", "none"])
-        .args(["--format", "{p}"])
+        .args(["--format", "{p} {f}"])
         .args(options)
         .current_dir(workspace_root())
         .output()
@@ -289,6 +291,19 @@ fn dependency_tree_has_no_duplicate_crate_versions() {
     let allowed = |name| 1 + usize::from(["getrandom", "syn"].contains(&name));
     versions.retain(|name, versions| versions.len() > allowed(*name));
     assert!(versions.is_empty(), "{versions:?}");
+}
+
+#[test]
+fn workspace_build_reuses_default_build() {
+    let packages = |selection: &[&str]| {
+        let tree = cargo_tree(&[&["-e", "normal,build,dev"], selection].concat());
+        BTreeSet::from_iter(tree.replace(" (*)", "").lines().map(str::to_owned))
+    };
+    let rebuilt = Vec::from_iter(&packages(&[]) - &packages(&["--workspace"]));
+    assert_no_violations(
+        "`--workspace` must not add features to these crates; enable them in tests/Cargo.toml",
+        &rebuilt,
+    );
 }
 
 #[test]
