@@ -4,7 +4,6 @@
 
 use std::any::Any;
 use std::fmt;
-use std::marker::PhantomData;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
@@ -31,6 +30,8 @@ pub(crate) type BlockingWork = Box<dyn FnOnce() -> AnyValue + Send>;
 pub(crate) fn erase(
     work: impl Future<Output: Send> + Send + 'static,
 ) -> BoxFuture<'static, AnyValue> {
+    // An async block that owned the work would store it twice.
+    let work = Box::pin(work);
     Box::pin(async { Box::new(work.await) as AnyValue })
 }
 
@@ -119,10 +120,15 @@ impl Guard {
 
     fn spawn_blocking_erased(&self, work: Box<dyn FnOnce(&Self) -> AnyValue + Send>) -> Task {
         self.spawn_with(|guard| {
-            guard.watcher().spawn_blocking(Box::new(move || {
-                let _entered = reentrancy::enter(&guard);
-                work(&guard)
-            }))
+            let (watcher, path) = (guard.watcher(), guard.recipe_path().to_owned());
+            let task = (work, guard);
+            let work = move || {
+                // Captures the whole tuple, which drops the work first if the task never starts.
+                let task = task;
+                let _entered = reentrancy::enter(&task.1);
+                task.0(&task.1)
+            };
+            watcher.spawn_blocking(&path, Box::new(work))
         })
     }
 
@@ -146,10 +152,9 @@ impl Guard {
 
 impl GuardWatcher {
     /// Implements [`Guard::spawn_blocking`]. `work` must keep the node alive.
-    pub(crate) fn spawn_blocking(self, work: BlockingWork) -> Task {
+    pub(crate) fn spawn_blocking(self, path: &str, work: BlockingWork) -> Task {
         let holds = self.hold_set.holds().iter();
         let close_guards: Option<Vec<_>> = holds.map(|hold| hold.client.defer_close()).collect();
-        let path = Arc::clone(&self.path);
         let handle = tokio::task::spawn_blocking(move || {
             let Some(_close_guards) = close_guards else {
                 return Err(Error::lost(&self.path, LossReason::ClientClosed));
@@ -165,7 +170,7 @@ impl GuardWatcher {
                 Err(stop) => Err(self.stop_error(stop, Outcome::Unknown)),
             }
         });
-        Task::new(&path, handle)
+        Task::new(path, handle)
     }
 }
 
@@ -188,7 +193,7 @@ impl GuardWatcher {
 #[doc(alias = "JoinHandle")]
 pub struct GuardTask<T> {
     task: Task,
-    output: PhantomData<fn() -> T>,
+    downcast: fn(AnyValue) -> T,
 }
 
 impl<T> GuardTask<T> {
@@ -203,12 +208,11 @@ impl<T> GuardTask<T> {
     }
 }
 
-impl<T: 'static> Future for GuardTask<T> {
+impl<T> Future for GuardTask<T> {
     type Output = Result<T, Error>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let output = ready!(self.task.poll(cx))?.downcast();
-        Poll::Ready(Ok(*output.expect("the handle has its work's output type")))
+        self.task.poll(cx).map_ok(self.downcast)
     }
 }
 
@@ -248,10 +252,10 @@ impl Task {
         Self::new(&path, tokio::spawn(async { Err(error) }))
     }
 
-    pub(crate) fn typed<T>(self) -> GuardTask<T> {
+    pub(crate) fn typed<T: 'static>(self) -> GuardTask<T> {
         GuardTask {
             task: self,
-            output: PhantomData,
+            downcast: |output| *output.downcast().expect("this is the work's output type"),
         }
     }
 

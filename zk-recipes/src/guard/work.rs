@@ -285,8 +285,8 @@ impl Supervisor for Runner {
 
 /// One or more locks or leases that must all be held. Cheap to clone.
 ///
-/// The timer of a wait runs on the caller's runtime, which may differ from that of the monitoring
-/// task. It is set for the deadline itself, and the client reports when a suspend makes it late.
+/// The timer of a wait runs on the caller's runtime, which may differ from the monitoring task's.
+/// It is set for the deadline itself, and the client reports when a suspend makes it late.
 #[derive(Clone, Debug)]
 pub(crate) struct HoldSet(Arc<[HoldWatcher]>);
 

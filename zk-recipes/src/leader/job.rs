@@ -185,7 +185,7 @@ impl LeaderTerm {
 pub(super) struct JobRunner {
     runner: Runner,
     grace_period_ended: BoxFuture<'static, Error>,
-    /// Why the job was told to stop.
+    /// Why the job's token was canceled.
     signaled: Arc<OnceLock<TermEnd>>,
     job_term: LeaderTerm,
     term: ActiveTerm,

@@ -6,7 +6,6 @@
 
 use std::fmt;
 use std::panic::resume_unwind;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -541,9 +540,9 @@ impl Run {
             let mut runner = self.start_term().await?;
             let result = {
                 let (job, term) = (job.clone(), runner.job_term());
-                let job = pin!(async { job(term).await });
+                let mut job = Box::pin(async { job(term).await });
                 let _cancel_on_drop = runner.cancel_on_drop();
-                Supervised(&mut runner, job).await
+                Supervised(&mut runner, job.as_mut()).await
             };
             let summary = match &result {
                 Ok(Ok(_)) => Ok(()),

@@ -4,8 +4,8 @@
 //! joins its queue, and the macros that generate each lock's public methods.
 //!
 //! Each lock type stores a [`QueueLock`] in a field named `lock` and gets its methods from
-//! [`acquiring`]. The protocols for waiting in the queue and holding the lock are in
-//! [`wait_queue`](crate::contender).
+//! [`acquiring`]. Waiting in the queue is in [`contender`], and holding the lock is in
+//! [`guard`](crate::guard).
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -86,8 +86,8 @@ impl QueueLock {
             let _pending = self.begin_acquire().await?;
             if reentrancy::count_enclosing(|share| self.waits_for(share)) > 0 && !self.can_reenter()
             {
-                let hint = "a leader's job or a mutex with other lock names cannot be reentered; make \
-                        this call outside it";
+                let hint = "a leader's job or a mutex with other lock names cannot be reentered; \
+                            make this call outside it";
                 return Err(self.error(LockError::WouldDeadlock).with_hint(hint));
             }
             let timeout = WaitTimeout::default();
@@ -346,10 +346,13 @@ impl Supervisor for Section<'_> {
             let runner = Runner::new(&guard);
             *self = Self::Running(guard, runner);
         }
-        let Self::Running(_, runner) = self else {
-            unreachable!("the work is dropped before the release");
+        // Moved out during the poll, so that a panic in the work releases the lock.
+        let Self::Running(guard, mut runner) = std::mem::replace(self, Self::Done) else {
+            panic!("`with_lock` polled after a panic");
         };
-        runner.poll(cx, work)
+        let poll = runner.poll(cx, work);
+        *self = Self::Running(guard, runner);
+        poll
     }
 }
 

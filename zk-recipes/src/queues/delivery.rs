@@ -511,7 +511,7 @@ impl ClaimRunner {
             span.in_scope(work)
         };
         match watcher {
-            Some(watcher) => watcher.spawn_blocking(Box::new(work)),
+            Some(watcher) => watcher.spawn_blocking(store.path.as_str(), Box::new(work)),
             None => Task::new(
                 store.path.as_str(),
                 tokio::task::spawn_blocking(|| Ok(work())),

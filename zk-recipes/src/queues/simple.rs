@@ -278,8 +278,8 @@ impl SimpleDistributedQueue {
             coop::consume_budget().await;
             let (mut spread, mut watch) = (1_usize, None);
             loop {
-                // Register for the notification before checking for canceled calls. Otherwise we could
-                // miss a call that is canceled right after the check.
+                // Register for the notification before checking for canceled calls. Otherwise we
+                // could miss a call that is canceled right after the check.
                 let canceled = self.removals.canceled.notified();
                 // A resumed removal may have deleted its item, so its error must keep its outcome.
                 let resumed = self.resume_removals().await;

@@ -1,6 +1,6 @@
 //! The client's session as recipes see it: its state, and waits that span a connection loss.
 //!
-//! This is the only module that reads the client's session state. It does not deal with nodes.
+//! This module does not deal with nodes.
 
 pub(crate) mod background_result;
 pub(crate) mod backoff;

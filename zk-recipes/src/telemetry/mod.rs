@@ -149,8 +149,8 @@ mod enabled {
     const PROCESSING: &str = "zk_recipes_queue_processing_seconds";
     const DEAD_LETTERS: &str = "zk_recipes_queue_dead_letters_total";
 
-    /// How many paths of each recipe family get their own label. Recorders keep a series forever, and
-    /// an application may create a recipe for every user or order.
+    /// How many paths of each recipe family get their own label. Recorders keep a series forever,
+    /// and an application may create a recipe for every user or order.
     const MAX_PATH_LABELS: usize = 100;
 
     static LOCK_PATHS: PathLabels = PathLabels::new(|| {

@@ -1,5 +1,10 @@
 //! Tests for features shared by the lock recipes: guard watchers, revocation and ACLs.
 
+use std::panic::AssertUnwindSafe;
+use std::pin::pin;
+use std::rc::Rc;
+
+use futures_util::FutureExt as _;
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::{LONG_SESSION, wait_state};
 use zk_client::Perms;
@@ -84,4 +89,34 @@ async fn recipe_nodes_use_client_acl() {
         assert_eq!(found, acl, "{path}");
     }
     guard.release().await.unwrap();
+}
+
+#[tokio::test]
+async fn work_can_borrow_and_futures_are_send_if_the_work_is() {
+    fn send<F: Future + Send>(future: F) -> F {
+        future
+    }
+    let (fixture, client) = setup("borrowing-work").await;
+    let (mutex, mut calls) = (fixture.mutex(&client), 0);
+    ok(send(mutex.with_lock(async |_| calls += 1))).await;
+    // Work that is not `Send` is accepted too.
+    let local = Rc::new(1);
+    calls += ok(mutex.with_lock(async |_| *local)).await;
+
+    let guard = ok(mutex.acquire()).await;
+    ok(send(guard.run(async { calls += 1 }))).await;
+    calls += ok(guard.run(async { *local })).await;
+    // The output is never held across an await, so it need not be `Send`.
+    calls += *ok(send(guard.run(async { Rc::new(1) }))).await;
+    assert_eq!(calls, 5);
+}
+
+#[tokio::test]
+async fn panic_releases_lock_even_if_the_future_is_kept() {
+    let (fixture, client) = setup("panicking-work").await;
+    let mutex = fixture.mutex(&client);
+    let section = mutex.with_lock(async |_| panic!("expected panic"));
+    let mut section = pin!(AssertUnwindSafe(section).catch_unwind());
+    assert!(with_timeout(&mut section).await.is_err());
+    ok(ok(mutex.acquire()).await.release()).await;
 }
