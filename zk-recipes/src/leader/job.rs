@@ -3,7 +3,7 @@
 //! Invariants:
 //!
 //! * The job runs under a [`Runner`], so no grace period outlasts the safety deadline.
-//! * The job's token is canceled before the job is dropped.
+//! * The job's token is canceled before an unfinished job is dropped.
 //! * Once the token is canceled, the term ends within the grace period.
 
 use std::any::Any;

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use tokio::task::coop;
-use tracing::Span;
+use tracing::{Instrument as _, Span};
 use zk_client::BoxFuture;
 
 use super::claim::{Claim, REDELIVERY_HINT};
@@ -245,7 +245,8 @@ impl<T> Delivery<T> {
     /// Cancel safe if `work` is. Dropping the future drops `work`.
     pub async fn run<F: IntoFuture>(&self, work: F) -> Result<F::Output, Error> {
         let mut runner = self.receipt.runner();
-        Supervised(&mut runner, pin!(work.into_future())).await
+        let work = pin!(work.into_future().instrument(runner.span.clone()));
+        Supervised(&mut runner, work).await
     }
 
     /// Moves the delivery to a new task, which keeps the claim and runs `work` as
@@ -493,6 +494,7 @@ struct ClaimRunner {
     /// `None` for an at-most-once consumer.
     runner: Option<Runner>,
     has_started: bool,
+    /// The span to instrument the work with.
     span: Span,
     claim: Arc<Claim>,
 }
@@ -500,6 +502,7 @@ struct ClaimRunner {
 impl ClaimRunner {
     fn spawn(self, work: BoxFuture<'static, AnyValue>) -> Task {
         let store = Arc::clone(&self.claim.claimer.store);
+        let work = Box::pin(work.instrument(self.span.clone()));
         Task::spawn(store.path.as_str(), self, work)
     }
 
@@ -522,7 +525,6 @@ impl ClaimRunner {
 
 impl Supervisor for ClaimRunner {
     fn poll(&mut self, cx: &mut Context<'_>, work: PollWork<'_>) -> Poll<Result<(), Error>> {
-        let _span = self.span.enter();
         match &mut self.runner {
             Some(runner) => {
                 (runner.poll(cx, work)).map_err(|error| error.with_hint(REDELIVERY_HINT))
