@@ -145,7 +145,7 @@ fn declared_dependencies_are_used() {
                 "rustls-webpki" => "webpki".to_owned(),
                 _ if name == member => continue,
                 // These only unify features.
-                "axum" | "nix" | "regex" if member == "tests" => continue,
+                "axum" | "clap_complete" | "nix" | "regex" if member == "tests" => continue,
                 _ => name.replace('-', "_"),
             };
             let (path, import) = (format!("{name}::"), format!("use {name} "));
@@ -295,13 +295,18 @@ fn dependency_tree_has_no_duplicate_crate_versions() {
 
 #[test]
 fn workspace_build_reuses_default_build() {
-    let packages = |selection: &[&str]| {
-        let tree = cargo_tree(&[&["-e", "normal,build,dev"], selection].concat());
+    let packages = |edges: &str, selection: &[&str]| {
+        let tree = cargo_tree(&[&["-e", edges], selection].concat());
         BTreeSet::from_iter(tree.replace(" (*)", "").lines().map(str::to_owned))
     };
-    let rebuilt = Vec::from_iter(&packages(&[]) - &packages(&["--workspace"]));
+    let (all, runtime) = ("normal,build,dev", "normal,dev,no-proc-macro");
+    let default = packages(all, &[]);
+    let mut rebuilt = Vec::from_iter(&default - &packages(all, &["--workspace"]));
+    // Cargo also rebuilds a build dependency that becomes a runtime dependency.
+    let build_only = &default - &packages(runtime, &[]);
+    rebuilt.extend(&build_only & &packages(runtime, &["--workspace"]));
     assert_no_violations(
-        "`--workspace` must not add features to these crates; enable them in tests/Cargo.toml",
+        "`--workspace` would rebuild these crates; use them the same way in tests/Cargo.toml",
         &rebuilt,
     );
 }
