@@ -1,4 +1,4 @@
-//! Liveness checks (I16, I17), and scenarios for slow or partly failed networks and disks.
+//! Liveness checks (I16, I17, I25), and scenarios for slow or partly failed networks and disks.
 //!
 //! Each scenario starts from a healthy ensemble and injects one class of fault. Random runs include
 //! them, and [`run_scenario`] runs one on its own.
@@ -57,6 +57,8 @@ pub enum LivenessFault {
     PartialPartition,
     /// All members restart at once, and their connections come up in a random order.
     SimultaneousStart,
+    /// All members lose power during a batch of writes. Any quorum of them serves again.
+    PowerCut,
 }
 
 /// Injects `fault` into a new ensemble, which has five voters if `seed` is even and three
@@ -214,6 +216,14 @@ impl Scenario {
                 self.wait_for("a new leader", timeout, new_leader).map(drop)
             }
             LivenessFault::SimultaneousStart => self.restart_all(rng),
+            LivenessFault::PowerCut => {
+                self.cut_power(leader, rng)?;
+                let mut quorum: Vec<_> = (0..voters).collect();
+                rng.shuffle(&mut quorum);
+                (quorum[voters / 2..].iter()).for_each(|member| self.world.start(*member));
+                let served = self.wait_for("a leader", RECOVERY_TIMEOUT, new_leader);
+                served.map(drop).map_err(|error| format!("I25: {error}"))
+            }
         }
     }
 
@@ -309,6 +319,31 @@ impl Scenario {
             Some(_) => Ok(()),
             None => Err("I16: the large write was rejected".to_owned()),
         }
+    }
+
+    /// Sends a burst of writes, and crashes every member while it logs them. Each sector of the
+    /// unsynced batch is kept or lost at random.
+    fn cut_power(&mut self, leader: usize, rng: &mut Rng) -> Result<(), String> {
+        let (conn, _) = self.handshake(leader, None, RECOVERY_TIMEOUT)?;
+        let members = 0..self.world.members();
+        members.clone().for_each(|it| self.world.hang_disk(it));
+        for xid in 1..=20 {
+            // Node data may look like the end of a log entry, or like a lost sector.
+            let data = vec![[b'B', 0, 7][rng.usize(..3)]; 1000];
+            let create = raw::create(&format!("/burst-{}", rng.u64(..)), &data, 0);
+            let mut create = raw::request(Xid(xid), OpCode::CREATE, &create);
+            (self.world).send_frame(conn, create.split_off(size_of::<i32>()).freeze());
+        }
+        self.run_for(Duration::from_millis(20))?;
+        for member in members.clone() {
+            self.world.heal_disk(member);
+            self.world.set_fsync_time(member, Duration::from_millis(5));
+            (self.world).crash_after_disk_steps(member, 1, CrashMode::Tear(rng.u64(..)));
+        }
+        self.run_for(Duration::from_millis(20))?;
+        members.for_each(|it| self.world.crash(it, CrashMode::Tear(rng.u64(..))));
+        self.recover_disks();
+        Ok(())
     }
 
     fn restart_all(&mut self, rng: &mut Rng) -> Result<(), String> {

@@ -222,6 +222,18 @@ impl LogChecker {
         }
     }
 
+    /// Checks a member whose recovery has just concluded that it may have lost its log.
+    ///
+    /// # Errors
+    ///
+    /// Fails if its disk went through nothing worse than a crash.
+    pub fn check_loss_is_real(&self, index: usize) -> Result<(), String> {
+        match self.members[index].is_tampered_with {
+            true => Ok(()),
+            false => Err(format!("I25: member {index} took a crash for damage")),
+        }
+    }
+
     /// Checks the state that a member recovered at startup.
     ///
     /// The state must include every acknowledged write. It may also include a prefix of the

@@ -291,6 +291,7 @@ impl World {
         let (id, now, extended_types) = (host.id, self.now, host.extended_types);
         let contents = DiskContents::read(&host.disk);
         let stored_epoch = volumes::stored_epoch(&host.disk);
+        let was_intact = volumes::is_marked_intact(&host.disk);
         let started = RunningMember::start(id, config, disk, now, session_id_seed, extended_types);
         (self.recorder).record_result(contents.check_retained(member, &host.disk));
         let running = match started {
@@ -307,7 +308,10 @@ impl World {
             }
         };
         let (logs, last) = (&self.recorder.logs, running.initial_state.last_zxid);
-        let checked = logs.check_stored_epoch(member, stored_epoch, last);
+        let mut checked = logs.check_stored_epoch(member, stored_epoch, last);
+        if was_intact && !volumes::is_marked_intact(&host.disk) {
+            checked = checked.and(logs.check_loss_is_real(member));
+        }
         self.recorder.record_result(checked);
         self.recorder
             .on_start(self.now, member, running.initial_state);

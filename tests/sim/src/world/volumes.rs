@@ -44,6 +44,12 @@ pub(super) fn stored_epoch(disk: &MemoryDisk) -> u32 {
     highest.unwrap_or(0)
 }
 
+/// Returns whether the manifest on `disk` lets the member vote.
+pub(super) fn is_marked_intact(disk: &MemoryDisk) -> bool {
+    let manifest = disk.content(&Path::new(DATA_DIR).join(VERSION_DIR).join("txnLogState"));
+    manifest.is_some_and(|it| !String::from_utf8_lossy(&it).contains("lost="))
+}
+
 impl World {
     /// Crashes `member` and deletes some of its files.
     pub(crate) fn lose(&mut self, member: usize, loss: Loss) {
