@@ -165,13 +165,21 @@ dynamic_ids() {
 
 # Sets `id` and `ids`, and checks that they agree with each other and with the volume.
 identify() {
-    local stored='' dynamic listed other
+    local stored='' dynamic listed other repair
+    repair="zk repair --apply $data_dir"
+    [[ ! $(get dataLogDir) ]] || repair+=" --log-dir $(get dataLogDir)"
+    repair="To leave the ensemble for good, unset ZOO_MY_ID and run \`$repair\`"
+    ids=$(member_ids "$config") dynamic=$(dynamic_ids)
+    # After a repair, a member without peers becomes a standalone server.
+    if [[ ! $dynamic$(get dynamicConfigFile) && ${ids:-1} == 1 && ${ZOO_MY_ID:-1} == 1 ]] &&
+        compgen -G "$data_dir/repair-keep-*" >/dev/null; then
+        rm -f "$data_dir/myid" "$data_dir/has-peers"
+    fi
     [[ ! -s $data_dir/myid ]] || stored=$(head -n 1 "$data_dir/myid" | tr -d '[:space:]')
     id=${ZOO_MY_ID-$stored}
     [[ ${stored:-$id} == "$id" ]] ||
         fail "$data_dir belongs to member $stored, but ZOO_MY_ID is $id; mount the right volume," \
-            "or correct $data_dir/myid"
-    ids=$(member_ids "$config") dynamic=$(dynamic_ids)
+            "or correct $data_dir/myid. $repair"
     # shellcheck disable=SC2086
     listed=$(member_ids "$(printf '%s\n' $ZOO_SERVERS)")
     if [[ $dynamic && $listed && $dynamic != "$listed" ]]; then
@@ -186,11 +194,10 @@ identify() {
             fail "this is server $id, but the listed ids are $ids; correct ZOO_MY_ID or the list"
     elif [[ ${id:-1} != 1 || ${ids:-1} != 1 ]]; then
         fail "this is server ${id:-$ids}, but no other server is listed, so it would run on its" \
-            "own; list all members in ZOO_SERVERS or $file. For a single server, use the id 1"
+            "own; list all members in ZOO_SERVERS or $file. A single server has the id 1. $repair"
     elif [[ -e $data_dir/has-peers ]]; then
         fail "$data_dir belongs to a member of an ensemble, but no other server is listed, so it" \
-            "would run on its own; list all members. If the others are gone for good, remove" \
-            "$data_dir/has-peers"
+            "would run on its own; list all members. $repair"
     fi
     id=${id:-1}
     for other in $ids; do

@@ -12,7 +12,7 @@ use zk_proto::txn::{CreateTxn, DeleteTxn, SetDataTxn, Txn, TxnHeader, encode_txn
 use zk_proto::{Acl, SessionId, Xid, Zxid};
 use zk_server_lite::engine::Database;
 use zk_server_lite::storage::format::{
-    DataDir, LogOptions, RealDisk, RecoverOptions, StorageError, TxnLog, recover,
+    DataDir, LogOptions, RealDisk, Recovery, StorageError, TxnLog,
 };
 
 /// An error from reading or modifying a data directory.
@@ -100,14 +100,10 @@ fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
 fn last_zxid(data: &Path) -> Result<Zxid, StorageError> {
     let disk = RealDisk;
     let dirs = DataDir::open(&disk, data, None)?;
-    let (options, mut database) = (RecoverOptions::default(), Database::empty(true));
-    let recovered = recover(
-        &disk,
-        dirs.snap_dir(),
-        dirs.log_dir(),
-        &options,
-        &mut database,
-    )?;
+    let mut database = Database::empty(true);
+    let recovered = Recovery::scan(&disk, dirs.snap_dir(), dirs.log_dir(), false, &mut database)
+        .and_then(Recovery::complete)
+        .map(|it| it.report)?;
     Ok(recovered.last_zxid)
 }
 

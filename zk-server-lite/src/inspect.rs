@@ -1,7 +1,7 @@
 //! Access to transaction logs and snapshots, for offline tools.
 //!
 //! [`DataFiles`] uses the server's own readers, so it accepts and rejects what a server does at
-//! startup. It takes no locks and never modifies a file; only [`repair`] does. All I/O is blocking.
+//! startup. It takes no locks and never modifies a file. All I/O is blocking.
 //!
 //! ```no_run
 //! use zk_server_lite::inspect::{DataFiles, Record};
@@ -20,65 +20,36 @@
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use zk_proto::txn::{FileHeader, NodeEntry, Txn, TxnDigest, TxnHeader, decode_txn};
 use zk_proto::{Acl, SessionId, Zxid};
 
-use crate::config::ServerConfig;
 use crate::engine::Database;
 pub use crate::storage::format::Loss;
 use crate::storage::format::entry::is_successor;
-use crate::storage::format::manifest::{MANIFEST_FILE, TOKEN_FILE};
+use crate::storage::format::manifest::{MANIFEST_FILE, Manifest, TOKEN_FILE};
 use crate::storage::format::{
-    Compression, Corruption, Discard, LogReader, RealDisk, Recovery, Restore, RestoreError,
-    StorageError, VERSION_DIR, names, snapshot_read,
+    Compression, Corruption, Discard, LogEntry, LogReader, RealDisk, Recovery, Restore,
+    RestoreError, SeenTxns, StorageError, VERSION_DIR, names, snapshot_read,
 };
-use crate::storage::store::Store;
+pub use crate::storage::store::Repair;
 
-/// Finds the damage that keeps a server from starting, and what a repair loses. Returns `None` if
-/// there is none.
+/// Reports what is given up if a server's files are accepted as they are.
 ///
-/// With `apply`, this also cuts the history to its intact part, and moves the rest to a
-/// `displaced-*` directory. `data_log_dir` is needed if the server has a separate one.
+/// With `apply`, this creates a file in `data_dir` that makes the next start accept them. The server
+/// then moves any damaged part to a `displaced-*` directory and skips far past the old zxids. It
+/// ignores the file if the history has changed by then. `data_log_dir` is needed if the server has a
+/// separate one.
 ///
 /// # Errors
 ///
-/// Returns [`StorageError::Damaged`] if the damage has another remedy, such as starting a member or
-/// mounting `dataLogDir`. Also fails if a file cannot be read or moved, or if `apply` is set and a
-/// server is using the directory. An interrupted repair can be run again.
+/// Returns an error if a directory has no `version-2`, or a file cannot be read or created.
 pub fn repair(
     data_dir: &Path,
     data_log_dir: Option<&Path>,
     apply: bool,
-) -> Result<Option<(StorageError, Loss)>, StorageError> {
-    let snap_dir = data_dir.join(VERSION_DIR);
-    let log_dir = data_log_dir.unwrap_or(data_dir).join(VERSION_DIR);
-    let wrong_path = StorageError::WrongPath {
-        path: data_dir.to_owned(),
-        expected: "a dataDir, which has snapshots in version-2",
-    };
-    if !snap_dir.is_dir() {
-        return Err(wrong_path);
-    }
-    let recovery = Recovery::scan(&RealDisk, &snap_dir, &log_dir, false, &mut Discard)?;
-    recovery.check_resynced()?;
-    let Some(damage) = recovery.damage.clone() else {
-        return recovery.report.snapshot.map(|_| None).ok_or(wrong_path);
-    };
-    if let Some(remedy) = recovery.other_remedy() {
-        let cause = Box::new(damage);
-        return Err(StorageError::Damaged { cause, remedy });
-    }
-    let config = ServerConfig {
-        data_log_dir: data_log_dir.map(Path::to_owned),
-        ..ServerConfig::default()
-    };
-    let loss = match apply {
-        true => Store::repair(Arc::new(RealDisk), data_dir, &config)?,
-        false => Some(recovery.loss()?),
-    };
-    Ok(loss.map(|loss| (damage, loss)))
+) -> Result<Repair, StorageError> {
+    crate::storage::store::repair(&RealDisk, data_dir, data_log_dir, apply)
 }
 
 /// A record of a transaction log or a snapshot.
@@ -134,7 +105,7 @@ pub struct Damage {
 /// The kind of a [`Damage`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DamageKind {
-    /// A log ends with an incomplete write, which a server discards at startup.
+    /// A log ends with an incomplete write, which a server displaces at startup.
     TornTail,
     /// The file has damage that a crash cannot explain.
     Corrupt,
@@ -295,7 +266,15 @@ impl DataFiles {
         &self,
         mut visit: impl FnMut(&Path, Record<'_>) -> io::Result<()>,
     ) -> io::Result<Vec<FileReport>> {
-        let (mut reports, mut newest_snapshot) = (Vec::new(), None);
+        let (mut reports, mut order) = (Vec::new(), LogOrder::default());
+        if let (Some(snap_dir), Some(log_dir), Some((newest, _))) =
+            (&self.snap_dir, &self.log_dir, self.logs.last())
+            // `replay` reports a damaged manifest.
+            && let Ok(Some(manifest)) = Manifest::read(&RealDisk, snap_dir)
+        {
+            order.manifest = manifest;
+            order.manifest.add_watermark(&RealDisk, log_dir, *newest);
+        }
         for (zxid, compression, path) in &self.snapshots {
             let mut visitor = SnapshotVisitor {
                 visit: |record: Record<'_>| visit(path, record),
@@ -307,18 +286,17 @@ impl DataFiles {
             let mut report = FileReport::new(path);
             report.records = visitor.records;
             match read {
-                Ok(_) => newest_snapshot = Some(*zxid),
+                Ok(_) => order.snapshot = Some(*zxid),
                 Err(error) => report.damage.push(Damage::from_error(&error, None)),
             }
             reports.push(report);
         }
-        let mut last_zxid = None;
-        for (_, path) in &self.logs {
+        for (first, path) in &self.logs {
             let mut report = FileReport::new(path);
             let visit = |record: Record<'_>| visit(path, record);
-            match scan_log(&mut report, newest_snapshot, &mut last_zxid, visit) {
+            match scan_log(&mut report, *first, &mut order, visit) {
                 Ok(visited) => visited?,
-                Err(error) => report.damage.push(Damage::from_error(&error, last_zxid)),
+                Err(error) => report.damage.push(Damage::from_error(&error, order.last)),
             }
             reports.push(report);
         }
@@ -342,7 +320,7 @@ impl DataFiles {
             (Some(snap_dir), Some(log_dir), _) => {
                 let recovery = Recovery::scan(&RealDisk, snap_dir, log_dir, false, restore)?;
                 recovery.check_resynced()?;
-                recovery.damage.map_or(Ok(recovery.report.last_zxid), Err)?
+                recovery.complete()?.report.last_zxid
             }
             (.., Some((zxid, compression, path))) if digests => {
                 snapshot_read::read(&RealDisk, path, *zxid, *compression, restore)?;
@@ -385,29 +363,26 @@ impl DataFiles {
     }
 }
 
-/// Reads the log of `report`, including the entries after any damage, and advances `last_zxid`. The
-/// inner error is the visitor's.
+/// Reads the log of `report`, which is named after `first`, including the entries after any damage.
+/// The inner error is the visitor's.
 fn scan_log(
     report: &mut FileReport,
-    newest_snapshot: Option<Zxid>,
-    last_zxid: &mut Option<Zxid>,
+    first: Zxid,
+    order: &mut LogOrder,
     mut visit: impl FnMut(Record<'_>) -> io::Result<()>,
 ) -> Result<io::Result<()>, StorageError> {
     let (path, damage) = (&report.path, &mut report.damage);
     let mut reader = LogReader::open(&RealDisk, path)?;
     loop {
+        let last = order.last;
         let Some(entry) = reader.next_entry()? else {
             let end = reader.end().expect("there are no more entries");
-            if let Err(error) = end.check(path) {
-                damage.push(Damage::from_error(&error, *last_zxid));
-            } else if let bytes @ 1.. = end.data_end - end.offset {
-                let reason = format!("the log ends with {bytes} bytes of an incomplete write");
-                damage.push(Damage::new(
-                    DamageKind::TornTail,
-                    end.offset,
-                    *last_zxid,
-                    reason,
-                ));
+            let is_torn = order.manifest.is_torn(first, last.unwrap_or_default());
+            if let (Err(error), false) = (end.check(path), is_torn) {
+                damage.push(Damage::from_error(&error, last));
+            } else if end.data_end > end.offset && damage.is_empty() {
+                let reason = "the log ends with an incomplete write".to_owned();
+                damage.push(Damage::new(DamageKind::TornTail, end.offset, last, reason));
             }
             match reader.skip_damage() {
                 true => continue,
@@ -418,12 +393,11 @@ fn scan_log(
         let (header, txn, digest) = decode_txn(&entry.payload)
             .map_err(|error| StorageError::corrupt(path, offset, error))?;
         // Only a file's first problem can be a gap of its own.
-        if let Some((kind, reason)) = check_order(newest_snapshot, *last_zxid, zxid)
+        if let Some((kind, reason)) = order.check(&entry)
             && damage.is_empty()
         {
-            damage.push(Damage::new(kind, offset, *last_zxid, reason));
+            damage.push(Damage::new(kind, offset, last, reason));
         }
-        *last_zxid = Some(zxid);
         report.zxids.get_or_insert((zxid, zxid)).1 = zxid;
         report.records += 1;
         let record = Record::Txn {
@@ -438,25 +412,42 @@ fn scan_log(
     }
 }
 
-/// Describes why `zxid` cannot follow `last`. A SNAP sync leaves a gap before its snapshot, so only
-/// the transactions after `snapshot` are checked.
-fn check_order(
+/// What the files that were read so far say about the next log entry.
+#[derive(Default)]
+struct LogOrder {
+    manifest: Manifest,
+    /// The newest valid snapshot.
     snapshot: Option<Zxid>,
     last: Option<Zxid>,
-    zxid: Zxid,
-) -> Option<(DamageKind, String)> {
-    let previous = last.max(snapshot)?;
-    if Some(zxid.max(previous)) == snapshot || zxid == previous || is_successor(previous, zxid) {
-        None
-    } else if zxid < previous {
-        let reason = Corruption::ZxidOutOfOrder { previous }.to_string();
-        Some((DamageKind::Corrupt, reason))
-    } else {
-        let reason = format!(
-            "transactions are missing between zxid {previous} and zxid {zxid}, and none of the \
-             given snapshots covers them"
-        );
-        Some((DamageKind::ZxidGap, reason))
+    seen: SeenTxns,
+}
+
+impl LogOrder {
+    /// Adds `entry`, and describes why it cannot follow the last one. A SNAP sync leaves a gap before
+    /// its snapshot, so only the transactions after the snapshot are checked.
+    fn check(&mut self, entry: &LogEntry) -> Option<(DamageKind, String)> {
+        let (zxid, previous) = (entry.zxid, self.last.max(self.snapshot));
+        self.last = self.last.max(Some(zxid));
+        if Some(zxid) <= self.snapshot || Some(zxid) <= previous && self.seen.is_repeat(entry) {
+            return None;
+        }
+        if Some(zxid) > previous {
+            self.seen.push(entry);
+        }
+        let previous = previous.filter(|previous| !is_successor(*previous, zxid))?;
+        Some(match zxid <= previous {
+            true => (
+                DamageKind::Corrupt,
+                Corruption::ZxidOutOfOrder { previous }.to_string(),
+            ),
+            false => (
+                DamageKind::ZxidGap,
+                format!(
+                    "transactions are missing between zxid {previous} and zxid {zxid}, and none of \
+                     the given snapshots covers them"
+                ),
+            ),
+        })
     }
 }
 

@@ -37,9 +37,12 @@ pub enum Write {
     Truncate(Zxid),
     /// Replace the log and all snapshots with the most recently received snapshot (W4).
     ///
-    /// The value is the snapshot's last zxid. If the epoch of that zxid is later than
+    /// The first value is the snapshot's last zxid. If the epoch of that zxid is later than
     /// `currentEpoch`, the caller must also write that epoch to `currentEpoch`.
-    InstallSnapshot(Zxid),
+    ///
+    /// The snapshot is known to contain the old history up to the second value, which may be zero.
+    /// The caller may have the only copy of anything after that (H18).
+    InstallSnapshot(Zxid, Zxid),
     /// Set or clear the on-disk marker which indicates that the log may be incomplete (W6).
     ///
     /// If the marker is set at startup, the caller must set
@@ -70,7 +73,7 @@ impl DiskState {
             Write::CurrentEpoch(epoch) => self.current_epoch = *epoch,
             Write::Append(txn) => self.last_zxid = txn.zxid,
             Write::Truncate(last_zxid) => self.last_zxid = *last_zxid,
-            Write::InstallSnapshot(last_zxid) => {
+            Write::InstallSnapshot(last_zxid, _) => {
                 self.last_zxid = *last_zxid;
                 self.current_epoch = self.current_epoch.max(Epoch::of(*last_zxid));
             }

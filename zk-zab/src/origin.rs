@@ -117,6 +117,8 @@ pub(crate) struct Extension {
     pub(crate) may_have_lost_log: bool,
     /// The highest zxid that a sender that may have lost its log is known to have logged, or 0.
     pub(crate) last_known_zxid: Zxid,
+    /// The zxid up to which the SNAP that follows contains the learner's history, or 0 (H18).
+    pub(crate) shared_zxid: Zxid,
 }
 
 impl Extension {
@@ -143,6 +145,9 @@ impl Extension {
             if self.last_known_zxid != Zxid(0) {
                 let _ = write!(text, " logged={:x}", self.last_known_zxid.0);
             }
+        }
+        if self.shared_zxid != Zxid(0) {
+            let _ = write!(text, " shared={:x}", self.shared_zxid.0);
         }
         text.into()
     }
@@ -182,6 +187,7 @@ impl Extension {
             position: epoch.map(Epoch).zip(zxid("zxid=")),
             may_have_lost_log: has_flag("lost"),
             last_known_zxid: zxid("logged=").unwrap_or_default(),
+            shared_zxid: zxid("shared=").unwrap_or_default(),
         })
     }
 }

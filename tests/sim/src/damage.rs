@@ -10,6 +10,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use zk_server_lite::storage::format::memory::{CrashMode, MemoryDisk};
 use zk_server_lite::storage::format::{Disk, VERSION_DIR};
+use zk_server_lite::storage::store::repair;
 use zk_zab::Write;
 
 use super::member::RunningMember;
@@ -80,6 +81,7 @@ impl DamageCase {
         let metadata = [
             "txnLogState",
             "txnLogToken",
+            "txnLogWatermark",
             "ensembleId",
             "acceptedEpoch",
             "currentEpoch",
@@ -105,21 +107,8 @@ impl DamageCase {
                 }
             }
         }
-        cases.retain(|case| !case.is_ambiguous_tail() && !case.is_redundant());
+        cases.retain(|case| !case.is_redundant());
         cases
-    }
-
-    /// Returns whether the damage looks like writes that a crash prevented, which is the one
-    /// exception to I19. The simulated logs are not preallocated, so that includes a cut.
-    fn is_ambiguous_tail(self) -> bool {
-        let is_killed = Order::IntactLast {
-            is_clean_stop: false,
-        };
-        let hides_end = matches!(
-            self.damage,
-            Damage::ZeroSector(Position::End) | Damage::Cut(Position::Middle | Position::End)
-        );
-        self.file == File::Log(0) && hides_end && [Order::Tie, is_killed].contains(&self.order)
     }
 
     /// A running member reads only its logs, and metadata is the same after any history.
@@ -236,11 +225,8 @@ impl DamageCase {
         };
         let (mut store, mut expected, complete) = open(original)?;
         let is_epoch = matches!(self.file, File::Metadata(name) if name.ends_with("Epoch"));
-        if is_epoch && open(disk).is_err_and(|error| error.contains("highest acceptedEpoch")) {
-            let accepted = complete.accepted_epoch.0.to_string();
-            disk.put(&data_path("acceptedEpoch"), accepted.as_bytes());
-            let removed = disk.remove(&data_path("currentEpoch"));
-            removed.map_err(|error| error.to_string())?;
+        if is_epoch && open(disk).is_err_and(|error| error.contains("zk repair --apply")) {
+            repair(disk, Path::new(DATA_DIR), None, true).map_err(|error| error.to_string())?;
         }
         let (_, database, recovered) = open(disk).map_err(|error| format!("I19: {error}"))?;
         let last = database.tree.last_zxid();

@@ -134,7 +134,7 @@ impl<'a> DiskLoss<'a> {
             self.expect_no_leader()?;
             for member in &self.voters[..self.voters.len() / 2] {
                 self.scenario.world.crash(*member, random_crash(self.rng));
-                self.scenario.world.create_initialize_file(*member);
+                self.scenario.world.repair(*member);
             }
         }
         Ok(())

@@ -221,8 +221,8 @@ impl Scenario {
                 let mut quorum: Vec<_> = (0..voters).collect();
                 rng.shuffle(&mut quorum);
                 (quorum[voters / 2..].iter()).for_each(|member| self.world.start(*member));
-                let served = self.wait_for("a leader", RECOVERY_TIMEOUT, new_leader);
-                served.map(drop).map_err(|error| format!("I25: {error}"))
+                self.wait_for("a leader (I25)", RECOVERY_TIMEOUT, new_leader)
+                    .map(drop)
             }
         }
     }
@@ -329,8 +329,9 @@ impl Scenario {
         members.clone().for_each(|it| self.world.hang_disk(it));
         for xid in 1..=20 {
             // Node data may look like the end of a log entry, or like a lost sector.
-            let data = vec![[b'B', 0, 7][rng.usize(..3)]; 1000];
-            let create = raw::create(&format!("/burst-{}", rng.u64(..)), &data, 0);
+            let path = format!("/burst-{}", rng.u64(..));
+            let data = [path.as_bytes(), &[[b'B', 0, 7][rng.usize(..3)]; 1000]].concat();
+            let create = raw::create(&path, &data, 0);
             let mut create = raw::request(Xid(xid), OpCode::CREATE, &create);
             (self.world).send_frame(conn, create.split_off(size_of::<i32>()).freeze());
         }

@@ -157,7 +157,7 @@ fn write(write: &Write) -> String {
         Write::CurrentEpoch(epoch) => format!("currentEpoch {epoch}"),
         Write::Append(txn) => format_zxid(txn.zxid),
         Write::Truncate(last) => format!("a truncation to {}", format_zxid(*last)),
-        Write::InstallSnapshot(last) => format!("the snapshot at {}", format_zxid(*last)),
+        Write::InstallSnapshot(last, _) => format!("the snapshot at {}", format_zxid(*last)),
         Write::PendingConfig(None) => "no pending configuration".to_owned(),
         Write::PendingConfig(Some(config)) => format!("pending {}", configuration(config)),
         Write::CommittedConfig(config) => format!("committed {}", configuration(config)),

@@ -10,6 +10,7 @@ use tests::disk_loss::{
 };
 use tests::mixed::{Kind, MixedEnsemble};
 use zk_client::Client;
+use zk_server_lite::inspect::repair;
 
 use crate::support::start_ensemble;
 
@@ -263,8 +264,9 @@ async fn l2_damaged_majority_waits_for_the_operator_if_no_voter_has_what_it_logg
     start(&mut ensemble, &[0, 1, 2]).await;
     assert_no_quorum(&ensemble).await;
     wait_for_log(&ensemble, 1, "but no voter still has it").await;
+    assert!(ensemble.log(1).contains("run `zk repair --apply /"));
+    repair(&ensemble.data_dir(1), None, true).unwrap();
     kill(&mut ensemble, &[1]).await;
-    std::fs::write(ensemble.data_dir(1).join("initialize"), "").unwrap();
     start(&mut ensemble, &[1]).await;
     assert_all_serve(&ensemble, &["a"]).await;
 }
@@ -279,4 +281,37 @@ async fn l2_empty_majority_does_not_start_over_if_a_voter_has_lost_its_log() {
     start(&mut ensemble, &[0, 1, 2]).await;
     wait_for_log(&ensemble, 1, "but no voter still has it").await;
     assert_no_quorum(&ensemble).await;
+}
+
+#[tokio::test]
+#[ignore = "slow: restarts processes"]
+async fn h18_member_that_only_lagged_displaces_nothing() {
+    let mut ensemble = MixedEnsemble::prepare("snapCount=20\nforceSync=no\n", None, 3, 0);
+    start(&mut ensemble, &[0, 1, 2]).await;
+    let leader = ensemble.wait_all_serving().await;
+    let other = (leader + 1) % 3;
+    create(&ensemble, leader, "/a").await;
+    let client = Client::connect(ensemble.connect_string()).await.unwrap();
+    client.create("/b", "").await.unwrap();
+    kill(&mut ensemble, &[leader]).await;
+    ensemble.wait_all_serving().await;
+    // More than a leader keeps in memory, and much more than a snapshot holds.
+    for _ in 0..50 {
+        client.set_data("/b", vec![0; 500_000]).await.unwrap();
+    }
+    start(&mut ensemble, &[leader]).await;
+    assert_all_serve(&ensemble, &["a", "b"]).await;
+    assert!(
+        ensemble
+            .log(leader)
+            .contains("syncing from the leader with SNAP")
+    );
+    let names = std::fs::read_dir(ensemble.data_dir(leader)).unwrap();
+    let mut names = names.map(|it| it.unwrap().file_name().into_string().unwrap());
+    assert!(!names.any(|name| name.starts_with("displaced-")));
+
+    // A kill does not make a member without fsyncs abstain.
+    kill(&mut ensemble, &[leader, other]).await;
+    start(&mut ensemble, &[leader]).await;
+    ensemble.wait_all_serving().await;
 }

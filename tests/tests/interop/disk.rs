@@ -29,7 +29,7 @@ use zk_proto::{Acl, ErrorCode, Id, OpCode, Perms, SessionId, Xid, Zxid};
 use zk_server_lite::engine::{Budget, Database};
 use zk_server_lite::state::tree::DataTree;
 use zk_server_lite::storage::format::{
-    Compression, LogOptions, RealDisk, RecoverOptions, SnapshotWriter, TxnLog, recover,
+    Compression, LogOptions, RealDisk, Recovery, SnapshotWriter, TxnLog,
 };
 
 fn options() -> Options {
@@ -180,12 +180,10 @@ fn write_largest_transaction(conn: &mut RawConnection) {
 /// transactions.
 fn verify_digests(directory: &Path) {
     let files = directory.join("data/version-2");
-    let options = RecoverOptions {
-        repair: false,
-        ..RecoverOptions::default()
-    };
     let mut database = Database::for_restore(true);
-    recover(&RealDisk, &files, &files, &options, &mut database).unwrap();
+    Recovery::scan(&RealDisk, &files, &files, false, &mut database)
+        .and_then(Recovery::complete)
+        .unwrap();
     assert_eq!(database.digest_mismatch(), None);
 }
 
@@ -270,10 +268,6 @@ fn every_fuzzy_apache_snapshot_replays_to_the_same_tree() {
     drop(target);
 
     let logs = path.join("data/version-2");
-    let options = RecoverOptions {
-        repair: false,
-        ..RecoverOptions::default()
-    };
     let mut snapshots = list_files(path, "snapshot.");
     // The server may have been killed while writing the newest snapshot.
     snapshots.pop();
@@ -284,7 +278,9 @@ fn every_fuzzy_apache_snapshot_replays_to_the_same_tree() {
         let copy = temp_dir.path().join(snapshot.file_name().unwrap());
         std::fs::copy(&snapshot, copy).unwrap();
         let mut database = Database::for_restore(true);
-        recover(&RealDisk, temp_dir.path(), &logs, &options, &mut database).unwrap();
+        Recovery::scan(&RealDisk, temp_dir.path(), &logs, false, &mut database)
+            .and_then(Recovery::complete)
+            .unwrap();
         assert_eq!(database.digest_mismatch(), None, "{}", snapshot.display());
         digests.insert(database.tree.digest());
     }

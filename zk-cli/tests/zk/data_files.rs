@@ -7,6 +7,7 @@ use bytes::BytesMut;
 use serde_json::Value;
 use zk_proto::txn::{CreateTxn, FileHeader, Txn, TxnDigest, TxnHeader, encode_txn};
 use zk_proto::{OpCode, SessionId, Xid, Zxid};
+use zk_server_lite::ZkServer;
 
 use crate::support::{Process, ProcessOutput, zk};
 
@@ -28,6 +29,7 @@ fn verify_tells_intact_torn_and_corrupt_files_apart() {
         ("standalone-gz", 0, ""),
         ("standalone-snappy/version-2/snapshot.13.snappy", 0, ""),
         ("empty-last-log", 0, ""),
+        ("repeats", 0, ""),
         ("ensemble/node1/data ensemble/node1/log", 0, ""),
         ("ensemble/node2/data ensemble/node2/log", 0, ""),
         ("ensemble/node3/data ensemble/node3/log", 0, ""),
@@ -151,8 +153,8 @@ fn verify_leaves_torn_log_unchanged() {
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 2);
 }
 
-#[test]
-fn repair_reports_the_loss_and_keeps_the_dropped_transactions() {
+#[tokio::test]
+async fn repair_reports_the_loss_and_keeps_the_dropped_transactions() {
     let dir = tempfile::tempdir().unwrap();
     let files = dir.path().join("version-2");
     fs::create_dir(&files).unwrap();
@@ -165,7 +167,11 @@ fn repair_reports_the_loss_and_keeps_the_dropped_transactions() {
     assert!(report.stdout_text().contains("up to zxid 0x19 or later"));
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
 
-    run(dir.path(), "repair --apply .").assert_status(0);
+    let start = || ZkServer::builder().data_dir(dir.path()).start();
+    let refusal = start().await.unwrap_err().to_string();
+    let command = refusal.split('`').nth(1).unwrap();
+    run(dir.path(), command.strip_prefix("zk ").unwrap()).assert_status(0);
+    start().await.unwrap().stop().await;
     run(dir.path(), "verify .").assert_status(0);
     run(dir.path(), "repair .").assert_status(0);
     let names = fs::read_dir(&dir)
@@ -174,18 +180,30 @@ fn repair_reports_the_loss_and_keeps_the_dropped_transactions() {
     let displaced = names.min().unwrap().into_string().unwrap();
     let dump = run(dir.path(), &format!("dump {displaced}")).stdout_text();
     assert!(dump.contains("0x19"), "{dump}");
+}
 
-    // A member cuts its history in the same way, but then has to resync.
-    let epoch = files.join("currentEpoch");
-    fs::write(&epoch, "0").unwrap();
-    for command in ["verify .", "repair ."] {
-        run(dir.path(), command).assert_stderr_has("had logged up to 0x19");
+#[tokio::test]
+async fn verify_tells_a_torn_write_from_damage_by_the_watermark() {
+    let dir = tempfile::tempdir().unwrap();
+    // Without preallocation, there is a single log.
+    let builder = ZkServer::builder().configure(|config| config.pre_alloc_kb = 0);
+    let server = builder.data_dir(dir.path()).start().await.unwrap();
+    let client = zk_client::Client::connect(server.connect_string())
+        .await
+        .unwrap();
+    let files = dir.path().join("version-2");
+    let mut watermarks = Vec::new();
+    for path in ["/first", "/second", "/third"] {
+        client.create(path, "").await.unwrap();
+        watermarks.push(fs::read(files.join("txnLogWatermark")).unwrap());
     }
-    fs::remove_file(epoch).unwrap();
-
-    // Only the manifest shows that the last log is missing.
-    for log in ["log.1", "log.14"] {
-        fs::remove_file(files.join(log)).unwrap();
+    server.crash().await;
+    let mut log = fs::read(files.join("log.1")).unwrap();
+    let at = log.windows(7).position(|it| it == b"/second").unwrap();
+    log[at] = 0;
+    fs::write(files.join("log.1"), log).unwrap();
+    for (watermark, status) in watermarks.iter().zip([3, 1, 1]) {
+        fs::write(files.join("txnLogWatermark"), watermark).unwrap();
+        run(dir.path(), "verify .").assert_status(status);
     }
-    run(dir.path(), "verify .").assert_stderr_has("but had reached zxid");
 }

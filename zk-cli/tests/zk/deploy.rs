@@ -344,6 +344,25 @@ fn entry_point_refuses_settings_that_would_not_take_effect() {
 }
 
 #[test]
+fn printed_command_turns_a_member_into_a_standalone_server() {
+    let machine = Machine::new();
+    let servers = ("ZOO_SERVERS", "server.1=zoo1:2888:3888;2181");
+    let server = serve(machine.container(&[servers, ("ZOO_STANDALONE_ENABLED", "false")]));
+    machine.zk("create /kept").assert_status(0);
+    drop(server);
+    machine.write("/data/myid", "2");
+    machine.write("/data/has-peers", "");
+    let refusal = Process::spawn(machine.container(&[])).finish().stderr;
+    let command = refusal.split('`').nth(1).unwrap().split(' ');
+    let repair = machine.container_with(&Vec::from_iter(command.map(String::from)), &[]);
+    Process::spawn(repair).finish().assert_status(0);
+    for _ in 0..2 {
+        let _server = serve(machine.container(&[]));
+        machine.zk("get /kept").assert_status(0);
+    }
+}
+
+#[test]
 fn membership_change_outlasts_the_generated_configuration() {
     let machine = Machine::new();
     let extra = "reconfigEnabled=true standaloneEnabled=false skipACL=yes";

@@ -22,11 +22,11 @@ use super::{Budget, Command, Database, Engine, EngineConfig, Mode, Work};
 use crate::state::Time;
 use crate::state::tree::{CopyError, DataTree};
 
-/// How many epochs a restore skips after the backup's.
+/// How many epochs a restore or a repair skips.
 ///
 /// The lost ensemble may have had more elections after the backup. Its zxids live on as fencing
 /// tokens, and as the last zxid that each client has seen.
-const SKIPPED_EPOCHS: u32 = 1000;
+pub(crate) const SKIPPED_EPOCHS: u32 = 1000;
 /// The latest epoch of a backup that leaves enough epochs for the future.
 const MAX_BACKUP_EPOCH: u32 = Epoch::MAX.0 - (1 << 25);
 
@@ -233,7 +233,10 @@ impl Engine {
                 **standalone = Standalone {
                     restored_at: zxid,
                     is_restoring: true,
-                    restore_command: Some(Command::Write(ticket, Write::InstallSnapshot(zxid))),
+                    restore_command: Some(Command::Write(
+                        ticket,
+                        Write::InstallSnapshot(zxid, Zxid(0)),
+                    )),
                     ..Standalone::new(Arc::clone(&self.config), &database, now)
                 };
                 self.replica.swap_state(&mut database);

@@ -61,6 +61,7 @@ pub use crate::metrics::Latency;
 pub use crate::state::{Budget, ConnId, Work};
 pub use admin::ConnectionInfo;
 pub use audit::AUDIT_TARGET;
+pub(crate) use backup::SKIPPED_EPOCHS;
 pub use counters::{ConnectionStats, Counters, Sizes};
 pub use database::Database;
 pub use quorum::{Command, PeerEvent};

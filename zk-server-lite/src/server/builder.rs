@@ -13,7 +13,8 @@ use crate::config::{ServerConfig, Whitelist};
 use crate::net::client::accept;
 use crate::net::client::auth::Authenticator;
 use crate::server::runtime::quorum_peer::QuorumPeer;
-use crate::storage::format::{DataDir, Disk, RealDisk, VERSION_DIR, check_not_member};
+use crate::storage::format::{DataDir, Disk, RealDisk};
+use crate::storage::store::check_not_member;
 use crate::sys;
 
 /// A builder for a [`ZkServer`], created by [`ZkServer::builder`].
@@ -289,11 +290,11 @@ impl ZkServerBuilder {
         let Some(dir) = &self.config.data_dir else {
             return Ok(());
         };
+        let log_dir = self.config.data_log_dir.as_deref();
         if self.config.ensemble.is_none() {
-            check_not_member(&*self.disk, &dir.join(VERSION_DIR)).map_err(StartError::Storage)?;
+            check_not_member(&*self.disk, dir, log_dir).map_err(StartError::Storage)?;
         }
-        DataDir::check(&*self.disk, dir, self.config.data_log_dir.as_deref())
-            .map_err(StartError::Storage)
+        DataDir::check(&*self.disk, dir, log_dir).map_err(StartError::Storage)
     }
 
     /// Starts the server and waits until it accepts connections.

@@ -322,6 +322,9 @@ impl Prepared {
             tokio::spawn(backlog::run(Arc::clone(&shared)));
             if let Some(files) = &files {
                 tokio::spawn(maintenance::scrub(Arc::clone(&shared), Arc::clone(files)));
+                if files.watermark().is_some() {
+                    tokio::spawn(maintenance::sync_watermark(Arc::clone(files)));
+                }
                 if shared.config.purge_interval_hours > 0 {
                     tokio::spawn(maintenance::purge(Arc::clone(&shared), Arc::clone(files)));
                 }

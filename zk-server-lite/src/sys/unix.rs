@@ -66,6 +66,20 @@ pub(crate) fn open_fd_count() -> Option<usize> {
     Some(fs::read_dir(dir).ok()?.count().saturating_sub(1))
 }
 
+/// Returns an id that is new after each reboot. Linux only.
+pub(crate) fn boot_id() -> Option<String> {
+    read_line("/proc/sys/kernel/random/boot_id").filter(|id| !id.is_empty())
+}
+
+/// Returns the total and the available bytes of the volume that holds `dir`.
+#[allow(clippy::useless_conversion, reason = "the types depend on the system")]
+pub(crate) fn space(dir: &Path) -> Option<(u64, u64)> {
+    let stat = nix::sys::statvfs::statvfs(dir).ok()?;
+    let bytes = |blocks| u64::from(blocks).saturating_mul(stat.fragment_size().into());
+    // Some virtual file systems report no size.
+    (stat.blocks() > 0).then(|| (bytes(stat.blocks()), bytes(stat.blocks_available())))
+}
+
 /// Returns the host's name. Linux only.
 pub(crate) fn host_name() -> Option<String> {
     read_line("/proc/sys/kernel/hostname")

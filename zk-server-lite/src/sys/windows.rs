@@ -60,6 +60,14 @@ pub(crate) fn open_fd_count() -> Option<usize> {
     None
 }
 
+pub(crate) fn boot_id() -> Option<String> {
+    None
+}
+
+pub(crate) fn space(_dir: &Path) -> Option<(u64, u64)> {
+    None
+}
+
 pub(crate) fn host_name() -> Option<String> {
     std::env::var("COMPUTERNAME").ok()
 }

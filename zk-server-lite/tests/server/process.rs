@@ -14,7 +14,6 @@ use testkit::raw::{self, RawConnection, Reply, create};
 use testkit::wait::wait_until;
 use zk_proto::jute::{Decode, Reader};
 use zk_proto::{ErrorCode, OpCode, Stat, Xid};
-use zk_server_lite::inspect;
 
 use crate::request;
 use crate::wire::{Calls, assert_contains};
@@ -131,12 +130,6 @@ fn count_lost_after_power_loss(dir: &Path, extra_config: &str, loss: Loss) -> us
     assert!(acknowledged >= 1000);
     drop(process);
     disk.power_loss(loss).unwrap();
-    // A lost sector before a surviving entry looks like damage, which only the operator may drop.
-    if let Loss::Some(_) = loss
-        && let Some((damage, _)) = inspect::repair(&dir.join("data"), None, true).unwrap()
-    {
-        assert_contains(&damage.to_string(), "is followed by a valid entry");
-    }
     let process = start_on_lossy_disk(&disk, dir, extra_config);
     let mut client = connect(&process);
     let lost = (0..acknowledged).filter(|n| client.get(&format!("/n{n}")).is_none());

@@ -62,7 +62,8 @@ impl Election {
             }
             Some(zxid) => format!(
                 "zxid {zxid} was logged, but no voter still has it. Check that dataDir and \
-                 dataLogDir are mounted on all voters, or restore a backup. Otherwise"
+                 dataLogDir are mounted on all voters. If you changed the files on purpose, or \
+                 have no better copy"
             ),
             None if self.membership.strict_bootstrap => {
                 "zkServerLite.strictBootstrap is enabled. If the data is gone".into()
@@ -72,9 +73,10 @@ impl Election {
         tracing::warn!(
             sid = self.my_id.0,
             "not voting, because this server is new or has lost data; {remedy}, accept the loss of \
-             writes: create a file named `initialize` in dataDir on just enough such servers to \
-             complete a quorum with server {}, which has the newest history here (zxid {}) and \
-             needs the file too if it has lost data. Then restart them",
+             writes: run `{}` on just enough such servers to complete a quorum with server {}, \
+             which has the newest history here (zxid {}) and needs it too if it has lost data. \
+             Then restart them",
+            self.repair_command,
             newest.leader,
             newest.zxid
         );

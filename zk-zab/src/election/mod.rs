@@ -133,6 +133,8 @@ pub struct Election {
     reports: Reports,
     /// The earliest time for the next log message about conflicting histories.
     next_conflict_log: Duration,
+    /// See [`RecoveredState::repair_command`](crate::RecoveredState::repair_command).
+    pub(crate) repair_command: String,
     looking: LookingState,
     actions: VecDeque<Action>,
 }
@@ -185,6 +187,7 @@ impl Election {
             has_synced: false,
             reports: Reports::default(),
             next_conflict_log: Duration::ZERO,
+            repair_command: String::new(),
             looking: LookingState::default(),
             actions: VecDeque::new(),
         }
@@ -792,6 +795,7 @@ impl Election {
             position: Some((self.candidate.epoch, self.candidate.last_zxid)),
             may_have_lost_log: self.may_have_lost_log(),
             last_known_zxid: self.candidate.last_known_zxid,
+            ..Extension::default()
         };
         Notification {
             state: self.state,

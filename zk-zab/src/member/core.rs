@@ -225,9 +225,10 @@ impl Core {
         self.last_applied = self.history.last_zxid();
     }
 
-    /// Replaces the log and the replica with the staged snapshot at `zxid`.
-    pub(super) fn install_snapshot(&mut self, zxid: Zxid) {
-        self.write(Write::InstallSnapshot(zxid));
+    /// Replaces the log and the replica with the staged snapshot at `zxid`, which contains the old
+    /// history up to `shared`.
+    pub(super) fn install_snapshot(&mut self, zxid: Zxid, shared: Zxid) {
+        self.write(Write::InstallSnapshot(zxid, shared));
         self.outputs.push_back(Output::InstallSnapshot);
         self.history = History::new(zxid, []);
         self.last_applied = zxid;

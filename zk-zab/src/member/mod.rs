@@ -199,6 +199,7 @@ impl Member {
             held_learners: Vec::new(),
             next_heartbeat: now,
         };
+        member.election.repair_command = recovered.repair_command;
         member.core.publish_membership();
         member.advance(now);
         member
@@ -346,7 +347,7 @@ impl Member {
         if min_epoch > core.disk.planned().accepted_epoch {
             core.write(Write::AcceptedEpoch(min_epoch));
         }
-        core.install_snapshot(zxid);
+        core.install_snapshot(zxid, Zxid(0));
         self.advance(now);
         Some(zxid)
     }

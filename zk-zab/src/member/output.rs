@@ -202,4 +202,6 @@ pub struct RecoveredState {
     pub ensemble_id: Option<EnsembleId>,
     /// A fresh random number, which is used if this member has to create the ensemble id.
     pub ensemble_id_seed: u64,
+    /// The command with which the operator lets this member vote, for log messages.
+    pub repair_command: String,
 }

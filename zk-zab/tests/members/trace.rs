@@ -108,7 +108,7 @@ pub(crate) fn output(output: &Output) -> Option<String> {
         Output::Write(_, Write::CurrentEpoch(epoch)) => format!("writes currentEpoch {epoch}"),
         Output::Write(_, Write::Append(txn)) => format!("logs {}", zxid(txn.zxid)),
         Output::Write(_, Write::Truncate(last)) => format!("truncates log after {}", zxid(*last)),
-        Output::Write(_, Write::InstallSnapshot(last)) => {
+        Output::Write(_, Write::InstallSnapshot(last, _)) => {
             format!("writes snapshot {}", zxid(*last))
         }
         Output::Write(_, Write::MayHaveLostLog(true)) => "sets lost-log marker".to_owned(),

@@ -58,7 +58,7 @@ impl Disk {
                 );
                 self.log.retain(|txn| txn.zxid <= last);
             }
-            Write::InstallSnapshot(last) => {
+            Write::InstallSnapshot(last, _) => {
                 self.snapshot = (last, snapshot.to_vec());
                 self.log.clear();
                 self.current_epoch = self.current_epoch.max(Epoch::of(last));
@@ -335,9 +335,9 @@ impl World {
             txns: txns.to_vec(),
             log_start: disk.snapshot.0,
             may_have_lost_log: disk.may_have_lost_log,
-            last_known_zxid: Zxid(0),
             ensemble_id: disk.ensemble_id,
             ensemble_id_seed: u64::from(server.incarnation) << 16 | (index as u64 + 1) << 8,
+            ..RecoveredState::default()
         };
         server.replica = disk.replica();
         server.reads.clear();
@@ -456,7 +456,7 @@ impl World {
                         write = Write::MayHaveLostLog(false);
                     }
                     let snapshot = match write {
-                        Write::InstallSnapshot(_) => server.received_snapshot.clone(),
+                        Write::InstallSnapshot(..) => server.received_snapshot.clone(),
                         _ => Vec::new(),
                     };
                     server.writes.push_back((ticket, write, snapshot));

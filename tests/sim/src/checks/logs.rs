@@ -38,7 +38,7 @@ impl DiskState {
             Write::CurrentEpoch(epoch) => self.current_epoch = *epoch,
             Write::Append(txn) => self.last_zxid = txn.zxid,
             Write::Truncate(last) => self.last_zxid = *last,
-            Write::InstallSnapshot(last) => {
+            Write::InstallSnapshot(last, _) => {
                 self.last_zxid = *last;
                 self.current_epoch = self.current_epoch.max(Epoch::of(*last));
             }
@@ -349,6 +349,15 @@ impl LogChecker {
         if let Write::CommittedConfig(config) = write {
             return self.on_config_committed(index, config).map(|()| false);
         }
+        if let Write::InstallSnapshot(last, shared @ Zxid(1..)) = *write {
+            let shared = self.last_txn_zxid(shared);
+            return match [before.last_zxid, last].map(|end| self.log_contains(end, shared)) {
+                [true, true] => Ok(false),
+                _ => Err(format!(
+                    "I20: member {index} does not share {shared} with its snapshot"
+                )),
+            };
+        }
         let Write::Append(txn) = write else {
             return Ok(false);
         };
@@ -368,7 +377,7 @@ impl LogChecker {
             }
             return Ok(false);
         }
-        if member.role != Some(Role::Leading(Epoch::of(zxid))) {
+        if self.members[index].role != Some(Role::Leading(Epoch::of(zxid))) {
             return Err(format!(
                 "I3: member {index} logged {zxid}, which no leader proposed"
             ));

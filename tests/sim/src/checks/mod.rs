@@ -28,12 +28,15 @@
 //! * I18: committed configurations form one chain, each durable on an old and a new quorum
 //!   ([`LogChecker`]), and every member publishes the latest one ([`Checks`]).
 //! * I19: damage on one member loses no acknowledged write ([`damage`](super::damage)).
-//! * I20: no startup, truncation or SNAP destroys a transaction or a snapshot ([`DiskContents`]).
+//! * I20: no startup, truncation or SNAP destroys a transaction or a snapshot that the new history
+//!   lacks ([`DiskContents`], [`LogChecker`]).
 //! * I21: a damaged member advertises and sends only a gapless part of the true history
 //!   ([`damage`](super::damage), [`LogChecker`]).
 //! * I22: a stored ensemble id names the stored history ([`mistakes`](super::mistakes)).
 //! * I23: one member's settings delete no node ([`mistakes`](super::mistakes)).
 //! * I24: non-voters cause no elections ([`mistakes`](super::mistakes)).
+//! * I25: if no acknowledged write was damaged, the ensemble serves again without an operator
+//!   ([`LogChecker`], [`liveness`](super::liveness)).
 //!
 //! Each checker depends only on the events that it receives, so it can be tested with a short,
 //! scripted sequence of events.

@@ -52,6 +52,13 @@ impl DiskContents {
         }
     }
 
+    /// Forgets the history up to `shared`, which a snapshot is about to replace.
+    pub fn forget_up_to(&mut self, shared: Zxid) {
+        let zxid = |name: &str| i64::from_str_radix(&name["snapshot.".len()..], 16).map(Zxid);
+        self.txns.retain(|(zxid, _)| *zxid > shared);
+        (self.snapshots).retain(|(name, _)| zxid(name).is_ok_and(|zxid| zxid > shared));
+    }
+
     /// Checks that `disk` still has these contents.
     ///
     /// # Errors

@@ -193,10 +193,17 @@ impl World {
         let rewrites = |job: &Job| {
             matches!(
                 job,
-                Job::Write(_, Write::Truncate(_) | Write::InstallSnapshot(_))
+                Job::Write(_, Write::Truncate(_) | Write::InstallSnapshot(..))
             )
         };
-        let contents = jobs.iter().any(rewrites).then(|| DiskContents::read(&disk));
+        let mut contents = jobs.iter().any(rewrites).then(|| DiskContents::read(&disk));
+        for job in &jobs {
+            if let (Job::Write(_, Write::InstallSnapshot(_, shared)), Some(it)) =
+                (job, &mut contents)
+            {
+                it.forget_up_to(*shared);
+            }
+        }
         let result = self.run_next_job(member, &mut jobs);
         if let Some(contents) = contents {
             (self.recorder).record_result(contents.check_retained(member, &disk));

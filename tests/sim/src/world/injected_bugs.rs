@@ -111,7 +111,7 @@ impl World {
             Bug::EpochBeforeHistory => is_history,
             Bug::HistoryNotPersisted => is_history && state.is_truncated,
             Bug::SnapshotNotPersisted => {
-                matches!(write, Write::InstallSnapshot(_)) || !state.deferred.is_empty()
+                matches!(write, Write::InstallSnapshot(..)) || !state.deferred.is_empty()
             }
             _ => false,
         };
@@ -120,7 +120,7 @@ impl World {
             return;
         }
         let truncated_to = match &write {
-            Write::Truncate(last) | Write::InstallSnapshot(last) => Some(*last),
+            Write::Truncate(last) | Write::InstallSnapshot(last, _) => Some(*last),
             Write::Append(txn) => {
                 state.last_append = Some((txn.zxid, write.clone()));
                 None

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use fastrand::Rng;
 use zk_server_lite::storage::format::memory::{CrashMode, MemoryDisk};
 use zk_server_lite::storage::format::{Disk, VERSION_DIR};
+use zk_server_lite::storage::store::repair;
 use zk_zab::{Epoch, Write};
 
 use super::World;
@@ -65,7 +66,8 @@ impl World {
             return;
         }
         for name in &names {
-            let is_in_log_dir = first_zxid(name).is_some() || name == "txnLogToken";
+            let is_in_log_dir =
+                first_zxid(name).is_some() || ["txnLogToken", "txnLogWatermark"].contains(&&**name);
             let is_kept = match loss {
                 Loss::Everything => false,
                 Loss::DataDir => is_in_log_dir,
@@ -117,9 +119,9 @@ impl World {
     }
 
     /// Authorizes a stopped member to vote with the data that it has.
-    pub(crate) fn create_initialize_file(&mut self, member: usize) {
-        let path = Path::new(DATA_DIR).join("initialize");
-        self.hosts[member].disk.put(&path, b"");
+    pub(crate) fn repair(&mut self, member: usize) {
+        repair(&self.hosts[member].disk, Path::new(DATA_DIR), None, true)
+            .expect("it has no faults");
         // The member lowers `currentEpoch` to match its history.
         self.recorder.logs.on_partial_loss(member);
     }

@@ -54,7 +54,7 @@ impl Dump {
 /// directories.
 ///
 /// Exit status: 1 if a file is corrupt, 3 if a log only ends with an incomplete write, which a
-/// server discards at startup.
+/// server displaces at startup.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment, after_help = "Example: zk verify zk-data")]
 pub(crate) struct Verify {
@@ -90,15 +90,15 @@ impl Verify {
     }
 }
 
-/// Report or drop the damaged part of a stopped server's history
+/// Accept a server's files as they are, after damage or a deliberate change
 ///
-/// Reports the damage that keeps a standalone server from starting, and which transactions a repair
-/// loses. With --apply, keeps the history up to the damage and moves the rest to a displaced-*
-/// directory, which `zk dump` can read for seven days. Run it as the server's user.
+/// Reports which transactions that gives up. With --apply, the next start of the server keeps the
+/// intact history, moves the rest to a displaced-* directory, and skips far past the old zxids. A
+/// member then votes, and a standalone server takes over a member's directory.
 ///
-/// If the server is still running, do not stop it: take a snapshot or a backup first.
+/// If a server with damaged files is still serving, do not stop it: take a snapshot or a backup.
 ///
-/// Exit status: 1 if there is damage and --apply is not given.
+/// Exit status: 1 if there is damage or a known loss, and --apply is not given.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment, after_help = "Example: zk repair zk-data")]
 pub(crate) struct Repair {
@@ -108,7 +108,7 @@ pub(crate) struct Repair {
     /// The server's dataLogDir, if it has a separate one
     #[arg(long, value_name = "DIR")]
     log_dir: Option<PathBuf>,
-    /// Accept the loss and repair the directory
+    /// Make the next start accept the files
     #[arg(long)]
     apply: bool,
 }
@@ -117,14 +117,18 @@ impl Repair {
     pub(crate) fn run(self, output: &mut Output) -> Result<(), Failure> {
         let found = inspect::repair(&self.data_dir, self.log_dir.as_deref(), self.apply)
             .map_err(|error| Failure::new(describe(&error)))?;
-        let damage = found.map(|(error, loss)| (describe(&error), loss));
-        let is_pending = damage.is_some() && !self.apply;
-        let is_applied = damage.is_some() && self.apply;
-        output.print(&view::Repair { damage, is_applied })?;
-        match is_pending {
+        let (damage, loss) = (found.damage.as_ref().map(describe), found.loss);
+        let is_pending = damage.is_some() || loss.last_known_zxid > loss.last_good_zxid;
+        output.print(&view::Repair {
+            damage,
+            loss,
+            is_member: found.is_member,
+            is_applied: self.apply,
+        })?;
+        match is_pending && !self.apply {
             true => Err(Failure::new(
-                "nothing was changed. If the server is still running, take a snapshot before you \
-                 stop it. Otherwise restore a backup, or add --apply to accept this loss",
+                "nothing was changed. Check that a separate dataLogDir is mounted and passed with \
+                 --log-dir. To accept this loss, add --apply",
             )),
             false => Ok(()),
         }

@@ -242,42 +242,50 @@ impl View for Replay<'_> {
     }
 }
 
-/// The damage that `zk repair` found, if any, and what repairing it loses.
+/// The damage that `zk repair` found, if any, and what accepting the files gives up.
 #[derive(Debug)]
 pub(crate) struct Repair {
-    pub(crate) damage: Option<(String, Loss)>,
+    pub(crate) damage: Option<String>,
+    pub(crate) loss: Loss,
+    pub(crate) is_member: bool,
     pub(crate) is_applied: bool,
 }
 
 impl View for Repair {
     fn text(&self) -> Vec<u8> {
-        let Some((damage, loss)) = &self.damage else {
-            return b"the history is complete; there is nothing to repair\n".to_vec();
-        };
-        let (good, known) = (loss.last_good_zxid, loss.last_known_zxid);
-        let lost = match known > good {
-            true => format!(
-                "everything after it, up to zxid {known} or later; {} of these transactions are \
-                 still readable with `zk dump`",
-                loss.readable_txns
+        let (good, known) = (self.loss.last_good_zxid, self.loss.last_known_zxid);
+        let lost = match (known > good, self.loss.readable_txns) {
+            (false, _) => {
+                "no known transaction, but the files cannot rule out later ones".to_owned()
+            }
+            (true, 0) => format!("everything after it, up to zxid {known} or later"),
+            (true, count) => format!(
+                "everything after it, up to zxid {known} or later; {count} of these transactions \
+                 stay readable with `zk dump`"
             ),
-            false => "no known transaction, but later ones cannot be ruled out".to_owned(),
         };
-        let done = match self.is_applied {
-            true => "repaired; any dropped files are in displaced-*, beside their version-2\n",
-            false => "",
-        };
-        format!("damage: {damage}\nkept: the history up to zxid {good}\nlost: {lost}\n{done}")
-            .into()
+        let damage = self.damage.as_deref().unwrap_or("none");
+        let mut text =
+            format!("damage: {damage}\nkept: the history up to zxid {good}\nlost: {lost}\n");
+        if self.is_member {
+            text += "member: it votes with this history, so later writes can be lost on all members; \
+                     without server.N lines, it leaves the ensemble for good\n";
+        }
+        text += "zxids: they skip 1,000 epochs, so that fencing tokens keep increasing\n";
+        if self.is_applied {
+            text +=
+                "accepted; stop the clients, which may hold lost locks, and restart the server\n";
+        }
+        text.into()
     }
 
     fn json(&self) -> Value {
-        let loss = self.damage.as_ref().map(|(_, loss)| loss);
         json!({
-            "damage": self.damage.as_ref().map(|(damage, _)| damage),
-            "last_good_zxid": loss.map(|it| it.last_good_zxid.to_string()),
-            "last_known_zxid": loss.map(|it| it.last_known_zxid.to_string()),
-            "readable_txns": loss.map(|it| it.readable_txns),
+            "damage": self.damage,
+            "last_good_zxid": self.loss.last_good_zxid.to_string(),
+            "last_known_zxid": self.loss.last_known_zxid.to_string(),
+            "readable_txns": self.loss.readable_txns,
+            "member": self.is_member,
             "applied": self.is_applied,
         })
     }

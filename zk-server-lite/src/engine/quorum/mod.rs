@@ -528,7 +528,7 @@ impl Quorum {
                         (Write::Append(txn), Some(leader)) => {
                             leader.on_append(ticket, txn.bytes.len())
                         }
-                        (Write::Truncate(_) | Write::InstallSnapshot(_), _) => {
+                        (Write::Truncate(_) | Write::InstallSnapshot(..), _) => {
                             self.state_generation += 1;
                             self.pending_rewrite = Some(ticket);
                         }

@@ -1,4 +1,4 @@
-//! The periodic tasks that purge and scrub the data directory, on tokio's blocking thread pool.
+//! The periodic tasks that maintain the data directory, on tokio's blocking thread pool.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::shared::Shared;
+use crate::storage::format::Watermark;
 use crate::storage::store::{Files, Job};
 use crate::sync::Mutex;
 
@@ -14,12 +15,38 @@ use crate::sync::Mutex;
 const SCRUB_BURST_BYTES: usize = 256 << 10;
 const SCRUB_PAUSE: Duration = Duration::from_millis(50);
 
-/// Purges at startup and then periodically, like Apache ZooKeeper's `DatadirCleanupManager`.
+/// How often to check whether the log has gone idle.
+const WATERMARK_INTERVAL: Duration = Duration::from_millis(100);
+/// The watermark of a busy log is fsynced after this many intervals.
+const WATERMARK_BUSY_INTERVALS: u32 = 10;
+
+/// Fsyncs the watermark, rarely enough that the log's own fsyncs do not notice.
+pub(crate) async fn sync_watermark(files: Arc<Files>) {
+    let unsynced = || files.watermark().map_or(0, Watermark::unsynced);
+    loop {
+        for _ in 0..WATERMARK_BUSY_INTERVALS {
+            let before = unsynced();
+            tokio::time::sleep(WATERMARK_INTERVAL).await;
+            if unsynced() == before {
+                break;
+            }
+        }
+        if unsynced() > 0 {
+            let files = Arc::clone(&files);
+            run_blocking("fsync", move || {
+                files.watermark().into_iter().for_each(Watermark::sync)
+            })
+            .await;
+        }
+    }
+}
+
+/// Purges periodically, like Apache ZooKeeper's `DatadirCleanupManager`. Startup has just purged.
 pub(crate) async fn purge(shared: Arc<Shared>, files: Arc<Files>) {
     let _guard = shared.shutdown.panic_guard("purge task");
     let retain = shared.config.snap_retain_count;
     let interval = Duration::from_secs(shared.config.purge_interval_hours.saturating_mul(3600));
-    let purging = run_periodically("purge", Instant::now(), interval, move || {
+    let purging = run_periodically("purge", Instant::now() + interval, interval, move || {
         files.purge(retain)
     });
     shared.shutdown.token().run_until_cancelled(purging).await;
@@ -62,15 +89,19 @@ async fn run_periodically(
     loop {
         ticks.tick().await;
         let work = Arc::clone(&work);
-        // `spawn_blocking` panics if the OS cannot create a thread. Call it from a separate task so
-        // that such a panic does not end this loop.
-        let task = tokio::spawn(async move { tokio::task::spawn_blocking(move || work()).await });
-        if !matches!(task.await, Ok(Ok(()))) {
-            tracing::warn!(
-                "failed to {name} the data directory: the task panicked or its thread could not be \
-                 spawned; retrying at the next interval"
-            );
-        }
+        run_blocking(name, move || work()).await;
+    }
+}
+
+async fn run_blocking(name: &str, work: impl FnOnce() + Send + 'static) {
+    // `spawn_blocking` panics if the OS cannot create a thread. Call it from a separate task so that
+    // such a panic does not end the caller's loop.
+    let task = tokio::spawn(async move { tokio::task::spawn_blocking(work).await });
+    if !matches!(task.await, Ok(Ok(()))) {
+        tracing::warn!(
+            "failed to {name} the data directory: the task panicked or its thread could not be \
+             spawned; retrying at the next interval"
+        );
     }
 }
 

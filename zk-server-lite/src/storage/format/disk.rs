@@ -8,7 +8,7 @@
 use std::fmt::Debug;
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::error::StorageError;
@@ -21,6 +21,16 @@ pub trait Disk: Debug + Send + Sync {
     /// Returns `true` if other processes can access this disk, in which case data directories must
     /// be locked.
     fn is_shared(&self) -> bool;
+
+    /// Returns an id that changes whenever unsynced writes may have been lost, if there is one.
+    fn boot_id(&self) -> Option<String> {
+        None
+    }
+
+    /// Returns the total and the free bytes of the volume that holds `dir`, if they are known.
+    fn space(&self, _dir: &Path) -> Option<(u64, u64)> {
+        None
+    }
 
     /// Returns the sorted names of the entries in `dir`.
     ///
@@ -144,6 +154,14 @@ impl Disk for RealDisk {
         true
     }
 
+    fn boot_id(&self) -> Option<String> {
+        sys::boot_id()
+    }
+
+    fn space(&self, dir: &Path) -> Option<(u64, u64)> {
+        sys::space(dir)
+    }
+
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in std::fs::read_dir(dir)? {
@@ -245,6 +263,32 @@ pub(crate) fn exists(disk: &dyn Disk, path: &Path) -> Result<bool, StorageError>
     }
 }
 
+/// Returns the paths of the entries in `dir` whose names match.
+pub(crate) fn list_files(
+    disk: &dyn Disk,
+    dir: &Path,
+    is_match: impl Fn(&str) -> bool,
+) -> Result<Vec<PathBuf>, StorageError> {
+    let names = disk.list(dir).map_err(StorageError::io("list", dir))?;
+    let names = names.iter().filter(|name| is_match(name));
+    Ok(names.map(|name| dir.join(name)).collect())
+}
+
+/// Durably removes `files` from `dir`, in order.
+pub(crate) fn remove_files(
+    disk: &dyn Disk,
+    dir: &Path,
+    files: &[PathBuf],
+) -> Result<(), StorageError> {
+    for path in files {
+        (disk.remove(path)).map_err(StorageError::io("remove", path))?;
+    }
+    match files {
+        [] => Ok(()),
+        _ => disk.sync_dir(dir).map_err(StorageError::io("fsync", dir)),
+    }
+}
+
 /// Removes a temporary file. A failure is harmless, because the next startup removes it.
 pub(super) fn remove_temp_file(disk: &dyn Disk, path: &Path) {
     if let Err(error) = disk.remove(path) {
@@ -308,8 +352,11 @@ pub(crate) fn write_checksummed(
     path: &Path,
     value: impl ToString,
 ) -> Result<(), StorageError> {
-    let line = value.to_string();
-    write_value(disk, path, format!("{} {line}\n", checksum(&line)))
+    write_value(disk, path, checksummed(&value.to_string()))
+}
+
+pub(super) fn checksummed(line: &str) -> String {
+    format!("{} {line}\n", checksum(line))
 }
 
 fn checksum(line: &str) -> String {

@@ -5,6 +5,7 @@
 
 use std::ffi::OsStr;
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -12,16 +13,16 @@ use zk_proto::Zxid;
 use zk_proto::jute::Encode as _;
 use zk_proto::txn::FileHeader;
 
-use super::disk::{Disk, file_len, read_full};
+use super::disk::{Disk, file_len, read_full, remove_temp_file};
 use super::entry::OVERHEAD_BYTES;
 use super::error::StorageError;
 use super::names::{self, list_logs};
-use super::reader::LogReader;
+use super::reader::{LogReader, written_len};
 
 const PREFIX: &str = "displaced-";
 /// How long displaced files are kept. A count would let a resync loop evict the good copy.
 const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
-/// The size above which only the oldest sets and the newest one are kept.
+/// The size limit on a large volume, for the oldest sets and again for the newest.
 const MAX_BYTES: u64 = 1 << 30;
 const COPY_BLOCK_BYTES: u64 = 1 << 20;
 
@@ -74,53 +75,59 @@ impl<'a> DisplacedSet<'a> {
 
     /// Copies `file`, which is about to be overwritten.
     pub(crate) fn copy(&self, dir: &Path, file: &Path) -> Result<(), StorageError> {
-        self.copy_from(dir, file, 0, file.file_name().unwrap_or_default())
+        let name = file.file_name().unwrap_or_default();
+        self.copy_from(dir, file, 0..file_len(self.disk, file)?, name)
     }
 
-    /// Copies `file` from `offset` on. The rest of a log gets a header, so that it stays readable.
+    /// Copies a part of `file`. The rest of a log gets a header, so that it stays readable.
     fn copy_from(
         &self,
         dir: &Path,
         file: &Path,
-        offset: u64,
+        part: Range<u64>,
         name: &OsStr,
     ) -> Result<(), StorageError> {
         let set = self.create(dir)?;
         let copy = || {
-            let from = self.disk.open(file, false)?;
-            let to = self.disk.create(&set.join(name))?;
-            let mut header = bytes::BytesMut::new();
-            if offset > 0 {
-                FileHeader::LOG.encode(&mut header);
-                to.write_at(&header, 0)?;
+            let (from, to) = (
+                self.disk.open(file, false)?,
+                self.disk.create(&set.join(name))?,
+            );
+            let mut block = bytes::BytesMut::new();
+            if part.start > 0 {
+                FileHeader::LOG.encode(&mut block);
+                to.write_at(&block, 0)?;
             }
-            let size = from.size()?.saturating_sub(offset);
-            let mut block = vec![0; size.min(COPY_BLOCK_BYTES) as usize];
-            for start in (0..size).step_by(COPY_BLOCK_BYTES as usize) {
-                let read = read_full(&*from, &mut block, offset + start)?;
-                // Preallocated space stays sparse.
-                if block[..read].iter().any(|byte| *byte != 0) {
-                    to.write_at(&block[..read], header.len() as u64 + start)?;
-                }
+            let header_len = block.len() as u64;
+            for start in part.clone().step_by(COPY_BLOCK_BYTES as usize) {
+                block.resize(COPY_BLOCK_BYTES.min(part.end - start) as usize, 0);
+                let read = read_full(&*from, &mut block, start)?;
+                to.write_at(&block[..read], header_len + start - part.start)?;
             }
-            to.set_size(header.len() as u64 + size)?;
             to.sync()?;
             self.disk.sync_dir(&set)
         };
-        copy().map_err(StorageError::io("keep a copy of", file))
+        let copied = copy().inspect_err(|_| remove_temp_file(self.disk, &set.join(name)));
+        copied.map_err(StorageError::io("keep a copy of", file))
     }
 
     /// Displaces everything in the log after the transaction `zxid`.
     ///
-    /// No [`TxnLog`](super::TxnLog) may be open on `log_dir`.
+    /// Files that start after `last_file` are displaced as a whole. That can be lower than `zxid` if
+    /// files overlap. No [`TxnLog`](super::TxnLog) may be open on `log_dir`.
     ///
     /// # Errors
     ///
     /// Returns an error if a file cannot be read, moved or truncated.
-    pub fn truncate_log(&self, log_dir: &Path, zxid: Zxid) -> Result<(), StorageError> {
+    pub fn truncate_log(
+        &self,
+        log_dir: &Path,
+        zxid: Zxid,
+        last_file: Zxid,
+    ) -> Result<(), StorageError> {
         let (mut later, mut cut) = (Vec::new(), None);
         for (first, path) in list_logs(self.disk, log_dir)?.into_iter().rev() {
-            if first <= zxid
+            if first <= last_file
                 && let Some(kept) = self.kept_part(&path, zxid)?
             {
                 cut = Some((path, kept));
@@ -133,7 +140,8 @@ impl<'a> DisplacedSet<'a> {
             // Under the log's own name, a tail that is copied back would overwrite the kept part.
             let next = log_dir.join(names::log(Zxid(zxid.0.saturating_add(1))));
             let name = if later.contains(&next) { &path } else { &next };
-            self.copy_from(log_dir, &path, size, name.file_name().unwrap_or_default())?;
+            let tail = size..written_len(self.disk, &path)?;
+            self.copy_from(log_dir, &path, tail, name.file_name().unwrap_or_default())?;
             let file = self.disk.open(&path, true);
             file.and_then(|file| file.set_size(size).and_then(|()| file.sync()))
                 .map_err(StorageError::io("truncate", &path))?;
@@ -166,15 +174,15 @@ impl<'a> DisplacedSet<'a> {
     fn create(&self, dir: &Path) -> Result<PathBuf, StorageError> {
         let set = parent(dir).join(&self.name);
         if self.disk.list(&set).is_err() {
+            let created = self.disk.create_dir(&set);
+            let created = created.and_then(|()| self.disk.sync_dir(parent(dir)));
+            created.map_err(StorageError::io("create", &set))?;
             tracing::warn!(
                 path = %set.display(),
-                "replacing this server's history; the old files are kept for seven days, in case \
-                 they hold writes that the new history lacks"
+                "taking files out of this server's history; they are kept for up to seven days, in \
+                 case they hold writes that it lacks"
             );
         }
-        let created = self.disk.create_dir(&set);
-        let created = created.and_then(|()| self.disk.sync_dir(parent(dir)));
-        created.map_err(StorageError::io("create", &set))?;
         Ok(set)
     }
 }
@@ -182,23 +190,44 @@ impl<'a> DisplacedSet<'a> {
 /// Deletes the sets beside `dir` that are too old or exceed the limit, and returns the size of the
 /// rest in bytes.
 pub(crate) fn expire_displaced(disk: &dyn Disk, dir: &Path) -> Result<u64, StorageError> {
-    let (sets, mut total) = (list_sets(disk, dir)?, 0);
-    for (index, (time, set)) in sets.iter().enumerate() {
-        let names = disk.list(set).map_err(StorageError::io("list", set))?;
-        let files: Vec<_> = names.iter().map(|name| set.join(name)).collect();
-        let sizes = files.iter().map(|file| file_len(disk, file));
-        let size: u64 = sizes.sum::<Result<_, _>>()?;
+    let sets = list_sets(disk, dir)?;
+    let sizes = sets.iter().map(|(_, set)| dir_len(disk, set));
+    let sizes = sizes.collect::<Result<Vec<_>, _>>()?;
+    let (mut older, mut newer) = (0, sizes.iter().sum());
+    let limit = size_limit(disk, dir, newer);
+    for ((time, set), size) in sets.iter().zip(sizes) {
+        newer -= size;
         // The first sync after a fault displaces the good copy, and later ones only repeat it.
-        let is_excess = total > MAX_BYTES && index + 1 < sets.len();
-        if !is_excess && unix_time().saturating_sub(*time) < RETENTION.as_secs() {
-            total += size;
+        let is_excess = older > limit && newer > limit;
+        let is_old = unix_time().saturating_sub(*time) >= RETENTION.as_secs();
+        let names = disk.list(set).map_err(StorageError::io("list", set))?;
+        if !(is_excess || is_old || names.is_empty()) {
+            older += size;
             continue;
         }
-        let removed = files.iter().try_for_each(|file| disk.remove(file));
+        let removed = (names.iter()).try_for_each(|name| disk.remove(&set.join(name)));
         (removed.and_then(|()| disk.remove_dir(set))).map_err(StorageError::io("remove", set))?;
         tracing::info!(path = %set.display(), bytes = size, "deleted displaced files");
     }
-    Ok(total)
+    Ok(older)
+}
+
+/// Returns whether all of `dir` could be displaced without exceeding the limit.
+pub(crate) fn can_displace_all(disk: &dyn Disk, dir: &Path) -> Result<bool, StorageError> {
+    let displaced = expire_displaced(disk, dir)?;
+    Ok(displaced + dir_len(disk, dir)? <= size_limit(disk, dir, displaced))
+}
+
+fn size_limit(disk: &dyn Disk, dir: &Path, displaced: u64) -> u64 {
+    let (total, free) = disk.space(dir).unwrap_or((u64::MAX, u64::MAX));
+    (MAX_BYTES.min(total / 20)).min(free.saturating_add(displaced) / 8)
+}
+
+fn dir_len(disk: &dyn Disk, dir: &Path) -> Result<u64, StorageError> {
+    let names = disk.list(dir).map_err(StorageError::io("list", dir))?;
+    let data_files = (names.iter())
+        .filter(|name| names::parse_log(name).is_some() || names::parse_snapshot(name).is_some());
+    data_files.map(|name| file_len(disk, &dir.join(name))).sum()
 }
 
 /// Returns the time and path of each set beside `dir`, oldest first.

@@ -4,7 +4,7 @@
 //! checksum is the Adler-32 of the payload only. A zero-filled region is never mistaken for an
 //! entry, because its length field is 0.
 
-use zk_proto::Zxid;
+use zk_proto::{OpCode, Zxid};
 
 /// The size in bytes of the checksum and length fields that precede the payload.
 pub(crate) const PREFIX_LEN: usize = 12;
@@ -53,6 +53,11 @@ impl EntryPrefix {
 pub(crate) fn zxid(payload: &[u8]) -> Option<Zxid> {
     let bytes: [u8; 8] = payload.get(12..20)?.try_into().ok()?;
     (payload.len() >= TXN_HEADER_LEN).then(|| Zxid(i64::from_be_bytes(bytes)))
+}
+
+/// Returns whether a payload is an error transaction, which changes nothing.
+pub(crate) fn is_error(payload: &[u8]) -> bool {
+    payload.get(28..TXN_HEADER_LEN) == Some(&OpCode::ERROR.0.to_be_bytes())
 }
 
 /// Returns `true` if zxid `next` may directly follow `previous` in the log.

@@ -14,6 +14,10 @@ use super::error::StorageError;
 
 const ACCEPTED_EPOCH_FILE: &str = "acceptedEpoch";
 const CURRENT_EPOCH_FILE: &str = "currentEpoch";
+/// The file that holds a member's ensemble id.
+pub(crate) const ENSEMBLE_ID_FILE: &str = "ensembleId";
+/// The files that only a member has.
+const MEMBER_FILES: [&str; 3] = [ENSEMBLE_ID_FILE, CURRENT_EPOCH_FILE, ACCEPTED_EPOCH_FILE];
 
 /// The accepted epoch and current epoch that a server stores on disk.
 #[derive(Debug)]
@@ -79,6 +83,21 @@ impl EpochFiles {
     /// Returns whether a member has ever been started in `dir`.
     pub(crate) fn exist(disk: &dyn Disk, dir: &Path) -> bool {
         disk.open(&dir.join(CURRENT_EPOCH_FILE), false).is_ok()
+    }
+
+    /// Returns the highest epoch that can be read from the files in `dir`, or 0.
+    pub(crate) fn highest(disk: &dyn Disk, dir: &Path) -> u32 {
+        let read = |name| disk::read_value(disk, &dir.join(name), "an epoch").ok()?;
+        (read(ACCEPTED_EPOCH_FILE).max(read(CURRENT_EPOCH_FILE))).unwrap_or(0)
+    }
+
+    /// Replaces the accepted epoch in `dir`, even if [`open`](Self::open) would reject it.
+    pub(crate) fn reset_accepted(
+        disk: &dyn Disk,
+        dir: &Path,
+        epoch: u32,
+    ) -> Result<(), StorageError> {
+        disk::write_value(disk, &dir.join(ACCEPTED_EPOCH_FILE), epoch)
     }
 
     /// Returns the accepted epoch: the latest epoch that this server promised to follow.
@@ -175,15 +194,7 @@ fn temp_name(name: &str) -> String {
     format!("{name}.tmp")
 }
 
-/// Fails if `dir` has the files of an ensemble member.
-///
-/// A standalone server would log its own transactions in the ensemble's epoch, and could later win
-/// an election with them.
-pub(crate) fn check_not_member(disk: &dyn Disk, dir: &Path) -> Result<(), StorageError> {
-    for name in [CURRENT_EPOCH_FILE, ACCEPTED_EPOCH_FILE, "ensembleId"] {
-        if disk::exists(disk, &dir.join(name))? {
-            return Err(StorageError::MemberDirectory { dir: dir.into() });
-        }
-    }
-    Ok(())
+/// Returns the files in `dir` that belong to an ensemble member.
+pub(crate) fn member_files(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, StorageError> {
+    disk::list_files(disk, dir, |name| MEMBER_FILES.contains(&name))
 }

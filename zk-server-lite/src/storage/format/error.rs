@@ -70,9 +70,9 @@ pub enum StorageError {
         /// The log directory.
         dir: PathBuf,
     },
-    /// Part of the history is damaged or missing, and the server may not drop it by itself.
+    /// The server may not use the files as they are, unless the operator accepts them.
     #[error("{}. No file was changed. {remedy}", cause.chain())]
-    Damaged {
+    Refused {
         /// The first problem that was found.
         cause: Box<Self>,
         /// What the operator can do.
@@ -104,11 +104,7 @@ pub enum StorageError {
         source: Box<Self>,
     },
     /// The log contains transactions, but there is no snapshot to replay them onto.
-    #[error(
-        "no snapshot found, but {} contains transactions; if the log is known to be complete, set \
-         snapshot.trust.empty=true",
-        log.display()
-    )]
+    #[error("no snapshot found, but {} contains transactions", log.display())]
     NoSnapshot {
         /// The first non-empty log file.
         log: PathBuf,
@@ -136,12 +132,7 @@ pub enum StorageError {
         file: PathBuf,
     },
     /// A standalone server was given the directory of an ensemble member.
-    #[error(
-        "{} belongs to an ensemble member, so a standalone server does not use it; no data was \
-         changed. Restore the server.N lines. To leave the ensemble for good, delete currentEpoch, \
-         acceptedEpoch and ensembleId from that directory",
-        dir.display()
-    )]
+    #[error("{} belongs to an ensemble member, but this server is standalone", dir.display())]
     MemberDirectory {
         /// The snapshot directory.
         dir: PathBuf,
@@ -187,12 +178,7 @@ pub enum StorageError {
         expected: &'static str,
     },
     /// The member cannot tell which epoch it has promised to follow.
-    #[error(
-        "{} {problem}, so this member could break its promise to a leader. Write the highest \
-         acceptedEpoch or currentEpoch of any member to that file, in decimal, and delete \
-         currentEpoch beside it; the member then resyncs",
-        file.display()
-    )]
+    #[error("{} {problem}, so this member could break its promise to a leader", file.display())]
     AcceptedEpochLost {
         /// The `acceptedEpoch` file.
         file: PathBuf,
@@ -216,6 +202,26 @@ impl StorageError {
             .map(ToString::to_string)
             .collect::<Vec<_>>()
             .join(": ")
+    }
+
+    pub(crate) fn is_disk_full(&self) -> bool {
+        use io::ErrorKind::{QuotaExceeded, StorageFull};
+        matches!(self, Self::Io { source, .. } if matches!(source.kind(), StorageFull | QuotaExceeded))
+    }
+
+    /// Turns a full disk into a warning, for bookkeeping that can be skipped or done later.
+    pub(crate) fn unless_disk_full(result: Result<(), Self>) -> Result<(), Self> {
+        match result {
+            Err(error) if error.is_disk_full() => {
+                let error = error.chain();
+                tracing::warn!(
+                    error,
+                    "starting on a full disk; free space, or writes will fail"
+                );
+                Ok(())
+            }
+            result => result,
+        }
     }
 
     /// Returns a closure for `map_err` that wraps an I/O error in [`StorageError::Io`].
@@ -253,8 +259,8 @@ pub enum Corruption {
         /// The byte offset of the next valid entry.
         next: u64,
     },
-    /// A transaction's zxid is lower than the preceding zxid.
-    #[error("transaction is out of order: its zxid is lower than the preceding zxid {previous}")]
+    /// A transaction's zxid is not above the preceding one, and it repeats no earlier transaction.
+    #[error("transaction is out of order: it follows zxid {previous}, and is not an exact repeat")]
     ZxidOutOfOrder {
         /// The zxid of the preceding transaction.
         previous: Zxid,

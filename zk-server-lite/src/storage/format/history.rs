@@ -8,12 +8,38 @@ use std::path::{Path, PathBuf};
 
 use zk_proto::Zxid;
 
-use super::disk::{Disk, file_len};
-use super::entry::is_successor;
+use super::disk::Disk;
+use super::entry::{is_error, is_successor};
 use super::error::{Corruption, StorageError};
 use super::manifest::Manifest;
 use super::names;
 use super::reader::{LogEnd, LogEntry, LogReader};
+
+/// How far back a repeated entry is recognized.
+const MAX_REPEATED_TXNS: usize = 1 << 18;
+
+/// The zxids and checksums of the latest transactions, with which repeated entries are recognized.
+#[derive(Debug, Default)]
+pub(crate) struct SeenTxns(VecDeque<(Zxid, u32)>);
+
+impl SeenTxns {
+    pub(crate) fn push(&mut self, entry: &LogEntry) {
+        if self.0.len() == MAX_REPEATED_TXNS {
+            self.0.pop_front();
+        }
+        self.0.push_back((entry.zxid, entry.checksum));
+    }
+
+    /// Returns whether `entry` is one that Apache ZooKeeper logs again: a transaction that was
+    /// still queued when a sync resent it, or in 3.9 an error with the previous zxid.
+    pub(crate) fn is_repeat(&self, entry: &LogEntry) -> bool {
+        let found = self.0.binary_search_by_key(&entry.zxid, |(zxid, _)| *zxid);
+        found.is_ok_and(|index| {
+            self.0[index].1 == entry.checksum
+                || index + 1 == self.0.len() && is_error(&entry.payload)
+        })
+    }
+}
 
 /// A reader of the transactions after a given zxid, across log files.
 #[derive(Debug)]
@@ -28,6 +54,9 @@ pub(crate) struct HistoryReader {
     base: Zxid,
     /// The zxid up to which the history is verified.
     pub(crate) last: Zxid,
+    /// The zxid in the name of the file that had `last` first, or else `last`.
+    pub(crate) last_file: Zxid,
+    seen: SeenTxns,
     /// The invalid data since the last entry, unless a crash explains it.
     hole: Option<StorageError>,
     /// The first invalid data that turned out to hide no transaction after `base`.
@@ -58,6 +87,8 @@ impl HistoryReader {
             manifest,
             base,
             last: base,
+            last_file: base,
+            seen: SeenTxns::default(),
             hole: None,
             harmless: None,
             epoch_ends: BTreeSet::new(),
@@ -99,7 +130,9 @@ impl HistoryReader {
                 if let (None, Err(error)) = (&self.hole, end.check(reader.path())) {
                     self.hole = Some(error);
                 }
-                if !reader.skip_damage() {
+                // Only a snapshot or the file's name can vouch for an entry after invalid data.
+                let is_known = |(_, zxid)| zxid <= self.base || zxid == self.first_in_file;
+                if !(end.next_valid.is_some_and(is_known) && reader.skip_damage()) {
                     self.finished.push((reader.path().to_owned(), end));
                     self.reader = None;
                 }
@@ -110,17 +143,15 @@ impl HistoryReader {
     /// Checks that `entry` continues the history, and returns whether it is a new transaction.
     fn accept(&mut self, entry: &LogEntry) -> Result<bool, StorageError> {
         let (previous, zxid) = (self.last, entry.zxid);
-        // The log before a snapshot may have gaps. ZooKeeper 3.9 logs an undecodable request as an
-        // error with the previous transaction's zxid.
-        if zxid == previous || zxid < previous && previous == self.base {
+        // The log before a snapshot may have gaps, or hold another history.
+        if zxid <= self.base || zxid <= previous && self.seen.is_repeat(entry) {
             self.close_hole();
             return Ok(false);
         }
-        // Within a file, an entry after invalid data may be forged by that entry's node data.
         let is_next = previous.0.checked_add(1) == Some(zxid.0);
         if !is_next || self.hole.is_some() {
             let file = self.reader.as_ref().map_or(&*self.dir, LogReader::path);
-            if zxid < previous {
+            if zxid <= previous {
                 let corruption = Corruption::ZxidOutOfOrder { previous };
                 return Err(StorageError::corrupt(file, entry.offset, corruption));
             }
@@ -143,7 +174,8 @@ impl HistoryReader {
                 self.epoch_ends.insert(previous);
             }
         }
-        self.last = zxid;
+        (self.last, self.last_file) = (zxid, self.first_in_file);
+        self.seen.push(entry);
         self.close_hole();
         Ok(true)
     }
@@ -155,27 +187,22 @@ impl HistoryReader {
     }
 
     /// Checks that nothing is missing after the last transaction.
-    pub(super) fn check_end(&mut self, disk: &dyn Disk) -> Result<(), StorageError> {
+    pub(super) fn check_end(&mut self) -> Result<(), StorageError> {
         if self.last < self.manifest.last {
             return Err(self.missing(self.manifest.last));
         }
-        if self.is_sealed() {
+        if self.manifest.is_torn(self.first_in_file, self.last)
+            && let Some((_, end)) = self.finished.last_mut()
+        {
+            (self.hole, end.is_damaged) = (None, false);
+        } else if self.is_sealed() {
             self.close_hole();
-        } else if let Some(error) = self.hole.take() {
-            return Err(error);
         }
-        // A later file means that Apache ZooKeeper has used the directory since.
-        let open = self.manifest.open;
-        let Some((first, min_size)) = open.filter(|(first, _)| self.first_in_file <= *first) else {
-            return Ok(());
-        };
-        let file = self.dir.join(names::log(first));
-        if self.first_in_file < first {
-            return Err(StorageError::MissingLog { file });
-        }
-        match file_len(disk, &file)? {
-            size if size < min_size => {
-                Err(StorageError::corrupt(&file, size, Corruption::Truncated))
+        match (self.hole.take(), self.manifest.open) {
+            (Some(error), _) => Err(error),
+            (None, Some((first, _))) if self.first_in_file < first => {
+                let file = self.dir.join(names::log(first));
+                Err(StorageError::MissingLog { file })
             }
             _ => Ok(()),
         }

@@ -43,11 +43,11 @@ impl DataDirLock {
                 return Err(StorageError::io("lock", &path)(source));
             }
         }
-        // Record the PID so that an operator can identify the lock holder.
-        let pid_line = format!("{}\n", std::process::id());
-        file.set_len(0)
-            .and_then(|()| file.write_all(pid_line.as_bytes()))
-            .map_err(StorageError::io("write", &path))?;
+        // The PID only helps an operator to find the holder, and the disk may be full.
+        let pid_line = format!("{:<10}\n", std::process::id());
+        if let Err(error) = file.write_all(pid_line.as_bytes()) {
+            tracing::debug!(%error, "failed to write the process id to the lock file");
+        }
         Ok(Self { file })
     }
 }

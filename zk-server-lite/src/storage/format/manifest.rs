@@ -7,12 +7,13 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use zk_proto::Zxid;
 
 use super::disk::{Disk, read_value, write_checksummed};
 use super::error::StorageError;
+use super::watermark::Watermark;
 use crate::sync::Mutex;
 
 pub(crate) const MANIFEST_FILE: &str = "txnLogState";
@@ -28,10 +29,12 @@ pub(crate) struct Manifest {
     pub(crate) lost: Option<Zxid>,
     /// A zxid that the history reaches. It is the last one unless a file is open.
     pub(crate) last: Zxid,
-    /// The first zxid and the minimum size of the log file that is being written.
+    /// The first zxid of the log file that is being written, and its id in the watermark.
     pub(crate) open: Option<(Zxid, u64)>,
-    /// Whether that file is written without fsyncs, so that its end can vanish without a trace.
-    pub(crate) is_unsynced: bool,
+    /// Set while the log is written without fsyncs, to the boot id or else an empty string.
+    pub(crate) unsynced: Option<String>,
+    /// Whether `last` includes the watermark, so that nothing after it was acknowledged. Not stored.
+    has_watermark: bool,
     /// Zxids that the history cannot skip, such as the end of an epoch that ends with its file.
     pub(crate) checkpoints: BTreeSet<Zxid>,
 }
@@ -42,18 +45,40 @@ impl Manifest {
         read_value(disk, &snap_dir.join(MANIFEST_FILE), "a log manifest")
     }
 
+    /// Raises `last` to the watermark. `newest_log` is the first zxid of the newest log file.
+    pub(crate) fn add_watermark(&mut self, disk: &dyn Disk, log_dir: &Path, newest_log: Zxid) {
+        // A later file means that Apache ZooKeeper has used the directory since.
+        if let Some((first, id)) = self.open
+            && newest_log <= first
+            && self.unsynced.is_none()
+            && let Some(watermark) = Watermark::read(disk, log_dir, id)
+        {
+            (self.last, self.has_watermark) = (self.last.max(watermark), true);
+        }
+    }
+
+    /// Returns whether the bytes after transaction `last` in `log.<file>` are past the watermark.
+    pub(crate) fn is_torn(&self, file: Zxid, last: Zxid) -> bool {
+        self.has_watermark && self.open.is_some_and(|(first, _)| first == file) && last >= self.last
+    }
+
+    /// Returns whether a power failure may have taken unsynced parts of the log. A kill cannot.
+    pub(crate) fn may_have_lost_unsynced(&self, disk: &dyn Disk) -> bool {
+        self.unsynced.is_some() && self.unsynced != disk.boot_id()
+    }
+
     /// Records that the history ends at `last`, and that no file is being written.
     pub(crate) fn seal(&mut self, last: Zxid) {
-        (self.last, self.open, self.is_unsynced) = (last, None, false);
+        (self.last, self.open, self.has_watermark) = (last, None, false);
     }
 
     /// Records a new log file, which is durable up to its first transaction.
-    pub(super) fn open_log(&mut self, first: Zxid, size: u64, is_unsynced: bool) {
+    pub(super) fn open_log(&mut self, first: Zxid, id: u64) {
         // The first transaction of an epoch can follow any zxid.
         if first.counter() == 1 && self.last > Zxid(0) {
             self.checkpoints.insert(self.last);
         }
-        (self.last, self.open, self.is_unsynced) = (first, Some((first, size)), is_unsynced);
+        (self.last, self.open) = (first, Some((first, id)));
     }
 }
 
@@ -63,11 +88,11 @@ impl fmt::Display for Manifest {
         if let Some(lost) = self.lost {
             write!(f, " lost={:x}", lost.0)?;
         }
-        if let Some((first, size)) = self.open {
-            write!(f, " open={:x}:{size}", first.0)?;
+        if let Some((first, id)) = self.open {
+            write!(f, " open={:x}:{id}", first.0)?;
         }
-        if self.is_unsynced {
-            write!(f, " fsync=no")?;
+        if let Some(boot_id) = &self.unsynced {
+            write!(f, " fsync=no boot={boot_id}")?;
         }
         for zxid in &self.checkpoints {
             write!(f, " checkpoint={:x}", zxid.0)?;
@@ -99,10 +124,11 @@ impl FromStr for Manifest {
                 ("last", last) => manifest.last = zxid(last)?,
                 ("lost", lost) => manifest.lost = Some(zxid(lost)?),
                 ("open", open) => {
-                    let (first, size) = open.split_once(':').ok_or("no size")?;
-                    manifest.open = Some((zxid(first)?, size.parse()?));
+                    let (first, id) = open.split_once(':').ok_or("no id")?;
+                    manifest.open = Some((zxid(first)?, id.parse()?));
                 }
-                ("fsync", "no") => manifest.is_unsynced = true,
+                ("fsync", "no") => manifest.unsynced = Some(String::new()),
+                ("boot", boot_id) => manifest.unsynced = Some(boot_id.to_owned()),
                 ("checkpoint", at) => drop(manifest.checkpoints.insert(zxid(at)?)),
                 _ => return Err("unknown field".into()),
             }
@@ -117,6 +143,8 @@ pub(crate) struct ManifestFile {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     manifest: Mutex<Manifest>,
+    /// Unset with `forceSync=no`, or if the disk had no space for it.
+    pub(crate) watermark: OnceLock<Watermark>,
 }
 
 impl ManifestFile {
@@ -126,6 +154,7 @@ impl ManifestFile {
             disk,
             path: snap_dir.join(MANIFEST_FILE),
             manifest: Mutex::default(),
+            watermark: OnceLock::new(),
         }
     }
 

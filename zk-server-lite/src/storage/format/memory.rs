@@ -53,6 +53,8 @@ struct State {
     /// The number of mutating operations that will succeed before the simulated power failure.
     ops_until_power_off: Option<u64>,
     capacity: Option<u64>,
+    /// The number of power failures so far.
+    boots: u64,
     sync_count: u64,
     dir_sync_count: u64,
     write_count: u64,
@@ -140,6 +142,7 @@ impl MemoryDisk {
                 durable_names: names.clone(),
                 names,
                 files,
+                boots: state.boots + u64::from(crash != CrashMode::KeepAll),
                 ..State::default()
             })),
         }
@@ -302,6 +305,11 @@ impl State {
         Ok(())
     }
 
+    fn space(&self) -> Option<(u64, u64)> {
+        let used = self.files.iter().map(|file| file.visible.len() as u64);
+        (self.capacity).map(|total| (total, total.saturating_sub(used.sum())))
+    }
+
     fn find(&self, path: &Path) -> io::Result<usize> {
         self.names
             .get(path)
@@ -313,6 +321,14 @@ impl State {
 impl Disk for MemoryDisk {
     fn is_shared(&self) -> bool {
         false
+    }
+
+    fn boot_id(&self) -> Option<String> {
+        Some(self.lock().boots.to_string())
+    }
+
+    fn space(&self, _dir: &Path) -> Option<(u64, u64)> {
+        self.lock().space()
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
@@ -446,21 +462,10 @@ impl DiskFile for MemoryFile {
         state.count_op()?;
         state.write_count += 1;
         let offset = usize::try_from(offset).map_err(io::Error::other)?;
-        let used = match state.capacity {
-            Some(_) => state
-                .files
-                .iter()
-                .map(|file| file.visible.len() as u64)
-                .sum(),
-            None => 0,
-        };
         let growth =
             (offset + bytes.len()).saturating_sub(state.files[self.id].visible.len()) as u64;
-        let excess = state
-            .capacity
-            .map_or(0, |capacity| (used + growth).saturating_sub(capacity))
-            // Overwriting existing bytes needs no extra space.
-            .min(growth);
+        // Overwriting existing bytes needs no extra space.
+        let excess = (state.space()).map_or(0, |(_, free)| growth.saturating_sub(free));
         let accepted_len = bytes.len()
             - usize::try_from(excess).map_or(bytes.len(), |excess| excess.min(bytes.len()));
         let change = Change::Write {

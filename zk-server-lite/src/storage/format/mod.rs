@@ -1,16 +1,9 @@
 //! Transaction logs, snapshots and epoch files in Apache ZooKeeper's on-disk formats.
 //!
 //! All I/O in this module is blocking. The module does not depend on the data tree, sessions or
-//! sockets. [`recover`](recover()) loads a data directory into a [`Restore`] implementation,
+//! sockets. [`Recovery`] loads a data directory into a [`Restore`] implementation,
 //! [`TxnLog`] appends transactions, and [`SnapshotWriter`] writes a snapshot. File access goes
 //! through [`Disk`], so tests can substitute a simulated disk that loses unsynced writes.
-//!
-//! A server starts up in this order:
-//!
-//! 1. Call [`DataDir::open`], [`open_session_secret`] and [`recover()`].
-//! 2. Write an initial snapshot if [`RecoveryReport::snapshot`] shows that there is none.
-//!    Apache ZooKeeper rejects a log that has no snapshot.
-//! 3. Call [`TxnLog::open`].
 //!
 //! The formats are specified in `docs/reference/disk-formats.md`. References such as
 //! "disk-formats, 5" point to sections of that document.
@@ -36,28 +29,31 @@ mod secret;
 pub(crate) mod snapshot_read;
 pub(crate) mod snapshot_write;
 mod txn_log;
+mod watermark;
 
 pub use crate::state::RestoreError;
 pub use compression::Compression;
 pub use disk::{Disk, DiskFile, RealDisk};
-pub(crate) use disk::{exists, file_len, read_small_file, read_value, write_checksummed};
+pub(crate) use disk::{
+    exists, file_len, list_files, read_small_file, read_value, remove_files, write_checksummed,
+};
 pub use displace::DisplacedSet;
-pub(crate) use displace::expire_displaced;
+pub(crate) use displace::{can_displace_all, expire_displaced};
 pub use epochs::EpochFiles;
-pub(crate) use epochs::check_not_member;
+pub(crate) use epochs::{ENSEMBLE_ID_FILE, member_files};
 pub use error::{Corruption, StorageError};
-pub(crate) use history::HistoryReader;
+pub(crate) use history::{HistoryReader, SeenTxns};
 pub use layout::DataDir;
 pub use lock::DataDirLock;
 pub use names::VERSION_DIR;
 pub(crate) use names::list_logs;
 pub use purge::{MIN_RETAIN_COUNT, purge};
 pub use reader::{LogEnd, LogEntry, LogReader, log_bytes_after};
-pub use recover::{Loss, RecoverOptions, RecoveryReport, RecoveryWarning, recover};
-pub(crate) use recover::{Recovery, remove_temp_files};
+pub use recover::{Loss, Recovery, RecoveryReport, RecoveryWarning};
 pub use secret::{open_session_secret, random_session_secret};
 pub use snapshot_write::SnapshotWriter;
 pub use txn_log::{LogOptions, TxnLog};
+pub(crate) use watermark::Watermark;
 
 use zk_proto::txn::{NodeEntry, Txn, TxnDigest, TxnHeader};
 use zk_proto::{Acl, SessionId, Zxid};
@@ -115,6 +111,7 @@ pub trait Restore {
 }
 
 /// A [`Restore`] implementation that keeps nothing, for checking files with bounded memory.
-pub(crate) struct Discard;
+#[derive(Debug)]
+pub struct Discard;
 
 impl Restore for Discard {}

@@ -24,8 +24,11 @@ pub(crate) const TEMP_LOG: &str = "next-log.new";
 pub(crate) const TEMP_SNAPSHOT: &str = "next-snapshot.new";
 /// The prefix of a snapshot from the leader or a backup that has not been installed yet.
 pub(crate) const STAGED_SNAPSHOT: &str = "next-snapshot.staged-";
-/// The temporary files that a crash can leave behind.
-pub(crate) const TEMP_FILES: [&str; 3] = [SPARE_LOG, TEMP_LOG, TEMP_SNAPSHOT];
+
+/// Returns whether `name` is a temporary file that a crash can leave behind.
+pub(crate) fn is_temp(name: &str) -> bool {
+    [SPARE_LOG, TEMP_LOG, TEMP_SNAPSHOT].contains(&name) || name.starts_with(STAGED_SNAPSHOT)
+}
 
 /// Returns the name of the log file that starts with `first_zxid`.
 pub(crate) fn log(first_zxid: Zxid) -> String {
@@ -135,7 +138,7 @@ mod tests {
         }
         // Apache ZooKeeper would treat a name that starts with `log.` or `snapshot.` as one of its
         // own files.
-        for name in TEMP_FILES {
+        for name in [SPARE_LOG, TEMP_LOG, TEMP_SNAPSHOT, STAGED_SNAPSHOT] {
             assert!(
                 !name.starts_with("log.") && !name.starts_with("snapshot."),
                 "{name}"

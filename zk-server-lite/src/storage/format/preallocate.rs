@@ -89,9 +89,12 @@ impl Preallocator {
     }
 
     fn request(&mut self, size: u64) {
+        // On a nearly full disk, leave the space to the current file and to snapshots.
+        let space = self.path.parent().and_then(|dir| self.disk.space(dir));
         let size = size.min(self.max_segment_bytes);
+        let is_scarce = space.is_some_and(|(_, free)| size > free / 8);
         // A second fill would truncate the file, possibly after the log has started to use it.
-        if size == 0 || self.filling.is_some() || self.spare.is_some() {
+        if size == 0 || is_scarce || self.filling.is_some() || self.spare.is_some() {
             return;
         }
         let (disk, path, stop) = (self.disk.clone(), self.path.clone(), self.stop.clone());

@@ -4,7 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::disk::Disk;
+use super::disk::{Disk, remove_files};
 use super::error::StorageError;
 use super::names;
 use super::snapshot_read::looks_complete;
@@ -44,23 +44,13 @@ pub fn purge(
     // also contain transactions after the snapshot.
     let needed = logs.iter().rposition(|(zxid, _)| *zxid <= oldest);
     let old_logs = logs.into_iter().take(needed.unwrap_or(0));
-    let old_logs = old_logs.map(|(_, path)| path);
+    let old_logs = Vec::from_iter(old_logs.map(|(_, path)| path));
     let old_snapshots = snapshots.into_iter().filter(|(zxid, ..)| *zxid < oldest);
-    let old_snapshots = old_snapshots.map(|(.., path)| path);
-    // Remove the snapshots and fsync the directory before removing any logs. A crash can then leave
-    // extra logs behind, but never a snapshot without its logs. Also fsync the directory before the
-    // first removal, because the rename of the newest snapshot may not be durable yet.
-    let mut removed = Vec::new();
-    for old in [old_snapshots.collect::<Vec<_>>(), old_logs.collect()] {
-        if !old.is_empty() {
-            disk.sync_dir(snap_dir)
-                .map_err(StorageError::io("fsync", snap_dir))?;
-        }
-        for path in old {
-            disk.remove(&path)
-                .map_err(StorageError::io("remove", &path))?;
-            removed.push(path);
-        }
-    }
-    Ok(removed)
+    let old_snapshots = Vec::from_iter(old_snapshots.map(|(.., path)| path));
+    // The rename of the newest snapshot may not be durable yet.
+    (disk.sync_dir(snap_dir)).map_err(StorageError::io("fsync", snap_dir))?;
+    // In this order, a crash can leave extra logs behind, but never a snapshot without its logs.
+    remove_files(disk, snap_dir, &old_snapshots)?;
+    remove_files(disk, log_dir, &old_logs)?;
+    Ok([old_snapshots, old_logs].concat())
 }

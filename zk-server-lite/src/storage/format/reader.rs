@@ -17,9 +17,6 @@ use super::entry::{self, EntryPrefix, OVERHEAD_BYTES, PREFIX_LEN};
 use super::error::{Corruption, StorageError};
 
 const READ_BLOCK_BYTES: usize = 1 << 20;
-/// The size of a disk sector in bytes. If a write is lost, at least one aligned sector reads back
-/// as zeros.
-const SECTOR_BYTES: u64 = 512;
 
 /// The maximum number of bytes to checksum while searching for a valid entry after a torn one.
 ///
@@ -34,6 +31,8 @@ pub struct LogEntry {
     pub offset: u64,
     /// The zxid of the entry's transaction.
     pub zxid: Zxid,
+    /// The Adler-32 of the payload.
+    pub checksum: u32,
     /// The encoded header, record and digest, as expected by [`zk_proto::txn::decode_txn`].
     pub payload: Bytes,
 }
@@ -43,13 +42,13 @@ pub struct LogEntry {
 pub struct LogEnd {
     /// The offset at which the next entry would start, or 0 if the file has no header.
     pub offset: u64,
-    /// The offset of the first valid entry after the torn one, if any.
-    pub next_valid_offset: Option<u64>,
+    /// The offset and zxid of the first valid entry after the invalid data, if any.
+    pub next_valid: Option<(u64, Zxid)>,
     /// The offset just past the last nonzero byte, or `offset` if only zeros follow. It may be too
     /// low if a valid entry follows.
     pub data_end: u64,
-    /// Whether the invalid data is anything but a torn write, which stops short or has a zeroed
-    /// sector, and which no valid entry follows.
+    /// Whether a valid entry follows, or Apache ZooKeeper would reject the file. This decides only
+    /// where no watermark does.
     pub is_damaged: bool,
 }
 
@@ -57,10 +56,10 @@ impl LogEnd {
     /// Returns an error unless the valid entries of `path` are followed by nothing, or only by a
     /// torn write.
     pub(crate) fn check(&self, path: &Path) -> Result<(), StorageError> {
-        let corruption = match self.next_valid_offset {
+        let corruption = match self.next_valid {
             _ if !self.is_damaged => return Ok(()),
             _ if self.offset == 0 => Corruption::BadMagic,
-            Some(next) => Corruption::TornEntry { next },
+            Some((next, _)) => Corruption::TornEntry { next },
             None => Corruption::ChecksumMismatch,
         };
         Err(StorageError::corrupt(path, self.offset, corruption))
@@ -146,8 +145,14 @@ impl LogReader {
         if self.end.is_some() {
             return Ok(None);
         }
-        let Some(length) = self.peek_valid_entry()? else {
-            self.end = Some(self.scan_tail(self.position)?);
+        let framed = self.peek_framed_entry()?;
+        let length = framed.map_or(0, |prefix| prefix.length as usize);
+        let Some(prefix) =
+            framed.filter(|it| it.checksum_matches(&self.buffer[PREFIX_LEN..][..length]))
+        else {
+            let mut end = self.scan_tail(self.position)?;
+            end.is_damaged |= framed.is_some();
+            self.end = Some(end);
             return Ok(None);
         };
         let offset = self.position;
@@ -164,22 +169,22 @@ impl LogReader {
         Ok(Some(LogEntry {
             offset,
             zxid,
+            checksum: prefix.checksum as u32,
             payload,
         }))
     }
 
     /// Continues at the valid entry after the invalid data, and returns whether there is one.
     pub fn skip_damage(&mut self) -> bool {
-        let Some(next) = self.end.and_then(|end| end.next_valid_offset) else {
+        let Some((next, _)) = self.end.and_then(|end| end.next_valid) else {
             return false;
         };
         (self.position, self.buffer, self.end) = (next, Bytes::new(), None);
         true
     }
 
-    /// Buffers the entry at `position` and returns its payload length, or `None` if the entry is
-    /// invalid.
-    fn peek_valid_entry(&mut self) -> Result<Option<usize>, StorageError> {
+    /// Buffers the entry at `position`, if it ends with the marker where its length says.
+    fn peek_framed_entry(&mut self) -> Result<Option<EntryPrefix>, StorageError> {
         self.fill(PREFIX_LEN)?;
         let Some(prefix) = self.buffer.first_chunk().map(EntryPrefix::parse) else {
             return Ok(None);
@@ -193,14 +198,9 @@ impl LogReader {
         if length > READ_BLOCK_BYTES && !self.has_end_marker(self.position, prefix)? {
             return Ok(None);
         }
-        if !self.fill(length + OVERHEAD_BYTES)?
-            || self.buffer[PREFIX_LEN + length] != entry::END_OF_RECORD
-        {
-            return Ok(None);
-        }
-        Ok(prefix
-            .checksum_matches(&self.buffer[PREFIX_LEN..PREFIX_LEN + length])
-            .then_some(length))
+        let is_framed = self.fill(length + OVERHEAD_BYTES)?
+            && self.buffer[PREFIX_LEN + length] == entry::END_OF_RECORD;
+        Ok(is_framed.then_some(prefix))
     }
 
     fn has_end_marker(&self, offset: u64, prefix: EntryPrefix) -> Result<bool, StorageError> {
@@ -241,10 +241,9 @@ impl LogReader {
     /// Scans the rest of the file, starting at `offset`, which is the end of the last valid entry.
     ///
     /// A later entry counts as valid if its checksum matches and its zxid is greater than the last
-    /// one. Node data can imitate that, but the invalid entry's length may be damaged, so it cannot
-    /// tell where that data ends. A torn write of such a node therefore counts as damage.
+    /// one. Node data can imitate that, so such an entry is never replayed.
     fn scan_tail(&self, offset: u64) -> Result<LogEnd, StorageError> {
-        let (mut data_end, mut next_valid_offset, mut scanned) = (offset, None, 0);
+        let (mut data_end, mut next_valid, mut scanned) = (offset, None, 0);
         let remaining = usize::try_from(self.size.saturating_sub(offset)).unwrap_or(usize::MAX);
         let mut block = vec![0; remaining.min(READ_BLOCK_BYTES + PREFIX_LEN)];
         let zeros = vec![0; block.len()];
@@ -256,46 +255,28 @@ impl LogReader {
                 data_end = start + last as u64 + 1;
                 let skipped = usize::from(start == offset);
                 let (bytes, start) = (&bytes[skipped..], start + skipped as u64);
-                next_valid_offset = self.find_valid_entry(bytes, start, &mut scanned)?;
+                next_valid = self.find_valid_entry(bytes, start, &mut scanned)?;
             }
-            if next_valid_offset.is_some() || scanned > MAX_SCAN_BYTES {
+            if next_valid.is_some() || scanned > MAX_SCAN_BYTES {
                 break;
             }
         }
-        let is_damaged = next_valid_offset.is_some()
-            || scanned > MAX_SCAN_BYTES
-            || self.is_complete(offset, data_end)? && !self.has_zeroed_sector(offset, data_end)?;
         Ok(LogEnd {
             offset,
-            next_valid_offset,
+            next_valid,
             data_end,
-            is_damaged,
+            is_damaged: next_valid.is_some() || scanned > MAX_SCAN_BYTES,
         })
     }
 
-    /// Returns whether the invalid data from `offset` to `end` is more than the start of an entry.
-    fn is_complete(&self, offset: u64, end: u64) -> Result<bool, StorageError> {
-        if end - offset < (OVERHEAD_BYTES + entry::TXN_HEADER_LEN) as u64 {
-            return Ok(false);
-        }
-        let (mut prefix, mut last) = ([0; PREFIX_LEN], [0]);
-        self.read_at(&mut prefix, offset)?;
-        self.read_at(&mut last, end - 1)?;
-        let prefix = EntryPrefix::parse(&prefix);
-        // The marker reveals a damaged length. One torn write in 256 ends with it by chance.
-        Ok(last == [entry::END_OF_RECORD]
-            || prefix.checksum > u64::from(u32::MAX)
-            || offset + u64::from(prefix.length) + OVERHEAD_BYTES as u64 <= end)
-    }
-
-    /// Returns the offset of the first valid entry that starts in `bytes`, which are at `start`.
+    /// Locates the first valid entry that starts in `bytes`, which are at `start`.
     /// Adds the number of checksummed bytes to `scanned`.
     fn find_valid_entry(
         &self,
         bytes: &[u8],
         start: u64,
         scanned: &mut u64,
-    ) -> Result<Option<u64>, StorageError> {
+    ) -> Result<Option<(u64, Zxid)>, StorageError> {
         for (window, offset) in bytes.windows(PREFIX_LEN).zip(start..) {
             let Some(prefix @ [0, 0, 0, 0, ..]) = window.first_chunk::<PREFIX_LEN>() else {
                 continue;
@@ -316,35 +297,12 @@ impl LogReader {
             let mut payload = vec![0; prefix.length as usize];
             self.read_at(&mut payload, offset + PREFIX_LEN as u64)?;
             if prefix.checksum_matches(&payload)
-                && entry::zxid(&payload).is_some_and(|zxid| zxid > self.last_zxid)
+                && let Some(zxid) = entry::zxid(&payload).filter(|zxid| *zxid > self.last_zxid)
             {
-                return Ok(Some(offset));
+                return Ok(Some((offset, zxid)));
             }
         }
         Ok(None)
-    }
-
-    fn has_zeroed_sector(&self, from: u64, to: u64) -> Result<bool, StorageError> {
-        let mut sector = [0; SECTOR_BYTES as usize];
-        let mut offset = from.next_multiple_of(SECTOR_BYTES);
-        // If the batch started in the middle of a sector that holds older entries, a lost write
-        // leaves only the rest of that sector zeroed. Require more than four zero bytes, because
-        // every valid entry also starts with four zeros.
-        let partial_len = (offset - from) as usize;
-        if partial_len > 4 {
-            self.read_at(&mut sector[..partial_len], from)?;
-            if sector[..partial_len].iter().all(|byte| *byte == 0) {
-                return Ok(true);
-            }
-        }
-        while offset + SECTOR_BYTES <= to.next_multiple_of(SECTOR_BYTES) {
-            let filled = self.read_at(&mut sector, offset)?;
-            if filled == sector.len() && sector == [0; SECTOR_BYTES as usize] {
-                return Ok(true);
-            }
-            offset += SECTOR_BYTES;
-        }
-        Ok(false)
     }
 }
 
@@ -361,7 +319,7 @@ pub fn log_bytes_after(disk: &dyn Disk, log_dir: &Path, last: Zxid) -> Result<u6
 }
 
 /// Returns the length of a log file, excluding trailing preallocated zeros.
-fn written_len(disk: &dyn Disk, path: &Path) -> Result<u64, StorageError> {
+pub(super) fn written_len(disk: &dyn Disk, path: &Path) -> Result<u64, StorageError> {
     let file = disk
         .open(path, false)
         .map_err(StorageError::io("open", path))?;

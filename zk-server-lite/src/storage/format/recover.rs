@@ -8,12 +8,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use zk_proto::Zxid;
-use zk_proto::txn::decode_txn;
+use zk_proto::txn::{FileHeader, decode_txn};
 
-use super::Restore;
 use super::disk::{Disk, read_full, read_value};
+use super::displace::DisplacedSet;
 use super::entry::OVERHEAD_BYTES;
-use super::epochs::EpochFiles;
 use super::error::{Corruption, StorageError};
 use super::history::HistoryReader;
 use super::manifest::{Manifest, TOKEN_FILE};
@@ -22,6 +21,7 @@ use super::read_ahead::read_ahead;
 use super::reader::{LogEnd, LogEntry, LogReader};
 use super::snapshot_read;
 use super::txn_log::MAX_UNSYNCED_BYTES;
+use super::{EpochFiles, Restore};
 
 /// The size at which the reader thread hands a batch of entries to the replaying thread.
 const BATCH_BYTES: usize = 256 << 10;
@@ -31,30 +31,6 @@ const RECENT_TXNS: usize = 500;
 const RECENT_BYTES: u64 = 16 << 20;
 /// The maximum number of snapshots to try, as in Apache ZooKeeper.
 const MAX_SNAPSHOT_CANDIDATES: usize = 100;
-
-/// Options for [`recover()`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RecoverOptions {
-    /// Whether to replay the log even if there is no snapshot. This assumes that the log is
-    /// complete.
-    ///
-    /// Corresponds to `snapshot.trust.empty` in `zoo.cfg`. Defaults to `false`.
-    pub trust_empty: bool,
-    /// Whether to erase incomplete log entries, remove temporary files and fsync the recovered
-    /// data.
-    ///
-    /// Defaults to `true`. If `false`, recovery does not modify the directory.
-    pub repair: bool,
-}
-
-impl Default for RecoverOptions {
-    fn default() -> Self {
-        Self {
-            trust_empty: false,
-            repair: true,
-        }
-    }
-}
 
 /// A summary of a successful recovery.
 #[derive(Debug, Default)]
@@ -77,19 +53,13 @@ pub struct RecoveryReport {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecoveryWarning {
-    /// A log file ended with an incomplete write, which was discarded.
-    #[error(
-        "transaction log {} ends with an incomplete write; discarded {bytes} bytes at offset \
-         {offset}",
-        file.display()
-    )]
+    /// A log file ends with an incomplete write, which is not part of the history.
+    #[error("transaction log {} ends with an incomplete write at byte {offset}", file.display())]
     TornTail {
         /// The log file.
         file: PathBuf,
         /// The offset at which the valid entries end.
         offset: u64,
-        /// The number of bytes discarded.
-        bytes: u64,
     },
     /// A log file has no header.
     #[error(
@@ -114,33 +84,6 @@ pub enum RecoveryWarning {
     },
 }
 
-/// Loads the newest valid snapshot into `restore`, then replays the transactions logged after that
-/// snapshot.
-///
-/// `snap_dir` and `log_dir` are `version-2` directories and may be the same.
-///
-/// # Errors
-///
-/// Returns an error if a file cannot be read, transactions are missing, or a file has damage that
-/// cannot have been caused by a crash. In that case, `restore` is only partially loaded and must
-/// not be used.
-pub fn recover(
-    disk: &dyn Disk,
-    snap_dir: &Path,
-    log_dir: &Path,
-    options: &RecoverOptions,
-    restore: &mut (impl Restore + ?Sized),
-) -> Result<RecoveryReport, StorageError> {
-    let recovery = Recovery::scan(disk, snap_dir, log_dir, options.trust_empty, restore)?;
-    if let Some(damage) = recovery.damage {
-        return Err(damage);
-    }
-    if options.repair {
-        recovery.clean_up()?;
-    }
-    Ok(recovery.report)
-}
-
 /// What a repair of a damaged history loses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
@@ -155,14 +98,14 @@ pub struct Loss {
 
 /// The result of reading a data directory.
 #[derive(Debug)]
-pub(crate) struct Recovery<'a> {
+pub struct Recovery<'a> {
     disk: &'a dyn Disk,
     snap_dir: &'a Path,
     log_dir: &'a Path,
     /// Describes the verified prefix if there is damage.
-    pub(crate) report: RecoveryReport,
+    pub report: RecoveryReport,
     /// The reason why the history may be incomplete.
-    pub(crate) damage: Option<StorageError>,
+    pub damage: Option<StorageError>,
     /// The stored manifest, or else an empty one.
     pub(crate) manifest: Manifest,
     /// Whether the directories have a manifest or a token, even an unreadable one.
@@ -178,8 +121,13 @@ pub(crate) struct Recovery<'a> {
 impl<'a> Recovery<'a> {
     /// Loads as much of the history into `restore` as can be verified. Changes no file.
     ///
+    /// `snap_dir` and `log_dir` are `version-2` directories and may be the same. `trust_empty` is
+    /// `snapshot.trust.empty` in `zoo.cfg`.
+    ///
+    /// # Errors
+    ///
     /// Fails on I/O errors, and on intact transactions that this server cannot decode.
-    pub(crate) fn scan(
+    pub fn scan(
         disk: &'a dyn Disk,
         snap_dir: &'a Path,
         log_dir: &'a Path,
@@ -211,9 +159,20 @@ impl<'a> Recovery<'a> {
             None => recovery.manifest.token = token.unwrap_or(0),
         }
         recovery.is_unrelated = token.is_some_and(|token| token != recovery.manifest.token);
+        let newest_log = recovery.logs.last().map_or(Zxid(0), |(first, _)| *first);
+        recovery.manifest.add_watermark(disk, log_dir, newest_log);
         let replayed = recovery.load(trust_empty, restore);
         recovery.note_damage(replayed)?;
         Ok(recovery)
+    }
+
+    /// Returns `self` if the history is complete.
+    ///
+    /// # Errors
+    ///
+    /// Returns the damage otherwise.
+    pub fn complete(self) -> Result<Self, StorageError> {
+        self.damage.clone().map_or(Ok(self), Err)
     }
 
     /// Records an error that describes damage, and returns any other.
@@ -253,7 +212,15 @@ impl<'a> Recovery<'a> {
             restore.reset();
             restore.on_snapshot_loaded(Zxid(0), None);
             if let Some(log) = self.first_nonempty_log()?.filter(|_| !trust_empty) {
-                return Err(StorageError::NoSnapshot { log });
+                self.damage.get_or_insert(StorageError::NoSnapshot { log });
+            }
+            // Only a log that starts with the first transaction is of any use without a snapshot.
+            let is_complete = self
+                .logs
+                .first()
+                .is_some_and(|(first, _)| *first == Zxid(1));
+            if self.damage.is_some() && !is_complete {
+                return Ok(());
             }
         }
         // Falling back to an older snapshot is safe only if the log contains the zxids of the
@@ -262,16 +229,12 @@ impl<'a> Recovery<'a> {
         manifest.checkpoints.extend(&corrupt);
         let mut history = HistoryReader::new(self.log_dir, self.logs.clone(), base, manifest);
         let replayed = self.replay(&mut history, restore);
-        let replayed = replayed.and_then(|()| history.check_end(self.disk));
+        let replayed = replayed.and_then(|()| history.check_end());
         for (file, end) in &history.finished {
-            let (file, offset, bytes) = (file.clone(), end.offset, end.data_end - end.offset);
-            self.report.warnings.push(match end.check(&file) {
-                Ok(()) if offset == 0 => RecoveryWarning::MissingHeader { file },
-                Ok(()) if bytes > 0 => RecoveryWarning::TornTail {
-                    file,
-                    offset,
-                    bytes,
-                },
+            let (file, offset) = (file.clone(), end.offset);
+            self.report.warnings.push(match end.is_damaged {
+                false if end.data_end > offset => RecoveryWarning::TornTail { file, offset },
+                false if offset == 0 => RecoveryWarning::MissingHeader { file },
                 _ => continue,
             });
         }
@@ -280,7 +243,7 @@ impl<'a> Recovery<'a> {
         self.history = Some(history);
         match (replayed, corrupt.first()) {
             (Err(error @ StorageError::Io { .. }), _) => Err(error),
-            (_, Some(&corrupt)) if corrupt > self.report.last_zxid => {
+            (_, Some(&corrupt)) if corrupt > self.report.last_zxid && self.damage.is_none() => {
                 Err(StorageError::CannotFallBack {
                     dir: self.snap_dir.to_owned(),
                     corrupt,
@@ -315,14 +278,12 @@ impl<'a> Recovery<'a> {
                 Err(error) => return Err(error),
             }
         }
-        match corrupt.into_iter().next() {
-            None => Ok(Vec::new()),
-            Some((_, error)) => Err(StorageError::NoValidSnapshot {
-                dir: self.snap_dir.to_owned(),
-                count,
-                source: Box::new(error),
-            }),
+        let zxids = corrupt.iter().map(|(zxid, _)| *zxid).collect();
+        if let Some((_, error)) = corrupt.into_iter().next() {
+            let (dir, source) = (self.snap_dir.to_owned(), Box::new(error));
+            self.damage = Some(StorageError::NoValidSnapshot { dir, count, source });
         }
+        Ok(zxids)
     }
 
     fn first_nonempty_log(&self) -> Result<Option<PathBuf>, StorageError> {
@@ -396,15 +357,17 @@ impl<'a> Recovery<'a> {
     /// Returns what is lost if the history is cut to the verified prefix.
     pub(crate) fn loss(&self) -> Result<Loss, StorageError> {
         let last_good_zxid = self.report.last_zxid;
-        let (mut last, mut readable_txns) = (last_good_zxid.max(self.manifest.last), 0);
-        match self.damage {
-            Some(StorageError::CannotFallBack { corrupt, .. }) => last = last.max(corrupt),
-            // A whole entry is unreadable, as opposed to preallocated space.
-            Some(StorageError::Corrupt {
-                corruption: Corruption::ChecksumMismatch,
-                ..
-            }) => last = last.max(Zxid(last_good_zxid.0.saturating_add(1))),
-            _ => {}
+        let newest_snapshot = names::list_snapshots(self.disk, self.snap_dir)?;
+        let known = [self.manifest.lost, newest_snapshot.first().map(|it| it.0)];
+        let known = known.into_iter().flatten().chain([self.manifest.last]);
+        let (mut last, mut readable_txns) = (known.fold(last_good_zxid, Zxid::max), 0);
+        // A whole entry is unreadable, as opposed to preallocated space.
+        if let Some(StorageError::Corrupt {
+            corruption: Corruption::ChecksumMismatch,
+            ..
+        }) = self.damage
+        {
+            last = last.max(Zxid(last_good_zxid.0.saturating_add(1)));
         }
         let from = (self.logs.iter()).rposition(|(first, _)| *first <= last_good_zxid);
         for (_, path) in self.logs[from.unwrap_or(0)..]
@@ -430,44 +393,37 @@ impl<'a> Recovery<'a> {
         })
     }
 
-    /// Returns what the operator should do instead, if cutting the log is no way to repair this.
-    pub(crate) fn other_remedy(&self) -> Option<String> {
-        let token = self.log_dir.join(TOKEN_FILE);
-        let has_token = self.disk.open(&token, false).is_ok();
-        let token = token.display();
-        Some(if self.is_member() {
-            "This is an ensemble member: start it, and it resyncs from the others".into()
-        } else if self.report.snapshot.is_none() && self.history.is_some() {
-            "The log cannot replace a missing snapshot. Check dataDir, or restore a backup".into()
-        } else if self.report.snapshot.is_none() {
-            format!(
-                "Check dataDir, or restore a backup. If the log is complete from log.1, move the \
-                 snapshots away, delete {token} if dataDir has no txnLogState, and start once with \
-                 snapshot.trust.empty=true"
-            )
-        } else if self.is_unrelated || self.logs.is_empty() && !has_token {
-            format!(
-                "Check that dataLogDir is set and mounted, and pass it to `zk repair` with \
-                 --log-dir. If the logs are gone for good, restore a backup, or create an empty \
-                 file {token}, alone in its directory, and run `zk repair`"
-            )
-        } else {
-            return None;
-        })
+    /// Returns the zxid in the name of the log file in which the verified prefix ends.
+    pub(crate) fn last_file(&self) -> Zxid {
+        self.history
+            .as_ref()
+            .map_or(self.report.last_zxid, |it| it.last_file)
     }
 
-    fn is_member(&self) -> bool {
-        self.has_manifest && EpochFiles::exist(self.disk, self.snap_dir)
+    /// Returns whether intact entries of one file skip zxids. An Apache follower can log that.
+    pub(crate) fn has_gap_within_file(&self) -> bool {
+        let first_entry = FileHeader::LENGTH as u64;
+        matches!(self.damage, Some(StorageError::ZxidGap { offset, .. }) if offset > first_entry)
+    }
+
+    /// Returns whether the only damage is in the log that was written after the manifest.
+    pub(crate) fn is_damage_in_tail(&self) -> bool {
+        use StorageError::{Corrupt, ZxidGap};
+        self.can_purge()
+            && self.report.last_zxid >= self.manifest.last
+            && matches!(self.damage, Some(Corrupt { .. } | ZxidGap { .. }))
+    }
+
+    /// Returns whether the files before the snapshot are known to be older parts of this history.
+    pub(crate) fn can_purge(&self) -> bool {
+        self.report.snapshot.is_some() && !self.is_unrelated
     }
 
     /// Fails if a member has cut its history because of damage, and has yet to resync.
     pub(crate) fn check_resynced(&self) -> Result<(), StorageError> {
         let last = self.report.last_zxid;
-        match self
-            .manifest
-            .lost
-            .filter(|_| self.damage.is_none() && self.is_member())
-        {
+        let is_member = self.damage.is_none() && EpochFiles::exist(self.disk, self.snap_dir);
+        match self.manifest.lost.filter(|_| is_member) {
             Some(logged) if logged > last => Err(StorageError::NotResynced { last, logged }),
             _ => Ok(()),
         }
@@ -484,40 +440,44 @@ impl<'a> Recovery<'a> {
         checkpoints.extend(self.report.snapshot);
         checkpoints.extend(self.history.iter().flat_map(|it| &it.epoch_ends));
         checkpoints.retain(|zxid| (oldest.max(Zxid(1))..=last).contains(zxid));
-        if manifest.is_unsynced {
-            tracing::warn!(
-                "this member ran with forceSync=no and did not stop cleanly, so it may have lost \
-                 writes; it does not vote until it has synced with a leader"
-            );
-            manifest.lost.get_or_insert_default();
-        }
         manifest.seal(last);
         Ok(manifest)
     }
 
-    /// Removes what a crash left behind, and makes everything that was replayed durable.
-    pub(crate) fn clean_up(&self) -> Result<(), StorageError> {
+    /// Displaces a torn write, and makes everything that was replayed durable. Needs no free space.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a file cannot be written or fsynced.
+    pub fn clean_up(&self) -> Result<(), StorageError> {
         let disk = self.disk;
         for warning in &self.report.warnings {
             tracing::warn!("{warning}");
         }
-        if let Some(history) = &self.history {
-            for (index, (path, end)) in history.finished.iter().enumerate() {
-                let is_last = index + 1 == history.finished.len();
-                let cleaned = if is_last && end.offset == 0 && end.check(path).is_ok() {
-                    disk.remove(path)
-                } else {
-                    let is_open = is_last && !history.is_sealed();
-                    let recent = self.recent.1.back().map(|entry| entry.offset);
-                    make_durable(disk, path, is_last, is_open.then_some((end, recent)))
-                };
-                cleaned.map_err(StorageError::io("fsync", path))?;
+        let both = [self.snap_dir, self.log_dir];
+        let finished = self.history.as_ref().map_or(&[][..], |it| &it.finished);
+        for (index, (path, end)) in finished.iter().enumerate() {
+            let is_last = index + 1 == finished.len();
+            if is_last && end.data_end == 0 {
+                (disk.remove(path)).map_err(StorageError::io("remove", path))?;
+                continue;
+            }
+            let is_open = is_last && self.history.as_ref().is_some_and(|it| !it.is_sealed());
+            let recent = self.recent.1.back().map(|entry| entry.offset);
+            make_durable(disk, path, is_last, is_open.then_some((end, recent)))
+                .map_err(StorageError::io("fsync", path))?;
+            if is_open && end.data_end > end.offset {
+                // If it stays, the next file's first zxid shows that it is not part of the history.
+                let (set, last) = (DisplacedSet::new(disk, both)?, self.report.last_zxid);
+                StorageError::unless_disk_full(set.truncate_log(
+                    self.log_dir,
+                    last,
+                    self.last_file(),
+                ))?;
             }
         }
         // Like file contents, a directory entry can be visible without being durable.
-        let both = [self.snap_dir, self.log_dir];
         for dir in &both[usize::from(self.snap_dir == self.log_dir)..] {
-            remove_temp_files(disk, dir, |name| names::TEMP_FILES.contains(&name))?;
             disk.sync_dir(dir).map_err(StorageError::io("fsync", dir))?;
         }
         Ok(())
@@ -528,8 +488,7 @@ impl<'a> Recovery<'a> {
 ///
 /// After a kill or a failed fsync, its end may exist only in the page cache. A power failure could
 /// then lose those entries but keep the next file, or undo a truncation. A failed fsync marks the
-/// pages clean, so an unsealed `tail` is written again, with zeros in place of a torn write. It
-/// comes with the offset of the last entry.
+/// pages clean, so an unsealed `tail` is written again. It comes with the offset of the last entry.
 fn make_durable(
     disk: &dyn Disk,
     path: &Path,
@@ -545,31 +504,17 @@ fn make_durable(
     // Setting the current size again would be a no-op, so grow the file by one byte first.
     let size = file.size()?;
     file.set_size(size + 1)?;
-    file.set_size(size)?;
+    // Free the preallocated space, unless it holds a torn write.
+    let clean_end = tail.filter(|(end, _)| end.data_end == end.offset);
+    file.set_size(clean_end.map_or(size, |(end, _)| end.offset))?;
     if let Some((end, last_entry)) = tail {
         let from = end.offset.saturating_sub(MAX_UNSYNCED_BYTES);
         let from = from.min(last_entry.unwrap_or(from));
-        let mut tail = vec![0; (end.data_end - from) as usize];
-        let valid = &mut tail[..(end.offset - from) as usize];
-        if read_full(&*file, valid, from)? < valid.len() {
+        let mut tail = vec![0; (end.offset - from) as usize];
+        if read_full(&*file, &mut tail, from)? < tail.len() {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         file.write_at(&tail, from)?;
     }
     file.sync()
-}
-
-/// Removes temporary files left by a crash.
-pub(crate) fn remove_temp_files(
-    disk: &dyn Disk,
-    dir: &Path,
-    is_temp: fn(&str) -> bool,
-) -> Result<(), StorageError> {
-    let listed = disk.list(dir).map_err(StorageError::io("list", dir))?;
-    for name in listed.iter().filter(|name| is_temp(name)) {
-        let path = dir.join(name);
-        disk.remove(&path)
-            .map_err(StorageError::io("remove", &path))?;
-    }
-    Ok(())
 }

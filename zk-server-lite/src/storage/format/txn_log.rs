@@ -71,6 +71,8 @@ impl Default for LogOptions {
 struct Segment {
     path: PathBuf,
     file: Arc<dyn DiskFile>,
+    /// A random number, because a truncation can reuse the file's name.
+    id: u64,
     last_zxid: Zxid,
     /// The offset of the next entry.
     position: u64,
@@ -115,8 +117,8 @@ pub struct TxnLog {
 impl TxnLog {
     /// Opens the log in the `version-2` directory `dir` for appending.
     ///
-    /// No log file is created until the first append. Call [`recover`](super::recover()) first to
-    /// clean up after any crash.
+    /// No log file is created until the first append. Call
+    /// [`Recovery::clean_up`](super::Recovery::clean_up) first.
     #[must_use]
     pub fn open(disk: Arc<dyn Disk>, dir: PathBuf, options: LogOptions) -> Self {
         let max_segment_bytes = if options.force_sync {
@@ -318,19 +320,34 @@ impl TxnLog {
         let position = buf.len() as u64;
         let allocated = allocated.max(position);
         // Record the file before its contents are acknowledged, so that its loss is always noticed.
+        let id = fastrand::u64(..);
         if let Some(manifest) = &self.manifest {
-            let is_unsynced = !self.options.force_sync;
-            manifest.update(|manifest| manifest.open_log(first_zxid, allocated, is_unsynced))?;
+            manifest.update(|manifest| {
+                manifest.open_log(first_zxid, id);
+                manifest.unsynced =
+                    (!self.options.force_sync).then(|| self.disk.boot_id().unwrap_or_default());
+            })?;
         }
         self.segment = Some(Segment {
             path,
             file,
+            id,
             last_zxid: self.batch_end,
             position,
             allocated,
             unsynced: 0,
         });
+        self.advance_watermark();
         Ok(())
+    }
+
+    /// Runs before the batch is acknowledged, so that a killed process leaves an exact watermark.
+    fn advance_watermark(&self) {
+        if let (Some(manifest), Some(segment)) = (&self.manifest, &self.segment)
+            && let Some(watermark) = manifest.watermark.get()
+        {
+            watermark.advance(segment.id, segment.last_zxid);
+        }
     }
 
     fn fsync_segment(&mut self) -> Result<(), StorageError> {
@@ -342,6 +359,7 @@ impl TxnLog {
                     .map_err(StorageError::io("fsync", &segment.path))?;
             }
             segment.unsynced = 0;
+            self.advance_watermark();
         }
         Ok(())
     }
@@ -350,7 +368,10 @@ impl TxnLog {
     fn finish_segment(&mut self) -> Result<(), StorageError> {
         self.fsync_segment()?;
         if let (Some(manifest), Some(segment)) = (&self.manifest, &self.segment) {
-            manifest.update(|manifest| manifest.seal(segment.last_zxid))?;
+            manifest.update(|manifest| {
+                manifest.seal(segment.last_zxid);
+                manifest.unsynced = None;
+            })?;
         }
         if let Some(segment) = self.segment.take()
             && segment.allocated > segment.position

@@ -181,6 +181,12 @@ impl ConfigFiles {
                 let _ = self.disk.remove(&self.sibling(TEMP_SUFFIX));
                 Ok(false)
             }
+            Err(error) if error.is_disk_full() => {
+                let synced = self
+                    .sync_dir()
+                    .map_err(StorageError::io("fsync", &self.path));
+                synced.map(|()| true)
+            }
             result => result.map(|()| true),
         }
     }

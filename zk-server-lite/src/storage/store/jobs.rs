@@ -43,7 +43,7 @@ impl Job {
     pub(crate) fn is_bulk(&self) -> bool {
         match self {
             Self::Write(_, write) => {
-                matches!(write, Write::Truncate(_) | Write::InstallSnapshot(_))
+                matches!(write, Write::Truncate(_) | Write::InstallSnapshot(..))
             }
             _ => true,
         }

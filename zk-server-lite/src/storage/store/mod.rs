@@ -14,12 +14,15 @@ mod snapshot_policy;
 
 pub use jobs::Job;
 pub(crate) use jobs::next_batch;
+pub(crate) use repair::check_not_member;
+pub use repair::{Repair, repair};
 pub(crate) use snapshot::CHUNK_LIMIT;
 pub use snapshot::SnapshotJob;
 
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::time::Instant;
 
 use zk_proto::Zxid;
 use zk_zab::{Txn, Write};
@@ -28,16 +31,15 @@ use crate::engine::Database;
 use crate::metrics::Summary;
 use crate::storage::format::manifest::{ManifestFile, TOKEN_FILE};
 use crate::storage::format::{
-    Compression, DataDir, Disk, DisplacedSet, EpochFiles, HistoryReader, LogEntry, LogOptions,
-    MIN_RETAIN_COUNT, Recovery, Restore, SnapshotWriter, StorageError, TxnLog, expire_displaced,
-    file_len, list_logs, log_bytes_after, names, purge, write_checksummed,
+    Compression, DataDir, Disk, DisplacedSet, ENSEMBLE_ID_FILE, EpochFiles, HistoryReader,
+    LogEntry, LogOptions, MIN_RETAIN_COUNT, Recovery, Restore, SnapshotWriter, StorageError,
+    TxnLog, Watermark, can_displace_all, expire_displaced, file_len, list_logs, log_bytes_after,
+    names, purge, remove_files, write_checksummed,
 };
 use crate::sync::Mutex;
 use config_files::ConfigFiles;
 use snapshot_policy::SnapshotPolicy;
 
-/// The file in the snapshot directory that holds a member's ensemble id.
-const ENSEMBLE_ID_FILE: &str = "ensembleId";
 /// Maximum number of bytes to read from the log at a time when syncing a learner.
 const MAX_LOG_CHUNK_BYTES: usize = 1 << 20;
 
@@ -127,6 +129,10 @@ impl Files {
         self.expire_displaced();
     }
 
+    pub(crate) fn watermark(&self) -> Option<&Watermark> {
+        self.manifest.watermark.get()
+    }
+
     fn write_token(&self) -> Result<(), StorageError> {
         let path = self.dir.log_dir().join(TOKEN_FILE);
         write_checksummed(&*self.disk, &path, self.manifest.get().token)
@@ -170,6 +176,8 @@ pub struct Store {
     log_options: LogOptions,
     extended_types: bool,
     trust_empty: bool,
+    /// The number of snapshots to keep, if autopurge is enabled.
+    retain_count: Option<usize>,
     policy: SnapshotPolicy,
     /// `None` on a standalone server.
     epochs: Option<EpochFiles>,
@@ -207,8 +215,8 @@ impl Store {
                 Write::AcceptedEpoch(epoch) => self.epochs().set_accepted(epoch.0)?,
                 Write::CurrentEpoch(epoch) => self.epochs().set_current(epoch.0)?,
                 Write::Truncate(zxid) => self.rewrite(|store| store.truncate(zxid))?,
-                Write::InstallSnapshot(zxid) => {
-                    self.rewrite(|store| store.install_snapshot(zxid))?
+                Write::InstallSnapshot(zxid, shared) => {
+                    self.rewrite(|store| store.install_snapshot(zxid, shared))?
                 }
                 Write::MayHaveLostLog(is_lost) => self.files.manifest.update(|manifest| {
                     manifest.lost = is_lost.then(|| manifest.lost.unwrap_or_default());
@@ -339,7 +347,13 @@ impl Store {
     ///
     /// Returns an error if the files cannot be read or are corrupt.
     pub fn rebuild(&mut self) -> Result<Database, StorageError> {
-        Ok(self.rewrite(|store| store.recover(false))?.0)
+        self.rewrite(|store| {
+            let (started, files) = (Instant::now(), Arc::clone(&store.files));
+            let mut database = Database::empty(store.extended_types);
+            let recovery = files.scan(store.trust_empty, &mut database)?;
+            store.finish_recovery(recovery, &database, started)?;
+            Ok(database)
+        })
     }
 
     /// Closes the transaction log cleanly.
@@ -402,13 +416,14 @@ impl Store {
         let (mut kept, end) = (base.unwrap_or_default(), self.files.last_logged());
         let logs = list_logs(self.disk(), self.log_dir())?;
         let mut history = HistoryReader::new(self.log_dir(), logs, kept, self.files.manifest.get());
+        let mut last_file = kept;
         while kept < last_zxid
             && let Some(entry) = history.next_until(self.disk(), end)?
             && entry.zxid <= last_zxid
         {
-            kept = entry.zxid;
+            (kept, last_file) = (entry.zxid, history.last_file);
         }
-        self.displace(kept, kept, |zxid| zxid > last_zxid)?;
+        self.displace(kept, last_file, |zxid| zxid > last_zxid)?;
         self.log_start = self.log_start.min(last_zxid);
         if last_zxid == Zxid(0) {
             // A SNAP sync may have displaced `snapshot.0`, and recovery rejects a log without one.
@@ -417,7 +432,8 @@ impl Store {
         Ok(())
     }
 
-    fn install_snapshot(&mut self, last_zxid: Zxid) -> Result<(), StorageError> {
+    /// Replaces the history with the staged snapshot, which contains the old one up to `shared`.
+    fn install_snapshot(&mut self, last_zxid: Zxid, mut shared: Zxid) -> Result<(), StorageError> {
         let current_epoch = |epochs: &EpochFiles| epochs.current().max(last_zxid.epoch());
         if let Some(epochs) = &self.epochs {
             epochs.stage_current(current_epoch(epochs))?;
@@ -428,16 +444,32 @@ impl Store {
             .store(writer.bytes_written(), Ordering::Release);
         let (disk, snap_dir, log_dir) = (self.disk(), self.snap_dir(), self.log_dir());
         let set = DisplacedSet::new(disk, [snap_dir, log_dir])?;
-        let (same, others): (Vec<_>, Vec<_>) = (names::list_snapshots(disk, snap_dir)?.into_iter())
-            .partition(|(zxid, ..)| *zxid == last_zxid);
-        for (.., overwritten) in same {
-            set.copy(snap_dir, &overwritten)?;
+        let has_diverged = shared < self.files.last_logged();
+        // The operator can go back only to a whole history, so keep all of it if there is room.
+        if has_diverged && can_displace_all(disk, snap_dir)? && can_displace_all(disk, log_dir)? {
+            shared = Zxid(0);
+        }
+        let (mut displaced, mut redundant) = (Vec::new(), Vec::new());
+        for (zxid, _, path) in names::list_snapshots(disk, snap_dir)? {
+            match (
+                zxid <= shared && (shared > Zxid(0) || !has_diverged),
+                zxid == last_zxid,
+            ) {
+                (false, false) => displaced.push(path),
+                (false, true) => set.copy(snap_dir, &path)?,
+                (true, false) => redundant.push(path),
+                (true, true) => {}
+            }
         }
         writer.finish(last_zxid, None)?;
-        // The existing logs and snapshots belong to the history that is being replaced.
         self.end_history_at(last_zxid, || {
-            set.truncate_log(log_dir, Zxid(0))?;
-            set.move_files(snap_dir, &Vec::from_iter(others.into_iter().map(|it| it.2)))
+            if has_diverged {
+                set.truncate_log(log_dir, shared, shared)?;
+            }
+            set.move_files(snap_dir, &displaced)?;
+            remove_files(disk, snap_dir, &redundant)?;
+            let logs = list_logs(disk, log_dir)?.into_iter().map(|(_, path)| path);
+            remove_files(disk, log_dir, &Vec::from_iter(logs))
         })?;
         self.log_start = last_zxid;
         self.policy.reset();
@@ -447,12 +479,12 @@ impl Store {
         }
     }
 
-    /// Displaces the matching snapshots and then the log after `kept_log`, which leaves a history
-    /// that ends at `last`. A snapshot that outlived its log would restore the displaced writes.
+    /// Displaces the matching snapshots and then the log after `last`, which `log.<last_file>`
+    /// holds. A snapshot that outlived its log would restore the displaced writes.
     fn displace(
         &self,
         last: Zxid,
-        kept_log: Zxid,
+        last_file: Zxid,
         is_displaced: impl Fn(Zxid) -> bool,
     ) -> Result<(), StorageError> {
         let (disk, snap_dir, log_dir) = (self.disk(), self.snap_dir(), self.log_dir());
@@ -461,7 +493,7 @@ impl Store {
         let snapshots = snapshots.filter_map(|(zxid, _, path)| is_displaced(zxid).then_some(path));
         self.end_history_at(last, || {
             set.move_files(snap_dir, &Vec::from_iter(snapshots))?;
-            set.truncate_log(log_dir, kept_log)
+            set.truncate_log(log_dir, last, last_file)
         })
     }
 
@@ -503,6 +535,10 @@ impl Store {
 
     fn disk(&self) -> &dyn Disk {
         &*self.files.disk
+    }
+
+    fn dirs(&self) -> [&Path; 2] {
+        [self.snap_dir(), self.log_dir()]
     }
 
     fn snap_dir(&self) -> &Path {

@@ -12,25 +12,29 @@ use zk_proto::Zxid;
 use zk_proto::quorum::ServerId;
 use zk_zab::{Epoch, Membership, RecoveredState};
 
+use super::repair::{member_refusal, parent, refusal, repair_command};
 use super::snapshot_policy::{LogSize, SnapshotPolicy};
-use super::{CHUNK_LIMIT, ConfigFiles, ENSEMBLE_ID_FILE, Files, Store, entry_to_txn};
+use super::{CHUNK_LIMIT, ConfigFiles, Files, Store, entry_to_txn};
 use crate::Secret;
 use crate::config::ServerConfig;
-use crate::engine::{Database, SnapshotEncoder};
+use crate::engine::{Database, SKIPPED_EPOCHS, SnapshotEncoder};
 use crate::storage::format::RecoveryWarning::{CorruptLog, CorruptSnapshot};
 use crate::storage::format::manifest::Manifest;
-use crate::storage::format::names::STAGED_SNAPSHOT;
+use crate::storage::format::names::is_temp;
 use crate::storage::format::{
-    DataDir, Disk, EpochFiles, LogEntry, LogOptions, RecoveryReport, StorageError,
-    check_not_member, exists, open_session_secret, read_value, remove_temp_files,
+    DataDir, Disk, ENSEMBLE_ID_FILE, EpochFiles, LogEntry, LogOptions, Recovery, RecoveryReport,
+    StorageError, Watermark, list_files, member_files, open_session_secret, read_value,
+    remove_files,
 };
 
 /// The maximum zxid that the server accepts from recovery. A higher value would leave too few zxids
 /// for new transactions.
 const MAX_STARTUP_ZXID: Zxid = Zxid(i64::MAX - (1 << 56));
 
-/// The end of a damaged log is often unknown, so this is more than any one log file holds.
-const ZXIDS_SKIPPED_AFTER_REPAIR: i64 = 1 << 27;
+const DAMAGE_ADVICE: &str = "Check that dataDir and dataLogDir are mounted. To use the files as they \
+    are, because you changed them on purpose or have no better copy";
+const MEMBER_ADVICE: &str = "If the other members are intact, move this one's version-2 directories \
+    away, and it resyncs. To use the files as they are";
 
 /// The last transactions of the log, and the zxid that precedes them.
 type Recent = (Zxid, VecDeque<LogEntry>);
@@ -48,12 +52,21 @@ impl Store {
         config: &ServerConfig,
     ) -> Result<(Self, Database, Secret), StorageError> {
         let mut store = Self::lock(disk, data_dir, config)?;
-        check_not_member(store.disk(), store.snap_dir())?;
-        let (mut database, report, _) = store.recover(false)?;
-        let secret = open_session_secret(store.disk(), store.snap_dir())?;
-        // Clients may have seen the zxids that `zk repair` dropped, so do not reuse them.
-        let lost = store.files.manifest.get().lost;
-        let resumed = lost.map(|zxid| Zxid(zxid.0.saturating_add(ZXIDS_SKIPPED_AFTER_REPAIR)));
+        let (mut database, report, _, has_consent) = store.start(false)?;
+        let (disk, snap_dir) = (store.disk(), store.snap_dir());
+        if has_consent {
+            let epoch = Epoch(EpochFiles::highest(disk, snap_dir).min(Epoch::MAX.0));
+            let known = Some(report.last_zxid.max(epoch.zxid(0)));
+            (store.files.manifest).update(|it| it.lost = it.lost.max(known))?;
+            remove_files(disk, snap_dir, &member_files(disk, snap_dir)?)?;
+        }
+        let secret = open_session_secret(disk, snap_dir)?;
+        // Clients may have seen the zxids that were given up, so do not reuse them.
+        let (lost, skipped) = (
+            store.files.manifest.get().lost,
+            Epoch(SKIPPED_EPOCHS).zxid(0),
+        );
+        let resumed = lost.map(|zxid| Zxid(zxid.0.saturating_add(skipped.0)));
         database.tree.advance_last_zxid(resumed.unwrap_or_default());
         let was_repaired = database.finish_standalone_recovery() || lost.is_some();
         let last_zxid = database.tree.last_zxid();
@@ -82,6 +95,7 @@ impl Store {
                 .manifest
                 .update(|manifest| manifest.lost = None)?;
         }
+        store.clear_consents()?;
         store.open_log();
         Ok((store, database, secret))
     }
@@ -98,7 +112,7 @@ impl Store {
     ) -> Result<(Self, Database, RecoveredState), StorageError> {
         let mut store = Self::lock(Arc::clone(&disk), data_dir, config)?;
         let has_run = EpochFiles::exist(&*disk, store.snap_dir());
-        let (database, report, (base_zxid, recent)) = store.recover(true)?;
+        let (database, report, (base_zxid, recent), has_consent) = store.start(true)?;
         let last_zxid = database.tree.last_zxid();
         let manifest = &store.files.manifest;
         let mark_lost = || manifest.update(|it| it.lost = it.lost.max(Some(last_zxid)));
@@ -124,8 +138,19 @@ impl Store {
             // snapshot at a later zxid would prevent truncating the log to an earlier point.
             store.write_snapshot(&Database::empty(config.extended_types))?;
         }
-        let mut epochs = EpochFiles::open(Arc::clone(&disk), store.snap_dir(), last_zxid, || {
+        if has_consent {
+            // Clients may have seen the zxids that were given up, so do not reuse them.
+            let known = manifest.get().lost.unwrap_or_default().max(last_zxid);
+            let epoch = EpochFiles::highest(&*disk, store.snap_dir()).max(known.epoch());
+            let epoch = epoch.saturating_add(SKIPPED_EPOCHS).min(Epoch::MAX.0);
+            EpochFiles::reset_accepted(&*disk, store.snap_dir(), epoch)?;
+        }
+        let epochs = EpochFiles::open(Arc::clone(&disk), store.snap_dir(), last_zxid, || {
             on_damage("currentEpoch")
+        });
+        let mut epochs = epochs.map_err(|error| match error {
+            StorageError::AcceptedEpochLost { .. } => refusal(store.dirs(), error, MEMBER_ADVICE),
+            error => error,
         })?;
         let id_path = store.snap_dir().join(ENSEMBLE_ID_FILE);
         let ensemble_id = match read_value(&*disk, &id_path, "a hexadecimal ensemble id") {
@@ -135,7 +160,8 @@ impl Store {
             }
             read => read?,
         };
-        store.apply_initialize_file(&mut epochs, last_zxid)?;
+        store.allow_voting(&mut epochs, last_zxid, has_consent)?;
+        store.clear_consents()?;
         let lost = manifest.get().lost;
         store.log_start = report.snapshot.unwrap_or_default();
         let state = RecoveredState {
@@ -148,6 +174,7 @@ impl Store {
             last_known_zxid: lost.unwrap_or_default(),
             ensemble_id,
             ensemble_id_seed: random(data_dir)?,
+            repair_command: repair_command(store.dirs()),
         };
         store.epochs = Some(epochs);
         store.open_log();
@@ -168,22 +195,21 @@ impl Store {
         mut membership: Membership,
     ) -> Result<Membership, StorageError> {
         let disk = Arc::clone(&self.files.disk);
-        let data_dir = self.snap_dir().parent().expect("`version-2` has a parent");
+        let data_dir = parent(self.snap_dir());
         let files = ConfigFiles::open(disk, path, data_dir, my_id, &mut membership)?;
         self.config_files = Some(files);
         Ok(membership)
     }
 
-    pub(super) fn lock(
+    fn lock(
         disk: Arc<dyn Disk>,
         data_dir: &Path,
         config: &ServerConfig,
     ) -> Result<Self, StorageError> {
         let dir = DataDir::open(&*disk, data_dir, config.data_log_dir.as_deref())?;
-        // Not part of recovery, which also runs while a snapshot is arriving.
-        remove_temp_files(&*disk, dir.snap_dir(), |name| {
-            name.starts_with(STAGED_SNAPSHOT)
-        })?;
+        for dir in [dir.snap_dir(), dir.log_dir()] {
+            remove_files(&*disk, dir, &list_files(&*disk, dir, is_temp)?)?;
+        }
         Ok(Self {
             files: Arc::new(Files::new(disk, dir, config.snapshot_compression)),
             log_options: LogOptions {
@@ -193,6 +219,7 @@ impl Store {
             },
             extended_types: config.extended_types,
             trust_empty: config.trust_empty,
+            retain_count: (config.purge_interval_hours > 0).then_some(config.snap_retain_count),
             policy: SnapshotPolicy::new(config),
             epochs: None,
             config_files: None,
@@ -204,29 +231,24 @@ impl Store {
         })
     }
 
-    /// Consumes the `initialize` file, with which the operator lets the member vote with the data
-    /// that it has (disk-formats, 8.3).
-    fn apply_initialize_file(
+    /// Lets the member vote with the data that it has, after a repair or if there is an `initialize`
+    /// file (disk-formats, 8.3).
+    fn allow_voting(
         &self,
         epochs: &mut EpochFiles,
         last_zxid: Zxid,
+        has_consent: bool,
     ) -> Result<(), StorageError> {
-        let (disk, dirs) = (self.disk(), [self.snap_dir(), self.log_dir()]);
-        for parent in dirs.into_iter().filter_map(Path::parent) {
-            let path = parent.join("initialize");
-            if !exists(disk, &path)? {
-                continue;
-            }
-            tracing::info!(path = %path.display(), "voting with the data that this server has");
-            // L1: `currentEpoch` may have outlived its history, and must not beat a longer one.
-            if self.files.manifest.get().lost.is_some() {
+        let (disk, manifest) = (self.disk(), &self.files.manifest);
+        for dir in self.dirs().map(parent) {
+            let markers = list_files(disk, dir, |name| name == "initialize")?;
+            if (has_consent || !markers.is_empty()) && manifest.get().lost.is_some() {
+                tracing::info!("voting with the data that this server has");
+                // L1: `currentEpoch` may have outlived its history, and must not beat a longer one.
                 epochs.set_current(last_zxid.epoch())?;
+                manifest.update(|manifest| manifest.lost = None)?;
             }
-            self.files
-                .manifest
-                .update(|manifest| manifest.lost = None)?;
-            let removed = disk.remove(&path).and_then(|()| disk.sync_dir(parent));
-            removed.map_err(StorageError::io("remove", &path))?;
+            remove_files(disk, dir, &markers)?;
         }
         Ok(())
     }
@@ -238,41 +260,83 @@ impl Store {
         Ok(())
     }
 
-    /// Loads the newest snapshot and replays the log, which must be closed.
+    /// Recovers at startup, and also returns whether the operator has accepted the files.
     ///
-    /// Fails if the history is damaged, unless this is the start of a member that can resync.
-    pub(super) fn recover(
+    /// Fails if the history is damaged, unless something allows the server to cut it.
+    fn start(
         &mut self,
-        can_resync: bool,
-    ) -> Result<(Database, RecoveryReport, Recent), StorageError> {
-        let start = Instant::now();
+        is_member: bool,
+    ) -> Result<(Database, RecoveryReport, Recent, bool), StorageError> {
+        let (started, files) = (Instant::now(), Arc::clone(&self.files));
         let mut database = Database::empty(self.extended_types);
-        let files = Arc::clone(&self.files);
         let mut recovery = files.scan(self.trust_empty, &mut database)?;
-        // Files that only Apache ZooKeeper has used may be unusual rather than damaged, on every
-        // member at once.
-        if let Some(damage) =
-            (recovery.damage.as_ref()).filter(|_| can_resync && recovery.has_manifest)
-        {
-            self.repair_member(&recovery, damage)?;
+        let (report, manifest) = (&recovery.report, &recovery.manifest);
+        let has_consent = self.has_consent(report.last_zxid)?;
+        if !is_member && !has_consent && !member_files(self.disk(), self.snap_dir())?.is_empty() {
+            return Err(member_refusal(self.dirs()));
+        }
+        let is_unsynced = manifest.may_have_lost_unsynced(self.disk());
+        let (may_cut, advice) = match is_member {
+            // Files that only Apache ZooKeeper has used may be unusual on every member at once.
+            true => (
+                recovery.has_manifest || recovery.has_gap_within_file(),
+                MEMBER_ADVICE,
+            ),
+            false => (is_unsynced && recovery.is_damage_in_tail(), DAMAGE_ADVICE),
+        };
+        if let Some(damage) = (recovery.damage.as_ref()).filter(|_| !may_cut && !has_consent) {
+            return Err(refusal(self.dirs(), damage.clone(), advice));
+        }
+        // Make room before the first write.
+        if let Some(retain) = self.retain_count.filter(|_| recovery.can_purge()) {
+            let is_corrupt = |it: &&_| matches!(it, CorruptSnapshot { .. });
+            files.purge(retain + report.warnings.iter().filter(is_corrupt).count());
+        }
+        files.expire_displaced();
+        if let Some(damage) = &recovery.damage {
+            self.cut_to_prefix(&recovery, damage, is_member)?;
             recovery = files.scan(self.trust_empty, &mut database)?;
         }
-        if let Some(damage) = &recovery.damage {
-            return Err(self.refusal(&recovery, damage));
+        if is_member && is_unsynced {
+            tracing::warn!(
+                "this member ran with forceSync=no, did not stop cleanly, and the machine may have \
+                 restarted since; it does not vote until it has synced with a leader"
+            );
         }
+        // An empty directory proves nothing, even with the epoch files of Apache ZooKeeper.
+        let is_empty = !recovery.has_manifest && recovery.report.last_zxid == Zxid(0);
+        if is_member && (is_unsynced || is_empty) {
+            recovery.manifest.lost.get_or_insert_default();
+        }
+        // A member's log sets this for each file.
+        recovery.manifest.unsynced = (!is_member && !self.log_options.force_sync)
+            .then(|| self.disk().boot_id().unwrap_or_default());
+        let (report, recent) = self.finish_recovery(recovery, &database, started)?;
+        Ok((database, report, recent, has_consent))
+    }
+
+    /// Makes a complete history durable, and records where it ends. The log must be closed.
+    pub(super) fn finish_recovery(
+        &mut self,
+        recovery: Recovery<'_>,
+        database: &Database,
+        started: Instant,
+    ) -> Result<(RecoveryReport, Recent), StorageError> {
+        let recovery = recovery.complete()?;
         recovery.clean_up()?;
         let mut manifest = recovery.sealed_manifest()?;
         self.assign_token(&mut manifest)?;
-        let report = recovery.report;
-        // An empty directory proves nothing, even with the epoch files of Apache ZooKeeper.
-        if can_resync && !recovery.has_manifest && report.last_zxid == Zxid(0) {
-            manifest.lost = Some(report.last_zxid);
+        let (files, report) = (&self.files, recovery.report);
+        // The stored manifest stays true until the next change, which writes all of it.
+        let stored = files.manifest.update(|stored| *stored = manifest);
+        StorageError::unless_disk_full(stored.and_then(|()| files.write_token()))?;
+        if self.log_options.force_sync {
+            let opened = Watermark::open(self.disk(), self.log_dir());
+            StorageError::unless_disk_full(
+                opened.map(|it| drop(files.manifest.watermark.set(it))),
+            )?;
         }
-        files.manifest.update(|stored| *stored = manifest)?;
-        files.write_token()?;
-        files
-            .last_logged
-            .store(report.last_zxid.0, Ordering::Release);
+        (files.last_logged).store(report.last_zxid.0, Ordering::Release);
         files.expire_displaced();
         if (report.warnings.iter())
             .any(|it| matches!(it, CorruptSnapshot { .. } | CorruptLog { .. }))
@@ -294,16 +358,16 @@ impl Store {
         self.files
             .snapshot_bytes
             .store(report.snapshot_bytes, Ordering::Release);
-        self.files.metrics.recovery.add(start.elapsed());
+        self.files.metrics.recovery.add(started.elapsed());
         tracing::info!(
             path = %self.snap_dir().display(),
             zxid = %database.tree.last_zxid(),
             replayed = report.replayed,
             nodes = database.tree.node_count(),
-            took_ms = start.elapsed().as_millis() as u64,
+            took_ms = started.elapsed().as_millis() as u64,
             "recovered state from the data directory"
         );
-        Ok((database, report, recovery.recent))
+        Ok((report, recovery.recent))
     }
 
     pub(super) fn write_snapshot(&self, database: &Database) -> Result<(), StorageError> {

@@ -1,96 +1,201 @@
-//! The response to a damaged history: keep the verified prefix, and displace the rest.
+//! The response to a damaged or altered history: keep the verified prefix, and displace the rest.
 //!
-//! A member does this by itself, because the others have its history. For a standalone server, only
-//! the operator can accept the loss.
+//! A member does this by itself, because the others have its history. Wherever writes may be lost
+//! for good, the operator must accept that. `zk repair` only records the consent, as an empty file
+//! that names the last zxid to keep. The next start does the work, because only the server knows
+//! whether it is standalone, and its files keep their owner that way.
 
-use std::path::Path;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
 use zk_proto::Zxid;
 
 use super::Store;
-use crate::config::ServerConfig;
-use crate::storage::format::{Discard, Disk, Loss, Recovery, StorageError};
+use crate::engine::Database;
+use crate::storage::format::{
+    Discard, Disk, Loss, Recovery, StorageError, VERSION_DIR, list_files, member_files,
+    remove_files,
+};
+
+const CONSENT_PREFIX: &str = "repair-keep-";
+
+/// What the operator accepts with a repair.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Repair {
+    /// The damage that was found, if any. A member that is waiting has already displaced it.
+    pub damage: Option<StorageError>,
+    /// The transactions that are given up.
+    pub loss: Loss,
+    /// Whether the files are an ensemble member's.
+    pub is_member: bool,
+}
+
+/// Reports what accepting the files as they are gives up. With `apply`, the next start accepts them,
+/// unless the history has changed by then.
+///
+/// # Errors
+///
+/// Returns an error if `data_dir` is not a `dataDir`, or a file cannot be read or created.
+pub fn repair(
+    disk: &dyn Disk,
+    data_dir: &Path,
+    data_log_dir: Option<&Path>,
+    apply: bool,
+) -> Result<Repair, StorageError> {
+    let snap_dir = data_dir.join(VERSION_DIR);
+    let log_dir = data_log_dir.unwrap_or(data_dir).join(VERSION_DIR);
+    if let Some(dir) = [&snap_dir, &log_dir]
+        .into_iter()
+        .find(|it| disk.list(it).is_err())
+    {
+        return Err(StorageError::WrongPath {
+            path: parent(dir).to_owned(),
+            expected: "a dataDir or dataLogDir with a readable version-2 directory",
+        });
+    }
+    let recovery = Recovery::scan(disk, &snap_dir, &log_dir, false, &mut Discard)?;
+    let loss = recovery.loss()?;
+    if apply {
+        let path = consent_path(&snap_dir, loss.last_good_zxid);
+        let created = disk.create(&path).and_then(|_| disk.sync_dir(data_dir));
+        created.map_err(StorageError::io("create", &path))?;
+    }
+    Ok(Repair {
+        damage: recovery.damage,
+        loss,
+        is_member: !member_files(disk, &snap_dir)?.is_empty(),
+    })
+}
+
+/// Fails if a standalone server is given a member's directory, and no repair is pending.
+///
+/// It would log its own transactions in the ensemble's epoch, and could later win an election with
+/// them.
+pub(crate) fn check_not_member(
+    disk: &dyn Disk,
+    data_dir: &Path,
+    data_log_dir: Option<&Path>,
+) -> Result<(), StorageError> {
+    let dirs = [data_dir, data_log_dir.unwrap_or(data_dir)].map(|dir| dir.join(VERSION_DIR));
+    // Startup reports a directory that cannot be read.
+    let is_member = member_files(disk, &dirs[0]).is_ok_and(|files| !files.is_empty());
+    match is_member && consents(disk, &dirs[0])?.is_empty() {
+        true => Err(member_refusal([&dirs[0], &dirs[1]])),
+        false => Ok(()),
+    }
+}
+
+pub(super) fn member_refusal(dirs: [&Path; 2]) -> StorageError {
+    let dir = dirs[0].to_owned();
+    let advice = "Restore the server.N lines. To leave the ensemble for good";
+    refusal(dirs, StorageError::MemberDirectory { dir }, advice)
+}
+
+/// Returns the error with which the server refuses to start on the `version-2` directories `dirs`.
+pub(super) fn refusal(dirs: [&Path; 2], cause: StorageError, advice: &str) -> StorageError {
+    StorageError::Refused {
+        cause: Box::new(cause),
+        remedy: format!(
+            "{advice}, run `{}` and start the server again. Without --apply, it only shows what \
+             is given up",
+            repair_command(dirs)
+        ),
+    }
+}
+
+/// Returns the command that accepts the files, quoted for a POSIX shell.
+pub(super) fn repair_command(dirs: [&Path; 2]) -> String {
+    let [data_dir, log_dir] = dirs.map(|dir| {
+        let dir = std::path::absolute(parent(dir)).unwrap_or_else(|_| parent(dir).to_owned());
+        let text = dir.display().to_string();
+        match text
+            .chars()
+            .all(|it| it.is_alphanumeric() || "/._-".contains(it))
+        {
+            true => text,
+            false => format!("'{}'", text.replace('\'', r"'\''")),
+        }
+    });
+    match data_dir == log_dir {
+        true => format!("zk repair --apply {data_dir}"),
+        false => format!("zk repair --apply {data_dir} --log-dir {log_dir}"),
+    }
+}
+
+fn consent_path(snap_dir: &Path, last_zxid: Zxid) -> PathBuf {
+    parent(snap_dir).join(format!("{CONSENT_PREFIX}{:x}", last_zxid.0))
+}
+
+fn consents(disk: &dyn Disk, snap_dir: &Path) -> Result<Vec<PathBuf>, StorageError> {
+    list_files(disk, parent(snap_dir), |name| {
+        name.starts_with(CONSENT_PREFIX)
+    })
+}
+
+pub(super) fn parent(dir: &Path) -> &Path {
+    dir.parent().unwrap_or(dir)
+}
 
 impl Store {
-    /// Cuts a damaged history to its verified prefix. Returns `None` if there is no damage.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if a server is using the directory, a file cannot be read or moved, or the
-    /// damage has another remedy.
-    pub fn repair(
-        disk: Arc<dyn Disk>,
-        data_dir: &Path,
-        config: &ServerConfig,
-    ) -> Result<Option<Loss>, StorageError> {
-        let store = Self::lock(disk, data_dir, config)?;
-        let recovery = store.files.scan(store.trust_empty, &mut Discard)?;
-        match &recovery.damage {
-            None => return Ok(None),
-            Some(damage) if recovery.other_remedy().is_some() => {
-                return Err(store.refusal(&recovery, damage));
-            }
-            Some(_) => {}
+    /// Returns whether the operator has accepted the history that ends at `last_zxid`.
+    pub(super) fn has_consent(&self, last_zxid: Zxid) -> Result<bool, StorageError> {
+        let consents = consents(self.disk(), self.snap_dir())?;
+        let has_consent = consents.contains(&consent_path(self.snap_dir(), last_zxid));
+        if has_consent {
+            tracing::warn!(
+                "accepting the history up to zxid {last_zxid}, as `zk repair` requested"
+            );
+        } else if let Some(path) = consents.first() {
+            tracing::warn!(
+                path = %path.display(),
+                "ignoring a repair, because the history now ends at zxid {last_zxid}; either it has \
+                 changed since, or `zk repair` was given other directories"
+            );
         }
-        let loss = recovery.loss()?;
-        store.cut_to_prefix(&recovery, loss.last_known_zxid)?;
-        Ok(Some(loss))
+        Ok(has_consent)
     }
 
-    /// Repairs a member's directory, so that it abstains and resyncs.
-    pub(super) fn repair_member(
+    /// Removes every consent. This is the last step of a start, so that a crash repeats the repair.
+    pub(super) fn clear_consents(&self) -> Result<(), StorageError> {
+        let consents = consents(self.disk(), self.snap_dir())?;
+        remove_files(self.disk(), parent(self.snap_dir()), &consents)
+    }
+
+    /// Cuts a damaged history to its verified prefix, and records the loss in the manifest.
+    pub(super) fn cut_to_prefix(
         &self,
         recovery: &Recovery<'_>,
         damage: &StorageError,
+        is_member: bool,
     ) -> Result<(), StorageError> {
-        let loss = recovery.loss()?;
+        let (report, loss) = (&recovery.report, recovery.loss()?);
         tracing::error!(
             error = damage.chain(),
-            "the data directory is damaged; this member keeps its history up to zxid {}, moves the \
-             rest to displaced-*, and does not vote until it has synced with a leader",
+            "the history is incomplete; keeping it up to zxid {}, and moving the rest to displaced-*",
             loss.last_good_zxid
         );
         self.files.metrics.damage.fetch_add(1, Ordering::Relaxed);
-        // With `forceSync=no`, the operator has accepted such losses in advance.
-        let logged = match self.log_options.force_sync {
+        // With `forceSync=no`, the operator has accepted in advance that others lack them too.
+        let logged = match self.log_options.force_sync || !is_member {
             true => loss.last_known_zxid,
             false => loss.last_good_zxid,
         };
-        self.cut_to_prefix(recovery, logged)
-    }
-
-    /// Returns the error with which the server refuses to start on damaged files.
-    pub(super) fn refusal(&self, recovery: &Recovery<'_>, damage: &StorageError) -> StorageError {
-        let [data_dir, log_dir] =
-            [self.snap_dir(), self.log_dir()].map(|dir| dir.parent().unwrap_or(dir).display());
-        let dirs = match self.snap_dir() == self.log_dir() {
-            true => data_dir.to_string(),
-            false => format!("{data_dir} --log-dir {log_dir}"),
-        };
-        let repair =
-            format!("Restore a backup, or run `zk repair {dirs}` to see what a repair would lose");
-        StorageError::Damaged {
-            cause: Box::new(damage.clone()),
-            remedy: recovery.other_remedy().unwrap_or(repair),
-        }
-    }
-
-    fn cut_to_prefix(&self, recovery: &Recovery<'_>, logged: Zxid) -> Result<(), StorageError> {
         let mut manifest = recovery.manifest.clone();
         self.assign_token(&mut manifest)?;
         // Record the loss before removing the evidence.
         manifest.lost = manifest.lost.max(Some(logged));
         self.files.manifest.update(|stored| *stored = manifest)?;
-        let report = &recovery.report;
-        let kept_log = match recovery.is_unrelated {
+        let last_file = match recovery.is_unrelated {
             true => Zxid(0),
-            false => report.last_zxid,
+            false => recovery.last_file(),
         };
-        self.displace(report.last_zxid, kept_log, |zxid| {
+        self.displace(report.last_zxid, last_file, |zxid| {
             Some(zxid) > report.snapshot
         })?;
+        if report.snapshot.is_none() && report.last_zxid > Zxid(0) {
+            self.write_snapshot(&Database::empty(self.extended_types))?;
+        }
         self.files.write_token()
     }
 }

@@ -50,6 +50,7 @@ impl Files {
         // These rewrite the files if they no longer match.
         damage.extend(self.manifest.update(|_| ()).err());
         damage.extend(self.write_token().err());
+        damage.retain(|error| !error.is_disk_full());
         let damage: BTreeSet<_> = damage.iter().map(StorageError::chain).collect();
         for error in &damage {
             self.metrics.damage.fetch_add(1, Ordering::Relaxed);

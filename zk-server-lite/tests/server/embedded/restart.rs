@@ -10,7 +10,7 @@ use testkit::raw::{self, RawConnection};
 use testkit::wait::wait_until;
 use zk_proto::{ErrorCode, OpCode};
 use zk_server_lite::engine::Database;
-use zk_server_lite::storage::format::{RealDisk, RecoverOptions, StorageError, recover};
+use zk_server_lite::storage::format::{RealDisk, Recovery, StorageError};
 use zk_server_lite::{ServerConfig, StartError, ZkServer};
 
 use crate::fixture::Server;
@@ -274,19 +274,10 @@ fn server_recovers_same_state_from_snapshots_taken_under_load(mode: Mode) {
             snapshot_dir.path().join(snapshot.file_name().unwrap()),
         )
         .unwrap();
-        let options = RecoverOptions {
-            repair: false,
-            ..RecoverOptions::default()
-        };
         let mut database = Database::for_restore(true);
-        recover(
-            &RealDisk,
-            snapshot_dir.path(),
-            &logs,
-            &options,
-            &mut database,
-        )
-        .unwrap();
+        Recovery::scan(&RealDisk, snapshot_dir.path(), &logs, false, &mut database)
+            .and_then(Recovery::complete)
+            .unwrap();
         assert_eq!(database.digest_mismatch(), None, "{}", snapshot.display());
         states.push((database.tree.digest(), database.sessions));
     }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use zk_proto::Zxid;
 use zk_server_lite::engine::{Database, Engine, EngineConfig};
 use zk_server_lite::state::Time;
-use zk_server_lite::storage::format::{RealDisk, RecoverOptions, RecoveryReport, recover};
+use zk_server_lite::storage::format::{RealDisk, Recovery, RecoveryReport};
 
 fn sample(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -22,12 +22,10 @@ fn load(directory: &Path) -> (RecoveryReport, Database) {
 }
 
 fn load_from(directory: &Path, logs: &Path) -> (RecoveryReport, Database) {
-    let options = RecoverOptions {
-        repair: false,
-        ..RecoverOptions::default()
-    };
     let mut database = Database::for_restore(true);
-    let recovered = recover(&RealDisk, directory, logs, &options, &mut database)
+    let recovered = Recovery::scan(&RealDisk, directory, logs, false, &mut database)
+        .and_then(Recovery::complete)
+        .map(|it| it.report)
         .unwrap_or_else(|error| panic!("{}: {error}", directory.display()));
     assert_eq!(database.digest_mismatch(), None, "{}", directory.display());
     assert_eq!(database.tree.last_zxid(), recovered.last_zxid);

@@ -7,44 +7,43 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use testkit::wait::wait_until;
 use zk_proto::Zxid;
 use zk_server_lite::ServerConfig;
 use zk_server_lite::storage::format::memory::{CrashMode, MemoryDisk};
-use zk_server_lite::storage::format::{Disk, LogReader, StorageError};
-use zk_server_lite::storage::store::Store;
+use zk_server_lite::storage::format::{Disk, LogReader, Loss, StorageError};
+use zk_server_lite::storage::store::{Store, repair};
 use zk_zab::{RecoveredState, Txn, Write};
 
 use super::member_store::{append, begin_epoch, empty_snapshot, log_path, three_epochs};
 use super::support::{create, stage};
 
-const LOG: &str = "/version-2/log.1";
+pub(super) const LOG: &str = "/version-2/log.1";
 const MANIFEST: &str = "/version-2/txnLogState";
 
-fn config() -> ServerConfig {
+pub(super) fn config() -> ServerConfig {
     let mut config = ServerConfig::default();
     config.pre_alloc_kb = 0;
     config
 }
 
 /// Opens a standalone server, and returns its last zxid and the number of nodes that it created.
-fn open_standalone(disk: &MemoryDisk) -> Result<(Store, (Zxid, usize)), StorageError> {
+pub(super) fn open_standalone(disk: &MemoryDisk) -> Result<(Store, (Zxid, usize)), StorageError> {
     let (store, database, _) =
         Store::open_standalone(Arc::new(disk.clone()), Path::new("/"), &config())?;
     let tree = database.tree;
     Ok((store, (tree.last_zxid(), tree.node_count() - 4)))
 }
 
-fn open_member(disk: &MemoryDisk) -> Result<(Store, RecoveredState), StorageError> {
+pub(super) fn open_member(disk: &MemoryDisk) -> Result<(Store, RecoveredState), StorageError> {
     let (store, _, state) = Store::open_member(Arc::new(disk.clone()), Path::new("/"), &config())?;
     Ok((store, state))
 }
 
-fn last_zxid(state: &RecoveredState) -> Zxid {
+pub(super) fn last_zxid(state: &RecoveredState) -> Zxid {
     state.txns.last().map_or(state.base_zxid, |txn| txn.zxid)
 }
 
-fn log_creates(store: &mut Store, count: i64, size: usize) {
+pub(super) fn log_creates(store: &mut Store, count: i64, size: usize) {
     for zxid in 1..=count {
         let bytes = create(zxid, &format!("/n{zxid}"), &vec![7; size]);
         let zxid = Zxid(zxid);
@@ -52,7 +51,7 @@ fn log_creates(store: &mut Store, count: i64, size: usize) {
     }
 }
 
-fn edit(disk: &MemoryDisk, path: impl AsRef<Path>, change: impl FnOnce(&mut Vec<u8>)) {
+pub(super) fn edit(disk: &MemoryDisk, path: impl AsRef<Path>, change: impl FnOnce(&mut Vec<u8>)) {
     let mut bytes = disk.content(path.as_ref()).unwrap();
     change(&mut bytes);
     disk.put(path.as_ref(), &bytes);
@@ -67,7 +66,7 @@ fn flip_last_entry(log: &mut [u8]) {
 }
 
 /// Returns the contents of the files in the directories whose names start with `prefix`.
-fn files(disk: &MemoryDisk, prefix: &str) -> BTreeMap<PathBuf, Vec<u8>> {
+pub(super) fn files(disk: &MemoryDisk, prefix: &str) -> BTreeMap<PathBuf, Vec<u8>> {
     let dirs = disk.list(Path::new("/")).unwrap().into_iter();
     let dirs = dirs.filter(|name| name.starts_with(prefix));
     let paths = dirs.map(|name| Path::new("/").join(name)).flat_map(|dir| {
@@ -77,7 +76,7 @@ fn files(disk: &MemoryDisk, prefix: &str) -> BTreeMap<PathBuf, Vec<u8>> {
     (paths.map(|path| (path.clone(), disk.content(&path).unwrap()))).collect()
 }
 
-fn displaced_txns(disk: &MemoryDisk) -> u64 {
+pub(super) fn displaced_txns(disk: &MemoryDisk) -> u64 {
     let mut count = 0;
     for path in files(disk, "displaced-").into_keys() {
         let mut reader = LogReader::open(disk, &path).unwrap();
@@ -90,6 +89,10 @@ fn displaced_txns(disk: &MemoryDisk) -> u64 {
         }
     }
     count
+}
+
+fn accept(disk: &MemoryDisk) -> Loss {
+    repair(disk, Path::new("/"), None, true).unwrap().loss
 }
 
 #[test]
@@ -105,22 +108,20 @@ fn standalone_server_refuses_a_zeroed_sector_until_it_is_repaired() {
         let before = files(&disk, "");
         let error = open_standalone(&disk).unwrap_err().to_string();
         assert!(error.contains("log.1 is corrupt"), "{error}");
-        assert!(error.contains("`zk repair /`"), "{error}");
+        assert!(error.contains("`zk repair --apply /`"), "{error}");
         assert!(files(&disk, "") == before, "a refusal changed files");
 
-        let repair = || Store::repair(Arc::new(disk.clone()), Path::new("/"), &config()).unwrap();
-        let loss = repair().unwrap();
+        let loss = accept(&disk);
         assert_eq!(loss.last_known_zxid, Zxid(500));
         assert!(loss.readable_txns > 450, "{loss:?}");
-        assert_eq!(displaced_txns(&disk), loss.readable_txns);
-        assert_eq!(repair(), None);
         // The lost zxids are not used again, even after another restart.
         for _ in 0..2 {
             let kept = loss.last_good_zxid.0 as usize;
             assert_eq!(
                 open_standalone(&disk).unwrap().1,
-                (Zxid(500 + (1 << 27)), kept)
+                (Zxid::new(1000, 500), kept)
             );
+            assert_eq!(displaced_txns(&disk), loss.readable_txns);
         }
     }
 }
@@ -140,7 +141,7 @@ fn standalone_server_notices_any_lost_end_after_a_clean_stop() {
         });
         let result = open_standalone(&disk);
         assert!(
-            matches!(result, Err(StorageError::Damaged { .. })),
+            matches!(result, Err(StorageError::Refused { .. })),
             "{kept}"
         );
     }
@@ -156,64 +157,123 @@ fn repair_of_damaged_metadata_loses_nothing() {
             let disk = original.crash(CrashMode::KeepAll);
             edit(&disk, file, |bytes| bytes.truncate(len));
             open_standalone(&disk).unwrap_err();
-            Store::repair(Arc::new(disk.clone()), Path::new("/"), &config()).unwrap();
+            accept(&disk);
             assert_eq!(open_standalone(&disk).unwrap().1.1, 3, "{file} at {len}");
         }
     }
 }
 
-#[test]
-fn repair_refuses_to_drop_everything_for_a_missing_directory_or_snapshot() {
-    for (missing, remedy) in [
-        (&["log.1", "txnLogToken"][..], "set and mounted"),
-        (&["snapshot.0", "txnLogState"], "Check dataDir"),
-        (&["snapshot.0"], "snapshot.trust.empty=true"),
-    ] {
-        let disk = MemoryDisk::new();
-        log_creates(&mut open_standalone(&disk).unwrap().0, 3, 10);
-        for name in missing {
+/// Returns disks with three transactions in `log.1`, after each kind of change, and how many it keeps.
+fn changed_histories(is_member: bool) -> Vec<(MemoryDisk, usize)> {
+    let original = MemoryDisk::new();
+    let mut store = match is_member {
+        true => open_member(&original).unwrap().0,
+        false => open_standalone(&original).unwrap().0,
+    };
+    store.write([Write::MayHaveLostLog(false)]).unwrap();
+    log_creates(&mut store, 3, 10);
+    let changes = [
+        (&[][..], 2),
+        (&["log.1"], 0),
+        (&["log.1", "snapshot.0"], 0),
+        (&["log.1", "txnLogToken", "txnLogWatermark"], 0),
+        (&["snapshot.0"], 3),
+        (&["snapshot.0", "txnLogState"], 3),
+    ];
+    Vec::from(changes.map(|(removed, kept)| {
+        let disk = original.crash(CrashMode::KeepAll);
+        if removed.is_empty() {
+            edit(&disk, LOG, |log| {
+                log.truncate(16 + (log.len() - 16) / 3 * 2)
+            });
+        }
+        for name in removed {
             disk.remove(&Path::new("/version-2").join(name)).unwrap();
         }
-        let before = files(&disk, "");
-        let repaired = Store::repair(Arc::new(disk.clone()), Path::new("/"), &config());
-        for error in [repaired.unwrap_err(), open_standalone(&disk).unwrap_err()] {
-            assert!(error.to_string().contains(remedy), "{error}");
+        (disk.crash(CrashMode::KeepAll), kept)
+    }))
+}
+
+/// Returns the disks that a crash at each step of `start` can leave, and finally the complete one.
+fn interruptions(disk: &MemoryDisk, start: impl Fn(&MemoryDisk) -> bool) -> Vec<MemoryDisk> {
+    let mut disks = Vec::new();
+    for steps in 0.. {
+        let disk = disk.crash(CrashMode::KeepAll);
+        disk.power_off_after(steps);
+        let is_done = start(&disk);
+        disks.extend([CrashMode::LoseAll, CrashMode::Tear(steps)].map(|it| disk.crash(it)));
+        if is_done {
+            break;
         }
+    }
+    disks
+}
+
+#[test]
+fn one_command_accepts_any_change_to_a_standalone_server() {
+    let member = MemoryDisk::new();
+    drop(three_epochs(&member));
+    for (disk, kept) in changed_histories(false).into_iter().chain([(member, 6)]) {
+        let before = files(&disk, "");
+        let error = open_standalone(&disk).unwrap_err().to_string();
+        assert!(error.contains("`zk repair --apply /`"), "{error}");
         assert!(files(&disk, "") == before);
+        accept(&disk);
+        for disk in interruptions(&disk, |disk| open_standalone(disk).is_ok()) {
+            for _ in 0..2 {
+                let (zxid, nodes) = open_standalone(&disk).unwrap().1;
+                assert!(
+                    zxid.epoch() >= 1000 && nodes == kept,
+                    "{error}: {zxid}, {nodes}"
+                );
+            }
+        }
     }
 }
 
 #[test]
-fn remedy_for_a_lost_data_directory_recovers_a_complete_log() {
-    let disk = MemoryDisk::new();
-    log_creates(&mut open_standalone(&disk).unwrap().0, 3, 10);
-    for name in ["/version-2/snapshot.0", MANIFEST] {
-        disk.remove(Path::new(name)).unwrap();
+fn one_command_accepts_any_change_to_a_member() {
+    for (disk, kept) in changed_histories(true) {
+        // The command works before and after the member has noticed.
+        let noticed = disk.crash(CrashMode::KeepAll);
+        let state = open_member(&noticed).unwrap().1;
+        assert!(state.may_have_lost_log);
+        assert_eq!(state.repair_command, "zk repair --apply /");
+        for disk in [disk, noticed] {
+            accept(&disk);
+            for disk in interruptions(&disk, |disk| open_member(disk).is_ok()) {
+                let state = open_member(&disk).unwrap().1;
+                assert_eq!(
+                    (last_zxid(&state).0, state.may_have_lost_log),
+                    (kept as i64, false)
+                );
+                assert!(state.accepted_epoch.0 >= 1000);
+            }
+        }
     }
-    let mut config = config();
-    config.trust_empty = true;
-    let open = || Store::open_standalone(Arc::new(disk.clone()), Path::new("/"), &config);
-    let error = open().unwrap_err().to_string();
-    assert!(error.contains("delete /version-2/txnLogToken"), "{error}");
-    disk.remove(Path::new("/version-2/txnLogToken")).unwrap();
-    assert_eq!(open().unwrap().1.tree.last_zxid(), Zxid(3));
 }
 
 #[test]
-fn zxids_do_not_go_backward_after_the_remedy_for_a_lost_log_directory() {
+fn consent_applies_once_and_only_to_the_history_that_was_shown() {
     let disk = MemoryDisk::new();
-    log_creates(&mut open_standalone(&disk).unwrap().0, 3, 10);
-    for name in ["/version-2/log.1", "/version-2/txnLogToken"] {
-        disk.remove(Path::new(name)).unwrap();
-    }
-    let error = open_standalone(&disk).unwrap_err().to_string();
-    assert!(
-        error.contains("empty file /version-2/txnLogToken"),
-        "{error}"
-    );
-    disk.put(Path::new("/version-2/txnLogToken"), b"");
-    Store::repair(Arc::new(disk.clone()), Path::new("/"), &config()).unwrap();
-    assert!(open_standalone(&disk).unwrap().1.0 > Zxid(3));
+    let (mut store, _) = open_standalone(&disk).unwrap();
+    accept(&disk);
+    log_creates(&mut store, 3, 10);
+    let damaged = disk.crash(CrashMode::KeepAll);
+    edit(&damaged, LOG, |log| flip_last_entry(log));
+    open_standalone(&damaged).unwrap_err();
+    assert_eq!(open_standalone(&disk).unwrap().1, (Zxid(3), 3));
+    disk.remove(Path::new(LOG)).unwrap();
+    open_standalone(&disk).unwrap_err();
+}
+
+#[test]
+fn printed_command_is_quoted_and_names_both_directories() {
+    let (disk, mut config) = (MemoryDisk::new(), config());
+    config.data_log_dir = Some("/ann's logs".into());
+    let opened = Store::open_member(Arc::new(disk), Path::new("/data"), &config);
+    let expected = r"zk repair --apply /data --log-dir '/ann'\''s logs'";
+    assert_eq!(opened.unwrap().2.repair_command, expected);
 }
 
 #[test]
@@ -224,30 +284,6 @@ fn l1_initialize_file_does_not_let_an_epoch_outlive_its_history() {
     disk.put(Path::new("/initialize"), b"");
     let (_, state) = open_member(&disk).unwrap();
     assert_eq!((state.current_epoch.0, state.may_have_lost_log), (0, false));
-}
-
-#[test]
-fn cut_in_a_preallocated_log_is_not_taken_for_a_torn_write() {
-    let (disk, mut config) = (MemoryDisk::new(), config());
-    config.pre_alloc_kb = 16;
-    let (mut store, ..) =
-        Store::open_standalone(Arc::new(disk.clone()), Path::new("/"), &config).unwrap();
-    // The first file may have been started before its successor was preallocated.
-    let (mut zxid, is_preallocated) = (0, |log: &Vec<u8>| log.len() == 16 << 10);
-    let mut newest = None;
-    wait_until("a preallocated log has several entries", || {
-        zxid += 1;
-        let bytes = create(zxid, &format!("/n{zxid}"), b"");
-        let zxid = Zxid(zxid);
-        store.write([Write::Append(Txn { zxid, bytes })]).unwrap();
-        let path = PathBuf::from(format!("/version-2/log.{:x}", zxid.0 - 3));
-        newest = disk.content(&path).filter(is_preallocated).map(|_| path);
-        newest.is_some()
-    });
-    drop(store);
-    edit(&disk, newest.unwrap(), |log| log.truncate(200));
-    let result = open_standalone(&disk);
-    assert!(matches!(result, Err(StorageError::Damaged { .. })));
 }
 
 #[test]
@@ -289,7 +325,7 @@ fn member_does_not_repair_files_that_only_apache_has_used() {
     edit(&disk, log_path(2), |log| flip_last_entry(log));
     let before = files(&disk, "");
     let result = open_member(&disk);
-    assert!(matches!(result, Err(StorageError::Damaged { .. })));
+    assert!(matches!(result, Err(StorageError::Refused { .. })));
     assert!(files(&disk, "") == before);
 }
 
@@ -354,7 +390,9 @@ fn snapshot_install_displaces_many_logs_with_few_fsyncs() {
     let fsyncs = || disk.sync_count() + disk.dir_sync_count();
     let before = fsyncs();
     stage(&mut store, &empty_snapshot()).unwrap();
-    store.write([Write::InstallSnapshot(Zxid(101))]).unwrap();
+    store
+        .write([Write::InstallSnapshot(Zxid(101), Zxid(0))])
+        .unwrap();
     assert!(fsyncs() - before < 15, "{}", fsyncs() - before);
     assert_eq!(files(&disk, "displaced-").len(), 101);
 }

@@ -10,13 +10,14 @@ use testkit::wait::wait_until;
 use zk_proto::{SessionId, Zxid};
 use zk_server_lite::storage::format::memory::{CrashMode, MemoryDisk};
 use zk_server_lite::storage::format::{
-    Compression, DataDir, Disk, EpochFiles, LogOptions, LogReader, RealDisk, RecoverOptions,
+    Compression, DataDir, Disk, EpochFiles, LogOptions, LogReader, RealDisk, Recovery,
     StorageError, TxnLog, open_session_secret, purge,
 };
 
+use super::damage::open_standalone;
 use super::support::{
     LOG, Model, SNAP, create, empty_disk, initial_model, initialized_disk, load_sample, open_log,
-    recover_model, recover_with, write_snapshot, write_snapshot_to,
+    recover_model, write_snapshot, write_snapshot_to,
 };
 
 fn append(log: &mut TxnLog, zxid: i64) -> Result<(), StorageError> {
@@ -127,11 +128,7 @@ fn fs_d8_log_fails_but_keeps_acknowledged_writes_when_disk_is_full() {
     assert!(matches!(error, StorageError::LogFailed { .. }));
     // A snapshot that does not fit leaves no partial file, and the previous snapshot remains
     // usable.
-    let options = RecoverOptions {
-        repair: false,
-        ..RecoverOptions::default()
-    };
-    let (_, model) = recover_with(&disk, &options).unwrap();
+    let (_, model) = recover_model(&disk).unwrap();
     let failed = write_snapshot(&disk, 1, Compression::None, &model, true);
     let error = failed.unwrap_err();
     assert!(matches!(error, StorageError::Io { .. }));
@@ -215,15 +212,17 @@ fn log_never_fsyncs_when_force_sync_is_disabled() {
 }
 
 #[test]
-fn fs_d10_recovery_removes_unfinished_log_and_snapshot_files() {
-    let disk = initialized_disk();
-    for leftover in ["next-log.spare", "next-log.new"] {
-        disk.put(&Path::new(LOG).join(leftover), &[0; 4096]);
+fn fs_d10_startup_removes_unfinished_log_and_snapshot_files() {
+    let disk = MemoryDisk::new();
+    for leftover in ["log.spare", "log.new", "snapshot.new", "snapshot.staged-1"] {
+        disk.put(
+            Path::new(&format!("/version-2/next-{leftover}")),
+            &[0; 4096],
+        );
     }
-    disk.put(&Path::new(SNAP).join("next-snapshot.new"), b"ZKSN");
-    assert_eq!(recover_model(&disk).unwrap().0.last_zxid, Zxid(0));
-    assert!(disk.list(Path::new(LOG)).unwrap().is_empty());
-    assert_eq!(disk.list(Path::new(SNAP)).unwrap(), ["snapshot.0"]);
+    assert_eq!(open_standalone(&disk).unwrap().1.0, Zxid(0));
+    let names = disk.list(Path::new("/version-2")).unwrap();
+    assert!(!names.iter().any(|it| it.starts_with("next-")), "{names:?}");
 }
 
 #[test]
@@ -384,18 +383,10 @@ fn snapshot_and_log_on_real_disk_are_recovered() {
     }
     // Recover without closing the log, as after SIGKILL.
     let mut model = Model::default();
-    let options = RecoverOptions {
-        repair: false,
-        ..RecoverOptions::default()
-    };
-    let recovered = zk_server_lite::storage::format::recover(
-        &RealDisk,
-        dir.snap_dir(),
-        dir.log_dir(),
-        &options,
-        &mut model,
-    )
-    .unwrap();
+    let recovered = Recovery::scan(&RealDisk, dir.snap_dir(), dir.log_dir(), false, &mut model)
+        .and_then(Recovery::complete)
+        .map(|it| it.report)
+        .unwrap();
     assert_eq!(recovered.last_zxid, Zxid(50));
     assert_eq!(model.nodes.len(), 54);
     log.close().unwrap();

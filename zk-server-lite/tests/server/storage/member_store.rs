@@ -81,7 +81,10 @@ fn writes() -> Vec<(Write, State)> {
         (append(2, 2), (2, 2, at(2, 2), false)),
         (Write::Truncate(at(2, 1)), (2, 2, at(2, 1), false)),
         (Write::AcceptedEpoch(Epoch(5)), (5, 2, at(2, 1), false)),
-        (Write::InstallSnapshot(at(4, 7)), (5, 4, at(4, 7), false)),
+        (
+            Write::InstallSnapshot(at(4, 7), at(1, 2)),
+            (5, 4, at(4, 7), false),
+        ),
         (append(4, 8), (5, 4, at(4, 8), false)),
         (Write::CurrentEpoch(Epoch(5)), (5, 5, at(4, 8), false)),
         (append(5, 1), (5, 5, at(5, 1), false)),
@@ -327,33 +330,21 @@ fn h6_purged_log_is_not_treated_as_complete() {
     assert_eq!(read, Some((at(3, 1), vec![at(3, 2)])));
 }
 
-/// When Apache ZooKeeper 3.9 cannot decode a request, it logs an entry with the same zxid as the
-/// previous transaction. Such a duplicate can even be the first entry in a log file.
 #[test]
-fn log_entries_with_duplicate_zxid_are_skipped() {
-    let disk = MemoryDisk::new();
-    let (mut store, _) = open(&disk).unwrap();
-    store.write(begin_epoch(1)).unwrap();
-    let duplicates = [append(1, 2, ""), append(1, 2, "-again")];
-    store.write([append(1, 1, "")]).unwrap();
-    store.write(duplicates).unwrap();
-    store.close().unwrap();
-    let (mut store, _) = open(&disk).unwrap();
-    store
-        .write([append(1, 2, "-once-more"), append(1, 3, "")])
-        .unwrap();
-    store.close().unwrap();
-
-    let at = |counter| Zxid::new(1, counter);
-    let config = ServerConfig::default();
-    let (mut store, _, recovered) =
-        Store::open_member(Arc::new(disk.clone()), Path::new("/"), &config).unwrap();
-    let expected = [append(1, 1, ""), append(1, 2, ""), append(1, 3, "")];
-    let kept: Vec<_> = recovered.txns.iter().cloned().map(Write::Append).collect();
-    assert_eq!(kept, expected);
-    let (base, read) = store.read_log(at(1), false).unwrap();
-    let read: Vec<_> = read.into_iter().map(Write::Append).collect();
-    assert_eq!((base, &read[..]), (at(1), &expected[1..]));
+fn repeated_zxid_with_another_transaction_is_damage() {
+    for counter in [1, 2] {
+        let disk = MemoryDisk::new();
+        let (mut store, _) = open(&disk).unwrap();
+        store.write(begin_epoch(1)).unwrap();
+        store.write([Write::MayHaveLostLog(false)]).unwrap();
+        let appends = [
+            append(1, 1, ""),
+            append(1, 2, ""),
+            append(1, counter, "-again"),
+        ];
+        store.write(appends).unwrap();
+        assert_eq!(open(&disk).unwrap().1, (1, 1, Zxid::new(1, 2), true));
+    }
 }
 
 #[test]
@@ -402,7 +393,7 @@ fn member_recovery_respects_log_dir_and_trust_empty_settings() {
     store.close().unwrap();
     assert_eq!(
         disk.list(Path::new("/logs/version-2")).unwrap(),
-        ["log.100000001", "txnLogToken"]
+        ["log.100000001", "txnLogToken", "txnLogWatermark"]
     );
 
     disk.remove(Path::new("/data/version-2/snapshot.0"))
@@ -412,7 +403,7 @@ fn member_recovery_respects_log_dir_and_trust_empty_settings() {
     disk.remove(Path::new("/logs/version-2/txnLogToken"))
         .unwrap();
     let error = open(&config).unwrap_err().to_string();
-    assert!(error.contains("snapshot.trust.empty=true"), "{error}");
+    assert!(error.contains("no snapshot found"), "{error}");
     // Recovery writes a snapshot, so `snapshot.trust.empty` is needed only once.
     for trust_empty in [true, false] {
         config.trust_empty = trust_empty;
@@ -521,7 +512,7 @@ fn directories_without_the_detection_files_are_trusted() {
 #[test]
 fn log_that_a_sync_removed_is_not_reported_as_lost() {
     let at = Zxid::new;
-    let snap = || Write::InstallSnapshot(at(1, 7));
+    let snap = || Write::InstallSnapshot(at(1, 7), at(1, 2));
     for (writes, last_zxid) in [
         (vec![snap()], at(1, 7)),
         (vec![Write::Truncate(at(1, 1))], at(1, 1)),
@@ -563,8 +554,8 @@ fn truncation_fails_instead_of_cutting_at_an_earlier_corrupt_entry() {
 
 /// Nothing in the files shows that a power failure took the last writes away.
 #[test]
-fn member_without_force_sync_abstains_unless_it_stopped_cleanly() {
-    for is_clean in [false, true] {
+fn member_without_force_sync_abstains_only_after_a_crash_and_a_reboot() {
+    for (is_clean, is_rebooted) in [(false, false), (false, true), (true, true)] {
         let (disk, mut config) = (MemoryDisk::new(), ServerConfig::default());
         config.force_sync = false;
         let opened = Store::open_member(Arc::new(disk.clone()), Path::new("/"), &config);
@@ -575,7 +566,11 @@ fn member_without_force_sync_abstains_unless_it_stopped_cleanly() {
             store.close().unwrap();
         }
         // The setting may have been corrected in the meantime.
-        let (_, state) = open(&disk.crash(CrashMode::KeepAll)).unwrap();
-        assert_eq!(state, (1, 1, Zxid::new(1, 2), !is_clean));
+        let mut disk = disk.crash(CrashMode::KeepAll);
+        if is_rebooted {
+            disk = disk.crash(CrashMode::LoseAll);
+        }
+        let (_, state) = open(&disk).unwrap();
+        assert_eq!(state, (1, 1, Zxid::new(1, 2), !is_clean && is_rebooted));
     }
 }

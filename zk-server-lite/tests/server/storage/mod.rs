@@ -5,6 +5,7 @@ mod corruption;
 mod damage;
 mod log;
 mod member_store;
+mod outages;
 mod restart;
 mod samples;
 mod support;

@@ -12,8 +12,8 @@ use zk_proto::txn::{Txn, TxnHeader, encode_txn};
 use zk_proto::{ErrorCode, OpCode, SessionId, Xid, Zxid};
 use zk_server_lite::storage::format::memory::MemoryDisk;
 use zk_server_lite::storage::format::{
-    Corruption, Disk, EpochFiles, LogOptions, LogReader, RecoverOptions, RecoveryReport,
-    RecoveryWarning, StorageError,
+    Corruption, Disk, EpochFiles, LogOptions, LogReader, RecoveryReport, RecoveryWarning,
+    StorageError,
 };
 
 use super::support::{
@@ -85,20 +85,13 @@ fn fs_d3_torn_last_entry_is_dropped_as_in_java() {
 }
 
 #[test]
-fn torn_tail_is_truncated_only_when_repair_is_enabled() {
+fn torn_tail_is_displaced() {
     let disk = load("no-eor");
     assert_eq!(recover_model(&disk).unwrap().0.warnings.len(), 1);
     let (again, _) = recover_model(&disk).unwrap();
     assert_eq!(again.last_zxid, Zxid(0x18));
     assert!(again.warnings.is_empty());
-    let untouched = load("no-eor");
-    let before = untouched.content(Path::new("/log/log.14"));
-    let options = RecoverOptions {
-        repair: false,
-        ..RecoverOptions::default()
-    };
-    recover_with(&untouched, &options).unwrap();
-    assert_eq!(untouched.content(Path::new("/log/log.14")), before);
+    assert!(disk.list(Path::new("/")).unwrap()[0].starts_with("displaced-"));
 }
 
 #[test]
@@ -115,6 +108,12 @@ fn recovery_error_includes_file_and_offset_after_bit_flip_mid_log() {
     };
     assert_eq!(file, Path::new("/log/log.14"));
     assert!(offset > 16 && next > offset, "{offset} {next}");
+}
+
+/// A follower logged 2:f to 2:15 again after 2:17. Apache ZooKeeper applies them twice.
+#[test]
+fn entries_that_apache_logged_twice_are_replayed_once() {
+    assert_eq!(open("repeats").0.last_zxid, Zxid::new(3, 6));
 }
 
 #[test]
@@ -192,11 +191,7 @@ fn fs_d6_log_without_snapshot_is_recovered_only_if_trust_empty_is_set() {
         recover_model(&disk).unwrap_err(),
         StorageError::NoSnapshot { .. }
     ));
-    let options = RecoverOptions {
-        trust_empty: true,
-        ..RecoverOptions::default()
-    };
-    let (recovered, model) = recover_with(&disk, &options).unwrap();
+    let (recovered, model) = recover_with(&disk, true).unwrap();
     assert_eq!(
         (recovered.snapshot, recovered.last_zxid),
         (None, Zxid(0x13))

@@ -13,8 +13,8 @@ use zk_proto::txn::{
 use zk_proto::{Acl, OpCode, SessionId, StatPersisted, Xid, Zxid};
 use zk_server_lite::storage::format::memory::MemoryDisk;
 use zk_server_lite::storage::format::{
-    Compression, Disk, DisplacedSet, LogOptions, RecoverOptions, RecoveryReport, Restore,
-    RestoreError, SnapshotWriter, StorageError, TxnLog, recover,
+    Compression, Disk, DisplacedSet, LogOptions, Recovery, RecoveryReport, Restore, RestoreError,
+    SnapshotWriter, StorageError, TxnLog,
 };
 use zk_server_lite::storage::store::{Job, Store};
 
@@ -404,21 +404,30 @@ pub(crate) fn load_sample(snap: &str, log: &str) -> MemoryDisk {
 
 /// Truncates the log in [`LOG`] after `zxid`.
 pub(crate) fn truncate(disk: &MemoryDisk, zxid: Zxid) -> Result<(), StorageError> {
-    DisplacedSet::new(disk, [SNAP, LOG].map(Path::new))?.truncate_log(Path::new(LOG), zxid)
+    DisplacedSet::new(disk, [SNAP, LOG].map(Path::new))?.truncate_log(Path::new(LOG), zxid, zxid)
 }
 
 /// Recovers `/snap` and `/log` into a fresh model.
 pub(crate) fn recover_model(disk: &MemoryDisk) -> Result<(RecoveryReport, Model), StorageError> {
-    recover_with(disk, &RecoverOptions::default())
+    recover_with(disk, false)
 }
 
-/// Like `recover_model`, but with the given options.
+/// Like `recover_model`, but with `snapshot.trust.empty`.
 pub(crate) fn recover_with(
     disk: &MemoryDisk,
-    options: &RecoverOptions,
+    trust_empty: bool,
 ) -> Result<(RecoveryReport, Model), StorageError> {
     let mut model = Model::default();
-    let recovered = recover(disk, Path::new(SNAP), Path::new(LOG), options, &mut model)?;
+    let recovery = Recovery::scan(
+        disk,
+        Path::new(SNAP),
+        Path::new(LOG),
+        trust_empty,
+        &mut model,
+    )?;
+    let recovery = recovery.complete()?;
+    recovery.clean_up()?;
+    let recovered = recovery.report;
     assert_eq!(recovered.last_zxid, model.last_zxid);
     Ok((recovered, model))
 }

@@ -57,6 +57,8 @@ pub(super) struct Learner {
     reported_empty_log: bool,
     /// The zxid of the snapshot received on this connection, or 0 if there was none.
     snapshot_zxid: Zxid,
+    /// The zxid up to which the leader's snapshot contains this member's history, or 0 (H18).
+    shared_zxid: Zxid,
     leader_activity: Activity,
     /// While the leader is silent, the members that have lost it too (B7).
     leaderless: Option<BTreeSet<ServerId>>,
@@ -87,6 +89,7 @@ impl Learner {
             has_initial_config: false,
             reported_empty_log: false,
             snapshot_zxid: Zxid(0),
+            shared_zxid: Zxid(0),
             leader_activity: Activity::at(now),
             leaderless: None,
             next_heartbeat: now.saturating_add(core.timeouts.ping_interval()),
@@ -362,12 +365,17 @@ impl Learner {
                 self.leader_ensemble_id = self.check_origin(core, &extension)?;
                 self.on_leader_info(core, Epoch::of(epoch))
             }
-            // A leader repeats LEADERINFO to announce an id that it has just assigned (O1), or its
-            // configurations (R6).
+            // A leader repeats LEADERINFO to announce an id that it has just assigned (O1), its
+            // configurations (R6), or what its snapshot contains (H18).
             (QuorumMessage::LeaderInfo(.., extension), stage)
                 if self.leader_has_extensions && stage >= SyncStage::AwaitSyncMode =>
             {
                 self.leader_ensemble_id = self.check_origin(core, &extension)?;
+                // Without a common id, the zxids could match by coincidence.
+                if core.ensemble_id.is_some() && self.leader_ensemble_id.is_some() {
+                    let extension = Extension::decode(&extension).unwrap_or_default();
+                    self.shared_zxid = self.shared_zxid.max(extension.shared_zxid);
+                }
                 self.store_ensemble_id(core);
                 match stage < SyncStage::AwaitUpToDate {
                     true => self.on_announced_configs(core, &extension),
@@ -608,7 +616,7 @@ impl Learner {
             return Err(self.unexpected(PacketKind::SNAP));
         };
         self.check_epoch_accepted(core, PacketKind::SNAP, last_zxid)?;
-        core.install_snapshot(last_zxid);
+        core.install_snapshot(last_zxid, self.shared_zxid);
         core.last_snap_epoch = self.epoch;
         self.snapshot_zxid = last_zxid;
         self.continue_sync_after(last_zxid);

@@ -1,0 +1,291 @@
+//! Tests that a server comes back by itself unless an acknowledged write was damaged.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use zk_proto::Zxid;
+use zk_server_lite::ServerConfig;
+use zk_server_lite::storage::format::memory::{CrashMode, MemoryDisk};
+use zk_server_lite::storage::format::{Discard, Disk, Recovery, StorageError};
+use zk_server_lite::storage::store::Store;
+use zk_zab::{Txn, Write};
+
+use super::damage::{
+    LOG, config, displaced_txns, edit, files, last_zxid, log_creates, open_member, open_standalone,
+};
+use super::member_store::{append, begin_epoch, empty_snapshot, three_epochs};
+use super::support::{create, stage};
+
+const WATERMARK: &str = "/version-2/txnLogWatermark";
+const PAGE: usize = 4096;
+
+fn batch(zxids: std::ops::RangeInclusive<i64>, data: &[u8]) -> Vec<Write> {
+    let append = |zxid| {
+        let (zxid, bytes) = (Zxid(zxid), create(zxid, &format!("/n{zxid}"), data));
+        Write::Append(Txn { zxid, bytes })
+    };
+    zxids.map(append).collect()
+}
+
+fn len(disk: &MemoryDisk, path: &str) -> usize {
+    disk.content(Path::new(path)).unwrap().len()
+}
+
+fn used_bytes(disk: &MemoryDisk, prefix: &str) -> u64 {
+    files(disk, prefix).values().map(|it| it.len() as u64).sum()
+}
+
+/// Returns a disk with 20 acknowledged transactions and 20 that were never fsynced, and the offset
+/// at which those start.
+fn interrupted_batch(is_member: bool, data: &[u8]) -> (MemoryDisk, usize) {
+    let disk = MemoryDisk::new();
+    let mut store = match is_member {
+        true => open_member(&disk).unwrap().0,
+        false => open_standalone(&disk).unwrap().0,
+    };
+    store.write([Write::MayHaveLostLog(false)]).unwrap();
+    log_creates(&mut store, 20, 10);
+    let acknowledged = len(&disk, LOG);
+    disk.power_off_after(1);
+    store.write(batch(21..=40, data)).unwrap_err();
+    (disk.crash(CrashMode::KeepAll), acknowledged)
+}
+
+/// Returns the last zxid if the server would serve and vote.
+fn serves(disk: &MemoryDisk, is_member: bool) -> Option<Zxid> {
+    if is_member {
+        let state = open_member(disk).unwrap().1;
+        return (!state.may_have_lost_log).then(|| last_zxid(&state));
+    }
+    match open_standalone(disk) {
+        Err(StorageError::Refused { .. }) => None,
+        opened => Some(opened.unwrap().1.0),
+    }
+}
+
+#[test]
+fn torn_batch_is_displaced_whatever_its_bytes_look_like() {
+    // Node data can also be the very entries that come next.
+    let (template, start) = interrupted_batch(false, b"");
+    let forged = template.content(Path::new(LOG)).unwrap().split_off(start);
+    for data in [&[b'B'; 1000][..], &[0; 1000], &forged] {
+        for is_member in [false, true] {
+            let (original, start) = interrupted_batch(is_member, data);
+            for page in (0..len(&original, LOG)).step_by(PAGE).take(5) {
+                for is_cut in [false, true] {
+                    let disk = original.crash(CrashMode::LoseAll);
+                    edit(&disk, LOG, |log| match is_cut {
+                        true => log.truncate(page + PAGE),
+                        false => log[page.max(start)..page + PAGE].fill(0),
+                    });
+                    let last = serves(&disk, is_member).expect("the server stays down");
+                    assert!((20..40).contains(&last.0), "page at {page}: {last}");
+                    assert_eq!(files(&disk, "displaced-").len(), 1);
+                    assert!(is_cut || displaced_txns(&disk) > 0);
+                    assert_eq!(serves(&disk, is_member), Some(last));
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn any_damage_to_an_acknowledged_write_is_detected_after_a_kill() {
+    for is_member in [false, true] {
+        let (original, end) = interrupted_batch(is_member, b"");
+        for at in (end - 200..end).step_by(testkit::scaled(7, 1)) {
+            let damages: [&dyn Fn(&mut Vec<u8>); 3] =
+                [&|log| log[at] ^= 1, &|log| log[at..].fill(0), &|log| {
+                    log.truncate(at)
+                }];
+            for damage in damages {
+                let disk = original.crash(CrashMode::KeepAll);
+                edit(&disk, LOG, damage);
+                assert_eq!(serves(&disk, is_member), None, "byte {at}");
+            }
+        }
+    }
+}
+
+/// A directory from before the watermark existed looks the same.
+#[test]
+fn missing_or_damaged_watermark_neither_stops_the_server_nor_hides_damage() {
+    for is_removed in [false, true] {
+        let (disk, _) = interrupted_batch(false, b"");
+        match is_removed {
+            true => disk.remove(Path::new(WATERMARK)).unwrap(),
+            false => edit(&disk, WATERMARK, |it| it[40] ^= 1),
+        }
+        let damaged = disk.crash(CrashMode::KeepAll);
+        edit(&damaged, LOG, |log| log[512..1024].fill(0));
+        assert_eq!(serves(&damaged, false), None);
+        assert_eq!(serves(&disk, false), Some(Zxid(40)));
+    }
+}
+
+#[test]
+fn watermark_of_a_truncated_log_does_not_apply_to_its_namesake() {
+    let disk = MemoryDisk::new();
+    let mut store = open_member(&disk).unwrap().0;
+    store.write([Write::MayHaveLostLog(false)]).unwrap();
+    log_creates(&mut store, 9, 10);
+    let stale = disk.content(Path::new(WATERMARK)).unwrap();
+    store.write([Write::Truncate(Zxid(0))]).unwrap();
+    log_creates(&mut store, 2, 10);
+    disk.put(Path::new(WATERMARK), &stale);
+    assert_eq!(serves(&disk, true), Some(Zxid(2)));
+}
+
+#[test]
+fn server_starts_on_a_full_disk_and_keeps_the_torn_write() {
+    for is_member in [false, true] {
+        let (disk, start) = interrupted_batch(is_member, &[7; 1000]);
+        edit(&disk, LOG, |log| log[start..PAGE].fill(0));
+        let log = disk.content(Path::new(LOG));
+        disk.set_capacity(Some(used_bytes(&disk, "")));
+        assert_eq!(serves(&disk, is_member), Some(Zxid(20)));
+        let mut store = match is_member {
+            true => open_member(&disk).unwrap().0,
+            false => open_standalone(&disk).unwrap().0,
+        };
+        assert_eq!(disk.content(Path::new(LOG)), log);
+
+        disk.set_capacity(None);
+        store.write(batch(21..=22, b"other")).unwrap();
+        let disk = disk.crash(CrashMode::LoseAll);
+        assert_eq!(serves(&disk, is_member), Some(Zxid(22)));
+    }
+}
+
+#[test]
+fn autopurge_makes_room_before_the_first_write() {
+    let (disk, mut config) = (MemoryDisk::new(), config());
+    let snapshot = {
+        drop(three_epochs(&disk));
+        disk.content(Path::new("/version-2/snapshot.0")).unwrap()
+    };
+    for name in ["200000001", "200000002", "300000001"] {
+        disk.put(Path::new(&format!("/version-2/snapshot.{name}")), &snapshot);
+    }
+    disk.set_capacity(Some(used_bytes(&disk, "")));
+    config.purge_interval_hours = 1;
+    let opened = Store::open_member(Arc::new(disk.clone()), Path::new("/"), &config);
+    let mut store = opened.unwrap().0;
+    store.write(begin_epoch(4)).unwrap();
+    store.write([append(4, 1, "")]).unwrap();
+}
+
+#[test]
+fn snapshot_install_keeps_only_what_the_snapshot_may_lack() {
+    let at = Zxid::new;
+    // A whole history is kept if there is room for it, because only that can be restored.
+    for (shared, capacity, kept) in [
+        (at(3, 2), None, 0),
+        (at(3, 1), None, 6),
+        (at(3, 1), Some(10_000), 1),
+        (at(2, 1), Some(10_000), 3),
+        (Zxid(0), Some(10_000), 6),
+    ] {
+        let disk = MemoryDisk::new();
+        let mut store = three_epochs(&disk);
+        disk.set_capacity(capacity);
+        stage(&mut store, &empty_snapshot()).unwrap();
+        let install = Write::InstallSnapshot(at(3, 9), shared);
+        store.write([install]).unwrap();
+        assert_eq!(displaced_txns(&disk), kept, "{shared} {capacity:?}");
+        assert_eq!(files(&disk, "displaced-").is_empty(), kept == 0);
+        let mut names = disk.list(Path::new("/version-2")).unwrap();
+        names.retain(|name| name.starts_with("log.") || name.starts_with("snapshot."));
+        assert_eq!(names, ["snapshot.300000009"]);
+    }
+}
+
+#[test]
+fn displaced_files_do_not_fill_a_small_volume() {
+    let disk = MemoryDisk::new();
+    disk.set_capacity(Some(100_000));
+    let mut store = open_member(&disk).unwrap().0;
+    for round in 1..=30 {
+        store.write(batch(1..=1, &[round; 8000])).unwrap();
+        store.write([Write::Truncate(Zxid(0))]).unwrap();
+    }
+    let kept = files(&disk, "displaced-").into_values();
+    assert_eq!(Vec::from_iter(kept.map(|log| log[4000])), [1, 30]);
+}
+
+#[test]
+fn standalone_server_without_force_sync_starts_on_whatever_a_power_failure_leaves() {
+    let (disk, mut config) = (MemoryDisk::new(), ServerConfig::default());
+    (config.force_sync, config.txn_log_size_limit_kb) = (false, 8);
+    let open =
+        |disk: &MemoryDisk| Store::open_standalone(Arc::new(disk.clone()), Path::new("/"), &config);
+    log_creates(&mut open(&disk).unwrap().0, 40, 500);
+    for seed in 0..20 {
+        open(&disk.crash(CrashMode::Tear(seed))).unwrap_or_else(|it| panic!("seed {seed}: {it}"));
+    }
+    // Without a reboot, the same bytes are damage.
+    edit(&disk, LOG, |log| log[512..1024].fill(0));
+    assert!(matches!(open(&disk), Err(StorageError::Refused { .. })));
+}
+
+/// Returns a member whose logs have these counters of epoch 1, as Apache ZooKeeper may leave them.
+fn logs_with_counters(logs: &[&[u32]]) -> MemoryDisk {
+    let disk = MemoryDisk::new();
+    let mut store = open_member(&disk).unwrap().0;
+    store.write(begin_epoch(1)).unwrap();
+    for counters in logs {
+        store
+            .write(counters.iter().map(|it| append(1, *it, "")))
+            .unwrap();
+        store.start_snapshot().unwrap();
+    }
+    for file in ["txnLogState", "txnLogToken", "txnLogWatermark"] {
+        disk.remove(&Path::new("/version-2").join(file)).unwrap();
+    }
+    disk
+}
+
+#[test]
+fn repeated_entries_are_skipped_and_do_not_survive_a_truncation() {
+    for logs in [
+        &[&[1, 2, 3, 4, 5, 3, 4, 5, 6][..]][..],
+        &[&[1, 2, 3, 4, 2, 5, 3, 6, 4]],
+        &[&[1, 2, 3, 4, 5], &[3, 4, 5, 6]],
+        &[&[1, 2, 3, 4, 5, 6], &[3]],
+    ] {
+        let disk = logs_with_counters(logs);
+        let (mut store, state) = open_member(&disk).unwrap();
+        let counters = Vec::from_iter(state.txns.iter().map(|it| it.zxid.counter()));
+        assert_eq!(counters, [1, 2, 3, 4, 5, 6], "{logs:?}");
+        assert!(!state.may_have_lost_log);
+        let (_, diff) = store.read_log(Zxid::new(1, 1), false).unwrap();
+        assert_eq!(diff, state.txns[1..]);
+        store.write([Write::Truncate(Zxid::new(1, 4))]).unwrap();
+        assert_eq!(store.rebuild().unwrap().tree.last_zxid(), Zxid::new(1, 4));
+    }
+}
+
+#[test]
+fn member_resyncs_if_apache_skipped_zxids() {
+    let state = open_member(&logs_with_counters(&[&[1, 2, 5, 6]]))
+        .unwrap()
+        .1;
+    assert_eq!(last_zxid(&state), Zxid::new(1, 2));
+    assert!(state.may_have_lost_log);
+}
+
+/// Apache ZooKeeper leaves a torn write in place, and continues in a new file.
+#[test]
+fn torn_write_that_apache_went_past_is_not_damage() {
+    let disk = logs_with_counters(&[&[1, 2, 3, 4, 5, 6], &[3, 4]]);
+    edit(&disk, "/version-2/log.100000001", |log| {
+        let entry = (log.len() - 16) / 6;
+        log[16 + 2 * entry + 20..16 + 4 * entry].fill(0);
+    });
+    let dir = Path::new("/version-2");
+    let recovery = Recovery::scan(&disk, dir, dir, false, &mut Discard).unwrap();
+    assert_eq!(
+        recovery.complete().unwrap().report.last_zxid,
+        Zxid::new(1, 4)
+    );
+}
