@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use zk_proto::session::ReconfigRequest;
+use zk_server_lite::storage::format::memory::CrashMode;
 
 use super::rollout::wait_all_serving;
-use super::scenario::Scenario;
+use super::scenario::{RECOVERY_TIMEOUT, Scenario};
 use super::world::server_line;
 use crate::index_of;
 
@@ -73,6 +74,59 @@ impl Scenario {
         Ok(())
     }
 
+    /// Makes `voters` the only members. As soon as any server could reply to the change, the other
+    /// hosts lose power for good, and those in `restarting` for a moment.
+    ///
+    /// Returns `false`, and stops no host, if the change is rejected or its leader fails.
+    pub(super) fn replace_and_retire(
+        &mut self,
+        voters: &[usize],
+        restarting: &[usize],
+    ) -> Result<bool, String> {
+        let joining = voters.iter().map(|it| server_line(*it, "participant", 0));
+        let leaving: Vec<_> = (0..HOSTS).filter(|it| !voters.contains(it)).collect();
+        let Some(leader) = self.world.leader() else {
+            return Ok(false);
+        };
+        if !self.reconfigure(&joining.collect::<Vec<_>>(), &leaving) {
+            return Ok(false);
+        }
+        let world = &mut self.world;
+        let membership = world.membership(leader).ok_or("the leader has stopped")?;
+        let version = membership.latest().version();
+        let deadline = world.now() + RECOVERY_TIMEOUT;
+        loop {
+            let applied = (0..HOSTS).filter_map(|it| Some(world.engine(it)?.tree().last_zxid()));
+            match applied.max() {
+                _ if world.now() > deadline => return Ok(false),
+                // A new leader may have discarded the change, and does not reply to it.
+                Some(zxid) if zxid.epoch() > version.epoch() => return Ok(false),
+                Some(zxid) if zxid >= version => break,
+                _ => assert!(world.step(), "members always have a timer"),
+            }
+        }
+        if leaving.contains(&leader) {
+            world.drop_all_in_flight();
+        }
+        for member in leaving.iter().chain(restarting) {
+            world.crash(*member, CrashMode::LoseAll);
+        }
+        for member in leaving {
+            world.configure(member, None);
+        }
+        Ok(true)
+    }
+
+    /// Clears all faults, and then moves the ensemble to random voters, some of which restart.
+    pub(super) fn retire_randomly(&mut self, rng: &mut Rng) -> Result<(), String> {
+        self.recover();
+        self.run_for(Duration::from_millis(rng.u64(0..2000)))?;
+        let count = rng.usize(1..=3);
+        let voters = rng.choose_multiple(0..HOSTS, count);
+        let restarting = &voters[..rng.usize(0..=count)];
+        self.replace_and_retire(&voters, restarting).map(drop)
+    }
+
     /// Returns the voters of a configuration that some member holds, which may be outdated or
     /// pending.
     pub(super) fn random_voters(&self, rng: &mut Rng) -> Vec<usize> {
@@ -94,5 +148,44 @@ impl Scenario {
         let mut memberships = (0..self.world.members()).filter_map(|it| self.world.membership(it));
         self.world.recorder.logs.latest_config().voters().count() > 1
             && memberships.all(|membership| membership.pending.is_none())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::scenario::catch_panic;
+    use crate::world::Layout;
+
+    /// R11: the old voters are 0 to 2, and 2 leads. Member 3 is an observer if there is one.
+    #[test]
+    fn new_voters_need_no_old_ones_once_reconfig_is_acknowledged() {
+        let cases: [(&[usize], usize); 6] = [
+            (&[3, 4, 5], 0),
+            (&[3, 4, 5], 1),
+            (&[0, 4, 5], 0),
+            (&[2, 4, 5], 0),
+            (&[2], 0),
+            (&[5], 0),
+        ];
+        let mut failures = Vec::new();
+        for (seed, (voters, observers)) in (0..).zip(cases) {
+            for restarting in [&[], voters] {
+                let layout = Layout {
+                    voters: 3,
+                    observers,
+                };
+                let mut scenario = Scenario::with_layout(&mut Rng::with_seed(seed), layout, true);
+                let result = catch_panic(|| {
+                    scenario.start_joiners(3)?;
+                    wait_all_serving(&mut scenario)?;
+                    assert!(scenario.replace_and_retire(voters, restarting)?);
+                    scenario.finish()
+                });
+                let describe = |error| format!("{voters:?}, restarting {restarting:?}: {error}");
+                failures.extend(result.err().map(describe));
+            }
+        }
+        assert!(failures.is_empty(), "{failures:#?}");
     }
 }

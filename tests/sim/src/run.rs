@@ -179,6 +179,9 @@ impl Run {
             self.summary.faults += 1;
             self.scenario.check_liveness(fault, self.voters, rng)?;
         }
+        if self.scenario.world.bug.is_none() && reconfigures && rng.bool() {
+            self.scenario.retire_randomly(rng)?;
+        }
         self.scenario.finish()
     }
 

@@ -180,10 +180,15 @@ impl Core {
 
     /// Activates a committed configuration, unless this member already has it or a later one.
     pub(super) fn commit_config(&mut self, config: Arc<QuorumConfig>) {
-        let version = config.version();
-        if version <= self.membership.committed.version() {
-            return;
+        if config.version() > self.membership.committed.version() {
+            self.store_committed_config(config);
+            self.publish_membership();
         }
+    }
+
+    /// Activates a later configuration. The caller must publish the membership.
+    pub(super) fn store_committed_config(&mut self, config: Arc<QuorumConfig>) {
+        let version = config.version();
         tracing::info!(
             sid = self.my_id.0,
             config = config.to_string().replace('\n', " "),
@@ -197,7 +202,6 @@ impl Core {
             .take_if(|it| it.version() <= version);
         self.membership.committed = Arc::clone(&config);
         self.write(Write::CommittedConfig(config));
-        self.publish_membership();
     }
 
     /// Activates the pending configuration, if any.

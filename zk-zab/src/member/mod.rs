@@ -336,7 +336,7 @@ impl Member {
             return None;
         };
         let core = &mut self.core;
-        if core.membership.pending.is_some() || leader.has_apache_learner() {
+        if leader.is_reconfiguring(core) || leader.has_apache_learner() {
             return None;
         }
         self.held_learners = leader.take_learners();

@@ -164,6 +164,9 @@ impl Member {
         if !self.core.membership.reconfig_enabled {
             return Err(ReconfigError::Disabled);
         }
+        if matches!(&self.phase, Phase::Leading(leader) if leader.is_reconfiguring(&self.core)) {
+            return Err(ReconfigError::InProgress);
+        }
         let config = self.core.membership.apply(request)?;
         if config.voters().count() == 1 && !allow_single_voter {
             return Err(ReconfigError::TooFewVoters);

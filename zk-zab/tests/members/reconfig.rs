@@ -85,6 +85,10 @@ fn propose(harness: &mut Harness, txn: Txn) -> Vec<String> {
     harness.drain_outputs()
 }
 
+fn pong(harness: &mut Harness, conn_id: QuorumConnId) -> Vec<String> {
+    harness.recv_on(conn_id, QuorumMessage::Pong(zxid(2, 1), Vec::new()))
+}
+
 #[test]
 fn r1_leader_rejects_invalid_requests() {
     let (mut harness, _) = leader();
@@ -141,7 +145,8 @@ fn r1_follower_that_was_just_demoted_does_not_count_as_synced() {
     let (mut harness, conns) = leader();
     let text = "server.1=a:1:2\nserver.2=127.0.0.1:0:0\nserver.3=c:1:2:observer\nversion=200000001";
     propose(&mut harness, reconfig_to(&text.parse().unwrap()));
-    harness.recv_on(conns[0], QuorumMessage::Ack(zxid(2, 1)));
+    harness.ack(conns[0], 2, 1);
+    pong(&mut harness, conns[0]);
     let request = ReconfigRequest {
         new_members: "server.3=c:1:2".into(),
         cur_config_id: -1,
@@ -167,12 +172,11 @@ fn r2_r3_r4_reconfig_needs_both_quorums_and_holds_back_later_proposals() {
     );
     assert_eq!(propose(&mut harness, txn(2, 2)), ["logs 2:2"]);
     assert!(harness.ack(one, 2, 1).is_empty());
-    let outputs = harness.ack(four, 2, 1);
+    assert_eq!(harness.ack(four, 2, 1)[0], "stores committed config 2:1");
     assert_eq!(
-        outputs[..4],
+        pong(&mut harness, four)[..3],
         [
             "applies 2:1",
-            "stores committed config 2:1",
             "COMMITANDACTIVATE 2:1 leader=2",
             "PROPOSAL 2:2"
         ]
@@ -187,9 +191,12 @@ fn r5_removed_leader_stops_proposing_and_follows_its_successor() {
     propose(&mut harness, reconfig(&[1, 3, 4], zxid(2, 1)));
     assert_eq!(harness.member.next_zxid(), None);
     harness.ack(one, 2, 1);
-    let outputs = harness.ack(three, 2, 1);
+    harness.ack(three, 2, 1);
+    assert_eq!(harness.member.next_zxid(), None);
+    pong(&mut harness, one);
+    let outputs = pong(&mut harness, three);
     // Server 4 has not acknowledged the reconfig, so it may lack part of the history.
-    assert_eq!(outputs[2], "COMMITANDACTIVATE 2:1 leader=3");
+    assert_eq!(outputs[1], "COMMITANDACTIVATE 2:1 leader=3");
     assert!(outputs.contains(&"connects to 3".to_owned()), "{outputs:?}");
 }
 
@@ -302,4 +309,60 @@ fn r10_first_leader_assigns_a_version_and_epochs_exceed_the_version() {
         harness.connect_learner(1, 1, b"").1[0],
         "writes acceptedEpoch 8"
     );
+}
+
+#[test]
+fn r11_reconfig_is_delivered_once_new_quorum_has_stored_it_as_committed() {
+    let (mut harness, [one, ..]) = leader();
+    let (five, _) = harness.connect_learner(5, 1, b"zk-zab 1");
+    harness.ack_epoch(five, zxid(1, 3), Some(1));
+    harness.ack(five, 2, 0);
+    propose(&mut harness, reconfig(&[2, 5], zxid(2, 1)));
+    harness.ack(one, 2, 1);
+    harness.disk_is_slow = true;
+    let outputs = harness.ack(five, 2, 1);
+    assert_eq!(outputs[0], "stores committed config 2:1");
+    assert!(outputs[1].ends_with("version=200000001"), "{outputs:?}");
+    assert_eq!(outputs[2..], ["PING 2:1"; 4]);
+
+    let request = ReconfigRequest::default();
+    let result = harness.member.prepare_reconfig(&request, true);
+    assert_eq!(result, Err(zk_zab::ReconfigError::InProgress));
+    assert_eq!(harness.member.restore(harness.now, zk_zab::Epoch(0)), None);
+
+    // The new quorum needs both server 5 and the leader's own disk.
+    assert!(pong(&mut harness, one).is_empty());
+    assert!(pong(&mut harness, five).is_empty());
+    assert_eq!(
+        harness.complete_writes()[..2],
+        ["applies 2:1", "COMMITANDACTIVATE 2:1 leader=2"]
+    );
+}
+
+#[test]
+fn r11_follower_replies_to_ping_once_announced_configuration_is_durable() {
+    let announcement = |configs: &str| {
+        let extension = format!("zk-zab 1{configs}").into();
+        QuorumMessage::LeaderInfo(zxid(2, 0), LearnerInfo::PROTOCOL, extension)
+    };
+    let mut harness = looking(zxid(1, 0), None);
+    harness.elect(3);
+    harness.recv(announcement(""));
+    harness.recv(QuorumMessage::Diff(zxid(1, 3)));
+    harness.recv(new_leader(&config(&[1, 2, 3], zxid(1, 0))));
+    harness.recv(QuorumMessage::UpToDate);
+    let next = config(&[2, 4], zxid(2, 1));
+    harness.recv(QuorumMessage::Proposal(
+        zxid(2, 1),
+        reconfig_to(&next).bytes,
+    ));
+
+    harness.disk_is_slow = true;
+    let outputs = harness.recv(announcement(&format!(" committed={next}")));
+    assert_eq!(outputs, ["stores committed config 2:1"]);
+    assert!(harness.recv(QuorumMessage::Ping(zxid(2, 1))).is_empty());
+    assert_eq!(harness.complete_writes(), ["PING 2:1 sessions=0"]);
+    let outputs = harness.recv(QuorumMessage::CommitAndActivate(zxid(2, 1), ServerId(4)));
+    assert_eq!(outputs[0], "applies 2:1");
+    assert!(outputs.contains(&"connects to 4".to_owned()), "{outputs:?}");
 }

@@ -5,9 +5,10 @@
 use std::collections::BTreeSet;
 
 use zk_proto::quorum::QuorumMessage;
+use zk_server_lite::engine::PeerEvent;
 use zk_zab::QuorumConnId;
 
-use super::{MemberIndex, World};
+use super::{Event, MemberIndex, World};
 
 /// A fault that interrupts a learner sync.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,6 +77,15 @@ impl World {
     /// Drops all messages still in flight to `member` on this connection.
     pub(super) fn drop_in_flight(&mut self, member: MemberIndex, conn_id: QuorumConnId) {
         self.interruptions.broken.insert((member, conn_id));
+    }
+
+    /// Breaks every quorum connection with a message in flight, even if its sender has closed it.
+    pub(crate) fn drop_all_in_flight(&mut self) {
+        for event in self.pending.values() {
+            if let Event::Peer(member, _, PeerEvent::Message(conn_id, _)) = event {
+                self.interruptions.broken.insert((*member, *conn_id));
+            }
+        }
     }
 
     pub(super) fn is_broken(&self, member: MemberIndex, conn_id: QuorumConnId) -> bool {

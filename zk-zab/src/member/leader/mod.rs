@@ -31,6 +31,7 @@ use crate::origin::EnsembleId;
 use drop_reason::DropReason;
 use learner_handler::{LearnerHandler, LearnerState};
 use outbox::PendingSync;
+use reconfig::Activation;
 use requests::PendingRequest;
 use resync::PendingResync;
 
@@ -63,6 +64,7 @@ pub(super) struct Leader {
     confirmed_round: u64,
     /// The PING round that the most recent sync is waiting for.
     required_round: u64,
+    activation: Option<Activation>,
     /// Set once a configuration has displaced this leader: the member that takes over, or this
     /// member's own id if an election has to decide.
     successor: Option<ServerId>,
@@ -99,6 +101,7 @@ impl Leader {
             ping_round: 0,
             confirmed_round: 0,
             required_round: 0,
+            activation: None,
             successor: None,
         }
     }
@@ -116,6 +119,9 @@ impl Leader {
 
     pub(super) fn close(self, core: &mut Core) {
         core.next_leader = self.successor.filter(|id| *id != core.my_id);
+        if self.activation.is_some() {
+            core.publish_membership();
+        }
         for conn_id in self.learners.into_keys() {
             core.close(conn_id);
         }
@@ -418,10 +424,19 @@ impl Leader {
     /// Commits the acknowledged proposals. Returns `true` if it stopped after a reconfig, because
     /// the remaining proposals need a different quorum.
     fn commit(&mut self, core: &mut Core) -> bool {
-        let reconfig = core.membership.pending.as_ref().map(|it| it.version());
         let acked = self.quorum_acked_zxid(core);
-        let commit_zxid = reconfig.map_or(acked, |reconfig| reconfig.min(acked));
-        let next_leader = (reconfig == Some(commit_zxid)).then(|| self.designate_leader(core));
+        if (core.membership.pending.as_ref()).is_some_and(|it| it.version() <= acked) {
+            self.start_activation(core);
+        }
+        let (commit_zxid, next_leader) = match self.activation {
+            None => (acked, None),
+            Some(activation) if !self.is_stored_by_quorum(core, activation) => return false,
+            Some(Activation { next_leader, .. }) => {
+                self.activation = None;
+                self.successor = Some(next_leader).filter(|id| *id != core.my_id);
+                (core.membership.committed.version(), Some(next_leader))
+            }
+        };
         let committed = core.history.after(core.last_applied);
         let mut last = core.last_applied;
         for Txn { zxid, bytes } in committed.take_while(|txn| txn.zxid <= commit_zxid) {
@@ -445,9 +460,8 @@ impl Leader {
             }
         }
         core.deliver(last);
-        if let Some(next_leader) = next_leader {
-            self.successor = Some(next_leader).filter(|id| *id != core.my_id);
-            core.commit_pending_config();
+        if next_leader.is_some() {
+            core.publish_membership();
         }
         next_leader.is_some()
     }

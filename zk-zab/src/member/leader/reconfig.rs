@@ -1,14 +1,65 @@
 //! The leader's part in reconfiguration, other than proposing and committing the transaction.
 
+use std::sync::Arc;
+
 use zk_proto::Zxid;
 use zk_proto::quorum::{LearnerInfo, QuorumMessage, ServerId};
 
 use super::super::{Core, QuorumConnId};
 use super::{Leader, LearnerState};
+use crate::disk::Ticket;
 use crate::origin::Extension;
 use crate::quorum_config::QuorumConfig;
 
+/// A reconfig that both quorums have acknowledged, but that no member may apply yet (R11).
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Activation {
+    pub(super) next_leader: ServerId,
+    /// The leader's own write of the committed configuration.
+    ticket: Ticket,
+    /// The round of PINGs that follows the announcement.
+    ping_round: u64,
+}
+
 impl Leader {
+    /// Returns whether a reconfig has been proposed and not yet delivered.
+    pub(in super::super) fn is_reconfiguring(&self, core: &Core) -> bool {
+        core.membership.pending.is_some() || self.activation.is_some()
+    }
+
+    /// Commits the pending configuration ahead of its transaction, and tells the new voters.
+    ///
+    /// R11: a voter that holds it as pending needs a quorum of the old voters to elect a leader,
+    /// but the operator may stop those as soon as the client has its reply.
+    pub(super) fn start_activation(&mut self, core: &mut Core) {
+        let next_leader = self.designate_leader(core);
+        // The embedding program waits for the new membership as a client does for its reply, so
+        // that is published along with the transaction.
+        core.store_committed_config(Arc::clone(core.membership.latest()));
+        // The other learners are told when their sync ends.
+        for conn_id in self.conn_ids_where(|state| state >= LearnerState::AwaitNewLeaderAck) {
+            if core.is_voter(self.learner_id(conn_id)) {
+                self.announce_configs(core, conn_id, false);
+            }
+        }
+        self.ping(core);
+        self.activation = Some(Activation {
+            next_leader,
+            ticket: core.disk.last_issued(),
+            ping_round: self.ping_round,
+        });
+    }
+
+    /// Returns whether a quorum of the new configuration has stored it as committed (R11).
+    ///
+    /// An Apache follower cannot be told in advance, so its reply counts without that promise.
+    pub(super) fn is_stored_by_quorum(&self, core: &Core, activation: Activation) -> bool {
+        core.membership.is_quorum(|id| {
+            id == core.my_id && core.disk.is_durable(activation.ticket)
+                || self.learner_matches(id, |it| it.last_pong_round >= activation.ping_round)
+        })
+    }
+
     /// Returns whether the leader and its synced followers are a quorum of `config`.
     pub(in super::super) fn is_quorum_synced(&self, core: &Core, config: &QuorumConfig) -> bool {
         // A follower that has just been demoted is about to reconnect as an observer.
@@ -50,11 +101,12 @@ impl Leader {
                 .any(|id| id != core.my_id && next.can_lead(id))
         };
         self.successor.is_some()
+            || (self.activation).is_some_and(|it| it.next_leader != core.my_id)
             || core.membership.pending_displaces(core.my_id) && has_other_candidate()
     }
 
     /// Returns the leader of the pending configuration, whose quorum has acknowledged it (R5).
-    pub(super) fn designate_leader(&self, core: &Core) -> ServerId {
+    fn designate_leader(&self, core: &Core) -> ServerId {
         if !self.is_leaving(core) {
             return core.my_id;
         }

@@ -40,8 +40,10 @@ pub(super) struct Learner {
     epoch: Epoch,
     /// The highest zxid known to be committed.
     last_committed: Zxid,
-    /// ACK and ACKEPOCH packets that cannot be sent until the corresponding disk write is durable.
+    /// Replies that cannot be sent until the corresponding disk write is durable.
     pending_acks: VecDeque<(Ticket, QuorumMessage)>,
+    /// The write of the configuration that the leader announced last.
+    config_ticket: Ticket,
     /// The tokens of outstanding sync requests from local clients, oldest first.
     pending_syncs: VecDeque<u64>,
     connect_attempts: u32,
@@ -81,6 +83,7 @@ impl Learner {
             epoch: Epoch(0),
             last_committed: Zxid(0),
             pending_acks: VecDeque::new(),
+            config_ticket: Ticket::default(),
             pending_syncs: VecDeque::new(),
             connect_attempts: 1,
             leader_has_extensions: false,
@@ -366,7 +369,7 @@ impl Learner {
                 self.on_leader_info(core, Epoch::of(epoch))
             }
             // A leader repeats LEADERINFO to announce an id that it has just assigned (O1), its
-            // configurations (R6), or what its snapshot contains (H18).
+            // configurations (R6, R11), or what its snapshot contains (H18).
             (QuorumMessage::LeaderInfo(.., extension), stage)
                 if self.leader_has_extensions && stage >= SyncStage::AwaitSyncMode =>
             {
@@ -377,10 +380,7 @@ impl Learner {
                     self.shared_zxid = self.shared_zxid.max(extension.shared_zxid);
                 }
                 self.store_ensemble_id(core);
-                match stage < SyncStage::AwaitUpToDate {
-                    true => self.on_announced_configs(core, &extension),
-                    false => Ok(()),
-                }
+                self.on_announced_configs(core, &extension)
             }
             (
                 message @ (QuorumMessage::Diff(_)
@@ -442,8 +442,12 @@ impl Learner {
                 if stage == SyncStage::Following {
                     // Q5: include the active sessions in the reply, because only the leader expires
                     // sessions.
-                    let touched = core.take_touched_sessions();
-                    core.send(self.conn_id, QuorumMessage::Pong(zxid, touched));
+                    let pong = QuorumMessage::Pong(zxid, core.take_touched_sessions());
+                    // R11: the reply confirms that the announced configuration is durable.
+                    match core.disk.is_durable(self.config_ticket) {
+                        true => core.send(self.conn_id, pong),
+                        false => self.pending_acks.push_back((self.config_ticket, pong)),
+                    }
                 }
                 Ok(())
             }

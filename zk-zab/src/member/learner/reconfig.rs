@@ -34,9 +34,9 @@ impl Learner {
         }
     }
 
-    /// Stores the configurations that the leader announces ahead of its history (R6).
+    /// Stores the configurations that the leader announces ahead of its history (R6, R11).
     pub(super) fn on_announced_configs(
-        &self,
+        &mut self,
         core: &mut Core,
         extension: &[u8],
     ) -> Result<(), EndReason> {
@@ -48,6 +48,7 @@ impl Learner {
         });
         if let Some(config) = committed? {
             core.commit_config(config.into());
+            self.config_ticket = core.disk.last_issued();
         }
         if let Some(config) = pending? {
             core.set_pending_config(Some(config));
