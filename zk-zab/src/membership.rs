@@ -108,29 +108,16 @@ impl Membership {
             .is_some_and(|next| !next.can_lead(leader) || address(next) != address(&self.committed))
     }
 
-    /// Checks that a change based on `version` may start now. A version of -1 matches any.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if another change is pending or the version does not match.
-    pub fn check_version(&self, version: i64) -> Result<(), ReconfigError> {
-        let current = self.committed.version();
-        if self.pending.is_some() {
-            Err(ReconfigError::InProgress)
-        } else if version != -1 && version != current.0 {
-            Err(ReconfigError::BadVersion { current })
-        } else {
-            Ok(())
-        }
-    }
-
     /// Returns the configuration that `request` describes, without a version.
     pub(crate) fn apply(
         &self,
         request: &ReconfigRequest<'_>,
     ) -> Result<QuorumConfig, ReconfigError> {
-        self.check_version(request.cur_config_id)?;
         let current = &self.committed;
+        if ![-1, current.version().0].contains(&request.cur_config_id) {
+            let current = current.version();
+            return Err(ReconfigError::BadVersion { current });
+        }
         let config = match request.new_members.as_str() {
             Some(members) if members.contains('|') => return Err(ReconfigError::BadMember),
             Some(members) => members.replace(',', "\n").parse()?,

@@ -43,6 +43,11 @@ async fn check_validation(kind: Kind) {
     let join = |line: &str| admin.reconfig().joining(line);
     let requests = [
         (anonymous.reconfig().leaving("9"), E::NO_AUTH),
+        (anonymous.reconfig().joining("some thing"), E::BAD_ARGUMENTS),
+        (
+            anonymous.reconfig().joining(&absent),
+            E::NEW_CONFIG_NO_QUORUM,
+        ),
         (admin.reconfig().leaving("9").from_config(7), E::BAD_VERSION),
         (join(&absent), E::NEW_CONFIG_NO_QUORUM),
         (admin.reconfig().members(&absent), E::NEW_CONFIG_NO_QUORUM),

@@ -10,7 +10,7 @@ use super::outstanding::PreparedOp;
 use crate::state::tree::CONFIG_PATH;
 
 impl Prep {
-    /// Runs Apache ZooKeeper's checks in its order, except that the ACL check precedes parsing.
+    /// Runs Apache ZooKeeper's checks in its order, in which the ACL comes last.
     pub(crate) fn prepare_reconfig(
         &mut self,
         ctx: &PrepContext<'_>,
@@ -22,17 +22,19 @@ impl Prep {
         }
         ctx.check_session()?;
         let zab = ctx.zab.ok_or(ErrorCode::UNIMPLEMENTED)?;
-        (zab.membership().check_version(request.cur_config_id)).map_err(|error| error.code())?;
         let (entry, node) = self.lookup(ctx.tree, CONFIG_PATH);
         let mut node = node.ok_or(ErrorCode::NO_NODE)?;
-        self.check_acl(&node, Perms::WRITE, ctx.ids)?;
+        let permission = self.check_acl(&node, Perms::WRITE, ctx.ids);
         let config = zab
             .prepare_reconfig(request, !self.config.standalone_enabled)
             .map_err(|error| {
-                // The client receives only the code.
-                tracing::warn!(session_id = %ctx.session, %error, "rejected a reconfig request");
+                // The client receives only the code. Other clients must not fill the log.
+                if permission.is_ok() {
+                    tracing::warn!(session_id = %ctx.session, %error, "rejected a reconfig");
+                }
                 error.code()
             })?;
+        permission?;
         let current = &zab.membership().committed;
         for member in config.members() {
             if current.member(member.id) != Some(member)

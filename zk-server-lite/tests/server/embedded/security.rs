@@ -8,8 +8,8 @@ use std::path::Path;
 
 use testkit::options::config_path;
 use testkit::raw::{RawConnection, four_letter};
-use testkit::wait::wait_until;
-use zk_proto::session::SetWatches;
+use testkit::wait::{wait_until, with_timeout};
+use zk_proto::session::{ReconfigRequest, SetWatches};
 use zk_proto::{ErrorCode, OpCode, Zxid};
 use zk_server_lite::{ServerConfig, ZkEnsemble, ZkServer, ZkServerBuilder, zoo_cfg};
 
@@ -213,5 +213,28 @@ fn cve_2026_100300_malformed_quota_nodes_do_not_break_server_or_restart(mode: Mo
             server = stopped.restart();
         }
         assert!(connect(&server).get("/a/n0000000005").is_some());
+    }
+}
+
+#[tokio::test]
+async fn reconfig_is_validated_before_permission_is_checked() {
+    let builder = ZkEnsemble::builder().reconfig_enabled();
+    let ensemble = builder.start().await.unwrap();
+    let leader = with_timeout(ensemble.wait_for_leader()).await;
+    let mut client = connect(ensemble.member(leader).unwrap());
+    let absent = "server.7=a:1:2;3,server.8=b:1:2;3,server.9=c:1:2;3";
+    for (joining, cur_config_id, code) in [
+        ("some thing", 7, ErrorCode::BAD_VERSION),
+        ("some thing", -1, ErrorCode::BAD_ARGUMENTS),
+        (absent, -1, ErrorCode::NEW_CONFIG_NO_QUORUM),
+        ("server.9=c:1:2:observer;3", -1, ErrorCode::NO_AUTH),
+    ] {
+        let request = ReconfigRequest {
+            joining_servers: joining.into(),
+            cur_config_id,
+            ..Default::default()
+        };
+        let reply = client.call(OpCode::RECONFIG, &request).unwrap();
+        assert_eq!(reply.header.err, code, "{joining}");
     }
 }
