@@ -150,6 +150,8 @@ pub struct Counters {
     pub snap_syncs: u64,
     /// The number of transactions that the member has proposed as leader.
     pub proposals: u64,
+    /// The number of REVALIDATE packets that the member has received as leader.
+    pub revalidations: u64,
 }
 
 /// A leader's statistics about its learners.
@@ -165,6 +167,8 @@ pub struct LearnerStats {
     pub synced_observers: usize,
     /// The number of transactions that the slowest synced follower has not acknowledged.
     pub max_follower_lag: u64,
+    /// The number of sync requests, from any member, that the leader has not completed.
+    pub pending_syncs: usize,
 }
 
 /// The state that a member recovers from disk at startup.

@@ -581,6 +581,7 @@ fn q6_request_from_closed_connection_does_not_block_sync() {
         harness.drain_outputs().is_empty(),
         "the sync must wait for the earlier request"
     );
+    assert_eq!(harness.member.learner_stats().unwrap().pending_syncs, 1);
     harness.member.on_disconnect(harness.now, conn_id);
     assert!(!harness.member.is_connected(conn_id));
     // The first reply is for the earlier ping, and the second one is for the sync's ping.

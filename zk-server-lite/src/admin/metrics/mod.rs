@@ -120,6 +120,7 @@ impl Snapshot {
             gauge("synced_non_voting_followers", Value::count(stats.synced_non_voting_followers),
                 "Synced followers without a vote.");
             gauge("synced_observers", Value::count(stats.synced_observers), "Synced observers.");
+            gauge("pending_syncs", Value::count(stats.pending_syncs), "Waiting sync requests.");
             // Apache ZooKeeper does not have this metric. Its name must not start with another
             // metric's name, because collectd matches keys by prefix.
             gauge("slowest_follower_lag", Value::count(stats.max_follower_lag),
@@ -175,6 +176,8 @@ impl Snapshot {
         counter("auth_failed_count", engine.auth_failed, "Failed client authentications.");
         counter("connection_request_count", engine.connection_requests, "Connect requests.");
         counter("connection_rejected", read(&io.rejected_connections), "Rejected connections.");
+        counter("connection_drop_count", read(&io.dropped_connections),
+            "Connections that the client closed or reset.");
         counter("connection_revalidate_count", engine.revalidations, "Session reconnects.");
         counter("stale_sessions_expired", engine.expired_sessions, "Expired sessions.");
         counter("sessionless_connections_expired", read(&io.handshake_timeouts),
@@ -188,6 +191,7 @@ impl Snapshot {
             counter("diff_count", zab.diff_syncs, "DIFF and TRUNC syncs started as the leader.");
             counter("snap_count", zab.snap_syncs, "SNAP syncs started as the leader.");
             counter("proposal_count", zab.proposals, "Transactions proposed as the leader.");
+            counter("revalidate_count", zab.revalidations, "Sessions revalidated for learners.");
             counter("commit_count", engine.commits, "Transactions committed as the leader.");
         }
     }

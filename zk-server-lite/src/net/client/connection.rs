@@ -248,7 +248,7 @@ impl Connection {
         }
         if self.has_tls_eof {
             self.finish_closing();
-            return Ok(NextStep::Remove);
+            return Ok(dropped_by_client(shared));
         }
         let may_be_tls_handshake = self.tls_mode.is_some() || self.is_in_tls_handshake();
         let max_bytes = match may_be_tls_handshake || self.handle.is_tls() {
@@ -256,7 +256,7 @@ impl Connection {
             false => buffers.read_buf.len(),
         };
         let bytes_read = match self.handle.read(&mut buffers.read_buf[..max_bytes]) {
-            Ok(0) => return Ok(NextStep::Remove),
+            Ok(0) => return Ok(dropped_by_client(shared)),
             Ok(bytes_read) => bytes_read,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 self.readable = false;
@@ -272,7 +272,7 @@ impl Connection {
                     %error,
                     "failed to read from client; closing the connection"
                 );
-                return Ok(NextStep::Remove);
+                return Ok(dropped_by_client(shared));
             }
         };
         // An in-memory pipe registers its waker only when a read finds no data, so keep reading
@@ -561,4 +561,10 @@ fn decode_frames(
         frames.push_back(frame);
     }
     Ok(())
+}
+
+/// Counts a connection that the client has closed or reset.
+fn dropped_by_client(shared: &Shared) -> NextStep {
+    shared.metrics.record_dropped_connection();
+    NextStep::Remove
 }

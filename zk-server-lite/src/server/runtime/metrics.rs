@@ -22,6 +22,7 @@ pub(crate) type CarriedTotals = BTreeMap<&'static str, Total>;
 #[derive(Debug)]
 pub(crate) struct Metrics {
     pub(crate) rejected_connections: AtomicU64,
+    pub(crate) dropped_connections: AtomicU64,
     pub(crate) handshake_timeouts: AtomicU64,
     trace_mask: AtomicI64,
     port: AtomicI64,
@@ -34,6 +35,7 @@ impl Default for Metrics {
     fn default() -> Self {
         Self {
             rejected_connections: AtomicU64::new(0),
+            dropped_connections: AtomicU64::new(0),
             handshake_timeouts: AtomicU64::new(0),
             // ZooKeeper's default trace mask, which selects warnings, session traces and client
             // requests.
@@ -50,6 +52,7 @@ impl Metrics {
     pub(crate) fn reset(&self) {
         for counter in [
             &self.rejected_connections,
+            &self.dropped_connections,
             &self.handshake_timeouts,
             &self.store.snapshot_errors,
             &self.store.damage,
@@ -67,6 +70,10 @@ impl Metrics {
 
     pub(crate) fn record_rejected_connection(&self) {
         self.rejected_connections.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn record_dropped_connection(&self) {
+        self.dropped_connections.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(crate) fn record_handshake_timeout(&self) {

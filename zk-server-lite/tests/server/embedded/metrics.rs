@@ -38,6 +38,9 @@ const TESTED_ELSEWHERE: &[&str] = &[
     "diff_count",
     "snap_count",
     "cnt_observer_sync_time",
+    // Covered by `leader_reports_pending_syncs_and_revalidations`.
+    "pending_syncs",
+    "revalidate_count",
     // Covered by `writes_are_counted_and_timed_by_role`.
     "proposal_count",
     "commit_count",
@@ -213,6 +216,9 @@ fn server_updates_every_mntr_metric(mode: Mode) {
         assert!(resumed.resume(60_000, &credentials));
         resumed
     });
+    // So far, only the server has closed connections, including those of `mntr`.
+    assert_eq!(monitor.get("connection_drop_count"), 0.0);
+    monitor.assert_increases(&["connection_drop_count"], || drop(connect(addr)));
     monitor.assert_increases(&["auth_failed_count"], || {
         let auth = request::auth("unknown", "");
         let auth = raw::request(Xid::AUTH, OpCode::AUTH, &auth);
@@ -280,6 +286,9 @@ fn mntr_output_suits_collectd(mode: Mode) {
         // Leave room for the values to grow.
         let offset = mntr.find(&format!("zk_{name}\t"));
         assert!(offset.is_none_or(|offset| offset < 2048), "{name}");
+        // Apache ZooKeeper 3.6 renamed `followers` to `learners`.
+        let is_expected = mode == Mode::Leader && name != "followers" && cfg!(target_os = "linux");
+        assert!(offset.is_some() || !is_expected, "{name} is missing");
     }
     for key in monitor.read().keys() {
         for name in names.split(' ') {
@@ -358,6 +367,37 @@ async fn leader_reports_learner_counts_lag_and_sync_modes() {
     ensemble.restart(observer).await.unwrap();
     wait_for_learners([5.0, 4.0, 1.0]);
     assert!(monitor.get("snap_count") > snaps);
+}
+
+#[tokio::test]
+async fn leader_reports_pending_syncs_and_revalidations() {
+    let ensemble = ZkEnsemble::start(3).await.unwrap();
+    let leader = with_timeout(ensemble.wait_for_leader()).await;
+    let followers = [(leader + 1) % 3, (leader + 2) % 3];
+    let monitor = Monitor::new(ensemble.member(leader).unwrap());
+    let follower = Monitor::new(ensemble.member(followers[0]).unwrap());
+    monitor.wait_for("synced_followers", 2.0);
+    assert!(!follower.read().contains_key("pending_syncs"));
+
+    let (_, credentials) = RawConnection::session(monitor.addr, 60_000).unwrap();
+    let mut client = RawConnection::open(monitor.addr).unwrap();
+    assert!(client.resume(60_000, &credentials));
+    assert_eq!(monitor.get("revalidate_count"), 0.0);
+    // The follower rejects a client that has seen a later zxid than its own.
+    follower.wait_for("global_sessions", 1.0);
+    let mut moved = RawConnection::open(follower.addr).unwrap();
+    assert!(moved.resume(60_000, &credentials));
+    assert_eq!(monitor.get("revalidate_count"), 1.0);
+
+    // A sync waits for a quorum to reply to a PING.
+    let mut client = connect(monitor.addr);
+    assert_eq!(monitor.get("pending_syncs"), 0.0);
+    followers.iter().for_each(|it| ensemble.pause(*it));
+    let request = zk_proto::session::PathRequest { path: "/".into() };
+    client.send(OpCode::SYNC, &request).unwrap();
+    monitor.wait_for("pending_syncs", 1.0);
+    followers.iter().for_each(|it| ensemble.resume(*it));
+    monitor.wait_for("pending_syncs", 0.0);
 }
 
 #[tokio::test]

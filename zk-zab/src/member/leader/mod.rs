@@ -219,6 +219,7 @@ impl Leader {
             synced_non_voting_followers: non_voters.len(),
             synced_observers: observers.len(),
             max_follower_lag: voters.iter().map(lag).max().unwrap_or_default(),
+            pending_syncs: self.pending_syncs(),
         }
     }
 
@@ -304,6 +305,7 @@ impl Leader {
                 self.submit(core, conn_id, op);
             }
             (QuorumMessage::Revalidate(session), LearnerState::Serving) => {
+                core.counters.revalidations += 1;
                 self.submit(core, conn_id, ClientOp::Revalidate(session));
             }
             (QuorumMessage::Pong(_, touched), LearnerState::Serving) => {

@@ -81,6 +81,10 @@ impl Outbox {
         self.syncs.push_back(sync);
     }
 
+    pub(super) fn pending_syncs(&self) -> usize {
+        self.syncs.len()
+    }
+
     /// Returns the next packet that is ready to send, if any.
     ///
     /// `confirmed_round` is the latest PING round that a quorum has replied to.

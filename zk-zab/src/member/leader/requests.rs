@@ -128,6 +128,14 @@ impl Leader {
         }
     }
 
+    /// Returns the number of syncs that wait for a proposal, a commit or a round of PINGs.
+    pub(super) fn pending_syncs(&self) -> usize {
+        let requests = self.pending_requests.iter();
+        let queued = requests.filter(|it| matches!(it, PendingRequest::Sync(..)));
+        let forwarded = self.learners.values().map(|it| it.outbox.pending_syncs());
+        queued.count() + self.local_syncs.len() + forwarded.sum::<usize>()
+    }
+
     /// Starts a new round of PINGs. Learners reply only once they are serving clients.
     pub(super) fn ping(&mut self, core: &mut Core) {
         self.ping_round += 1;
