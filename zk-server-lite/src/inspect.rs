@@ -267,13 +267,12 @@ impl DataFiles {
         mut visit: impl FnMut(&Path, Record<'_>) -> io::Result<()>,
     ) -> io::Result<Vec<FileReport>> {
         let (mut reports, mut order) = (Vec::new(), LogOrder::default());
-        if let (Some(snap_dir), Some(log_dir), Some((newest, _))) =
-            (&self.snap_dir, &self.log_dir, self.logs.last())
+        if let (Some(snap_dir), Some(log_dir)) = (&self.snap_dir, &self.log_dir)
             // `replay` reports a damaged manifest.
             && let Ok(Some(manifest)) = Manifest::read(&RealDisk, snap_dir)
         {
             order.manifest = manifest;
-            order.manifest.add_watermark(&RealDisk, log_dir, *newest);
+            order.manifest.add_watermark(&RealDisk, log_dir);
         }
         for (zxid, compression, path) in &self.snapshots {
             let mut visitor = SnapshotVisitor {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use zk_proto::Zxid;
 
 use crate::epoch::Epoch;
+use crate::epoch_ends::EpochEnds;
 use crate::history::Txn;
 use crate::origin::EnsembleId;
 use crate::quorum_config::QuorumConfig;
@@ -40,9 +41,9 @@ pub enum Write {
     /// The first value is the snapshot's last zxid. If the epoch of that zxid is later than
     /// `currentEpoch`, the caller must also write that epoch to `currentEpoch`.
     ///
-    /// The snapshot is known to contain the old history up to the second value, which may be zero.
-    /// The caller may have the only copy of anything after that (H18).
-    InstallSnapshot(Zxid, Zxid),
+    /// The second value summarizes the snapshot's history, and may be empty. The caller may have the
+    /// only copy of anything that the old history does not share with it (H18).
+    InstallSnapshot(Zxid, EpochEnds),
     /// Set or clear the on-disk marker which indicates that the log may be incomplete (W6).
     ///
     /// If the marker is set at startup, the caller must set

@@ -2,12 +2,13 @@
 //!
 //! This module also decides whether to sync a learner with DIFF, TRUNC or SNAP.
 
-use std::collections::{BTreeMap, VecDeque, vec_deque};
+use std::collections::{VecDeque, vec_deque};
 
 use bytes::Bytes;
 use zk_proto::txn::{self, decode_txn};
 use zk_proto::{OpCode, Zxid};
 
+use crate::epoch_ends::EpochEnds;
 use crate::quorum_config::{QuorumConfig, decode_config};
 
 /// The maximum number of transactions to keep in memory. The leader uses them to sync learners that
@@ -56,8 +57,8 @@ pub(crate) struct History {
     txns: VecDeque<Txn>,
     /// The total size of `txns` in bytes.
     total_bytes: usize,
-    /// The last evicted transaction of each epoch.
-    evicted: BTreeMap<u32, Zxid>,
+    /// Also covers transactions before `base_zxid`.
+    pub(crate) epoch_ends: EpochEnds,
 }
 
 /// The method that the leader uses to sync a learner.
@@ -113,18 +114,19 @@ impl History {
             self.last_zxid()
         );
         self.total_bytes += txn.bytes.len();
+        self.epoch_ends.push(txn.zxid);
         self.txns.push_back(txn);
     }
 
     /// Discards all transactions after `last`.
     pub(crate) fn truncate(&mut self, last: Zxid) {
+        self.epoch_ends.truncate(last);
         while let Some(txn) = self.txns.back().filter(|txn| txn.zxid > last) {
             self.total_bytes -= txn.bytes.len();
             self.txns.pop_back();
         }
         if self.txns.is_empty() {
             self.base_zxid = self.base_zxid.min(last);
-            self.evicted.retain(|_, zxid| *zxid <= last);
         }
     }
 
@@ -136,7 +138,6 @@ impl History {
             && let Some(txn) = self.txns.front().filter(|txn| txn.zxid < committed)
         {
             self.base_zxid = txn.zxid;
-            self.evicted.insert(txn.zxid.epoch(), txn.zxid);
             self.total_bytes -= txn.bytes.len();
             self.txns.pop_front();
         }
@@ -145,18 +146,6 @@ impl History {
     pub(crate) fn contains(&self, zxid: Zxid) -> bool {
         let found = self.txns.binary_search_by_key(&zxid, |txn| txn.zxid);
         found.is_ok()
-    }
-
-    /// Returns the zxid up to which a history that ends at `peer_last_zxid` is known to match this
-    /// one, or 0 (H18).
-    ///
-    /// Only a transaction of the same epoch proves that. `base_zxid` may name a restored backup.
-    pub(crate) fn shared_with(&self, peer_last_zxid: Zxid) -> Zxid {
-        let epoch = peer_last_zxid.epoch();
-        let mut zxids = self.txns.iter().map(|txn| txn.zxid);
-        let end = zxids.rfind(|zxid| zxid.epoch() == epoch);
-        let end = end.or_else(|| self.evicted.get(&epoch).copied());
-        end.unwrap_or_default().min(peer_last_zxid)
     }
 
     /// Returns the transactions after `zxid`.
@@ -312,22 +301,5 @@ mod tests {
         }
         // The maximum zxid has no successor, and checking for one must not panic.
         assert!(!is_successor(Zxid(i64::MAX), Zxid(i64::MIN)));
-    }
-
-    #[test]
-    fn h18_only_transactions_prove_a_shared_history() {
-        let at = Zxid::new;
-        let txns = [txn(2, 1), txn(2, 2)].into_iter();
-        let mut history = History::new(at(1, 5), txns.chain((1..=600).map(|it| txn(4, it))));
-        history.trim(at(4, 600));
-        for (peer, shared) in [
-            (at(1, 3), Zxid(0)),
-            (at(2, 1), at(2, 1)),
-            (at(2, 7), at(2, 2)),
-            (at(3, 1), Zxid(0)),
-            (at(4, 300), at(4, 300)),
-        ] {
-            assert_eq!(history.shared_with(peer), shared, "{peer}");
-        }
     }
 }

@@ -100,6 +100,7 @@ mod disk;
 mod election;
 mod election_connections;
 mod epoch;
+mod epoch_ends;
 mod history;
 mod member;
 mod member_config;
@@ -111,6 +112,7 @@ pub use disk::{Ticket, Write};
 pub use election::{Action, Candidate, Election};
 pub use election_connections::{ConnectionAction, ElectionConnId, ElectionConnections};
 pub use epoch::Epoch;
+pub use epoch_ends::EpochEnds;
 pub use history::Txn;
 pub use member::{
     Counters, EndReason, LearnerStats, Member, Output, QuorumConnId, RecoveredState, Role,

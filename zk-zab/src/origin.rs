@@ -11,6 +11,7 @@ use bytes::Bytes;
 use zk_proto::Zxid;
 
 use crate::epoch::Epoch;
+use crate::epoch_ends::EpochEnds;
 use crate::quorum_config::QuorumConfig;
 
 /// The remedy that is logged when two members hold unrelated histories.
@@ -117,8 +118,6 @@ pub(crate) struct Extension {
     pub(crate) may_have_lost_log: bool,
     /// The highest zxid that a sender that may have lost its log is known to have logged, or 0.
     pub(crate) last_known_zxid: Zxid,
-    /// The zxid up to which the SNAP that follows contains the learner's history, or 0 (H18).
-    pub(crate) shared_zxid: Zxid,
 }
 
 impl Extension {
@@ -146,9 +145,6 @@ impl Extension {
                 let _ = write!(text, " logged={:x}", self.last_known_zxid.0);
             }
         }
-        if self.shared_zxid != Zxid(0) {
-            let _ = write!(text, " shared={:x}", self.shared_zxid.0);
-        }
         text.into()
     }
 
@@ -161,6 +157,18 @@ impl Extension {
         let pending = pending.map(|config| format!(" pending={config}"));
         let configs = format!(" committed={committed}{}", pending.unwrap_or_default());
         [&self.encode(), configs.as_bytes()].concat().into()
+    }
+
+    /// Like `encode`, with the summary of the snapshot that follows (H18).
+    pub(crate) fn encode_with_ends(self, ends: &EpochEnds) -> Bytes {
+        [&self.encode(), format!(" ends={ends}").as_bytes()]
+            .concat()
+            .into()
+    }
+
+    pub(crate) fn decode_ends(bytes: &[u8]) -> Option<EpochEnds> {
+        let mut fields = str::from_utf8(bytes).ok()?.split(' ');
+        fields.find_map(|field| field.strip_prefix("ends=")?.parse().ok())
     }
 
     /// Returns the committed and pending configuration texts from `encode_with_configs`.
@@ -187,7 +195,6 @@ impl Extension {
             position: epoch.map(Epoch).zip(zxid("zxid=")),
             may_have_lost_log: has_flag("lost"),
             last_known_zxid: zxid("logged=").unwrap_or_default(),
-            shared_zxid: zxid("shared=").unwrap_or_default(),
         })
     }
 }

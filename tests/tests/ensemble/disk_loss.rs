@@ -295,10 +295,14 @@ async fn h18_member_that_only_lagged_displaces_nothing() {
     client.create("/b", "").await.unwrap();
     kill(&mut ensemble, &[leader]).await;
     ensemble.wait_all_serving().await;
-    // More than a leader keeps in memory, and much more than a snapshot holds.
-    for _ in 0..50 {
-        client.set_data("/b", vec![0; 500_000]).await.unwrap();
+    for _ in 0..100 {
+        client.set_data("/b", "data").await.unwrap();
     }
+    // The next leader then knows only from its manifest where the first epoch ended.
+    let others = [other, (leader + 2) % 3];
+    kill(&mut ensemble, &others).await;
+    start(&mut ensemble, &others).await;
+    ensemble.wait_all_serving().await;
     start(&mut ensemble, &[leader]).await;
     assert_all_serve(&ensemble, &["a", "b"]).await;
     assert!(

@@ -13,7 +13,7 @@ use zk_proto::jute::{Encode, put_count};
 use zk_proto::quorum::ServerId;
 use zk_proto::txn::{AclEntry, SessionEntry, SnapshotDigest};
 use zk_proto::{Acl, SessionId, Zxid};
-use zk_zab::{Epoch, Role, Ticket, Write};
+use zk_zab::{Epoch, EpochEnds, Role, Ticket, Write};
 
 use super::prep::Timestamp;
 use super::snapshot::END_MARKER;
@@ -235,7 +235,7 @@ impl Engine {
                     is_restoring: true,
                     restore_command: Some(Command::Write(
                         ticket,
-                        Write::InstallSnapshot(zxid, Zxid(0)),
+                        Write::InstallSnapshot(zxid, EpochEnds::default()),
                     )),
                     ..Standalone::new(Arc::clone(&self.config), &database, now)
                 };

@@ -71,13 +71,13 @@ pub(crate) fn boot_id() -> Option<String> {
     read_line("/proc/sys/kernel/random/boot_id").filter(|id| !id.is_empty())
 }
 
-/// Returns the total and the available bytes of the volume that holds `dir`.
+/// Returns the available bytes of the volume that holds `dir`.
 #[allow(clippy::useless_conversion, reason = "the types depend on the system")]
-pub(crate) fn space(dir: &Path) -> Option<(u64, u64)> {
+pub(crate) fn free_space(dir: &Path) -> Option<u64> {
     let stat = nix::sys::statvfs::statvfs(dir).ok()?;
-    let bytes = |blocks| u64::from(blocks).saturating_mul(stat.fragment_size().into());
+    let bytes = u64::from(stat.blocks_available()).saturating_mul(stat.fragment_size().into());
     // Some virtual file systems report no size.
-    (stat.blocks() > 0).then(|| (bytes(stat.blocks()), bytes(stat.blocks_available())))
+    (stat.blocks() > 0).then_some(bytes)
 }
 
 /// Returns the host's name. Linux only.

@@ -64,7 +64,7 @@ pub(crate) fn boot_id() -> Option<String> {
     None
 }
 
-pub(crate) fn space(_dir: &Path) -> Option<(u64, u64)> {
+pub(crate) fn free_space(_dir: &Path) -> Option<u64> {
     None
 }
 

@@ -795,7 +795,6 @@ impl Election {
             position: Some((self.candidate.epoch, self.candidate.last_zxid)),
             may_have_lost_log: self.may_have_lost_log(),
             last_known_zxid: self.candidate.last_known_zxid,
-            ..Extension::default()
         };
         Notification {
             state: self.state,

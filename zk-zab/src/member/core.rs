@@ -12,6 +12,7 @@ use super::{EndReason, Timeouts};
 use crate::disk::{DiskTracker, Ticket, Write};
 use crate::election::Candidate;
 use crate::epoch::Epoch;
+use crate::epoch_ends::EpochEnds;
 use crate::history::{History, Txn};
 use crate::membership::Membership;
 use crate::origin::{EnsembleId, Origin};
@@ -229,12 +230,12 @@ impl Core {
         self.last_applied = self.history.last_zxid();
     }
 
-    /// Replaces the log and the replica with the staged snapshot at `zxid`, which contains the old
-    /// history up to `shared`.
-    pub(super) fn install_snapshot(&mut self, zxid: Zxid, shared: Zxid) {
-        self.write(Write::InstallSnapshot(zxid, shared));
+    /// Replaces the log and the replica with the staged snapshot at `zxid`.
+    pub(super) fn install_snapshot(&mut self, zxid: Zxid, ends: EpochEnds) {
+        self.write(Write::InstallSnapshot(zxid, ends.clone()));
         self.outputs.push_back(Output::InstallSnapshot);
         self.history = History::new(zxid, []);
+        self.history.epoch_ends = ends;
         self.last_applied = zxid;
         self.log_start = zxid;
         self.needs_snapshot = false;

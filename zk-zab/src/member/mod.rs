@@ -94,6 +94,7 @@ use zk_proto::quorum::{ForwardedRequest, ServerId, TouchedSession, Vote};
 use crate::disk::{DiskState, DiskTracker, Ticket, Write};
 use crate::election::{Action, Election};
 use crate::epoch::Epoch;
+use crate::epoch_ends::EpochEnds;
 use crate::history::{History, Txn};
 use crate::membership::Membership;
 use core::{Core, MIN_PROBE_INTERVAL};
@@ -149,7 +150,8 @@ impl Member {
         timeouts: Timeouts,
         recovered: RecoveredState,
     ) -> Self {
-        let history = History::new(recovered.base_zxid, recovered.txns);
+        let mut history = History::new(recovered.base_zxid, recovered.txns);
+        history.epoch_ends = recovered.epoch_ends;
         let durable = DiskState {
             accepted_epoch: recovered.accepted_epoch,
             current_epoch: recovered.current_epoch,
@@ -186,7 +188,7 @@ impl Member {
                 ensemble_id: recovered.ensemble_id,
                 ensemble_id_seed: recovered.ensemble_id_seed,
                 max_zxid_counter: u32::MAX - 1,
-                needs_snapshot: has_partial_history,
+                needs_snapshot: has_partial_history || recovered.needs_snapshot,
                 last_snap_epoch: Epoch(0),
                 next_leader: None,
                 last_conn_id: 0,
@@ -347,7 +349,7 @@ impl Member {
         if min_epoch > core.disk.planned().accepted_epoch {
             core.write(Write::AcceptedEpoch(min_epoch));
         }
-        core.install_snapshot(zxid, Zxid(0));
+        core.install_snapshot(zxid, EpochEnds::default());
         self.advance(now);
         Some(zxid)
     }

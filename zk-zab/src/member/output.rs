@@ -6,6 +6,7 @@ use zk_proto::{SessionId, Zxid};
 use super::EndReason;
 use crate::disk::{Ticket, Write};
 use crate::epoch::Epoch;
+use crate::epoch_ends::EpochEnds;
 use crate::history::Txn;
 use crate::membership::Membership;
 use crate::origin::EnsembleId;
@@ -194,11 +195,15 @@ pub struct RecoveredState {
     /// The disk must contain a snapshot that ends at or before this zxid. The log must have no gaps
     /// after that snapshot.
     pub log_start: Zxid,
+    /// The summary of the whole history, as far as it is known.
+    pub epoch_ends: EpochEnds,
     /// Whether the member may have lost transactions that it acknowledged.
     ///
     /// Set this if the disk was empty, part of the log is missing, or the [`Write::MayHaveLostLog`]
     /// marker is set, unless an operator has authorized the member to vote.
     pub may_have_lost_log: bool,
+    /// Whether the replica may differ from the leader's, so that the next sync must be a SNAP.
+    pub needs_snapshot: bool,
     /// The highest zxid that a member that may have lost its log is known to have logged, or 0. It
     /// helps to elect no history that ends earlier (L2).
     pub last_known_zxid: Zxid,

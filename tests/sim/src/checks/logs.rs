@@ -349,7 +349,9 @@ impl LogChecker {
         if let Write::CommittedConfig(config) = write {
             return self.on_config_committed(index, config).map(|()| false);
         }
-        if let Write::InstallSnapshot(last, shared @ Zxid(1..)) = *write {
+        if let Write::InstallSnapshot(last, ref ends) = *write
+            && let shared @ Zxid(1..) = ends.shared_with(before.last_zxid)
+        {
             let shared = self.last_txn_zxid(shared);
             return match [before.last_zxid, last].map(|end| self.log_contains(end, shared)) {
                 [true, true] => Ok(false),

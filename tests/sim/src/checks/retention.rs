@@ -7,6 +7,7 @@ use bytes::Bytes;
 use zk_proto::Zxid;
 use zk_server_lite::storage::format::memory::MemoryDisk;
 use zk_server_lite::storage::format::{Disk, LogReader, VERSION_DIR};
+use zk_zab::EpochEnds;
 
 use crate::DATA_DIR;
 
@@ -52,9 +53,18 @@ impl DiskContents {
         }
     }
 
-    /// Forgets the history up to `shared`, which a snapshot is about to replace.
-    pub fn forget_up_to(&mut self, shared: Zxid) {
+    /// Forgets the history that a snapshot with these `ends` is about to replace and contains.
+    pub fn forget_shared(&mut self, ends: &EpochEnds) {
         let zxid = |name: &str| i64::from_str_radix(&name["snapshot.".len()..], 16).map(Zxid);
+        let snapshots = self
+            .snapshots
+            .iter()
+            .filter_map(|(name, _)| zxid(name).ok());
+        let zxids = self.txns.iter().map(|(zxid, _)| *zxid).chain(snapshots);
+        let shared = zxids
+            .map(|it| ends.shared_with(it))
+            .max()
+            .unwrap_or_default();
         self.txns.retain(|(zxid, _)| *zxid > shared);
         (self.snapshots).retain(|(name, _)| zxid(name).is_ok_and(|zxid| zxid > shared));
     }

@@ -238,7 +238,7 @@ fn snapshot_at_epoch_start_covers_earlier_epochs() {
         }
         ensemble.logs.on_role(0, Role::Leading(Epoch(3))).unwrap();
         ensemble
-            .write(2, &DiskWrite::InstallSnapshot(zx(3, 0), Zxid(0)))
+            .write(2, &DiskWrite::InstallSnapshot(zx(3, 0), Default::default()))
             .unwrap();
         let committed = ensemble.logs.on_visible(2, zx(3, 0)).unwrap();
         assert_eq!(committed.len() as u32, 2 - seen);

@@ -198,10 +198,9 @@ impl World {
         };
         let mut contents = jobs.iter().any(rewrites).then(|| DiskContents::read(&disk));
         for job in &jobs {
-            if let (Job::Write(_, Write::InstallSnapshot(_, shared)), Some(it)) =
-                (job, &mut contents)
+            if let (Job::Write(_, Write::InstallSnapshot(_, ends)), Some(it)) = (job, &mut contents)
             {
-                it.forget_up_to(*shared);
+                it.forget_shared(ends);
             }
         }
         let result = self.run_next_job(member, &mut jobs);

@@ -264,7 +264,10 @@ impl View for Repair {
                  stay readable with `zk dump`"
             ),
         };
-        let damage = self.damage.as_deref().unwrap_or("none");
+        let damage = self.damage.as_deref().unwrap_or(match known > good {
+            true => "found earlier; whatever was readable is in displaced-*",
+            false => "none",
+        });
         let mut text =
             format!("damage: {damage}\nkept: the history up to zxid {good}\nlost: {lost}\n");
         if self.is_member {

@@ -27,8 +27,8 @@ pub trait Disk: Debug + Send + Sync {
         None
     }
 
-    /// Returns the total and the free bytes of the volume that holds `dir`, if they are known.
-    fn space(&self, _dir: &Path) -> Option<(u64, u64)> {
+    /// Returns the free bytes of the volume that holds `dir`, if that is known.
+    fn free_space(&self, _dir: &Path) -> Option<u64> {
         None
     }
 
@@ -158,8 +158,8 @@ impl Disk for RealDisk {
         sys::boot_id()
     }
 
-    fn space(&self, dir: &Path) -> Option<(u64, u64)> {
-        sys::space(dir)
+    fn free_space(&self, dir: &Path) -> Option<u64> {
+        sys::free_space(dir)
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {

@@ -13,7 +13,7 @@ use zk_proto::Zxid;
 use zk_proto::jute::Encode as _;
 use zk_proto::txn::FileHeader;
 
-use super::disk::{Disk, file_len, read_full, remove_temp_file};
+use super::disk::{Disk, file_len, list_files, read_full, remove_files, remove_temp_file};
 use super::entry::OVERHEAD_BYTES;
 use super::error::StorageError;
 use super::names::{self, list_logs};
@@ -22,7 +22,7 @@ use super::reader::{LogReader, written_len};
 const PREFIX: &str = "displaced-";
 /// How long displaced files are kept. A count would let a resync loop evict the good copy.
 const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
-/// The size limit on a large volume, for the oldest sets and again for the newest.
+/// The size limit on a large volume.
 const MAX_BYTES: u64 = 1 << 30;
 const COPY_BLOCK_BYTES: u64 = 1 << 20;
 
@@ -193,41 +193,45 @@ pub(crate) fn expire_displaced(disk: &dyn Disk, dir: &Path) -> Result<u64, Stora
     let sets = list_sets(disk, dir)?;
     let sizes = sets.iter().map(|(_, set)| dir_len(disk, set));
     let sizes = sizes.collect::<Result<Vec<_>, _>>()?;
-    let (mut older, mut newer) = (0, sizes.iter().sum());
+    let (mut older, mut between, mut newer) = (0, 0, sizes.iter().sum());
     let limit = size_limit(disk, dir, newer);
     for ((time, set), size) in sets.iter().zip(sizes) {
         newer -= size;
-        // The first sync after a fault displaces the good copy, and later ones only repeat it.
-        let is_excess = older > limit && newer > limit;
+        // The first sync after a fault displaces the good copy, and later ones only repeat it. The
+        // fault may be the latest event, too. Small sets do not take those two places.
+        let is_between = older.min(newer) > limit / 8;
+        let is_excess = is_between && between + size > limit;
         let is_old = unix_time().saturating_sub(*time) >= RETENTION.as_secs();
-        let names = disk.list(set).map_err(StorageError::io("list", set))?;
-        if !(is_excess || is_old || names.is_empty()) {
+        let files = list_files(disk, set, |_| true)?;
+        if !(is_excess || is_old || files.is_empty()) {
             older += size;
+            between += if is_between { size } else { 0 };
             continue;
         }
-        let removed = (names.iter()).try_for_each(|name| disk.remove(&set.join(name)));
-        (removed.and_then(|()| disk.remove_dir(set))).map_err(StorageError::io("remove", set))?;
+        remove_files(disk, set, &files)?;
+        (disk.remove_dir(set)).map_err(StorageError::io("remove", set))?;
         tracing::info!(path = %set.display(), bytes = size, "deleted displaced files");
     }
     Ok(older)
 }
 
-/// Returns whether all of `dir` could be displaced without exceeding the limit.
+/// Returns whether all of `dir` could be displaced without taking the place of a more valuable set.
 pub(crate) fn can_displace_all(disk: &dyn Disk, dir: &Path) -> Result<bool, StorageError> {
     let displaced = expire_displaced(disk, dir)?;
-    Ok(displaced + dir_len(disk, dir)? <= size_limit(disk, dir, displaced))
+    Ok(displaced + dir_len(disk, dir)? <= size_limit(disk, dir, displaced) / 8)
 }
 
 fn size_limit(disk: &dyn Disk, dir: &Path, displaced: u64) -> u64 {
-    let (total, free) = disk.space(dir).unwrap_or((u64::MAX, u64::MAX));
-    (MAX_BYTES.min(total / 20)).min(free.saturating_add(displaced) / 8)
+    (disk.free_space(dir)).map_or(MAX_BYTES, |free| {
+        MAX_BYTES.min(free.saturating_add(displaced) / 4)
+    })
 }
 
 fn dir_len(disk: &dyn Disk, dir: &Path) -> Result<u64, StorageError> {
-    let names = disk.list(dir).map_err(StorageError::io("list", dir))?;
-    let data_files = (names.iter())
-        .filter(|name| names::parse_log(name).is_some() || names::parse_snapshot(name).is_some());
-    data_files.map(|name| file_len(disk, &dir.join(name))).sum()
+    let is_data = |name: &str| name.starts_with("log.") || name.starts_with("snapshot.");
+    (list_files(disk, dir, is_data)?.iter())
+        .map(|file| file_len(disk, file))
+        .sum()
 }
 
 /// Returns the time and path of each set beside `dir`, oldest first.

@@ -17,6 +17,9 @@ use super::reader::{LogEnd, LogEntry, LogReader};
 
 /// How far back a repeated entry is recognized.
 const MAX_REPEATED_TXNS: usize = 1 << 18;
+/// How many earlier files of Apache ZooKeeper to read too. A file that starts with a repeated entry
+/// sorts before files that were written earlier.
+const OVERLAPPING_FILES: usize = 3;
 
 /// The zxids and checksums of the latest transactions, with which repeated entries are recognized.
 #[derive(Debug, Default)]
@@ -30,14 +33,15 @@ impl SeenTxns {
         self.0.push_back((entry.zxid, entry.checksum));
     }
 
-    /// Returns whether `entry` is one that Apache ZooKeeper logs again: a transaction that was
-    /// still queued when a sync resent it, or in 3.9 an error with the previous zxid.
+    /// Returns whether `entry`, whose zxid is not the highest so far, is one that Apache ZooKeeper
+    /// logs out of order (disk-formats, 2).
     pub(crate) fn is_repeat(&self, entry: &LogEntry) -> bool {
-        let found = self.0.binary_search_by_key(&entry.zxid, |(zxid, _)| *zxid);
-        found.is_ok_and(|index| {
-            self.0[index].1 == entry.checksum
-                || index + 1 == self.0.len() && is_error(&entry.payload)
-        })
+        match self.0.binary_search_by_key(&entry.zxid, |(zxid, _)| *zxid) {
+            Ok(index) if index + 1 == self.0.len() && is_error(&entry.payload) => true,
+            Ok(index) => self.0[index].1 == entry.checksum,
+            // An earlier file went on to the next epoch without it, so it was never committed.
+            Err(_) => (self.0.back()).is_some_and(|(last, _)| entry.zxid.epoch() < last.epoch()),
+        }
     }
 }
 
@@ -47,6 +51,8 @@ pub(crate) struct HistoryReader {
     dir: PathBuf,
     /// The files that have not been opened yet.
     files: VecDeque<(Zxid, PathBuf)>,
+    /// The zxid in the name of the file in which the transactions after `base` should start.
+    start_file: Zxid,
     reader: Option<LogReader>,
     /// The zxid in the name of the last file that was opened.
     first_in_file: Zxid,
@@ -57,6 +63,13 @@ pub(crate) struct HistoryReader {
     /// The zxid in the name of the file that had `last` first, or else `last`.
     pub(crate) last_file: Zxid,
     seen: SeenTxns,
+    /// Whether an entry was skipped as a repeat, or came from a file that sorts too early.
+    pub(super) has_overlap: bool,
+    /// Whether the caller takes and resolves [`doubt`](Self::doubt) after each entry.
+    pub(super) can_doubt: bool,
+    /// Invalid data right before the last entry, which starts a file and an epoch. It may be a torn
+    /// write that Apache ZooKeeper went past.
+    pub(super) doubt: Option<StorageError>,
     /// The invalid data since the last entry, unless a crash explains it.
     hole: Option<StorageError>,
     /// The first invalid data that turned out to hide no transaction after `base`.
@@ -79,9 +92,13 @@ impl HistoryReader {
         let starts_at = |zxid| logs.iter().position(|(first, _)| *first == zxid);
         // The next file may start with a repeated zxid, so prefer one that is known to be needed.
         let from = starts_at(base).or_else(|| logs.iter().rposition(|(first, _)| *first <= next));
+        let from = from.unwrap_or(0);
+        let is_apache = manifest.unsynced.is_none() && logs.iter().any(|it| it.0 > manifest.last);
+        let earlier = if is_apache { OVERLAPPING_FILES } else { 0 };
         Self {
             dir: dir.to_owned(),
-            files: logs.split_off(from.unwrap_or(0)).into(),
+            start_file: logs.get(from).map_or(Zxid(0), |(first, _)| *first),
+            files: logs.split_off(from.saturating_sub(earlier)).into(),
             reader: None,
             first_in_file: Zxid(0),
             manifest,
@@ -89,6 +106,9 @@ impl HistoryReader {
             last: base,
             last_file: base,
             seen: SeenTxns::default(),
+            has_overlap: false,
+            can_doubt: false,
+            doubt: None,
             hole: None,
             harmless: None,
             epoch_ends: BTreeSet::new(),
@@ -126,13 +146,16 @@ impl HistoryReader {
                 if self.accept(&entry)? {
                     return Ok(Some(entry));
                 }
-            } else if let Some(end) = reader.end() {
+            } else if let Some(mut end) = reader.end() {
                 if let (None, Err(error)) = (&self.hole, end.check(reader.path())) {
                     self.hole = Some(error);
                 }
                 // Only a snapshot or the file's name can vouch for an entry after invalid data.
                 let is_known = |(_, zxid)| zxid <= self.base || zxid == self.first_in_file;
                 if !(end.next_valid.is_some_and(is_known) && reader.skip_damage()) {
+                    if self.manifest.is_torn(self.first_in_file, self.last) {
+                        (self.hole, end.is_damaged) = (None, false);
+                    }
                     self.finished.push((reader.path().to_owned(), end));
                     self.reader = None;
                 }
@@ -145,6 +168,7 @@ impl HistoryReader {
         let (previous, zxid) = (self.last, entry.zxid);
         // The log before a snapshot may have gaps, or hold another history.
         if zxid <= self.base || zxid <= previous && self.seen.is_repeat(entry) {
+            self.has_overlap |= zxid > self.base;
             self.close_hole();
             return Ok(false);
         }
@@ -159,9 +183,10 @@ impl HistoryReader {
             let is_skipped = |known: &Zxid| previous < *known && *known < zxid;
             let known = || manifest.checkpoints.iter().chain([&manifest.last]);
             let is_proven = starts_file && (is_next || known().any(|known| *known == previous));
+            let is_doubtful = starts_file && !is_proven && self.can_doubt;
             if !is_successor(previous, zxid)
                 || known().any(is_skipped)
-                || self.hole.is_some() && !is_proven
+                || self.hole.is_some() && !is_proven && !is_doubtful
             {
                 return Err(self.hole.take().unwrap_or_else(|| StorageError::ZxidGap {
                     file: file.to_owned(),
@@ -171,10 +196,12 @@ impl HistoryReader {
                 }));
             }
             if starts_file && !is_next {
+                self.doubt = self.hole.take_if(|_| is_doubtful);
                 self.epoch_ends.insert(previous);
             }
         }
         (self.last, self.last_file) = (zxid, self.first_in_file);
+        self.has_overlap |= self.first_in_file < self.start_file;
         self.seen.push(entry);
         self.close_hole();
         Ok(true)
@@ -191,11 +218,7 @@ impl HistoryReader {
         if self.last < self.manifest.last {
             return Err(self.missing(self.manifest.last));
         }
-        if self.manifest.is_torn(self.first_in_file, self.last)
-            && let Some((_, end)) = self.finished.last_mut()
-        {
-            (self.hole, end.is_damaged) = (None, false);
-        } else if self.is_sealed() {
+        if self.is_sealed() {
             self.close_hole();
         }
         match (self.hole.take(), self.manifest.open) {

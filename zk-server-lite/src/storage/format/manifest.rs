@@ -10,6 +10,7 @@ use std::str::FromStr;
 use std::sync::{Arc, OnceLock};
 
 use zk_proto::Zxid;
+use zk_zab::EpochEnds;
 
 use super::disk::{Disk, read_value, write_checksummed};
 use super::error::StorageError;
@@ -37,6 +38,8 @@ pub(crate) struct Manifest {
     has_watermark: bool,
     /// Zxids that the history cannot skip, such as the end of an epoch that ends with its file.
     pub(crate) checkpoints: BTreeSet<Zxid>,
+    /// What this server can vouch for when it sends a snapshot.
+    pub(crate) ends: EpochEnds,
 }
 
 impl Manifest {
@@ -45,11 +48,9 @@ impl Manifest {
         read_value(disk, &snap_dir.join(MANIFEST_FILE), "a log manifest")
     }
 
-    /// Raises `last` to the watermark. `newest_log` is the first zxid of the newest log file.
-    pub(crate) fn add_watermark(&mut self, disk: &dyn Disk, log_dir: &Path, newest_log: Zxid) {
-        // A later file means that Apache ZooKeeper has used the directory since.
-        if let Some((first, id)) = self.open
-            && newest_log <= first
+    /// Raises `last` to the watermark.
+    pub(crate) fn add_watermark(&mut self, disk: &dyn Disk, log_dir: &Path) {
+        if let Some((_, id)) = self.open
             && self.unsynced.is_none()
             && let Some(watermark) = Watermark::read(disk, log_dir, id)
         {
@@ -70,6 +71,7 @@ impl Manifest {
     /// Records that the history ends at `last`, and that no file is being written.
     pub(crate) fn seal(&mut self, last: Zxid) {
         (self.last, self.open, self.has_watermark) = (last, None, false);
+        self.ends.truncate(last);
     }
 
     /// Records a new log file, which is durable up to its first transaction.
@@ -97,7 +99,7 @@ impl fmt::Display for Manifest {
         for zxid in &self.checkpoints {
             write!(f, " checkpoint={:x}", zxid.0)?;
         }
-        Ok(())
+        write!(f, " ends={}", self.ends)
     }
 }
 
@@ -106,17 +108,6 @@ impl FromStr for Manifest {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let mut manifest = Self::default();
-        if !text.starts_with("token=") {
-            // The first format: the token, the first zxid of the newest log, and the lost flag.
-            let [token, newest, lost @ ("0" | "1")] = text.split(' ').collect::<Vec<_>>()[..]
-            else {
-                return Err("unknown format".into());
-            };
-            (manifest.token, manifest.last) = (token.parse()?, Zxid(newest.parse()?));
-            manifest.open = (manifest.last > Zxid(0)).then_some((manifest.last, 0));
-            manifest.lost = (lost == "1").then_some(Zxid(0));
-            return Ok(manifest);
-        }
         let zxid = |hex| i64::from_str_radix(hex, 16).map(Zxid);
         for field in text.split(' ') {
             match field.split_once('=').ok_or("not a field")? {
@@ -130,6 +121,7 @@ impl FromStr for Manifest {
                 ("fsync", "no") => manifest.unsynced = Some(String::new()),
                 ("boot", boot_id) => manifest.unsynced = Some(boot_id.to_owned()),
                 ("checkpoint", at) => drop(manifest.checkpoints.insert(zxid(at)?)),
+                ("ends", ends) => manifest.ends = ends.parse()?,
                 _ => return Err("unknown field".into()),
             }
         }
@@ -160,6 +152,12 @@ impl ManifestFile {
 
     pub(crate) fn get(&self) -> Manifest {
         self.manifest.lock().clone()
+    }
+
+    /// Records logged transactions, for the next [`update`](Self::update) to store.
+    pub(crate) fn on_logged(&self, zxids: impl Iterator<Item = Zxid>) {
+        let mut manifest = self.manifest.lock();
+        zxids.for_each(|zxid| manifest.ends.push(zxid));
     }
 
     /// Changes the manifest, and atomically replaces the file if it differs.

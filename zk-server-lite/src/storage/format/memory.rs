@@ -305,9 +305,9 @@ impl State {
         Ok(())
     }
 
-    fn space(&self) -> Option<(u64, u64)> {
+    fn free_space(&self) -> Option<u64> {
         let used = self.files.iter().map(|file| file.visible.len() as u64);
-        (self.capacity).map(|total| (total, total.saturating_sub(used.sum())))
+        (self.capacity).map(|total| total.saturating_sub(used.sum()))
     }
 
     fn find(&self, path: &Path) -> io::Result<usize> {
@@ -327,8 +327,8 @@ impl Disk for MemoryDisk {
         Some(self.lock().boots.to_string())
     }
 
-    fn space(&self, _dir: &Path) -> Option<(u64, u64)> {
-        self.lock().space()
+    fn free_space(&self, _dir: &Path) -> Option<u64> {
+        self.lock().free_space()
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
@@ -465,7 +465,7 @@ impl DiskFile for MemoryFile {
         let growth =
             (offset + bytes.len()).saturating_sub(state.files[self.id].visible.len()) as u64;
         // Overwriting existing bytes needs no extra space.
-        let excess = (state.space()).map_or(0, |(_, free)| growth.saturating_sub(free));
+        let excess = (state.free_space()).map_or(0, |free| growth.saturating_sub(free));
         let accepted_len = bytes.len()
             - usize::try_from(excess).map_or(bytes.len(), |excess| excess.min(bytes.len()));
         let change = Change::Write {

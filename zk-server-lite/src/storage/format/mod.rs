@@ -108,6 +108,11 @@ pub trait Restore {
     /// Snapshots are fuzzy and may already reflect the transaction, so replay must be idempotent
     /// (disk-formats, 6.1).
     fn replay_txn(&mut self, header: &TxnHeader, txn: &Txn<'_>, digest: Option<TxnDigest>) {}
+
+    /// Returns whether the database is known to have `digest`.
+    fn has_digest(&self, digest: TxnDigest) -> bool {
+        false
+    }
 }
 
 /// A [`Restore`] implementation that keeps nothing, for checking files with bounded memory.

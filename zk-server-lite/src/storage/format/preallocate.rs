@@ -90,9 +90,9 @@ impl Preallocator {
 
     fn request(&mut self, size: u64) {
         // On a nearly full disk, leave the space to the current file and to snapshots.
-        let space = self.path.parent().and_then(|dir| self.disk.space(dir));
+        let space = self.path.parent().and_then(|dir| self.disk.free_space(dir));
         let size = size.min(self.max_segment_bytes);
-        let is_scarce = space.is_some_and(|(_, free)| size > free / 8);
+        let is_scarce = space.is_some_and(|free| size > free / 8);
         // A second fill would truncate the file, possibly after the log has started to use it.
         if size == 0 || is_scarce || self.filling.is_some() || self.spare.is_some() {
             return;

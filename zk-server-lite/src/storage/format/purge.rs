@@ -14,7 +14,7 @@ pub const MIN_RETAIN_COUNT: usize = 3;
 
 /// Removes old snapshots and logs, and returns the paths of the removed files.
 ///
-/// Keeps the `retain` newest snapshots (at least [`MIN_RETAIN_COUNT`]) and the logs needed to
+/// Keeps the `retain` newest snapshots (at least one) and the logs needed to
 /// recover from them. Snapshots that look incomplete do not count toward `retain`.
 ///
 /// # Errors
@@ -29,7 +29,7 @@ pub fn purge(
 ) -> Result<Vec<PathBuf>, StorageError> {
     let snapshots = names::list_snapshots(disk, snap_dir)?;
     let mut complete = Vec::new();
-    let retain = retain.max(MIN_RETAIN_COUNT);
+    let retain = retain.max(1);
     for (zxid, compression, path) in &snapshots {
         if complete.len() < retain && looks_complete(disk, path, *compression)? {
             complete.push(*zxid);

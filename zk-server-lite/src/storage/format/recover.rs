@@ -45,6 +45,8 @@ pub struct RecoveryReport {
     pub replayed: u64,
     /// The total size of the replayed log entries in bytes.
     pub replayed_bytes: u64,
+    /// Whether the log repeats entries or its files overlap, as an Apache follower's can.
+    pub has_overlap: bool,
     /// Warnings about crash damage that was found during recovery.
     pub warnings: Vec<RecoveryWarning>,
 }
@@ -159,8 +161,7 @@ impl<'a> Recovery<'a> {
             None => recovery.manifest.token = token.unwrap_or(0),
         }
         recovery.is_unrelated = token.is_some_and(|token| token != recovery.manifest.token);
-        let newest_log = recovery.logs.last().map_or(Zxid(0), |(first, _)| *first);
-        recovery.manifest.add_watermark(disk, log_dir, newest_log);
+        recovery.manifest.add_watermark(disk, log_dir);
         let replayed = recovery.load(trust_empty, restore);
         recovery.note_damage(replayed)?;
         Ok(recovery)
@@ -204,6 +205,12 @@ impl<'a> Recovery<'a> {
         let corrupt = self.load_snapshot(restore)?;
         let base = self.report.snapshot.unwrap_or_default();
         (self.report.last_zxid, self.recent.0) = (base, base);
+        // A snapshot that the manifest does not know of may be a restored backup.
+        let open = self.manifest.open.map(|(first, _)| first);
+        let is_open = open.is_some() && open == self.logs.last().map(|(first, _)| *first);
+        if base > self.manifest.last && !is_open {
+            self.manifest.ends = Default::default();
+        }
         if self.is_unrelated {
             let dir = self.log_dir.to_owned();
             return Err(StorageError::UnrelatedLog { dir });
@@ -228,6 +235,7 @@ impl<'a> Recovery<'a> {
         let mut manifest = self.manifest.clone();
         manifest.checkpoints.extend(&corrupt);
         let mut history = HistoryReader::new(self.log_dir, self.logs.clone(), base, manifest);
+        history.can_doubt = true;
         let replayed = self.replay(&mut history, restore);
         let replayed = replayed.and_then(|()| history.check_end());
         for (file, end) in &history.finished {
@@ -238,6 +246,7 @@ impl<'a> Recovery<'a> {
                 _ => continue,
             });
         }
+        self.report.has_overlap = history.has_overlap;
         let harmless = history.harmless.take();
         (self.report.warnings).extend(harmless.map(|error| RecoveryWarning::CorruptLog { error }));
         self.history = Some(history);
@@ -304,7 +313,7 @@ impl<'a> Recovery<'a> {
         let (disk, mut read) = (self.disk, Ok(()));
         let batches = std::iter::from_fn(|| {
             let (mut batch, mut bytes) = (Vec::new(), 0);
-            while bytes < BATCH_BYTES && read.is_ok() {
+            while bytes < BATCH_BYTES && read.is_ok() && history.doubt.is_none() {
                 match history.next(disk) {
                     Ok(Some(entry)) => {
                         bytes += entry.payload.len();
@@ -314,27 +323,35 @@ impl<'a> Recovery<'a> {
                     Err(error) => read = Err(error),
                 }
             }
-            (!batch.is_empty()).then_some(batch)
+            (!batch.is_empty()).then(|| (batch, history.doubt.take()))
         });
         read_ahead(self.log_dir, batches, |mut batches| {
-            (&mut batches).try_for_each(|batch| self.apply(batch, restore))
+            (&mut batches).try_for_each(|(batch, doubt)| self.apply(batch, doubt, restore))
         })?;
         read
     }
 
+    /// Replays a batch. `doubt` is damage unless the last entry's digest shows that nothing is missing.
     fn apply(
         &mut self,
         batch: Vec<LogEntry>,
+        mut doubt: Option<StorageError>,
         restore: &mut (impl Restore + ?Sized),
     ) -> Result<(), StorageError> {
-        for entry in &batch {
+        for (entry, count) in batch.iter().zip(1..) {
             let (header, txn, digest) = decode_txn(&entry.payload).map_err(|error| {
                 let log = self.logs.iter().rfind(|(first, _)| *first <= entry.zxid);
                 let file = log.map_or(self.log_dir, |(_, path)| path);
                 StorageError::corrupt(file, entry.offset, error)
             })?;
             restore.replay_txn(&header, &txn, digest);
+            if let Some(damage) = doubt.take_if(|_| count == batch.len())
+                && !digest.is_some_and(|digest| restore.has_digest(digest))
+            {
+                return Err(damage);
+            }
             self.report.last_zxid = entry.zxid;
+            self.manifest.ends.push(entry.zxid);
             self.report.replayed += 1;
             self.report.replayed_bytes += (entry.payload.len() + OVERHEAD_BYTES) as u64;
         }
@@ -393,11 +410,12 @@ impl<'a> Recovery<'a> {
         })
     }
 
-    /// Returns the zxid in the name of the log file in which the verified prefix ends.
+    /// Returns the zxid in the name of the log file in which the verified prefix ends, or one after.
     pub(crate) fn last_file(&self) -> Zxid {
+        let last = self.report.last_zxid;
         self.history
             .as_ref()
-            .map_or(self.report.last_zxid, |it| it.last_file)
+            .map_or(last, |it| it.last_file.min(last))
     }
 
     /// Returns whether intact entries of one file skip zxids. An Apache follower can log that.

@@ -25,7 +25,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Instant;
 
 use zk_proto::Zxid;
-use zk_zab::{Txn, Write};
+use zk_zab::{EpochEnds, Txn, Write};
 
 use crate::engine::Database;
 use crate::metrics::Summary;
@@ -104,7 +104,7 @@ impl Files {
     /// Deletes all but the newest `retain` snapshots and the logs that they need. Errors are
     /// logged.
     pub(crate) fn purge(&self, retain: usize) {
-        let _guard = self.rewrite_lock.lock();
+        let (_guard, retain) = (self.rewrite_lock.lock(), retain.max(MIN_RETAIN_COUNT));
         match purge(&*self.disk, self.dir.snap_dir(), self.dir.log_dir(), retain) {
             Ok(removed) => tracing::info!(files = removed.len(), "purged old snapshots and logs"),
             Err(error) => tracing::warn!(%error, "failed to purge old snapshots and logs"),
@@ -215,8 +215,8 @@ impl Store {
                 Write::AcceptedEpoch(epoch) => self.epochs().set_accepted(epoch.0)?,
                 Write::CurrentEpoch(epoch) => self.epochs().set_current(epoch.0)?,
                 Write::Truncate(zxid) => self.rewrite(|store| store.truncate(zxid))?,
-                Write::InstallSnapshot(zxid, shared) => {
-                    self.rewrite(|store| store.install_snapshot(zxid, shared))?
+                Write::InstallSnapshot(zxid, ends) => {
+                    self.rewrite(|store| store.install_snapshot(zxid, ends))?
                 }
                 Write::MayHaveLostLog(is_lost) => self.files.manifest.update(|manifest| {
                     manifest.lost = is_lost.then(|| manifest.lost.unwrap_or_default());
@@ -362,7 +362,22 @@ impl Store {
     ///
     /// Returns an error if pending writes could not be made durable.
     pub fn close(mut self) -> Result<(), StorageError> {
-        self.log.take().map_or(Ok(()), TxnLog::close)
+        self.log.take().map_or(Ok(()), TxnLog::close)?;
+        // Only a standalone server without fsyncs is left unsynced by that.
+        let (disk, dir, manifest) = (self.disk(), self.log_dir(), self.files.manifest.get());
+        if manifest.unsynced.is_none() {
+            return Ok(());
+        }
+        for (_, path) in list_logs(disk, dir)?
+            .iter()
+            .filter(|it| it.0 > manifest.last)
+        {
+            let synced = disk.open(path, true).and_then(|file| file.sync());
+            synced.map_err(StorageError::io("fsync", path))?;
+        }
+        disk.sync_dir(dir).map_err(StorageError::io("fsync", dir))?;
+        let last = self.files.last_logged();
+        (self.files.manifest).update(|it| (it.last, it.unsynced) = (last, None))
     }
 
     fn sync_appends(&mut self) -> Result<(), StorageError> {
@@ -387,7 +402,7 @@ impl Store {
         if let Some(txn) = self.pending_appends.last() {
             self.files.last_logged.store(txn.zxid.0, Ordering::Release);
         }
-        self.pending_appends.clear();
+        (self.files.manifest).on_logged(self.pending_appends.drain(..).map(|txn| txn.zxid));
         Ok(())
     }
 
@@ -432,8 +447,8 @@ impl Store {
         Ok(())
     }
 
-    /// Replaces the history with the staged snapshot, which contains the old one up to `shared`.
-    fn install_snapshot(&mut self, last_zxid: Zxid, mut shared: Zxid) -> Result<(), StorageError> {
+    /// Replaces the history with the staged snapshot, which `ends` summarizes.
+    fn install_snapshot(&mut self, last_zxid: Zxid, ends: EpochEnds) -> Result<(), StorageError> {
         let current_epoch = |epochs: &EpochFiles| epochs.current().max(last_zxid.epoch());
         if let Some(epochs) = &self.epochs {
             epochs.stage_current(current_epoch(epochs))?;
@@ -444,10 +459,14 @@ impl Store {
             .store(writer.bytes_written(), Ordering::Release);
         let (disk, snap_dir, log_dir) = (self.disk(), self.snap_dir(), self.log_dir());
         let set = DisplacedSet::new(disk, [snap_dir, log_dir])?;
+        let mut shared = ends.shared_with(self.files.last_logged());
         let has_diverged = shared < self.files.last_logged();
         // The operator can go back only to a whole history, so keep all of it if there is room.
         if has_diverged && can_displace_all(disk, snap_dir)? && can_displace_all(disk, log_dir)? {
             shared = Zxid(0);
+        } else if has_diverged && self.retain_count.is_some() {
+            // The last state does not need the files that autopurge would have deleted later.
+            purge(disk, snap_dir, log_dir, 1)?;
         }
         let (mut displaced, mut redundant) = (Vec::new(), Vec::new());
         for (zxid, _, path) in names::list_snapshots(disk, snap_dir)? {
@@ -462,7 +481,7 @@ impl Store {
             }
         }
         writer.finish(last_zxid, None)?;
-        self.end_history_at(last_zxid, || {
+        self.end_history_at(last_zxid, Some(ends), || {
             if has_diverged {
                 set.truncate_log(log_dir, shared, shared)?;
             }
@@ -491,22 +510,26 @@ impl Store {
         let set = DisplacedSet::new(disk, [snap_dir, log_dir])?;
         let snapshots = names::list_snapshots(disk, snap_dir)?.into_iter();
         let snapshots = snapshots.filter_map(|(zxid, _, path)| is_displaced(zxid).then_some(path));
-        self.end_history_at(last, || {
+        self.end_history_at(last, None, || {
             set.move_files(snap_dir, &Vec::from_iter(snapshots))?;
             set.truncate_log(log_dir, last, last_file)
         })
     }
 
-    /// Runs `displace`, after which the history ends at `last`.
+    /// Runs `displace`, after which the history ends at `last`. `ends` is set if it is a new one.
     ///
     /// The later checkpoints stay until then, so that recovery notices if a crash leaves a hole.
     fn end_history_at(
         &self,
         last: Zxid,
+        ends: Option<EpochEnds>,
         displace: impl FnOnce() -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         let manifest = &self.files.manifest;
-        manifest.update(|manifest| manifest.seal(last))?;
+        manifest.update(|manifest| {
+            manifest.ends = ends.unwrap_or_else(|| manifest.ends.clone());
+            manifest.seal(last);
+        })?;
         displace()?;
         manifest.update(|manifest| manifest.checkpoints.retain(|zxid| *zxid <= last))?;
         self.files.last_logged.store(last.0, Ordering::Release);

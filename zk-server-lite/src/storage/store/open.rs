@@ -86,10 +86,10 @@ impl Store {
         }
         // Without a snapshot of the repaired state, the next startup would miss the repairs or find
         // a zxid gap. Apache ZooKeeper also rejects a log without a snapshot.
-        if was_repaired || report.snapshot.is_none() {
+        if was_repaired || report.has_overlap || report.snapshot.is_none() {
             store.write_snapshot(&database)?;
             store.policy.reset();
-            store.end_history_at(last_zxid, || Ok(()))?;
+            store.end_history_at(last_zxid, None, || Ok(()))?;
             store
                 .files
                 .manifest
@@ -138,6 +138,12 @@ impl Store {
             // snapshot at a later zxid would prevent truncating the log to an earlier point.
             store.write_snapshot(&Database::empty(config.extended_types))?;
         }
+        let mut log_start = report.snapshot.unwrap_or_default();
+        if report.has_overlap {
+            // Later readers expect the files in order, so make sure that none needs these.
+            StorageError::unless_disk_full(store.write_snapshot(&database))?;
+            log_start = last_zxid;
+        }
         if has_consent {
             // Clients may have seen the zxids that were given up, so do not reuse them.
             let known = manifest.get().lost.unwrap_or_default().max(last_zxid);
@@ -162,15 +168,18 @@ impl Store {
         };
         store.allow_voting(&mut epochs, last_zxid, has_consent)?;
         store.clear_consents()?;
-        let lost = manifest.get().lost;
-        store.log_start = report.snapshot.unwrap_or_default();
+        let Manifest { lost, ends, .. } = manifest.get();
+        store.log_start = log_start;
         let state = RecoveredState {
             accepted_epoch: Epoch(epochs.accepted()),
             current_epoch: Epoch(epochs.current()),
             base_zxid,
             txns: recent.into_iter().map(entry_to_txn).collect(),
-            log_start: store.log_start,
+            log_start,
+            epoch_ends: ends,
             may_have_lost_log: lost.is_some(),
+            // Apache ZooKeeper may have left uncommitted transactions between the repeated ones.
+            needs_snapshot: report.has_overlap && database.digest_mismatch().is_some(),
             last_known_zxid: lost.unwrap_or_default(),
             ensemble_id,
             ensemble_id_seed: random(data_dir)?,
@@ -297,16 +306,20 @@ impl Store {
             self.cut_to_prefix(&recovery, damage, is_member)?;
             recovery = files.scan(self.trust_empty, &mut database)?;
         }
-        if is_member && is_unsynced {
+        if is_unsynced {
             tracing::warn!(
-                "this member ran with forceSync=no, did not stop cleanly, and the machine may have \
-                 restarted since; it does not vote until it has synced with a leader"
+                "this server ran with forceSync=no, did not stop cleanly, and the machine may have \
+                 restarted since, so it may have lost writes"
             );
         }
         // An empty directory proves nothing, even with the epoch files of Apache ZooKeeper.
         let is_empty = !recovery.has_manifest && recovery.report.last_zxid == Zxid(0);
-        if is_member && (is_unsynced || is_empty) {
-            recovery.manifest.lost.get_or_insert_default();
+        if is_unsynced || is_member && is_empty {
+            recovery.manifest.lost = recovery.manifest.lost.max(Some(recovery.report.last_zxid));
+        }
+        if has_consent {
+            // The files may hold another history now.
+            recovery.manifest.ends = Default::default();
         }
         // A member's log sets this for each file.
         recovery.manifest.unsynced = (!is_member && !self.log_options.force_sync)

@@ -13,8 +13,7 @@ use zk_proto::Zxid;
 use super::Store;
 use crate::engine::Database;
 use crate::storage::format::{
-    Discard, Disk, Loss, Recovery, StorageError, VERSION_DIR, list_files, member_files,
-    remove_files,
+    Disk, Loss, Recovery, StorageError, VERSION_DIR, list_files, member_files, remove_files,
 };
 
 const CONSENT_PREFIX: &str = "repair-keep-";
@@ -54,7 +53,8 @@ pub fn repair(
             expected: "a dataDir or dataLogDir with a readable version-2 directory",
         });
     }
-    let recovery = Recovery::scan(disk, &snap_dir, &log_dir, false, &mut Discard)?;
+    // Like the server, this may need the tree's digest to tell where the history ends.
+    let recovery = Recovery::scan(disk, &snap_dir, &log_dir, false, &mut Database::empty(true))?;
     let loss = recovery.loss()?;
     if apply {
         let path = consent_path(&snap_dir, loss.last_good_zxid);

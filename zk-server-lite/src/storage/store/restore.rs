@@ -30,4 +30,9 @@ impl Restore for Database {
     fn replay_txn(&mut self, header: &TxnHeader, txn: &Txn<'_>, digest: Option<TxnDigest>) {
         self.replay(header, txn, digest);
     }
+
+    fn has_digest(&self, digest: TxnDigest) -> bool {
+        digest.version == TxnDigest::VERSION
+            && digest.tree_digest.cast_unsigned() == self.tree.digest()
+    }
 }

@@ -330,19 +330,22 @@ fn member_does_not_repair_files_that_only_apache_has_used() {
 }
 
 #[test]
-fn first_manifest_format_is_upgraded_in_place() {
-    for (text, is_lost) in [
-        ("7 0000000012884901889 0", false),
-        ("7 0000000012884901889 1", true),
-        ("7 0000000017179869185 0", true),
+fn directory_from_before_the_watermark_is_upgraded_in_place() {
+    for (fields, is_lost) in [
+        ("last=300000001 open=300000001:99", false),
+        ("last=300000002 lost=0", true),
+        ("last=300000001 open=300000001:99 fsync=no", true),
+        ("last=400000001 open=400000001:99", true),
     ] {
         let disk = MemoryDisk::new();
         drop(three_epochs(&disk));
-        disk.put(Path::new(MANIFEST), text.as_bytes());
+        disk.put(Path::new(MANIFEST), format!("token=7 {fields}").as_bytes());
         disk.put(Path::new("/version-2/txnLogToken"), b"7");
+        disk.remove(Path::new("/version-2/txnLogWatermark"))
+            .unwrap();
         let (_, state) = open_member(&disk).unwrap();
         let found = (last_zxid(&state), state.may_have_lost_log);
-        assert_eq!(found, (Zxid::new(3, 2), is_lost), "{text}");
+        assert_eq!(found, (Zxid::new(3, 2), is_lost), "{fields}");
         // The upgrade recorded where each epoch ends.
         disk.remove(&log_path(2)).unwrap();
         assert_eq!(last_zxid(&open_member(&disk).unwrap().1), Zxid::new(1, 2));
@@ -391,7 +394,7 @@ fn snapshot_install_displaces_many_logs_with_few_fsyncs() {
     let before = fsyncs();
     stage(&mut store, &empty_snapshot()).unwrap();
     store
-        .write([Write::InstallSnapshot(Zxid(101), Zxid(0))])
+        .write([Write::InstallSnapshot(Zxid(101), Default::default())])
         .unwrap();
     assert!(fsyncs() - before < 15, "{}", fsyncs() - before);
     assert_eq!(files(&disk, "displaced-").len(), 101);

@@ -82,7 +82,7 @@ fn writes() -> Vec<(Write, State)> {
         (Write::Truncate(at(2, 1)), (2, 2, at(2, 1), false)),
         (Write::AcceptedEpoch(Epoch(5)), (5, 2, at(2, 1), false)),
         (
-            Write::InstallSnapshot(at(4, 7), at(1, 2)),
+            Write::InstallSnapshot(at(4, 7), "100000002".parse().unwrap()),
             (5, 4, at(4, 7), false),
         ),
         (append(4, 8), (5, 4, at(4, 8), false)),
@@ -512,7 +512,7 @@ fn directories_without_the_detection_files_are_trusted() {
 #[test]
 fn log_that_a_sync_removed_is_not_reported_as_lost() {
     let at = Zxid::new;
-    let snap = || Write::InstallSnapshot(at(1, 7), at(1, 2));
+    let snap = || Write::InstallSnapshot(at(1, 7), "100000002".parse().unwrap());
     for (writes, last_zxid) in [
         (vec![snap()], at(1, 7)),
         (vec![Write::Truncate(at(1, 1))], at(1, 1)),

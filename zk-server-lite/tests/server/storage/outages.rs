@@ -3,17 +3,20 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use bytes::BytesMut;
 use zk_proto::Zxid;
+use zk_proto::jute::Encode as _;
+use zk_proto::txn::TxnDigest;
 use zk_server_lite::ServerConfig;
 use zk_server_lite::storage::format::memory::{CrashMode, MemoryDisk};
-use zk_server_lite::storage::format::{Discard, Disk, Recovery, StorageError};
+use zk_server_lite::storage::format::{Discard, Disk, LogOptions, Recovery, StorageError, TxnLog};
 use zk_server_lite::storage::store::Store;
 use zk_zab::{Txn, Write};
 
 use super::damage::{
     LOG, config, displaced_txns, edit, files, last_zxid, log_creates, open_member, open_standalone,
 };
-use super::member_store::{append, begin_epoch, empty_snapshot, three_epochs};
+use super::member_store::{append, begin_epoch, empty_snapshot, log_path, three_epochs};
 use super::support::{create, stage};
 
 const WATERMARK: &str = "/version-2/txnLogWatermark";
@@ -179,24 +182,43 @@ fn autopurge_makes_room_before_the_first_write() {
 fn snapshot_install_keeps_only_what_the_snapshot_may_lack() {
     let at = Zxid::new;
     // A whole history is kept if there is room for it, because only that can be restored.
-    for (shared, capacity, kept) in [
-        (at(3, 2), None, 0),
-        (at(3, 1), None, 6),
-        (at(3, 1), Some(10_000), 1),
-        (at(2, 1), Some(10_000), 3),
-        (Zxid(0), Some(10_000), 6),
+    for (ends, capacity, kept) in [
+        ("300000009", None, 0),
+        ("300000001", None, 6),
+        ("300000001", Some(10_000), 1),
+        ("200000002", Some(10_000), 6),
+        ("", Some(10_000), 6),
     ] {
         let disk = MemoryDisk::new();
         let mut store = three_epochs(&disk);
         disk.set_capacity(capacity);
         stage(&mut store, &empty_snapshot()).unwrap();
-        let install = Write::InstallSnapshot(at(3, 9), shared);
+        let install = Write::InstallSnapshot(at(3, 9), ends.parse().unwrap());
         store.write([install]).unwrap();
-        assert_eq!(displaced_txns(&disk), kept, "{shared} {capacity:?}");
+        assert_eq!(displaced_txns(&disk), kept, "{ends} {capacity:?}");
         assert_eq!(files(&disk, "displaced-").is_empty(), kept == 0);
         let mut names = disk.list(Path::new("/version-2")).unwrap();
         names.retain(|name| name.starts_with("log.") || name.starts_with("snapshot."));
         assert_eq!(names, ["snapshot.300000009"]);
+        assert_eq!(open_member(&disk).unwrap().1.epoch_ends.to_string(), ends);
+    }
+}
+
+#[test]
+fn epoch_ends_outlive_a_purge_but_not_an_interrupted_restore() {
+    let original = MemoryDisk::new();
+    drop(three_epochs(&original));
+    let snapshot = original
+        .content(Path::new("/version-2/snapshot.0"))
+        .unwrap();
+    for (name, ends) in [
+        ("300000002", "100000002,200000002,300000002"),
+        ("300000003", ""),
+    ] {
+        let disk = original.crash(CrashMode::KeepAll);
+        disk.put(Path::new(&format!("/version-2/snapshot.{name}")), &snapshot);
+        (1..=2).for_each(|epoch| disk.remove(&log_path(epoch)).unwrap());
+        assert_eq!(open_member(&disk).unwrap().1.epoch_ends.to_string(), ends);
     }
 }
 
@@ -210,7 +232,7 @@ fn displaced_files_do_not_fill_a_small_volume() {
         store.write([Write::Truncate(Zxid(0))]).unwrap();
     }
     let kept = files(&disk, "displaced-").into_values();
-    assert_eq!(Vec::from_iter(kept.map(|log| log[4000])), [1, 30]);
+    assert_eq!(Vec::from_iter(kept.map(|log| log[4000])), [1, 2, 3, 4, 30]);
 }
 
 #[test]
@@ -219,30 +241,58 @@ fn standalone_server_without_force_sync_starts_on_whatever_a_power_failure_leave
     (config.force_sync, config.txn_log_size_limit_kb) = (false, 8);
     let open =
         |disk: &MemoryDisk| Store::open_standalone(Arc::new(disk.clone()), Path::new("/"), &config);
-    log_creates(&mut open(&disk).unwrap().0, 40, 500);
+    let mut store = open(&disk).unwrap().0;
+    log_creates(&mut store, 40, 500);
     for seed in 0..20 {
-        open(&disk.crash(CrashMode::Tear(seed))).unwrap_or_else(|it| panic!("seed {seed}: {it}"));
+        let opened = open(&disk.crash(CrashMode::Tear(seed)));
+        let (_, database, _) = opened.unwrap_or_else(|it| panic!("seed {seed}: {it}"));
+        assert!(
+            database.tree.last_zxid() > Zxid(40),
+            "seed {seed}: zxids go backward"
+        );
     }
     // Without a reboot, the same bytes are damage.
-    edit(&disk, LOG, |log| log[512..1024].fill(0));
-    assert!(matches!(open(&disk), Err(StorageError::Refused { .. })));
+    let killed = disk.crash(CrashMode::KeepAll);
+    edit(&killed, LOG, |log| log[512..1024].fill(0));
+    assert!(matches!(open(&killed), Err(StorageError::Refused { .. })));
+
+    store.close().unwrap();
+    let (_, database, _) = open(&disk.crash(CrashMode::LoseAll)).unwrap();
+    assert_eq!(database.tree.last_zxid(), Zxid(40));
 }
 
-/// Returns a member whose logs have these counters of epoch 1, as Apache ZooKeeper may leave them.
-fn logs_with_counters(logs: &[&[u32]]) -> MemoryDisk {
+/// Returns a member with these logs, as Apache ZooKeeper may leave them. 5 is 1:5, and 25 is 2:5.
+fn apache_member(logs: &[&[u32]]) -> MemoryDisk {
     let disk = MemoryDisk::new();
     let mut store = open_member(&disk).unwrap().0;
-    store.write(begin_epoch(1)).unwrap();
-    for counters in logs {
-        store
-            .write(counters.iter().map(|it| append(1, *it, "")))
-            .unwrap();
+    store.write(begin_epoch(2)).unwrap();
+    for numbers in logs {
+        let appends = numbers
+            .iter()
+            .map(|it| append((it / 10).max(1), it % 10, ""));
+        store.write(appends).unwrap();
         store.start_snapshot().unwrap();
     }
     for file in ["txnLogState", "txnLogToken", "txnLogWatermark"] {
         disk.remove(&Path::new("/version-2").join(file)).unwrap();
     }
     disk
+}
+
+/// `log.100000003` was written last, and 1:6 was never committed.
+#[test]
+fn history_may_end_in_a_file_that_does_not_sort_last() {
+    for snapshot in ["0", "100000004", "100000005", "200000001"] {
+        let disk = apache_member(&[&[1, 2, 3, 4], &[5, 6, 2], &[3, 4, 5, 21, 22]]);
+        let empty = disk.content(Path::new("/version-2/snapshot.0")).unwrap();
+        disk.put(
+            Path::new(&format!("/version-2/snapshot.{snapshot}")),
+            &empty,
+        );
+        for _ in 0..2 {
+            assert_eq!(serves(&disk, true), Some(Zxid::new(2, 2)), "{snapshot}");
+        }
+    }
 }
 
 #[test]
@@ -253,13 +303,11 @@ fn repeated_entries_are_skipped_and_do_not_survive_a_truncation() {
         &[&[1, 2, 3, 4, 5], &[3, 4, 5, 6]],
         &[&[1, 2, 3, 4, 5, 6], &[3]],
     ] {
-        let disk = logs_with_counters(logs);
+        let disk = apache_member(logs);
         let (mut store, state) = open_member(&disk).unwrap();
         let counters = Vec::from_iter(state.txns.iter().map(|it| it.zxid.counter()));
         assert_eq!(counters, [1, 2, 3, 4, 5, 6], "{logs:?}");
         assert!(!state.may_have_lost_log);
-        let (_, diff) = store.read_log(Zxid::new(1, 1), false).unwrap();
-        assert_eq!(diff, state.txns[1..]);
         store.write([Write::Truncate(Zxid::new(1, 4))]).unwrap();
         assert_eq!(store.rebuild().unwrap().tree.last_zxid(), Zxid::new(1, 4));
     }
@@ -267,9 +315,7 @@ fn repeated_entries_are_skipped_and_do_not_survive_a_truncation() {
 
 #[test]
 fn member_resyncs_if_apache_skipped_zxids() {
-    let state = open_member(&logs_with_counters(&[&[1, 2, 5, 6]]))
-        .unwrap()
-        .1;
+    let state = open_member(&apache_member(&[&[1, 2, 5, 6]])).unwrap().1;
     assert_eq!(last_zxid(&state), Zxid::new(1, 2));
     assert!(state.may_have_lost_log);
 }
@@ -277,7 +323,7 @@ fn member_resyncs_if_apache_skipped_zxids() {
 /// Apache ZooKeeper leaves a torn write in place, and continues in a new file.
 #[test]
 fn torn_write_that_apache_went_past_is_not_damage() {
-    let disk = logs_with_counters(&[&[1, 2, 3, 4, 5, 6], &[3, 4]]);
+    let disk = apache_member(&[&[1, 2, 3, 4, 5, 6], &[3, 4]]);
     edit(&disk, "/version-2/log.100000001", |log| {
         let entry = (log.len() - 16) / 6;
         log[16 + 2 * entry + 20..16 + 4 * entry].fill(0);
@@ -288,4 +334,42 @@ fn torn_write_that_apache_went_past_is_not_damage() {
         recovery.complete().unwrap().report.last_zxid,
         Zxid::new(1, 4)
     );
+}
+
+#[test]
+fn digest_decides_about_invalid_data_at_the_end_of_an_epoch() {
+    for (is_torn, expected) in [(true, Some(Zxid::new(2, 1))), (false, None)] {
+        let disk = apache_member(&[&[1, 2, 3, 4, 5, 6]]);
+        // The next leader's tree, which has the rest of the log unless that was a torn write.
+        let counters = if is_torn {
+            &[1, 2, 21][..]
+        } else {
+            &[1, 2, 3, 4, 5, 6, 21]
+        };
+        let (mut leader, _) = open_member(&apache_member(&[counters])).unwrap();
+        let tree_digest = leader.rebuild().unwrap().tree.digest().cast_signed();
+        let (zxid, mut bytes) = (Zxid::new(2, 1), BytesMut::new());
+        bytes.extend(create(zxid.0, "/2-1", b"data"));
+        let version = TxnDigest::VERSION;
+        TxnDigest {
+            version,
+            tree_digest,
+        }
+        .encode(&mut bytes);
+        let mut log = TxnLog::open(
+            Arc::new(disk.clone()),
+            "/version-2".into(),
+            LogOptions::default(),
+        );
+        log.append([(zxid, &bytes[..])]).unwrap();
+        log.close().unwrap();
+        edit(&disk, "/version-2/log.100000001", |log| {
+            let entry = (log.len() - 16) / 6;
+            log[16 + 2 * entry + 20..16 + 4 * entry].fill(0);
+        });
+        for _ in 0..2 {
+            let opened = open_member(&disk).ok();
+            assert_eq!(opened.map(|(_, state)| last_zxid(&state)), expected);
+        }
+    }
 }

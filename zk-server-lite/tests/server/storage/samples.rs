@@ -16,6 +16,7 @@ use zk_server_lite::storage::format::{
     StorageError,
 };
 
+use super::damage::{last_zxid, open_member};
 use super::support::{
     Model, create, initialized_disk, load_sample, open_log, recover_model, recover_with, truncate,
 };
@@ -110,10 +111,22 @@ fn recovery_error_includes_file_and_offset_after_bit_flip_mid_log() {
     assert!(offset > 16 && next > offset, "{offset} {next}");
 }
 
-/// A follower logged 2:f to 2:15 again after 2:17. Apache ZooKeeper applies them twice.
+/// A follower logged 2:f to 2:15 again after 2:17, and its next leader never had 2:16 or 2:17.
 #[test]
-fn entries_that_apache_logged_twice_are_replayed_once() {
-    assert_eq!(open("repeats").0.last_zxid, Zxid::new(3, 6));
+fn member_on_entries_that_apache_logged_twice_votes_and_asks_for_a_snapshot() {
+    let (sample, disk) = (load("repeats"), MemoryDisk::new());
+    for name in ["snapshot.0", "log.100000001"] {
+        let dir = if name.starts_with("log.") {
+            "/log"
+        } else {
+            "/snap"
+        };
+        let bytes = sample.content(&Path::new(dir).join(name)).unwrap();
+        disk.put(&Path::new("/version-2").join(name), &bytes);
+    }
+    let state = open_member(&disk).unwrap().1;
+    assert_eq!(last_zxid(&state), Zxid::new(3, 6));
+    assert!(state.needs_snapshot && !state.may_have_lost_log);
 }
 
 #[test]

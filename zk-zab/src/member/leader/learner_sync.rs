@@ -149,33 +149,20 @@ impl Leader {
         };
         // Until the epoch is established, the tree may include the pending reconfig.
         self.announce_configs(core, conn_id, self.stage != Stage::Broadcasting);
-        self.announce_shared_zxid(core, conn_id, last);
+        // H18: tell the learner what the snapshot contains, so that it need not keep its own copy.
+        let mut ends = core.history.epoch_ends.clone();
+        ends.truncate(last);
+        if self.learners[&conn_id].has_extensions && !ends.is_empty() {
+            let text = Extension::with_origin(core.origin()).encode_with_ends(&ends);
+            let info = QuorumMessage::LeaderInfo(self.epoch.zxid(0), LearnerInfo::PROTOCOL, text);
+            core.send(conn_id, info);
+        }
         self.log_sync(core, conn_id, "SNAP", last);
         core.send(conn_id, QuorumMessage::Snap(last));
         core.outputs.push_back(Output::SendSnapshot(conn_id));
         let learner = self.learner_mut(conn_id);
         learner.is_snap_synced = true;
         learner.state = LearnerState::SendingSnapshot(core.last_applied);
-    }
-
-    /// Tells a learner how much of its history the snapshot at `last` contains (H18).
-    fn announce_shared_zxid(&self, core: &mut Core, conn_id: QuorumConnId, last: Zxid) {
-        let learner = &self.learners[&conn_id];
-        if let LearnerState::EpochAcked(after) | LearnerState::ReadingLog(LogCursor { after, .. }) =
-            learner.state
-            && learner.has_extensions
-            && let shared_zxid @ Zxid(1..) = core.history.shared_with(after).min(last)
-        {
-            let extension = Extension {
-                shared_zxid,
-                ..Extension::with_origin(core.origin())
-            };
-            let (epoch, text) = (self.epoch.zxid(0), extension.encode());
-            core.send(
-                conn_id,
-                QuorumMessage::LeaderInfo(epoch, LearnerInfo::PROTOCOL, text),
-            );
-        }
     }
 
     /// Sends the transactions that were committed during the snapshot transfer, reading them from

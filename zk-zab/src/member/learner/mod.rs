@@ -21,6 +21,7 @@ use super::{ClientOp, Core, EndReason, Output, QuorumConnId, Role};
 use crate::disk::{Ticket, Write};
 use crate::election::Election;
 use crate::epoch::Epoch;
+use crate::epoch_ends::EpochEnds;
 use crate::history::{Txn, is_successor};
 use crate::origin::{EnsembleId, Extension};
 
@@ -59,8 +60,8 @@ pub(super) struct Learner {
     reported_empty_log: bool,
     /// The zxid of the snapshot received on this connection, or 0 if there was none.
     snapshot_zxid: Zxid,
-    /// The zxid up to which the leader's snapshot contains this member's history, or 0 (H18).
-    shared_zxid: Zxid,
+    /// The summary of the snapshot that the leader is sending (H18).
+    snapshot_ends: EpochEnds,
     leader_activity: Activity,
     /// While the leader is silent, the members that have lost it too (B7).
     leaderless: Option<BTreeSet<ServerId>>,
@@ -92,7 +93,7 @@ impl Learner {
             has_initial_config: false,
             reported_empty_log: false,
             snapshot_zxid: Zxid(0),
-            shared_zxid: Zxid(0),
+            snapshot_ends: EpochEnds::default(),
             leader_activity: Activity::at(now),
             leaderless: None,
             next_heartbeat: now.saturating_add(core.timeouts.ping_interval()),
@@ -375,9 +376,10 @@ impl Learner {
             {
                 self.leader_ensemble_id = self.check_origin(core, &extension)?;
                 // Without a common id, the zxids could match by coincidence.
-                if core.ensemble_id.is_some() && self.leader_ensemble_id.is_some() {
-                    let extension = Extension::decode(&extension).unwrap_or_default();
-                    self.shared_zxid = self.shared_zxid.max(extension.shared_zxid);
+                if core.ensemble_id.and(self.leader_ensemble_id).is_some()
+                    && let Some(ends) = Extension::decode_ends(&extension)
+                {
+                    self.snapshot_ends = ends;
                 }
                 self.store_ensemble_id(core);
                 self.on_announced_configs(core, &extension)
@@ -620,7 +622,7 @@ impl Learner {
             return Err(self.unexpected(PacketKind::SNAP));
         };
         self.check_epoch_accepted(core, PacketKind::SNAP, last_zxid)?;
-        core.install_snapshot(last_zxid, self.shared_zxid);
+        core.install_snapshot(last_zxid, std::mem::take(&mut self.snapshot_ends));
         core.last_snap_epoch = self.epoch;
         self.snapshot_zxid = last_zxid;
         self.continue_sync_after(last_zxid);
