@@ -167,7 +167,7 @@ fn check_finds_port_clashes_foreign_addresses_and_missing_logs() {
     let server = &mut cluster.members[0];
     let snap_dir = server.data_dir().join("version-2");
     fs::create_dir(&snap_dir).unwrap();
-    fs::write(snap_dir.join("txnLogState"), "7 4294967297 0").unwrap();
+    fs::write(snap_dir.join("txnLogState"), "token=7 last=1 open=1:0").unwrap();
     server.options.put("clientPortAddress", "192.0.2.1");
     server.options.put("server.1", "127.0.0.1:2888:3888");
     let (status, output) = check(server);

@@ -397,7 +397,11 @@ fn h7_snapshot_zxid_is_later_than_the_history_it_replaces() {
         ][1..]
     );
     harness.recv(QuorumMessage::Ack(zxid(2, 1)));
-    assert_eq!(join(&mut harness, 3, (0, 0), None).1[0], "SNAP 2:1");
+    let (_, outputs) = join(&mut harness, 3, (0, 0), None);
+    assert_eq!(
+        outputs[..2],
+        ["LEADERINFO 2:0 zk-zab 1 ends=200000001", "SNAP 2:1"]
+    );
 }
 
 #[test]
@@ -643,6 +647,7 @@ fn h16_snapshot_includes_all_txns_that_the_learner_may_have_acked() {
             &[
                 "closes connection",
                 "rebuilds tree from disk",
+                "LEADERINFO 3:0 zk-zab 1 ends=200000001",
                 "SNAP 2:1",
                 "snapshot data",
             ][..],

@@ -1,10 +1,10 @@
 //! Snapshot compression: none, gzip, or snappy with snappy-java framing (disk-formats, 5).
 //!
 //! Snapshot checksums cover the uncompressed bytes, so they are not verified here. A corrupt stream
-//! yields an `InvalidData` or `UnexpectedEof` error. Memory use depends on the data actually
-//! decompressed, not on lengths declared in the file.
+//! yields an `InvalidData` or `UnexpectedEof` error. Memory use is bounded, whatever lengths the file
+//! declares.
 
-use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::io::{self, BufRead as _, BufReader, BufWriter, Read, Write};
 use std::sync::Arc;
 
 use flate2::read::MultiGzDecoder;
@@ -100,10 +100,11 @@ pub(crate) fn decompressing_reader(
             READ_BUFFER_BYTES,
             reader,
         ))),
-        Compression::Snappy => Box::new(SnappyReader::new(BufReader::with_capacity(
-            READ_BUFFER_BYTES,
-            reader,
-        ))),
+        Compression::Snappy => Box::new(SnappyReader {
+            inner: BufReader::with_capacity(READ_BUFFER_BYTES, reader),
+            started: false,
+            chunk: io::Cursor::default(),
+        }),
     }
 }
 
@@ -112,7 +113,7 @@ pub(crate) fn decompressing_reader(
 pub(crate) enum CompressingWriter {
     Plain(BufWriter<FileWriter>),
     Gzip(Box<GzEncoder<BufWriter<FileWriter>>>),
-    Snappy(Box<SnappyWriter<BufWriter<FileWriter>>>),
+    Snappy(Box<BufWriter<SnappyWriter<BufWriter<FileWriter>>>>),
 }
 
 impl CompressingWriter {
@@ -129,7 +130,13 @@ impl CompressingWriter {
                 writer,
                 flate2::Compression::fast(),
             ))),
-            Compression::Snappy => Self::Snappy(Box::new(SnappyWriter::new(writer))),
+            Compression::Snappy => Self::Snappy(Box::new(BufWriter::with_capacity(
+                SNAPPY_CHUNK_BYTES,
+                SnappyWriter {
+                    inner: writer,
+                    header: &SNAPPY_HEADER,
+                },
+            ))),
         }
     }
 
@@ -146,7 +153,7 @@ impl CompressingWriter {
         match self {
             Self::Plain(mut writer) => writer.flush(),
             Self::Gzip(writer) => writer.finish()?.flush(),
-            Self::Snappy(writer) => writer.finish(),
+            Self::Snappy(mut writer) => writer.flush(),
         }
     }
 }
@@ -165,22 +172,10 @@ const MAX_SNAPPY_CHUNK_BYTES: usize = 8 << 20;
 struct SnappyReader<R> {
     inner: R,
     started: bool,
-    compressed: Vec<u8>,
-    chunk: Vec<u8>,
-    position: usize,
+    chunk: io::Cursor<Vec<u8>>,
 }
 
 impl<R: Read> SnappyReader<R> {
-    fn new(inner: R) -> Self {
-        Self {
-            inner,
-            started: false,
-            compressed: Vec::new(),
-            chunk: Vec::new(),
-            position: 0,
-        }
-    }
-
     /// Decompresses the next chunk. Returns `false` at the end of the stream.
     fn read_chunk(&mut self) -> io::Result<bool> {
         if !self.started {
@@ -202,42 +197,24 @@ impl<R: Read> SnappyReader<R> {
                 "snappy chunk exceeds the maximum compressed size",
             ));
         }
-        self.compressed.clear();
-        // The length is untrusted, so grow the buffer as data arrives instead of preallocating.
-        if (&mut self.inner)
-            .take(length)
-            .read_to_end(&mut self.compressed)? as u64
-            != length
-        {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-        let decompressed_len = snap::raw::decompress_len(&self.compressed)
-            .map_err(|error| invalid_data(&error.to_string()))?;
-        if decompressed_len > MAX_SNAPPY_CHUNK_BYTES {
+        let mut compressed = vec![0; length as usize];
+        self.inner.read_exact(&mut compressed)?;
+        let invalid = |error: snap::Error| invalid_data(&error.to_string());
+        if snap::raw::decompress_len(&compressed).map_err(invalid)? > MAX_SNAPPY_CHUNK_BYTES {
             return Err(invalid_data(
                 "snappy chunk exceeds the maximum uncompressed size",
             ));
         }
-        self.chunk.resize(decompressed_len, 0);
-        snap::raw::Decoder::new()
-            .decompress(&self.compressed, &mut self.chunk)
-            .map_err(|error| invalid_data(&error.to_string()))?;
-        self.position = 0;
+        let chunk = snap::raw::Decoder::new().decompress_vec(&compressed);
+        self.chunk = io::Cursor::new(chunk.map_err(invalid)?);
         Ok(true)
     }
 }
 
 impl<R: Read> Read for SnappyReader<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        while self.position == self.chunk.len() {
-            if !self.read_chunk()? {
-                return Ok(0);
-            }
-        }
-        let count = buf.len().min(self.chunk.len() - self.position);
-        buf[..count].copy_from_slice(&self.chunk[self.position..self.position + count]);
-        self.position += count;
-        Ok(count)
+        while self.chunk.fill_buf()?.is_empty() && self.read_chunk()? {}
+        self.chunk.read(buf)
     }
 }
 
@@ -245,57 +222,25 @@ fn invalid_data(message: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message.to_owned())
 }
 
-/// An encoder for the snappy-java stream format.
+/// An encoder for the snappy-java stream format. Each write becomes one chunk.
 #[derive(Debug)]
 pub(crate) struct SnappyWriter<W> {
     inner: W,
-    started: bool,
-    chunk: Vec<u8>,
-    compressed: Vec<u8>,
+    /// Empty once it has been written.
+    header: &'static [u8],
 }
 
-impl<W: Write> SnappyWriter<W> {
-    fn new(inner: W) -> Self {
-        Self {
-            inner,
-            started: false,
-            chunk: Vec::with_capacity(SNAPPY_CHUNK_BYTES),
-            compressed: vec![0; snap::raw::max_compress_len(SNAPPY_CHUNK_BYTES)],
-        }
+impl<W: Write> Write for SnappyWriter<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let chunk = &bytes[..bytes.len().min(SNAPPY_CHUNK_BYTES)];
+        let compressed = snap::raw::Encoder::new().compress_vec(chunk)?;
+        self.inner.write_all(std::mem::take(&mut self.header))?;
+        self.inner
+            .write_all(&(compressed.len() as u32).to_be_bytes())?;
+        self.inner.write_all(&compressed).map(|()| chunk.len())
     }
 
-    fn write_all(&mut self, mut bytes: &[u8]) -> io::Result<()> {
-        while !bytes.is_empty() {
-            let (head, rest) =
-                bytes.split_at(bytes.len().min(SNAPPY_CHUNK_BYTES - self.chunk.len()));
-            self.chunk.extend_from_slice(head);
-            bytes = rest;
-            if self.chunk.len() == SNAPPY_CHUNK_BYTES {
-                self.write_chunk()?;
-            }
-        }
-        Ok(())
-    }
-
-    fn write_chunk(&mut self) -> io::Result<()> {
-        if !self.started {
-            self.inner.write_all(&SNAPPY_HEADER)?;
-            self.started = true;
-        }
-        let length = snap::raw::Encoder::new()
-            .compress(&self.chunk, &mut self.compressed)
-            .map_err(io::Error::other)?;
-        let length_prefix = u32::try_from(length).map_err(io::Error::other)?;
-        self.inner.write_all(&length_prefix.to_be_bytes())?;
-        self.inner.write_all(&self.compressed[..length])?;
-        self.chunk.clear();
-        Ok(())
-    }
-
-    fn finish(mut self) -> io::Result<()> {
-        if !self.chunk.is_empty() || !self.started {
-            self.write_chunk()?;
-        }
+    fn flush(&mut self) -> io::Result<()> {
         self.inner.flush()
     }
 }

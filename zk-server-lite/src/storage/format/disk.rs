@@ -33,86 +33,42 @@ pub trait Disk: Debug + Send + Sync {
     }
 
     /// Returns the sorted names of the entries in `dir`.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the directory cannot be read.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
 
     /// Creates a directory and its parents with mode 0700, unless it already exists.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the directory cannot be created.
     fn create_dir(&self, dir: &Path) -> io::Result<()>;
 
     /// Creates a file with mode 0600, or truncates it if it already exists.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the file cannot be created.
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
 
     /// Opens a file for reading, and also for writing if `write` is `true`.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the file does not exist or cannot be opened.
     fn open(&self, path: &Path, write: bool) -> io::Result<Arc<dyn DiskFile>>;
 
     /// Renames a file, replacing `to` if it already exists.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the file cannot be renamed.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
     /// Removes a file.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the file cannot be removed.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
     /// Removes an empty directory.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the directory cannot be removed.
     fn remove_dir(&self, dir: &Path) -> io::Result<()>;
 
     /// Gives the file `to` the permissions of `from`, if `from` exists and the disk has any.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the permissions cannot be read or set.
     fn copy_permissions(&self, _from: &Path, _to: &Path) -> io::Result<()> {
         Ok(())
     }
 
     /// Fsyncs a directory, making changes to its entries durable.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the fsync fails.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 }
 
 /// An open file that is read and written at explicit offsets.
 pub trait DiskFile: Debug + Send + Sync {
     /// Returns the file's length in bytes.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the file's metadata cannot be read.
     fn size(&self) -> io::Result<u64>;
 
     /// Reads up to `buf.len()` bytes at `offset`. Returns the number of bytes read, or 0 at end of
     /// file.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the read fails.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize>;
 
     /// Writes all of `bytes` at `offset`, growing the file as needed.
@@ -123,10 +79,6 @@ pub trait DiskFile: Debug + Send + Sync {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
 
     /// Truncates or extends the file to `size` bytes.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the file cannot be resized.
     fn set_size(&self, size: u64) -> io::Result<()>;
 
     /// Makes all previous writes durable (`fdatasync`).

@@ -35,10 +35,6 @@ pub struct DisplacedSet<'a> {
 
 impl<'a> DisplacedSet<'a> {
     /// Names a new set after the current time. `dirs` are the `version-2` directories.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if a parent directory cannot be read.
     pub fn new(disk: &'a dyn Disk, dirs: [&Path; 2]) -> Result<Self, StorageError> {
         let mut time = unix_time();
         for dir in dirs {
@@ -115,10 +111,6 @@ impl<'a> DisplacedSet<'a> {
     ///
     /// Files that start after `last_file` are displaced as a whole. That can be lower than `zxid` if
     /// files overlap. No [`TxnLog`](super::TxnLog) may be open on `log_dir`.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if a file cannot be read, moved or truncated.
     pub fn truncate_log(
         &self,
         log_dir: &Path,

@@ -104,7 +104,11 @@ pub enum StorageError {
         source: Box<Self>,
     },
     /// The log contains transactions, but there is no snapshot to replay them onto.
-    #[error("no snapshot found, but {} contains transactions", log.display())]
+    #[error(
+        "no snapshot found, but {} contains transactions; if the log is known to be complete, set \
+         snapshot.trust.empty=true",
+        log.display()
+    )]
     NoSnapshot {
         /// The first non-empty log file.
         log: PathBuf,

@@ -84,10 +84,6 @@ impl LogReader {
     /// Opens a log file for reading.
     ///
     /// A file without a valid header [ends](Self::end) at offset 0.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the file cannot be read.
     pub fn open(disk: &dyn Disk, path: &Path) -> Result<Self, StorageError> {
         let file = disk
             .open(path, false)
@@ -308,10 +304,6 @@ impl LogReader {
 
 /// Returns the total number of bytes written to all log files whose first zxid is greater than
 /// `last`.
-///
-/// # Errors
-///
-/// Returns an error if the log files cannot be listed or read.
 pub fn log_bytes_after(disk: &dyn Disk, log_dir: &Path, last: Zxid) -> Result<u64, StorageError> {
     let logs = super::names::list_logs(disk, log_dir)?;
     let newer = logs.iter().filter(|(first_zxid, _)| *first_zxid > last);

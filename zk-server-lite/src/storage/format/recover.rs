@@ -18,7 +18,7 @@ use super::history::HistoryReader;
 use super::manifest::{Manifest, TOKEN_FILE};
 use super::names;
 use super::read_ahead::read_ahead;
-use super::reader::{LogEnd, LogEntry, LogReader};
+use super::reader::{LogEntry, LogReader};
 use super::snapshot_read;
 use super::txn_log::MAX_UNSYNCED_BYTES;
 use super::{EpochFiles, Restore};
@@ -463,10 +463,6 @@ impl<'a> Recovery<'a> {
     }
 
     /// Displaces a torn write, and makes everything that was replayed durable. Needs no free space.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if a file cannot be written or fsynced.
     pub fn clean_up(&self) -> Result<(), StorageError> {
         let disk = self.disk;
         for warning in &self.report.warnings {
@@ -482,7 +478,7 @@ impl<'a> Recovery<'a> {
             }
             let is_open = is_last && self.history.as_ref().is_some_and(|it| !it.is_sealed());
             let recent = self.recent.1.back().map(|entry| entry.offset);
-            make_durable(disk, path, is_last, is_open.then_some((end, recent)))
+            make_durable(disk, path, is_last, is_open.then_some((end.offset, recent)))
                 .map_err(StorageError::io("fsync", path))?;
             if is_open && end.data_end > end.offset {
                 // If it stays, the next file's first zxid shows that it is not part of the history.
@@ -506,12 +502,13 @@ impl<'a> Recovery<'a> {
 ///
 /// After a kill or a failed fsync, its end may exist only in the page cache. A power failure could
 /// then lose those entries but keep the next file, or undo a truncation. A failed fsync marks the
-/// pages clean, so an unsealed `tail` is written again. It comes with the offset of the last entry.
+/// pages clean, so an unsealed `tail` is written again. It is the offset at which the valid
+/// entries end, and that of the last one.
 fn make_durable(
     disk: &dyn Disk,
     path: &Path,
     is_last: bool,
-    tail: Option<(&LogEnd, Option<u64>)>,
+    tail: Option<(u64, Option<u64>)>,
 ) -> io::Result<()> {
     let file = disk.open(path, true)?;
     // Overwrite nothing on a disk that is failing.
@@ -522,13 +519,11 @@ fn make_durable(
     // Setting the current size again would be a no-op, so grow the file by one byte first.
     let size = file.size()?;
     file.set_size(size + 1)?;
-    // Free the preallocated space, unless it holds a torn write.
-    let clean_end = tail.filter(|(end, _)| end.data_end == end.offset);
-    file.set_size(clean_end.map_or(size, |(end, _)| end.offset))?;
+    file.set_size(size)?;
     if let Some((end, last_entry)) = tail {
-        let from = end.offset.saturating_sub(MAX_UNSYNCED_BYTES);
+        let from = end.saturating_sub(MAX_UNSYNCED_BYTES);
         let from = from.min(last_entry.unwrap_or(from));
-        let mut tail = vec![0; (end.offset - from) as usize];
+        let mut tail = vec![0; (end - from) as usize];
         if read_full(&*file, &mut tail, from)? < tail.len() {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }

@@ -16,10 +16,6 @@ const TEMP_SECRET_FILE: &str = "session-secret.new";
 const SECRET_LEN: usize = 32;
 
 /// Generates a new secret without storing it, for a server that has no data directory.
-///
-/// # Errors
-///
-/// Returns an error if the operating system's random number generator fails.
 pub fn random_session_secret() -> io::Result<Secret> {
     let mut bytes = [0; SECRET_LEN];
     getrandom::fill(&mut bytes).map_err(io::Error::other)?;

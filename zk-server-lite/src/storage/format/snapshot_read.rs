@@ -34,10 +34,6 @@ const SNAPPY_MAGIC: [u8; 8] = *b"\x82SNAPPY\0";
 ///
 /// Apache ZooKeeper performs the same quick check before a purge. It looks only at the end marker
 /// of an uncompressed file, or the magic number of a compressed file.
-///
-/// # Errors
-///
-/// Returns an error if the file cannot be read.
 pub(crate) fn looks_complete(
     disk: &dyn Disk,
     path: &Path,

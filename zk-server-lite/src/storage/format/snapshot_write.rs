@@ -41,10 +41,6 @@ impl SnapshotWriter {
     /// Starts writing a snapshot in the `version-2` directory `dir`.
     ///
     /// Only one may be written to a directory at a time.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the file cannot be created.
     pub fn create(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -101,10 +97,6 @@ impl SnapshotWriter {
     ///
     /// The caller must write the session table, the ACL map and the nodes, parents before children,
     /// followed by the path `/` to mark the end of the tree.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the write fails.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
         self.checksum.write(bytes);
         self.bytes += bytes.len() as u64;

@@ -232,10 +232,6 @@ impl Store {
     }
 
     /// Creates a file for [`Job::StageSnapshot`], which any thread may write.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the file cannot be created.
     pub fn stage_snapshot(&self) -> Result<SnapshotWriter, StorageError> {
         self.files.stage_snapshot()
     }
@@ -342,10 +338,6 @@ impl Store {
     }
 
     /// Reloads the database from disk after the log has been truncated.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the files cannot be read or are corrupt.
     pub fn rebuild(&mut self) -> Result<Database, StorageError> {
         self.rewrite(|store| {
             let (started, files) = (Instant::now(), Arc::clone(&store.files));

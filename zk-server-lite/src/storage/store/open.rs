@@ -17,7 +17,7 @@ use super::snapshot_policy::{LogSize, SnapshotPolicy};
 use super::{CHUNK_LIMIT, ConfigFiles, Files, Store, entry_to_txn};
 use crate::Secret;
 use crate::config::ServerConfig;
-use crate::engine::{Database, SKIPPED_EPOCHS, SnapshotEncoder};
+use crate::engine::{Database, SnapshotEncoder};
 use crate::storage::format::RecoveryWarning::{CorruptLog, CorruptSnapshot};
 use crate::storage::format::manifest::Manifest;
 use crate::storage::format::names::is_temp;
@@ -54,21 +54,15 @@ impl Store {
         let mut store = Self::lock(disk, data_dir, config)?;
         let (mut database, report, _, has_consent) = store.start(false)?;
         let (disk, snap_dir) = (store.disk(), store.snap_dir());
-        if has_consent {
-            let epoch = Epoch(EpochFiles::highest(disk, snap_dir).min(Epoch::MAX.0));
-            let known = Some(report.last_zxid.max(epoch.zxid(0)));
-            (store.files.manifest).update(|it| it.lost = it.lost.max(known))?;
+        let has_lost = has_consent || store.files.manifest.get().lost.is_some();
+        if has_lost {
+            database
+                .tree
+                .advance_last_zxid(store.skip_epochs()?.zxid(0));
             remove_files(disk, snap_dir, &member_files(disk, snap_dir)?)?;
         }
         let secret = open_session_secret(disk, snap_dir)?;
-        // Clients may have seen the zxids that were given up, so do not reuse them.
-        let (lost, skipped) = (
-            store.files.manifest.get().lost,
-            Epoch(SKIPPED_EPOCHS).zxid(0),
-        );
-        let resumed = lost.map(|zxid| Zxid(zxid.0.saturating_add(skipped.0)));
-        database.tree.advance_last_zxid(resumed.unwrap_or_default());
-        let was_repaired = database.finish_standalone_recovery() || lost.is_some();
+        let was_repaired = database.finish_standalone_recovery() || has_lost;
         let last_zxid = database.tree.last_zxid();
         if last_zxid > report.last_zxid {
             tracing::warn!(
@@ -145,11 +139,7 @@ impl Store {
             log_start = last_zxid;
         }
         if has_consent {
-            // Clients may have seen the zxids that were given up, so do not reuse them.
-            let known = manifest.get().lost.unwrap_or_default().max(last_zxid);
-            let epoch = EpochFiles::highest(&*disk, store.snap_dir()).max(known.epoch());
-            let epoch = epoch.saturating_add(SKIPPED_EPOCHS).min(Epoch::MAX.0);
-            EpochFiles::reset_accepted(&*disk, store.snap_dir(), epoch)?;
+            EpochFiles::reset_accepted(&*disk, store.snap_dir(), store.skip_epochs()?.0)?;
         }
         let epochs = EpochFiles::open(Arc::clone(&disk), store.snap_dir(), last_zxid, || {
             on_damage("currentEpoch")

@@ -9,14 +9,18 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
 use zk_proto::Zxid;
+use zk_zab::Epoch;
 
 use super::Store;
-use crate::engine::Database;
+use crate::engine::{Database, SKIPPED_EPOCHS};
 use crate::storage::format::{
-    Disk, Loss, Recovery, StorageError, VERSION_DIR, list_files, member_files, remove_files,
+    Disk, EpochFiles, Loss, Recovery, StorageError, VERSION_DIR, list_files, member_files,
+    read_value, remove_files, write_checksummed,
 };
 
 const CONSENT_PREFIX: &str = "repair-keep-";
+/// The epoch to which the last repair skipped. It is outside `version-2`, which a restore replaces.
+const SKIPPED_TO_FILE: &str = "repair-epoch";
 
 /// What the operator accepts with a repair.
 #[derive(Debug)]
@@ -156,6 +160,17 @@ impl Store {
         Ok(has_consent)
     }
 
+    /// Returns the epoch to continue in after a loss. Clients may have seen the zxids given up.
+    pub(super) fn skip_epochs(&self) -> Result<Epoch, StorageError> {
+        let (disk, manifest) = (self.disk(), self.files.manifest.get());
+        let path = parent(self.snap_dir()).join(SKIPPED_TO_FILE);
+        let known = manifest.last.max(manifest.lost.unwrap_or_default()).epoch();
+        let known = known.max(EpochFiles::highest(disk, self.snap_dir()));
+        let known = known.max(read_value(disk, &path, "an epoch")?.unwrap_or(0));
+        let epoch = known.saturating_add(SKIPPED_EPOCHS).min(Epoch::MAX.0);
+        write_checksummed(disk, &path, epoch).map(|()| Epoch(epoch))
+    }
+
     /// Removes every consent. This is the last step of a start, so that a crash repeats the repair.
     pub(super) fn clear_consents(&self) -> Result<(), StorageError> {
         let consents = consents(self.disk(), self.snap_dir())?;
@@ -172,7 +187,8 @@ impl Store {
         let (report, loss) = (&recovery.report, recovery.loss()?);
         tracing::error!(
             error = damage.chain(),
-            "the history is incomplete; keeping it up to zxid {}, and moving the rest to displaced-*",
+            "the data directory is damaged; keeping the history up to zxid {}, and moving the rest \
+             to displaced-*",
             loss.last_good_zxid
         );
         self.files.metrics.damage.fetch_add(1, Ordering::Relaxed);

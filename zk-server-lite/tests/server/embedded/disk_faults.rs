@@ -306,10 +306,9 @@ fn fs_d8_acknowledged_writes_are_recovered_after_log_fills_disk(mode: Mode) {
         assert!(has_all(client), "{crash:?}")
     });
 
-    // If the disk is still full, the server cannot update its manifest, and does not start.
+    // A start needs no space, even to record the crash.
     disk.memory.set_capacity(Some(0));
-    let error = data_dir.try_start(&disk, |_| ()).err().unwrap();
-    assert!(error.to_string().contains(&disk_full), "{error}");
+    drop(data_dir.try_start(&disk, |_| ()).unwrap());
     disk.memory.set_capacity(None);
     assert!(has_all(&mut data_dir.start(&disk).client()));
 }

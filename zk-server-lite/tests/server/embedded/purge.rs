@@ -5,12 +5,13 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::thread::JoinHandle;
 
 use testkit::raw::RawConnection;
 use testkit::wait::wait_until;
 use zk_server_lite::ZkServer;
-use zk_server_lite::storage::format::Disk;
 use zk_server_lite::storage::format::memory::CrashMode;
+use zk_server_lite::storage::format::{Disk, purge};
 
 use super::failing_disk::{FailingDisk, FileKind, FileOp};
 use crate::fixture::Server;
@@ -25,9 +26,6 @@ in_every_mode! {
 }
 
 /// The `snapCount` of a server that takes frequent snapshots.
-///
-/// Replayed transactions count, so such a server may also take one at startup, either before or
-/// after its purge.
 const FREQUENT: u32 = 10;
 /// The `snapCount` of a server that takes no snapshot during a test.
 const NEVER: u32 = 100_000;
@@ -88,6 +86,15 @@ fn assert_nodes_exist(server: &ZkServer, count: usize) {
     }
 }
 
+/// Runs a purge on another thread, as the periodic task does.
+fn spawn_purge(dir: &Path, disk: &FailingDisk) -> JoinHandle<()> {
+    let ([data, logs], disk) = (
+        ["data", "logs"].map(|it| dir.join(it).join("version-2")),
+        disk.clone(),
+    );
+    std::thread::spawn(move || drop(purge(&disk, &data, &logs, 3).unwrap()))
+}
+
 fn setup() -> (tempfile::TempDir, FailingDisk) {
     let dir = tempfile::tempdir().unwrap();
     for subdir in ["data", "logs"] {
@@ -110,9 +117,6 @@ fn purge_at_startup_keeps_newest_snapshots_and_the_logs_they_need(mode: Mode) {
         let snapshots = zxids(dir, &disk, "snapshot.");
 
         let server = start(mode, dir, &disk, NEVER, Some(retain));
-        wait_until("old snapshots are purged", || {
-            zxids(dir, &disk, "snapshot.").len() == kept
-        });
         let remaining = zxids(dir, &disk, "snapshot.");
         assert_eq!(remaining, snapshots[snapshots.len() - kept..]);
         let first_needed = logs
@@ -123,9 +127,7 @@ fn purge_at_startup_keeps_newest_snapshots_and_the_logs_they_need(mode: Mode) {
             first_needed > 0,
             "the test needs at least one obsolete log file"
         );
-        wait_until("old log files are purged", || {
-            zxids(dir, &disk, "log.").starts_with(&logs[first_needed..])
-        });
+        assert!(zxids(dir, &disk, "log.").starts_with(&logs[first_needed..]));
         assert_nodes_exist(&server, created);
         drop(server);
         // The server must be able to recover from each retained snapshot if the newer ones are
@@ -147,23 +149,20 @@ fn fs_d11_power_failure_during_purge_loses_no_data(mode: Mode) {
     drop(server);
     let count = |disk: &FailingDisk, prefix| zxids(dir, disk, prefix).len();
     let purged = disk.crash(CrashMode::KeepAll);
-    let server = start(mode, dir, &purged, NEVER, Some(3));
-    wait_until("the purge finishes", || count(&purged, "snapshot.") == 3);
-    // Dropping the server waits for a running purge to finish.
-    drop(server);
+    spawn_purge(dir, &purged).join().unwrap();
     for (role, prefix) in [(FileKind::Snapshot, "snapshot."), (FileKind::Log, "log.")] {
         let removed = count(&disk, prefix) - count(&purged, prefix);
         assert!(removed >= 4, "only {removed} {prefix}* files were removed");
         for completed in (0..removed).step_by(testkit::scaled(3, 1)) {
             let disk = disk.crash(CrashMode::KeepAll);
             disk.stall_after(completed, role, FileOp::Remove);
-            let server = start(mode, dir, &disk, NEVER, Some(3));
+            let purging = spawn_purge(dir, &disk);
             disk.wait_until_stalled();
             let tear = CrashMode::Tear(completed as u64);
             let crashes =
                 [CrashMode::LoseAll, CrashMode::KeepAll, tear].map(|crash| disk.crash(crash));
             disk.resume();
-            drop(server);
+            purging.join().unwrap();
             for crash in crashes {
                 assert_nodes_exist(&start(mode, dir, &crash, FREQUENT, None), created);
             }
@@ -178,18 +177,15 @@ fn purge_runs_concurrently_with_writes_and_snapshots(mode: Mode) {
     let created = fill(dir, &disk, &server, 0, 8);
     drop(server);
     let old = zxids(dir, &disk, "snapshot.");
-    // The second one is the oldest to stay if the purge sees a snapshot taken at startup.
-    let oldest_kept = &old[old.len() - 3..old.len() - 1];
     disk.stall(FileKind::Snapshot, FileOp::Remove);
-    let server = start(mode, dir, &disk, FREQUENT, Some(3));
+    let purging = spawn_purge(dir, &disk);
     disk.wait_until_stalled();
+    let server = start(mode, dir, &disk, FREQUENT, None);
     // Write new snapshots and logs while the purge is paused midway.
     let created = fill(dir, &disk, &server, created, 13);
     disk.resume();
-    wait_until(
-        "the purge removes the snapshots that were obsolete when it started",
-        || oldest_kept.contains(&zxids(dir, &disk, "snapshot.")[0]),
-    );
+    purging.join().unwrap();
+    assert_eq!(zxids(dir, &disk, "snapshot.")[0], old[old.len() - 3]);
     assert_nodes_exist(&server, created);
     drop(server);
     assert_nodes_exist(

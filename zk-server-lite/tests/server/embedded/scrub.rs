@@ -62,10 +62,11 @@ fn damage_is_reported_and_replaced_by_a_snapshot(mode: Mode) {
     }
     let server = server.crash().restart();
     assert!(server.client().get("/kept").is_some());
-    let displaced = dir.path().join(format!("displaced-{}", u32::MAX));
-    fs::create_dir(&displaced).unwrap();
+    let (set, name) = (dir.path().join("set"), format!("displaced-{}", u32::MAX));
+    fs::create_dir(&set).unwrap();
+    fs::write(set.join("log.1"), b"123").unwrap();
     let before = mntr(server.addr().unwrap(), "displaced_bytes");
-    fs::write(displaced.join("log.1"), b"123").unwrap();
+    fs::rename(set, dir.path().join(name)).unwrap();
     wait_until("the displaced file is measured", || {
         mntr(server.addr().unwrap(), "displaced_bytes") == before + 3
     });

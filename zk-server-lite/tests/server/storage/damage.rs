@@ -119,7 +119,7 @@ fn standalone_server_refuses_a_zeroed_sector_until_it_is_repaired() {
             let kept = loss.last_good_zxid.0 as usize;
             assert_eq!(
                 open_standalone(&disk).unwrap().1,
-                (Zxid::new(1000, 500), kept)
+                (Zxid::new(1000, 0), kept)
             );
             assert_eq!(displaced_txns(&disk), loss.readable_txns);
         }
@@ -265,6 +265,19 @@ fn consent_applies_once_and_only_to_the_history_that_was_shown() {
     assert_eq!(open_standalone(&disk).unwrap().1, (Zxid(3), 3));
     disk.remove(Path::new(LOG)).unwrap();
     open_standalone(&disk).unwrap_err();
+}
+
+#[test]
+fn restoring_one_backup_twice_reuses_no_zxid() {
+    let disk = MemoryDisk::new();
+    log_creates(&mut open_standalone(&disk).unwrap().0, 3, 10);
+    let backup = files(&disk, "version-2");
+    for epoch in [1000, 2000] {
+        (files(&disk, "version-2").keys()).for_each(|path| disk.remove(path).unwrap());
+        (backup.iter()).for_each(|(path, bytes)| disk.put(path, bytes));
+        accept(&disk);
+        assert_eq!(open_standalone(&disk).unwrap().1, (Zxid::new(epoch, 0), 3));
+    }
 }
 
 #[test]
