@@ -329,7 +329,7 @@ impl Scenario {
         members.clone().for_each(|it| self.world.hang_disk(it));
         for xid in 1..=20 {
             // Node data may look like the end of a log entry, or like a lost sector.
-            let path = format!("/burst-{}", rng.u64(..));
+            let path = format!("/{:x}-burst", rng.u64(..));
             let data = [path.as_bytes(), &[[b'B', 0, 7][rng.usize(..3)]; 1000]].concat();
             let create = raw::create(&path, &data, 0);
             let mut create = raw::request(Xid(xid), OpCode::CREATE, &create);

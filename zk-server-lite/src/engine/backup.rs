@@ -18,15 +18,10 @@ use zk_zab::{Epoch, EpochEnds, Role, Ticket, Write};
 use super::prep::Timestamp;
 use super::snapshot::END_MARKER;
 use super::standalone::Standalone;
-use super::{Budget, Command, Database, Engine, EngineConfig, Mode, Work};
+use super::{Budget, Command, Database, Engine, EngineConfig, Mode, SKIPPED_EPOCHS, Work};
 use crate::state::Time;
 use crate::state::tree::{CopyError, DataTree};
 
-/// How many epochs a restore or a repair skips.
-///
-/// The lost ensemble may have had more elections after the backup. Its zxids live on as fencing
-/// tokens, and as the last zxid that each client has seen.
-pub(crate) const SKIPPED_EPOCHS: u32 = 1000;
 /// The latest epoch of a backup that leaves enough epochs for the future.
 const MAX_BACKUP_EPOCH: u32 = Epoch::MAX.0 - (1 << 25);
 

@@ -61,7 +61,6 @@ pub use crate::metrics::Latency;
 pub use crate::state::{Budget, ConnId, Work};
 pub use admin::ConnectionInfo;
 pub use audit::AUDIT_TARGET;
-pub(crate) use backup::SKIPPED_EPOCHS;
 pub use counters::{ConnectionStats, Counters, Sizes};
 pub use database::Database;
 pub use quorum::{Command, PeerEvent};
@@ -89,6 +88,12 @@ use quorum::Quorum;
 use replica::Replica;
 use replica::conn::{Conn, SessionScope};
 use standalone::Standalone;
+
+/// How many epochs a restore or a repair skips.
+///
+/// The lost ensemble may have had more elections than the files show. Its zxids live on as fencing
+/// tokens, and as the last zxid that each client has seen.
+pub(crate) const SKIPPED_EPOCHS: u32 = 1000;
 
 /// Configuration for an [`Engine`].
 ///
