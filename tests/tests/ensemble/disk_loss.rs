@@ -319,3 +319,15 @@ async fn h18_member_that_only_lagged_displaces_nothing() {
     start(&mut ensemble, &[leader]).await;
     ensemble.wait_all_serving().await;
 }
+
+#[tokio::test]
+#[ignore = "slow: restarts processes"]
+async fn repaired_observer_rejoins_its_ensemble() {
+    let mut ensemble = MixedEnsemble::prepare("", None, 3, 1);
+    start(&mut ensemble, &[0, 1, 2, 3]).await;
+    ensemble.wait_all_serving().await;
+    kill(&mut ensemble, &[3]).await;
+    repair(&ensemble.data_dir(3), None, true).unwrap();
+    start(&mut ensemble, &[3]).await;
+    ensemble.wait_all_serving().await;
+}

@@ -73,12 +73,12 @@ impl Election {
         tracing::warn!(
             sid = self.my_id.0,
             "not voting, because this server is new or has lost data; {remedy}, accept the loss of \
-             writes: run `{}` on just enough such servers to complete a quorum with server {}, \
-             which has the newest history here (zxid {}) and needs it too if it has lost data. \
-             Then restart them",
-            self.repair_command,
+             writes. Server {} has the newest history here (zxid {}), so repair it first if it has \
+             lost data. Then repair just enough others to complete a quorum with it, and restart \
+             them. To repair this server, run `{}`",
             newest.leader,
-            newest.zxid
+            newest.zxid,
+            self.repair_command
         );
     }
 

@@ -274,10 +274,12 @@ impl View for Repair {
             text += "member: it votes with this history, so later writes can be lost on all members; \
                      without server.N lines, it leaves the ensemble for good\n";
         }
-        text += "zxids: they skip 1,000 epochs, so that fencing tokens keep increasing\n";
+        text += "zxids: they skip 1,000 epochs past those that this server knows of, to keep fencing \
+                 tokens increasing\n";
         if self.is_applied {
-            text +=
-                "accepted; stop the clients, which may hold lost locks, and restart the server\n";
+            text += "accepted; stop the clients, which may hold lost locks, and restart the server. It \
+                     ignores this if it has another dataDir or dataLogDir, or writes more first. \
+                     To cancel, delete repair-keep-*\n";
         }
         text.into()
     }

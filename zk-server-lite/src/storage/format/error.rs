@@ -160,7 +160,7 @@ pub enum StorageError {
         file: PathBuf,
     },
     /// An offline tool was given the directories of several servers.
-    #[error("{} belongs to another server; pass one server's directories at a time", dir.display())]
+    #[error("{} belongs to another server or displaced set; pass one at a time", dir.display())]
     SeveralServers {
         /// The second directory with snapshots, or with logs.
         dir: PathBuf,
@@ -220,7 +220,8 @@ impl StorageError {
                 let error = error.chain();
                 tracing::warn!(
                     error,
-                    "starting on a full disk; free space, or writes will fail"
+                    "starting on a full disk; free space, or the server exits at its first write, \
+                     such as for a new session or an election"
                 );
                 Ok(())
             }

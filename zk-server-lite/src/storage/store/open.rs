@@ -139,7 +139,14 @@ impl Store {
             log_start = last_zxid;
         }
         if has_consent {
-            EpochFiles::reset_accepted(&*disk, store.snap_dir(), store.skip_epochs()?.0)?;
+            // No leader admits an observer whose epoch is ahead of its own.
+            let epoch = match &config.ensemble {
+                Some(it) if it.membership.is_observer(it.local.id) => {
+                    EpochFiles::highest(&*disk, store.snap_dir()).max(last_zxid.epoch())
+                }
+                _ => store.skip_epochs()?.0,
+            };
+            EpochFiles::reset_accepted(&*disk, store.snap_dir(), epoch)?;
         }
         let epochs = EpochFiles::open(Arc::clone(&disk), store.snap_dir(), last_zxid, || {
             on_damage("currentEpoch")

@@ -187,8 +187,8 @@ impl Store {
         let (report, loss) = (&recovery.report, recovery.loss()?);
         tracing::error!(
             error = damage.chain(),
-            "the data directory is damaged; keeping the history up to zxid {}, and moving the rest \
-             to displaced-*",
+            "the data directory is damaged; keeping the history up to zxid {}, and moving any files \
+             after it to displaced-*",
             loss.last_good_zxid
         );
         self.files.metrics.damage.fetch_add(1, Ordering::Relaxed);
