@@ -39,7 +39,7 @@ impl SeenTxns {
         match self.0.binary_search_by_key(&entry.zxid, |(zxid, _)| *zxid) {
             Ok(index) if index + 1 == self.0.len() && is_error(&entry.payload) => true,
             Ok(index) => self.0[index].1 == entry.checksum,
-            // An earlier file went on to the next epoch without it, so it was never committed.
+            // An earlier file continued into the next epoch without it, so it was never committed.
             Err(_) => (self.0.back()).is_some_and(|(last, _)| entry.zxid.epoch() < last.epoch()),
         }
     }

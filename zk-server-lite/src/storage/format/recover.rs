@@ -503,7 +503,7 @@ impl<'a> Recovery<'a> {
 /// After a kill or a failed fsync, its end may exist only in the page cache. A power failure could
 /// then lose those entries but keep the next file, or undo a truncation. A failed fsync marks the
 /// pages clean, so an unsealed `tail` is written again. It is the offset at which the valid
-/// entries end, and that of the last one.
+/// entries end, and the offset of the last one.
 fn make_durable(
     disk: &dyn Disk,
     path: &Path,

@@ -41,6 +41,7 @@ in_every_mode! {
     fs_d9_paused_server_sends_pending_replies_if_resumed_but_not_if_crashed,
     fs_d9_slow_snapshot_does_not_block_writes,
     fs_d10_interrupted_snapshot_leaves_no_temp_file_after_restart,
+    watermark_of_an_idle_log_becomes_durable,
 }
 
 /// A data directory for servers that run on a [`FailingDisk`]. Only the directory's lock file is
@@ -680,4 +681,17 @@ fn fs_d10_interrupted_snapshot_leaves_no_temp_file_after_restart(mode: Mode) {
             assert!(client.get(&format!("/n{number}")).is_some());
         }
     }
+}
+
+fn watermark_of_an_idle_log_becomes_durable(mode: Mode) {
+    let (data_dir, disk) = (TestDataDir::new(mode), FailingDisk::default());
+    let server = data_dir.start(&disk);
+    let path = data_dir.dir.path().join("version-2/txnLogWatermark");
+    let durable = || disk.memory.crash(CrashMode::LoseAll).content(&path);
+    let initial = durable();
+    let mut client = server.client();
+    client.create_ok("/a", b"", 0);
+    wait_until("a power failure would keep the watermark", || {
+        durable() != initial && durable() == disk.memory.content(&path)
+    });
 }

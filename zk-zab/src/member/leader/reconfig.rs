@@ -36,7 +36,7 @@ impl Leader {
         // The embedding program waits for the new membership as a client does for its reply, so
         // that is published along with the transaction.
         core.store_committed_config(Arc::clone(core.membership.latest()));
-        // The other learners are told when their sync ends.
+        // The other learners are notified when their sync ends.
         for conn_id in self.conn_ids_where(|state| state >= LearnerState::AwaitNewLeaderAck) {
             if core.is_voter(self.learner_id(conn_id)) {
                 self.announce_configs(core, conn_id, false);
@@ -52,7 +52,7 @@ impl Leader {
 
     /// Returns whether a quorum of the new configuration has stored it as committed (R11).
     ///
-    /// An Apache follower cannot be told in advance, so its reply counts without that promise.
+    /// An Apache follower cannot be notified in advance, so its reply counts without that promise.
     pub(super) fn is_stored_by_quorum(&self, core: &Core, activation: Activation) -> bool {
         core.membership.is_quorum(|id| {
             id == core.my_id && core.disk.is_durable(activation.ticket)
