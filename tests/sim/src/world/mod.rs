@@ -310,7 +310,7 @@ impl World {
         let (logs, last) = (&self.recorder.logs, running.initial_state.last_zxid);
         let mut checked = logs.check_stored_epoch(member, stored_epoch, last);
         if was_intact && !volumes::is_marked_intact(&host.disk) {
-            checked = checked.and(logs.check_loss_is_real(member));
+            checked = checked.and_then(|()| logs.check_loss_is_real(member));
         }
         self.recorder.record_result(checked);
         self.recorder

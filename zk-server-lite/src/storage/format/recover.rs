@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use zk_proto::Zxid;
 use zk_proto::txn::{FileHeader, decode_txn};
 
-use super::disk::{Disk, read_full, read_value};
+use super::disk::{Disk, exists, read_full, read_value};
 use super::displace::DisplacedSet;
 use super::entry::OVERHEAD_BYTES;
 use super::error::{Corruption, StorageError};
@@ -434,7 +434,7 @@ impl<'a> Recovery<'a> {
 
     /// Returns whether the files before the snapshot are known to be older parts of this history.
     pub(crate) fn can_purge(&self) -> bool {
-        self.report.snapshot.is_some() && !self.is_unrelated
+        self.report.snapshot.is_some() && !self.is_unrelated && !self.report.has_overlap
     }
 
     /// Fails if a member has cut its history because of damage, and has yet to resync.
@@ -474,6 +474,10 @@ impl<'a> Recovery<'a> {
             let is_last = index + 1 == finished.len();
             if is_last && end.data_end == 0 {
                 (disk.remove(path)).map_err(StorageError::io("remove", path))?;
+                continue;
+            }
+            // A purge may have removed an old file since it was read.
+            if !is_last && !exists(disk, path)? {
                 continue;
             }
             let is_open = is_last && self.history.as_ref().is_some_and(|it| !it.is_sealed());

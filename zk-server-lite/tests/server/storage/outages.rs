@@ -178,6 +178,23 @@ fn autopurge_makes_room_before_the_first_write() {
     store.write([append(4, 1, "")]).unwrap();
 }
 
+/// Recovery reads more of Apache ZooKeeper's files than the purge keeps.
+#[test]
+fn first_start_on_files_of_apache_can_purge() {
+    let (disk, mut config) = (apache_member(&[&[1], &[2], &[3], &[4], &[5, 6]]), config());
+    let snapshot = disk.content(Path::new("/version-2/snapshot.0")).unwrap();
+    for counter in 3..=5 {
+        disk.put(
+            Path::new(&format!("/version-2/snapshot.10000000{counter}")),
+            &snapshot,
+        );
+    }
+    config.purge_interval_hours = 1;
+    let opened = Store::open_member(Arc::new(disk.clone()), Path::new("/"), &config);
+    assert_eq!(last_zxid(&opened.unwrap().2), Zxid::new(1, 6));
+    assert_eq!(disk.content(Path::new("/version-2/log.100000002")), None);
+}
+
 #[test]
 fn snapshot_install_keeps_only_what_the_snapshot_may_lack() {
     let at = Zxid::new;
