@@ -97,14 +97,14 @@ fn any_damage_to_an_acknowledged_write_is_detected_after_a_kill() {
     for is_member in [false, true] {
         let (original, end) = interrupted_batch(is_member, b"");
         for at in (end - 200..end).step_by(testkit::scaled(7, 1)) {
-            let damages: [&dyn Fn(&mut Vec<u8>); 3] =
-                [&|log| log[at] ^= 1, &|log| log[at..].fill(0), &|log| {
-                    log.truncate(at)
-                }];
-            for damage in damages {
+            for damage in ["flip", "zeros", "cut"] {
                 let disk = original.crash(CrashMode::KeepAll);
-                edit(&disk, LOG, damage);
-                assert_eq!(serves(&disk, is_member), None, "byte {at}");
+                edit(&disk, LOG, |log| match damage {
+                    "flip" => log[at] ^= 1,
+                    "zeros" => log[at..].fill(0),
+                    _ => log.truncate(at),
+                });
+                assert_eq!(serves(&disk, is_member), None, "{damage} at byte {at}");
             }
         }
     }
