@@ -39,6 +39,13 @@ pub(super) fn open_member(disk: &MemoryDisk) -> Result<(Store, RecoveredState), 
     Ok((store, state))
 }
 
+pub(super) fn open_store(disk: &MemoryDisk, is_member: bool) -> Store {
+    match is_member {
+        true => open_member(disk).unwrap().0,
+        false => open_standalone(disk).unwrap().0,
+    }
+}
+
 pub(super) fn last_zxid(state: &RecoveredState) -> Zxid {
     state.txns.last().map_or(state.base_zxid, |txn| txn.zxid)
 }
@@ -166,10 +173,7 @@ fn repair_of_damaged_metadata_loses_nothing() {
 /// Returns disks with three transactions in `log.1`, after each kind of change, and how many it keeps.
 fn changed_histories(is_member: bool) -> Vec<(MemoryDisk, usize)> {
     let original = MemoryDisk::new();
-    let mut store = match is_member {
-        true => open_member(&original).unwrap().0,
-        false => open_standalone(&original).unwrap().0,
-    };
+    let mut store = open_store(&original, is_member);
     store.write([Write::MayHaveLostLog(false)]).unwrap();
     log_creates(&mut store, 3, 10);
     let changes = [

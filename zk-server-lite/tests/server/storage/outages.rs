@@ -15,6 +15,7 @@ use zk_zab::{Txn, Write};
 
 use super::damage::{
     LOG, config, displaced_txns, edit, files, last_zxid, log_creates, open_member, open_standalone,
+    open_store,
 };
 use super::member_store::{append, begin_epoch, empty_snapshot, log_path, three_epochs};
 use super::support::{create, stage};
@@ -42,10 +43,7 @@ fn used_bytes(disk: &MemoryDisk, prefix: &str) -> u64 {
 /// at which those start.
 fn interrupted_batch(is_member: bool, data: &[u8]) -> (MemoryDisk, usize) {
     let disk = MemoryDisk::new();
-    let mut store = match is_member {
-        true => open_member(&disk).unwrap().0,
-        false => open_standalone(&disk).unwrap().0,
-    };
+    let mut store = open_store(&disk, is_member);
     store.write([Write::MayHaveLostLog(false)]).unwrap();
     log_creates(&mut store, 20, 10);
     let acknowledged = len(&disk, LOG);
@@ -147,10 +145,7 @@ fn server_starts_on_a_full_disk_and_keeps_the_torn_write() {
         let log = disk.content(Path::new(LOG));
         disk.set_capacity(Some(used_bytes(&disk, "")));
         assert_eq!(serves(&disk, is_member), Some(Zxid(20)));
-        let mut store = match is_member {
-            true => open_member(&disk).unwrap().0,
-            false => open_standalone(&disk).unwrap().0,
-        };
+        let mut store = open_store(&disk, is_member);
         assert_eq!(disk.content(Path::new(LOG)), log);
 
         disk.set_capacity(None);
