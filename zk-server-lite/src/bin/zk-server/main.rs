@@ -30,8 +30,8 @@ const PANIC_TARGET: &str = "panic";
 /// for unsupported features, such as throttling, produce a warning. If such a key restricts
 /// access, the server refuses to start instead.
 ///
-/// SIGTERM and SIGINT shut the server down cleanly. Acknowledged writes survive SIGKILL unless
-/// forceSync=no is set.
+/// SIGTERM and SIGINT shut the server down cleanly. Acknowledged writes survive SIGKILL, and a
+/// power failure unless forceSync=no is set.
 ///
 /// Logs go to stderr. Set RUST_LOG to change the log level (default: info), for example
 /// RUST_LOG=zk_server_lite=debug. The server prints `ready on <address>` to stdout once it serves
