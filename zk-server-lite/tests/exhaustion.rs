@@ -92,6 +92,15 @@ fn open_fd_count() -> usize {
     std::fs::read_dir("/proc/self/fd").unwrap().count()
 }
 
+/// Unlike [`open_fd_count`], this is exact: a tokio runtime that was just dropped keeps its epoll
+/// and eventfd descriptors open until every other thread has let go of its wakers.
+fn open_socket_count() -> usize {
+    let fds = std::fs::read_dir("/proc/self/fd").unwrap();
+    fds.filter_map(|fd| std::fs::read_link(fd.unwrap().path()).ok())
+        .filter(|target| target.to_string_lossy().starts_with("socket:"))
+        .count()
+}
+
 /// Connects from the loopback address `127.0.0.<last_octet>`.
 fn connect_from(last_octet: u8, to: SocketAddr) -> TcpStream {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
@@ -120,6 +129,7 @@ fn fs_m9_resource_usage_is_bounded_with_500_idle_slow_or_half_open_connections(m
     let (mut bystander, _) = RawConnection::session(address, 10_000).unwrap();
     assert_served(&mut bystander);
     let (baseline_memory, baseline_fds) = (resident_bytes(), open_fd_count());
+    let baseline_sockets = open_socket_count();
     let started_at = Instant::now();
     // The per-IP limit rejects 50 connections, then the global limit rejects another 151.
     let counts = [(2, 150), (3, 100), (4, 100), (5, 100), (6, 50)];
@@ -132,7 +142,7 @@ fn fs_m9_resource_usage_is_bounded_with_500_idle_slow_or_half_open_connections(m
         assert_served(&mut bystander);
         count_closed(&mut flood) == 201
     });
-    assert_eq!(open_fd_count(), baseline_fds + 500 + 299);
+    assert_eq!(open_socket_count(), baseline_sockets + 500 + 299);
     for (number, stream) in flood.iter_mut().enumerate() {
         stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         match number % 3 {
