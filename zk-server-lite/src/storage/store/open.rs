@@ -22,9 +22,9 @@ use crate::storage::format::RecoveryWarning::{CorruptLog, CorruptSnapshot};
 use crate::storage::format::manifest::Manifest;
 use crate::storage::format::names::is_temp;
 use crate::storage::format::{
-    DataDir, Disk, ENSEMBLE_ID_FILE, EpochFiles, LogEntry, LogOptions, Recovery, RecoveryReport,
-    StorageError, Watermark, list_files, member_files, open_session_secret, read_value,
-    remove_files,
+    DataDir, Disk, ENSEMBLE_ID_FILE, EpochFiles, LogEntry, LogOptions, MIN_RETAIN_COUNT, Recovery,
+    RecoveryReport, StorageError, Watermark, list_files, member_files, open_session_secret,
+    read_value, remove_files,
 };
 
 /// The maximum zxid that the server accepts from recovery. A higher value would leave too few zxids
@@ -295,8 +295,10 @@ impl Store {
         }
         // Make room before the first write.
         if let Some(retain) = self.retain_count.filter(|_| recovery.can_purge()) {
+            // A corrupt snapshot can look complete, and must not take a valid one's place.
             let is_corrupt = |it: &&_| matches!(it, CorruptSnapshot { .. });
-            files.purge(retain + report.warnings.iter().filter(is_corrupt).count());
+            let corrupt = report.warnings.iter().filter(is_corrupt).count();
+            files.purge(retain.max(MIN_RETAIN_COUNT).saturating_add(corrupt));
         }
         files.expire_displaced();
         if let Some(damage) = &recovery.damage {

@@ -173,6 +173,24 @@ fn autopurge_makes_room_before_the_first_write() {
     store.write([append(4, 1, "")]).unwrap();
 }
 
+#[test]
+fn purge_at_startup_keeps_the_only_valid_snapshot() {
+    for retain in [0, 3, usize::MAX] {
+        let (disk, mut config) = (MemoryDisk::new(), config());
+        drop(three_epochs(&disk));
+        let valid = Path::new("/version-2/snapshot.0");
+        // The end marker is intact, so the purge cannot tell that these are corrupt.
+        let mut corrupt = disk.content(valid).unwrap();
+        corrupt[0] ^= 1;
+        for name in ["200000001", "200000002", "300000001"] {
+            disk.put(Path::new(&format!("/version-2/snapshot.{name}")), &corrupt);
+        }
+        (config.purge_interval_hours, config.snap_retain_count) = (1, retain);
+        Store::open_member(Arc::new(disk.clone()), Path::new("/"), &config).unwrap();
+        assert!(disk.content(valid).is_some(), "retaining {retain}");
+    }
+}
+
 /// Recovery reads more of Apache ZooKeeper's files than the purge keeps.
 #[test]
 fn first_start_on_files_of_apache_can_purge() {
