@@ -456,8 +456,12 @@ impl Store {
         // The operator can go back only to a whole history, so keep all of it if there is room.
         if has_diverged && can_displace_all(disk, snap_dir)? && can_displace_all(disk, log_dir)? {
             shared = Zxid(0);
-        } else if has_diverged && shared == Zxid(0) && self.retain_count.is_some() {
-            // The last state does not need the files that autopurge would have deleted later.
+        } else if has_diverged
+            && shared == Zxid(0)
+            && self.retain_count.is_some()
+            && self.files.check_history(&mut |_| true).is_ok()
+        {
+            // An intact last state does not need the files that autopurge would have deleted later.
             purge(disk, snap_dir, log_dir, 1)?;
         }
         let (mut displaced, mut redundant) = (Vec::new(), Vec::new());

@@ -64,7 +64,7 @@ impl Files {
     }
 
     /// Verifies the newest snapshot and every transaction that has been logged since.
-    fn check_history(&self, pace: Pace<'_>) -> Result<(), StorageError> {
+    pub(super) fn check_history(&self, pace: Pace<'_>) -> Result<(), StorageError> {
         let (disk, snap_dir, log_dir) = (&*self.disk, self.dir.snap_dir(), self.dir.log_dir());
         let snapshots = names::list_snapshots(disk, snap_dir)?;
         let Some((zxid, compression, path)) = snapshots.first() else {

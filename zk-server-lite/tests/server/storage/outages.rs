@@ -235,6 +235,26 @@ fn snapshot_install_keeps_only_what_the_snapshot_may_lack() {
 }
 
 #[test]
+fn snapshot_install_purges_the_displaced_history_only_up_to_a_valid_snapshot() {
+    for is_corrupt in [false, true] {
+        let (disk, mut config) = (MemoryDisk::new(), config());
+        drop(three_epochs(&disk));
+        let mut newest = disk.content(Path::new("/version-2/snapshot.0")).unwrap();
+        newest[0] ^= u8::from(is_corrupt);
+        disk.put(Path::new("/version-2/snapshot.300000001"), &newest);
+        config.purge_interval_hours = 1;
+        let opened = Store::open_member(Arc::new(disk.clone()), Path::new("/"), &config);
+        let mut store = opened.unwrap().0;
+        // Too small for the whole history.
+        disk.set_capacity(Some(10_000));
+        stage(&mut store, &empty_snapshot()).unwrap();
+        let install = Write::InstallSnapshot(Zxid::new(3, 9), Default::default());
+        store.write([install]).unwrap();
+        assert_eq!(displaced_txns(&disk), if is_corrupt { 6 } else { 2 });
+    }
+}
+
+#[test]
 fn epoch_ends_outlive_a_purge_but_not_an_interrupted_restore() {
     let original = MemoryDisk::new();
     drop(three_epochs(&original));
