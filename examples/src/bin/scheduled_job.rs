@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use examples::server::Server;
 use tokio::sync::watch;
-use zk_recipes::jobs::{Guarantee, Schedule, ScheduledJob, Timestamp};
+use zk_recipes::jobs::{Guarantee, JobControl, JobStatus, Schedule, ScheduledJob, Timestamp};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -17,6 +17,11 @@ const PERIOD: Duration = Duration::from_millis(200);
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
     let server = Server::from_args().await?;
+    // Do not catch up on the periods since an earlier start of this example.
+    let operator = server.client().await?;
+    if JobStatus::read(&operator, PATH).await?.is_some() {
+        JobControl::new(&operator, PATH)?.skip_backlog().await?;
+    }
     let reports = watch::Sender::new(Vec::<Timestamp>::new());
     let start_replica = async |id: String| -> Result<ScheduledJob, BoxError> {
         let (client, reports) = (server.client().await?, reports.clone());
@@ -43,11 +48,9 @@ async fn main() -> Result<(), BoxError> {
         std::mem::replace(&mut replica, new).shutdown().await?;
     }
     let status = replica.status().await?.ok_or("no status")?;
-    println!("last run: {:?}", status.last_run);
+    println!("last run: {:?}", status.last_run());
     println!("next run: {}", status.next_run);
     replica.shutdown().await?;
-    // Otherwise, the next start of this example would catch up on the periods in between.
-    server.client().await?.delete(PATH).with_children().await?;
 
     let reports = reports.borrow();
     if reports.windows(2).any(|pair| pair[0] + PERIOD != pair[1]) {

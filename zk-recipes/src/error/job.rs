@@ -16,6 +16,15 @@ pub enum JobError {
         /// The message of the error or panic.
         message: String,
     },
+    /// The run was stopped because it took too long.
+    TimedOut {
+        /// The scheduled time of the period.
+        scheduled: Timestamp,
+        /// The [run timeout](crate::jobs::JobBuilder::run_timeout).
+        limit: Duration,
+    },
+    /// No replica has ever started a job at the path.
+    NotFound,
     /// This replica's clock is too far from the ensemble's, so it does not run the job.
     ClockSkew {
         /// The difference between the clocks.
@@ -36,6 +45,15 @@ impl fmt::Display for JobError {
             Self::Failed { scheduled, message } => {
                 write!(f, "the run for {scheduled} failed: {message}")
             }
+            Self::TimedOut { scheduled, limit } => write!(
+                f,
+                "the run for {scheduled} was stopped, because it exceeded the run_timeout of \
+                 {limit:?}"
+            ),
+            Self::NotFound => f.write_str(
+                "there is no scheduled job here, so nothing was changed; check the path, or start \
+                 a replica first",
+            ),
             Self::ClockSkew { skew, limit } => write!(
                 f,
                 "this replica does not run the job, because its clock is {skew:.0?} from the \
@@ -44,7 +62,7 @@ impl fmt::Display for JobError {
             Self::StatusInFuture { ahead } => write!(
                 f,
                 "the job does not run, because its status is dated {ahead:.0?} in the future; \
-                 correct the clocks, or delete the job's `state` node to restart the schedule"
+                 correct the clocks, or skip the job's backlog to restart the schedule"
             ),
         }
     }

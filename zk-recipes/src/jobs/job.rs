@@ -5,16 +5,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use zk_client::retry::{BoundedExponentialBackoff, RetryPolicy};
-use zk_client::{Client, IntoPath, ZPathBuf, local_address};
+use zk_client::{Client, IntoPath, ZPathBuf, local_address, protected};
 
 use super::clock::Clock;
+use super::layout::{Paths, Registration};
 use super::replica::Replica;
 use super::rules::{Guarantee, MissedPeriods, Rules};
 use super::run::Run;
 use super::schedule::Schedule;
-use super::status::{JobStatus, Paths};
+use super::status::JobStatus;
+use crate::cache::CuratorCache;
 use crate::error::{Error, ErrorKind};
 use crate::guard::LossReason;
 use crate::guard::task::Job;
@@ -53,6 +56,9 @@ const MAX_ID_BYTES: usize = 256;
 /// Runs never overlap: each holds a lock, and is dropped before another replica can acquire it. See
 /// [`Guard::run`](crate::Guard::run) for the limits of that guarantee.
 ///
+/// Runs are spread over the replicas, and avoid one that has failed recently. Use
+/// [`JobControl`](super::JobControl) to pause or trigger the job.
+///
 /// The replica continues until it is shut down or its client is closed. It reports failed runs,
 /// refused requests and wrong clocks to [`Client::background_errors`]. Dropping this value starts a
 /// [shutdown](Self::shutdown) without waiting for it.
@@ -84,6 +90,7 @@ impl ScheduledJob {
             id: local_address().to_string(),
             missed: MissedPeriods::default(),
             retry: None,
+            run_timeout: None,
             grace_period: DEFAULT_GRACE_PERIOD,
             clock: Clock::default(),
             max_clock_skew: DEFAULT_MAX_CLOCK_SKEW,
@@ -143,6 +150,7 @@ pub struct JobBuilder {
     id: String,
     missed: MissedPeriods,
     retry: Option<Arc<dyn RetryPolicy>>,
+    run_timeout: Option<Duration>,
     grace_period: Duration,
     clock: Clock,
     max_clock_skew: Duration,
@@ -164,15 +172,28 @@ impl JobBuilder {
     /// Sets the delays between the attempts of an [at-least-once](Guarantee::AtLeastOnce) job.
     ///
     /// By default, the delay grows from one second to five minutes, and a period is retried
-    /// forever. If `policy` gives up after a failed run, the job moves on to the next period. An
-    /// interrupted run is always retried. The policy's elapsed time counts from the scheduled time.
+    /// forever. If `policy` gives up, the job moves on to the next period. Every attempt counts,
+    /// even an [interrupted](super::RunOutcome::Interrupted) one, so a run that crashes its process
+    /// cannot take down all replicas. The policy's elapsed time counts from the scheduled time.
     pub fn retry(mut self, policy: impl RetryPolicy + 'static) -> Self {
         self.retry = Some(Arc::new(policy));
         self
     }
 
-    /// Sets how long a run may continue after a [shutdown](ScheduledJob::shutdown) has started.
-    /// Defaults to ten seconds.
+    /// Limits the duration of a run. By default, there is no limit.
+    ///
+    /// After `timeout`, the run's [token](Run::cancellation_token) is canceled. Unless it returns
+    /// `Ok` within the [grace period](Self::grace_period), it has [timed
+    /// out](super::RunOutcome::TimedOut), which counts as a failure. It is then dropped, along with
+    /// the tasks that its guard has spawned. Blocking code keeps the lock until it returns.
+    #[doc(alias = "activeDeadlineSeconds")]
+    pub fn run_timeout(mut self, timeout: Duration) -> Self {
+        self.run_timeout = Some(timeout);
+        self
+    }
+
+    /// Sets how long a run may continue after a [shutdown](ScheduledJob::shutdown) has started or
+    /// its [timeout](Self::run_timeout) has passed. Defaults to ten seconds.
     pub fn grace_period(mut self, grace_period: Duration) -> Self {
         self.grace_period = grace_period;
         self
@@ -203,7 +224,8 @@ impl JobBuilder {
     ///
     /// * [`BadPath`](ErrorKind::BadPath) if the path is malformed.
     /// * [`InvalidArgument`](ErrorKind::InvalidArgument) if an option contradicts the guarantee,
-    ///   the id is longer than 256 bytes, or the limit on delays or clock skew is below a second.
+    ///   the id is longer than 256 bytes, the run timeout is zero, or the limit on delays or clock
+    ///   skew is below a second.
     ///
     /// # Panics
     ///
@@ -223,7 +245,7 @@ impl JobBuilder {
             client: replica.client.clone(),
             path: replica.paths.root.clone(),
             shutdown: replica.shutdown.clone().drop_guard(),
-            task: tokio::spawn(replica.run(job)),
+            task: tokio::spawn(replica.run(job, Instant::now())),
         })
     }
 
@@ -241,6 +263,7 @@ impl JobBuilder {
             _ if self.max_clock_skew < MIN_TOLERANCE => {
                 Err("max_clock_skew must be at least a second")
             }
+            _ if self.run_timeout == Some(Duration::ZERO) => Err("run_timeout must not be zero"),
             _ if self.id.len() > MAX_ID_BYTES => Err("the id must not be longer than 256 bytes"),
             _ => Ok(()),
         }
@@ -253,12 +276,20 @@ impl JobBuilder {
         let mutex = InterProcessMutex::builder(&self.client, &paths.lock);
         let (min, max) = (DEFAULT_MIN_RETRY_DELAY, DEFAULT_MAX_RETRY_DELAY);
         let backoff = BoundedExponentialBackoff::new(min, max, u32::MAX);
+        let cache = |path| CuratorCache::builder(&self.client, path);
         Ok(Replica {
+            state: cache(&paths.state).single_node().start()?,
+            control: cache(&paths.control).single_node().start()?,
+            replicas: cache(&paths.replicas).max_depth(1).start()?,
             mutex: mutex.node_data(self.id.clone()).build()?,
             client: self.client,
             paths,
             rules: Rules {
-                replica: self.id,
+                replica: Registration {
+                    id: self.id,
+                    instance: protected::random_id().to_string(),
+                    schedule: self.schedule.to_string(),
+                },
                 schedule: self.schedule,
                 guarantee: self.guarantee,
                 missed: self.missed,
@@ -266,6 +297,7 @@ impl JobBuilder {
             },
             clock: self.clock,
             max_clock_skew: self.max_clock_skew,
+            run_timeout: self.run_timeout,
             grace_period: self.grace_period,
             shutdown: CancellationToken::new(),
         })

@@ -2,13 +2,22 @@
 //!
 //! Every replica starts a [`ScheduledJob`] with the same path and [`Schedule`]. The [`Guarantee`]
 //! decides whether a failed or interrupted period is retried, and [`MissedPeriods`] what happens
-//! after downtime. Any process can read the [`JobStatus`].
+//! after downtime. Any process can read the [`JobStatus`], and pause or trigger the job with
+//! [`JobControl`].
 //!
-//! A job has two nodes. `<path>/lock` is a mutex that every run holds. `<path>/state` contains the
-//! status, and is written before and after each run in a transaction that checks the lock.
+//! | Node | Content |
+//! |---|---|
+//! | `<path>/lock` | The mutex that every run holds |
+//! | `<path>/state` | The status, which only the holder of the lock writes |
+//! | `<path>/control` | The requests of [`JobControl`] |
+//! | `<path>/replicas/<uuid>` | The id and schedule of a live replica |
 
 mod clock;
+mod control;
 mod job;
+mod layout;
+#[cfg(test)]
+mod model;
 mod replica;
 mod rules;
 mod run;
@@ -19,6 +28,7 @@ mod status;
 pub use jiff::Timestamp;
 
 pub use self::clock::Clock;
+pub use self::control::JobControl;
 pub use self::job::{JobBuilder, ScheduledJob};
 pub use self::rules::{Guarantee, MissedPeriods};
 pub use self::run::Run;

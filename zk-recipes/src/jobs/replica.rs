@@ -1,33 +1,39 @@
 //! The task that runs a job on one replica.
 //!
 //! Whenever something may be due, each replica takes a turn: it acquires the lock, reads the time
-//! and the status, follows the [rules](super::rules), and releases the lock. Nothing is held
-//! between turns, so the failure of an idle replica delays no run.
+//! and the status, follows the [rules](super::rules), and releases the lock. Between turns, it
+//! applies the same rules to cached nodes, only to find out when the next turn is needed.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
+use futures_util::stream::select_all;
+use futures_util::{Stream, StreamExt as _};
 use jiff::Timestamp;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
-use zk_client::{Client, Outcome};
+use zk_client::{Client, Outcome, protected};
 
-use super::clock::{Clock, add, between};
-use super::rules::{Guarantee, Period, Rules, Step};
+use super::clock::{Clock, add, between, sub};
+use super::layout::{Paths, Requests, decode, encode};
+use super::rules::{Period, Rules, Step, Stored};
 use super::run::Run;
-use super::status::{JobStatus, Paths, RunOutcome};
+use super::status::{JobStatus, RunOutcome};
+use crate::cache::CuratorCache;
 use crate::error::{Error, ErrorKind, JobError};
 use crate::guard::task::Job;
 use crate::guard::{Guard, LossReason};
 use crate::locks::InterProcessMutex;
+use crate::nodes::PersistentNode;
 use crate::session::backoff::Backoff;
 use crate::telemetry;
+use crate::znode::child_path;
 
 /// The longest time between turns. It bounds the delay after a clock step or a machine suspend,
 /// which tokio's timers do not notice.
 const MAX_WAIT: Duration = Duration::from_secs(300);
-/// How far in the future a status may be dated, for example by a server with a faster clock.
-const MAX_STATUS_AHEAD: Duration = Duration::from_secs(300);
+const OVERDUE_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 const RESEND_DELAY: Duration = Duration::from_millis(20);
 /// How long a shutdown waits for the outcome to be recorded, after the grace period.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
@@ -38,53 +44,131 @@ pub(super) struct Replica {
     pub(super) client: Client,
     pub(super) paths: Paths,
     pub(super) mutex: InterProcessMutex,
+    pub(super) state: CuratorCache,
+    pub(super) control: CuratorCache,
+    pub(super) replicas: CuratorCache,
     pub(super) rules: Rules,
     pub(super) clock: Clock,
     pub(super) max_clock_skew: Duration,
+    pub(super) run_timeout: Option<Duration>,
     pub(super) grace_period: Duration,
     pub(super) shutdown: CancellationToken,
 }
 
-/// The times of a replica's earlier turns.
-#[derive(Default)]
+/// What a replica keeps between turns.
 struct Turns {
-    /// The first turn that left nothing to save.
-    joined: Option<Timestamp>,
-    last: Option<Timestamp>,
+    /// When the replica started, until its schedule has been stored.
+    started: Option<Instant>,
+    has_seen_status: bool,
+    /// Absent while the replica cannot run the job, so that the others do not wait for it.
+    registration: Option<PersistentNode>,
 }
+
+/// A reading of the ensemble's clock.
+#[derive(Clone, Copy)]
+struct Reading(Timestamp, Instant);
+
+impl Reading {
+    fn now(self) -> Timestamp {
+        add(self.0, self.1.elapsed())
+    }
+}
+
+/// The ensemble's clock, and when the next turn is needed. `None` means at once.
+type Idle = Option<(Reading, Timestamp)>;
 
 impl Replica {
     /// Takes turns until the replica is shut down or the client is closed.
-    pub(super) async fn run(self, job: Job<Run>) -> Result<(), Error> {
-        let (mut turns, mut backoff) = (Turns::default(), Backoff::new());
-        let mut states = self.client.state_changes();
+    pub(super) async fn run(self, job: Job<Run>, started: Instant) -> Result<(), Error> {
+        tokio::select! {
+            biased;
+            result = self.take_turns(job, started) => result,
+            never = self.measure_overdue(), if cfg!(feature = "metrics") => match never {},
+        }
+    }
+
+    async fn take_turns(&self, job: Job<Run>, started: Instant) -> Result<(), Error> {
+        let mut turns = Turns {
+            started: Some(started),
+            has_seen_status: false,
+            registration: Some(self.register()?),
+        };
+        let (mut states, mut backoff) = (self.client.state_changes(), Backoff::new());
+        let caches = [&self.state, &self.control, &self.replicas];
+        let mut changes = select_all(caches.map(CuratorCache::changes));
         loop {
-            let wait = match self.take_turn(&mut turns, job.clone()).await {
+            let next = match self.take_turn(&mut turns, job.clone()).await {
                 result if self.shutdown.is_cancelled() => return result.map(drop),
                 Err(error) if error.is_closed() => return Err(error),
                 Err(error) => {
+                    turns.registration.take_if(|_| !error.is_transient());
                     self.report("failed to schedule a job; retrying after a delay", error);
-                    backoff.next_delay()
+                    Err(backoff.next_delay())
                 }
-                Ok(wait) => {
+                Ok(idle) => {
                     backoff.reset();
-                    wait
+                    Ok(idle)
+                }
+            };
+            let wait = async {
+                match next {
+                    Ok(Some((clock, until))) => self.idle(clock, until, &mut changes).await,
+                    Ok(None) => {}
+                    Err(delay) => sleep(delay).await,
                 }
             };
             tokio::select! {
                 biased;
                 () = self.shutdown.cancelled() => return Ok(()),
                 _ = states.wait_for(|_| false) => return Err(self.error(ErrorKind::Closed)),
-                () = sleep(wait.min(MAX_WAIT)) => {}
+                _ = timeout(MAX_WAIT, wait) => {}
             }
         }
     }
 
-    /// Runs at most one period, and returns how long to wait for the next turn.
-    async fn take_turn(&self, turns: &mut Turns, job: Job<Run>) -> Result<Duration, Error> {
-        let acquire = self.mutex.acquire();
+    /// Waits for the time `until`, which `changes` to the cached nodes can move.
+    async fn idle(&self, clock: Reading, mut until: Timestamp, mut changes: impl Stream + Unpin) {
+        while let Ok(Some(_)) = timeout(between(clock.now(), until), changes.next()).await {
+            let now = clock.now();
+            match self.cached().map(|it| self.rules.step(&it, now, now)) {
+                Some(Step::Wait(time)) => until = time,
+                _ => return,
+            }
+        }
+    }
+
+    /// Keeps the metric current, even while a hung run prevents all turns.
+    async fn measure_overdue(&self) -> Infallible {
+        let mut overdue = telemetry::jobs::overdue(self.paths.root.as_path());
+        loop {
+            sleep(OVERDUE_UPDATE_INTERVAL).await;
+            let now = self.clock.now();
+            let due = self.cached().and_then(|stored| {
+                let mut status = stored.status?;
+                status.apply(stored.requests, now);
+                status.due()
+            });
+            overdue.set(between(due.unwrap_or(now), now).as_secs());
+        }
+    }
+
+    fn register(&self) -> Result<PersistentNode, Error> {
+        let name = protected::random_id().to_string();
+        let path = child_path(self.paths.replicas.as_path(), &name);
+        PersistentNode::start(&self.client, path, encode(&self.rules.replica))
+    }
+
+    /// Runs at most one period.
+    async fn take_turn(&self, turns: &mut Turns, job: Job<Run>) -> Result<Idle, Error> {
+        let acquire = async {
+            if turns.started.is_some() {
+                self.state.wait_live().await?;
+                turns.has_seen_status |= self.state.get(&self.paths.state).is_some();
+            }
+            self.mutex.acquire().await
+        };
         let Some(guard) = self.shutdown.run_until_cancelled(acquire).await else {
-            return Ok(Duration::ZERO);
+            return Ok(None);
         };
         let guard = guard?;
         let limit = self.grace_period.saturating_add(RECORD_TIMEOUT);
@@ -92,10 +176,10 @@ impl Replica {
             biased;
             result = self.advance(&guard, turns, job) => result,
             // The next holder records the run as interrupted.
-            () = self.after_shutdown(limit) => Ok(Duration::ZERO),
+            () = self.after_shutdown(limit) => Ok(None),
         };
         let released = guard.release().await;
-        result.and_then(|wait| released.map(|()| wait))
+        result.and_then(|idle| released.map(|()| idle))
     }
 
     async fn advance(
@@ -103,51 +187,73 @@ impl Replica {
         guard: &Guard,
         turns: &mut Turns,
         job: Job<Run>,
-    ) -> Result<Duration, Error> {
-        let (start, started) = (self.read_time(guard).await?, Instant::now());
-        let now = || add(start, started.elapsed());
-        let (mut status, mut version) = self.load().await?.unzip();
-        if let Some(JobStatus { updated, .. }) = status
-            && between(start, updated) > MAX_STATUS_AHEAD
-        {
-            let ahead = between(start, updated);
-            return Err(self.error(ErrorKind::Job(JobError::StatusInFuture { ahead })));
-        }
+    ) -> Result<Idle, Error> {
+        let clock = Reading(self.read_time(guard).await?, Instant::now());
+        let registration = match &turns.registration {
+            Some(registration) => registration,
+            None => turns.registration.insert(self.register()?),
+        };
+        // Otherwise, the next holder could retire this replica's schedule.
+        registration.wait_created().await?;
+        let (mut stored, mut version, control) = self.load().await?;
         // All steps use the same time, or slow writes could keep skipping periods forever.
-        let (path, time, token) = (&self.paths.root, now(), guard.fencing_token());
-        // If the status was deleted, the period that this turn is for must not be skipped, unless
-        // it may have run and must not be repeated.
-        let last_turn = turns.last.replace(time);
-        let restart = last_turn.filter(|_| self.rules.guarantee == Guarantee::AtLeastOnce);
+        let now = clock.now();
+        let was_deleted = turns.has_seen_status && stored.status.is_none();
+        let started = turns.started.filter(|_| !was_deleted);
+        let since = started.map_or(now, |started| sub(now, started.elapsed()));
         while !self.shutdown.is_cancelled() {
-            let time = restart
-                .filter(|_| status.is_none())
-                .map_or(time, |last| last.min(time));
-            let changed = match self.rules.step(status, time, turns.joined, token) {
-                Step::Save(status) => status,
-                Step::Skip(status, from) => {
-                    let next = status.next_run;
-                    tracing::warn!(%path, %from, %next, "skipping missed periods");
-                    telemetry::jobs::count_skip(path.as_path());
-                    status
+            let (status, period) = match self.rules.step(&stored, now, since) {
+                Step::Save(status) => (status, None),
+                Step::Start(status, period) => {
+                    let token = guard.fencing_token();
+                    (self.rules.start(status, period, now, token), Some(period))
                 }
                 Step::Wait(until) => {
-                    turns.joined.get_or_insert(start);
-                    return Ok(between(now(), until));
+                    turns.started = None;
+                    return Ok(Some((clock, until)));
                 }
-                Step::Start(status, period) => {
-                    turns.joined.get_or_insert(start);
-                    let version = self.save(guard, &status, version).await?;
-                    let outcome = self.call(guard, period, now(), job).await;
-                    let status = self.rules.finish(status, outcome, now());
-                    self.save(guard, &status, Some(version)).await?;
-                    break;
+                Step::InFuture(ahead) => {
+                    return Err(self.error(ErrorKind::Job(JobError::StatusInFuture { ahead })));
                 }
             };
-            version = Some(self.save(guard, &changed, version).await?);
-            status = Some(changed);
+            version = self.save(guard, &status, version, Some(control)).await?;
+            if version.is_none() {
+                break;
+            }
+            turns.started = None;
+            if let Some(period) = period {
+                let outcome = self.call(guard, period, clock.now(), job).await;
+                let has_timed_out = outcome == RunOutcome::TimedOut;
+                let finished = self.rules.finish(status.clone(), outcome, clock.now());
+                let saved = self.save(guard, &finished, version, None).await;
+                if has_timed_out {
+                    // Tasks that the run has spawned would keep the lock.
+                    guard.resign();
+                }
+                saved?;
+                self.log_skips(&status, &finished);
+                break;
+            }
+            if let Some(old) = &stored.status {
+                self.log_skips(old, &status);
+            }
+            stored.status = Some(status);
         }
-        Ok(Duration::ZERO)
+        Ok(None)
+    }
+
+    /// Logs the periods that a change of the status, other than a start, has given up on.
+    fn log_skips(&self, old: &JobStatus, new: &JobStatus) {
+        let (path, next) = (self.paths.root.as_path(), new.next_run);
+        let has_failed = new
+            .last_run()
+            .is_some_and(|it| it.outcome != RunOutcome::Succeeded);
+        let abandoned = old.pending.filter(|_| has_failed && new.pending.is_none());
+        let missed = Some(old.next_run).filter(|time| *time < next.min(new.updated));
+        if let Some(from) = abandoned.or(missed) {
+            tracing::warn!(%path, %from, %next, "skipping missed or failed periods");
+            telemetry::jobs::count_skip(path);
+        }
     }
 
     /// Returns the ensemble's time, if the local clock roughly agrees with it.
@@ -155,7 +261,7 @@ impl Replica {
     /// Only a write reveals that time. It also makes the next read see all earlier holders' writes.
     async fn read_time(&self, guard: &Guard) -> Result<Timestamp, Error> {
         let sent = Instant::now();
-        let write = self.client.set_data(guard.path(), &*self.rules.replica);
+        let write = self.client.set_data(guard.path(), &*self.rules.replica.id);
         let stat = write.idempotent().await?;
         let local = self.clock.now();
         if self.clock.is_simulated {
@@ -171,17 +277,61 @@ impl Replica {
         Ok(stamp)
     }
 
-    /// Returns the status and its version.
-    async fn load(&self) -> Result<Option<(JobStatus, i32)>, Error> {
-        let node = match self.client.get_data(&self.paths.state).await {
-            Err(error) if error.is_no_node() => return Ok(None),
+    /// Reads the job's nodes, and the versions of `state` and `control`.
+    async fn load(&self) -> Result<(Stored, Option<i32>, i32), Error> {
+        let Paths { state, control, .. } = &self.paths;
+        let read = |path| self.client.get_data(path);
+        let (synced, status, requests) =
+            tokio::join!(self.replicas.sync(), read(state), read(control));
+        synced?;
+        let (status, version) = match status {
+            Ok(node) => (Some(decode(state, &node.data)?), Some(node.stat.version)),
+            Err(error) if error.is_no_node() => (None, None),
+            Err(error) => return Err(error.into()),
+        };
+        let node = match requests {
+            Err(error) if error.is_no_node() => {
+                let create = self.client.create(control, encode(&Requests::default()));
+                create.idempotent().await?;
+                read(control).await?
+            }
             node => node?,
         };
-        let status = JobStatus::decode(self.paths.state.as_path(), &node.data)?;
-        Ok(Some((status, node.stat.version)))
+        let stored = self.stored(status, decode(control, &node.data)?);
+        Ok((stored, version, node.stat.version))
+    }
+
+    /// Returns the cached nodes, unless one is missing or invalid.
+    fn cached(&self) -> Option<Stored> {
+        let Paths { state, control, .. } = &self.paths;
+        let status = decode(state, self.state.get(state)?.data()).ok()?;
+        let requests = decode(control, self.control.get(control)?.data()).ok()?;
+        Some(self.stored(Some(status), requests))
+    }
+
+    fn stored(&self, status: Option<JobStatus>, mut requests: Requests) -> Stored {
+        if self.clock.is_simulated {
+            for request in requests.trigger.iter_mut().chain(&mut requests.skip) {
+                request.time = self.clock.now();
+            }
+        }
+        let path = &self.paths.replicas;
+        let nodes = self.replicas.children(path);
+        Stored {
+            status,
+            requests,
+            // Foreign nodes are ignored.
+            replicas: nodes
+                .iter()
+                .flat_map(|it| decode(path, it.data()))
+                .collect(),
+        }
     }
 
     /// Replaces `version` of the status if the lock is still held, and returns the new version.
+    ///
+    /// Returns `None` if the requests no longer have the version `control`. No run therefore starts
+    /// after a pause, or from a backlog that has been skipped.
     ///
     /// After a lost reply, this keeps trying for as long as the session lives. Giving up would lose
     /// a period under at-most-once, and repeat one under at-least-once.
@@ -190,8 +340,9 @@ impl Replica {
         guard: &Guard,
         status: &JobStatus,
         version: Option<i32>,
-    ) -> Result<i32, Error> {
-        let (path, data) = (&self.paths.state, status.encode());
+        control: Option<i32>,
+    ) -> Result<Option<i32>, Error> {
+        let (path, data) = (&self.paths.state, encode(status));
         let mut may_be_saved = false;
         loop {
             let mut multi = guard.fenced_multi();
@@ -199,15 +350,20 @@ impl Replica {
                 Some(version) => _ = multi.set_data(path, data.clone()).version(version),
                 None => _ = multi.create(path, data.clone()),
             }
+            // This comes last, so it fails only if an earlier attempt has not saved the status.
+            let check = control.map(|it| multi.check(&self.paths.control).version(it).handle());
             let mut error = match multi.commit().await {
-                Ok(_) => return Ok(version.map_or(0, |version| version.wrapping_add(1))),
+                Ok(_) => return Ok(Some(version.map_or(0, |version| version.wrapping_add(1)))),
+                Err(error) if check.is_some_and(|check| error.is_caused_by(check)) => {
+                    return Ok(None);
+                }
                 Err(error) => zk_client::Error::from(error),
             };
             may_be_saved |= error.outcome() == Outcome::Unknown;
             if may_be_saved && (error.is_bad_version() || error.is_node_exists()) {
                 // A run's record contains its fencing token, so equal data is this replica's.
                 match self.client.get_data(path).await {
-                    Ok(node) if node.data == data => return Ok(node.stat.version),
+                    Ok(node) if node.data == data => return Ok(Some(node.stat.version)),
                     Ok(_) => {}
                     Err(read_error) => error = read_error,
                 }
@@ -253,10 +409,16 @@ impl Replica {
             cancellation: cancellation.clone(),
         };
         let mut task = guard.spawn(job.call(run).instrument(activity.span()));
+        let (limit, mut has_timed_out) = (self.run_timeout.unwrap_or(Duration::MAX), false);
+        let stop = async {
+            has_timed_out = timeout(limit, self.shutdown.cancelled()).await.is_err();
+            cancellation.cancel();
+            sleep(self.grace_period).await;
+        };
         let result = tokio::select! {
             biased;
             result = &mut task => result,
-            () = self.after_shutdown(self.grace_period) => {
+            () = stop => {
                 task.abort();
                 task.await
             }
@@ -265,6 +427,12 @@ impl Replica {
             Ok(Ok(())) => {
                 activity.finish("succeeded");
                 return RunOutcome::Succeeded;
+            }
+            _ if has_timed_out => {
+                activity.finish("timed_out");
+                let error = self.error(ErrorKind::Job(JobError::TimedOut { scheduled, limit }));
+                self.report("job timed out", error.with_outcome(Outcome::Unknown));
+                return RunOutcome::TimedOut;
             }
             Err(error) => match error.kind() {
                 ErrorKind::TaskAborted => return RunOutcome::Interrupted,

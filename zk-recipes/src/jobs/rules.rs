@@ -2,11 +2,14 @@
 //!
 //! Invariants:
 //!
-//! * Every period that has started is earlier than `next_run`, and a first attempt is only made at
-//!   a later period than the last one. Only a pending period is therefore ever run again.
-//! * Under at-least-once, a period stays pending until it succeeds, a later run covers it, or the
-//!   retry policy gives up after a failure.
+//! * The stored status decides which periods are due. A first attempt is only made at a period
+//!   after the watermark, and moves it there. Only a pending period is therefore ever run again.
+//! * A schedule has no periods from before its first replica started. It is retired, with its
+//!   backlog, once only replicas with other schedules are live.
+//! * Under at-least-once, a period stays pending until it succeeds, a later run covers it, the
+//!   retry policy gives up, or the backlog is skipped.
 
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,9 +17,18 @@ use jiff::Timestamp;
 use zk_client::retry::RetryPolicy;
 
 use super::clock::{add, between, sub};
+use super::layout::{Registration, Requests};
 use super::schedule::Schedule;
 use super::status::{JobStatus, RunOutcome, RunRecord};
 use crate::guard::FencingToken;
+
+pub(super) const MAX_HISTORY_RUNS: usize = 10;
+/// How far in the future a status may be dated, for example by a server with a faster clock.
+const MAX_STATUS_AHEAD: Duration = Duration::from_secs(300);
+/// How long a replica leaves a run to the preferred one. Twice this is well below the minimum of
+/// `SkipAfter`.
+const HEAD_START: Duration = Duration::from_millis(250);
+const RETRY_HEAD_START: Duration = Duration::from_secs(1);
 
 /// What happens to a period whose run fails or is interrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -35,7 +47,7 @@ pub enum Guarantee {
 }
 
 /// What happens to periods that cannot start on time, because no replica is running, the ensemble
-/// is unreachable, or an earlier period has not finished.
+/// is unreachable, the job is paused, or an earlier period has not finished.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum MissedPeriods {
@@ -54,14 +66,14 @@ pub enum MissedPeriods {
 /// What the holder of a job's lock must do next.
 #[derive(Debug, PartialEq)]
 pub(super) enum Step {
-    /// Nothing is due before this time.
+    /// Nothing is due before this time, unless the stored state changes.
     Wait(Timestamp),
     /// Store this status, and decide again.
     Save(JobStatus),
-    /// Like `Save`, for a status that skips the periods from this time on.
-    Skip(JobStatus, Timestamp),
-    /// Store this status, and then run the job.
+    /// Record the [start](Rules::start) in this status, and then run the job.
     Start(JobStatus, Period),
+    /// Report that the status is dated this far in the future.
+    InFuture(Duration),
 }
 
 /// The period that a run is for.
@@ -70,12 +82,21 @@ pub(super) struct Period {
     pub(super) scheduled: Timestamp,
     pub(super) covers_from: Timestamp,
     pub(super) attempt: u32,
+    pub(super) is_triggered: bool,
+}
+
+/// The content of a job's nodes.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Stored {
+    pub(super) status: Option<JobStatus>,
+    pub(super) requests: Requests,
+    pub(super) replicas: Vec<Registration>,
 }
 
 /// One replica's settings.
 #[derive(Clone, Debug)]
 pub(super) struct Rules {
-    pub(super) replica: String,
+    pub(super) replica: Registration,
     pub(super) schedule: Schedule,
     pub(super) guarantee: Guarantee,
     pub(super) missed: MissedPeriods,
@@ -83,92 +104,178 @@ pub(super) struct Rules {
 }
 
 impl Rules {
-    /// Decides what to do while holding the lock with `token`.
+    /// Decides what to do while holding the lock.
     ///
-    /// `joined` is when this replica first had nothing left to save, or `None` until then.
-    pub(super) fn step(
-        &self,
-        status: Option<JobStatus>,
-        now: Timestamp,
-        joined: Option<Timestamp>,
-        token: FencingToken,
-    ) -> Step {
-        let schedule = self.schedule.to_string();
-        let Some(mut status) = status else {
-            return Step::Save(JobStatus {
-                schedule,
-                next_run: self.schedule.after(now),
-                last_run: None,
-                last_success: None,
-                pending: None,
-                retry_at: None,
-                updated: now,
-            });
-        };
-        status.updated = now;
-        if status.running().is_some() {
-            return Step::Save(self.finish(status, RunOutcome::Interrupted, now));
-        }
-        if status.schedule != schedule {
-            status.next_run = self.next_after_change(&status, joined.unwrap_or(now));
-            status.schedule = schedule;
-            // Replicas that disagree would otherwise keep overwriting each other's schedule.
-            if joined.is_none() {
-                return Step::Save(status);
+    /// If this replica's schedule is not stored, it applies from `since`. That is when the replica
+    /// started if this is its first turn, and `now` otherwise.
+    pub(super) fn step(&self, stored: &Stored, now: Timestamp, since: Timestamp) -> Step {
+        let skip = stored.requests.skip.map(|it| it.zxid);
+        let mut status = stored.status.clone().unwrap_or_else(|| {
+            let mut status = JobStatus::default();
+            // The status may have been deleted after earlier periods or the trigger have run.
+            let may_repeat = self.guarantee == Guarantee::AtLeastOnce;
+            status.progress.watermark = if may_repeat { since } else { now };
+            status.progress.trigger = stored.requests.trigger.map(|it| it.zxid);
+            status.updated = now;
+            status
+        });
+        let ahead = between(now, status.updated);
+        if ahead > MAX_STATUS_AHEAD {
+            if skip.is_none() || skip == status.progress.skip {
+                return Step::InFuture(ahead);
             }
+            status.progress.watermark = now;
+            status.progress.cursors.clear();
         }
-        if self.guarantee == Guarantee::AtMostOnce {
-            // Left by a replica with the other guarantee.
-            (status.pending, status.retry_at) = (None, None);
+        if status.running().is_some() {
+            status = self.finish(status, RunOutcome::Interrupted, now);
         }
-        let next = status.next_run;
-        if let MissedPeriods::SkipAfter(limit) = self.missed
-            && between(next, now) > limit
-        {
-            status.next_run = self.schedule.after(sub(now, limit));
-            return Step::Skip(status, next);
-        }
+        status.apply(stored.requests, now);
 
-        let runs_latest = self.missed == MissedPeriods::RunLatest;
-        let is_retry = status.pending.is_some() && !(runs_latest && next <= now);
-        let (scheduled, attempt) = match &status.last_run {
-            Some(last) if is_retry => match status.retry_at.filter(|at| now < *at) {
-                Some(at) if runs_latest => return Step::Wait(at.min(next)),
-                Some(at) => return Step::Wait(at),
-                None => (last.scheduled, last.attempt.saturating_add(1)),
-            },
-            _ if now < next => return Step::Wait(next),
-            _ if runs_latest => (self.schedule.latest(next, now), 1),
-            _ => (next, 1),
+        let live = || stored.replicas.iter().chain([&self.replica]);
+        let (cursors, mut watermark) = (&mut status.progress.cursors, status.progress.watermark);
+        cursors.retain(|schedule, _| live().any(|it| it.schedule == *schedule));
+        let own = cursors.entry(self.replica.schedule.clone());
+        let own = own.or_insert_with(|| self.schedule.cursor_after(since.max(watermark)));
+        if let MissedPeriods::SkipAfter(limit) = self.missed
+            && between(own.next, now) > limit
+            && !status.is_paused
+        {
+            watermark = watermark.max(sub(now, limit));
+        }
+        if own.next <= watermark {
+            *own = self.schedule.advance(*own, watermark);
+        }
+        status.advance_to(watermark);
+        if stored.status.as_ref() != Some(&status) {
+            status.updated = now;
+            return Step::Save(status);
+        }
+        match self.next_run(&status, &stored.replicas, now) {
+            Ok(period) => Step::Start(status, period),
+            Err(until) => Step::Wait(until),
+        }
+    }
+
+    /// Returns the run that this replica should start now, or else when to decide again.
+    fn next_run(
+        &self,
+        status: &JobStatus,
+        replicas: &[Registration],
+        now: Timestamp,
+    ) -> Result<Period, Timestamp> {
+        let next_of = |it: &Registration| Some(status.progress.cursors.get(&it.schedule)?.next);
+        let unless_paused =
+            |time: Option<_>| time.filter(|_| !status.is_paused).unwrap_or(Timestamp::MAX);
+        let next = unless_paused(next_of(&self.replica));
+        let earliest = match self.missed {
+            MissedPeriods::RunAll => unless_paused(Some(status.next_run)),
+            _ => next,
         };
-        let covers_from = status.pending.unwrap_or(next);
-        status.next_run = self.schedule.after(scheduled).max(next);
-        status.pending = (self.guarantee == Guarantee::AtLeastOnce).then_some(covers_from);
-        status.retry_at = None;
-        status.last_run = Some(RunRecord {
-            scheduled,
-            attempt,
-            replica: self.replica.clone(),
+        // Under at-most-once, it was left by a replica with the other guarantee.
+        let pending = status
+            .pending
+            .filter(|_| self.guarantee == Guarantee::AtLeastOnce);
+        let runs_latest = self.missed == MissedPeriods::RunLatest;
+        let superseded_at = if runs_latest { next } else { Timestamp::MAX };
+        let mut period = Period {
+            scheduled: next,
+            covers_from: next,
+            attempt: 1,
+            is_triggered: false,
+        };
+        let start = if let Some(last) = pending.and(status.last_run())
+            && now < superseded_at
+        {
+            (period.scheduled, period.is_triggered) = (last.scheduled, last.is_triggered);
+            period.covers_from = last.scheduled;
+            period.attempt = last.attempt.saturating_add(1);
+            let due = status
+                .triggered
+                .unwrap_or_else(|| unless_paused(status.retry_at));
+            let start = self.start_time(status, replicas.iter(), due, RETRY_HEAD_START);
+            start.min(superseded_at)
+        } else if let Some(time) = status.triggered
+            && time < earliest
+            && pending.is_none()
+        {
+            (period.scheduled, period.covers_from, period.is_triggered) = (time, time, true);
+            self.start_time(status, replicas.iter(), time, HEAD_START)
+        } else if earliest < next {
+            // Starting would skip a period of another live replica's schedule.
+            Timestamp::MAX
+        } else {
+            if runs_latest {
+                period.scheduled = self.schedule.latest(next, now);
+            }
+            let head_start = HEAD_START.min(between(next, self.schedule.after(next)) / 4);
+            let able = replicas.iter().filter(|it| next_of(it) == Some(next));
+            self.start_time(status, able, next, head_start)
+        };
+        period.covers_from = period.covers_from.min(pending.unwrap_or(Timestamp::MAX));
+        if start <= now { Ok(period) } else { Err(start) }
+    }
+
+    /// Returns when this replica may start a run that is `due`.
+    ///
+    /// Without a head start, the replica nearest to the ensemble would win the lock every time. It
+    /// goes to the one whose last failure is oldest, and rendezvous hashing breaks ties.
+    fn start_time<'a>(
+        &self,
+        status: &JobStatus,
+        replicas: impl Iterator<Item = &'a Registration>,
+        due: Timestamp,
+        head_start: Duration,
+    ) -> Timestamp {
+        let runs = || status.history.iter().rev();
+        let rank = |replica: &Registration| {
+            let failed = |run: &RunRecord| run.outcome != RunOutcome::Succeeded;
+            let by_id = runs().rposition(|run| failed(run) && run.replica == replica.id);
+            let by_instance =
+                runs().rposition(|run| failed(run) && run.instance == replica.instance);
+            // Replicas with different hashers only cause a delay.
+            let hash =
+                BuildHasherDefault::<DefaultHasher>::new().hash_one((&replica.instance, due));
+            ((by_id, by_instance), hash)
+        };
+        let own = rank(&self.replica);
+        match replicas.map(rank).min() {
+            // This also applies while the job is catching up, and if the preferred replica is dead.
+            Some(best) if best.0 < own.0 => add(due.max(status.updated), head_start * 2),
+            Some(best) if best < own => add(due, head_start),
+            _ => due,
+        }
+    }
+
+    /// Records that this replica starts `period`, while holding the lock with `token`.
+    pub(super) fn start(
+        &self,
+        mut status: JobStatus,
+        period: Period,
+        now: Timestamp,
+        token: FencingToken,
+    ) -> JobStatus {
+        if period.is_triggered || period.attempt > 1 {
+            status.triggered = None;
+        } else {
+            status.advance_to(period.scheduled);
+        }
+        status.pending = (self.guarantee == Guarantee::AtLeastOnce).then_some(period.covers_from);
+        (status.retry_at, status.updated) = (None, now);
+        let run = RunRecord {
+            scheduled: period.scheduled,
+            attempt: period.attempt,
+            is_triggered: period.is_triggered,
+            replica: self.replica.id.clone(),
+            instance: self.replica.instance.clone(),
             fencing_token: token,
             started: now,
             finished: None,
             outcome: RunOutcome::Running,
-        });
-        let period = Period {
-            scheduled,
-            covers_from,
-            attempt,
         };
-        Step::Start(status, period)
-    }
-
-    /// Returns the next period of this replica's schedule, if `status` has a different one.
-    ///
-    /// A new schedule does not apply retroactively, unless the old one had fallen behind.
-    fn next_after_change(&self, status: &JobStatus, joined: Timestamp) -> Timestamp {
-        let start = joined.min(sub(status.next_run, Duration::from_nanos(1)));
-        let last = status.last_run.as_ref().map_or(start, |run| run.scheduled);
-        self.schedule.after(start.max(last))
+        status.history.insert(0, run);
+        status.history.truncate(MAX_HISTORY_RUNS);
+        status
     }
 
     /// Records how the current run has ended.
@@ -179,18 +286,17 @@ impl Rules {
         now: Timestamp,
     ) -> JobStatus {
         status.updated = now;
-        let Some(run) = &mut status.last_run else {
+        let Some(run) = status.history.first_mut() else {
             return status;
         };
         let (retries, elapsed) = (run.attempt.saturating_sub(1), between(run.scheduled, now));
         let delay = match outcome {
+            RunOutcome::Succeeded if run.is_triggered => None,
             RunOutcome::Succeeded => {
                 status.last_success = Some(run.scheduled);
                 None
             }
-            RunOutcome::Failed(_) => self.retry.delay(retries, elapsed),
-            // The job may never have been called, so giving up could skip the period.
-            _ => Some(self.retry.delay(retries, elapsed).unwrap_or_default()),
+            _ => self.retry.delay(retries, elapsed),
         };
         (run.outcome, run.finished) = (outcome, Some(now));
         status.retry_at = status.pending.and(delay).map(|delay| add(now, delay));

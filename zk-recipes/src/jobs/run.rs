@@ -52,6 +52,12 @@ impl Run {
         self.period.attempt
     }
 
+    /// Returns `true` for an extra run that was [requested](super::JobControl::trigger). Its
+    /// [`scheduled_time`](Self::scheduled_time) is the time of the request.
+    pub fn is_triggered(&self) -> bool {
+        self.period.is_triggered
+    }
+
     /// Returns the fencing token, which is greater than any earlier run's token.
     pub fn fencing_token(&self) -> FencingToken {
         self.guard.fencing_token()
@@ -65,7 +71,8 @@ impl Run {
         &self.guard
     }
 
-    /// Returns a token that is canceled when this replica starts to shut down, or the run ends.
+    /// Returns a token that is canceled when this replica starts to shut down, or the run
+    /// [times out](super::JobBuilder::run_timeout) or ends.
     pub fn cancellation_token(&self) -> &CancellationToken {
         &self.cancellation
     }

@@ -8,6 +8,9 @@ use croner::Cron;
 use croner::parser::{CronParser, FixedTimeRule, Year};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use super::clock::sub;
 
 /// The times at which a job is due. Each of them identifies one *period*.
 ///
@@ -28,6 +31,14 @@ pub struct Schedule(Kind);
 enum Kind {
     Interval(SignedDuration),
     Cron(Arc<Cron>, TimeZone),
+}
+
+/// The next period of a schedule.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Cursor {
+    pub(super) next: Timestamp,
+    /// The offset in seconds at `next`, according to the replica that computed it.
+    utc_offset: i32,
 }
 
 impl Schedule {
@@ -104,6 +115,41 @@ impl Schedule {
 
     pub(super) fn after(&self, time: Timestamp) -> Timestamp {
         self.next_after(time).unwrap_or(Timestamp::MAX)
+    }
+
+    /// Parses the output of `Display`.
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        if let Some(interval) = text.strip_prefix("every ") {
+            return Self::every(interval.parse::<SignedDuration>().ok()?.try_into().ok()?).ok();
+        }
+        let (expression, zone) = text.strip_suffix(')')?.rsplit_once(" (")?;
+        Self::cron(expression, zone).ok()
+    }
+
+    pub(super) fn cursor_after(&self, time: Timestamp) -> Cursor {
+        let next = self.after(time);
+        let utc_offset = self.utc_offset(next);
+        Cursor { next, utc_offset }
+    }
+
+    /// Returns the first period after both `cursor` and `time`.
+    ///
+    /// A replica with other time zone rules may have computed `cursor`. Its local time must not be
+    /// due again under this replica's rules.
+    pub(super) fn advance(&self, cursor: Cursor, time: Timestamp) -> Cursor {
+        let is_scheduled = self.after(sub(cursor.next, Duration::from_nanos(1))) == cursor.next;
+        let shift = i64::from(cursor.utc_offset) - i64::from(self.utc_offset(cursor.next));
+        match cursor.next.checked_add(SignedDuration::from_secs(shift)) {
+            Ok(same_local_time) if !is_scheduled => self.cursor_after(time.max(same_local_time)),
+            _ => self.cursor_after(time),
+        }
+    }
+
+    fn utc_offset(&self, time: Timestamp) -> i32 {
+        match &self.0 {
+            Kind::Interval(_) => 0,
+            Kind::Cron(_, zone) => zone.to_offset(time).seconds(),
+        }
     }
 
     /// Returns the last scheduled time up to `now`, or `first` if that is later.
@@ -213,6 +259,34 @@ mod tests {
                     assert_eq!(schedule.latest(start, now), latest, "{schedule} at {now}");
                 }
             }
+        }
+    }
+
+    #[test]
+    fn replicas_with_different_zone_rules_agree_on_the_number_of_periods() {
+        for (expression, per_day) in [("30 2 * * *", 1), ("0 2,14 * * *", 2), ("0 * * * *", 24)] {
+            // The first zone stands for the second before a change of its rules.
+            for zones in [["Etc/GMT-1", "UTC"], ["Asia/Kolkata", "Etc/GMT-5"]] {
+                let replicas = zones.map(|zone| Schedule::cron(expression, zone).unwrap());
+                let first = replicas[0].cursor_after(time("2027-01-01T00:00:00Z"));
+                let last = (1..=10 * per_day).fold(first, |cursor, run| {
+                    replicas[run % 2].advance(cursor, cursor.next)
+                });
+                let hours = first.next.duration_until(last.next).as_hours();
+                assert_eq!(hours, 240, "{expression} in {zones:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn displayed_schedule_can_be_parsed() {
+        let every = [1_000_001, 90_000_000_000, u64::MAX].map(Duration::from_nanos);
+        let cron = ["@daily", "*/5 0 2 L jan-jun *", " 0 0 * * fri#2"];
+        let cron = cron.map(|it| Schedule::cron(it, "America/Argentina/Salta"));
+        for schedule in every.map(Schedule::every).into_iter().chain(cron) {
+            let (schedule, now) = (schedule.unwrap(), time("2027-01-01T00:00:00Z"));
+            let parsed = Schedule::parse(&schedule.to_string()).unwrap();
+            assert_eq!(parsed.after(now), schedule.after(now), "{schedule}");
         }
     }
 

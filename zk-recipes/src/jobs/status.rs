@@ -1,17 +1,22 @@
 //! The state of a job, which is stored as JSON.
 
+use std::collections::BTreeMap;
+
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use zk_client::{Client, IntoPath, ZPath, ZPathBuf};
+use zk_client::{Client, IntoPath};
 
-use crate::error::{Error, ErrorKind};
+use super::layout::{Paths, Registration, Requests, decode};
+use super::schedule::{Cursor, Schedule};
+use crate::error::Error;
+#[cfg(doc)]
+use crate::error::ErrorKind;
 use crate::guard::FencingToken;
 use crate::operation::Operation;
 use crate::session::with_unlimited_retry;
+use crate::znode::read_readable_children;
 
-/// The last run of a job, its outcome, and the next run.
-///
-/// This is the content of the node `<path>/state`.
+/// The schedule of a job, its recent runs, and its next run.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -21,12 +26,12 @@ use crate::session::with_unlimited_retry;
 /// use zk_recipes::jobs::JobStatus;
 ///
 /// match JobStatus::read(&client, "/jobs/report").await? {
-///     Some(status) => println!("last: {:?}, next: {}", status.last_run, status.next_run),
+///     Some(status) => println!("last: {:?}, next: {}", status.last_run(), status.next_run),
 ///     None => println!("no replica has started the job yet"),
 /// }
 /// # Ok(()) }
 /// ```
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct JobStatus {
     /// The schedule that `next_run` comes from.
@@ -34,8 +39,10 @@ pub struct JobStatus {
     /// The scheduled time of the first period that has not started. It is in the past if the job is
     /// behind its schedule.
     pub next_run: Timestamp,
-    /// The current or most recent run.
-    pub last_run: Option<RunRecord>,
+    /// Whether the job is [paused](super::JobControl::pause).
+    pub is_paused: bool,
+    /// The time of a [trigger](super::JobControl::trigger) whose run has not started.
+    pub triggered: Option<Timestamp>,
     /// The scheduled time of the last period that succeeded.
     pub last_success: Option<Timestamp>,
     /// The earliest period of an at-least-once job that has started, but not yet succeeded.
@@ -44,9 +51,27 @@ pub struct JobStatus {
     pub retry_at: Option<Timestamp>,
     /// When this status was written.
     pub updated: Timestamp,
+    /// The ids of the replicas, sorted. One that has crashed is listed until its session expires.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replicas: Vec<String>,
+    /// The last ten runs, newest first. This includes a run in progress.
+    pub history: Vec<RunRecord>,
+    pub(super) progress: Progress,
 }
 
-/// One attempt to run a period. See [`JobStatus::last_run`].
+/// The part of the status that decides which periods are due.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Progress {
+    /// Every period up to this time has started or has been skipped.
+    pub(super) watermark: Timestamp,
+    /// The next period of each schedule. There are several while replicas disagree.
+    pub(super) cursors: BTreeMap<String, Cursor>,
+    /// The zxids of the last requests that have been applied.
+    pub(super) trigger: Option<i64>,
+    pub(super) skip: Option<i64>,
+}
+
+/// One attempt to run a period. See [`JobStatus::history`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct RunRecord {
@@ -54,8 +79,11 @@ pub struct RunRecord {
     pub scheduled: Timestamp,
     /// The number of this attempt at the period, starting at 1.
     pub attempt: u32,
+    /// Whether the run was [triggered](super::Run::is_triggered).
+    pub is_triggered: bool,
     /// The [id](super::JobBuilder::id) of the replica that made the attempt.
     pub replica: String,
+    pub(super) instance: String,
     /// The fencing token of the attempt.
     pub fencing_token: FencingToken,
     /// When the attempt started.
@@ -77,6 +105,8 @@ pub enum RunOutcome {
     Succeeded,
     /// The job returned an error or panicked. Contains the first 1,000 characters of the message.
     Failed(String),
+    /// The run was stopped after the [run timeout](super::JobBuilder::run_timeout).
+    TimedOut,
     /// The replica shut down, crashed or lost the lock before it recorded a result. The job may
     /// have done none, some or all of its work.
     Interrupted,
@@ -109,12 +139,18 @@ impl JobStatus {
         client.sync(&paths.state).await?;
         let mut batch = client.multi_read();
         let state = batch.get_data(&paths.state);
+        let control = batch.get_data(&paths.control);
         let contenders = batch.get_children(&paths.lock);
         let results = batch.commit().await?;
-        let mut status = match results.get(state) {
+        let mut status: Self = match results.get(state) {
             Err(error) if error.is_no_node() => return Ok(None),
-            node => Self::decode(paths.state.as_path(), &node?.data)?,
+            node => decode(&paths.state, &node?.data)?,
         };
+        // Replicas apply requests only between runs.
+        match results.get(control) {
+            Err(error) if error.is_no_node() => {}
+            node => status.apply(decode(&paths.control, &node?.data)?, Timestamp::MAX),
+        }
         let is_unlocked = match results.get(contenders) {
             Err(error) if error.is_no_node() => true,
             names => names?.is_empty(),
@@ -123,45 +159,76 @@ impl JobStatus {
         if is_unlocked && let Some(run) = status.running() {
             run.outcome = RunOutcome::Interrupted;
         }
+        let nodes = read_readable_children(client, paths.replicas.as_path()).await?;
+        let replicas = nodes
+            .values()
+            .flat_map(|it| decode(&paths.replicas, &it.data));
+        status.replicas = replicas.map(|it: Registration| it.id).collect();
+        status.replicas.sort();
         Ok(Some(status))
     }
 
+    /// Returns the current or most recent run.
+    pub fn last_run(&self) -> Option<&RunRecord> {
+        self.history.first()
+    }
+
+    /// Returns the scheduled time of the oldest run that has yet to start or is being retried, or
+    /// `None` if the job is paused. The job is overdue if that time has passed.
+    pub fn due(&self) -> Option<Timestamp> {
+        let is_first_attempt = |run: &RunRecord| {
+            run.outcome == RunOutcome::Running
+                && run.attempt == 1
+                // With `RunLatest`, the first attempt at a period can cover one that failed.
+                && self.history.get(1).map(|it| it.scheduled) < self.pending
+        };
+        let retried = self
+            .pending
+            .filter(|_| !self.last_run().is_some_and(is_first_attempt));
+        let times = [retried, self.triggered, Some(self.next_run)];
+        times
+            .into_iter()
+            .flatten()
+            .min()
+            .filter(|_| !self.is_paused)
+    }
+
     pub(super) fn running(&mut self) -> Option<&mut RunRecord> {
-        let last = self.last_run.as_mut();
+        let last = self.history.first_mut();
         last.filter(|run| run.outcome == RunOutcome::Running)
     }
 
-    pub(super) fn decode(path: ZPath<'_>, data: &[u8]) -> Result<Self, Error> {
-        serde_json::from_slice(data).map_err(|error| {
-            let reason = format!(
-                "the node does not contain a job's status ({error}), so the job does not run; \
-                 choose another path, or delete the node to restart the schedule"
-            );
-            Error::new(path.as_str(), ErrorKind::Deserialize(reason.into()))
-        })
+    /// Applies new requests. Their times are limited to `now`, in case a server's clock was wrong.
+    pub(super) fn apply(&mut self, requests: Requests, now: Timestamp) {
+        self.is_paused = requests.is_paused;
+        if let Some(skip) = requests.skip
+            && self.progress.skip.replace(skip.zxid) != Some(skip.zxid)
+        {
+            (self.pending, self.retry_at, self.triggered) = (None, None, None);
+            self.advance_to(skip.time.min(now));
+        }
+        if let Some(trigger) = requests.trigger
+            && self.progress.trigger.replace(trigger.zxid) != Some(trigger.zxid)
+        {
+            self.triggered = Some(trigger.time.min(now));
+        }
     }
 
-    pub(super) fn encode(&self) -> Vec<u8> {
-        serde_json::to_vec_pretty(self).expect("a status has only string keys")
-    }
-}
-
-/// The nodes of a job.
-#[derive(Clone, Debug)]
-pub(super) struct Paths {
-    pub(super) root: ZPathBuf,
-    pub(super) state: ZPathBuf,
-    pub(super) lock: ZPathBuf,
-}
-
-impl Paths {
-    pub(super) fn new(path: &str) -> Result<Self, Error> {
-        let bad_path = |error| Error::new(path, ErrorKind::BadPath(error));
-        let root = ZPathBuf::new(path).map_err(bad_path)?;
-        Ok(Self {
-            state: root.join("state").map_err(bad_path)?,
-            lock: root.join("lock").map_err(bad_path)?,
-            root,
-        })
+    /// Moves every schedule past `time`, and updates `schedule` and `next_run`.
+    pub(super) fn advance_to(&mut self, time: Timestamp) {
+        let time = time.max(self.progress.watermark);
+        self.progress.watermark = time;
+        for (schedule, cursor) in &mut self.progress.cursors {
+            // If the time zone is unknown here, a replica with that schedule moves the cursor.
+            if cursor.next <= time
+                && let Some(schedule) = Schedule::parse(schedule)
+            {
+                *cursor = schedule.advance(*cursor, time);
+            }
+        }
+        let cursors = self.progress.cursors.iter();
+        if let Some((schedule, cursor)) = cursors.min_by_key(|(_, cursor)| cursor.next) {
+            (self.schedule, self.next_run) = (schedule.clone(), cursor.next);
+        }
     }
 }

@@ -7,9 +7,9 @@ use tracing::field::Empty;
 use tracing::info_span;
 use zk_proto::ZPath;
 
-use super::Activity;
+use super::{Activity, Level};
 
-pub(crate) use self::recorder::count_skip;
+pub(crate) use self::recorder::{count_skip, overdue};
 
 /// Starts a run that is `delay` behind its `scheduled` time.
 pub(crate) fn run(
@@ -28,20 +28,24 @@ pub(crate) fn run(
 
 #[cfg(feature = "metrics")]
 mod recorder {
-    use metrics::{Unit, counter, describe_counter, describe_gauge, describe_histogram, histogram};
+    use metrics::{
+        Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram,
+    };
 
-    use super::{Duration, ZPath};
+    use super::{Duration, Level, ZPath};
     use crate::telemetry::enabled::{PathLabels, Timer};
 
     const RUNNING: &str = "zk_recipes_jobs_running";
     const RUN: &str = "zk_recipes_job_run_seconds";
     const DELAY: &str = "zk_recipes_job_delay_seconds";
+    const OVERDUE: &str = "zk_recipes_job_overdue_seconds";
     const SKIPS: &str = "zk_recipes_job_skips_total";
 
     static PATHS: PathLabels = PathLabels::new(|| {
         describe_gauge!(RUNNING, Unit::Count, "Whether this process runs the job");
         describe_histogram!(RUN, Unit::Seconds, "Duration of a run");
         describe_histogram!(DELAY, Unit::Seconds, "How late a run started");
+        describe_gauge!(OVERDUE, Unit::Seconds, "How far the job is behind");
         describe_counter!(SKIPS, Unit::Count, "Times that missed periods did not run");
     });
 
@@ -51,6 +55,10 @@ mod recorder {
         Timer::start(RUNNING, RUN, labels)
     }
 
+    pub(crate) fn overdue(path: ZPath<'_>) -> Level {
+        Level((gauge!(OVERDUE, vec![PATHS.label(path)]), 0.0))
+    }
+
     pub(crate) fn count_skip(path: ZPath<'_>) {
         counter!(SKIPS, vec![PATHS.label(path)]).increment(1);
     }
@@ -58,11 +66,15 @@ mod recorder {
 
 #[cfg(not(feature = "metrics"))]
 mod recorder {
-    use super::{Duration, ZPath};
+    use super::{Duration, Level, ZPath};
     use crate::telemetry::disabled::Timer;
 
     pub(super) fn start(_path: ZPath<'_>, _delay: Duration) -> Timer {
         Timer
+    }
+
+    pub(crate) fn overdue(_path: ZPath<'_>) -> Level {
+        Level()
     }
 
     pub(crate) fn count_skip(_path: ZPath<'_>) {}

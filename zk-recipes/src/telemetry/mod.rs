@@ -24,6 +24,30 @@ pub(crate) use enabled::{count_dead_letter, count_delivery};
 /// The name of the parent of a partitioner's locks. They share a label, like the keys of a mutex.
 pub(crate) const PARTITION_LOCKS: &str = "partition-locks";
 
+/// A contribution to a gauge, which is withdrawn on drop. Several recipes can share a series.
+#[cfg(any(feature = "jobs", feature = "partitions"))]
+#[derive(Debug)]
+pub(crate) struct Level(#[cfg(feature = "metrics")] (metrics::Gauge, f64));
+
+#[cfg(any(feature = "jobs", feature = "partitions"))]
+impl Level {
+    #[cfg(feature = "metrics")]
+    pub(crate) fn set(&mut self, value: u64) {
+        let (gauge, current) = &mut self.0;
+        gauge.increment(value as f64 - std::mem::replace(current, value as f64));
+    }
+
+    #[cfg(not(feature = "metrics"))]
+    pub(crate) fn set(&mut self, _value: u64) {}
+}
+
+#[cfg(any(feature = "jobs", feature = "partitions"))]
+impl Drop for Level {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
 /// Something that is in progress until it is finished or dropped.
 #[derive(Debug)]
 pub(crate) struct Activity {

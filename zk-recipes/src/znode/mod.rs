@@ -81,7 +81,7 @@ pub(crate) async fn child_names(
 /// # Cancellation
 ///
 /// Cancel safe.
-#[cfg(any(feature = "group", feature = "two-phase-commit"))]
+#[cfg(any(feature = "group", feature = "jobs", feature = "two-phase-commit"))]
 pub(crate) async fn read_readable_children(
     client: &Client,
     path: ZPath<'_>,

@@ -7,12 +7,14 @@ use zk_client::retry::RetryForever;
 use zk_client::{Client, OpCode};
 use zk_recipes::jobs::Guarantee::{AtLeastOnce, AtMostOnce};
 use zk_recipes::jobs::{
-    Clock, Guarantee, JobBuilder, JobStatus, MissedPeriods, RunOutcome, ScheduledJob, Timestamp,
+    Clock, Guarantee, JobBuilder, JobControl, JobStatus, MissedPeriods, RunOutcome, ScheduledJob,
+    Timestamp,
 };
 
 use super::helpers::{History, SECOND, assert_consecutive, every};
 use crate::support::{
     FATES, assert_kind, assert_message, create, fails, ok, setup, setup_pair, setup_proxied,
+    wait_for,
 };
 
 const PERIOD: Duration = Duration::from_millis(100);
@@ -48,7 +50,7 @@ async fn replicas_run_each_period_once_and_anyone_can_read_the_status() {
 
     let observer = fixture.client().await;
     let status = ok(JobStatus::read(&observer, path)).await.unwrap();
-    let (run, last) = (status.last_run.unwrap(), calls.last().unwrap().scheduled);
+    let (run, last) = (status.last_run().unwrap(), calls.last().unwrap().scheduled);
     assert_eq!((run.scheduled, &*run.replica), (last, "web"));
     assert_eq!(run.outcome, RunOutcome::Succeeded);
     assert_eq!(status.next_run, last + PERIOD);
@@ -97,7 +99,7 @@ async fn foreign_state_is_reported_and_left_alone() {
     );
     let replica = history.start_sleeper(builder, Duration::ZERO);
     let error = with_timeout(errors.next()).await.unwrap().to_string();
-    assert!(error.contains("does not contain a job's status"), "{error}");
+    assert!(error.contains("does not contain a job's data"), "{error}");
     assert_kind!(fails(replica.status()).await, Deserialize(_));
     assert_eq!(client.get_data(&state).await.unwrap().stat.version, 0);
     assert!(history.calls().is_empty());
@@ -117,10 +119,36 @@ async fn contradictory_options_are_rejected() {
         (job(AtMostOnce).retry(RetryForever::new(SECOND)), "retried"),
         (job(AtMostOnce).missed_periods(skip(PERIOD)), "a second"),
         (job(AtMostOnce).max_clock_skew(Duration::ZERO), "a second"),
+        (job(AtMostOnce).run_timeout(Duration::ZERO), "zero"),
         (job(AtMostOnce).id("x".repeat(257)), "256 bytes"),
     ] {
         let error = builder.start(async |_| Ok::<_, String>(())).unwrap_err();
         assert_kind!(error, InvalidArgument(_));
         assert_message(&error, reason);
     }
+}
+
+#[tokio::test]
+async fn another_process_pauses_triggers_skips_and_resumes() {
+    let (fixture, client, operator) = setup_pair("job-control").await;
+    let (path, history) = (&fixture.path, History::default());
+    let control = JobControl::new(&operator, path).unwrap();
+    assert_message(&fails(control.pause()).await, "no scheduled job");
+    let clock = server_clock(&client, path).await;
+    let replica = history.start_sleeper(job(&client, path, &clock, AtLeastOnce), Duration::ZERO);
+    with_timeout(history.wait(1)).await;
+    ok(control.pause()).await;
+    ok(control.trigger()).await;
+    let status = async || ok(replica.status()).await.unwrap();
+    wait_for("the triggered run, and a backlog", async || {
+        let status = status().await;
+        let run = status.last_run().unwrap();
+        run.is_triggered && run.finished.is_some() && status.next_run < clock.now()
+    })
+    .await;
+    let (paused, calls) = (status().await, history.calls().len());
+    ok(control.skip_backlog()).await;
+    ok(control.resume()).await;
+    assert!(with_timeout(history.wait(calls + 1)).await[calls].scheduled > paused.next_run);
+    ok(replica.shutdown()).await;
 }

@@ -9,7 +9,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 use zk_client::Client;
 use zk_recipes::jobs::{
-    Clock, Guarantee, JobBuilder, JobStatus, Run, Schedule, ScheduledJob, Timestamp,
+    Clock, Guarantee, JobBuilder, JobControl, JobStatus, Run, Schedule, ScheduledJob, Timestamp,
 };
 
 use crate::support::TICK;
@@ -17,6 +17,7 @@ use crate::support::TICK;
 pub(super) const PATH: &str = "/job";
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 pub(super) const MINUTE: Duration = Duration::from_secs(60);
+pub(super) const HOUR: Duration = Duration::from_secs(3600);
 pub(super) const SESSION_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// One call of the job.
@@ -162,10 +163,20 @@ impl Service {
         self.job(&self.client, MINUTE, guarantee)
     }
 
+    /// Starts a replica whose runs succeed at once.
+    pub(super) fn start(&self, period: Duration, guarantee: Guarantee) -> ScheduledJob {
+        let builder = self.job(&self.client, period, guarantee);
+        self.history.start_sleeper(builder, Duration::ZERO)
+    }
+
     /// Sleeps until the server's clock shows `time`, given as `HH:MM:SS`.
     pub(super) async fn until(&self, time: &str) {
         let time: Timestamp = format!("2023-11-14T{time}Z").parse().unwrap();
         sleep(self.clock.now().duration_until(time).try_into().unwrap()).await;
+    }
+
+    pub(super) fn control(&self) -> JobControl {
+        JobControl::new(&self.client, PATH).unwrap()
     }
 
     pub(super) async fn status(&self) -> JobStatus {

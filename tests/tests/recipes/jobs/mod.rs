@@ -4,3 +4,5 @@ mod basics;
 mod helpers;
 mod simulated;
 mod simulated_chaos;
+mod simulated_control;
+mod simulated_deploys;

@@ -1,7 +1,6 @@
 //! Tests of scheduled jobs in simulated time: deploys, failures, downtime and clocks.
 
 use std::future::pending;
-use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use tokio::sync::watch;
@@ -13,9 +12,8 @@ use zk_recipes::jobs::MissedPeriods::{RunAll, RunLatest, SkipAfter};
 use zk_recipes::jobs::{Clock, Run, RunOutcome, Schedule, ScheduledJob};
 use zk_server_lite::ZkServer;
 
-use super::helpers::{History, MINUTE, PATH, SECOND, Service, crash, minutes};
+use super::helpers::{HOUR, History, MINUTE, PATH, SECOND, Service, crash, minutes};
 
-const HOUR: Duration = Duration::from_secs(3600);
 const YEAR_SECONDS: i64 = 365 * 24 * 3600;
 
 async fn fail_at_22_14(run: Run) -> Result<(), String> {
@@ -63,7 +61,7 @@ async fn at_least_once_retries_errors_and_panics_before_later_periods() {
     let status = service.status().await;
     assert_eq!(status.pending.map(minutes).unwrap(), "22:14");
     assert_eq!(status.retry_at.map(minutes).unwrap(), "22:15");
-    let outcome = status.last_run.unwrap().outcome;
+    let outcome = status.history[0].outcome.clone();
     assert!(matches!(outcome, RunOutcome::Failed(text) if text.contains("out of range")));
     for message in ["disk full", "index out of range"] {
         assert!(errors.next().await.unwrap().to_string().contains(message));
@@ -153,7 +151,7 @@ async fn crashed_run_is_repeated_only_under_at_least_once() {
         let builder = service.job(&client, MINUTE, guarantee);
         let _crashed = service.history.start_sleeper(builder, HOUR);
         service.history.wait(1).await;
-        let outcome = async || service.status().await.last_run.unwrap().outcome;
+        let outcome = async || service.status().await.history[0].outcome.clone();
         assert_eq!(outcome().await, RunOutcome::Running);
         crash(&client, &proxy).await;
         service.until("22:14:20").await;
@@ -202,7 +200,7 @@ async fn shutdown_signals_the_run_and_drops_it_after_the_grace_period() {
         sleep(SECOND * 10).await;
         let status = service.status().await;
         assert_eq!(status.pending.is_none(), outcome == RunOutcome::Succeeded);
-        assert_eq!(status.last_run.unwrap().outcome, outcome);
+        assert_eq!(status.history[0].outcome, outcome);
     }
 }
 
@@ -269,12 +267,12 @@ async fn new_schedule_applies_from_the_deploy_on() {
     ];
     assert_eq!(service.history.times(), expected);
 
-    // The old schedule had fallen behind, so the new one catches up from there.
+    // The old schedule's backlog is retired with it.
     new.shutdown().await.unwrap();
     service.until("22:31:30").await;
     let _newest = start(MINUTE);
-    service.until("22:31:59").await;
-    assert_eq!(service.history.times()[7..], ["22:30", "22:31"]);
+    service.until("22:32:59").await;
+    assert_eq!(service.history.times()[7..], ["22:32"]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -314,7 +312,7 @@ async fn replica_with_a_wrong_clock_reports_it_and_does_not_affect_the_job() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn status_from_the_future_is_reported_until_it_is_deleted() {
+async fn status_from_the_future_is_reported_until_the_backlog_is_skipped() {
     let service = Service::new().await;
     let builder = service.minutely(AtMostOnce);
     let future = Clock::simulated(service.skewed(YEAR_SECONDS).now());
@@ -326,7 +324,7 @@ async fn status_from_the_future_is_reported_until_it_is_deleted() {
     let _job = service.history.start_sleeper(builder, SECOND);
     let error = errors.next().await.unwrap().to_string();
     assert!(error.contains("in the future"), "{error}");
-    service.client.delete("/job/state").await.unwrap();
+    service.control().skip_backlog().await.unwrap();
     service.history.wait(1).await;
 }
 

@@ -1,0 +1,173 @@
+//! Tests of pausing, triggering and skipping, and of a job's timeout and history.
+
+use std::future::pending;
+use std::time::Duration;
+
+use tokio::time::sleep;
+use zk_client::OpCode;
+use zk_client::retry::RetryForever;
+use zk_recipes::jobs::Guarantee::{AtLeastOnce, AtMostOnce};
+use zk_recipes::jobs::{Clock, JobControl, RunOutcome};
+
+use super::helpers::{HOUR, MINUTE, PATH, SECOND, Service, minutes};
+use crate::support::FATES;
+
+#[tokio::test(start_paused = true)]
+async fn pause_survives_a_restart_and_its_periods_run_unless_they_are_skipped() {
+    for (skips, expected) in [
+        (false, &["22:14", "22:15", "22:16"][..]),
+        (true, &["22:16"]),
+    ] {
+        let service = Service::new().await;
+        let (old, control) = (service.start(MINUTE, AtLeastOnce), service.control());
+        sleep(SECOND).await;
+        control.pause().await.unwrap();
+        service.until("22:14:30").await;
+        old.shutdown().await.unwrap();
+        let _new = service.start(MINUTE, AtLeastOnce);
+        service.until("22:15:30").await;
+        assert!(service.history.calls().is_empty());
+        assert_eq!(service.status().await.due(), None);
+        if skips {
+            control.skip_backlog().await.unwrap();
+        }
+        control.resume().await.unwrap();
+        service.until("22:16:01").await;
+        assert_eq!(service.history.times(), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn distant_operator_can_pause_a_job_that_never_rests() {
+    let service = Service::new().await;
+    let (client, _proxy) = service.connect().await;
+    let builder = service.job(&client, Duration::from_millis(1), AtLeastOnce);
+    let _job = service.history.start_sleeper(builder, Duration::ZERO);
+    service.history.wait(1).await;
+    let (operator, proxy) = service.connect().await;
+    proxy.latency(SECOND / 5);
+    let control = JobControl::new(&operator, PATH).unwrap();
+    control.pause().timeout(SECOND * 3).await.unwrap();
+    let calls = service.history.calls().len();
+    sleep(SECOND * 5).await;
+    assert_eq!(service.history.calls().len(), calls);
+}
+
+#[tokio::test(start_paused = true)]
+async fn pause_stops_a_start_that_is_already_on_its_way() {
+    let service = Service::new().await;
+    let (client, proxy) = service.connect().await;
+    let builder = service.job(&client, MINUTE, AtMostOnce);
+    let _job = service.history.start_sleeper(builder, SECOND);
+    service.until("22:13:59").await;
+    let control = service.control();
+    proxy
+        .before_request(OpCode::MULTI, 1, control.pause())
+        .await
+        .unwrap();
+    sleep(SECOND * 5).await;
+    assert!(service.history.calls().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn trigger_runs_once_despite_a_lost_reply_and_keeps_the_schedule() {
+    for op in [OpCode::SET_DATA, OpCode::MULTI] {
+        for fate in FATES {
+            let service = Service::new().await;
+            let _jobs = [(); 2].map(|()| service.start(MINUTE, AtMostOnce));
+            sleep(SECOND).await;
+            let (operator, proxy) = service.connect().await;
+            proxy.disconnect_at_request(op, 1, fate);
+            JobControl::new(&operator, PATH)
+                .unwrap()
+                .trigger()
+                .await
+                .unwrap();
+            service.until("22:14:30").await;
+            assert_eq!(service.history.times(), ["22:13", "22:14"]);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn trigger_follows_a_simulated_clock() {
+    let service = Service::new().await;
+    let clock = Clock::simulated("2030-01-01T09:30:00Z".parse().unwrap());
+    let builder = service.job(&service.client, HOUR, AtMostOnce).clock(clock);
+    let _job = service.history.start_sleeper(builder, SECOND);
+    sleep(SECOND).await;
+    service.control().trigger().await.unwrap();
+    service.history.wait(1).await;
+    assert_eq!(service.history.times(), ["09:30"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn trigger_hastens_a_retry_and_skip_gives_up_on_it() {
+    let service = Service::new().await;
+    let builder = service.minutely(AtLeastOnce).retry(RetryForever::new(HOUR));
+    let _job = service.history.start(builder, async |_| Err("no".into()));
+    service.until("22:15:30").await;
+    assert_eq!(service.status().await.due().map(minutes).unwrap(), "22:14");
+    service.control().trigger().await.unwrap();
+    sleep(SECOND).await;
+    service.control().skip_backlog().await.unwrap();
+    service.until("22:16:01").await;
+    assert_eq!(service.history.times(), ["22:14", "22:14", "22:16"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn skip_during_a_hung_run_covers_only_the_periods_until_then() {
+    let service = Service::new().await;
+    let hung = service
+        .history
+        .start_sleeper(service.minutely(AtLeastOnce), HOUR);
+    service.until("22:30:30").await;
+    assert_eq!(service.status().await.due().map(minutes).unwrap(), "22:15");
+    service.control().skip_backlog().await.unwrap();
+    assert_eq!(minutes(service.status().await.next_run), "22:31");
+    hung.shutdown().await.unwrap();
+    service.until("22:32:30").await;
+    let _job = service.start(MINUTE, AtLeastOnce);
+    sleep(SECOND).await;
+    assert_eq!(service.history.times(), ["22:14", "22:31", "22:32"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn timeout_signals_a_run_and_then_drops_it_with_its_tasks() {
+    let service = Service::new().await;
+    let mut errors = service.client.background_errors();
+    let builder = service.minutely(AtLeastOnce).run_timeout(SECOND * 5);
+    let _job = service.history.start(builder, async |run| {
+        match run.attempt() {
+            1 => run.guard().spawn(pending()).await.unwrap(),
+            _ => run.cancellation_token().cancelled().await,
+        }
+        Ok(())
+    });
+    service.until("22:14:30").await;
+    let error = errors.next().await.unwrap().to_string();
+    assert!(error.contains("run_timeout of 5s"), "{error}");
+    let runs = service.status().await.history.into_iter();
+    let runs = runs.map(|it| {
+        (
+            it.outcome,
+            it.started.duration_until(it.finished.unwrap()).as_secs(),
+        )
+    });
+    assert_eq!(
+        Vec::from_iter(runs),
+        [(RunOutcome::Succeeded, 5), (RunOutcome::TimedOut, 15)]
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn history_keeps_the_last_ten_runs() {
+    let service = Service::new().await;
+    let _job = service.start(MINUTE, AtMostOnce);
+    service.until("22:30:30").await;
+    let runs = service.status().await.history.into_iter().rev();
+    assert_eq!(
+        Vec::from_iter(runs.map(|it| minutes(it.scheduled))),
+        service.history.times()[7..]
+    );
+}
