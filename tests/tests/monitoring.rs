@@ -238,7 +238,13 @@ async fn job_reports_runs_delays_and_skips() {
                 .then_some(())
                 .ok_or("late")
         });
-    sleep(61 * SECOND).await;
+    // The first run lasts from 10 s to 35 s, so the period at 20 s is waiting.
+    sleep(31 * SECOND).await;
+    assert_eq!(
+        metrics.value("zk_recipes_job_overdue_seconds{path=/job}"),
+        10.0
+    );
+    sleep(30 * SECOND).await;
     assert_eq!(metrics.value("zk_recipes_jobs_running{path=/job}"), 1.0);
     job.unwrap().shutdown().await.unwrap();
     for (result, seconds) in [("succeeded", 25.0), ("failed", 25.0), ("interrupted", 1.0)] {
@@ -263,10 +269,13 @@ async fn partitions_report_their_tasks_without_a_series_each() {
     });
     sleep(SECOND).await;
     assert_eq!(value("partitions_owned"), 3.0);
+    assert_eq!(value("partitions_expected"), 3.0);
+    assert_eq!(value("partitions_failing"), 0.0);
     assert_eq!(value("partition_moves_total"), 3.0);
     assert_eq!(metrics.series("zk_recipes_leader{").len(), 2);
     member.unwrap().shutdown().await.unwrap();
     assert_eq!(value("partitions_owned"), 0.0);
+    assert_eq!(value("partitions_expected"), 0.0);
     let series = "zk_recipes_partition_task_seconds{path=/group,result=released}";
     assert_eq!(metrics.samples(series).len(), 3);
     assert_span(&log, "zk_partition", &["path=/group", "released"]);

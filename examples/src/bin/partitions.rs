@@ -44,7 +44,7 @@ async fn main() -> Result<(), BoxError> {
     let before = balanced(&["ada", "bob"]).await?;
     let eve = join("eve").await?;
     balanced(&["ada", "bob", "eve"]).await?;
-    for share in eve.assignment().await? {
+    for share in eve.status().await?.shares {
         println!("{}: {:?}", share.member, share.partitions);
     }
     eve.shutdown().await?;

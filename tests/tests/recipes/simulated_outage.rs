@@ -23,14 +23,14 @@ use zk_recipes::config::{Configuration, TypedNode};
 use zk_recipes::discovery::{ServiceDiscovery, ServiceInstance};
 use zk_recipes::guard::{LockState, LossReason, StopWhen};
 use zk_recipes::inspect::{Contenders, RecipeKind};
-use zk_recipes::jobs::{Guarantee, JobStatus, Schedule, ScheduledJob};
+use zk_recipes::jobs::{Guarantee, JobControl, JobStatus, Schedule, ScheduledJob};
 use zk_recipes::leader::{LeaderObserver, LeaderSelectorHandle, LeaderTerm};
 use zk_recipes::locks::{
     InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreMutex,
     InterProcessSemaphoreV2, KeyedMutex, LockMember, Revoker, reentrant,
 };
 use zk_recipes::nodes::{Group, GroupMember, PersistentNode, PersistentTtlNode};
-use zk_recipes::partitions::{Partitioner, Share};
+use zk_recipes::partitions::{GroupStatus, Partitioner};
 use zk_recipes::queues::{
     Delivery, DistributedDelayQueue, DistributedIdQueue, QueueConsumer, QueueSharder,
     SimpleDistributedQueue,
@@ -277,16 +277,21 @@ impl Calls {
     }
 }
 
-/// Like [`Calls`], for the status of a job or a partitioned group.
+/// Like [`Calls`], for the status of a job.
 struct Statuses(Client);
 
 impl Statuses {
     async fn read(&self) -> impl Report {
         JobStatus::read(&self.0, PATH).await
     }
+}
 
-    async fn read_all(&self) -> impl Report {
-        Share::read_all(&self.0, PATH).await
+/// Like [`Calls`], for the status of a partitioned group.
+struct GroupStatuses(Client);
+
+impl GroupStatuses {
+    async fn read(&self) -> impl Report {
+        GroupStatus::read(&self.0, PATH).await
     }
 }
 
@@ -573,10 +578,11 @@ fn table() -> Vec<Case> {
         }
         "jobs/job": handle c, r = scheduled_job(c)? => r { status() => Read, }
         "jobs/job": held c, r = scheduled_job(c)? => r { shutdown() => Shutdown, }
+        "jobs/control": cold c, r = JobControl::new(c, PATH)? => r { pause() => Read, resume() => Read, trigger() => Read, skip_backlog() => Read, }
         "jobs/status": handle c, r = Statuses(c.clone()) => r { read() => Read, }
-        "partitions/partitioner": handle c, r = partitioner(c)? => r { assignment() => Read, }
+        "partitions/partitioner": handle c, r = partitioner(c)? => r { status() => Read, set_partitions(["b"]) => Write, reset_partitions() => Write, }
         "partitions/partitioner": held c, r = partitioner(c)? => r { shutdown() => Shutdown, }
-        "partitions/share": handle c, r = Statuses(c.clone()) => r { read_all() => Read, }
+        "partitions/status": handle c, r = GroupStatuses(c.clone()) => r { read() => Read, }
         "discovery/provider": cold c, r = ServiceDiscovery::new(c, PATH)?.provider("web").start()? => r {
             instance() => Read, instances() => Read,
         }

@@ -12,7 +12,7 @@ use crate::guard::reentrancy::LockKind;
 use crate::znode::check_limit;
 
 /// Keys often come from untrusted input, and one must not use up the session's ephemeral bytes.
-const MAX_KEY_BYTES: usize = 256;
+pub(crate) const MAX_KEY_BYTES: usize = 256;
 
 /// A family of mutexes, with one lock for each account, file name or other key.
 ///
@@ -113,7 +113,7 @@ impl fmt::Debug for KeyedMutex {
 }
 
 /// Converts `key` to a valid node name. The conversion is injective.
-fn escape(key: &[u8]) -> String {
+pub(crate) fn escape(key: &[u8]) -> String {
     if key.is_empty() {
         return "%".to_owned();
     }

@@ -15,7 +15,7 @@
 //! [`Guard`](crate::Guard). [`participants`](InterProcessMutex::participants) lists the holders and
 //! waiters, and [`explain`](InterProcessMutex::explain) returns a printable report.
 
-mod keyed;
+pub(crate) mod keyed;
 mod leases;
 mod lock;
 mod multi;

@@ -2,6 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+/// 2⁶⁴ divided by the golden ratio.
+const GOLDEN_RATIO: u64 = 0x9E37_79B9_7F4A_7C15;
+
 /// A set of partition names.
 pub(super) type Names = BTreeSet<String>;
 
@@ -14,13 +17,15 @@ pub(super) struct Member<'a> {
     pub(super) assigned: &'a Names,
 }
 
-/// Returns each member's new share.
+/// Returns each member's new share of the partitions that are not `placed` elsewhere.
 ///
 /// Every offered partition goes to exactly one member that offers it. If all members offer the same
 /// partitions, shares differ by at most one, and no other such assignment moves fewer partitions.
-pub(super) fn balance<'a>(members: &[Member<'a>]) -> Vec<BTreeSet<&'a String>> {
-    let mut shares = vec![BTreeSet::new(); members.len()];
-    let mut placed = BTreeSet::new();
+pub(super) fn balance<'a>(
+    members: &[Member<'a>],
+    mut placed: BTreeSet<&'a String>,
+) -> Vec<Vec<&'a String>> {
+    let mut shares = vec![Vec::new(); members.len()];
     for (member, share) in members.iter().zip(&mut shares) {
         let kept = member.assigned.iter();
         share.extend(kept.filter(|name| member.offered.contains(*name) && placed.insert(*name)));
@@ -30,34 +35,42 @@ pub(super) fn balance<'a>(members: &[Member<'a>]) -> Vec<BTreeSet<&'a String>> {
     let lists = members.iter().map(|member| member.offered);
     let lists: BTreeMap<_, _> = lists.map(|list| (std::ptr::from_ref(list), list)).collect();
     let offered: BTreeSet<_> = lists.into_values().flatten().collect();
+    // Strict turns would give each of two members one kind of `0-in`, `0-out`, `1-in` and so on.
+    let mut ties = fastrand::Rng::with_seed(0);
     for &name in offered.difference(&placed) {
         let able = (0..members.len()).filter(|&index| members[index].offered.contains(name));
-        if let Some(smallest) = able.min_by_key(|&index| shares[index].len()) {
-            shares[smallest].insert(name);
+        if let Some(smallest) = able.min_by_key(|&index| (shares[index].len(), ties.u32(..))) {
+            shares[smallest].push(name);
         }
     }
 
+    // Similar names often have similar loads. In the order of Fibonacci hashing, any run of a share
+    // is spread evenly over its sorted names.
+    let mut key = 0_u64;
+    for share in &mut shares {
+        share.sort_by_cached_key(|_| {
+            key = key.wrapping_add(GOLDEN_RATIO);
+            key
+        });
+    }
     // Each move reduces the sum of the squares of the sizes, so this ends.
-    while let Some((name, from, to)) = next_move(members, &shares) {
-        shares[from].remove(name);
-        shares[to].insert(name);
+    while let Some((index, from, to)) = next_move(members, &shares) {
+        let name = shares[from].remove(index);
+        shares[to].push(name);
     }
     shares
 }
 
 /// Finds a partition to move from a large share to one that is smaller by at least two.
-fn next_move<'a>(
-    members: &[Member<'a>],
-    shares: &[BTreeSet<&'a String>],
-) -> Option<(&'a String, usize, usize)> {
+fn next_move(members: &[Member<'_>], shares: &[Vec<&String>]) -> Option<(usize, usize, usize)> {
     let mut by_size: Vec<_> = (0..members.len()).collect();
     by_size.sort_by_key(|&index| shares[index].len());
     by_size.iter().rev().find_map(|&from| {
         let is_smaller = |to: &&usize| shares[**to].len() + 1 < shares[from].len();
         by_size.iter().take_while(is_smaller).find_map(|&to| {
             let mut names = shares[from].iter();
-            let name = names.find(|name| members[to].offered.contains(**name))?;
-            Some((*name, from, to))
+            let index = names.rposition(|name| members[to].offered.contains(*name))?;
+            Some((index, from, to))
         })
     })
 }
@@ -72,7 +85,7 @@ mod tests {
     fn rebalance(members: &[(&Names, Names)]) -> Vec<Names> {
         let members = members.iter();
         let members = members.map(|(offered, assigned)| Member { offered, assigned });
-        let shares = balance(&members.collect::<Vec<_>>()).into_iter();
+        let shares = balance(&members.collect::<Vec<_>>(), BTreeSet::new()).into_iter();
         shares.map(|it| it.into_iter().cloned().collect()).collect()
     }
 

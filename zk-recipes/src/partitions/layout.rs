@@ -1,11 +1,21 @@
 //! The nodes of a partitioned group, and their encoding.
 
+use std::collections::BTreeMap;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use uuid::Uuid;
-use zk_client::{ZPath, ZPathBuf, protected};
+use zk_client::{ZPath, ZPathBuf};
 
 use super::balance::Names;
 use crate::error::{Error, ErrorKind};
+use crate::locks::keyed::MAX_KEY_BYTES;
 use crate::telemetry::PARTITION_LOCKS;
+use crate::znode::{MAX_DATA_BYTES, check_limit};
+
+/// The suffix of the node name of a member with an explicit id.
+pub(super) const STATIC: &str = "static";
+const MAX_MESSAGES: usize = 100;
 
 /// The parents of a group's nodes. The module documentation describes them.
 #[derive(Clone, Debug)]
@@ -13,6 +23,7 @@ pub(super) struct Paths {
     pub(super) root: ZPathBuf,
     pub(super) members: ZPathBuf,
     pub(super) assignments: ZPathBuf,
+    pub(super) set: ZPathBuf,
     pub(super) leader: ZPathBuf,
     pub(super) locks: ZPathBuf,
 }
@@ -25,6 +36,7 @@ impl Paths {
         Ok(Self {
             members: child("members")?,
             assignments: child("assignments")?,
+            set: child("partitions")?,
             leader: child("leader")?,
             locks: child(PARTITION_LOCKS)?,
             root,
@@ -37,24 +49,81 @@ pub(super) fn child(parent: ZPath<'_>, name: &str) -> Result<ZPathBuf, Error> {
     path.map_err(|error| Error::new(parent.as_str(), ErrorKind::BadPath(error)))
 }
 
-/// Returns a node name for a member. It is unique even if the id is not.
-pub(super) fn node_name(id: &str) -> String {
-    format!("{id}@{}", protected::random_id())
-}
-
 /// Returns the id in a member's node name, or `None` for a foreign node.
 pub(super) fn member_id(node_name: &str) -> Option<&str> {
-    let (id, uuid) = node_name.rsplit_once('@')?;
-    Uuid::try_parse(uuid).is_ok().then_some(id)
+    let (id, suffix) = node_name.rsplit_once('@')?;
+    (suffix == STATIC || Uuid::try_parse(suffix).is_ok()).then_some(id)
 }
 
-pub(super) fn encode<'a>(names: impl IntoIterator<Item = &'a String>) -> Vec<u8> {
-    serde_json::to_vec(&Vec::from_iter(names)).expect("strings can be serialized")
+/// The first line of a member's node. The second is its list of partitions, which is usually the
+/// same for all members, and is then parsed only once.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Report {
+    /// Unique to one start of the member.
+    pub(super) incarnation: String,
+    pub(super) rebalance_delay_ms: u64,
+    pub(super) failing: BTreeMap<String, String>,
 }
 
-pub(super) fn decode(path: &str, data: &[u8]) -> Result<Names, Error> {
+impl Report {
+    /// Encodes a member's node, with as many of the `failing` partitions as fit.
+    pub(super) fn encode(&self, failing: &BTreeMap<String, String>, list: &[u8]) -> Vec<u8> {
+        let (mut report, mut bytes) = (self.clone(), list.len());
+        for (index, (name, message)) in failing.iter().enumerate() {
+            let message = if index < MAX_MESSAGES { message } else { "" };
+            bytes += encode(&(name, message)).len();
+            if bytes <= MAX_DATA_BYTES {
+                report.failing.insert(name.clone(), message.to_owned());
+            }
+        }
+        [&encode(&report), list].join(&b'\n')
+    }
+}
+
+/// Splits a member's node into its report and its list.
+pub(super) fn split_member(data: &[u8]) -> (&[u8], &[u8]) {
+    data.split_at(data.iter().position(|byte| *byte == b'\n').unwrap_or(0))
+}
+
+/// The content of a share's node. Times are the ensemble's, in milliseconds.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Assignment {
+    /// Only this incarnation follows the share, because another may list other partitions.
+    pub(super) incarnation: String,
+    pub(super) rebalance_delay_ms: u64,
+    pub(super) left_at: Option<u64>,
+    pub(super) partitions: Names,
+    pub(super) loans: BTreeMap<String, Loan>,
+}
+
+/// The record of a partition that has moved because it kept failing.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct Loan {
+    /// The node name of the member that it belongs to.
+    pub(super) home: String,
+    pub(super) moves: u32,
+    pub(super) moved_at: u64,
+}
+
+/// Encodes a list of partitions, after checking its limits.
+pub(super) fn encode_list(path: &str, names: &Names) -> Result<Vec<u8>, Error> {
+    let longest = names.iter().map(String::len).max().unwrap_or(0);
+    check_limit(path, longest, MAX_KEY_BYTES)?;
+    let data = encode(names);
+    check_limit(path, data.len(), MAX_DATA_BYTES)?;
+    Ok(data)
+}
+
+pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(value).expect("all keys are strings")
+}
+
+pub(super) fn decode<T: DeserializeOwned>(path: &str, data: &[u8]) -> Result<T, Error> {
     serde_json::from_slice(data).map_err(|error| {
-        let reason = format!("the node does not contain a list of partitions ({error}); delete it");
+        let reason = format!(
+            "the node does not contain a partitioner's data ({error}); restore the data, or choose \
+             another path"
+        );
         Error::new(path, ErrorKind::Deserialize(reason.into()))
     })
 }

@@ -4,93 +4,157 @@
 //! or edited assignment is repaired. Exclusion never depends on this task.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use futures_util::FutureExt as _;
-use zk_client::{Client, ZPathBuf};
+use futures_util::stream::select_all;
+use futures_util::{FutureExt as _, StreamExt as _};
+use serde::de::DeserializeOwned;
+use tokio::time::{Instant, timeout};
+use zk_client::{Client, CreateMode};
 
-use super::balance::{Member, Names, balance};
-use super::layout::{Paths, decode, encode, member_id};
+use super::balance::Names;
+use super::layout::{Paths, decode, encode, member_id, split_member};
+use super::plan::{Live, Members, Shares, next_deadline, plan};
 use crate::cache::{CachedNode, CuratorCache};
 use crate::error::Error;
 use crate::guard::Guard;
-use crate::telemetry;
+use crate::telemetry::{self, Level};
+use crate::znode::{MAX_DATA_BYTES, child_path};
 
 /// The size at which a transaction is split. It is half of the server's default request limit.
 const MAX_BATCH_BYTES: usize = 512 * 1024;
-/// An upper bound on the size of a write, apart from its path and data.
-const WRITE_OVERHEAD_BYTES: usize = 32;
+/// An allowance for the rest of a write, such as its ACL.
+const WRITE_OVERHEAD_BYTES: usize = 256;
 
-/// A member's new share.
+/// A change to a share's node.
 struct Write {
-    path: ZPathBuf,
-    version: i32,
+    path: String,
+    /// `None` to create the node.
+    version: Option<i32>,
+    /// Empty to delete the node.
     data: Vec<u8>,
     gained: usize,
+}
+
+/// The nodes that a round starts from.
+struct Nodes {
+    members: Vec<CachedNode>,
+    shares: Vec<CachedNode>,
+    set: Option<CachedNode>,
 }
 
 /// Rebalances after every change, until the client is closed or a request fails.
 pub(super) async fn lead(client: &Client, paths: &Paths, guard: &Guard) -> Result<(), Error> {
     let cache = |path| CuratorCache::builder(client, path).max_depth(1).start();
-    let (members, shares) = (cache(&paths.members)?, cache(&paths.assignments)?);
-    let (mut member_changes, mut share_changes) = (members.changes(), shares.changes());
+    let (members, shares, set) = (
+        cache(&paths.members)?,
+        cache(&paths.assignments)?,
+        cache(&paths.set)?,
+    );
+    let mut changes = select_all([&members, &shares, &set].map(CuratorCache::changes));
+    let mut levels = telemetry::partitions::group_levels(paths.root.as_path());
+    // Deadlines outlast a leader, so they use the ensemble's clock, which only a write reveals.
+    let stat = client.set_data(&paths.leader, "").idempotent().await?;
+    let (start, started) = (stat.mtime.max(0).cast_unsigned(), Instant::now());
     loop {
-        tokio::try_join!(members.sync(), shares.sync())?;
+        tokio::try_join!(members.sync(), shares.sync(), set.sync())?;
         // The snapshots below include these changes.
-        while let Some(Some(_)) = member_changes.next().now_or_never() {}
-        while let Some(Some(_)) = share_changes.next().now_or_never() {}
-        let members = members.children(&paths.members);
-        let writes = plan(client, &members, &shares.children(&paths.assignments));
-        match commit(client, paths, guard, writes).await {
-            // A member has left or its node was replaced, which also changes the cache.
-            Err(error) if error.is_no_node() || error.is_bad_version() => {}
+        while let Some(Some(_)) = changes.next().now_or_never() {}
+        let mut nodes = Nodes {
+            members: members.children(&paths.members),
+            shares: shares.children(&paths.assignments),
+            set: set.get(&paths.set),
+        };
+        nodes
+            .members
+            .retain(|node| member_id(node.name()).is_some());
+        nodes.shares.retain(|node| member_id(node.name()).is_some());
+        let now = start + started.elapsed().as_millis() as u64;
+        let (writes, deadline) = round(client, paths, &nodes, now, &mut levels);
+        let commit = async {
+            if !writes.is_empty() && shares.get(&paths.assignments).is_none() {
+                let parent = client.create(&paths.assignments, "");
+                parent.mode(CreateMode::Container).await?;
+            }
+            commit(client, paths, guard, writes).await
+        };
+        match commit.await {
+            // Another client has changed a node, which also changes the cache.
+            Err(error)
+                if error.is_no_node() || error.is_bad_version() || error.is_node_exists() => {}
             result => result?,
         }
         // If a stream ends or fails, so does the next sync.
-        tokio::select! {
-            _ = member_changes.next() => {}
-            _ = share_changes.next() => {}
-        }
+        let wait = deadline.map_or(Duration::MAX, |it| Duration::from_millis(it - now));
+        drop(timeout(wait, changes.next()).await);
     }
 }
 
-/// Returns the shares that must change. A member takes part once both of its nodes exist.
-fn plan(client: &Client, members: &[CachedNode], shares: &[CachedNode]) -> Vec<Write> {
-    let parse = |node: &CachedNode| {
-        let report = |error| client.report_background_error("ignoring an invalid node", error);
-        decode(node.path().as_str(), node.data())
-            .map_err(report)
-            .ok()
-    };
-    let shares: BTreeMap<_, _> = shares.iter().map(|node| (node.name(), node)).collect();
-    // Members rarely disagree, so each distinct list is parsed once.
-    let mut lists = BTreeMap::new();
-    let mut current = Vec::new();
-    for member in members {
-        if member_id(member.name()).is_some()
-            && let Some(&share) = shares.get(member.name())
-        {
-            lists.entry(member.data()).or_insert_with(|| parse(member));
-            current.push((member.data(), share, parse(share).unwrap_or_default()));
-        }
+/// Returns the shares that must change, and the time of the next round.
+fn round(
+    client: &Client,
+    paths: &Paths,
+    nodes: &Nodes,
+    now: u64,
+    [expected, failing]: &mut [Level; 2],
+) -> (Vec<Write>, Option<u64>) {
+    let share =
+        |node: &CachedNode| Some((node.name().to_owned(), parse(client, node, node.data())?));
+    let old: Shares = nodes.shares.iter().filter_map(share).collect();
+    // While the stored set is invalid, no partition is added or removed.
+    let assigned = || old.values().flat_map(|it| it.partitions.clone()).collect();
+    let set = nodes
+        .set
+        .as_ref()
+        .map(|node| parse(client, node, node.data()).unwrap_or_else(assigned));
+    let mut lists = BTreeMap::<_, Option<Names>>::new();
+    for node in nodes.members.iter().filter(|_| set.is_none()) {
+        let (_, list) = split_member(node.data());
+        lists
+            .entry(list)
+            .or_insert_with(|| parse(client, node, list));
     }
-    let nothing = Names::new();
-    let members = current.iter().map(|(list, _, assigned)| Member {
-        offered: lists[list].as_ref().unwrap_or(&nothing),
-        assigned,
+    let members = nodes.members.iter().filter_map(|node| {
+        let (report, list) = split_member(node.data());
+        let list_bytes = nodes.set.as_ref().map_or(list.len(), |it| it.data().len());
+        let live = Live {
+            offered: set.as_ref().or_else(|| lists[list].as_ref())?,
+            report: parse(client, node, report)?,
+            room: MAX_DATA_BYTES.saturating_sub(list_bytes),
+        };
+        Some((node.name(), live))
     });
-    let balanced = balance(&members.collect::<Vec<_>>());
-    let writes = current.iter().zip(balanced);
-    let writes = writes.filter_map(|((_, node, old), new)| {
-        let gained = new.iter().filter(|name| !old.contains(**name)).count();
-        let data = encode(new);
-        (data != node.data()).then(|| Write {
-            path: node.path().to_owned(),
-            version: node.stat().version,
-            data,
-            gained,
-        })
+    let members: Members<'_> = members.collect();
+    let new = plan(&members, &old, set.as_ref(), now);
+    expected.set(new.values().map(|it| it.partitions.len() as u64).sum());
+    failing.set(
+        members
+            .values()
+            .map(|it| it.report.failing.len() as u64)
+            .sum(),
+    );
+
+    let versions = nodes.shares.iter().map(|it| (it.name(), it.stat().version));
+    let versions: BTreeMap<_, _> = versions.collect();
+    let changed = new.keys().filter(|id| old.get(*id) != new.get(*id));
+    let removed = versions.keys().copied().filter(|id| !new.contains_key(*id));
+    let writes = changed.map(String::as_str).chain(removed).map(|id| {
+        let names = new.get(id).into_iter().flat_map(|it| &it.partitions);
+        let is_gained =
+            |name: &&String| old.get(id).is_none_or(|it| !it.partitions.contains(*name));
+        Write {
+            path: child_path(paths.assignments.as_path(), id),
+            version: versions.get(id).copied(),
+            data: new.get(id).map(encode).unwrap_or_default(),
+            gained: names.filter(is_gained).count(),
+        }
     });
-    writes.collect()
+    (writes.collect(), next_deadline(&new, now))
+}
+
+fn parse<T: DeserializeOwned>(client: &Client, node: &CachedNode, data: &[u8]) -> Option<T> {
+    let report = |error| client.report_background_error("ignoring an invalid node", error);
+    decode(node.path().as_str(), data).map_err(report).ok()
 }
 
 /// Commits `writes`, in a single transaction if they fit.
@@ -104,15 +168,19 @@ async fn commit(
     let mut writes = writes.into_iter().peekable();
     while writes.peek().is_some() {
         let (mut multi, mut bytes, mut moves) = (guard.fenced_multi(), 0, 0);
-        let size = |write: &Write| overhead + write.path.as_str().len() + write.data.len();
+        let size = |write: &Write| overhead + write.path.len() + write.data.len();
         while let Some(write) =
             writes.next_if(|it| bytes == 0 || bytes + size(it) < MAX_BATCH_BYTES)
         {
             bytes += size(&write);
             moves += write.gained;
-            multi
-                .set_data(write.path, write.data)
-                .version(write.version);
+            match write.version {
+                None => _ = multi.create(write.path, write.data),
+                Some(version) if write.data.is_empty() => {
+                    _ = multi.delete(write.path).version(version)
+                }
+                Some(version) => _ = multi.set_data(write.path, write.data).version(version),
+            }
         }
         multi.commit().await?;
         tracing::info!(path = %paths.root, moves, "reassigned partitions");

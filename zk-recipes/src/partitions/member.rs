@@ -4,115 +4,225 @@
 //! period, and the backoff after a failure.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::fmt;
 use std::panic::resume_unwind;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::task::{JoinError, JoinSet};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 use zk_client::{Client, ZPathBuf};
 
-use super::balance::Names;
-use super::layout::{Paths, decode};
+use super::health::{Failing, Health};
+use super::layout::{Assignment, Paths, Report, STATIC, child, decode, member_id};
 use super::leader::lead;
 use super::partition::Partition;
 use crate::cache::{CacheChange, CuratorCache};
 use crate::error::{Error, ErrorKind};
+use crate::guard::LossReason;
 use crate::guard::task::Job;
 use crate::leader::{LeaderSelector, LeaderSelectorHandle, LeaderState, LeaderTerm};
+use crate::locks::keyed::escape;
 use crate::nodes::PersistentNode;
+use crate::session::with_unlimited_retry;
+use crate::sync::Mutex;
 use crate::telemetry;
+use crate::znode::{child_names, child_path, read_readable_children};
 
 /// The delay before restarting a selector that has stopped, for example because of a conflict.
 const RESTART_DELAY: Duration = Duration::from_secs(10);
 /// How long a shutdown waits for a lock to be released, after its task has ended.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(1);
+/// The shortest time between two reports of failing partitions.
+const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The state that a member's tasks share.
 #[derive(Debug)]
 pub(super) struct Member {
     pub(super) client: Client,
     pub(super) paths: Paths,
-    pub(super) id: String,
+    /// The name of the member's nodes.
+    pub(super) name: String,
     pub(super) grace_period: Duration,
-    pub(super) partitions: BTreeMap<String, Slot>,
-}
-
-/// A partition that this member can run.
-#[derive(Debug)]
-pub(super) struct Slot {
-    pub(super) lock: ZPathBuf,
-    /// Each running task holds a clone.
-    pub(super) tasks: Arc<()>,
+    pub(super) report: Report,
+    /// The encoded list of the partitions that it can run.
+    pub(super) list: Vec<u8>,
+    pub(super) failing: Failing,
+    /// A reference is alive while the partition's task is running.
+    pub(super) tasks: Mutex<BTreeMap<String, Weak<()>>>,
 }
 
 impl Member {
     /// Follows the member's `share` until `shutdown` is canceled or the client is closed, and then
-    /// closes its `nodes`.
+    /// closes its `node`.
     pub(super) async fn run(
         self: Arc<Self>,
-        nodes: [PersistentNode; 2],
+        node: PersistentNode,
         share: CuratorCache,
         shutdown: CancellationToken,
         task: Job<Partition>,
     ) -> Result<(), Error> {
         let mut selectors = JoinSet::new();
-        let member = Arc::clone(&self);
-        let election = self.paths.leader.clone();
-        let rebalance = move |term| member.rebalance(term);
-        selectors.spawn(Arc::clone(&self).contend(election, shutdown.clone(), rebalance));
-
-        // Dropping an entry stops its partition.
-        let mut running = BTreeMap::new();
-        let mut changes = share.changes();
-        let mut result = loop {
-            let change = tokio::select! {
-                biased;
-                () = shutdown.cancelled() => break Ok(()),
-                change = changes.next() => change,
-                // A selector reports its own errors.
-                Some(stopped) = selectors.join_next() => match stopped {
-                    Err(error) if error.is_panic() => resume_unwind(error.into_panic()),
-                    _ => continue,
-                },
-            };
-            match change {
-                Some(Ok(CacheChange::Stale | CacheChange::Live)) => continue,
-                Some(Ok(_)) => {}
-                _ => break Err(Error::new(self.paths.root.as_str(), ErrorKind::Closed)),
-            }
-            let names = match share.get(share.path()) {
-                Some(node) => decode(node.path().as_str(), node.data()),
-                None => Ok(Names::new()),
-            };
-            // The leader reports and rewrites an invalid share.
-            let Ok(names) = names else { continue };
-            running.retain(|name, _| names.contains(name));
-            for name in names {
-                if let Some(slot) = self.partitions.get(&name)
-                    && !running.contains_key(&name)
-                {
-                    let stop = shutdown.child_token();
-                    running.insert(name.clone(), stop.clone().drop_guard());
-                    let (member, task) = (Arc::clone(&self), task.clone());
-                    let own = move |term| member.own(name, term, task);
-                    selectors.spawn(Arc::clone(&self).contend(slot.lock.clone(), stop, own));
-                }
-            }
+        selectors.spawn(Arc::clone(&self).run_for_leader(shutdown.clone()));
+        let result = tokio::select! {
+            biased;
+            () = shutdown.cancelled() => Ok(()),
+            error = self.follow(&share, &mut selectors, &shutdown, task) => Err(error),
+            never = self.report_failures(&node) => match never {},
         };
 
         // Leaving at once lets the next owners queue for the locks during the grace period.
         shutdown.cancel();
-        let [first, second] = nodes;
-        let (first, second, stopped) =
-            tokio::join!(first.close(), second.close(), selectors.join_all());
-        for step in [first, second].into_iter().chain(stopped) {
-            result = result.and(step);
+        let stopped = async {
+            let mut result = Ok(());
+            while let Some(stopped) = selectors.join_next().await {
+                result = result.and(self.joined(stopped));
+            }
+            result
+        };
+        let (left, stopped) = tokio::join!(node.close(), stopped);
+        result.and(left).and(stopped)?;
+        // Shares that remain are harmless, and the next leader deletes them.
+        if let Ok(Err(error)) = timeout(CLEANUP_TIMEOUT, self.delete_last_shares()).await {
+            tracing::debug!(%error, "failed to delete the shares of an empty group");
         }
-        result
+        Ok(())
+    }
+
+    /// Returns the result of one of the member's tasks, or resumes its panic.
+    pub(super) fn joined(&self, task: Result<Result<(), Error>, JoinError>) -> Result<(), Error> {
+        task.unwrap_or_else(|error| match error.try_into_panic() {
+            Ok(panic) => resume_unwind(panic),
+            Err(_) => Err(Error::lost(&self.paths.root, LossReason::RuntimeShutdown)),
+        })
+    }
+
+    /// Runs a selector for each partition in `share`, until the client is closed.
+    async fn follow(
+        self: &Arc<Self>,
+        share: &CuratorCache,
+        selectors: &mut JoinSet<Result<(), Error>>,
+        shutdown: &CancellationToken,
+        task: Job<Partition>,
+    ) -> Error {
+        // Dropping an entry stops its partition.
+        let mut running = BTreeMap::new();
+        let mut changes = share.changes();
+        loop {
+            let change = tokio::select! {
+                biased;
+                change = changes.next() => change,
+                Some(stopped) = selectors.join_next() => {
+                    // A selector reports its own errors.
+                    drop(self.joined(stopped));
+                    continue;
+                }
+            };
+            match change {
+                Some(Ok(CacheChange::Stale | CacheChange::Live)) => continue,
+                Some(Ok(_)) => {}
+                _ => return Error::new(self.paths.root.as_str(), ErrorKind::Closed),
+            }
+            let node = share.get(share.path());
+            let share = match node.map(|it| decode::<Assignment>(it.path().as_str(), it.data())) {
+                Some(Ok(share)) if share.incarnation == self.report.incarnation => share,
+                // The leader reports and rewrites an invalid share.
+                Some(Err(_)) => continue,
+                _ => Assignment::default(),
+            };
+            running.retain(|name, _| share.partitions.contains(name));
+            self.tasks.lock().retain(|_, task| task.strong_count() > 0);
+            for name in share.partitions {
+                running.entry(name).or_insert_with_key(|name| {
+                    let lock = self.paths.locks.join(&escape(name.as_bytes()));
+                    let lock = lock.expect("an escaped key is a valid node name");
+                    let has_failed = share.loans.contains_key(name);
+                    let health =
+                        Arc::new(Health::new(name.clone(), self.failing.clone(), has_failed));
+                    let (member, task, stop) =
+                        (Arc::clone(self), task.clone(), shutdown.child_token());
+                    let own = move |term| member.own(health, term, task);
+                    selectors.spawn(Arc::clone(self).contend(lock, stop.clone(), own));
+                    stop.drop_guard()
+                });
+            }
+        }
+    }
+
+    /// Keeps the failing partitions in the member's `node` up to date.
+    async fn report_failures(&self, node: &PersistentNode) -> Infallible {
+        let mut failing = self.failing.subscribe();
+        loop {
+            failing.changed().await.expect("the member has a sender");
+            let data = self.report.encode(&failing.borrow_and_update(), &self.list);
+            let mut delay = REPORT_INTERVAL;
+            if let Err(error) = node.set_data(data).await
+                && !error.is_closed()
+            {
+                self.client.report_background_error(
+                    "failed to report failing partitions; retrying",
+                    error,
+                );
+                failing.mark_changed();
+                delay = RESTART_DELAY;
+            }
+            sleep(delay).await;
+        }
+    }
+
+    async fn run_for_leader(self: Arc<Self>, stop: CancellationToken) -> Result<(), Error> {
+        if self.name.ends_with(STATIC)
+            && let Some(Err(error)) = stop.run_until_cancelled(self.evict_predecessors()).await
+            && !error.is_closed()
+        {
+            let context = "failed to remove an earlier incarnation from the election";
+            self.client.report_background_error(context, error);
+        }
+        let (member, election) = (Arc::clone(&self), self.paths.leader.clone());
+        self.contend(election, stop, move |term| member.rebalance(term))
+            .await
+    }
+
+    /// Removes earlier incarnations from the election, because a dead leader would stall the group
+    /// until its session expires. This is safe for a live one too, whose writes are fenced.
+    async fn evict_predecessors(&self) -> Result<(), Error> {
+        let (client, election) = (
+            with_unlimited_retry(&self.client),
+            self.paths.leader.as_path(),
+        );
+        for (name, node) in read_readable_children(&client, election).await? {
+            if node.data == self.name && node.stat.ephemeral_owner != client.session_id() {
+                client.delete_unique_in_background(child(election, &name)?.as_path());
+            }
+        }
+        Ok(())
+    }
+
+    /// Does the leader's cleanup if this member was the last one.
+    async fn delete_last_shares(&self) -> Result<(), zk_client::Error> {
+        let (client, parent) = (&self.client, self.paths.assignments.as_path());
+        let members = || child_names(client, self.paths.members.as_path());
+        if !members().await?.is_empty() {
+            return Ok(());
+        }
+        let mut multi = client.multi();
+        for (name, node) in read_readable_children(client, parent).await? {
+            let share = decode::<Assignment>(&name, &node.data);
+            if member_id(&name).is_some() && share.is_ok_and(|it| it.rebalance_delay_ms == 0) {
+                multi
+                    .delete(child_path(parent, &name))
+                    .version(node.stat.version);
+            }
+        }
+        // A member that has joined meanwhile may already have a share.
+        if members().await?.is_empty() {
+            multi.commit().await?;
+        }
+        Ok(())
     }
 
     /// Runs `job` whenever this member holds the lock at `path`, until `stop` is canceled.
@@ -127,7 +237,7 @@ impl Member {
         E: fmt::Display + Send + 'static,
     {
         let selector = LeaderSelector::builder(&self.client, &path)
-            .id(&self.id)
+            .id(&self.name)
             .auto_requeue()
             .grace_period(self.grace_period)
             .shutdown_token(stop.clone())
@@ -163,10 +273,10 @@ impl Member {
         result.unwrap_or(Ok(()))
     }
 
-    /// Runs the user's task for one term of owning the partition `name`.
+    /// Runs the user's task for one term of owning a partition.
     async fn own(
         self: Arc<Self>,
-        name: String,
+        health: Arc<Health>,
         term: LeaderTerm,
         task: Job<Partition>,
     ) -> Result<(), String> {
@@ -174,23 +284,27 @@ impl Member {
         let Some(guard) = term.guard().filter(|_| !cancellation.is_cancelled()) else {
             return Ok(());
         };
-        let _running = Arc::clone(&self.partitions[&name].tasks);
+        let (name, running) = (&health.name, Arc::new(()));
+        self.tasks
+            .lock()
+            .insert(name.clone(), Arc::downgrade(&running));
         let (path, token) = (self.paths.root.as_path(), guard.fencing_token());
-        let activity = telemetry::partitions::task(path, &name, token.get());
+        let activity = telemetry::partitions::task(path, name, token.get());
         let partition = Partition {
             name: name.clone(),
             guard,
             cancellation: cancellation.clone(),
         };
-        let result = match task.call(partition).instrument(activity.span()).await {
-            Ok(()) if cancellation.is_cancelled() => Ok(()),
-            Ok(()) => Err(format!(
-                "partition {name:?}: the task returned before it was canceled"
-            )),
-            Err(error) => Err(format!("partition {name:?}: {error}")),
+        let task = async {
+            task.call(partition).instrument(activity.span()).await?;
+            match cancellation.is_cancelled() {
+                true => Ok(()),
+                false => Err("the task returned before it was canceled".to_owned()),
+            }
         };
+        let result = health.observe(task, cancellation).await;
         activity.finish(if result.is_ok() { "released" } else { "failed" });
-        result
+        result.map_err(|error| format!("partition {name:?}: {error}"))
     }
 }
 

@@ -7,21 +7,22 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
-use zk_client::{Client, IntoPath, local_address};
+use zk_client::{Client, IntoPath, local_address, protected};
 
 use super::balance::Names;
-use super::layout::{Paths, child, encode, node_name};
-use super::member::{Member, Slot};
+use super::health::Failing;
+use super::layout::{Paths, Report, STATIC, child, encode_list};
+use super::member::Member;
 use super::partition::Partition;
-use super::share::Share;
+use super::status::GroupStatus;
 use crate::cache::CuratorCache;
 use crate::error::{Error, ErrorKind};
-use crate::guard::LossReason;
 use crate::guard::task::Job;
-use crate::locks::KeyedMutex;
 use crate::nodes::PersistentNode;
 use crate::operation::Operation;
-use crate::znode::{check_limit, check_size};
+use crate::session::with_unlimited_retry;
+use crate::sync::Mutex;
+use crate::znode::check_limit;
 
 const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 const MAX_ID_BYTES: usize = 256;
@@ -54,6 +55,7 @@ const MAX_ID_BYTES: usize = 256;
 ///   member can acquire it. See [`Guard::run`](crate::Guard::run) for the limits of that guarantee.
 /// * Shares differ by at most one. A join or leave moves as few partitions as that allows, and does
 ///   not interrupt the others.
+/// * A partition whose task keeps failing moves to another member, on top of that member's share.
 ///
 /// The member continues until it is shut down or its client is closed, and rejoins after a session
 /// expiry. It reports failed tasks and refused requests to [`Client::background_errors`]. Dropping
@@ -73,7 +75,8 @@ impl Partitioner {
     /// A name can be any string of up to 256 bytes. Repeated names count once.
     ///
     /// Members may list different partitions, for example during a deploy. Each partition then goes
-    /// to a member that lists it, so shares can differ by more than one.
+    /// to a member that lists it, so shares can differ by more than one. A [stored
+    /// set](Self::set_partitions) overrides all lists.
     pub fn builder<'p>(
         client: &Client,
         path: impl IntoPath<'p>,
@@ -83,35 +86,92 @@ impl Partitioner {
             client: client.clone(),
             path: path.into_path().into_owned(),
             partitions: partitions.into_iter().map(Into::into).collect(),
-            id: local_address().to_string(),
+            id: None,
+            rebalance_delay: Duration::ZERO,
             grace_period: DEFAULT_GRACE_PERIOD,
         }
     }
 
     /// Returns the partitions whose tasks are running on this member, sorted by name.
     pub fn owned(&self) -> Vec<String> {
-        let partitions = self.member.partitions.iter();
-        let running = partitions.filter(|(_, slot)| Arc::strong_count(&slot.tasks) > 1);
+        let tasks = self.member.tasks.lock();
+        let running = tasks.iter().filter(|(_, task)| task.strong_count() > 0);
         running.map(|(name, _)| name.clone()).collect()
     }
 
-    /// Reads the share of every member.
+    /// Reads the share of every member, and which partitions are failing or have no owner.
     ///
     /// # Errors
     ///
-    /// Same as [`Share::read_all`].
+    /// Same as [`GroupStatus::read`].
     ///
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub fn assignment(&self) -> Operation<'_, Vec<Share>> {
-        Share::read_all(&self.member.client, &self.member.paths.root)
+    pub fn status(&self) -> Operation<'_, GroupStatus> {
+        GroupStatus::read(&self.member.client, &self.member.paths.root)
     }
 
-    /// Leaves the group, and hands this member's partitions to the others.
+    /// Replaces the partitions of the whole group. One call, on any member, is enough.
+    ///
+    /// New partitions go to the smallest shares, and removed ones are canceled. Others move only if
+    /// a removal has left the shares uneven. This returns once the set is stored in ZooKeeper. It
+    /// then overrides the list of every member, even after all of them have restarted, until
+    /// [`reset_partitions`](Self::reset_partitions) is called.
+    ///
+    /// # Errors
+    ///
+    /// * [`TooLarge`](ErrorKind::TooLarge) if a name is longer than 256 bytes, or the names do not
+    ///   fit in one node.
+    /// * [`Request`](ErrorKind::Request) if the server rejects the write, or the [`Operation`] gives
+    ///   up.
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+    ///
+    /// # Cancellation
+    ///
+    /// If the operation is dropped, it may still take effect.
+    pub fn set_partitions(
+        &self,
+        partitions: impl IntoIterator<Item = impl Into<String>>,
+    ) -> Operation<'_, ()> {
+        self.store_set(Some(partitions.into_iter().map(Into::into).collect()))
+    }
+
+    /// Removes the [stored set](Self::set_partitions), if any, so that the members' lists apply.
+    ///
+    /// # Errors
+    ///
+    /// [`Request`](ErrorKind::Request) or [`Closed`](ErrorKind::Closed), as for `set_partitions`.
+    ///
+    /// # Cancellation
+    ///
+    /// If the operation is dropped, it may still take effect.
+    pub fn reset_partitions(&self) -> Operation<'_, ()> {
+        self.store_set(None)
+    }
+
+    fn store_set(&self, names: Option<Names>) -> Operation<'_, ()> {
+        let Member { client, paths, .. } = &*self.member;
+        Operation::write(client, paths.root.as_str(), async move {
+            let client = with_unlimited_retry(client);
+            let Some(names) = names else {
+                return Ok(client.delete(&paths.set).idempotent().quietly().await?);
+            };
+            let create = client.create(&paths.set, encode_list(paths.root.as_str(), &names)?);
+            create
+                .with_container_parents()
+                .or_set_data()
+                .idempotent()
+                .await?;
+            Ok(())
+        })
+    }
+
+    /// Leaves the group, and hands this member's partitions to the others after its [rebalance
+    /// delay](PartitionerBuilder::rebalance_delay).
     ///
     /// Each task has its [token](Partition::cancellation_token) canceled, and is dropped after the
-    /// [grace period](PartitionerBuilder::grace_period). This call returns within three seconds
+    /// [grace period](PartitionerBuilder::grace_period). This call returns within four seconds
     /// after the last task has ended, even during an outage.
     ///
     /// # Errors
@@ -131,12 +191,7 @@ impl Partitioner {
     #[doc(alias = "finish")]
     pub async fn shutdown(self) -> Result<(), Error> {
         drop(self.shutdown);
-        let path = &self.member.paths.root;
-        match self.task.await.map_err(|error| error.try_into_panic()) {
-            Ok(result) => result,
-            Err(Ok(panic)) => std::panic::resume_unwind(panic),
-            Err(Err(_)) => Err(Error::lost(path, LossReason::RuntimeShutdown)),
-        }
+        self.member.joined(self.task.await)
     }
 }
 
@@ -147,17 +202,32 @@ pub struct PartitionerBuilder {
     client: Client,
     path: String,
     partitions: Names,
-    id: String,
+    id: Option<String>,
+    rebalance_delay: Duration,
     grace_period: Duration,
 }
 
 impl PartitionerBuilder {
-    /// Sets the name of this member in the assignment. Defaults to this host's address.
+    /// Sets the identity of this member, which must be unique in the group and should survive a
+    /// restart.
     ///
-    /// The id is only a label. Members with the same id get separate shares.
-    #[doc(alias = "identifier")]
+    /// An id has one share, which the most recently started member with that id inherits. An older
+    /// one that is still running logs a warning, and stands by until the newer one has left.
+    ///
+    /// Without an id, every start is a new member that is labeled with this host's address. In a
+    /// crash loop, each of them keeps a share until its session expires.
+    #[doc(alias("identifier", "group.instance.id"))]
     pub fn id(mut self, id: impl Into<String>) -> Self {
-        self.id = id.into();
+        self.id = Some(id.into());
+        self
+    }
+
+    /// Sets how long this member's share waits for its next incarnation, after a shutdown or a
+    /// session expiry. Defaults to zero, and requires an [id](Self::id).
+    ///
+    /// A restart within the delay moves no partitions. They have no owner meanwhile.
+    pub fn rebalance_delay(mut self, delay: Duration) -> Self {
+        self.rebalance_delay = delay;
         self
     }
 
@@ -176,12 +246,14 @@ impl PartitionerBuilder {
     /// Whenever the member gains a partition, it calls a new clone of `task` on a new tokio task.
     /// The task should run until its [token](Partition::cancellation_token) is canceled. If it
     /// fails, panics or returns before then, the member reports that, and restarts it after a
-    /// backoff of 250 ms to 10 s.
+    /// backoff of 250 ms to 10 s. After at least three failures in a row, over at least ten
+    /// seconds, the partition is [failing](super::Share::failing) and moves to another member.
     ///
     /// # Errors
     ///
     /// * [`BadPath`](ErrorKind::BadPath) if the path or the id is malformed.
     /// * [`BadName`](ErrorKind::BadName) if the id contains a slash.
+    /// * [`InvalidArgument`](ErrorKind::InvalidArgument) if there is a rebalance delay but no id.
     /// * [`TooLarge`](ErrorKind::TooLarge) if the id or a name is longer than 256 bytes, or the
     ///   names do not fit in one node.
     ///
@@ -199,17 +271,17 @@ impl PartitionerBuilder {
 
     fn start_task(self, task: Job<Partition>) -> Result<Partitioner, Error> {
         let member = Arc::new(self.into_member()?);
-        let (client, name) = (&member.client, node_name(&member.id));
-        let list = child(member.paths.members.as_path(), &name)?;
-        let share = child(member.paths.assignments.as_path(), &name)?;
-        let names = check_size(list.as_path(), encode(member.partitions.keys()).into())?;
-        let nodes = [
-            PersistentNode::start(client, &list, names)?,
-            PersistentNode::start(client, &share, encode([]))?,
-        ];
+        let client = &member.client;
+        let node = child(member.paths.members.as_path(), &member.name)?;
+        let share = child(member.paths.assignments.as_path(), &member.name)?;
+        let data = member.report.encode(&BTreeMap::new(), &member.list);
+        let node = PersistentNode::builder(client, &node)
+            .data(data)
+            .take_over()
+            .start()?;
         let share = CuratorCache::builder(client, &share).single_node();
         let shutdown = CancellationToken::new();
-        let run = Arc::clone(&member).run(nodes, share.start()?, shutdown.clone(), task);
+        let run = Arc::clone(&member).run(node, share.start()?, shutdown.clone(), task);
         Ok(Partitioner {
             member,
             shutdown: shutdown.drop_guard(),
@@ -219,24 +291,36 @@ impl PartitionerBuilder {
 
     fn into_member(self) -> Result<Member, Error> {
         let paths = Paths::new(&self.path)?;
-        check_limit(&self.path, self.id.len(), MAX_ID_BYTES)?;
-        if self.id.contains('/') {
-            return Err(Error::new(self.path, ErrorKind::BadName(self.id)));
-        }
-        // Only used to turn names into paths.
-        let locks = KeyedMutex::new(&self.client, &paths.locks)?;
-        let mut partitions = BTreeMap::new();
-        for name in self.partitions {
-            let lock = locks.key(&name)?.path().to_owned();
-            let tasks = Arc::default();
-            partitions.insert(name, Slot { lock, tasks });
-        }
+        let incarnation = protected::random_id().to_string();
+        let name = match self.id {
+            Some(id) if id.contains('/') => {
+                return Err(Error::new(self.path, ErrorKind::BadName(id)));
+            }
+            Some(id) => {
+                check_limit(&self.path, id.len(), MAX_ID_BYTES)?;
+                format!("{id}@{STATIC}")
+            }
+            None if self.rebalance_delay.is_zero() => format!("{}@{incarnation}", local_address()),
+            None => {
+                let reason =
+                    "rebalance_delay requires an id that the member keeps when it restarts";
+                return Err(Error::new(self.path, ErrorKind::InvalidArgument(reason)));
+            }
+        };
+        let delay = self.rebalance_delay.as_millis();
         Ok(Member {
+            list: encode_list(&self.path, &self.partitions)?,
             client: self.client,
             paths,
-            id: self.id,
+            name,
             grace_period: self.grace_period,
-            partitions,
+            report: Report {
+                incarnation,
+                rebalance_delay_ms: delay.try_into().unwrap_or(u64::MAX),
+                ..Report::default()
+            },
+            failing: Failing::default(),
+            tasks: Mutex::default(),
         })
     }
 }

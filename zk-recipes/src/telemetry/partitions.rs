@@ -4,9 +4,9 @@ use tracing::field::Empty;
 use tracing::info_span;
 use zk_proto::ZPath;
 
-use super::Activity;
+use super::{Activity, Level};
 
-pub(crate) use self::recorder::count_moves;
+pub(crate) use self::recorder::{count_moves, group_levels};
 
 /// Starts the task of the partition `name`.
 pub(crate) fn task(path: ZPath<'_>, name: &str, token: u64) -> Activity {
@@ -19,23 +19,32 @@ pub(crate) fn task(path: ZPath<'_>, name: &str, token: u64) -> Activity {
 
 #[cfg(feature = "metrics")]
 mod recorder {
-    use metrics::{Unit, counter, describe_counter, describe_gauge, describe_histogram};
+    use metrics::{Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge};
 
-    use super::ZPath;
+    use super::{Level, ZPath};
     use crate::telemetry::enabled::{PathLabels, Timer};
 
     const OWNED: &str = "zk_recipes_partitions_owned";
+    const EXPECTED: &str = "zk_recipes_partitions_expected";
+    const FAILING: &str = "zk_recipes_partitions_failing";
     const TASK: &str = "zk_recipes_partition_task_seconds";
     const MOVES: &str = "zk_recipes_partition_moves_total";
 
     static PATHS: PathLabels = PathLabels::new(|| {
         describe_gauge!(OWNED, Unit::Count, "Partitions whose tasks are running");
+        describe_gauge!(EXPECTED, Unit::Count, "Partitions in the group");
+        describe_gauge!(FAILING, Unit::Count, "Partitions whose tasks keep failing");
         describe_histogram!(TASK, Unit::Seconds, "Duration of a partition's task");
         describe_counter!(MOVES, Unit::Count, "Partitions assigned to a new owner");
     });
 
     pub(super) fn start(path: ZPath<'_>) -> Timer {
         Timer::start(OWNED, TASK, vec![PATHS.label(path)])
+    }
+
+    /// Returns the leader's counts of all partitions, and of the failing ones.
+    pub(crate) fn group_levels(path: ZPath<'_>) -> [Level; 2] {
+        [EXPECTED, FAILING].map(|name| Level((gauge!(name, vec![PATHS.label(path)]), 0.0)))
     }
 
     pub(crate) fn count_moves(path: ZPath<'_>, moves: usize) {
@@ -45,11 +54,15 @@ mod recorder {
 
 #[cfg(not(feature = "metrics"))]
 mod recorder {
-    use super::ZPath;
+    use super::{Level, ZPath};
     use crate::telemetry::disabled::Timer;
 
     pub(super) fn start(_path: ZPath<'_>) -> Timer {
         Timer
+    }
+
+    pub(crate) fn group_levels(_path: ZPath<'_>) -> [Level; 2] {
+        [Level(), Level()]
     }
 
     pub(crate) fn count_moves(_path: ZPath<'_>, _moves: usize) {}

@@ -2,27 +2,27 @@
 
 use testkit::wait::with_timeout;
 use tests::partition_owners::{Owners, names};
-use zk_recipes::partitions::{Partitioner, Share};
+use zk_recipes::partitions::{GroupStatus, Partitioner};
 
 use crate::support::{
-    assert_kind, child_names, create, ok, replace_session, setup, setup_pair, wait_for,
+    assert_kind, child_names, create, fails, ok, replace_session, setup, setup_pair, wait_for,
 };
 
 #[tokio::test]
 async fn join_and_leave_move_only_the_members_own_share() {
     let (fixture, observer) = setup("partitions-move").await;
     let (path, owners) = (&fixture.path, Owners::default());
-    // All members have the same id.
-    let builder = async || Partitioner::builder(&fixture.client().await, path, names(13)).id("web");
+    let builder = async || Partitioner::builder(&fixture.client().await, path, names(13));
     let first = owners.join(0, builder().await);
     let second = owners.join(1, builder().await);
     let before = owners.settle(13, 0..2).await;
     let third = owners.join(2, builder().await);
     assert_eq!(owners.settle(13, 0..3).await - before, 4);
 
-    let shares = ok(Share::read_all(&observer, path)).await;
-    assert_eq!(shares, ok(third.assignment()).await);
-    assert!(shares.iter().all(|share| share.member == "web"));
+    let status = ok(GroupStatus::read(&observer, path)).await;
+    assert_eq!(status, ok(third.status()).await);
+    assert_eq!((status.partitions, status.unowned.len()), (13, 0));
+    let shares = status.shares;
     for member in [&first, &second, &third] {
         assert!(shares.iter().any(|it| it.partitions == member.owned()));
     }
@@ -97,8 +97,8 @@ async fn foreign_nodes_are_left_alone_and_a_damaged_share_is_repaired() {
     client.set_data(&share, "oops").await.unwrap();
     let error = with_timeout(errors.next()).await.unwrap().to_string();
     assert!(error.contains(&share), "{error}");
-    wait_for("the repair", async || member.assignment().await.is_ok()).await;
-    assert_eq!(ok(member.assignment()).await[0].partitions, names(4));
+    wait_for("the repair", async || member.status().await.is_ok()).await;
+    assert_eq!(ok(member.status()).await.shares[0].partitions, names(4));
     assert_eq!(owners.starts(), 4);
     for node in &foreign {
         assert_eq!(client.get_data(node).await.unwrap().stat.version, 0);
@@ -118,4 +118,49 @@ async fn oversized_or_malformed_arguments_are_rejected() {
     assert_kind!(start(&"x".repeat(257), names(1)), TooLarge { .. });
     assert_kind!(start("a/b", names(1)), BadName(_));
     assert_kind!(start("\0", names(1)), BadPath(_));
+    let anonymous = Partitioner::builder(&client, &fixture.path, ["a"]);
+    let anonymous = anonymous
+        .rebalance_delay(std::time::Duration::MAX)
+        .start(async |_| Ok::<_, String>(()));
+    assert_kind!(anonymous.unwrap_err(), InvalidArgument(_));
+}
+
+#[tokio::test]
+async fn set_changes_at_run_time_and_outlives_the_member_that_changed_it() {
+    let (fixture, client) = setup("partitions-set").await;
+    let (path, owners) = (&fixture.path, Owners::default());
+    let join = |id| owners.join(id, Partitioner::builder(&client, path, names(100)));
+    let [first, second, third] = [0, 1, 2].map(join);
+    let before = owners.settle(100, 0..3).await;
+    for member in [&first, &second, &third] {
+        ok(member.set_partitions(names(101))).await;
+        assert_eq!(owners.settle(101, 0..3).await - before, 1);
+    }
+    ok(third.shutdown()).await;
+    let _restarted = join(2);
+    owners.settle(101, 0..3).await;
+    assert!(ok(first.status()).await.has_stored_set);
+    assert_kind!(
+        fails(first.set_partitions(["x".repeat(257)])).await,
+        TooLarge { .. }
+    );
+    ok(first.reset_partitions()).await;
+    owners.settle(100, 0..3).await;
+}
+
+#[tokio::test]
+async fn newer_member_with_the_same_id_takes_over_until_it_leaves() {
+    let (fixture, client, other) = setup_pair("partitions-same-id").await;
+    let (path, owners) = (&fixture.path, Owners::default());
+    let builder = |client, count| Partitioner::builder(client, path, names(count)).id("web");
+    let _old = owners.join(0, builder(&client, 4));
+    for client in [&other, &client] {
+        let before = owners.settle(4, [0]).await;
+        // It must not start the inherited partition that it does not list.
+        let new = owners.join(1, builder(client, 3));
+        assert_eq!(owners.settle(3, [1]).await - before, 3);
+        assert_eq!(ok(new.status()).await.shares.len(), 1);
+        ok(new.shutdown()).await;
+    }
+    owners.settle(4, [0]).await;
 }

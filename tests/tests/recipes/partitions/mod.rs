@@ -2,3 +2,4 @@
 
 mod basics;
 mod simulated;
+mod simulated_deploys;

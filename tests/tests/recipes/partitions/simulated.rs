@@ -172,7 +172,7 @@ async fn assignment_that_exceeds_the_request_limit_is_written_in_parts() {
     sleep(SECOND).await;
     election.release().await.unwrap();
     assert_eq!(owners.settle(720, 0..2).await, 720);
-    assert_eq!(members[0].assignment().await.unwrap().len(), 2);
+    assert_eq!(members[0].status().await.unwrap().shares.len(), 2);
 }
 
 /// Returns the tasks started and the requests sent until `members` have settled and are idle.
@@ -237,7 +237,13 @@ async fn partitions_never_have_two_owners_under_chaos() {
             proxy.latency(Duration::from_millis(1));
             let faults = tokio::spawn(network_faults(proxy.clone(), rng.fork()));
             let cleanup = random_millis(&mut rng, 5_000);
-            let member = owners.join_with(id, builder(&client, PARTITIONS), async move |it| {
+            let mut builder = builder(&client, PARTITIONS);
+            if id < 2 {
+                builder = builder
+                    .id(id.to_string())
+                    .rebalance_delay(random_millis(&mut rng, 5_000));
+            }
+            let member = owners.join_with(id, builder, async move |it| {
                 it.cancellation_token().cancelled().await;
                 sleep(cleanup).await;
                 Ok(())

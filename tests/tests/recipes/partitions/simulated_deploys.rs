@@ -1,0 +1,255 @@
+//! Tests of partition assignment under bad deploys, restarts and crash loops.
+
+use std::time::Duration;
+
+use tests::partition_owners::{Owners, names};
+use tests::server::TestServer;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+use zk_client::Client;
+use zk_recipes::partitions::{Partition, Partitioner, PartitionerBuilder};
+
+use crate::locks::helpers::proxied;
+
+const PATH: &str = "/group";
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_secs(60);
+const SESSION: Duration = Duration::from_secs(40);
+
+struct Group {
+    server: TestServer,
+    owners: Owners,
+    names: Vec<String>,
+}
+
+impl Group {
+    fn new(partitions: usize) -> Self {
+        Self {
+            server: TestServer::simulated(SECOND),
+            owners: Owners::default(),
+            names: names(partitions),
+        }
+    }
+
+    fn builder_on(&self, client: &Client, id: usize) -> PartitionerBuilder {
+        Partitioner::builder(client, PATH, &self.names).id(format!("web-{id}"))
+    }
+
+    async fn builder(&self, id: usize) -> PartitionerBuilder {
+        self.builder_on(&self.server.client(SESSION).await, id)
+    }
+
+    async fn join(&self, id: usize) -> Partitioner {
+        self.owners.join(id, self.builder(id).await)
+    }
+
+    /// Starts a member whose tasks fail after `delay` if `fails` accepts their names.
+    async fn join_failing(
+        &self,
+        id: usize,
+        delay: Duration,
+        fails: impl Fn(&str) -> bool + Clone + Send + 'static,
+    ) -> Partitioner {
+        let task = async move |partition: Partition| {
+            let stop = partition.cancellation_token();
+            if fails(partition.name()) && stop.run_until_cancelled(sleep(delay)).await.is_some() {
+                return Err("disk full".to_owned());
+            }
+            stop.cancelled().await;
+            Ok(())
+        };
+        self.owners.join_with(id, self.builder(id).await, task)
+    }
+
+    /// Starts a member, and kills it after two seconds.
+    async fn join_and_crash(&self, id: usize) {
+        let (client, proxy) = proxied(&self.server, SESSION).await;
+        let _member = self.owners.join(id, self.builder_on(&client, id));
+        sleep(SECOND * 2).await;
+        proxy.blackhole(true);
+    }
+
+    fn unowned(&self) -> Vec<String> {
+        let names = self.names.iter().cloned();
+        names.filter(|it| self.owners.owner(it).is_none()).collect()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn crash_loop_idles_only_the_members_own_share() {
+    let group = Group::new(120);
+    let _members = [
+        group.join(0).await,
+        group.join(1).await,
+        group.join(2).await,
+    ];
+    let before = group.owners.settle(120, 0..3).await;
+    for _ in 0..12 {
+        group.join_and_crash(3).await;
+        sleep(SECOND * 3).await;
+        assert_eq!(group.unowned().len(), 30);
+    }
+    let fixed = group.join(3).await;
+    sleep(SECOND).await;
+    assert_eq!(fixed.status().await.unwrap().unowned, group.unowned());
+    assert_eq!(group.owners.settle(120, 0..4).await - before, 60);
+}
+
+#[tokio::test(start_paused = true)]
+async fn restarted_leader_does_not_wait_for_its_predecessors_session() {
+    let group = Group::new(4);
+    let client = group.server.client(SESSION).await;
+    let (crashing, proxy) = proxied(&group.server, SESSION).await;
+    let idle = |client| Partitioner::builder(client, PATH, names(0)).id("web-0");
+    let _crashed = group.owners.join(0, idle(&crashing));
+    sleep(SECOND).await;
+    proxy.blackhole(true);
+    let _members = [group.owners.join(0, idle(&client)), group.join(1).await];
+    sleep(SECOND).await;
+    assert!(group.unowned().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn partitions_leave_a_failing_member_until_it_is_replaced() {
+    for delay in [Duration::ZERO, SECOND * 30] {
+        let group = Group::new(30);
+        let _members = [group.join(0).await, group.join(1).await];
+        group.owners.settle(30, 0..2).await;
+        let broken = group.join_failing(2, delay, |_| true).await;
+        sleep(delay * 3 + SECOND * 25).await;
+        let before = group.owners.settle(30, 0..2).await;
+
+        let _fixed = group.join(2).await;
+        assert_eq!(group.owners.settle(30, 0..3).await - before, 10);
+        broken.shutdown().await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_member_gets_partitions_of_every_kind() {
+    let patterns = [["clicks-#", "refunds-#"], ["#-clicks", "#-refunds"]];
+    for kinds in patterns {
+        let mut group = Group::new(0);
+        let names = (0..8).flat_map(|n| kinds.map(|kind| kind.replace('#', &n.to_string())));
+        group.names.extend(names);
+        let _first = group.join(0).await;
+        group.owners.settle(16, [0]).await;
+        let second = group.join(1).await;
+        group.owners.settle(16, 0..2).await;
+        let owned = second.owned();
+        let clicks = owned.iter().filter(|name| name.contains("clicks")).count();
+        assert!((3..=5).contains(&clicks), "{owned:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn partition_that_fails_everywhere_is_reported_and_moves_rarely() {
+    let (group, mut members) = (Group::new(9), Vec::new());
+    let visits = watch::Sender::new(Vec::new());
+    for id in 0..3 {
+        let visits = visits.clone();
+        let fails = move |name: &str| {
+            visits.send_modify(|it| it.push((id, name.to_owned())));
+            assert_ne!(name, "p004", "bad record");
+            false
+        };
+        members.push(group.join_failing(id, SECOND, fails).await);
+    }
+    sleep(SECOND * 5).await;
+    visits.send_modify(Vec::clear);
+    sleep(MINUTE * 6).await;
+    let mut visits = visits.borrow().clone();
+    visits.dedup();
+    assert!(
+        visits.len() == 5 && visits.iter().all(|it| it.1 == "p004"),
+        "{visits:?}"
+    );
+    let status = members[0].status().await.unwrap();
+    let mut failing = status.shares.iter().flat_map(|it| it.failing.get("p004"));
+    assert!(failing.next().unwrap().contains("bad record"));
+    assert_eq!(status.unowned, ["p004"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn partitions_return_to_a_member_that_recovers() {
+    let (group, started) = (Group::new(6), Instant::now());
+    let healthy = group.join(0).await;
+    let _other = group
+        .join_failing(1, SECOND, move |_| started.elapsed() < MINUTE * 3)
+        .await;
+    sleep(MINUTE * 4).await;
+    let status = healthy.status().await.unwrap();
+    assert_eq!(
+        Vec::from_iter(status.shares[0].borrowed.values()),
+        ["web-1"; 3]
+    );
+    sleep(MINUTE * 4).await;
+    assert!(healthy.owned().len() == 3 && group.unowned().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn brief_or_rare_failures_move_nothing() {
+    for (delay, outage) in [(Duration::ZERO, SECOND * 9), (MINUTE * 5, Duration::MAX)] {
+        let (group, started) = (Group::new(6), Instant::now());
+        let healthy = group.join(0).await;
+        let _other = group
+            .join_failing(1, delay, move |_| started.elapsed() < outage)
+            .await;
+        while started.elapsed() < MINUTE + delay * 3 {
+            sleep(SECOND * 10).await;
+            assert_eq!(healthy.owned().len(), 3);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn rolling_restart_within_the_rebalance_delay_moves_nothing() {
+    let group = Group::new(10);
+    let join = async |id| {
+        group
+            .owners
+            .join(id, group.builder(id).await.rebalance_delay(MINUTE))
+    };
+    let mut members = vec![join(0).await, join(1).await, join(2).await];
+    let before = group.owners.settle(10, 0..3).await;
+    for id in 0..3 {
+        let share = members[0].owned();
+        members.remove(0).shutdown().await.unwrap();
+        sleep(SECOND * 59).await;
+        let status = members[0].status().await.unwrap();
+        assert!(!status.shares[id].is_live && status.unowned == share);
+        members.push(join(id).await);
+        group.owners.settle(10, 0..3).await;
+        assert_eq!(members[2].owned(), share);
+    }
+    assert_eq!(group.owners.starts() - before, 10);
+
+    // A change of leader does not extend the delay.
+    let left = Instant::now();
+    members.remove(2).shutdown().await.unwrap();
+    sleep(SECOND * 30).await;
+    members.remove(0).shutdown().await.unwrap();
+    members.push(join(0).await);
+    group.owners.settle(10, 0..2).await;
+    assert_eq!(left.elapsed().as_secs(), 60);
+}
+
+#[tokio::test(start_paused = true)]
+async fn group_recovers_from_deleted_nodes_and_keeps_running_with_an_invalid_set() {
+    let group = Group::new(6);
+    let _members = [group.join(0).await, group.join(1).await];
+    let client = group.server.client(SESSION).await;
+    for parent in ["members", "assignments", "leader"] {
+        group.owners.settle(6, 0..2).await;
+        let (path, mut multi) = (format!("{PATH}/{parent}"), client.multi());
+        for name in client.get_children(&path).await.unwrap().names {
+            multi.delete(format!("{path}/{name}"));
+        }
+        multi.delete(&path);
+        multi.commit().await.unwrap();
+        sleep(SECOND * 5).await;
+    }
+    client.create("/group/partitions", "oops").await.unwrap();
+    let _third = group.join(2).await;
+    group.owners.settle(6, 0..3).await;
+}

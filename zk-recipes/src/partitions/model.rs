@@ -1,0 +1,188 @@
+//! Drives [`plan`] through random joins, restarts, bad deploys, set changes and deleted shares.
+
+use std::collections::BTreeMap;
+
+use super::balance::Names;
+use super::layout::{Report, encode};
+use super::plan::{Live, MIN_STAY_MS, Members, Shares, next_deadline, plan};
+
+const HOUR_MS: u64 = 3_600_000;
+const DELAY_MS: u64 = 60_000;
+
+#[derive(Default)]
+struct Model {
+    now: u64,
+    set: Names,
+    /// Each live member's report, and whether all of its tasks fail.
+    members: BTreeMap<String, (Report, bool)>,
+    /// The partitions that fail on every member.
+    poison: Names,
+    shares: Shares,
+    room: Option<usize>,
+}
+
+impl Model {
+    fn new(members: usize, partitions: usize) -> Self {
+        let mut model = Self::default();
+        model.set.extend((0..partitions).map(|n| n.to_string()));
+        (0..members).for_each(|id| model.start(&id.to_string(), 0, false));
+        model.round();
+        model
+    }
+
+    fn start(&mut self, id: &str, rebalance_delay_ms: u64, is_broken: bool) {
+        self.now += 1;
+        let report = Report {
+            incarnation: self.now.to_string(),
+            rebalance_delay_ms,
+            ..Report::default()
+        };
+        self.members.insert(id.to_owned(), (report, is_broken));
+    }
+
+    fn owners(&self) -> BTreeMap<String, String> {
+        let mut owners = BTreeMap::new();
+        for (id, share) in &self.shares {
+            for name in &share.partitions {
+                assert_eq!(owners.insert(name.clone(), id.clone()), None);
+            }
+        }
+        owners
+    }
+
+    /// Plans once, checks the invariants, and returns the partitions that have a new owner.
+    fn round(&mut self) -> Names {
+        let before = self.owners();
+        let members = self.members.iter().map(|(id, (report, is_broken))| {
+            let mut report = report.clone();
+            let share = self
+                .shares
+                .get(id)
+                .filter(|it| it.incarnation == report.incarnation);
+            let names = share.into_iter().flat_map(|it| &it.partitions);
+            let failing = names.filter(|name| *is_broken || self.poison.contains(*name));
+            report.failing = failing.map(|name| (name.clone(), String::new())).collect();
+            let (offered, room) = (&self.set, self.room.unwrap_or(usize::MAX));
+            (
+                id.as_str(),
+                Live {
+                    report,
+                    offered,
+                    room,
+                },
+            )
+        });
+        let members: Members<'_> = members.collect();
+        self.shares = plan(&members, &self.shares, Some(&self.set), self.now);
+        let again = plan(&members, &self.shares, Some(&self.set), self.now);
+        assert_eq!(again, self.shares, "the leader would never stop writing");
+
+        let mut after = self.owners();
+        assert!(members.is_empty() || after.keys().eq(&self.set));
+        let mut homes: BTreeMap<_, _> = members.keys().map(|id| (*id, 0)).collect();
+        for (name, id) in &after {
+            let share = &self.shares[id];
+            assert!(members.contains_key(&**id) || share.left_at.unwrap() + DELAY_MS > self.now);
+            let home = share.loans.get(name).map_or(id, |loan| &loan.home);
+            homes.entry(home).and_modify(|count| *count += 1);
+        }
+        let smallest = homes.values().min().unwrap_or(&0);
+        assert!(homes.values().all(|it| it - smallest <= 1), "{homes:?}");
+        after.retain(|name, id| before.get(name) != Some(id));
+        after.into_keys().collect()
+    }
+
+    /// Plans whenever a leader would, and returns every move with its time.
+    fn run_for(&mut self, ms: u64) -> Vec<(u64, String)> {
+        let (end, mut moves) = (self.now + ms, Vec::new());
+        loop {
+            let before = self.shares.clone();
+            moves.extend(self.round().into_iter().map(|name| (self.now, name)));
+            if before == self.shares && self.now == end {
+                return moves;
+            } else if before == self.shares {
+                self.now = next_deadline(&self.shares, self.now)
+                    .unwrap_or(end)
+                    .min(end);
+            }
+        }
+    }
+
+    fn is_healthy(&self) -> bool {
+        let mut shares = self.shares.values();
+        self.poison.is_empty()
+            && self.members.values().all(|(_, is_broken)| !is_broken)
+            && shares.all(|it| it.loans.is_empty() && it.left_at.is_none())
+    }
+
+    fn random_event(&mut self, rng: &mut fastrand::Rng, has_failures: bool) {
+        let (id, name) = (rng.u8(..5).to_string(), rng.u8(..30).to_string());
+        let was_healthy = self.is_healthy() && !self.members.is_empty();
+        let share = self.shares.get(&id).map(|it| it.partitions.len());
+        // The fewest moves that keep the shares of a healthy group even.
+        let limit = match rng.u8(..10) {
+            0..3 => {
+                self.start(
+                    &id,
+                    DELAY_MS * rng.u64(..2),
+                    has_failures && rng.u8(..3) == 0,
+                );
+                share.map_or(self.set.len() / self.members.len(), |_| 0)
+            }
+            3 | 4 => match self.members.remove(&id) {
+                Some((report, _)) if report.rebalance_delay_ms == 0 => share.unwrap(),
+                _ => 0,
+            },
+            5 | 6 => usize::from(self.set.remove(&name) || self.set.insert(name)),
+            7 => self.shares.remove(&id).map_or(0, |it| it.partitions.len()),
+            _ => {
+                self.poison = Names::from_iter((has_failures && rng.bool()).then_some(name));
+                self.poison.len()
+            }
+        };
+        let moves = self.round();
+        assert!(!was_healthy || moves.len() <= limit, "{moves:?}");
+        self.run_for(rng.u64(..DELAY_MS));
+    }
+}
+
+#[test]
+fn shares_stay_exclusive_and_even_and_recover_from_any_history() {
+    let mut rng = fastrand::Rng::with_seed(testkit::seed());
+    for run in 0..20 {
+        let mut model = Model::new(3, rng.usize(..20));
+        for _ in 0..50 {
+            model.random_event(&mut rng, run % 2 == 0);
+        }
+        // One working member is enough for every partition that can work.
+        model.poison.clear();
+        model.start("0", 0, false);
+        model.run_for(3 * HOUR_MS);
+        assert!(model.owners().values().all(|id| !model.members[id].1));
+
+        model.members.values_mut().for_each(|it| it.1 = false);
+        model.run_for(2 * HOUR_MS);
+        assert!(model.is_healthy());
+    }
+}
+
+#[test]
+fn partition_that_fails_everywhere_moves_ever_more_rarely_and_alone() {
+    for members in [2, 3, 20] {
+        let mut model = Model::new(members, 40);
+        model.poison.insert("7".to_owned());
+        let moves = model.run_for(HOUR_MS);
+        assert!(moves.iter().all(|(_, name)| name == "7"));
+        let stays = moves.windows(2).map(|it| (it[1].0 - it[0].0) / MIN_STAY_MS);
+        assert_eq!(Vec::from_iter(stays), [1, 2, 4, 8, 16, 32, 32]);
+    }
+}
+
+#[test]
+fn loans_never_overflow_a_node() {
+    let mut model = Model::new(2, 40);
+    model.room = Some(300);
+    model.start("0", 0, true);
+    assert!(!model.run_for(0).is_empty());
+    assert!(encode(&model.shares["1"].loans).len() <= 300);
+}

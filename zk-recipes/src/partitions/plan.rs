@@ -1,0 +1,198 @@
+//! Decides what each member should run. This module performs no I/O and reads no clock.
+//!
+//! [`balance`] gives each partition a *home*. One that keeps failing there is *lent* to another
+//! member, but still counts toward its home's share. A failing member therefore does not look idle
+//! and attract more partitions, and a failing partition never displaces a healthy one.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::balance::{Member, Names, balance};
+use super::layout::{Assignment, Loan, Report, encode};
+
+/// How long a failing partition stays after its first move. This doubles with each move.
+pub(super) const MIN_STAY_MS: u64 = 30_000;
+const MAX_DOUBLINGS: u32 = 5;
+/// A partition that works stays this many times longer, and then tries its home again.
+const RETURN_FACTOR: u64 = 4;
+/// How long a partition must then work at home until its moves are forgotten.
+const FORGET_AFTER_MS: u64 = 20 * 60_000;
+
+/// A live member.
+#[derive(Debug)]
+pub(super) struct Live<'a> {
+    pub(super) report: Report,
+    /// The partitions that it can run.
+    pub(super) offered: &'a Names,
+    /// The bytes that its share's node has left for loans.
+    pub(super) room: usize,
+}
+
+/// Both maps are keyed by the members' node names.
+pub(super) type Members<'a> = BTreeMap<&'a str, Live<'a>>;
+pub(super) type Shares = BTreeMap<String, Assignment>;
+
+/// Returns the shares that should replace `old`. `set` is the group's stored list of partitions, and
+/// `now` is the ensemble's time in milliseconds.
+pub(super) fn plan(members: &Members<'_>, old: &Shares, set: Option<&Names>, now: u64) -> Shares {
+    let mut shares = empty_shares(members, old, now);
+    let (mut placed, mut homes) = (BTreeMap::new(), BTreeMap::<&str, Names>::new());
+    for (owner, share) in old {
+        for name in &share.partitions {
+            let loan = share.loans.get(name);
+            let loan = loan.filter(|loan| shares.contains_key(&loan.home));
+            let home = loan.map_or(owner, |loan| &loan.home);
+            if shares.contains_key(home)
+                && set.is_none_or(|set| set.contains(name))
+                && !placed.contains_key(name)
+            {
+                placed.insert(name, (owner.as_str(), loan));
+                homes.entry(home).or_default().insert(name.clone());
+            }
+        }
+    }
+
+    let absent = homes.iter().filter(|(id, _)| !members.contains_key(*id));
+    let nothing = Names::new();
+    let live = members.iter().map(|(id, member)| Member {
+        offered: member.offered,
+        assigned: homes.get(id).unwrap_or(&nothing),
+    });
+    let reserved = absent.clone().flat_map(|(_, names)| names).collect();
+    let balanced = members.keys().zip(balance(&Vec::from_iter(live), reserved));
+    for (&home, names) in balanced.chain(absent.map(|(id, names)| (id, names.iter().collect()))) {
+        // A new incarnation may have the fix.
+        let has_restarted =
+            old.get(home).map(|it| &it.incarnation) != Some(&shares[home].incarnation);
+        for name in names {
+            let can_run = |id| members.get(id).is_none_or(|it| it.offered.contains(name));
+            match placed.get(name) {
+                Some(&(owner, Some(loan)))
+                    if loan.home == home
+                        && !has_restarted
+                        && shares.contains_key(owner)
+                        && can_run(owner) =>
+                {
+                    let mut loan = loan.clone();
+                    loan.moved_at = loan.moved_at.min(now);
+                    let is_failing = members.get(owner).is_some_and(|it| it.fails(name));
+                    let [_, return_at, forget_at] = loan.deadlines();
+                    if is_failing || now < return_at || !members.contains_key(home) {
+                        assign(&mut shares, owner, name, Some(loan));
+                    } else {
+                        assign(&mut shares, home, name, (now < forget_at).then_some(loan));
+                    }
+                }
+                _ => assign(&mut shares, home, name, None),
+            }
+        }
+    }
+    move_failing(members, &mut shares, now);
+    shares
+}
+
+/// Returns the next time at which `shares` may have to change, even if no node does.
+pub(super) fn next_deadline(shares: &Shares, now: u64) -> Option<u64> {
+    let loans = shares.values().flat_map(|share| share.loans.values());
+    let absences = shares.values().filter_map(Assignment::expires_at);
+    let deadlines = loans.flat_map(Loan::deadlines).chain(absences);
+    deadlines.filter(|deadline| *deadline > now).min()
+}
+
+/// Returns a share for each member that is live or within its rebalance delay.
+fn empty_shares(members: &Members<'_>, old: &Shares, now: u64) -> Shares {
+    let mut shares = Shares::new();
+    for (id, old) in old {
+        let share = Assignment {
+            incarnation: old.incarnation.clone(),
+            rebalance_delay_ms: old.rebalance_delay_ms,
+            left_at: Some(old.left_at.unwrap_or(now).min(now)),
+            ..Assignment::default()
+        };
+        if share.expires_at() > Some(now) {
+            shares.insert(id.clone(), share);
+        }
+    }
+    for (&id, Live { report, .. }) in members {
+        let share = Assignment {
+            incarnation: report.incarnation.clone(),
+            rebalance_delay_ms: report.rebalance_delay_ms,
+            ..Assignment::default()
+        };
+        shares.insert(id.to_owned(), share);
+    }
+    shares
+}
+
+/// Lends each failing partition that has stayed long enough to another member.
+fn move_failing(members: &Members<'_>, shares: &mut Shares, now: u64) {
+    let is_broken = |id: &&str| {
+        let others = shares.iter().filter(|(owner, _)| owner != id);
+        let loans = others.flat_map(|(_, share)| share.loans.values());
+        let lent = loans.filter(|loan| loan.home == *id).count();
+        (lent + members[id].report.failing.len()) * 2 > lent + shares[*id].partitions.len()
+    };
+    let broken: BTreeSet<_> = members.keys().copied().filter(is_broken).collect();
+    let used = members
+        .keys()
+        .map(|&id| (id, encode(&shares[id].loans).len()));
+    let mut used: BTreeMap<_, _> = used.collect();
+    for (&owner, member) in members {
+        for name in member.report.failing.keys() {
+            let old = shares[owner].loans.get(name);
+            if !shares[owner].partitions.contains(name)
+                || old.is_some_and(|loan| now < loan.deadlines()[0])
+            {
+                continue;
+            }
+            let loan = Loan {
+                home: old.map_or(owner, |loan| &loan.home).to_owned(),
+                moves: old.map_or(1, |loan| loan.moves.saturating_add(1)),
+                moved_at: now,
+            };
+            let bytes = encode(&(name, &loan)).len();
+            let able = members.iter().filter(|&(&id, it)| {
+                id != owner && it.offered.contains(name) && used[id] + bytes <= it.room
+            });
+            // From its home, a partition goes to the smallest share. It then visits each in turn.
+            let load = |id: &str| (owner == loan.home).then(|| shares[id].partitions.len());
+            let target = able
+                .map(|(&id, _)| id)
+                .min_by_key(|&id| (broken.contains(id), load(id), id < owner));
+            if let Some(target) = target
+                && let Some(share) = shares.get_mut(owner)
+            {
+                share.partitions.remove(name);
+                share.loans.remove(name);
+                *used.entry(target).or_default() += bytes;
+                assign(shares, target, name, Some(loan));
+            }
+        }
+    }
+}
+
+fn assign(shares: &mut Shares, owner: &str, name: &str, loan: Option<Loan>) {
+    let share = shares.get_mut(owner).expect("every owner has a share");
+    share.partitions.insert(name.to_owned());
+    share.loans.extend(loan.map(|loan| (name.to_owned(), loan)));
+}
+
+impl Live<'_> {
+    fn fails(&self, name: &str) -> bool {
+        self.report.failing.contains_key(name)
+    }
+}
+
+impl Assignment {
+    fn expires_at(&self) -> Option<u64> {
+        Some(self.left_at?.saturating_add(self.rebalance_delay_ms))
+    }
+}
+
+impl Loan {
+    /// Returns when the partition may move on, when it returns home, and when the loan is forgotten.
+    fn deadlines(&self) -> [u64; 3] {
+        let stay = MIN_STAY_MS << self.moves.saturating_sub(1).min(MAX_DOUBLINGS);
+        let away = stay * RETURN_FACTOR;
+        [stay, away, away + FORGET_AFTER_MS].map(|ms| self.moved_at.saturating_add(ms))
+    }
+}

@@ -1,0 +1,164 @@
+//! Reading the state of a group.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use zk_client::{Client, IntoPath};
+
+use super::balance::Names;
+use super::layout::{Assignment, Paths, Report, decode, member_id, split_member};
+use crate::contender::order::known_contender;
+use crate::error::Error;
+use crate::locks::keyed::escape;
+use crate::operation::Operation;
+use crate::session::with_unlimited_retry;
+use crate::znode::{child_path, read_named, read_readable_children};
+
+/// The number of locks to list in one request.
+const MAX_BATCH_LOCKS: usize = 256;
+
+/// The members of a group, their shares, and the partitions that are not running.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let server = zk_server_lite::ZkServer::start().await?;
+/// # let client = zk_client::Client::connect(server.connect_string()).await?;
+/// use zk_recipes::partitions::GroupStatus;
+///
+/// let status = GroupStatus::read(&client, "/consumers").await?;
+/// for share in &status.shares {
+///     println!("{}: {:?}, failing: {:?}", share.member, share.partitions, share.failing);
+/// }
+/// println!("no owner: {:?}", status.unowned);
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct GroupStatus {
+    /// The number of partitions.
+    pub partitions: usize,
+    /// Whether a [stored set](super::Partitioner::set_partitions) overrides the members' lists.
+    pub has_stored_set: bool,
+    /// The share of each member, sorted by member.
+    pub shares: Vec<Share>,
+    /// The partitions whose lock no live member holds, sorted. This includes one that is moving, or
+    /// whose task is waiting for a restart.
+    pub unowned: Vec<String>,
+}
+
+/// The partitions that are assigned to one member. See [`GroupStatus`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Share {
+    /// The member's [id](super::PartitionerBuilder::id).
+    pub member: String,
+    /// Whether the member is in the group. One that has crashed counts until its session expires or
+    /// its next incarnation starts.
+    pub is_live: bool,
+    /// The names of its partitions, sorted.
+    pub partitions: Vec<String>,
+    /// Those whose tasks keep failing, with an error message for the first 100.
+    pub failing: BTreeMap<String, String>,
+    /// Those that it has taken over because they kept failing, with the member that they belong to.
+    pub borrowed: BTreeMap<String, String>,
+}
+
+impl GroupStatus {
+    /// Reads the status of the group at `path`, from any process. It is empty if there is no group.
+    ///
+    /// This takes a request for every 32 partitions. The nodes are not read atomically, so a
+    /// partition that moves meanwhile can be in no share or in two.
+    ///
+    /// # Errors
+    ///
+    /// * [`BadPath`](crate::error::ErrorKind::BadPath) if the path is malformed.
+    /// * [`Deserialize`](crate::error::ErrorKind::Deserialize) if one of the group's nodes was
+    ///   overwritten with other data.
+    /// * [`Request`](crate::error::ErrorKind::Request) if a read fails, or the [`Operation`] gives
+    ///   up.
+    /// * [`Closed`](crate::error::ErrorKind::Closed) if the client is closed.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    pub fn read<'p>(client: &Client, path: impl IntoPath<'p>) -> Operation<'static, Self> {
+        let (view, path) = (with_unlimited_retry(client), path.into_path().into_owned());
+        Operation::read(client, path.clone(), async move {
+            Self::fetch(&view, &Paths::new(&path)?).await
+        })
+    }
+
+    async fn fetch(client: &Client, paths: &Paths) -> Result<Self, Error> {
+        client.sync(&paths.root).await?;
+        let (mut names, mut sessions) = (Names::new(), BTreeSet::new());
+        let mut shares = BTreeMap::<_, Share>::new();
+        for (name, node) in read_readable_children(client, paths.assignments.as_path()).await? {
+            let Some(id) = member_id(&name) else { continue };
+            let stored: Assignment = decode(&format!("{}/{name}", paths.assignments), &node.data)?;
+            names.extend(stored.partitions.iter().cloned());
+            let share = shares.entry((id.to_owned(), name.clone())).or_default();
+            share.partitions.extend(stored.partitions);
+            for (partition, loan) in stored.loans {
+                let home = member_id(&loan.home).filter(|_| loan.home != name);
+                share.borrowed.extend(home.map(|id| (partition, id.into())));
+            }
+        }
+        for (name, node) in read_readable_children(client, paths.members.as_path()).await? {
+            let Some(id) = member_id(&name) else { continue };
+            let (path, (report, list)) = (
+                format!("{}/{name}", paths.members),
+                split_member(&node.data),
+            );
+            names.extend(decode::<Names>(&path, list)?);
+            sessions.insert(node.stat.ephemeral_owner);
+            let share = shares.entry((id.to_owned(), name)).or_default();
+            (share.is_live, share.failing) = (true, decode::<Report>(&path, report)?.failing);
+            share
+                .failing
+                .retain(|name, _| share.partitions.binary_search(name).is_ok());
+        }
+        let set: Option<Names> = match client.get_data(&paths.set).await {
+            Err(error) if error.is_no_node() => None,
+            node => Some(decode(paths.set.as_str(), &node?.data)?),
+        };
+        let has_stored_set = set.is_some();
+        let mut unowned = set.unwrap_or(names);
+        let (names, locks) = (Vec::from_iter(unowned.clone()), paths.locks.as_path());
+        for names in names.chunks(MAX_BATCH_LOCKS) {
+            let (mut batch, mut holders) = (client.multi_read(), BTreeMap::new());
+            let keys = names.iter().map(|name| escape(name.as_bytes()));
+            let reads =
+                Vec::from_iter(keys.map(|key| (batch.get_children(child_path(locks, &key)), key)));
+            let results = batch.commit().await?;
+            for (name, (read, key)) in names.iter().zip(reads) {
+                let nodes = match results.get(read) {
+                    Err(error) if error.is_no_node() => continue,
+                    nodes => nodes?.iter(),
+                };
+                let first = nodes
+                    .filter_map(|it| Some((known_contender(it)?.number(), it)))
+                    .min();
+                holders.extend(first.map(|(_, node)| (format!("{key}/{node}"), name)));
+            }
+            let nodes = Vec::from_iter(holders.keys().cloned());
+            for (node, data) in
+                read_named(client, locks, nodes, zk_client::Error::is_no_node).await?
+            {
+                // The locks of a crashed incarnation outlive its membership.
+                if sessions.contains(&data.stat.ephemeral_owner) {
+                    unowned.remove(holders[&node]);
+                }
+            }
+        }
+        let shares = shares
+            .into_iter()
+            .map(|((member, _), share)| Share { member, ..share });
+        Ok(Self {
+            partitions: names.len(),
+            has_stored_set,
+            shares: shares.collect(),
+            unowned: unowned.into_iter().collect(),
+        })
+    }
+}
