@@ -264,3 +264,45 @@ tests:
           - exp_labels: {job: zookeeper, instance: bad, severity: critical}
             exp_annotations:
               summary: The tree has differed from the log or from the leader's tree.
+
+  - name: ScheduledJobOverdue
+    interval: 1m
+    input_series:
+      - series: zk_recipes_job_overdue_seconds{job="app", instance="a", path="/bad"}
+        values: 0+60x20
+      - series: zk_recipes_job_overdue_seconds{job="app", instance="a", path="/good"}
+        values: 0x10 60+60x9
+      - series: zk_recipes_job_overdue_seconds{job="app", instance="cut-off", path="/good"}
+        values: 0+60x20
+      - series: zk_client_connected{job="app", instance="cut-off"}
+        values: 0x20
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: ScheduledJobOverdue
+        exp_alerts:
+          - exp_labels: {job: app, path: /bad, severity: warning}
+            exp_annotations:
+              summary: A job is more than 10 minutes behind its schedule; run `zk explain` on its path.
+
+  - name: PartitionUnowned
+    interval: 1m
+    input_series:
+      - {series: 'zk_recipes_partitions_expected{instance="a", path="/bad"}', values: 8x20}
+      - {series: 'zk_recipes_partitions_failing{instance="a", path="/bad"}', values: 0x20}
+      - {series: 'zk_recipes_partitions_owned{instance="a", path="/bad"}', values: 7x20}
+      - {series: 'zk_recipes_partitions_expected{instance="a", path="/bad-task"}', values: 8x20}
+      - {series: 'zk_recipes_partitions_failing{instance="a", path="/bad-task"}', values: 1x20}
+      - {series: 'zk_recipes_partitions_owned{instance="a", path="/bad-task"}', values: 8x20}
+      - {series: 'zk_recipes_partitions_expected{instance="a", path="/good"}', values: 8x20}
+      - {series: 'zk_recipes_partitions_failing{instance="a", path="/good"}', values: 0x20}
+      - {series: 'zk_recipes_partitions_owned{instance="a", path="/good"}', values: 4x20}
+      - {series: 'zk_recipes_partitions_owned{instance="b", path="/good"}', values: 4x17 0x2}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: PartitionUnowned
+        exp_alerts:
+          - exp_labels: {path: /bad, severity: warning}
+            exp_annotations: &unowned
+              summary: A partition has no owner, or keeps failing; run `zk explain` on the group's path.
+          - exp_labels: {path: /bad-task, severity: warning}
+            exp_annotations: *unowned

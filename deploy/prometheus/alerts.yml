@@ -122,3 +122,28 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The tree has differed from the log or from the leader's tree.
+
+  # For applications that enable the `metrics` feature of zk-recipes. Scrape all replicas of a
+  # service in one job.
+  - name: zk-recipes
+    rules:
+      - alert: ScheduledJobOverdue
+        # A replica that is cut off has a stale status, so it does not count.
+        expr: |
+          max by (job, path) (
+            zk_recipes_job_overdue_seconds unless on (job, instance) zk_client_connected == 0
+          ) > 600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A job is more than 10 minutes behind its schedule; run `zk explain` on its path.
+
+      - alert: PartitionUnowned
+        expr: |
+          sum by (job, path) (zk_recipes_partitions_expected) > 0
+          unless sum by (job, path) (zk_recipes_partitions_owned)
+            >= sum by (job, path) (zk_recipes_partitions_expected + zk_recipes_partitions_failing)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A partition has no owner, or keeps failing; run `zk explain` on the group's path.
