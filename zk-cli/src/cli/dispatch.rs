@@ -9,8 +9,8 @@ use crate::cli::shell::Shell;
 use crate::command::admin::{data_files, four_letter_word, info, quota, reconfig, status, top};
 use crate::command::nodes::{acl, diff, du, edit, find, grep, list, node, transfer, watch};
 use crate::command::recipes::{
-    barrier, cache, count, discover, double_barrier, election, group, leader, lock, participants,
-    persistent_node, work_queue,
+    barrier, cache, count, discover, double_barrier, election, group, job, leader, lock,
+    participants, persistent_node, work_queue,
 };
 use crate::failure::Failure;
 use crate::output::Output;
@@ -89,6 +89,7 @@ pub(crate) enum Command {
     Group(group::Group),
     PersistentNode(persistent_node::PersistentNodeCommand),
     Discover(discover::Discover),
+    Job(job::Job),
     Barrier(barrier::Barrier),
     DoubleBarrier(double_barrier::DoubleBarrier),
     Queue(work_queue::Queue),
@@ -231,6 +232,7 @@ impl Command {
             Self::Group(group) => return group.run(session, output).await,
             Self::PersistentNode(node) => return node.run(session, output).await,
             Self::Discover(discover) => return discover.run(session, output).await,
+            Self::Job(job) => job.run(session, output).await,
             Self::Barrier(barrier) => barrier.run(session).await,
             Self::DoubleBarrier(barrier) => return barrier.run(session, output).await,
             Self::Queue(queue) => queue.run(session, output).await,

@@ -30,6 +30,8 @@ pub(crate) enum Layout {
     LockingQueue,
     DoubleBarrier,
     Service,
+    Job,
+    Partitions,
 }
 
 /// The paths and layouts of recipes. Several recipes can share a path.
@@ -122,6 +124,18 @@ pub(crate) fn consolidate(found: &Recipes) -> Recipes {
         }
     }
     recipes
+}
+
+/// Returns whether `path` is a part of one of the jobs or partitioned groups in `found`.
+pub(crate) fn is_internal(path: &str, found: &Recipes) -> bool {
+    let (parent, name) = path.rsplit_once('/').unwrap_or_default();
+    let (root, layout) = match (parent.strip_suffix("/partition-locks"), name) {
+        (Some(root), _) => (root, Layout::Partitions),
+        (None, "leader" | "partition-locks") => (parent, Layout::Partitions),
+        (None, "lock" | "replicas") => (parent, Layout::Job),
+        _ => return false,
+    };
+    found.contains(&(if root.is_empty() { "/" } else { root }.to_owned(), layout))
 }
 
 fn is_contender(name: &str) -> bool {

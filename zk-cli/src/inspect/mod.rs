@@ -6,6 +6,7 @@
 pub(crate) mod deadlock;
 pub(crate) mod layout;
 pub(crate) mod scan;
+pub(crate) mod status;
 
 use std::time::Duration;
 

@@ -19,7 +19,9 @@ use crate::failure::Failure;
 use crate::inspect::deadlock::{Cycle, Party, WaitGraph};
 use crate::inspect::layout::{self, Layout, Recipes, Sample};
 use crate::inspect::scan::{Coverage, Listing, Names, Scan};
+use crate::inspect::status::{self, Status};
 use crate::inspect::{self, LockRead, child_path, if_readable, label, participant_label};
+use crate::output::view::RecipeStatus;
 
 const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum number of nodes whose data is read concurrently.
@@ -132,7 +134,11 @@ impl Discovery {
         listings: &[Listing],
         cost: &mut Cost,
     ) -> Result<(), Error> {
-        let samples = stream::iter(listings).map(|listing| sample(client, listing));
+        // The locks of a job or a group are not shown, but can be part of a deadlock.
+        let listings = Vec::from_iter(listings.iter().filter(|Listing { path, names }| {
+            !layout::is_internal(path, &self.found) || layout::may_have_waiters(path, names)
+        }));
+        let samples = stream::iter(&listings).map(|listing| sample(client, listing));
         let samples: Vec<_> = samples.buffered(MAX_CONCURRENT_READS).try_collect().await?;
         for (Listing { path, names }, (layout, sample_cost)) in listings.iter().zip(samples) {
             cost.add_requests(sample_cost.requests());
@@ -165,6 +171,12 @@ impl Discovery {
 /// Recognizes a recipe other than a lock from one of the children in `listing`.
 async fn sample(client: &Client, listing: &Listing) -> Result<(Option<Layout>, Cost), Error> {
     let (Listing { path, names }, mut cost) = (listing, Cost::default());
+    if status::MARKERS.iter().any(|name| names.contains(name)) {
+        cost.add_requests(3);
+        if let Some(layout) = status::recognize(client, path).await? {
+            return Ok((Some(layout), cost));
+        }
+    }
     let Some(name) = layout::sample_name(names) else {
         return Ok((None, cost));
     };
@@ -241,6 +253,8 @@ async fn read_all(
         let unreadable = |error: Failure| json!({ "kind": "unreadable", "error": error.message() });
         reading.add(path, recipe.unwrap_or_else(unreadable));
     }
+    let is_internal = |path: &str| layout::is_internal(path, &found);
+    (reading.recipes).retain(|it| !it["path"].as_str().is_some_and(is_internal));
     (reading.recipes).sort_by(|a, b| a["path"].as_str().cmp(&b["path"].as_str()));
     let confirmed = inspect::confirm_cycles(client, &reading.graph, None, &mut reading.coverage);
     let cycles = confirmed.await.unwrap_or_else(|failure| {
@@ -290,6 +304,19 @@ impl Reading<'_> {
             Some(Layout::Queue) => self.queue(client, path).await?,
             Some(Layout::DoubleBarrier) => self.double_barrier(client, path).await?,
             Some(Layout::Service) => self.service(client, path).await?,
+            Some(layout @ (Layout::Job | Layout::Partitions)) => {
+                let status = Status::read(client, path, layout).await?;
+                self.cost.add_requests(match &status {
+                    Status::Job(job) => 5 + job.replicas.len(),
+                    Status::Partitions(group) => 4 + 2 * (group.shares.len() + group.partitions),
+                });
+                let mut summary = RecipeStatus(path, status).summary();
+                let count = summary.rows.len();
+                summary.rows.truncate(self.max_rows);
+                let mut recipe = json!(summary);
+                recipe["count"] = count.into();
+                recipe
+            }
             None => {
                 self.cost.add_requests(1);
                 json!({ "kind": "barrier", "is_set": client.exists(path).await?.is_some() })

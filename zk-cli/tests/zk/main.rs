@@ -17,6 +17,7 @@ mod elections;
 mod failures;
 mod groups;
 mod guide;
+mod jobs;
 mod lock_status;
 mod locks;
 mod nodes;

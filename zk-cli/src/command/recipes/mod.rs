@@ -7,6 +7,7 @@ pub(crate) mod discover;
 pub(crate) mod double_barrier;
 pub(crate) mod election;
 pub(crate) mod group;
+pub(crate) mod job;
 pub(crate) mod leader;
 pub(crate) mod lock;
 pub(crate) mod participants;

@@ -8,6 +8,7 @@ use clap::Args;
 use zk_recipes::inspect::Contenders;
 
 use crate::failure::Failure;
+use crate::inspect::status::{Status, recognize};
 use crate::inspect::{self, DeadlockCheck, DeadlockSearch, LockRead, MAX_LOCK_BYTES};
 use crate::output::progress::Progress;
 use crate::output::{Output, view};
@@ -43,8 +44,12 @@ impl Participants {
     }
 }
 
-/// Explain who holds a lock and what each waiter is blocked on
+/// Explain the state of a lock, a scheduled job or a partitioned group
 ///
+/// For a job, shows its schedule, next run and recent runs. For a group, shows its members, their
+/// shares, and unowned or failing partitions.
+///
+/// For a lock, shows who holds it and what each waiter is blocked on.
 /// Also lists child nodes that are not part of the lock. Works with Curator's locks and latches,
 /// and with kazoo's locks and semaphores.
 ///
@@ -54,7 +59,7 @@ impl Participants {
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment, after_help = "Example: zk explain /locks/report")]
 pub(crate) struct Explain {
-    /// Path of the lock
+    /// Path of the lock, job or group
     path: String,
     /// Do not scan the tree for deadlocks
     #[arg(long)]
@@ -77,6 +82,12 @@ impl Explain {
                 )));
             }
         };
+        if contenders.by_recipe.is_empty()
+            && let Some(layout) = recognize(client, &self.path).await?
+        {
+            let status = Status::read(client, &self.path, layout).await?;
+            return Ok(output.print(&view::RecipeStatus(&self.path, status))?);
+        }
         let is_empty = contenders.by_recipe.is_empty() && contenders.foreign_children.is_empty();
         // A missing node means either a mistyped path or a lock that has not been used yet.
         let is_missing = is_empty && client.exists(&self.path).await?.is_none();

@@ -22,10 +22,14 @@ const KINDS = {
   barrier: ["Barriers", (gate) => note(gate.is_set ? "Set: clients wait." : "Not set.")],
   "double barrier": ["Barriers", barrier],
   queue: ["Queues", queue],
+  "scheduled job": ["Jobs", summary],
+  "partitioned group": ["Partitions", summary],
   service: ["Services", service],
   unreadable: ["Other", (recipe) => note(recipe.error)],
   idle: ["Other", () => note("No holders or waiters.")],
 };
+/** The colors of the states of runs and members. The others are problems. */
+const TONES = { running: "plain", succeeded: "good", live: "good", failed: "bad" };
 const DEADLOCK = [
   "section.card.deadlock",
   "Possible deadlock",
@@ -102,7 +106,7 @@ export function scanSummary(scan) {
 }
 
 function contains({ path, rows = [] }, filter) {
-  const texts = [path, ...rows.flatMap((row) => [row.label, row.session])];
+  const texts = [path, ...rows.flatMap((row) => [row.label, row.session ?? ""])];
   return texts.some((text) => text.toLowerCase().includes(filter.toLowerCase()));
 }
 
@@ -173,6 +177,17 @@ function barrier({ rows, count: arrived, is_open: isOpen }) {
 function service({ rows }) {
   if (rows.length === 0) return note("No instances.");
   return members(rows, ({ state }) => badge(state, state === "enabled" ? "good" : "warn"));
+}
+
+function summary({ warnings, facts, rows }) {
+  const cells = ({ state, label, detail }) => [badge(state, TONES[state] ?? "warn"), label, detail];
+  return h(
+    "div.summary",
+    {},
+    warnings.length > 0 && h("p", {}, warnings.map((text) => badge(text, "warn"))),
+    h("dl", {}, facts.map(([name, value]) => [h("dt", {}, name), h("dd", {}, value)])),
+    table([], rows.map(cells)),
+  );
 }
 
 function queue(recipe) {

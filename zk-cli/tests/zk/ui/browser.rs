@@ -153,3 +153,16 @@ async fn node_with_100000_children_is_paged_filtered_and_not_watched() {
     let metrics = fixture.zk_ok(&["4lw", "mntr"]);
     assert!(metrics.contains("zk_watch_count\t0\n"), "{metrics}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Chromium and chromedriver"]
+async fn job_and_group_show_their_problems_and_can_be_filtered() {
+    let fixture = Fixture::start();
+    let _recipes = crate::jobs::start_recipes(&fixture).await;
+    let (console, browser) = (Console::start(&fixture, &[]), Browser::start());
+    sign_in(&browser, &console);
+    browser.wait_for_text("[data-path='/job']", "disk\\u{1b} full");
+    browser.wait_for_text("[data-path='/group']", "1 unowned");
+    browser.type_into("#filter", "web-2");
+    browser.wait_for("all('[data-path]').length === 1");
+}

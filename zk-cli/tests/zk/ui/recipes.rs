@@ -234,3 +234,12 @@ async fn holders_match_those_of_kazoo_and_curator() {
         "/one: kazoo semaphore",
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn job_and_group_are_one_recipe_each() {
+    let fixture = Fixture::start();
+    let _recipes = crate::jobs::start_recipes(&fixture).await;
+    let report = complete_report(&fixture);
+    let kinds = Vec::from_iter(elements(&report["recipes"]).map(|recipe| &recipe["kind"]));
+    assert_eq!(kinds, ["partitioned group", "scheduled job"]);
+}
