@@ -2,16 +2,18 @@
 //!
 //! The client's thread has its own clock, so these run in real time and wait for conditions.
 
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use testkit::options::Options;
+use testkit::proxy::Proxy;
 use testkit::wait::wait_until;
 use tests::recipe_fixture::{LONG_SESSION, SHORT_SESSION};
-use tests::server::TestServer;
+use tests::server::{Connect as _, TestServer};
 use tokio::runtime::{Builder, Runtime};
-use tokio::task::spawn_blocking;
+use tokio::task::{coop, spawn_blocking};
 use zk_client::Outcome;
 use zk_recipes::blocking::{Client, InterProcessMutex, LeaderLatch};
 use zk_recipes::error::{ErrorKind, LockError};
@@ -252,6 +254,112 @@ fn async_code_gets_an_error_and_can_drop_the_recipes() {
         let work = spawn_blocking(move || other.acquire()?.release());
         work.await.unwrap().unwrap();
         drop((client, mutex, latch));
+    });
+}
+
+/// Connects through a proxy that runs on the thread of `host`.
+fn connect_proxied(server: &TestServer, host: &Client) -> (Client, Proxy) {
+    let proxy = host.block_on(async { server.proxy() }).unwrap();
+    let client = Client::connect_with(proxy.builder(LONG_SESSION));
+    (client.unwrap(), proxy)
+}
+
+#[test]
+fn drop_waits_until_the_node_is_deleted() {
+    let (server, observer) = start();
+    observer.create("/lock", "").send().unwrap();
+    let (client, proxy) = connect_proxied(&server, &observer);
+    let nodes = || observer.get_children("/lock").send().unwrap().names.len();
+    let mut left_behind = Vec::new();
+    let mut check = |case, release: Box<dyn FnOnce()>| {
+        let (before, started) = (nodes(), Instant::now());
+        // Lets the observer overtake a delete that nothing waits for.
+        proxy.latency(Duration::from_millis(20));
+        release();
+        // On an overloaded machine, the drop may give up.
+        if nodes() == before && started.elapsed() < Duration::from_secs(1) {
+            left_behind.push(case);
+        }
+        proxy.latency(Duration::ZERO);
+        wait_until(case, || nodes() < before);
+    };
+    let new_latch = || LeaderLatch::start(&client, "/lock", "").unwrap();
+
+    let guard = new_mutex(&client).acquire().unwrap();
+    check("guard", Box::new(|| drop(guard)));
+
+    let guard = new_mutex(&client).acquire().unwrap();
+    let panics = AssertUnwindSafe(|| {
+        let _guard = guard;
+        resume_unwind(Box::new(()))
+    });
+    check("panic", Box::new(|| drop(catch_unwind(panics))));
+
+    let leader = new_latch();
+    drop(leader.leadership().unwrap());
+    drop(leader.clone());
+    assert!(leader.is_leading());
+    let waiter = new_latch();
+    wait_until("the second latch to join", || nodes() == 2);
+    check("waiting latch", Box::new(|| drop(waiter)));
+    check("leading latch", Box::new(|| drop(leader)));
+
+    let term = new_latch().leadership().unwrap();
+    term.verify().unwrap();
+    check("term of a dropped latch", Box::new(|| drop(term)));
+
+    let latch = new_latch();
+    let term = latch.leadership().unwrap();
+    latch.close().unwrap();
+    check("term of a closed latch", Box::new(|| drop(term)));
+
+    let guard = new_mutex(&client).acquire().unwrap();
+    client.close().unwrap();
+    check("drop after close", Box::new(|| drop(guard)));
+
+    let client = Client::connect_with(proxy.builder(LONG_SESSION)).unwrap();
+    let guard = new_mutex(&client).acquire().unwrap();
+    client.close().unwrap();
+    check("release after close", Box::new(|| drop(guard.release())));
+    assert!(left_behind.is_empty(), "{left_behind:?}");
+}
+
+#[test]
+fn drop_during_an_outage_leaves_the_release_to_the_background() {
+    let (server, observer) = start();
+    let (client, proxy) = connect_proxied(&server, &observer);
+    let guard = new_mutex(&client).acquire().unwrap();
+    let latch = LeaderLatch::start(&client, "/leader", "").unwrap();
+    let leader = latch.leadership().unwrap().path().to_owned();
+    proxy.blackhole(true);
+    thread::scope(|scope| {
+        scope.spawn(|| drop(latch));
+        drop(guard);
+    });
+    assert!(client.state().is_connected());
+    proxy.heal();
+    wait_for_contenders(&new_mutex(&observer), 0);
+    wait_until("the latch to leave", || {
+        observer.exists(&leader).send().unwrap().is_none()
+    });
+}
+
+#[test]
+fn drop_in_async_code_or_on_the_clients_thread_releases() {
+    let (_server, client) = start();
+    let mutex = new_mutex(&client);
+    let guard = mutex.acquire().unwrap();
+    new_runtime().block_on(async { drop(guard) });
+    let guard = mutex.acquire().unwrap();
+    client.block_on(async { drop(guard) }).unwrap();
+    wait_for_contenders(&mutex, 0);
+
+    let latch = LeaderLatch::start(&client, "/leader", "").unwrap();
+    let leader = latch.leadership().unwrap().path().to_owned();
+    let task = async { tokio::spawn(coop::unconstrained(async { drop(latch) })).await };
+    client.block_on(task).unwrap().unwrap();
+    wait_until("the latch to leave", || {
+        client.exists(&leader).send().unwrap().is_none()
     });
 }
 

@@ -5,18 +5,19 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use zk_client::blocking::{Client, Multi, Receiver};
-use zk_client::{CloseGuard, Outcome};
-use zk_proto::ZPath;
+use zk_client::{CloseGuard, Outcome, SessionState};
+use zk_proto::{ZPath, ZPathBuf};
 
-use super::block_on;
+use super::{block_on, wait_for_deletes};
 use crate::error::{Error, ErrorKind};
 use crate::guard::{FencingToken, GuardWatcher, LockState};
 
 /// A thread's ownership of a blocking [mutex](super::InterProcessMutex), or of a term of a blocking
 /// [latch](super::LeaderLatch).
 ///
-/// Dropping the guard releases it in the background. [`release`](Self::release) also waits for the
-/// server, and reports whether the lock was lost.
+/// Dropping the guard releases it. If that frees the lock, the drop waits up to one second for the
+/// server, so that the process can exit next. After that, or in async code, the release continues
+/// in the background. [`release`](Self::release) also reports whether the lock was lost.
 ///
 /// # Losing the lock
 ///
@@ -64,7 +65,27 @@ pub(super) struct Held {
     pub(super) guard: crate::guard::Guard,
     /// Keeps `close` on another thread from ending the session in the middle of a step.
     close_guard: CloseGuard,
+    cleanup: Cleanup,
+}
+
+/// Waits, when dropped, for the requests that dropping the rest of a [`Held`] has started.
+#[derive(Debug)]
+struct Cleanup {
     client: Client,
+    /// The parent of the holder's node, or `None` if `release` has already waited for the delete.
+    parent: Option<ZPathBuf>,
+}
+
+impl Drop for Cleanup {
+    fn drop(&mut self) {
+        if let Some(parent) = &self.parent {
+            wait_for_deletes(&self.client, parent.as_path(), async {});
+        }
+        // A closed client sends no deletes. Its last guard ends the session instead.
+        if self.client.state() == SessionState::Closed {
+            drop(self.client.close());
+        }
+    }
 }
 
 impl Guard {
@@ -73,9 +94,12 @@ impl Guard {
             return Err(Error::new(guard.recipe_path(), ErrorKind::Closed));
         };
         Ok(Self::share(Arc::new(Held {
+            cleanup: Cleanup {
+                client: client.clone(),
+                parent: guard.path().parent().map(ZPath::to_owned),
+            },
             guard,
             close_guard,
-            client: client.clone(),
         })))
     }
 
@@ -88,6 +112,10 @@ impl Guard {
 
     pub(super) fn downgrade(&self) -> Weak<Held> {
         Arc::downgrade(&self.held)
+    }
+
+    fn client(&self) -> &Client {
+        &self.held.cleanup.client
     }
 
     /// Returns the path of the holder's node.
@@ -107,7 +135,7 @@ impl Guard {
 
     /// Returns a receiver of the current state and of each change, up to `Lost` or `Released`.
     pub fn state_changes(&self) -> Receiver<LockState> {
-        self.held.client.receiver(self.held.guard.state_changes())
+        self.client().receiver(self.held.guard.state_changes())
     }
 
     /// Returns a handle with which other threads can observe the lock without keeping it held.
@@ -156,14 +184,14 @@ impl Guard {
     ///
     /// The errors of the async [`verify`](crate::Guard::verify).
     pub fn verify(&self) -> Result<(), Error> {
-        let Held { guard, client, .. } = &*self.held;
-        block_on(client, guard.recipe_path(), guard.verify())
+        let guard = &self.held.guard;
+        block_on(self.client(), guard.recipe_path(), guard.verify())
     }
 
     /// Starts a transaction that commits only if the lock is still held. See the async
     /// [`fenced_multi`](crate::Guard::fenced_multi).
     pub fn fenced_multi(&self) -> Multi<'_> {
-        self.held.client.multi_from(self.held.guard.fenced_multi())
+        self.client().multi_from(self.held.guard.fenced_multi())
     }
 
     /// Releases this guard. If it is the thread's last guard for a mutex, this also releases the
@@ -176,11 +204,12 @@ impl Guard {
     /// The errors of the async [`release`](crate::Guard::release). After an error, including that
     /// for a call from async code, the release completes in the background.
     pub fn release(self) -> Result<(), Error> {
-        let Some(held) = Arc::into_inner(self.held) else {
+        let Some(mut held) = Arc::into_inner(self.held) else {
             return Ok(());
         };
         let path = held.guard.recipe_path().to_owned();
-        let result = block_on(&held.client, path, held.guard.release());
+        let result = block_on(&held.cleanup.client, path, held.guard.release());
+        held.cleanup.parent = None;
         drop(held.close_guard);
         result.map_err(|error| match error.kind() {
             ErrorKind::InvalidArgument(_) => error.with_outcome(Outcome::Unknown),

@@ -8,8 +8,8 @@ use zk_client::IntoPath;
 use zk_client::blocking::{Client, Receiver};
 use zk_proto::ZPath;
 
-use super::block_on;
 use super::guard::{Guard, Held};
+use super::{block_on, wait_for_deletes};
 use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::{LockState, LossReason};
 use crate::inspect::Participant;
@@ -21,6 +21,9 @@ use crate::sync::Mutex;
 /// The client's thread takes part in the election, and rejoins it after a lost session, whether or
 /// not a thread is waiting here. Clones refer to the same participant. The async
 /// [`LeaderLatch`](crate::LeaderLatch) describes the election.
+///
+/// Dropping the last clone leaves the election, and waits for the server as a [`Guard`] does. A
+/// term that still has guards lasts until they are dropped.
 ///
 /// ```
 /// # let server = zk_server_lite::ZkServer::start_blocking()?;
@@ -45,6 +48,18 @@ pub struct LeaderLatch {
     /// The guards that have been returned, and the threads that own them.
     guards: Arc<Mutex<Vec<ThreadGuard>>>,
     client: Client,
+    _leave: Arc<LeaveOnDrop>,
+}
+
+/// Leaves the election when the last clone of a latch is dropped.
+#[derive(Debug)]
+struct LeaveOnDrop(crate::leader::LeaderLatch, Client);
+
+impl Drop for LeaveOnDrop {
+    fn drop(&mut self) {
+        let Self(latch, client) = self;
+        wait_for_deletes(client, latch.path(), latch.leave());
+    }
 }
 
 type ThreadGuard = (ThreadId, Weak<Held>);
@@ -64,8 +79,10 @@ impl LeaderLatch {
     ) -> Result<Self, Error> {
         let path = path.into_path();
         let builder = crate::leader::LeaderLatch::builder(client.as_async(), &*path).id(id);
+        let inner = block_on(client, path, async { builder.start() })?;
         Ok(Self {
-            inner: block_on(client, path, async { builder.start() })?,
+            _leave: Arc::new(LeaveOnDrop(inner.clone(), client.clone())),
+            inner,
             guards: Arc::default(),
             client: client.clone(),
         })

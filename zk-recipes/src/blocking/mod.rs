@@ -36,7 +36,27 @@ pub use mutex::InterProcessMutex;
 #[doc(no_inline)]
 pub use zk_client::blocking::Client;
 
+use std::time::Duration;
+
+use zk_proto::ZPath;
+
 use crate::error::{Error, ErrorKind};
+
+/// How long a drop waits for its node to be deleted. The delete then continues in the background.
+const DROP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Waits briefly for `leave`, and then for the client's pending deletes under `path`. If the
+/// process exited first, the nodes would remain until the session expires.
+fn wait_for_deletes(client: &Client, path: ZPath<'_>, leave: impl Future) {
+    let deleted = async {
+        leave.await;
+        client.as_async().flush_background_deletes(path).await;
+    };
+    if client.state().session_id().is_some() {
+        // This fails at once in async code, which must not wait.
+        let _ = client.block_on(async { tokio::time::timeout(DROP_TIMEOUT, deleted).await });
+    }
+}
 
 /// Blocks on an operation of the recipe at `path`.
 fn block_on<T>(

@@ -371,6 +371,13 @@ impl LeaderLatch {
         let queue = &self.candidate.queue;
         Operation::shutdown(&queue.user_client, queue.path.as_str(), self.closer.close())
     }
+
+    /// Like [`close`](Self::close), but lets a term continue under its guards, as a drop does.
+    #[cfg(feature = "blocking")]
+    pub(crate) fn leave(&self) -> impl Future {
+        drop(self.candidate.apply(CandidateEvent::Closed(None)));
+        self.closer.close()
+    }
 }
 
 impl Closer {
