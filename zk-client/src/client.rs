@@ -300,7 +300,7 @@ impl Client {
         self.shared.liveness.clock.add_suspended(time);
     }
 
-    pub(crate) fn shared(&self) -> &Shared {
+    pub(crate) fn shared(&self) -> &Arc<Shared> {
         &self.shared
     }
 

@@ -10,6 +10,7 @@ use super::receiver::Receiver;
 use super::request::{Call, Multi, Request};
 use super::runtime::{AsyncContextError, Runtime, check_may_block};
 use crate::builder::{ClientBuilder, invalid_config};
+use crate::client::WeakClient;
 use crate::error::Error;
 use crate::ops::{
     Create, Delete, Exists, GetAcl, GetChildren, GetData, IntoData, IntoPath, SetAcl, SetData,
@@ -37,9 +38,9 @@ use crate::session::SessionState;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 ///
-/// Dropping the last clone, together with all receivers and recipes that were made from it, closes
-/// the session and stops the thread. Except in async code, the drop waits until the close request
-/// has been sent. Call [`close`](Self::close) to also wait for the server's reply.
+/// Dropping the last clone, together with all of its receivers and blocking recipes, closes the
+/// session and stops the thread. Except in async code, the drop waits until the close request has
+/// been sent. Call [`close`](Self::close) to also wait for the server's reply.
 #[derive(Clone, Debug)]
 pub struct Client {
     inner: crate::Client,
@@ -67,6 +68,9 @@ impl Client {
         check_may_block().map_err(invalid_config)?;
         let runtime = Arc::new(Runtime::start().map_err(invalid_config)?);
         let inner = Call::new(&runtime, OpCode::CREATE_SESSION, None).run(builder.connect())??;
+        runtime
+            .client
+            .get_or_init(|| WeakClient::new(inner.shared()));
         Ok(Self { inner, runtime })
     }
 
@@ -206,6 +210,10 @@ impl Client {
     ///
     /// Tasks that the future spawns run on the client's thread, which they must not block.
     ///
+    /// An async recipe does not keep this client alive. If the client is dropped first without
+    /// being closed, the recipe stops, which is logged and reported as a
+    /// [background error](crate::Client::background_errors).
+    ///
     /// ```
     /// # let server = zk_server_lite::ZkServer::start_blocking()?;
     /// # let client = zk_client::blocking::Client::connect(server.connect_string())?;
@@ -232,7 +240,7 @@ impl Client {
     ///
     /// Blocking code cannot be canceled, so the session outlives the guards of blocking locks. If
     /// any exist, they report the loss and this call does not wait for the server. The session
-    /// then ends when the last guard is dropped.
+    /// then ends when the last guard is dropped, and that drop waits instead.
     ///
     /// # Errors
     ///

@@ -3,10 +3,9 @@
 //! A call's future is polled on the calling thread, so it can borrow its arguments and keeps the
 //! caller's tracing span. Its timers, and any tasks that it spawns, belong to the client's thread.
 
-use std::convert::Infallible;
 use std::io;
 use std::pin::pin;
-use std::sync::{Arc, Condvar, PoisonError};
+use std::sync::{Arc, Condvar, OnceLock, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, ThreadId};
 
@@ -14,7 +13,9 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::coop;
 
+use crate::client::WeakClient;
 use crate::driver::dedicated_thread::{DedicatedThread, ThreadHandle};
+use crate::session::SessionState;
 use crate::sync::Mutex;
 
 /// The error for a blocking call that was made from async code, or from the destructor of a
@@ -57,7 +58,9 @@ pub(super) fn check_may_block() -> Result<(), AsyncContextError> {
 pub(super) struct Runtime {
     handle: Handle,
     thread: ThreadId,
-    stop: Option<oneshot::Sender<Infallible>>,
+    /// The client that runs here, once it has connected.
+    pub(super) client: OnceLock<WeakClient>,
+    stop: Option<oneshot::Sender<OrphanCheck>>,
     /// The mutex only makes it `Sync`.
     join_handle: Mutex<ThreadHandle>,
 }
@@ -71,6 +74,7 @@ impl Runtime {
         Ok(Self {
             handle,
             thread: thread.id,
+            client: OnceLock::new(),
             stop: Some(stop),
             join_handle: Mutex::new(thread),
         })
@@ -109,9 +113,42 @@ impl Runtime {
 
 impl Drop for Runtime {
     fn drop(&mut self) {
-        self.stop = None;
+        let is_open = |client: crate::Client| client.state() != SessionState::Closed;
+        if let Some(stop) = self.stop.take()
+            && let Some(client) = self.client.take()
+        {
+            let was_open = client.upgrade().is_some_and(is_open);
+            drop(stop.send(OrphanCheck { client, was_open }));
+        }
         if check_may_block().is_ok() {
             self.join_handle.lock().join();
+        }
+    }
+}
+
+/// Reports the async handles that outlive the runtime. It is dropped after the runtime's tasks, so
+/// any handle that remains belongs to the application.
+///
+/// Running for as long as there are handles would not do: a dropped recipe's tasks have some too,
+/// and would keep the session open while the process exits.
+#[derive(Debug)]
+struct OrphanCheck {
+    client: WeakClient,
+    was_open: bool,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the client was dropped; keep it while they are in use, or close it first")]
+struct ClientDropped;
+
+impl Drop for OrphanCheck {
+    fn drop(&mut self) {
+        if let Some(client) = self.client.upgrade() {
+            if self.was_open {
+                let context = "async recipes and handles have stopped with their blocking client";
+                client.report_background_error(context, ClientDropped);
+            }
+            client.listeners().close();
         }
     }
 }

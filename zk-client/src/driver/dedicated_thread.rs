@@ -36,13 +36,14 @@ impl DedicatedThread {
         self.runtime().handle()
     }
 
-    /// Spawns the thread, which shuts its runtime down once `main` has completed.
+    /// Spawns the thread, which shuts its runtime down once `main` has completed, and then
+    /// drops the output of `main`.
     pub(crate) fn spawn(self, main: impl Future + Send + 'static) -> io::Result<ThreadHandle> {
         let (exit_sender, exited) = mpsc::channel();
         let builder = thread::Builder::new().name("zk-client".to_owned());
         let thread = builder.spawn(move || {
-            self.runtime().block_on(main);
-            drop((self, exit_sender));
+            let output = self.runtime().block_on(main);
+            drop((self, output, exit_sender));
         })?;
         let id = thread.thread().id();
         Ok(ThreadHandle { id, exited })
