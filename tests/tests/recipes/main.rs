@@ -20,6 +20,7 @@ mod name_reuse;
 mod nodes;
 mod partitions;
 mod queues;
+mod runtime_shutdown;
 mod simulated_availability;
 mod simulated_outage;
 mod simulated_polling;
