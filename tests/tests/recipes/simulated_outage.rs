@@ -162,7 +162,9 @@ async fn stored_data(client: &Client) -> BTreeMap<String, Bytes> {
         };
         let parent = path.trim_end_matches('/');
         paths.extend(children.names.iter().map(|name| format!("{parent}/{name}")));
-        if !node.data.is_empty() && node.stat.ephemeral_owner.0 == 0 {
+        // A partitioner gets its share whenever it connects.
+        let is_share = path.contains("/assignments/");
+        if !node.data.is_empty() && node.stat.ephemeral_owner.0 == 0 && !is_share {
             data.insert(path, node.data);
         }
     }
