@@ -1,4 +1,4 @@
-//! Drives the [rules](super::rules) through random deploys, rollbacks, crashes and operator actions.
+//! Drives the rules through random deploys, rollbacks, crashes and operator actions.
 //!
 //! The checks use only what happened, and not the stored status.
 

@@ -184,7 +184,7 @@ impl Rules {
             attempt: 1,
             is_triggered: false,
         };
-        let start = if let Some(last) = pending.and(status.last_run())
+        let start = if let Some(last) = pending.and_then(|_| status.last_run())
             && now < superseded_at
         {
             (period.scheduled, period.is_triggered) = (last.scheduled, last.is_triggered);

@@ -80,7 +80,8 @@ impl Member {
         let stopped = async {
             let mut result = Ok(());
             while let Some(stopped) = selectors.join_next().await {
-                result = result.and(self.joined(stopped));
+                let stopped = self.joined(stopped);
+                result = result.and(stopped);
             }
             result
         };

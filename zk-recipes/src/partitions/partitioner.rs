@@ -123,8 +123,8 @@ impl Partitioner {
     ///
     /// * [`TooLarge`](ErrorKind::TooLarge) if a name is longer than 256 bytes, or the names do not
     ///   fit in one node.
-    /// * [`Request`](ErrorKind::Request) if the server rejects the write, or the [`Operation`] gives
-    ///   up.
+    /// * [`Request`](ErrorKind::Request) if the server rejects the write, or the [`Operation`]
+    ///   gives up.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     ///
     /// # Cancellation

@@ -31,7 +31,7 @@ pub(super) struct Live<'a> {
 pub(super) type Members<'a> = BTreeMap<&'a str, Live<'a>>;
 pub(super) type Shares = BTreeMap<String, Assignment>;
 
-/// Returns the shares that should replace `old`. `set` is the group's stored list of partitions, and
+/// Returns the shares that should replace `old`. `set` has the group's stored partitions, and
 /// `now` is the ensemble's time in milliseconds.
 pub(super) fn plan(members: &Members<'_>, old: &Shares, set: Option<&Names>, now: u64) -> Shares {
     let mut shares = empty_shares(members, old, now);
@@ -189,7 +189,7 @@ impl Assignment {
 }
 
 impl Loan {
-    /// Returns when the partition may move on, when it returns home, and when the loan is forgotten.
+    /// Returns when the partition may move on, when it returns home, and when the loan ends.
     fn deadlines(&self) -> [u64; 3] {
         let stay = MIN_STAY_MS << self.moves.saturating_sub(1).min(MAX_DOUBLINGS);
         let away = stay * RETURN_FACTOR;
