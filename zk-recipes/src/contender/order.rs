@@ -390,6 +390,13 @@ pub(crate) fn known_contender(name: &str) -> Option<Sequence> {
     markers.find_map(|marker| Some(split_name(name, marker)?.1))
 }
 
+/// Returns the contender with the lowest sequence number, for display.
+#[cfg(any(feature = "jobs", feature = "partitions"))]
+pub(crate) fn first_contender(names: &[String]) -> Option<&String> {
+    let numbered = |name| Some((known_contender(String::as_str(name))?.number(), name));
+    names.iter().filter_map(numbered).min().map(|it| it.1)
+}
+
 fn rank_all<'c>(
     contenders: Vec<((&Role, Sequence), &'c str)>,
     czxids: &Czxids,

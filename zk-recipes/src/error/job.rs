@@ -16,7 +16,7 @@ pub enum JobError {
         /// The message of the error or panic.
         message: String,
     },
-    /// The run was stopped because it took too long.
+    /// The run was canceled because it took too long.
     TimedOut {
         /// The scheduled time of the period.
         scheduled: Timestamp,
@@ -47,7 +47,7 @@ impl fmt::Display for JobError {
             }
             Self::TimedOut { scheduled, limit } => write!(
                 f,
-                "the run for {scheduled} was stopped, because it exceeded the run_timeout of \
+                "the run for {scheduled} was canceled, because it exceeded the run_timeout of \
                  {limit:?}"
             ),
             Self::NotFound => f.write_str(

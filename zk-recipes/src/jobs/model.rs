@@ -29,6 +29,8 @@ struct Model {
     replicas: Vec<Rules>,
     /// Since when each schedule has been in use.
     deployed: BTreeMap<String, Timestamp>,
+    /// Due periods of retired schedules, which may run if the next schedule has them too.
+    optional: BTreeSet<Timestamp>,
     /// The time of the last skip or deletion.
     forgotten: Timestamp,
     started: BTreeSet<Timestamp>,
@@ -81,8 +83,16 @@ impl Model {
             self.deployed.clear();
         }
         let live = &self.stored.replicas;
-        self.deployed
-            .retain(|name, _| live.iter().any(|it| it.schedule == *name));
+        self.deployed.retain(|name, since| {
+            let is_live = live.iter().any(|it| it.schedule == *name);
+            let (schedule, mut time) = (Schedule::parse(name).unwrap(), *since);
+            while !is_live && schedule.after(time) <= now {
+                time = schedule.after(time);
+                self.optional
+                    .extend(rules.schedule.contains(time).then_some(time));
+            }
+            is_live
+        });
         self.deployed
             .entry(rules.replica.schedule.clone())
             .or_insert(now);
@@ -140,9 +150,13 @@ impl Model {
         if period.is_triggered {
             return assert!(std::mem::take(&mut self.is_triggered));
         }
-        assert!(scheduled > self.forgotten.max(self.deployed[&rules.replica.schedule]));
+        let covered = period.covers_from..=scheduled;
+        let is_inherited = self.optional.range(covered).next().is_some();
+        assert!(scheduled > self.forgotten);
+        assert!(is_inherited || scheduled > self.deployed[&rules.replica.schedule]);
         assert!(Some(&scheduled) > self.started.last() && !self.stored.requests.is_paused);
         match self.missed {
+            MissedPeriods::RunAll if is_inherited => assert!(scheduled <= self.next_period()),
             MissedPeriods::RunAll => assert_eq!(scheduled, self.next_period()),
             MissedPeriods::RunLatest => assert!(rules.schedule.after(scheduled) > self.now),
             MissedPeriods::SkipAfter(limit) => assert!(scheduled + limit >= self.now),
@@ -208,6 +222,7 @@ fn periods_are_neither_repeated_nor_lost_nor_taken_from_the_past() {
             deployed: BTreeMap::new(),
             forgotten: Timestamp::UNIX_EPOCH,
             started: BTreeSet::new(),
+            optional: BTreeSet::new(),
             last: None,
             is_triggered: false,
         };

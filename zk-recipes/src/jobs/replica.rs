@@ -57,8 +57,7 @@ pub(super) struct Replica {
 
 /// What a replica keeps between turns.
 struct Turns {
-    /// When the replica started, until its schedule has been stored.
-    started: Option<Instant>,
+    started: Instant,
     has_seen_status: bool,
     /// Absent while the replica cannot run the job, so that the others do not wait for it.
     registration: Option<PersistentNode>,
@@ -89,7 +88,7 @@ impl Replica {
 
     async fn take_turns(&self, job: Job<Run>, started: Instant) -> Result<(), Error> {
         let mut turns = Turns {
-            started: Some(started),
+            started,
             has_seen_status: false,
             registration: Some(self.register()?),
         };
@@ -161,9 +160,9 @@ impl Replica {
     /// Runs at most one period.
     async fn take_turn(&self, turns: &mut Turns, job: Job<Run>) -> Result<Idle, Error> {
         let acquire = async {
-            if turns.started.is_some() {
+            if !turns.has_seen_status {
                 self.state.wait_live().await?;
-                turns.has_seen_status |= self.state.get(&self.paths.state).is_some();
+                turns.has_seen_status = self.state.get(&self.paths.state).is_some();
             }
             self.mutex.acquire().await
         };
@@ -199,7 +198,7 @@ impl Replica {
         // All steps use the same time, or slow writes could keep skipping periods forever.
         let now = clock.now();
         let was_deleted = turns.has_seen_status && stored.status.is_none();
-        let started = turns.started.filter(|_| !was_deleted);
+        let started = Some(turns.started).filter(|_| !was_deleted);
         let since = started.map_or(now, |started| sub(now, started.elapsed()));
         while !self.shutdown.is_cancelled() {
             let (status, period) = match self.rules.step(&stored, now, since) {
@@ -209,7 +208,7 @@ impl Replica {
                     (self.rules.start(status, period, now, token), Some(period))
                 }
                 Step::Wait(until) => {
-                    turns.started = None;
+                    turns.has_seen_status = true;
                     return Ok(Some((clock, until)));
                 }
                 Step::InFuture(ahead) => {
@@ -220,7 +219,7 @@ impl Replica {
             if version.is_none() {
                 break;
             }
-            turns.started = None;
+            turns.has_seen_status = true;
             if let Some(period) = period {
                 let outcome = self.call(guard, period, clock.now(), job).await;
                 let has_timed_out = outcome == RunOutcome::TimedOut;
@@ -245,6 +244,11 @@ impl Replica {
     /// Logs the periods that a change of the status, other than a start, has given up on.
     fn log_skips(&self, old: &JobStatus, new: &JobStatus) {
         let (path, next) = (self.paths.root.as_path(), new.next_run);
+        for (schedule, cursor) in &old.progress.cursors {
+            if !new.progress.cursors.contains_key(schedule) {
+                tracing::warn!(%path, schedule, from = %cursor.next, "retiring a schedule that no replica uses");
+            }
+        }
         let has_failed = new
             .last_run()
             .is_some_and(|it| it.outcome != RunOutcome::Succeeded);

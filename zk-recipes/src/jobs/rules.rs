@@ -4,12 +4,13 @@
 //!
 //! * The stored status decides which periods are due. A first attempt is only made at a period
 //!   after the watermark, and moves it there. Only a pending period is therefore ever run again.
-//! * A schedule has no periods from before its first replica started. It is retired, with its
-//!   backlog, once only replicas with other schedules are live.
+//! * A schedule has no periods from before its first replica started. It is retired once only
+//!   replicas with other schedules are live, which inherit only times that are in both.
 //! * Under at-least-once, a period stays pending until it succeeds, a later run covers it, the
 //!   retry policy gives up, or the backlog is skipped.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::iter::successors;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,6 +24,8 @@ use super::status::{JobStatus, RunOutcome, RunRecord};
 use crate::guard::FencingToken;
 
 pub(super) const MAX_HISTORY_RUNS: usize = 10;
+/// Bounds the size of the status.
+const MAX_INHERITED_PERIODS: usize = 1_000;
 /// How far in the future a status may be dated, for example by a server with a faster clock.
 const MAX_STATUS_AHEAD: Duration = Duration::from_secs(300);
 /// How long a replica leaves a run to the preferred one. Twice this is well below the minimum of
@@ -106,8 +109,7 @@ pub(super) struct Rules {
 impl Rules {
     /// Decides what to do while holding the lock.
     ///
-    /// If this replica's schedule is not stored, it applies from `since`. That is when the replica
-    /// started if this is its first turn, and `now` otherwise.
+    /// If this replica's schedule is not stored, it applies from `since`, or from the watermark.
     pub(super) fn step(&self, stored: &Stored, now: Timestamp, since: Timestamp) -> Step {
         let skip = stored.requests.skip.map(|it| it.zxid);
         let mut status = stored.status.clone().unwrap_or_else(|| {
@@ -126,6 +128,7 @@ impl Rules {
             }
             status.progress.watermark = now;
             status.progress.cursors.clear();
+            status.progress.inherited.clear();
         }
         if status.running().is_some() {
             status = self.finish(status, RunOutcome::Interrupted, now);
@@ -133,12 +136,32 @@ impl Rules {
         status.apply(stored.requests, now);
 
         let live = || stored.replicas.iter().chain([&self.replica]);
-        let (cursors, mut watermark) = (&mut status.progress.cursors, status.progress.watermark);
-        cursors.retain(|schedule, _| live().any(|it| it.schedule == *schedule));
+        let cursors = &mut status.progress.cursors;
+        let inherited = &mut status.progress.inherited;
+        let active_until = stored
+            .status
+            .as_ref()
+            .map(|it| it.retry_at.unwrap_or(it.updated));
+        cursors.retain(|schedule, cursor| {
+            let is_live = live().any(|it| it.schedule == *schedule);
+            if !is_live && let Some(schedule) = Schedule::parse(schedule) {
+                let periods = successors(Some(cursor.next), |time| schedule.next_after(*time));
+                let due = periods.take_while(|time| *time <= now);
+                let due = due.take(MAX_INHERITED_PERIODS.saturating_sub(inherited.len()));
+                let (common, other): (Vec<_>, Vec<_>) =
+                    due.partition(|it| self.schedule.contains(*it));
+                // Otherwise, this may be a canary that was withdrawn while the job was down.
+                if other.is_empty() || Some(cursor.next) <= active_until {
+                    inherited.extend(common);
+                }
+            }
+            is_live
+        });
+        let mut watermark = status.progress.watermark;
         let own = cursors.entry(self.replica.schedule.clone());
         let own = own.or_insert_with(|| self.schedule.cursor_after(since.max(watermark)));
         if let MissedPeriods::SkipAfter(limit) = self.missed
-            && between(own.next, now) > limit
+            && between(own.next.min(*inherited.first().unwrap_or(&now)), now) > limit
             && !status.is_paused
         {
             watermark = watermark.max(sub(now, limit));
@@ -164,7 +187,7 @@ impl Rules {
         replicas: &[Registration],
         now: Timestamp,
     ) -> Result<Period, Timestamp> {
-        let next_of = |it: &Registration| Some(status.progress.cursors.get(&it.schedule)?.next);
+        let next_of = |it: &Registration| status.progress.next(&it.schedule);
         let unless_paused =
             |time: Option<_>| time.filter(|_| !status.is_paused).unwrap_or(Timestamp::MAX);
         let next = unless_paused(next_of(&self.replica));

@@ -137,12 +137,16 @@ impl Schedule {
     /// A replica with other time zone rules may have computed `cursor`. Its local time must not be
     /// due again under this replica's rules.
     pub(super) fn advance(&self, cursor: Cursor, time: Timestamp) -> Cursor {
-        let is_scheduled = self.after(sub(cursor.next, Duration::from_nanos(1))) == cursor.next;
+        let is_scheduled = self.contains(cursor.next);
         let shift = i64::from(cursor.utc_offset) - i64::from(self.utc_offset(cursor.next));
         match cursor.next.checked_add(SignedDuration::from_secs(shift)) {
             Ok(same_local_time) if !is_scheduled => self.cursor_after(time.max(same_local_time)),
             _ => self.cursor_after(time),
         }
+    }
+
+    pub(super) fn contains(&self, time: Timestamp) -> bool {
+        self.after(sub(time, Duration::from_nanos(1))) == time
     }
 
     fn utc_offset(&self, time: Timestamp) -> i32 {

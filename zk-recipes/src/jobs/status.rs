@@ -1,6 +1,6 @@
 //! The state of a job, which is stored as JSON.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -8,6 +8,7 @@ use zk_client::{Client, IntoPath};
 
 use super::layout::{Paths, Registration, Requests, decode};
 use super::schedule::{Cursor, Schedule};
+use crate::contender::order::first_contender;
 use crate::error::Error;
 #[cfg(doc)]
 use crate::error::ErrorKind;
@@ -54,6 +55,9 @@ pub struct JobStatus {
     /// The ids of the replicas, sorted. One that has crashed is listed until its session expires.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replicas: Vec<String>,
+    /// Whether the last run holds the job's lock. If it has ended, work that it spawned has not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub last_run_holds_lock: bool,
     /// The last ten runs, newest first. This includes a run in progress.
     pub history: Vec<RunRecord>,
     pub(super) progress: Progress,
@@ -66,9 +70,19 @@ pub(super) struct Progress {
     pub(super) watermark: Timestamp,
     /// The next period of each schedule. There are several while replicas disagree.
     pub(super) cursors: BTreeMap<String, Cursor>,
+    /// Periods of retired schedules that have yet to start.
+    pub(super) inherited: BTreeSet<Timestamp>,
     /// The zxids of the last requests that have been applied.
     pub(super) trigger: Option<i64>,
     pub(super) skip: Option<i64>,
+}
+
+impl Progress {
+    /// Returns the next period for a replica with `schedule`.
+    pub(super) fn next(&self, schedule: &str) -> Option<Timestamp> {
+        let next = self.cursors.get(schedule)?.next;
+        Some(self.inherited.first().map_or(next, |it| next.min(*it)))
+    }
 }
 
 /// One attempt to run a period. See [`JobStatus::history`].
@@ -151,12 +165,19 @@ impl JobStatus {
             Err(error) if error.is_no_node() => {}
             node => status.apply(decode(&paths.control, &node?.data)?, Timestamp::MAX),
         }
-        let is_unlocked = match results.get(contenders) {
-            Err(error) if error.is_no_node() => true,
-            names => names?.is_empty(),
+        let holder = match results.get(contenders) {
+            Err(error) if error.is_no_node() => None,
+            names => first_contender(names?),
         };
+        if let (Some(name), Some(run)) = (holder, status.last_run())
+            && let Some(node) = client.exists(format!("{}/{name}", paths.lock)).await?
+        {
+            status.last_run_holds_lock = FencingToken::new(node.czxid) == run.fencing_token;
+        }
         // No replica is left to record the interruption.
-        if is_unlocked && let Some(run) = status.running() {
+        if holder.is_none()
+            && let Some(run) = status.running()
+        {
             run.outcome = RunOutcome::Interrupted;
         }
         let nodes = read_readable_children(client, paths.replicas.as_path()).await?;
@@ -218,6 +239,7 @@ impl JobStatus {
     pub(super) fn advance_to(&mut self, time: Timestamp) {
         let time = time.max(self.progress.watermark);
         self.progress.watermark = time;
+        self.progress.inherited.retain(|period| *period > time);
         for (schedule, cursor) in &mut self.progress.cursors {
             // If the time zone is unknown here, a replica with that schedule moves the cursor.
             if cursor.next <= time
@@ -226,9 +248,10 @@ impl JobStatus {
                 *cursor = schedule.advance(*cursor, time);
             }
         }
-        let cursors = self.progress.cursors.iter();
-        if let Some((schedule, cursor)) = cursors.min_by_key(|(_, cursor)| cursor.next) {
-            (self.schedule, self.next_run) = (schedule.clone(), cursor.next);
+        let schedules = self.progress.cursors.keys();
+        if let Some((Some(next), schedule)) = schedules.map(|it| (self.progress.next(it), it)).min()
+        {
+            (self.schedule, self.next_run) = (schedule.clone(), next);
         }
     }
 }

@@ -134,6 +134,9 @@ async fn next_run_waits_for_an_overrun_and_for_spawned_work() {
         })
     };
     let _jobs = [start(), start()];
+    service.until("22:15:30").await;
+    let status = service.status().await;
+    assert!(status.last_run_holds_lock && status.history[0].finished.is_some());
     let calls = service.history.wait(2).await;
     assert_eq!(service.history.times(), ["22:14", "22:15"]);
     assert!(calls[1].started >= calls[0].started + SECOND * 130);
@@ -267,12 +270,12 @@ async fn new_schedule_applies_from_the_deploy_on() {
     ];
     assert_eq!(service.history.times(), expected);
 
-    // The old schedule's backlog is retired with it.
+    // The old schedule's missed period runs, but the new one does not apply to the past.
     new.shutdown().await.unwrap();
     service.until("22:31:30").await;
     let _newest = start(MINUTE);
     service.until("22:32:59").await;
-    assert_eq!(service.history.times()[7..], ["22:32"]);
+    assert_eq!(service.history.times()[7..], ["22:30", "22:32"]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -163,3 +163,49 @@ async fn first_period_runs_if_the_replica_starts_during_an_outage() {
         assert_eq!(service.history.times(), ["22:14"]);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn replica_that_was_cut_off_beside_a_canary_catches_up() {
+    let service = Service::new().await;
+    let _canary = service.start(HOUR, AtLeastOnce);
+    let (client, proxy) = service.connect().await;
+    let builder = service.job(&client, MINUTE, AtLeastOnce);
+    let _job = service.history.start_sleeper(builder, SECOND);
+    service.until("22:14:30").await;
+    proxy.blackhole(true);
+    service.until("22:16:10").await;
+    proxy.heal();
+    service.until("22:16:50").await;
+    assert_eq!(service.history.times(), ["22:14", "22:15", "22:16"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn rollback_runs_the_periods_that_the_bad_deploy_held_up() {
+    let service = Service::new().await;
+    let bad = service
+        .history
+        .start(service.minutely(AtLeastOnce), async |_| Err("no".into()));
+    service.until("22:19:30").await;
+    bad.shutdown().await.unwrap();
+    let failures = service.history.calls().len();
+    let _job = service.start(MINUTE * 2, AtLeastOnce);
+    service.history.wait(failures + 4).await;
+    assert_eq!(
+        service.history.times()[failures..][..4],
+        ["22:14", "22:16", "22:18", "22:20"]
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_schedule_inherits_a_backlog_from_downtime_only_if_it_contains_it() {
+    for (minutes, expected) in [(1, &["22:14", "22:16"][..]), (4, &[])] {
+        let service = Service::new().await;
+        let old = service.start(MINUTE * 2, AtLeastOnce);
+        sleep(SECOND).await;
+        old.shutdown().await.unwrap();
+        service.until("22:17:30").await;
+        let _new = service.start(MINUTE * minutes, AtLeastOnce);
+        sleep(SECOND).await;
+        assert_eq!(service.history.times(), expected);
+    }
+}
