@@ -92,6 +92,8 @@ pub(super) struct Assignment {
     pub(super) incarnation: String,
     pub(super) rebalance_delay_ms: u64,
     pub(super) left_at: Option<u64>,
+    /// The last times, newest first, at which an incarnation replaced one that had not left.
+    pub(super) crashes: Vec<u64>,
     pub(super) partitions: Names,
     pub(super) loans: BTreeMap<String, Loan>,
 }

@@ -74,8 +74,6 @@ impl Model {
         });
         let members: Members<'_> = members.collect();
         self.shares = plan(&members, &self.shares, Some(&self.set), self.now);
-        let again = plan(&members, &self.shares, Some(&self.set), self.now);
-        assert_eq!(again, self.shares, "the leader would never stop writing");
 
         let mut after = self.owners();
         assert!(members.is_empty() || after.keys().eq(&self.set));
@@ -86,6 +84,7 @@ impl Model {
             let home = share.loans.get(name).map_or(id, |loan| &loan.home);
             homes.entry(home).and_modify(|count| *count += 1);
         }
+        homes.retain(|id, _| self.shares[*id].crashes.len() < 2);
         let smallest = homes.values().min().unwrap_or(&0);
         assert!(homes.values().all(|it| it - smallest <= 1), "{homes:?}");
         after.retain(|name, id| before.get(name) != Some(id));
@@ -95,7 +94,7 @@ impl Model {
     /// Plans whenever a leader would, and returns every move with its time.
     fn run_for(&mut self, ms: u64) -> Vec<(u64, String)> {
         let (end, mut moves) = (self.now + ms, Vec::new());
-        loop {
+        for _ in 0..10_000 {
             let before = self.shares.clone();
             moves.extend(self.round().into_iter().map(|name| (self.now, name)));
             if before == self.shares && self.now == end {
@@ -106,13 +105,14 @@ impl Model {
                     .min(end);
             }
         }
+        panic!("the leader never stops writing");
     }
 
     fn is_healthy(&self) -> bool {
         let mut shares = self.shares.values();
         self.poison.is_empty()
             && self.members.values().all(|(_, is_broken)| !is_broken)
-            && shares.all(|it| it.loans.is_empty() && it.left_at.is_none())
+            && shares.all(|it| it.loans.is_empty() && it.left_at.is_none() && it.crashes.len() < 2)
     }
 
     fn random_event(&mut self, rng: &mut fastrand::Rng, has_failures: bool) {
@@ -158,7 +158,14 @@ fn shares_stay_exclusive_and_even_and_recover_from_any_history() {
         model.poison.clear();
         model.start("0", 0, false);
         model.run_for(3 * HOUR_MS);
-        assert!(model.owners().values().all(|id| !model.members[id].1));
+        // One that has just tried its home again may have to wait for its turn.
+        let mut idle = model.set.clone();
+        for _ in 0..6 {
+            let owners = model.owners();
+            idle.retain(|name| model.members[&owners[name]].1);
+            model.run_for(MIN_STAY_MS);
+        }
+        assert!(idle.is_empty(), "{idle:?}");
 
         model.members.values_mut().for_each(|it| it.1 = false);
         model.run_for(2 * HOUR_MS);
@@ -185,4 +192,17 @@ fn loans_never_overflow_a_node() {
     model.start("0", 0, true);
     assert!(!model.run_for(0).is_empty());
     assert!(encode(&model.shares["1"].loans).len() <= 300);
+}
+
+#[test]
+fn failing_partition_tries_every_member_including_its_home() {
+    for partitions in 1..10 {
+        let (mut model, mut visited) = (Model::new(4, partitions), Names::new());
+        model.poison.insert("0".to_owned());
+        for _ in 0..64 {
+            model.run_for(MIN_STAY_MS / 2);
+            visited.extend(model.owners().remove("0"));
+        }
+        assert_eq!(visited.len(), 4);
+    }
 }

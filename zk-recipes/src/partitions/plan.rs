@@ -16,6 +16,9 @@ const MAX_DOUBLINGS: u32 = 5;
 const RETURN_FACTOR: u64 = 4;
 /// How long a partition must then work at home until its moves are forgotten.
 const FORGET_AFTER_MS: u64 = 20 * 60_000;
+/// A member that has crashed twice within this time gains no partitions, whose locks it would take
+/// with it in its next crash.
+const CRASH_LOOP_MS: u64 = 60_000;
 
 /// A live member.
 #[derive(Debug)]
@@ -56,6 +59,7 @@ pub(super) fn plan(members: &Members<'_>, old: &Shares, set: Option<&Names>, now
     let live = members.iter().map(|(id, member)| Member {
         offered: member.offered,
         assigned: homes.get(id).unwrap_or(&nothing),
+        is_last_resort: shares[*id].crash_loop_ends().is_some(),
     });
     let reserved = absent.clone().flat_map(|(_, names)| names).collect();
     let balanced = members.keys().zip(balance(&Vec::from_iter(live), reserved));
@@ -75,7 +79,7 @@ pub(super) fn plan(members: &Members<'_>, old: &Shares, set: Option<&Names>, now
                     let mut loan = loan.clone();
                     loan.moved_at = loan.moved_at.min(now);
                     let is_failing = members.get(owner).is_some_and(|it| it.fails(name));
-                    let [_, return_at, forget_at] = loan.deadlines();
+                    let [.., return_at, forget_at] = loan.deadlines();
                     if is_failing || now < return_at || !members.contains_key(home) {
                         assign(&mut shares, owner, name, Some(loan));
                     } else {
@@ -93,8 +97,10 @@ pub(super) fn plan(members: &Members<'_>, old: &Shares, set: Option<&Names>, now
 /// Returns the next time at which `shares` may have to change, even if no node does.
 pub(super) fn next_deadline(shares: &Shares, now: u64) -> Option<u64> {
     let loans = shares.values().flat_map(|share| share.loans.values());
-    let absences = shares.values().filter_map(Assignment::expires_at);
-    let deadlines = loans.flat_map(Loan::deadlines).chain(absences);
+    let members = shares
+        .values()
+        .flat_map(|it| [it.expires_at(), it.crash_loop_ends()]);
+    let deadlines = loans.flat_map(Loan::deadlines).chain(members.flatten());
     deadlines.filter(|deadline| *deadline > now).min()
 }
 
@@ -113,7 +119,18 @@ fn empty_shares(members: &Members<'_>, old: &Shares, now: u64) -> Shares {
         }
     }
     for (&id, Live { report, .. }) in members {
+        let old = old.get(id).filter(|it| it.left_at.is_none());
+        let crash = old
+            .filter(|it| it.incarnation != report.incarnation)
+            .map(|_| &now);
+        let crashes = crash
+            .into_iter()
+            .chain(old.into_iter().flat_map(|it| &it.crashes));
+        let crashes = crashes
+            .take(2)
+            .filter(|it| it.abs_diff(now) < CRASH_LOOP_MS);
         let share = Assignment {
+            crashes: crashes.copied().collect(),
             incarnation: report.incarnation.clone(),
             rebalance_delay_ms: report.rebalance_delay_ms,
             ..Assignment::default()
@@ -130,17 +147,24 @@ fn move_failing(members: &Members<'_>, shares: &mut Shares, now: u64) {
         let loans = others.flat_map(|(_, share)| share.loans.values());
         let lent = loans.filter(|loan| loan.home == *id).count();
         (lent + members[id].report.failing.len()) * 2 > lent + shares[*id].partitions.len()
+            || shares[*id].crash_loop_ends().is_some()
     };
     let broken: BTreeSet<_> = members.keys().copied().filter(is_broken).collect();
-    let used = members
-        .keys()
-        .map(|&id| (id, encode(&shares[id].loans).len()));
-    let mut used: BTreeMap<_, _> = used.collect();
+    // If a dependency is down, the last member to notice looks healthy. It therefore takes at most
+    // an even share of partitions that are not yet known to work there.
+    let total: usize = shares.values().map(|it| it.partitions.len()).sum();
+    let (mut used, mut untried) = (BTreeMap::new(), BTreeMap::new());
+    for (&id, member) in members {
+        let loans = shares[id].loans.iter().filter(|(_, loan)| loan.home != id);
+        let loans = loans.filter(|(name, it)| member.fails(name) || now < it.deadlines()[0]);
+        untried.insert(id, loans.count());
+        used.insert(id, encode(&shares[id].loans).len());
+    }
     for (&owner, member) in members {
         for name in member.report.failing.keys() {
             let old = shares[owner].loans.get(name);
             if !shares[owner].partitions.contains(name)
-                || old.is_some_and(|loan| now < loan.deadlines()[0])
+                || old.is_some_and(|loan| now < loan.deadlines()[1])
             {
                 continue;
             }
@@ -153,17 +177,21 @@ fn move_failing(members: &Members<'_>, shares: &mut Shares, now: u64) {
             let able = members.iter().filter(|&(&id, it)| {
                 id != owner && it.offered.contains(name) && used[id] + bytes <= it.room
             });
-            // From its home, a partition goes to the smallest share. It then visits each in turn.
-            let load = |id: &str| (owner == loan.home).then(|| shares[id].partitions.len());
-            let target = able
-                .map(|(&id, _)| id)
-                .min_by_key(|&id| (broken.contains(id), load(id), id < owner));
-            if let Some(target) = target
+            // It tries the best member first, and then each in turn.
+            let is_new = old.is_none_or(|it| owner == it.home && now >= it.deadlines()[2]);
+            let is_full = |id: &str| id != loan.home && untried[id] * members.len() >= total;
+            let target = able.map(|(&id, _)| id).min_by_key(|&id| {
+                let is_broken = (is_new || loan.moves == 2) && broken.contains(id);
+                let load = is_new.then(|| shares[id].partitions.len());
+                (is_broken, is_full(id), load, id < owner)
+            });
+            if let Some(target) = target.filter(|id| !is_full(id))
                 && let Some(share) = shares.get_mut(owner)
             {
                 share.partitions.remove(name);
                 share.loans.remove(name);
                 *used.entry(target).or_default() += bytes;
+                *untried.entry(target).or_default() += usize::from(target != loan.home);
                 assign(shares, target, name, Some(loan));
             }
         }
@@ -183,16 +211,20 @@ impl Live<'_> {
 }
 
 impl Assignment {
+    fn crash_loop_ends(&self) -> Option<u64> {
+        Some(self.crashes.get(1)? + CRASH_LOOP_MS)
+    }
+
     fn expires_at(&self) -> Option<u64> {
         Some(self.left_at?.saturating_add(self.rebalance_delay_ms))
     }
 }
 
 impl Loan {
-    /// Returns when the partition may move on, when it returns home, and when the loan ends.
-    fn deadlines(&self) -> [u64; 3] {
+    /// Returns when the partition has been tried, may move on, returns home, and is forgotten.
+    fn deadlines(&self) -> [u64; 4] {
         let stay = MIN_STAY_MS << self.moves.saturating_sub(1).min(MAX_DOUBLINGS);
         let away = stay * RETURN_FACTOR;
-        [stay, away, away + FORGET_AFTER_MS].map(|ms| self.moved_at.saturating_add(ms))
+        [MIN_STAY_MS, stay, away, away + FORGET_AFTER_MS].map(|ms| self.moved_at.saturating_add(ms))
     }
 }

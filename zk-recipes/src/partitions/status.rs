@@ -7,7 +7,7 @@ use zk_client::{Client, IntoPath};
 
 use super::balance::Names;
 use super::layout::{Assignment, Paths, Report, decode, member_id, split_member};
-use crate::contender::order::known_contender;
+use crate::contender::order::first_contender;
 use crate::error::Error;
 use crate::locks::keyed::escape;
 use crate::operation::Operation;
@@ -132,14 +132,11 @@ impl GroupStatus {
                 Vec::from_iter(keys.map(|key| (batch.get_children(child_path(locks, &key)), key)));
             let results = batch.commit().await?;
             for (name, (read, key)) in names.iter().zip(reads) {
-                let nodes = match results.get(read) {
+                let first = match results.get(read) {
                     Err(error) if error.is_no_node() => continue,
-                    nodes => nodes?.iter(),
+                    nodes => first_contender(nodes?),
                 };
-                let first = nodes
-                    .filter_map(|it| Some((known_contender(it)?.number(), it)))
-                    .min();
-                holders.extend(first.map(|(_, node)| (format!("{key}/{node}"), name)));
+                holders.extend(first.map(|node| (format!("{key}/{node}"), name)));
             }
             let nodes = Vec::from_iter(holders.keys().cloned());
             for (node, data) in

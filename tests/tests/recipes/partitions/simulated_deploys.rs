@@ -253,3 +253,45 @@ async fn group_recovers_from_deleted_nodes_and_keeps_running_with_an_invalid_set
     let _third = group.join(2).await;
     group.owners.settle(6, 0..3).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn member_in_a_crash_loop_gains_nothing_from_a_rolling_restart() {
+    let group = Group::new(24);
+    let mut members = vec![
+        group.join(0).await,
+        group.join(1).await,
+        group.join(2).await,
+    ];
+    group.owners.settle(24, 0..3).await;
+    for _ in 0..3 {
+        group.join_and_crash(3).await;
+    }
+    for id in 0..3 {
+        members.remove(0).shutdown().await.unwrap();
+        group.join_and_crash(3).await;
+        members.push(group.join(id).await);
+        group.join_and_crash(3).await;
+        assert_eq!(group.unowned().len(), 6);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn outage_of_a_dependency_does_not_pile_partitions_onto_the_last_member_to_notice() {
+    let (group, started, mut members) = (Group::new(18), Instant::now(), Vec::new());
+    for (id, delay) in [0, 0, 0, 0, 0, 9].into_iter().enumerate() {
+        members.push(
+            group
+                .join_failing(id, SECOND * delay, move |_| started.elapsed() < MINUTE * 2)
+                .await,
+        );
+    }
+    for _ in 0..30 {
+        sleep(SECOND * 5).await;
+        let shares = members[0].status().await.unwrap().shares;
+        assert!(
+            shares.iter().all(|it| it.partitions.len() <= 6),
+            "{shares:?}"
+        );
+    }
+    assert!(group.unowned().is_empty());
+}
