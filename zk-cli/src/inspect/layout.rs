@@ -126,16 +126,16 @@ pub(crate) fn consolidate(found: &Recipes) -> Recipes {
     recipes
 }
 
-/// Returns whether `path` is a part of one of the jobs or partitioned groups in `found`.
-pub(crate) fn is_internal(path: &str, found: &Recipes) -> bool {
-    let (parent, name) = path.rsplit_once('/').unwrap_or_default();
+/// Returns the job or partitioned group that `path` is a part of, if that exists.
+pub(crate) fn possible_owner(path: &str) -> Option<(String, Layout)> {
+    let (parent, name) = path.rsplit_once('/')?;
     let (root, layout) = match (parent.strip_suffix("/partition-locks"), name) {
         (Some(root), _) => (root, Layout::Partitions),
         (None, "leader" | "partition-locks") => (parent, Layout::Partitions),
         (None, "lock" | "replicas") => (parent, Layout::Job),
-        _ => return false,
+        _ => return None,
     };
-    found.contains(&(if root.is_empty() { "/" } else { root }.to_owned(), layout))
+    Some((if root.is_empty() { "/" } else { root }.to_owned(), layout))
 }
 
 fn is_contender(name: &str) -> bool {

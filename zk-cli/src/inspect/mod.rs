@@ -69,6 +69,12 @@ async fn add_lock(
     graph: &mut WaitGraph,
     coverage: &mut Coverage,
 ) -> Result<(), Failure> {
+    // Jobs and groups wait for their locks in background tasks, which block no holder.
+    if let Some((root, layout)) = layout::possible_owner(path)
+        && status::recognize(client, &root).await? == Some(layout)
+    {
+        return Ok(());
+    }
     match read_lock(client, path, MAX_LOCK_BYTES).await {
         Ok(LockRead::Read(lock)) => graph.add(&lock, coverage),
         Ok(LockRead::TooLarge(_)) => coverage.too_large += 1,

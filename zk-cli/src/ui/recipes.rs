@@ -134,10 +134,9 @@ impl Discovery {
         listings: &[Listing],
         cost: &mut Cost,
     ) -> Result<(), Error> {
-        // The locks of a job or a group are not shown, but can be part of a deadlock.
-        let listings = Vec::from_iter(listings.iter().filter(|Listing { path, names }| {
-            !layout::is_internal(path, &self.found) || layout::may_have_waiters(path, names)
-        }));
+        let is_internal =
+            |path| layout::possible_owner(path).is_some_and(|it| self.found.contains(&it));
+        let listings = Vec::from_iter(listings.iter().filter(|it| !is_internal(&it.path)));
         let samples = stream::iter(&listings).map(|listing| sample(client, listing));
         let samples: Vec<_> = samples.buffered(MAX_CONCURRENT_READS).try_collect().await?;
         for (Listing { path, names }, (layout, sample_cost)) in listings.iter().zip(samples) {
@@ -253,8 +252,6 @@ async fn read_all(
         let unreadable = |error: Failure| json!({ "kind": "unreadable", "error": error.message() });
         reading.add(path, recipe.unwrap_or_else(unreadable));
     }
-    let is_internal = |path: &str| layout::is_internal(path, &found);
-    (reading.recipes).retain(|it| !it["path"].as_str().is_some_and(is_internal));
     (reading.recipes).sort_by(|a, b| a["path"].as_str().cmp(&b["path"].as_str()));
     let confirmed = inspect::confirm_cycles(client, &reading.graph, None, &mut reading.coverage);
     let cycles = confirmed.await.unwrap_or_else(|failure| {

@@ -32,7 +32,7 @@ pub(crate) async fn start_recipes(fixture: &Fixture) -> impl Sized + use<> {
     wait_until("the job exists", || {
         fixture.run("job /job status").status == 0
     });
-    fixture.assert_prints("job /job trigger", "");
+    fixture.run_ok("job /job trigger");
     for (path, text) in [("/job", "attempt 2"), ("/group", "unowned: p7\n")] {
         wait_until(text, || fixture.zk_ok(&["explain", path]).contains(text));
     }
@@ -46,7 +46,7 @@ async fn hung_job_and_unowned_partition_are_explained() {
         .run("job /job pause")
         .assert_error(1, "no scheduled job");
     let _recipes = start_recipes(&fixture).await;
-    fixture.assert_prints("job /job pause", "");
+    fixture.run_ok("job /job pause");
     let text = fixture.run_ok("explain /job") + &fixture.run_ok("explain /group");
     for part in [
         "/job: scheduled job, paused\n  schedule: 0 0 29 2 * (UTC)\n  next run: ",
@@ -57,8 +57,8 @@ async fn hung_job_and_unowned_partition_are_explained() {
     ] {
         assert_contains(&text, part);
     }
-    fixture.assert_prints("job /job skip", "");
-    fixture.assert_prints("job /job resume", "");
+    fixture.run_ok("job /job skip");
+    fixture.run_ok("job /job resume");
     let job: Value = serde_json::from_str(&fixture.run_ok("explain /job -o json")).unwrap();
     assert!(job["status"]["is_paused"] == false && job["status"]["pending"].is_null());
 }
@@ -79,4 +79,24 @@ async fn nodes_with_similar_names_are_neither_recognized_nor_changed() {
         client.get_data("/app/control").await.unwrap().stat.version,
         0
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replica_that_waits_for_a_job_is_not_deadlocked() {
+    let fixture = Fixture::start();
+    let (clients, mut jobs) = ([fixture.client().await, fixture.client().await], Vec::new());
+    // Each session runs one job, and waits for the other.
+    for (client, path, count) in [(0, "/a", 1), (1, "/b", 1), (0, "/b", 2), (1, "/a", 2)] {
+        let schedule = Schedule::every(std::time::Duration::from_millis(10)).unwrap();
+        let job = ScheduledJob::builder(&clients[client], path, schedule, Guarantee::AtMostOnce);
+        jobs.push(job.start(|_| pending::<Result<(), String>>()));
+        wait_until("a run", || {
+            fixture
+                .zk(&["explain", path])
+                .stdout_text()
+                .contains("running")
+        });
+        fixture.wait_for_participants(&format!("{path}/lock"), count);
+    }
+    assert_contains(&fixture.run_ok("explain /a/lock"), "no deadlock");
 }

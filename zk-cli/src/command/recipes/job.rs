@@ -11,7 +11,8 @@ use crate::session::Session;
 
 /// Show, pause, resume or trigger a scheduled job, or skip its backlog
 ///
-/// A change applies to all replicas of the job. It does not stop a run in progress.
+/// A change applies to all replicas of the job. It does not stop a run in progress. Prints the
+/// resulting status.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
@@ -48,15 +49,20 @@ impl Job {
         let (client, path) = (session.client()?, self.path.as_str());
         let job = JobControl::new(client, path)?;
         match self.action {
-            Action::Status => {
-                let status = Status::read(client, path, Layout::Job).await?;
-                output.print(&view::RecipeStatus(path, status))?;
-            }
+            Action::Status => {}
             Action::Pause => job.pause().await?,
             Action::Resume => job.resume().await?,
             Action::Trigger => job.trigger().await?,
             Action::Skip => job.skip_backlog().await?,
         }
-        Ok(())
+        match Status::read(client, path, Layout::Job).await {
+            Ok(status) => Ok(output.print(&view::RecipeStatus(path, status))?),
+            Err(failure) if matches!(self.action, Action::Status) => Err(failure),
+            // The change has been made, and a script must not repeat it.
+            Err(failure) => Err(Failure::with_status(
+                0,
+                format!("done, but {}", failure.message()),
+            )),
+        }
     }
 }

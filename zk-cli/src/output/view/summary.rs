@@ -52,12 +52,8 @@ impl View for RecipeStatus<'_> {
         let mut lines = vec![format!("{}: {}", self.0, title.join(", "))];
         let facts = summary.facts.iter();
         lines.extend(facts.map(|(name, value)| format!("  {name}: {value}")));
-        let width = summary
-            .rows
-            .iter()
-            .map(|row| row.label.len())
-            .max()
-            .unwrap_or(0);
+        let widths = summary.rows.iter().map(|row| row.label.len().min(24));
+        let width = widths.max().unwrap_or(0);
         for row in summary.rows {
             lines.push(format!(
                 "    {:11}  {:width$}  {}",
@@ -79,7 +75,21 @@ impl View for RecipeStatus<'_> {
 
 fn job_summary(job: &JobStatus, now: Timestamp) -> Summary {
     let is_overdue = |due: &Timestamp| due.duration_until(now).as_secs() >= OVERDUE_AFTER_SECONDS;
+    let ended = job.history.iter().filter(|run| run.finished.is_some());
+    let failures = ended
+        .take_while(|it| it.outcome != RunOutcome::Succeeded)
+        .count();
+    let stuck = job
+        .last_run()
+        .filter(|it| job.last_run_holds_lock && it.finished.iter().any(is_overdue));
     let warnings = [
+        (failures > 1).then(|| format!("last {failures} runs failed")),
+        stuck.map(|it| {
+            format!(
+                "blocked by unfinished work on {}",
+                label(it.replica.as_bytes())
+            )
+        }),
         job.is_paused.then(|| "paused".to_owned()),
         job.due()
             .filter(is_overdue)
@@ -137,8 +147,12 @@ fn run_row(run: &RunRecord, now: Timestamp) -> Row {
 }
 
 fn group_summary(group: &GroupStatus) -> Summary {
-    let failing = group.shares.iter().flat_map(|share| &share.failing);
-    let failing = failing.map(|(name, error)| format!("{name} ({error})"));
+    let (mut failing, mut moved) = (Vec::new(), Vec::new());
+    for share in &group.shares {
+        let (id, errors, homes) = (&share.member, share.failing.iter(), share.borrowed.iter());
+        failing.extend(errors.map(|(name, error)| format!("{name} on {id} ({error})")));
+        moved.extend(homes.map(|(name, home)| format!("{name} ({home} to {id})")));
+    }
     let source = if group.has_stored_set {
         " (stored set)"
     } else {
@@ -150,7 +164,11 @@ fn group_summary(group: &GroupStatus) -> Summary {
         facts: vec![("partitions", format!("{}{source}", group.partitions))],
         rows: group.shares.iter().map(|it| share_row(group, it)).collect(),
     };
-    for (problem, names) in [("unowned", &group.unowned), ("failing", &failing.collect())] {
+    for (problem, names) in [
+        ("unowned", &group.unowned),
+        ("failing", &failing),
+        ("moved after failing", &moved),
+    ] {
         if !names.is_empty() {
             summary.warnings.push(format!("{} {problem}", names.len()));
             summary.facts.push((problem, list(names)));
