@@ -174,7 +174,7 @@ impl JobBuilder {
     /// By default, the delay grows from one second to five minutes, and a period is retried
     /// forever. If `policy` gives up, the job moves on to the next period. Every attempt counts,
     /// even an [interrupted](super::RunOutcome::Interrupted) one, so a run that crashes its process
-    /// cannot take down all replicas. The policy's elapsed time counts from the scheduled time.
+    /// is not repeated without end. The policy's elapsed time counts from the scheduled time.
     pub fn retry(mut self, policy: impl RetryPolicy + 'static) -> Self {
         self.retry = Some(Arc::new(policy));
         self
