@@ -2,7 +2,7 @@
 FROM rust:1-bookworm AS build
 WORKDIR /src
 COPY . .
-RUN cargo build --locked --profile dist -p zk-server-lite -p zk-cli
+RUN cargo build --locked --profile dist -p zk-server-lite -p zk-recipes-cli
 
 FROM debian:bookworm-slim
 # Health checks use curl, nc and wget. The user id and the directories are the official image's.
