@@ -9,7 +9,7 @@ use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use tests::server::{Connect as _, TestServer};
 use zk_client::retry::RetryForever;
-use zk_client::{Client, CreateMode, ErrorCode, ErrorKind, OpCode, ZPath};
+use zk_client::{Client, CreateMode, ErrorCode, ErrorKind, OpCode, Outcome, SaslConfig, ZPath};
 use zk_recipes::InterProcessMutex;
 use zk_recipes::cache::{CacheState, CuratorCache, PersistentWatcher};
 use zk_recipes::nodes::PersistentNode;
@@ -74,6 +74,53 @@ async fn old_server_costs_one_reconnect_and_caches_recover_after_upgrade() {
             .then_some(())
     })
     .await;
+}
+
+#[tokio::test]
+async fn clickhouse_keeper_serves_reads_and_gets_no_other_request() {
+    let fixture = RecipeFixture::new("compatibility-keeper").await;
+    let (writer, _writer_proxy) = fixture.proxied(LONG_SESSION).await;
+    let path = fixture.path.as_str();
+    writer.create(path, "old").await.unwrap();
+    let proxy = fixture.server.proxy();
+    proxy.emulate_keeper();
+    // The first request is queued before the handshake.
+    let client = proxy.builder(LONG_SESSION).start().unwrap();
+    for error in [
+        client.create(format!("{path}/a"), "").await.unwrap_err(),
+        client.delete(path).await.unwrap_err(),
+        client.watch(path).recursive().await.unwrap_err(),
+        client.get_ephemerals(path).await.unwrap_err(),
+    ] {
+        assert!(error.to_string().contains("ClickHouse Keeper"), "{error}");
+        assert!(!error.is_transient() && error.outcome() == Outcome::NotDone);
+    }
+    // Elsewhere, dropping a watch sends `removeWatches`.
+    drop(client.get_children(path).watch().await.unwrap());
+    let (node, changed) = client.get_data(path).watch().await.unwrap();
+    assert_eq!(node.data, "old");
+    writer.set_data(path, "new").await.unwrap();
+    with_timeout(changed).await;
+    assert_eq!(client.get_data(path).await.unwrap().data, "new");
+    assert_eq!(proxy.accepted(), 1);
+
+    // ZooKeeper takes over the address. It reports the expiry with a password of zeros too.
+    proxy.heal();
+    proxy.disconnect_all();
+    client.sync(path).await.unwrap();
+    client.delete(path).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn sasl_login_fails_at_once_on_clickhouse_keeper() {
+    let server = TestServer::simulated(Duration::from_secs(1));
+    let proxy = server.proxy();
+    proxy.emulate_keeper();
+    let sasl = SaslConfig::digest_md5("app", "secret");
+    let builder = proxy.builder(LONG_SESSION).sasl(sasl);
+    let error = builder.connect().await.unwrap_err();
+    assert!(error.to_string().contains("ClickHouse Keeper"), "{error}");
+    assert_eq!((proxy.accepted(), proxy.requests()), (1, vec![]));
 }
 
 fn is_oversized(error: &zk_client::Error) -> bool {

@@ -1,7 +1,8 @@
 //! Calls every public async method during a total outage, in simulated time.
 //!
 //! Each row of the table runs with cold and warm local state, and with servers that refuse
-//! connections or that have gone silent.
+//! connections or that have gone silent. The same table checks that recipes refuse
+//! ClickHouse Keeper.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
@@ -16,7 +17,7 @@ use tests::recipe_fixture::wait_state;
 use tests::server::{Connect as _, TestServer};
 use tokio::time::{Instant, sleep, timeout};
 use zk_client::retry::{Retry, RetryForever, RetryOneTime};
-use zk_client::{Acl, Client, Outcome};
+use zk_client::{Acl, Client, ErrorCode, OpCode, Outcome};
 use zk_recipes::atomic::{CachedAtomicLong, DistributedAtomicLong, DistributedAtomicValue};
 use zk_recipes::cache::{CuratorCache, PersistentWatcher};
 use zk_recipes::config::{Configuration, TypedNode};
@@ -84,6 +85,8 @@ enum Mode {
     Refused,
     /// The recipe has been used, and the client has not noticed yet that the servers are silent.
     Silent,
+    /// There is no outage, but the client is about to find that the server is ClickHouse Keeper.
+    Keeper,
 }
 
 struct Scenario {
@@ -107,7 +110,9 @@ impl Scenario {
         let proxy = server.proxy();
         proxy.refuse(mode == Mode::Cold);
         let client = proxy.builder(SESSION_TIMEOUT).start().unwrap();
-        if mode != Mode::Cold {
+        if mode == Mode::Keeper {
+            proxy.emulate_keeper();
+        } else if mode != Mode::Cold {
             wait_state(&client, |state| state.is_connected()).await;
         }
         Self {
@@ -121,7 +126,7 @@ impl Scenario {
     async fn start_outage(&self) {
         if self.mode == Mode::Silent {
             self.proxy.blackhole(true);
-        } else {
+        } else if self.mode != Mode::Keeper {
             start_outage(&self.client, &self.proxy).await;
         }
     }
@@ -136,7 +141,9 @@ impl Scenario {
         let started = Instant::now();
         let result = timeout(FOREVER, call).await.ok();
         let elapsed = started.elapsed();
-        self.proxy.heal();
+        if self.mode != Mode::Keeper {
+            self.proxy.heal();
+        }
         sleep(SESSION_TIMEOUT).await;
         let after = stored_data(&observer).await;
         // A delivery that is abandoned has its attempt count appended to the item.
@@ -236,12 +243,19 @@ impl<T> Report for Option<T> {
     }
 }
 
-/// Adapts a stream so that `next` returns only when the stream ends.
+/// Adapts a stream so that `next` returns only when the stream ends, or reports that the server is
+/// unsupported.
 struct Drain<S>(S);
 
-impl<S: Stream + Unpin> Drain<S> {
-    async fn next(&mut self) {
-        while self.0.next().await.is_some() {}
+impl<S: Stream<Item: Report> + Unpin> Drain<S> {
+    async fn next(&mut self) -> Result<(), Error> {
+        while let Some(item) = self.0.next().await {
+            match item.report() {
+                Err(error) if error.code() == Some(ErrorCode::UNIMPLEMENTED) => return Err(error),
+                _ => {}
+            }
+        }
+        Ok(())
     }
 }
 
@@ -331,7 +345,7 @@ macro_rules! cases {
     (@modes held) => { &[Mode::Refused, Mode::Silent] };
     (@modes cold) => { &[Mode::Cold] };
     (@warm handle, $scenario:ident, $call:expr) => {
-        if $scenario.mode != Mode::Cold {
+        if matches!($scenario.mode, Mode::Refused | Mode::Silent) {
             drop(timeout(SECOND, $call).await.map(Report::report));
         }
     };
@@ -461,7 +475,7 @@ fn table() -> Vec<Case> {
         "leader/latch": handle c, r = LeaderLatch::start(c, PATH)? => r {
             participants() => Read, leader() => Read, explain() => Read,
         }
-        "leader/latch": cold c, r = LeaderLatch::start(c, PATH)? => r { leadership_timeout(SECOND) => Timed, }
+        "leader/latch": cold c, r = LeaderLatch::start(c, PATH)? => r { leadership() => Waits, leadership_timeout(SECOND) => Timed, }
         // Until it notices a silent server, a waiting latch reports the contention that it last
         // saw.
         "leader/latch": held c, (_leader, r) = latches(c).await? => r {
@@ -477,6 +491,7 @@ fn table() -> Vec<Case> {
         "leader/selector": handle c, r = LeaderSelector::new(c, PATH)? => r {
             run(|_| endless()) => Waits, run_timeout(SECOND, |_| endless()) => Timed,
         }
+        "leader/selector": cold c, r = LeaderSelector::builder(c, PATH).auto_requeue().build()? => r { run(|_| endless()) => Waits, }
         "leader/job": held c, (r, _handle) = term(c).await? => r { cancelled() => Returns, }
         "leader/handle": held c, r = LeaderSelector::builder(c, PATH).auto_requeue().build()?.spawn(|_| endless()) => r {
             shutdown() => Shutdown, stopped() => Waits,
@@ -533,6 +548,7 @@ fn table() -> Vec<Case> {
         "queues/kinds": handle c, r = DistributedIdQueue::new(c, PATH)? => r { put("x", "id") => Write, remove("id") => Write, }
         "queues/put": handle c, r = Calls(c.clone()) => r { send() => Write, in_background() => Returns, }
         "queues/consumer": handle c, mut r = DistributedQueue::new(c, PATH)?.consume() => r { next() => Waits, }
+        "queues/consumer": cold c, mut r = Drain(DistributedQueue::new(c, PATH)?.consume()) => r { next() => Waits, }
         "queues/consumer": held c, (_delivery, mut r) = delivery(c).await? => r { close() => Shutdown, }
         "queues/delivery": held c, (r, _consumer) = delivery(c).await? => r {
             run(endless()) => Returns, ack() => Write, ack_in_background() => Returns,
@@ -628,6 +644,41 @@ fn every_async_method_behaves_as_documented_in_an_outage() {
 }
 
 #[test]
+fn every_async_method_only_reads_or_fails_at_once_on_clickhouse_keeper() {
+    let (mut failures, mut pending) = (Vec::new(), Vec::new());
+    for case in table().iter().filter(|it| it.modes.contains(&Mode::Cold)) {
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        let runtime = runtime.enable_time().start_paused(true).build().unwrap();
+        runtime.block_on(async {
+            let scenario = Scenario::new(Mode::Keeper).await;
+            let seen = (case.run)(&scenario).await.unwrap();
+            let is_expected = match &seen.result {
+                Some(Err(error)) if error.client_error().is_some() => {
+                    seen.elapsed < SECOND && error.to_string().contains("ClickHouse Keeper")
+                }
+                // Basic reads were enough.
+                Some(_) => seen.elapsed.is_zero(),
+                None => {
+                    pending.push(case.source);
+                    true
+                }
+            };
+            let requests = scenario.proxy.requests();
+            let writes = [OpCode::DELETE, OpCode::SET_DATA, OpCode::MULTI];
+            let has_written = writes.iter().any(|op| requests.contains(op));
+            // Any other unsupported request would have closed the connection.
+            if !is_expected || has_written || scenario.proxy.accepted() > 1 {
+                failures.push(format!("{} {}: {seen:?}", case.source, case.method));
+            }
+        });
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    // The tower stream reports the error through a placeholder service. `TypedNode` and
+    // `LeaderObserver` need only one-shot watches.
+    assert_eq!(pending, ["discovery/endpoints", "stream", "stream"]);
+}
+
+#[test]
 fn outage_table_covers_every_async_method() {
     let table = table();
     let covered = BTreeSet::from_iter(table.iter().map(|case| (case.source, case.method)));
@@ -699,7 +750,7 @@ async fn timeout_reports_an_unknown_outcome_for_a_write_without_a_reply() {
     let counter = DistributedAtomicLong::new(&scenario.client, PATH).unwrap();
     counter.add(1).await.unwrap();
     counter.add(1).await.unwrap();
-    scenario.proxy.stall_at_request(&[zk_client::OpCode::MULTI]);
+    scenario.proxy.stall_at_request(&[OpCode::MULTI]);
     let error = counter.add(1).timeout(SECOND).await.unwrap_err();
     assert_eq!(error.outcome(), Outcome::Unknown, "{error}");
     scenario.proxy.heal();

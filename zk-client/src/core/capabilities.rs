@@ -8,6 +8,10 @@
 //! * After a rejection, the client reconnects to the same host and fails such requests locally.
 //! * Upgrading a server restarts it, so the client forgets the rejection when it loses a connection
 //!   for any other reason. It therefore notices a rolling upgrade without polling.
+//!
+//! ClickHouse Keeper gets only basic reads. It ends a session before its timeout when a server
+//! shuts down, which breaks mutual exclusion, and its recursive watches report the wrong path. It
+//! also ends the session without a reply on an opcode that is turned off, so it cannot be probed.
 
 use zk_proto::OpCode;
 
@@ -15,8 +19,24 @@ use super::event::{ReplyTo, Time};
 use super::{Phase, SessionCore};
 use crate::server_version::ServerVersion;
 
+/// The reads that every release and configuration of ClickHouse Keeper serves.
+const KEEPER_READS: [OpCode; 6] = [
+    OpCode::EXISTS,
+    OpCode::GET_ACL,
+    OpCode::GET_CHILDREN,
+    OpCode::GET_CHILDREN2,
+    OpCode::GET_DATA,
+    OpCode::SYNC,
+];
+
+pub(super) const KEEPER_REASON: &str = "the server is ClickHouse Keeper, which is unsupported \
+    because it can end a lock holder's session early, misreports recursive watches and disconnects \
+    on some requests; only basic reads work, so use Apache ZooKeeper 3.6 or later";
+
 #[derive(Debug)]
 pub(super) struct Capabilities {
+    /// Whether the latest handshake was with ClickHouse Keeper.
+    pub(super) is_keeper: bool,
     /// The newest release that the server is assumed to run.
     confirmed: ServerVersion,
     /// The opcodes that the server has rejected.
@@ -28,6 +48,7 @@ pub(super) struct Capabilities {
 impl Capabilities {
     pub(super) fn new() -> Self {
         Self {
+            is_keeper: false,
             confirmed: ServerVersion::V3_5,
             missing: Vec::new(),
             rejected_restores: 0,
@@ -36,6 +57,9 @@ impl Capabilities {
 
     /// Returns whether the server is known to lack `op`.
     pub(super) fn lacks(&self, op: OpCode) -> bool {
+        if self.is_keeper {
+            return !KEEPER_READS.contains(&op);
+        }
         self.missing.iter().any(|missing| {
             // Other implementations provide only some 3.5 operations, such as `create2` without
             // containers, so a missing one implies nothing about the rest.

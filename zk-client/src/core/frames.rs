@@ -92,6 +92,10 @@ impl<S: ReplyTo> SessionCore<S> {
                 let requested = self.session.as_ref().filter(|_| self.seen_writable);
                 if requested.is_none_or(|requested| requested.id == session.id) {
                     match &mut self.login {
+                        Some(_) if session.is_on_keeper() => {
+                            let reason = "the server is ClickHouse Keeper, which has no SASL";
+                            self.on_login_failed(now, LoginError::Rejected(reason.to_owned()));
+                        }
                         Some(login) => login.begin(attached, &mut self.out),
                         None => self.on_attached(now, attached),
                     }
@@ -113,6 +117,9 @@ impl<S: ReplyTo> SessionCore<S> {
             }
             HandshakeResult::Expired { .. } => {
                 return Err("the server refused to create a session");
+            }
+            HandshakeResult::KeeperRefused => {
+                return Err("ClickHouse Keeper refused the session, because it has no quorum");
             }
         }
         Ok(())

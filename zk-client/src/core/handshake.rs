@@ -15,6 +15,14 @@ pub(crate) struct Session {
     pub(crate) password: Password,
 }
 
+impl Session {
+    /// Returns whether ClickHouse Keeper issued this session. Keeper cannot resume a session, so it
+    /// sends a password of zeros where ZooKeeper sends 16 pseudorandom bytes.
+    pub(crate) fn is_on_keeper(&self) -> bool {
+        self.password == Password::zero()
+    }
+}
+
 /// The contents of a successful connect response.
 #[derive(Debug)]
 pub(crate) struct Attached {
@@ -31,7 +39,12 @@ pub(crate) enum HandshakeResult {
     /// The requested session has expired, was closed or never existed. The response does not
     /// distinguish these cases.
     Expired { read_only: bool },
+    /// ClickHouse Keeper is not serving. The other fields of its response are meaningless.
+    KeeperRefused,
 }
+
+/// Keeper's `KEEPER_PROTOCOL_VERSION_CONNECTION_REJECT`.
+const KEEPER_REFUSAL: i32 = 42;
 
 /// The frame decoder for connect responses.
 ///
@@ -79,6 +92,9 @@ pub(crate) fn write_request(
 
 pub(crate) fn read_response(frame: &Bytes) -> Result<HandshakeResult, DecodeError> {
     let response = ConnectResponse::decode(&mut Reader::new(frame, "ConnectResponse"))?;
+    if response.protocol_version == KEEPER_REFUSAL {
+        return Ok(HandshakeResult::KeeperRefused);
+    }
     // Servers before 3.4 omit the read-only flag.
     let read_only = response.read_only.unwrap_or(false);
     let timeout_ms = match u64::try_from(response.timeout) {

@@ -24,7 +24,7 @@
 //! | `sasl` | the SASL login, which is part of the handshake |
 //! | `frames` | handling incoming frames |
 //! | `sending` | sending or queuing requests |
-//! | `capabilities` | operations that the server is too old for |
+//! | `capabilities` | operations that the server does not support |
 //! | `size_probe` | detecting that the server has a lower request size limit |
 //! | `frame_limits` | request and reply size limits |
 //! | `ephemerals` | the limit on the session's ephemeral nodes |
@@ -579,6 +579,7 @@ impl<S: ReplyTo> SessionCore<S> {
             session: session.id,
             read_only,
         });
+        self.capabilities.is_keeper = session.is_on_keeper();
         self.session = Some(session);
         self.credentials.replay(&mut self.out);
         if self.credentials.in_flight() == 0 {

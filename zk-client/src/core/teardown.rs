@@ -7,9 +7,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::BytesMut;
-use zk_proto::{OpCode, Zxid};
+use zk_proto::{ErrorCode, OpCode, Zxid};
 
 use super::attempts::FailureReason;
+use super::capabilities::KEEPER_REASON;
 use super::ephemerals::Ephemerals;
 use super::event::{EndReason, Output, ReplyTo, Submission, Time, is_write};
 use super::inflight::{Purpose, SentRequest};
@@ -279,6 +280,9 @@ impl<S: ReplyTo> SessionCore<S> {
         let reason = match kind {
             ErrorKind::ConnectionLost | ErrorKind::SessionExpired | ErrorKind::AuthFailed => {
                 self.loss_reason.clone()
+            }
+            ErrorKind::Server(ErrorCode::UNIMPLEMENTED) if self.capabilities.is_keeper => {
+                Some(KEEPER_REASON.into())
             }
             _ => None,
         };

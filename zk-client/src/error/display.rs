@@ -63,6 +63,9 @@ fn fmt_server_error(f: &mut fmt::Formatter<'_>, error: &Error, code: ErrorCode) 
              without a chroot"
         );
     }
+    if code == ErrorCode::UNIMPLEMENTED && error.reason().is_some() {
+        return f.write_str("the request was not sent (Unimplemented)");
+    }
     if let (ErrorCode::UNIMPLEMENTED, Some(version)) = (code, ServerVersion::required_for(*op)) {
         let (subject, alternative) = match *op {
             OpCode::ADD_WATCH => ("persistent watches require", ""),

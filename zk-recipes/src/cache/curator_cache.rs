@@ -234,7 +234,9 @@ impl CuratorCache {
     /// Unread changes are [buffered](Changes#buffering). Once the buffer is full, only the
     /// latest change to each node is reported. The stream keeps the cache running.
     ///
-    /// The stream ends when the cache is [closed](Self::close), or after yielding an error.
+    /// The stream ends when the cache is [closed](Self::close), or with an error when the client
+    /// is. If the server is unsupported, the stream yields that error once, and then waits for an
+    /// upgrade.
     #[doc(alias("listenable", "CuratorCacheListener", "getListenable"))]
     pub fn changes(&self) -> Changes<Result<CacheChange, Error>> {
         let watcher = self.cache.watcher().clone();
@@ -244,6 +246,7 @@ impl CuratorCache {
             _cache: self.cache.clone(),
             is_live: false,
             stale_count: 0,
+            has_reported_unsupported: false,
             ready: None,
         };
         Changes::buffered(Some(subscriber), next_change)
@@ -399,6 +402,7 @@ struct Subscriber {
     seen: Tree,
     is_live: bool,
     stale_count: u64,
+    has_reported_unsupported: bool,
     /// The remaining changes that lead to `seen`, or `None` before the first snapshot.
     ready: Option<Box<dyn Iterator<Item = CacheChange> + Send>>,
 }
@@ -411,6 +415,12 @@ async fn next_change(
         if let Some(ready) = &mut subscriber.ready {
             if let Some(change) = ready.next() {
                 return Some((Ok(change), Some(subscriber)));
+            }
+            if let CacheState::Refused(error) = subscriber.watcher.state()
+                && error.code() == Some(zk_client::ErrorCode::UNIMPLEMENTED)
+                && !std::mem::replace(&mut subscriber.has_reported_unsupported, true)
+            {
+                return Some((Err(error), Some(subscriber)));
             }
             if !subscriber.watcher.changed().await {
                 return Some((Err(subscriber.watcher.error_if_client_closed()?), None));

@@ -146,8 +146,11 @@ impl Candidate {
                     return Ok(Some(ActiveTerm::start(self, weak, watcher)));
                 }
                 Ok(None) => return Ok(None),
+                // No retry helps on an unsupported server.
                 Err(AttemptError::Request(error))
-                    if timeout.is_unlimited() && self.retries_refusals =>
+                    if timeout.is_unlimited()
+                        && self.retries_refusals
+                        && error.code() != Some(zk_client::ErrorCode::UNIMPLEMENTED) =>
                 {
                     self.back_off(acquisition, error, &mut backoff).await;
                 }

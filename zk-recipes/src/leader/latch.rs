@@ -225,6 +225,7 @@ impl LeaderLatch {
     /// The other errors are permanent. Start a new latch to rejoin the election.
     ///
     /// * A [closed](Error::is_closed) error if the latch or the client is closed.
+    /// * The [code](Error::code) `UNIMPLEMENTED` if the server is unsupported.
     /// * [`RecipeConflict`](crate::error::ErrorKind::RecipeConflict) if another kind of recipe is
     ///   using the path.
     /// * [`Lost`](crate::error::ErrorKind::Lost) if the tokio runtime that started the latch has

@@ -136,7 +136,7 @@ impl LeaderSelectorBuilder {
     /// after a [delay](Self::requeue_delay).
     ///
     /// A request that the server refuses, for example because of an ACL or a quota, is reported in
-    /// the same way and retried with backoff.
+    /// the same way and retried with backoff. An unsupported server stops the selector instead.
     #[doc(alias = "autoRequeue")]
     pub fn auto_requeue(mut self) -> Self {
         self.options.auto_requeue = true;

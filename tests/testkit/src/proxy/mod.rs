@@ -31,6 +31,7 @@
 //! * [`close_after_handshake`](Proxy::close_after_handshake): sessions resume, then disconnect.
 //! * [`emulate_expiry`](Proxy::emulate_expiry): a session appears expired, but its nodes remain.
 //! * [`emulate_read_only`](Proxy::emulate_read_only): the server appears to be in read-only mode.
+//! * [`emulate_keeper`](Proxy::emulate_keeper): the server appears to be ClickHouse Keeper.
 //! * [`emulate_pre_3_6`](Proxy::emulate_pre_3_6): the server appears to be older than 3.6, so
 //!   persistent watches are unsupported.
 //! * [`override_session_timeout`](Proxy::override_session_timeout): the server negotiates a
@@ -133,6 +134,7 @@ struct Control {
     refuse: bool,
     read_only: bool,
     pre_3_6: bool,
+    keeper: bool,
     expired: bool,
     close_after_handshake: bool,
     discard: Option<fn(OpCode) -> bool>,
@@ -339,6 +341,12 @@ impl Proxy {
         self.set(|control| control.pre_3_6 = pre_3_6);
     }
 
+    /// Makes the server appear to be ClickHouse Keeper: session passwords are all zeros, and an
+    /// opcode that Keeper may lack closes the connection.
+    pub fn emulate_keeper(&self) {
+        self.set(|control| control.keeper = true);
+    }
+
     /// Makes the server reply to every attempt to resume a session as if it had expired. The
     /// session and its ephemeral nodes remain until it really expires.
     pub fn emulate_expiry(&self) {
@@ -477,6 +485,7 @@ impl Proxy {
             control.refuse = false;
             control.read_only = false;
             control.pre_3_6 = false;
+            control.keeper = false;
             control.expired = false;
             control.close_after_handshake = false;
             control.discard = None;
@@ -512,6 +521,7 @@ impl Shared {
                 refuse: false,
                 read_only: false,
                 pre_3_6: false,
+                keeper: false,
                 expired: false,
                 close_after_handshake: false,
                 discard: None,

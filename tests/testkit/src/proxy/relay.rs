@@ -293,12 +293,16 @@ impl<'a> Connection<'a> {
     }
 
     fn on_connect_response(&self, frame: &Bytes) -> Option<Verdict> {
-        if !self.read_only {
+        let keeper = self.shared.control.borrow().keeper;
+        if !self.read_only && !keeper {
             return None;
         }
         let mut reader = Reader::new(frame, "ConnectResponse");
         let mut response = ConnectResponse::decode(&mut reader).ok()?;
-        response.read_only = Some(true);
+        response.read_only = self.read_only.then_some(true);
+        if keeper {
+            response.passwd = Password::zero();
+        }
         Some(Verdict::Forward(raw::frame(&response)))
     }
 
@@ -347,6 +351,10 @@ impl<'a> Connection<'a> {
         let control = self.shared.control.borrow();
         if control.discard.is_some_and(|matches| matches(op)) {
             return Some(Verdict::Drop);
+        }
+        // Every release of Keeper has `closeSession`, `create` to `multi`, and `auth`.
+        if control.keeper && !is_heartbeat && !matches!(op.0, -11 | 1..=14 | 100) {
+            return Some(Verdict::Close);
         }
         let rejection = match &control.reject {
             Some((ops, code)) if ops.contains(&op) => Some(*code),

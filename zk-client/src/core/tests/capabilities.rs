@@ -110,3 +110,22 @@ fn persistent_watches_end_only_if_no_host_can_restore_them() {
     let closed = (EventType::NONE, KeeperState::CLOSED, "/a".to_owned(), true);
     assert_eq!(script.events(), [closed]);
 }
+
+#[test]
+fn keeper_handshake_without_quorum_neither_starts_nor_ends_a_session() {
+    for id in [-1, 0] {
+        let mut refusal = connect_response(SessionId(id), 10_000, false);
+        refusal[4..8].copy_from_slice(&42_i32.to_be_bytes());
+        let mut resuming = Script::connected(config(1));
+        resuming.disconnect();
+        for mut script in [Script::new(config(1)), resuming] {
+            let requested = script.start_handshake().session_id;
+            let states = script.states();
+            script.receive(&refusal);
+            assert_eq!(script.states(), states);
+            let reason = script.core.loss_reason().unwrap();
+            assert!(reason.contains("ClickHouse Keeper"), "{reason}");
+            assert_eq!(script.start_handshake().session_id, requested);
+        }
+    }
+}
