@@ -71,7 +71,6 @@ const REQUEST_QUEUE_CAPACITY: usize = 1024;
 ///
 /// The delay keeps clients from all reconnecting at once after a server fails, and is too short for
 /// users to notice.
-/// Keeps the clients of a failed server from all reconnecting at once.
 const RECONNECT_JITTER: Duration = Duration::from_millis(100);
 
 /// Determines what the client does when its session expires.
@@ -266,9 +265,9 @@ impl ClientBuilder {
 
     /// Sets the retry policy for operations that fail with a transient error.
     ///
-    /// See [`Client::with_retry`] for details. [By default](crate::retry#by-default), the client
+    /// See [`Client::with_retry`] for details. [By default](crate::retry#default-behavior), the client
     /// retries only operations that are always safe to retry.
-    #[doc(alias("retryPolicy", "command_retry", "connection_retry"))]
+    #[doc(alias("retryPolicy", "command_retry"))]
     pub fn retry(mut self, retry: impl Into<Retry>) -> Self {
         self.retries = RetryMode::Policy(retry.into());
         self
@@ -419,7 +418,8 @@ impl ClientBuilder {
         self
     }
 
-    /// Reconnects without the random delay, for tests and benchmarks.
+    /// Reconnects without the random delay, for tests.
+    #[cfg(feature = "unstable-internals")]
     #[doc(hidden)]
     pub fn without_reconnect_jitter(mut self) -> Self {
         self.reconnect_jitter = Duration::ZERO;
@@ -496,6 +496,7 @@ impl ClientBuilder {
     ///
     /// The seed determines the order in which hosts are tried and the reconnect delays. By default
     /// both are random, which spreads clients across the servers.
+    #[cfg(feature = "unstable-internals")]
     #[doc(hidden)]
     pub fn seed(mut self, seed: u64) -> Self {
         self.seed = Some(seed);

@@ -81,7 +81,7 @@ use crate::view::View;
 /// the same order. Dropping a future before its request is sent cancels the request. When the
 /// connection is lost:
 ///
-/// * In-flight reads are [retried](crate::retry#by-default) on the next connection, as are writes
+/// * In-flight reads are [retried](crate::retry#default-behavior) on the next connection, as are writes
 ///   marked `protected` or `idempotent`. A retried write can be applied after writes that were sent
 ///   later. It can also succeed even though an earlier write failed. If one write depends on
 ///   another, await the first before sending the second.
@@ -295,6 +295,7 @@ impl Client {
     }
 
     /// Makes this client believe that the machine has just been suspended for `time`.
+    #[cfg(feature = "unstable-internals")]
     #[doc(hidden)]
     pub fn simulate_suspend(&self, time: Duration) {
         self.shared.liveness.clock.add_suspended(time);

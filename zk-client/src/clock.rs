@@ -45,6 +45,7 @@ impl Clock {
         self.origin + elapsed.saturating_sub(self.suspended())
     }
 
+    #[cfg(feature = "unstable-internals")]
     pub(crate) fn add_suspended(&self, time: Duration) {
         let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         self.suspended_ms.fetch_add(millis, Ordering::Relaxed);

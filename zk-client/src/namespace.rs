@@ -52,7 +52,7 @@ impl Client {
     }
 
     /// Returns a view that retries operations according to `retry` instead of the [default
-    /// behavior](crate::retry#by-default).
+    /// behavior](crate::retry#default-behavior).
     ///
     /// Pass a retry policy, or a [`Retry`] to add a deadline. The [`retry`](crate::retry) module
     /// lists which operations can be retried.

@@ -5,6 +5,7 @@
 //! lowercase and hyphenated. Each UUID identifies one create operation, including its retries. See
 //! [`Create::protected`](crate::Create::protected).
 
+#[cfg(feature = "unstable-internals")]
 use std::cell::RefCell;
 
 use uuid::Uuid;
@@ -13,16 +14,18 @@ use uuid::Uuid;
 pub const PREFIX_LEN: usize = 40;
 const PROTECTED_PREFIX: &str = "_c_";
 
+#[cfg(feature = "unstable-internals")]
 thread_local! {
     static SEEDED_IDS: RefCell<Option<fastrand::Rng>> = const { RefCell::new(None) };
 }
 
 /// Returns a random (version 4) UUID for a node name.
 pub fn random_id() -> Uuid {
-    let seeded = SEEDED_IDS.with_borrow_mut(|rng| rng.as_mut().map(|rng| rng.u128(..)));
-    seeded.map_or_else(Uuid::new_v4, |bits| {
-        uuid::Builder::from_random_bytes(bits.to_be_bytes()).into_uuid()
-    })
+    #[cfg(feature = "unstable-internals")]
+    if let Some(bits) = SEEDED_IDS.with_borrow_mut(|rng| rng.as_mut().map(|rng| rng.u128(..))) {
+        return uuid::Builder::from_random_bytes(bits.to_be_bytes()).into_uuid();
+    }
+    Uuid::new_v4()
 }
 
 /// Seeds [`random_id`] on this thread, so that it returns a reproducible sequence.
@@ -31,6 +34,7 @@ pub fn random_id() -> Uuid {
 /// recipes break if two processes generate the same ids.
 ///
 /// Later calls on the same thread are ignored, so the sequence never restarts.
+#[cfg(feature = "unstable-internals")]
 #[doc(hidden)]
 pub fn seed_ids_for_simulation(seed: u64) {
     SEEDED_IDS.with_borrow_mut(|rng| {
