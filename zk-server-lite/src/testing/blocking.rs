@@ -3,8 +3,8 @@
 use std::panic::resume_unwind;
 use std::thread;
 
-use super::ZkEnsemble;
-use crate::server::{StartError, ZkServer};
+use super::{ZkEnsemble, ZkEnsembleBuilder};
+use crate::server::{StartError, ZkServer, ZkServerBuilder};
 
 /// Blocks until `future` completes, so that a plain `#[test]` can call this crate's async methods.
 ///
@@ -14,7 +14,7 @@ use crate::server::{StartError, ZkServer};
 /// ```
 /// use zk_server_lite::{ZkEnsemble, block_on};
 ///
-/// let mut ensemble = block_on(ZkEnsemble::builder().observers(1).start())?;
+/// let mut ensemble = ZkEnsemble::builder().observers(1).start_blocking()?;
 /// let leader = block_on(ensemble.wait_for_leader());
 /// block_on(ensemble.kill(leader));
 /// assert_ne!(block_on(ensemble.wait_for_leader()), leader);
@@ -65,5 +65,33 @@ impl ZkEnsemble {
     /// Same as [`start`](Self::start).
     pub fn start_blocking(members: usize) -> Result<Self, StartError> {
         block_on(Self::start(members))
+    }
+}
+
+impl ZkServerBuilder {
+    /// Like [`start`](Self::start), for a test without an async runtime. See [`block_on`].
+    ///
+    /// ```
+    /// let server = zk_server_lite::ZkServer::builder().ttl_nodes(true).start_blocking()?;
+    /// std::net::TcpStream::connect(server.connect_string())?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Same as [`start`](Self::start).
+    pub fn start_blocking(self) -> Result<ZkServer, StartError> {
+        block_on(self.start())
+    }
+}
+
+impl ZkEnsembleBuilder {
+    /// Like [`start`](Self::start), for a test without an async runtime. See [`block_on`].
+    ///
+    /// # Errors
+    ///
+    /// Same as [`start`](Self::start).
+    pub fn start_blocking(self) -> Result<ZkEnsemble, StartError> {
+        block_on(self.start())
     }
 }
