@@ -65,7 +65,8 @@
 //!
 //! * `blocking` adds the `blocking` module, for programs without an async runtime.
 //! * `rustls` enables TLS, with `ring` as the crypto provider unless the application installs
-//!   another. `rustls-no-provider` enables TLS without compiling `ring`.
+//!   another. `rustls-no-provider` enables TLS without compiling `ring`, for example for a
+//!   [FIPS provider].
 //! * `pkcs12` adds PKCS12 stores and encrypted PEM keys to TLS.
 //! * `sasl` enables SASL with DIGEST-MD5, and JAAS files. `kerberos` adds GSSAPI, and needs the
 //!   system's Kerberos headers and libclang to build.
@@ -75,14 +76,22 @@
 //!   plain data. It implies `config`.
 //! * `metrics` records request latency, reconnects and session losses through the
 //!   [`metrics`](https://docs.rs/metrics) crate. Install the recorder before starting a client. The
-//!   metrics are listed in `docs/operations/monitoring.md` in the repository.
+//!   [monitoring guide] lists the metrics.
 //! * `gzip` enables `Client::with_gzip`.
 //! * `digest` enables `digest_id`.
 //!
 //! # Scope
 //!
-//! Locks and other recipes are in the `zk-recipes` crate.
-
+//! The client supports Apache ZooKeeper 3.6 and later. On ClickHouse Keeper, everything but basic
+//! reads fails with `UNIMPLEMENTED`.
+//!
+//! Locks and other recipes are in [`zk-recipes`](https://docs.rs/zk-recipes), and
+//! [`zk-server-lite`](https://docs.rs/zk-server-lite) is the server that these examples run on. The
+//! [guide] covers sessions, testing, deployment and migration.
+//!
+#![doc = concat!("[guide]: ", env!("CARGO_PKG_REPOSITORY"), "/blob/v", env!("CARGO_PKG_VERSION"), "/docs/README.md")]
+#![doc = concat!("[monitoring guide]: ", env!("CARGO_PKG_REPOSITORY"), "/blob/v", env!("CARGO_PKG_VERSION"), "/docs/operations/monitoring.md")]
+#![doc = concat!("[FIPS provider]: ", env!("CARGO_PKG_REPOSITORY"), "/blob/v", env!("CARGO_PKG_VERSION"), "/docs/operations/security.md#fips")]
 #![warn(missing_debug_implementations)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 

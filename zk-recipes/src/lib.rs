@@ -24,6 +24,11 @@
 //! # Ok(()) }
 //! ```
 //!
+//! Your crate also needs `zk-client` and `tokio`, and its tests can use
+//! [`zk-server-lite`](https://docs.rs/zk-server-lite). In production, use Apache ZooKeeper 3.6 or
+//! later; ClickHouse Keeper is unsupported. The [guide] covers each recipe, testing, deployment and
+//! migration.
+//!
 //! # Choosing a recipe
 //!
 //! The crate implements every recipe in Curator's documentation, and adds a few more.
@@ -66,8 +71,7 @@
 //! * `two-phase-commit` adds the `two_phase_commit` module.
 //! * `inspect` adds `inspect::Contenders`, for tools that do not know which recipe uses a path.
 //! * `metrics` records lock wait and hold times, leadership and queue deliveries through the
-//!   [`metrics`](https://docs.rs/metrics) crate. See `docs/operations/monitoring.md` in the
-//!   repository.
+//!   [`metrics`](https://docs.rs/metrics) crate. The [monitoring guide] lists them.
 //!
 //! # Leader election in a service
 //!
@@ -105,8 +109,8 @@
 //! shutdown takes at most five seconds by default, even during an outage. After `serve` returns,
 //! call [`Client::close`](zk_client::Client::close) to close the session, which also releases
 //! leadership. A process that exits without handling these signals blocks the next leader until its
-//! session times out. See `examples/src/bin/service.rs` in the repository for the full program and
-//! for advice on choosing the session timeout.
+//! session times out. See the [service example] for the full program and for advice on choosing
+//! the session timeout.
 //!
 //! The job must not block its thread. Unlike the Java client, which has its own threads, this
 //! client keeps the session alive from a task on your runtime, and the session expires if that task
@@ -165,7 +169,10 @@
 //! share the lock, delete the parent while the lock is idle, before the counter overflows. The
 //! number of nodes created so far is `(cversion + num_children) / 2`, using the parent's
 //! [`Stat`](zk_client::Stat).
-
+//!
+#![doc = concat!("[guide]: ", env!("CARGO_PKG_REPOSITORY"), "/blob/v", env!("CARGO_PKG_VERSION"), "/docs/README.md")]
+#![doc = concat!("[monitoring guide]: ", env!("CARGO_PKG_REPOSITORY"), "/blob/v", env!("CARGO_PKG_VERSION"), "/docs/operations/monitoring.md")]
+#![doc = concat!("[service example]: ", env!("CARGO_PKG_REPOSITORY"), "/blob/v", env!("CARGO_PKG_VERSION"), "/examples/src/bin/service.rs")]
 #![warn(missing_debug_implementations)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 

@@ -17,15 +17,15 @@
 //! The server implements Apache ZooKeeper's client protocol, so it works with any ZooKeeper client.
 //! [`ZkEnsemble`] runs a multi-server ensemble in a single process.
 //!
-//! The testing guide in the repository has complete examples covering session expiry, connection
-//! loss, lost replies, an unresponsive server and tokio's paused time.
+//! The [testing guide] has complete examples covering session expiry, connection loss, lost
+//! replies, an unresponsive server and tokio's paused time.
 //!
 //! # Common tasks
 //!
 //! | Task | API |
 //! |---|---|
 //! | Start a server for a test | [`ZkServer::start`] |
-//! | Start one without an async runtime | [`ZkServer::start_blocking`], [`block_on`] |
+//! | Start one without an async runtime | [`ZkServer::start_blocking`], [`ZkServerBuilder::start_blocking`], [`block_on`] |
 //! | Set the port, data directory or limits | [`ZkServer::builder`] |
 //! | Restart with the same data and port | [`ZkServer::stop`], then [`StoppedServer::restart`] |
 //! | Start from a `zoo.cfg` | [`zoo_cfg::read`], then [`ZkServerBuilder::from_config`] |
@@ -65,11 +65,13 @@
 //! * `testing` (default) enables [`ZkEnsemble`], fault injection, the simulated network and
 //!   [`block_on`]. The binary does not need it.
 //! * `tls`, `pkcs12` and `sasl` (default) enable TLS, PKCS12 stores and DIGEST-MD5.
+//! * `http` (default) enables the AdminServer, health probes and the Prometheus endpoint.
 //! * `kerberos` enables GSSAPI, and needs the system's Kerberos headers and libclang to build.
 //! * `test-certs` enables `ZkServerBuilder::tls`, which generates certificates.
 //! * `unstable-internals` exposes the server's internal modules to this repository's tests.
 //!   **Unstable:** these modules may change or be removed in any release.
-
+//!
+#![doc = concat!("[testing guide]: ", env!("CARGO_PKG_REPOSITORY"), "/blob/v", env!("CARGO_PKG_VERSION"), "/docs/testing.md")]
 // Some internal items are used only by this repository's tests, so they appear unused unless
 // `unstable-internals` is enabled.
 #![cfg_attr(

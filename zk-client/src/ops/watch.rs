@@ -256,8 +256,7 @@ impl Client {
     /// `PersistentWatcher` from `zk-recipes` for one that survives session expiry.
     ///
     /// To keep an up-to-date copy of node data, use `CuratorCache` from `zk-recipes`. For a single
-    /// node, a one-shot watch in a loop is enough, as shown in `examples/src/follow.rs` in the
-    /// repository.
+    /// node, a one-shot watch in a loop is enough.
     #[doc(alias("addWatch", "add_watch", "watches", "watchers"))]
     #[doc(alias("CuratorCache", "NodeCache", "PathChildrenCache", "TreeCache"))]
     pub fn watch<'a>(&'a self, path: impl IntoPath<'a>) -> Watch<'a> {
