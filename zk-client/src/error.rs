@@ -53,7 +53,8 @@ pub enum ErrorKind {
     /// The server replied with this error code.
     ///
     /// Once a server has replied `UNIMPLEMENTED` because it is too old for an operation, the client
-    /// returns that code without sending the request.
+    /// returns that code without sending the request. On ClickHouse Keeper, which is unsupported,
+    /// it does so for everything but basic reads.
     Server(ErrorCode),
     /// The connection was lost before the reply arrived. The session may still be alive.
     #[doc(alias("ConnectionLossException", "ConnectionLoss", "ConnectionDropped"))]
@@ -134,7 +135,23 @@ pub enum ErrorKind {
 
 /// An error returned by a client operation.
 ///
-/// It describes why the operation failed and whether the operation took effect.
+/// It describes why the operation failed and whether the operation took effect. Match the common
+/// causes with a predicate, and the others with [`code`](Self::code) or [`kind`](Self::kind):
+///
+/// ```
+/// # async fn remove(client: zk_client::Client) -> Result<(), zk_client::Error> {
+/// use zk_client::ErrorCode;
+///
+/// match client.delete("/jobs").await {
+///     Err(error) if error.is_no_node() => println!("already deleted"),
+///     Err(error) if error.is_not_empty() => println!("still in use"),
+///     Err(error) if error.code() == Some(ErrorCode::NOT_READ_ONLY) => println!("no quorum"),
+///     result => drop(result?),
+/// }
+/// # Ok(()) }
+/// ```
+///
+/// Check the [`outcome`](Self::outcome) before you retry a write:
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -164,8 +181,8 @@ struct ErrorInner {
     path: Option<String>,
     kind: ErrorKind,
     outcome: Outcome,
-    /// A human-readable explanation of why the connection or session was lost, or why the client
-    /// was closed.
+    /// A human-readable explanation of why the connection or session was lost, why the client was
+    /// closed, or why the server is unsupported.
     reason: Option<Arc<str>>,
     /// Whether the error is permanent and must not be retried. This is the case if the client is
     /// closed, or if the request was pinned to a session that has ended.
@@ -264,6 +281,20 @@ impl Error {
     #[doc(alias("BadVersionException", "BadVersionError"))]
     pub fn is_bad_version(&self) -> bool {
         self.code() == Some(ErrorCode::BAD_VERSION)
+    }
+
+    /// Returns true if the server replied with `NotEmpty`, because the node to delete has children.
+    #[doc(alias("NotEmptyException", "NotEmptyError"))]
+    pub fn is_not_empty(&self) -> bool {
+        self.code() == Some(ErrorCode::NOT_EMPTY)
+    }
+
+    /// Returns true if the server replied with `NoAuth`, because an ACL denies the operation.
+    ///
+    /// Rejected credentials are [`ErrorKind::AuthFailed`] instead.
+    #[doc(alias("NoAuthException", "NoAuthError"))]
+    pub fn is_no_auth(&self) -> bool {
+        self.code() == Some(ErrorCode::NO_AUTH)
     }
 
     /// Returns true if the failure is temporary and the same operation may succeed later.
@@ -499,16 +530,20 @@ mod tests {
     #[test]
     fn each_error_predicate_matches_only_one_error_code() {
         for (code, expected) in [
-            (ErrorCode::NO_NODE, [true, false, false]),
-            (ErrorCode::NODE_EXISTS, [false, true, false]),
-            (ErrorCode::BAD_VERSION, [false, false, true]),
-            (ErrorCode::NO_AUTH, [false; 3]),
+            (ErrorCode::NO_NODE, [true, false, false, false, false]),
+            (ErrorCode::NODE_EXISTS, [false, true, false, false, false]),
+            (ErrorCode::BAD_VERSION, [false, false, true, false, false]),
+            (ErrorCode::NOT_EMPTY, [false, false, false, true, false]),
+            (ErrorCode::NO_AUTH, [false, false, false, false, true]),
+            (ErrorCode::AUTH_FAILED, [false; 5]),
         ] {
             let error = server_error(OpCode::MULTI, "/a", code);
             let actual = [
                 error.is_no_node(),
                 error.is_node_exists(),
                 error.is_bad_version(),
+                error.is_not_empty(),
+                error.is_no_auth(),
             ];
             assert_eq!(actual, expected, "{code}");
         }

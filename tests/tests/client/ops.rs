@@ -67,6 +67,27 @@ async fn create_supports_every_mode() {
 }
 
 #[tokio::test]
+async fn sequence_is_only_what_the_server_appended() {
+    let (_server, clients) = clients().await;
+    for client in clients {
+        let plain = client.create("/n-0000000007", "").await.unwrap();
+        assert_eq!(plain.sequence(), None);
+        let mode = CreateMode::PersistentSequential;
+        for (first, name) in [(0, ""), (3, "-"), (6, "99")] {
+            let path = format!("{}/{name}", plain.path);
+            let create = || client.create(&path, "").mode(mode);
+            assert_eq!(create().await.unwrap().sequence(), Some(first));
+            let protected = create().protected().await.unwrap();
+            assert_eq!(protected.sequence(), Some(first + 1));
+            let mut multi = client.multi();
+            let handle = multi.create(&path, "").mode(mode).handle();
+            let results = multi.commit().await.unwrap();
+            assert_eq!(results[handle].sequence(), Some(first + 2));
+        }
+    }
+}
+
+#[tokio::test]
 async fn protected_node_name_matches_curator_format() {
     let (_server, clients) = clients().await;
     for client in clients {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use zk_proto::{ErrorCode, ZPath, Zxid};
+use zk_proto::{ZPath, Zxid};
 
 use super::queue::{Job, PendingJob, closes_connection, is_retryable};
 use crate::client::{Client, WeakClient};
@@ -178,7 +178,7 @@ async fn run_job(mut pending: PendingJob, client: WeakClient) {
                 );
                 let may_block_others = (is_pinned || job.parent_of_own_node().is_some())
                     && !error.is_bad_version()
-                    && error.code() != Some(ErrorCode::NOT_EMPTY)
+                    && !error.is_not_empty()
                     && *refused_in.get_or_insert(session) == session;
                 if !may_block_others && !closes_connection(&error) {
                     strong.report_background_error("background delete failed permanently", error);

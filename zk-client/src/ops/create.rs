@@ -43,6 +43,37 @@ pub struct Created {
     /// This is `stat.czxid`, or `stat.mzxid` if [`or_set_data`](Create::or_set_data) updated an
     /// existing node.
     pub zxid: Zxid,
+    sequence: Option<i32>,
+}
+
+impl Created {
+    /// Returns the number that the server appended to the name, or `None` if the node is not
+    /// sequential.
+    ///
+    /// The number comes from a counter in the parent, which is negative once it has overflowed.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = zk_server_lite::ZkServer::start().await?;
+    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
+    /// use zk_client::CreateMode;
+    ///
+    /// assert_eq!(client.create("/ids", "").await?.sequence(), None);
+    /// let first = client.create("/ids/id-", "").mode(CreateMode::PersistentSequential).await?;
+    /// assert_eq!((first.path.as_str(), first.sequence()), ("/ids/id-0000000000", Some(0)));
+    /// # Ok(()) }
+    /// ```
+    #[doc(alias = "CreateSequence")]
+    pub fn sequence(&self) -> Option<i32> {
+        self.sequence
+    }
+}
+
+/// Returns the number that the server appended to `requested`. The created path alone is ambiguous,
+/// because a name can end in digits or a dash.
+pub(super) fn appended_sequence(requested: &str, created: &str) -> Option<i32> {
+    created.strip_prefix(requested)?.parse().ok()
 }
 
 /// Builder for creating a node, returned by [`Client::create`].
@@ -242,7 +273,7 @@ impl<'a> Create<'a> {
             let existing = match client.exists(path).await {
                 Ok(existing) => existing,
                 // A client without the READ permission may still be allowed to write.
-                Err(error) if error.code() == Some(ErrorCode::NO_AUTH) => Some(Stat {
+                Err(error) if error.is_no_auth() => Some(Stat {
                     version: ANY_VERSION,
                     ..Stat::default()
                 }),
@@ -267,6 +298,7 @@ impl<'a> Create<'a> {
                                 .map_err(|error| Error::bad_path(OpCode::SET_DATA, error))?,
                             stat,
                             zxid: stat.mzxid,
+                            sequence: None,
                         });
                     }
                     Err(error) if error.is_bad_version() => {
@@ -489,12 +521,12 @@ impl<'b> CreateOperation<'b> {
         let error = match result {
             Ok(reply) => {
                 let response: CreateResponse<'_> = reply.decode("CreateResponse")?;
-                let path =
-                    reply.checked_path(client.view().strip_root(response.path.or_empty()))?;
+                let created = response.path.or_empty();
                 return Ok(Step::Created(Created {
-                    path,
+                    path: reply.checked_path(client.view().strip_root(created))?,
                     stat: response.stat,
                     zxid: reply.zxid(),
+                    sequence: appended_sequence(path.server_path(), created),
                 }));
             }
             Err(error) => error,
@@ -579,6 +611,7 @@ impl<'b> CreateOperation<'b> {
             path: reply.checked_path(node.client_path())?,
             stat,
             zxid: stat.czxid,
+            sequence: appended_sequence(&self.target_path(), &path),
         }))
     }
 
@@ -612,6 +645,7 @@ impl<'b> CreateOperation<'b> {
                 path: reply.checked_path(path.client_path())?,
                 stat,
                 zxid: stat.czxid,
+                sequence: None,
             }));
         }
         Err(node_exists)

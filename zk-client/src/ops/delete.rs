@@ -356,7 +356,7 @@ impl<'a> Delete<'a> {
         {
             Ok(reply) => reply.decode::<StatResponse>("StatResponse")?.stat.czxid,
             // The node is unreadable, but deleting it only requires permission on the parent.
-            Err(error) if error.code() == Some(ErrorCode::NO_AUTH) => return Ok(()),
+            Err(error) if error.is_no_auth() => return Ok(()),
             Err(error) => return Err(error),
         };
         if *self.identity.get_or_init(|| found) == found {
@@ -395,12 +395,7 @@ impl<'a> Delete<'a> {
             )
             .await
             {
-                Err(error)
-                    if error.code() == Some(ErrorCode::NOT_EMPTY)
-                        && passes < MAX_RECURSIVE_PASSES =>
-                {
-                    passes += 1
-                }
+                Err(error) if error.is_not_empty() && passes < MAX_RECURSIVE_PASSES => passes += 1,
                 other => return other,
             }
         }

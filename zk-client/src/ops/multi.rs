@@ -16,6 +16,7 @@ use zk_proto::session::{
 use zk_proto::{Acl, CreateMode, ErrorCode, OpCode, Stat, ZPathBuf};
 
 use super::call::{ANY_VERSION, Call, ViewPath};
+use super::create::appended_sequence;
 use super::create_options::CreateOptions;
 use super::into_data::IntoData;
 use super::multi_results::{
@@ -366,16 +367,23 @@ fn decode_results(
             "the number of results in the reply does not match the number of operations",
         ));
     }
-    let created = |path: &str, stat| {
+    let created = |op: &PendingOp, path: &str, stat| {
         let path = ZPathBuf::new(client.view().strip_root(path))
             .map_err(|_| protocol_error("the server sent a malformed path"))?;
-        Ok(OpResult::Created(MultiCreated { path, stat }))
+        let sequence = appended_sequence(&op.path, path.as_str());
+        Ok(OpResult::Created(MultiCreated {
+            path,
+            stat,
+            sequence,
+        }))
     };
     let results = ops.iter().zip(response.results);
     let results = results.map(|(op, result)| match (op.kind, result) {
         // Servers older than 3.9 return only the path for a create.
-        (OpKind::Create, MultiResult::Create(path)) => created(path.or_empty(), None),
-        (OpKind::Create, MultiResult::Create2(path, stat)) => created(path.or_empty(), Some(stat)),
+        (OpKind::Create, MultiResult::Create(path)) => created(op, path.or_empty(), None),
+        (OpKind::Create, MultiResult::Create2(path, stat)) => {
+            created(op, path.or_empty(), Some(stat))
+        }
         (OpKind::SetData, MultiResult::SetData(stat)) => Ok(OpResult::Set(stat)),
         (OpKind::Delete, MultiResult::Delete) | (OpKind::Check, MultiResult::Check) => {
             Ok(OpResult::Done(Done))

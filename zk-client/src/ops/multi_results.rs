@@ -68,6 +68,14 @@ pub struct MultiCreated {
     pub path: ZPathBuf,
     /// The new node's metadata, or `None` on servers older than 3.9.
     pub stat: Option<Stat>,
+    pub(super) sequence: Option<i32>,
+}
+
+impl MultiCreated {
+    /// Returns the node's [sequence number](crate::Created::sequence), if it is sequential.
+    pub fn sequence(&self) -> Option<i32> {
+        self.sequence
+    }
 }
 
 /// The empty result of a successful delete or check.

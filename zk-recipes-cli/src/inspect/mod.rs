@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::Instant;
-use zk_client::{Client, Error, ErrorCode};
+use zk_client::{Client, Error};
 use zk_recipes::inspect::{Contenders, Participant};
 
 use crate::failure::Failure;
@@ -196,13 +196,9 @@ pub(crate) fn participant_label(participant: &Participant) -> String {
 /// Converts `NoNode` and `NoAuth` to `None`.
 pub(crate) fn if_readable<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
     match result {
-        Err(error) if error.is_no_node() || is_no_auth(&error) => Ok(None),
+        Err(error) if error.is_no_node() || error.is_no_auth() => Ok(None),
         result => result.map(Some),
     }
-}
-
-pub(crate) fn is_no_auth(error: &Error) -> bool {
-    error.code() == Some(ErrorCode::NO_AUTH)
 }
 
 pub(crate) fn child_path(parent: &str, name: &str) -> String {

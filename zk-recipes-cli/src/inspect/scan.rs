@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use tokio::sync::{Mutex, MutexGuard};
 use zk_client::{Client, Error, ErrorCode, ErrorKind};
 
-use super::{child_path, is_no_auth};
+use super::child_path;
 
 /// The limits on the nodes listed per request, and on the total length of their paths.
 const MAX_BATCH_NODES: usize = 1_000;
@@ -100,7 +100,7 @@ impl Coverage {
     pub(crate) fn skip(&mut self, error: &Error) -> Result<(), Error> {
         match error {
             _ if is_too_large(error) => self.too_large += 1,
-            _ if is_no_auth(error) => self.denied += 1,
+            _ if error.is_no_auth() => self.denied += 1,
             _ => return Err(error.clone()),
         }
         Ok(())

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::Mutex;
-use zk_client::{Client, CreateMode, ErrorCode, IntoData, IntoPath, Multi, NodeData, Outcome};
+use zk_client::{Client, CreateMode, IntoData, IntoPath, Multi, NodeData, Outcome};
 use zk_proto::{ZPath, ZPathBuf, Zxid};
 
 use crate::error::{Error, ErrorKind, ValueError};
@@ -500,7 +500,7 @@ impl DistributedAtomicValue {
                 outcome = Outcome::Unknown;
             }
             let has_other_children = child_names.iter().any(|name| !is_commit_marker(name));
-            let is_new_marker = error.code() == Some(ErrorCode::NOT_EMPTY) && !has_other_children;
+            let is_new_marker = error.is_not_empty() && !has_other_children;
             if error.outcome() != Outcome::Unknown && !error.is_no_node() && !is_new_marker {
                 return Err(Error::from_write(path, error.clone()).with_outcome(outcome));
             }

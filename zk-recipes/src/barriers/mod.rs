@@ -87,7 +87,7 @@ async fn check_committed<T>(
         return Ok(true);
     };
     let error = error.error().clone();
-    let is_not_empty = error.code() == Some(ErrorCode::NOT_EMPTY);
+    let is_not_empty = error.is_not_empty();
     if error.is_no_node() || error.is_node_exists() || error.is_bad_version() || is_not_empty {
         return Ok(false);
     }

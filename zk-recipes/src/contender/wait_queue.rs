@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicBool;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use zk_client::Client;
-use zk_proto::{ErrorCode, Stat, ZPath, ZPathBuf, Zxid};
+use zk_proto::{Stat, ZPath, ZPathBuf, Zxid};
 
 use crate::contender::order::{
     Czxids, LEASE_NAME, MissingCzxids, QueueRules, SEMAPHORE_CHILDREN, split_name,
@@ -186,7 +186,7 @@ impl WaitQueue {
         {
             Ok(found) => found.names,
             // The node was deleted in the meantime, or this client may not read the leases.
-            Err(error) if error.is_no_node() || error.code() == Some(ErrorCode::NO_AUTH) => {
+            Err(error) if error.is_no_node() || error.is_no_auth() => {
                 return Ok(None);
             }
             Err(error) => return Err(error),
@@ -377,7 +377,7 @@ pub(crate) async fn find_older(
         let is_older = match client.exists(child_path(parent, &node)).send().await {
             Ok(stat) => stat.is_some_and(|stat| stat.czxid < czxid),
             // The order is unknown, and failing is safer than granting both locks.
-            Err(error) if error.code() == Some(ErrorCode::NO_AUTH) => true,
+            Err(error) if error.is_no_auth() => true,
             Err(error) => return Err(error),
         };
         if is_older {

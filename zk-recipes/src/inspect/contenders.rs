@@ -8,7 +8,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use zk_client::{Client, ErrorCode, IntoPath};
+use zk_client::{Client, IntoPath};
 use zk_proto::{Stat, ZPathBuf};
 
 use crate::contender::order::{
@@ -119,7 +119,7 @@ async fn stat_children(
         for (path, stat) in paths.into_iter().zip(stats) {
             let stat = match stat {
                 // An unreadable node still blocks the contenders after it.
-                Err(error) if error.code() == Some(ErrorCode::NO_AUTH) => Some(Stat::default()),
+                Err(error) if error.is_no_auth() => Some(Stat::default()),
                 stat => stat.map_err(|error| Error::from_client(parent.as_path(), error))?,
             };
             let node = |stat| (Participant::new(path, 0, None, Bytes::new(), &stat), stat);
@@ -199,7 +199,7 @@ async fn read_data(client: &Client, participants: Vec<&mut Participant>) -> Resu
             match node {
                 // A slice would keep the connection's whole read buffer alive.
                 Ok(node) => one.data = Bytes::copy_from_slice(&node.data),
-                Err(error) if error.is_no_node() || error.code() == Some(ErrorCode::NO_AUTH) => {}
+                Err(error) if error.is_no_node() || error.is_no_auth() => {}
                 Err(error) => return Err(Error::from_client(one.path.as_path(), error)),
             }
         }

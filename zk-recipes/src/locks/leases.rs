@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
-use zk_client::{BoxFuture, Client, CreateMode, ErrorCode};
+use zk_client::{BoxFuture, Client, CreateMode};
 use zk_proto::{ZPath, ZPathBuf};
 
 use crate::contender::Contender;
@@ -420,7 +420,7 @@ impl Semaphore {
         let results = reads.commit().await?;
         let siblings = match results.get(siblings) {
             // Curator does not need permission to read the semaphore's own node.
-            Err(error) if error.is_no_node() || error.code() == Some(ErrorCode::NO_AUTH) => &[],
+            Err(error) if error.is_no_node() || error.is_no_auth() => &[],
             siblings => siblings?.as_slice(),
         };
         let conflicts = siblings

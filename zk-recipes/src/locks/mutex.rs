@@ -171,7 +171,8 @@ impl MutexBuilder {
     ///
     /// Set this to `__lock__` to interoperate with kazoo's `Lock` instead of Curator. To
     /// interoperate with kazoo's `ReadLock` as well, pass `__rlock__` to
-    /// [`extra_lock_name`](Self::extra_lock_name).
+    /// [`extra_lock_name`](Self::extra_lock_name). kazoo fails if the server deletes the empty lock
+    /// path, so also set [`without_containers`](zk_client::ClientBuilder::without_containers).
     pub fn lock_name(mut self, name: impl Into<String>) -> Self {
         self.rules = mutex_rules(name);
         self

@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use zk_client::protected::random_id;
-use zk_client::{Client, CreateMode, ErrorCode, Multi, Outcome};
+use zk_client::{Client, CreateMode, Multi, Outcome};
 use zk_proto::{ZPath, ZPathBuf, Zxid};
 
 use crate::session::ConnectionMonitor;
@@ -92,9 +92,7 @@ impl ClaimNodes {
             })),
             Err(error) if error.is_no_node() => Ok(None),
             // The node can still be deleted once it is empty.
-            Err(error) if error.code() == Some(ErrorCode::NO_AUTH) => {
-                Ok(Some(StaleOwner::default()))
-            }
+            Err(error) if error.is_no_auth() => Ok(Some(StaleOwner::default())),
             Err(error) => Err(error),
         }
     }

@@ -25,7 +25,7 @@ use super::names::ItemKey;
 use super::prefetch_buffer::{PrefetchBuffer, TaskExitGuard};
 use super::redelivery::{Backoff, History, wall_ms};
 use super::serializer::{Deserializer, Serializer};
-use super::store::{ItemStore, is_no_auth, list_children};
+use super::store::{ItemStore, list_children};
 use crate::error::{Error, ErrorKind, QueueError};
 use crate::guard::task::AnyValue;
 use crate::operation::Operation;
@@ -689,7 +689,7 @@ fn child_name<'p>(parent: ZPath<'_>, path: &'p str) -> Option<&'p str> {
 /// Lists the lock path. Returns `None` if this client may not.
 async fn list_claims(store: &ItemStore) -> Result<Option<Vec<String>>, zk_client::Error> {
     match list_children(&store.client, &store.lock_path).await {
-        Err(error) if is_no_auth(&error) => Ok(None),
+        Err(error) if error.is_no_auth() => Ok(None),
         result => result.map(|(names, _)| Some(names)),
     }
 }

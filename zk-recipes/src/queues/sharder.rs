@@ -25,7 +25,7 @@ use super::builder::{Queue, QueueBuilder, RawQueue};
 use super::consumer::{Consumer, Received, Source, typed, typed_all};
 use super::delivery::Delivery;
 use super::kinds::DistributedQueue;
-use super::store::{create_path, is_no_auth};
+use super::store::create_path;
 use crate::error::{Error, ErrorKind};
 use crate::leader::LeaderLatch;
 use crate::operation::Operation;
@@ -486,7 +486,7 @@ impl SharderTask {
             let item_count = match self.client.exists(&path).send().await {
                 Ok(Some(stat)) => stat.num_children.try_into().unwrap_or_default(),
                 Ok(None) => continue,
-                Err(error) if is_no_auth(&error) => {
+                Err(error) if error.is_no_auth() => {
                     tracing::warn!(path, %error, "skipping unreadable queue shard");
                     refusal = Some(error);
                     continue;

@@ -11,7 +11,7 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use tokio::sync::Semaphore;
-use zk_client::{Client, CreateMode, ErrorCode, Multi, Outcome};
+use zk_client::{Client, CreateMode, Multi, Outcome};
 use zk_proto::{ZPath, ZPathBuf, Zxid};
 
 use super::capacity::Capacity;
@@ -156,7 +156,7 @@ impl ItemStore {
                     Err(refused) => error = refused,
                 }
             }
-            return match is_no_auth(&error) {
+            return match error.is_no_auth() {
                 true => commit_unmarked(&self.client, build).await,
                 false => Err(error),
             };
@@ -389,7 +389,7 @@ async fn create_missing(
     let create = client.create(path, data).mode(mode);
     match create.with_container_parents().idempotent().send().await {
         // The server checks the parent's ACL before it checks whether the node exists.
-        Err(error) if is_no_auth(&error) => match client.exists(path).send().await? {
+        Err(error) if error.is_no_auth() => match client.exists(path).send().await? {
             Some(_) => Ok(()),
             None => Err(error),
         },
@@ -408,10 +408,6 @@ pub(super) async fn list_children(
         Err(error) if error.is_no_node() => Ok(Default::default()),
         Err(error) => Err(error),
     }
-}
-
-pub(super) fn is_no_auth(error: &zk_client::Error) -> bool {
-    error.code() == Some(ErrorCode::NO_AUTH)
 }
 
 /// An item that was read from a queue without being removed or claimed.

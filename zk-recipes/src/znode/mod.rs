@@ -99,7 +99,7 @@ pub(crate) async fn read_readable_children(
 
 /// Returns `true` if a read failed because of the node's ACL or data.
 pub(crate) fn is_unreadable(error: &zk_client::Error) -> bool {
-    error.code() == Some(zk_client::ErrorCode::NO_AUTH)
+    error.is_no_auth()
         || matches!(
             error.kind(),
             zk_client::ErrorKind::BadGzip(_) | zk_client::ErrorKind::ReplyTooLarge { .. }

@@ -259,7 +259,7 @@ impl<'a> QuotaTarget<'a> {
                 .await
             {
                 // Other quotas still exist below this node.
-                Err(error) if error.code() == Some(ErrorCode::NOT_EMPTY) => break,
+                Err(error) if error.is_not_empty() => break,
                 removed => removed?,
             }
         }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::future::join_all;
-use zk_client::{ErrorCode, Host};
+use zk_client::Host;
 
 use super::four_letter_word::{not_allowed_message, send_with_timeout};
 use super::stats::{ServerStats, lag, parse_zxid};
@@ -166,7 +166,7 @@ async fn probe(session: &Session, member: &mut MemberStatus, timeout: Duration) 
         multi.check("/");
         match multi.commit().await.map_err(zk_client::Error::from) {
             // A request that an ACL rejects is committed too, as an error transaction.
-            Err(error) if error.code() != Some(ErrorCode::NO_AUTH) => Err(Failure::from(error)),
+            Err(error) if !error.is_no_auth() => Err(Failure::from(error)),
             _ => Ok(if_readable(client.get_config().await)?),
         }
     };

@@ -7,7 +7,6 @@ use futures_util::future::join_all;
 use zk_client::{Client, Stat};
 
 use crate::failure::Failure;
-use crate::inspect::is_no_auth;
 
 /// Maximum number of `get_children` requests in flight.
 const MAX_CONCURRENT_REQUESTS: usize = 256;
@@ -164,7 +163,7 @@ impl<'a> Walk<'a> {
             {
                 Ok(children) => children,
                 Err(error) if error.is_no_node() && depth > 0 => continue,
-                Err(error) if self.skips_unreadable && is_no_auth(&error) => {
+                Err(error) if self.skips_unreadable && error.is_no_auth() => {
                     skipped.push(Failure::from(error));
                     continue;
                 }

@@ -372,7 +372,7 @@ fn skip_unreadable(
     match read {
         Err(error) if error.is_no_node() => Ok(Found::Nothing),
         Err(error) if path == scope.path.as_str() => Err(error),
-        Err(error) if error.code() == Some(ErrorCode::NO_AUTH) => Ok(Found::Denied(error)),
+        Err(error) if error.is_no_auth() => Ok(Found::Denied(error)),
         Err(error)
             if matches!(error.kind(), ErrorKind::BadGzip(_)) || is_reply_too_large(&error) =>
         {

@@ -135,7 +135,7 @@ async fn create_marker(client: &Client, path: &str) -> Result<String, Error> {
             Ok(created) => return Ok(created.path.to_string()),
             Err(error) => error,
         };
-        if error.code() != Some(ErrorCode::NO_AUTH) {
+        if !error.is_no_auth() {
             return Err(no_auth_error
                 .filter(|_| error.is_no_node())
                 .unwrap_or(error));

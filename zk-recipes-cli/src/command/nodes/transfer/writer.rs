@@ -2,7 +2,7 @@
 //! be rerun.
 
 use futures_util::future::join_all;
-use zk_client::{Acl, AclList, Client, Error, ErrorCode, Id, Outcome, Perms};
+use zk_client::{Acl, AclList, Client, Error, Id, Outcome, Perms};
 
 use super::record::Record;
 use super::{is_masked, join_path};
@@ -144,7 +144,7 @@ impl<'a> Writer<'a> {
             Ok(node) => node.data == record.data,
             // A client may have WRITE but not READ permission, especially if an interrupted attempt
             // left the interim ACL in place.
-            Err(error) if self.overwrite && error.code() == Some(ErrorCode::NO_AUTH) => false,
+            Err(error) if self.overwrite && error.is_no_auth() => false,
             Err(error) => return Err(error.into()),
         };
         if has_same_data && existing_acl.acl == record.acl {
