@@ -11,7 +11,9 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let [_, hosts, name] = args.as_slice() else {
         return Err("usage: HOSTS NAME".into());
     };
-    let client = Client::connect(hosts).await?;
+    // The server deletes an empty container, and kazoo does not create a lock's path twice.
+    let builder = Client::builder(hosts)?.without_containers();
+    let client = builder.connect().await?;
     let worker = GroupMember::join(&client, "/app/workers", name, "")?;
     let lock = InterProcessMutex::builder(&client, "/app/restart")
         .lock_name("__lock__") // Match kazoo's lock node names.
