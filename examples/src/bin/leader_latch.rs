@@ -2,10 +2,12 @@
 //!
 //! Three replicas join an election. Each runs a job when it becomes the leader and then closes its
 //! latch, which passes leadership to the next replica.
+//!
+//! To use this file as your `main.rs`, add `zk-client`, `zk-recipes`, `zk-server-lite` and `tokio`
+//! (feature `full`) to your `[dependencies]`.
 
 use std::time::Duration;
 
-use examples::server::Server;
 use tokio::sync::Mutex;
 use zk_client::Client;
 use zk_recipes::guard::FencingToken;
@@ -37,10 +39,20 @@ async fn run_as_leader<T>(
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
-    let server = Server::from_args().await?;
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let embedded;
+    let hosts = match args.as_slice() {
+        [flag, hosts] if flag == "--connect" => hosts.clone(),
+        [] => {
+            embedded = zk_server_lite::ZkServer::start().await?;
+            embedded.connect_string()
+        }
+        _ => return Err("usage: leader_latch [--connect HOST:PORT]".into()),
+    };
+
     let tokens = Mutex::new(Vec::new());
     let replica = async |id: &str| -> Result<(), BoxError> {
-        let client = server.client().await?;
+        let client = Client::connect(&hosts).await?;
         let job = async |token: FencingToken| -> Result<(), BoxError> {
             let mut tokens = tokens
                 .try_lock()

@@ -2,11 +2,13 @@
 //!
 //! A replica holds leadership only while its job runs, and then rejoins the election at the back of
 //! the queue. Three replicas take turns until each has been the leader at least twice.
+//!
+//! To use this file as your `main.rs`, add `zk-client`, `zk-recipes`, `zk-server-lite` and `tokio`
+//! (feature `full`) to your `[dependencies]`.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use examples::server::Server;
 use tokio::sync::{Mutex, watch};
 use zk_client::Client;
 use zk_recipes::leader::LeaderSelectorHandle;
@@ -47,10 +49,20 @@ fn take_turns(
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
-    let server = Server::from_args().await?;
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let embedded;
+    let hosts = match args.as_slice() {
+        [flag, hosts] if flag == "--connect" => hosts.clone(),
+        [] => {
+            embedded = zk_server_lite::ZkServer::start().await?;
+            embedded.connect_string()
+        }
+        _ => return Err("usage: leader_selector [--connect HOST:PORT]".into()),
+    };
+
     let state = Arc::new(State::default());
     let replica = async |index: usize| -> Result<(), BoxError> {
-        let client = server.client().await?;
+        let client = Client::connect(&hosts).await?;
         // The selector reports a failed job here, and then rejoins the election.
         let mut errors = client.background_errors();
         let handle = take_turns(&client, index, Arc::clone(&state))?;

@@ -1,254 +1,59 @@
-//! Mutual exclusion with `InterProcessMutex`, including failure cases.
+//! Five clients take turns with an `InterProcessMutex`. See `lock_failures` for what can go wrong.
 //!
-//! Five clients contend for one mutex. Ada acquires it reentrantly, and Cleo gives up waiting.
-//! Dan's session is killed while he holds the lock, which cancels his work. His next write is
-//! rejected because his fencing token is stale, and he rejoins the queue with a new session.
-//!
-//! The exit status is 1 if mutual exclusion or queue order was violated, and 2 on any other error.
+//! To use this file as your `main.rs`, add `zk-client`, `zk-recipes`, `zk-server-lite` and `tokio`
+//! (feature `full`) to your `[dependencies]`.
 
-use std::process::ExitCode;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use clap::Parser;
-use examples::lock_history::Event;
-use examples::lock_queue::enqueue;
-use examples::lock_recorder::Recorder;
-use examples::session_killer;
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
 use zk_client::Client;
-use zk_recipes::{Error, Guard, InterProcessMutex};
-use zk_server_lite::ZkServer;
+use zk_recipes::{Error, InterProcessMutex};
 
-type BoxError = Box<dyn std::error::Error + Send + Sync>;
+/// Stands in for a shared resource, such as a file or a database row.
+static BALANCE: AtomicU32 = AtomicU32::new(0);
 
-/// Share one mutex between five clients.
-#[derive(Debug, Parser)]
-#[command(name = "lock")]
-struct Args {
-    /// Use this ensemble instead of an embedded server: `host:port[,host:port...][/chroot]`
-    #[arg(long, value_name = "HOSTS")]
-    connect: Option<String>,
-    /// Lock path, relative to the chroot
-    #[arg(long, default_value = "/examples/lock")]
-    path: String,
-    /// Connection timeout, in seconds
-    #[arg(long, default_value_t = 10, value_name = "SECONDS")]
-    connection_timeout: u64,
+/// Each call has its own session, as a separate process would.
+async fn deposit(hosts: String, name: &str) -> Result<(), Error> {
+    let client = Client::connect(hosts).await?;
+    let mutex = InterProcessMutex::new(&client, "/examples/lock")?;
+    println!("{name} waits for the lock");
+    let guard = mutex.acquire().await?;
+    println!("{name} holds the lock with token {}", guard.fencing_token());
+    // Without the lock, the clients would overwrite each other's deposits.
+    let work = async {
+        let balance = BALANCE.load(Ordering::SeqCst);
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        BALANCE.store(balance + 10, Ordering::SeqCst);
+        println!("{name} raises the balance to {}", balance + 10);
+    };
+    // If the ensemble becomes unreachable, `run` cancels the work before the lock can pass on.
+    guard.run(work).await?;
+    guard.release().await?;
+    Ok(client.close().await?)
 }
-
-/// The timeout for each step of the scenario.
-const STEP_TIMEOUT: Duration = Duration::from_secs(30);
-const SESSION_TIMEOUT: Duration = Duration::from_secs(6);
-const HOLD_TIME: Duration = Duration::from_millis(100);
 
 #[tokio::main]
-async fn main() -> ExitCode {
-    examples::logging::init();
-    match run(Args::parse()).await {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::from(1),
-        Err(error) => {
-            eprintln!("lock: {error}");
-            ExitCode::from(2)
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let embedded;
+    let hosts = match args.as_slice() {
+        [flag, hosts] if flag == "--connect" => hosts.clone(),
+        [] => {
+            embedded = zk_server_lite::ZkServer::start().await?;
+            embedded.connect_string()
         }
-    }
-}
-
-async fn run(args: Args) -> Result<bool, BoxError> {
-    let (server, hosts) = match args.connect {
-        Some(hosts) => (None, hosts),
-        None => {
-            let server = ZkServer::start().await?;
-            let hosts = server.connect_string();
-            (Some(server), hosts)
-        }
+        _ => return Err("usage: lock [--connect HOST:PORT]".into()),
     };
-    println!("five clients share the lock {} on {hosts}", args.path);
-    let scenario = Scenario {
-        recorder: Arc::default(),
-        hosts,
-        path: args.path,
-        connection_timeout: Duration::from_secs(args.connection_timeout),
-    };
-    run_scenario(&scenario).await?;
-    if let Some(server) = server {
-        server.stop().await;
+
+    let mut deposits = JoinSet::new();
+    for name in ["ada", "ben", "cleo", "dan", "eve"] {
+        deposits.spawn(deposit(hosts.clone(), name));
     }
-    Ok(scenario
-        .recorder
-        .report("the holder was notified when it lost the lock"))
-}
-
-/// Runs the scenario. Contenders join the queue in the order they are created.
-async fn run_scenario(scenario: &Scenario) -> Result<(), BoxError> {
-    let recorder = &scenario.recorder;
-    let ada = Contender::new("ada", scenario).await?;
-    let held = ada.enqueue().await?.acquired().await?;
-    let ben = Contender::new("ben", scenario).await?;
-    let ben_waits = ben.enqueue().await?;
-    let cleo = Contender::new("cleo", scenario).await?;
-    let cleo_waits = cleo.enqueue().await?;
-    let dan = Contender::new("dan", scenario).await?;
-    let dan_waits = dan.enqueue().await?;
-    let eve = Contender::new("eve", scenario).await?;
-    let eve_waits = eve.enqueue().await?;
-    println!("{}", ada.mutex.explain().await?);
-
-    // Reentering the lock does not contact the server. The lock is released when the last guard is
-    // dropped.
-    let reentered = held.run(ada.mutex.acquire()).await??;
-    drop(held);
-    recorder.log("ada", "reenters the lock and drops the first guard");
-    reentered.verify().await?;
-    cleo_waits.cancel().await;
-    ada.use_and_release(reentered).await?;
-
-    let held = ben_waits.acquired().await?;
-    ben.use_and_release(held).await?;
-
-    // Dan's work never finishes by itself; `run` cancels it when his session is killed.
-    let held = dan_waits.acquired().await?;
-    let token = held.fencing_token().get();
-    recorder.write("dan", token);
-    let (result, killed) = tokio::join!(held.run(std::future::pending::<()>()), dan.kill_session());
-    killed?;
-    let Err(lost) = result else {
-        return Err("dan's work completed unexpectedly".into());
-    };
-    recorder.record("dan", Event::LossNotified);
-    recorder.log("dan", &format!("stops working: {lost}"));
-    if !lost.is_lost() || held.is_held() {
-        return Err("dan's lock was not reported as lost".into());
+    for result in deposits.join_all().await {
+        result?;
     }
-
-    let eve_holds = eve_waits.acquired().await?;
-    recorder.write("eve", eve_holds.fencing_token().get());
-    // Simulate a process that was paused and has not noticed that it lost the lock.
-    recorder.write("dan", token);
-    drop(held);
-    let dan_waits = dan.enqueue().await?;
-    eve.use_and_release(eve_holds).await?;
-    let held = dan_waits.acquired().await?;
-    dan.use_and_release(held).await?;
-
-    for contender in [ada, ben, cleo, dan, eve] {
-        contender.client.close().await?;
-    }
+    assert_eq!(BALANCE.load(Ordering::SeqCst), 50, "a deposit was lost");
+    println!("correct: no deposit was lost");
     Ok(())
-}
-
-/// Settings and state shared by all contenders.
-struct Scenario {
-    recorder: Arc<Recorder>,
-    hosts: String,
-    path: String,
-    connection_timeout: Duration,
-}
-
-/// A client that contends for the lock.
-struct Contender {
-    name: &'static str,
-    client: Client,
-    mutex: InterProcessMutex,
-    recorder: Arc<Recorder>,
-    hosts: String,
-}
-
-impl Contender {
-    async fn new(name: &'static str, scenario: &Scenario) -> Result<Self, BoxError> {
-        let client = Client::builder(&scenario.hosts)?
-            .session_timeout(SESSION_TIMEOUT)
-            .connection_timeout(scenario.connection_timeout)
-            .connect()
-            .await?;
-        let mutex = InterProcessMutex::builder(&client, &scenario.path)
-            .node_data(name)
-            .build()?;
-        Ok(Self {
-            name,
-            client,
-            mutex,
-            recorder: Arc::clone(&scenario.recorder),
-            hosts: scenario.hosts.clone(),
-        })
-    }
-
-    /// Joins the lock queue, then spawns a task that waits to acquire the lock.
-    async fn enqueue(&self) -> Result<Waiter, BoxError> {
-        self.recorder.record(self.name, Event::Queued);
-        let (recorder, name) = (Arc::clone(&self.recorder), self.name);
-        let task = enqueue(&self.client, &self.mutex, move |guard| {
-            let token = guard.fencing_token().get();
-            recorder.record(name, Event::Granted { token });
-            let session = guard.session_id();
-            recorder.log(
-                name,
-                &format!("acquires the lock with token {token} in session {session}"),
-            );
-        })
-        .await?;
-        Ok(Waiter {
-            name: self.name,
-            recorder: Arc::clone(&self.recorder),
-            task,
-        })
-    }
-
-    async fn use_and_release(&self, guard: Guard) -> Result<(), BoxError> {
-        let token = guard.fencing_token().get();
-        let work = async {
-            tokio::time::sleep(HOLD_TIME).await;
-            self.recorder.write(self.name, token);
-        };
-        guard.run(work).await?;
-        self.recorder.record(self.name, Event::Released);
-        self.recorder.log(self.name, "releases the lock");
-        guard.release().await?;
-        Ok(())
-    }
-
-    /// Kills this client's session from another connection.
-    async fn kill_session(&self) -> Result<(), BoxError> {
-        let (session, password) = self
-            .client
-            .session_credentials()
-            .ok_or("no session to kill")?;
-        let hosts = self.hosts.split('/').next().unwrap_or_default();
-        self.recorder.record(self.name, Event::SessionKilled);
-        self.recorder.log(
-            self.name,
-            &format!("loses session {session} while holding the lock"),
-        );
-        let killed = session_killer::kill(hosts, session, password);
-        tokio::time::timeout(STEP_TIMEOUT, killed)
-            .await
-            .map_err(|_| "timed out killing the session")??;
-        Ok(())
-    }
-}
-
-/// A background task that is waiting for the lock.
-struct Waiter {
-    name: &'static str,
-    recorder: Arc<Recorder>,
-    task: JoinHandle<Result<Guard, Error>>,
-}
-
-impl Waiter {
-    async fn acquired(self) -> Result<Guard, BoxError> {
-        let acquired = tokio::time::timeout(STEP_TIMEOUT, self.task).await;
-        let acquired =
-            acquired.map_err(|_| format!("{} timed out waiting for the lock", self.name))?;
-        Ok(acquired??)
-    }
-
-    /// Stops waiting for the lock by aborting the background task.
-    async fn cancel(self) {
-        self.recorder.record(self.name, Event::Cancelled);
-        self.recorder.log(self.name, "cancels the wait");
-        self.task.abort();
-        // Ignore the `JoinError`, which only reports that the task was canceled.
-        drop(self.task.await);
-    }
 }

@@ -48,6 +48,11 @@ fn lock_example_succeeds() -> Result<(), BoxError> {
 }
 
 #[test]
+fn lock_failures_example_succeeds() -> Result<(), BoxError> {
+    runs(env!("CARGO_BIN_EXE_lock_failures"))
+}
+
+#[test]
 fn read_write_lock_example_succeeds() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_read_write_lock"))
 }

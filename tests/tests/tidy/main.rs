@@ -14,6 +14,7 @@
 //! * Every declared dependency is used.
 //! * Versions and lints are set in the workspace manifest, and no banned crate is used. This keeps
 //!   the dependency tree small and free of security advisories.
+//! * The published crates and the first examples work outside the repository.
 //! * No file contains a machine-specific path, so that a clone works anywhere.
 //! * Citations in comments point to existing sections in `docs/reference`.
 //! * All files and methods mentioned in the documentation exist.
@@ -35,6 +36,7 @@ mod dependencies;
 mod documentation;
 mod faults;
 mod layers;
+mod packages;
 mod rules;
 mod sources;
 
