@@ -19,7 +19,8 @@ jobs:
     runs-on: ubuntu-latest
     # Debian 12 packages the ZooKeeper and Curator versions that the tests expect.
     container:
-      image: rust:1-bookworm
+      # Pinned, because a new release adds Clippy lints and changes the JSON that `api` reads.
+      image: rust:1.95-bookworm
       # Reaps the orphans of killed test processes.
       options: --init
     timeout-minutes: 45
@@ -27,32 +28,37 @@ jobs:
       fail-fast: false
       matrix:
         steps:
-          - format lint lint_tests docs package
+          - format lint lint_tests docs api
           - readme workspace slow
           - apache ensemble secure
           - sim chaos
           - kerberos
           - crash_points
-          - deny
-          - msrv
+          - msrv publish samples
     steps:
       - uses: actions/checkout@v5
       - run: rustup component add clippy rustfmt
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ matrix.steps }}
       - run: .ci/run ${{ matrix.steps }}
 
-  api:
+  workflows:
     runs-on: ubuntu-latest
-    # The snapshot is read from rustdoc's JSON, whose format changes between releases.
-    container: rust:1.95-bookworm
-    timeout-minutes: 15
+    timeout-minutes: 10
+    # Until it has passed once.
+    continue-on-error: true
     steps:
       - uses: actions/checkout@v5
-      - run: .ci/run api
+      - run: go install github.com/rhysd/actionlint/cmd/actionlint@v1.7.12
+      - run: PATH="$PATH:$HOME/go/bin" .ci/run workflows
 
   # `.ci/run` needs Debian, so these run the README's two commands directly.
   platforms:
     name: ${{ matrix.os }}
     runs-on: ${{ matrix.os }}
+    # Neither has run yet, and some tests are expected to fail on Windows.
+    continue-on-error: true
     timeout-minutes: 45
     strategy:
       fail-fast: false

@@ -15,7 +15,7 @@ jobs:
     name: ${{ matrix.step }}
     runs-on: ubuntu-latest
     container:
-      image: rust:1-bookworm
+      image: rust:1.95-bookworm
       options: --init
     timeout-minutes: 90
     strategy:
@@ -35,7 +35,8 @@ jobs:
           - other_clients
           - grpc
           - sim_bugs
-          - install
+          - dist
+          - fips
           - fuzz
           - deny
           - aws_lc

@@ -1,0 +1,45 @@
+# Attaches the archives of `zk` and `zk-server` to a draft release. See RELEASING.md.
+name: Release
+
+on:
+  push:
+    tags: ["v*"]
+
+permissions:
+  contents: read
+
+jobs:
+  build:
+    runs-on: ubuntu-latest
+    # The image determines the oldest glibc that the programs run on.
+    container: rust:1.95-bookworm
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+      - name: Check that the tag names the workspace's version
+        run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+      - run: .ci/run dist
+      - uses: actions/upload-artifact@v4
+        with:
+          name: archives
+          path: target/release-archives
+          if-no-files-found: error
+
+  # A separate job, so that no build script runs with a token that can write.
+  draft:
+    needs: build
+    runs-on: ubuntu-latest
+    timeout-minutes: 10
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/download-artifact@v4
+        with:
+          name: archives
+          path: archives
+      - env:
+          GH_TOKEN: ${{ github.token }}
+        run: |
+          awk -v version="${GITHUB_REF_NAME#v}" '/^## / { inside = $2 == version; next } inside' CHANGELOG.md |
+            gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes-file - archives/*
