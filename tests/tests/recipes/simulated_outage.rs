@@ -678,6 +678,18 @@ fn every_async_method_only_reads_or_fails_at_once_on_clickhouse_keeper() {
     assert_eq!(pending, ["discovery/endpoints", "stream", "stream"]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn job_and_partitioner_stop_on_clickhouse_keeper() {
+    let scenario = Scenario::new(Mode::Keeper).await;
+    let client = &scenario.client;
+    let (job, member) = (scheduled_job(client).unwrap(), partitioner(client).unwrap());
+    sleep(SECOND).await;
+    for result in [job.shutdown().await, member.shutdown().await] {
+        let error = result.unwrap_err();
+        assert!(error.to_string().contains("ClickHouse Keeper"), "{error}");
+    }
+}
+
 #[test]
 fn outage_table_covers_every_async_method() {
     let table = table();

@@ -123,7 +123,8 @@ impl ScheduledJob {
     /// The replica stops in any case, and no cleanup is needed.
     ///
     /// * The errors of [`Guard::release`](crate::Guard::release) if the replica held the lock.
-    /// * [`Request`](ErrorKind::Request) if the outcome of a run could not be recorded.
+    /// * [`Request`](ErrorKind::Request) if the outcome of a run could not be recorded, or if the
+    ///   replica has already stopped because the server is unsupported.
     /// * [`Closed`](ErrorKind::Closed) if the client was closed first.
     ///
     /// # Cancellation

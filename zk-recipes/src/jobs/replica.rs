@@ -77,7 +77,8 @@ impl Reading {
 type Idle = Option<(Reading, Timestamp)>;
 
 impl Replica {
-    /// Takes turns until the replica is shut down or the client is closed.
+    /// Takes turns until the replica is shut down, the client is closed or the server turns out to
+    /// be unsupported.
     pub(super) async fn run(self, job: Job<Run>, started: Instant) -> Result<(), Error> {
         tokio::select! {
             biased;
@@ -99,6 +100,10 @@ impl Replica {
             let next = match self.take_turn(&mut turns, job.clone()).await {
                 result if self.shutdown.is_cancelled() => return result.map(drop),
                 Err(error) if error.is_closed() => return Err(error),
+                Err(error) if error.code() == Some(zk_client::ErrorCode::UNIMPLEMENTED) => {
+                    self.report("failed to schedule a job; stopping", error.clone());
+                    return Err(error);
+                }
                 Err(error) => {
                     turns.registration.take_if(|_| !error.is_transient());
                     self.report("failed to schedule a job; retrying after a delay", error);

@@ -102,7 +102,8 @@ impl Member {
         })
     }
 
-    /// Runs a selector for each partition in `share`, until the client is closed.
+    /// Runs a selector for each partition in `share`, until the client is closed or the server
+    /// turns out to be unsupported.
     async fn follow(
         self: &Arc<Self>,
         share: &CuratorCache,
@@ -126,6 +127,7 @@ impl Member {
             match change {
                 Some(Ok(CacheChange::Stale | CacheChange::Live)) => continue,
                 Some(Ok(_)) => {}
+                Some(Err(error)) if !error.is_closed() => return error,
                 _ => return Error::new(self.paths.root.as_str(), ErrorKind::Closed),
             }
             let node = share.get(share.path());

@@ -59,7 +59,8 @@ const MAX_ID_BYTES: usize = 256;
 ///
 /// The member continues until it is shut down or its client is closed, and rejoins after a session
 /// expiry. It reports failed tasks and refused requests to [`Client::background_errors`]. Dropping
-/// this value starts a [shutdown](Self::shutdown) without waiting for it.
+/// this value starts a [shutdown](Self::shutdown) without waiting for it. On an unsupported
+/// server, the member stops at once, and `shutdown` returns the reason.
 #[derive(Debug)]
 #[must_use = "dropping the partitioner shuts it down"]
 #[doc(alias("SetPartitioner", "sharding"))]
