@@ -7,9 +7,7 @@ use std::io;
 use std::time::Duration;
 
 use secrecy::{ExposeSecret as _, SecretString};
-use zk_client::{
-    Client, ClientBuilder, ClientConfig, Credentials, ErrorCode, Host, SessionState, Transport,
-};
+use zk_client::{Client, ClientBuilder, ClientConfig, Credentials, Host, SessionState, Transport};
 
 use crate::failure::Failure;
 use crate::watches::Watches;
@@ -86,11 +84,11 @@ impl Session {
         let mut settings = self.settings.clone();
         settings.auth = vec![added.clone()];
         let probe = Self::new(settings);
-        let result = probe.client()?.who_am_i().await;
+        let result = probe.client()?.exists("/").await;
         probe.close().await;
-        // Servers before 3.7 lack `whoAmI`, but any reply shows that they accepted the credentials.
+        // Even a refusal by an ACL shows that the server accepted the credentials.
         if let Err(error) = result
-            && error.code() != Some(ErrorCode::UNIMPLEMENTED)
+            && !error.is_no_auth()
         {
             return Err(error.into());
         }
