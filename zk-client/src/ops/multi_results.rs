@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use zk_proto::{ErrorCode, Stat, ZPathBuf, Zxid};
 
-use crate::error::Error;
+use crate::error::{Error, Outcome};
 
 /// A global counter that gives each multi a unique id. Handles store the id of the multi that
 /// created them.
@@ -207,6 +207,20 @@ impl MultiError {
     }
 
     /// Returns the zero-based index of the failed operation, or `None` if the whole request failed.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = zk_server_lite::ZkServer::start().await?;
+    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
+    /// let mut multi = client.multi();
+    /// multi.create("/new", "");
+    /// multi.delete("/missing");
+    /// let error = multi.commit().await.unwrap_err();
+    /// assert!(error.is_no_node());
+    /// assert_eq!((error.failed_index(), error.outcome()), (Some(1), zk_client::Outcome::NotDone));
+    /// # Ok(()) }
+    /// ```
     pub fn failed_index(&self) -> Option<usize> {
         self.failed_index
     }
@@ -219,6 +233,36 @@ impl MultiError {
     /// Returns the server's error code, if there is one.
     pub fn code(&self) -> Option<ErrorCode> {
         self.error.code()
+    }
+
+    /// Returns true if an operation failed with [`NoNode`](Error::is_no_node).
+    pub fn is_no_node(&self) -> bool {
+        self.error.is_no_node()
+    }
+
+    /// Returns true if an operation failed with [`NodeExists`](Error::is_node_exists).
+    pub fn is_node_exists(&self) -> bool {
+        self.error.is_node_exists()
+    }
+
+    /// Returns true if an operation failed with [`BadVersion`](Error::is_bad_version).
+    pub fn is_bad_version(&self) -> bool {
+        self.error.is_bad_version()
+    }
+
+    /// Returns true if an operation failed with [`NotEmpty`](Error::is_not_empty).
+    pub fn is_not_empty(&self) -> bool {
+        self.error.is_not_empty()
+    }
+
+    /// Returns true if an operation failed with [`NoAuth`](Error::is_no_auth).
+    pub fn is_no_auth(&self) -> bool {
+        self.error.is_no_auth()
+    }
+
+    /// Returns whether the transaction took effect, as far as the client knows.
+    pub fn outcome(&self) -> Outcome {
+        self.error.outcome()
     }
 
     /// Returns the server's result code for each operation.

@@ -264,6 +264,31 @@ impl Error {
         self.client_error()?.code()
     }
 
+    /// Returns `true` if a request failed with [`NoNode`](zk_client::Error::is_no_node).
+    pub fn is_no_node(&self) -> bool {
+        self.code() == Some(ErrorCode::NO_NODE)
+    }
+
+    /// Returns `true` if a request failed with [`NodeExists`](zk_client::Error::is_node_exists).
+    pub fn is_node_exists(&self) -> bool {
+        self.code() == Some(ErrorCode::NODE_EXISTS)
+    }
+
+    /// Returns `true` if a request failed with [`BadVersion`](zk_client::Error::is_bad_version).
+    pub fn is_bad_version(&self) -> bool {
+        self.code() == Some(ErrorCode::BAD_VERSION)
+    }
+
+    /// Returns `true` if a request failed with [`NotEmpty`](zk_client::Error::is_not_empty).
+    pub fn is_not_empty(&self) -> bool {
+        self.code() == Some(ErrorCode::NOT_EMPTY)
+    }
+
+    /// Returns `true` if a request failed with [`NoAuth`](zk_client::Error::is_no_auth).
+    pub fn is_no_auth(&self) -> bool {
+        self.code() == Some(ErrorCode::NO_AUTH)
+    }
+
     /// Returns `true` if the caller has definitely lost the lock or its place in the lock's queue.
     ///
     /// Another client may now hold the lock.
@@ -424,6 +449,8 @@ impl fmt::Display for Error {
                 f,
                 "{path}: the recipe or its client is closed; create a new one"
             ),
+            // A converted client error may have no path.
+            ErrorKind::Request(error) if path == "/" => write!(f, "{error}"),
             ErrorKind::Request(error) => write!(f, "{path}: {error}"),
             ErrorKind::Deserialize(reason) => {
                 write!(f, "{path}: failed to deserialize the value: {reason}")
