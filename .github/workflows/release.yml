@@ -18,6 +18,8 @@ jobs:
       - uses: actions/checkout@v5
       - name: Check that the tag names the workspace's version
         run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+      - name: Check that the manifests name this repository
+        run: grep -Fxi "repository = \"$GITHUB_SERVER_URL/$GITHUB_REPOSITORY\"" Cargo.toml
       - run: .ci/run dist
       - uses: actions/upload-artifact@v4
         with:

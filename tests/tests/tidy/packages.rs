@@ -3,7 +3,7 @@
 use super::{assert_no_violations, read, workspace_members};
 
 #[test]
-fn published_crates_stand_alone() {
+fn published_crates_are_self_contained() {
     let (workspace, mut violations) = (read("Cargo.toml"), Vec::new());
     for member in workspace_members() {
         let manifest = read(&format!("{member}/Cargo.toml"));
@@ -35,7 +35,7 @@ fn published_crates_stand_alone() {
             violations.extend((!holds).then(|| format!("{member} needs {rule}")));
         }
     }
-    assert_no_violations("published crates must stand alone", &violations);
+    assert_no_violations("published crates must be self-contained", &violations);
 }
 
 #[test]
