@@ -239,6 +239,10 @@ impl ClientBuilder {
     /// value must be between 1 ms and 24 days. The server may negotiate a different timeout, in
     /// which case the negotiated value is used. Apache ZooKeeper allows timeouts between 2 and 20
     /// times its `tickTime`.
+    ///
+    /// A crashed process keeps its locks and leadership for this long. Choose no more than the
+    /// failover delay you can accept, and at least twice the longest pause that a holder must
+    /// survive, such as a ZooKeeper leader election.
     #[doc(alias = "sessionTimeoutMs")]
     pub fn session_timeout(mut self, timeout: Duration) -> Self {
         self.session_timeout = timeout;
@@ -265,8 +269,8 @@ impl ClientBuilder {
 
     /// Sets the retry policy for operations that fail with a transient error.
     ///
-    /// See [`Client::with_retry`] for details. [By default](crate::retry#default-behavior), the client
-    /// retries only operations that are always safe to retry.
+    /// See [`Client::with_retry`] for details. [By default](crate::retry#default-behavior), the
+    /// client retries only operations that are always safe to retry.
     #[doc(alias("retryPolicy", "command_retry"))]
     pub fn retry(mut self, retry: impl Into<Retry>) -> Self {
         self.retries = RetryMode::Policy(retry.into());

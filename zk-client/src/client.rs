@@ -81,10 +81,10 @@ use crate::view::View;
 /// the same order. Dropping a future before its request is sent cancels the request. When the
 /// connection is lost:
 ///
-/// * In-flight reads are [retried](crate::retry#default-behavior) on the next connection, as are writes
-///   marked `protected` or `idempotent`. A retried write can be applied after writes that were sent
-///   later. It can also succeed even though an earlier write failed. If one write depends on
-///   another, await the first before sending the second.
+/// * In-flight reads are [retried](crate::retry#default-behavior) on the next connection, as are
+///   writes marked `protected` or `idempotent`. A retried write can be applied after writes that
+///   were sent later. It can also succeed even though an earlier write failed. If one write depends
+///   on another, await the first before sending the second.
 /// * Other in-flight writes fail with [`ConnectionLost`](ErrorKind::ConnectionLost) and an unknown
 ///   outcome, because only the caller knows whether applying them twice is safe. Writes queued
 ///   after them fail with the same error and do not take effect. This gives the following guarantee

@@ -147,7 +147,7 @@ impl Id {
 /// An ACL entry, which grants a set of permissions to an identity.
 ///
 /// ```
-/// use zk_proto::{Acl, Id, Perms};
+/// # use zk_proto::{Acl, Id, Perms};
 ///
 /// // Any client can read; only 10.1.2.3 can write.
 /// let acl = [

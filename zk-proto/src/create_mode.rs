@@ -8,7 +8,7 @@ use crate::ids::SessionId;
 /// number is appended to its name.
 ///
 /// ```
-/// use zk_proto::CreateMode;
+/// # use zk_proto::CreateMode;
 ///
 /// assert!(CreateMode::EphemeralSequential.is_ephemeral());
 /// assert_eq!(CreateMode::default(), CreateMode::Persistent);

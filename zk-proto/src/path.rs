@@ -160,7 +160,7 @@ const fn is_illegal_char(bytes: &[u8], pos: usize) -> bool {
 /// A borrowed, validated absolute node path.
 ///
 /// ```
-/// use zk_proto::{ZPath, zpath};
+/// # use zk_proto::{ZPath, zpath};
 ///
 /// const LOCKS: ZPath<'static> = zpath!("/app/locks"); // validated at compile time
 /// assert_eq!(LOCKS.join("a")?.as_str(), "/app/locks/a");

@@ -97,7 +97,8 @@
 //! async fn job(term: LeaderTerm) -> Result<(), std::io::Error> {
 //!     while !term.is_cancelled() {
 //!         // Do one step of the work, and send `term.fencing_token()` with every write.
-//! #       tokio::task::yield_now().await;
+//!         let pause = tokio::time::sleep(std::time::Duration::from_secs(1));
+//!         term.cancellation_token().run_until_cancelled(pause).await;
 //!     }
 //!     Ok(())
 //! }
@@ -109,8 +110,8 @@
 //! shutdown takes at most five seconds by default, even during an outage. After `serve` returns,
 //! call [`Client::close`](zk_client::Client::close) to close the session, which also releases
 //! leadership. A process that exits without handling these signals blocks the next leader until its
-//! session times out. See the [service example] for the full program and for advice on choosing
-//! the session timeout.
+//! [session times out](zk_client::ClientBuilder::session_timeout). The [service example] is the
+//! full program, which uses tokio's `signal` feature.
 //!
 //! The job must not block its thread. Unlike the Java client, which has its own threads, this
 //! client keeps the session alive from a task on your runtime, and the session expires if that task

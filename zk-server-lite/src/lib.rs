@@ -14,7 +14,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! The server implements Apache ZooKeeper's client protocol, so it works with any ZooKeeper client.
+//! The server implements the client protocol of Apache ZooKeeper 3.9, so it works with any client.
 //! [`ZkEnsemble`] runs a multi-server ensemble in a single process.
 //!
 //! The [testing guide] has complete examples covering session expiry, connection loss, lost
@@ -30,7 +30,7 @@
 //! | Restart with the same data and port | [`ZkServer::stop`], then [`StoppedServer::restart`] |
 //! | Start from a `zoo.cfg` | [`zoo_cfg::read`], then [`ZkServerBuilder::from_config`] |
 //! | Connect without a port, or while tokio's time is paused | [`ZkServer::connector`] |
-//! | Require TLS or a SASL login | `ZkServerBuilder::tls`, [`ZkServerBuilder::sasl_user`] |
+//! | Require TLS or a SASL login | `ZkServerBuilder::tls` (feature `test-certs`), [`ZkServerBuilder::sasl_user`] |
 //! | Start an ensemble | [`ZkEnsemble::start`] |
 //!
 //! # Fault injection
@@ -72,6 +72,7 @@
 //!   **Unstable:** these modules may change or be removed in any release.
 //!
 #![doc = concat!("[testing guide]: ", env!("CARGO_PKG_REPOSITORY"), "/blob/v", env!("CARGO_PKG_VERSION"), "/docs/testing.md")]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 // Some internal items are used only by this repository's tests, so they appear unused unless
 // `unstable-internals` is enabled.
 #![cfg_attr(

@@ -9,7 +9,8 @@ use crate::server::{StartError, ZkServer, ZkServerBuilder};
 /// Blocks until `future` completes, so that a plain `#[test]` can call this crate's async methods.
 ///
 /// A server runs on its own threads, so it keeps running between calls. Most fault injection
-/// methods are synchronous and do not need this function.
+/// methods are synchronous and do not need this function. It cannot run a client: use
+/// `zk_client::blocking::Client`, from the `blocking` feature of `zk-client`.
 ///
 /// ```
 /// use zk_server_lite::{ZkEnsemble, block_on};

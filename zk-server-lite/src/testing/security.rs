@@ -36,7 +36,8 @@ impl ZkServerBuilder {
     /// Requires mutual TLS on the client port, with certificates that are generated at startup.
     ///
     /// [`ZkServer::client_env`] returns the matching client settings, and
-    /// [`ZkServer::certificates`] the files. In-process connections stay plaintext.
+    /// [`ZkServer::certificates`] the files. In-process connections stay plaintext. This method
+    /// needs the `test-certs` feature.
     ///
     /// ```
     /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
