@@ -770,6 +770,25 @@ async fn timeout_reports_an_unknown_outcome_for_a_write_without_a_reply() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn update_continues_in_the_next_session_if_nothing_was_written() {
+    for op in [OpCode::SYNC, OpCode::GET_DATA, OpCode::EXISTS] {
+        let scenario = Scenario::new(Mode::Silent).await;
+        let client = scenario.client.with_retry(RetryForever::new(SECOND));
+        let session = client.session_id();
+        client.create(PATH, vec![0; 8]).await.unwrap();
+        let counter = DistributedAtomicLong::new(&client, PATH).unwrap();
+        scenario.proxy.stall_at_request(&[op]);
+        let heal = async {
+            sleep(SESSION_TIMEOUT * 2).await;
+            scenario.proxy.heal();
+        };
+        let (sum, ()) = tokio::join!(counter.add(1), heal);
+        assert_eq!(sum.unwrap(), 1, "{op}");
+        assert_ne!(client.session_id(), session, "{op}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn cleanup_continues_in_the_same_session_after_its_timeout() {
     let scenario = Scenario::new(Mode::Refused).await;
     let client = &scenario.client;

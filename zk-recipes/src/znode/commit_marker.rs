@@ -137,6 +137,12 @@ pub(crate) async fn commit_unmarked(
     }
 }
 
+/// Like [`Error::is_transient`], for a request that was pinned to a marker's session. An expiry is
+/// permanent for that request, but the transaction can use a new marker in the next session.
+fn may_succeed_later(error: &Error) -> bool {
+    error.is_transient() || matches!(error.kind(), zk_client::ErrorKind::SessionExpired)
+}
+
 /// The markers of one client.
 #[derive(Debug)]
 struct Pool {
@@ -243,7 +249,7 @@ impl Marker {
         } else {
             state.is_retired = true;
         }
-        match is_not_done && (is_unusable || error.is_transient()) {
+        match is_not_done && (is_unusable || may_succeed_later(error)) {
             true => Ok(false),
             false => Err(error.clone()),
         }
@@ -335,7 +341,7 @@ impl CommitMarkers {
                     Ok(true) => return Ok(false),
                     Ok(false) => continue,
                     Err(error) if error.is_no_node() => return Ok(false),
-                    Err(error) if error.is_transient() => continue,
+                    Err(error) if may_succeed_later(&error) => continue,
                     Err(error) => return Err(error),
                 }
             }
