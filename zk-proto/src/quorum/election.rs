@@ -189,7 +189,7 @@ pub struct Notification {
     /// a release older than 3.5.
     pub config: Option<Bytes>,
     /// The bytes after the configuration. Apache ZooKeeper sends none and ignores them. They are
-    /// encoded only if there is a configuration.
+    /// encoded and decoded only if there is a configuration.
     pub extension: Bytes,
 }
 
@@ -242,12 +242,13 @@ impl Notification {
         };
         // Like Apache ZooKeeper, read the version only if more data follows it.
         let has_config = reader.remaining() > 4 && reader.int("version")? >= Self::VERSION;
-        let (config, extension) = match has_config {
-            true => (
-                reader.buffer("config")?,
-                frame.slice(frame.len() - reader.remaining()..),
-            ),
-            false => (None, Bytes::new()),
+        let config = match has_config {
+            true => reader.buffer("config")?,
+            false => None,
+        };
+        let extension = match config {
+            Some(_) => frame.slice(frame.len() - reader.remaining()..),
+            None => Bytes::new(),
         };
         Ok(Self {
             state,
