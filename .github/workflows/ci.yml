@@ -28,7 +28,7 @@ jobs:
       fail-fast: false
       matrix:
         steps:
-          - format lint lint_tests docs api
+          - format lockfile lint lint_tests docs api
           - readme workspace slow
           - apache ensemble secure
           - sim chaos
