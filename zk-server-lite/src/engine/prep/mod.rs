@@ -117,6 +117,9 @@ pub(crate) struct Prep {
     scratch: BytesMut,
     pub(crate) sweep: Sweep,
     pub(crate) work: Work,
+    /// Whether to assert that each transaction has the predicted effect. Debug builds do, unless an
+    /// ephemeral node has children: no server writes such a tree, and predictions do not cover it.
+    check_predictions: bool,
 }
 
 impl Prep {
@@ -137,6 +140,8 @@ impl Prep {
         for (id, timeout_ms) in sessions {
             tracker.add(*id, *timeout_ms, now);
         }
+        let is_leaf = |id| tree.node(id).child_count() == 0;
+        let mut ephemerals = tree.all_ephemerals().flat_map(|(_, paths)| paths);
         Self {
             tracker,
             outstanding: VecDeque::new(),
@@ -151,6 +156,8 @@ impl Prep {
             scratch: BytesMut::with_capacity(SCRATCH_BYTES),
             sweep: Sweep::new(&config, now),
             work: Work::default(),
+            check_predictions: cfg!(debug_assertions)
+                && ephemerals.all(|path| tree.find(path).is_none_or(is_leaf)),
             config,
         }
     }
@@ -385,7 +392,9 @@ impl Prep {
     ///
     /// Returns whether the tree matches the digest that was proposed with the transaction.
     pub(crate) fn on_applied(&mut self, pending: &PendingTxn, tree: &DataTree) -> bool {
-        debug_assert_eq!(self.first_mismatch(pending, tree), None);
+        if self.check_predictions {
+            assert_eq!(self.first_mismatch(pending, tree), None);
+        }
         let TxnHeader {
             zxid,
             op,

@@ -304,6 +304,35 @@ fn serve(database: Database, actions: &[Action], extended_types: bool, enforce_q
     assert_eq!(replayed.sessions, harness.engine.sessions().collect());
 }
 
+/// Its session expires together with another one that owns a descendant.
+#[test]
+fn ephemeral_node_with_children_can_be_served() {
+    let create = |path: &'static str| {
+        Txn::Create(CreateTxn {
+            path: path.into(),
+            data: None,
+            acl: Some(vec![Acl::open_unsafe()]),
+            ephemeral: path == "/a",
+            parent_cversion: None,
+        })
+    };
+    let session = Txn::CreateSession { timeout: 0 };
+    let mut database = Database::empty(true);
+    for (zxid, txn) in (1..).zip([session, create("/a"), create("/a/b")]) {
+        let header = TxnHeader {
+            client_id: SessionId(1),
+            cxid: Xid(0),
+            zxid: Zxid(zxid),
+            time: 0,
+            op: txn.op(),
+        };
+        database.replay(&header, &txn, None);
+    }
+    let (create_ephemeral_grandchild, wait) = ((1, 2, 0, 0), (14, 0, 0, 20_000));
+    let actions = [create_ephemeral_grandchild, wait, wait];
+    serve(database, &actions, true, false);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: testkit::scaled(60, 1000), failure_persistence: None, ..ProptestConfig::default() })]
 
