@@ -19,7 +19,7 @@ use super::event::{ReplyTo, Time};
 use super::{Phase, SessionCore};
 use crate::server_version::ServerVersion;
 
-/// The reads that every release and configuration of ClickHouse Keeper serves.
+/// The reads that ClickHouse Keeper serves without a feature flag.
 const KEEPER_READS: [OpCode; 6] = [
     OpCode::EXISTS,
     OpCode::GET_ACL,

@@ -352,7 +352,7 @@ impl<'a> Connection<'a> {
         if control.discard.is_some_and(|matches| matches(op)) {
             return Some(Verdict::Drop);
         }
-        // Every release of Keeper has `closeSession`, `create` to `multi`, and `auth`.
+        // Keeper needs no feature flag for `closeSession`, `create` to `multi`, and `auth`.
         if control.keeper && !is_heartbeat && !matches!(op.0, -11 | 1..=14 | 100) {
             return Some(Verdict::Close);
         }
