@@ -210,8 +210,12 @@ async fn curator_729_add_watch_is_not_retried_after_client_is_closed() {
     let (fixture, client, proxy) = setup_proxied("watcher-throttled").await;
     let mut watcher = ok(PersistentWatcher::start(&client, &fixture.path)).await;
     proxy.reject(OpCode::ADD_WATCH, ErrorCode::THROTTLED_OP);
-    let (start, before) = (Instant::now(), proxy.request_count(OpCode::ADD_WATCH));
+    // Without an outage, the client could resume the old session first, which yields a gap.
+    start_outage(&client, &proxy).await;
     fixture.kill_session(&client).await;
+    proxy.refuse(false);
+    wait_for("a new session", async || client.state().is_connected()).await;
+    let (start, before) = (Instant::now(), proxy.request_count(OpCode::ADD_WATCH));
     let closed = async {
         let is_retried = async || proxy.request_count(OpCode::ADD_WATCH) >= before + 5;
         wait_for("five attempts", is_retried).await;
