@@ -180,6 +180,12 @@ impl LogChecker {
         ))
     }
 
+    /// Returns the last zxid that a member's disk has acknowledged.
+    #[must_use]
+    pub fn durable_zxid(&self, index: usize) -> Zxid {
+        self.members[index].durable.last_zxid
+    }
+
     /// Records that a member lost its disk.
     pub fn on_wipe(&mut self, index: usize) {
         let member = &mut self.members[index];

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use fastrand::Rng;
+use zk_proto::Zxid;
 use zk_server_lite::storage::format::memory::{CrashMode, MemoryDisk};
 use zk_server_lite::storage::format::{Disk, VERSION_DIR};
 use zk_server_lite::storage::store::repair;
@@ -21,6 +22,7 @@ pub(crate) enum Loss {
     DataDir,
     /// The files that belong in `dataLogDir`.
     LogDir,
+    /// The log with the last durable transaction, and any snapshot that could restore that one.
     NewestLog,
 }
 
@@ -33,6 +35,12 @@ impl Loss {
             Self::NewestLog,
         ][rng.usize(..4)]
     }
+}
+
+/// Returns the zxid in a file name that starts with `prefix`.
+fn zxid_in(name: &str, prefix: &str) -> Option<Zxid> {
+    let hex = name.strip_prefix(prefix)?.split('.').next()?;
+    i64::from_str_radix(hex, 16).ok().map(Zxid)
 }
 
 /// Returns the `currentEpoch` on `disk`, or the staged one if that is higher.
@@ -56,23 +64,25 @@ impl World {
     pub(crate) fn lose(&mut self, member: usize, loss: Loss) {
         self.crash(member, CrashMode::KeepAll);
         let disk = self.hosts[member].disk.crash(CrashMode::KeepAll);
+        let last_zxid = Some(self.recorder.logs.durable_zxid(member));
         self.wipe(member);
         let dir = Path::new(DATA_DIR).join(VERSION_DIR);
         let names = disk.list(&dir).unwrap_or_default();
-        let first_zxid = |name: &str| u64::from_str_radix(name.strip_prefix("log.")?, 16).ok();
-        let newest_log = names.iter().filter_map(|name| first_zxid(name)).max();
+        let logs = names.iter().map(|name| zxid_in(name, "log."));
+        let newest_log = logs.filter(|first| *first <= last_zxid).max().flatten();
         // A member without a log has nothing to lose but its snapshots.
         if loss == Loss::Everything || newest_log.is_none() {
             return;
         }
         for name in &names {
+            let (log, snapshot) = (zxid_in(name, "log."), zxid_in(name, "snapshot."));
             let is_in_log_dir =
-                first_zxid(name).is_some() || ["txnLogToken", "txnLogWatermark"].contains(&&**name);
+                log.is_some() || ["txnLogToken", "txnLogWatermark"].contains(&&**name);
             let is_kept = match loss {
                 Loss::Everything => false,
                 Loss::DataDir => is_in_log_dir,
                 Loss::LogDir => !is_in_log_dir,
-                Loss::NewestLog => first_zxid(name) != newest_log,
+                Loss::NewestLog => log < newest_log && snapshot < last_zxid,
             };
             let path = dir.join(name);
             if let Some(content) = disk.content(&path).filter(|_| is_kept) {
