@@ -35,7 +35,7 @@ pub const REGRESSION_SEEDS: &[u64] = &[
     1_798_076_595_490,
     // A crash interrupted the truncation of two log files, which the checker took for data loss.
     1_798_500_005_953,
-    // A snapshot covered the log that a member lost, so the member rightly kept its vote.
+    // A member took a snapshot after its last write, so losing only its log lost no transaction.
     3_048_457_763_658,
 ];
 

@@ -15,6 +15,8 @@ use crate::DATA_DIR;
 use crate::member::RunningMember;
 
 /// The files that a member loses.
+///
+/// A snapshot that covers the whole history goes too, or the loss of a log would be harmless.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Loss {
     Everything,
@@ -22,7 +24,7 @@ pub(crate) enum Loss {
     DataDir,
     /// The files that belong in `dataLogDir`.
     LogDir,
-    /// The log with the last durable transaction, and any snapshot that could restore that one.
+    /// The log with the last durable transaction.
     NewestLog,
 }
 
@@ -81,7 +83,7 @@ impl World {
             let is_kept = match loss {
                 Loss::Everything => false,
                 Loss::DataDir => is_in_log_dir,
-                Loss::LogDir => !is_in_log_dir,
+                Loss::LogDir => !is_in_log_dir && snapshot < last_zxid,
                 Loss::NewestLog => log < newest_log && snapshot < last_zxid,
             };
             let path = dir.join(name);
