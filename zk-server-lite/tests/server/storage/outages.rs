@@ -138,6 +138,29 @@ fn watermark_of_a_truncated_log_does_not_apply_to_its_namesake() {
 }
 
 #[test]
+fn snapshot_replaces_a_missing_log_only_if_the_log_was_sealed() {
+    for is_sealed in [false, true] {
+        let disk = MemoryDisk::new();
+        let mut store = open_member(&disk).unwrap().0;
+        store.write([Write::MayHaveLostLog(false)]).unwrap();
+        log_creates(&mut store, 9, 10);
+        let snapshot = disk.content(Path::new("/version-2/snapshot.0")).unwrap();
+        disk.put(Path::new("/version-2/snapshot.9"), &snapshot);
+        if is_sealed {
+            store.close().unwrap();
+        } else {
+            // After a power failure, the watermark can lag behind an acknowledged write.
+            let stale = disk.content(Path::new(WATERMARK)).unwrap();
+            store.write(batch(10..=10, b"")).unwrap();
+            disk.put(Path::new(WATERMARK), &stale);
+        }
+        let disk = disk.crash(CrashMode::KeepAll);
+        disk.remove(Path::new(LOG)).unwrap();
+        assert_eq!(serves(&disk, true), is_sealed.then_some(Zxid(9)));
+    }
+}
+
+#[test]
 fn server_starts_on_a_full_disk_and_keeps_the_torn_write() {
     for is_member in [false, true] {
         let (disk, start) = interrupted_batch(is_member, &[7; 1000]);
