@@ -161,11 +161,13 @@ async fn assert_backs_off_then_recovers(proxy: &Proxy, client: &Client) {
     let handshakes = proxy.accepted() - before;
     assert!((5..30).contains(&handshakes), "{handshakes}");
 
-    let assert_connects_within = async |millis| {
+    let assert_connects_within = async |millis: u64| {
         let (started, before) = (Instant::now(), proxy.accepted());
         until("the client reconnects", || proxy.accepted() > before).await;
         let elapsed = started.elapsed();
-        assert!(elapsed <= Duration::from_millis(millis), "{elapsed:?}");
+        // A reconnect at the last possible instant is seen by the next poll, 5 ms later.
+        let limit = Duration::from_millis(millis + 5);
+        assert!(elapsed <= limit, "{elapsed:?}");
         wait_usable(client).await;
         assert_eq!(
             (client.session_id(), proxy.accepted()),
