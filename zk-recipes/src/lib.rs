@@ -205,6 +205,7 @@ pub mod stream;
 pub mod two_phase_commit;
 
 mod contender;
+mod job;
 mod session;
 mod sync;
 mod telemetry;

@@ -461,10 +461,10 @@ fn table() -> Vec<Case> {
         "guard/reentrancy": handle c, r = Calls(c.clone()) => r { reentrant() => Waits, }
         "inspect/contenders": handle c, r = Calls(c.clone()) => r { detect() => Read, read() => Read, }
         "locks/revocation": handle c, r = Calls(c.clone()) => r { attempt_revoke() => Write, }
-        "guard/work": held c, r = InterProcessMutex::new(c, PATH)?.acquire().await? => r {
+        "guard/run": held c, r = InterProcessMutex::new(c, PATH)?.acquire().await? => r {
             run(endless()) => Returns, run_until(StopWhen::Lost, endless()) => Returns,
         }
-        "guard/mod": held c, r = InterProcessMutex::new(c, PATH)?.acquire().await? => r {
+        "guard/ownership": held c, r = InterProcessMutex::new(c, PATH)?.acquire().await? => r {
             lost() => Returns, verify() => Read, release() => Shutdown,
         }
         "stream": held c, (mut r, _guard) = {

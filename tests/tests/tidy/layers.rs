@@ -44,6 +44,7 @@ const RECIPE_LAYERS: &[&str] = &[
     "inspect",
     "contender",
     "guard",
+    "job",
     "stream",
     "operation",
     "znode",

@@ -44,11 +44,11 @@ use super::{
 };
 use crate::contender::participant::Participant;
 use crate::error::{Error, ErrorKind};
-use crate::guard::hold::OwnedNode;
 use crate::operation::Operation;
 use crate::session::{
     AttemptError, ConnectionMonitor, ConnectionState, WaitTimeout, with_unlimited_retry,
 };
+use crate::znode::owned_node::OwnedNode;
 use crate::znode::{ChildMap, MAX_BATCH_NODES, child_path, wait_until};
 
 /// How many member nodes may reject the write that opens a round before it skips all of them.

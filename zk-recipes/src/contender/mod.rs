@@ -42,9 +42,11 @@ use crate::contender::order::{Czxids, Turn};
 use crate::contender::wait_queue::{Listing, WaitQueue};
 use crate::error::LossReason;
 use crate::guard::LockState;
-use crate::guard::hold::{Hold, LastRead, OwnedNode, is_same_node};
+use crate::guard::hold::Hold;
+use crate::guard::hold_task::LastRead;
 use crate::session::{AttemptError, ConnectionMonitor, ConnectionState, WaitTimeout};
 use crate::znode::is_unreadable;
+use crate::znode::owned_node::{OwnedNode, is_same_node};
 
 /// The state of an attempt to acquire a lock, lease or leadership. The attempt may rejoin the queue
 /// several times.

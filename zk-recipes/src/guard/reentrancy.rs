@@ -31,9 +31,11 @@ use tokio::task::{self, coop};
 use zk_client::Client;
 use zk_proto::{ZPath, ZPathBuf};
 
+use super::hold::Hold;
+use super::hold_watcher::HoldWatcher;
+use super::ownership::Guard;
+use super::state::LockState;
 use crate::error::LockError;
-use crate::guard::hold::{Hold, HoldWatcher};
-use crate::guard::{Guard, LockState};
 use crate::sync::Mutex;
 
 const WARNING_DELAY: Duration = Duration::from_secs(5);

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use tokio::sync::watch;
 
-use crate::guard::LockState;
+use super::state::LockState;
 use crate::stream::Changes;
 
 /// The message that is written to a lock holder's node to ask the holder to release the lock.

@@ -20,7 +20,7 @@ use super::status::JobStatus;
 use crate::cache::CuratorCache;
 use crate::error::{Error, ErrorKind};
 use crate::guard::LossReason;
-use crate::guard::task::Job;
+use crate::job::Job;
 use crate::locks::InterProcessMutex;
 use crate::operation::Operation;
 

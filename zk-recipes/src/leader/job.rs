@@ -20,9 +20,11 @@ use super::active_term::ActiveTerm;
 use super::candidate::Candidate;
 use super::term_end::TermEnd;
 use crate::error::{ElectionError, Error, ErrorKind, LossReason};
-use crate::guard::task::{Task, describe, panic_message};
-use crate::guard::work::{PollWork, Runner, Supervisor};
+use crate::guard::run::Runner;
+use crate::guard::supervisor::{PollWork, Supervisor};
+use crate::guard::task::Task;
 use crate::guard::{FencingToken, Guard, GuardTask, GuardWatcher, LockState, StopWhen, WeakGuard};
+use crate::job::{describe, panic_message};
 
 /// Limits the advance warning of the safety deadline to this fraction of the session timeout.
 ///

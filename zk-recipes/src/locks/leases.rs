@@ -29,12 +29,14 @@ use crate::contender::participant::Explanation;
 use crate::contender::wait_queue::{QueueOptions, WaitQueue, find_older};
 use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::Guard;
-use crate::guard::hold::{Hold, LastRead, OwnedNode};
+use crate::guard::hold::Hold;
+use crate::guard::hold_task::LastRead;
 use crate::guard::reentrancy::{self, Location};
 use crate::operation::Operation;
 use crate::session::{AttemptError, ConnectionMonitor, REPLY_TIMEOUT, WaitTimeout};
 use crate::shared::SharedCount;
 use crate::telemetry::LockInfo;
+use crate::znode::owned_node::OwnedNode;
 
 /// How long an expired wait continues while leases are free but the internal mutex is not.
 ///

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::guard::task::panic_message;
+use crate::job::panic_message;
 use crate::sync::Mutex;
 
 /// A partition is failing after this many failures in a row.

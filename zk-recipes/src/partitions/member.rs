@@ -23,7 +23,7 @@ use super::partition::Partition;
 use crate::cache::{CacheChange, CuratorCache};
 use crate::error::{Error, ErrorKind};
 use crate::guard::LossReason;
-use crate::guard::task::Job;
+use crate::job::Job;
 use crate::leader::{LeaderSelector, LeaderSelectorHandle, LeaderState, LeaderTerm};
 use crate::locks::keyed::escape;
 use crate::nodes::PersistentNode;

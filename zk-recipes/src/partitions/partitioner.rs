@@ -17,7 +17,7 @@ use super::partition::Partition;
 use super::status::GroupStatus;
 use crate::cache::CuratorCache;
 use crate::error::{Error, ErrorKind};
-use crate::guard::task::Job;
+use crate::job::Job;
 use crate::nodes::PersistentNode;
 use crate::operation::Operation;
 use crate::session::with_unlimited_retry;

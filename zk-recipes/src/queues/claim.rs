@@ -24,13 +24,15 @@ use super::names::ItemKey;
 use super::redelivery::{Backoff, History, RedeliveryPolicy, wall_ms};
 use super::store::{ItemStore, create_path};
 use crate::error::{Error, ErrorKind, LossReason, QueueError};
-use crate::guard::hold::{Hold, LastRead, OwnedNode};
+use crate::guard::hold::Hold;
+use crate::guard::hold_task::LastRead;
 use crate::guard::{GuardWatcher, LockState};
 use crate::operation::WriteFlag;
 use crate::session::{AttemptError, ConnectionMonitor, backoff};
 use crate::telemetry;
 use crate::znode::child_path;
 use crate::znode::commit_marker::{CommitProof, commit};
+use crate::znode::owned_node::OwnedNode;
 
 /// How long a claim goes unwatched unless the application asks about it. This saves a request for
 /// items that are finished sooner.

@@ -8,7 +8,8 @@ use bytes::Bytes;
 use zk_client::IntoData;
 
 use crate::format::Format;
-use crate::guard::task::{AnyValue, panic_message};
+use crate::guard::task::AnyValue;
+use crate::job::panic_message;
 
 /// A value that can be put in a queue of `T`.
 ///

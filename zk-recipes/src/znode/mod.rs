@@ -3,6 +3,7 @@
 //! This file has the checks that run before a request is sent, and reads a node's children.
 
 pub(crate) mod commit_marker;
+pub(crate) mod owned_node;
 pub(crate) mod persistent_watch;
 pub(crate) mod wait_until;
 

@@ -1,8 +1,5 @@
 //! Running work under a [`Guard`].
 //!
-//! Whatever is generic over the work is compiled again for each call site in the user's crate. The
-//! rules therefore live in a [`Supervisor`], which sees the work only as a callback.
-//!
 //! Invariants:
 //!
 //! * The clock is checked before each poll of the work and after it completes. A missed deadline is
@@ -10,24 +7,21 @@
 //! * Closing the client does not end the session during a poll of the work, which may block.
 //! * The work is dropped before its supervisor, which may be what keeps the lock held.
 
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
-use tokio::sync::watch;
 use tokio::task::coop;
-use tokio::time::{Instant, Sleep, sleep};
 #[cfg(doc)]
 use zk_client::Client;
 use zk_client::{BoxFuture, Outcome};
 
+use super::ownership::Guard;
+use super::reentrancy::{self, CountedWork, Scope, Share};
+use super::state::{StopReason, StopWhen};
+use super::supervisor::{PollWork, Supervised, Supervisor};
+use super::watcher::GuardWatcher;
 use crate::error::{Error, ErrorKind, LockError, LossReason};
-use crate::guard::hold::HoldWatcher;
-use crate::guard::reentrancy::{self, CountedWork, Scope, Share};
-use crate::guard::state::StopReason;
-use crate::guard::{Guard, GuardWatcher, LockState, StopWhen};
-use crate::session::{ConnectionMonitor, ConnectionState};
 use crate::sync::Mutex;
 
 impl Guard {
@@ -161,45 +155,6 @@ impl Guard {
     }
 }
 
-/// Polls the user's work once. The output stays with the generic caller.
-pub(crate) type PollWork<'a> = &'a mut dyn FnMut(&mut Context<'_>) -> Poll<()>;
-
-/// Decides when the user's work may be polled, and when it must stop.
-pub(crate) trait Supervisor {
-    /// Polls `work` unless it must stop. Returns `Ok` only if `work` has just completed.
-    fn poll(&mut self, cx: &mut Context<'_>, work: PollWork<'_>) -> Poll<Result<(), Error>>;
-}
-
-/// Work and its supervisor. It is `Send` if both are.
-pub(crate) struct Supervised<'a, S, F>(pub(crate) &'a mut S, pub(crate) Pin<&'a mut F>);
-
-impl<S: Supervisor, F: Future> Future for Supervised<'_, S, F> {
-    type Output = Result<F::Output, Error>;
-
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self(supervisor, work) = self.get_mut();
-        poll_supervised(*supervisor, cx, work.as_mut())
-    }
-}
-
-/// Polls `work` through `supervisor`. Call sites with the same output type share this code.
-pub(crate) fn poll_supervised<T>(
-    supervisor: &mut dyn Supervisor,
-    cx: &mut Context<'_>,
-    mut work: Pin<&mut dyn Future<Output = T>>,
-) -> Poll<Result<T, Error>> {
-    let mut output = None;
-    let result = supervisor.poll(cx, &mut |cx| {
-        output = Some(ready!(work.as_mut().poll(cx)));
-        Poll::Ready(())
-    });
-    Poll::Ready(match (ready!(result), output) {
-        (Ok(()), Some(output)) => Ok(output),
-        (Ok(()), None) => unreachable!("a supervisor succeeds only if its work has completed"),
-        (Err(error), _) => Err(error),
-    })
-}
-
 /// The supervisor that stops work before another client can acquire its lock.
 pub(crate) struct Runner {
     stopped: BoxFuture<'static, StopReason>,
@@ -281,180 +236,4 @@ impl Supervisor for Runner {
         let result = ready!(self.poll_work(cx, work));
         Poll::Ready(result.map_err(|stop| self.watcher.stop_error(stop, self.outcome)))
     }
-}
-
-/// One or more locks or leases that must all be held. Cheap to clone.
-///
-/// The timer of a wait runs on the caller's runtime, which may differ from the monitoring task's.
-/// It is set for the deadline itself, and the client reports when a suspend makes it late.
-#[derive(Clone, Debug)]
-pub(crate) struct HoldSet(Arc<[HoldWatcher]>);
-
-/// The result of checking whether a wait is over.
-///
-/// * `Err(value)`: the condition is met, so return `value`.
-/// * `Ok(Some(delay))`: check again after `delay`.
-/// * `Ok(None)`: check again when the state changes.
-type CheckResult<T> = Result<Option<Duration>, T>;
-
-impl HoldSet {
-    /// Creates a set from `holds`, which must not be empty.
-    pub(crate) fn new(holds: impl Iterator<Item = HoldWatcher>) -> Self {
-        Self(holds.collect())
-    }
-
-    pub(crate) fn holds(&self) -> &[HoldWatcher] {
-        &self.0
-    }
-
-    /// Returns the most severe state of any lock in the set.
-    pub(crate) fn state(&self) -> LockState {
-        let states = self.0.iter().map(HoldWatcher::state);
-        states.fold(LockState::Held, LockState::worst)
-    }
-
-    /// Returns how much longer every lock in the set is guaranteed to be held.
-    ///
-    /// Returns zero if any lock has been lost or released.
-    pub(crate) fn safe_for(&self) -> Duration {
-        let holds = self.0.iter().map(|hold| {
-            // Read the deadline before the state. If the state shows that our session is still
-            // current, the deadline belongs to that session too.
-            let (_, safe_for) = hold.connection.time_left();
-            match hold.state() {
-                LockState::Held | LockState::Suspended => safe_for,
-                LockState::Lost(_) | LockState::Released => Duration::ZERO,
-            }
-        });
-        holds.min().unwrap_or_default()
-    }
-
-    /// Waits until the stop condition `when` is met. Each poll checks the clock.
-    pub(crate) async fn stopped(self, when: StopWhen) -> StopReason {
-        self.wait_until(|| self.time_until_stop(when)).await
-    }
-
-    /// Returns how long work may continue before any lock in the set meets the stop condition
-    /// `when`.
-    ///
-    /// Returns `Ok(None)` if there is no deadline, or the reason to stop if the condition is
-    /// already met.
-    pub(crate) fn time_until_stop(&self, when: StopWhen) -> CheckResult<StopReason> {
-        let mut earliest = None;
-        for hold in &*self.0 {
-            // Read the deadlines before the state. If the state shows that our session is still
-            // current, the deadlines belong to that session too.
-            let (until_suspended, safe_for) = hold.connection.time_left();
-            let remaining = when.time_until_stop(hold.state(), until_suspended, safe_for)?;
-            earliest = earliest.into_iter().chain(remaining).min();
-        }
-        Ok(earliest)
-    }
-
-    /// Waits until `predicate` returns `Some` for the current state.
-    ///
-    /// # Cancellation
-    ///
-    /// Cancel safe.
-    pub(crate) async fn wait_for_state<T>(&self, predicate: impl Fn(LockState) -> Option<T>) -> T {
-        coop::consume_budget().await;
-        self.wait_until(|| predicate(self.state()).map_or(Ok(None), Err))
-            .await
-    }
-
-    /// Waits until the state differs from `last`.
-    ///
-    /// # Cancellation
-    ///
-    /// Cancel safe.
-    pub(crate) async fn next_state(&self, last: Option<LockState>) -> LockState {
-        coop::consume_budget().await;
-        self.wait_until(|| match self.state() {
-            state if Some(state) != last => Err(state),
-            LockState::Held => self
-                .time_until_stop(StopWhen::Suspended)
-                .or(Ok(Some(Duration::ZERO))),
-            _ => Ok(None),
-        })
-        .await
-    }
-
-    /// Waits until `check` returns `Err(value)`, then returns `value`.
-    ///
-    /// `check` is called on every poll and on every state change. If it returns a delay, it is also
-    /// called after that delay.
-    async fn wait_until<T>(&self, check: impl Fn() -> CheckResult<T>) -> T {
-        let mut listeners: Vec<_> = self.0.iter().map(ChangeListener::new).collect();
-        let mut timer = pin!(None);
-        loop {
-            let mut changed = pin!(any_changed(&mut listeners));
-            let woken = std::future::poll_fn(|cx| {
-                // Every poll postpones the timer, so it rarely wakes a task that has other timers.
-                match (check()?, timer.as_mut().as_pin_mut()) {
-                    (Some(delay), Some(timer)) => Sleep::reset(timer, Instant::now() + delay),
-                    (delay, _) => timer.set(delay.map(sleep)),
-                }
-                match timer.as_mut().as_pin_mut().map(|timer| timer.poll(cx)) {
-                    Some(Poll::Ready(())) => Poll::Ready(Ok(())),
-                    _ => changed.as_mut().poll(cx).map(Ok),
-                }
-            });
-            if let Err(found) = woken.await {
-                return found;
-            }
-        }
-    }
-}
-
-/// A listener for the events that can change the state of one lock in a [`HoldSet`].
-struct ChangeListener {
-    state: watch::Receiver<LockState>,
-    deadline_jumps: watch::Receiver<()>,
-    connection: ConnectionMonitor,
-    is_closed: bool,
-}
-
-impl ChangeListener {
-    fn new(hold: &HoldWatcher) -> Self {
-        Self {
-            state: hold.state.clone(),
-            deadline_jumps: hold.client.deadline_jumps(),
-            connection: hold.connection.clone(),
-            is_closed: false,
-        }
-    }
-
-    async fn changed(&mut self) {
-        tokio::select! {
-            biased;
-            Ok(()) = self.state.changed() => {}
-            state = self.connection.changed(), if !self.is_closed => {
-                self.is_closed = state == ConnectionState::Closed;
-            }
-            // This cannot fail, because `connection` keeps the client alive.
-            _ = self.deadline_jumps.changed() => {}
-        }
-    }
-}
-
-/// Waits until any of `listeners` sees a change.
-async fn any_changed(listeners: &mut [ChangeListener]) {
-    if let [listener] = listeners {
-        return listener.changed().await;
-    }
-    let mut futures: Vec<_> = listeners
-        .iter_mut()
-        .map(|listener| Box::pin(listener.changed()))
-        .collect();
-    std::future::poll_fn(|cx| {
-        let ready = futures
-            .iter_mut()
-            .any(|future| future.as_mut().poll(cx).is_ready());
-        if ready {
-            Poll::Ready(())
-        } else {
-            Poll::Pending
-        }
-    })
-    .await;
 }

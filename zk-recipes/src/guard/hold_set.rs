@@ -1,0 +1,190 @@
+//! The combined state and safety deadline of the nodes of one guard.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::task::coop;
+use tokio::time::{Instant, Sleep, sleep};
+
+use super::hold_watcher::HoldWatcher;
+use super::state::{LockState, StopReason, StopWhen};
+use crate::session::{ConnectionMonitor, ConnectionState};
+
+/// One or more locks or leases that must all be held. Cheap to clone.
+///
+/// The timer of a wait runs on the caller's runtime, which may differ from the monitoring task's.
+/// It is set for the deadline itself, and the client reports when a suspend makes it late.
+#[derive(Clone, Debug)]
+pub(crate) struct HoldSet(Arc<[HoldWatcher]>);
+
+/// The result of checking whether a wait is over.
+///
+/// * `Err(value)`: the condition is met, so return `value`.
+/// * `Ok(Some(delay))`: check again after `delay`.
+/// * `Ok(None)`: check again when the state changes.
+type CheckResult<T> = Result<Option<Duration>, T>;
+
+impl HoldSet {
+    /// Creates a set from `holds`, which must not be empty.
+    pub(crate) fn new(holds: impl Iterator<Item = HoldWatcher>) -> Self {
+        Self(holds.collect())
+    }
+
+    pub(crate) fn holds(&self) -> &[HoldWatcher] {
+        &self.0
+    }
+
+    /// Returns the most severe state of any lock in the set.
+    pub(crate) fn state(&self) -> LockState {
+        let states = self.0.iter().map(HoldWatcher::state);
+        states.fold(LockState::Held, LockState::worst)
+    }
+
+    /// Returns how much longer every lock in the set is guaranteed to be held.
+    ///
+    /// Returns zero if any lock has been lost or released.
+    pub(crate) fn safe_for(&self) -> Duration {
+        let holds = self.0.iter().map(|hold| {
+            // Read the deadline before the state. If the state shows that our session is still
+            // current, the deadline belongs to that session too.
+            let (_, safe_for) = hold.connection.time_left();
+            match hold.state() {
+                LockState::Held | LockState::Suspended => safe_for,
+                LockState::Lost(_) | LockState::Released => Duration::ZERO,
+            }
+        });
+        holds.min().unwrap_or_default()
+    }
+
+    /// Waits until the stop condition `when` is met. Each poll checks the clock.
+    pub(crate) async fn stopped(self, when: StopWhen) -> StopReason {
+        self.wait_until(|| self.time_until_stop(when)).await
+    }
+
+    /// Returns how long work may continue before any lock in the set meets the stop condition
+    /// `when`.
+    ///
+    /// Returns `Ok(None)` if there is no deadline, or the reason to stop if the condition is
+    /// already met.
+    pub(crate) fn time_until_stop(&self, when: StopWhen) -> CheckResult<StopReason> {
+        let mut earliest = None;
+        for hold in &*self.0 {
+            // Read the deadlines before the state. If the state shows that our session is still
+            // current, the deadlines belong to that session too.
+            let (until_suspended, safe_for) = hold.connection.time_left();
+            let remaining = when.time_until_stop(hold.state(), until_suspended, safe_for)?;
+            earliest = earliest.into_iter().chain(remaining).min();
+        }
+        Ok(earliest)
+    }
+
+    /// Waits until `predicate` returns `Some` for the current state.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    pub(crate) async fn wait_for_state<T>(&self, predicate: impl Fn(LockState) -> Option<T>) -> T {
+        coop::consume_budget().await;
+        self.wait_until(|| predicate(self.state()).map_or(Ok(None), Err))
+            .await
+    }
+
+    /// Waits until the state differs from `last`.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    pub(crate) async fn next_state(&self, last: Option<LockState>) -> LockState {
+        coop::consume_budget().await;
+        self.wait_until(|| match self.state() {
+            state if Some(state) != last => Err(state),
+            LockState::Held => self
+                .time_until_stop(StopWhen::Suspended)
+                .or(Ok(Some(Duration::ZERO))),
+            _ => Ok(None),
+        })
+        .await
+    }
+
+    /// Waits until `check` returns `Err(value)`, then returns `value`.
+    ///
+    /// `check` is called on every poll and on every state change. If it returns a delay, it is also
+    /// called after that delay.
+    async fn wait_until<T>(&self, check: impl Fn() -> CheckResult<T>) -> T {
+        let mut listeners: Vec<_> = self.0.iter().map(ChangeListener::new).collect();
+        let mut timer = pin!(None);
+        loop {
+            let mut changed = pin!(any_changed(&mut listeners));
+            let woken = std::future::poll_fn(|cx| {
+                // Every poll postpones the timer, so it rarely wakes a task that has other timers.
+                match (check()?, timer.as_mut().as_pin_mut()) {
+                    (Some(delay), Some(timer)) => Sleep::reset(timer, Instant::now() + delay),
+                    (delay, _) => timer.set(delay.map(sleep)),
+                }
+                match timer.as_mut().as_pin_mut().map(|timer| timer.poll(cx)) {
+                    Some(Poll::Ready(())) => Poll::Ready(Ok(())),
+                    _ => changed.as_mut().poll(cx).map(Ok),
+                }
+            });
+            if let Err(found) = woken.await {
+                return found;
+            }
+        }
+    }
+}
+
+/// A listener for the events that can change the state of one lock in a [`HoldSet`].
+struct ChangeListener {
+    state: watch::Receiver<LockState>,
+    deadline_jumps: watch::Receiver<()>,
+    connection: ConnectionMonitor,
+    is_closed: bool,
+}
+
+impl ChangeListener {
+    fn new(hold: &HoldWatcher) -> Self {
+        Self {
+            state: hold.state.clone(),
+            deadline_jumps: hold.client.deadline_jumps(),
+            connection: hold.connection.clone(),
+            is_closed: false,
+        }
+    }
+
+    async fn changed(&mut self) {
+        tokio::select! {
+            biased;
+            Ok(()) = self.state.changed() => {}
+            state = self.connection.changed(), if !self.is_closed => {
+                self.is_closed = state == ConnectionState::Closed;
+            }
+            // This cannot fail, because `connection` keeps the client alive.
+            _ = self.deadline_jumps.changed() => {}
+        }
+    }
+}
+
+/// Waits until any of `listeners` sees a change.
+async fn any_changed(listeners: &mut [ChangeListener]) {
+    if let [listener] = listeners {
+        return listener.changed().await;
+    }
+    let mut futures: Vec<_> = listeners
+        .iter_mut()
+        .map(|listener| Box::pin(listener.changed()))
+        .collect();
+    std::future::poll_fn(|cx| {
+        let ready = futures
+            .iter_mut()
+            .any(|future| future.as_mut().poll(cx).is_ready());
+        if ready {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
+    })
+    .await;
+}

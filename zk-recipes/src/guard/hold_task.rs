@@ -1,0 +1,268 @@
+//! The background task that watches a held node and its session, and publishes the [`LockState`].
+//!
+//! Invariants:
+//!
+//! * A read confirms ownership only if the connection did not change between request and reply.
+//! * The task exits when the node is gone. The state channel closes once the task has exited and
+//!   the hold has been dropped.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::watch;
+use zk_client::{Client, Error, ErrorKind, EventKind, NodeData, OneshotWatch, QuorumHeartbeat};
+use zk_proto::{ErrorCode, Stat, ZPathBuf};
+
+use super::local_turn::LocalTurn;
+use super::state::{HoldEvent, LockState};
+use crate::session::{ConnectionMonitor, ConnectionState};
+use crate::sync::Mutex;
+use crate::telemetry::Activity;
+use crate::znode::owned_node::is_same_node;
+
+/// How often to read a node that cannot be watched because it is unreadable.
+const UNREADABLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The state shared by a hold and its [`HoldTask`]. The channels close once both are dropped.
+#[derive(Debug)]
+pub(super) struct Shared {
+    pub(super) client: Client,
+    pub(super) path: ZPathBuf,
+    pub(super) stat: Stat,
+    pub(super) state: watch::Sender<LockState>,
+    /// The node's version and data as of the last read.
+    pub(super) data: watch::Sender<(i32, Bytes)>,
+    /// Set for a lock or lease, until the state is final.
+    pub(super) activity: Mutex<Option<Activity>>,
+    /// Set for the lock of a key, until the state is final.
+    pub(super) local_turn: Mutex<Option<LocalTurn>>,
+}
+
+impl Shared {
+    /// Applies an event and returns the new state.
+    pub(super) fn apply(&self, event: HoldEvent) -> LockState {
+        let session = self.stat.ephemeral_owner;
+        let mut next = LockState::Held;
+        self.state.send_if_modified(|state| {
+            next = state.transition(session, event);
+            let changed = next != *state;
+            if changed {
+                tracing::debug!(
+                    path = %self.path,
+                    session_id = %session,
+                    from = ?*state,
+                    to = ?next,
+                    "hold state changed"
+                );
+                *state = next;
+            }
+            changed
+        });
+        drop(self.local_turn.lock().take_if(|_| next.is_final()));
+        if let Some(activity) = self.activity.lock().take_if(|_| next.is_final()) {
+            activity.finish(if next == LockState::Released {
+                "released"
+            } else {
+                "lost"
+            });
+        }
+        next
+    }
+
+    /// Records that the node is gone.
+    ///
+    /// Applies the connection state first, so that the loss reason is `SessionEnded` rather than
+    /// `NodeDeleted` if the session has ended.
+    pub(super) fn on_node_gone(&self, connection: ConnectionState) -> LockState {
+        self.apply(HoldEvent::Connection(connection));
+        self.apply(HoldEvent::NodeGone)
+    }
+
+    /// Handles a failed read of the node.
+    ///
+    /// If `error` means that ownership was lost, this updates the state and returns it. Otherwise
+    /// it returns `error` unchanged.
+    pub(super) fn on_read_error(
+        &self,
+        error: Error,
+        connection: ConnectionState,
+    ) -> Result<LockState, Error> {
+        match error.kind() {
+            ErrorKind::Server(ErrorCode::NO_NODE) => Ok(self.on_node_gone(connection)),
+            ErrorKind::SessionExpired => {
+                Ok(self.apply(HoldEvent::Connection(ConnectionState::NoSession)))
+            }
+            ErrorKind::Closed => Ok(self.apply(HoldEvent::Connection(ConnectionState::Closed))),
+            _ => Err(error),
+        }
+    }
+}
+
+/// The background task that monitors the node and session of a hold.
+pub(crate) struct HoldTask {
+    shared: Arc<Shared>,
+    connection: ConnectionMonitor,
+    watch: Option<OneshotWatch>,
+    /// Whether the last read failed.
+    is_unreadable: bool,
+    /// Keeps the quorum heartbeat running. The task owns it so that the heartbeat stops when the
+    /// lock is lost, even if the guard still exists.
+    _heartbeat: QuorumHeartbeat,
+}
+
+/// A future that reads the lock's node. It also sets a new watch if the previous watch has fired.
+type ReadFuture = Pin<Box<dyn Future<Output = ReadResult> + Send>>;
+type ReadResult = Result<(NodeData, Option<OneshotWatch>), Error>;
+
+impl HoldTask {
+    pub(super) fn new(
+        shared: Arc<Shared>,
+        connection: ConnectionMonitor,
+        watch: Option<OneshotWatch>,
+    ) -> Self {
+        Self {
+            _heartbeat: shared.client.quorum_heartbeat(),
+            shared,
+            connection,
+            watch,
+            is_unreadable: false,
+        }
+    }
+
+    pub(crate) async fn run(mut self) {
+        let session = self.shared.stat.ephemeral_owner;
+        let mut pending_read: Option<ReadFuture> = self.watch.is_none().then(|| self.read_node());
+        while !self.is_finished(pending_read.is_some()) {
+            let (own_watch, read) = (self.watch.as_mut(), pending_read.as_mut());
+            tokio::select! {
+                biased;
+                state = self.connection.changed() => {
+                    self.shared.apply(HoldEvent::Connection(state));
+                    // The session ended, so the node is gone and there is nothing left to monitor.
+                    if state.session() != Some(session) {
+                        return;
+                    }
+                    // Discard any in-flight read, which was sent on the previous connection.
+                    pending_read = matches!(state, ConnectionState::Connected(_)).then(|| self.read_node());
+                }
+                event = async { match own_watch { Some(watch) => watch.await, None => std::future::pending().await } } => {
+                    self.watch = None;
+                    match event.kind {
+                        // The client updates the session state before it closes watches.
+                        EventKind::Closed => {
+                            self.shared.apply(HoldEvent::Connection(self.connection.state()));
+                            return;
+                        }
+                        EventKind::Deleted => {
+                            self.shared.on_node_gone(self.connection.state());
+                            return;
+                        }
+                        _ => pending_read = Some(self.read_node()),
+                    }
+                }
+                result = async { match read { Some(pending_read) => pending_read.await, None => std::future::pending().await } } => {
+                    if self.on_read_result(result) {
+                        return;
+                    }
+                    pending_read = self.is_unreadable.then(|| self.read_node_later());
+                }
+            }
+        }
+    }
+
+    /// Returns whether the task can exit. After a release, the task keeps running until the node is
+    /// gone.
+    fn is_finished(&self, is_reading: bool) -> bool {
+        match *self.shared.state.borrow() {
+            LockState::Lost(_) => true,
+            LockState::Released => self.watch.is_none() && !is_reading,
+            _ => false,
+        }
+    }
+
+    fn read_node(&self) -> ReadFuture {
+        let shared = Arc::clone(&self.shared);
+        let has_watch = self.watch.is_some();
+        Box::pin(async move {
+            let read = shared.client.get_data(shared.path.as_path());
+            if has_watch {
+                read.send().await.map(|node| (node, None))
+            } else {
+                let (node, watch) = read.watch().send().await?;
+                Ok((node, Some(watch)))
+            }
+        })
+    }
+
+    /// Polls an unreadable node. The server reports a missing node regardless of its ACL.
+    fn read_node_later(&self) -> ReadFuture {
+        let read = self.read_node();
+        Box::pin(async move {
+            tokio::time::sleep(UNREADABLE_POLL_INTERVAL).await;
+            read.await
+        })
+    }
+
+    /// Applies the result of a read. Returns `true` if the task should exit.
+    fn on_read_result(&mut self, result: ReadResult) -> bool {
+        let was_unreadable = std::mem::replace(&mut self.is_unreadable, result.is_err());
+        match result {
+            Ok((node, watch)) if is_same_node(&self.shared.stat, &node.stat) => {
+                if watch.is_some() {
+                    self.watch = watch;
+                }
+                let version = node.stat.version;
+                self.shared.data.send_if_modified(|data| {
+                    let changed = data.0 != version;
+                    if changed {
+                        *data = (version, node.data);
+                    }
+                    changed
+                });
+                self.shared.apply(HoldEvent::NodeVerified);
+                false
+            }
+            Ok(_) => {
+                self.shared.on_node_gone(self.connection.state());
+                true
+            }
+            Err(error) => match self.shared.on_read_error(error, self.connection.state()) {
+                Ok(state) => state.is_final(),
+                Err(error) => {
+                    if !was_unreadable {
+                        let context =
+                            "failed to verify ownership of a lock, lease, leader or claim node";
+                        self.shared.client.report_background_error(context, error);
+                    }
+                    self.shared.apply(HoldEvent::NodeUnreadable).is_final()
+                }
+            },
+        }
+    }
+}
+
+impl Drop for HoldTask {
+    fn drop(&mut self) {
+        self.shared.apply(HoldEvent::TaskDropped);
+    }
+}
+
+/// The result of the last read of our node.
+#[derive(Debug, Default)]
+pub(crate) struct LastRead {
+    /// A watch that fires when the node next changes.
+    pub(crate) watch: Option<OneshotWatch>,
+    /// The node's version and data, if they are known.
+    pub(crate) data: Option<(i32, Bytes)>,
+}
+
+impl LastRead {
+    pub(crate) fn new(node: NodeData, watch: OneshotWatch) -> Self {
+        Self {
+            watch: Some(watch),
+            data: Some((node.stat.version, node.data)),
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! Observing a guard without keeping its lock held.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use zk_client::{Client, Multi, Outcome};
+use zk_proto::{SessionId, ZPath, ZPathBuf};
+
+use super::fencing_token::FencingToken;
+use super::hold_set::HoldSet;
+use super::hold_watcher::HoldWatcher;
+use super::state::{LockState, StopReason};
+use crate::error::Error;
+use crate::stream::Changes;
+use crate::znode::ANY_VERSION;
+
+/// A handle that observes a [`Guard`](crate::Guard) without keeping the lock held.
+///
+/// The lock can be released at any moment, so use a watcher for monitoring, not to protect work.
+///
+/// Watchers are created by [`Guard::watcher`](crate::Guard::watcher) and are cheap to clone. The lock is released when its
+/// last guard is released or dropped, even if watchers remain.
+///
+/// A watcher holds a clone of the client, so the client is not closed automatically while the
+/// watcher exists.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let server = zk_server_lite::ZkServer::start().await?;
+/// # let client = zk_client::Client::connect(server.connect_string()).await?;
+/// # let mutex = zk_recipes::InterProcessMutex::new(&client, "/locks/report")?;
+/// let guard = mutex.acquire().await?;
+/// let watcher = guard.watcher();
+/// guard.release().await?;
+/// assert_eq!(watcher.state(), zk_recipes::guard::LockState::Released);
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+pub struct GuardWatcher {
+    /// The recipe's path. For a multi-lock, this contains the paths of all its locks.
+    path: Arc<str>,
+    pub(super) hold_set: HoldSet,
+    fence: Arc<Fence>,
+}
+
+/// The session and node checks that [`Guard::fenced_multi`](crate::Guard::fenced_multi) uses to verify that the lock is still
+/// held.
+#[derive(Debug)]
+struct Fence {
+    /// A client bound to the holder's session.
+    client: Client,
+    /// The nodes that must exist, and their expected versions.
+    checks: Vec<(ZPathBuf, i32)>,
+}
+
+impl Fence {
+    fn new(hold: &HoldWatcher, checks: Vec<(ZPathBuf, i32)>) -> Arc<Self> {
+        let client = hold.client.with_session(hold.session);
+        Arc::new(Self { client, checks })
+    }
+}
+
+impl GuardWatcher {
+    /// Creates a watcher for the recipe at `path`. `hold_set` must not be empty.
+    pub(super) fn new(path: &str, hold_set: HoldSet) -> Self {
+        let holds = hold_set.holds();
+        let last = holds.last().expect("a guard holds at least one node");
+        let checks = holds.iter().map(|hold| (hold.path.clone(), ANY_VERSION));
+        Self {
+            path: path.into(),
+            fence: Fence::new(last, checks.collect()),
+            hold_set,
+        }
+    }
+
+    /// Creates a watcher for an owned resource that has no [`Guard`](crate::Guard), such as a claimed queue item.
+    ///
+    /// `checks` lists the nodes and versions that [`fenced_multi`](Self::fenced_multi) verifies.
+    pub(crate) fn from_hold(hold: HoldWatcher, checks: Vec<(ZPathBuf, i32)>) -> Self {
+        Self {
+            path: hold.path.as_str().into(),
+            fence: Fence::new(&hold, checks),
+            hold_set: HoldSet::new(std::iter::once(hold)),
+        }
+    }
+
+    /// Returns the watcher for the most recently acquired node, which has the highest zxid.
+    pub(super) fn last_hold(&self) -> &HoldWatcher {
+        let holds = self.hold_set.holds();
+        holds.last().expect("a guard holds at least one node")
+    }
+
+    /// If the session has expired or may have expired, attaches the reason to `error`.
+    pub(super) fn add_loss_detail(&self, error: Error) -> Error {
+        let hold = self.last_hold();
+        error.with_loss_detail(&hold.client, hold.session)
+    }
+
+    /// Returns the current state of the lock, like [`Guard::state`](crate::Guard::state).
+    ///
+    /// The state becomes `Released` after all guards have been released or dropped.
+    pub fn state(&self) -> LockState {
+        self.hold_set.state()
+    }
+
+    /// Implements [`Guard::safe_for`](crate::Guard::safe_for). Only a value that keeps the node alive may expose this.
+    pub(crate) fn safe_for(&self) -> Duration {
+        self.hold_set.safe_for()
+    }
+
+    /// Returns a client that is bound to the holder's session.
+    pub(super) fn session_client(&self) -> &Client {
+        &self.fence.client
+    }
+
+    pub(crate) fn recipe_path(&self) -> &str {
+        &self.path
+    }
+
+    pub(super) fn stop_error(&self, stop: StopReason, outcome: Outcome) -> Error {
+        self.add_loss_detail(Error::from_stop(&self.path, stop).with_outcome(outcome))
+    }
+
+    /// Returns a stream of changes to the lock's state. See [`Guard::state_changes`](crate::Guard::state_changes).
+    pub fn state_changes(&self) -> Changes<LockState> {
+        let source = (self.hold_set.clone(), None);
+        Changes::buffered(source, next_state)
+    }
+
+    /// Waits until the state differs from `from`, and returns the new state.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    pub(crate) async fn changed(&self, from: LockState) -> LockState {
+        self.hold_set.next_state(Some(from)).await
+    }
+
+    /// Waits until the state is `Released` or `Lost`, and returns it.
+    pub(crate) async fn ended(&self) -> LockState {
+        let final_state = |state: LockState| state.is_final().then_some(state);
+        self.hold_set.wait_for_state(final_state).await
+    }
+
+    /// Returns the path of the holder's node. See [`Guard::path`](crate::Guard::path).
+    pub fn path(&self) -> ZPath<'_> {
+        self.last_hold().path.as_path()
+    }
+
+    /// Returns the id of the session that acquired the lock.
+    pub fn session_id(&self) -> SessionId {
+        self.last_hold().session
+    }
+
+    /// Returns the fencing token for this acquisition. See [`Guard::fencing_token`](crate::Guard::fencing_token).
+    pub fn fencing_token(&self) -> FencingToken {
+        FencingToken::new(self.last_hold().token)
+    }
+
+    /// Starts a multi that commits only if the holder's node still exists. See
+    /// [`Guard::fenced_multi`](crate::Guard::fenced_multi).
+    pub fn fenced_multi(&self) -> Multi<'_> {
+        let mut multi = self.fence.client.multi();
+        for (path, version) in &self.fence.checks {
+            multi.check(path).version(*version);
+        }
+        multi
+    }
+}
+
+async fn next_state(
+    (hold_set, last): (HoldSet, Option<LockState>),
+) -> Option<(LockState, (HoldSet, Option<LockState>))> {
+    if last.is_some_and(LockState::is_final) {
+        return None;
+    }
+    let state = hold_set.next_state(last).await;
+    Some((state, (hold_set, Some(state))))
+}

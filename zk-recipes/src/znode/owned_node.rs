@@ -1,0 +1,198 @@
+//! An ephemeral node that is deleted on drop.
+
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use zk_client::protected::random_id;
+use zk_client::{Client, Error};
+use zk_proto::{CreateMode, SessionId, Stat, ZPath, ZPathBuf};
+
+use super::{ANY_VERSION, child_path};
+use crate::session::{AttemptError, ConnectionMonitor, ConnectionState};
+
+/// An owned ephemeral node that is deleted on drop. It is created exactly once, even if a reply is
+/// lost.
+///
+/// The node is created with the client's protected mode, which adds a UUID to the name. If the
+/// reply is lost, the client searches for the node and checks its owner. If the request is
+/// canceled, the client deletes the node. Once the node has been created, an [`OwnedNode`] owns it.
+///
+/// An `OwnedNode` is dropped together with the future or guard that holds it, for example after an
+/// error or a runtime shutdown. The client's background worker then deletes the node. If the
+/// connection is lost, the worker retries until the node is deleted or the session ends. All
+/// drop-based cleanup in this crate uses this mechanism.
+#[derive(Debug)]
+#[must_use = "dropping an `OwnedNode` deletes the node"]
+pub(crate) struct OwnedNode {
+    client: Client,
+    path: ZPathBuf,
+    stat: Stat,
+    gone: AtomicBool,
+}
+
+impl OwnedNode {
+    /// Creates `<parent>/_c_<uuid>-<name>`, with a sequence number if `mode` is sequential.
+    ///
+    /// Missing parents are created as containers.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe. The node is located and deleted in the background.
+    pub(crate) async fn create(
+        client: &Client,
+        parent: ZPath<'_>,
+        name: &str,
+        mode: CreateMode,
+        data: Bytes,
+    ) -> Result<Self, Error> {
+        let create = client.create(child_path(parent, name), data).mode(mode);
+        let created = create.with_container_parents().protected().send().await?;
+        Ok(Self {
+            client: client.clone(),
+            path: created.path,
+            stat: created.stat,
+            gone: AtomicBool::new(false),
+        })
+    }
+
+    /// Creates the ephemeral node `<parent>/<uuid>`, for recipes whose node names are a plain UUID.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe. The node is deleted in the background.
+    pub(crate) async fn create_unique(client: &Client, parent: ZPath<'_>) -> Result<Self, Error> {
+        let path = child_path(parent, &random_id().to_string());
+        let mut node = Self {
+            client: client.clone(),
+            path: ZPathBuf::new(path).expect("a UUID is a valid node name"),
+            stat: Stat::default(),
+            gone: AtomicBool::new(false),
+        };
+        let create = client.create(node.path(), client.default_data());
+        let create = create.mode(CreateMode::Ephemeral).with_container_parents();
+        // If this future is canceled after this point, dropping `node` deletes the path. That is
+        // safe because the name is unique.
+        node.stat = match create.idempotent().send().await {
+            Ok(created) => created.stat,
+            // The reply was lost, and another client wrote to the node before the retry found it.
+            Err(error) if error.is_node_exists() => {
+                let found = client.exists(node.path()).send().await?;
+                found.ok_or(error)?
+            }
+            Err(error) => return Err(error),
+        };
+        Ok(node)
+    }
+
+    /// Refers to a node that the caller deletes by other means.
+    pub(crate) fn unmanaged(client: &Client, path: ZPathBuf, stat: Stat) -> Self {
+        Self {
+            client: client.clone(),
+            path,
+            stat,
+            gone: AtomicBool::new(true),
+        }
+    }
+
+    pub(crate) fn path(&self) -> ZPath<'_> {
+        self.path.as_path()
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        self.path.name().unwrap_or_default()
+    }
+
+    /// Returns the `Stat` from when the node was created.
+    ///
+    /// If the create reply was lost, the `Stat` comes from the read that found the node.
+    pub(crate) fn stat(&self) -> &Stat {
+        &self.stat
+    }
+
+    pub(crate) fn session(&self) -> SessionId {
+        self.stat.ephemeral_owner
+    }
+
+    /// Marks the node as already deleted, so that dropping `self` does not delete a newer node with
+    /// the same name.
+    pub(crate) fn mark_gone(&self) {
+        self.gone.store(true, Ordering::Release);
+    }
+
+    /// Deletes the node. If the connection is lost, retries for as long as the session is alive.
+    ///
+    /// Returns [`NodeGone`](AttemptError::NodeGone) if the node was already deleted externally.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe. The node is deleted in the background when `self` is dropped.
+    pub(crate) async fn delete(&self, connection: &ConnectionMonitor) -> Result<(), AttemptError> {
+        self.delete_version(connection, ANY_VERSION).await
+    }
+
+    /// Like [`delete`](Self::delete), but returns `false` without deleting if the node was modified
+    /// since its creation.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe. The node is deleted in the background when `self` is dropped, even if it was
+    /// modified.
+    pub(crate) async fn delete_if_unmodified(
+        &self,
+        connection: &ConnectionMonitor,
+    ) -> Result<bool, AttemptError> {
+        match self.delete_version(connection, 0).await {
+            Ok(()) => Ok(true),
+            Err(AttemptError::Request(error)) if error.is_bad_version() => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn delete_version(
+        &self,
+        connection: &ConnectionMonitor,
+        version: i32,
+    ) -> Result<(), AttemptError> {
+        let delete = || {
+            let delete = self.client.delete(self.path()).version(version);
+            delete.unique_name().idempotent().send()
+        };
+        let mut delete = pin!(connection.retry_on_read_only(delete));
+        let deleted = match connection
+            .run_in_session(self.session(), delete.as_mut())
+            .await
+        {
+            Ok(deleted) => deleted,
+            // The client is closing, but still completes or fails every request that was already
+            // submitted, so wait for the result.
+            Err(ConnectionState::Closed) => delete.await,
+            Err(_) => return Err(AttemptError::SessionEnded),
+        };
+        match deleted {
+            Ok(()) => {
+                self.mark_gone();
+                Ok(())
+            }
+            Err(error) if error.is_no_node() => {
+                self.mark_gone();
+                Err(AttemptError::NodeGone)
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+/// Returns whether `found` describes the same node as `created`, rather than a later node with the
+/// same name. Compares the owner and czxid.
+pub(crate) fn is_same_node(created: &Stat, found: &Stat) -> bool {
+    found.ephemeral_owner == created.ephemeral_owner && found.czxid == created.czxid
+}
+
+impl Drop for OwnedNode {
+    fn drop(&mut self) {
+        if !self.gone.load(Ordering::Acquire) {
+            self.client.delete_unique_in_background(self.path.as_path());
+        }
+    }
+}
