@@ -8,19 +8,20 @@ use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
-use zk_client::{DEFAULT_PORT, SessionId};
+use zk_client::__private::ClientExt as _;
+use zk_client::{Client, DEFAULT_PORT};
 use zk_proto::frame::{DEFAULT_MAX_FRAME_BYTES, FrameDecoder, begin_frame, end_frame};
 use zk_proto::jute::{Decode as _, Encode, Reader};
-use zk_proto::session::{ConnectRequest, ConnectResponse, Password, ReplyHeader, RequestHeader};
+use zk_proto::session::{ConnectRequest, ConnectResponse, ReplyHeader, RequestHeader};
 use zk_proto::{ErrorCode, OpCode, Xid, Zxid};
 
 /// How long to spend trying to kill the session on one server before moving on to the next.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// Kills a session by resuming it on a new connection and then closing it.
+/// Kills the session of `client` by resuming it on a new connection and then closing it.
 ///
-/// `hosts` is a comma-separated list of `host` or `host:port` entries, which are tried in order.
+/// `hosts` is a connect string, whose servers are tried in order.
 ///
 /// # Errors
 ///
@@ -29,7 +30,10 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// # Cancellation
 ///
 /// If the future is dropped, the session may or may not have been closed.
-pub async fn kill(hosts: &str, session_id: SessionId, passwd: Password) -> io::Result<()> {
+pub async fn kill(hosts: &str, client: &Client) -> io::Result<()> {
+    let (session_id, passwd) = client
+        .session_credentials()
+        .ok_or_else(|| io::Error::other("no session to kill"))?;
     let takeover = ConnectRequest {
         protocol_version: 0,
         last_zxid_seen: Zxid(0),
@@ -39,7 +43,7 @@ pub async fn kill(hosts: &str, session_id: SessionId, passwd: Password) -> io::R
         read_only: Some(false),
     };
     let mut result = Err(io::Error::other("no hosts given"));
-    for host in hosts.split(',') {
+    for host in hosts.split('/').next().unwrap_or_default().split(',') {
         result = timeout(TIMEOUT, close_on(host, &takeover))
             .await
             .unwrap_or_else(|elapsed| Err(elapsed.into()));

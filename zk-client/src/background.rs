@@ -45,21 +45,6 @@ impl Client {
     pub fn background_errors(&self) -> BackgroundErrors {
         self.listeners().subscribe()
     }
-
-    /// Logs an error and publishes it to all [`background_errors`](Self::background_errors)
-    /// streams.
-    ///
-    /// Recipes use this to report failures, and your own background tasks can too.
-    #[doc(hidden)]
-    pub fn report_background_error(
-        &self,
-        context: &'static str,
-        error: impl StdError + Send + Sync + 'static,
-    ) {
-        tracing::warn!(%error, "{context}");
-        let error = Arc::new(error);
-        self.listeners().notify(&BackgroundError { context, error });
-    }
 }
 
 /// An error reported by a background task. See

@@ -15,6 +15,7 @@ use zk_proto::frame::DEFAULT_MAX_FRAME_BYTES;
 use zk_proto::session::Secret;
 use zk_proto::{OpCode, ZPath};
 
+use crate::__private::Extensions;
 use crate::background::ErrorListeners;
 use crate::background_delete::queue::DeleteQueue;
 use crate::background_delete::worker;
@@ -32,7 +33,6 @@ use crate::driver::transport::Connector;
 use crate::driver::{Driver, DriverChannels};
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::error_context::ErrorContext;
-use crate::extensions::Extensions;
 use crate::health::SessionMonitor;
 use crate::hosts::ensemble;
 use crate::hosts::list::ServerList;
@@ -422,14 +422,6 @@ impl ClientBuilder {
         self
     }
 
-    /// Reconnects without the random delay, for tests.
-    #[cfg(feature = "unstable-internals")]
-    #[doc(hidden)]
-    pub fn without_reconnect_jitter(mut self) -> Self {
-        self.reconnect_jitter = Duration::ZERO;
-        self
-    }
-
     /// Sets whether the client keeps its server list in sync with the ensemble configuration.
     ///
     /// If enabled, the client reads the list from the ensemble as soon as it connects and again
@@ -493,17 +485,6 @@ impl ClientBuilder {
     #[doc(alias("SendThread", "EventThread"))]
     pub fn dedicated_thread(mut self) -> Self {
         self.dedicated_thread = true;
-        self
-    }
-
-    /// Seeds the random number generator, for reproducible tests.
-    ///
-    /// The seed determines the order in which hosts are tried and the reconnect delays. By default
-    /// both are random, which spreads clients across the servers.
-    #[cfg(feature = "unstable-internals")]
-    #[doc(hidden)]
-    pub fn seed(mut self, seed: u64) -> Self {
-        self.seed = Some(seed);
         self
     }
 
@@ -607,25 +588,7 @@ impl ClientBuilder {
     /// Cancel safe. Dropping the future closes the connection.
     #[doc(alias("four letter words", "4lw"))]
     pub async fn open(&self, host: &Host) -> io::Result<Box<dyn Transport>> {
-        self.open_address(host, 0).await
-    }
-
-    /// Like [`open`](Self::open), but first tries the address at `index` among those that `host`
-    /// resolves to. One name often stands for a whole ensemble.
-    ///
-    /// # Errors
-    ///
-    /// Same as [`open`](Self::open).
-    ///
-    /// # Cancellation
-    ///
-    /// Cancel safe. Dropping the future closes the connection.
-    pub async fn open_address(&self, host: &Host, index: usize) -> io::Result<Box<dyn Transport>> {
-        let connecting = (self.connector).open(host.clone(), self.connection_timeout, index);
-        match tokio::time::timeout(self.connection_timeout, connecting).await {
-            Ok(result) => Ok(Box::new(result?)),
-            Err(_) => Err(io::ErrorKind::TimedOut.into()),
-        }
+        open_address(self, host, 0).await
     }
 
     /// Starts the client and waits until it is connected.
@@ -836,6 +799,45 @@ impl ClientBuilder {
             ..View::from_chroot(self.connect_string.chroot.as_path())
         };
         Ok(Client::new(shared, view))
+    }
+}
+
+/// Like [`ClientBuilder::open`], but first tries the address at `index` among those that `host`
+/// resolves to. One name often stands for a whole ensemble.
+pub async fn open_address(
+    builder: &ClientBuilder,
+    host: &Host,
+    index: usize,
+) -> io::Result<Box<dyn Transport>> {
+    let timeout = builder.connection_timeout;
+    let connecting = builder.connector.open(host.clone(), timeout, index);
+    match tokio::time::timeout(timeout, connecting).await {
+        Ok(result) => Ok(Box::new(result?)),
+        Err(_) => Err(io::ErrorKind::TimedOut.into()),
+    }
+}
+
+/// The options of [`ClientBuilder`] that make tests reproducible.
+#[cfg(feature = "unstable-internals")]
+pub trait BuilderExt {
+    /// Reconnects without the random delay.
+    fn without_reconnect_jitter(self) -> Self;
+
+    /// Seeds the order in which hosts are tried and the reconnect delays. By default both are
+    /// random, which spreads clients across the servers.
+    fn seed(self, seed: u64) -> Self;
+}
+
+#[cfg(feature = "unstable-internals")]
+impl BuilderExt for ClientBuilder {
+    fn without_reconnect_jitter(mut self) -> Self {
+        self.reconnect_jitter = Duration::ZERO;
+        self
+    }
+
+    fn seed(mut self, seed: u64) -> Self {
+        self.seed = Some(seed);
+        self
     }
 }
 

@@ -15,15 +15,15 @@ use tokio::time::Instant;
 use zk_proto::session::{Password, Secret};
 use zk_proto::{OpCode, SessionId};
 
+use crate::__private::Extensions;
 use crate::background::ErrorListeners;
 use crate::background_delete::queue::DeleteQueue;
 use crate::core::stall_reason;
-use crate::driver::guards::{GuardRegistry, SessionGuard};
+use crate::driver::guards::GuardRegistry;
 use crate::driver::mailbox::Control;
 use crate::driver::request_queue::RequestSender;
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::error_context::ErrorContext;
-use crate::extensions::Extensions;
 use crate::health::SessionMonitor;
 use crate::hosts::list::ServerList;
 use crate::liveness::{Liveness, read_consistent};
@@ -209,30 +209,6 @@ impl Client {
         StateChanges::new(self.shared.states.clone(), || self.state())
     }
 
-    /// Returns how much longer the connection will be considered healthy if no more data arrives
-    /// from the server.
-    ///
-    /// The result is zero while the client is disconnected or connected to a read-only server.
-    /// Otherwise, the connection is healthy until either of the following happens:
-    ///
-    /// * No data has been received for two thirds of the session timeout.
-    /// * A full session timeout has passed since the client sent the last request that got a reply.
-    ///
-    /// Use [`safe_for`](Self::safe_for) instead to decide whether a lock is still held. A server
-    /// that is partitioned from its quorum keeps replying for a while, so the connection can still
-    /// appear healthy.
-    pub fn healthy_for(&self) -> Duration {
-        match self.with_state(Liveness::healthy_for) {
-            (
-                SessionState::Connected {
-                    read_only: false, ..
-                },
-                remaining,
-            ) => remaining,
-            _ => Duration::ZERO,
-        }
-    }
-
     /// Returns the time left until the session's *safety deadline*.
     ///
     /// Before that deadline the ensemble cannot expire the session, so no other client can take
@@ -294,13 +270,6 @@ impl Client {
         })
     }
 
-    /// Makes this client believe that the machine has just been suspended for `time`.
-    #[cfg(feature = "unstable-internals")]
-    #[doc(hidden)]
-    pub fn simulate_suspend(&self, time: Duration) {
-        self.shared.liveness.clock.add_suspended(time);
-    }
-
     pub(crate) fn shared(&self) -> &Arc<Shared> {
         &self.shared
     }
@@ -309,7 +278,7 @@ impl Client {
     /// state.
     ///
     /// The two values are guaranteed to be consistent with each other.
-    fn with_state<T>(&self, read: impl Fn(&Liveness) -> T) -> (SessionState, T) {
+    pub(crate) fn with_state<T>(&self, read: impl Fn(&Liveness) -> T) -> (SessionState, T) {
         read_consistent(
             || self.shared.states.borrow().latest(),
             || read(&self.shared.liveness),
@@ -327,16 +296,6 @@ impl Client {
             | SessionState::Lost { session } => session,
             _ => SessionId(0),
         }
-    }
-
-    /// Returns the id and password of the current session, or `None` if there is no session.
-    ///
-    /// Another connection can use them to take over or close the session, for example to test
-    /// session loss.
-    #[doc(alias = "getSessionPasswd")]
-    pub fn session_credentials(&self) -> Option<(SessionId, Password)> {
-        let credentials = self.shared.credentials.borrow().clone();
-        credentials.filter(|_| !self.shared.liveness.is_expired())
     }
 
     /// Adds credentials to the current connection and all future connections.
@@ -448,20 +407,6 @@ impl Client {
         })
     }
 
-    /// Returns a guard that prevents the session from being closed when the runtime shuts down.
-    ///
-    /// When the runtime shuts down, the client normally closes the session immediately so that
-    /// other processes don't have to wait for it to time out. However, a task on another thread
-    /// keeps running until its next await point. If that task relies on a lock, the lock must stay
-    /// held until then. The client therefore defers the close until the last guard is dropped. An
-    /// explicit [`close`](Self::close) waits only for a [`CloseGuard`](crate::CloseGuard).
-    ///
-    /// The lock guards and queue deliveries in `zk-recipes` hold a session guard.
-    #[doc(hidden)]
-    pub fn session_guard(&self) -> SessionGuard {
-        self.shared.guards.session_guard()
-    }
-
     /// Builds the error to return after timing out while waiting for a connection.
     pub(crate) async fn unreachable_error(&self, waited: Duration) -> ErrorKind {
         let (sender, receiver) = oneshot::channel();
@@ -556,13 +501,6 @@ impl Client {
 
     pub(crate) fn with_view(&self, view: View) -> Self {
         Self::new(Arc::clone(&self.shared), view)
-    }
-
-    /// Returns a function that yields this view, but does not keep the session open.
-    #[doc(hidden)]
-    pub fn downgrade(&self) -> impl Fn() -> Option<Self> + use<> {
-        let (shared, view) = (Arc::downgrade(&self.shared), Arc::clone(&self.view));
-        move || Some(Self::new(shared.upgrade()?, View::clone(&view)))
     }
 
     pub(crate) fn delete_queue(&self) -> &DeleteQueue {

@@ -414,11 +414,7 @@ impl Error {
         self
     }
 
-    /// Replaces the outcome.
-    ///
-    /// Use this when the request was one step of a larger operation, whose outcome differs.
-    #[must_use]
-    pub fn with_outcome(mut self, outcome: Outcome) -> Self {
+    pub(crate) fn with_outcome(mut self, outcome: Outcome) -> Self {
         self.0.outcome = outcome;
         self
     }

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use tracing::{Span, field};
 use zk_proto::SessionId;
 
+use crate::__private::ClientExt as _;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind};
 use crate::hosts::Host;
@@ -36,8 +37,9 @@ use crate::sync::Mutex;
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub struct Health {
-    /// Whether the client is connected to a read-write server that has responded recently. See
-    /// [`Client::healthy_for`].
+    /// Whether the client is connected to a read-write server that has responded within
+    /// two thirds of the session timeout. To decide whether a lock is still held, use
+    /// [`Client::safe_for`] instead.
     pub healthy: bool,
     /// The session state.
     #[cfg_attr(feature = "serde", serde(flatten))]

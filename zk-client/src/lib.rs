@@ -95,6 +95,8 @@
 #![warn(missing_debug_implementations)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+#[doc(hidden)]
+pub mod __private;
 mod background;
 mod background_delete;
 #[cfg(feature = "blocking")]
@@ -110,7 +112,6 @@ mod digest;
 mod driver;
 mod error;
 mod error_context;
-mod extensions;
 #[cfg(feature = "gzip")]
 mod gzip;
 mod health;
@@ -142,14 +143,18 @@ pub use config::{ClientConfig, Credentials};
 #[cfg(feature = "digest")]
 pub use digest::digest_id;
 pub use driver::guards::CloseGuard;
-#[doc(hidden)]
-pub use driver::guards::SessionGuard;
 pub use driver::stream::Transport;
 pub use error::{Error, ErrorKind, Outcome};
 pub use health::Health;
 pub use hosts::{DEFAULT_PORT, Host, HostsError};
 pub use local_address::local_address;
-pub use ops::*;
+pub use ops::{
+    AclList, Children, Create, Created, Delete, Done, Exists, GetAcl, GetChildren, GetData, Handle,
+    Identity, IntoData, IntoPath, Multi, MultiCheck, MultiCreate, MultiCreated, MultiDelete,
+    MultiError, MultiOutcome, MultiRead, MultiReadOutcome, MultiReadResults, MultiResults,
+    MultiSetData, NodeData, Reconfig, SetAcl, SetData, Watch, WatchedExists, WatchedGetChildren,
+    WatchedGetData, WatcherType,
+};
 pub use safety::QuorumHeartbeat;
 #[cfg(feature = "schema")]
 pub use schema::{Allowance, Schema, SchemaSet, SchemaViolation};

@@ -337,11 +337,4 @@ impl Client {
     pub(crate) fn base_view(&self) -> Self {
         self.with_view(self.view().base())
     }
-
-    /// Returns a view with no chroot, namespace or retries.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn bare_view(&self) -> Self {
-        self.with_view(View::default().with_retries(RetryMode::Off))
-    }
 }

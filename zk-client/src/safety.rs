@@ -5,7 +5,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
 use zk_proto::SessionId;
 
 use crate::Client;
@@ -104,14 +103,6 @@ impl Client {
             drop(shared.control.send(Control::Holding));
         }
         QuorumHeartbeat(Arc::clone(&shared.liveness))
-    }
-
-    /// Returns a channel for the changes to [`safe_for`](Self::safe_for) and
-    /// [`healthy_for`](Self::healthy_for) that neither a timer nor a state change reveals: the
-    /// machine has resumed from a suspend, or both are above zero again.
-    #[doc(hidden)]
-    pub fn deadline_jumps(&self) -> watch::Receiver<()> {
-        self.shared().liveness.jumps.subscribe()
     }
 
     /// Waits for confirmation from a quorum that `session` is alive. Returns false if the session

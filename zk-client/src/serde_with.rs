@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::de::{self, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::{ClientConfig, Credentials, Host, Password};
+use crate::{Credentials, Host, Password};
 
 /// An optional duration with a unit, such as `"1m 30s"`.
 pub(crate) mod duration {
@@ -24,7 +24,7 @@ pub(crate) mod duration {
         deserializer: D,
     ) -> Result<Option<Duration>, D::Error> {
         let parse = |text: String| {
-            let parsed = ClientConfig::parse_duration(&text);
+            let parsed = crate::config::parse_duration(&text);
             parsed.map_err(|error| D::Error::custom(format!("invalid value {text:?}: {error}")))
         };
         Option::deserialize(deserializer)?.map(parse).transpose()

@@ -110,19 +110,6 @@ pub struct WatchedEvent {
     pub zxid: Option<Zxid>,
 }
 
-impl WatchedEvent {
-    /// Creates a [`Gap`](EventKind::Gap) event for `path`.
-    ///
-    /// If you forward events to another consumer, use this to signal that some events were dropped.
-    pub fn gap(path: ZPathBuf) -> Self {
-        Self {
-            kind: EventKind::Gap,
-            path,
-            zxid: None,
-        }
-    }
-}
-
 /// A future that resolves when a one-shot watch fires. It is created by calling `.watch()` on a
 /// read request.
 ///

@@ -180,7 +180,7 @@ impl Session {
     ) -> io::Result<Box<dyn Transport>> {
         // Any configuration error was already reported when the caller fetched the hosts.
         let builder = self.builder().map_err(|_| io::ErrorKind::InvalidInput)?;
-        builder.open_address(host, index).await
+        zk_client::__private::open_address(builder, host, index).await
     }
 
     /// Returns whether the client has never connected, or `None` if it has not started.

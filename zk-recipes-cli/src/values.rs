@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use secrecy::{ExposeSecret as _, SecretString};
-use zk_client::{ClientConfig, Credentials};
+use zk_client::Credentials;
 
 use crate::failure::Failure;
 
 /// Parses a duration such as `500ms`, `5s`, `1m30s` or `30d`.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    ClientConfig::parse_duration(text).map_err(|error| error.to_string())
+    zk_client::__private::parse_duration(text).map_err(|error| error.to_string())
 }
 
 /// Parses `scheme:credentials` entries. Each value may contain several, one per line.

@@ -4,7 +4,7 @@ use std::any::Any;
 use std::fmt;
 use std::sync::Arc;
 
-use zk_client::BoxFuture;
+use zk_client::__private::BoxFuture;
 
 use crate::sync::Mutex;
 

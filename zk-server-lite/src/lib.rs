@@ -103,6 +103,8 @@ mod state;
 #[cfg(not(feature = "unstable-internals"))]
 mod storage;
 
+// Only for the `zk` command.
+#[doc(hidden)]
 pub mod inspect;
 
 mod admin;

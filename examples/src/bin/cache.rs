@@ -30,9 +30,7 @@ async fn main() -> Result<(), BoxError> {
 
     let changed = tokio::spawn(follow(limits.clone()));
     set(&operator, "ada", "15").await?;
-    let (session, password) = service.session_credentials().ok_or("no session")?;
-    let hosts = server.hosts().split('/').next().unwrap_or_default();
-    session_killer::kill(hosts, session, password).await?;
+    session_killer::kill(server.hosts(), &service).await?;
     operator.delete(format!("{LIMITS}/ben")).await?;
     set(&operator, "cleo", "30").await?;
     set(&operator, "last", "").await?;

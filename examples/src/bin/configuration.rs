@@ -63,9 +63,7 @@ async fn main() -> Result<(), BoxError> {
     {}
     requests += request_until(address, "bonjour in French").await?;
 
-    let (session, password) = client.session_credentials().ok_or("no session")?;
-    let hosts = server.hosts().split('/').next().unwrap_or_default();
-    session_killer::kill(hosts, session, password).await?;
+    session_killer::kill(server.hosts(), &client).await?;
     let mut transaction = operator.multi();
     transaction.set_data(&language, r#""Italian""#);
     transaction.set_data(format!("{PATH}/greeting"), r#""ciao""#);

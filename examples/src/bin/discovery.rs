@@ -82,9 +82,7 @@ async fn churn_instances(
     println!("ada loses its session");
     let mut states = ada.registration.state_changes();
     let before = states.next().await;
-    let (session, password) = ada.client.session_credentials().ok_or("no session")?;
-    let hosts = server.hosts().split('/').next().unwrap_or_default();
-    session_killer::kill(hosts, session, password).await?;
+    session_killer::kill(server.hosts(), &ada.client).await?;
     while let Some(state) = states.next().await {
         if matches!(state, NodeState::Present(_)) && Some(&state) != before.as_ref() {
             println!("ada is registered again");

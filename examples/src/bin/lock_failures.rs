@@ -210,17 +210,13 @@ impl Contender {
 
     /// Kills this client's session from another connection.
     async fn kill_session(&self) -> Result<(), BoxError> {
-        let (session, password) = self
-            .client
-            .session_credentials()
-            .ok_or("no session to kill")?;
-        let hosts = self.hosts.split('/').next().unwrap_or_default();
+        let session = self.client.session_id();
         self.recorder.record(self.name, Event::SessionKilled);
         self.recorder.log(
             self.name,
             &format!("loses session {session} while holding the lock"),
         );
-        let killed = session_killer::kill(hosts, session, password);
+        let killed = session_killer::kill(&self.hosts, &self.client);
         tokio::time::timeout(STEP_TIMEOUT, killed)
             .await
             .map_err(|_| "timed out killing the session")??;

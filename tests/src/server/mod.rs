@@ -34,6 +34,7 @@ use testkit::raw::{four_letter, kill_session};
 use testkit::sync::Mutex;
 use testkit::wait::blocking;
 use tokio::runtime::{Builder, Handle, RuntimeFlavor};
+use zk_client::__private::{BuilderExt as _, ClientExt as _};
 use zk_client::{Client, ClientBuilder, ClientConfig};
 use zk_server_lite::engine::EngineConfig;
 use zk_server_lite::{ServerConfig, StoppedServer, ZkServer, ZkServerBuilder, zoo_cfg};

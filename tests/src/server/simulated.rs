@@ -50,7 +50,7 @@ struct State {
 impl Simulation {
     pub(super) fn start(config: EngineConfig) -> Self {
         // Seed this thread's random number generators, which clients use for jitter and node names.
-        zk_client::protected::seed_ids_for_simulation(testkit::seed());
+        zk_client::__private::protected::seed_ids_for_simulation(testkit::seed());
         let database = Database::empty(config.extended_types);
         let server = Arc::new(Server {
             started: Instant::now(),

@@ -8,6 +8,7 @@ use testkit::proxy::{Proxy, RequestFate};
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use tests::server::{Connect as _, TestServer};
+use zk_client::__private::{BuilderExt as _, ClientExt as _};
 use zk_client::retry::RetryForever;
 use zk_client::{Client, CreateMode, ErrorCode, ErrorKind, OpCode, Outcome, SaslConfig, ZPath};
 use zk_recipes::InterProcessMutex;

@@ -11,7 +11,8 @@ use tests::server::{Kind, TestServer};
 use tests::session_fixture::{
     SessionFixture, retrying, subscribe_state, wait_connected, wait_for_change,
 };
-use zk_client::{CreateMode, ErrorKind, EventKind, OpCode, Outcome, SessionState, protected};
+use zk_client::__private::{ClientExt as _, protected};
+use zk_client::{CreateMode, ErrorKind, EventKind, OpCode, Outcome, SessionState};
 
 use crate::support::{poll_once, until};
 

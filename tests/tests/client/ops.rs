@@ -95,9 +95,12 @@ async fn protected_node_name_matches_curator_format() {
         let create = create.mode(CreateMode::EphemeralSequential);
         let path = create.protected().await.unwrap().path;
         let name = path.name().unwrap();
-        let id = zk_client::protected::id(name).unwrap();
+        let id = zk_client::__private::protected::id(name).unwrap();
         assert_eq!(path.as_str(), format!("/locks/_c_{id}-lock-0000000000"));
-        assert_eq!(zk_client::protected::normalize(name), "lock-0000000000");
+        assert_eq!(
+            zk_client::__private::protected::normalize(name),
+            "lock-0000000000"
+        );
         client.delete(&path).guaranteed().await.unwrap();
     }
 }

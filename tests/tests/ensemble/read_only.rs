@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use testkit::wait::with_timeout;
+use zk_client::__private::ClientExt as _;
 use zk_client::{Client, ErrorCode, SessionState};
 use zk_recipes::{InterProcessMutex, LeaderLatch};
 use zk_server_lite::ZkServer;

@@ -10,6 +10,7 @@ use testkit::cancel::drop_after;
 use testkit::proxy::Direction;
 use tests::server::TestServer;
 use tokio::time::{Instant, sleep, timeout};
+use zk_client::__private::ClientExt as _;
 use zk_client::{Acl, Client, Outcome, Perms};
 use zk_recipes::cache::CuratorCache;
 use zk_recipes::nodes::PersistentNode;

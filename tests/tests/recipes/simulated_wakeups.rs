@@ -8,6 +8,7 @@ use std::time::Duration;
 use testkit::proxy::{HEARTBEAT, Proxy};
 use tests::server::{Connect as _, TestServer};
 use tokio::time::{Instant, sleep, timeout};
+use zk_client::__private::ClientExt as _;
 use zk_client::{Client, ErrorCode};
 use zk_recipes::guard::LockState;
 use zk_recipes::leader::LeaderTerm;

@@ -167,7 +167,7 @@ impl DeleteQueue {
 
     /// Waits for the server's replies to the jobs, enqueued so far, that delete this client's own
     /// children of `parent`.
-    pub(super) async fn flush(&self, parent: &str) {
+    pub(crate) async fn flush(&self, parent: &str) {
         let mut in_progress = self.in_progress.subscribe();
         let last_serial = in_progress.borrow().last_serial;
         let range = (parent.to_owned(), 0)..=(parent.to_owned(), last_serial);

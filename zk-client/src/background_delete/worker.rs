@@ -1,16 +1,15 @@
-//! The worker task that runs background deletes, and the `Client` methods that enqueue jobs for it.
+//! The worker task that runs background deletes, and the `Client` method that enqueues jobs for it.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use zk_proto::{ZPath, Zxid};
+use zk_proto::ZPath;
 
 use super::queue::{Job, PendingJob, closes_connection, is_retryable};
+use crate::__private::ClientExt as _;
 use crate::client::{Client, WeakClient};
 use crate::error::{Error, ErrorKind};
-use crate::ops::delete::NodeIdentity;
 use crate::ops::{ANY_VERSION, join, protected};
 use crate::retry::{BoundedExponentialBackoff, RetryPolicy as _};
 use crate::view::View;
@@ -51,55 +50,6 @@ impl Client {
     /// ```
     pub fn delete_in_background(&self, path: ZPath<'_>) {
         self.delete_node_in_background(path, None, ANY_VERSION);
-    }
-
-    /// Like [`delete_in_background`](Self::delete_in_background), but only deletes the node with
-    /// this `czxid`, if one is given, and this `version`.
-    #[doc(hidden)]
-    pub fn delete_node_in_background(&self, path: ZPath<'_>, czxid: Option<Zxid>, version: i32) {
-        let path = self
-            .view()
-            .server_path(path.as_str().into(), false)
-            .into_owned();
-        self.delete_queue().push(Job::Delete {
-            path,
-            version,
-            pinned_session: self.view().pinned_session(),
-            identity: Some(czxid.map_or_else(NodeIdentity::default, |it| Arc::new(it.into()))),
-        });
-    }
-
-    /// Like [`delete_in_background`](Self::delete_in_background), but for a node with a [unique
-    /// name](crate::Delete::unique_name).
-    ///
-    /// The worker does not read the node before deleting it. The delete also continues after the
-    /// session ends, even if this view is pinned to that session.
-    ///
-    /// Such a node typically blocks other clients, so a delete that the server refuses is
-    /// [reported](Self::background_errors) and retried with backoff until the session ends.
-    #[doc(hidden)]
-    pub fn delete_unique_in_background(&self, path: ZPath<'_>) {
-        let path = self
-            .view()
-            .server_path(path.as_str().into(), false)
-            .into_owned();
-        self.delete_queue().push(Job::delete_unique(path));
-    }
-
-    /// Waits until the server has accepted or refused the pending background deletes of uniquely
-    /// named children of `parent`.
-    ///
-    /// This covers [`delete_unique_in_background`](Self::delete_unique_in_background) and the
-    /// cleanup after a canceled [protected](crate::Create::protected) create. It keeps waiting
-    /// while the client is disconnected, and returns when the client is closed.
-    ///
-    /// # Cancellation
-    ///
-    /// Cancel safe.
-    #[doc(hidden)]
-    pub async fn flush_background_deletes(&self, parent: ZPath<'_>) {
-        let parent = self.view().server_path(parent.as_str().into(), false);
-        self.delete_queue().flush(&parent).await;
     }
 }
 

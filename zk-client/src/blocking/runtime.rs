@@ -13,6 +13,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::coop;
 
+use crate::__private::ClientExt as _;
 use crate::client::WeakClient;
 use crate::driver::dedicated_thread::{DedicatedThread, ThreadHandle};
 use crate::session::SessionState;

@@ -59,7 +59,7 @@ impl ClientConfig {
     }
 
     fn set_var(&mut self, name: &str, value: &OsStr) -> Result<(), String> {
-        let duration = || parse(value, Self::parse_duration).map(Some);
+        let duration = || parse(value, super::parse_duration).map(Some);
         let flag = || parse(value, parse_bool).map(Some);
         let number = || parse(value, str::parse::<usize>).map(Some);
         match name {

@@ -218,29 +218,29 @@ impl ClientConfig {
     pub async fn connect(&self) -> Result<Client, Error> {
         self.builder()?.connect().await
     }
+}
 
-    /// Parses a duration as it is written in a configuration, such as `500ms`, `5s` or `1m30s`.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the unit is missing, or if the duration is not a whole number of milliseconds.
-    pub fn parse_duration(text: &str) -> Result<Duration, ConfigError> {
-        // humantime reads `M` as months, and panics on some sums of very long numbers.
-        let mut numbers = text.split(|char: char| char.is_alphabetic());
-        let is_plausible = !text.contains('M')
-            && (text.len() <= 20 || text.len() <= 64 && numbers.all(|number| number.len() <= 6));
-        let duration = is_plausible
-            .then(|| humantime::parse_duration(text).ok())
-            .flatten();
-        // Servers only accept whole milliseconds. The value must also fit in a `u64`, so that
-        // adding it to an `Instant` cannot overflow.
-        duration
-            .filter(|duration| {
-                u64::try_from(duration.as_millis())
-                    .is_ok_and(|ms| Duration::from_millis(ms) == *duration)
-            })
-            .ok_or_else(|| ConfigError::new("expected a duration such as 500ms, 5s or 2m"))
-    }
+/// Parses a duration as it is written in a configuration, such as `500ms`, `5s` or `1m30s`.
+///
+/// # Errors
+///
+/// Fails if the unit is missing, or if the duration is not a whole number of milliseconds.
+pub fn parse_duration(text: &str) -> Result<Duration, ConfigError> {
+    // humantime reads `M` as months, and panics on some sums of very long numbers.
+    let mut numbers = text.split(|char: char| char.is_alphabetic());
+    let is_plausible = !text.contains('M')
+        && (text.len() <= 20 || text.len() <= 64 && numbers.all(|number| number.len() <= 6));
+    let duration = is_plausible
+        .then(|| humantime::parse_duration(text).ok())
+        .flatten();
+    // Servers only accept whole milliseconds. The value must also fit in a `u64`, so that
+    // adding it to an `Instant` cannot overflow.
+    duration
+        .filter(|duration| {
+            u64::try_from(duration.as_millis())
+                .is_ok_and(|ms| Duration::from_millis(ms) == *duration)
+        })
+        .ok_or_else(|| ConfigError::new("expected a duration such as 500ms, 5s or 2m"))
 }
 
 #[cfg(feature = "rustls-no-provider")]

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use zk_proto::SessionId;
 
+use crate::__private::ClientExt as _;
 use crate::client::{Client, WeakClient};
 use crate::driver::mailbox::Control;
 use crate::error::Error;

@@ -32,7 +32,6 @@ mod multi_read;
 mod multi_results;
 mod parents;
 mod path;
-#[doc(alias = "ProtectedUtils")]
 pub mod protected;
 mod watch;
 

@@ -202,19 +202,17 @@ impl MultiReadResults {
 /// The result type of a batched read: [`NodeData`] or `Vec<String>`.
 ///
 /// This trait is sealed and cannot be implemented outside this crate.
-pub trait MultiReadOutcome: sealed::Sealed + Sized {
-    #[doc(hidden)]
-    fn of(results: &MultiReadResults, index: usize) -> Option<&Self>;
-}
+pub trait MultiReadOutcome: sealed::Sealed {}
 
 mod sealed {
     /// Seals [`MultiReadOutcome`](super::MultiReadOutcome).
-    pub trait Sealed {}
-    impl Sealed for super::NodeData {}
-    impl Sealed for Vec<String> {}
+    pub trait Sealed: Sized {
+        fn of(results: &super::MultiReadResults, index: usize) -> Option<&Self>;
+    }
 }
 
-impl MultiReadOutcome for NodeData {
+impl MultiReadOutcome for NodeData {}
+impl sealed::Sealed for NodeData {
     fn of(results: &MultiReadResults, index: usize) -> Option<&Self> {
         if let ReadResult::Data(data) = results.results.get(index)? {
             Some(data)
@@ -224,7 +222,8 @@ impl MultiReadOutcome for NodeData {
     }
 }
 
-impl MultiReadOutcome for Vec<String> {
+impl MultiReadOutcome for Vec<String> {}
+impl sealed::Sealed for Vec<String> {
     fn of(results: &MultiReadResults, index: usize) -> Option<&Self> {
         if let ReadResult::Children(names) = results.results.get(index)? {
             Some(names)

@@ -141,22 +141,19 @@ impl<T: MultiOutcome> std::ops::Index<Handle<T>> for MultiResults {
 /// The result type of an operation in a multi: [`MultiCreated`], [`Stat`] or [`Done`].
 ///
 /// This trait is sealed and cannot be implemented outside this crate.
-pub trait MultiOutcome: sealed::Sealed + Sized {
-    #[doc(hidden)]
-    fn of(results: &MultiResults, index: usize) -> Option<&Self>;
-}
+pub trait MultiOutcome: sealed::Sealed {}
 
 mod sealed {
     /// Seals [`MultiOutcome`](super::MultiOutcome).
-    pub trait Sealed {}
-    impl Sealed for super::MultiCreated {}
-    impl Sealed for super::Stat {}
-    impl Sealed for super::Done {}
+    pub trait Sealed: Sized {
+        fn of(results: &super::MultiResults, index: usize) -> Option<&Self>;
+    }
 }
 
 macro_rules! outcome {
     ($type:ty, $variant:ident) => {
-        impl MultiOutcome for $type {
+        impl MultiOutcome for $type {}
+        impl sealed::Sealed for $type {
             fn of(results: &MultiResults, index: usize) -> Option<&Self> {
                 match results.results.get(index)? {
                     OpResult::$variant(value) => Some(value),

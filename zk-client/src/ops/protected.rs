@@ -35,7 +35,6 @@ pub fn random_id() -> Uuid {
 ///
 /// Later calls on the same thread are ignored, so the sequence never restarts.
 #[cfg(feature = "unstable-internals")]
-#[doc(hidden)]
 pub fn seed_ids_for_simulation(seed: u64) {
     SEEDED_IDS.with_borrow_mut(|rng| {
         rng.get_or_insert_with(|| fastrand::Rng::with_seed(seed));
@@ -58,7 +57,7 @@ pub fn prefix(id: Uuid) -> String {
 /// Corresponds to Curator's `ProtectedUtils.isProtectedZNode`.
 ///
 /// ```
-/// # use zk_client::protected;
+/// # use zk_client::__private::protected;
 /// let name = "_c_870f69b4-5e3c-4dcb-94b0-278556d7761f-lock-0000000003";
 /// assert!(protected::id(name).is_some());
 /// assert_eq!(protected::normalize(name), "lock-0000000003");

@@ -5,7 +5,7 @@
 //! * A [`RetryPolicy`] decides **how long to wait**. It is a pure function of the attempt number
 //!   and the elapsed time. Curator's policies are available under similar names, and [`Delays`]
 //!   adapts any iterator of [`Duration`](std::time::Duration)s or any `backon` builder.
-//! * [`RetryWhen`] and the error's outcome decide **what may be retried**, as described below.
+//! * The operation and the error's outcome decide **what may be retried**, as described below.
 //! * [`Retry`] is **the loop** that applies the policy, sleeps and enforces the deadline.
 //!
 //! # Default behavior
@@ -66,12 +66,11 @@
 
 mod policy;
 mod run;
-mod tracker;
+pub(crate) mod tracker;
 
 pub use policy::{
     BoundedExponentialBackoff, Delays, ExponentialBackoff, RetryForever, RetryNTimes, RetryOneTime,
     RetryPolicy, RetryUntilElapsed,
 };
-pub use run::{Retry, RetryWhen};
-pub(crate) use run::{RetryBudget, RetryDecision, RetryMode};
-pub use tracker::RetryTracker;
+pub use run::Retry;
+pub(crate) use run::{RetryBudget, RetryDecision, RetryMode, RetryWhen};

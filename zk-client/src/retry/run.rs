@@ -16,7 +16,7 @@ use crate::error::{Error, ErrorKind, Outcome};
 
 /// The condition under which an operation may be retried after a transient error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum RetryWhen {
+pub(crate) enum RetryWhen {
     /// Retry only if the failed attempt was definitely not applied.
     IfNotDone,
     /// Retry even if the outcome is unknown. Suitable for reads and idempotent writes.
@@ -28,7 +28,7 @@ impl RetryWhen {
     ///
     /// This implements the rules in the [module documentation](super). It does not cover the cases
     /// in which the client must read the node to find out whether a write was applied.
-    pub fn allows(self, error: &Error) -> bool {
+    pub(crate) fn allows(self, error: &Error) -> bool {
         error.is_transient() && (self == Self::Always || error.outcome() == Outcome::NotDone)
     }
 }

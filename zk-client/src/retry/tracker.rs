@@ -15,8 +15,7 @@ const SESSION_TASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long an attempt lasts once the connection timeout has passed without a connection.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Decides when a caller should stop waiting for a multi-step operation. Created by
-/// [`Client::retry_tracker`].
+/// Decides when a caller should stop waiting for a multi-step operation.
 ///
 /// Some operations cannot be restarted from the top, because they must first find out whether an
 /// earlier write was applied. They retry their own requests without limit, and race that work
@@ -30,7 +29,7 @@ const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 /// #     .connector(|_| std::future::pending::<std::io::Result<tokio::io::DuplexStream>>())
 /// #     .start().unwrap();
 /// # let work = std::future::pending::<()>();
-/// let mut tracker = client.retry_tracker();
+/// let mut tracker = zk_client::__private::RetryTracker::new(&client);
 /// let finished = tokio::select! {
 ///     () = work => true,
 ///     () = tracker.exhausted() => false,
@@ -51,25 +50,23 @@ pub struct RetryTracker {
     connection_lost: bool,
 }
 
-impl Client {
-    /// Starts applying this view's [retry policy](crate::retry) to a multi-step operation.
+impl RetryTracker {
+    /// Starts applying the [retry policy](crate::retry) of `client` to a multi-step operation.
     ///
     /// Call this before the operation sends its first request.
-    pub fn retry_tracker(&self) -> RetryTracker {
+    pub fn new(client: &Client) -> Self {
         // The session task publishes the state before it increments the count. Reading them in the
         // opposite order cannot miss a connection.
-        let connections = self.shared().liveness.connection_count();
-        let is_connected = is_writable(&self.shared().states.borrow().latest());
-        RetryTracker {
-            client: self.clone(),
+        let connections = client.shared().liveness.connection_count();
+        let is_connected = is_writable(&client.shared().states.borrow().latest());
+        Self {
+            client: client.clone(),
             started_at: Instant::now(),
             connections: (!is_connected).then_some(connections),
             connection_lost: false,
         }
     }
-}
 
-impl RetryTracker {
     /// Waits until the retry policy gives up or its deadline passes.
     ///
     /// Each lost connection counts as a failed attempt, as does the [connection

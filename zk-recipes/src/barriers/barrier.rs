@@ -5,7 +5,8 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use tokio::sync::Notify;
 use tokio::task::coop;
-use zk_client::{BoxFuture, Client, IntoPath, ZPath, ZPathBuf};
+use zk_client::__private::BoxFuture;
+use zk_client::{Client, IntoPath, ZPath, ZPathBuf};
 
 use super::wait_deleted;
 use crate::error::{Error, ErrorKind};

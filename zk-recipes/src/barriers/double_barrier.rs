@@ -32,9 +32,9 @@ use std::time::Duration;
 use tokio::task::coop;
 use tokio::time::sleep_until;
 use uuid::Uuid;
+use zk_client::__private::BoxFuture;
 use zk_client::{
-    BoxFuture, Client, EventKind, IntoPath, NodeData, OneshotWatch, Outcome, WatchedEvent, ZPath,
-    ZPathBuf,
+    Client, EventKind, IntoPath, NodeData, OneshotWatch, Outcome, WatchedEvent, ZPath, ZPathBuf,
 };
 use zk_proto::Stat;
 

@@ -38,6 +38,7 @@ pub use zk_client::blocking::Client;
 
 use std::time::Duration;
 
+use zk_client::__private::ClientExt as _;
 use zk_proto::ZPath;
 
 use crate::error::{Error, ErrorKind};

@@ -4,6 +4,7 @@ use std::sync::{Arc, Weak};
 use std::thread::{self, ThreadId};
 use std::time::Duration;
 
+use zk_client::__private::ClientExt as _;
 use zk_client::IntoPath;
 use zk_client::blocking::Client;
 use zk_proto::ZPath;

@@ -34,7 +34,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
-use zk_client::{BoxFuture, CreateMode, EventKind, WatchedEvent};
+use zk_client::__private::BoxFuture;
+use zk_client::{CreateMode, EventKind, WatchedEvent};
 use zk_proto::{SessionId, ZPath, ZPathBuf};
 
 use crate::contender::kind::conflict;

@@ -8,6 +8,7 @@ use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use zk_client::__private::ClientExt as _;
 use zk_client::Client;
 use zk_proto::{Stat, ZPath, ZPathBuf, Zxid};
 

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use futures_util::TryFutureExt as _;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use zk_client::{BoxFuture, Client, ZPath};
+use zk_client::__private::BoxFuture;
+use zk_client::{Client, ZPath};
 
 use super::instance::{self, ServiceInstance};
 use super::{Instances, Service};

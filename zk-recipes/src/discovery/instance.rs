@@ -7,8 +7,8 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use zk_client::__private::protected::random_id;
 use zk_client::ZPath;
-use zk_client::protected::random_id;
 
 use super::uri_spec::UriSpec;
 use super::{Service, address};

@@ -211,7 +211,7 @@ impl Error {
     /// Replaces the outcome, here and in the underlying client error.
     pub(crate) fn with_outcome(mut self, outcome: Outcome) -> Self {
         if let ErrorKind::Request(error) = self.kind {
-            self.kind = ErrorKind::Request(error.with_outcome(outcome));
+            self.kind = ErrorKind::Request(zk_client::__private::with_outcome(error, outcome));
         }
         self.outcome = outcome;
         self
@@ -612,7 +612,7 @@ mod tests {
     #[test]
     #[cfg(feature = "serde")]
     fn config_error_is_permanent_and_has_no_effect() {
-        let invalid = zk_client::ClientConfig::parse_duration("soon").unwrap_err();
+        let invalid = zk_client::__private::parse_duration("soon").unwrap_err();
         let error = Error::from(invalid);
         assert!(error.outcome() == Outcome::NotDone && !error.is_transient());
     }

@@ -6,7 +6,8 @@
 use std::sync::Arc;
 
 use tokio::sync::watch;
-use zk_client::{Client, Error, SessionGuard};
+use zk_client::__private::{ClientExt as _, SessionGuard};
+use zk_client::{Client, Error};
 use zk_proto::{ZPath, Zxid};
 
 use super::fencing_token::FencingToken;

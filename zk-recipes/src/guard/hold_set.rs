@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::coop;
 use tokio::time::{Instant, Sleep, sleep};
+use zk_client::__private::ClientExt as _;
 
 use super::hold_watcher::HoldWatcher;
 use super::state::{LockState, StopReason, StopWhen};

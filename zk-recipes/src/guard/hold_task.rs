@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::watch;
+use zk_client::__private::ClientExt as _;
 use zk_client::{Client, Error, ErrorKind, EventKind, NodeData, OneshotWatch, QuorumHeartbeat};
 use zk_proto::{ErrorCode, Stat, ZPathBuf};
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use tokio::sync::Semaphore;
+use zk_client::__private::ClientExt as _;
 use zk_client::Client;
 use zk_proto::ZPathBuf;
 

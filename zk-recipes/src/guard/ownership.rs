@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::task::coop;
-use zk_client::{BoxFuture, Client, Multi};
+use zk_client::__private::BoxFuture;
+use zk_client::{Client, Multi};
 use zk_proto::{SessionId, ZPath};
 
 use super::fencing_token::FencingToken;

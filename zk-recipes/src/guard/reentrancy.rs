@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::task::{self, coop};
+use zk_client::__private::ClientExt as _;
 use zk_client::Client;
 use zk_proto::{ZPath, ZPathBuf};
 

@@ -12,9 +12,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use tokio::task::coop;
+use zk_client::__private::BoxFuture;
 #[cfg(doc)]
 use zk_client::Client;
-use zk_client::{BoxFuture, Outcome};
+use zk_client::Outcome;
 
 use super::ownership::Guard;
 use super::reentrancy::{self, CountedWork, Scope, Share};

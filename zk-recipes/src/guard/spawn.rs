@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use zk_client::__private::BoxFuture;
 #[cfg(doc)]
 use zk_client::Client;
-use zk_client::{BoxFuture, Outcome};
+use zk_client::Outcome;
 
 use super::ownership::Guard;
 use super::reentrancy;

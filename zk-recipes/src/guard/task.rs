@@ -8,7 +8,8 @@ use std::sync::Weak;
 use std::task::{Context, Poll, ready};
 
 use tokio::task::JoinHandle;
-use zk_client::{BoxFuture, Outcome};
+use zk_client::__private::BoxFuture;
+use zk_client::Outcome;
 
 #[cfg(doc)]
 use super::ownership::Guard;

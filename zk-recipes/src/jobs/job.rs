@@ -7,8 +7,9 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
+use zk_client::__private::protected;
 use zk_client::retry::{BoundedExponentialBackoff, RetryPolicy};
-use zk_client::{Client, IntoPath, ZPathBuf, local_address, protected};
+use zk_client::{Client, IntoPath, ZPathBuf, local_address};
 
 use super::clock::Clock;
 use super::layout::{Paths, Registration};

@@ -13,7 +13,8 @@ use jiff::Timestamp;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
-use zk_client::{Client, Outcome, protected};
+use zk_client::__private::{ClientExt as _, protected};
+use zk_client::{Client, Outcome};
 
 use super::clock::{Clock, add, between, sub};
 use super::layout::{Paths, Requests, decode, encode};

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::watch;
+use zk_client::__private::ClientExt as _;
 
 use super::active_term::ActiveTerm;
 use super::state::{CandidateEvent, CandidateState, LeaderState, ReportedState, Term};

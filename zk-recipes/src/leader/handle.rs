@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tokio::task::coop;
 use tokio_util::sync::{CancellationToken, DropGuard};
-use zk_client::BoxFuture;
+use zk_client::__private::BoxFuture;
 
 use super::candidate::RunWatcher;
 use super::{LeaderSelector, LeaderState};

@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
-use zk_client::{BoxFuture, Client, Multi, Outcome};
+use zk_client::__private::{BoxFuture, ClientExt as _};
+use zk_client::{Client, Multi, Outcome};
 
 use super::active_term::ActiveTerm;
 use super::candidate::Candidate;

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::task::coop;
-use zk_client::{BoxFuture, Client, IntoPath};
+use zk_client::__private::{BoxFuture, ClientExt as _};
+use zk_client::{Client, IntoPath};
 
 use super::LeaderState;
 use super::active_term::ActiveTerm;

@@ -13,7 +13,8 @@ use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::task::coop;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
-use zk_client::{BoxFuture, Client, IntoPath};
+use zk_client::__private::{BoxFuture, ClientExt as _};
+use zk_client::{Client, IntoPath};
 
 use super::LeaderState;
 use super::active_term::ActiveTerm;

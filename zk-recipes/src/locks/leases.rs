@@ -17,7 +17,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
-use zk_client::{BoxFuture, Client, CreateMode};
+use zk_client::__private::BoxFuture;
+use zk_client::{Client, CreateMode};
 use zk_proto::{ZPath, ZPathBuf};
 
 use crate::contender::Contender;

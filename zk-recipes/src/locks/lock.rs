@@ -13,7 +13,8 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::task::coop;
-use zk_client::{BoxFuture, Outcome};
+use zk_client::__private::BoxFuture;
+use zk_client::Outcome;
 use zk_proto::ZPath;
 
 use crate::contender;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use zk_client::BoxFuture;
+use zk_client::__private::BoxFuture;
 use zk_proto::ZPath;
 
 use super::leases::Semaphore;

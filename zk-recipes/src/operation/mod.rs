@@ -11,7 +11,8 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::task::coop;
-use zk_client::{BoxFuture, Client, Outcome};
+use zk_client::__private::{BoxFuture, RetryTracker};
+use zk_client::{Client, Outcome};
 
 use crate::error::{Error, ErrorKind};
 
@@ -229,7 +230,7 @@ impl<'a> Limits<'a> {
         self,
         mut work: BoxFuture<'a, Result<(), Error>>,
     ) -> BoxFuture<'a, Result<(), Error>> {
-        let mut tracker = self.client.retry_tracker();
+        let mut tracker = RetryTracker::new(&self.client);
         let Self {
             path,
             effect,

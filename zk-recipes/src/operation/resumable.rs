@@ -9,7 +9,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use tokio::sync::Notify;
-use zk_client::BoxFuture;
+use zk_client::__private::BoxFuture;
 
 use crate::sync::Mutex;
 

@@ -10,6 +10,7 @@ use futures_util::stream::select_all;
 use futures_util::{FutureExt as _, StreamExt as _};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout};
+use zk_client::__private::ClientExt as _;
 use zk_client::{Client, CreateMode};
 
 use super::balance::Names;

@@ -14,6 +14,7 @@ use tokio::task::{JoinError, JoinSet};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
+use zk_client::__private::ClientExt as _;
 use zk_client::{Client, ZPathBuf};
 
 use super::health::{Failing, Health};

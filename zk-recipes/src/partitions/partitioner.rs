@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
-use zk_client::{Client, IntoPath, local_address, protected};
+use zk_client::__private::protected;
+use zk_client::{Client, IntoPath, local_address};
 
 use super::balance::Names;
 use super::health::Failing;

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, Notify, mpsc, watch};
 use tokio::task::AbortHandle;
+use zk_client::__private::ClientExt as _;
 use zk_client::{Client, CreateMode, ErrorCode, Multi, NodeData, Outcome, QuorumHeartbeat, Stat};
 use zk_proto::{SessionId, ZPathBuf, Zxid};
 

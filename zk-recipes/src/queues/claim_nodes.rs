@@ -19,7 +19,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use zk_client::protected::random_id;
+use zk_client::__private::protected::random_id;
 use zk_client::{Client, CreateMode, Multi, Outcome};
 use zk_proto::{ZPath, ZPathBuf, Zxid};
 

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::coop;
+use zk_client::__private::ClientExt as _;
 use zk_client::ErrorKind::{ReplyTooLarge, RequestClosesConnection};
 use zk_client::{ErrorCode, EventKind, NodeData, WatchedEvent};
 use zk_proto::{ZPath, ZPathBuf};

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use tokio::task::coop;
 use tracing::{Instrument as _, Span};
-use zk_client::BoxFuture;
+use zk_client::__private::{BoxFuture, ClientExt as _};
 
 use super::claim::{Claim, REDELIVERY_HINT};
 use super::names::ItemKey;

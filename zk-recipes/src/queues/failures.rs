@@ -7,6 +7,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, MutexGuard};
 
+use zk_client::__private::ClientExt as _;
 use zk_client::Client;
 
 use crate::error::Error;

@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
-use zk_client::{BoxFuture, Outcome};
+use zk_client::__private::BoxFuture;
+use zk_client::Outcome;
 
 use super::failures::FailureCursor;
 use super::serializer::{IntoItem, Serializer};

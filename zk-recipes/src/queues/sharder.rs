@@ -18,7 +18,8 @@ use bytes::Bytes;
 use futures_core::Stream;
 use tokio::sync::watch;
 use tokio::task::coop;
-use zk_client::protected::random_id;
+use zk_client::__private::ClientExt as _;
+use zk_client::__private::protected::random_id;
 use zk_client::{Client, IntoPath, OneshotWatch, ZPath, ZPathBuf};
 
 use super::builder::{Queue, QueueBuilder, RawQueue};

@@ -13,7 +13,8 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::task::coop;
 use tokio::time::Instant;
-use zk_client::{BoxFuture, Client, EventKind, IntoPath, Outcome, ZPath, Zxid};
+use zk_client::__private::{BoxFuture, ClientExt as _};
+use zk_client::{Client, EventKind, IntoPath, Outcome, ZPath, Zxid};
 
 use super::backlog::{IDLE_PAUSE_ROUND_TRIPS, herd_pause};
 use super::builder::{Queue, QueueBuilder, RawQueue};

@@ -1,6 +1,7 @@
 //! Error reporting for background tasks, so that an error is not lost if the caller stops waiting
 //! for it.
 
+use zk_client::__private::ClientExt as _;
 use zk_client::Client;
 
 use crate::error::Error;

@@ -9,6 +9,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use zk_client::__private::{ClientExt as _, RetryTracker};
 use zk_client::retry::{Retry, RetryForever};
 use zk_client::{Client, Outcome, SessionState, StateChanges};
 use zk_proto::{ErrorCode, SessionId, ZPath};
@@ -421,7 +422,7 @@ impl WaitTimeout {
         path: &str,
         work: impl Future<Output = Result<Option<T>, Error>>,
     ) -> Result<T, Error> {
-        let tracker = client.retry_tracker();
+        let tracker = RetryTracker::new(client);
         let kind = match self.run(ConnectionMonitor::new(client), work).await {
             Some(Ok(Some(output))) => return Ok(output),
             Some(Err(error)) => return Err(error),

@@ -8,8 +8,9 @@ use bytes::Bytes;
 use tokio::sync::Mutex;
 use tokio::task::coop;
 use tokio::time::Instant;
-use zk_client::protected::random_id;
-use zk_client::{BoxFuture, Client, IntoData, IntoPath, ZPath};
+use zk_client::__private::BoxFuture;
+use zk_client::__private::protected::random_id;
+use zk_client::{Client, IntoData, IntoPath, ZPath};
 
 use super::record::{MAX_TIMEOUT, Record, TransactionDecision, Vote};
 use super::rules::Event;

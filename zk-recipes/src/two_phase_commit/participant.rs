@@ -13,6 +13,7 @@ use bytes::Bytes;
 use futures_core::Stream;
 use tokio::task::coop;
 use tokio::time::Instant;
+use zk_client::__private::ClientExt as _;
 use zk_client::{Client, IntoPath, ZPathBuf};
 
 use super::record::{AbortReason, Record, TransactionDecision};

@@ -16,7 +16,8 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 use uuid::Uuid;
-use zk_client::protected::random_id;
+use zk_client::__private::ClientExt as _;
+use zk_client::__private::protected::random_id;
 use zk_client::{Client, CreateMode, Error, ErrorCode, Multi, MultiError, Outcome};
 use zk_proto::{SessionId, ZPathBuf, Zxid};
 

@@ -4,7 +4,8 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use zk_client::protected::random_id;
+use zk_client::__private::ClientExt as _;
+use zk_client::__private::protected::random_id;
 use zk_client::{Client, Error};
 use zk_proto::{CreateMode, SessionId, Stat, ZPath, ZPathBuf};
 

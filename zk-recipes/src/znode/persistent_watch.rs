@@ -118,7 +118,7 @@ impl ManagedWatch {
                     Ok(watch) => {
                         self.state = WatchState::Active(watch);
                         self.backoff.reset();
-                        let gap = WatchedEvent::gap(self.scope.path.clone());
+                        let gap = zk_client::__private::gap_event(self.scope.path.clone());
                         return Poll::Ready(Some(Ok(gap)));
                     }
                     Err(error) => {

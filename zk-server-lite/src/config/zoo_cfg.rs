@@ -28,6 +28,7 @@ pub use super::diagnostics::{ConfigError, ConfigErrors, ConfigWarning};
 pub use zk_proto::properties::MalformedEscape;
 
 /// The line number of the first flag passed to [`read_with`].
+#[doc(hidden)]
 pub const FIRST_FLAG_LINE: usize = 1_000_000;
 
 /// The result of parsing a `zoo.cfg`.
@@ -61,6 +62,7 @@ pub fn read(file: &Path) -> io::Result<ParsedConfig> {
 /// # Errors
 ///
 /// Returns an error if the file cannot be read.
+#[doc(hidden)]
 pub fn read_with(file: &Path, flags: &[(String, String)]) -> io::Result<ParsedConfig> {
     let bytes = std::fs::read(file)?;
     if bytes.starts_with(&[0xff, 0xfe]) || bytes.starts_with(&[0xfe, 0xff]) {

@@ -192,6 +192,7 @@ impl ZkServerBuilder {
     ///
     /// Only the directory's lock file is created on the real file system.
     #[cfg(feature = "unstable-internals")]
+    #[doc(hidden)]
     pub fn on_disk(mut self, disk: Arc<dyn Disk>) -> Self {
         self.disk = disk;
         self

@@ -6,6 +6,7 @@ use testkit::cancel::{drop_at, drop_points};
 use testkit::wait::with_timeout;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout};
+use zk_client::__private::ClientExt as _;
 use zk_client::{Client, ErrorKind, EventKind, OpCode, Outcome, SessionState};
 
 use super::{builder, children, connect, embedded, simulated, start, start_outage, wait_usable};

@@ -8,6 +8,7 @@ use tests::server::Connect as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufWriter};
 use tokio::net::TcpListener;
 use tokio::time::Instant;
+use zk_client::__private::BuilderExt as _;
 use zk_client::{Client, Error, ErrorCode, ErrorKind, EventKind, OpCode, Outcome};
 
 use super::{

@@ -8,6 +8,7 @@ use testkit::log::{Level, LogCapture};
 use testkit::raw::four_letter;
 use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
 use tokio::io::DuplexStream;
+use zk_client::__private::BuilderExt as _;
 use zk_client::{Client, CreateMode, Error, ErrorKind, Host, HostsError, SessionId};
 use zk_server_lite::ZkEnsemble;
 

@@ -27,6 +27,7 @@ use testkit::wait::{WAIT_TIMEOUT, eventually};
 use tests::recipe_fixture::{LONG_SESSION, wait_state};
 use tests::server::{Kind, TestServer};
 use tests::session_fixture::retrying;
+use zk_client::__private::BuilderExt as _;
 use zk_client::{Client, ClientBuilder, OpCode};
 
 /// Starts a simulated server and a proxy to it.

@@ -14,6 +14,7 @@ use testkit::wait::{WAIT_TIMEOUT, wait_until, with_timeout};
 use tests::server::TestServer;
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::runtime::{Builder, Runtime};
+use zk_client::__private::ClientExt as _;
 use zk_client::{
     Client, ClientBuilder, Error, ErrorKind, EventKind, OpCode, Outcome, SessionState,
 };

@@ -5,6 +5,7 @@ use std::time::Duration;
 use testkit::cancel::drop_after;
 use tests::recipe_fixture::wait_state;
 use tests::session_fixture::{subscribe_state, wait_connected};
+use zk_client::__private::ClientExt as _;
 use zk_client::{Client, ErrorKind, EventKind, ExpiryPolicy, OpCode, Outcome, SessionState};
 use zk_server_lite::ZkEnsemble;
 

@@ -26,7 +26,10 @@ async fn lock_node_matches_curator_format() {
     let (prefix, number) = name.split_at(name.len() - 10);
     assert_eq!(number, "0000000000");
     assert!(prefix.starts_with("_c_") && prefix.ends_with("-lock-") && prefix.len() == 45);
-    assert_eq!(zk_client::protected::normalize(&name), "lock-0000000000");
+    assert_eq!(
+        zk_client::__private::protected::normalize(&name),
+        "lock-0000000000"
+    );
     let node = client.get_data(guard.path()).await.unwrap();
     let text = std::str::from_utf8(&node.data).unwrap();
     assert!(text.parse::<std::net::IpAddr>().is_ok(), "{text}");

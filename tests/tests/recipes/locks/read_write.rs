@@ -42,8 +42,9 @@ async fn node_names_match_curator() {
     let (fixture, client) = setup("read-write-wire").await;
     let lock = lock(&fixture, &client);
     let guard = ok(lock.read_lock().acquire()).await;
-    let name =
-        |guard: &Guard| zk_client::protected::normalize(guard.path().name().unwrap()).to_owned();
+    let name = |guard: &Guard| {
+        zk_client::__private::protected::normalize(guard.path().name().unwrap()).to_owned()
+    };
     assert_eq!(name(&guard), "__READ__0000000000");
     guard.release().await.unwrap();
     let guard = ok(lock.write_lock().acquire()).await;

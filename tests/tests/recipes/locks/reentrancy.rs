@@ -14,7 +14,8 @@ use tokio::sync::Barrier;
 use tokio::sync::oneshot::{self, Sender};
 use tokio::task::yield_now;
 use tokio::time::sleep;
-use zk_client::{BoxFuture, Client, OpCode, Outcome};
+use zk_client::__private::BoxFuture;
+use zk_client::{Client, OpCode, Outcome};
 use zk_recipes::error::LockError;
 use zk_recipes::locks::{
     InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreMutex, reentrant,

@@ -54,7 +54,7 @@ async fn node_layout_matches_curator() {
     let path = lease.path();
     let leases = format!("{}/leases", fixture.path);
     assert_eq!(path.parent().unwrap().as_str(), leases);
-    let name = zk_client::protected::normalize(path.name().unwrap());
+    let name = zk_client::__private::protected::normalize(path.name().unwrap());
     assert_eq!(name, "lease-0000000000");
     let node = client.get_data(path).await.unwrap();
     assert_eq!(node.data, client.default_data());

@@ -11,6 +11,7 @@ use testkit::wait::eventually;
 use tests::recipe_fixture::{holder, wait_state};
 use tests::server::Connect as _;
 use tokio::time::Instant;
+use zk_client::__private::ClientExt as _;
 use zk_client::{Client, SessionState};
 use zk_recipes::guard::StopWhen;
 use zk_recipes::{Error, Guard, InterProcessMutex};

@@ -14,7 +14,7 @@ use testkit::sync::Mutex;
 use tests::recipe_fixture::LONG_SESSION;
 use tests::server::TestServer;
 use tokio::time::{sleep, timeout};
-use zk_client::BoxFuture;
+use zk_client::__private::BoxFuture;
 use zk_recipes::locks::{
     InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreMutex, KeyedMutex,
     reentrant,

@@ -20,7 +20,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use tokio::sync::{mpsc, oneshot, watch};
-use zk_client::{BoxFuture, Client, ZPathBuf};
+use zk_client::__private::BoxFuture;
+use zk_client::{Client, ZPathBuf};
 
 use self::task::CacheTask;
 use self::tree::Tree;

@@ -127,7 +127,7 @@ impl Server {
             parent_stat.num_children += if event == EventKind::Created { 1 } else { -1 };
         }
         if notify && !is_unreadable(path) {
-            let mut watched = WatchedEvent::gap(ZPathBuf::new(path).unwrap());
+            let mut watched = zk_client::__private::gap_event(ZPathBuf::new(path).unwrap());
             watched.kind = event;
             watched.zxid = self.events_have_zxid.then_some(zxid);
             self.events.push(watched);

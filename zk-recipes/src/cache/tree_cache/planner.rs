@@ -552,7 +552,7 @@ mod tests {
             Found::Node(stat, Bytes::new())
         };
         let event = |kind| {
-            let mut event = WatchedEvent::gap(ZPath::new("/top/a").unwrap().into());
+            let mut event = zk_client::__private::gap_event(ZPath::new("/top/a").unwrap().into());
             event.kind = kind;
             event
         };

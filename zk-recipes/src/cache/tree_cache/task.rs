@@ -14,6 +14,7 @@ use futures_util::future::{BoxFuture, Either, FutureExt as _, MaybeDone, maybe_d
 use tokio::sync::{mpsc, watch};
 use tokio::task::{coop, yield_now};
 use tokio::time::{Instant, sleep_until};
+use zk_client::__private::ClientExt as _;
 use zk_client::{Client, ErrorCode, ErrorKind, EventKind, NodeData, ZPathBuf};
 
 use super::planner::{Found, Names, Read, ReadPlanner, ReadRequest};
@@ -160,7 +161,7 @@ impl CacheTask {
             self.denied.insert(self.scope.path.clone());
         }
         for path in std::mem::take(&mut self.denied) {
-            let mut event = zk_client::WatchedEvent::gap(path);
+            let mut event = zk_client::__private::gap_event(path);
             event.kind = EventKind::Created;
             self.planner.on_event(&mut tree, &event);
         }

@@ -32,7 +32,8 @@ use std::sync::Weak;
 use bytes::Bytes;
 use tokio::sync::{oneshot, watch};
 use tokio::task::coop;
-use zk_client::{BoxFuture, Client, Outcome, ZPathBuf};
+use zk_client::__private::BoxFuture;
+use zk_client::{Client, Outcome, ZPathBuf};
 
 pub(crate) use self::ownership::NodeKind;
 pub use self::state::NodeState;

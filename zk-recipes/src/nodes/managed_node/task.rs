@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures_util::future::OptionFuture;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
+use zk_client::__private::ClientExt as _;
 use zk_client::{
     Client, CreateMode, ErrorCode, OneshotWatch, Outcome, SessionId, Stat, ZPathBuf, Zxid,
 };

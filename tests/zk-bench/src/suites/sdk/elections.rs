@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use testkit::raw::kill_session;
+use zk_client::__private::ClientExt as _;
 use zk_client::Client;
 use zk_recipes::LeaderLatch;
 

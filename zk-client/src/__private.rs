@@ -1,0 +1,210 @@
+//! Plumbing for `zk-recipes`, the CLI and this repository's tests. Any release may change it.
+
+use std::any::{Any, TypeId};
+use std::collections::BTreeMap;
+use std::error::Error as StdError;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use zk_proto::session::Password;
+use zk_proto::{SessionId, ZPath, ZPathBuf, Zxid};
+
+use crate::background_delete::queue::Job;
+#[cfg(feature = "unstable-internals")]
+pub use crate::builder::BuilderExt;
+pub use crate::builder::open_address;
+#[cfg(feature = "config")]
+pub use crate::config::parse_duration;
+pub use crate::driver::guards::SessionGuard;
+use crate::liveness::Liveness;
+use crate::ops::delete::NodeIdentity;
+pub use crate::ops::{BoxFuture, protected};
+use crate::retry::RetryMode;
+pub use crate::retry::tracker::RetryTracker;
+use crate::sync::Mutex;
+use crate::view::View;
+use crate::{BackgroundError, Client, Error, EventKind, Outcome, SessionState, WatchedEvent};
+
+/// State that recipes share through a client: at most one value of each type.
+pub(crate) type Extensions = Mutex<BTreeMap<TypeId, Arc<dyn Any + Send + Sync>>>;
+
+/// Creates a [`Gap`](EventKind::Gap) event for `path`.
+pub fn gap_event(path: ZPathBuf) -> WatchedEvent {
+    let (kind, zxid) = (EventKind::Gap, None);
+    WatchedEvent { kind, path, zxid }
+}
+
+/// Replaces the outcome of a request that was one step of a larger operation.
+pub fn with_outcome(error: Error, outcome: Outcome) -> Error {
+    error.with_outcome(outcome)
+}
+
+/// The internal methods of [`Client`].
+pub trait ClientExt {
+    /// Logs an error and publishes it to all [`background_errors`](Client::background_errors)
+    /// streams.
+    fn report_background_error(
+        &self,
+        context: &'static str,
+        error: impl StdError + Send + Sync + 'static,
+    );
+
+    /// Like [`delete_in_background`](Client::delete_in_background), but only deletes the node with
+    /// this `czxid`, if one is given, and this `version`.
+    fn delete_node_in_background(&self, path: ZPath<'_>, czxid: Option<Zxid>, version: i32);
+
+    /// Like [`delete_in_background`](Client::delete_in_background), but for a node with a [unique
+    /// name](crate::Delete::unique_name).
+    ///
+    /// The worker does not read the node before deleting it. The delete also continues after the
+    /// session ends, even if this view is pinned to that session.
+    ///
+    /// Such a node typically blocks other clients, so a delete that the server refuses is
+    /// [reported](Client::background_errors) and retried with backoff until the session ends.
+    fn delete_unique_in_background(&self, path: ZPath<'_>);
+
+    /// Waits until the server has accepted or refused the pending background deletes of uniquely
+    /// named children of `parent`.
+    ///
+    /// This covers [`delete_unique_in_background`](Self::delete_unique_in_background) and the
+    /// cleanup after a canceled [protected](crate::Create::protected) create. It keeps waiting
+    /// while the client is disconnected, and returns when the client is closed.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    fn flush_background_deletes(&self, parent: ZPath<'_>) -> impl Future<Output = ()> + Send;
+
+    /// Returns how much longer the connection will be considered healthy if no more data arrives
+    /// from the server.
+    ///
+    /// The result is zero while the client is disconnected or connected to a read-only server.
+    /// Otherwise, the connection is healthy until either of the following happens:
+    ///
+    /// * No data has been received for two thirds of the session timeout.
+    /// * A full session timeout has passed since the client sent the last request that got a reply.
+    ///
+    /// Use [`safe_for`](Client::safe_for) instead to decide whether a lock is still held. A server
+    /// that is partitioned from its quorum keeps replying for a while, so the connection can still
+    /// appear healthy.
+    fn healthy_for(&self) -> Duration;
+
+    /// Returns a channel for the changes to [`safe_for`](Client::safe_for) and
+    /// [`healthy_for`](Self::healthy_for) that neither a timer nor a state change reveals: the
+    /// machine has resumed from a suspend, or both are above zero again.
+    fn deadline_jumps(&self) -> watch::Receiver<()>;
+
+    /// Returns a guard that prevents the session from being closed when the runtime shuts down.
+    ///
+    /// When the runtime shuts down, the client normally closes the session immediately so that
+    /// other processes don't have to wait for it to time out. However, a task on another thread
+    /// keeps running until its next await point. If that task relies on a lock, the lock must stay
+    /// held until then. The client therefore defers the close until the last guard is dropped. An
+    /// explicit [`close`](Client::close) waits only for a [`CloseGuard`](crate::CloseGuard).
+    ///
+    /// The lock guards and queue deliveries in `zk-recipes` hold a session guard.
+    fn session_guard(&self) -> SessionGuard;
+
+    /// Returns a function that yields this view, but does not keep the session open.
+    fn downgrade(&self) -> Box<dyn Fn() -> Option<Client> + Send + Sync>;
+
+    /// Returns a view with no chroot, namespace or retries.
+    #[must_use]
+    fn bare_view(&self) -> Client;
+
+    /// Returns the value of type `T` that all clones and views of this client share, creating it on
+    /// first use.
+    ///
+    /// The value must not own a `Client`, or the client would never be dropped.
+    fn extension<T: Default + Send + Sync + 'static>(&self) -> Arc<T>;
+
+    /// Returns the id and password of the current session, or `None` if there is no session.
+    ///
+    /// Another connection can use them to take over or close the session, for example to test
+    /// session loss.
+    fn session_credentials(&self) -> Option<(SessionId, Password)>;
+
+    /// Makes this client believe that the machine has just been suspended for `time`.
+    #[cfg(feature = "unstable-internals")]
+    fn simulate_suspend(&self, time: Duration);
+}
+
+impl ClientExt for Client {
+    fn report_background_error(
+        &self,
+        context: &'static str,
+        error: impl StdError + Send + Sync + 'static,
+    ) {
+        tracing::warn!(%error, "{context}");
+        let error = Arc::new(error);
+        self.listeners().notify(&BackgroundError { context, error });
+    }
+
+    fn delete_node_in_background(&self, path: ZPath<'_>, czxid: Option<Zxid>, version: i32) {
+        let path = self.view().server_path(path.as_str().into(), false);
+        self.delete_queue().push(Job::Delete {
+            path: path.into_owned(),
+            version,
+            pinned_session: self.view().pinned_session(),
+            identity: Some(czxid.map_or_else(NodeIdentity::default, |it| Arc::new(it.into()))),
+        });
+    }
+
+    fn delete_unique_in_background(&self, path: ZPath<'_>) {
+        let path = self.view().server_path(path.as_str().into(), false);
+        self.delete_queue()
+            .push(Job::delete_unique(path.into_owned()));
+    }
+
+    async fn flush_background_deletes(&self, parent: ZPath<'_>) {
+        let parent = self.view().server_path(parent.as_str().into(), false);
+        self.delete_queue().flush(&parent).await;
+    }
+
+    fn healthy_for(&self) -> Duration {
+        match self.with_state(Liveness::healthy_for) {
+            (
+                SessionState::Connected {
+                    read_only: false, ..
+                },
+                remaining,
+            ) => remaining,
+            _ => Duration::ZERO,
+        }
+    }
+
+    fn deadline_jumps(&self) -> watch::Receiver<()> {
+        self.shared().liveness.jumps.subscribe()
+    }
+
+    fn session_guard(&self) -> SessionGuard {
+        self.shared().guards.session_guard()
+    }
+
+    fn downgrade(&self) -> Box<dyn Fn() -> Option<Client> + Send + Sync> {
+        let (shared, view) = (Arc::downgrade(self.shared()), self.shared_view());
+        Box::new(move || Some(Self::new(shared.upgrade()?, View::clone(&view))))
+    }
+
+    fn bare_view(&self) -> Client {
+        self.with_view(View::default().with_retries(RetryMode::Off))
+    }
+
+    fn extension<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
+        let mut values = self.shared().extensions.lock();
+        let entry = values.entry(TypeId::of::<T>());
+        let value = Arc::clone(entry.or_insert_with(|| Arc::new(T::default())));
+        value.downcast().expect("values are keyed by their type")
+    }
+
+    fn session_credentials(&self) -> Option<(SessionId, Password)> {
+        let credentials = self.shared().credentials.borrow().clone();
+        credentials.filter(|_| !self.shared().liveness.is_expired())
+    }
+
+    #[cfg(feature = "unstable-internals")]
+    fn simulate_suspend(&self, time: Duration) {
+        self.shared().liveness.clock.add_suspended(time);
+    }
+}
