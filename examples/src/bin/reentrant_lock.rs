@@ -1,10 +1,29 @@
 //! Acquiring an `InterProcessMutex` again while holding it.
 //!
-//! Calls to `with_lock` nest at any depth. Code that calls `acquire` twice in a row, as is
-//! usual with Curator, goes inside `reentrant`.
+//! Both halves of this program do what this Curator code does:
+//!
+//! ```java
+//! void report(InterProcessMutex lock) throws Exception {
+//!     lock.acquire();
+//!     try {
+//!         append(lock, "header");
+//!         append(lock, "body");
+//!     } finally {
+//!         lock.release();
+//!     }
+//! }
+//!
+//! void append(InterProcessMutex lock, String line) throws Exception {
+//!     lock.acquire();
+//!     try {
+//!         System.out.println(line);
+//!     } finally {
+//!         lock.release();
+//!     }
+//! }
+//! ```
 
 use examples::server::Server;
-use zk_recipes::locks::reentrant;
 use zk_recipes::{Error, InterProcessMutex};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -15,21 +34,8 @@ async fn main() -> Result<(), BoxError> {
     let client = server.client().await?;
     let mutex = InterProcessMutex::new(&client, "/examples/reentrant-lock")?;
 
-    // The nested calls reenter the lock, but still exclude each other.
-    let report = mutex
-        .with_lock(async |_| tokio::try_join!(append(&mutex, "header"), append(&mutex, "body")));
-    report.await??;
-
-    reentrant(async {
-        let outer = mutex.acquire().await?;
-        let inner = mutex.acquire().await?;
-        inner.release().await?;
-        println!("still held after the inner release: {}", outer.is_held());
-        outer.release().await
-    })
-    .await?;
-
-    reentrant(count_down(&mutex, 3)).await?;
+    nested::report(&mutex).await?;
+    counted::report(&mut mutex.handle()).await?;
 
     if !mutex.participants().await?.is_empty() {
         return Err("the lock is still held".into());
@@ -38,18 +44,45 @@ async fn main() -> Result<(), BoxError> {
     Ok(client.close().await?)
 }
 
-/// Takes the lock, whether or not the caller holds it.
-async fn append(mutex: &InterProcessMutex, line: &str) -> Result<(), Error> {
-    let work = mutex.with_lock(async |guard| println!("{line}, token {}", guard.fencing_token()));
-    work.await
+/// For new code: calls to `with_lock` nest, and their work stops if the lock may be lost.
+mod nested {
+    use super::{Error, InterProcessMutex};
+
+    pub(super) async fn report(mutex: &InterProcessMutex) -> Result<(), Error> {
+        // The nested calls reenter the lock, but still exclude each other.
+        let both = async |_| tokio::try_join!(append(mutex, "header"), append(mutex, "body"));
+        mutex.with_lock(both).await??;
+        Ok(())
+    }
+
+    /// Takes the lock, whether or not the caller holds it.
+    async fn append(mutex: &InterProcessMutex, line: &str) -> Result<(), Error> {
+        mutex
+            .with_lock(async |guard| println!("{line}, token {}", guard.fencing_token()))
+            .await
+    }
 }
 
-/// Acquires the lock once per level of recursion.
-async fn count_down(mutex: &InterProcessMutex, level: u32) -> Result<(), Error> {
-    let guard = mutex.acquire().await?;
-    println!("level {level}, token {}", guard.fencing_token());
-    if level > 1 {
-        Box::pin(count_down(mutex, level - 1)).await?;
+/// For ported code: a handle stands for the Java thread, and is passed down as `&mut`.
+mod counted {
+    use zk_recipes::Error;
+    use zk_recipes::locks::LockHandle;
+
+    pub(super) async fn report(lock: &mut LockHandle) -> Result<(), Error> {
+        lock.acquire().await?;
+        // The block is Java's `try`: an error inside it still reaches the release. Joining these
+        // two calls would not compile.
+        let result = async {
+            append(lock, "header").await?;
+            append(lock, "body").await
+        }
+        .await;
+        result.and(lock.release().await)
     }
-    guard.release().await
+
+    async fn append(lock: &mut LockHandle, line: &str) -> Result<(), Error> {
+        lock.acquire().await?;
+        println!("{line}, count {}", lock.count());
+        lock.release().await
+    }
 }

@@ -229,6 +229,26 @@ fn next_leader_waits_for_the_guards_of_the_last() {
 }
 
 #[test]
+fn release_resigns_a_term_and_reports_the_loss_of_a_nested_guard() {
+    let (server, client) = start();
+    let latch = LeaderLatch::start(&client, "/leader", "only").unwrap();
+    let term = latch.leadership().unwrap();
+    let token = term.fencing_token();
+    term.release().unwrap();
+    assert!(latch.leadership().unwrap().fencing_token() > token);
+
+    let mutex = new_mutex(&client);
+    let (outer, inner) = (mutex.acquire().unwrap(), mutex.acquire().unwrap());
+    connect(&server, LONG_SESSION)
+        .delete(outer.path())
+        .send()
+        .unwrap();
+    wait_until("the lock to be lost", || outer.state().is_final());
+    assert!(inner.release().unwrap_err().is_lost());
+    assert!(outer.release().unwrap_err().is_lost());
+}
+
+#[test]
 fn async_code_gets_an_error_and_can_drop_the_recipes() {
     let (server, client) = start();
     let (mutex, other) = (

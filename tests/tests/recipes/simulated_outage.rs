@@ -28,7 +28,7 @@ use zk_recipes::jobs::{Guarantee, JobControl, JobStatus, Schedule, ScheduledJob}
 use zk_recipes::leader::{LeaderObserver, LeaderSelectorHandle, LeaderTerm};
 use zk_recipes::locks::{
     InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreMutex,
-    InterProcessSemaphoreV2, KeyedMutex, LockMember, Revoker, reentrant,
+    InterProcessSemaphoreV2, KeyedMutex, LockMember, Revoker,
 };
 use zk_recipes::nodes::{Group, GroupMember, PersistentNode, PersistentTtlNode};
 use zk_recipes::partitions::{GroupStatus, Partitioner};
@@ -286,11 +286,6 @@ impl Calls {
     async fn in_background(&self) -> impl Report {
         queue_at(&self.0, PATH).put("x").in_background().await
     }
-
-    async fn reentrant(&self) -> impl Report {
-        let mutex = InterProcessMutex::new(&self.0, PATH).unwrap();
-        reentrant(mutex.acquire()).await
-    }
 }
 
 /// Like [`Calls`], for the status of a job.
@@ -431,9 +426,11 @@ fn table() -> Vec<Case> {
         "": held c, r = c => r { close() => Shutdown, }
         "locks/lock": handle c, r = InterProcessMutex::new(c, PATH)? => r {
             acquire() => Waits,
-            with_lock(async |_| ()) => Waits, acquire_timeout(SECOND) => Timed,
-            with_lock_timeout(SECOND, async |_| ()) => Timed,
+            acquire_timeout(SECOND) => Timed,
             try_acquire() => Read, participants() => Read, explain() => Read,
+        }
+        "locks/section": handle c, r = InterProcessMutex::new(c, PATH)? => r {
+            with_lock(async |_| ()) => Waits, with_lock_timeout(SECOND, async |_| ()) => Timed,
         }
         "locks/lock": handle c, r = InterProcessReadWriteLock::new(c, PATH)?.read_lock().clone() => r {
             acquire() => Waits, acquire_timeout(SECOND) => Timed, try_acquire() => Read,
@@ -458,7 +455,14 @@ fn table() -> Vec<Case> {
             let writer = lock.write_lock().acquire().await?;
             (lock, writer)
         } => r { downgrade(writer) => Returns, }
-        "guard/reentrancy": handle c, r = Calls(c.clone()) => r { reentrant() => Waits, }
+        "locks/handle": cold c, mut r = InterProcessMutex::new(c, PATH)?.handle() => r {
+            acquire() => Waits, acquire_timeout(SECOND) => Timed, try_acquire() => Read,
+        }
+        "locks/handle": held c, mut r = {
+            let mut lock = InterProcessMutex::new(c, PATH)?.handle();
+            lock.acquire().await?;
+            lock
+        } => r { acquire() => Returns, release() => Shutdown, }
         "inspect/contenders": handle c, r = Calls(c.clone()) => r { detect() => Read, read() => Read, }
         "locks/revocation": handle c, r = Calls(c.clone()) => r { attempt_revoke() => Write, }
         "guard/run": held c, r = InterProcessMutex::new(c, PATH)?.acquire().await? => r {

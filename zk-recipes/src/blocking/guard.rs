@@ -15,7 +15,7 @@ use crate::guard::{FencingToken, GuardWatcher, LockState};
 /// A thread's ownership of a blocking [mutex](super::InterProcessMutex), or of a term of a blocking
 /// [latch](super::LeaderLatch).
 ///
-/// Dropping the guard releases it. If that frees the lock, the drop waits up to one second for the
+/// Dropping the guard releases a mutex. If that frees it, the drop waits up to one second for the
 /// server, so that the process can exit next. After that, or in async code, the release continues
 /// in the background. [`release`](Self::release) also reports whether the lock was lost.
 ///
@@ -197,15 +197,18 @@ impl Guard {
     /// Releases this guard. If it is the thread's last guard for a mutex, this also releases the
     /// lock, and waits up to three seconds for the server to confirm that.
     ///
-    /// A latch remains the leader after its guard is released.
+    /// Releasing a latch's guard [resigns](super::LeaderLatch::resign) its term, while dropping it
+    /// leaves the latch the leader.
     ///
     /// # Errors
     ///
     /// The errors of the async [`release`](crate::Guard::release). After an error, including that
     /// for a call from async code, the release completes in the background.
     pub fn release(self) -> Result<(), Error> {
+        let guard = &self.held.guard;
+        let lost = guard.state_to_result(guard.state()).err();
         let Some(mut held) = Arc::into_inner(self.held) else {
-            return Ok(());
+            return lost.filter(Error::is_lost).map_or(Ok(()), Err);
         };
         let path = held.guard.recipe_path().to_owned();
         let result = block_on(&held.cleanup.client, path, held.guard.release());

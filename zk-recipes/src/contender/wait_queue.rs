@@ -17,7 +17,8 @@ use crate::contender::order::{
 };
 use crate::contender::participant::{Explanation, Participant};
 use crate::error::{Error, ErrorKind};
-use crate::guard::reentrancy::{Location, Share};
+use crate::guard::location::Location;
+use crate::guard::share::Share;
 use crate::operation::Operation;
 use crate::session::{AttemptError, with_unlimited_retry};
 use crate::znode::{

@@ -24,28 +24,17 @@ pub enum LockError {
     )]
     UpgradeWouldDeadlock,
     /// The call would wait for a guard that it cannot reenter, and that cannot be released before
-    /// the call returns, as in `acquire` inside `with_lock` on a semaphore with one lease.
+    /// the call returns, as in `acquire` inside `with_lock` on a semaphore with one lease, or in a
+    /// task from [`Guard::spawn`](crate::Guard::spawn) that keeps the same mutex.
     ///
     /// No request was sent, and the earlier guard is not affected.
     #[error("the caller would deadlock waiting for its own guard")]
     WouldDeadlock,
-    /// Concurrent futures of one [`reentrant`](crate::locks::reentrant#concurrency) scope tried to
-    /// acquire the lock. It was not acquired, and further attempts in that scope fail too.
-    #[error(
-        "not acquired: concurrent futures in this reentrant scope would not exclude each other, so \
-         it can no longer take the lock; use with_lock in concurrent code, or give each future its \
-         own scope"
-    )]
-    ConcurrentAcquire,
-    /// Another guard of the same [`reentrant`](crate::locks::reentrant#concurrency) scope has
-    /// unfinished work, so this call did not start. A spawned task counts until it is awaited, so
-    /// that the result does not depend on how fast it runs.
-    #[error(
-        "not started: another guard in this reentrant scope has work that has not been awaited; \
-         make this call inside that guard's run, await the work (after aborting it, if it never \
-         ends), or take that guard with with_lock instead of acquire"
-    )]
-    ConcurrentWork,
+    /// A [`LockHandle`](crate::locks::LockHandle) does not hold the lock, as when it is released
+    /// more often than it was acquired. No request was sent.
+    #[doc(alias = "IllegalMonitorStateException")]
+    #[error("this handle does not hold the lock; match each release with one successful acquire")]
+    NotHeld,
     /// The given guard was not acquired from the write lock of this read-write lock. No request was
     /// sent.
     #[error("the guard was not acquired from this lock's write_lock()")]

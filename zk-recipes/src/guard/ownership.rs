@@ -12,8 +12,9 @@ use zk_proto::{SessionId, ZPath};
 use super::fencing_token::FencingToken;
 use super::hold::Hold;
 use super::hold_set::HoldSet;
-use super::reentrancy::Share;
+use super::hold_watcher::HoldWatcher;
 use super::revocations;
+use super::share::Share;
 use super::state::LockState;
 use super::watcher::GuardWatcher;
 use crate::error::{Error, ErrorKind, LossReason};
@@ -103,7 +104,7 @@ struct GuardInner {
 impl Guard {
     /// Creates a guard for the recipe at `path`. `holds` must not be empty.
     pub(crate) fn from_holds(path: ZPath<'_>, holds: Vec<Hold>) -> Self {
-        let shares = holds.into_iter().map(|hold| Share::new(path, hold));
+        let shares = holds.into_iter().map(|hold| Share::new(path, hold, None));
         Self::from_shares(path, shares.collect())
     }
 
@@ -114,11 +115,6 @@ impl Guard {
         Self {
             inner: Arc::new(GuardInner { shares, watcher }),
         }
-    }
-
-    /// Combines two guards into a single guard for the recipe at `path`.
-    pub(crate) fn merge(self, next: Self, path: &str) -> Self {
-        Self::from_shares(path, [self.shares(), next.shares()].concat())
     }
 
     pub(crate) fn shares(&self) -> &[Arc<Share>] {
@@ -170,7 +166,8 @@ impl Guard {
 
     /// Returns the path of the holder's node.
     ///
-    /// If the guard holds several nodes, this returns the most recently created one.
+    /// If the guard holds several nodes, this is the last one in the order of
+    /// [`fencing_tokens`](Self::fencing_tokens).
     pub fn path(&self) -> ZPath<'_> {
         self.inner.watcher.last_hold().path.as_path()
     }
@@ -187,11 +184,11 @@ impl Guard {
         self.inner.watcher.fencing_token()
     }
 
-    /// Returns the fencing token of each node that this guard holds, in acquisition order.
+    /// Returns the fencing token of each node that this guard holds.
     ///
     /// An [`InterProcessMultiLock`](crate::locks::InterProcessMultiLock) guard has one token per
-    /// lock. The tokens of different locks increase independently, so give each resource the token
-    /// of the lock that protects it.
+    /// lock, in the order that the locks were added. The tokens of different locks increase
+    /// independently, so give each resource the token of the lock that protects it.
     pub fn fencing_tokens(&self) -> Vec<FencingToken> {
         self.holds()
             .map(|hold| FencingToken::new(hold.token()))
@@ -341,10 +338,13 @@ impl Guard {
     ///
     /// The call waits for up to three seconds by [default](Operation#shutdown), but the delete is
     /// retried in the background until the session ends. If the guard holds several nodes, they are
-    /// released in reverse order of acquisition.
+    /// released in reverse order.
     ///
     /// The lock stays held if other guards or [spawned](Self::spawn) tasks remain. This call does
-    /// not wait for them.
+    /// not wait for them, but still reports a loss that the client knows of.
+    ///
+    /// Releasing a guard from a [`LeaderLatch`](crate::LeaderLatch::leadership) also
+    /// [resigns](crate::LeaderLatch::resign) its term.
     ///
     /// # Errors
     ///
@@ -364,6 +364,10 @@ impl Guard {
     ///
     /// Cancel safe. If the future is dropped, the background worker completes the release.
     pub fn release(self) -> Operation<'static, ()> {
+        let latch = self.shares()[0].grant.latch.as_ref();
+        if let Some(latch) = latch.and_then(Weak::upgrade) {
+            latch.resign(self.fencing_token());
+        }
         let (client, path) = (self.client().clone(), self.recipe_path().to_owned());
         Operation::shutdown(&client, path, self.release_nodes())
     }
@@ -371,30 +375,31 @@ impl Guard {
     /// Like [`release`](Self::release), but waits until the delete is confirmed or the session
     /// ends.
     pub(crate) async fn release_nodes(self) -> Result<(), Error> {
+        let watcher = self.watcher();
+        let path = watcher.recipe_path();
+        // Resigning does not count as a loss here. The node still blocks the successor, so it must
+        // be deleted.
+        let check_not_lost = |hold: &HoldWatcher| match hold.state() {
+            LockState::Lost(loss) if loss != LossReason::Resigned => Err(Error::lost(path, loss)),
+            _ => Ok(()),
+        };
+        // This also covers the nodes that other guards keep.
+        let held = watcher.hold_set.holds().iter().try_for_each(check_not_lost);
         // If several guards are released concurrently, `into_inner` succeeds for exactly one of
         // them.
-        let Some(inner) = Arc::into_inner(self.inner) else {
-            return Ok(());
-        };
-        let path = inner.watcher.recipe_path();
-        let holds = inner.shares.into_iter().rev().filter_map(Share::into_hold);
+        let shares = Arc::into_inner(self.inner).map_or_else(Vec::new, |inner| inner.shares);
+        let holds = shares.into_iter().rev().filter_map(Share::into_hold);
         // The deletes are pipelined, so that any number of them fits in the default timeout.
         let deletes = Vec::from_iter(holds.map(|hold| async move {
-            match hold.watcher().state() {
-                // Resigning does not count as a loss here. The node still blocks the successor, so
-                // it must be deleted.
-                LockState::Lost(loss) if loss != LossReason::Resigned => {
-                    Err(Error::lost(path, loss))
-                }
-                _ => hold.release().await.map_err(|error| match error {
-                    AttemptError::Closed => Error::lost(path, LossReason::ClientClosed),
-                    error => Error::from_attempt(path, error),
-                }),
-            }
+            check_not_lost(hold.watcher())?;
+            hold.release().await.map_err(|error| match error {
+                AttemptError::Closed => Error::lost(path, LossReason::ClientClosed),
+                error => Error::from_attempt(path, error),
+            })
         }));
         let results = coop::unconstrained(join_all(deletes)).await;
-        let released: Result<(), Error> = results.into_iter().collect();
-        released.map_err(|error| inner.watcher.add_loss_detail(error))
+        let released = held.and(results.into_iter().collect());
+        released.map_err(|error| watcher.add_loss_detail(error))
     }
 }
 

@@ -8,7 +8,6 @@
 //! * The work is dropped before its supervisor, which may be what keeps the lock held.
 
 use std::pin::pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use tokio::task::coop;
@@ -18,12 +17,13 @@ use zk_client::Client;
 use zk_client::Outcome;
 
 use super::ownership::Guard;
-use super::reentrancy::{self, CountedWork, Scope, Share};
+use super::reentrancy::{self, Nesting};
 use super::state::{StopReason, StopWhen};
 use super::supervisor::{PollWork, Supervised, Supervisor};
 use super::watcher::GuardWatcher;
-use crate::error::{Error, ErrorKind, LockError, LossReason};
-use crate::sync::Mutex;
+#[cfg(doc)]
+use crate::error::ErrorKind;
+use crate::error::{Error, LossReason};
 
 impl Guard {
     /// Runs `work`, canceling it before another client can acquire the lock.
@@ -87,8 +87,6 @@ impl Guard {
     ///   succeeds, resume the work under this guard. Alternatively, drop the guard and acquire the
     ///   lock again.
     /// * [`Lost`](ErrorKind::Lost) if the lock is no longer held. Acquire it again.
-    /// * [`ConcurrentWork`](LockError::ConcurrentWork) if another guard of the same
-    ///   [`reentrant`](crate::locks::reentrant#concurrency) scope has unfinished work.
     ///
     /// # Panics
     ///
@@ -141,19 +139,6 @@ impl Guard {
         let mut runner = Runner::with(self.watcher(), Some(self.clone()), when);
         Supervised(&mut runner, pin!(work.into_future())).await
     }
-
-    pub(super) fn counted_work(&self) -> impl Iterator<Item = &Arc<Mutex<CountedWork>>> {
-        self.shares().iter().filter_map(|share| share.work.as_ref())
-    }
-
-    /// Returns the guard that new work runs under.
-    pub(super) fn for_work(&self) -> Result<Self, Error> {
-        let path = self.recipe_path();
-        match self.shares().iter().map(Share::for_work).collect() {
-            Some(shares) => Ok(Self::from_shares(path, shares)),
-            None => Err(Error::new(path, ErrorKind::Lock(LockError::ConcurrentWork))),
-        }
-    }
 }
 
 /// The supervisor that stops work before another client can acquire its lock.
@@ -161,11 +146,9 @@ pub(crate) struct Runner {
     stopped: BoxFuture<'static, StopReason>,
     watcher: GuardWatcher,
     when: StopWhen,
-    /// The guard that the work can reenter.
+    /// The guard that the work is nested in.
     guard: Option<Guard>,
-    /// Inside a `reentrant` scope, the work gets a scope of its own. Its acquisitions must exclude
-    /// the guard's tasks, and are not concurrent with those of a sibling that waits for the guard.
-    scope: Option<Scope>,
+    nesting: Nesting,
     has_started: bool,
     /// `NotDone` until the work has been polled.
     outcome: Outcome,
@@ -176,6 +159,14 @@ impl Runner {
         Self::with(guard.watcher(), Some(guard.clone()), StopWhen::default())
     }
 
+    /// Creates the runner of a task that runs beside the guard's holder.
+    pub(super) fn spawned(guard: &Guard) -> Self {
+        Self {
+            nesting: Nesting::Spawned,
+            ..Self::new(guard)
+        }
+    }
+
     /// Without a `guard`, the caller must keep the node alive.
     pub(crate) fn with(watcher: GuardWatcher, guard: Option<Guard>, when: StopWhen) -> Self {
         Self {
@@ -183,22 +174,10 @@ impl Runner {
             watcher,
             when,
             guard,
-            scope: None,
+            nesting: Nesting::Called,
             has_started: false,
             outcome: Outcome::NotDone,
         }
-    }
-
-    fn poll_start(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
-        if let Some(guard) = &mut self.guard {
-            if guard.counted_work().next().is_some() {
-                *guard = guard.for_work()?;
-            }
-            self.scope = reentrancy::is_counting().then(Scope::new);
-        }
-        ready!(coop::poll_proceed(cx)).made_progress();
-        self.has_started = true;
-        Poll::Ready(Ok(()))
     }
 
     fn poll_work(
@@ -218,12 +197,8 @@ impl Runner {
         };
         self.outcome = Outcome::Unknown;
         {
-            let _guard = self.guard.as_ref().map(reentrancy::enter);
-            let _scope = self.scope.as_ref().map(Scope::enter);
+            let _entered = (self.guard.as_ref()).map(|it| reentrancy::enter(it, self.nesting));
             ready!(work(cx));
-        }
-        if let Some(scope) = self.scope.take() {
-            scope.close();
         }
         Poll::Ready(holds.time_until_stop(self.when).map(drop))
     }
@@ -232,7 +207,8 @@ impl Runner {
 impl Supervisor for Runner {
     fn poll(&mut self, cx: &mut Context<'_>, work: PollWork<'_>) -> Poll<Result<(), Error>> {
         if !self.has_started {
-            ready!(self.poll_start(cx))?;
+            ready!(coop::poll_proceed(cx)).made_progress();
+            self.has_started = true;
         }
         let result = ready!(self.poll_work(cx, work));
         Poll::Ready(result.map_err(|stop| self.watcher.stop_error(stop, self.outcome)))

@@ -8,8 +8,9 @@ use zk_client::Client;
 use zk_client::Outcome;
 
 use super::ownership::Guard;
-use super::reentrancy;
+use super::reentrancy::{self, Nesting};
 use super::run::Runner;
+use super::share::{Share, deepest};
 use super::state::{StopReason, StopWhen};
 use super::task::{AnyValue, BlockingWork, GuardTask, Task, erase};
 use super::watcher::GuardWatcher;
@@ -20,6 +21,11 @@ impl Guard {
     ///
     /// The task watches the safety deadline itself, so it stops in time whatever happens to its
     /// parent. Dropping the handle does not stop it. Call [`abort`](GuardTask::abort) to do so.
+    ///
+    /// The task runs beside its parent, so it does not [reenter](crate::InterProcessMutex#reentrancy)
+    /// a mutex or write lock that it keeps. Acquiring that lock fails at once with
+    /// [`WouldDeadlock`](crate::error::LockError::WouldDeadlock). Pass the guard to the code that
+    /// needs it, or opt in by calling [`run`](Self::run) on a clone inside the task.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -48,13 +54,13 @@ impl Guard {
     }
 
     fn spawn_erased(&self, work: BoxFuture<'static, AnyValue>) -> Task {
-        self.spawn_with(|guard| Task::spawn(guard.recipe_path(), Runner::new(&guard), work))
+        Task::spawn(self.recipe_path(), Runner::spawned(&self.for_task()), work)
     }
 
     /// Runs `work` on tokio's blocking thread pool, and keeps the lock held until it returns.
     ///
     /// That holds even if the caller is canceled, leadership ends, [`Client::close`] is called or
-    /// the runtime shuts down.
+    /// the runtime shuts down. As in [`spawn`](Self::spawn), `work` does not reenter the lock.
     ///
     /// Nothing can keep the lock during a network partition, so split the
     /// work into steps, and start a step only if [`safe_for`](Self::safe_for) is long enough.
@@ -99,34 +105,28 @@ impl Guard {
     }
 
     fn spawn_blocking_erased(&self, work: Box<dyn FnOnce(&Self) -> AnyValue + Send>) -> Task {
-        self.spawn_with(|guard| {
-            let (watcher, path) = (guard.watcher(), guard.recipe_path().to_owned());
-            let task = (work, guard);
-            let work = move || {
-                // Captures the whole tuple, which drops the work first if the task never starts.
-                let task = task;
-                let _entered = reentrancy::enter(&task.1);
-                task.0(&task.1)
-            };
-            watcher.spawn_blocking(&path, Box::new(work))
-        })
+        let task = (work, self.for_task());
+        let work = move || {
+            // Captures the whole tuple, which drops the work first if the task never starts.
+            let task = task;
+            let _entered = reentrancy::enter(&task.1, Nesting::Spawned);
+            task.0(&task.1)
+        };
+        (self.watcher()).spawn_blocking(self.recipe_path(), Box::new(work))
     }
 
-    /// Calls `spawn` with the guard that its task must keep.
-    fn spawn_with(&self, spawn: impl FnOnce(Self) -> Task) -> Task {
-        let mut task = match self.for_work() {
-            Ok(guard) => spawn(guard),
-            Err(error) => {
-                // The caller may drop the handle.
-                tracing::warn!(path = error.path(), %error, "not starting a task under a lock");
-                return Task::failed(error);
-            }
-        };
-        for work in self.counted_work() {
-            work.lock().unjoined_tasks += 1;
-            task.counted.push(Arc::downgrade(work));
-        }
-        task
+    /// Returns the guard that a new task keeps. It excludes what the caller excludes, even if the
+    /// caller is nested more deeply than this guard.
+    fn for_task(&self) -> Self {
+        let shares = self.shares().iter().map(|share| {
+            let related = reentrancy::enclosing(|other: &Share| {
+                other.grant.location == share.grant.location
+                    && other.hold().token() == share.hold().token()
+            });
+            let level = deepest(related.iter().map(|(other, _)| other).chain([share]));
+            share.for_task(Arc::clone(level))
+        });
+        Self::from_shares(self.recipe_path(), shares.collect())
     }
 }
 

@@ -4,7 +4,6 @@
 
 use std::any::Any;
 use std::pin::Pin;
-use std::sync::Weak;
 use std::task::{Context, Poll, ready};
 
 use tokio::task::JoinHandle;
@@ -13,13 +12,9 @@ use zk_client::Outcome;
 
 #[cfg(doc)]
 use super::ownership::Guard;
-use super::reentrancy::CountedWork;
 use super::supervisor::{Supervisor, poll_supervised};
-#[cfg(doc)]
-use crate::error::LockError;
 use crate::error::{Error, ErrorKind};
 use crate::job::panic_message;
-use crate::sync::Mutex;
 
 /// A value whose type only the generic caller knows.
 pub(crate) type AnyValue = Box<dyn Any + Send>;
@@ -36,8 +31,7 @@ pub(crate) fn erase(
 /// A handle to a task that a [`Guard`], a [`LeaderTerm`](crate::leader::LeaderTerm) or a
 /// [`Delivery`](crate::queues::Delivery) has spawned. See [`Guard::spawn`] for an example.
 ///
-/// Await it for the task's output, or drop it to detach the task. A `reentrant` scope
-/// [cannot reenter](LockError::ConcurrentWork) a guard whose task it has not awaited.
+/// Await it for the task's output, or drop it to detach the task.
 ///
 /// # Errors
 ///
@@ -80,7 +74,6 @@ impl<T> Future for GuardTask<T> {
 pub(crate) struct Task {
     handle: JoinHandle<Result<AnyValue, Error>>,
     path: String,
-    pub(super) counted: Vec<Weak<Mutex<CountedWork>>>,
 }
 
 impl Task {
@@ -88,7 +81,6 @@ impl Task {
         Self {
             handle,
             path: path.to_owned(),
-            counted: Vec::new(),
         }
     }
 
@@ -120,9 +112,6 @@ impl Task {
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<AnyValue, Error>> {
         let joined = ready!(Pin::new(&mut self.handle).poll(cx));
-        for work in self.counted.drain(..).filter_map(|work| work.upgrade()) {
-            work.lock().unjoined_tasks -= 1;
-        }
         Poll::Ready(joined.unwrap_or_else(|error| {
             let kind = match error.try_into_panic() {
                 Ok(panic) => ErrorKind::TaskPanicked(panic_message(&*panic).into()),

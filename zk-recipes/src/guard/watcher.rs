@@ -85,7 +85,7 @@ impl GuardWatcher {
         }
     }
 
-    /// Returns the watcher for the most recently acquired node, which has the highest zxid.
+    /// Returns the watcher for the node that stands for the whole guard.
     pub(super) fn last_hold(&self) -> &HoldWatcher {
         let holds = self.hold_set.holds();
         holds.last().expect("a guard holds at least one node")

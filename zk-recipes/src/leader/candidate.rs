@@ -4,8 +4,8 @@
 //! with the state machine in [`state`](super::state). The latch or selector decides when to step
 //! down.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 
 use tokio::sync::watch;
 use zk_client::__private::ClientExt as _;
@@ -16,6 +16,7 @@ use super::term_end::TermEnd;
 use crate::contender::wait_queue::WaitQueue;
 use crate::contender::{Acquisition, Contender};
 use crate::error::{ElectionError, Error, ErrorKind};
+use crate::guard::share::{Latch, Share};
 use crate::guard::{FencingToken, Guard, GuardWatcher, LockState};
 use crate::operation::Operation;
 use crate::session::backoff::{Backoff, pause};
@@ -191,7 +192,7 @@ impl Candidate {
     }
 
     async fn acquire_once(
-        &self,
+        self: &Arc<Self>,
         acquisition: &mut Acquisition,
         timeout: &WaitTimeout,
     ) -> Result<Option<Guard>, AttemptError> {
@@ -203,7 +204,9 @@ impl Candidate {
             drop(self.apply(CandidateEvent::Queued(contender.path().as_str().to_owned())));
         }
         let acquired = acquisition.acquire_once(timeout).await?;
-        Ok(acquired.map(|hold| Guard::from_holds(self.queue.path(), vec![hold])))
+        let latch = (self.recipe == Recipe::Latch).then(|| Arc::downgrade(self) as Weak<dyn Latch>);
+        let path = self.queue.path();
+        Ok(acquired.map(|hold| Guard::from_shares(path, vec![Share::new(path, hold, latch)])))
     }
 
     /// Leaves the queue, and waits until the candidate's node is deleted or its session ends.
@@ -303,6 +306,24 @@ impl Candidate {
             let paths = paths.map_err(|error| Error::from_client(queue.path(), error))?;
             Ok(paths.iter().position(|path| path.as_str() == own_path))
         })
+    }
+}
+
+impl Latch for Candidate {
+    fn resign(&self, term: FencingToken) {
+        let mut own = None;
+        // Under the state's lock, so that subscribers see why the term ended, and the latch's task
+        // cannot rejoin the queue in between.
+        self.state.send_if_modified(|state| {
+            if let CandidateState::Leading(guard) = state
+                && guard.fencing_token() == term
+            {
+                self.step_down.send_replace(Some((term, TermEnd::Resigned)));
+                guard.resign();
+                own = state.apply(CandidateEvent::Enqueuing);
+            }
+            own.is_some()
+        });
     }
 }
 

@@ -214,8 +214,10 @@ impl LeaderLatch {
     /// Waits until this latch is the leader and returns a guard for the current term.
     ///
     /// Returns immediately if the latch is already the leader. Use [`lost`](Guard::lost) or
-    /// [`run`](Guard::run) to react to the end of the term. The latch remains the leader after the
-    /// guard is released.
+    /// [`run`](Guard::run) to react to the end of the term.
+    ///
+    /// Dropping the guard leaves the latch the leader. [`release`](Guard::release) ends the term as
+    /// [`resign`](Self::resign) does, and waits for the server unless other guards remain.
     ///
     /// # Errors
     ///

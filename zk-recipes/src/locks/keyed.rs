@@ -8,7 +8,7 @@ use zk_proto::{ZPath, ZPathBuf};
 use super::lock::QueueLock;
 use super::mutex::{InterProcessMutex, MutexBuilder};
 use crate::error::Error;
-use crate::guard::reentrancy::LockKind;
+use crate::guard::share::LockKind;
 use crate::znode::check_limit;
 
 /// Keys often come from untrusted input, and one must not use up the session's ephemeral bytes.

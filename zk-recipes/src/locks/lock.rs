@@ -7,9 +7,8 @@
 //! [`acquiring`]. Waiting in the queue is in [`contender`], and holding the lock is in
 //! [`guard`](crate::guard).
 
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::task::coop;
@@ -20,22 +19,17 @@ use zk_proto::ZPath;
 use crate::contender;
 use crate::contender::participant::Explanation;
 use crate::contender::wait_queue::WaitQueue;
-use crate::error::{Error, ErrorKind, LockError};
+use crate::error::{Error, ErrorKind, LockError, LossReason};
 use crate::guard::hold::Hold;
+use crate::guard::level::Level;
 use crate::guard::local_turn::LocalTurn;
-use crate::guard::reentrancy::{self, Grant, Level, Location, Lock, LockKind, Share, deepest};
-use crate::guard::run::Runner;
-use crate::guard::supervisor::{PollWork, Supervisor, poll_supervised};
+use crate::guard::location::Location;
+use crate::guard::reentrancy::{self, Nesting};
+use crate::guard::share::{Grant, Lock, LockKind, Share, deepest};
 use crate::guard::{Guard, LockState};
 use crate::operation::Operation;
 use crate::session::{AttemptError, WaitTimeout};
 use crate::telemetry::LockInfo;
-
-/// How long `with_lock` waits for the server to confirm the release.
-///
-/// The wait is short because the work's output is ready, and the release continues in the
-/// background anyway.
-const RELEASE_WAIT: Duration = Duration::from_secs(1);
 
 /// A mutex, or the read or write half of a read-write lock.
 #[derive(Clone, Debug)]
@@ -45,6 +39,24 @@ pub(super) struct QueueLock {
     lock: Arc<Lock>,
     /// Whether the lock belongs to a [`KeyedMutex`](crate::locks::KeyedMutex).
     pub(super) is_keyed: bool,
+}
+
+/// How long to wait for other contenders.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum WaitMode {
+    Forever,
+    Timeout(Duration),
+    /// The caller must apply the client's retry policy.
+    NoWait,
+}
+
+/// The way in for a caller that already holds a lock.
+pub(super) struct Reentry {
+    /// The caller's share of the lock's node.
+    share: Arc<Share>,
+    level: Arc<Level>,
+    /// Whether the new guard waits for a level inside `level`, instead of sharing it.
+    is_nested: bool,
 }
 
 impl QueueLock {
@@ -67,6 +79,10 @@ impl QueueLock {
         self.queue.path()
     }
 
+    pub(super) fn kind(&self) -> LockKind {
+        self.lock.kind
+    }
+
     fn info(&self) -> LockInfo<'_> {
         LockInfo {
             kind: match self.lock.kind {
@@ -84,40 +100,51 @@ impl QueueLock {
     }
 
     pub(super) fn acquire(&self) -> BoxFuture<'_, Result<Guard, Error>> {
-        Box::pin(async move {
-            let _pending = self.begin_acquire().await?;
-            if reentrancy::count_enclosing(|share| self.waits_for(share)) > 0 && !self.can_reenter()
-            {
-                let hint = "a leader's job or a mutex with other lock names cannot be reentered; \
-                            make this call outside it";
-                return Err(self.error(LockError::WouldDeadlock).with_hint(hint));
-            }
-            let timeout = WaitTimeout::default();
-            let join_queue = || contender::acquire(&self.queue, &timeout);
-            let guard = self.attempt(&timeout, join_queue).await?;
-            Ok(guard.expect("an untimed wait does not time out"))
-        })
+        self.acquire_with(None, WaitMode::Forever)
     }
 
     pub(super) fn acquire_timeout(&self, timeout: Duration) -> BoxFuture<'_, Result<Guard, Error>> {
-        Box::pin(async move {
-            let _pending = self.begin_acquire().await?;
-            let (queue, timeout) = (&self.queue, WaitTimeout::new(timeout));
-            let attempt = self.attempt(&timeout, || contender::acquire(queue, &timeout));
-            timeout
-                .wait(&queue.client, queue.path.as_str(), attempt)
-                .await
-        })
+        self.acquire_with(None, WaitMode::Timeout(timeout))
     }
 
     pub(super) fn try_acquire(&self) -> Operation<'_, Guard> {
-        Operation::read(&self.queue.user_client, self.queue.path.as_str(), async {
-            let _pending = self.begin_acquire().await?;
-            let timeout = WaitTimeout::new(Duration::ZERO);
-            let guard = self.attempt(&timeout, || contender::try_acquire(&self.queue));
-            let timed_out = || Error::timed_out(self.path(), Duration::ZERO);
-            guard.await?.ok_or_else(timed_out)
-        })
+        let attempt = self.acquire_with(None, WaitMode::NoWait);
+        Operation::read(&self.queue.user_client, self.queue.path.as_str(), attempt)
+    }
+
+    /// Acquires the lock. `own` is the guard that the calling handle has for the other side of a
+    /// read-write lock.
+    pub(super) fn acquire_with<'a>(
+        &'a self,
+        own: Option<&'a Guard>,
+        mode: WaitMode,
+    ) -> BoxFuture<'a, Result<Guard, Error>> {
+        let queue = &self.queue;
+        match mode {
+            WaitMode::Forever => Box::pin(async move {
+                if reentrancy::count_enclosing(|share| self.waits_for(share)) > 0
+                    && self.reentry(own)?.is_none()
+                {
+                    let hint = "a leader's job or a mutex with other lock names cannot be \
+                                reentered; make this call outside it";
+                    return Err(self.error(LockError::WouldDeadlock).with_hint(hint));
+                }
+                let timeout = WaitTimeout::default();
+                let guard = self.attempt(own, &timeout, || contender::acquire(queue, &timeout));
+                Ok(guard.await?.expect("an untimed wait does not time out"))
+            }),
+            WaitMode::Timeout(timeout) => Box::pin(async move {
+                let timeout = WaitTimeout::new(timeout);
+                let attempt = self.attempt(own, &timeout, || contender::acquire(queue, &timeout));
+                (timeout.wait(&queue.client, queue.path.as_str(), attempt)).await
+            }),
+            WaitMode::NoWait => Box::pin(async move {
+                let timeout = WaitTimeout::new(Duration::ZERO);
+                let guard = self.attempt(own, &timeout, || contender::try_acquire(queue));
+                let timed_out = || Error::timed_out(self.path(), Duration::ZERO);
+                guard.await?.ok_or_else(timed_out)
+            }),
+        }
     }
 
     /// Returns whether a new contender would queue behind `share`.
@@ -125,20 +152,11 @@ impl QueueLock {
         self.queue.contains(&self.location, share)
     }
 
-    async fn begin_acquire(&self) -> Result<Option<reentrancy::Pending>, Error> {
-        let is_writer = |share: &Share| self.held_kind(share) == Some(LockKind::Write);
-        // Readers need not exclude each other.
-        if self.lock.kind == LockKind::Read && reentrancy::held(is_writer).shares.is_empty() {
-            return Ok(None);
-        }
-        let pending = reentrancy::begin_acquire(&self.location).await;
-        pending.map_err(|error| self.error(error))
-    }
-
     /// Reenters the lock if the caller holds it, and otherwise runs `join_queue`. Returns `None` on
     /// timeout.
     async fn attempt<F>(
         &self,
+        own: Option<&Guard>,
         timeout: &WaitTimeout,
         join_queue: impl FnOnce() -> F,
     ) -> Result<Option<Guard>, Error>
@@ -146,8 +164,8 @@ impl QueueLock {
         F: Future<Output = Result<Option<Hold>, AttemptError>>,
     {
         coop::consume_budget().await;
-        if self.can_reenter() {
-            return Box::pin(self.reenter(timeout)).await;
+        if let Some(reentry) = self.reentry(own)? {
+            return Box::pin(self.reenter(reentry, timeout)).await;
         }
         // The wait is large. Boxing it keeps deeply nested calls from overflowing the stack.
         let wait = Box::pin(async {
@@ -171,11 +189,10 @@ impl QueueLock {
         let hold = hold.map_err(|error| {
             Error::from_attempt(self.path(), error).with_outcome(Outcome::NotDone)
         })?;
-        let level = Level::outermost(self.lock.kind != LockKind::Read);
-        Ok(hold.map(|hold| self.first_guard(hold, level)))
+        Ok(hold.map(|hold| self.first_guard(hold, Arc::default())))
     }
 
-    fn error(&self, error: LockError) -> Error {
+    pub(super) fn error(&self, error: LockError) -> Error {
         Error::new(self.queue.path.as_str(), ErrorKind::Lock(error))
     }
 
@@ -191,62 +208,87 @@ impl QueueLock {
         (self.location == share.grant.location && is_same_lock).then_some(held.kind)
     }
 
-    /// Returns whether an enclosing guard or `reentrant` scope holds either side of this lock.
-    fn can_reenter(&self) -> bool {
-        let held = reentrancy::held(|share| self.held_kind(share).is_some());
-        !held.shares.is_empty()
+    /// Decides how the caller reenters the lock. Returns `None` if it must join the queue.
+    pub(super) fn reentry(&self, own: Option<&Guard>) -> Result<Option<Reentry>, Error> {
+        let own = own.map(|guard| &guard.shares()[0]);
+        let enclosing = reentrancy::enclosing(|share| self.held_kind(share).is_some());
+        if own.is_none() && enclosing.is_empty() {
+            return Ok(None);
+        }
+        let granted = (enclosing.iter())
+            .filter(|(share, nesting)| *nesting == Nesting::Called || !share.is_exclusive());
+        let held = Vec::from_iter(own.into_iter().chain(granted.map(|(share, _)| share)));
+        if held.is_empty() {
+            let hint = "a task from Guard::spawn or spawn_blocking keeps this lock, but runs \
+                        beside its parent and does not reenter it; pass the guard down instead of \
+                        acquiring again, or opt in with guard.run inside the task";
+            return Err(self.error(LockError::WouldDeadlock).with_hint(hint));
+        }
+        let is_same_side = |share: &Share| self.held_kind(share) == Some(self.lock.kind);
+        let same_side = held.iter().find(|share| is_same_side(share));
+        let exclusive = held.iter().find(|share| share.is_exclusive());
+        let Some(share) = same_side.or(exclusive) else {
+            return Err(self.error(LockError::UpgradeWouldDeadlock));
+        };
+        let mut enclosing = enclosing.iter().map(|(share, _)| share);
+        let level = deepest(enclosing.clone().chain(own));
+        // Both sides of a handle share one level, unless its read guard excludes nothing here.
+        let shared_level = own.filter(|own| {
+            own.is_exclusive() || enclosing.all(|share| share.level.depth < own.level.depth)
+        });
+        Ok(Some(Reentry {
+            share: Arc::clone(share),
+            level: Arc::clone(shared_level.map_or(level, |own| &own.level)),
+            // Readers exclude each other only while they are nested in the write lock.
+            is_nested: exclusive.is_some() && shared_level.is_none(),
+        }))
     }
 
     /// Reenters the lock, after waiting for concurrent nested acquisitions. Returns `None` on
     /// timeout.
-    ///
-    /// A suspended lock is reentered too. Its node may still exist, and would block a new one.
-    async fn reenter(&self, timeout: &WaitTimeout) -> Result<Option<Guard>, Error> {
-        let held = reentrancy::held(|share| self.held_kind(share).is_some());
-        let mut shares = held.shares.iter();
-        let same_side = shares.find(|share| self.held_kind(share) == Some(self.lock.kind));
-        let exclusive = held.shares.iter().find(|share| share.is_exclusive());
-        let Some(share) = same_side.or(exclusive) else {
-            return Err(self.error(LockError::UpgradeWouldDeadlock));
-        };
-        let mut level = Arc::clone(deepest(&held.shares));
-        // Readers exclude each other only while they are nested in the write lock.
-        if exclusive.is_some() {
-            // That work may run until the scope ends it, so the scope must not wait for it.
-            if level.has_counted_work() && reentrancy::is_in_scope() {
-                return Err(self.error(LockError::ConcurrentWork));
-            }
-            let outer = Guard::from_shares(self.path(), vec![Arc::clone(share)]);
+    async fn reenter(
+        &self,
+        reentry: Reentry,
+        timeout: &WaitTimeout,
+    ) -> Result<Option<Guard>, Error> {
+        let (share, mut level) = (reentry.share, reentry.level);
+        if reentry.is_nested {
+            let outer = Guard::from_shares(self.path(), vec![Arc::clone(&share)]);
             let (depth, is_untimed) = (level.depth + 1, timeout.is_unlimited());
-            let inner = tokio::select! {
+            level = tokio::select! {
                 biased;
                 inner = level.enter() => inner,
-                // The error is returned below.
-                _ = outer.lost() => Level::outermost(false),
+                loss = outer.lost() => return Err(self.reentered_lost(&share, loss)),
                 () = timeout.expired() => return Ok(None),
                 never = self.location.warn_of_self_wait(depth, is_untimed) => never,
             };
-            if !held.is_counted {
-                level = inner;
-            }
         }
-        let watcher = share.hold().watcher();
-        if let LockState::Lost(loss) = watcher.state() {
-            let error = Error::lost(self.path(), loss);
-            let error = error.with_loss_detail(&watcher.client, watcher.session);
-            return Err(error.with_hint("drop its guards, then acquire it again"));
-        }
-        if same_side.is_none()
-            && let Some(reader) = Box::pin(self.downgrade(share)).await?
+        self.check_not_lost(&share)?;
+        if self.held_kind(&share) != Some(self.lock.kind)
+            && let Some(reader) = Box::pin(self.downgrade(&share)).await?
         {
             return Ok(Some(self.first_guard(reader, level)));
         }
         let (grant, view) = (Arc::clone(&share.grant), Arc::clone(&self.lock));
         let share = Share::acquired(grant, level, Some(view));
-        if !held.is_counted {
-            reentrancy::record(&share);
-        }
         Ok(Some(Guard::from_shares(self.path(), vec![share])))
+    }
+
+    /// Checks that `share` can be reentered.
+    ///
+    /// A suspended lock can be. Its node may still exist, and would block a new one.
+    pub(super) fn check_not_lost(&self, share: &Share) -> Result<(), Error> {
+        match share.hold().watcher().state() {
+            LockState::Lost(loss) => Err(self.reentered_lost(share, loss)),
+            _ => Ok(()),
+        }
+    }
+
+    fn reentered_lost(&self, share: &Share, loss: LossReason) -> Error {
+        let watcher = share.hold().watcher();
+        Error::lost(self.path(), loss)
+            .with_loss_detail(&watcher.client, watcher.session)
+            .with_hint("release every earlier acquisition, then acquire it again")
     }
 
     /// Acquires this read lock at the queue position of `writer`. Returns `None` if the position
@@ -265,197 +307,11 @@ impl QueueLock {
             hold,
             location: self.location.clone(),
             lock: Some(Arc::clone(&self.lock)),
+            latch: None,
         });
-        let share = Share::acquired(grant, level, None);
-        reentrancy::record(&share);
-        Guard::from_shares(self.path(), vec![share])
+        Guard::from_shares(self.path(), vec![Share::acquired(grant, level, None)])
     }
 }
-
-/// Runs `work` in `section`.
-///
-/// This is compiled for each call site, so it is a hand-written future that does as little as
-/// possible. The box also keeps the future's size from multiplying with each nested call.
-pub(super) fn with_lock<W: IntoFuture>(
-    section: Section<'_>,
-    work: impl FnOnce(Guard) -> W,
-) -> impl Future<Output = Result<W::Output, Error>> {
-    WithLock {
-        work: Some(Box::pin(async { work(reentrancy::current_guard()).await })),
-        pending: Pending {
-            section,
-            result: None,
-        },
-    }
-}
-
-struct WithLock<'a, F, T> {
-    /// Dropped first, because the section holds the lock.
-    work: Option<Pin<Box<F>>>,
-    pending: Pending<'a, T>,
-}
-
-impl<F, T> Unpin for WithLock<'_, F, T> {}
-
-impl<F: Future<Output = T>, T> Future for WithLock<'_, F, T> {
-    type Output = Result<T, Error>;
-
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let this = self.get_mut();
-        if let Some(work) = &mut this.work {
-            ready!(this.pending.poll_work(cx, work.as_mut()));
-            this.work = None;
-        }
-        this.pending.poll_release(cx)
-    }
-}
-
-/// A section, and the result that it returns after the release.
-struct Pending<'a, T> {
-    result: Option<Result<T, Error>>,
-    section: Section<'a>,
-}
-
-impl<T> Pending<'_, T> {
-    fn poll_work(
-        &mut self,
-        cx: &mut Context<'_>,
-        work: Pin<&mut dyn Future<Output = T>>,
-    ) -> Poll<()> {
-        self.result = Some(ready!(poll_supervised(&mut self.section, cx, work)));
-        Poll::Ready(())
-    }
-
-    fn poll_release(&mut self, cx: &mut Context<'_>) -> Poll<Result<T, Error>> {
-        ready!(self.section.poll_release(cx));
-        Poll::Ready(self.result.take().expect("polled after completion"))
-    }
-}
-
-/// The progress of a critical section.
-pub(super) enum Section<'a> {
-    Acquiring(BoxFuture<'a, Result<Guard, Error>>),
-    Running(Guard, Runner),
-    Releasing(BoxFuture<'static, ()>),
-    Done,
-}
-
-impl Supervisor for Section<'_> {
-    fn poll(&mut self, cx: &mut Context<'_>, work: PollWork<'_>) -> Poll<Result<(), Error>> {
-        if let Self::Acquiring(acquire) = self {
-            let _uncounted = reentrancy::enter_uncounted();
-            let guard = ready!(acquire.as_mut().poll(cx))?;
-            let runner = Runner::new(&guard);
-            *self = Self::Running(guard, runner);
-        }
-        // Moved out during the poll, so that a panic in the work releases the lock.
-        let Self::Running(guard, mut runner) = std::mem::replace(self, Self::Done) else {
-            panic!("`with_lock` polled after a panic");
-        };
-        let poll = runner.poll(cx, work);
-        *self = Self::Running(guard, runner);
-        poll
-    }
-}
-
-impl Section<'_> {
-    fn poll_release(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if let Self::Running(guard, _) = self
-            && guard.is_held()
-        {
-            *self = Self::Releasing(Box::pin(release(guard.clone())));
-        }
-        if let Self::Releasing(release) = self {
-            ready!(release.as_mut().poll(cx));
-        }
-        *self = Self::Done;
-        Poll::Ready(())
-    }
-}
-
-async fn release(guard: Guard) {
-    if let Err(error) = guard.release().timeout(RELEASE_WAIT).await {
-        let path = error.path();
-        if error.is_unreachable() {
-            tracing::debug!(path, %error, "releasing the lock in the background");
-        } else {
-            tracing::warn!(path, %error, "failed to release the lock after its work ended");
-        }
-    }
-}
-
-/// Implements `with_lock` and its variants in terms of the type's `acquire` methods.
-macro_rules! scoped_locking {
-    ($type:ty) => {
-        impl $type {
-            /// Calls [`acquire`](Self::acquire), runs `work` as [`Guard::run`](crate::Guard::run)
-            /// does, and releases the guard.
-            ///
-            /// `work` receives a clone of the guard, so releasing that early has no effect. Use it
-            /// to [spawn](crate::Guard::spawn) tasks or to run
-            /// [blocking code](crate::Guard::spawn_blocking).
-            ///
-            /// Once `work` has finished, its output is returned even if the release fails. The call
-            /// waits up to a second for the release, which then continues in the background.
-            ///
-            /// # Errors
-            ///
-            /// The errors of [`acquire`](Self::acquire) and [`Guard::run`](crate::Guard::run). The
-            /// [outcome](crate::Error::outcome) is `NotDone` if `work` was not called, and
-            /// `Unknown` otherwise.
-            ///
-            /// # Cancellation
-            ///
-            /// Dropping the future drops `work` or its output. The guard is released in the
-            /// background, once any work spawned through it has stopped.
-            pub fn with_lock<F, W>(
-                &self,
-                work: F,
-            ) -> impl Future<Output = Result<W::Output, crate::error::Error>>
-            where
-                F: FnOnce(crate::guard::Guard) -> W,
-                W: IntoFuture,
-            {
-                super::lock::with_lock(self.section(None), work)
-            }
-
-            /// Like [`with_lock`](Self::with_lock), but waits only as long as
-            /// [`acquire_timeout`](Self::acquire_timeout).
-            ///
-            /// The timeout never applies to `work`. In contrast, `tokio::time::timeout` around
-            /// `with_lock` can cut the work short. With a zero timeout, `work` runs only if the
-            /// lock is free.
-            ///
-            /// # Errors
-            ///
-            /// The errors of [`acquire_timeout`](Self::acquire_timeout) and
-            /// [`Guard::run`](crate::Guard::run).
-            ///
-            /// # Cancellation
-            ///
-            /// Same as [`with_lock`](Self::with_lock).
-            pub fn with_lock_timeout<F, W>(
-                &self,
-                timeout: std::time::Duration,
-                work: F,
-            ) -> impl Future<Output = Result<W::Output, crate::error::Error>>
-            where
-                F: FnOnce(crate::guard::Guard) -> W,
-                W: IntoFuture,
-            {
-                super::lock::with_lock(self.section(Some(timeout)), work)
-            }
-
-            fn section(&self, timeout: Option<std::time::Duration>) -> super::lock::Section<'_> {
-                super::lock::Section::Acquiring(match timeout {
-                    None => Box::pin(self.acquire()),
-                    Some(timeout) => Box::pin(self.acquire_timeout(timeout)),
-                })
-            }
-        }
-    };
-}
-pub(super) use scoped_locking;
 
 /// Implements the methods common to all locks and semaphores.
 ///
@@ -463,7 +319,7 @@ pub(super) use scoped_locking;
 /// acquired, such as "a lease". `$who` begins the summary line of the `participants` method.
 macro_rules! acquiring {
     ($type:ty, $what:literal, $who:literal) => {
-        $crate::locks::lock::scoped_locking!($type);
+        $crate::locks::section::scoped_locking!($type);
 
         impl $type {
             /// Returns the path under which contenders create their nodes.
@@ -492,9 +348,8 @@ macro_rules! acquiring {
             /// * [`UpgradeWouldDeadlock`](crate::error::LockError::UpgradeWouldDeadlock) if the
             ///   call is for a write lock and the caller holds only the read lock.
             /// * [`WouldDeadlock`](crate::error::LockError::WouldDeadlock) if the caller is the
-            ///   work of a guard that blocks it and cannot be reentered. Timed calls just time out.
-            /// * The errors for [concurrency](crate::locks::reentrant#concurrency) inside
-            ///   `reentrant`.
+            ///   work of a guard that blocks it and cannot be reentered. Timed calls just time out,
+            ///   except in a [task](crate::Guard::spawn) that keeps the same mutex or write lock.
             ///
             /// # Panics
             ///

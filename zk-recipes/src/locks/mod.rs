@@ -2,8 +2,8 @@
 //!
 //! * [`InterProcessMutex`] is a fair, reentrant mutex. Code inside
 //!   [`with_lock`](InterProcessMutex::with_lock) or [`Guard::run`](crate::Guard::run) can acquire
-//!   the same lock again, at any depth. [`reentrant`] lets code that is ported from Curator call
-//!   `acquire` twice in a row. See [Reentrancy](InterProcessMutex#reentrancy).
+//!   the same lock again, at any depth. A [`LockHandle`] lets code that is ported from Curator
+//!   call `acquire` twice in a row. See [Reentrancy](InterProcessMutex#reentrancy).
 //! * [`KeyedMutex`] provides one mutex for each account, file name or other key.
 //! * [`InterProcessReadWriteLock`] admits many readers or one writer.
 //! * [`InterProcessSemaphoreV2`] limits the number of concurrent holders.
@@ -15,6 +15,7 @@
 //! [`Guard`](crate::Guard). [`participants`](InterProcessMutex::participants) lists the holders and
 //! waiters, and [`explain`](InterProcessMutex::explain) returns a printable report.
 
+mod handle;
 pub(crate) mod keyed;
 mod leases;
 mod lock;
@@ -22,8 +23,10 @@ mod multi;
 mod mutex;
 mod read_write;
 mod revocation;
+mod section;
 mod semaphore;
 
+pub use handle::{LockHandle, ReadWriteHandle};
 pub use keyed::KeyedMutex;
 pub use leases::LeaseCount;
 pub use multi::{InterProcessMultiLock, LockMember, MultiLockBuilder};
@@ -31,7 +34,6 @@ pub use mutex::{InterProcessMutex, MutexBuilder};
 pub use read_write::{InterProcessReadWriteLock, ReadLock, ReadWriteLockBuilder, WriteLock};
 pub use revocation::Revoker;
 
-pub use crate::guard::reentrancy::reentrant;
 pub use crate::guard::revocations::REVOKE_MESSAGE;
 
 pub use semaphore::{InterProcessSemaphoreMutex, InterProcessSemaphoreV2, SemaphoreBuilder};

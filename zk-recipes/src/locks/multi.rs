@@ -1,7 +1,6 @@
 //! `InterProcessMultiLock`, which manages several locks as a single lock.
 //!
-//! The member locks are acquired in order and released in reverse order. The multi-lock creates no
-//! additional nodes.
+//! The member locks are acquired one at a time. The multi-lock creates no additional nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,9 +11,10 @@ use zk_client::__private::BoxFuture;
 use zk_proto::ZPath;
 
 use super::leases::Semaphore;
-use super::lock::{QueueLock, scoped_locking};
+use super::lock::QueueLock;
 use super::mutex::InterProcessMutex;
 use super::read_write::{ReadLock, WriteLock};
+use super::section::scoped_locking;
 use super::semaphore::{InterProcessSemaphoreMutex, InterProcessSemaphoreV2};
 use crate::contender::participant::Participant;
 use crate::contender::wait_queue::WaitQueue;
@@ -138,7 +138,7 @@ async fn release_partial(held: Guard) -> Result<(), Error> {
 ///
 /// let from = InterProcessMutex::new(&client, "/accounts/1")?;
 /// let to = InterProcessMutex::new(&client, "/accounts/2")?;
-/// let both = InterProcessMultiLock::builder().lock(&from).lock(&to).build()?;
+/// let both = InterProcessMultiLock::builder().lock(&from).lock(&to).sorted().build()?;
 /// let guard = both.acquire().await?;
 /// assert!(to.try_acquire().await.is_err_and(|error| error.is_timed_out()));
 /// guard.release().await?;
@@ -146,9 +146,9 @@ async fn release_partial(held: Guard) -> Result<(), Error> {
 /// # Ok(()) }
 /// ```
 ///
-/// The locks are acquired in the order they were added. Use the same order in every process, for
-/// example by sorting on path. Two clients that acquire the same locks in opposite orders can
-/// deadlock.
+/// Two clients that acquire the same locks in opposite orders can deadlock, which
+/// [`sorted`](MultiLockBuilder::sorted) prevents. By default, as in Curator, the locks are acquired
+/// in the order they were added.
 ///
 /// A single [`Guard`] holds all the locks. The guard is lost as soon as any one of the locks is
 /// lost.
@@ -158,13 +158,15 @@ async fn release_partial(held: Guard) -> Result<(), Error> {
 /// can reenter any member. Semaphores are never reentered.
 ///
 /// Each lock has its own fencing token. [`fencing_tokens`](Guard::fencing_tokens) returns all the
-/// tokens in acquisition order. [`fencing_token`](Guard::fencing_token) returns only the last
-/// lock's token, so do not pass it to a resource protected by one of the other locks.
+/// tokens in the order that the locks were added. [`fencing_token`](Guard::fencing_token) returns
+/// only the last one, so do not pass it to a resource protected by one of the other locks.
 /// [`fenced_multi`](Guard::fenced_multi) checks every lock, so it works only if all the locks are
 /// on the same ensemble.
 #[derive(Clone, Debug)]
 pub struct InterProcessMultiLock {
     members: Arc<[LockMember]>,
+    /// The indexes of the members, in acquisition order.
+    order: Arc<[usize]>,
 }
 
 scoped_locking!(InterProcessMultiLock);
@@ -174,6 +176,7 @@ scoped_locking!(InterProcessMultiLock);
 #[must_use = "a builder does nothing until `build` is called"]
 pub struct MultiLockBuilder {
     members: Vec<LockMember>,
+    is_sorted: bool,
 }
 
 impl MultiLockBuilder {
@@ -185,6 +188,15 @@ impl MultiLockBuilder {
         self
     }
 
+    /// Acquires the locks in the order of their paths, whatever order they were added in.
+    ///
+    /// Sorted multi-locks cannot deadlock with each other, unless the caller already holds a lock
+    /// that sorts after one that it needs. Java programs that share the locks must sort them too.
+    pub fn sorted(mut self) -> Self {
+        self.is_sorted = true;
+        self
+    }
+
     /// Builds the multi-lock without contacting the server.
     ///
     /// # Errors
@@ -192,8 +204,13 @@ impl MultiLockBuilder {
     /// Returns [`InvalidArgument`](ErrorKind::InvalidArgument) if no locks were added, if two locks
     /// have the same path, or if the locks were created from clients with different root paths.
     pub fn build(self) -> Result<InterProcessMultiLock, Error> {
+        let mut order = Vec::from_iter(0..self.members.len());
+        if self.is_sorted {
+            order.sort_by_key(|index| self.members[*index].path().as_str());
+        }
         let lock = InterProcessMultiLock {
             members: self.members.into(),
+            order: order.into(),
         };
         let invalid = |reason| Err(Error::new(lock.paths(), ErrorKind::InvalidArgument(reason)));
         let Some((first, others)) = lock.members.split_first() else {
@@ -223,7 +240,7 @@ impl InterProcessMultiLock {
         MultiLockBuilder::default()
     }
 
-    /// Returns the member locks in acquisition order.
+    /// Returns the member locks in the order they were added.
     pub fn members(&self) -> &[LockMember] {
         &self.members
     }
@@ -302,10 +319,17 @@ impl InterProcessMultiLock {
     fn acquire_all(&self, mode: WaitMode) -> BoxFuture<'_, Result<Guard, Error>> {
         Box::pin(async move {
             let paths = self.paths();
+            // Do not wait for one member if another is certain to be refused.
+            for member in &*self.members {
+                if let Member::Queue(lock) = &member.0 {
+                    lock.reentry(None)?;
+                }
+            }
             loop {
-                let mut held = None::<Guard>;
-                for member in &*self.members {
-                    let acquire = member.acquire(mode);
+                // The guard of the members so far, and their indexes in ascending order.
+                let (mut held, mut indexes) = (None::<Guard>, Vec::new());
+                for &index in &*self.order {
+                    let acquire = self.members[index].acquire(mode);
                     let next = match &held {
                         None => acquire.await,
                         Some(held) => tokio::select! {
@@ -314,9 +338,14 @@ impl InterProcessMultiLock {
                             next = acquire => next,
                         },
                     };
+                    let position = indexes.partition_point(|earlier| *earlier < index);
+                    indexes.insert(position, index);
                     held = Some(match (held, next) {
                         (None, Ok(next)) => next,
-                        (Some(held), Ok(next)) => held.merge(next, &paths),
+                        (Some(held), Ok(next)) => {
+                            let (before, after) = held.shares().split_at(position);
+                            Guard::from_shares(&paths, [before, next.shares(), after].concat())
+                        }
                         (Some(held), Err(error)) if error.is_timed_out() => {
                             release_partial(held).await?;
                             return Err(error);
@@ -326,9 +355,9 @@ impl InterProcessMultiLock {
                 }
                 let held = held.expect("a multi-lock has at least one member");
                 let mut is_lost = false;
-                for (member, share) in self.members.iter().zip(held.shares()) {
+                for (index, share) in indexes.into_iter().zip(held.shares()) {
                     if let LockState::Lost(loss) = share.hold().watcher().state() {
-                        if member.queue().fail_on_session_loss {
+                        if self.members[index].queue().fail_on_session_loss {
                             return Err(Error::lost(paths, loss));
                         }
                         is_lost = true;

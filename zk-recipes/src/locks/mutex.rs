@@ -5,11 +5,12 @@
 
 use zk_client::{Client, IntoPath};
 
+use super::handle::LockHandle;
 use super::lock::{QueueLock, acquiring, queueing_options};
 use crate::contender::order::{LOCK_NAME, QueueRules, Role};
 use crate::contender::wait_queue::{QueueOptions, WaitQueue};
 use crate::error::Error;
-use crate::guard::reentrancy::LockKind;
+use crate::guard::share::LockKind;
 
 fn mutex_rules(name: impl Into<String>) -> QueueRules {
     QueueRules::new(Role::exclusive(name)).reject_other_recipes()
@@ -45,8 +46,8 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 ///
 /// # Reentrancy
 ///
-/// **A guard excludes everything except the code inside its [`run`](crate::Guard::run) or
-/// [`with_lock`](Self::with_lock).** That code can acquire the lock again, without a request:
+/// **Reentry follows the call stack.** Code that is called inside [`with_lock`](Self::with_lock) or
+/// [`Guard::run`](crate::Guard::run) can acquire the lock again, without a request:
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -74,18 +75,16 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 /// * This works at any depth, with every method that acquires the lock, and through any instance
 ///   with the same client, server-side path and lock names. Clones and namespace views of a client
 ///   count as the same client.
-/// * It applies only while the work is being polled. Other futures in the same task wait for the
-///   lock, and so do tasks from `tokio::spawn`. Use [`Guard::spawn`](crate::Guard::spawn) to let a
-///   task in.
+/// * Other futures in the same task wait for the lock, and so do tasks from `tokio::spawn`. A task
+///   from [`Guard::spawn`](crate::Guard::spawn) would wait for itself, so its call fails at once.
 /// * The rule also applies to the nested guard, so concurrent nested acquisitions, as in `join!`,
-///   exclude each other.
+///   exclude each other. They cannot exclude the holder's own code, if that runs beside them.
 /// * The lock is released when its last guard is released or dropped, in any order.
 /// * Reentering a lost lock fails with [`Lost`](crate::error::ErrorKind::Lost).
 ///
 /// Merely owning a guard is not enough, because two calls in a row look the same as two branches of
-/// a `join!`. To call `acquire` twice in a row, as Java code does, declare that the calls belong to
-/// one thread with [`reentrant`](crate::locks::reentrant). Without it, the second call waits
-/// forever, as with tokio's mutex, and logs a warning after five seconds.
+/// a `join!`. The second call waits forever, as with tokio's mutex, and logs a warning after five
+/// seconds. To call `acquire` twice in a row, as Java code does, use a [`handle`](Self::handle).
 ///
 /// # Other recipes on the same path
 ///
@@ -231,6 +230,11 @@ impl InterProcessMutex {
             rules: mutex_rules(LOCK_NAME),
             options: QueueOptions::default(),
         }
+    }
+
+    /// Returns a new handle, which counts its acquisitions of this mutex as one Java thread does.
+    pub fn handle(&self) -> LockHandle {
+        LockHandle::new(&self.lock)
     }
 
     /// Returns whether a new contender would queue behind `guard`.

@@ -8,12 +8,13 @@ use std::sync::Arc;
 use zk_client::{Client, IntoPath};
 use zk_proto::ZPath;
 
+use super::handle::ReadWriteHandle;
 use super::lock::{QueueLock, acquiring, queueing_options};
 use crate::contender::order::{QueueRules, READER_NAME, Role, WRITER_NAME};
 use crate::contender::wait_queue::{QueueOptions, WaitQueue};
 use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::Guard;
-use crate::guard::reentrancy::LockKind;
+use crate::guard::share::LockKind;
 use crate::operation::Operation;
 
 /// A fair distributed lock that is held by either many readers or one writer.
@@ -48,7 +49,8 @@ use crate::operation::Operation;
 /// # Reentrancy, downgrading and upgrading
 ///
 /// Both locks are [reentrant](crate::InterProcessMutex#reentrancy), and a writer can also acquire
-/// the read lock. A reader reenters even if a writer is waiting.
+/// the read lock. A reader reenters even if a writer is waiting. To call `acquire` twice in a row,
+/// as Java code does, use a [`handle`](Self::handle).
 ///
 /// A writer can become a reader by calling [`downgrade`](Self::downgrade), or by acquiring the read
 /// lock reentrantly and keeping that guard. Either way, the read lock gets its own node and keeps
@@ -174,6 +176,11 @@ impl InterProcessReadWriteLock {
     #[doc(alias = "writeLock")]
     pub fn write_lock(&self) -> &WriteLock {
         &self.write
+    }
+
+    /// Returns a new handle, which counts its acquisitions of both locks as one Java thread does.
+    pub fn handle(&self) -> ReadWriteHandle {
+        ReadWriteHandle::new(&self.read.lock, &self.write.lock)
     }
 
     /// Atomically downgrades a write lock to a read lock.

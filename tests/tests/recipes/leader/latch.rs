@@ -55,8 +55,8 @@ async fn leadership_is_held_until_latch_is_closed_and_guards_are_released() {
     let first = start_latch(&client, &fixture, "first");
     let term = ok(first.leadership()).await;
     let second = join_at(&client, &fixture, "second", 1).await;
-    // Releasing a guard does not end the term while the latch is open.
-    term.release().await.unwrap();
+    // Dropping a guard does not end the term while the latch is open.
+    drop(term);
     let term = ok(first.leadership()).await;
     let (mut changes, token) = (first.state_changes(), term.fencing_token());
     assert_eq!(changes.next().await, Some(LeaderState::Leading(token)));
@@ -75,6 +75,41 @@ async fn leadership_is_held_until_latch_is_closed_and_guards_are_released() {
     assert!(next.fencing_token() > token);
     drop((next, second));
     fixture.wait_clean(&client).await;
+}
+
+#[tokio::test]
+async fn releasing_a_guard_resigns_its_term_and_no_later_one() {
+    let (fixture, client) = setup("leader-release").await;
+    let first = start_latch(&client, &fixture, "first");
+    let term = ok(first.leadership()).await;
+    let second = join_at(&client, &fixture, "second", 1).await;
+    let (mut changes, token) = (first.state_changes(), term.fencing_token());
+    assert_eq!(changes.next().await, Some(LeaderState::Leading(token)));
+    let node = term.path().to_owned();
+    ok(term.release()).await;
+    assert!(!first.is_leading());
+    assert_eq!(client.exists(&node).await.unwrap(), None);
+    let reason = LossReason::Resigned;
+    assert_eq!(
+        changes.next().await,
+        Some(LeaderState::Lost { token, reason })
+    );
+
+    // Other guards of the term are told to stop, and the successor waits for them.
+    let (term, other) = (ok(second.leadership()).await, ok(second.leadership()).await);
+    wait_position(&first, 1).await;
+    ok(term.release()).await;
+    assert!(fails(other.run(async {})).await.is_lost());
+    assert!(!first.is_leading() && !second.is_leading());
+    ok(other.release()).await;
+
+    ok(second.close()).await;
+    let stale = ok(first.leadership()).await;
+    client.delete(stale.path()).await.unwrap();
+    with_timeout(stale.lost()).await;
+    let current = ok(first.leadership()).await;
+    assert!(fails(stale.release()).await.is_lost());
+    assert!(current.is_held() && first.is_leading());
 }
 
 #[tokio::test]

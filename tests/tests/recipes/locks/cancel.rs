@@ -15,7 +15,7 @@ use tests::recipe::LockKind;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, holder, participant_paths};
 use zk_client::Client;
 use zk_recipes::InterProcessMutex;
-use zk_recipes::locks::{Revoker, reentrant};
+use zk_recipes::locks::Revoker;
 
 use super::helpers::{
     acquire_and_release, alive_tasks, cancel_at_each_poll, completes_within, setup_for,
@@ -115,14 +115,20 @@ async fn acquire_timeout_leaks_nothing_if_cancelled_or_timed_out() {
 }
 
 #[tokio::test]
-async fn reentrant_scope_can_acquire_again_after_canceled_acquire() {
-    let scenario = Scenario::new("scope").await;
-    let mutex = scenario.mutex();
-    let acquire = async || mutex.acquire().await.unwrap();
-    reentrant(cancel_everywhere(acquire, async || {
-        scenario.wait_no_leaks().await
-    }))
-    .await;
+async fn canceled_acquire_leaves_a_handles_count_unchanged() {
+    let scenario = Scenario::new("handle").await;
+    let mut lock = scenario.mutex().handle();
+    for polls in 1.. {
+        let is_acquired = completes_within(polls, lock.acquire()).await;
+        assert_eq!(lock.count(), u64::from(is_acquired));
+        if is_acquired {
+            break;
+        }
+        scenario.wait_no_leaks().await;
+    }
+    drop(lock.release());
+    assert_eq!(lock.count(), 0);
+    scenario.wait_no_leaks().await;
 }
 
 /// When two `try_acquire` calls race, the loser deletes its node. Canceling the loser during that

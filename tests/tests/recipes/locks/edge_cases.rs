@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use zk_client::{Client, Perms, SessionState};
 use zk_proto::{Acl, OpCode};
 use zk_recipes::guard::{LockState, LossReason};
-use zk_recipes::locks::{REVOKE_MESSAGE, Revoker, reentrant};
+use zk_recipes::locks::{REVOKE_MESSAGE, Revoker};
 use zk_recipes::{Error, InterProcessMutex};
 
 use super::helpers::{
@@ -83,16 +83,18 @@ async fn curator_376_lock_is_always_released_when_tasks_share_an_instance() {
     let (exclusion, mut tasks) = (Exclusion::default(), JoinSet::new());
     let mutex = fixture.mutex(&client);
     for _ in 0..8 {
-        let (mutex, exclusion) = (mutex.clone(), exclusion.clone());
-        tasks.spawn(reentrant(async move {
+        let (mut lock, exclusion) = (mutex.handle(), exclusion.clone());
+        tasks.spawn(async move {
             for round in 0..10 {
-                let outer = mutex.acquire().await.unwrap();
-                let inner = mutex.acquire().await.unwrap();
-                drop(outer);
-                exclusion.visit(inner.fencing_token(), 1).await;
-                release_or_drop(inner, round % 2 == 1).await;
+                lock.acquire().await.unwrap();
+                lock.acquire().await.unwrap();
+                let guard = lock.guard().unwrap().clone();
+                lock.release().await.unwrap();
+                lock.release().await.unwrap();
+                exclusion.visit(guard.fencing_token(), 1).await;
+                release_or_drop(guard, round % 2 == 1).await;
             }
-        }));
+        });
     }
     join_contenders(tasks).await;
     fixture.wait_clean(&client).await;

@@ -13,7 +13,6 @@ use zk_client::{ExpiryPolicy, SessionState};
 use zk_proto::OpCode;
 use zk_recipes::InterProcessMutex;
 use zk_recipes::guard::{LockState, LossReason};
-use zk_recipes::locks::reentrant;
 
 use super::helpers::{
     acquire_and_release, assert_pending_for, count_op, is_read_only, spawn_acquire, spawn_waiter,
@@ -146,31 +145,32 @@ async fn recreated_node_with_same_name_is_not_adopted() {
     fixture.wait_clean(&watcher).await;
 }
 
-/// When a scope acquires its own suspended lock, the call must be treated as reentrant. Creating a
+/// When a handle acquires its own suspended lock, the call must be treated as reentrant. Creating a
 /// second node behind the first would deadlock it for the rest of the session.
 #[tokio::test]
-async fn scope_reenters_suspended_lock_but_not_lost_lock() {
+async fn handle_reenters_suspended_lock_but_not_lost_lock() {
     let (fixture, watcher) = setup("owner-doubt").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let mutex = fixture.mutex(&client);
-    reentrant(async {
-        let guard = ok(mutex.acquire()).await;
-        start_outage(&client, &proxy).await;
-        let again = ok(mutex.acquire()).await;
-        assert_eq!(again.path(), guard.path());
-        assert_eq!(again.state(), LockState::Suspended);
-        proxy.refuse(false);
-        ok(again.verify()).await;
-        // A new node would hide the loss from code that expects to hold the lock without a gap.
-        watcher.delete(guard.path()).await.unwrap();
-        with_timeout(guard.lost()).await;
-        assert!(mutex.acquire().await.unwrap_err().is_lost());
-        drop((guard, again));
-        let next = ok(mutex.acquire()).await;
-        next.release().await.unwrap();
-        fixture.wait_clean(&watcher).await;
-    })
-    .await;
+    let mut lock = fixture.mutex(&client).handle();
+    ok(lock.acquire()).await;
+    let watched = lock.guard().unwrap().clone();
+    start_outage(&client, &proxy).await;
+    ok(lock.acquire()).await;
+    assert_eq!(lock.guard().unwrap().path(), watched.path());
+    assert_eq!(watched.state(), LockState::Suspended);
+    proxy.refuse(false);
+    ok(watched.verify()).await;
+    // A new node would hide the loss from code that expects to hold the lock without a gap.
+    watcher.delete(watched.path()).await.unwrap();
+    with_timeout(watched.lost()).await;
+    for count in [2, 1] {
+        assert!(lock.acquire().await.unwrap_err().is_lost());
+        assert_eq!(lock.count(), count);
+        assert!(lock.release().await.unwrap_err().is_lost());
+    }
+    ok(lock.acquire()).await;
+    lock.release().await.unwrap();
+    fixture.wait_clean(&watcher).await;
 }
 
 /// A read-only server cannot confirm that the lock is still held. It is partitioned from the

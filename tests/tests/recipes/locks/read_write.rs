@@ -15,7 +15,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use zk_client::{Client, OpCode};
 use zk_recipes::error::LockError;
 use zk_recipes::inspect::Participant;
-use zk_recipes::locks::{InterProcessMultiLock, InterProcessReadWriteLock, reentrant};
+use zk_recipes::locks::{InterProcessMultiLock, InterProcessReadWriteLock};
 use zk_recipes::{Error, Guard, InterProcessMutex};
 
 use super::helpers::{acquire_and_release, completes_within, join_contenders, release_or_drop};
@@ -292,24 +292,36 @@ async fn downgrade_fails_after_session_expiry() {
 #[tokio::test]
 async fn writer_can_acquire_read_lock_but_reader_cannot_upgrade() {
     let (fixture, client) = setup("read-write-owner").await;
-    let lock = lock(&fixture, &client);
-    reentrant(async {
-        let writer = ok(lock.write_lock().acquire()).await;
-        let mut reader = Box::pin(lock.read_lock().acquire());
-        assert!(is_pending(reader.as_mut()).await);
-        let reader = ok(reader).await;
-        let reentered = ok(lock.read_lock().acquire()).await;
-        assert_eq!(reader.path(), reentered.path());
-        assert_eq!(reader.fencing_token(), writer.fencing_token());
-        writer.release().await.unwrap();
+    let other = lock(&fixture, &client);
+    let mut lock = other.handle();
+    ok(lock.write_lock().acquire()).await;
+    let token = lock.write_lock().guard().unwrap().fencing_token();
+    assert!(is_pending(std::pin::pin!(lock.read_lock().acquire())).await);
+    assert_eq!(lock.read_lock().count(), 0);
+    ok(lock.read_lock().try_acquire()).await;
+    ok(lock.read_lock().acquire()).await;
+    ok(lock.write_lock().acquire()).await;
+    assert_eq!(lock.read_lock().guard().unwrap().fencing_token(), token);
+    // The read side does not block the writer's helpers.
+    let helper = other.write_lock().with_lock(async |_| ());
+    ok(lock.write_lock().guard().unwrap().run(ok(helper))).await;
+    for _ in 0..2 {
+        assert_times_out(other.read_lock().try_acquire()).await;
+        lock.write_lock().release().await.unwrap();
+    }
+    let reader = ok(other.read_lock().try_acquire()).await;
+    reader.release().await.unwrap();
+    let error = fails(lock.write_lock().release()).await;
+    assert_kind!(error, Lock(LockError::NotHeld));
+    for _ in 0..2 {
         let error = fails(lock.write_lock().acquire()).await;
         assert_kind!(error, Lock(LockError::UpgradeWouldDeadlock));
-        drop((reader, reentered));
-        let writer = ok(lock.write_lock().acquire()).await;
-        writer.release().await.unwrap();
-        fixture.wait_clean(&client).await;
-    })
-    .await;
+        assert_times_out(other.write_lock().try_acquire()).await;
+        lock.read_lock().release().await.unwrap();
+    }
+    ok(lock.write_lock().acquire()).await;
+    lock.write_lock().release().await.unwrap();
+    fixture.wait_clean(&client).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,4 +1,4 @@
-//! Tests for reentrancy through guards and `reentrant` scopes, and for `with_lock`.
+//! Tests for reentrancy through guards and handles, and for `with_lock`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -13,16 +13,14 @@ use tokio::runtime::Handle;
 use tokio::sync::Barrier;
 use tokio::sync::oneshot::{self, Sender};
 use tokio::task::yield_now;
-use tokio::time::sleep;
 use zk_client::__private::BoxFuture;
 use zk_client::{Client, OpCode, Outcome};
 use zk_recipes::error::LockError;
 use zk_recipes::locks::{
-    InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreMutex, reentrant,
+    InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreMutex, LockHandle,
 };
 use zk_recipes::{Error, Guard, InterProcessMutex};
 
-use super::helpers::{new_mutex, simulated_server};
 use crate::support::{assert_kind, assert_times_out, fails, ok};
 
 async fn setup(name: &str) -> (RecipeFixture, Client, InterProcessMutex) {
@@ -125,11 +123,11 @@ async fn scope_excludes_siblings_spawned_tasks_other_clients_and_other_lock_name
 async fn scope_excludes_local_tasks_that_its_work_polls() {
     let (_fixture, _client, mutex) = setup("local-set").await;
     let (tasks, other) = (tokio::task::LocalSet::new(), mutex.clone());
-    let work = reentrant(async {
+    let work = async {
         let guard = mutex.acquire().await?;
         let task = tasks.spawn_local(async move { is_blocked(&other).await });
         guard.run(tasks.run_until(task)).await
-    });
+    };
     assert!(ok(work).await.unwrap());
 }
 
@@ -288,79 +286,63 @@ async fn concurrent_nested_acquisitions_exclude_each_other() {
     };
     let visit_all = || try_join_all((0..20).map(&visit));
     ok(mutex.with_lock(|_| ok(visit_all()))).await;
-    let in_scopes = || try_join_all((0..20).map(|n| reentrant(visit(n))));
-    ok(in_scopes()).await;
-    ok(mutex.with_lock(|_| ok(in_scopes()))).await;
-    let under_bare_guard = async {
-        let _outer = mutex.acquire().await?;
-        in_scopes().await
+    let with_handle = async |_| {
+        let mut lock = mutex.handle();
+        lock.acquire().await?;
+        lock.acquire().await?;
+        section.visit().await;
+        lock.release().await?;
+        section.visit().await;
+        lock.release().await
     };
-    ok(reentrant(under_bare_guard)).await;
+    let with_handles = || try_join_all((0..10).map(&with_handle));
+    ok(with_handles()).await;
+    ok(mutex.with_lock(|_| ok(async { tokio::try_join!(with_handles(), visit_all()) }))).await;
     assert_eq!(section.visits(), 4 * 20);
 }
 
 #[tokio::test]
-async fn work_under_one_guard_of_a_reentrant_scope_is_concurrent_and_reenters() {
+async fn tasks_of_one_guard_are_concurrent_and_reenter_if_they_opt_in() {
     let (_fixture, _client, mutex) = setup("one-guard").await;
-    let work = async || {
-        let (guard, barrier) = (mutex.acquire().await.unwrap(), Arc::new(Barrier::new(3)));
-        let tasks = [0, 1].map(|_| {
+    let work = async |outer: Guard| {
+        let (guard, barrier) = (mutex.acquire().await.unwrap(), Arc::new(Barrier::new(2)));
+        // The nested guard's task can opt in with either guard.
+        let tasks = [guard.clone(), outer].map(|opt_in| {
             let (mutex, barrier) = (mutex.clone(), Arc::clone(&barrier));
             guard.spawn(async move {
                 barrier.wait().await;
-                mutex.with_lock(async |_| ()).await.unwrap();
+                opt_in.run(ok(mutex.with_lock(async |_| ()))).await.unwrap();
             })
         });
-        let wait_for_tasks = guard.run(async {
-            barrier.wait().await;
-            for task in tasks {
-                task.await.unwrap();
-            }
-        });
-        wait_for_tasks.await.unwrap();
+        try_join_all(tasks).await.unwrap();
     };
-    with_timeout(reentrant(async {
-        work().await;
-        let _outer = mutex.acquire().await.unwrap();
-        work().await;
-    }))
-    .await;
+    ok(mutex.with_lock(work)).await;
 }
 
 #[tokio::test]
-async fn guard_of_a_reentrant_scope_does_not_follow_its_own_work_into_other_work() {
-    let (_fixture, _client, mutex) = setup("follow").await;
-    let section = Section::default();
-    let work = async {
-        let guard = mutex.acquire().await?;
-        let nested = mutex.with_lock(async |_| {
-            guard.run(yield_now()).await.unwrap();
-            section.visit().await;
-        });
-        let (nested, beside) = tokio::join!(biased; nested, guard.run(section.visit()));
-        assert_kind!(beside.unwrap_err(), Lock(LockError::ConcurrentWork));
-        nested
-    };
-    ok(reentrant(work)).await;
-    assert_eq!(section.visits(), 1);
-}
-
-#[tokio::test]
-async fn reader_in_a_reentrant_scope_does_not_overlap_the_work_of_a_released_writer() {
-    let (fixture, client, _) = setup("released-writer").await;
-    let lock = InterProcessReadWriteLock::new(&client, &fixture.path).unwrap();
-    let work = async {
-        let writer = lock.write_lock().acquire().await?;
-        let reader = lock.read_lock().acquire().await?;
-        let task = writer.spawn(std::future::pending::<()>());
-        writer.release().await?;
-        let error = fails(reader.run(async {})).await;
-        assert_kind!(error, Lock(LockError::ConcurrentWork));
+async fn task_of_an_outer_guard_excludes_the_siblings_of_the_call_that_spawned_it() {
+    let (_fixture, _client, mutex) = setup("outer-task").await;
+    let work = mutex.with_lock(async |outer| {
+        let spawn = async |_| [outer.spawn(std::future::pending::<()>())];
+        let [task] = mutex.with_lock(spawn).await.unwrap();
+        assert!(is_blocked(&mutex).await);
         task.abort();
-        assert_kind!(fails(task).await, TaskAborted);
-        reader.run(async {}).await
-    };
-    ok(reentrant(work)).await;
+        mutex.with_lock(async |_| ()).await.unwrap();
+    });
+    ok(work).await;
+}
+
+#[tokio::test]
+async fn blocking_task_does_not_reenter_unless_it_opts_in() {
+    let (_fixture, _client, mutex) = setup("blocking-task").await;
+    let (guard, runtime) = (ok(mutex.acquire()).await, Handle::current());
+    let task = guard.spawn_blocking(move |guard| {
+        let helper = || mutex.with_lock(async |_| ());
+        let error = runtime.block_on(helper()).unwrap_err();
+        assert_kind!(error, Lock(LockError::WouldDeadlock));
+        runtime.block_on(guard.run(helper())).unwrap().unwrap();
+    });
+    ok(task).await;
 }
 
 /// Acquires the lock and spawns itself, `depth` times. Sends the last guard.
@@ -369,7 +351,10 @@ fn respawn(mutex: InterProcessMutex, depth: u32, last: Sender<Guard>) -> BoxFutu
         let guard = mutex.acquire().await.unwrap();
         match depth {
             0 => last.send(guard).unwrap(),
-            _ => drop(guard.spawn(respawn(mutex, depth - 1, last))),
+            _ => {
+                let (opt_in, next) = (guard.clone(), respawn(mutex, depth - 1, last));
+                drop(guard.spawn(async move { opt_in.run(next).await }));
+            }
         }
     })
 }
@@ -498,60 +483,105 @@ async fn nested_multi_lock_takes_its_turns_in_lock_order() {
 async fn semaphore_is_not_reentered() {
     let (fixture, client, _) = setup("semaphore").await;
     let semaphore = InterProcessSemaphoreMutex::new(&client, &fixture.path).unwrap();
-    let work = reentrant(semaphore.with_lock(|_| semaphore.try_acquire()));
+    let work = semaphore.with_lock(|_| semaphore.try_acquire());
     assert!(ok(work).await.unwrap_err().is_timed_out());
 }
 
 /// Acquires the lock once per level, as recursive Java code does.
-async fn recurse(mutex: &InterProcessMutex, depth: u32) -> Result<(), Error> {
-    let guard = mutex.acquire().await?;
+async fn recurse(lock: &mut LockHandle, depth: u32) -> Result<(), Error> {
+    lock.acquire().await?;
     if depth > 0 {
-        Box::pin(recurse(mutex, depth - 1)).await?;
+        Box::pin(recurse(lock, depth - 1)).await?;
     }
-    guard.release().await
+    lock.release().await
 }
 
 #[tokio::test]
-async fn reentrant_scope_counts_acquisitions_like_a_java_thread() {
+async fn handle_counts_acquisitions_like_a_java_thread() {
     let (fixture, client, mutex) = setup("counted").await;
-    let other = fixture.mutex(&client);
     let work = async || {
-        let first = mutex.acquire().await.unwrap();
-        let timed = other.acquire_timeout(Duration::ZERO).await.unwrap();
-        let tried = other.try_acquire().await.unwrap();
-        assert_eq!([timed.path(), tried.path()], [first.path(); 2]);
-        recurse(&other, 5).await.unwrap();
-        let nested = other.with_lock(|_| recurse(&mutex, 2));
-        timed.run(nested).await.unwrap().unwrap().unwrap();
-        drop((timed, tried));
-        assert!(first.is_held());
-        first.release().await.unwrap();
+        let mut lock = mutex.handle();
+        lock.acquire().await.unwrap();
+        let first = lock.guard().unwrap().clone();
+        lock.acquire_timeout(Duration::ZERO).await.unwrap();
+        lock.try_acquire().await.unwrap();
+        recurse(&mut lock, 5).await.unwrap();
+        assert_eq!(lock.guard().unwrap().path(), first.path());
+        // Helpers reenter through the guard at any count, and so does another handle.
+        ok(first.run(ok(mutex.with_lock(async |_| ())))).await;
+        ok(first.run(ok(recurse(&mut mutex.handle(), 2)))).await;
+        drop(first);
+        for count in [3, 2, 1] {
+            assert_eq!(lock.count(), count);
+            assert_times_out(mutex.handle().try_acquire()).await;
+            lock.release().await.unwrap();
+        }
+        assert!(!is_blocked(&mutex).await);
+        for error in [fails(lock.release()).await, lock.guard().unwrap_err()] {
+            assert_kind!(error, Lock(LockError::NotHeld));
+            assert_eq!(error.outcome(), Outcome::NotDone);
+        }
+        // The extra release left no debt.
+        recurse(&mut lock, 0).await.unwrap();
     };
-    with_timeout(reentrant(work())).await;
-    ok(mutex.with_lock(|_| reentrant(work()))).await;
+    with_timeout(work()).await;
+    ok(mutex.with_lock(|_| work())).await;
+    let mut lock = mutex.handle();
+    ok(tokio::spawn(async move { ok(recurse(&mut lock, 3)).await })).await;
     fixture.wait_clean(&client).await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn overlapping_guards_in_one_scope_do_not_starve_another_client() {
-    let server = simulated_server();
-    let [mutex, remote] = [0, 1].map(|_| async { new_mutex(&server.client(LONG_SESSION).await) });
-    let (mutex, remote) = (mutex.await, remote.await);
-    let local = reentrant(async {
-        loop {
-            let guard = mutex.acquire().await.unwrap();
-            tokio::spawn(async { (sleep(Duration::from_millis(11)).await, drop(guard)) });
-            sleep(Duration::from_millis(7)).await;
+#[tokio::test]
+async fn dropped_handle_releases_its_counts_but_not_its_tasks() {
+    let (fixture, client, mutex) = setup("dropped").await;
+    let (mut lock, (finish, finished)) = (mutex.handle(), oneshot::channel());
+    ok(lock.acquire()).await;
+    ok(lock.acquire()).await;
+    let task = lock.guard().unwrap().spawn(finished);
+    drop(lock);
+    assert!(is_blocked(&mutex).await);
+    finish.send(()).unwrap();
+    ok(task).await.unwrap();
+    fixture.wait_clean(&client).await;
+}
+
+#[tokio::test]
+async fn read_write_handle_reenters_an_enclosing_writer_in_either_order() {
+    let (fixture, client, _) = setup("enclosed-handle").await;
+    let shared = InterProcessReadWriteLock::new(&client, &fixture.path).unwrap();
+    let (write, section) = (shared.write_lock(), Section::default());
+    let visit = async |reads_first| {
+        let mut lock = shared.handle();
+        if reads_first {
+            lock.read_lock().acquire().await?;
         }
-    });
-    let remote = async {
-        sleep(Duration::from_millis(50)).await;
-        remote.acquire_timeout(Duration::from_millis(50)).await
+        lock.write_lock().acquire().await?;
+        lock.read_lock().acquire().await?;
+        let helper = || ok(write.with_lock(|_| section.visit()));
+        lock.write_lock().guard()?.run(helper()).await?;
+        lock.read_lock().guard()?.run(helper()).await?;
+        // The read side alone keeps the siblings out.
+        lock.write_lock().release().await?;
+        section.visit().await;
+        Ok::<_, Error>(())
     };
-    tokio::select! {
-        () = local => unreachable!(),
-        guard = remote => drop(guard.unwrap()),
+    ok(write.with_lock(|_| ok(try_join_all([true, false, true, false].map(&visit))))).await;
+    assert_eq!(section.visits(), 4 * 3);
+    fixture.wait_clean(&client).await;
+}
+
+#[tokio::test]
+async fn release_reports_a_loss_although_other_guards_remain() {
+    let (fixture, client, _) = setup("lost-release").await;
+    let ([a, b], both) = pair(&fixture, &client);
+    let guard = ok(a.acquire()).await;
+    let nested = ok(guard.run(ok(both.acquire()))).await;
+    client.delete(guard.path()).await.unwrap();
+    with_timeout(guard.lost()).await;
+    for other in [guard.clone(), nested, guard] {
+        assert!(fails(other.release()).await.is_lost());
     }
+    assert!(!is_blocked(&b).await);
 }
 
 #[tokio::test]

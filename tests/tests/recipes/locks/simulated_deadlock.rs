@@ -1,12 +1,12 @@
-//! Checks that a lock fails only on proof: a proven deadlock or overlap is refused at once, a
-//! suspected deadlock is logged, and slow work just waits.
+//! Checks that a lock fails only on proof: a proven deadlock is refused at once, a suspected
+//! deadlock is logged, and slow work just waits.
 
 use std::cell::Cell;
 use std::future::pending;
 use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, stream};
 use testkit::log::{Level, LogCapture};
 use tests::recipe_fixture::LONG_SESSION;
@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 use zk_client::{Client, Outcome};
 use zk_recipes::locks::{
     InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreMutex,
-    InterProcessSemaphoreV2, KeyedMutex, reentrant,
+    InterProcessSemaphoreV2, KeyedMutex,
 };
 use zk_recipes::shared::SharedCount;
 use zk_recipes::{Error, InterProcessMutex, LeaderSelector};
@@ -26,8 +26,7 @@ const FAST: Duration = Duration::from_millis(20);
 const SLOW: Duration = Duration::from_secs(7);
 
 const DEADLOCK: &str = "would deadlock";
-const CONCURRENT: &str = "use with_lock in concurrent code";
-const WORK_RUNNING: &str = "inside that guard's run";
+const SPAWNED: &str = "pass the guard down instead of acquiring again, or opt in with guard.run";
 const WARNING: &str = "may be waiting for itself";
 
 async fn setup() -> (Client, InterProcessMutex) {
@@ -50,7 +49,7 @@ async fn warns(call: impl Future) {
     assert!(timeout(3 * SLOW, Box::pin(call)).await.is_err());
     let lines = log.lines_with(WARNING);
     assert_eq!(lines.len(), 1, "{lines:?}");
-    for part in ["/locks/", "with_lock", "reentrant"] {
+    for part in ["/locks/", "with_lock", "guard.run", "handle"] {
         assert!(lines[0].contains(part), "{lines:?}");
     }
 }
@@ -107,132 +106,122 @@ async fn release_of_several_nodes_succeeds_although_it_is_polled_late() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn scope_is_refused_beside_a_spawned_task_however_long_that_takes() {
-    let (_client, mutex) = setup().await;
-    for duration in [Duration::ZERO, SLOW] {
-        let scope = reentrant(async {
-            let (outer, inner) = (mutex.acquire().await?, mutex.acquire().await?);
-            let reporter = outer.spawn(sleep(duration));
-            sleep(FAST).await;
-            let helper = || mutex.with_lock(async |_| ());
-            is_refused(WORK_RUNNING, helper()).await;
-            is_refused(WORK_RUNNING, mutex.acquire()).await;
-            is_refused(WORK_RUNNING, inner.run(async {})).await;
-            is_refused(WORK_RUNNING, inner.spawn(async {})).await;
-            // Both remedies work.
-            outer.run(helper()).await??;
-            reporter.await?;
-            // An acquisition waits for the task of a released guard, but other work cannot.
-            drop((inner.spawn(sleep(duration)), inner));
-            sleep(FAST).await;
-            is_refused(WORK_RUNNING, outer.run(async {})).await;
-            helper().await
-        });
-        ok(scope).await;
+async fn helpers_with_their_own_handles_lose_no_update_however_they_are_staggered() {
+    let ((_client, mutex), counter) = (setup().await, Cell::new(0));
+    let helper = async |delay| {
+        sleep(delay).await;
+        let mut lock = mutex.handle();
+        lock.acquire().await?;
+        let value = counter.get();
+        sleep(FAST * 20).await;
+        counter.set(value + 1);
+        lock.release().await
+    };
+    for delay in [Duration::ZERO, FAST * 10, SLOW] {
+        let both = || ok(try_join_all([Duration::ZERO, delay].map(&helper)));
+        both().await;
+        ok(mutex.with_lock(|_| both())).await;
+        assert_eq!(counter.take(), 4, "{delay:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn scope_waits_for_the_slow_task_of_a_released_guard() {
+async fn batch_can_name_a_key_twice() {
+    let (client, _) = setup().await;
+    let (keyed, counter) = (KeyedMutex::new(&client, "/keyed").unwrap(), Cell::new(0));
+    let update = async |key| {
+        let mut lock = keyed.key(key)?.handle();
+        lock.acquire().await?;
+        counter.set(counter.get() + 1);
+        lock.release().await
+    };
+    ok(try_join_all(["a", "b", "a"].map(&update))).await;
+    ok(keyed.key("a").unwrap().with_lock(|_| ok(update("a")))).await;
+    assert_eq!(counter.get(), 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn spawned_task_is_refused_an_exclusive_lock_that_it_keeps() {
+    let (client, mutex) = setup().await;
+    let lock = InterProcessReadWriteLock::new(&client, "/read-write").unwrap();
+    let busy = InterProcessMutex::new(&client, "/busy").unwrap();
+    let _busy = ok(busy.acquire()).await;
+    let multi = InterProcessMultiLock::builder;
+    let kept = multi()
+        .lock(&mutex)
+        .lock(lock.write_lock())
+        .build()
+        .unwrap();
+    let behind_busy = multi().lock(&busy).lock(&mutex).build().unwrap();
+    let work = kept.with_lock(|guard| {
+        guard.clone().spawn(async move {
+            is_refused(SPAWNED, mutex.with_lock(async |_| ())).await;
+            is_refused(SPAWNED, mutex.acquire_timeout(SLOW)).await;
+            is_refused(SPAWNED, mutex.try_acquire()).await;
+            is_refused(SPAWNED, mutex.handle().acquire()).await;
+            is_refused(SPAWNED, lock.write_lock().acquire()).await;
+            is_refused(SPAWNED, lock.read_lock().acquire()).await;
+            is_refused(SPAWNED, behind_busy.acquire()).await;
+            // Another lock's guard is no permission.
+            let other = InterProcessMutex::new(guard.client(), "/other").unwrap();
+            ok(other.with_lock(|_| is_refused(SPAWNED, mutex.acquire()))).await;
+            ok(guard.run(ok(mutex.with_lock(async |_| ())))).await;
+            is_refused(SPAWNED, mutex.acquire()).await;
+        })
+    });
+    ok(work).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn spawned_task_acquires_read_locks_and_spare_leases() {
+    let (client, _) = setup().await;
+    let lock = InterProcessReadWriteLock::new(&client, "/read-write").unwrap();
+    let reader = ok(lock.read_lock().acquire()).await;
+    let _writer = tests::recipe::spawn_queued(&lock).await;
+    ok(reader.spawn(async move { drop(ok(lock.read_lock().acquire()).await) })).await;
+
+    let two = InterProcessSemaphoreV2::new(&client, "/two", 2).unwrap();
+    let lease = ok(two.acquire()).await;
+    ok(lease.spawn(async move { drop(ok(two.acquire()).await) })).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn nested_call_waits_for_the_slow_task_of_a_released_guard() {
     let (client, mutex) = setup().await;
     let other = InterProcessMutex::new(&client, "/other").unwrap();
     let both = InterProcessMultiLock::builder().lock(&mutex).lock(&other);
     let (both, start) = (both.build().unwrap(), Instant::now());
-    let scope = reentrant(async {
-        let _outer = both.acquire().await?;
+    let work = both.with_lock(async |_| {
         for _ in 0..3 {
             drop(both.acquire().await?.spawn(sleep(SLOW)));
         }
         both.with_lock(async |_| start.elapsed()).await
     });
-    assert!(ok(scope).await >= 3 * SLOW);
+    assert!(ok(work).await.unwrap() >= 3 * SLOW);
 }
 
 #[tokio::test(start_paused = true)]
-async fn concurrent_helpers_in_a_scope_lose_no_update() {
-    let ((_client, mutex), counter) = (setup().await, Cell::new(0));
-    let increment = async || {
-        let value = counter.get();
-        sleep(FAST).await;
-        counter.set(value + 1);
-    };
-    let helper = async |_| {
-        let guard = mutex.acquire().await?;
-        increment().await;
-        guard.release().await
-    };
-    let staggered = async |n| {
-        sleep(FAST * n / 3).await;
-        mutex.acquire().await?.run(increment()).await
-    };
-    for (case, is_held) in (0..6).flat_map(|case| [(case, true), (case, false)]) {
-        let results = reentrant(async {
-            let _outer = Some(ok(mutex.acquire()).await).filter(|_| is_held);
-            let buffered = stream::iter(0..20).map(&helper).buffer_unordered(8);
-            match case {
-                0 => join_all((0..20).map(&helper)).await,
-                1 => buffered.collect().await,
-                2 => join_all((0..20).map(&staggered)).await,
-                // The remedies.
-                3 => join_all((0..20).map(|_| mutex.with_lock(|_| increment()))).await,
-                4 => join_all((0..20).map(async |n| mutex.with_lock(|_| helper(n)).await?)).await,
-                _ => join_all((0..20).map(|n| reentrant(helper(n)))).await,
+async fn sorted_multi_locks_do_not_deadlock_in_opposite_orders() {
+    let (server, transfers) = (simulated_server(), Cell::new(0));
+    let transfer = async |paths: [&'static str; 2]| {
+        let client = server.client(LONG_SESSION).await;
+        let [from, to] = paths.map(|path| InterProcessMutex::new(&client, path).unwrap());
+        let builder = InterProcessMultiLock::builder().lock(&from).lock(&to);
+        let both = builder.sorted().build().unwrap();
+        assert_eq!(both.members()[0].path(), from.path());
+        for _ in 0..50 {
+            let guard = both.acquire().await?;
+            // Each token stays at the position of its lock.
+            for (lock, token) in [&from, &to].into_iter().zip(guard.fencing_tokens()) {
+                assert_eq!(lock.participants().await?[0].fencing_token, token);
             }
-        });
-        let errors = Vec::from_iter(results.await.into_iter().filter_map(Result::err));
-        assert_eq!(counter.take(), 20 - errors.len(), "case {case}");
-        assert_eq!(errors.is_empty(), case >= 3, "case {case}");
-        for error in errors {
-            assert_message(&error, if case == 2 { WORK_RUNNING } else { CONCURRENT });
+            transfers.set(transfers.get() + 1);
+            guard.release().await?;
         }
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn plain_guard_inside_a_scopes_work_excludes_that_works_tasks() {
-    let ((_client, mutex), start) = (setup().await, Instant::now());
-    let shared = mutex.clone();
-    let work = mutex.with_lock(async |guard| {
-        let task = guard.spawn(async move {
-            sleep(FAST).await;
-            shared.with_lock(async |_| start.elapsed()).await
-        });
-        let guards = (mutex.acquire().await?, mutex.acquire().await?);
-        sleep(SLOW).await;
-        drop(guards);
-        task.await?
-    });
-    assert!(ok(reentrant(work)).await.unwrap() >= SLOW);
-}
-
-#[tokio::test(start_paused = true)]
-async fn scope_reenters_the_guards_that_its_work_returns() {
-    let (client, mutex) = setup().await;
-    let other = InterProcessMutex::new(&client, "/other").unwrap();
-    let scope = reentrant(async {
-        let outer = mutex.acquire().await?;
-        for lock in [&other, &mutex] {
-            let _returned = outer.run(lock.acquire()).await??;
-            lock.acquire().await?.release().await?;
-        }
-        outer.release().await
-    });
-    ok(scope).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn scope_allows_canceled_acquisitions_and_concurrency_that_needs_no_exclusion() {
-    let (client, mutex) = setup().await;
-    let lock = InterProcessReadWriteLock::new(&client, "/read-write").unwrap();
-    let other = InterProcessMutex::new(&client, "/other").unwrap();
-    let scope = reentrant(async {
-        assert!(testkit::cancel::is_pending(pin!(mutex.acquire())).await);
-        let read = || lock.read_lock().acquire();
-        let all = async || tokio::try_join!(mutex.acquire(), other.acquire(), read(), read());
-        let _first = all().await?;
-        all().await.map(drop)
-    });
-    ok(scope).await;
+        Ok::<_, Error>(())
+    };
+    ok(try_join_all([["/a", "/b"], ["/b", "/a"]].map(&transfer))).await;
+    assert_eq!(transfers.get(), 100);
 }
 
 #[tokio::test(start_paused = true)]
@@ -290,12 +279,11 @@ async fn task_that_seems_to_wait_for_itself_warns_once_and_keeps_waiting() {
         (calls.next().await, mutex.acquire().await)
     };
     warns(behind_unpolled_future).await;
-    let behind_endless_task = async {
-        let _outer = mutex.acquire().await?;
-        drop(mutex.acquire().await?.spawn(pending::<()>()));
-        mutex.acquire().await
+    let behind_handle = async {
+        let mut lock = mutex.handle();
+        (lock.acquire().await, mutex.with_lock(async |_| ()).await)
     };
-    warns(reentrant(behind_endless_task)).await;
+    warns(behind_handle).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -17,13 +17,14 @@ use tokio::time::{sleep, timeout};
 use zk_client::__private::BoxFuture;
 use zk_recipes::locks::{
     InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreMutex, KeyedMutex,
-    reentrant,
 };
 use zk_recipes::{Error, InterProcessMutex};
 
 const LOCKS: usize = 5;
 /// The lock that is not reentrant.
 const SEMAPHORE: usize = 2;
+/// The lock that has no handle.
+const PAIR: usize = 1;
 
 #[derive(Clone, Debug)]
 enum Program {
@@ -40,7 +41,9 @@ enum Style {
     WithLock,
     Run,
     Spawn,
-    /// Acquires twice in a `reentrant` scope.
+    /// Spawns a task that opts in to reentry.
+    SpawnAndRun,
+    /// Acquires twice through a handle, and runs the section under its guard.
     Counted,
     Hold,
     /// Moves the guard to a task from `tokio::spawn`.
@@ -48,29 +51,21 @@ enum Style {
 }
 
 /// Returns a program that takes no lock below `first`.
-fn generate(rng: &mut Rng, depth: u32, first: usize, is_in_scope: bool) -> Program {
-    use Style::{Counted, Hold, Move, Run, Spawn, WithLock};
+fn generate(rng: &mut Rng, depth: u32, first: usize) -> Program {
+    use Style::{Counted, Hold, Move, Run, Spawn, SpawnAndRun, WithLock};
     if depth == 0 || first == LOCKS {
         return Program::Sequence(Vec::new());
     }
     let shape = rng.usize(..3);
     let parts = (0..rng.u32(1..=3)).map(|_| {
         let lock = rng.usize(first..LOCKS).min(rng.usize(first..LOCKS));
-        let style = match [WithLock, Run, Spawn, Counted, Hold, Move][rng.usize(..6)] {
-            // The concurrent futures of a `reentrant` scope must not call `acquire` directly.
-            Run | Spawn | Hold | Move if is_in_scope && shape > 0 => WithLock,
-            Counted if lock == SEMAPHORE => WithLock,
+        let style = match [WithLock, Run, Spawn, SpawnAndRun, Counted, Hold, Move][rng.usize(..7)] {
+            Counted if lock == SEMAPHORE || lock == PAIR => WithLock,
             style => style,
         };
-        let (can_reenter, is_in_scope) = match style {
-            WithLock | Run => (true, is_in_scope),
-            Spawn => (true, false),
-            Counted => (true, true),
-            Hold => (is_in_scope, is_in_scope),
-            Move => (false, false),
-        };
+        let can_reenter = matches!(style, WithLock | Run | SpawnAndRun | Counted);
         let first = lock + usize::from(!can_reenter || lock == SEMAPHORE);
-        let body = generate(rng, depth - 1, first, is_in_scope);
+        let body = generate(rng, depth - 1, first);
         Program::Lock(lock, style, Box::new(body))
     });
     [Program::Sequence, Program::Join, Program::Buffered][shape](parts.collect())
@@ -89,6 +84,9 @@ impl Program {
 
 struct Interpreter {
     locks: [InterProcessMultiLock; LOCKS],
+    mutex: InterProcessMutex,
+    read_write: InterProcessReadWriteLock,
+    keyed: InterProcessMutex,
     counters: Mutex<[u32; LOCKS]>,
     work: Duration,
 }
@@ -119,6 +117,11 @@ impl Interpreter {
 
     async fn lock(self: Arc<Self>, index: usize, style: Style, body: Program) -> Result<(), Error> {
         let lock = self.locks[index].clone();
+        let mut handles = (
+            self.mutex.handle(),
+            self.read_write.handle(),
+            self.keyed.handle(),
+        );
         let section = async move {
             let value = self.counters.lock()[index];
             sleep(self.work).await;
@@ -129,14 +132,24 @@ impl Interpreter {
             Style::WithLock => lock.with_lock(|_| section).await?,
             Style::Run => lock.acquire().await?.run(section).await?,
             Style::Spawn => lock.acquire().await?.spawn(section).await?,
+            Style::SpawnAndRun => {
+                let guard = lock.acquire().await?;
+                let opt_in = guard.clone();
+                guard
+                    .spawn(async move { opt_in.run(section).await? })
+                    .await?
+            }
             Style::Counted => {
-                let scope = reentrant(async {
-                    let (outer, inner) = (lock.acquire().await?, lock.acquire().await?);
-                    section.await?;
-                    inner.release().await?;
-                    outer.release().await
-                });
-                scope.await
+                let handle = match index {
+                    0 => &mut handles.0,
+                    3 => handles.1.write_lock(),
+                    _ => &mut handles.2,
+                };
+                handle.acquire().await?;
+                handle.acquire().await?;
+                handle.guard()?.run(section).await??;
+                handle.release().await?;
+                handle.release().await
             }
             Style::Hold | Style::Move => {
                 let guard = lock.acquire().await?;
@@ -155,17 +168,22 @@ async fn execute(program: Program, work: Duration) -> Result<Option<[u32; LOCKS]
     let server = TestServer::simulated(LONG_SESSION / 2);
     let client = server.client(LONG_SESSION * 10).await;
     let mutex = |path| InterProcessMutex::new(&client, path);
+    let read_write = InterProcessReadWriteLock::new(&client, "/write")?;
+    let keyed = KeyedMutex::new(&client, "/keyed")?.key("key")?;
     // A multi-lock gives every kind of lock the same type.
     let multi = InterProcessMultiLock::builder;
     let locks = [
         multi().lock(&mutex("/mutex")?),
         multi().lock(&mutex("/a")?).lock(&mutex("/b")?),
         multi().lock(&InterProcessSemaphoreMutex::new(&client, "/semaphore")?),
-        multi().lock(InterProcessReadWriteLock::new(&client, "/write")?.write_lock()),
-        multi().lock(&KeyedMutex::new(&client, "/keyed")?.key("key")?),
+        multi().lock(read_write.write_lock()),
+        multi().lock(&keyed),
     ];
     let interpreter = Arc::new(Interpreter {
         locks: locks.map(|lock| lock.build().unwrap()),
+        mutex: mutex("/mutex")?,
+        read_write,
+        keyed,
         counters: Mutex::default(),
         work,
     });
@@ -179,7 +197,7 @@ async fn execute(program: Program, work: Duration) -> Result<Option<[u32; LOCKS]
 fn results_do_not_depend_on_the_duration_of_work() {
     let mut rng = Rng::with_seed(testkit::seed());
     for _ in 0..testkit::scaled(3, 200) {
-        let program = generate(&mut rng, 3, 0, false);
+        let program = generate(&mut rng, 3, 0);
         let expected = std::array::from_fn(|counter| program.increments(counter));
         for work in [Duration::from_millis(1), Duration::from_secs(600)] {
             let mut runtime = tokio::runtime::Builder::new_current_thread();

@@ -1,0 +1,149 @@
+//! Sharing one node between guards.
+//!
+//! A [`Grant`] owns one node. Each guard has a [`Share`] of every node that it holds, and the node
+//! is deleted when the last share is released. Counting per node lets a multi-lock and its members
+//! reenter each other and be released in any order.
+
+use std::sync::{Arc, Weak};
+
+use zk_client::Client;
+use zk_proto::{ZPath, ZPathBuf};
+
+use super::fencing_token::FencingToken;
+use super::hold::Hold;
+use super::hold_watcher::HoldWatcher;
+use super::level::Level;
+use super::location::{Location, Registration};
+
+/// A granted node.
+#[derive(Debug)]
+pub(crate) struct Grant {
+    pub(crate) hold: Hold,
+    pub(crate) location: Location,
+    /// The lock that acquired the node, or `None` if the recipe is not reentrant.
+    pub(crate) lock: Option<Arc<Lock>>,
+    /// The latch that the node elected, which has a share of its own.
+    pub(crate) latch: Option<Weak<dyn Latch>>,
+}
+
+/// A leader that keeps its node until it resigns.
+pub(crate) trait Latch: Send + Sync {
+    /// Ends the term with this token, if it is the current one, and drops the latch's share.
+    fn resign(&self, term: FencingToken);
+}
+
+/// A guard's reference to a granted node.
+#[derive(Debug)]
+pub(crate) struct Share {
+    pub(crate) grant: Arc<Grant>,
+    pub(crate) level: Arc<Level>,
+    /// The lock instance that reentered the node. Its client may have a different namespace than
+    /// the client that acquired the node.
+    view: Option<Arc<Lock>>,
+    _registrations: Vec<Registration>,
+}
+
+impl Share {
+    /// Creates the first share of a node that cannot be reentered.
+    pub(crate) fn new(path: ZPath<'_>, hold: Hold, latch: Option<Weak<dyn Latch>>) -> Arc<Self> {
+        let grant = Grant {
+            location: Location::new(hold.user_client(), path),
+            hold,
+            lock: None,
+            latch,
+        };
+        Self::acquired(Arc::new(grant), Arc::default(), None)
+    }
+
+    /// Creates the share of a guard that the current task has acquired.
+    pub(crate) fn acquired(
+        grant: Arc<Grant>,
+        level: Arc<Level>,
+        view: Option<Arc<Lock>>,
+    ) -> Arc<Self> {
+        // A nested guard blocks its siblings, and also the waiters for the node.
+        let depths = std::iter::once(0).chain((level.depth > 0).then_some(level.depth));
+        let state = &grant.hold.watcher().state;
+        let registrations = depths.map(|depth| grant.location.register(depth, Some(state.clone())));
+        Arc::new(Self {
+            _registrations: registrations.collect(),
+            grant,
+            level,
+            view,
+        })
+    }
+
+    /// Creates a share of the same node for a spawned task. The task that spawns it is not
+    /// registered as a holder, because it can wait for the lock without a deadlock.
+    pub(super) fn for_task(&self, level: Arc<Level>) -> Arc<Self> {
+        Arc::new(Self {
+            grant: Arc::clone(&self.grant),
+            level,
+            view: self.view.clone(),
+            _registrations: Vec::new(),
+        })
+    }
+
+    /// Returns whether the node is a reentrant lock that excludes all other holders.
+    pub(crate) fn is_exclusive(&self) -> bool {
+        let lock = self.grant.lock.as_ref();
+        lock.is_some_and(|lock| lock.kind != LockKind::Read)
+    }
+
+    pub(crate) fn hold(&self) -> &Hold {
+        &self.grant.hold
+    }
+
+    pub(crate) fn is_last(self: &Arc<Self>) -> bool {
+        Arc::strong_count(self) == 1 && Arc::strong_count(&self.grant) == 1
+    }
+
+    /// Returns the node if this is its last share. Of several concurrent calls, exactly one does.
+    pub(crate) fn into_hold(self: Arc<Self>) -> Option<Hold> {
+        Some(Arc::into_inner(Arc::into_inner(self)?.grant)?.hold)
+    }
+
+    /// Returns the client that the caller passed to the recipe.
+    pub(crate) fn user_client(&self) -> &Client {
+        match &self.view {
+            Some(lock) => &lock.user_client,
+            None => self.hold().user_client(),
+        }
+    }
+
+    /// Returns a watcher whose client and path are in the caller's namespace.
+    pub(crate) fn watcher(&self) -> HoldWatcher {
+        let mut watcher = self.hold().watcher().clone();
+        if let Some(lock) = &self.view {
+            let path = lock.path.join(watcher.path.name().unwrap_or_default());
+            watcher.path = path.expect("the name comes from a valid path");
+            watcher.client = lock.client.clone();
+        }
+        watcher
+    }
+}
+
+/// Returns the innermost level of `shares`, which must not be empty.
+pub(crate) fn deepest<'a>(shares: impl IntoIterator<Item = &'a Arc<Share>>) -> &'a Arc<Level> {
+    let levels = shares.into_iter().map(|share| &share.level);
+    let level = levels.max_by_key(|level| level.depth);
+    level.expect("the caller holds the lock")
+}
+
+/// An instance of a reentrant lock.
+#[derive(Debug)]
+pub(crate) struct Lock {
+    pub(crate) kind: LockKind,
+    /// The node names that it waits for.
+    pub(crate) names: Vec<String>,
+    pub(crate) path: ZPathBuf,
+    pub(crate) client: Client,
+    pub(crate) user_client: Client,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LockKind {
+    Mutex,
+    Read,
+    Write,
+}

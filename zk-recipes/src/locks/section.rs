@@ -1,0 +1,202 @@
+//! `with_lock`, which acquires a lock, runs a critical section and releases the lock.
+
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use zk_client::__private::BoxFuture;
+
+use crate::error::Error;
+use crate::guard::run::Runner;
+use crate::guard::supervisor::{PollWork, Supervisor, poll_supervised};
+use crate::guard::{Guard, reentrancy};
+
+/// How long `with_lock` waits for the server to confirm the release.
+///
+/// The wait is short because the work's output is ready, and the release continues in the
+/// background anyway.
+const RELEASE_WAIT: Duration = Duration::from_secs(1);
+
+/// Runs `work` in `section`.
+///
+/// This is compiled for each call site, so it is a hand-written future that does as little as
+/// possible. The box also keeps the future's size from multiplying with each nested call.
+pub(super) fn with_lock<W: IntoFuture>(
+    section: Section<'_>,
+    work: impl FnOnce(Guard) -> W,
+) -> impl Future<Output = Result<W::Output, Error>> {
+    WithLock {
+        work: Some(Box::pin(async { work(reentrancy::current_guard()).await })),
+        pending: Pending {
+            section,
+            result: None,
+        },
+    }
+}
+
+struct WithLock<'a, F, T> {
+    /// Dropped first, because the section holds the lock.
+    work: Option<Pin<Box<F>>>,
+    pending: Pending<'a, T>,
+}
+
+impl<F, T> Unpin for WithLock<'_, F, T> {}
+
+impl<F: Future<Output = T>, T> Future for WithLock<'_, F, T> {
+    type Output = Result<T, Error>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let this = self.get_mut();
+        if let Some(work) = &mut this.work {
+            ready!(this.pending.poll_work(cx, work.as_mut()));
+            this.work = None;
+        }
+        this.pending.poll_release(cx)
+    }
+}
+
+/// A section, and the result that it returns after the release.
+struct Pending<'a, T> {
+    result: Option<Result<T, Error>>,
+    section: Section<'a>,
+}
+
+impl<T> Pending<'_, T> {
+    fn poll_work(
+        &mut self,
+        cx: &mut Context<'_>,
+        work: Pin<&mut dyn Future<Output = T>>,
+    ) -> Poll<()> {
+        self.result = Some(ready!(poll_supervised(&mut self.section, cx, work)));
+        Poll::Ready(())
+    }
+
+    fn poll_release(&mut self, cx: &mut Context<'_>) -> Poll<Result<T, Error>> {
+        ready!(self.section.poll_release(cx));
+        Poll::Ready(self.result.take().expect("polled after completion"))
+    }
+}
+
+/// The progress of a critical section.
+pub(super) enum Section<'a> {
+    Acquiring(BoxFuture<'a, Result<Guard, Error>>),
+    Running(Guard, Runner),
+    Releasing(BoxFuture<'static, ()>),
+    Done,
+}
+
+impl Supervisor for Section<'_> {
+    fn poll(&mut self, cx: &mut Context<'_>, work: PollWork<'_>) -> Poll<Result<(), Error>> {
+        if let Self::Acquiring(acquire) = self {
+            let guard = ready!(acquire.as_mut().poll(cx))?;
+            let runner = Runner::new(&guard);
+            *self = Self::Running(guard, runner);
+        }
+        // Moved out during the poll, so that a panic in the work releases the lock.
+        let Self::Running(guard, mut runner) = std::mem::replace(self, Self::Done) else {
+            panic!("`with_lock` polled after a panic");
+        };
+        let poll = runner.poll(cx, work);
+        *self = Self::Running(guard, runner);
+        poll
+    }
+}
+
+impl Section<'_> {
+    fn poll_release(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if let Self::Running(guard, _) = self
+            && guard.is_held()
+        {
+            *self = Self::Releasing(Box::pin(release(guard.clone())));
+        }
+        if let Self::Releasing(release) = self {
+            ready!(release.as_mut().poll(cx));
+        }
+        *self = Self::Done;
+        Poll::Ready(())
+    }
+}
+
+async fn release(guard: Guard) {
+    if let Err(error) = guard.release().timeout(RELEASE_WAIT).await {
+        let path = error.path();
+        if error.is_unreachable() {
+            tracing::debug!(path, %error, "releasing the lock in the background");
+        } else {
+            tracing::warn!(path, %error, "failed to release the lock after its work ended");
+        }
+    }
+}
+
+/// Implements `with_lock` and its variants in terms of the type's `acquire` methods.
+macro_rules! scoped_locking {
+    ($type:ty) => {
+        impl $type {
+            /// Calls [`acquire`](Self::acquire), runs `work` as [`Guard::run`](crate::Guard::run)
+            /// does, and releases the guard.
+            ///
+            /// `work` receives a clone of the guard, so releasing that early has no effect. Use it
+            /// to [spawn](crate::Guard::spawn) tasks or to run
+            /// [blocking code](crate::Guard::spawn_blocking).
+            ///
+            /// Once `work` has finished, its output is returned even if the release fails. The call
+            /// waits up to a second for the release, which then continues in the background.
+            ///
+            /// # Errors
+            ///
+            /// The errors of [`acquire`](Self::acquire) and [`Guard::run`](crate::Guard::run). The
+            /// [outcome](crate::Error::outcome) is `NotDone` if `work` was not called, and
+            /// `Unknown` otherwise.
+            ///
+            /// # Cancellation
+            ///
+            /// Dropping the future drops `work` or its output. The guard is released in the
+            /// background, once any work spawned through it has stopped.
+            pub fn with_lock<F, W>(
+                &self,
+                work: F,
+            ) -> impl Future<Output = Result<W::Output, crate::error::Error>>
+            where
+                F: FnOnce(crate::guard::Guard) -> W,
+                W: IntoFuture,
+            {
+                super::section::with_lock(self.section(None), work)
+            }
+
+            /// Like [`with_lock`](Self::with_lock), but waits only as long as
+            /// [`acquire_timeout`](Self::acquire_timeout).
+            ///
+            /// The timeout never applies to `work`. In contrast, `tokio::time::timeout` around
+            /// `with_lock` can cut the work short. With a zero timeout, `work` runs only if the
+            /// lock is free.
+            ///
+            /// # Errors
+            ///
+            /// The errors of [`acquire_timeout`](Self::acquire_timeout) and
+            /// [`Guard::run`](crate::Guard::run).
+            ///
+            /// # Cancellation
+            ///
+            /// Same as [`with_lock`](Self::with_lock).
+            pub fn with_lock_timeout<F, W>(
+                &self,
+                timeout: std::time::Duration,
+                work: F,
+            ) -> impl Future<Output = Result<W::Output, crate::error::Error>>
+            where
+                F: FnOnce(crate::guard::Guard) -> W,
+                W: IntoFuture,
+            {
+                super::section::with_lock(self.section(Some(timeout)), work)
+            }
+
+            fn section(&self, timeout: Option<std::time::Duration>) -> super::section::Section<'_> {
+                super::section::Section::Acquiring(match timeout {
+                    None => Box::pin(self.acquire()),
+                    Some(timeout) => Box::pin(self.acquire_timeout(timeout)),
+                })
+            }
+        }
+    };
+}
+pub(super) use scoped_locking;
