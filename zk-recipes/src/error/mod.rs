@@ -433,12 +433,16 @@ impl fmt::Display for Error {
                 "ownership of {path} cannot be confirmed: the connection was lost; wait until the \
                  session recovers or expires"
             ),
-            ErrorKind::TimedOut(Duration::ZERO) => {
-                write!(
+            ErrorKind::TimedOut(Duration::ZERO) => match self.hint {
+                Some(awaited) => write!(
+                    f,
+                    "{path}: would have to wait for {awaited}; try again later"
+                ),
+                None => write!(
                     f,
                     "{path}: blocked by another holder or waiter; try again later"
-                )
-            }
+                ),
+            },
             ErrorKind::TimedOut(timeout) => write!(
                 f,
                 "{path}: timed out after {timeout:?} waiting for {}; try again, or use a longer \

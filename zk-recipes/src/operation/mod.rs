@@ -194,7 +194,8 @@ impl<'a, T: Send + 'a> Operation<'a, T> {
     /// This replaces the default timeout of a [shutdown operation](Self#shutdown). The client's
     /// retry policy can still give up earlier. The error is
     /// [unreachable](Error::is_unreachable) if the client is disconnected, and its
-    /// [`outcome`](Error::outcome) shows whether the operation may have taken effect.
+    /// [`outcome`](Error::outcome) shows whether the operation may have taken effect. With a zero
+    /// timeout, a write is not sent, but a shutdown still starts.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         if std::mem::take(&mut self.is_bounded) && matches!(self.limits.effect, Effect::Write(_)) {
             // The operation was already polled, so it may have sent a write.
@@ -233,10 +234,14 @@ impl<'a> Limits<'a> {
         let mut tracker = RetryTracker::new(&self.client);
         let Self {
             path,
-            effect,
+            mut effect,
             timeout,
             ..
         } = self;
+        // No reply could arrive in time, so sending the write would only make its outcome unknown.
+        if timeout == Some(Duration::ZERO) && matches!(effect, Effect::Write(_)) {
+            (effect, work) = (Effect::Read, Box::pin(std::future::pending()));
+        }
         Box::pin(async move {
             let timed_out = async {
                 match timeout {

@@ -6,6 +6,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use tokio::sync::{Mutex, MutexGuard, watch};
 use zk_client::Outcome;
@@ -22,6 +23,21 @@ pub(super) struct Capacity {
     reserved: watch::Sender<usize>,
     /// Whether the most recent check found too little room.
     is_full: AtomicBool,
+    /// Whether the put that has the turn is waiting for a consumer to make room.
+    is_blocked: watch::Sender<bool>,
+}
+
+/// Sets [`Capacity::is_blocked`] until it is dropped.
+struct Blocked<'c>(&'c watch::Sender<bool>);
+
+impl Drop for Blocked<'_> {
+    fn drop(&mut self) {
+        self.0.send_replace(false);
+    }
+}
+
+pub(super) fn no_room(path: &str, timeout: Duration) -> Error {
+    Error::timed_out(path, timeout).with_hint("room in the queue")
 }
 
 /// The room that a put found in the queue. No other put is admitted while this value exists.
@@ -38,26 +54,34 @@ impl Capacity {
         self.is_full.load(Ordering::Relaxed)
     }
 
-    /// Waits until the queue has room for `items` items.
+    /// Waits until the queue has room for `items` items. With `fail_if_full`, this waits for the
+    /// server and for earlier puts, but never for a consumer.
     pub(super) async fn admit(
         &self,
         store: &ItemStore,
         items: usize,
+        fail_if_full: bool,
     ) -> Result<Admission<'_>, Error> {
         let Some(limit) = store.options.max_items else {
             let (room, turn) = (usize::MAX, None);
             return Ok(Admission { room, turn });
         };
+        let full = || Err(no_room(store.path.as_str(), Duration::ZERO));
         let turn = if let Ok(turn) = self.turn.try_lock() {
             // No put is waiting, so the last check is out of date. A put cannot clear the flag when
             // it gives up, because it reads the flag afterward.
             self.is_full.store(false, Ordering::Relaxed);
             turn
         } else {
-            self.turn.lock().await
+            let mut is_blocked = self.is_blocked.subscribe();
+            tokio::select! {
+                biased;
+                turn = self.turn.lock() => turn,
+                _ = is_blocked.wait_for(|it| *it), if fail_if_full => return full(),
+            }
         };
         let mut reserved = self.reserved.subscribe();
-        let mut changes = None;
+        let (mut changes, mut blocked) = (None, None);
         loop {
             // Read this first, so that a put that commits in between is counted twice rather than
             // not at all.
@@ -69,6 +93,14 @@ impl Capacity {
             if items <= room {
                 let turn = Some((self, turn));
                 return Ok(Admission { room, turn });
+            }
+            // Otherwise, there may turn out to be room once the uncommitted puts have completed.
+            if items > limit.saturating_sub(count) as usize {
+                if fail_if_full {
+                    return full();
+                }
+                blocked.get_or_insert_with(|| Blocked(&self.is_blocked));
+                self.is_blocked.send_replace(true);
             }
             let changes = changes.get_or_insert_with(|| {
                 let mut scope = WatchScope::recursive(store.path.clone());

@@ -14,6 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use zk_client::__private::BoxFuture;
 use zk_client::Outcome;
 
+use super::capacity::no_room;
 use super::failures::FailureCursor;
 use super::serializer::{IntoItem, Serializer};
 use super::store::{ItemStore, MAX_BACKGROUND_ACKS, NewItem, QueuedItem};
@@ -61,6 +62,7 @@ pub struct Put<'q> {
     /// The items, or the reason why one of them could not be serialized.
     items: Result<Vec<NewItem>, Error>,
     timeout: Option<Duration>,
+    fail_if_full: bool,
     /// Set by the first poll, which moves the items into it.
     started: Option<Operation<'q, ()>>,
 }
@@ -87,6 +89,7 @@ impl<'q> Put<'q> {
             queue,
             items: Ok(Vec::new()),
             timeout: None,
+            fail_if_full: false,
             started: None,
         }
     }
@@ -104,7 +107,26 @@ impl<'q> Put<'q> {
         self.items.is_ok()
     }
 
+    /// Fails the put with [`TimedOut`](ErrorKind::TimedOut) instead of waiting for room.
+    ///
+    /// The put still waits for the server, so set a [`timeout`](Self::timeout) too. It does not
+    /// overtake an earlier put that is waiting for room. A [background put](Self::in_background)
+    /// needs room only in the buffer.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the put has already been polled.
+    #[doc(alias("try_put", "try_send", "put_nowait"))]
+    pub fn fail_if_full(mut self) -> Self {
+        assert!(self.started.is_none(), "the put has already started");
+        self.fail_if_full = true;
+        self
+    }
+
     /// Fails the put if it has not completed `timeout` after it is first polled.
+    ///
+    /// This includes the wait for the server, so a put with a zero timeout always fails, and sends
+    /// nothing. To skip only the wait for room, use [`fail_if_full`](Self::fail_if_full).
     ///
     /// The client's retry policy can still give up earlier. For a [background
     /// put](Self::in_background), the timeout limits only the wait for room in the buffer.
@@ -130,7 +152,7 @@ impl<'q> Put<'q> {
     ///   [`TooManyItems`](crate::error::QueueError::TooManyItems) if the items cannot be
     ///   serialized, or exceed the size limit or the queue's capacity. No request was sent.
     /// * [`TimedOut`](ErrorKind::TimedOut) if the queue was full until the
-    ///   [timeout](Self::timeout).
+    ///   [timeout](Self::timeout), or is full and [`fail_if_full`](Self::fail_if_full) is set.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     /// * [`Request`](ErrorKind::Request) if the server rejects the items or is
     ///   [unreachable](Error::is_unreachable). The [`outcome`](Error::outcome) is unknown if a
@@ -176,7 +198,7 @@ impl<'q> Put<'q> {
         }
         tokio::task::coop::consume_budget().await;
         self.queue
-            .put_in_background(self.items?, self.timeout)
+            .put_in_background(self.items?, self.timeout, self.fail_if_full)
             .await
     }
 }
@@ -199,7 +221,7 @@ fn blocked_error(error: Error, timeout: Option<Duration>) -> Error {
     let has_expired = matches!(kind, Some(zk_client::ErrorKind::DeadlineExceeded));
     match timeout {
         Some(timeout) if has_expired && error.outcome() == Outcome::NotDone => {
-            Error::new(error.path(), ErrorKind::TimedOut(timeout)).with_hint("room in the queue")
+            no_room(error.path(), timeout)
         }
         _ => error,
     }
@@ -210,19 +232,22 @@ impl<'q> Future for Put<'q> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.get_mut();
-        let (queue, timeout) = (this.queue, this.timeout);
+        let (queue, timeout, fail_if_full) = (this.queue, this.timeout, this.fail_if_full);
         let store: &'q ItemStore = &queue.store;
         let put = this.started.get_or_insert_with(|| {
             let items = std::mem::replace(&mut this.items, Ok(Vec::new()));
             let put = Operation::staged_write(
                 &store.user_client,
                 store.path.as_str(),
-                |written| async move { store.put(&items?, &written).await },
+                |written| async move { store.put(&items?, fail_if_full, &written).await },
             );
             with_timeout(put, timeout)
         });
+        let may_have_waited = !fail_if_full && timeout != Some(Duration::ZERO);
         Poll::Ready(match ready!(Pin::new(put).poll(cx)) {
-            Err(error) if store.capacity.is_full() => Err(blocked_error(error, timeout)),
+            Err(error) if may_have_waited && store.capacity.is_full() => {
+                Err(blocked_error(error, timeout))
+            }
             result => result,
         })
     }
@@ -234,6 +259,7 @@ impl fmt::Debug for Put<'_> {
             .field("path", &self.queue.store.path)
             .field("items", &self.items.as_ref().map(Vec::len))
             .field("timeout", &self.timeout)
+            .field("fail_if_full", &self.fail_if_full)
             .finish()
     }
 }
@@ -291,6 +317,7 @@ impl Shared {
         &self,
         items: Vec<NewItem>,
         timeout: Option<Duration>,
+        fail_if_full: bool,
     ) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
             self.store.check_limits(&items)?;
@@ -302,6 +329,9 @@ impl Shared {
             let permits = || Arc::clone(&background.buffer_permits);
             let permit = match permits().try_acquire_many_owned(size) {
                 Ok(permit) => permit,
+                Err(_) if fail_if_full => {
+                    return Err(no_room(self.store.path.as_str(), Duration::ZERO));
+                }
                 Err(_) => {
                     let room =
                         Operation::read(&self.store.user_client, self.store.path.as_str(), async {
@@ -392,7 +422,7 @@ async fn run_background_puts(
         };
         // Wait only until the queue has room for the first put, then batch as many further puts as
         // fit. The queue might never have room for all buffered puts at once.
-        let admission = store.capacity.admit(&store, first.len()).await;
+        let admission = store.capacity.admit(&store, first.len(), false).await;
         let (mut count, mut bytes) = (first.len(), store.request_size(&first));
         let (mut batch, mut permits) = (vec![first], vec![permit]);
         while let Ok(admission) = &admission

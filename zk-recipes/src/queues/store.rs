@@ -200,9 +200,14 @@ impl ItemStore {
     }
 
     /// Waits until the queue has enough room, then adds all items atomically.
-    pub(super) async fn put(&self, items: &[NewItem], written: &WriteFlag) -> Result<(), Error> {
+    pub(super) async fn put(
+        &self,
+        items: &[NewItem],
+        fail_if_full: bool,
+        written: &WriteFlag,
+    ) -> Result<(), Error> {
         self.check_limits(items)?;
-        let admission = self.capacity.admit(self, items.len()).await?;
+        let admission = self.capacity.admit(self, items.len(), fail_if_full).await?;
         let _reservation = admission.reserve(items.len());
         self.put_ignoring_capacity(items, written).await
     }

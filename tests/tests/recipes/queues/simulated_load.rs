@@ -4,13 +4,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use testkit::scaled;
 use testkit::wait::with_timeout;
 use tests::queue_workload::item_text;
 use tests::server::Connect as _;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
-use zk_client::{Client, CreateMode, ErrorCode, OpCode, Perms};
+use zk_client::{Client, CreateMode, ErrorCode, OpCode, Outcome, Perms};
 use zk_recipes::DistributedQueue;
 use zk_recipes::error::QueueError::InvalidItem;
 use zk_recipes::format::Format;
@@ -20,8 +21,8 @@ use super::basics::{CONSUME_MODES, drain, next_delivery};
 use super::simulated_delivery::{LOCKS, PATH, SECOND, claims, dead_letters, queue};
 use crate::locks::simulated_chaos::TIMEOUT;
 use crate::support::{
-    TICK, anyone, assert_kind, assert_message, child_names, fails, next_err, ok, request_count,
-    simulate,
+    TICK, anyone, assert_kind, assert_message, assert_times_out, assert_unreachable, child_names,
+    fails, next_err, ok, request_count, simulate, start_outage,
 };
 
 fn numbers(count: usize) -> impl Iterator<Item = String> {
@@ -403,4 +404,69 @@ async fn consumer_redelivers_item_whose_stuck_delivery_lost_its_claim() {
         }
         assert_eq!(drain(&mut consumer, 1).await, ["job"]);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn put_with_zero_timeout_always_fails_and_adds_nothing() {
+    let (_server, _proxy, client) = simulate(TICK, TIMEOUT).await;
+    let queue = queue(&client);
+    queue.put("first").await.unwrap();
+    for item in numbers(50) {
+        let error = fails(queue.put(item).timeout(Duration::ZERO)).await;
+        assert_unreachable(&error, Outcome::NotDone);
+    }
+    assert_eq!(queue.len().await.unwrap(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn fail_if_full_fills_the_queue_exactly() {
+    let (_server, proxy, client) = simulate(TICK, TIMEOUT).await;
+    proxy.latency(SECOND / 100);
+    let builder = DistributedQueue::builder(&client, PATH).max_items(50);
+    let queue = builder.build().unwrap();
+    let puts = join_all(numbers(60).map(|item| queue.put(item).fail_if_full()));
+    let results = with_timeout(puts).await;
+    assert!(results[..50].iter().all(Result::is_ok), "{results:?}");
+    for result in &results[50..] {
+        let error = result.as_ref().unwrap_err();
+        assert!(error.is_timed_out() && error.outcome() == Outcome::NotDone);
+        assert_message(error, "room in the queue");
+    }
+    assert_eq!(queue.len().await.unwrap(), 50);
+}
+
+#[tokio::test(start_paused = true)]
+async fn fail_if_full_waits_for_other_puts_but_not_for_consumers() {
+    let (_server, _proxy, client) = simulate(TICK, TIMEOUT).await;
+    let builder = DistributedQueue::builder(&client, PATH).max_items(3);
+    let queue = builder.build().unwrap();
+    queue.put_all(numbers(2)).await.unwrap();
+    let put = |count| queue.put_all(numbers(count)).fail_if_full();
+
+    // An earlier put waits for room, and keeps its place until it is dropped.
+    tokio::select! {
+        biased;
+        _ = queue.put_all(numbers(2)) => panic!("there is no room for two items"),
+        () = assert_times_out(put(1)) => {}
+    }
+    tokio::join!(biased; assert_times_out(put(2)), ok(put(1)));
+    assert_eq!(queue.len().await.unwrap(), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn fail_if_full_is_bounded_by_timeout_or_buffer_during_outage() {
+    let (_server, proxy, client) = simulate(TICK, TIMEOUT).await;
+    let builder = DistributedQueue::builder(&client, PATH).max_items(1);
+    let queue = builder.build().unwrap();
+    start_outage(&client, &proxy).await;
+    let started = Instant::now();
+    let error = fails(queue.put("1").fail_if_full().timeout(SECOND)).await;
+    assert_unreachable(&error, Outcome::NotDone);
+
+    let put = || queue.put(vec![0; 900 << 10]).fail_if_full().in_background();
+    for _ in 0..9 {
+        ok(put()).await;
+    }
+    assert_times_out(put()).await;
+    assert_eq!(started.elapsed().as_secs(), 1);
 }
