@@ -447,7 +447,9 @@ async fn recipe_error_leads_to_client_error_and_io_error() {
     let client = builder.start().unwrap();
     let barrier = DistributedBarrier::new(&client, "/barrier").unwrap();
     let error = barrier.set().await.unwrap_err();
-    let cause = error.source().unwrap().downcast_ref::<zk_client::Error>();
-    let root = cause.unwrap().source().unwrap().downcast_ref::<io::Error>();
+    // Reporters such as anyhow print the message of each source.
+    assert!(error.source().is_none());
+    assert_eq!(error.to_string().matches("connection refused").count(), 1);
+    let root = error.client_error().unwrap().io_error();
     assert_eq!(root.unwrap().kind(), io::ErrorKind::ConnectionRefused);
 }

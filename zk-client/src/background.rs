@@ -64,11 +64,7 @@ impl fmt::Display for BackgroundError {
     }
 }
 
-impl StdError for BackgroundError {
-    fn source(&self) -> Option<&(dyn StdError + 'static)> {
-        Some(&*self.error)
-    }
-}
+impl StdError for BackgroundError {}
 
 /// The list of subscribers that receive background errors. The list is `None` once the client is
 /// closed.

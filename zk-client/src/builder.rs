@@ -853,7 +853,8 @@ fn saturating_millis(duration: Duration) -> u64 {
 /// Converts to an error of kind [`InvalidRequest`](ErrorKind::InvalidRequest).
 impl From<ConfigError> for Error {
     fn from(error: ConfigError) -> Self {
-        invalid_config(error)
+        let io_cause = error.io_cause.clone();
+        invalid_config(error).with_io_cause(io_cause)
     }
 }
 

@@ -329,6 +329,15 @@ impl Error {
         self.0.reason.as_deref()
     }
 
+    /// Returns the underlying I/O error, if any. If no server is reachable, this is the most recent
+    /// one.
+    pub fn io_error(&self) -> Option<&io::Error> {
+        match &self.0.kind {
+            ErrorKind::InvalidRequest(cause) if cause.is::<io::Error>() => cause.downcast_ref(),
+            _ => self.0.io_cause.as_deref(),
+        }
+    }
+
     /// Returns whether the operation took effect, as far as the client knows.
     pub fn outcome(&self) -> Outcome {
         self.0.outcome
@@ -494,18 +503,9 @@ impl Error {
     }
 }
 
-/// The message is complete without the source, which is the underlying [`io::Error`], if any. If no
-/// server is reachable, that is the most recent one. Use [`kind`](Error::kind) for other causes.
-impl StdError for Error {
-    fn source(&self) -> Option<&(dyn StdError + 'static)> {
-        match &self.0.kind {
-            ErrorKind::InvalidRequest(cause) if cause.is::<io::Error>() => Some(&**cause),
-            // Skip the cause itself, whose text makes up nearly all of this error's message.
-            ErrorKind::InvalidRequest(cause) => cause.source(),
-            _ => Some(self.0.io_cause.as_deref()?),
-        }
-    }
-}
+/// The message includes every cause, so there is no source. Use [`kind`](Error::kind) and
+/// [`io_error`](Error::io_error) to inspect them.
+impl StdError for Error {}
 
 #[cfg(test)]
 mod tests {

@@ -149,7 +149,7 @@ impl SessionMonitor {
         self.history.lock().last_disconnect.clone()
     }
 
-    /// Sets the source of an error that the connection caused.
+    /// Attaches the latest I/O error to an error that the connection caused.
     pub(crate) fn add_io_cause(&self, error: Error) -> Error {
         match error.kind() {
             ErrorKind::ConnectionLost | ErrorKind::Unreachable(_) => {

@@ -128,7 +128,7 @@ impl Damage {
                 last_good_zxid,
                 corruption.to_string(),
             ),
-            _ => Self::new(DamageKind::Unreadable, 0, last_good_zxid, error.chain()),
+            _ => Self::new(DamageKind::Unreadable, 0, last_good_zxid, error.to_string()),
         }
     }
 

@@ -20,16 +20,10 @@ async fn start(name: &str) -> (RecipeFixture, Client) {
     (fixture, client)
 }
 
-/// Returns the error's message.
-///
-/// Panics if the message omits the text of the error's `source()`, because logs show only the
-/// message.
+/// Returns the error's message, which must leave no source for a reporter to print again.
 fn message(error: impl StdError) -> String {
-    let message = error.to_string();
-    if let Some(source) = error.source() {
-        assert!(message.contains(&source.to_string()), "{message}: {source}");
-    }
-    message
+    assert!(error.source().is_none(), "{error}");
+    error.to_string()
 }
 
 fn error_message<T: std::fmt::Debug>(result: Result<T, Error>) -> String {

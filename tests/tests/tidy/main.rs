@@ -11,6 +11,7 @@
 //! * Dependencies between workspace crates go in one direction. Otherwise, the client and the
 //!   server could share the same protocol bug and still pass the tests.
 //! * The top-level modules of the server form layers, and import only from lower ones.
+//! * No error has a source, which would repeat part of its message.
 //! * Every declared dependency is used.
 //! * Versions and lints are set in the workspace manifest, and no banned crate is used. This keeps
 //!   the dependency tree small and free of security advisories.

@@ -4,7 +4,8 @@ use std::fs;
 use std::path::Path;
 
 use super::{
-    assert_no_violations, find_files, is_in_nested_package, read, workspace_members, workspace_root,
+    assert_no_violations, find_files, is_in_nested_package, product_code, read, workspace_members,
+    workspace_root,
 };
 
 #[test]
@@ -135,4 +136,27 @@ fn files_contain_no_machine_specific_paths_or_hosts() {
         "files must not contain machine-specific paths or registry host names",
         &violations,
     );
+}
+
+/// An error's message includes its causes, so a reporter such as anyhow would repeat a source.
+#[test]
+fn errors_have_no_source() {
+    let members = workspace_members().into_iter();
+    let published = members.filter(|member| member.starts_with("zk-"));
+    let mut violations = Vec::new();
+    for path in published.flat_map(|member| find_files(&format!("{member}/src"), &[".rs"])) {
+        let (code, mut previous, mut is_in_error) = (product_code(&read(&path)), "", false);
+        for line in code.lines() {
+            is_in_error = line.contains("thiserror::Error") || (is_in_error && line != "}");
+            if line.contains("fn source(&self) -> Option<")
+                || line.contains("#[source]")
+                || (line.contains("#[from]") && !previous.contains("transparent"))
+                || (is_in_error && line.contains(" source: "))
+            {
+                violations.push(format!("{path}: {}", line.trim()));
+            }
+            previous = line;
+        }
+    }
+    assert_no_violations("causes belong in the message, not in `source`", &violations);
 }

@@ -176,7 +176,6 @@ outcome!(Done, Done);
 #[doc(alias = "RolledBackError")]
 pub struct MultiError {
     pub(super) id: u64,
-    #[source]
     pub(super) error: Error,
     pub(super) failed_index: Option<usize>,
     pub(super) codes: Vec<ErrorCode>,

@@ -55,10 +55,15 @@ impl fmt::Debug for Password {
 #[derive(Clone)]
 pub struct ConfigError {
     message: String,
-    io_cause: Option<Arc<io::Error>>,
+    pub(crate) io_cause: Option<Arc<io::Error>>,
 }
 
 impl ConfigError {
+    /// Returns the I/O error that prevented reading a file, if any.
+    pub fn io_error(&self) -> Option<&io::Error> {
+        self.io_cause.as_deref()
+    }
+
     pub(crate) fn new(message: impl Into<String>) -> Self {
         Self {
             message: message.into(),
@@ -98,8 +103,4 @@ impl fmt::Debug for ConfigError {
     }
 }
 
-impl StdError for ConfigError {
-    fn source(&self) -> Option<&(dyn StdError + 'static)> {
-        Some(self.io_cause.as_deref()?)
-    }
-}
+impl StdError for ConfigError {}

@@ -522,13 +522,9 @@ impl fmt::Display for Error {
     }
 }
 
-/// The message is complete without the source, which is the [client error](Error::client_error) if
-/// a request failed. Use [`kind`](Error::kind) for other causes.
-impl std::error::Error for Error {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        Some(self.client_error()?)
-    }
-}
+/// The message includes every cause, so there is no source. Use [`kind`](Error::kind) and
+/// [`client_error`](Error::client_error) to inspect them.
+impl std::error::Error for Error {}
 
 #[cfg(test)]
 mod tests {

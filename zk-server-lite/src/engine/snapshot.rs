@@ -124,10 +124,22 @@ impl SnapshotEncoder {
 pub enum InvalidSnapshot {
     /// The snapshot could not be decoded.
     #[error("failed to decode the leader's snapshot: {0}")]
-    Decode(#[from] DecodeError),
+    Decode(DecodeError),
     /// The snapshot contains a node that cannot be added to the tree.
     #[error("invalid node in the leader's snapshot: {0}")]
-    Node(#[from] crate::state::RestoreError),
+    Node(crate::state::RestoreError),
+}
+
+impl From<DecodeError> for InvalidSnapshot {
+    fn from(error: DecodeError) -> Self {
+        Self::Decode(error)
+    }
+}
+
+impl From<crate::state::RestoreError> for InvalidSnapshot {
+    fn from(error: crate::state::RestoreError) -> Self {
+        Self::Node(error)
+    }
 }
 
 /// An incremental decoder for a snapshot received from the leader.

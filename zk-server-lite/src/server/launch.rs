@@ -241,7 +241,9 @@ impl Launch {
         let membership = store
             .open_config(path, peer.id, peer.membership.clone())
             .map_err(|error| {
-                StartError::system("use the dynamic configuration")(io::Error::other(error.chain()))
+                StartError::system("use the dynamic configuration")(io::Error::other(
+                    error.to_string(),
+                ))
             })?;
         let logged = database.tree.config_node().map(|config| config.version());
         if membership.reconfig_enabled && logged > Some(membership.latest().version()) {

@@ -1,6 +1,5 @@
 //! Tests of `ClientConfig`: environment variables, serialization and secrets.
 
-use std::error::Error as _;
 use std::io;
 use std::time::Duration;
 
@@ -126,7 +125,7 @@ async fn unusable_settings_fail_before_connecting() {
     let mut config = ClientConfig::new("zk1");
     config.client_configuration = Some("/missing.properties".into());
     let error = config.connect().await.unwrap_err();
-    let cause = error.source().unwrap().downcast_ref::<io::Error>();
+    let cause = error.io_error();
     assert_eq!(cause.unwrap().kind(), io::ErrorKind::NotFound);
 
     config.tls = Some(TlsConfig::new("/missing.pem"));

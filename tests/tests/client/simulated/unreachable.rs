@@ -6,7 +6,6 @@
 //! Tests that depend on the OS (refused connections, unresolvable names, dropped packets) use real
 //! sockets. The other tests use paused time.
 
-use std::error::Error as _;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -206,7 +205,7 @@ async fn fs_c6_request_keeps_waiting_for_connection_after_session_expiry() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unreachable_error_has_the_io_error_as_source() {
+async fn unreachable_error_has_the_io_error() {
     let builder = Client::builder("zk1").unwrap().connector(|_| async {
         Err::<tokio::io::DuplexStream, _>(io::ErrorKind::HostUnreachable.into())
     });
@@ -216,7 +215,7 @@ async fn unreachable_error_has_the_io_error_as_source() {
         client.exists("/").await.unwrap_err(),
     ];
     for error in errors {
-        let cause = error.source().unwrap().downcast_ref::<io::Error>();
+        let cause = error.io_error();
         assert_eq!(cause.unwrap().kind(), io::ErrorKind::HostUnreachable);
     }
 }

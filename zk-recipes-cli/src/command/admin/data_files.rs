@@ -1,6 +1,5 @@
 //! The `dump`, `verify` and `repair` commands, which work on data files without a server.
 
-use std::error::Error;
 use std::io::{self, BufWriter, Write};
 use std::path::PathBuf;
 
@@ -157,9 +156,7 @@ fn conclude(reports: &[FileReport], replay_error: Option<String>) -> Result<(), 
     }
 }
 
-/// Formats an error and its sources on one line that is safe to print.
+/// Formats an error on one line that is safe to print.
 fn describe(error: &StorageError) -> String {
-    let chain = std::iter::successors(Some::<&dyn Error>(error), |error| (*error).source());
-    let chain: Vec<_> = chain.map(ToString::to_string).collect();
-    view::escape_line(chain.join(": ").as_bytes())
+    view::escape_line(error.to_string().as_bytes())
 }

@@ -449,7 +449,7 @@ fn restore(shared: &Shared, upload: Upload, min_zxid: Zxid) -> Result<Response, 
     let config = shared.lock()?.engine.config();
     let mut database = Database::for_restore(config.extended_types);
     read_upload(upload, &mut database)
-        .map_err(|error| Failure::rejected_upload(StatusCode::BAD_REQUEST, error.chain()))?;
+        .map_err(|error| Failure::rejected_upload(StatusCode::BAD_REQUEST, error.to_string()))?;
     let uploaded_at = Instant::now();
     let mut replacement = Replacement::new(database, &config, min_zxid)?;
     let staged = shared
@@ -457,7 +457,7 @@ fn restore(shared: &Shared, upload: Upload, min_zxid: Zxid) -> Result<Response, 
         .upgrade()
         .map(|files| stage(shared, &files, &mut replacement));
     let staged = staged.transpose().map_err(|error| {
-        Failure::rejected_upload(StatusCode::INTERNAL_SERVER_ERROR, error.chain())
+        Failure::rejected_upload(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
     })?;
     if shared.config.local_sessions && shared.quorum.is_some() {
         std::thread::park_timeout(LOCAL_SESSION_DELAY.saturating_sub(uploaded_at.elapsed()));

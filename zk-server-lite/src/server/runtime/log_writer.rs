@@ -85,7 +85,7 @@ impl Worker {
             Ok(event)
         });
         result.map_err(|error| {
-            shutdown.fail(Failure::Disk(error.chain()));
+            shutdown.fail(Failure::Disk(error.to_string()));
             ShuttingDown
         })
     }

@@ -164,7 +164,7 @@ fn read_snapshot_chunk(
         return Ok(None);
     };
     if let Err(error) = snapshot.write(shared, chunk) {
-        shared.shutdown.fail(Failure::Disk(error.chain()));
+        shared.shutdown.fail(Failure::Disk(error.to_string()));
         return Err(ShuttingDown);
     }
     Ok(Some(match snapshot.decoder.decode_chunk(chunk) {

@@ -24,7 +24,7 @@ pub enum StartError {
         reason: Arc<io::Error>,
     },
     /// The data directory is locked by another server, is corrupt, or cannot be read or written.
-    #[error("cannot use the data directory: {}", .0.chain())]
+    #[error("cannot use the data directory: {0}")]
     Storage(crate::storage::format::StorageError),
     /// A key store, trust store or keytab is unusable, or a configured security feature is compiled
     /// out. The message names the setting.

@@ -14,14 +14,14 @@ use zk_proto::{DecodeError, Zxid};
 #[non_exhaustive]
 pub enum StorageError {
     /// An I/O operation failed.
-    #[error("failed to {action} {}", path.display())]
+    #[error("failed to {action} {}: {cause}", path.display())]
     Io {
         /// The operation that failed, such as `open` or `fsync`.
         action: &'static str,
         /// The file or directory that the operation was applied to.
         path: PathBuf,
         /// The underlying I/O error.
-        source: Arc<io::Error>,
+        cause: Arc<io::Error>,
     },
     /// A file is corrupt, and the damage cannot have been caused by a crash.
     #[error("{} is corrupt at byte {offset}: {corruption}", file.display())]
@@ -71,7 +71,7 @@ pub enum StorageError {
         dir: PathBuf,
     },
     /// The server may not use the files as they are, unless the operator accepts them.
-    #[error("{}. No file was changed. {remedy}", cause.chain())]
+    #[error("{cause}. No file was changed. {remedy}")]
     Refused {
         /// The first problem that was found.
         cause: Box<Self>,
@@ -94,14 +94,14 @@ pub enum StorageError {
         fallback: Zxid,
     },
     /// All snapshots are corrupt.
-    #[error("no valid snapshot in {} ({count} found)", dir.display())]
+    #[error("no valid snapshot in {} ({count} found): {cause}", dir.display())]
     NoValidSnapshot {
         /// The snapshot directory.
         dir: PathBuf,
         /// The number of snapshot files found.
         count: usize,
         /// The error from loading the newest snapshot.
-        source: Box<Self>,
+        cause: Box<Self>,
     },
     /// The log contains transactions, but there is no snapshot to replay them onto.
     #[error(
@@ -198,26 +198,16 @@ pub enum StorageError {
 }
 
 impl StorageError {
-    /// Formats the error and its chain of sources on one line.
-    pub(crate) fn chain(&self) -> String {
-        let chain =
-            std::iter::successors(Some::<&dyn std::error::Error>(self), |error| error.source());
-        chain
-            .map(ToString::to_string)
-            .collect::<Vec<_>>()
-            .join(": ")
-    }
-
     pub(crate) fn is_disk_full(&self) -> bool {
         use io::ErrorKind::{QuotaExceeded, StorageFull};
-        matches!(self, Self::Io { source, .. } if matches!(source.kind(), StorageFull | QuotaExceeded))
+        matches!(self, Self::Io { cause, .. } if matches!(cause.kind(), StorageFull | QuotaExceeded))
     }
 
     /// Turns a full disk into a warning, for bookkeeping that can be skipped or done later.
     pub(crate) fn unless_disk_full(result: Result<(), Self>) -> Result<(), Self> {
         match result {
             Err(error) if error.is_disk_full() => {
-                let error = error.chain();
+                let error = error.to_string();
                 tracing::warn!(
                     error,
                     "starting on a full disk; free space, or the server exits at its first write, \
@@ -232,10 +222,10 @@ impl StorageError {
     /// Returns a closure for `map_err` that wraps an I/O error in [`StorageError::Io`].
     pub(crate) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();
-        move |source| Self::Io {
+        move |cause| Self::Io {
             action,
             path,
-            source: Arc::new(crate::sys::explain_fd_limit(source)),
+            cause: Arc::new(crate::sys::explain_fd_limit(cause)),
         }
     }
 
@@ -271,7 +261,7 @@ pub enum Corruption {
         previous: Zxid,
     },
     /// A record could not be decoded.
-    #[error("{0}")]
+    #[error(transparent)]
     Decode(#[from] DecodeError),
     /// The compressed stream could not be decompressed.
     #[error("decompression failed: {0}")]
@@ -283,6 +273,6 @@ pub enum Corruption {
     #[error("unexpected end of data")]
     Truncated,
     /// A record is well formed but inconsistent with earlier records.
-    #[error("{0}")]
+    #[error(transparent)]
     InvalidContent(#[from] RestoreError),
 }

@@ -289,8 +289,8 @@ impl<'a> Recovery<'a> {
         }
         let zxids = corrupt.iter().map(|(zxid, _)| *zxid).collect();
         if let Some((_, error)) = corrupt.into_iter().next() {
-            let (dir, source) = (self.snap_dir.to_owned(), Box::new(error));
-            self.damage = Some(StorageError::NoValidSnapshot { dir, count, source });
+            let (dir, cause) = (self.snap_dir.to_owned(), Box::new(error));
+            self.damage = Some(StorageError::NoValidSnapshot { dir, count, cause });
         }
         Ok(zxids)
     }

@@ -173,9 +173,8 @@ impl ConfigFiles {
     fn try_rewrite(&self) -> Result<bool, StorageError> {
         use io::ErrorKind::{PermissionDenied, ReadOnlyFilesystem, ResourceBusy};
         match self.replace(&self.path, &self.read_static()?.0) {
-            Err(StorageError::Io { source, .. })
-                if [PermissionDenied, ReadOnlyFilesystem, ResourceBusy]
-                    .contains(&source.kind()) =>
+            Err(StorageError::Io { cause, .. })
+                if [PermissionDenied, ReadOnlyFilesystem, ResourceBusy].contains(&cause.kind()) =>
             {
                 // The copy exists only if the rename was the step that failed.
                 let _ = self.disk.remove(&self.sibling(TEMP_SUFFIX));

@@ -119,7 +119,7 @@ impl Files {
         let sizes = dirs[usize::from(dirs[0] == dirs[1])..].iter();
         match sizes.map(|dir| expire_displaced(&*self.disk, dir)).sum() {
             Ok(bytes) => self.metrics.displaced_bytes.store(bytes, Ordering::Relaxed),
-            Err(error) => tracing::warn!(error = error.chain(), "failed to expire displaced files"),
+            Err(error) => tracing::warn!(%error, "failed to expire displaced files"),
         }
     }
 
@@ -274,7 +274,7 @@ impl Store {
             .unwrap_or_else(|error| {
                 tracing::error!(
                     zxid = %last_zxid,
-                    error = error.chain(),
+                    %error,
                     "failed to read the transaction log for a learner; falling back to a SNAP sync"
                 );
                 // A purge can remove an old file at any time.

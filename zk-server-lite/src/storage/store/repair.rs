@@ -186,7 +186,7 @@ impl Store {
     ) -> Result<(), StorageError> {
         let (report, loss) = (&recovery.report, recovery.loss()?);
         tracing::error!(
-            error = damage.chain(),
+            error = %damage,
             "the data directory is damaged; keeping the history up to zxid {}, and moving any files \
              after it to displaced-*",
             loss.last_good_zxid

@@ -43,7 +43,7 @@ impl Files {
             return false;
         }
         damage.retain(|error| match error {
-            StorageError::Io { source, .. } => source.kind() != ErrorKind::NotFound,
+            StorageError::Io { cause, .. } => cause.kind() != ErrorKind::NotFound,
             _ => true,
         });
         reported.extend(found);
@@ -51,7 +51,7 @@ impl Files {
         damage.extend(self.manifest.update(|_| ()).err());
         damage.extend(self.write_token().err());
         damage.retain(|error| !error.is_disk_full());
-        let damage: BTreeSet<_> = damage.iter().map(StorageError::chain).collect();
+        let damage: BTreeSet<_> = damage.iter().map(ToString::to_string).collect();
         for error in &damage {
             self.metrics.damage.fetch_add(1, Ordering::Relaxed);
             tracing::error!(

@@ -100,7 +100,7 @@ impl SnapshotJob {
                 .snapshot_errors
                 .fetch_add(1, Ordering::Relaxed);
             tracing::error!(
-                error = error.chain(),
+                %error,
                 "failed to write snapshot; the data is still safe in the transaction log"
             );
             false

@@ -20,11 +20,23 @@ pub enum MembershipError {
     #[error("the ensemble is static; build it with `ZkEnsemble::builder().reconfig_enabled()`")]
     Disabled,
     /// The new member failed to start. The configuration has not changed.
-    #[error("failed to start the new member")]
-    Start(#[from] StartError),
+    #[error("failed to start the new member: {0}")]
+    Start(StartError),
     /// The leader rejected the change. The configuration has not changed.
-    #[error("the leader rejected the membership change")]
-    Rejected(#[from] ReconfigError),
+    #[error("the leader rejected the membership change: {0}")]
+    Rejected(ReconfigError),
+}
+
+impl From<StartError> for MembershipError {
+    fn from(error: StartError) -> Self {
+        Self::Start(error)
+    }
+}
+
+impl From<ReconfigError> for MembershipError {
+    fn from(error: ReconfigError) -> Self {
+        Self::Rejected(error)
+    }
 }
 
 impl ZkEnsemble {

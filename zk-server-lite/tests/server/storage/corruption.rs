@@ -218,11 +218,11 @@ fn long_snapshot_record_is_buffered_only_if_the_checksum_matches() {
     bytes[name + 6] ^= 0x40;
     disk.put(&path, &bytes);
     let error = recover_model(&disk).unwrap_err();
-    let StorageError::NoValidSnapshot { source, .. } = error else {
+    let StorageError::NoValidSnapshot { cause, .. } = error else {
         panic!("{error}");
     };
     let corruption = Corruption::ChecksumMismatch.to_string();
-    assert!(source.to_string().ends_with(&corruption), "{source}");
+    assert!(cause.to_string().ends_with(&corruption), "{cause}");
 }
 
 #[test]
