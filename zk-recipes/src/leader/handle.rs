@@ -53,8 +53,11 @@ pub struct LeaderSelectorHandle {
     shutdown: CancellationToken,
     _shutdown_on_drop: Arc<DropGuard>,
     /// The task's result, once it has left the election.
-    result: watch::Receiver<Option<Result<(), Error>>>,
+    result: watch::Receiver<Option<Result<Released, Error>>>,
 }
+
+/// An error if the server refused to delete the node of a selector's last term.
+pub(super) type Released = Result<(), Error>;
 
 impl LeaderSelectorHandle {
     /// Spawns `run`, which must finish once `shutdown` is canceled.
@@ -62,7 +65,7 @@ impl LeaderSelectorHandle {
         selector: LeaderSelector,
         watcher: RunWatcher,
         shutdown: CancellationToken,
-        run: impl Future<Output = Result<(), Error>> + Send + 'static,
+        run: impl Future<Output = Result<Released, Error>> + Send + 'static,
     ) -> Self {
         let (result_tx, result) = watch::channel(None);
         tokio::spawn(async move { drop(result_tx.send_replace(Some(run.await))) });
@@ -115,18 +118,28 @@ impl LeaderSelectorHandle {
     ///
     /// * An [unreachable](Error::is_unreachable) error if no server confirms the delete in time.
     ///   The shutdown continues in the background.
-    /// * The errors of [`stopped`](Self::stopped).
+    /// * [`Request`](crate::error::ErrorKind::Request) if the server refuses the delete, which is
+    ///   retried in the background.
+    /// * The errors of [`stopped`](Self::stopped), which take precedence.
     ///
     /// # Cancellation
     ///
     /// Cancel safe. Once the operation has been polled, the shutdown continues in the background.
     #[doc(alias = "close")]
     pub fn shutdown(&self) -> Operation<'_, ()> {
-        let queue = &self.selector.candidate.queue;
-        let shutdown = async {
+        self.with_shutdown_timeout(async {
             self.shutdown.cancel();
-            self.result().await
-        };
+            self.result().await??;
+            self.selector.candidate.queue.flush_deletes().await;
+            Ok(())
+        })
+    }
+
+    fn with_shutdown_timeout<'a, T: Send + 'a>(
+        &'a self,
+        shutdown: impl Future<Output = Result<T, Error>> + Send + 'a,
+    ) -> Operation<'a, T> {
+        let queue = &self.selector.candidate.queue;
         let timeout = self
             .selector
             .grace_period()
@@ -138,7 +151,8 @@ impl LeaderSelectorHandle {
     ///
     /// A selector stops when it is shut down, when the election fails, or after a term if it does
     /// not requeue. Once a shutdown has started, this waits no longer than
-    /// [`shutdown`](Self::shutdown) does.
+    /// [`shutdown`](Self::shutdown) does. As with [`LeaderSelector::run`], a slow or refused release
+    /// never replaces the job's result.
     ///
     /// # Errors
     ///
@@ -146,7 +160,8 @@ impl LeaderSelectorHandle {
     ///   [`JobPanicked`](crate::error::ElectionError::JobPanicked) if the job failed and the
     ///   selector did not requeue. This includes a job that fails during a shutdown.
     /// * The outer errors of [`LeaderSelector::run`], except that a shutdown is not an error.
-    /// * An [unreachable](Error::is_unreachable) error if a shutdown is not confirmed in time.
+    /// * An [unreachable](Error::is_unreachable) error if a selector that is shut down while it
+    ///   waits cannot leave the queue in time.
     /// * [`Lost`](crate::error::ErrorKind::Lost) if the tokio runtime that ran the selector has
     ///   shut down.
     ///
@@ -164,12 +179,13 @@ impl LeaderSelectorHandle {
             tokio::select! {
                 biased;
                 result = self.result() => result,
-                () = self.shutdown.cancelled() => self.shutdown().await,
+                () = self.shutdown.cancelled() => self.with_shutdown_timeout(self.result()).await,
             }
+            .map(drop)
         })
     }
 
-    async fn result(&self) -> Result<(), Error> {
+    async fn result(&self) -> Result<Released, Error> {
         let mut receiver = self.result.clone();
         let result = receiver.wait_for(Option::is_some).await;
         let task_dropped = || {

@@ -25,7 +25,7 @@ use crate::guard::run::Runner;
 use crate::guard::supervisor::{PollWork, Supervisor};
 use crate::guard::task::Task;
 use crate::guard::{FencingToken, Guard, GuardTask, GuardWatcher, LockState, StopWhen, WeakGuard};
-use crate::job::{describe, panic_message};
+use crate::job::panic_message;
 
 /// Limits the advance warning of the safety deadline to this fraction of the session timeout.
 ///
@@ -238,18 +238,17 @@ impl JobRunner {
         self.job_term.cancellation.clone().drop_guard()
     }
 
-    pub(super) fn job_failed(&self, error: &dyn std::fmt::Display) -> Error {
-        let message = describe(error);
-        (self.term.candidate).error(ElectionError::JobFailed { message })
-    }
-
     /// Records why the term ended, after the job has been dropped. Returns the job's panic too.
-    pub(super) fn finish(mut self, result: &Result<(), Error>) -> (ActiveTerm, Option<Panic>) {
-        self.term.end = match (self.signaled.get(), result) {
-            (Some(reason), _) => *reason,
-            (None, Ok(())) => TermEnd::JobCompleted,
-            (None, Err(error)) if is_job_failure(error) => TermEnd::JobFailed,
-            (None, Err(_)) => TermEnd::MayHaveExpired,
+    pub(super) fn finish(
+        mut self,
+        has_failed: bool,
+        has_returned: bool,
+    ) -> (ActiveTerm, Option<Panic>) {
+        self.term.end = match self.signaled.get() {
+            Some(reason) => *reason,
+            None if has_failed => TermEnd::JobFailed,
+            None if has_returned => TermEnd::JobCompleted,
+            None => TermEnd::MayHaveExpired,
         };
         (self.term, self.panic)
     }
@@ -279,7 +278,7 @@ impl Supervisor for JobRunner {
 }
 
 /// Returns whether the job itself failed, as opposed to being stopped.
-pub(super) fn is_job_failure(error: &Error) -> bool {
+pub(crate) fn is_job_failure(error: &Error) -> bool {
     use ElectionError::{JobFailed, JobPanicked};
     matches!(
         error.kind(),

@@ -18,7 +18,7 @@
 mod active_term;
 mod candidate;
 mod handle;
-mod job;
+pub(crate) mod job;
 mod latch;
 mod observer;
 mod participants;

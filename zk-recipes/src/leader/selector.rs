@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::task::coop;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use zk_client::__private::{BoxFuture, ClientExt as _};
 use zk_client::{Client, IntoPath};
@@ -19,8 +19,8 @@ use zk_client::{Client, IntoPath};
 use super::LeaderState;
 use super::active_term::ActiveTerm;
 use super::candidate::{Candidate, Recipe, RunWatcher, candidate, release};
-use super::handle::LeaderSelectorHandle;
-use super::job::{JobRunner, LeaderTerm, is_job_failure};
+use super::handle::{LeaderSelectorHandle, Released};
+use super::job::{JobRunner, LeaderTerm, Panic, is_job_failure};
 use super::requeue::RequeueDelay;
 use super::state::{CandidateEvent, CandidateState};
 use super::term_end::TermEnd;
@@ -30,8 +30,8 @@ use crate::contender::wait_queue::{QueueOptions, WaitQueue};
 use crate::error::{ElectionError, Error, ErrorKind, LossReason};
 use crate::guard::supervisor::Supervised;
 use crate::guard::{FencingToken, Guard};
-use crate::job::Job;
-use crate::operation::SHUTDOWN_TIMEOUT;
+use crate::job::{Job, describe};
+use crate::operation::{RELEASE_WAIT, SHUTDOWN_TIMEOUT};
 use crate::session::{WaitTimeout, backoff};
 use crate::stream::Changes;
 
@@ -323,14 +323,12 @@ impl LeaderSelector {
         let selector = self.clone();
         let task = async move {
             let error = match run.terms(move |term| job.call(term)).await {
-                Ok(Ok(())) => return Ok(()),
-                Ok(Err(message)) => selector
-                    .candidate
-                    .error(ElectionError::JobFailed { message }),
+                Ok(Ok(())) => return Ok(run.released.clone()),
+                Ok(Err(message)) => selector.job_failed(message),
                 Err(error) => error,
             };
             match error.kind() {
-                ErrorKind::Election(ElectionError::Closed) => return Ok(()),
+                ErrorKind::Election(ElectionError::Closed) => return Ok(run.released.clone()),
                 // The application asked for these, so they are not worth a warning.
                 ErrorKind::Closed
                 | ErrorKind::Election(ElectionError::Interrupted)
@@ -351,6 +349,10 @@ impl LeaderSelector {
     /// limits of this guarantee. Its [`LeaderTerm`] signals it beforehand whenever possible. If the
     /// job then finishes in time, its result is returned as usual.
     ///
+    /// Once the job has finished, its result is returned even if the release fails. The call waits
+    /// up to a second for the release, which then continues in the background. A refused release is
+    /// reported to [`Client::background_errors`].
+    ///
     /// After the [shutdown token](LeaderSelectorBuilder::shutdown_token) is canceled, this method
     /// returns within the grace period plus three seconds. If necessary, the selector's node is
     /// then deleted in the background.
@@ -368,8 +370,8 @@ impl LeaderSelector {
     ///   [`interrupt_leadership`](Self::interrupt_leadership).
     /// * A [closed](Error::is_closed) error if the client is closed, or if the selector was shut
     ///   down and has no result from the job.
-    /// * [`Request`](ErrorKind::Request) if the server rejects a request, for example because of an
-    ///   ACL or a quota, or because the path is an ephemeral node.
+    /// * [`Request`](ErrorKind::Request) if the server rejects a request before the job starts, for
+    ///   example because of an ACL or a quota, or because the path is an ephemeral node.
     /// * [`RecipeConflict`](ErrorKind::RecipeConflict) if the path is in use by a latch, or by a
     ///   kind of lock that is not mutually exclusive with a selector.
     ///
@@ -470,7 +472,12 @@ impl LeaderSelector {
             is_spawned: false,
             has_started: watch::Sender::new(false),
             participation: None,
+            released: Ok(()),
         }
+    }
+
+    fn job_failed(&self, message: String) -> Error {
+        self.candidate.error(ElectionError::JobFailed { message })
     }
 
     fn report(&self, context: &'static str, error: Error) {
@@ -523,6 +530,17 @@ struct Run {
     has_started: watch::Sender<bool>,
     /// `None` until concurrent calls on the same selector have finished.
     participation: Option<Participation>,
+    /// The result of the release after the last term.
+    released: Released,
+}
+
+/// What remains to be done after a term's job has been dropped.
+struct EndedTerm {
+    /// `None` if work that the job has spawned still holds the node.
+    guard: Option<Guard>,
+    should_requeue: bool,
+    delay: Duration,
+    panic: Option<Panic>,
 }
 
 impl Run {
@@ -530,7 +548,7 @@ impl Run {
     ///
     /// This is compiled for each job, so the rules are in the functions that it calls.
     async fn terms<T, E, F>(
-        mut self,
+        &mut self,
         job: impl FnOnce(LeaderTerm) -> F + Clone,
     ) -> Result<Result<T, E>, Error>
     where
@@ -545,14 +563,13 @@ impl Run {
                 let _cancel_on_drop = runner.cancel_on_drop();
                 Supervised(&mut runner, job.as_mut()).await
             };
-            let summary = match &result {
-                Ok(Ok(_)) => Ok(()),
-                Ok(Err(error)) => Err(runner.job_failed(error)),
-                Err(error) => Err(error.clone()),
-            };
-            if !self.finish_term(runner, summary).await? {
-                return result;
+            let term = self.end_term(runner, result.as_ref().map(Result::is_ok));
+            if !term.should_requeue {
+                self.finish(term).await;
+                return result.map_err(|error| self.stop_error(error));
             }
+            let result = result.map(|result| result.map(drop).map_err(|error| describe(&error)));
+            self.requeue(term, result).await;
         }
     }
 
@@ -573,59 +590,73 @@ impl Run {
         })
     }
 
-    /// Releases leadership after the job has been dropped. Returns whether to requeue.
-    fn finish_term(
-        &mut self,
-        runner: JobRunner,
-        result: Result<(), Error>,
-    ) -> BoxFuture<'_, Result<bool, Error>> {
-        let (term, panic) = runner.finish(&result);
-        let (token, duration) = (term.watcher.fencing_token(), term.started.elapsed());
-        let guard = self.end_term(term);
-
-        let control = &self.selector.control;
-        let is_shutting_down = self.shutdown.is_cancelled();
-        let requeue_requested = *control.requeue.borrow() == Some(token);
-        let should_requeue =
-            (requeue_requested || control.options.auto_requeue) && !is_shutting_down;
-        let failure = result.as_ref().err().filter(|error| is_job_failure(error));
-        let job_failed = failure.is_some();
-        if should_requeue && let Some(failure) = failure {
-            let context = "the job failed; requeueing after a delay";
-            self.selector.report(context, failure.clone());
+    /// Leaves the `Leading` state after the job has been dropped. `succeeded` is an error if the
+    /// job did not return.
+    fn end_term(&mut self, runner: JobRunner, succeeded: Result<bool, &Error>) -> EndedTerm {
+        let job_failed = succeeded.map_or_else(is_job_failure, |succeeded| !succeeded);
+        let (term, panic) = runner.finish(job_failed, succeeded.is_ok());
+        let LeaderSelector { candidate, control } = &self.selector;
+        let guard = candidate.apply(CandidateEvent::Enqueuing);
+        let requeue_requested = *control.requeue.borrow() == Some(term.watcher.fencing_token());
+        EndedTerm {
+            guard: guard.and_then(Guard::into_last),
+            should_requeue: (requeue_requested || control.options.auto_requeue)
+                && !self.shutdown.is_cancelled(),
+            delay: self.delay.after_term(term.started.elapsed(), job_failed),
+            panic,
         }
-        let delay = self.delay.after_term(duration, job_failed);
+    }
+
+    /// Releases leadership after the last term, and then resumes the job's panic.
+    fn finish(&mut self, term: EndedTerm) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let released = match guard {
-                Some(guard) => self.clean_up(release(guard)).await,
-                None => Ok(()),
-            };
-            if job_failed && !should_requeue {
-                // Return the job's error in any case. The background worker retries a failed delete
-                // and reports its error.
-                return match panic {
-                    Some(panic) if !self.is_spawned => resume_unwind(panic),
-                    _ => Ok(false),
-                };
+            self.released = self.release(term.guard).await;
+            if let Some(panic) = term.panic.filter(|_| !self.is_spawned) {
+                resume_unwind(panic);
             }
-            match released {
-                // The background worker keeps retrying, and the next node queues behind the old
-                // one.
-                Err(error) if should_requeue && error.client_error().is_some() => {
-                    let context = "failed to release leadership; retrying in the background";
-                    self.selector.report(context, error);
-                }
-                released => released?,
-            }
-            match result {
-                _ if should_requeue => self.pause(delay).await,
-                Err(error) if is_shutting_down => {
-                    return Err(self.closed_error().with_outcome(error.outcome()));
-                }
-                _ => {}
-            }
-            Ok(should_requeue)
         })
+    }
+
+    /// Reports a failed job, releases leadership, and waits until it is time to rejoin.
+    fn requeue(
+        &self,
+        term: EndedTerm,
+        result: Result<Result<(), String>, Error>,
+    ) -> BoxFuture<'_, ()> {
+        let result = result.and_then(|result| result.map_err(|it| self.selector.job_failed(it)));
+        if let Some(failure) = result.err().filter(is_job_failure) {
+            let context = "the job failed; requeueing after a delay";
+            self.selector.report(context, failure);
+        }
+        Box::pin(async move {
+            // If the delete was refused, the next node queues behind the old one.
+            drop(self.release(term.guard).await);
+            if !term.delay.is_zero() {
+                let pause = backoff::pause(&self.selector.candidate.queue.client, term.delay);
+                self.shutdown.run_until_cancelled(pause).await;
+            }
+        })
+    }
+
+    /// Releases leadership as `with_lock` releases a lock: the client's background worker takes
+    /// over after a short wait. Reports and returns the server's refusal.
+    async fn release(&self, guard: Option<Guard>) -> Result<(), Error> {
+        let Some(guard) = guard.filter(Guard::is_held) else {
+            return Ok(());
+        };
+        let released = timeout(RELEASE_WAIT, release(guard)).await;
+        released.unwrap_or(Ok(())).inspect_err(|error| {
+            let context = "failed to release leadership; retrying in the background";
+            self.selector.report(context, error.clone());
+        })
+    }
+
+    /// Attributes a dropped job to the shutdown, if there is one.
+    fn stop_error(&self, error: Error) -> Error {
+        match self.shutdown.is_cancelled() && !is_job_failure(&error) {
+            true => self.closed_error().with_outcome(error.outcome()),
+            false => error,
+        }
     }
 
     fn closed_error(&self) -> Error {
@@ -683,16 +714,6 @@ impl Run {
             .await
     }
 
-    /// Leaves the `Leading` state, and returns the guard to release. Returns `None` if work that
-    /// the job has spawned still holds the node.
-    fn end_term(&self, term: ActiveTerm) -> Option<Guard> {
-        let candidate = &self.selector.candidate;
-        let guard = candidate.apply(CandidateEvent::Enqueuing);
-        let guard = guard.and_then(Guard::into_last);
-        drop(term);
-        guard
-    }
-
     /// Waits for `delete`. During a shutdown, leaves it to the client's background worker after the
     /// cleanup timeout.
     async fn clean_up(&self, delete: impl Future<Output = Result<(), Error>>) -> Result<(), Error> {
@@ -708,14 +729,6 @@ impl Run {
             biased;
             result = delete => result,
             () = timed_out => Ok(()),
-        }
-    }
-
-    /// Sleeps for `delay`, unless the selector is shut down or the client is closed first.
-    async fn pause(&self, delay: Duration) {
-        if !delay.is_zero() {
-            let pause = backoff::pause(&self.selector.candidate.queue.client, delay);
-            self.shutdown.run_until_cancelled(pause).await;
         }
     }
 }

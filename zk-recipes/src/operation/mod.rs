@@ -19,6 +19,12 @@ use crate::error::{Error, ErrorKind};
 /// How long closing a recipe waits for the server by default.
 pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// How long a recipe waits for the server to confirm a release after the user's work has ended.
+///
+/// The wait is short because the work's output is ready, and the release continues in the
+/// background anyway.
+pub(crate) const RELEASE_WAIT: Duration = Duration::from_secs(1);
+
 /// A one-shot recipe operation, such as adding to a counter or putting an item in a queue.
 ///
 /// The operation recovers from connection loss until the client's [retry

@@ -25,6 +25,7 @@ use crate::cache::{CacheChange, CuratorCache};
 use crate::error::{Error, ErrorKind};
 use crate::guard::LossReason;
 use crate::job::Job;
+use crate::leader::job::is_job_failure;
 use crate::leader::{LeaderSelector, LeaderSelectorHandle, LeaderState, LeaderTerm};
 use crate::locks::keyed::escape;
 use crate::nodes::PersistentNode;
@@ -81,13 +82,16 @@ impl Member {
         let stopped = async {
             let mut result = Ok(());
             while let Some(stopped) = selectors.join_next().await {
-                let stopped = self.joined(stopped);
-                result = result.and(stopped);
+                // A task's own failure takes precedence over a failed cleanup.
+                result = match self.joined(stopped) {
+                    Err(error) if is_job_failure(&error) => Err(error),
+                    stopped => result.and(stopped),
+                };
             }
             result
         };
         let (left, stopped) = tokio::join!(node.close(), stopped);
-        result.and(left).and(stopped)?;
+        result.and(stopped).and(left)?;
         // Shares that remain are harmless, and the next leader deletes them.
         if let Ok(Err(error)) = timeout(CLEANUP_TIMEOUT, self.delete_last_shares()).await {
             tracing::debug!(%error, "failed to delete the shares of an empty group");
@@ -250,7 +254,7 @@ impl Member {
             let handle = selector.spawn(job.clone());
             let result = tokio::select! {
                 biased;
-                result = handle.stopped() => result,
+                Err(error) = handle.stopped() => Err(error),
                 result = finish_shutdown(&handle, &stop) => result,
             };
             match result {
