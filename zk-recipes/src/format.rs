@@ -1,7 +1,5 @@
 //! Serialization formats for queue items and typed nodes.
 
-use std::fmt;
-
 /// A serialization format for queue items, and for the values of a `TypedNode`.
 ///
 /// With the `serde` feature, `Json` implements this trait for every type that supports serde.
@@ -39,7 +37,7 @@ use std::fmt;
 #[doc(alias = "QueueSerializer")]
 pub trait Format<T>: Clone + Send + Sync + 'static {
     /// The error returned when serialization or deserialization fails.
-    type Error: fmt::Display;
+    type Error: Into<Box<dyn std::error::Error + Send + Sync>>;
 
     /// Serializes `value` into node data.
     ///

@@ -1,12 +1,14 @@
 //! Calling the user's jobs, and describing their failures.
 
 use std::any::Any;
-use std::fmt;
+use std::error::Error;
 use std::sync::Arc;
 
 use zk_client::__private::BoxFuture;
 
 use crate::sync::Mutex;
+
+pub(crate) type BoxError = Box<dyn Error + Send + Sync>;
 
 /// A job that a recipe calls many times, each time on a new clone. Its error is a message.
 pub(crate) struct Job<A>(Arc<Mutex<StartJob<A>>>);
@@ -18,11 +20,11 @@ impl<A: Send + 'static> Job<A> {
     pub(crate) fn new<F, E>(job: impl FnOnce(A) -> F + Clone + Send + 'static) -> Self
     where
         F: IntoFuture<Output = Result<(), E>, IntoFuture: Send> + Send + 'static,
-        E: fmt::Display,
+        E: Into<BoxError>,
     {
         Self(Arc::new(Mutex::new(Box::new(move |argument| {
             let job = job.clone();
-            Box::pin(async { job(argument).await.map_err(|error| describe(&error)) })
+            Box::pin(async { job(argument).await.map_err(describe) })
         }))))
     }
 
@@ -38,9 +40,31 @@ impl<A> Clone for Job<A> {
     }
 }
 
-/// Formats a job's error. The alternate format includes the causes of an `anyhow` error.
-pub(crate) fn describe(error: &dyn fmt::Display) -> String {
-    format!("{error:#}")
+/// Formats a user's error and its chain of causes.
+pub(crate) fn describe(error: impl Into<BoxError>) -> String {
+    describe_chain(&*error.into())
+}
+
+fn describe_chain(error: &dyn Error) -> String {
+    let mut message = error.to_string();
+    for cause in std::iter::successors(error.source(), |&cause| cause.source()) {
+        let cause = cause.to_string();
+        // Some errors include their source in their own message.
+        if !message.contains(&cause) {
+            message = format!("{message}: {cause}");
+        }
+    }
+    message
+}
+
+/// Limits a message to `max_chars` by cutting out its middle, because the root cause comes last.
+#[cfg(any(feature = "jobs", feature = "partitions"))]
+pub(crate) fn shorten(message: &str, max_chars: usize) -> String {
+    let mut chars: Vec<_> = message.chars().collect();
+    if let excess @ 1.. = chars.len().saturating_sub(max_chars) {
+        chars.splice(max_chars / 2..=max_chars / 2 + excess, ['…']);
+    }
+    chars.into_iter().collect()
 }
 
 pub(crate) fn panic_message(panic: &dyn Any) -> &str {

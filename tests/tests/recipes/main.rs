@@ -22,6 +22,7 @@ mod partitions;
 mod queues;
 mod runtime_shutdown;
 mod simulated_availability;
+mod simulated_causes;
 mod simulated_cleanup;
 mod simulated_outage;
 mod simulated_polling;

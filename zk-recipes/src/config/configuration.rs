@@ -10,7 +10,6 @@
 //! in a single request between the two snapshots, and requires only the other keys to match.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 
 use serde::Serialize;
@@ -29,6 +28,7 @@ use crate::cache::tree_cache::record::Record;
 use crate::cache::tree_cache::tree::Tree;
 use crate::cache::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher};
 use crate::error::{Error, ErrorKind};
+use crate::job::describe;
 use crate::operation::{Operation, WriteFlag};
 use crate::session::with_unlimited_retry;
 use crate::stream::Changes;
@@ -163,12 +163,12 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> ConfigurationBuild
     /// assert!(pool.update(|pool| pool.min = 9).await.is_err());
     /// # Ok(()) }
     /// ```
-    pub fn validator<E: fmt::Display>(
+    pub fn validator<E: Into<Box<dyn std::error::Error + Send + Sync>>>(
         mut self,
         check: impl Fn(&T) -> Result<(), E> + Send + Sync + 'static,
     ) -> Self {
         self.loader
-            .add_validator(move |value| check(value).map_err(|error| error.to_string()));
+            .add_validator(move |value| check(value).map_err(describe));
         self
     }
 

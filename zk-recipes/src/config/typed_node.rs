@@ -10,6 +10,7 @@ use zk_proto::{ZPath, ZPathBuf, Zxid};
 use crate::atomic::DistributedAtomicValue;
 use crate::error::{Error, ErrorKind};
 use crate::format::{Format, Json};
+use crate::job::describe;
 use crate::operation::Operation;
 use crate::session::with_unlimited_retry;
 use crate::stream::Changes;
@@ -289,12 +290,13 @@ impl<T, F: Format<T>> TypedNode<T, F> {
         let serialize_error =
             |reason: String| Error::new(self.path().as_str(), ErrorKind::Serialize(reason.into()));
         let data = self.format.serialize(value);
-        let data = data.map_err(|error| serialize_error(error.to_string()))?;
+        let data = data.map_err(|error| serialize_error(describe(error)))?;
         // Check that the value round-trips. An infinite float, for example, becomes `null` in JSON.
         match self.format.deserialize(&data) {
             Ok(_) => Ok(data.into()),
             Err(error) => Err(serialize_error(format!(
-                "the serialized data could not be deserialized: {error}"
+                "the serialized data could not be deserialized: {}",
+                describe(error)
             ))),
         }
     }
@@ -302,7 +304,9 @@ impl<T, F: Format<T>> TypedNode<T, F> {
 
 fn deserialize<T>(format: &impl Format<T>, path: ZPath<'_>, data: &[u8]) -> Result<T, Error> {
     format.deserialize(data).map_err(|error| {
-        let kind = ErrorKind::Deserialize(format!("{error}; overwrite the node with set()").into());
+        let kind = ErrorKind::Deserialize(
+            format!("{}; overwrite the node with set()", describe(error)).into(),
+        );
         Error::new(path.as_str(), kind)
     })
 }

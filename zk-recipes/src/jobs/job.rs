@@ -1,6 +1,5 @@
 //! [`ScheduledJob`] and its builder.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -236,7 +235,7 @@ impl JobBuilder {
     where
         J: FnOnce(Run) -> F + Clone + Send + 'static,
         F: Future<Output = Result<(), E>> + Send + 'static,
-        E: fmt::Display,
+        E: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
         self.start_job(Job::new(job))
     }

@@ -24,7 +24,7 @@ use super::status::{JobStatus, RunOutcome};
 use crate::cache::CuratorCache;
 use crate::error::{Error, ErrorKind, JobError};
 use crate::guard::{Guard, LossReason};
-use crate::job::Job;
+use crate::job::{Job, shorten};
 use crate::locks::InterProcessMutex;
 use crate::nodes::PersistentNode;
 use crate::session::backoff::Backoff;
@@ -456,7 +456,7 @@ impl Replica {
             Ok(Err(message)) => message,
         };
         activity.finish("failed");
-        let outcome = RunOutcome::Failed(message.chars().take(MAX_MESSAGE_CHARS).collect());
+        let outcome = RunOutcome::Failed(shorten(&message, MAX_MESSAGE_CHARS));
         let error = self.error(ErrorKind::Job(JobError::Failed { scheduled, message }));
         self.report("job failed", error.with_outcome(Outcome::Unknown));
         outcome

@@ -117,7 +117,8 @@ pub enum RunOutcome {
     Running,
     /// The job returned `Ok`.
     Succeeded,
-    /// The job returned an error or panicked. Contains the first 1,000 characters of the message.
+    /// The job returned an error or panicked. Contains the message and its causes, shortened in the
+    /// middle to 1,000 characters.
     Failed(String),
     /// The run was stopped after the [run timeout](super::JobBuilder::run_timeout).
     TimedOut,

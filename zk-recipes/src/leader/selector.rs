@@ -4,7 +4,6 @@
 //! As in Curator, a selector uses the same queue nodes as a mutex. The election is driven entirely
 //! by the future that `run` returns or `spawn` spawns.
 
-use std::fmt;
 use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::time::Duration;
@@ -308,7 +307,7 @@ impl LeaderSelector {
     where
         J: FnOnce(LeaderTerm) -> F + Clone + Send + 'static,
         F: IntoFuture<Output = Result<(), E>, IntoFuture: Send> + Send + 'static,
-        E: fmt::Display + Send + 'static,
+        E: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
         self.spawn_job(Job::new(job))
     }
@@ -401,7 +400,7 @@ impl LeaderSelector {
     ) -> Result<Result<T, E>, Error>
     where
         F: IntoFuture<Output = Result<T, E>>,
-        E: fmt::Display,
+        E: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
         self.new_run(WaitTimeout::default()).terms(job).await
     }
@@ -457,7 +456,7 @@ impl LeaderSelector {
     ) -> Result<Result<T, E>, Error>
     where
         F: IntoFuture<Output = Result<T, E>>,
-        E: fmt::Display,
+        E: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
         self.new_run(WaitTimeout::new(timeout)).terms(job).await
     }
@@ -553,7 +552,7 @@ impl Run {
     ) -> Result<Result<T, E>, Error>
     where
         F: IntoFuture<Output = Result<T, E>>,
-        E: fmt::Display,
+        E: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
         loop {
             let mut runner = self.start_term().await?;
@@ -568,7 +567,7 @@ impl Run {
                 self.finish(term).await;
                 return result.map_err(|error| self.stop_error(error));
             }
-            let result = result.map(|result| result.map(drop).map_err(|error| describe(&error)));
+            let result = result.map(|result| result.map(drop).map_err(describe));
             self.requeue(term, result).await;
         }
     }

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::job::panic_message;
+use crate::job::{panic_message, shorten};
 use crate::sync::Mutex;
 
 /// A partition is failing after this many failures in a row.
@@ -88,10 +88,10 @@ impl Health {
             last_task,
         });
         if streak.failures >= MIN_FAILURES && streak.started.elapsed() >= self.min_streak {
-            let (name, message) = (self.name.clone(), message.chars().take(MAX_MESSAGE_CHARS));
+            let (name, message) = (self.name.clone(), shorten(message, MAX_MESSAGE_CHARS));
             // A new message alone is not worth a write.
             self.failing
-                .send_if_modified(|it| it.insert(name, message.collect()).is_none());
+                .send_if_modified(|it| it.insert(name, message).is_none());
         }
     }
 

@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::fmt;
 use std::panic::resume_unwind;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -24,7 +23,7 @@ use super::partition::Partition;
 use crate::cache::{CacheChange, CuratorCache};
 use crate::error::{Error, ErrorKind};
 use crate::guard::LossReason;
-use crate::job::Job;
+use crate::job::{BoxError, Job};
 use crate::leader::job::is_job_failure;
 use crate::leader::{LeaderSelector, LeaderSelectorHandle, LeaderState, LeaderTerm};
 use crate::locks::keyed::escape;
@@ -242,7 +241,7 @@ impl Member {
     ) -> Result<(), Error>
     where
         F: Future<Output = Result<(), E>> + Send + 'static,
-        E: fmt::Display + Send + 'static,
+        E: Into<BoxError>,
     {
         let selector = LeaderSelector::builder(&self.client, &path)
             .id(&self.name)

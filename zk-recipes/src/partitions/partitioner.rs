@@ -1,7 +1,6 @@
 //! [`Partitioner`] and its builder.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -266,7 +265,7 @@ impl PartitionerBuilder {
     where
         T: FnOnce(Partition) -> F + Clone + Send + 'static,
         F: Future<Output = Result<(), E>> + Send + 'static,
-        E: fmt::Display + 'static,
+        E: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
         self.start_task(Job::new(task))
     }

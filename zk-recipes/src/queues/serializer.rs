@@ -9,7 +9,7 @@ use zk_client::IntoData;
 
 use crate::format::Format;
 use crate::guard::task::AnyValue;
-use crate::job::panic_message;
+use crate::job::{describe, panic_message};
 
 /// A value that can be put in a queue of `T`.
 ///
@@ -65,11 +65,9 @@ impl<T> Serializer<T> {
         Self {
             serialize: Arc::new(move |item| {
                 let data = writer.serialize(item);
-                data.map(Bytes::from).map_err(|error| error.to_string())
+                data.map(Bytes::from).map_err(describe)
             }),
-            deserialize: Arc::new(move |data| {
-                format.deserialize(data).map_err(|error| error.to_string())
-            }),
+            deserialize: Arc::new(move |data| format.deserialize(data).map_err(describe)),
         }
     }
 

@@ -118,15 +118,15 @@ pub(super) fn assert_consecutive(calls: &[Call], interval: Duration) {
 }
 
 /// A simulated server, whose clock starts at 22:13:20 UTC.
-pub(super) struct Service {
+pub(crate) struct Service {
     pub(super) server: TestServer,
     pub(super) clock: Clock,
     pub(super) history: History,
-    pub(super) client: Client,
+    pub(crate) client: Client,
 }
 
 impl Service {
-    pub(super) async fn new() -> Self {
+    pub(crate) async fn new() -> Self {
         let server = TestServer::simulated(TICK * 10);
         let clock = Clock::simulated("2023-11-14T22:13:20Z".parse().unwrap());
         Self {
@@ -159,7 +159,7 @@ impl Service {
     }
 
     /// Returns a builder for a job that is due every minute.
-    pub(super) fn minutely(&self, guarantee: Guarantee) -> JobBuilder {
+    pub(crate) fn minutely(&self, guarantee: Guarantee) -> JobBuilder {
         self.job(&self.client, MINUTE, guarantee)
     }
 
@@ -170,7 +170,7 @@ impl Service {
     }
 
     /// Sleeps until the server's clock shows `time`, given as `HH:MM:SS`.
-    pub(super) async fn until(&self, time: &str) {
+    pub(crate) async fn until(&self, time: &str) {
         let time: Timestamp = format!("2023-11-14T{time}Z").parse().unwrap();
         sleep(self.clock.now().duration_until(time).try_into().unwrap()).await;
     }
@@ -179,7 +179,7 @@ impl Service {
         JobControl::new(&self.client, PATH).unwrap()
     }
 
-    pub(super) async fn status(&self) -> JobStatus {
+    pub(crate) async fn status(&self) -> JobStatus {
         JobStatus::read(&self.client, PATH).await.unwrap().unwrap()
     }
 }

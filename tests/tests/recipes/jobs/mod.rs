@@ -1,7 +1,7 @@
 //! Tests of scheduled jobs.
 
 mod basics;
-mod helpers;
+pub(crate) mod helpers;
 mod simulated;
 mod simulated_chaos;
 mod simulated_control;
