@@ -110,8 +110,8 @@ async fn keep_calling(channel: BalancedChannel, calls: watch::Sender<u64>) -> Re
 
 /// Replaces three instances, one at a time, while four callers keep calling them. Returns the
 /// number of calls, or the error of the first one that fails.
-async fn rolling_restart(
-    drain: impl AsyncFn(&ServiceCache, &[watch::Receiver<u64>]) -> Result<(), BoxError>,
+async fn rolling_restart<F: Future<Output = Result<(), BoxError>>>(
+    drain: impl Fn(ServiceCache, Vec<watch::Receiver<u64>>) -> F,
 ) -> Result<u64, BoxError> {
     let zookeeper = ZkServer::start().await?;
     let hosts = zookeeper.connect_string();
@@ -133,7 +133,7 @@ async fn rolling_restart(
     let restart = async {
         let mut restarted = Vec::new();
         for (id, old) in instances {
-            old.stop(drain(&cache, &counts)).await?;
+            old.stop(drain(cache.clone(), counts.clone())).await?;
             let new = Instance::start(&hosts, id).await?;
             new.called.notified().await;
             println!("restarted {id}, which serves calls again");
@@ -173,12 +173,13 @@ mod tests {
     async fn no_call_fails_during_a_rolling_restart() {
         let restart = rolling_restart(async |cache, counts| {
             cache.sync().await?;
-            for mut count in counts.iter().cloned() {
+            for mut count in counts {
                 count.mark_unchanged();
                 count.changed().await?;
             }
             Ok(())
         });
-        timeout(CALL_TIMEOUT * 4, restart).await.unwrap().unwrap();
+        let restart = tokio::spawn(timeout(CALL_TIMEOUT * 4, restart));
+        restart.await.unwrap().unwrap().unwrap();
     }
 }

@@ -42,11 +42,9 @@ fn main() -> Result<(), BoxError> {
 
 /// Increments the counter twice, with no other update in between.
 fn add_two(client: &Client, mutex: &InterProcessMutex) -> Result<u32, BoxError> {
-    let guard = mutex.acquire()?;
+    let _guard = mutex.acquire()?;
     increment(client, mutex)?;
-    let count = increment(client, mutex)?;
-    guard.release()?;
-    Ok(count)
+    increment(client, mutex)
 }
 
 /// Takes the lock, whether or not this thread already holds it.

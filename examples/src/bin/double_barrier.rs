@@ -8,6 +8,7 @@ use std::time::Duration;
 use examples::server::Server;
 use zk_client::Client;
 use zk_recipes::DistributedDoubleBarrier;
+use zk_recipes::Error;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -15,12 +16,16 @@ const WORKERS: u32 = 3;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Waits for all workers to arrive, runs `work`, and then waits for all workers to finish.
-async fn run_together<T>(client: &Client, work: impl Future<Output = T>) -> Result<T, BoxError> {
+///
+/// The second wait has its own result, so that its failure does not discard the work's output.
+async fn run_together<T>(
+    client: &Client,
+    work: impl Future<Output = T>,
+) -> Result<(T, Result<(), Error>), Error> {
     let barrier = DistributedDoubleBarrier::new(client, "/examples/double-barrier", WORKERS)?;
     let guard = barrier.enter_timeout(TIMEOUT).await?;
     let output = work.await;
-    guard.leave_timeout(TIMEOUT).await?;
-    Ok(output)
+    Ok((output, guard.leave_timeout(TIMEOUT).await))
 }
 
 #[tokio::main]
@@ -38,9 +43,11 @@ async fn main() -> Result<(), BoxError> {
             finished.fetch_add(1, SeqCst);
             arrived_at_start
         };
-        if run_together(&client, work).await? != WORKERS {
+        let (arrived_at_start, left) = run_together(&client, work).await?;
+        if arrived_at_start != WORKERS {
             return Err(format!("worker {id} started early").into());
         }
+        left?;
         if finished.load(SeqCst) != WORKERS {
             return Err(format!("worker {id} left early").into());
         }

@@ -6,9 +6,11 @@
 //! To use this file as your `main.rs`, add `zk-client`, `zk-recipes`, `zk-server-lite` and `tokio`
 //! (feature `full`) to your `[dependencies]`.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Mutex;
+use tokio::task::JoinSet;
 use zk_client::Client;
 use zk_recipes::guard::FencingToken;
 use zk_recipes::{Error, LeaderLatch};
@@ -17,11 +19,13 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Waits for leadership and runs `job` to completion. If leadership is lost, the job is restarted
 /// when this replica becomes the leader again.
-async fn run_as_leader<T>(
+///
+/// The bound is `Fn` rather than `AsyncFn`, which can keep the caller from being spawned.
+async fn run_as_leader<F: Future>(
     client: &Client,
     id: &str,
-    job: impl AsyncFn(FencingToken) -> T,
-) -> Result<T, Error> {
+    job: impl Fn(FencingToken) -> F,
+) -> Result<F::Output, Error> {
     let latch = LeaderLatch::builder(client, "/examples/leader-latch")
         .id(id)
         .start()?;
@@ -33,8 +37,26 @@ async fn run_as_leader<T>(
             Err(error) => eprintln!("{id} stopped leading: {error}"),
         }
     };
-    latch.close().await?;
+    // The job has finished, so a failure to leave must not replace its output.
+    if let Err(error) = latch.close().await {
+        eprintln!("{id} is leaving the election in the background: {error}");
+    }
     Ok(output)
+}
+
+async fn replica(hosts: String, id: &str, tokens: Arc<Mutex<Vec<u64>>>) -> Result<(), BoxError> {
+    let client = Client::connect(hosts).await?;
+    let job = async |token: FencingToken| -> Result<(), BoxError> {
+        let mut tokens = tokens
+            .try_lock()
+            .map_err(|_| "two replicas are leaders at the same time")?;
+        println!("{id} leads with token {token}");
+        tokens.push(token.get());
+        tokio::time::sleep(Duration::from_millis(50)).await; // Simulated work.
+        Ok(())
+    };
+    run_as_leader(&client, id, job).await??;
+    Ok(client.close().await?)
 }
 
 #[tokio::main]
@@ -50,24 +72,15 @@ async fn main() -> Result<(), BoxError> {
         _ => return Err("usage: leader_latch [--connect HOST:PORT]".into()),
     };
 
-    let tokens = Mutex::new(Vec::new());
-    let replica = async |id: &str| -> Result<(), BoxError> {
-        let client = Client::connect(&hosts).await?;
-        let job = async |token: FencingToken| -> Result<(), BoxError> {
-            let mut tokens = tokens
-                .try_lock()
-                .map_err(|_| "two replicas are leaders at the same time")?;
-            println!("{id} leads with token {token}");
-            tokens.push(token.get());
-            tokio::time::sleep(Duration::from_millis(50)).await; // Simulated work.
-            Ok(())
-        };
-        run_as_leader(&client, id, job).await??;
-        Ok(client.close().await?)
-    };
-    tokio::try_join!(replica("web-1"), replica("web-2"), replica("web-3"))?;
+    let (tokens, mut replicas) = (Arc::default(), JoinSet::new());
+    for id in ["web-1", "web-2", "web-3"] {
+        replicas.spawn(replica(hosts.clone(), id, Arc::clone(&tokens)));
+    }
+    for result in replicas.join_all().await {
+        result?;
+    }
 
-    let tokens = tokens.into_inner();
+    let tokens = tokens.lock().await;
     if !tokens.is_sorted() {
         return Err(format!("fencing tokens decreased: {tokens:?}").into());
     }

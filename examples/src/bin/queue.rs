@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use examples::server::Server;
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use zk_client::Client;
 use zk_recipes::{DistributedQueue, Error};
 
@@ -17,10 +18,10 @@ const QUEUE: &str = "/examples/queue/jobs";
 
 /// Calls `handle` for each job until `shutdown` completes. A job that is already in progress is
 /// allowed to finish.
-async fn consume(
+async fn consume<F: Future<Output = ()>>(
     client: &Client,
-    handle: impl AsyncFn(&Bytes),
-    shutdown: impl Future,
+    handle: impl Fn(Bytes) -> F,
+    shutdown: impl Future<Output = ()>,
 ) -> Result<(), Error> {
     // A job that fails five times is moved to the dead-letter queue.
     let queue = DistributedQueue::builder(client, QUEUE).max_deliveries(5);
@@ -35,7 +36,7 @@ async fn consume(
         let process = async {
             let job = job?;
             // `run` cancels the handler before another consumer can claim the job.
-            job.run(handle(job.data())).await?;
+            job.run(handle(job.data().clone())).await?;
             job.ack().await
         };
         // A job that was not acknowledged is redelivered, so keep consuming.
@@ -55,18 +56,23 @@ async fn main() -> Result<(), BoxError> {
     let jobs: BTreeSet<Bytes> = (0..10).map(|n| format!("{n}.png").into()).collect();
     queue.put_all(jobs.clone()).await?;
 
-    let done = watch::Sender::new(BTreeSet::new());
-    let worker = async |id: u32| -> Result<(), BoxError> {
-        let client = server.client().await?;
-        let resize = async |job: &Bytes| {
-            println!("worker {id} resizes {}", String::from_utf8_lossy(job));
-            done.send_if_modified(|done| done.insert(job.clone()));
-        };
-        let mut progress = done.subscribe();
-        consume(&client, resize, progress.wait_for(|done| *done == jobs)).await?;
-        Ok(client.close().await?)
-    };
-    tokio::try_join!(worker(1), worker(2))?;
+    let (done, mut workers) = (watch::Sender::new(BTreeSet::new()), JoinSet::new());
+    for id in 1..=2 {
+        let (client, jobs, done) = (server.client().await?, jobs.clone(), done.clone());
+        workers.spawn(async move {
+            let resize = async |job: Bytes| {
+                println!("worker {id} resizes {}", String::from_utf8_lossy(&job));
+                done.send_if_modified(|done| done.insert(job));
+            };
+            let mut progress = done.subscribe();
+            let all_done = async { drop(progress.wait_for(|done| *done == jobs).await) };
+            consume(&client, resize, all_done).await?;
+            Ok::<_, Error>(client.close().await?)
+        });
+    }
+    for result in workers.join_all().await {
+        result?;
+    }
 
     producer.sync(QUEUE).await?;
     if !queue.is_empty().await? {

@@ -305,3 +305,18 @@ fn rust_samples_in_docs_are_compiled_as_doctests() {
         &violations,
     );
 }
+
+/// The future of an `AsyncFn` cannot be required to be `Send`. Calling such a helper from a spawned
+/// task, with a closure that borrows, fails with "`Send` is not general enough".
+#[test]
+fn helpers_in_examples_and_guides_have_no_async_fn_bounds() {
+    let mut files = find_files(".", &[".md"]);
+    files.extend(find_files("examples", &[".rs"]));
+    files.retain(|path| !path.starts_with("examples/tests"));
+    files.retain(|path| {
+        [": AsyncFn", "impl AsyncFn"]
+            .iter()
+            .any(|it| read(path).contains(it))
+    });
+    assert_no_violations("helpers must take `impl Fn(..) -> F` instead", &files);
+}

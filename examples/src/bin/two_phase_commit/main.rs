@@ -303,10 +303,10 @@ impl Shop {
         }
     }
 
-    async fn poll_until<T>(
+    async fn poll_until<T, F: Future<Output = Result<Option<T>, BoxError>>>(
         &self,
         what: &str,
-        check: impl AsyncFn() -> Result<Option<T>, BoxError>,
+        check: impl Fn() -> F,
     ) -> Result<T, BoxError> {
         let found = async {
             loop {
