@@ -34,6 +34,7 @@ jobs:
           - slow_networks
           - other_clients
           - grpc
+          - postgres
           - sim_bugs
           - dist
           - fips

@@ -241,8 +241,8 @@ impl Client {
     ///   which a Linux or macOS machine is suspended, but a paused virtual machine may stop it.
     /// * No operator or other client deletes the lock node or closes the session.
     ///
-    /// If an action must never happen twice, also use a fencing token and have the target resource
-    /// check it.
+    /// If an action must never happen twice, also record a fencing token in the target resource
+    /// before the first read, and check it on every write.
     pub fn safe_for(&self) -> Duration {
         let (state, safe) = self.with_state(Liveness::safe_for);
         match (state.session_id(), self.view.pinned_session()) {

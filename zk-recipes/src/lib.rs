@@ -95,8 +95,9 @@
 //! }
 //!
 //! async fn job(term: LeaderTerm) -> Result<(), std::io::Error> {
+//!     // Record `term.fencing_token()` in your storage before the first read.
 //!     while !term.is_cancelled() {
-//!         // Do one step of the work, and send `term.fencing_token()` with every write.
+//!         // Do one step of the work, with each write conditional on the recorded token.
 //!         let pause = tokio::time::sleep(std::time::Duration::from_secs(1));
 //!         term.cancellation_token().run_until_cancelled(pause).await;
 //!     }
@@ -136,10 +137,10 @@
 //!   or inferred from the client's own clock. The guard never recovers. After an expiry the client
 //!   opens a new session, and a new `acquire` starts at the back of the queue.
 //!
-//! The client cannot stop work in a paused process or on a blocked thread, and it cannot detect
-//! that its clock runs slow. In those cases only the protected resource can distinguish the old
-//! holder from the new one. The resource must reject any [fencing token](guard::FencingToken) lower
-//! than the highest token it has seen.
+//! The client cannot stop work in a paused process or on a blocked thread, recall a request that
+//! the work has sent, or detect that its clock runs slow. In those cases only the protected resource
+//! can distinguish the old holder from the new one. Record the [fencing token](guard::FencingToken)
+//! there before the first read, and make every write conditional on it.
 //!
 //! # Cancellation
 //!

@@ -132,8 +132,8 @@ async fn serve(selector: &LeaderSelector, shutdown: impl Future<Output = ()>) ->
     }
 }
 
-/// The leader's job. Send the fencing token with every write, so that storage can reject a stale
-/// leader.
+/// The leader's job. Record the fencing token in your storage before the first read, and make every
+/// write conditional on it. `examples/postgres` shows how.
 async fn job(term: LeaderTerm) -> Result<(), io::Error> {
     let token = term.fencing_token();
     tracing::info!(%token, "job started");

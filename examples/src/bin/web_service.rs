@@ -207,8 +207,8 @@ async fn apply(app: &App, delivery: Delivery<Deposit>) -> Result<(), BoxError> {
         create_if_missing(&app.store, &path).await?;
         let mut account: Account = read(&app.store, &path).await?;
         account.insert(deposit.id.clone(), deposit.amount);
-        // The write commits only if the lock is still held. Give another database the guard's
-        // fencing token instead.
+        // The write commits only if the lock is still held. Another database needs the guard's
+        // fencing token instead, recorded before the read: see `examples/postgres`.
         let mut write = guard.fenced_multi();
         write.set_data(&path, serde_json::to_vec(&account)?);
         write.commit().await?;

@@ -25,8 +25,8 @@ use crate::guard::{FencingToken, GuardWatcher, LockState};
 /// interrupts your thread when that happens**. Protect the work in one of these ways:
 ///
 /// * Split it into short steps, and call [`ensure_safe_for`](Self::ensure_safe_for) before each.
-/// * Have the resource check the [`fencing_token`](Self::fencing_token). Only this protects against
-///   a pause of the process between a check and its step.
+/// * Record the [`FencingToken`] in the resource before the first read, and check it on every
+///   write. Only this protects against a pause of the process between a check and its step.
 /// * Write to ZooKeeper through [`fenced_multi`](Self::fenced_multi).
 ///
 /// ```

@@ -8,12 +8,14 @@
 //! ```
 //! # let server = zk_server_lite::ZkServer::start_blocking()?;
 //! # let hosts = server.connect_string();
+//! # fn record_token(_token: u64) {}
 //! # fn write_page(_page: u32, _token: u64) {}
 //! use std::time::Duration;
 //! use zk_recipes::blocking::{Client, InterProcessMutex};
 //!
 //! let client = Client::connect(hosts)?;
 //! let guard = InterProcessMutex::new(&client, "/locks/report")?.acquire()?;
+//! record_token(guard.fencing_token().get()); // before the first read
 //! for page in 0..100 {
 //!     // Nothing interrupts this thread if the lock is lost. A page takes less than a second.
 //!     guard.ensure_safe_for(Duration::from_secs(1))?;

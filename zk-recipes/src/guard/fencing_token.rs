@@ -1,15 +1,21 @@
 //! The token with which a resource rejects a former holder.
 
 use std::fmt;
+use std::num::TryFromIntError;
 
 use zk_proto::Zxid;
 
 /// A number that increases each time a lock is granted, returned by
 /// [`Guard::fencing_token`](crate::Guard::fencing_token).
 ///
-/// Send the token with every request to the protected resource, and have the resource reject any
-/// token lower than the highest it has seen. This prevents a paused process from corrupting the
-/// resource if it resumes after its session has expired.
+/// A former holder's write can arrive late, because its process was paused or because it was
+/// canceled with a request in flight. To keep such a write from causing a lost update:
+///
+/// 1. **Before the first read**, record the token in the resource. Stop if it has a higher one.
+/// 2. Make every write conditional on the recorded token, atomically with the write.
+///
+/// Sending the token only with writes is not enough: a late write would still be accepted between
+/// the new holder's read and its first write. The repository's `examples/postgres` has the SQL.
 ///
 /// The token is the creation zxid (`czxid`) of the holder's node. Tokens therefore restart when an
 /// ensemble is wiped, and go backward when it is restored from a backup. When you restore a backup,
@@ -27,6 +33,11 @@ use zk_proto::Zxid;
 ///
 /// let guard = mutex.acquire().await?;
 /// assert!(guard.fencing_token() > earlier);
+///
+/// // A token fits in a `bigint` column, and is never negative.
+/// use zk_recipes::guard::FencingToken;
+/// assert_eq!(FencingToken::try_from(i64::from(earlier))?, earlier);
+/// assert!(FencingToken::try_from(-1_i64).is_err());
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -47,6 +58,21 @@ impl FencingToken {
 impl From<FencingToken> for u64 {
     fn from(token: FencingToken) -> Self {
         token.get()
+    }
+}
+
+impl From<FencingToken> for i64 {
+    fn from(token: FencingToken) -> Self {
+        token.0.0
+    }
+}
+
+/// Restores a token that was stored as an integer. Fails if the integer is negative.
+impl TryFrom<i64> for FencingToken {
+    type Error = TryFromIntError;
+
+    fn try_from(token: i64) -> Result<Self, TryFromIntError> {
+        u64::try_from(token).map(|_| Self(Zxid(token)))
     }
 }
 

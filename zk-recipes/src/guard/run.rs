@@ -114,8 +114,8 @@ impl Guard {
     /// use zk_recipes::guard::StopWhen;
     ///
     /// let guard = mutex.acquire().await?;
-    /// // The store rejects stale tokens, so the work can continue until the loss is certain.
-    /// guard.run_until(StopWhen::Lost, async { /* write, with the token */ }).await?;
+    /// // The store checks the fencing token, so the work can continue until the loss is certain.
+    /// guard.run_until(StopWhen::Lost, async { /* record the token, read, write */ }).await?;
     /// # Ok(()) }
     /// ```
     ///
