@@ -17,6 +17,7 @@ pub use crate::builder::open_address;
 #[cfg(feature = "config")]
 pub use crate::config::parse_duration;
 pub use crate::driver::guards::SessionGuard;
+pub use crate::error::describe_chain;
 use crate::liveness::Liveness;
 use crate::ops::delete::NodeIdentity;
 pub use crate::ops::{BoxFuture, protected};

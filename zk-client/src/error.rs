@@ -507,6 +507,19 @@ impl Error {
 /// [`io_error`](Error::io_error) to inspect them.
 impl StdError for Error {}
 
+/// Formats an error and its chain of causes on one line.
+pub fn describe_chain(error: &dyn StdError) -> String {
+    let mut message = error.to_string();
+    for cause in std::iter::successors(error.source(), |&cause| cause.source()) {
+        let cause = cause.to_string();
+        // Some errors include their source in their own message.
+        if !message.contains(&cause) {
+            message = format!("{message}: {cause}");
+        }
+    }
+    message
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

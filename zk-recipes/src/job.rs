@@ -4,7 +4,7 @@ use std::any::Any;
 use std::error::Error;
 use std::sync::Arc;
 
-use zk_client::__private::BoxFuture;
+use zk_client::__private::{BoxFuture, describe_chain};
 
 use crate::sync::Mutex;
 
@@ -43,18 +43,6 @@ impl<A> Clone for Job<A> {
 /// Formats a user's error and its chain of causes.
 pub(crate) fn describe(error: impl Into<BoxError>) -> String {
     describe_chain(&*error.into())
-}
-
-fn describe_chain(error: &dyn Error) -> String {
-    let mut message = error.to_string();
-    for cause in std::iter::successors(error.source(), |&cause| cause.source()) {
-        let cause = cause.to_string();
-        // Some errors include their source in their own message.
-        if !message.contains(&cause) {
-            message = format!("{message}: {cause}");
-        }
-    }
-    message
 }
 
 /// Limits a message to `max_chars` by cutting out its middle, because the root cause comes last.

@@ -1,12 +1,14 @@
 //! Tests that every recipe reports the whole chain of causes of a user's error.
 
 use std::error::Error as StdError;
-use std::fmt;
 use std::time::Duration;
+use std::{fmt, io};
 
 use testkit::log::{Level, LogCapture};
 use testkit::wait::with_timeout;
+use tokio::io::DuplexStream;
 use tokio::time::sleep;
+use zk_client::Client;
 use zk_recipes::config::{Configuration, TypedNode};
 use zk_recipes::format::Format;
 use zk_recipes::jobs::Guarantee::AtMostOnce;
@@ -124,4 +126,13 @@ async fn formats_and_validators_report_causes() {
 
     let config = Configuration::builder(&client, "/config").validator(|_: &u32| db_error());
     assert_message(&fails(config.start().unwrap().initialize(&1)).await, CHAIN);
+}
+
+#[tokio::test(start_paused = true)]
+async fn connector_error_reports_causes() {
+    let builder = Client::builder("zk1").unwrap();
+    let builder =
+        builder.connector(|_| async { db_error::<DuplexStream>().map_err(io::Error::other) });
+    let error = builder.connect().await.unwrap_err();
+    assert!(error.to_string().contains(CHAIN), "{error}");
 }

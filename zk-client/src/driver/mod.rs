@@ -38,6 +38,7 @@ use self::stream::{Stream, time_is_paused};
 use self::transport::Connector;
 use crate::core::{Input, LoginError, SaslLogin, SessionCore, Submission, Time};
 use crate::error::Error;
+use crate::error::describe_chain;
 use crate::hosts::Host;
 use crate::liveness::Liveness;
 use crate::session::SessionState;
@@ -434,7 +435,7 @@ impl Driver {
             }
             Err(ConnectError::Io(error)) => {
                 self.connection = Connection::None;
-                let input = Input::Disconnected(error.to_string());
+                let input = Input::Disconnected(describe_chain(&error));
                 self.publisher.monitor.on_io_error(error);
                 self.handle(input);
             }
@@ -634,9 +635,9 @@ fn disconnect_input(result: &std::io::Result<usize>) -> Input<'static, ReplySlot
         // The TLS layer uses this error kind when the server explicitly rejects the connection.
         // Plain TCP has no equivalent.
         Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
-            Input::Refused(error.to_string())
+            Input::Refused(describe_chain(error))
         }
-        Err(error) => Input::Disconnected(error.to_string()),
+        Err(error) => Input::Disconnected(describe_chain(error)),
     }
 }
 
