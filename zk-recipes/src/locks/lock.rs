@@ -27,7 +27,7 @@ use crate::guard::location::Location;
 use crate::guard::reentrancy::{self, Nesting};
 use crate::guard::share::{Grant, Lock, LockKind, Share, deepest};
 use crate::guard::{Guard, LockState};
-use crate::operation::{Operation, RELEASE_WAIT};
+use crate::operation::Operation;
 use crate::session::{AttemptError, WaitTimeout};
 use crate::telemetry::LockInfo;
 

@@ -10,12 +10,7 @@ use crate::error::Error;
 use crate::guard::run::Runner;
 use crate::guard::supervisor::{PollWork, Supervisor, poll_supervised};
 use crate::guard::{Guard, reentrancy};
-
-/// How long `with_lock` waits for the server to confirm the release.
-///
-/// The wait is short because the work's output is ready, and the release continues in the
-/// background anyway.
-const RELEASE_WAIT: Duration = Duration::from_secs(1);
+use crate::operation::RELEASE_WAIT;
 
 /// Runs `work` in `section`.
 ///
