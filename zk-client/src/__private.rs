@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use zk_proto::session::Password;
+use zk_proto::session::SessionPassword;
 use zk_proto::{SessionId, ZPath, ZPathBuf, Zxid};
 
 use crate::background_delete::queue::Job;
@@ -124,7 +124,7 @@ pub trait ClientExt {
     ///
     /// Another connection can use them to take over or close the session, for example to test
     /// session loss.
-    fn session_credentials(&self) -> Option<(SessionId, Password)>;
+    fn session_credentials(&self) -> Option<(SessionId, SessionPassword)>;
 
     /// Makes this client believe that the machine has just been suspended for `time`.
     #[cfg(feature = "unstable-internals")]
@@ -199,7 +199,7 @@ impl ClientExt for Client {
         value.downcast().expect("values are keyed by their type")
     }
 
-    fn session_credentials(&self) -> Option<(SessionId, Password)> {
+    fn session_credentials(&self) -> Option<(SessionId, SessionPassword)> {
         let credentials = self.shared().credentials.borrow().clone();
         credentials.filter(|_| !self.shared().liveness.is_expired())
     }

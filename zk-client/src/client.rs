@@ -12,7 +12,7 @@ use bytes::Bytes;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
-use zk_proto::session::{Password, Secret};
+use zk_proto::session::{Secret, SessionPassword};
 use zk_proto::{OpCode, SessionId};
 
 use crate::__private::Extensions;
@@ -135,7 +135,7 @@ pub(crate) struct Shared {
     pub(crate) delete_queue: DeleteQueue,
     pub(crate) states: watch::Receiver<StateHistory>,
     pub(crate) liveness: Arc<Liveness>,
-    pub(crate) credentials: watch::Receiver<Option<(SessionId, Password)>>,
+    pub(crate) credentials: watch::Receiver<Option<(SessionId, SessionPassword)>>,
     pub(crate) guards: Arc<GuardRegistry>,
     pub(crate) error_context: ErrorContext,
     pub(crate) monitor: Arc<SessionMonitor>,

@@ -137,6 +137,8 @@ pub mod watch;
 
 pub use background::{BackgroundError, BackgroundErrors};
 pub use builder::{ClientBuilder, ExpiryPolicy};
+#[doc(no_inline)]
+pub use bytes::Bytes;
 pub use client::Client;
 #[cfg(feature = "config")]
 pub use config::{ClientConfig, Credentials};
@@ -145,6 +147,8 @@ pub use digest::digest_id;
 pub use driver::guards::CloseGuard;
 pub use driver::stream::Transport;
 pub use error::{Error, ErrorKind, Outcome};
+#[doc(no_inline)]
+pub use futures_core::Stream;
 pub use health::Health;
 pub use hosts::{DEFAULT_PORT, Host, HostsError};
 pub use local_address::local_address;
@@ -164,6 +168,6 @@ pub use session::{SessionState, StateChanges};
 pub use tokio_rustls::rustls;
 pub use watch::{EventKind, OneshotWatch, PersistentWatch, WatchedEvent};
 pub use zk_proto::{
-    Acl, CreateMode, ErrorCode, Id, OpCode, ParseError, PathError, Perms, SessionId, Stat, ZPath,
-    ZPathBuf, Zxid, zpath,
+    Acl, CreateMode, DecodeError, DecodeErrorKind, ErrorCode, Id, OpCode, ParseError, PathError,
+    PathErrorKind, Perms, SessionId, Stat, ZPath, ZPathBuf, Zxid, zpath,
 };

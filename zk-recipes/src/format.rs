@@ -1,5 +1,9 @@
 //! Serialization formats for queue items and typed nodes.
 
+#[cfg(feature = "serde")]
+#[doc(no_inline)]
+pub use serde_json::Error as JsonError;
+
 /// A serialization format for queue items, and for the values of a `TypedNode`.
 ///
 /// With the `serde` feature, `Json` implements this trait for every type that supports serde.

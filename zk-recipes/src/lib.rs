@@ -5,8 +5,8 @@
 //! layout as the originals, so Java and Rust programs can share a lock.
 //!
 //! ```
-//! use zk_client::Client;
 //! use zk_recipes::InterProcessMutex;
+//! use zk_recipes::zk_client::Client;
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -24,7 +24,7 @@
 //! # Ok(()) }
 //! ```
 //!
-//! Your crate also needs `zk-client` and `tokio`, and its tests can use
+//! This crate re-exports the client, so your crate needs only `tokio` as well. Its tests can use
 //! [`zk-server-lite`](https://docs.rs/zk-server-lite). In production, use Apache ZooKeeper 3.6 or
 //! later; ClickHouse Keeper is unsupported. The [guide] covers each recipe, testing, deployment and
 //! migration.
@@ -55,7 +55,7 @@
 //!
 //! # Cargo features
 //!
-//! No features are enabled by default, and `full` enables all of them.
+//! No features are enabled by default, and `full` enables all of those in this list.
 //!
 //! * `blocking` adds a mutex and a latch for programs without an async runtime.
 //! * `serde` adds the `config` module and JSON queue items. Your crate also needs `serde` with the
@@ -72,6 +72,9 @@
 //! * `inspect` adds `inspect::Contenders`, for tools that do not know which recipe uses a path.
 //! * `metrics` records lock wait and hold times, leadership and queue deliveries through the
 //!   [`metrics`](https://docs.rs/metrics) crate. The [monitoring guide] lists them.
+//!
+//! Each [feature of the client](zk_client#cargo-features), such as `rustls`, `sasl` or `config`, is
+//! also a feature of this crate.
 //!
 //! # Leader election in a service
 //!
@@ -218,3 +221,5 @@ pub use guard::Guard;
 pub use leader::{LeaderLatch, LeaderSelector};
 pub use locks::InterProcessMutex;
 pub use queues::DistributedQueue;
+#[doc(no_inline)]
+pub use zk_client;

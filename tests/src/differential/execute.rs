@@ -14,8 +14,8 @@ use std::net::SocketAddr;
 use bytes::{Bytes, BytesMut};
 use zk_proto::jute::{Decode as _, Reader, Ustring};
 use zk_proto::session::{
-    AclResponse, ConnectRequest, ConnectResponse, MultiOp, MultiResult, Password, ReplyHeader,
-    Request, Response, WatcherEvent,
+    AclResponse, ConnectRequest, ConnectResponse, MultiOp, MultiResult, ReplyHeader, Request,
+    Response, SessionPassword, WatcherEvent,
 };
 use zk_proto::{Acl, ErrorCode, OpCode, SessionId, Stat, Xid, Zxid};
 
@@ -181,7 +181,7 @@ struct Pending {
 #[derive(Default)]
 struct Client {
     connection: Option<RawConnection>,
-    session: Option<(SessionId, Password)>,
+    session: Option<(SessionId, SessionPassword)>,
     last_xid: i32,
     last_zxid_seen: Zxid,
 }
@@ -334,7 +334,7 @@ impl Executor<'_> {
         self.clients[client] = Client::default();
         let request = ConnectRequest {
             timeout,
-            passwd: Password::zero(),
+            passwd: SessionPassword::zero(),
             read_only: Some(false),
             ..ConnectRequest::default()
         };
@@ -369,8 +369,10 @@ impl Executor<'_> {
             session_id,
             passwd: match password {
                 PasswordKind::Correct => passwd,
-                PasswordKind::Wrong => Password(Some(Bytes::from_static(&[7; Password::LENGTH]))),
-                PasswordKind::Null => Password(None),
+                PasswordKind::Wrong => {
+                    SessionPassword(Some(Bytes::from_static(&[7; SessionPassword::LENGTH])))
+                }
+                PasswordKind::Null => SessionPassword(None),
             },
             read_only: Some(false),
             ..ConnectRequest::default()

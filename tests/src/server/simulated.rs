@@ -17,7 +17,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 use zk_proto::frame::{DEFAULT_MAX_FRAME_BYTES, FrameDecoder};
-use zk_proto::session::{ConnectRequest, Password, Request};
+use zk_proto::session::{ConnectRequest, Request, SessionPassword};
 use zk_proto::{OpCode, SessionId, Xid, Zxid};
 use zk_server_lite::engine::{Command, ConnId, Database, Engine, EngineConfig, PeerEvent};
 use zk_server_lite::state::Time;
@@ -92,7 +92,7 @@ impl Simulation {
 
     /// Kills a session by resuming it on a new connection and then closing the session, like
     /// [`raw::kill_session`].
-    pub(super) fn kill_session(&self, session_id: SessionId, password: &Password) {
+    pub(super) fn kill_session(&self, session_id: SessionId, password: &SessionPassword) {
         let connect = raw::frame(&ConnectRequest {
             protocol_version: 0,
             last_zxid_seen: Zxid(0),

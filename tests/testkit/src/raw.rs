@@ -15,8 +15,8 @@ use bytes::{Bytes, BytesMut};
 use zk_proto::frame::{begin_frame, end_frame};
 use zk_proto::jute::{Decode as _, Encode, Reader};
 use zk_proto::session::{
-    ConnectRequest, ConnectResponse, CreateRequest, DeleteRequest, GetDataResponse, Password,
-    PathWatchRequest, ReplyHeader, Request, RequestHeader, SetDataRequest,
+    ConnectRequest, ConnectResponse, CreateRequest, DeleteRequest, GetDataResponse,
+    PathWatchRequest, ReplyHeader, Request, RequestHeader, SessionPassword, SetDataRequest,
 };
 use zk_proto::{Acl, ErrorCode, OpCode, SessionId, Xid, Zxid};
 
@@ -81,7 +81,7 @@ impl RawConnection {
     /// If the server is unreachable or does not grant a session.
     pub fn session(addr: SocketAddr, timeout_ms: i32) -> io::Result<(Self, ConnectResponse)> {
         let mut connection = Self::open(addr)?;
-        match connection.attach(timeout_ms, SessionId(0), Password::zero().as_bytes())? {
+        match connection.attach(timeout_ms, SessionId(0), SessionPassword::zero().as_bytes())? {
             Some(session) => Ok((connection, session)),
             None => Err(io::Error::other("server refused to create a session")),
         }

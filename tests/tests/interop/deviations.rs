@@ -15,8 +15,8 @@ use tests::server::{Kind, TestServer};
 use zk_proto::jute::{Decode as _, Encode, Reader, Ustring};
 use zk_proto::session::{
     AddWatchMode, AddWatchRequest, CheckVersionRequest, ConnectRequest, ConnectResponse,
-    CreateRequest, CreateTtlRequest, MultiOp, MultiRequest, MultiResponse, MultiResult, Password,
-    ReplyHeader, SetDataRequest, WatcherEvent, WatcherType, WatcherTypeRequest,
+    CreateRequest, CreateTtlRequest, MultiOp, MultiRequest, MultiResponse, MultiResult,
+    ReplyHeader, SessionPassword, SetDataRequest, WatcherEvent, WatcherType, WatcherTypeRequest,
 };
 use zk_proto::{Acl, ErrorCode, Id, OpCode, Perms, Xid};
 
@@ -413,7 +413,7 @@ fn only_apache_disconnects_session_owner_after_wrong_password() {
     let request = ConnectRequest {
         timeout: 60_000,
         session_id: fixture.session.session_id,
-        passwd: Password(Some(Bytes::from_static(&[1; 16]))),
+        passwd: SessionPassword(Some(Bytes::from_static(&[1; 16]))),
         read_only: Some(false),
         ..ConnectRequest::default()
     };
@@ -434,7 +434,7 @@ fn only_apache_disconnects_session_owner_after_wrong_password() {
 fn session_password_is_predictable_only_on_apache() {
     let fixture = Fixture::start();
     let passwd = fixture.session.passwd.as_bytes();
-    assert_eq!(passwd.len(), Password::LENGTH);
+    assert_eq!(passwd.len(), SessionPassword::LENGTH);
     let derived = java_password(fixture.session.session_id.0);
     assert_eq!(passwd != derived, fixture.is_ours());
 }

@@ -9,8 +9,8 @@ use tests::mixed::Kind::{Apache, Ours};
 use tests::mixed::{Kind, MixedEnsemble};
 use zk_proto::jute::{Decode, Reader};
 use zk_proto::session::{
-    ConnectRequest, ConnectResponse, MultiOp, MultiRequest, MultiResponse, Password, PathRequest,
-    Request,
+    ConnectRequest, ConnectResponse, MultiOp, MultiRequest, MultiResponse, PathRequest, Request,
+    SessionPassword,
 };
 use zk_proto::{ErrorCode, OpCode};
 
@@ -94,7 +94,7 @@ fn observe_read_only_mode(addr: SocketAddr) -> (Vec<String>, RawConnection) {
         let mut conn = RawConnection::open(addr).unwrap();
         let request = ConnectRequest {
             timeout: TIMEOUT_MS,
-            passwd: Password::zero(),
+            passwd: SessionPassword::zero(),
             read_only,
             ..ConnectRequest::default()
         };

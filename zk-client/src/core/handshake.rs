@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 use zk_proto::frame::{FrameDecoder, begin_frame, end_frame};
 use zk_proto::jute::{Decode, Encode, Reader};
-use zk_proto::session::{ConnectRequest, ConnectResponse, Password};
+use zk_proto::session::{ConnectRequest, ConnectResponse, SessionPassword};
 use zk_proto::{DecodeError, SessionId, Zxid};
 
 /// A session's id and password.
@@ -12,14 +12,14 @@ use zk_proto::{DecodeError, SessionId, Zxid};
 #[derive(Clone, Debug)]
 pub(crate) struct Session {
     pub(crate) id: SessionId,
-    pub(crate) password: Password,
+    pub(crate) password: SessionPassword,
 }
 
 impl Session {
     /// Returns whether ClickHouse Keeper issued this session. Keeper cannot resume a session, so it
     /// sends a password of zeros where ZooKeeper sends 16 pseudorandom bytes.
     pub(crate) fn is_on_keeper(&self) -> bool {
-        self.password == Password::zero()
+        self.password == SessionPassword::zero()
     }
 }
 
@@ -83,7 +83,7 @@ pub(crate) fn write_request(
         last_zxid_seen,
         timeout: timeout_ms,
         session_id: session.map_or(SessionId(0), |session| session.id),
-        passwd: session.map_or_else(Password::zero, |session| session.password.clone()),
+        passwd: session.map_or_else(SessionPassword::zero, |session| session.password.clone()),
         read_only: Some(allow_read_only),
     }
     .encode(out);

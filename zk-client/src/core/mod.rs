@@ -77,7 +77,7 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use zk_proto::frame::FrameDecoder;
-use zk_proto::session::{Password, Secret};
+use zk_proto::session::{Secret, SessionPassword};
 use zk_proto::{SessionId, Zxid};
 
 use crate::session::SessionState;
@@ -633,7 +633,7 @@ impl<S: ReplyTo> SessionCore<S> {
     }
 
     /// Returns the id and password of the current session, if any.
-    pub(crate) fn session_credentials(&self) -> Option<(SessionId, Password)> {
+    pub(crate) fn session_credentials(&self) -> Option<(SessionId, SessionPassword)> {
         let session = self.session.as_ref()?;
         Some((session.id, session.password.clone()))
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 use zk_proto::SessionId;
-use zk_proto::session::Password;
+use zk_proto::session::SessionPassword;
 
 use super::mailbox::EventSinks;
 use crate::health::SessionMonitor;
@@ -15,7 +15,7 @@ use crate::session::{SessionState, StateHistory};
 pub(crate) struct Publisher {
     pub(crate) states: watch::Sender<StateHistory>,
     pub(crate) liveness: Arc<Liveness>,
-    pub(crate) credentials: watch::Sender<Option<(SessionId, Password)>>,
+    pub(crate) credentials: watch::Sender<Option<(SessionId, SessionPassword)>>,
     pub(crate) sinks: EventSinks,
     pub(crate) monitor: Arc<SessionMonitor>,
 }
@@ -26,7 +26,7 @@ impl Publisher {
     pub(crate) fn publish(
         &self,
         state: SessionState,
-        credentials: Option<(SessionId, Password)>,
+        credentials: Option<(SessionId, SessionPassword)>,
         reason: Option<Arc<str>>,
     ) {
         // A session that is kept alive for blocking work still changes state after `close`.

@@ -4,7 +4,7 @@
 //!
 //! * A [`RetryPolicy`] decides **how long to wait**. It is a pure function of the attempt number
 //!   and the elapsed time. Curator's policies are available under similar names, and [`Delays`]
-//!   adapts any iterator of [`Duration`](std::time::Duration)s or any `backon` builder.
+//!   adapts any iterator of [`Duration`](std::time::Duration)s.
 //! * The operation and the error's outcome decide **what may be retried**, as described below.
 //! * [`Retry`] is **the loop** that applies the policy, sleeps and enforces the deadline.
 //!

@@ -9,8 +9,6 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use backon::BackoffBuilder;
-
 /// A pure function that determines the delay before each retry.
 ///
 /// `attempt` is the number of retries made so far, which is 0 after the first failure. `elapsed` is
@@ -236,11 +234,11 @@ impl RetryPolicy for BoundedExponentialBackoff {
     }
 }
 
-/// A policy that takes its delays from a `backon` builder or a cloneable iterator of [`Duration`]s.
+/// A policy that takes its delays from a list or a cloneable iterator of [`Duration`]s.
 ///
 /// Retries stop when the sequence ends.
 ///
-/// The sequence is rebuilt and iterated from the start for every retry, so iteration should be
+/// The sequence is cloned and iterated from the start for every retry, so iteration should be
 /// cheap. A hundred retries take about 5,000 iterator steps in total, which is negligible compared
 /// to the delays.
 ///
@@ -248,36 +246,32 @@ impl RetryPolicy for BoundedExponentialBackoff {
 /// use std::time::Duration;
 /// use zk_client::retry::{Delays, RetryPolicy};
 ///
-/// let steps = [10, 100, 1000].map(Duration::from_millis);
-/// let policy = Delays::new(steps.into_iter());
+/// let policy = Delays::new([10, 100, 1000].map(Duration::from_millis));
 /// assert_eq!(policy.delay(1, Duration::ZERO), Some(Duration::from_millis(100)));
 /// assert_eq!(policy.delay(3, Duration::ZERO), None);
-///
-/// let policy = Delays::new(backon::FibonacciBuilder::default().with_max_times(5));
-/// assert!(policy.delay(4, Duration::ZERO).is_some());
 /// ```
 #[derive(Clone)]
-pub struct Delays<B> {
-    sequence: B,
+pub struct Delays<I> {
+    sequence: I,
 }
 
-impl<B: BackoffBuilder + Clone> Delays<B> {
-    /// Creates a policy from a builder or iterator, which is cloned for every retry.
-    pub const fn new(sequence: B) -> Self {
+impl<I: IntoIterator<Item = Duration> + Clone + Send + Sync> Delays<I> {
+    /// Creates a policy that waits for each delay in `sequence` in turn.
+    pub const fn new(sequence: I) -> Self {
         Self { sequence }
     }
 }
 
-impl<B> fmt::Debug for Delays<B> {
+impl<I> fmt::Debug for Delays<I> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Delays").finish_non_exhaustive()
     }
 }
 
-impl<B: BackoffBuilder + Clone> RetryPolicy for Delays<B> {
+impl<I: IntoIterator<Item = Duration> + Clone + Send + Sync> RetryPolicy for Delays<I> {
     fn delay(&self, attempt: u32, _elapsed: Duration) -> Option<Duration> {
         let index = usize::try_from(attempt).ok()?;
-        self.sequence.clone().build().nth(index)
+        self.sequence.clone().into_iter().nth(index)
     }
 }
 
@@ -323,24 +317,6 @@ mod tests {
         assert_eq!(
             (0..3).map(|a| policy.delay(a, MS)).collect::<Vec<_>>(),
             [Some(MS), Some(MS * 2), None]
-        );
-    }
-
-    #[test]
-    fn delays_policy_accepts_backon_builder() {
-        let policy = Delays::new(
-            backon::ExponentialBuilder::default()
-                .with_min_delay(MS * 10)
-                .with_factor(2.0)
-                .with_max_times(3),
-        );
-        // Round the delays, because backon computes them in floating point.
-        let rounded = |delay: Duration| (delay.as_secs_f64() * 1000.0).round() as u64;
-        assert_eq!(
-            (0..4)
-                .map(|a| policy.delay(a, MS).map(rounded))
-                .collect::<Vec<_>>(),
-            [Some(10), Some(20), Some(40), None]
         );
     }
 

@@ -21,7 +21,7 @@ record! {
         /// The session to resume, or 0 to create a new one.
         pub session_id: SessionId,
         /// The session password. For a new session, it is 16 zero bytes, empty or null.
-        pub passwd: Password,
+        pub passwd: SessionPassword,
         /// Whether the client allows connecting to a read-only server. Clients older than 3.4 omit
         /// this field.
         pub read_only: Option<bool>,
@@ -41,7 +41,7 @@ record! {
         /// The session id, or 0 if the session was rejected.
         pub session_id: SessionId,
         /// The session password, or all zeros if the session was rejected.
-        pub passwd: Password,
+        pub passwd: SessionPassword,
         /// Whether the server is read-only. Present only if the request included `read_only`.
         pub read_only: Option<bool>,
     }
@@ -49,9 +49,9 @@ record! {
 
 /// A session password, which is redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq, Hash, Default)]
-pub struct Password(pub Option<Bytes>);
+pub struct SessionPassword(pub Option<Bytes>);
 
-impl Password {
+impl SessionPassword {
     /// The length in bytes of the passwords that servers issue.
     pub const LENGTH: usize = 16;
 
@@ -68,17 +68,17 @@ impl Password {
     }
 }
 
-impl std::fmt::Debug for Password {
+impl std::fmt::Debug for SessionPassword {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         // Hide the password, because anyone who knows it and the session id can hijack the session.
         f.write_str(if self.0.is_some() { "<hidden>" } else { "null" })
     }
 }
 
-impl From<Bytes> for Password {
+impl From<Bytes> for SessionPassword {
     fn from(bytes: Bytes) -> Self {
         Self(Some(bytes))
     }
 }
 
-newtype_field!(Password, Option<Bytes>);
+newtype_field!(SessionPassword, Option<Bytes>);

@@ -14,7 +14,7 @@ mod request;
 mod watch;
 
 pub use auth::{AuthPacket, ClientInfo, SaslRequest, SaslResponse, Secret, WhoAmIResponse};
-pub use connect::{ConnectRequest, ConnectResponse, Password};
+pub use connect::{ConnectRequest, ConnectResponse, SessionPassword};
 pub use header::{ReplyHeader, RequestHeader};
 pub use multi::{
     MultiHeader, MultiOp, MultiRequest, MultiResponse, MultiResult, QUORUM_HEARTBEAT,

@@ -1,13 +1,12 @@
 //! `ServiceEndpoints`: service discovery for tower's load balancers.
 
 use std::collections::{BTreeMap, HashMap};
-use std::future::{Ready, ready};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
-use futures_util::future::{Either, ErrInto, TryFutureExt as _};
+use futures_util::future::TryFutureExt as _;
 use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
@@ -92,10 +91,13 @@ struct FailureReport {
 /// A service's key, and a serial number that tells it from other services with that key.
 type ServiceId = (String, u64);
 
-impl<S: Service<R, Error: Into<BoxError>>, R> Service<R> for ServiceEndpoint<S> {
+impl<S, R> Service<R> for ServiceEndpoint<S>
+where
+    S: Service<R, Error: Into<BoxError>, Future: Send + 'static>,
+{
     type Response = S::Response;
     type Error = BoxError;
-    type Future = Either<ErrInto<S::Future, BoxError>, Ready<Result<S::Response, BoxError>>>;
+    type Future = Pin<Box<dyn Future<Output = Result<S::Response, BoxError>> + Send>>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
         let Ok((service, FailureReport { id, failures })) = &mut self.0 else {
@@ -112,8 +114,11 @@ impl<S: Service<R, Error: Into<BoxError>>, R> Service<R> for ServiceEndpoint<S> 
 
     fn call(&mut self, request: R) -> Self::Future {
         match &mut self.0 {
-            Ok((service, _)) => Either::Left(service.call(request).err_into()),
-            Err(refusal) => Either::Right(ready(Err(refusal.clone().into()))),
+            Ok((service, _)) => Box::pin(service.call(request).err_into()),
+            Err(refusal) => {
+                let refusal = refusal.clone();
+                Box::pin(async move { Err(refusal.into()) })
+            }
         }
     }
 }

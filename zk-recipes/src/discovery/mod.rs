@@ -56,6 +56,9 @@ use crate::session::with_unlimited_retry;
 use crate::znode::{
     child_names, child_path, read_readable_children, validate_child_path, validate_path,
 };
+#[cfg(feature = "tower")]
+#[doc(no_inline)]
+pub use tower;
 
 /// A service registry, in which servers register their instances and clients look them up.
 ///

@@ -18,16 +18,23 @@ use crate::session::with_unlimited_retry;
 use crate::znode::child_path;
 use crate::znode::commit_marker::CommitMarkers;
 
-/// A queue handle of any type.
-pub(super) trait Queue: Clone + Send + Sync + 'static {
+/// A queue handle of any type. Only this crate's queues implement this trait.
+#[expect(private_bounds, reason = "the private supertrait seals this one")]
+pub trait Queue: HasSource + Clone + Send + Sync + 'static {
+    /// The type of the queue's items.
     type Item: Send + 'static;
+}
 
+/// A queue of raw bytes, which [`QueueBuilder`] can build.
+#[expect(private_bounds, reason = "the private supertrait seals this one")]
+pub trait RawQueue: Queue + FromShared {}
+
+pub(super) trait HasSource {
     /// Returns what a consumer needs to receive this handle's items.
     fn source(&self) -> Source;
 }
 
-/// A queue type that [`QueueBuilder`] can build.
-pub(super) trait RawQueue: Queue {
+pub(super) trait FromShared {
     const KIND: Kind;
 
     fn from_shared(shared: Arc<Shared>) -> Self;
@@ -64,10 +71,6 @@ pub struct QueueBuilder<Q> {
     queue: std::marker::PhantomData<fn() -> Q>,
 }
 
-#[expect(
-    private_bounds,
-    reason = "the trait is private so that only this crate's queue types can implement it"
-)]
 impl<Q: RawQueue> QueueBuilder<Q> {
     pub(super) fn new(client: &Client, path: &str) -> Self {
         Self {

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use zk_client::{Client, IntoPath, ZPath};
 
-use super::builder::{Queue, QueueBuilder, RawQueue};
+use super::builder::{FromShared, HasSource, Queue, QueueBuilder, RawQueue};
 use super::consumer::{QueueConsumer, Source};
 use super::failures::FailureCursor;
 use super::names::{self, Kind};
@@ -132,13 +132,17 @@ macro_rules! queue {
     ($queue:ident, $kind:expr) => {
         impl<T: Send + 'static> Queue for $queue<T> {
             type Item = T;
+        }
 
+        impl<T: Send + 'static> HasSource for $queue<T> {
             fn source(&self) -> Source {
                 Source::new(&self.shared.store, &self.serializer)
             }
         }
 
-        impl RawQueue for $queue {
+        impl RawQueue for $queue {}
+
+        impl FromShared for $queue {
             const KIND: Kind = $kind;
 
             fn from_shared(shared: Arc<Shared>) -> Self {

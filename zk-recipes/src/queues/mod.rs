@@ -67,7 +67,7 @@ mod sharder;
 mod simple;
 mod store;
 
-pub use builder::QueueBuilder;
+pub use builder::{Queue, QueueBuilder, RawQueue};
 pub use consumer::QueueConsumer;
 pub use delivery::Delivery;
 pub use kinds::{

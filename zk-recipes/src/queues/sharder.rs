@@ -130,10 +130,6 @@ impl<Q> fmt::Debug for QueueSharder<Q> {
     }
 }
 
-#[expect(
-    private_bounds,
-    reason = "only this crate's queue types can be sharded"
-)]
 impl<Q: RawQueue> QueueSharder<Q> {
     /// Returns a builder for a sharder whose shards are the children of `path`.
     pub fn builder<'p>(client: &Client, path: impl IntoPath<'p>) -> QueueSharderBuilder<Q> {
@@ -155,10 +151,6 @@ impl<Q: RawQueue> QueueSharder<Q> {
     }
 }
 
-#[expect(
-    private_bounds,
-    reason = "only this crate's queue types can be sharded"
-)]
 impl<Q: Queue> QueueSharder<Q> {
     /// Returns the parent path of the shards.
     pub fn path(&self) -> ZPath<'_> {
@@ -300,10 +292,6 @@ impl<Q> fmt::Debug for QueueSharderBuilder<Q> {
     }
 }
 
-#[expect(
-    private_bounds,
-    reason = "only this crate's queue types can be sharded"
-)]
 impl<Q: RawQueue> QueueSharderBuilder<Q> {
     /// Sets the function that builds each shard's queue, for example to set a delivery limit or to
     /// make the shards typed.
@@ -337,10 +325,6 @@ impl<Q: RawQueue> QueueSharderBuilder<Q> {
     }
 }
 
-#[expect(
-    private_bounds,
-    reason = "only this crate's queue types can be sharded"
-)]
 impl<Q: Queue> QueueSharderBuilder<Q> {
     /// Sets the path under which the shards store their locks. Defaults to `<path>-locks`.
     ///

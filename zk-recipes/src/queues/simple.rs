@@ -17,7 +17,7 @@ use zk_client::__private::{BoxFuture, ClientExt as _};
 use zk_client::{Client, EventKind, IntoPath, Outcome, ZPath, Zxid};
 
 use super::backlog::{IDLE_PAUSE_ROUND_TRIPS, herd_pause};
-use super::builder::{Queue, QueueBuilder, RawQueue};
+use super::builder::{FromShared, HasSource, Queue, QueueBuilder, RawQueue};
 use super::claim::{TakeResult, in_doubt_error, take_item};
 use super::consumer::{QueueConsumer, Source};
 use super::failures::FailureCursor;
@@ -92,13 +92,17 @@ struct KeyCache {
 
 impl Queue for SimpleDistributedQueue {
     type Item = Bytes;
+}
 
+impl HasSource for SimpleDistributedQueue {
     fn source(&self) -> Source {
         Source::new(&self.shared.store, &Serializer::raw())
     }
 }
 
-impl RawQueue for SimpleDistributedQueue {
+impl RawQueue for SimpleDistributedQueue {}
+
+impl FromShared for SimpleDistributedQueue {
     const KIND: Kind = Kind::Simple;
 
     fn from_shared(shared: Arc<Shared>) -> Self {

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use zk_proto::frame::FrameDecoder;
 use zk_proto::jute::{Decode as _, Reader};
 use zk_proto::session::{
-    ConnectRequest, ConnectResponse, Password, QUORUM_HEARTBEAT, ReplyHeader, RequestHeader,
+    ConnectRequest, ConnectResponse, QUORUM_HEARTBEAT, ReplyHeader, RequestHeader, SessionPassword,
 };
 use zk_proto::{ErrorCode, OpCode, Xid};
 
@@ -287,7 +287,7 @@ impl<'a> Connection<'a> {
         }
         if control.expired {
             // A server reports a wrong password as an expired session.
-            request.passwd = Password::zero();
+            request.passwd = SessionPassword::zero();
         }
         Some(Verdict::Forward(raw::frame(&request)))
     }
@@ -301,7 +301,7 @@ impl<'a> Connection<'a> {
         let mut response = ConnectResponse::decode(&mut reader).ok()?;
         response.read_only = self.read_only.then_some(true);
         if keeper {
-            response.passwd = Password::zero();
+            response.passwd = SessionPassword::zero();
         }
         Some(Verdict::Forward(raw::frame(&response)))
     }

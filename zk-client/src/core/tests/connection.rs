@@ -12,7 +12,7 @@ fn first_connect_request_has_no_session_state() {
     );
     assert_eq!(
         (request.read_only, request.passwd),
-        (Some(false), Password::zero())
+        (Some(false), SessionPassword::zero())
     );
     assert_eq!(script.states(), [connected(SESSION)]);
 }

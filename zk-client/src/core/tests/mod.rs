@@ -22,8 +22,8 @@ use bytes::{Bytes, BytesMut};
 use zk_proto::frame::{FrameDecoder, begin_frame, end_frame};
 use zk_proto::jute::{Decode, Encode, Reader};
 use zk_proto::session::{
-    ConnectRequest, ConnectResponse, EventType, KeeperState, Password, PathWatchRequest,
-    ReplyHeader, RequestHeader, Secret, SetWatches2, WatcherEvent,
+    ConnectRequest, ConnectResponse, EventType, KeeperState, PathWatchRequest, ReplyHeader,
+    RequestHeader, Secret, SessionPassword, SetWatches2, WatcherEvent,
 };
 use zk_proto::{ErrorCode, OpCode, SessionId, Xid, Zxid};
 
@@ -114,7 +114,7 @@ fn connect_response(session: SessionId, timeout: u64, read_only: bool) -> BytesM
             protocol_version: 0,
             timeout: i32::try_from(timeout).unwrap(),
             session_id: session,
-            passwd: Password::from(Bytes::from_static(b"0123456789abcdef")),
+            passwd: SessionPassword::from(Bytes::from_static(b"0123456789abcdef")),
             read_only: Some(read_only),
         }
         .encode(out);

@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use bytes::{Bytes, BytesMut};
 use zk_proto::frame::{begin_frame, end_frame};
 use zk_proto::jute::{Decode, Encode, Reader};
-use zk_proto::session::{AuthPacket, ConnectResponse, Password, ReplyHeader};
+use zk_proto::session::{AuthPacket, ConnectResponse, ReplyHeader, SessionPassword};
 use zk_proto::{ErrorCode, OpCode, SessionId, Xid, Zxid};
 
 use super::conn::{CloseReason, ImmediateReply, QueueItem};
@@ -172,7 +172,7 @@ impl Clients {
                 read_only,
             },
             None => ConnectResponse {
-                passwd: Password::zero(),
+                passwd: SessionPassword::zero(),
                 read_only,
                 ..ConnectResponse::default()
             },
