@@ -111,6 +111,7 @@ impl ChangeReplayer {
                 self.is_live = true;
                 "live".to_owned()
             }
+            _ => panic!("unexpected {change:?}"),
         });
     }
 

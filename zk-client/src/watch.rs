@@ -53,6 +53,7 @@ use crate::view::View;
     serde(rename_all = "snake_case")
 )]
 #[doc(alias = "EventType")]
+#[non_exhaustive]
 pub enum EventKind {
     /// The node was created.
     #[doc(alias = "NodeCreated")]

@@ -25,6 +25,7 @@ pub enum DecodeErrorKind {
 /// Decoders check a declared length against the remaining input before they allocate, so a bogus
 /// length cannot trigger a large allocation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct DecodeError {
     /// The name of the record being decoded.
     pub record: &'static str,

@@ -201,7 +201,7 @@ pub(crate) fn event_view(event: &WatchedEvent) -> view::Event<'_> {
             EventKind::ChildrenChanged => "children",
             // Events may be missed between the end of a session and the next watch, so report a
             // gap.
-            EventKind::Gap | EventKind::Closed => "gap",
+            _ => "gap",
         },
         path: event.path.as_str(),
         zxid: event.zxid,

@@ -106,6 +106,7 @@ async fn follow(limits: CuratorCache) -> Result<BTreeMap<String, String>, BoxErr
                 is_live = true;
                 println!("cache is up to date");
             }
+            _ => {}
         }
     }
     Ok(known)

@@ -37,6 +37,7 @@ pub struct Identity {
     derive(serde::Serialize, serde::Deserialize),
     serde(rename_all = "snake_case")
 )]
+#[non_exhaustive]
 pub enum WatcherType {
     /// Child watches, set by [`GetChildren::watch`](super::GetChildren::watch).
     Children,

@@ -36,6 +36,7 @@ use crate::znode::validate_path;
 ///         CacheChange::Deleted(node) => println!("deleted {}", node.path()),
 ///         CacheChange::Stale => println!("disconnected; the cache may be stale"),
 ///         CacheChange::Live => println!("in sync with the server"),
+///         _ => {}
 ///     }
 /// #   if cache.state().is_live() { break; }
 /// }
@@ -363,6 +364,7 @@ impl CacheSnapshot {
 /// their parents. Creations and updates follow in the order in which they happened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[non_exhaustive]
 pub enum CacheChange {
     /// A node was created, or recreated after a deletion.
     #[doc(alias("NODE_CREATED", "NODE_ADDED", "CHILD_ADDED"))]

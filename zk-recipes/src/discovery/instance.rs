@@ -72,6 +72,7 @@ pub struct ServiceInstance<T = Value> {
 /// The registration type of an instance, which determines how long it stays registered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+#[non_exhaustive]
 pub enum ServiceType {
     /// The instance stays registered until the process unregisters it or exits. If the process is
     /// killed, the instance remains until its session expires.

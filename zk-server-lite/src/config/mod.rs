@@ -55,6 +55,7 @@ impl Whitelist {
 
 /// The compression method for snapshots (`snapshot.compression.method`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub enum SnapshotCompression {
     /// No compression.
     #[default]

@@ -36,6 +36,7 @@ pub const FIRST_FLAG_LINE: usize = 1_000_000;
 /// Always report the warnings, even if parsing failed. They may help to explain the errors.
 #[derive(Debug)]
 #[must_use = "warnings should be reported whether or not the configuration is valid"]
+#[non_exhaustive]
 pub struct ParsedConfig {
     /// The parsed configuration, or a list of errors if it is invalid.
     ///

@@ -56,6 +56,7 @@ impl Cache {
                     output.print(&view::Event { event, path, zxid })?;
                     continue;
                 }
+                _ => continue,
             };
             output.print(&view::CacheEvent {
                 event,

@@ -423,8 +423,8 @@ impl ReadPlanner {
             }
             // A recursive watch reports each child itself, and no other cache holds children.
             EventKind::ChildrenChanged => {}
-            // These are not node changes. The caller handles them separately.
-            EventKind::Gap | EventKind::Closed => {}
+            // `Gap` and `Closed` are not node changes. The caller handles them separately.
+            _ => {}
         }
         false
     }

@@ -28,6 +28,7 @@ use rules::{Admission, Effect, Rules};
 
 /// The action to take on a connection after one of its replies has been dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum AfterDrop {
     /// Close the connection instead of replying, as if the server crashed after executing the
     /// request.
