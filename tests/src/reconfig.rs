@@ -48,9 +48,7 @@ impl DynamicEnsemble {
         }
         ensemble.wait_all_serving().await;
         let client = Client::builder(ensemble.addr(0)).expect("the address is valid");
-        let client = client
-            .session_timeout(4 * WAIT_TIMEOUT)
-            .follow_ensemble(true);
+        let client = client.session_timeout(4 * WAIT_TIMEOUT).follow_ensemble();
         let client = client.auth("digest", format!("super:{SUPER_PASSWORD}"));
         let client = client.connect().await.expect("the ensemble is serving");
         let mutex = InterProcessMutex::new(&client, "/lock").expect("the path is valid");

@@ -291,30 +291,29 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets whether the client may connect to read-only servers. Disabled by default.
+    /// Lets the client connect to read-only servers.
     ///
     /// A read-only server is partitioned from its quorum and may serve stale data. While connected
     /// to one, the client keeps looking for a read-write server.
     #[doc(alias("canBeReadOnly", "read_only"))]
-    pub fn allow_read_only(mut self, allow: bool) -> Self {
-        self.allow_read_only = allow;
+    pub fn allow_read_only(mut self) -> Self {
+        self.allow_read_only = true;
         self
     }
 
-    /// Sets whether the client sends [quorum heartbeats](Client::quorum_heartbeat) to confirm that
-    /// its session is alive. Enabled by default.
+    /// Disables the [quorum heartbeats](Client::quorum_heartbeat) that confirm that the session is
+    /// alive.
     ///
-    /// Locks rely on the safety deadline that [`safe_for`](Client::safe_for) reports. If this
-    /// option is disabled, the client sends no heartbeats, and every reply from the server extends
-    /// that deadline.
+    /// Locks rely on the safety deadline that [`safe_for`](Client::safe_for) reports. Without
+    /// heartbeats, every reply from the server extends that deadline.
     ///
-    /// It is safe to disable this option with a standalone server. In an ensemble, however, a
+    /// It is safe to disable heartbeats with a standalone server. In an ensemble, however, a
     /// network partition can cut off both a lock holder and its server from the quorum. The holder
     /// then keeps working after another client has acquired the lock, possibly for more than
     /// `syncLimit` ticks. If you disable heartbeats in an ensemble, the resource that the lock
     /// protects must check fencing tokens.
-    pub fn quorum_heartbeat(mut self, enabled: bool) -> Self {
-        self.quorum_heartbeat = enabled;
+    pub fn without_quorum_heartbeat(mut self) -> Self {
+        self.quorum_heartbeat = false;
         self
     }
 
@@ -422,9 +421,9 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets whether the client keeps its server list in sync with the ensemble configuration.
+    /// Keeps the client's server list in sync with the ensemble configuration.
     ///
-    /// If enabled, the client reads the list from the ensemble as soon as it connects and again
+    /// The client reads the list from the ensemble as soon as it connects and again
     /// whenever the membership changes. The connect string then needs only one server that is
     /// reachable at startup, though it is safer to list several. See [`Client::update_hosts`] for
     /// how a new list affects the connection.
@@ -435,7 +434,7 @@ impl ClientBuilder {
     /// # let ensemble = zk_server_lite::ZkEnsemble::start(3).await?;
     /// # let hosts = ensemble.member(0).expect("member 0 is running").connect_string();
     /// // `hosts` lists only one of the three servers, such as "zk1:2181".
-    /// let client = zk_client::Client::builder(hosts)?.follow_ensemble(true).connect().await?;
+    /// let client = zk_client::Client::builder(hosts)?.follow_ensemble().connect().await?;
     /// // `connect` does not wait for the server list. Wait for it before stopping that server.
     /// while client.hosts().len() < 3 {
     ///     client.sync("/").await?;
@@ -454,8 +453,8 @@ impl ClientBuilder {
     /// Servers that use different host names for each other report different lists. The client
     /// applies each distinct list only once.
     #[doc(alias("ensembleTracker", "EnsembleProvider", "EnsembleTracker"))]
-    pub fn follow_ensemble(mut self, follow: bool) -> Self {
-        self.follow_ensemble = follow;
+    pub fn follow_ensemble(mut self) -> Self {
+        self.follow_ensemble = true;
         self
     }
 
@@ -533,7 +532,7 @@ impl ClientBuilder {
     /// use zk_client::Client;
     /// use zk_server_lite::ZkServer;
     ///
-    /// let server = ZkServer::builder().no_port().start().await?;
+    /// let server = ZkServer::builder().without_port().start().await?;
     /// let client = Client::builder("in-process")?
     ///     .connector(move |_host| {
     ///         let stream = server.connect_duplex();

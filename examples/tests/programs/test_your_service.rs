@@ -164,7 +164,7 @@ async fn lock_survives_leader_failure() -> Result<(), Box<dyn std::error::Error>
 async fn lock_survives_replacing_every_member() -> Result<(), Box<dyn std::error::Error>> {
     let mut ensemble = ZkEnsemble::builder().reconfig_enabled().start().await?;
     let builder = Client::builder(ensemble.connect_string())?;
-    let client = builder.follow_ensemble(true).connect().await?;
+    let client = builder.follow_ensemble().connect().await?;
     let guard = InterProcessMutex::new(&client, "/locks/report")?
         .acquire()
         .await?;

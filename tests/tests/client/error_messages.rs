@@ -166,7 +166,7 @@ async fn quota_and_disabled_feature_errors_explain_cause_and_fix() {
     let (mode, ttl) = (CreateMode::PersistentWithTtl, Duration::from_secs(60));
     let expected = "create \"/t\": TTL nodes are disabled (Unimplemented); set \
         extendedTypesEnabled=true in zoo.cfg on the servers, or use \
-        ZkServerBuilder::ttl_nodes(true) for an embedded test server";
+        ZkServerBuilder::ttl_nodes() for an embedded test server";
     let create = client.create("/t", "").mode(mode).ttl(ttl);
     assert_eq!(error_message(create.await), expected);
     let mut multi = client.multi();

@@ -13,7 +13,7 @@ use crate::support::{ensemble_builder, wait_for, word};
 const SESSION_TIMEOUT: Duration = Duration::from_secs(3);
 
 async fn connect(hosts: String) -> Client {
-    let builder = Client::builder(hosts).unwrap().allow_read_only(true);
+    let builder = Client::builder(hosts).unwrap().allow_read_only();
     let builder = builder.session_timeout(SESSION_TIMEOUT);
     builder.connect().await.unwrap()
 }

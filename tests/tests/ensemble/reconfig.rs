@@ -127,7 +127,7 @@ async fn client_follows_configuration_and_keeps_its_lock_while_every_member_is_r
     let builder = ensemble_builder().reconfig_enabled();
     let mut ensemble = builder.start().await.unwrap();
     let builder = Client::builder(ensemble.connect_string()).unwrap();
-    let client = builder.follow_ensemble(true).connect().await.unwrap();
+    let client = builder.follow_ensemble().connect().await.unwrap();
     let mutex = InterProcessMutex::new(&client, "/lock").unwrap();
     let guard = mutex.acquire().await.unwrap();
     for old in 0..3 {

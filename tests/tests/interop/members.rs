@@ -435,7 +435,7 @@ async fn out_of_order_error_replies_do_not_break_connection() {
     })
     .await;
     let client = Client::builder(ensemble.addr(0)).unwrap();
-    let client = client.allow_read_only(true).connect().await.unwrap();
+    let client = client.allow_read_only().connect().await.unwrap();
     for _ in 0..200 {
         let (read, write) =
             tokio::join!(biased; client.get_data("/").send(), client.set_data("/", "").send());

@@ -369,7 +369,7 @@ async fn long_lived_recipes_outlast_refused_requests() {
             t.cleans_up(node, "/a").await;
         }
         "following the ensemble", [READS], |t| {
-            let builder = t.proxy.builder(SESSION).follow_ensemble(true);
+            let builder = t.proxy.builder(SESSION).follow_ensemble();
             let client = builder.connect().await.unwrap();
             let mut errors = client.background_errors();
             t.once(async {

@@ -73,7 +73,9 @@ async fn in_memory_server_serves_120_clients_within_the_hard_limit() {
 async fn client_error_names_the_hard_limit() {
     if isolate(Some("-n 256")) {
         let dir = tempfile::tempdir().unwrap();
-        let server = ZkServer::builder().data_dir(dir.path()).force_sync(false);
+        let server = ZkServer::builder()
+            .data_dir(dir.path())
+            .without_force_sync();
         let server = server.start().await.unwrap();
         let error = connect_until_failure(&server.connect_string()).await;
         assert!(error.contains(HINT), "{error}");
@@ -85,11 +87,7 @@ async fn errors_name_the_soft_limit_if_raising_it_is_disabled() {
     if isolate(Some("-Sn 256")) {
         let mut ensembles = Vec::new();
         let error = loop {
-            match ZkEnsemble::builder()
-                .raise_open_file_limit(false)
-                .start()
-                .await
-            {
+            match ZkEnsemble::builder().keep_open_file_limit().start().await {
                 Ok(ensemble) => ensembles.push(ensemble),
                 Err(error) => break error.to_string(),
             }

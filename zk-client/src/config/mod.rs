@@ -97,7 +97,7 @@ pub struct ClientConfig {
     /// See [`ClientBuilder::follow_ensemble`].
     #[cfg_attr(feature = "serde", serde(skip_serializing_if = "Option::is_none"))]
     pub follow_ensemble: Option<bool>,
-    /// See [`ClientBuilder::quorum_heartbeat`].
+    /// If `false`, see [`ClientBuilder::without_quorum_heartbeat`].
     #[cfg_attr(feature = "serde", serde(skip_serializing_if = "Option::is_none"))]
     pub quorum_heartbeat: Option<bool>,
     /// See [`ClientBuilder::dedicated_thread`].
@@ -175,14 +175,19 @@ impl ClientConfig {
             };
         }
         apply!(session_timeout, connection_timeout);
-        apply!(allow_read_only, follow_ensemble, quorum_heartbeat);
         apply!(max_request_bytes, max_reply_bytes);
         apply!(max_ephemeral_bytes, max_in_flight);
-        if *dedicated_thread == Some(true) {
-            builder = builder.dedicated_thread();
+        macro_rules! apply_flags {
+            ($($flag:ident),*) => {
+                $(if *$flag == Some(true) {
+                    builder = builder.$flag();
+                })*
+            };
         }
-        if *without_containers == Some(true) {
-            builder = builder.without_containers();
+        apply_flags!(allow_read_only, follow_ensemble);
+        apply_flags!(dedicated_thread, without_containers);
+        if *quorum_heartbeat == Some(false) {
+            builder = builder.without_quorum_heartbeat();
         }
         for Credentials { scheme, secret } in auth {
             builder = builder.auth(scheme, secret.clone());

@@ -136,7 +136,7 @@ fn fmt_server_error(f: &mut fmt::Formatter<'_>, error: &Error, code: ErrorCode) 
         }
         (ErrorCode::UNIMPLEMENTED, OpCode::CREATE_TTL) => {
             "TTL nodes are disabled (Unimplemented); set extendedTypesEnabled=true in zoo.cfg on \
-             the servers, or use ZkServerBuilder::ttl_nodes(true) for an embedded test server"
+             the servers, or use ZkServerBuilder::ttl_nodes() for an embedded test server"
         }
         (ErrorCode::UNIMPLEMENTED, OpCode::RECONFIG) => {
             "a standalone server cannot be reconfigured (Unimplemented)"
@@ -416,7 +416,7 @@ mod tests {
                 E::UNIMPLEMENTED,
                 "create \"/a/b\": TTL nodes are disabled (Unimplemented); set \
                  extendedTypesEnabled=true in zoo.cfg on the servers, or use \
-                 ZkServerBuilder::ttl_nodes(true) for an embedded test server",
+                 ZkServerBuilder::ttl_nodes() for an embedded test server",
             ),
             (
                 OpCode::ADD_WATCH,

@@ -18,7 +18,7 @@ use crate::znode::validate_path;
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let server = zk_server_lite::ZkServer::builder().ttl_nodes(true).start().await?;
+/// # let server = zk_server_lite::ZkServer::builder().ttl_nodes().start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
 /// use std::time::Duration;
 /// use zk_recipes::nodes::PersistentTtlNode;

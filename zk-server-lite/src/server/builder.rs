@@ -30,7 +30,7 @@ use crate::sys;
 ///
 /// let server = ZkServer::builder()
 ///     .tick_time(Duration::from_millis(100)) // allows session timeouts down to 200 ms
-///     .ttl_nodes(true)
+///     .ttl_nodes()
 ///     .configure(|config| config.enforce_quota = true)
 ///     .start()
 ///     .await?;
@@ -80,11 +80,9 @@ impl ZkServerBuilder {
         self
     }
 
-    /// Sets whether each transaction is fsynced before its reply is sent (`forceSync`).
-    ///
-    /// Enabled by default.
-    pub fn force_sync(mut self, enabled: bool) -> Self {
-        self.config.force_sync = enabled;
+    /// Sends each reply without waiting for its transaction to be fsynced (`forceSync=no`).
+    pub fn without_force_sync(mut self) -> Self {
+        self.config.force_sync = false;
         self
     }
 
@@ -117,7 +115,7 @@ impl ZkServerBuilder {
     /// Disables the client port.
     ///
     /// Clients must then connect in-process with [`ZkServer::connector`].
-    pub fn no_port(mut self) -> Self {
+    pub fn without_port(mut self) -> Self {
         self.config.client_address = None;
         self
     }
@@ -141,12 +139,12 @@ impl ZkServerBuilder {
         self
     }
 
-    /// Sets whether TTL nodes are enabled (`extendedTypesEnabled`).
+    /// Enables TTL nodes (`extendedTypesEnabled`).
     ///
     /// TTL nodes are disabled by default, as in Apache ZooKeeper. This way, a service that needs
     /// them fails during testing rather than in production.
-    pub fn ttl_nodes(mut self, enabled: bool) -> Self {
-        self.config.extended_types = enabled;
+    pub fn ttl_nodes(mut self) -> Self {
+        self.config.extended_types = true;
         self
     }
 
@@ -158,12 +156,13 @@ impl ZkServerBuilder {
         self
     }
 
-    /// Sets whether starting raises the process's soft limit on open files to the hard limit.
+    /// Leaves the process's soft limit on open files as it is.
     ///
-    /// Enabled by default, because macOS allows only 256 files, and each client in this process
-    /// takes two. Child processes inherit the new limit, so disable this if they use `select`.
-    pub fn raise_open_file_limit(mut self, enabled: bool) -> Self {
-        self.raise_open_file_limit = enabled;
+    /// By default, starting raises it to the hard limit, because macOS allows only 256 files, and
+    /// each client in this process takes two. Child processes inherit the new limit, so call this
+    /// if they use `select`.
+    pub fn keep_open_file_limit(mut self) -> Self {
+        self.raise_open_file_limit = false;
         self
     }
 

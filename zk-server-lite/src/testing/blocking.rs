@@ -73,7 +73,7 @@ impl ZkServerBuilder {
     /// Like [`start`](Self::start), for a test without an async runtime. See [`block_on`].
     ///
     /// ```
-    /// let server = zk_server_lite::ZkServer::builder().ttl_nodes(true).start_blocking()?;
+    /// let server = zk_server_lite::ZkServer::builder().ttl_nodes().start_blocking()?;
     /// std::net::TcpStream::connect(server.connect_string())?;
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```

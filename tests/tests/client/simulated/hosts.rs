@@ -85,7 +85,7 @@ async fn follow_ensemble_discovers_all_members() {
     // The config node is outside the chroot. The client must be able to read that node anyway, and
     // must keep the chroot when it updates its server list.
     let builder = Client::builder(format!("{hosts}/app")).unwrap();
-    let client = builder.follow_ensemble(true).connect().await.unwrap();
+    let client = builder.follow_ensemble().connect().await.unwrap();
     until("all members are discovered", || client.hosts().len() == 4).await;
     let known: Vec<_> = client.hosts().iter().map(ToString::to_string).collect();
     assert_eq!(known.join(","), ensemble.connect_string());

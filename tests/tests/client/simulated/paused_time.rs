@@ -120,7 +120,7 @@ async fn tcp_connect_error_suggests_in_process_connector() {
 async fn double_barrier_waits_for_read_write_server() {
     let server = TestServer::simulated(Duration::from_millis(100));
     let proxy = server.proxy();
-    let client = proxy.builder(TIMEOUT).allow_read_only(true).connect();
+    let client = proxy.builder(TIMEOUT).allow_read_only().connect();
     let client = client.await.unwrap();
     let enter_read_only = async || {
         proxy.emulate_read_only(true);

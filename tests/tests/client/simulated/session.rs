@@ -104,7 +104,7 @@ async fn fs_c17_client_moves_from_read_only_to_read_write_server() {
     // A client must opt in before it connects to a read-only server.
     let strict = builder.clone().connection_timeout(SESSION_TIMEOUT);
     assert!(strict.connect().await.is_err());
-    let client = builder.allow_read_only(true).connect().await.unwrap();
+    let client = builder.allow_read_only().connect().await.unwrap();
     assert!(is_read_only(&client.state()));
     let session = client.session_id();
     let (_, watch) = client.exists("/a").watch().await.unwrap();

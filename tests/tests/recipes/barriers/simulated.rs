@@ -55,7 +55,7 @@ async fn double_barrier_makes_progress_under_chaos() {
     for index in 0..=u64::from(MEMBERS) {
         let proxy = server.proxy();
         proxy.latency(Duration::from_millis(1));
-        let client = proxy.builder(TIMEOUT).allow_read_only(true).connect();
+        let client = proxy.builder(TIMEOUT).allow_read_only().connect();
         let client = client.await.unwrap();
         let mut rng = fastrand::Rng::with_seed(seed ^ (index << 8));
         let barrier = DistributedDoubleBarrier::new(&client, PATH, MEMBERS).unwrap();

@@ -179,7 +179,7 @@ async fn handle_reenters_suspended_lock_but_not_lost_lock() {
 async fn lock_stays_suspended_on_read_only_server() {
     let fixture = RecipeFixture::new("read-only").await;
     let proxy = fixture.server.proxy();
-    let builder = proxy.builder(LONG_SESSION).allow_read_only(true);
+    let builder = proxy.builder(LONG_SESSION).allow_read_only();
     let client = builder.connect().await.unwrap();
     let guard = ok(fixture.mutex(&client).acquire()).await;
     proxy.emulate_read_only(true);

@@ -263,7 +263,7 @@ async fn run_chaos(capacity: u32, (kind, share): (LockKind, u32), other: (LockKi
         let proxy = server.proxy();
         // Add a baseline latency, as on a real network.
         proxy.latency(Duration::from_millis(1));
-        let client = proxy.builder(TIMEOUT).allow_read_only(true).connect();
+        let client = proxy.builder(TIMEOUT).allow_read_only().connect();
         let client = client.await.unwrap();
         let rng = |salt| fastrand::Rng::with_seed(seed ^ (index << 8) ^ salt);
         // Every second client has two contenders that share its session.

@@ -24,7 +24,7 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(9);
 /// Starts a server, connects a client through a proxy and acquires the mutex.
 async fn connect_holder() -> (Proxy, Client, Guard) {
     let proxy = simulated_server().proxy();
-    let builder = proxy.builder(SESSION_TIMEOUT).allow_read_only(true);
+    let builder = proxy.builder(SESSION_TIMEOUT).allow_read_only();
     let client = builder.connect().await.unwrap();
     let guard = new_mutex(&client).acquire().await.unwrap();
     (proxy, client, guard)

@@ -84,7 +84,7 @@ async fn each_item_is_acked_once_under_chaos() {
     for index in 0..CLIENTS {
         let proxy = server.proxy();
         proxy.latency(Duration::from_millis(1));
-        let client = proxy.builder(TIMEOUT).allow_read_only(true).connect();
+        let client = proxy.builder(TIMEOUT).allow_read_only().connect();
         let client = client.await.unwrap();
         let mut rng = fastrand::Rng::with_seed(seed ^ (index << 8));
         let queue = queue_at(&client, PATH);
@@ -154,7 +154,7 @@ async fn each_item_is_acked_once_under_chaos() {
 async fn setup() -> (TestServer, Proxy, Client) {
     let server = TestServer::simulated(TICK);
     let proxy = server.proxy();
-    let client = proxy.builder(TIMEOUT).allow_read_only(true).connect();
+    let client = proxy.builder(TIMEOUT).allow_read_only().connect();
     let client = client.await.unwrap();
     (server, proxy, client)
 }

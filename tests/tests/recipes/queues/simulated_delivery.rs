@@ -469,7 +469,7 @@ async fn poll_reports_unknown_outcome_of_canceled_take() {
 #[tokio::test(start_paused = true)]
 async fn poll_that_times_out_on_read_only_server_removes_nothing_later() {
     let (_server, proxy, _) = simulate(TICK, TIMEOUT).await;
-    let client = proxy.builder(TIMEOUT).allow_read_only(true).connect();
+    let client = proxy.builder(TIMEOUT).allow_read_only().connect();
     let client = client.await.unwrap();
     let queue = SimpleDistributedQueue::new(&client, PATH).unwrap();
     queue.put("1").await.unwrap();

@@ -65,7 +65,7 @@ struct Service {
 impl Service {
     async fn client(&self) -> Client {
         loop {
-            let client = self.proxy.builder(SESSION_TIMEOUT).allow_read_only(true);
+            let client = self.proxy.builder(SESSION_TIMEOUT).allow_read_only();
             if let Ok(client) = client.connect().await {
                 // The outages last longer than the default retry policy allows.
                 return client.with_retry(RetryForever::new(Duration::from_millis(20)));

@@ -118,10 +118,10 @@ impl ZkEnsembleBuilder {
         self
     }
 
-    /// Sets whether starting raises the process's soft limit on open files. See
-    /// [`ZkServerBuilder::raise_open_file_limit`].
-    pub fn raise_open_file_limit(mut self, enabled: bool) -> Self {
-        self.server = self.server.raise_open_file_limit(enabled);
+    /// Leaves the process's soft limit on open files as it is. See
+    /// [`ZkServerBuilder::keep_open_file_limit`].
+    pub fn keep_open_file_limit(mut self) -> Self {
+        self.server = self.server.keep_open_file_limit();
         self
     }
 

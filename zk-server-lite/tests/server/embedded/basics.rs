@@ -118,7 +118,7 @@ impl Portless {
             (server, ensemble) = (server.data_dir(dir), ensemble.data_dir(dir));
         }
         if mode == Mode::Standalone {
-            return Self::Standalone(server.no_port().start().await.unwrap());
+            return Self::Standalone(server.without_port().start().await.unwrap());
         }
         let ensemble = ensemble.configure(|config| config.client_address = None);
         let ensemble = ensemble.start().await.unwrap();

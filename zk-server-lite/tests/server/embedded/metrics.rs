@@ -263,7 +263,9 @@ fn server_updates_every_mntr_metric(mode: Mode) {
 
 fn fsync_count_stays_zero_without_force_sync(mode: Mode) {
     let dir = tempfile::tempdir().unwrap();
-    let builder = ZkServer::builder().data_dir(dir.path()).force_sync(false);
+    let builder = ZkServer::builder()
+        .data_dir(dir.path())
+        .without_force_sync();
     let server = mode.try_start(builder).unwrap();
     let monitor = Monitor::new(&server);
     assert_eq!(connect(monitor.addr).create("/a", b"", 0), ErrorCode::OK);

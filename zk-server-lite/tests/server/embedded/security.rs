@@ -188,7 +188,9 @@ fn cve_2026_100300_malformed_quota_nodes_do_not_break_server_or_restart(mode: Mo
     // Depending on `snap_count`, the restarted server either replays the log or loads a snapshot.
     for snap_count in [100_000, 10] {
         let dir = tempfile::tempdir().unwrap();
-        let builder = ZkServer::builder().data_dir(dir.path()).force_sync(false);
+        let builder = ZkServer::builder()
+            .data_dir(dir.path())
+            .without_force_sync();
         let builder = builder.configure(|config| {
             config.enforce_quota = true;
             config.snap_count = snap_count;
