@@ -7,7 +7,6 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -38,7 +37,7 @@ use crate::hosts::ensemble;
 use crate::hosts::list::ServerList;
 use crate::hosts::{ConnectString, Host};
 use crate::liveness::Liveness;
-use crate::ops::BoxFuture;
+use crate::ops::{BoxFuture, IntoData};
 use crate::retry::{Retry, RetryMode};
 use crate::security::{ConfigError, SaslConfig};
 use crate::session::{SessionState, StateHistory};
@@ -325,8 +324,9 @@ impl ClientBuilder {
 
     /// Adds credentials to send at the start of every connection. See [`Client::add_auth`].
     #[doc(alias("authorization", "auth_data"))]
-    pub fn auth(mut self, scheme: impl Into<String>, auth: impl Into<Bytes>) -> Self {
-        self.credentials.push((scheme.into(), auth.into().into()));
+    pub fn auth(mut self, scheme: impl Into<String>, auth: impl IntoData) -> Self {
+        self.credentials
+            .push((scheme.into(), auth.into_data().into()));
         self
     }
 

@@ -8,7 +8,6 @@ use std::sync::{Arc, Weak};
 use std::task::Waker;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -27,7 +26,7 @@ use crate::error_context::ErrorContext;
 use crate::health::SessionMonitor;
 use crate::hosts::list::ServerList;
 use crate::liveness::{Liveness, read_consistent};
-use crate::ops::BoxFuture;
+use crate::ops::{BoxFuture, IntoData};
 use crate::retry::RetryBudget;
 use crate::session::{SessionState, StateChanges, StateHistory};
 use crate::view::View;
@@ -328,9 +327,9 @@ impl Client {
     pub async fn add_auth(
         &self,
         scheme: impl Into<String>,
-        auth: impl Into<Bytes>,
+        auth: impl IntoData,
     ) -> Result<(), Error> {
-        let (scheme, auth) = (scheme.into(), Secret::from(auth.into()));
+        let (scheme, auth) = (scheme.into(), Secret::from(auth.into_data()));
         let request_queue = self.request_queue();
         let Some(permit) = request_queue.reserve().await else {
             return Err(self.terminated_error(OpCode::AUTH, None));

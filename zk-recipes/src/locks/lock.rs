@@ -466,8 +466,8 @@ macro_rules! queueing_options {
             /// this host's address, as in Curator. Keep the data short. Curator's revocable locks
             /// store empty data, but a guard receives [revocation
             /// requests](crate::Guard::revocations) whatever its node holds.
-            pub fn node_data(mut self, data: impl Into<bytes::Bytes>) -> Self {
-                self.options.data = Some(data.into());
+            pub fn node_data(mut self, data: impl zk_client::IntoData) -> Self {
+                self.options.data = Some(data.into_data());
                 self
             }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Semaphore;
-use zk_client::Client;
+use zk_client::{Client, IntoPath};
 use zk_proto::ZPathBuf;
 
 use super::capacity::Capacity;
@@ -109,8 +109,8 @@ impl<Q: RawQueue> QueueBuilder<Q> {
     /// To resolve lost replies, producers keep ephemeral *commit markers* in a container node. Its
     /// path is this path, if it is set, or else the queue's path, followed by `-commits`.
     #[doc(alias = "lockPath")]
-    pub fn lock_path(mut self, path: impl Into<String>) -> Self {
-        self.lock_path = Some(path.into());
+    pub fn lock_path<'p>(mut self, path: impl IntoPath<'p>) -> Self {
+        self.lock_path = Some(path.into_path().into_owned());
         self
     }
 
@@ -125,8 +125,8 @@ impl<Q: RawQueue> QueueBuilder<Q> {
     /// [inspected](super::DistributedQueue::peek_many) and consumed like any other. Malformed items
     /// cannot be decoded there either, so read their node data directly.
     #[doc(alias("dead letter"))]
-    pub fn dead_letter_path(mut self, path: impl Into<String>) -> Self {
-        self.dead_letter_path = Some(path.into());
+    pub fn dead_letter_path<'p>(mut self, path: impl IntoPath<'p>) -> Self {
+        self.dead_letter_path = Some(path.into_path().into_owned());
         self
     }
 

@@ -329,8 +329,8 @@ impl<Q: Queue> QueueSharderBuilder<Q> {
     /// Sets the path under which the shards store their locks. Defaults to `<path>-locks`.
     ///
     /// Each shard uses a child of this path as its [`lock_path`](QueueBuilder::lock_path).
-    pub fn lock_path(mut self, path: impl Into<String>) -> Self {
-        self.options.lock_path = path.into();
+    pub fn lock_path<'p>(mut self, path: impl IntoPath<'p>) -> Self {
+        self.options.lock_path = path.into_path().into_owned();
         self
     }
 
@@ -338,8 +338,8 @@ impl<Q: Queue> QueueSharderBuilder<Q> {
     ///
     /// The elected sharder is responsible for adding new shards.
     #[doc(alias = "leaderPath")]
-    pub fn leader_path(mut self, path: impl Into<String>) -> Self {
-        self.options.leader_path = path.into();
+    pub fn leader_path<'p>(mut self, path: impl IntoPath<'p>) -> Self {
+        self.options.leader_path = path.into_path().into_owned();
         self
     }
 
