@@ -187,7 +187,7 @@ fn table() -> Vec<(&'static str, Row)> {
         "simple consumer": { let mut r = filled_simple(c).await.consume_at_most_once(); }
             each item: (acked(r.next())) => data if data == item,
         "take": { let r = filled_simple(c).await; } each item: (r.take()) => Ok(data) if data == item,
-        "take_timeout": { let r = filled_simple(c).await; } each item: (r.take_timeout(SECOND)) => Ok(Some(data)) if data == item,
+        "take_timeout": { let r = filled_simple(c).await; } each item: (r.take_timeout(SECOND)) => Ok(data) if data == item,
         "take from an empty queue": {
             let (r, c) = (SimpleDistributedQueue::new(c, PATH)?, c.clone());
             tokio::spawn(async move { sleep(SECOND).await; filled_simple(&c).await });

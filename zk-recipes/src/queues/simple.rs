@@ -175,22 +175,21 @@ impl SimpleDistributedQueue {
 
     /// Removes and returns the first item, waiting up to `timeout` for one to arrive.
     ///
-    /// Returns `None` if the queue stays empty.
-    ///
     /// # Errors
     ///
-    /// Same as [`take`](Self::take), and an [unreachable](Error::is_unreachable) error if no server
-    /// responds in time. If its outcome is unknown, an item is being removed as for a canceled
-    /// call.
+    /// * [`TimedOut`](crate::error::ErrorKind::TimedOut) if the queue stays empty.
+    /// * An [unreachable](Error::is_unreachable) error if no server responds in time. If its
+    ///   outcome is unknown, an item is being removed as for a canceled call.
+    /// * The errors of [`take`](Self::take).
     ///
     /// # Cancellation
     ///
     /// Cancel safe, in the same way as [`take`](Self::take).
-    pub async fn take_timeout(&self, timeout: Duration) -> Result<Option<Bytes>, Error> {
+    pub async fn take_timeout(&self, timeout: Duration) -> Result<Bytes, Error> {
         self.take_within(timeout).await
     }
 
-    fn take_within(&self, timeout: Duration) -> BoxFuture<'_, Result<Option<Bytes>, Error>> {
+    fn take_within(&self, timeout: Duration) -> BoxFuture<'_, Result<Bytes, Error>> {
         Box::pin(async move {
             let (deadline, written) = (Arc::new(WaitTimeout::new(timeout)), WriteFlag::default());
             let take = self.take_with(Some(&deadline), &written);
@@ -198,12 +197,10 @@ impl SimpleDistributedQueue {
                 .wait(&self.shared.store.client, self.path().as_str(), take)
                 .await
             {
-                Ok(item) => Ok(Some(item)),
-                Err(error) if error.is_timed_out() => Ok(None),
                 Err(error) if error.is_unreachable() && !self.removals.is_empty() => {
                     Err(error.with_outcome(Outcome::Unknown))
                 }
-                Err(error) => Err(error),
+                result => result,
             }
         })
     }
@@ -212,7 +209,7 @@ impl SimpleDistributedQueue {
     ///
     /// # Errors
     ///
-    /// Same as [`take_timeout`](Self::take_timeout).
+    /// Same as [`take_timeout`](Self::take_timeout), except for `TimedOut`.
     ///
     /// # Cancellation
     ///

@@ -37,8 +37,8 @@ async fn items_are_taken_in_fifo_order() {
     for expected in ["a", "b", "c"] {
         assert_eq!(ok(queue.take()).await, expected);
     }
-    let taken = queue.take_timeout(Duration::from_millis(20)).await.unwrap();
-    assert_eq!(taken, None);
+    let taken = queue.take_timeout(Duration::from_millis(20)).await;
+    assert!(taken.unwrap_err().is_timed_out());
     assert_eq!(fixture.children(&client).await, ["stray"]);
 }
 

@@ -362,7 +362,7 @@ async fn unreadable_item_does_not_affect_peek_or_later_takes() {
     assert_eq!(queue.peek().await.unwrap().unwrap().data, "public");
     queue.poll().await.unwrap_err();
     assert_eq!(queue.poll().await.unwrap().unwrap(), "public");
-    assert_eq!(queue.take_timeout(SECOND).await.unwrap(), None);
+    assert!(queue.take_timeout(SECOND).await.unwrap_err().is_timed_out());
 }
 
 #[tokio::test(start_paused = true)]
