@@ -71,7 +71,7 @@ async fn put_and_ack_errors_are_not_lost_if_flush_is_cancelled_during_ack() {
             client.delete(item).await.unwrap();
         }
         proxy.stall(Direction::ToServer, true);
-        delivery.ack_in_background().await.unwrap();
+        delivery.ack_in_background();
         timeout(SHORT_WAIT, queue.flush()).await.unwrap_err();
         proxy.heal();
         fails(queue.flush()).await;

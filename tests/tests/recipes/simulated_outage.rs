@@ -555,7 +555,7 @@ fn table() -> Vec<Case> {
         "queues/consumer": cold c, mut r = Drain(DistributedQueue::new(c, PATH)?.consume()) => r { next() => Waits, }
         "queues/consumer": held c, (_delivery, mut r) = delivery(c).await? => r { close() => Shutdown, }
         "queues/delivery": held c, (r, _consumer) = delivery(c).await? => r {
-            run(endless()) => Returns, ack() => Write, ack_in_background() => Returns,
+            run(endless()) => Returns, ack() => Write,
             requeue() => Write, dead_letter() => Write,
         }
         "queues/simple": handle c, r = SimpleDistributedQueue::new(c, PATH)? => r {

@@ -8,6 +8,7 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use futures_util::future::{FutureExt as _, maybe_done};
 use tokio::task::coop;
 use tracing::{Instrument as _, Span};
 use zk_client::__private::{BoxFuture, ClientExt as _};
@@ -353,27 +354,19 @@ impl<T> Delivery<T> {
         self.receipt.finish(Action::Ack)
     }
 
-    /// Like [`ack`](Self::ack), but does not wait for the server's reply.
+    /// Starts an [`ack`](Self::ack), and returns without waiting for it.
     ///
-    /// This lets the caller start on the next item right away. This method waits only if 256
-    /// background acks are already in flight. The queue's [`flush`](super::DistributedQueue::flush)
-    /// method waits for all background acks and reports failures, which are also logged. Items
-    /// whose acks are still in flight when the process exits may be redelivered.
-    ///
-    /// # Errors
-    ///
-    /// Returns an [unreachable](Error::is_unreachable) error if the client's retry policy gives up
-    /// while this method waits. The item will be redelivered.
-    ///
-    /// # Cancellation
-    ///
-    /// If the future is dropped, the item is redelivered.
+    /// This lets the caller start on the next item right away. Up to 256 background acks are in
+    /// flight at once, and the others wait for their turn. The queue's
+    /// [`flush`](super::DistributedQueue::flush) method waits for all of them and reports failures,
+    /// which are also logged. Items whose acks are unfinished when the process exits may be
+    /// redelivered.
     ///
     /// # Panics
     ///
     /// Panics if called outside a tokio runtime.
-    pub fn ack_in_background(self) -> Operation<'static, ()> {
-        self.receipt.ack_in_background()
+    pub fn ack_in_background(self) {
+        self.receipt.ack_in_background();
     }
 
     /// Counts a failed attempt, and atomically moves the item to the end of the queue.
@@ -442,26 +435,24 @@ impl Receipt {
         }
     }
 
-    fn ack_in_background(mut self) -> Operation<'static, ()> {
+    fn ack_in_background(mut self) {
         self.report(Action::Ack);
         let store = Arc::clone(&self.claim.claimer.store);
-        let (client, path) = (store.user_client.clone(), store.path.to_string());
         let Self {
             claim, index, data, ..
         } = self;
-        Operation::read(&client, path, async move {
-            let permit = Arc::clone(&store.acks).acquire_owned().await;
-            tokio::spawn(async move {
-                if let Err(error) =
-                    apply(claim, index, data, Action::Ack, WriteFlag::default()).await
-                {
-                    let context = "background ack failed; the queue item may be redelivered";
-                    store.failures.record(&store.client, context, error);
-                }
-                drop(permit);
-            });
-            Ok(())
-        })
+        // The first poll queues for the permit, so that a later `flush` waits for this ack.
+        let permit = coop::unconstrained(Arc::clone(&store.acks).acquire_owned());
+        let mut permit = Box::pin(maybe_done(permit));
+        permit.as_mut().now_or_never();
+        tokio::spawn(async move {
+            permit.as_mut().await;
+            if let Err(error) = apply(claim, index, data, Action::Ack, WriteFlag::default()).await {
+                let context = "background ack failed; the queue item may be redelivered";
+                store.failures.record(&store.client, context, error);
+            }
+            drop(permit);
+        });
     }
 
     fn finish(mut self, action: Action) -> Operation<'static, ()> {

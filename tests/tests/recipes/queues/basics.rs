@@ -166,6 +166,23 @@ async fn items_can_be_acked_out_of_order() {
     wait_remaining(&fixture, &client, 0).await;
 }
 
+#[tokio::test]
+async fn background_acks_start_without_an_await_and_flush_waits_for_all() {
+    let (fixture, client) = setup("work-eager-ack").await;
+    let queue = queue_at(&client, &fixture.path);
+    // More than can be in flight at once.
+    ok(queue.put_all((0..300).map(|item| item.to_string()))).await;
+    let (mut consumer, mut deliveries) = (queue.consume(), Vec::new());
+    for _ in 0..300 {
+        deliveries.push(next_delivery(&mut consumer).await);
+    }
+    for delivery in deliveries {
+        delivery.ack_in_background();
+    }
+    ok(queue.flush()).await;
+    assert_eq!(queue.len().await.unwrap(), 0);
+}
+
 /// `flush` waits for all background acks and reports any that failed.
 #[tokio::test]
 async fn flush_waits_for_background_acks_and_reports_failures() {
@@ -176,7 +193,7 @@ async fn flush_waits_for_background_acks_and_reports_failures() {
     for item in 0..300 {
         let delivery = next_delivery(&mut consumer).await;
         assert_eq!(item_text(&delivery), item.to_string());
-        ok(delivery.ack_in_background()).await;
+        delivery.ack_in_background();
     }
     ok(queue.flush()).await;
     assert!(queue.is_empty().await.unwrap());
@@ -185,7 +202,7 @@ async fn flush_waits_for_background_acks_and_reports_failures() {
     // An operator deletes the item before it is acknowledged.
     let node = format!("{}/{}", fixture.path, delivery.node());
     client.delete(&node).await.unwrap();
-    delivery.ack_in_background().await.unwrap();
+    delivery.ack_in_background();
     assert!(fails(queue.flush()).await.is_lost());
     ok(queue.flush()).await;
 }

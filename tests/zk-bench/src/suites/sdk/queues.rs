@@ -75,7 +75,7 @@ pub(crate) async fn take(
                         () = async { drop(remaining_rx.wait_for(|remaining| *remaining == 0).await) } => break,
                     };
                     match is_pipelined {
-                        true => delivery.ack_in_background().await?,
+                        true => delivery.ack_in_background(),
                         false => delivery.ack().await?,
                     }
                     remaining.send_modify(|remaining| *remaining -= 1);
