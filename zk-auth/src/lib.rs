@@ -1,5 +1,7 @@
 //! TLS and SASL as Apache ZooKeeper uses them, shared by `zk-client` and `zk-server-lite`.
 //!
+//! **Internal:** any release may change this crate's API.
+//!
 //! * [`tls`] turns key stores and trust stores into rustls configurations.
 //! * [`sasl`] implements both sides of DIGEST-MD5 and GSSAPI as state machines.
 //! * [`jaas`] reads SASL credentials from Java's login configuration files.

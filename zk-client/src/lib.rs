@@ -87,8 +87,9 @@
 //!
 //! Locks and other recipes are in [`zk-recipes`](https://docs.rs/zk-recipes), and
 //! [`zk-server-lite`](https://docs.rs/zk-server-lite) is the server that these examples run on. The
-//! [guide] covers sessions, testing, deployment and migration.
+//! [guide] covers sessions, testing, deployment, migration and [stability].
 //!
+#![doc = concat!("[stability]: ", env!("CARGO_PKG_REPOSITORY"), "/blob/v", env!("CARGO_PKG_VERSION"), "/docs/stability.md")]
 #![doc = concat!("[guide]: ", env!("CARGO_PKG_REPOSITORY"), "/blob/v", env!("CARGO_PKG_VERSION"), "/docs/README.md")]
 #![doc = concat!("[monitoring guide]: ", env!("CARGO_PKG_REPOSITORY"), "/blob/v", env!("CARGO_PKG_VERSION"), "/docs/operations/monitoring.md")]
 #![doc = concat!("[FIPS provider]: ", env!("CARGO_PKG_REPOSITORY"), "/blob/v", env!("CARGO_PKG_VERSION"), "/docs/operations/security.md#fips")]

@@ -1,5 +1,7 @@
 //! Encoders and decoders for the wire and disk formats of Apache ZooKeeper 3.8 and 3.9.
 //!
+//! **Internal:** any release may change this crate's API, except for what `zk-client` re-exports.
+//!
 //! To connect to a server, use the `zk-client` crate instead.
 //!
 //! ```

@@ -31,7 +31,8 @@
 //!
 //! # Choosing a recipe
 //!
-//! The crate implements every recipe in Curator's documentation, and adds a few more.
+//! The crate implements every recipe in Curator's documentation, and adds a few more. Of those,
+//! `jobs`, `partitions`, `config` and `two_phase_commit` are [experimental][stability].
 //!
 //! | To | Use | In |
 //! |---|---|---|
@@ -175,6 +176,7 @@
 //! number of nodes created so far is `(cversion + num_children) / 2`, using the parent's
 //! [`Stat`](zk_client::Stat).
 //!
+#![doc = concat!("[stability]: ", env!("CARGO_PKG_REPOSITORY"), "/blob/v", env!("CARGO_PKG_VERSION"), "/docs/stability.md")]
 #![doc = concat!("[guide]: ", env!("CARGO_PKG_REPOSITORY"), "/blob/v", env!("CARGO_PKG_VERSION"), "/docs/README.md")]
 #![doc = concat!("[monitoring guide]: ", env!("CARGO_PKG_REPOSITORY"), "/blob/v", env!("CARGO_PKG_VERSION"), "/docs/operations/monitoring.md")]
 #![doc = concat!("[service example]: ", env!("CARGO_PKG_REPOSITORY"), "/blob/v", env!("CARGO_PKG_VERSION"), "/examples/src/bin/service.rs")]

@@ -18,7 +18,8 @@
 //! [`ZkEnsemble`] runs a multi-server ensemble in a single process.
 //!
 //! The [testing guide] has complete examples covering session expiry, connection loss, lost
-//! replies, an unresponsive server and tokio's paused time.
+//! replies, an unresponsive server and tokio's paused time. The test API is [stable][stability],
+//! while [`ServerConfig`] and [`zoo_cfg`] are experimental.
 //!
 //! # Common tasks
 //!
@@ -71,6 +72,7 @@
 //! * `unstable-internals` exposes the server's internal modules to this repository's tests.
 //!   **Unstable:** these modules may change or be removed in any release.
 //!
+#![doc = concat!("[stability]: ", env!("CARGO_PKG_REPOSITORY"), "/blob/v", env!("CARGO_PKG_VERSION"), "/docs/stability.md")]
 #![doc = concat!("[testing guide]: ", env!("CARGO_PKG_REPOSITORY"), "/blob/v", env!("CARGO_PKG_VERSION"), "/docs/testing.md")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 // Some internal items are used only by this repository's tests, so they appear unused unless

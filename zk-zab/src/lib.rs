@@ -1,5 +1,7 @@
 //! ZAB, the ZooKeeper Atomic Broadcast protocol, as sans-I/O state machines.
 //!
+//! **Internal:** any release may change this crate's API.
+//!
 //! The state machines perform no I/O, read no clock and use no randomness. The messages they
 //! exchange are defined in [`zk_proto::quorum`].
 //!

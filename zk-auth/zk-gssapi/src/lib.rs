@@ -1,5 +1,7 @@
 //! A safe wrapper around `gss_acquire_cred_from`, which `libgssapi` does not expose.
 //!
+//! **Internal:** any release may change this crate's API.
+//!
 //! Without it, a keytab can be selected only through process-wide environment variables.
 #![cfg_attr(not(feature = "system"), doc = "Empty without the `system` feature.")]
 

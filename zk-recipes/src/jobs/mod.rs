@@ -1,5 +1,7 @@
 //! Jobs that run once per period across all replicas of a service.
 //!
+//! **Experimental:** any release may change this module's API or znode layout.
+//!
 //! Every replica starts a [`ScheduledJob`] with the same path and [`Schedule`]. The [`Guarantee`]
 //! decides whether a failed or interrupted period is retried, and [`MissedPeriods`] what happens
 //! after downtime. Any process can read the [`JobStatus`], and pause or trigger the job with

@@ -1,5 +1,7 @@
 //! Two-phase commit, which makes changes atomic across several services.
 //!
+//! **Experimental:** any release may change this module's API or znode layout.
+//!
 //! A [`TransactionCoordinator`] starts a transaction and names its participants. Each
 //! [`TransactionParticipant`] prepares its change and votes. The transaction commits if all vote
 //! yes, and aborts otherwise. The decision is redelivered to each participant until that

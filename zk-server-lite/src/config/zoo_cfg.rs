@@ -1,5 +1,7 @@
 //! Parsing and validation of `zoo.cfg` files.
 //!
+//! **Experimental:** any release may change this module's API.
+//!
 //! Apache ZooKeeper accepts some settings only as JVM properties named `zookeeper.X`. This server
 //! reads them from `zoo.cfg`, where they can be written as either `X` or `zookeeper.X`.
 //!
