@@ -15,6 +15,7 @@
 //! * Every declared dependency is used.
 //! * Versions and lints are set in the workspace manifest, and no banned crate is used. This keeps
 //!   the dependency tree small and free of security advisories.
+//! * The public API follows the conventions in `CONTRIBUTING.md`.
 //! * The published crates and the first examples work outside the repository.
 //! * No file contains a machine-specific path, so that a clone works anywhere.
 //! * Citations in comments point to existing sections in `docs/reference`.
@@ -32,6 +33,7 @@
 use std::fs;
 use std::path::{MAIN_SEPARATOR, Path, PathBuf};
 
+mod api;
 mod cores;
 mod dependencies;
 mod documentation;
