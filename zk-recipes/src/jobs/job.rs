@@ -3,12 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::JoinHandle;
 use tokio::time::Instant;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::CancellationToken;
 use zk_client::__private::protected;
 use zk_client::retry::{BoundedExponentialBackoff, RetryPolicy};
-use zk_client::{Client, IntoPath, ZPathBuf, local_address};
+use zk_client::{Client, IntoPath, local_address};
 
 use super::clock::Clock;
 use super::layout::{Paths, Registration};
@@ -19,10 +18,10 @@ use super::schedule::Schedule;
 use super::status::JobStatus;
 use crate::cache::CuratorCache;
 use crate::error::{Error, ErrorKind};
-use crate::guard::LossReason;
 use crate::job::Job;
 use crate::locks::InterProcessMutex;
 use crate::operation::Operation;
+use crate::operation::recipe_task::RecipeTask;
 
 const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 const DEFAULT_MAX_CLOCK_SKEW: Duration = Duration::from_secs(300);
@@ -66,10 +65,7 @@ const MAX_ID_BYTES: usize = 256;
 #[must_use = "dropping the job shuts it down"]
 #[doc(alias("cron", "scheduler", "ShedLock"))]
 pub struct ScheduledJob {
-    client: Client,
-    path: ZPathBuf,
-    shutdown: DropGuard,
-    task: JoinHandle<Result<(), Error>>,
+    task: RecipeTask,
 }
 
 impl ScheduledJob {
@@ -107,7 +103,7 @@ impl ScheduledJob {
     ///
     /// Cancel safe.
     pub fn status(&self) -> Operation<'_, Option<JobStatus>> {
-        JobStatus::read(&self.client, &self.path)
+        JobStatus::read(&self.task.client, &self.task.path)
     }
 
     /// Stops this replica. The others continue to run the job.
@@ -126,17 +122,13 @@ impl ScheduledJob {
     /// * [`Request`](ErrorKind::Request) if the outcome of a run could not be recorded, or if the
     ///   replica has already stopped because the server is unsupported.
     /// * [`Closed`](ErrorKind::Closed) if the client was closed first.
+    /// * An [unreachable](Error::is_unreachable) error if the [`Operation`] gives up first.
     ///
     /// # Cancellation
     ///
-    /// Cancel safe. The shutdown continues in the background.
-    pub async fn shutdown(self) -> Result<(), Error> {
-        drop(self.shutdown);
-        match self.task.await.map_err(|error| error.try_into_panic()) {
-            Ok(result) => result,
-            Err(Ok(panic)) => std::panic::resume_unwind(panic),
-            Err(Err(_)) => Err(Error::lost(self.path, LossReason::RuntimeShutdown)),
-        }
+    /// Cancel safe. Once the operation has been polled, the shutdown continues in the background.
+    pub fn shutdown(&self) -> Operation<'_, ()> {
+        self.task.shutdown()
     }
 }
 
@@ -242,12 +234,10 @@ impl JobBuilder {
 
     fn start_job(self, job: Job<Run>) -> Result<ScheduledJob, Error> {
         let replica = self.into_replica()?;
-        Ok(ScheduledJob {
-            client: replica.client.clone(),
-            path: replica.paths.root.clone(),
-            shutdown: replica.shutdown.clone().drop_guard(),
-            task: tokio::spawn(replica.run(job, Instant::now())),
-        })
+        let (client, path) = (replica.client.clone(), replica.paths.root.clone());
+        let (shutdown, run) = (replica.shutdown.clone(), replica.run(job, Instant::now()));
+        let task = RecipeTask::spawn(client, path, shutdown, run);
+        Ok(ScheduledJob { task })
     }
 
     fn check(&self) -> Result<(), &'static str> {

@@ -1,5 +1,7 @@
 //! The future returned by one-shot recipe operations.
 
+#[cfg(any(feature = "jobs", feature = "partitions"))]
+pub(crate) mod recipe_task;
 pub(crate) mod resumable;
 
 use std::borrow::Cow;
@@ -54,7 +56,8 @@ pub(crate) const RELEASE_WAIT: Duration = Duration::from_secs(1);
 ///
 /// Operations that shut a recipe down, such as `close`, `leave` and `unregister`, have a default
 /// timeout of three seconds. The timeout bounds only the caller's wait: cleanup continues in the
-/// background until the server confirms it or the session ends.
+/// background until the server confirms it or the session ends. The `shutdown` methods wait longer,
+/// because a job gets a grace period.
 #[must_use = "an operation does nothing unless awaited"]
 pub struct Operation<'a, T> {
     work: Option<BoxFuture<'a, Result<T, Error>>>,

@@ -99,7 +99,7 @@ impl Member {
     }
 
     /// Returns the result of one of the member's tasks, or resumes its panic.
-    pub(super) fn joined(&self, task: Result<Result<(), Error>, JoinError>) -> Result<(), Error> {
+    fn joined(&self, task: Result<Result<(), Error>, JoinError>) -> Result<(), Error> {
         task.unwrap_or_else(|error| match error.try_into_panic() {
             Ok(panic) => resume_unwind(panic),
             Err(_) => Err(Error::lost(&self.paths.root, LossReason::RuntimeShutdown)),

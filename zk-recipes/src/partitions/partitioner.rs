@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::JoinHandle;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::CancellationToken;
 use zk_client::__private::protected;
 use zk_client::{Client, IntoPath, local_address};
 
@@ -20,6 +19,7 @@ use crate::error::{Error, ErrorKind};
 use crate::job::Job;
 use crate::nodes::PersistentNode;
 use crate::operation::Operation;
+use crate::operation::recipe_task::RecipeTask;
 use crate::session::with_unlimited_retry;
 use crate::sync::Mutex;
 use crate::znode::check_limit;
@@ -66,8 +66,7 @@ const MAX_ID_BYTES: usize = 256;
 #[doc(alias("SetPartitioner", "sharding"))]
 pub struct Partitioner {
     member: Arc<Member>,
-    shutdown: DropGuard,
-    task: JoinHandle<Result<(), Error>>,
+    task: RecipeTask,
 }
 
 impl Partitioner {
@@ -185,14 +184,14 @@ impl Partitioner {
     ///   time.
     /// * [`Lost`](ErrorKind::Lost) if the session ends during the shutdown.
     /// * [`Closed`](ErrorKind::Closed) if the client was closed first.
+    /// * An [unreachable](Error::is_unreachable) error if the [`Operation`] gives up first.
     ///
     /// # Cancellation
     ///
-    /// Cancel safe. The shutdown continues in the background.
+    /// Cancel safe. Once the operation has been polled, the shutdown continues in the background.
     #[doc(alias = "finish")]
-    pub async fn shutdown(self) -> Result<(), Error> {
-        drop(self.shutdown);
-        self.member.joined(self.task.await)
+    pub fn shutdown(&self) -> Operation<'_, ()> {
+        self.task.shutdown()
     }
 }
 
@@ -283,11 +282,8 @@ impl PartitionerBuilder {
         let share = CuratorCache::builder(client, &share).single_node();
         let shutdown = CancellationToken::new();
         let run = Arc::clone(&member).run(node, share.start()?, shutdown.clone(), task);
-        Ok(Partitioner {
-            member,
-            shutdown: shutdown.drop_guard(),
-            task: tokio::spawn(run),
-        })
+        let task = RecipeTask::spawn(client.clone(), member.paths.root.clone(), shutdown, run);
+        Ok(Partitioner { member, task })
     }
 
     fn into_member(self) -> Result<Member, Error> {

@@ -1,0 +1,57 @@
+//! The task of a recipe that runs until it is shut down.
+
+use tokio::sync::watch;
+use tokio_util::sync::{CancellationToken, DropGuard};
+use zk_client::{Client, ZPathBuf};
+
+use super::Operation;
+use crate::error::{Error, ErrorKind, LossReason};
+
+/// A handle to a recipe's task. Dropping it starts a shutdown.
+#[derive(Debug)]
+pub(crate) struct RecipeTask {
+    pub(crate) client: Client,
+    pub(crate) path: ZPathBuf,
+    shutdown: DropGuard,
+    result: watch::Receiver<Option<Result<(), Error>>>,
+}
+
+impl RecipeTask {
+    /// Spawns `run`, which must finish in bounded time once `shutdown` is canceled.
+    pub(crate) fn spawn(
+        client: Client,
+        path: ZPathBuf,
+        shutdown: CancellationToken,
+        run: impl Future<Output = Result<(), Error>> + Send + 'static,
+    ) -> Self {
+        let ((sender, result), task) = (watch::channel(None), tokio::spawn(run));
+        let task_path = path.clone();
+        tokio::spawn(async move {
+            sender.send_replace(match task.await {
+                Err(panic) if panic.is_panic() => {
+                    let kind = ErrorKind::TaskPanicked(panic.to_string().into());
+                    Some(Err(Error::new(task_path, kind)))
+                }
+                result => result.ok(),
+            });
+        });
+        let shutdown = shutdown.drop_guard();
+        Self {
+            client,
+            path,
+            shutdown,
+            result,
+        }
+    }
+
+    /// Stops the task and returns its result.
+    pub(crate) fn shutdown(&self) -> Operation<'_, ()> {
+        Operation::detached(&self.client, self.path.as_str(), async {
+            self.shutdown.token().cancel();
+            let mut receiver = self.result.clone();
+            let result = receiver.wait_for(Option::is_some).await.ok();
+            let lost = || Err(Error::lost(&self.path, LossReason::RuntimeShutdown));
+            result.and_then(|it| it.clone()).unwrap_or_else(lost)
+        })
+    }
+}
