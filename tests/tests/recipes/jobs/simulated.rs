@@ -199,6 +199,8 @@ async fn shutdown_signals_the_run_and_drops_it_after_the_grace_period() {
         proxy.blackhole(is_outage);
         let started = Instant::now();
         assert_eq!(job.shutdown().await.is_err(), is_outage);
+        // A second call has the same result at once.
+        assert_eq!(job.shutdown().await.is_err(), is_outage);
         assert_eq!(started.elapsed().as_secs(), seconds);
         sleep(SECOND * 10).await;
         let status = service.status().await;
