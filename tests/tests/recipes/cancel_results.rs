@@ -47,7 +47,7 @@ async fn put_error_is_not_lost_if_flush_is_cancelled() {
     let (fixture, client) = setup("results-flush").await;
     let queue = DistributedIdQueue::new(&client, &fixture.path).unwrap();
     for point in drop_points(2) {
-        queue.put("1", BAD_ID).in_background().await.unwrap();
+        queue.put("1", BAD_ID).buffered().await.unwrap();
         let result = match with_timeout(drop_at(queue.flush(), point)).await {
             Some(result) => result,
             None => with_timeout(queue.flush()).await,
@@ -65,7 +65,7 @@ async fn put_and_ack_errors_are_not_lost_if_flush_is_cancelled_during_ack() {
         queue.put("1", "id").await.unwrap();
         let delivery = next_delivery(&mut queue.consume()).await;
         if put_fails {
-            queue.put("2", BAD_ID).in_background().await.unwrap();
+            queue.put("2", BAD_ID).buffered().await.unwrap();
         } else {
             let item = format!("{}/{}", fixture.path, delivery.node());
             client.delete(item).await.unwrap();
@@ -84,20 +84,20 @@ async fn put_error_is_reported_by_flush_on_every_clone() {
     let (fixture, client) = setup("results-clones").await;
     let one = DistributedIdQueue::new(&client, &fixture.path).unwrap();
     let two = one.clone();
-    one.put("1", BAD_ID).in_background().await.unwrap();
+    one.put("1", BAD_ID).buffered().await.unwrap();
     fails(two.flush()).await;
     fails(one.flush()).await;
     ok(one.flush()).await;
 
     // Concurrent `flush` calls on one handle both report the error.
-    one.put("1", BAD_ID).in_background().await.unwrap();
+    one.put("1", BAD_ID).buffered().await.unwrap();
     let (first, second) = tokio::join!(with_timeout(one.flush()), with_timeout(one.flush()));
     assert!(first.is_err() && second.is_err());
 
     // A newly cloned handle reports an error only if no other handle has already reported it.
     ok(two.clone().flush()).await;
     let mut errors = client.background_errors();
-    one.put("1", BAD_ID).in_background().await.unwrap();
+    one.put("1", BAD_ID).buffered().await.unwrap();
     with_timeout(errors.next()).await.unwrap();
     fails(two.clone().flush()).await;
 }

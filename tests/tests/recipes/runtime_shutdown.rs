@@ -76,7 +76,7 @@ async fn start_recipes(client: &Client) -> Result<Handles, Error> {
     spawn(async move { while counter.increment().await.is_ok() {} });
 
     let queue = DistributedQueue::new(client, "/queue")?;
-    queue.put("item").in_background().await?;
+    queue.put("item").buffered().await?;
     let mut consumer = queue.consume();
     let delivery = consumer.next().await.unwrap()?;
     spawn(delivery.spawn(endless));

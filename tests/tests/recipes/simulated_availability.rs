@@ -290,7 +290,7 @@ async fn background_puts_survive_session_expiry() {
     proxy.stall_open_connections();
     proxy.refuse(true);
     for _ in 0..200 {
-        queue.put("job").in_background().await.unwrap();
+        queue.put("job").buffered().await.unwrap();
     }
     sleep(SECOND * 9).await;
     proxy.heal();

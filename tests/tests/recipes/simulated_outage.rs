@@ -283,8 +283,8 @@ impl Calls {
         queue_at(&self.0, PATH).put("x").send().await
     }
 
-    async fn in_background(&self) -> impl Report {
-        queue_at(&self.0, PATH).put("x").in_background().await
+    async fn buffered(&self) -> impl Report {
+        queue_at(&self.0, PATH).put("x").buffered().await
     }
 }
 
@@ -550,7 +550,7 @@ fn table() -> Vec<Case> {
             put("x", SECOND) => Write, put_at("x", std::time::UNIX_EPOCH) => Write,
         }
         "queues/kinds": handle c, r = DistributedIdQueue::new(c, PATH)? => r { put("x", "id") => Write, remove("id") => Write, }
-        "queues/put": handle c, r = Calls(c.clone()) => r { send() => Write, in_background() => Returns, }
+        "queues/put": handle c, r = Calls(c.clone()) => r { send() => Write, buffered() => Returns, }
         "queues/consumer": handle c, mut r = DistributedQueue::new(c, PATH)?.consume() => r { next() => Waits, }
         "queues/consumer": cold c, mut r = Drain(DistributedQueue::new(c, PATH)?.consume()) => r { next() => Waits, }
         "queues/consumer": held c, (_delivery, mut r) = delivery(c).await? => r { close() => Shutdown, }

@@ -94,7 +94,7 @@ macro_rules! common_methods {
 
         /// Waits for all pending background puts and acks to complete.
         ///
-        /// This includes the [puts](Put::in_background) made through this handle or its clones,
+        /// This includes the [puts](Put::buffered) made through this handle or its clones,
         /// and the [acks](crate::queues::Delivery::ack_in_background) made by any consumer started
         /// from those handles.
         ///

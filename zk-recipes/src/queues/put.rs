@@ -50,7 +50,7 @@ const MAX_BATCH_ITEMS: usize = 256;
 ///
 /// // Background puts return early and are batched into transactions.
 /// for number in 20..100 {
-///     jobs.put(format!("resize {number}.png")).in_background().await?;
+///     jobs.put(format!("resize {number}.png")).buffered().await?;
 /// }
 /// jobs.flush().await?;
 /// assert_eq!(jobs.len().await?, 83);
@@ -110,7 +110,7 @@ impl<'q> Put<'q> {
     /// Fails the put with [`TimedOut`](ErrorKind::TimedOut) instead of waiting for room.
     ///
     /// The put still waits for the server, so set a [`timeout`](Self::timeout) too. It does not
-    /// overtake an earlier put that is waiting for room. A [background put](Self::in_background)
+    /// overtake an earlier put that is waiting for room. A [background put](Self::buffered)
     /// needs room only in the buffer.
     ///
     /// # Panics
@@ -129,7 +129,7 @@ impl<'q> Put<'q> {
     /// nothing. To skip only the wait for room, use [`fail_if_full`](Self::fail_if_full).
     ///
     /// The client's retry policy can still give up earlier. For a [background
-    /// put](Self::in_background), the timeout limits only the wait for room in the buffer.
+    /// put](Self::buffered), the timeout limits only the wait for room in the buffer.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self.started = self.started.map(|put| put.timeout(timeout));
@@ -191,8 +191,8 @@ impl<'q> Put<'q> {
     ///
     /// Cancel safe. If the future is dropped, no items are added. The exception is a put that was
     /// already polled, for which this method behaves like [`send`](Self::send).
-    #[doc(alias("putInBackground", "setPutInBackground"))]
-    pub async fn in_background(self) -> Result<(), Error> {
+    #[doc(alias("in_background", "putInBackground", "setPutInBackground"))]
+    pub async fn buffered(self) -> Result<(), Error> {
         if self.started.is_some() {
             return self.await;
         }

@@ -422,7 +422,7 @@ async fn full_queue_applies_backpressure_to_producers() {
                 let item = format!("{producer}-{number}");
                 // The limit also applies to background puts.
                 if producer == 0 {
-                    queue.put(item).in_background().await.unwrap();
+                    queue.put(item).buffered().await.unwrap();
                 } else {
                     queue.put(item).await.unwrap();
                 }
@@ -462,7 +462,7 @@ async fn background_puts_make_progress_when_queue_is_partly_full() {
     let mut consumer = queue.consume();
     let long = next_delivery(&mut consumer).await;
     for number in 0..8 {
-        ok(queue.put(number.to_string()).in_background()).await;
+        ok(queue.put(number.to_string()).buffered()).await;
     }
     let items = drain(&mut consumer, 8).await;
     assert_eq!(items, ["0", "1", "2", "3", "4", "5", "6", "7"]);
@@ -478,7 +478,7 @@ async fn rejected_background_put_is_reported_without_failing_batch() {
     let queue = DistributedIdQueue::new(&client, &fixture.path).unwrap();
     for number in 0..20 {
         let id = if number == 7 { "no\0name" } else { "name" };
-        ok(queue.put(number.to_string(), id).in_background()).await;
+        ok(queue.put(number.to_string(), id).buffered()).await;
     }
     assert_kind!(fails(queue.flush()).await, Request(_));
     // The error is reported only once.
@@ -486,7 +486,7 @@ async fn rejected_background_put_is_reported_without_failing_batch() {
     let expected = Vec::from_iter((0..7).chain(8..20).map(|n: i32| n.to_string()));
     assert_eq!(drain(&mut queue.consume(), 19).await, expected);
     let large = vec![0; 2 << 20];
-    let error = queue.put(large, "large").in_background().await.unwrap_err();
+    let error = queue.put(large, "large").buffered().await.unwrap_err();
     assert_kind!(error, TooLarge { .. });
 }
 
@@ -539,7 +539,7 @@ async fn concurrent_consumers_receive_each_item_once() {
     let (fixture, client) = setup("work-many").await;
     let queue = queue_at(&client, &fixture.path);
     for number in 0..items {
-        ok(queue.put(number.to_string()).in_background()).await;
+        ok(queue.put(number.to_string()).buffered()).await;
     }
     ok(queue.flush()).await;
     assert_eq!(queue.len().await.unwrap() as usize, items);
@@ -593,7 +593,7 @@ async fn stream_ends_and_claims_are_released_when_client_is_closed() {
     tokio::join!(with_timeout(consume), close);
     assert!(with_timeout(held.ack()).await.is_err());
     assert!(with_timeout(queue.put("late")).await.is_err());
-    assert!(fails(queue.put("late").in_background()).await.is_closed());
+    assert!(fails(queue.put("late").buffered()).await.is_closed());
     let queue = queue_at(&other, &fixture.path);
     assert_eq!(drain(&mut queue.consume(), 1).await, ["held"]);
     drop(queue);

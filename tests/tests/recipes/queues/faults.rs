@@ -46,7 +46,7 @@ async fn run_all_operations(client: &Client, observer: &Client, path: &str) {
     assert_eq!(count("").await, 1, "item count after requeue");
     assert_eq!(drain(&mut consumer, 1).await, ["1"]);
     assert_eq!(count("").await, 0, "item count after ack");
-    ok(queue.put("2", "two").in_background()).await;
+    ok(queue.put("2", "two").buffered()).await;
     ok(queue.flush()).await;
     assert_eq!(count("").await, 1, "item count after background put");
     ok(next_delivery(&mut consumer).await.dead_letter()).await;
@@ -274,7 +274,7 @@ async fn cancelled_operations_neither_lose_nor_duplicate_items() {
     })
     .await;
     sweep(async |point| {
-        let cancelled = is_cancelled(queue.put("1", "a").in_background(), point).await;
+        let cancelled = is_cancelled(queue.put("1", "a").buffered(), point).await;
         ok(queue.flush()).await;
         drain_single().await;
         cancelled

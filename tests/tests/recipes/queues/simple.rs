@@ -83,7 +83,7 @@ async fn concurrent_consumers_take_each_item_once() {
     let client = fixture.client().await;
     let queue = simple_queue(&fixture, &client);
     for item in 0..ITEMS {
-        queue.put(item.to_string()).in_background().await.unwrap();
+        queue.put(item.to_string()).buffered().await.unwrap();
     }
     queue.flush().await.unwrap();
     queue.put_all(vec!["end"; tasks.len()]).await.unwrap();

@@ -283,7 +283,7 @@ async fn waiting_puts_of_one_instance_never_exceed_max_items() {
         let queue = queue.clone();
         puts.spawn(async move {
             match number % 10 {
-                0 => queue.put("job").in_background().await.unwrap(),
+                0 => queue.put("job").buffered().await.unwrap(),
                 _ => queue.put("job").await.unwrap(),
             }
         });
@@ -402,7 +402,7 @@ async fn operations_fail_during_outage_and_never_take_effect_later() {
     for result in results.into_iter().chain(untimed) {
         assert_unreachable(&result.unwrap_err(), Outcome::NotDone);
     }
-    queue.put("6").in_background().await.unwrap();
+    queue.put("6").buffered().await.unwrap();
     assert_eq!(queue.flush().await.unwrap_err().outcome(), Outcome::Unknown);
     assert!(consumer.close().await.unwrap().is_empty());
 
@@ -434,7 +434,7 @@ async fn put_works_with_future_combinators_and_is_sent_once() {
     try_join_all(puts).await.unwrap();
     let mut polled = queue.put("4");
     assert!(drop_after(&mut polled, 1).await.is_none());
-    polled.timeout(SECOND).in_background().await.unwrap();
+    polled.timeout(SECOND).buffered().await.unwrap();
     queue.flush().await.unwrap();
     assert_eq!(queue.len().await.unwrap(), 4);
 }

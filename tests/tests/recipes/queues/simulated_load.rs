@@ -463,7 +463,7 @@ async fn fail_if_full_is_bounded_by_timeout_or_buffer_during_outage() {
     let error = fails(queue.put("1").fail_if_full().timeout(SECOND)).await;
     assert_unreachable(&error, Outcome::NotDone);
 
-    let put = || queue.put(vec![0; 900 << 10]).fail_if_full().in_background();
+    let put = || queue.put(vec![0; 900 << 10]).fail_if_full().buffered();
     for _ in 0..9 {
         ok(put()).await;
     }

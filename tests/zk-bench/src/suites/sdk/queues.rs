@@ -53,7 +53,7 @@ pub(crate) async fn take(
     let producer = connect(&load.server).await?;
     let queue = DistributedQueue::new(&producer, load.path.as_str())?;
     for _ in 0..items {
-        queue.put(ITEM).in_background().await?;
+        queue.put(ITEM).buffered().await?;
     }
     queue.flush().await?;
     let remaining = Arc::new(watch::Sender::new(items));
