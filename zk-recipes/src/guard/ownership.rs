@@ -153,10 +153,6 @@ impl Guard {
         None
     }
 
-    fn hold_set(&self) -> &HoldSet {
-        &self.inner.watcher.hold_set
-    }
-
     /// Returns a handle that observes this guard's state without keeping the lock held.
     ///
     /// The handle is cheap to clone and can be passed to tasks that do not own the guard.
@@ -169,7 +165,7 @@ impl Guard {
     /// If the guard holds several nodes, this is the last one in the order of
     /// [`fencing_tokens`](Self::fencing_tokens).
     pub fn path(&self) -> ZPath<'_> {
-        self.inner.watcher.last_hold().path.as_path()
+        self.inner.watcher.path()
     }
 
     /// Returns the id of the session that acquired the lock.
@@ -250,18 +246,13 @@ impl Guard {
     /// Cancel safe.
     pub fn verify(&self) -> Operation<'_, ()> {
         Operation::read(self.client(), self.recipe_path(), async {
-            self.state_to_result(self.verify_all().await?)
+            let mut state = LockState::Held;
+            for hold in self.holds() {
+                let failed = |error| Error::from_client(self.recipe_path(), error);
+                state = state.worst(hold.verify().await.map_err(failed)?);
+            }
+            self.state_to_result(state)
         })
-    }
-
-    async fn verify_all(&self) -> Result<LockState, Error> {
-        let mut state = LockState::Held;
-        for hold in self.holds() {
-            let result = hold.verify().await;
-            state =
-                state.worst(result.map_err(|error| Error::from_client(self.recipe_path(), error))?);
-        }
-        Ok(state)
     }
 
     pub(crate) fn recipe_path(&self) -> &str {
@@ -300,7 +291,7 @@ impl Guard {
             LockState::Lost(loss) => Some(loss),
             _ => None,
         };
-        Box::pin(self.hold_set().wait_for_state(loss))
+        Box::pin(self.inner.watcher.hold_set.wait_for_state(loss))
     }
 
     /// Starts a multi that commits only if the holder's node still exists.

@@ -22,8 +22,9 @@ impl Guard {
     /// The task watches the safety deadline itself, so it stops in time whatever happens to its
     /// parent. Dropping the handle does not stop it. Call [`abort`](GuardTask::abort) to do so.
     ///
-    /// The task runs beside its parent, so it does not [reenter](crate::InterProcessMutex#reentrancy)
-    /// a mutex or write lock that it keeps. Acquiring that lock fails at once with
+    /// The task runs beside its parent, so it does not
+    /// [reenter](crate::InterProcessMutex#reentrancy) a mutex or write lock that it keeps.
+    /// Acquiring that lock fails at once with
     /// [`WouldDeadlock`](crate::error::LockError::WouldDeadlock). Pass the guard to the code that
     /// needs it, or opt in by calling [`run`](Self::run) on a clone inside the task.
     ///

@@ -18,8 +18,8 @@ use crate::znode::ANY_VERSION;
 ///
 /// The lock can be released at any moment, so use a watcher for monitoring, not to protect work.
 ///
-/// Watchers are created by [`Guard::watcher`](crate::Guard::watcher) and are cheap to clone. The lock is released when its
-/// last guard is released or dropped, even if watchers remain.
+/// Watchers are created by [`Guard::watcher`](crate::Guard::watcher) and are cheap to clone. The
+/// lock is released when its last guard is released or dropped, even if watchers remain.
 ///
 /// A watcher holds a clone of the client, so the client is not closed automatically while the
 /// watcher exists.
@@ -44,8 +44,7 @@ pub struct GuardWatcher {
     fence: Arc<Fence>,
 }
 
-/// The session and node checks that [`Guard::fenced_multi`](crate::Guard::fenced_multi) uses to verify that the lock is still
-/// held.
+/// The session and node checks that `fenced_multi` uses to verify that the lock is still held.
 #[derive(Debug)]
 struct Fence {
     /// A client bound to the holder's session.
@@ -74,7 +73,7 @@ impl GuardWatcher {
         }
     }
 
-    /// Creates a watcher for an owned resource that has no [`Guard`](crate::Guard), such as a claimed queue item.
+    /// Creates a watcher for an owned resource that has no guard, such as a claimed queue item.
     ///
     /// `checks` lists the nodes and versions that [`fenced_multi`](Self::fenced_multi) verifies.
     pub(crate) fn from_hold(hold: HoldWatcher, checks: Vec<(ZPathBuf, i32)>) -> Self {
@@ -104,7 +103,7 @@ impl GuardWatcher {
         self.hold_set.state()
     }
 
-    /// Implements [`Guard::safe_for`](crate::Guard::safe_for). Only a value that keeps the node alive may expose this.
+    /// Implements `Guard::safe_for`. Only a value that keeps the node alive may expose this.
     pub(crate) fn safe_for(&self) -> Duration {
         self.hold_set.safe_for()
     }
@@ -122,7 +121,8 @@ impl GuardWatcher {
         self.add_loss_detail(Error::from_stop(&self.path, stop).with_outcome(outcome))
     }
 
-    /// Returns a stream of changes to the lock's state. See [`Guard::state_changes`](crate::Guard::state_changes).
+    /// Returns a stream of changes to the lock's state. See
+    /// [`Guard::state_changes`](crate::Guard::state_changes).
     pub fn state_changes(&self) -> Changes<LockState> {
         let source = (self.hold_set.clone(), None);
         Changes::buffered(source, next_state)
@@ -153,7 +153,8 @@ impl GuardWatcher {
         self.last_hold().session
     }
 
-    /// Returns the fencing token for this acquisition. See [`Guard::fencing_token`](crate::Guard::fencing_token).
+    /// Returns the fencing token for this acquisition. See
+    /// [`Guard::fencing_token`](crate::Guard::fencing_token).
     pub fn fencing_token(&self) -> FencingToken {
         FencingToken::new(self.last_hold().token)
     }

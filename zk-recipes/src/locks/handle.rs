@@ -51,9 +51,9 @@ use crate::operation::Operation;
 /// # }
 /// ```
 ///
-/// * The first acquisition is an ordinary one, so it [reenters](crate::InterProcessMutex#reentrancy)
-///   an enclosing `with_lock`. Use that to stop the code if the lock may be lost. Otherwise it
-///   continues, as in Java.
+/// * The first acquisition [reenters](crate::InterProcessMutex#reentrancy) an enclosing
+///   `with_lock`. Use one to stop the code if the lock may be lost. Otherwise it continues, as in
+///   Java.
 /// * Code that has the mutex but not the handle reenters through [`guard`](Self::guard) and
 ///   [`Guard::run`].
 /// * Dropping the handle releases all its counts in the background. Clones of its guard, and their

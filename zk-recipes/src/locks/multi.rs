@@ -11,7 +11,7 @@ use zk_client::__private::BoxFuture;
 use zk_proto::ZPath;
 
 use super::leases::Semaphore;
-use super::lock::QueueLock;
+use super::lock::{QueueLock, WaitMode};
 use super::mutex::InterProcessMutex;
 use super::read_write::{ReadLock, WriteLock};
 use super::section::scoped_locking;
@@ -88,29 +88,13 @@ impl LockMember {
     async fn acquire(&self, mode: WaitMode) -> Result<Guard, Error> {
         match (&self.0, mode) {
             (Member::Queue(lock), WaitMode::Forever) => lock.acquire().await,
-            (Member::Queue(lock), WaitMode::Until(deadline)) => {
-                lock.acquire_timeout(time_until(deadline)).await
-            }
+            (Member::Queue(lock), WaitMode::Timeout(time)) => lock.acquire_timeout(time).await,
             (Member::Queue(lock), WaitMode::NoWait) => lock.try_acquire().await,
             (Member::Semaphore(lock), WaitMode::Forever) => lock.acquire().await,
-            (Member::Semaphore(lock), WaitMode::Until(deadline)) => {
-                lock.acquire_timeout(time_until(deadline)).await
-            }
+            (Member::Semaphore(lock), WaitMode::Timeout(time)) => lock.acquire_timeout(time).await,
             (Member::Semaphore(lock), WaitMode::NoWait) => lock.try_acquire().await,
         }
     }
-}
-
-/// How long to wait for the member locks.
-#[derive(Clone, Copy, Debug)]
-enum WaitMode {
-    Forever,
-    Until(Instant),
-    NoWait,
-}
-
-fn time_until(deadline: Instant) -> Duration {
-    deadline.saturating_duration_since(Instant::now())
 }
 
 /// Releases the locks acquired so far, so that they do not block other clients or the next attempt.
@@ -289,10 +273,7 @@ impl InterProcessMultiLock {
     ///
     /// Same as [`acquire`](Self::acquire).
     pub async fn acquire_timeout(&self, timeout: Duration) -> Result<Guard, Error> {
-        // Treat a timeout that overflows `Instant` as unlimited.
-        let deadline = Instant::now().checked_add(timeout);
-        let mode = deadline.map_or(WaitMode::Forever, WaitMode::Until);
-        match self.acquire_all(mode).await {
+        match self.acquire_all(WaitMode::Timeout(timeout)).await {
             // The member's error contains only the time that was left.
             Err(error) if error.is_timed_out() => Err(Error::timed_out(error.path(), timeout)),
             result => result,
@@ -318,7 +299,13 @@ impl InterProcessMultiLock {
     /// Acquires the member locks in order, and starts over if an already acquired lock is lost.
     fn acquire_all(&self, mode: WaitMode) -> BoxFuture<'_, Result<Guard, Error>> {
         Box::pin(async move {
-            let paths = self.paths();
+            let (paths, start) = (self.paths(), Instant::now());
+            let remaining = || match mode {
+                WaitMode::Timeout(total) => {
+                    WaitMode::Timeout(total.saturating_sub(start.elapsed()))
+                }
+                mode => mode,
+            };
             // Do not wait for one member if another is certain to be refused.
             for member in &*self.members {
                 if let Member::Queue(lock) = &member.0 {
@@ -329,7 +316,7 @@ impl InterProcessMultiLock {
                 // The guard of the members so far, and their indexes in ascending order.
                 let (mut held, mut indexes) = (None::<Guard>, Vec::new());
                 for &index in &*self.order {
-                    let acquire = self.members[index].acquire(mode);
+                    let acquire = self.members[index].acquire(remaining());
                     let next = match &held {
                         None => acquire.await,
                         Some(held) => tokio::select! {

@@ -95,7 +95,7 @@ async fn releasing_a_guard_resigns_its_term_and_no_later_one() {
         Some(LeaderState::Lost { token, reason })
     );
 
-    // Other guards of the term are told to stop, and the successor waits for them.
+    // Work under the term's other guards stops, and the successor waits for them.
     let (term, other) = (ok(second.leadership()).await, ok(second.leadership()).await);
     wait_position(&first, 1).await;
     ok(term.release()).await;
