@@ -187,14 +187,14 @@ impl Tree {
         let Some(removed) = removed else {
             return false;
         };
-        self.len -= 1 + Walk::descendants(&removed).count();
+        self.len -= 1 + descendants(&removed).count();
         true
     }
 
     /// Iterates over all nodes in depth-first pre-order, visiting siblings in name order.
     pub(crate) fn walk(&self) -> impl Iterator<Item = (&Arc<str>, &Entry)> {
         let root = self.root.iter().map(|root| (&self.prefix, root));
-        root.chain(self.root.iter().flat_map(Walk::descendants))
+        root.chain(self.root.iter().flat_map(descendants))
     }
 }
 
@@ -349,53 +349,24 @@ impl Drop for Dir {
     }
 }
 
-/// A depth-first iterator over the descendants of a node.
-struct Walk<'t> {
-    levels: Vec<Level<'t>>,
-}
-
-/// The children of a node that a [`Walk`] has not visited yet.
-struct Level<'t> {
-    prefix: &'t Arc<str>,
-    /// The remaining entries in the current chunk.
-    entries: &'t [Entry],
-    chunks: &'t [Arc<Vec<Entry>>],
-}
-
-impl<'t> Walk<'t> {
-    fn descendants(entry: &'t Entry) -> Self {
-        let mut walk = Self { levels: Vec::new() };
-        walk.push_children(entry);
-        walk
-    }
-
-    fn push_children(&mut self, entry: &'t Entry) {
-        self.levels.extend(entry.children.as_ref().map(|dir| Level {
-            prefix: &dir.prefix,
-            entries: &[],
-            chunks: &dir.chunks,
-        }));
-    }
-}
-
-impl<'t> Iterator for Walk<'t> {
-    type Item = (&'t Arc<str>, &'t Entry);
-
-    fn next(&mut self) -> Option<Self::Item> {
+/// Iterates over the descendants of `entry` in depth-first pre-order.
+fn descendants<'t>(entry: &'t Entry) -> impl Iterator<Item = (&'t Arc<str>, &'t Entry)> {
+    let children = |entry: &'t Entry| {
+        let dir = entry.children.as_deref()?;
+        Some((&dir.prefix, dir.entries()))
+    };
+    // The children that have not been visited yet, at each depth.
+    let mut levels = Vec::from_iter(children(entry));
+    std::iter::from_fn(move || {
         loop {
-            let level = self.levels.last_mut()?;
-            if let Some((entry, rest)) = level.entries.split_first() {
-                level.entries = rest;
-                let found = (level.prefix, entry);
-                self.push_children(entry);
-                return Some(found);
-            }
-            match level.chunks.split_first() {
-                Some((chunk, rest)) => (level.entries, level.chunks) = (chunk, rest),
-                None => drop(self.levels.pop()),
+            let (prefix, mut entries) = levels.pop()?;
+            if let Some(entry) = entries.next() {
+                levels.push((prefix, entries));
+                levels.extend(children(entry));
+                return Some((prefix, entry));
             }
         }
-    }
+    })
 }
 
 #[cfg(test)]
