@@ -30,6 +30,7 @@ pub(super) struct PrefetchBuffer {
     closed: Notify,
 }
 
+#[derive(Default)]
 pub(super) struct State {
     ready: BTreeMap<(ItemKey, usize), Delivery<AnyValue>>,
     pub(super) errors: VecDeque<Error>,
@@ -53,18 +54,7 @@ impl PrefetchBuffer {
     pub(super) fn new() -> Self {
         Self {
             started: Instant::now(),
-            state: Mutex::new(State {
-                ready: BTreeMap::new(),
-                errors: VecDeque::new(),
-                has_candidates: false,
-                waker: None,
-                is_requested: false,
-                served_at: None,
-                pickup_delay: Duration::ZERO,
-                last_poll: Duration::ZERO,
-                is_closed: false,
-                has_task_exited: false,
-            }),
+            state: Mutex::default(),
             wake_task: Notify::new(),
             closed: Notify::new(),
         }

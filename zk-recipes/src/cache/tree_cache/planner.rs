@@ -88,7 +88,7 @@ pub(crate) enum Found {
     Denied(zk_client::Error),
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ReadPlanner {
     /// The maximum depth below the root node.
     max_depth: usize,
@@ -203,14 +203,8 @@ impl ReadPlanner {
             max_depth,
             keep_replaced,
             batch_size,
-            pending: HashMap::new(),
-            queues: BTreeMap::new(),
-            unsent_marks: VecDeque::new(),
-            in_flight: VecDeque::new(),
-            sizes: SizeEstimates::default(),
-            outstanding: BTreeMap::new(),
             round: SCAN_ROUND + 1,
-            is_watching: false,
+            ..Self::default()
         }
     }
 
