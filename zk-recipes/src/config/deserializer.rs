@@ -56,23 +56,16 @@ pub(super) fn from_tree<T: DeserializeOwned>(tree: &Tree) -> Result<T, Error> {
         path: tree.path(),
         content: Content::from_entry(tree.root()),
     };
-    T::deserialize(root).map_err(
-        |DeError {
-             path,
-             reason,
-             suggestion,
-         }| {
-            let path = path.unwrap_or_else(|| tree.path());
-            Error::new(
-                path,
-                ErrorKind::Deserialize(format!("{reason}; {suggestion}").into()),
-            )
-        },
-    )
+    T::deserialize(root).map_err(|error| {
+        let path = error.path.unwrap_or_else(|| tree.path());
+        let reason = format!("{}; {}", error.reason, error.suggestion);
+        Error::new(path, ErrorKind::Deserialize(reason.into()))
+    })
 }
 
 /// A deserialization error with a suggested fix.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{reason}")]
 struct DeError {
     /// The path of the invalid node. This starts as `None` and is filled in by that node's
     /// deserializer as the error propagates.
@@ -87,14 +80,6 @@ impl DeError {
         self
     }
 }
-
-impl fmt::Display for DeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.reason)
-    }
-}
-
-impl std::error::Error for DeError {}
 
 impl de::Error for DeError {
     fn custom<W: fmt::Display>(reason: W) -> Self {
