@@ -9,10 +9,13 @@ use zk_client::__private::BoxFuture;
 use zk_client::{Client, IntoPath, ZPath, ZPathBuf};
 
 use super::wait_deleted;
-use crate::error::{Error, ErrorKind};
+use crate::error::Error;
+#[cfg(doc)]
+use crate::error::ErrorKind;
 use crate::operation::Operation;
 use crate::operation::resumable::Resumable;
 use crate::session::{AttemptError, ConnectionMonitor, WaitTimeout, with_unlimited_retry};
+use crate::znode::validate_path;
 
 /// A barrier that blocks clients for as long as its node exists.
 ///
@@ -51,11 +54,9 @@ impl DistributedBarrier {
     ///
     /// [`BadPath`](ErrorKind::BadPath) if the path is malformed.
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
-        let path = path.into_path();
-        let parsed = ZPathBuf::new(&*path);
         Ok(Self {
             client: client.clone(),
-            path: parsed.map_err(|error| Error::new(&*path, ErrorKind::BadPath(error)))?,
+            path: validate_path(&path.into_path())?,
             absent: Resumable::default(),
         })
     }

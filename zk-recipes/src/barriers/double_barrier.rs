@@ -49,7 +49,7 @@ use crate::session::{
     AttemptError, ConnectionMonitor, ConnectionState, WaitTimeout, with_unlimited_retry,
 };
 use crate::znode::owned_node::OwnedNode;
-use crate::znode::{ChildMap, MAX_BATCH_NODES, child_path, wait_until};
+use crate::znode::{ChildMap, MAX_BATCH_NODES, child_path, validate_path, wait_until};
 
 /// How many member nodes may reject the write that opens a round before it skips all of them.
 const MAX_DENIED_MEMBERS: usize = 8;
@@ -111,7 +111,6 @@ impl DistributedDoubleBarrier {
     /// [`InvalidArgument`](ErrorKind::InvalidArgument) if `members` is zero.
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>, members: u32) -> Result<Self, Error> {
         let path = path.into_path();
-        let parsed = ZPathBuf::new(&*path);
         if members == 0 {
             return Err(Error::new(
                 &*path,
@@ -121,7 +120,7 @@ impl DistributedDoubleBarrier {
         Ok(Self {
             client: with_unlimited_retry(client),
             user_client: client.clone(),
-            path: parsed.map_err(|error| Error::new(&*path, ErrorKind::BadPath(error)))?,
+            path: validate_path(&path)?,
             members: usize::try_from(members).unwrap_or(usize::MAX),
         })
     }

@@ -20,9 +20,7 @@ use super::deserializer::{Content, is_key};
 use crate::cache::tree_cache::record::Record;
 use crate::cache::tree_cache::tree::{Entry, Tree, child_path};
 use crate::error::{ConfigurationError, Error, ErrorKind, ValueError};
-
-/// The wildcard version, which matches any node version.
-const ANY_VERSION: i32 = -1;
+use crate::znode::ANY_VERSION;
 
 const EMPTY_OBJECT: &str = "{}";
 

@@ -11,7 +11,7 @@ use super::balance::Names;
 use crate::error::{Error, ErrorKind};
 use crate::locks::keyed::MAX_KEY_BYTES;
 use crate::telemetry::PARTITION_LOCKS;
-use crate::znode::{MAX_DATA_BYTES, check_limit};
+use crate::znode::{MAX_DATA_BYTES, check_limit, validate_path};
 
 /// The suffix of the node name of a member with an explicit id.
 pub(super) const STATIC: &str = "static";
@@ -30,8 +30,7 @@ pub(super) struct Paths {
 
 impl Paths {
     pub(super) fn new(path: &str) -> Result<Self, Error> {
-        let root = ZPathBuf::new(path);
-        let root = root.map_err(|error| Error::new(path, ErrorKind::BadPath(error)))?;
+        let root = validate_path(path)?;
         let child = |name| child(root.as_path(), name);
         Ok(Self {
             members: child("members")?,

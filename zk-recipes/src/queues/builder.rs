@@ -15,8 +15,8 @@ use super::put::Shared;
 use super::store::{ItemStore, MAX_BACKGROUND_ACKS, Options};
 use crate::error::{Error, ErrorKind};
 use crate::session::with_unlimited_retry;
-use crate::znode::child_path;
 use crate::znode::commit_marker::CommitMarkers;
+use crate::znode::{child_path, validate_path};
 
 /// A queue handle of any type. Only this crate's queues implement this trait.
 #[expect(private_bounds, reason = "the private supertrait seals this one")]
@@ -194,16 +194,12 @@ impl<Q: RawQueue> QueueBuilder<Q> {
 
 impl QueueBuilder<()> {
     fn build_shared(self, kind: Kind) -> Result<Arc<Shared>, Error> {
-        let parse_path = |path: String| {
-            let path = ZPathBuf::new(&path).map_err(|error| (path, error));
-            path.map_err(|(path, error)| Error::new(path, ErrorKind::BadPath(error)))
-        };
         let path_or_sibling = |given: Option<String>, suffix: &str| {
-            parse_path(given.unwrap_or_else(|| format!("{}{suffix}", self.path)))
+            validate_path(&given.unwrap_or_else(|| format!("{}{suffix}", self.path)))
         };
         // Validate the queue path first, so that an error names the path that the caller passed
         // rather than a default derived from it.
-        let path = parse_path(self.path.clone())?;
+        let path = validate_path(&self.path)?;
         let marker_path = self
             .lock_path
             .as_ref()

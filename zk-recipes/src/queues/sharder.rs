@@ -33,7 +33,7 @@ use crate::operation::Operation;
 use crate::session::backoff::{Backoff, pause};
 use crate::session::with_unlimited_retry;
 use crate::stream::Changes;
-use crate::znode::child_path;
+use crate::znode::{child_path, validate_path};
 
 /// A queue that spreads its items across several underlying queues (shards) of the same type.
 ///
@@ -385,10 +385,7 @@ impl<Q: Queue> QueueSharderBuilder<Q> {
 
 impl Options {
     fn start(self) -> Result<Sharder, Error> {
-        let parse = |path: &str| {
-            ZPathBuf::new(path).map_err(|error| Error::new(path, ErrorKind::BadPath(error)))
-        };
-        let (path, lock_path) = (parse(&self.path)?, parse(&self.lock_path)?);
+        let (path, lock_path) = (validate_path(&self.path)?, validate_path(&self.lock_path)?);
         let (list, error) = (Vec::new(), None);
         let (shards_tx, shards) = watch::channel(Shards { list, error });
         let sharder = Sharder {

@@ -22,7 +22,7 @@ use super::redelivery::{History, RedeliveryPolicy};
 use crate::error::{Error, ErrorKind, QueueError};
 use crate::operation::WriteFlag;
 use crate::znode::commit_marker::{CommitMarkers, commit_unmarked};
-use crate::znode::{MAX_DATA_BYTES, child_path, is_unreadable};
+use crate::znode::{MAX_DATA_BYTES, check_limit, child_path, is_unreadable};
 
 /// The estimated size that each item adds to a multi request, excluding the item's data and path.
 const OP_OVERHEAD_BYTES: usize = 100;
@@ -181,13 +181,7 @@ impl ItemStore {
         };
         let largest = items.iter().map(requeue_size).max().unwrap_or_default();
         let bytes = self.request_size(items).max(largest);
-        if bytes > MAX_DATA_BYTES {
-            let limit = MAX_DATA_BYTES;
-            return Err(Error::new(
-                self.path.as_str(),
-                ErrorKind::TooLarge { bytes, limit },
-            ));
-        }
+        check_limit(self.path.as_str(), bytes, MAX_DATA_BYTES)?;
         let limit = self.options.max_items.unwrap_or(u32::MAX);
         if u32::try_from(items.len()).is_ok_and(|items| items <= limit) {
             return Ok(());

@@ -26,6 +26,7 @@ use crate::cache::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatch
 use crate::error::{Error, ErrorKind};
 use crate::operation::Operation;
 use crate::stream::Changes;
+use crate::znode::validate_path;
 
 /// The delay before retrying the abort of a transaction whose record is invalid or inaccessible.
 const ABORT_RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -173,9 +174,7 @@ impl TransactionParticipant {
     pub fn start<'p>(client: &Client, path: impl IntoPath<'p>, name: &str) -> Result<Self, Error> {
         let store = TransactionStore::new(client, &path.into_path())?;
         store.check_name(name)?;
-        let inbox = store.inbox_path(name);
-        let parsed = ZPathBuf::new(&*inbox);
-        let inbox = parsed.map_err(|error| Error::new(inbox, ErrorKind::BadPath(error)))?;
+        let inbox = validate_path(&store.inbox_path(name))?;
         let source = Source::Unstarted {
             store,
             name: name.to_owned(),
