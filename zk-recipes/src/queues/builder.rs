@@ -16,7 +16,7 @@ use super::store::{ItemStore, MAX_BACKGROUND_ACKS, Options};
 use crate::error::{Error, ErrorKind};
 use crate::session::with_unlimited_retry;
 use crate::znode::commit_marker::CommitMarkers;
-use crate::znode::{child_path, validate_path};
+use crate::znode::validate_path;
 
 /// A queue handle of any type. Only this crate's queues implement this trait.
 #[expect(private_bounds, reason = "the private supertrait seals this one")]
@@ -209,9 +209,8 @@ impl QueueBuilder<()> {
         let dead_letter_path = path_or_sibling(self.dead_letter_path, "-dead-letters")?;
         // Otherwise, an item and its claim could be the same node, an item could be dead-lettered
         // in an endless loop, or a path could count as an item.
-        let overlaps = |inner: &ZPathBuf, queue: &ZPathBuf| {
-            inner == queue || inner.as_str().starts_with(&child_path(queue.as_path(), ""))
-        };
+        let overlaps =
+            |inner: &ZPathBuf, queue: &ZPathBuf| inner.as_path().starts_with(queue.as_path());
         let redelivery = self.options.redelivery;
         let problem = if overlaps(&lock_path, &path) || overlaps(&dead_letter_path, &path) {
             Some("the lock path and the dead-letter path must be outside the queue path")
