@@ -19,7 +19,7 @@ use crate::operation::{Operation, WriteFlag};
 use crate::session::backoff::ConflictBackoff;
 use crate::session::{ConnectionMonitor, with_unlimited_retry};
 use crate::znode::commit_marker::{CommitMarkers, commit_unmarked, is_commit_marker};
-use crate::znode::{ANY_VERSION, check_size, child_path, validate_path};
+use crate::znode::{ANY_VERSION, check_size, child_path, create_if_absent, validate_path};
 
 /// The number of conflicts after which an update acquires the lock set by `promote_to`.
 const CONFLICTS_BEFORE_LOCK: u32 = 3;
@@ -379,11 +379,8 @@ impl DistributedAtomicValue {
             return Ok(());
         };
         let create = self.inner.client.create(parent, "");
-        let create = create.mode(CreateMode::Container).with_container_parents();
-        match create.idempotent().send().await {
-            Err(error) if !error.is_node_exists() => Err(error),
-            _ => Ok(()),
-        }
+        create_if_absent(create.mode(CreateMode::Container)).await?;
+        Ok(())
     }
 
     /// Sets the value to `new` if it equals `expected`, and returns whether it was set.

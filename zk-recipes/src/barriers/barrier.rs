@@ -15,7 +15,7 @@ use crate::error::ErrorKind;
 use crate::operation::Operation;
 use crate::operation::resumable::Resumable;
 use crate::session::{AttemptError, ConnectionMonitor, WaitTimeout, with_unlimited_retry};
-use crate::znode::validate_path;
+use crate::znode::{create_if_absent, validate_path};
 
 /// A barrier that blocks clients for as long as its node exists.
 ///
@@ -86,10 +86,8 @@ impl DistributedBarrier {
         Operation::write(&self.client, self.path.as_str(), async {
             let client = with_unlimited_retry(&self.client);
             let create = client.create(self.path(), client.default_data());
-            match create.with_container_parents().idempotent().send().await {
-                Err(error) if !error.is_node_exists() => Err(Error::from_write(self.path(), error)),
-                _ => Ok(()),
-            }
+            let created = create_if_absent(create).await.map(drop);
+            created.map_err(|error| Error::from_write(self.path(), error))
         })
     }
 

@@ -33,7 +33,7 @@ use crate::operation::{Operation, WriteFlag};
 use crate::session::with_unlimited_retry;
 use crate::stream::Changes;
 use crate::znode::commit_marker::CommitMarkers;
-use crate::znode::{MAX_DATA_BYTES, check_limit, validate_path};
+use crate::znode::{MAX_DATA_BYTES, check_limit, create_if_absent, validate_path};
 
 /// The maximum depth of the cached subtree, which matches the JSON nesting limit.
 const MAX_DEPTH: usize = 127;
@@ -571,11 +571,9 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
             return Ok(());
         };
         let create = self.inner.client.create(parent, "");
-        let create = create.mode(CreateMode::Container).with_container_parents();
-        match create.idempotent().send().await {
-            Err(error) if !error.is_node_exists() => Err(Error::from_client(self.path(), error)),
-            _ => Ok(()),
-        }
+        let created = create_if_absent(create.mode(CreateMode::Container)).await;
+        created.map_err(|error| Error::from_client(self.path(), error))?;
+        Ok(())
     }
 }
 

@@ -22,7 +22,7 @@ use super::redelivery::{History, RedeliveryPolicy};
 use crate::error::{Error, ErrorKind, QueueError};
 use crate::operation::WriteFlag;
 use crate::znode::commit_marker::{CommitMarkers, commit_unmarked};
-use crate::znode::{MAX_DATA_BYTES, check_limit, child_path, is_unreadable};
+use crate::znode::{MAX_DATA_BYTES, check_limit, child_path, create_if_absent, is_unreadable};
 
 /// The estimated size that each item adds to a multi request, excluding the item's data and path.
 const OP_OVERHEAD_BYTES: usize = 100;
@@ -385,15 +385,13 @@ async fn create_missing(
     data: Bytes,
     mode: CreateMode,
 ) -> Result<(), zk_client::Error> {
-    let create = client.create(path, data).mode(mode);
-    match create.with_container_parents().idempotent().send().await {
+    match create_if_absent(client.create(path, data).mode(mode)).await {
         // The server checks the parent's ACL before it checks whether the node exists.
         Err(error) if error.is_no_auth() => match client.exists(path).send().await? {
             Some(_) => Ok(()),
             None => Err(error),
         },
-        Err(error) if !error.is_node_exists() => Err(error),
-        _ => Ok(()),
+        result => result.map(drop),
     }
 }
 

@@ -11,7 +11,7 @@ use crate::operation::{Operation, WriteFlag};
 use crate::session::with_unlimited_retry;
 use crate::stream::Changes;
 use crate::znode::wait_until::NodeWatch;
-use crate::znode::{ANY_VERSION, check_size, validate_path};
+use crate::znode::{ANY_VERSION, check_size, create_if_absent, validate_path};
 
 /// A byte string that multiple clients can read, set and watch.
 ///
@@ -147,16 +147,8 @@ impl SharedValue {
 
     /// Creates the node. Returns `false` if it already exists.
     async fn create(&self, data: Bytes) -> Result<bool, Error> {
-        let create = self
-            .inner
-            .client
-            .create(self.path(), data)
-            .with_container_parents();
-        match create.idempotent().send().await {
-            Ok(_) => Ok(true),
-            Err(error) if error.is_node_exists() => Ok(false),
-            Err(error) => Err(Error::from_write(self.path(), error)),
-        }
+        let created = create_if_absent(self.inner.client.create(self.path(), data)).await;
+        created.map_err(|error| Error::from_write(self.path(), error))
     }
 
     /// Sets the value unconditionally.

@@ -13,7 +13,7 @@ use super::rules::{Event, Transition};
 use crate::error::{Error, ErrorKind, TransactionError};
 use crate::session::backoff::ConflictBackoff;
 use crate::session::{ConnectionMonitor, with_unlimited_retry};
-use crate::znode::{MAX_DATA_BYTES, check_limit, child_path, validate_path};
+use crate::znode::{MAX_DATA_BYTES, check_limit, child_path, create_if_absent, validate_path};
 
 /// The estimated size that each node adds to a multi request, excluding the node's path and data.
 /// The ACL accounts for most of this size.
@@ -150,16 +150,9 @@ impl TransactionStore {
                 Err(error) if error.is_no_node() => {}
                 Err(error) => return Err(Error::from_client(&path, error)),
             }
-            let create = || {
-                let create = self.client.create(&path, "").with_container_parents();
-                create.idempotent().send()
-            };
-            match self.connection.retry_on_read_only(create).await {
-                Err(error) if !error.is_node_exists() => {
-                    return Err(Error::from_client(&path, error));
-                }
-                _ => {}
-            }
+            let create = || create_if_absent(self.client.create(&path, ""));
+            let created = self.connection.retry_on_read_only(create).await;
+            created.map_err(|error| Error::from_client(&path, error))?;
         }
     }
 
@@ -247,15 +240,10 @@ impl TransactionStore {
         for inbox in inboxes {
             let create = || {
                 let create = self.client.create(&inbox, self.client.default_data());
-                let create = create.mode(CreateMode::Container).with_container_parents();
-                create.idempotent().send()
+                create_if_absent(create.mode(CreateMode::Container))
             };
-            match self.connection.retry_on_read_only(create).await {
-                Err(error) if !error.is_node_exists() => {
-                    return Err(Error::from_client(inbox, error));
-                }
-                _ => {}
-            }
+            let created = self.connection.retry_on_read_only(create).await;
+            created.map_err(|error| Error::from_client(&inbox, error))?;
         }
         Ok(())
     }

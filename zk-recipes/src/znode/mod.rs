@@ -1,6 +1,7 @@
 //! Reading, watching and writing nodes, across lost replies and sessions.
 //!
-//! This file has the checks that run before a request is sent, and reads a node's children.
+//! This file has the checks that run before a request is sent, creates missing nodes, and reads a
+//! node's children.
 
 pub(crate) mod commit_marker;
 pub(crate) mod owned_node;
@@ -10,7 +11,7 @@ pub(crate) mod wait_until;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use zk_client::{Client, NodeData};
+use zk_client::{Client, Create, NodeData};
 use zk_proto::frame::DEFAULT_MAX_FRAME_BYTES;
 use zk_proto::{ZPath, ZPathBuf};
 
@@ -52,6 +53,15 @@ pub(crate) fn validate_child_path(parent: ZPath<'_>, name: &str) -> Result<ZPath
         return Err(Error::new(parent.as_str(), kind));
     }
     validate_path(&child_path(parent, name))
+}
+
+/// Sends `create` idempotently, with container parents. Returns `false` if the node already exists.
+pub(crate) async fn create_if_absent(create: Create<'_>) -> Result<bool, zk_client::Error> {
+    match create.with_container_parents().idempotent().send().await {
+        Ok(_) => Ok(true),
+        Err(error) if error.is_node_exists() => Ok(false),
+        Err(error) => Err(error),
+    }
 }
 
 /// The maximum number of children to read in one multi-read request.
