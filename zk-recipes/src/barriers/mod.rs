@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use zk_client::{Client, ErrorCode, EventKind, MultiError, ZPath};
 
 use crate::session::{AttemptError, ConnectionMonitor, ConnectionState};
+use crate::znode::wait_until::wait_for_event;
 use crate::znode::{ChildMap, is_unreadable, read_named};
 
 pub use barrier::DistributedBarrier;
@@ -62,15 +63,8 @@ async fn wait_deleted(
             return Ok(());
         }
         on_wait();
-        match changed.await.kind {
-            EventKind::Deleted => return Ok(()),
-            EventKind::Closed
-                if ConnectionMonitor::new(client).wait_connected().await
-                    == ConnectionState::Closed =>
-            {
-                return Err(AttemptError::Closed);
-            }
-            _ => {}
+        if wait_for_event(client, changed).await? == EventKind::Deleted {
+            return Ok(());
         }
     }
 }

@@ -90,17 +90,18 @@ async fn watch_creation(
     Ok(stat.is_none().then_some(created))
 }
 
-/// Waits for the watch to fire.
+/// Waits for the watch to fire, and returns the kind of its event.
 ///
 /// If the session ends first, waits for a new session so that the caller can read again.
 pub(crate) async fn wait_for_event(
     client: &Client,
     changed: OneshotWatch,
-) -> Result<(), AttemptError> {
-    if changed.await.kind == EventKind::Closed
+) -> Result<EventKind, AttemptError> {
+    let kind = changed.await.kind;
+    if kind == EventKind::Closed
         && ConnectionMonitor::new(client).wait_connected().await == ConnectionState::Closed
     {
         return Err(AttemptError::Closed);
     }
-    Ok(())
+    Ok(kind)
 }
