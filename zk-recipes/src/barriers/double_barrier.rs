@@ -626,9 +626,7 @@ impl ReadyWatch {
     ) -> Result<Option<WatchedEvent>, AttemptError> {
         self.has_fired();
         let event = self.event.take();
-        event
-            .map(|event| Self::check_alive(event, connection))
-            .transpose()
+        event.map(|event| connection.check_event(event)).transpose()
     }
 
     /// Waits for the event. Fails if the watch's session ends.
@@ -637,17 +635,7 @@ impl ReadyWatch {
             Some(event) => event,
             None => (&mut self.watch).await,
         };
-        Self::check_alive(event, connection)
-    }
-
-    fn check_alive(
-        event: WatchedEvent,
-        connection: &ConnectionMonitor,
-    ) -> Result<WatchedEvent, AttemptError> {
-        match event.kind {
-            EventKind::Closed => Err(connection.state().into()),
-            _ => Ok(event),
-        }
+        connection.check_event(event)
     }
 }
 

@@ -35,7 +35,7 @@ use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use zk_client::__private::BoxFuture;
-use zk_client::{CreateMode, EventKind, WatchedEvent};
+use zk_client::{CreateMode, EventKind};
 use zk_proto::{SessionId, ZPath, ZPathBuf};
 
 use crate::contender::kind::conflict;
@@ -593,14 +593,6 @@ impl Contender {
         Ok(())
     }
 
-    /// Returns an error if `event` signals that the watch was closed.
-    fn check_watch_alive(&self, event: &WatchedEvent) -> Result<(), AttemptError> {
-        match event.kind {
-            EventKind::Closed => Err(self.connection.state().into()),
-            _ => Ok(()),
-        }
-    }
-
     /// Waits for an event that may change our position. Returns `true` if our node is now known to
     /// be first.
     async fn wait_for_predecessor(&mut self, predecessor: &ZPathBuf) -> Result<bool, AttemptError> {
@@ -645,13 +637,13 @@ impl Contender {
                 biased;
                 Some(event) = own_watch => {
                     self.last_read.watch = None;
-                    self.check_watch_alive(&event)?;
+                    let event = self.connection.check_event(event)?;
                     if event.kind == EventKind::Deleted {
                         return Err(self.node_gone_error());
                     }
                 }
                 event = &mut predecessor_watch => {
-                    self.check_watch_alive(&event)?;
+                    let event = self.connection.check_event(event)?;
                     // If the predecessor was in our session, its deletion may be the first event of
                     // a session expiry that also deletes our node.
                     return Ok(event.kind == EventKind::Deleted

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use zk_client::__private::{ClientExt as _, RetryTracker};
 use zk_client::retry::{Retry, RetryForever};
-use zk_client::{Client, Outcome, SessionState, StateChanges};
+use zk_client::{Client, EventKind, Outcome, SessionState, StateChanges, WatchedEvent};
 use zk_proto::{ErrorCode, SessionId, ZPath};
 
 use crate::error::{Error, ErrorKind, LossReason, RecipeKind};
@@ -200,6 +200,14 @@ impl ConnectionMonitor {
     pub(crate) fn has_stayed_connected(&self, session: SessionId) -> bool {
         self.state() == ConnectionState::Connected(session)
             && self.changes.clone().try_next().is_none()
+    }
+
+    /// Returns `event`, or an error if it signals that the watch was closed.
+    pub(crate) fn check_event(&self, event: WatchedEvent) -> Result<WatchedEvent, AttemptError> {
+        match event.kind {
+            EventKind::Closed => Err(self.state().into()),
+            _ => Ok(event),
+        }
     }
 
     /// Waits for a state change that this monitor has not seen yet, then returns the current state.
