@@ -25,10 +25,9 @@
 //!   the member has already left, the multi checks the version of `<path>` instead. That version is
 //!   incremented whenever a round opens.
 
-use std::pin::pin;
-use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::task::coop;
 use tokio::time::sleep_until;
 use uuid::Uuid;
@@ -611,10 +610,7 @@ impl ReadyWatch {
     fn has_fired(&mut self) -> bool {
         if self.event.is_none() {
             // An exhausted cooperative budget must not hide the event.
-            let watch = pin!(coop::unconstrained(&mut self.watch));
-            if let Poll::Ready(event) = watch.poll(&mut Context::from_waker(Waker::noop())) {
-                self.event = Some(event);
-            }
+            self.event = coop::unconstrained(&mut self.watch).now_or_never();
         }
         self.event.is_some()
     }
