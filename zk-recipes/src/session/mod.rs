@@ -8,6 +8,7 @@ pub(crate) mod backoff;
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use tokio::time::Instant;
 use zk_client::__private::{ClientExt as _, RetryTracker};
 use zk_client::retry::{Retry, RetryForever};
@@ -466,15 +467,8 @@ impl WaitTimeout {
     /// A closed client is not treated as disconnected. This lets the pending operation fail with a
     /// `Closed` error instead of timing out.
     async fn expired_while_unresponsive(&self, mut connection: ConnectionMonitor) {
-        let reply_timeout = async {
-            match self
-                .duration
-                .and_then(|duration| duration.checked_add(REPLY_TIMEOUT))
-            {
-                Some(total) => tokio::time::sleep(total).await,
-                None => std::future::pending().await,
-            }
-        };
+        let total = self.duration.and_then(|it| it.checked_add(REPLY_TIMEOUT));
+        let reply_timeout = OptionFuture::from(total.map(tokio::time::sleep));
         let connection_timeout = async {
             let mut state = connection.state();
             while state != ConnectionState::Closed {
@@ -491,7 +485,7 @@ impl WaitTimeout {
         };
         tokio::select! {
             biased;
-            () = reply_timeout => {}
+            Some(()) = reply_timeout => {}
             () = connection_timeout => {}
         }
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::OptionFuture;
 use tokio::sync::Mutex;
 use tokio::task::coop;
 use tokio::time::Instant;
@@ -393,16 +394,11 @@ impl Transaction {
                 Err(error) => Some(Err(error)),
             }
         });
-        let timed_out = async {
-            match self.deadline {
-                Some(deadline) => tokio::time::sleep_until(deadline).await,
-                None => std::future::pending().await,
-            }
-        };
+        let timed_out = OptionFuture::from(self.deadline.map(tokio::time::sleep_until));
         tokio::select! {
             biased;
             decided = decided => return decided.map_err(|error| Error::from_attempt(&path, error))?,
-            () = timed_out => {}
+            Some(()) = timed_out => {}
         }
         let record = self.store.apply_event(&self.key, Event::Timeout).await?;
         let decided = record.and_then(|record| record.to_decision());
