@@ -13,7 +13,7 @@ use super::tree_cache::diff::TreeDiff;
 use super::tree_cache::node::CachedNode;
 use super::tree_cache::tree::Tree;
 use super::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher};
-use crate::error::{Error, ErrorKind};
+use crate::error::Error;
 use crate::sync::Mutex;
 
 /// The number of children to parse before yielding to other tasks.
@@ -214,7 +214,7 @@ impl<T> Subscriber<T> {
                 return Err(error);
             }
             if !self.watcher.changed().await {
-                return Err(Error::new(self.watcher.path().as_str(), ErrorKind::Closed));
+                return Err(self.watcher.closed_error());
             }
         }
     }

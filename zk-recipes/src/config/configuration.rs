@@ -335,7 +335,7 @@ impl<T> Configuration<T> {
             let _ = self.fetch_tx.send(reply_tx);
             reply_rx
                 .await
-                .unwrap_or_else(|_| Err(closed_error(self.path())))
+                .unwrap_or_else(|_| Err(self.inner.tree_cache.watcher().closed_error()))
         })
     }
 
@@ -605,10 +605,6 @@ impl ConflictCounter {
     }
 }
 
-fn closed_error(path: ZPath<'_>) -> Error {
-    Error::new(path.as_str(), ErrorKind::Closed)
-}
-
 /// Returns `true` if two snapshots contain the same nodes and none of those nodes was modified
 /// between the snapshots. Ephemeral nodes are ignored.
 fn has_same_keys(a: &Tree, b: &Tree) -> bool {
@@ -743,7 +739,7 @@ async fn run_publisher<T: DeserializeOwned + Send + Sync + 'static>(
         };
         if !is_running {
             // The tree cache stopped because the client was closed.
-            return publish_error(&publisher, closed_error(watcher.path().as_path()));
+            return publish_error(&publisher, watcher.closed_error());
         }
     }
 }

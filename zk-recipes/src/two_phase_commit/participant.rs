@@ -23,7 +23,9 @@ use crate::cache::tree_cache::diff::TreeDiff;
 use crate::cache::tree_cache::node::CachedNode;
 use crate::cache::tree_cache::tree::Tree;
 use crate::cache::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher};
-use crate::error::{Error, ErrorKind};
+use crate::error::Error;
+#[cfg(doc)]
+use crate::error::ErrorKind;
 use crate::operation::Operation;
 use crate::stream::Changes;
 use crate::znode::validate_path;
@@ -407,8 +409,7 @@ impl Inbox {
             biased;
             node = timed_out => node,
             is_running = self.watcher.changed() => {
-                let closed = || Error::new(self.watcher.path().as_str(), ErrorKind::Closed);
-                return if is_running { Ok(None) } else { Err(closed()) };
+                return if is_running { Ok(None) } else { Err(self.watcher.closed_error()) };
             }
         };
         self.set_deadline(&node, None);

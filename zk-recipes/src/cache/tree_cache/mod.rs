@@ -326,7 +326,7 @@ impl TreeCacheWatcher {
         (self.connection.state() == ConnectionState::Closed).then(|| self.closed_error())
     }
 
-    fn closed_error(&self) -> Error {
+    pub(crate) fn closed_error(&self) -> Error {
         Error::new(self.path.as_str(), ErrorKind::Closed)
     }
 }
