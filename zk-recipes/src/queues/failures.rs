@@ -4,8 +4,8 @@
 //! existed when a failure occurred reports that failure once. A handle that is created later
 //! reports the failure only if no other handle has reported it yet.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, MutexGuard};
 
 use zk_client::__private::ClientExt as _;
 use zk_client::Client;
@@ -27,14 +27,10 @@ struct State {
 }
 
 impl Failures {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock()
-    }
-
     /// Records a failure for `flush`, and reports it as a background error.
     pub(super) fn record(&self, client: &Client, context: &'static str, error: Error) {
         client.report_background_error(context, error.clone());
-        let mut state = self.state();
+        let mut state = self.0.lock();
         state.count += 1;
         state.latest = Some(error);
     }
@@ -42,7 +38,7 @@ impl Failures {
     pub(super) fn cursor(&self) -> FailureCursor {
         FailureCursor {
             failures: self.clone(),
-            reported: AtomicU64::new(self.state().reported),
+            reported: AtomicU64::new(self.0.lock().reported),
         }
     }
 }
@@ -73,7 +69,7 @@ impl FailureCursor {
     ) -> Result<(), Error> {
         let reported = self.reported.load(Ordering::Relaxed);
         flushed.await?;
-        let mut state = self.failures.state();
+        let mut state = self.failures.0.lock();
         state.reported = state.count;
         self.reported.store(state.count, Ordering::Relaxed);
         match &state.latest {
