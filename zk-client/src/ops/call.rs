@@ -27,7 +27,7 @@ use crate::driver::mailbox::{RawReply, Registration};
 use crate::driver::request_queue::{PendingReply, Permit, Request, TryReserveError};
 use crate::error::{Error, Outcome};
 use crate::metrics::RequestTimer;
-use crate::retry::{RetryBudget, RetryDecision, RetryMode, RetryWhen};
+use crate::retry::{RetryBudget, RetryMode, RetryWhen};
 use crate::view::{SchemaAction, validate_path};
 
 /// A validated path, available in both client and server form.
@@ -223,7 +223,7 @@ impl<'a> Call<'a> {
         let mut maybe_applied = false;
         loop {
             maybe_applied |= self.is_write && error.outcome() != Outcome::NotDone;
-            if let RetryDecision::GiveUp(error) = budget.backoff(error, self.retry_when).await {
+            if let Err(error) = budget.backoff(error, self.retry_when).await {
                 return Err(error.with_earlier_attempts(maybe_applied));
             }
             error = match self.send_once(budget, request).await {

@@ -23,7 +23,7 @@ use super::{join, parents, protected};
 use crate::background_delete::queue::{CleanupGuard, Job};
 use crate::client::Client;
 use crate::error::{Error, Outcome};
-use crate::retry::{RetryBudget, RetryDecision, RetryWhen};
+use crate::retry::{RetryBudget, RetryWhen};
 use crate::view::SchemaAction;
 
 /// The result of a successful create.
@@ -350,12 +350,9 @@ impl<'a> Create<'a> {
                 Ok(Step::Continue) => continue,
                 Err(error) => error,
             };
-            match budget.backoff(error, create.retry_when()).await {
-                RetryDecision::Retry => {}
-                RetryDecision::GiveUp(error) => {
-                    let error = create.into_final_error(error);
-                    return Err(self.client.add_error_hints(error).await);
-                }
+            if let Err(error) = budget.backoff(error, create.retry_when()).await {
+                let error = create.into_final_error(error);
+                return Err(self.client.add_error_hints(error).await);
             }
         }
     }

@@ -14,7 +14,7 @@ use super::future::{InFlight, impl_future, resume};
 use super::watch::{WatchedExists, WatchedGetData};
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Outcome};
-use crate::retry::{RetryBudget, RetryDecision, RetryWhen};
+use crate::retry::{RetryBudget, RetryWhen};
 use crate::view::SchemaAction;
 
 /// A node's data and metadata, read atomically.
@@ -287,14 +287,11 @@ impl<'a> SetData<'a> {
             if maybe_applied && self.idempotent && error.is_bad_version() {
                 return self.check_own_write(&path, &data, &mut budget, error).await;
             }
-            match budget.backoff(error, retry_when).await {
-                RetryDecision::Retry => {}
-                RetryDecision::GiveUp(error) => {
-                    let error = error
-                        .with_earlier_attempts(maybe_applied)
-                        .with_expected_version(self.version);
-                    return Err(self.client.add_error_hints(error).await);
-                }
+            if let Err(error) = budget.backoff(error, retry_when).await {
+                let error = error
+                    .with_earlier_attempts(maybe_applied)
+                    .with_expected_version(self.version);
+                return Err(self.client.add_error_hints(error).await);
             }
         }
     }

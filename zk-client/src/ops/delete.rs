@@ -18,7 +18,7 @@ use super::join;
 use crate::background_delete::queue::{Job, is_retryable};
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Outcome};
-use crate::retry::{RetryBudget, RetryDecision, RetryWhen};
+use crate::retry::{RetryBudget, RetryWhen};
 use crate::view::SchemaAction;
 
 /// The maximum number of times a recursive delete restarts when new children appear. After that, it
@@ -332,9 +332,7 @@ impl<'a> Delete<'a> {
                 return Ok(());
             };
             *maybe_applied |= error.outcome() != Outcome::NotDone;
-            if let RetryDecision::GiveUp(error) = budget.backoff(error, self.retry_when()).await {
-                return Err(error);
-            }
+            budget.backoff(error, self.retry_when()).await?;
         }
     }
 

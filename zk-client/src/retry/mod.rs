@@ -73,4 +73,4 @@ pub use policy::{
     RetryPolicy, RetryUntilElapsed,
 };
 pub use run::Retry;
-pub(crate) use run::{RetryBudget, RetryDecision, RetryMode, RetryWhen};
+pub(crate) use run::{RetryBudget, RetryMode, RetryWhen};

@@ -148,11 +148,8 @@ impl Retry {
                 Err(DeadlineExceeded) => return Err(Error::deadline_exceeded(OpCode::ERROR, None)),
             };
             maybe_applied |= error.outcome() != Outcome::NotDone;
-            match budget.backoff(error, retry_when).await {
-                RetryDecision::Retry => {}
-                RetryDecision::GiveUp(error) => {
-                    return Err(error.with_earlier_attempts(maybe_applied));
-                }
+            if let Err(error) = budget.backoff(error, retry_when).await {
+                return Err(error.with_earlier_attempts(maybe_applied));
             }
         }
     }
@@ -175,14 +172,6 @@ impl Drop for AbortOnDrop {
 
 #[derive(Debug)]
 struct DeadlineExceeded;
-
-#[derive(Debug)]
-pub(crate) enum RetryDecision {
-    /// The backoff has elapsed and the next attempt can start.
-    Retry,
-    /// The error is final and should be returned to the caller.
-    GiveUp(Error),
-}
 
 /// How a client handles transient errors.
 #[derive(Clone, Debug, Default)]
@@ -310,11 +299,14 @@ impl RetryBudget {
         }
     }
 
-    /// Decides whether to retry after `error`.
+    /// Decides whether to retry after `error`, and returns the error if it is final.
     ///
-    /// Before returning `Retry`, this sleeps for the policy's delay and increments the attempt
-    /// count.
-    pub(crate) async fn backoff(&mut self, error: Error, retry_when: RetryWhen) -> RetryDecision {
+    /// Before returning `Ok`, this sleeps for the policy's delay and increments the attempt count.
+    pub(crate) async fn backoff(
+        &mut self,
+        error: Error,
+        retry_when: RetryWhen,
+    ) -> Result<(), Error> {
         let delay = match &self.retries {
             RetryMode::Standard if RetryMode::standard_allows(retry_when, &error) => {
                 RetryMode::standard_delay(self.attempt)
@@ -326,7 +318,7 @@ impl RetryBudget {
             _ => None,
         };
         let Some(delay) = delay else {
-            return RetryDecision::GiveUp(error);
+            return Err(error);
         };
         let wake = Instant::now().checked_add(delay);
         let (Some(wake), true) = (
@@ -335,7 +327,7 @@ impl RetryBudget {
                 .is_none_or(|deadline| wake.is_some_and(|wake| wake < deadline)),
         ) else {
             // The next attempt could not start before the deadline, so fail now.
-            return RetryDecision::GiveUp(error);
+            return Err(error);
         };
         tracing::debug!(
             attempt = self.attempt,
@@ -350,12 +342,12 @@ impl RetryBudget {
                     AbortOnDrop(runtime.spawn(async move { tokio::time::sleep_until(wake).await }));
                 if (&mut timer.0).await.is_err() {
                     // The client's runtime has shut down, so a retry would never be sent.
-                    return RetryDecision::GiveUp(error);
+                    return Err(error);
                 }
             }
         }
         self.attempt = self.attempt.saturating_add(1);
-        RetryDecision::Retry
+        Ok(())
     }
 }
 

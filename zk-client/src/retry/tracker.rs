@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use zk_proto::OpCode;
 
-use super::{RetryDecision, RetryWhen};
+use super::RetryWhen;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::session::SessionState;
@@ -119,7 +119,7 @@ impl RetryTracker {
             };
             let connection_lost = matches!(kind, ErrorKind::ConnectionLost);
             let error = Error::new(OpCode::ERROR, None, kind, Outcome::NotDone);
-            if let RetryDecision::GiveUp(_) = budget.backoff(error, RetryWhen::Always).await {
+            if budget.backoff(error, RetryWhen::Always).await.is_err() {
                 self.connection_lost = connection_lost;
                 return;
             }
