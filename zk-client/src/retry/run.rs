@@ -142,10 +142,9 @@ impl Retry {
         let mut budget = RetryBudget::on_current_runtime(RetryMode::Policy(self.clone()));
         let mut maybe_applied = false;
         loop {
-            let error = match budget.run_until_deadline(attempt().into_future()).await {
-                Ok(Ok(value)) => return Ok(value),
-                Ok(Err(error)) => error,
-                Err(DeadlineExceeded) => return Err(Error::deadline_exceeded(OpCode::ERROR, None)),
+            let error = match budget.run_until_deadline(attempt().into_future()).await? {
+                Ok(value) => return Ok(value),
+                Err(error) => error,
             };
             maybe_applied |= error.outcome() != Outcome::NotDone;
             if let Err(error) = budget.backoff(error, retry_when).await {
@@ -169,9 +168,6 @@ impl Drop for AbortOnDrop {
         self.0.abort();
     }
 }
-
-#[derive(Debug)]
-struct DeadlineExceeded;
 
 /// How a client handles transient errors.
 #[derive(Clone, Debug, Default)]
@@ -287,15 +283,12 @@ impl RetryBudget {
     }
 
     /// Runs one attempt, canceling it at the deadline.
-    async fn run_until_deadline<T>(
-        &self,
-        request: impl Future<Output = T>,
-    ) -> Result<T, DeadlineExceeded> {
+    async fn run_until_deadline<T>(&self, request: impl Future<Output = T>) -> Result<T, Error> {
         match self.deadline() {
             None => Ok(request.await),
             Some(at) => tokio::time::timeout_at(at, request)
                 .await
-                .map_err(|_| DeadlineExceeded),
+                .map_err(|_| Error::deadline_exceeded(OpCode::ERROR, None)),
         }
     }
 
@@ -321,11 +314,8 @@ impl RetryBudget {
             return Err(error);
         };
         let wake = Instant::now().checked_add(delay);
-        let (Some(wake), true) = (
-            wake,
-            self.deadline()
-                .is_none_or(|deadline| wake.is_some_and(|wake| wake < deadline)),
-        ) else {
+        let is_in_time = |wake: &Instant| self.deadline().is_none_or(|deadline| *wake < deadline);
+        let Some(wake) = wake.filter(is_in_time) else {
             // The next attempt could not start before the deadline, so fail now.
             return Err(error);
         };
