@@ -487,7 +487,8 @@ impl Client {
     ///
     /// See [`RetryMode::start_time`](crate::retry::RetryMode::start_time).
     pub(crate) fn retry_budget_since(&self, started_at: Option<Instant>) -> RetryBudget {
-        RetryBudget::new(self.view.retries(), started_at, &self.shared.runtime)
+        let runtime = self.shared.runtime.clone();
+        RetryBudget::new(self.view.retries().clone(), started_at, Some(runtime))
     }
 
     pub(crate) fn view(&self) -> &View {

@@ -139,7 +139,8 @@ impl Retry {
     where
         Fut: IntoFuture<Output = Result<T, Error>>,
     {
-        let mut budget = RetryBudget::on_current_runtime(RetryMode::Policy(self.clone()));
+        let started_at = Some(Instant::now());
+        let mut budget = RetryBudget::new(RetryMode::Policy(self.clone()), started_at, None);
         let mut maybe_applied = false;
         loop {
             let error = match budget.run_until_deadline(attempt().into_future()).await? {
@@ -252,25 +253,18 @@ pub(crate) struct RetryBudget {
 }
 
 impl RetryBudget {
-    /// Creates a budget whose backoff timers run on `runtime`. `started_at` comes from
-    /// [`RetryMode::start_time`].
-    pub(crate) fn new(retries: &RetryMode, started_at: Option<Instant>, runtime: &Handle) -> Self {
+    /// Creates a budget whose backoff timers run on `runtime`, or else on the caller's runtime.
+    /// `started_at` comes from [`RetryMode::start_time`].
+    pub(crate) fn new(
+        retries: RetryMode,
+        started_at: Option<Instant>,
+        runtime: Option<Handle>,
+    ) -> Self {
         Self {
-            retries: retries.clone(),
+            retries,
             started_at,
             attempt: 0,
-            runtime: Some(runtime.clone()),
-        }
-    }
-
-    /// Creates a budget for an operation that starts now. Its backoff timers run on the caller's
-    /// runtime.
-    fn on_current_runtime(retries: RetryMode) -> Self {
-        Self {
-            started_at: retries.start_time(),
-            retries,
-            attempt: 0,
-            runtime: None,
+            runtime,
         }
     }
 
