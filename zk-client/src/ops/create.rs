@@ -438,11 +438,7 @@ impl<'b> CreateOperation<'b> {
     }
 
     fn retry_when(&self) -> RetryWhen {
-        if self.id.is_some() || self.is_idempotent() {
-            RetryWhen::Always
-        } else {
-            RetryWhen::IfNotDone
-        }
+        RetryWhen::for_write(self.id.is_some() || self.is_idempotent())
     }
 
     /// Returns whether this create is idempotent.

@@ -260,11 +260,7 @@ impl<'a> SetData<'a> {
         resume!(self);
         let path = ViewPath::new(self.client, OpCode::SET_DATA, Cow::Borrowed(&*self.path))?;
         let mut budget = self.client.retry_budget();
-        let retry_when = if self.idempotent {
-            RetryWhen::Always
-        } else {
-            RetryWhen::IfNotDone
-        };
+        let retry_when = RetryWhen::for_write(self.idempotent);
         let call = Call::new(self.client, OpCode::SET_DATA, Some(&path));
         path.check_schema(
             self.client,

@@ -285,11 +285,7 @@ impl<'a> Delete<'a> {
     }
 
     fn retry_when(&self) -> RetryWhen {
-        if self.idempotent {
-            RetryWhen::Always
-        } else {
-            RetryWhen::IfNotDone
-        }
+        RetryWhen::for_write(self.idempotent)
     }
 
     fn checks_identity(&self) -> bool {

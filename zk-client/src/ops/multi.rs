@@ -319,11 +319,7 @@ impl<'c> Multi<'c> {
         let request = MultiRequest { ops: requests };
         // A multi that contains only checks has no side effects, so it is always safe to retry.
         let has_writes = ops.iter().any(|op| !matches!(op.kind, OpKind::Check));
-        let retry_when = if has_writes {
-            RetryWhen::IfNotDone
-        } else {
-            RetryWhen::Always
-        };
+        let retry_when = RetryWhen::for_write(!has_writes);
         let call = Call::new(client, OpCode::MULTI, None).retry_when(retry_when);
         let reply = call.send(&request).await.map_err(request_error)?;
         let response: MultiResponse<'_> = reply.decode("MultiResponse").map_err(request_error)?;

@@ -24,6 +24,14 @@ pub(crate) enum RetryWhen {
 }
 
 impl RetryWhen {
+    /// Returns the rule for a write, which depends on whether the write is safe to repeat.
+    pub(crate) fn for_write(is_idempotent: bool) -> Self {
+        match is_idempotent {
+            true => Self::Always,
+            false => Self::IfNotDone,
+        }
+    }
+
     /// Returns whether `error` may be retried. The policy can still decide to give up.
     ///
     /// This implements the rules in the [module documentation](super). It does not cover the cases
