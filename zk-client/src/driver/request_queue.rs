@@ -19,7 +19,7 @@ use std::sync::{Arc, MutexGuard};
 use std::task::{Context, Poll, Waker};
 
 use bytes::BytesMut;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, TryAcquireError};
 use zk_proto::jute::Encode;
 use zk_proto::session::Secret;
 use zk_proto::{OpCode, SessionId};
@@ -146,26 +146,14 @@ pub(crate) fn request_channel(capacity: usize) -> (RequestSender, RequestReceive
 #[derive(Debug)]
 pub(crate) struct RequestSender(Arc<RequestQueue>);
 
-/// The error returned by [`RequestSender::try_reserve`].
-#[derive(Debug, PartialEq)]
-pub(crate) enum TryReserveError {
-    /// The queue is full. Use [`RequestSender::reserve`] to wait for capacity.
-    Full,
-    /// The queue is closed.
-    Closed,
-}
-
 /// A permit to enqueue one command.
 pub(crate) type Permit<'a> = tokio::sync::SemaphorePermit<'a>;
 
 impl RequestSender {
     /// Tries to reserve capacity for one command without waiting. Callers that are already waiting
     /// for capacity take priority.
-    pub(crate) fn try_reserve(&self) -> Result<Permit<'_>, TryReserveError> {
-        self.0.permits.try_acquire().map_err(|error| match error {
-            tokio::sync::TryAcquireError::NoPermits => TryReserveError::Full,
-            tokio::sync::TryAcquireError::Closed => TryReserveError::Closed,
-        })
+    pub(crate) fn try_reserve(&self) -> Result<Permit<'_>, TryAcquireError> {
+        self.0.permits.try_acquire()
     }
 
     /// Waits until there is room for one command. Callers are served in the order in which their
@@ -526,7 +514,7 @@ mod tests {
         assert!(poll(|cx| reserving.as_mut().poll(cx)).is_pending());
         assert_eq!(drain(&mut receiver).len(), 1);
         // The freed permit goes to the waiting caller, so `try_reserve` cannot take it.
-        assert_eq!(sender.try_reserve().err(), Some(TryReserveError::Full));
+        assert_eq!(sender.try_reserve().err(), Some(TryAcquireError::NoPermits));
         assert!(reserving.await.is_some());
         drop(pending);
     }

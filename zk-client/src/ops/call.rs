@@ -13,6 +13,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, Waker, ready};
 
 use bytes::BytesMut;
+use tokio::sync::TryAcquireError;
 use tokio::task::coop;
 use tokio::time::Instant;
 use tracing::{Instrument, Span};
@@ -24,7 +25,7 @@ use super::BoxFuture;
 use crate::client::Client;
 use crate::core::WatchKind;
 use crate::driver::mailbox::{RawReply, Registration};
-use crate::driver::request_queue::{PendingReply, Permit, Request, TryReserveError};
+use crate::driver::request_queue::{PendingReply, Permit, Request};
 use crate::error::{Error, Outcome};
 use crate::metrics::RequestTimer;
 use crate::retry::{RetryBudget, RetryMode, RetryWhen};
@@ -423,10 +424,10 @@ impl<'a, 's, R: Encode> Attempt<'a, 's, R> {
                             self.state = self.submit(permit, loss_count, cx.waker())?;
                             return Poll::Pending;
                         }
-                        Err(TryReserveError::Full) => {
+                        Err(TryAcquireError::NoPermits) => {
                             AttemptState::AwaitingPermit(Box::pin(queue.reserve()), loss_count)
                         }
-                        Err(TryReserveError::Closed) => {
+                        Err(TryAcquireError::Closed) => {
                             // A loop of requests on a closed client must not starve the runtime.
                             ready!(coop::poll_proceed(cx)).made_progress();
                             return Poll::Ready(Err(self.terminated_error()));
