@@ -14,8 +14,8 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, MutexGuard};
 use std::task::{Context, Poll, Waker};
 
 use bytes::BytesMut;
@@ -118,12 +118,6 @@ struct RequestQueue {
     abandoned: AtomicUsize,
 }
 
-impl RequestQueue {
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock()
-    }
-}
-
 /// Creates a queue that holds up to `capacity` requests.
 pub(crate) fn request_channel(capacity: usize) -> (RequestSender, RequestReceiver) {
     let queue = Arc::new(RequestQueue {
@@ -196,7 +190,7 @@ impl RequestSender {
         waker: &Waker,
         command: impl FnOnce(&mut BytesMut) -> Command,
     ) -> Option<PendingReply<'_>> {
-        let mut inner = self.0.lock();
+        let mut inner = self.0.inner.lock();
         if inner.closed {
             return None;
         }
@@ -219,7 +213,7 @@ impl RequestSender {
 
 impl Drop for RequestSender {
     fn drop(&mut self) {
-        let mut inner = self.0.lock();
+        let mut inner = self.0.inner.lock();
         inner.sender_dropped = true;
         let task = inner.task.take();
         drop(inner);
@@ -244,7 +238,7 @@ impl PendingReply<'_> {
         let Some(slot_id) = self.slot_id else {
             return Poll::Ready(None);
         };
-        let mut inner = self.queue.lock();
+        let mut inner = self.queue.inner.lock();
         if let SlotState::Waiting(waker) = &mut inner.slots[index(slot_id)] {
             waker.clone_from(cx.waker());
             return Poll::Pending;
@@ -260,7 +254,7 @@ impl PendingReply<'_> {
 impl Drop for PendingReply<'_> {
     fn drop(&mut self) {
         let Some(slot_id) = self.slot_id else { return };
-        let mut inner = self.queue.lock();
+        let mut inner = self.queue.inner.lock();
         let state = &inner.slots[index(slot_id)];
         let previous = if matches!(state, SlotState::Waiting(_)) {
             self.queue.abandoned.fetch_add(1, Ordering::Relaxed);
@@ -288,7 +282,7 @@ impl ReplyTo for ReplySlot {
         self.queue.as_ref().is_some_and(|queue| {
             queue.abandoned.load(Ordering::Relaxed) > 0
                 && matches!(
-                    queue.lock().slots[index(self.slot_id)],
+                    queue.inner.lock().slots[index(self.slot_id)],
                     SlotState::Abandoned
                 )
         })
@@ -304,7 +298,7 @@ impl Drop for ReplySlot {
 }
 
 fn drop_slot(queue: &RequestQueue, slot_id: u32) {
-    let mut inner = queue.lock();
+    let mut inner = queue.inner.lock();
     let previous = std::mem::replace(&mut inner.slots[index(slot_id)], SlotState::Dropped);
     if matches!(previous, SlotState::Abandoned) {
         queue.abandoned.fetch_sub(1, Ordering::Relaxed);
@@ -354,7 +348,7 @@ impl RequestReceiver {
         if self.bytes.capacity() > MAX_RETAINED_BUFFER_BYTES {
             self.bytes = BytesMut::new();
         }
-        let mut inner = self.queue.lock();
+        let mut inner = self.queue.inner.lock();
         if inner.commands.is_empty() {
             return on_empty(&mut inner);
         }
@@ -385,7 +379,7 @@ impl RequestReceiver {
 
     /// Closes the queue to new commands. Commands that are already queued can still be received.
     pub(crate) fn close(&mut self) {
-        self.queue.lock().closed = true;
+        self.queue.inner.lock().closed = true;
         self.queue.permits.close();
     }
 
@@ -394,7 +388,7 @@ impl RequestReceiver {
         if replies.is_empty() {
             return;
         }
-        let mut inner = self.queue.lock();
+        let mut inner = self.queue.inner.lock();
         for (mut slot, result) in replies.drain(..) {
             slot.queue = None;
             let state = &mut inner.slots[index(slot.slot_id)];
@@ -503,7 +497,7 @@ mod tests {
             }
         }
         drop((first, second));
-        assert_eq!(sender.0.lock().free.len(), 2);
+        assert_eq!(sender.0.inner.lock().free.len(), 2);
     }
 
     #[tokio::test]
@@ -537,11 +531,11 @@ mod tests {
             .collect();
         receiver.send_replies(&mut replies);
         drop(dropped_after_reply);
-        assert_eq!(sender.0.lock().free.len(), 3);
+        assert_eq!(sender.0.inner.lock().free.len(), 3);
         assert_eq!(sender.0.abandoned.load(Ordering::Relaxed), 0);
         // Freed slots are reused.
         let reused = submit_text(&sender, "d").unwrap();
-        assert_eq!(sender.0.lock().slots.len(), 3);
+        assert_eq!(sender.0.inner.lock().slots.len(), 3);
         drop(reused);
     }
 
