@@ -6,12 +6,10 @@
 use std::collections::VecDeque;
 
 use bytes::BytesMut;
-use zk_proto::frame::{begin_frame, end_frame};
-use zk_proto::jute::Encode;
-use zk_proto::session::{AuthPacket, RequestHeader, Secret};
+use zk_proto::session::{AuthPacket, Secret};
 use zk_proto::{OpCode, Xid};
 
-use super::encode::HEADER_BYTES;
+use super::encode::{HEADER_BYTES, encode_frame};
 
 #[derive(Debug)]
 struct Credential<S> {
@@ -85,19 +83,12 @@ impl<S> Credentials<S> {
 
     fn write_packet(&mut self, index: usize, out: &mut BytesMut) {
         let credential = &self.entries[index];
-        let mark = begin_frame(out);
-        RequestHeader {
-            xid: Xid::AUTH,
-            op: OpCode::AUTH,
-        }
-        .encode(out);
-        AuthPacket {
+        let packet = AuthPacket {
             auth_type: 0,
             scheme: credential.scheme.as_str().into(),
             auth: credential.auth.clone(),
-        }
-        .encode(out);
-        end_frame(out, mark);
+        };
+        encode_frame(out, Xid::AUTH, OpCode::AUTH, &packet);
         self.in_flight.push_back(index);
     }
 

@@ -1,6 +1,9 @@
 //! Encoding of request frames.
 
 use bytes::BytesMut;
+use zk_proto::frame::{begin_frame, end_frame};
+use zk_proto::jute::Encode;
+use zk_proto::session::RequestHeader;
 use zk_proto::{OpCode, Xid};
 
 /// Writes a request frame and returns its size, excluding the length prefix.
@@ -19,6 +22,16 @@ pub(crate) fn write_frame(out: &mut BytesMut, xid: Xid, op: OpCode, body: &[u8])
     out.extend_from_slice(&head);
     out.extend_from_slice(body);
     bytes
+}
+
+/// Like [`write_frame`], for a body that is not encoded yet.
+pub(crate) fn encode_frame(out: &mut BytesMut, xid: Xid, op: OpCode, body: &impl Encode) -> usize {
+    let mark = begin_frame(out);
+    let start = out.len();
+    RequestHeader { xid, op }.encode(out);
+    body.encode(out);
+    end_frame(out, mark);
+    out.len() - start
 }
 
 /// The size of a request header: the xid and the opcode.

@@ -6,12 +6,11 @@
 
 use std::collections::VecDeque;
 
-use bytes::{BufMut, BytesMut};
-use zk_proto::frame::{begin_frame, end_frame};
+use bytes::BytesMut;
 use zk_proto::jute::Encode;
 use zk_proto::{OpCode, Xid};
 
-use super::encode::write_frame;
+use super::encode::{encode_frame, write_frame};
 use super::event::{EphemeralChange, Submission, Time, WatchKind};
 
 /// The reason a request was sent. This determines how the reply is handled.
@@ -171,12 +170,7 @@ impl<S> InFlight<S> {
         out: &mut BytesMut,
     ) {
         let xid = self.take_xid();
-        let mark = begin_frame(out);
-        let start = out.len();
-        write_header(out, xid, op);
-        body.encode(out);
-        end_frame(out, mark);
-        let bytes = out.len() - start;
+        let bytes = encode_frame(out, xid, op, body);
         self.sent.push_back(SentRequest {
             xid,
             op,
@@ -226,11 +220,6 @@ impl<S> InFlight<S> {
         self.unsent = remaining.into();
         taken
     }
-}
-
-fn write_header(out: &mut BytesMut, xid: Xid, op: OpCode) {
-    out.put_i32(xid.0);
-    out.put_i32(op.0);
 }
 
 /// A snapshot of the unconfirmed safety deadlines, taken when a request is sent.

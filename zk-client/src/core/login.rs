@@ -8,11 +8,10 @@
 use std::fmt;
 
 use bytes::{Bytes, BytesMut};
-use zk_proto::jute::Encode as _;
 use zk_proto::session::SaslRequest;
 use zk_proto::{OpCode, Xid};
 
-use super::encode::write_frame;
+use super::encode::encode_frame;
 use super::handshake::Attached;
 
 #[derive(Debug)]
@@ -58,10 +57,9 @@ impl SaslLogin {
     }
 
     pub(super) fn send(&mut self, token: Vec<u8>, out: &mut BytesMut) {
-        let (token, mut body) = (Bytes::from(token).into(), BytesMut::new());
-        SaslRequest { token }.encode(&mut body);
+        let token = Bytes::from(token).into();
         self.round += 1;
-        write_frame(out, Xid(self.round), OpCode::SASL, &body);
+        encode_frame(out, Xid(self.round), OpCode::SASL, &SaslRequest { token });
     }
 }
 
