@@ -36,3 +36,12 @@ pub(crate) fn encode_frame(out: &mut BytesMut, xid: Xid, op: OpCode, body: &impl
 
 /// The size of a request header: the xid and the opcode.
 pub(crate) const HEADER_BYTES: usize = 8;
+
+/// A request body that is empty or already encoded.
+pub(crate) struct RawBody(pub(crate) &'static [u8]);
+
+impl Encode for RawBody {
+    fn encode(&self, out: &mut BytesMut) {
+        out.extend_from_slice(self.0);
+    }
+}

@@ -89,6 +89,7 @@ pub(crate) use self::login::{LoginError, SaslLogin};
 use attempts::{ConnectAttempts, FailureReason};
 use auth::Credentials;
 use capabilities::Capabilities;
+pub(crate) use encode::RawBody;
 use ephemerals::Ephemerals;
 pub(crate) use event::{
     Input, Output, ReplyTo, ServerReply, SessionEvent, Submission, Time, WatchKind, Watcher,

@@ -26,11 +26,12 @@
 
 use std::collections::VecDeque;
 
-use bytes::{Bytes, BytesMut};
-use zk_proto::jute::{Decode, Encode, Reader};
+use bytes::Bytes;
+use zk_proto::jute::{Decode, Reader};
 use zk_proto::session::{MultiHeader, QUORUM_HEARTBEAT};
 use zk_proto::{ErrorCode, OpCode};
 
+use super::encode::RawBody;
 use super::event::{ReplyTo, Time};
 use super::inflight::{Purpose, Stamp};
 use super::{Phase, SessionCore};
@@ -193,14 +194,6 @@ pub(super) fn proves_commit(op: OpCode, err: ErrorCode, body: &Bytes) -> bool {
     }
 }
 
-struct Heartbeat;
-
-impl Encode for Heartbeat {
-    fn encode(&self, out: &mut BytesMut) {
-        out.extend_from_slice(QUORUM_HEARTBEAT);
-    }
-}
-
 impl<S: ReplyTo> SessionCore<S> {
     /// Returns whether the client is connected to a read-write server. Such a server believes that
     /// it is part of a quorum.
@@ -281,7 +274,8 @@ impl<S: ReplyTo> SessionCore<S> {
             return;
         }
         let (requests, out) = (&mut self.requests, &mut self.out);
-        requests.send_internal(now, OpCode::MULTI, &Heartbeat, Purpose::Heartbeat, out);
+        let body = RawBody(QUORUM_HEARTBEAT);
+        requests.send_internal(now, OpCode::MULTI, &body, Purpose::Heartbeat, out);
         self.requests
             .stamp_last(self.evidence.stamp(now), Vec::new());
         self.evidence.heartbeat_sent = Some(now);

@@ -6,11 +6,11 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use bytes::BytesMut;
 use zk_proto::{ErrorCode, OpCode, Zxid};
 
 use super::attempts::FailureReason;
 use super::capabilities::KEEPER_REASON;
+use super::encode::RawBody;
 use super::ephemerals::Ephemerals;
 use super::event::{EndReason, Output, ReplyTo, Submission, Time, is_write};
 use super::inflight::{Purpose, SentRequest};
@@ -59,7 +59,8 @@ impl<S: ReplyTo> SessionCore<S> {
 
     pub(super) fn send_close(&mut self, now: Time) {
         let (requests, out) = (&mut self.requests, &mut self.out);
-        requests.send_internal(now, OpCode::CLOSE_SESSION, &EmptyBody, Purpose::Close, out);
+        let body = RawBody(&[]);
+        requests.send_internal(now, OpCode::CLOSE_SESSION, &body, Purpose::Close, out);
     }
 
     /// Cleans up after a connection is closed by either side, and schedules the next connection
@@ -301,11 +302,4 @@ impl<S: ReplyTo> SessionCore<S> {
 fn has_writes<S>(sent: &VecDeque<SentRequest<S>>) -> bool {
     sent.iter()
         .any(|sent| matches!(sent.purpose, Purpose::User(_)) && is_write(sent.op))
-}
-
-/// The body of a `closeSession` request.
-struct EmptyBody;
-
-impl zk_proto::jute::Encode for EmptyBody {
-    fn encode(&self, _out: &mut BytesMut) {}
 }

@@ -7,12 +7,13 @@ use zk_proto::session::{
 };
 use zk_proto::{ErrorCode, OpCode, ZPathBuf, session};
 
-use super::call::{Call, NoBody, ViewPath};
+use super::call::{Call, ViewPath};
 use super::data::NodeData;
 use super::error_hints::await_reply;
 use super::future::{InFlight, impl_future, resume};
 use super::path::IntoPath;
 use crate::client::Client;
+use crate::core::RawBody;
 use crate::error::Error;
 
 /// Path of the ensemble configuration node. The chroot does not apply to it.
@@ -166,7 +167,7 @@ impl Client {
     #[doc(alias = "whoAmI")]
     pub async fn who_am_i(&self) -> Result<Vec<Identity>, Error> {
         let reply = Call::read(self, OpCode::WHO_AM_I, None)
-            .send(&NoBody)
+            .send(&RawBody(&[]))
             .await?;
         let WhoAmIResponse { client_info } = reply.decode("WhoAmIResponse")?;
         let identity = |scheme: &str, user: &str| Identity {

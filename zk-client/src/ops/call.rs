@@ -12,7 +12,6 @@ use std::borrow::Cow;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker, ready};
 
-use bytes::BytesMut;
 use tokio::sync::TryAcquireError;
 use tokio::task::coop;
 use tokio::time::Instant;
@@ -125,13 +124,6 @@ impl<'p> ViewPath<'p> {
             watch: false,
         }
     }
-}
-
-/// An empty request body.
-pub(crate) struct NoBody;
-
-impl Encode for NoBody {
-    fn encode(&self, _out: &mut BytesMut) {}
 }
 
 /// A request that can be sent and retried.
