@@ -221,14 +221,9 @@ impl<S: ReplyTo> SessionCore<S> {
         out: &mut BytesMut,
     ) {
         for (batch, persistent) in batches {
+            let purpose = Purpose::WatchMaintenance;
             if persistent {
-                requests.send_internal(
-                    now,
-                    OpCode::SET_WATCHES2,
-                    &batch,
-                    Purpose::WatchMaintenance,
-                    out,
-                );
+                requests.send_internal(now, OpCode::SET_WATCHES2, &batch, purpose, out);
             } else {
                 let batch = SetWatches {
                     relative_zxid: batch.relative_zxid,
@@ -236,13 +231,7 @@ impl<S: ReplyTo> SessionCore<S> {
                     exist_watches: batch.exist_watches,
                     child_watches: batch.child_watches,
                 };
-                requests.send_internal(
-                    now,
-                    OpCode::SET_WATCHES,
-                    &batch,
-                    Purpose::WatchMaintenance,
-                    out,
-                );
+                requests.send_internal(now, OpCode::SET_WATCHES, &batch, purpose, out);
             }
         }
     }
