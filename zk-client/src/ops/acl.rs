@@ -10,7 +10,7 @@ use zk_proto::{Acl, OpCode, Stat};
 use super::call::{ANY_VERSION, Call, ViewPath};
 use super::create_options::CreateOptionsError;
 use super::error_hints::await_reply;
-use super::future::{InFlight, impl_future, resume};
+use super::future::{InFlight, impl_future, read_builder, resume};
 use crate::client::Client;
 use crate::error::Error;
 
@@ -25,25 +25,13 @@ pub struct AclList {
     pub stat: Stat,
 }
 
-/// Builder for reading a node's ACL, created by [`Client::get_acl`].
-#[derive(Debug)]
-#[must_use = "a read does nothing until it is awaited"]
-#[doc(alias = "GetACLBuilder")]
-pub struct GetAcl<'a> {
-    client: &'a Client,
-    path: Cow<'a, str>,
-    in_flight: InFlight<'a, AclList>,
+read_builder! {
+    /// Builder for reading a node's ACL, created by [`Client::get_acl`].
+    #[doc(alias = "GetACLBuilder")]
+    GetAcl => AclList
 }
 
 impl<'a> GetAcl<'a> {
-    pub(super) fn new(client: &'a Client, path: Cow<'a, str>) -> Self {
-        Self {
-            client,
-            path,
-            in_flight: InFlight::Idle,
-        }
-    }
-
     /// Returns the node's ACL and metadata.
     ///
     /// # Errors
@@ -66,8 +54,6 @@ impl<'a> GetAcl<'a> {
         })
     }
 }
-
-impl_future!(GetAcl { path } => AclList);
 
 /// Builder for replacing a node's ACL, created by [`Client::set_acl`].
 ///

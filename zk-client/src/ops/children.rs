@@ -10,7 +10,7 @@ use zk_proto::{OpCode, Stat};
 
 use super::call::{Call, Reply, ViewPath};
 use super::error_hints::await_reply;
-use super::future::{InFlight, impl_future, resume};
+use super::future::{InFlight, impl_future, read_builder, resume};
 use super::watch::WatchedGetChildren;
 use crate::client::Client;
 use crate::error::Error;
@@ -46,40 +46,28 @@ pub(super) fn decode_names(reply: &Reply<'_>) -> Result<Vec<String>, Error> {
     Children::from_reply(reply).map(|children| children.names)
 }
 
-/// Builder for listing a node's children, created by [`Client::get_children`].
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let server = zk_server_lite::ZkServer::start().await?;
-/// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// # client.create("/workers", "").await?;
-/// let (children, changed) = client.get_children("/workers").watch().await?;
-/// assert!(children.names.is_empty());
-///
-/// client.create("/workers/a", "").await?;
-/// changed.await; // a child was created or deleted
-/// assert_eq!(client.get_children("/workers").await?.names, ["a"]);
-/// # Ok(()) }
-/// ```
-#[derive(Debug)]
-#[must_use = "a read does nothing until it is awaited"]
-#[doc(alias = "GetChildrenBuilder")]
-pub struct GetChildren<'a> {
-    client: &'a Client,
-    path: Cow<'a, str>,
-    in_flight: InFlight<'a, Children>,
+read_builder! {
+    /// Builder for listing a node's children, created by [`Client::get_children`].
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = zk_server_lite::ZkServer::start().await?;
+    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
+    /// # client.create("/workers", "").await?;
+    /// let (children, changed) = client.get_children("/workers").watch().await?;
+    /// assert!(children.names.is_empty());
+    ///
+    /// client.create("/workers/a", "").await?;
+    /// changed.await; // a child was created or deleted
+    /// assert_eq!(client.get_children("/workers").await?.names, ["a"]);
+    /// # Ok(()) }
+    /// ```
+    #[doc(alias = "GetChildrenBuilder")]
+    GetChildren => Children
 }
 
 impl<'a> GetChildren<'a> {
-    pub(super) fn new(client: &'a Client, path: Cow<'a, str>) -> Self {
-        Self {
-            client,
-            path,
-            in_flight: InFlight::Idle,
-        }
-    }
-
     /// Sets a one-shot watch that fires when a child is created or deleted, or the node is deleted.
     ///
     /// No watch is set if the node does not exist.
@@ -115,5 +103,3 @@ impl<'a> GetChildren<'a> {
         Ok(Children { names, stat })
     }
 }
-
-impl_future!(GetChildren { path } => Children);

@@ -10,7 +10,7 @@ use zk_proto::{OpCode, Stat};
 
 use super::call::{ANY_VERSION, Call, Reply, ViewPath};
 use super::error_hints::await_reply;
-use super::future::{InFlight, impl_future, resume};
+use super::future::{InFlight, impl_future, read_builder, resume};
 use super::watch::{WatchedExists, WatchedGetData};
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Outcome};
@@ -51,40 +51,28 @@ impl NodeData {
     }
 }
 
-/// Builder for checking whether a node exists, created by [`Client::exists`].
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let server = zk_server_lite::ZkServer::start().await?;
-/// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// let (stat, changed) = client.exists("/config").watch().await?;
-/// assert!(stat.is_none());
-///
-/// client.create("/config", "on").await?;
-/// changed.await; // the node was created
-/// let stat = client.exists("/config").await?.expect("the node was just created");
-/// assert_eq!(stat.version, 0);
-/// # Ok(()) }
-/// ```
-#[derive(Debug)]
-#[must_use = "a read does nothing until it is awaited"]
-#[doc(alias = "ExistsBuilder")]
-pub struct Exists<'a> {
-    client: &'a Client,
-    path: Cow<'a, str>,
-    in_flight: InFlight<'a, Option<Stat>>,
+read_builder! {
+    /// Builder for checking whether a node exists, created by [`Client::exists`].
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = zk_server_lite::ZkServer::start().await?;
+    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
+    /// let (stat, changed) = client.exists("/config").watch().await?;
+    /// assert!(stat.is_none());
+    ///
+    /// client.create("/config", "on").await?;
+    /// changed.await; // the node was created
+    /// let stat = client.exists("/config").await?.expect("the node was just created");
+    /// assert_eq!(stat.version, 0);
+    /// # Ok(()) }
+    /// ```
+    #[doc(alias = "ExistsBuilder")]
+    Exists => Option<Stat>
 }
 
 impl<'a> Exists<'a> {
-    pub(super) fn new(client: &'a Client, path: Cow<'a, str>) -> Self {
-        Self {
-            client,
-            path,
-            in_flight: InFlight::Idle,
-        }
-    }
-
     /// Sets a one-shot watch that fires when the node is created or deleted, or its data is set.
     ///
     /// The watch is set even if the node does not exist. If the node might never be created, prefer
@@ -118,42 +106,28 @@ impl<'a> Exists<'a> {
     }
 }
 
-impl_future!(Exists { path } => Option<Stat>);
-
-/// Builder for reading a node's data, created by [`Client::get_data`].
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let server = zk_server_lite::ZkServer::start().await?;
-/// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// # client.create("/config", "on").await?;
-/// let (node, changed) = client.get_data("/config").watch().await?;
-/// assert_eq!((&node.data[..], node.stat.version), (&b"on"[..], 0));
-///
-/// client.set_data("/config", "off").await?;
-/// changed.await; // the data was set, or the node was deleted
-/// assert_eq!(&client.get_data("/config").await?.data[..], b"off");
-/// # Ok(()) }
-/// ```
-#[derive(Debug)]
-#[must_use = "a read does nothing until it is awaited"]
-#[doc(alias = "GetDataBuilder")]
-pub struct GetData<'a> {
-    client: &'a Client,
-    path: Cow<'a, str>,
-    in_flight: InFlight<'a, NodeData>,
+read_builder! {
+    /// Builder for reading a node's data, created by [`Client::get_data`].
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = zk_server_lite::ZkServer::start().await?;
+    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
+    /// # client.create("/config", "on").await?;
+    /// let (node, changed) = client.get_data("/config").watch().await?;
+    /// assert_eq!((&node.data[..], node.stat.version), (&b"on"[..], 0));
+    ///
+    /// client.set_data("/config", "off").await?;
+    /// changed.await; // the data was set, or the node was deleted
+    /// assert_eq!(&client.get_data("/config").await?.data[..], b"off");
+    /// # Ok(()) }
+    /// ```
+    #[doc(alias = "GetDataBuilder")]
+    GetData => NodeData
 }
 
 impl<'a> GetData<'a> {
-    pub(super) fn new(client: &'a Client, path: Cow<'a, str>) -> Self {
-        Self {
-            client,
-            path,
-            in_flight: InFlight::Idle,
-        }
-    }
-
     /// Sets a one-shot watch that fires when the node's data is set or the node is deleted.
     ///
     /// No watch is set if the node does not exist.
@@ -183,8 +157,6 @@ impl<'a> GetData<'a> {
         node.decoded_for(self.client, path.client_path())
     }
 }
-
-impl_future!(GetData { path } => NodeData);
 
 /// Builder for replacing a node's data, created by [`Client::set_data`].
 ///

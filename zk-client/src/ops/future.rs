@@ -88,6 +88,29 @@ macro_rules! impl_future {
 }
 pub(super) use impl_future;
 
+/// Declares a builder for a read whose only argument is the path, and implements `Future` for it.
+macro_rules! read_builder {
+    ($(#[$doc:meta])* $name:ident => $output:ty) => {
+        $(#[$doc])*
+        #[derive(Debug)]
+        #[must_use = "a read does nothing until it is awaited"]
+        pub struct $name<'a> {
+            client: &'a Client,
+            path: Cow<'a, str>,
+            in_flight: InFlight<'a, $output>,
+        }
+
+        impl<'a> $name<'a> {
+            pub(super) fn new(client: &'a Client, path: Cow<'a, str>) -> Self {
+                Self { client, path, in_flight: InFlight::Idle }
+            }
+        }
+
+        impl_future!($name { path } => $output);
+    };
+}
+pub(super) use read_builder;
+
 /// Makes `send` finish the operation if the builder was already polled, instead of sending it
 /// again.
 macro_rules! resume {

@@ -15,7 +15,7 @@ use super::call::{Call, Reply, ViewPath};
 use super::children::Children;
 use super::data::NodeData;
 use super::error_hints::await_reply;
-use super::future::{InFlight, impl_future, resume};
+use super::future::{InFlight, impl_future, read_builder, resume};
 use super::path::IntoPath;
 use crate::client::Client;
 use crate::core::WatchKind;
@@ -23,36 +23,17 @@ use crate::error::Error;
 use crate::view::SchemaAction;
 use crate::watch::{OneshotWatch, PersistentWatch};
 
-macro_rules! watched {
-    ($(#[$doc:meta])* $name:ident => $output:ty) => {
-        $(#[$doc])*
-        #[derive(Debug)]
-        #[must_use = "a read does nothing until it is awaited"]
-        pub struct $name<'a> {
-            client: &'a Client,
-            path: Cow<'a, str>,
-            in_flight: InFlight<'a, $output>,
-        }
-
-        impl<'a> $name<'a> {
-            pub(super) fn new(client: &'a Client, path: Cow<'a, str>) -> Self {
-                Self { client, path, in_flight: InFlight::Idle }
-            }
-        }
-    };
-}
-
-watched! {
+read_builder! {
     /// An `exists` request that also sets a watch, created by
     /// [`Exists::watch`](super::Exists::watch).
     WatchedExists => (Option<Stat>, OneshotWatch)
 }
-watched! {
+read_builder! {
     /// A `get_data` request that also sets a watch, created by
     /// [`GetData::watch`](super::GetData::watch).
     WatchedGetData => (NodeData, OneshotWatch)
 }
-watched! {
+read_builder! {
     /// A `get_children` request that also sets a watch, created by
     /// [`GetChildren::watch`](super::GetChildren::watch).
     WatchedGetChildren => (Children, OneshotWatch)
@@ -103,8 +84,6 @@ impl WatchedExists<'_> {
     }
 }
 
-impl_future!(WatchedExists { path } => (Option<Stat>, OneshotWatch));
-
 impl WatchedGetData<'_> {
     /// Returns the node's data and metadata, along with the watch.
     ///
@@ -125,8 +104,6 @@ impl WatchedGetData<'_> {
     }
 }
 
-impl_future!(WatchedGetData { path } => (NodeData, OneshotWatch));
-
 impl WatchedGetChildren<'_> {
     /// Returns the child names and the node's metadata, along with the watch.
     ///
@@ -146,8 +123,6 @@ impl WatchedGetChildren<'_> {
         .await
     }
 }
-
-impl_future!(WatchedGetChildren { path } => (Children, OneshotWatch));
 
 /// Builder for a persistent watch, created by [`Client::watch`].
 ///
