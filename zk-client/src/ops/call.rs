@@ -42,7 +42,7 @@ pub(crate) struct ViewPath<'p> {
 
 impl<'p> ViewPath<'p> {
     pub(crate) fn new(client: &Client, op: OpCode, path: Cow<'p, str>) -> Result<Self, Error> {
-        Self::validate(client, op, path, false)
+        Self::for_create(client, op, path, CreateMode::Persistent)
     }
 
     /// Validates the path of a node to create. For a sequential node, the path is checked as if a
@@ -53,15 +53,7 @@ impl<'p> ViewPath<'p> {
         path: Cow<'p, str>,
         mode: CreateMode,
     ) -> Result<Self, Error> {
-        Self::validate(client, op, path, mode.is_sequential())
-    }
-
-    fn validate(
-        client: &Client,
-        op: OpCode,
-        path: Cow<'p, str>,
-        sequential: bool,
-    ) -> Result<Self, Error> {
+        let sequential = mode.is_sequential();
         validate_path(&path, sequential).map_err(|error| Error::bad_path(op, error))?;
         Ok(Self {
             server_path: client.view().server_path(path, sequential),
@@ -257,13 +249,15 @@ impl<'a> Call<'a> {
         );
         let attempt = Attempt::new(self, request);
         // Fast path: without a span or a deadline, the attempt does not need to be boxed.
-        if span.is_disabled() && deadline.is_none() {
-            return CallFuture {
-                inner: CallFutureInner::Inline(attempt),
-                retry_state: None,
-            };
+        let inner = if span.is_disabled() && deadline.is_none() {
+            CallFutureInner::Inline(attempt)
+        } else {
+            CallFutureInner::Boxed(Box::pin(instrumented_attempt(attempt, deadline, span)))
+        };
+        CallFuture {
+            inner,
+            retry_state: None,
         }
-        CallFuture::boxed(instrumented_attempt(attempt, deadline, span))
     }
 }
 
@@ -307,15 +301,6 @@ pub(crate) struct CallFuture<'a, 's, R> {
 enum CallFutureInner<'a, 's, R> {
     Inline(Attempt<'a, 's, R>),
     Boxed(BoxFuture<'s, Result<Reply<'a>, Error>>),
-}
-
-impl<'a, 's, R> CallFuture<'a, 's, R> {
-    fn boxed(future: impl Future<Output = Result<Reply<'a>, Error>> + Send + 's) -> Self {
-        Self {
-            inner: CallFutureInner::Boxed(Box::pin(future)),
-            retry_state: None,
-        }
-    }
 }
 
 impl<'a: 's, 's, R: Encode + Sync> Future for CallFuture<'a, 's, R> {
