@@ -14,7 +14,9 @@ use zk_proto::{Acl, CreateMode, OpCode};
 use crate::view::View;
 
 /// The mode, TTL and ACL of a node to create.
-#[derive(Clone, Debug, PartialEq, Eq)]
+///
+/// As in Curator, the default is a persistent node with an open ACL, unless the view has an ACL.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CreateOptions {
     pub(super) mode: CreateMode,
     /// The TTL, which is rounded up to whole milliseconds when sent.
@@ -30,15 +32,6 @@ impl From<CreateMode> for CreateOptions {
             ttl: None,
             acl: None,
         }
-    }
-}
-
-impl Default for CreateOptions {
-    /// Returns the same defaults as Curator: a persistent node with an open ACL.
-    ///
-    /// If the [view](crate::Client::with_acl) has an ACL, that ACL is used instead.
-    fn default() -> Self {
-        Self::from(CreateMode::Persistent)
     }
 }
 
