@@ -170,11 +170,7 @@ async fn attempt(client: &Client, job: &Job) -> Result<(), Error> {
         } => {
             let pinned = pinned_session.map(|session| client.with_session(session));
             let delete = pinned.as_ref().unwrap_or(client).delete(path);
-            let deleted = delete
-                .version(*version)
-                .for_job(identity.as_ref())
-                .send()
-                .await;
+            let deleted = delete.for_job(*version, identity.as_ref()).send().await;
             ignore_pinned_expiry(deleted, pinned.is_some())
         }
         Job::DeleteRecursive {
@@ -186,11 +182,7 @@ async fn attempt(client: &Client, job: &Job) -> Result<(), Error> {
         } => {
             let client = client.with_view(View::clone(view));
             let delete = client.delete(path).with_children().batch(*batch);
-            let deleted = delete
-                .version(*version)
-                .for_job(identity.as_ref())
-                .send()
-                .await;
+            let deleted = delete.for_job(*version, identity.as_ref()).send().await;
             ignore_pinned_expiry(deleted, view.pinned_session().is_some())
         }
         Job::DeleteProtected {

@@ -114,12 +114,8 @@ impl<'a> Delete<'a> {
     /// ZooKeeper cannot check this atomically, so every attempt syncs and reads the node first. If
     /// the node is replaced between that read and the delete, the replacement is deleted. If the
     /// node's ACL forbids the read, the node is deleted without the check.
-    pub fn czxid(self, czxid: Zxid) -> Self {
-        self.with_identity(Arc::new(czxid.into()))
-    }
-
-    pub(crate) fn with_identity(mut self, identity: NodeIdentity) -> Self {
-        self.identity = identity;
+    pub fn czxid(mut self, czxid: Zxid) -> Self {
+        self.identity = Arc::new(czxid.into());
         self
     }
 
@@ -296,10 +292,10 @@ impl<'a> Delete<'a> {
     /// Configures this delete for use by the background worker.
     ///
     /// Pass `None` as `identity` to skip the czxid check for a node with a unique name.
-    pub(crate) fn for_job(mut self, identity: Option<&NodeIdentity>) -> Self {
+    pub(crate) fn for_job(mut self, version: i32, identity: Option<&NodeIdentity>) -> Self {
         self.unique_name = identity.is_none();
-        self.with_identity(identity.cloned().unwrap_or_default())
-            .idempotent()
+        self.identity = identity.cloned().unwrap_or_default();
+        self.version(version).idempotent()
     }
 
     /// Deletes the node, checking its czxid before every attempt.
