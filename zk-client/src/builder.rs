@@ -34,13 +34,13 @@ use crate::error::{Error, ErrorKind, Outcome};
 use crate::error_context::ErrorContext;
 use crate::health::SessionMonitor;
 use crate::hosts::ensemble;
-use crate::hosts::list::ServerList;
 use crate::hosts::{ConnectString, Host};
 use crate::liveness::Liveness;
 use crate::ops::{BoxFuture, IntoData};
 use crate::retry::{Retry, RetryMode};
 use crate::security::{ConfigError, SaslConfig};
 use crate::session::{SessionState, StateHistory};
+use crate::sync::Mutex;
 use crate::view::View;
 
 /// The default session timeout. This and the default connection timeout are the same as in Curator.
@@ -732,7 +732,7 @@ impl ClientBuilder {
             monitor: Arc::clone(&monitor),
             #[cfg(feature = "gzip")]
             max_reply_bytes: config.max_reply_bytes,
-            servers: ServerList::new(Arc::clone(&hosts)),
+            servers: Mutex::new(Arc::clone(&hosts)),
             connection_timeout: self.connection_timeout,
             listeners: ErrorListeners::default(),
             runtime: dedicated_thread

@@ -24,11 +24,12 @@ use crate::driver::request_queue::RequestSender;
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::error_context::ErrorContext;
 use crate::health::SessionMonitor;
-use crate::hosts::list::ServerList;
+use crate::hosts::Host;
 use crate::liveness::{Liveness, read_consistent};
 use crate::ops::{BoxFuture, IntoData};
 use crate::retry::RetryBudget;
 use crate::session::{SessionState, StateChanges, StateHistory};
+use crate::sync::Mutex;
 use crate::view::View;
 
 /// A handle to a ZooKeeper session.
@@ -130,6 +131,7 @@ pub struct Client {
 pub(crate) struct Shared {
     pub(crate) extensions: Extensions,
     pub(crate) request_queue: RequestSender,
+    /// The channel for control messages, which bypass the request queue.
     pub(crate) control: mpsc::UnboundedSender<Control>,
     pub(crate) delete_queue: DeleteQueue,
     pub(crate) states: watch::Receiver<StateHistory>,
@@ -141,7 +143,8 @@ pub(crate) struct Shared {
     pub(crate) connection_timeout: Duration,
     #[cfg(feature = "gzip")]
     pub(crate) max_reply_bytes: usize,
-    pub(crate) servers: ServerList,
+    /// The current server list. The session task keeps its own copy.
+    pub(crate) servers: Mutex<Arc<[Host]>>,
     pub(crate) listeners: ErrorListeners,
     /// The runtime that runs the session task.
     pub(crate) runtime: Handle,
@@ -431,17 +434,8 @@ impl Client {
         &self.shared.error_context
     }
 
-    pub(crate) fn servers(&self) -> &ServerList {
-        &self.shared.servers
-    }
-
     pub(crate) fn listeners(&self) -> &ErrorListeners {
         &self.shared.listeners
-    }
-
-    /// Returns the channel for control messages, which bypass the request queue.
-    pub(crate) fn control(&self) -> &mpsc::UnboundedSender<Control> {
-        &self.shared.control
     }
 
     pub(crate) fn request_queue(&self) -> &RequestSender {

@@ -3,6 +3,7 @@
 //! `core::rebalance` decides whether the client moves to another server after an update.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use zk_proto::SessionId;
@@ -28,7 +29,7 @@ impl Client {
     /// updates the list from the ensemble configuration.
     #[doc(alias("getCurrentConnectionString", "getConnectionString"))]
     pub fn hosts(&self) -> Vec<Host> {
-        self.servers().current().to_vec()
+        self.shared().servers.lock().to_vec()
     }
 
     /// Replaces the server list without ending the session.
@@ -79,12 +80,18 @@ impl Client {
                 hosts.remove(index);
             }
         }
-        self.servers().replace(hosts, |hosts| {
-            let names: Vec<_> = hosts.iter().map(Host::to_string).collect();
-            tracing::info!(hosts = names.join(","), "server list updated");
-            // Fails only if the client is closed.
-            let _ = self.control().send(Control::UpdateHosts(hosts));
-        });
+        // Keep the lock until the update is sent, so that concurrent updates arrive in order.
+        let mut current = self.shared().servers.lock();
+        // Compare as sets; the order is irrelevant.
+        if hosts.len() == current.len() && hosts.iter().all(|host| current.contains(host)) {
+            return;
+        }
+        *current = hosts.into();
+        let names: Vec<_> = current.iter().map(Host::to_string).collect();
+        tracing::info!(hosts = names.join(","), "server list updated");
+        let update = Control::UpdateHosts(Arc::clone(&current));
+        // Fails only if the client is closed.
+        let _ = self.shared().control.send(update);
     }
 }
 

@@ -1,7 +1,6 @@
 //! Connect string parsing and the server list. Host names are not resolved here.
 
 pub(crate) mod ensemble;
-pub(crate) mod list;
 
 use std::fmt;
 use std::net::Ipv6Addr;
