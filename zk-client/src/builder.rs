@@ -26,8 +26,6 @@ use crate::driver::publisher::Publisher;
 use crate::driver::request_queue::request_channel;
 use crate::driver::sasl::Sasl;
 use crate::driver::stream::{Transport, time_is_paused};
-#[cfg(feature = "rustls-no-provider")]
-use crate::driver::tls::Tls;
 use crate::driver::transport::Connector;
 use crate::driver::{Driver, DriverChannels};
 use crate::error::{Error, ErrorKind, Outcome};
@@ -515,7 +513,7 @@ impl ClientBuilder {
     #[cfg(feature = "rustls-no-provider")]
     #[doc(alias("secureClientPort", "zookeeper.client.secure"))]
     pub fn tls(mut self, config: impl Into<Arc<tokio_rustls::rustls::ClientConfig>>) -> Self {
-        self.connector = Connector::Tls(Tls::new(config.into()));
+        self.connector = Connector::Tls(config.into());
         self
     }
 

@@ -16,31 +16,21 @@ use zk_auth::tls::{Side, explain};
 use super::stream::{Stream, connect_tcp};
 use crate::hosts::Host;
 
-/// The TLS connector shared by all connections of a client.
-#[derive(Clone)]
-pub(crate) struct Tls(TlsConnector);
-
-impl Tls {
-    pub(crate) fn new(config: Arc<ClientConfig>) -> Self {
-        Self(config.into())
-    }
-
-    /// Connects to `host` and verifies its certificate against the name in the connect string.
-    pub(crate) async fn open(
-        self,
-        host: Host,
-        timeout: Duration,
-        first_address: usize,
-    ) -> io::Result<Stream> {
-        let name = ServerName::try_from(host.name.clone()).map_err(|_| {
-            let text = format!("{:?} is not a valid TLS server name", host.name);
-            io::Error::new(io::ErrorKind::InvalidInput, text)
-        })?;
-        let stream = connect_tcp(host, timeout, first_address).await?;
-        match self.0.connect(name, stream).await {
-            Ok(stream) => Ok(Stream::Custom(Box::new(TlsTransport(stream)))),
-            Err(error) => Err(explain_tls_error(error)),
-        }
+/// Connects to `host` and verifies its certificate against the name in the connect string.
+pub(crate) async fn connect_tls(
+    config: Arc<ClientConfig>,
+    host: Host,
+    timeout: Duration,
+    first_address: usize,
+) -> io::Result<Stream> {
+    let name = ServerName::try_from(host.name.clone()).map_err(|_| {
+        let text = format!("{:?} is not a valid TLS server name", host.name);
+        io::Error::new(io::ErrorKind::InvalidInput, text)
+    })?;
+    let stream = connect_tcp(host, timeout, first_address).await?;
+    match TlsConnector::from(config).connect(name, stream).await {
+        Ok(stream) => Ok(Stream::Custom(Box::new(TlsTransport(stream)))),
+        Err(error) => Err(explain_tls_error(error)),
     }
 }
 

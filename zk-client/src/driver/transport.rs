@@ -10,7 +10,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::stream::{Stream, Transport, connect_tcp};
 #[cfg(feature = "rustls-no-provider")]
-use super::tls::Tls;
+use super::tls::connect_tls;
 use crate::hosts::Host;
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
@@ -22,7 +22,7 @@ type ConnectFuture = Pin<Box<dyn Future<Output = io::Result<Stream>> + Send>>;
 pub(crate) enum Connector {
     Tcp,
     #[cfg(feature = "rustls-no-provider")]
-    Tls(Tls),
+    Tls(Arc<tokio_rustls::rustls::ClientConfig>),
     Custom(Arc<dyn Fn(Host) -> ConnectFuture + Send + Sync>),
 }
 
@@ -60,7 +60,7 @@ impl Connector {
         match self {
             Self::Tcp => Box::pin(connect_tcp(host, timeout, first_address)),
             #[cfg(feature = "rustls-no-provider")]
-            Self::Tls(tls) => Box::pin(tls.clone().open(host, timeout, first_address)),
+            Self::Tls(tls) => Box::pin(connect_tls(tls.clone(), host, timeout, first_address)),
             Self::Custom(connect) => connect(host),
         }
     }
