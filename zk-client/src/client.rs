@@ -163,6 +163,16 @@ impl WeakClient {
         let shared = self.0.upgrade()?;
         Some(Client::new(shared, View::default()))
     }
+
+    /// Waits for a connection, and returns the later state changes and the client.
+    ///
+    /// No `Client` is held while waiting, or the session would stay open after the application
+    /// drops its last handle.
+    pub(crate) async fn connected(&self) -> Option<(StateChanges, Client)> {
+        let mut states = self.upgrade()?.state_changes();
+        states.wait_for(|state| state.is_connected()).await?;
+        Some((states, self.upgrade()?))
+    }
 }
 
 impl Client {

@@ -84,20 +84,7 @@ async fn run_job(mut pending: PendingJob, client: WeakClient) {
     let mut failures = 0u32;
     let (mut refusals, mut refused_in) = (0u32, None);
     while let Some(job) = &pending.job {
-        let mut states = match client.upgrade() {
-            Some(client) => client.state_changes(),
-            None => return,
-        };
-        // Do not hold a strong reference while waiting for a connection. Otherwise, a disconnected
-        // client would not shut down when its last handle is dropped.
-        if states
-            .wait_for(|state| state.is_connected())
-            .await
-            .is_none()
-        {
-            return;
-        }
-        let Some(strong) = client.upgrade() else {
+        let Some((mut states, strong)) = client.connected().await else {
             return;
         };
         let bare = strong.bare_view();

@@ -213,16 +213,7 @@ pub(crate) async fn follow(client: WeakClient) {
     let mut seen = SeenConfigs::default();
     let backoff = BoundedExponentialBackoff::new(BASE_BACKOFF, MAX_BACKOFF, u32::MAX);
     let mut failures = 0u32;
-    loop {
-        let Some(mut states) = client.upgrade().map(|client| client.state_changes()) else {
-            return;
-        };
-        // Don't hold a `Client` while waiting, or the session would stay open after the application
-        // drops its last handle.
-        let connected = states.wait_for(|state| state.is_connected()).await;
-        let (Some(_), Some(strong)) = (connected, client.upgrade()) else {
-            return;
-        };
+    while let Some((mut states, strong)) = client.connected().await {
         let read = tokio::select! {
             biased;
             // A `Client` upgraded from a `WeakClient` has no chroot, so `CONFIG_PATH` can be used
