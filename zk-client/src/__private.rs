@@ -25,7 +25,7 @@ use crate::retry::RetryMode;
 pub use crate::retry::tracker::RetryTracker;
 use crate::sync::Mutex;
 use crate::view::View;
-use crate::{BackgroundError, Client, Error, EventKind, Outcome, SessionState, WatchedEvent};
+use crate::{BackgroundError, Client, Error, EventKind, Outcome, WatchedEvent};
 
 /// State that recipes share through a client: at most one value of each type.
 pub(crate) type Extensions = Mutex<BTreeMap<TypeId, Arc<dyn Any + Send + Sync>>>;
@@ -165,12 +165,7 @@ impl ClientExt for Client {
 
     fn healthy_for(&self) -> Duration {
         match self.with_state(Liveness::healthy_for) {
-            (
-                SessionState::Connected {
-                    read_only: false, ..
-                },
-                remaining,
-            ) => remaining,
+            (state, remaining) if state.is_writable() => remaining,
             _ => Duration::ZERO,
         }
     }

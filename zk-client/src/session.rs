@@ -79,6 +79,11 @@ impl SessionState {
         matches!(self, Self::Connected { .. })
     }
 
+    /// Returns true if the client is connected to a read-write server.
+    pub(crate) fn is_writable(&self) -> bool {
+        matches!(self, Self::Connected { read_only, .. } if !read_only)
+    }
+
     /// Returns the session id if the session is or may still be alive.
     #[must_use]
     pub fn session_id(&self) -> Option<SessionId> {

@@ -58,7 +58,7 @@ impl RetryTracker {
         // The session task publishes the state before it increments the count. Reading them in the
         // opposite order cannot miss a connection.
         let connections = client.shared().liveness.connection_count();
-        let is_connected = is_writable(&client.shared().states.borrow().latest());
+        let is_connected = client.shared().states.borrow().latest().is_writable();
         Self {
             client: client.clone(),
             started_at: Instant::now(),
@@ -89,11 +89,11 @@ impl RetryTracker {
         let connection_timeout = self.client.shared().connection_timeout;
         let mut budget = self.client.retry_budget_since(Some(self.started_at));
         let mut changes = self.client.state_changes();
-        let mut is_connected = changes.next().await.as_ref().is_some_and(is_writable);
+        let mut is_connected = changes.next().await.is_some_and(|it| it.is_writable());
         let (mut connected_at, mut attempt_timeout) = (self.started_at, connection_timeout);
         loop {
             let kind = if is_connected {
-                let state = changes.wait_for(|state| !is_writable(state)).await;
+                let state = changes.wait_for(|state| !state.is_writable()).await;
                 if state.as_ref().is_none_or(is_terminal) {
                     break;
                 }
@@ -103,9 +103,9 @@ impl RetryTracker {
                 is_connected = false;
                 ErrorKind::ConnectionLost
             } else {
-                let connected = changes.wait_for(|state| is_writable(state) || is_terminal(state));
+                let connected = changes.wait_for(|state| state.is_writable() || is_terminal(state));
                 match tokio::time::timeout(attempt_timeout, connected).await {
-                    Ok(Some(state)) if is_writable(&state) => {
+                    Ok(Some(state)) if state.is_writable() => {
                         (is_connected, connected_at) = (true, Instant::now());
                         attempt_timeout = connection_timeout;
                         continue;
@@ -150,23 +150,13 @@ impl RetryTracker {
         };
         let kind = match unreachable {
             _ if self.connection_lost => ErrorKind::ConnectionLost,
-            Ok(kind) if !is_writable(&self.client.state()) => kind,
+            Ok(kind) if !self.client.state().is_writable() => kind,
             _ => ErrorKind::DeadlineExceeded,
         };
         let error =
             Error::new(OpCode::ERROR, None, kind, outcome).with_method("operation abandoned");
         self.client.shared().monitor.add_io_cause(error)
     }
-}
-
-fn is_writable(state: &SessionState) -> bool {
-    matches!(
-        state,
-        SessionState::Connected {
-            read_only: false,
-            ..
-        }
-    )
 }
 
 fn is_terminal(state: &SessionState) -> bool {
