@@ -59,16 +59,9 @@ pub(crate) struct View {
 
 impl View {
     pub(crate) fn from_chroot(chroot: ZPath<'_>) -> Self {
-        let root = if chroot.is_root() {
-            String::new()
-        } else {
-            chroot.as_str().to_owned()
-        };
-        Self {
-            chroot_len: root.len(),
-            root,
-            ..Self::default()
-        }
+        let mut view = Self::default().with_namespace(chroot);
+        view.chroot_len = view.root.len();
+        view
     }
 
     /// Returns the full root (chroot plus namespace), or `/` if there is none.
