@@ -147,7 +147,7 @@ impl ClientExt for Client {
         self.delete_queue().push(Job::Delete {
             path: path.into_owned(),
             version,
-            pinned_session: self.view().pinned_session(),
+            pinned_session: self.view().pinned_session,
             identity: Some(czxid.map_or_else(NodeIdentity::default, |it| Arc::new(it.into()))),
         });
     }

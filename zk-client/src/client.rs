@@ -257,7 +257,7 @@ impl Client {
     /// before the first read, and check it on every write.
     pub fn safe_for(&self) -> Duration {
         let (state, safe) = self.with_state(Liveness::safe_for);
-        match (state.session_id(), self.view.pinned_session()) {
+        match (state.session_id(), self.view.pinned_session) {
             (Some(current), pinned) if pinned.is_none_or(|pinned| pinned == current) => safe,
             _ => Duration::ZERO,
         }
@@ -435,11 +435,6 @@ impl Client {
         }
     }
 
-    #[cfg(feature = "gzip")]
-    pub(crate) fn max_reply_bytes(&self) -> usize {
-        self.shared.max_reply_bytes
-    }
-
     pub(crate) fn error_context(&self) -> &ErrorContext {
         &self.shared.error_context
     }
@@ -484,7 +479,7 @@ impl Client {
 
     /// Creates a retry budget for an operation that is starting now.
     pub(crate) fn retry_budget(&self) -> RetryBudget {
-        self.retry_budget_since(self.view.retries().start_time())
+        self.retry_budget_since(self.view.retries.start_time())
     }
 
     /// Creates a retry budget for an operation that started at `started_at`.
@@ -492,7 +487,7 @@ impl Client {
     /// See [`RetryMode::start_time`](crate::retry::RetryMode::start_time).
     pub(crate) fn retry_budget_since(&self, started_at: Option<Instant>) -> RetryBudget {
         let runtime = self.shared.runtime.clone();
-        RetryBudget::new(self.view.retries().clone(), started_at, Some(runtime))
+        RetryBudget::new(self.view.retries.clone(), started_at, Some(runtime))
     }
 
     pub(crate) fn view(&self) -> &View {

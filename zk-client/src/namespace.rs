@@ -243,7 +243,7 @@ impl Client {
     ))]
     pub fn with_gzip(&self) -> Self {
         self.with_view(View {
-            gzip: Some(self.max_reply_bytes()),
+            gzip: Some(self.shared().max_reply_bytes),
             ..self.view().clone()
         })
     }

@@ -81,18 +81,6 @@ impl View {
         }
     }
 
-    pub(crate) fn root_len(&self) -> usize {
-        self.root.len()
-    }
-
-    pub(crate) fn retries(&self) -> &RetryMode {
-        &self.retries
-    }
-
-    pub(crate) fn pinned_session(&self) -> Option<SessionId> {
-        self.pinned_session
-    }
-
     pub(crate) fn with_retries(self, retries: RetryMode) -> Self {
         Self { retries, ..self }
     }

@@ -170,7 +170,7 @@ async fn attempt(client: &Client, job: &Job) -> Result<(), Error> {
             let client = client.with_view(View::clone(view));
             let delete = client.delete(path).with_children().batch(*batch);
             let deleted = delete.for_job(*version, identity.as_ref()).send().await;
-            ignore_pinned_expiry(deleted, view.pinned_session().is_some())
+            ignore_pinned_expiry(deleted, view.pinned_session.is_some())
         }
         Job::DeleteProtected {
             parent,

@@ -57,7 +57,7 @@ impl<'p> ViewPath<'p> {
         validate_path(&path, sequential).map_err(|error| Error::bad_path(op, error))?;
         Ok(Self {
             server_path: client.view().server_path(path, sequential),
-            root_len: client.view().root_len(),
+            root_len: client.view().root.len(),
         })
     }
 
@@ -172,7 +172,7 @@ impl<'a> Call<'a> {
     where
         'a: 's,
     {
-        let retries = self.client.view().retries();
+        let retries = &self.client.view().retries;
         if matches!(retries, RetryMode::Off) {
             return self.attempt(None, request);
         }
@@ -373,7 +373,7 @@ impl<'a, 's, R: Encode> Attempt<'a, 's, R> {
             op: self.call.op,
             watch,
             loss_count,
-            pinned_session: self.call.client.view().pinned_session(),
+            pinned_session: self.call.client.view().pinned_session,
         };
         self.call
             .client

@@ -275,7 +275,7 @@ impl<'a> Delete<'a> {
         Job::Delete {
             path: path.server_path().to_owned(),
             version: self.version,
-            pinned_session: view.pinned_session(),
+            pinned_session: view.pinned_session,
             identity,
         }
     }

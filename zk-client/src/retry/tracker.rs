@@ -79,7 +79,7 @@ impl RetryTracker {
     ///
     /// Dropping the future resets the attempt count, but not the deadline.
     pub async fn exhausted(&mut self) {
-        match self.client.view().retries().deadline(Some(self.started_at)) {
+        match self.client.view().retries.deadline(Some(self.started_at)) {
             Some(deadline) => drop(tokio::time::timeout_at(deadline, self.count_failures()).await),
             None => self.count_failures().await,
         }
