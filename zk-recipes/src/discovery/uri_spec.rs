@@ -54,24 +54,17 @@ impl UriSpec {
                 parts.push(Part { value, variable });
             }
         };
-        let mut segments = text.split('{');
-        // The literal text before the first variable.
-        let mut rest = segments.next().unwrap_or_default();
-        for segment in segments {
-            let (variable, literal) = segment
-                .split_once('}')
-                .ok_or_else(|| unbalanced_braces_error(text))?;
-            push(rest, false);
+        for (index, segment) in text.split('{').enumerate() {
+            // Every segment but the first starts with a variable.
+            let split = match index {
+                0 => Some(("", segment)),
+                _ => segment.split_once('}'),
+            };
+            let split = split.filter(|(_, literal)| !literal.contains('}'));
+            let (variable, literal) = split.ok_or_else(|| unbalanced_braces_error(text))?;
             push(variable.trim(), true);
-            rest = literal;
-            if rest.contains('}') {
-                return Err(unbalanced_braces_error(text));
-            }
+            push(literal, false);
         }
-        if rest.contains('}') {
-            return Err(unbalanced_braces_error(text));
-        }
-        push(rest, false);
         Ok(Self { parts })
     }
 
@@ -164,7 +157,7 @@ mod tests {
         assert_eq!(spec.expand(value).unwrap(), "AxB{}");
         assert_eq!(spec.to_string(), "{a}x{b}{[}{]}{unknown}");
         assert_eq!(UriSpec::new("").unwrap(), UriSpec::default());
-        for text in ["{a", "a}", "{a{b}}", "{a}b}", "}{"] {
+        for text in ["{a", "a}", "{a{b}}", "{a}b}", "}{", "a}b{c}"] {
             let error = UriSpec::new(text).unwrap_err().to_string();
             assert!(error.contains("unbalanced braces"), "{text}: {error}");
         }
