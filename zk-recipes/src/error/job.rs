@@ -39,6 +39,8 @@ pub enum JobError {
     },
 }
 
+impl std::error::Error for JobError {}
+
 impl fmt::Display for JobError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
