@@ -11,8 +11,6 @@ use zk_proto::session::SessionPassword;
 use zk_proto::{SessionId, ZPath, ZPathBuf, Zxid};
 
 use crate::background_delete::queue::Job;
-#[cfg(feature = "unstable-internals")]
-pub use crate::builder::BuilderExt;
 pub use crate::builder::open_address;
 #[cfg(feature = "config")]
 pub use crate::config::parse_duration;
@@ -39,6 +37,17 @@ pub fn gap_event(path: ZPathBuf) -> WatchedEvent {
 /// Replaces the outcome of a request that was one step of a larger operation.
 pub fn with_outcome(error: Error, outcome: Outcome) -> Error {
     error.with_outcome(outcome)
+}
+
+/// The options of `ClientBuilder` that make tests reproducible.
+#[cfg(feature = "unstable-internals")]
+pub trait BuilderExt {
+    /// Reconnects without the random delay.
+    fn without_reconnect_jitter(self) -> Self;
+
+    /// Seeds the order in which hosts are tried and the reconnect delays. By default both are
+    /// random, which spreads clients across the servers.
+    fn seed(self, seed: u64) -> Self;
 }
 
 /// The internal methods of [`Client`].

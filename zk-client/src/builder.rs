@@ -814,19 +814,8 @@ pub async fn open_address(
     }
 }
 
-/// The options of [`ClientBuilder`] that make tests reproducible.
 #[cfg(feature = "unstable-internals")]
-pub trait BuilderExt {
-    /// Reconnects without the random delay.
-    fn without_reconnect_jitter(self) -> Self;
-
-    /// Seeds the order in which hosts are tried and the reconnect delays. By default both are
-    /// random, which spreads clients across the servers.
-    fn seed(self, seed: u64) -> Self;
-}
-
-#[cfg(feature = "unstable-internals")]
-impl BuilderExt for ClientBuilder {
+impl crate::__private::BuilderExt for ClientBuilder {
     fn without_reconnect_jitter(mut self) -> Self {
         self.reconnect_jitter = Duration::ZERO;
         self
