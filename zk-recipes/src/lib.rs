@@ -142,9 +142,10 @@
 //!   opens a new session, and a new `acquire` starts at the back of the queue.
 //!
 //! The client cannot stop work in a paused process or on a blocked thread, recall a request that
-//! the work has sent, or detect that its clock runs slow. In those cases only the protected resource
-//! can distinguish the old holder from the new one. Record the [fencing token](guard::FencingToken)
-//! there before the first read, and make every write conditional on it.
+//! the work has sent, or detect that its clock runs slow. In those cases only the protected
+//! resource can distinguish the old holder from the new one. Record the [fencing
+//! token](guard::FencingToken) there before the first read, and make every write conditional on
+//! it.
 //!
 //! # Cancellation
 //!

@@ -151,8 +151,8 @@ impl LeaderSelectorHandle {
     ///
     /// A selector stops when it is shut down, when the election fails, or after a term if it does
     /// not requeue. Once a shutdown has started, this waits no longer than
-    /// [`shutdown`](Self::shutdown) does. As with [`LeaderSelector::run`], a slow or refused release
-    /// never replaces the job's result.
+    /// [`shutdown`](Self::shutdown) does. As with [`LeaderSelector::run`], a slow or refused
+    /// release never replaces the job's result.
     ///
     /// # Errors
     ///

@@ -98,7 +98,8 @@ impl Bank {
              END $$;
              CREATE TRIGGER stall BEFORE UPDATE OF balance ON accounts
                  FOR EACH {level} EXECUTE FUNCTION stall();
-             CREATE TRIGGER stall BEFORE UPDATE ON summary FOR EACH {level} EXECUTE FUNCTION stall();
+             CREATE TRIGGER stall BEFORE UPDATE ON summary
+                 FOR EACH {level} EXECUTE FUNCTION stall();
 
              CREATE TABLE history (number serial, balance bigint);
              CREATE FUNCTION record() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
