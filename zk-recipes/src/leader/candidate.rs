@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use zk_client::__private::ClientExt as _;
 
 use super::active_term::ActiveTerm;
-use super::state::{CandidateEvent, CandidateState, LeaderState, ReportedState, Term};
+use super::state::{CandidateState, LeaderState, ReportedState, Term};
 use super::term_end::TermEnd;
 use crate::contender::wait_queue::WaitQueue;
 use crate::contender::{Acquisition, Contender};
@@ -113,11 +113,10 @@ impl Candidate {
         Error::new(self.queue.path.as_str(), ErrorKind::Election(error))
     }
 
-    /// Applies `event` to the state and returns the leadership guard to release, if any.
-    pub(super) fn apply(&self, event: CandidateEvent<Guard>) -> Option<Guard> {
+    /// Moves to `next`, unless closed, and returns the leadership guard to release, if any.
+    pub(super) fn apply(&self, next: CandidateState<Guard>) -> Option<Guard> {
         let mut released = None;
-        self.state
-            .send_modify(|state| released = state.apply(event));
+        self.state.send_modify(|state| released = state.apply(next));
         released
     }
 
@@ -141,7 +140,7 @@ impl Candidate {
                 Ok(Some(guard)) => {
                     self.on_joined();
                     let (weak, watcher) = (guard.downgrade(), guard.watcher());
-                    if self.apply(CandidateEvent::Elected(guard)).is_some() {
+                    if self.apply(CandidateState::Leading(guard)).is_some() {
                         // The candidate was closed in the meantime, so the term never starts.
                         return Err(AttemptError::Closed);
                     }
@@ -178,7 +177,7 @@ impl Candidate {
             if !self.has_joined.load(Ordering::Relaxed) {
                 *self.join_error.lock() = Some(error);
             }
-            drop(self.apply(CandidateEvent::Enqueuing));
+            drop(self.apply(CandidateState::Enqueuing));
             if let Err(AttemptError::Request(error)) = acquisition.delete_node().await {
                 refusal = Some(error);
             }
@@ -196,12 +195,12 @@ impl Candidate {
         acquisition: &mut Acquisition,
         timeout: &WaitTimeout,
     ) -> Result<Option<Guard>, AttemptError> {
-        drop(self.apply(CandidateEvent::Enqueuing));
+        drop(self.apply(CandidateState::Enqueuing));
         acquisition.enqueue().await?;
         let is_waiting = |contender: &&Contender| contender.position() > 0;
         if let Some(contender) = acquisition.contender().filter(is_waiting) {
             self.on_joined();
-            drop(self.apply(CandidateEvent::Queued(contender.path().as_str().to_owned())));
+            drop(self.apply(CandidateState::Queued(contender.path().as_str().to_owned())));
         }
         let acquired = acquisition.acquire_once(timeout).await?;
         let latch = (self.recipe == Recipe::Latch).then(|| Arc::downgrade(self) as Weak<dyn Latch>);
@@ -320,7 +319,7 @@ impl Latch for Candidate {
             {
                 self.step_down.send_replace(Some((term, TermEnd::Resigned)));
                 guard.resign();
-                own = state.apply(CandidateEvent::Enqueuing);
+                own = state.apply(CandidateState::Enqueuing);
             }
             own.is_some()
         });

@@ -15,7 +15,7 @@ use zk_client::{Client, IntoPath};
 use super::LeaderState;
 use super::active_term::ActiveTerm;
 use super::candidate::{Candidate, Recipe, candidate, release};
-use super::state::{CandidateEvent, CandidateState};
+use super::state::CandidateState;
 use super::term_end::TermEnd;
 use crate::contender::Acquisition;
 use crate::contender::order::{LATCH_NAME, QueueRules, Role};
@@ -379,7 +379,7 @@ impl LeaderLatch {
     /// Like [`close`](Self::close), but lets a term continue under its guards, as a drop does.
     #[cfg(feature = "blocking")]
     pub(crate) fn leave(&self) -> impl Future {
-        drop(self.candidate.apply(CandidateEvent::Closed(None)));
+        drop(self.candidate.apply(CandidateState::Closed(None)));
         self.closer.close()
     }
 }
@@ -389,7 +389,7 @@ impl Closer {
         {
             // Lock first, so that the task cannot see the new state before the guard is stored.
             let mut unreleased = self.unreleased.lock();
-            if let Some(guard) = self.candidate.apply(CandidateEvent::Closed(None)) {
+            if let Some(guard) = self.candidate.apply(CandidateState::Closed(None)) {
                 *unreleased = guard.into_last();
             }
         }
@@ -405,7 +405,7 @@ impl Closer {
 
 impl Drop for Closer {
     fn drop(&mut self) {
-        drop(self.candidate.apply(CandidateEvent::Closed(None)));
+        drop(self.candidate.apply(CandidateState::Closed(None)));
         drop(self.unreleased.lock().take());
     }
 }
@@ -474,7 +474,7 @@ impl LatchTask {
             let context = "leader latch failed; leaving the election";
             queue.client.report_background_error(context, error.clone());
         }
-        drop(self.candidate.apply(CandidateEvent::Closed(Some(error))));
+        drop(self.candidate.apply(CandidateState::Closed(Some(error))));
     }
 
     async fn leave(&self, acquisition: Acquisition) -> Result<(), Error> {
@@ -489,7 +489,7 @@ impl LatchTask {
 impl Drop for LatchTask {
     fn drop(&mut self) {
         let error = Error::lost(self.candidate.queue.path(), LossReason::RuntimeShutdown);
-        drop(self.candidate.apply(CandidateEvent::Closed(Some(error))));
+        drop(self.candidate.apply(CandidateState::Closed(Some(error))));
         drop(self.unreleased.lock().take());
     }
 }

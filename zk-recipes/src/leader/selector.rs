@@ -21,7 +21,7 @@ use super::candidate::{Candidate, Recipe, RunWatcher, candidate, release};
 use super::handle::{LeaderSelectorHandle, Released};
 use super::job::{JobRunner, LeaderTerm, Panic, is_job_failure};
 use super::requeue::RequeueDelay;
-use super::state::{CandidateEvent, CandidateState};
+use super::state::CandidateState;
 use super::term_end::TermEnd;
 use crate::contender::Acquisition;
 use crate::contender::order::{LOCK_NAME, QueueRules, Role};
@@ -595,7 +595,7 @@ impl Run {
         let job_failed = succeeded.map_or_else(is_job_failure, |succeeded| !succeeded);
         let (term, panic) = runner.finish(job_failed, succeeded.is_ok());
         let LeaderSelector { candidate, control } = &self.selector;
-        let guard = candidate.apply(CandidateEvent::Enqueuing);
+        let guard = candidate.apply(CandidateState::Enqueuing);
         let requeue_requested = *control.requeue.borrow() == Some(term.watcher.fencing_token());
         EndedTerm {
             guard: guard.and_then(Guard::into_last),
@@ -768,7 +768,7 @@ impl Participation {
 
 impl Drop for Participation {
     fn drop(&mut self) {
-        let guard = self.candidate.apply(CandidateEvent::Closed(None));
+        let guard = self.candidate.apply(CandidateState::Closed(None));
         drop(guard.and_then(Guard::into_last));
     }
 }

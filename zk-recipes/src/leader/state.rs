@@ -85,7 +85,8 @@ pub(super) trait Term {
 /// The state of a candidate in the election. `T` is the type of the leadership guard.
 #[derive(Debug)]
 pub(super) enum CandidateState<T> {
-    /// The candidate has no queue node and is about to create one.
+    /// The candidate is about to create a queue node, either because it is joining the election or
+    /// because its previous node is gone.
     Enqueuing,
     /// The candidate is waiting for earlier participants. Contains the path of its queue node.
     Queued(String),
@@ -96,33 +97,16 @@ pub(super) enum CandidateState<T> {
     Closed(Option<Error>),
 }
 
-/// An input to the candidate state machine.
-#[derive(Debug)]
-pub(super) enum CandidateEvent<T> {
-    /// The candidate needs a new queue node, either because it is joining the election or because
-    /// its previous node is gone.
-    Enqueuing,
-    /// The candidate's node was created at this path, and other participants are ahead of it.
-    Queued(String),
-    /// The candidate reached the front of the queue.
-    Elected(T),
-    /// The candidate was closed or failed permanently.
-    Closed(Option<Error>),
-}
-
 impl<T: Term> CandidateState<T> {
-    /// Applies `event` to the state. Returns a leadership guard if the caller must release one.
-    pub(super) fn apply(&mut self, event: CandidateEvent<T>) -> Option<T> {
-        let next = match (&*self, event) {
-            // The candidate was elected after it was closed, so release leadership immediately.
-            (Self::Closed(_), CandidateEvent::Elected(term)) => return Some(term),
-            (Self::Closed(_), _) => return None,
-            (_, CandidateEvent::Enqueuing) => Self::Enqueuing,
-            (_, CandidateEvent::Queued(node)) => Self::Queued(node),
-            (_, CandidateEvent::Elected(term)) => Self::Leading(term),
-            (_, CandidateEvent::Closed(error)) => Self::Closed(error),
+    /// Moves to `next`, unless the candidate is closed. Returns a leadership guard if the caller
+    /// must release one.
+    pub(super) fn apply(&mut self, next: Self) -> Option<T> {
+        let discarded = match self {
+            // If the candidate was elected after it was closed, release leadership immediately.
+            Self::Closed(_) => next,
+            _ => std::mem::replace(self, next),
         };
-        match std::mem::replace(self, next) {
+        match discarded {
             Self::Leading(term) => Some(term),
             _ => None,
         }
@@ -287,7 +271,7 @@ mod tests {
             const ALIVE: [LockState; 2] = [LockState::Held, LockState::Suspended];
             match event {
                 Event::Queued if self.term.is_none() => {
-                    let node = CandidateEvent::Queued("node".to_owned());
+                    let node = CandidateState::Queued("node".to_owned());
                     assert!(self.candidate.apply(node).is_none());
                 }
                 Event::Elected if self.term.is_none() => {
@@ -296,7 +280,7 @@ mod tests {
                         number: self.terms,
                         state: Rc::new(Cell::new(LockState::Held)),
                     };
-                    let rejected = self.candidate.apply(CandidateEvent::Elected(term.clone()));
+                    let rejected = self.candidate.apply(CandidateState::Leading(term.clone()));
                     assert_eq!(rejected.is_some(), self.closed);
                     self.term = (!self.closed).then_some(term);
                 }
@@ -305,7 +289,7 @@ mod tests {
                     if term.is_some_and(|term| !term.state().is_final()) {
                         return None;
                     }
-                    drop(self.candidate.apply(CandidateEvent::Enqueuing));
+                    drop(self.candidate.apply(CandidateState::Enqueuing));
                 }
                 Event::Suspended => self.transition(&[LockState::Held], LockState::Suspended)?,
                 Event::Resumed => self.transition(&[LockState::Suspended], LockState::Held)?,
@@ -317,7 +301,7 @@ mod tests {
                 }
                 Event::Close if !self.closed => {
                     self.closed = true;
-                    if let Some(released) = self.candidate.apply(CandidateEvent::Closed(None))
+                    if let Some(released) = self.candidate.apply(CandidateState::Closed(None))
                         && !released.state().is_final()
                     {
                         released.state.set(LockState::Released);
@@ -406,12 +390,12 @@ mod tests {
     #[test]
     fn curator_3_leadership_is_released_if_elected_after_close() {
         let mut candidate = CandidateState::Enqueuing;
-        assert!(candidate.apply(CandidateEvent::Closed(None)).is_none());
+        assert!(candidate.apply(CandidateState::Closed(None)).is_none());
         let late = FakeTerm {
             number: 1,
             state: Rc::new(Cell::new(LockState::Held)),
         };
-        assert!(candidate.apply(CandidateEvent::Elected(late)).is_some());
+        assert!(candidate.apply(CandidateState::Leading(late)).is_some());
         assert_eq!(candidate.state(), LeaderState::Closed);
     }
 }
