@@ -230,11 +230,6 @@ impl Candidate {
         self.state.borrow().state()
     }
 
-    /// Returns a stream of states. If `ends_when_closed` is set, it ends after yielding `Closed`.
-    pub(super) fn state_changes(&self, ends_when_closed: bool) -> Changes<LeaderState> {
-        self.subscribe(None, ends_when_closed)
-    }
-
     /// Returns the state of one run of a selector.
     pub(super) fn run_state(&self, run: &RunWatcher) -> LeaderState {
         let current = self.state.borrow();
@@ -242,12 +237,10 @@ impl Candidate {
         inactive.as_ref().unwrap_or(&*current).state()
     }
 
-    /// Returns a stream of the states of one run of a selector, which ends with that run.
-    pub(super) fn run_state_changes(&self, run: &RunWatcher) -> Changes<LeaderState> {
-        self.subscribe(Some(run.clone()), true)
-    }
-
-    fn subscribe(&self, run: Option<RunWatcher>, ends_when_closed: bool) -> Changes<LeaderState> {
+    /// Returns a stream of states. That of a latch, or of one `run` of a selector, ends after
+    /// yielding `Closed`.
+    pub(super) fn state_changes(&self, run: Option<RunWatcher>) -> Changes<LeaderState> {
+        let ends_when_closed = self.recipe == Recipe::Latch || run.is_some();
         let source = Source {
             state: self.state.subscribe(),
             run,

@@ -100,7 +100,8 @@ impl LeaderSelectorHandle {
     /// Returns a stream that yields the current state and then every state change, until the
     /// selector stops. The stream does not keep the selector running.
     pub fn state_changes(&self) -> Changes<LeaderState> {
-        self.selector.candidate.run_state_changes(&self.watcher)
+        let run = self.watcher.clone();
+        self.selector.candidate.state_changes(Some(run))
     }
 
     /// Stops the job gracefully, leaves the election and waits until the selector's node has been

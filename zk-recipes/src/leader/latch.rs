@@ -208,7 +208,7 @@ impl LeaderLatch {
     #[doc(alias = "addListener")]
     #[doc(alias = "LeaderLatchListener")]
     pub fn state_changes(&self) -> Changes<LeaderState> {
-        self.candidate.state_changes(true)
+        self.candidate.state_changes(None)
     }
 
     /// Waits until this latch is the leader and returns a guard for the current term.

@@ -270,7 +270,7 @@ impl LeaderSelector {
     /// selector can run again, so its stream ends only when all clones of the selector are dropped.
     #[doc(alias = "addListener")]
     pub fn state_changes(&self) -> Changes<LeaderState> {
-        self.candidate.state_changes(false)
+        self.candidate.state_changes(None)
     }
 
     /// Runs the selector on a new task, and returns a handle that can shut it down gracefully.
