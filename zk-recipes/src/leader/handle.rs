@@ -9,9 +9,8 @@ use zk_client::__private::BoxFuture;
 
 use super::candidate::RunWatcher;
 use super::{LeaderSelector, LeaderState};
-use crate::error::Error;
-use crate::error::LossReason;
-use crate::operation::{Operation, SHUTDOWN_TIMEOUT};
+use crate::error::{Error, LossReason};
+use crate::operation::{Operation, SHUTDOWN_TIMEOUT, task_result};
 use crate::stream::Changes;
 
 /// A handle to a running selector, returned by [`LeaderSelector::spawn`].
@@ -187,17 +186,8 @@ impl LeaderSelectorHandle {
     }
 
     async fn result(&self) -> Result<Released, Error> {
-        let mut receiver = self.result.clone();
-        let result = receiver.wait_for(Option::is_some).await;
-        let task_dropped = || {
-            Err(Error::lost(
-                self.selector.path(),
-                LossReason::RuntimeShutdown,
-            ))
-        };
-        result
-            .ok()
-            .and_then(|result| result.clone())
-            .unwrap_or_else(task_dropped)
+        let path = self.selector.path();
+        let lost = || Err(Error::lost(path, LossReason::RuntimeShutdown));
+        task_result(self.result.clone()).await.unwrap_or_else(lost)
     }
 }

@@ -22,7 +22,7 @@ use crate::contender::order::{LATCH_NAME, QueueRules, Role};
 use crate::contender::wait_queue::{QueueOptions, WaitQueue};
 use crate::error::{ElectionError, Error, LossReason};
 use crate::guard::{Guard, LockState};
-use crate::operation::Operation;
+use crate::operation::{Operation, task_result};
 use crate::session::{AttemptError, WaitTimeout};
 use crate::stream::Changes;
 use crate::sync::Mutex;
@@ -393,13 +393,8 @@ impl Closer {
                 *unreleased = guard.into_last();
             }
         }
-        let mut left = self.left.clone();
-        let result = left.wait_for(Option::is_some).await;
         // If the runtime shut down and dropped the task, the task has already left the queue.
-        result
-            .ok()
-            .and_then(|result| result.clone())
-            .unwrap_or(Ok(()))
+        task_result(self.left.clone()).await.unwrap_or(Ok(()))
     }
 }
 

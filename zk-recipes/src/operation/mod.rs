@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::task::coop;
 use zk_client::__private::{BoxFuture, RetryTracker};
 use zk_client::{Client, Outcome};
@@ -26,6 +27,12 @@ pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 /// The wait is short because the work's output is ready, and the release continues in the
 /// background anyway.
 pub(crate) const RELEASE_WAIT: Duration = Duration::from_secs(1);
+
+/// Waits for the result that a task publishes. Returns `None` if the task was dropped first.
+pub(crate) async fn task_result<T: Clone>(mut receiver: watch::Receiver<Option<T>>) -> Option<T> {
+    let result = receiver.wait_for(Option::is_some).await.ok()?;
+    result.clone()
+}
 
 /// A one-shot recipe operation, such as adding to a counter or putting an item in a queue.
 ///

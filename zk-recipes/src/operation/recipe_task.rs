@@ -4,7 +4,7 @@ use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use zk_client::{Client, ZPathBuf};
 
-use super::Operation;
+use super::{Operation, task_result};
 use crate::error::{Error, ErrorKind, LossReason};
 
 /// A handle to a recipe's task. Dropping it starts a shutdown.
@@ -48,10 +48,8 @@ impl RecipeTask {
     pub(crate) fn shutdown(&self) -> Operation<'_, ()> {
         Operation::detached(&self.client, self.path.as_str(), async {
             self.shutdown.token().cancel();
-            let mut receiver = self.result.clone();
-            let result = receiver.wait_for(Option::is_some).await.ok();
             let lost = || Err(Error::lost(&self.path, LossReason::RuntimeShutdown));
-            result.and_then(|it| it.clone()).unwrap_or_else(lost)
+            task_result(self.result.clone()).await.unwrap_or_else(lost)
         })
     }
 }
