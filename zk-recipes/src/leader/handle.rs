@@ -49,8 +49,7 @@ use crate::stream::Changes;
 pub struct LeaderSelectorHandle {
     selector: LeaderSelector,
     watcher: RunWatcher,
-    shutdown: CancellationToken,
-    _shutdown_on_drop: Arc<DropGuard>,
+    shutdown: Arc<DropGuard>,
     /// The task's result, once it has left the election.
     result: watch::Receiver<Option<Result<Released, Error>>>,
 }
@@ -71,8 +70,7 @@ impl LeaderSelectorHandle {
         Self {
             selector,
             watcher,
-            _shutdown_on_drop: Arc::new(shutdown.clone().drop_guard()),
-            shutdown,
+            shutdown: Arc::new(shutdown.drop_guard()),
             result,
         }
     }
@@ -128,7 +126,7 @@ impl LeaderSelectorHandle {
     #[doc(alias = "close")]
     pub fn shutdown(&self) -> Operation<'_, ()> {
         self.with_shutdown_timeout(async {
-            self.shutdown.cancel();
+            self.shutdown.token().cancel();
             self.result().await??;
             self.selector.candidate.queue.flush_deletes().await;
             Ok(())
@@ -176,10 +174,11 @@ impl LeaderSelectorHandle {
     fn wait_stopped(&self) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
             coop::consume_budget().await;
+            let shutdown = self.shutdown.token();
             tokio::select! {
                 biased;
                 result = self.result() => result,
-                () = self.shutdown.cancelled() => self.with_shutdown_timeout(self.result()).await,
+                () = shutdown.cancelled() => self.with_shutdown_timeout(self.result()).await,
             }
             .map(drop)
         })
