@@ -6,13 +6,13 @@
 //! * The task exits when the node is gone. The state channel closes once the task has exited and
 //!   the hold has been dropped.
 
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::OptionFuture;
 use tokio::sync::watch;
-use zk_client::__private::ClientExt as _;
+use zk_client::__private::{BoxFuture, ClientExt as _};
 use zk_client::{Client, Error, ErrorKind, EventKind, NodeData, OneshotWatch, QuorumHeartbeat};
 use zk_proto::{ErrorCode, Stat, ZPathBuf};
 
@@ -114,7 +114,7 @@ pub(crate) struct HoldTask {
 }
 
 /// A future that reads the lock's node. It also sets a new watch if the previous watch has fired.
-type ReadFuture = Pin<Box<dyn Future<Output = ReadResult> + Send>>;
+type ReadFuture = BoxFuture<'static, ReadResult>;
 type ReadResult = Result<(NodeData, Option<OneshotWatch>), Error>;
 
 impl HoldTask {
@@ -148,7 +148,7 @@ impl HoldTask {
                     // Discard any in-flight read, which was sent on the previous connection.
                     pending_read = matches!(state, ConnectionState::Connected(_)).then(|| self.read_node());
                 }
-                event = async { match own_watch { Some(watch) => watch.await, None => std::future::pending().await } } => {
+                Some(event) = OptionFuture::from(own_watch) => {
                     self.watch = None;
                     match event.kind {
                         // The client updates the session state before it closes watches.
@@ -163,7 +163,7 @@ impl HoldTask {
                         _ => pending_read = Some(self.read_node()),
                     }
                 }
-                result = async { match read { Some(pending_read) => pending_read.await, None => std::future::pending().await } } => {
+                Some(result) = OptionFuture::from(read) => {
                     if self.on_read_result(result) {
                         return;
                     }

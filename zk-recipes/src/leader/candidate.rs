@@ -7,6 +7,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
+use futures_util::future::OptionFuture;
 use tokio::sync::watch;
 use zk_client::__private::ClientExt as _;
 
@@ -357,23 +358,14 @@ async fn next_state(mut source: Source) -> Option<(LeaderState, Source)> {
         if sender_dropped {
             return None;
         }
-        let term = async {
-            match source.reported.term() {
-                Some((term, state)) => term.changed(state).await,
-                None => std::future::pending().await,
-            }
-        };
-        let run = async {
-            match &mut source.run {
-                Some(run) => run.0.changed().await,
-                None => std::future::pending().await,
-            }
-        };
+        let term = source.reported.term();
+        let term = OptionFuture::from(term.map(|(term, state)| term.changed(state)));
+        let run = OptionFuture::from(source.run.as_mut().map(|run| run.0.changed()));
         tokio::select! {
             biased;
             changed = source.state.changed() => sender_dropped = changed.is_err(),
-            _ = run => {}
-            _ = term => {}
+            Some(_) = run => {}
+            Some(_) = term => {}
         }
     }
 }

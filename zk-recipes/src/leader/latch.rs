@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use tokio::sync::watch;
 use tokio::task::coop;
 use zk_client::__private::{BoxFuture, ClientExt as _};
@@ -299,20 +300,12 @@ impl LeaderLatch {
                         None => (None, false),
                     },
                 };
-                let held_again = async {
-                    let resolved = match term {
-                        Some(term) => term.changed(LockState::Suspended).await,
-                        None => std::future::pending().await,
-                    };
-                    // The term has ended. Wait for the latch task to notice and update the state.
-                    if resolved.is_final() {
-                        std::future::pending().await
-                    }
-                };
+                let resolved = term.as_ref().map(|term| term.changed(LockState::Suspended));
                 tokio::select! {
                     biased;
                     _ = state.changed() => {}
-                    () = held_again => {}
+                    // If the term has ended instead, wait for the latch task to update the state.
+                    Some(LockState::Held) = OptionFuture::from(resolved) => {}
                     () = timeout.expired(), if is_queued => return Ok(None),
                 }
             }
