@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::future::select_all;
 use tokio::sync::watch;
 use tokio::task::coop;
 use tokio::time::{Instant, Sleep, sleep};
@@ -173,19 +174,6 @@ async fn any_changed(listeners: &mut [ChangeListener]) {
     if let [listener] = listeners {
         return listener.changed().await;
     }
-    let mut futures: Vec<_> = listeners
-        .iter_mut()
-        .map(|listener| Box::pin(listener.changed()))
-        .collect();
-    std::future::poll_fn(|cx| {
-        let ready = futures
-            .iter_mut()
-            .any(|future| future.as_mut().poll(cx).is_ready());
-        if ready {
-            Poll::Ready(())
-        } else {
-            Poll::Pending
-        }
-    })
-    .await;
+    let changes = Vec::from_iter(listeners.iter_mut().map(|it| Box::pin(it.changed())));
+    select_all(changes).await;
 }
