@@ -198,14 +198,16 @@ impl Acquisition {
 }
 
 impl WaitQueue {
-    /// Starts monitoring `node`, which has been granted. See [`Hold::start`].
+    /// Starts monitoring `node`, which has been granted. See [`Hold::new`].
     pub(crate) fn start_hold(
         &self,
         node: OwnedNode,
         last_read: LastRead,
         connection: ConnectionMonitor,
     ) -> Hold {
-        Hold::start(&self.client, node, last_read, connection).with_user_client(&self.user_client)
+        let (hold, task) = Hold::new(&self.client, node, last_read, connection);
+        tokio::spawn(task.run());
+        hold.with_user_client(&self.user_client)
     }
 
     /// Waits until the client can rejoin the queue after `error`. Returns `error` if it is not
@@ -448,7 +450,7 @@ impl Contender {
         connection.run_in_session(session, wait).await?
     }
 
-    /// Splits the contender into the arguments for `Hold::start`.
+    /// Splits the contender into the arguments for `WaitQueue::start_hold`.
     pub(crate) fn into_parts(self) -> (OwnedNode, LastRead, ConnectionMonitor) {
         (self.node, self.last_read, self.connection)
     }

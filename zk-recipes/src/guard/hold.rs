@@ -35,23 +35,11 @@ pub(crate) struct Hold {
 }
 
 impl Hold {
-    /// Spawns a task that monitors `node`, and returns the `Hold` that owns the node.
+    /// Returns the `Hold` that owns `node`, and the task that monitors it. Until the caller runs
+    /// the task, the state follows only the session.
     ///
     /// The task must see every connection state change that happened after ownership of the node
     /// was last verified. The caller must therefore not mark those changes as seen in `connection`.
-    pub(crate) fn start(
-        client: &Client,
-        node: OwnedNode,
-        last_read: LastRead,
-        connection: ConnectionMonitor,
-    ) -> Self {
-        let (hold, task) = Self::new(client, node, last_read, connection);
-        tokio::spawn(task.run());
-        hold
-    }
-
-    /// Like [`start`](Self::start), but the caller runs the task. Until then, the state follows
-    /// only the session.
     pub(crate) fn new(
         client: &Client,
         node: OwnedNode,
