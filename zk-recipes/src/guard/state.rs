@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use zk_proto::SessionId;
 
-use crate::error::{Error, ErrorKind, LossReason};
+use crate::error::LossReason;
 use crate::session::ConnectionState;
 
 /// The state of a held lock, lease or leadership.
@@ -180,17 +180,6 @@ impl StopWhen {
             (LockState::Suspended, Self::Suspended) => Err(StopReason::Suspended),
             (_, Self::Suspended) => Ok(Some(until_suspended)),
         }
-    }
-}
-
-impl Error {
-    pub(crate) fn from_stop(path: impl AsRef<str>, stop: StopReason) -> Self {
-        let kind = match stop {
-            StopReason::Suspended => ErrorKind::Suspended,
-            StopReason::MayHaveExpired => ErrorKind::MayHaveExpired,
-            StopReason::Lost(loss) => ErrorKind::Lost(loss),
-        };
-        Self::new(path.as_ref(), kind)
     }
 }
 

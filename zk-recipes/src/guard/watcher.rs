@@ -10,7 +10,7 @@ use super::fencing_token::FencingToken;
 use super::hold_set::HoldSet;
 use super::hold_watcher::HoldWatcher;
 use super::state::{LockState, StopReason};
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 use crate::stream::Changes;
 use crate::znode::ANY_VERSION;
 
@@ -118,7 +118,12 @@ impl GuardWatcher {
     }
 
     pub(super) fn stop_error(&self, stop: StopReason, outcome: Outcome) -> Error {
-        self.add_loss_detail(Error::from_stop(&self.path, stop).with_outcome(outcome))
+        let kind = match stop {
+            StopReason::Suspended => ErrorKind::Suspended,
+            StopReason::MayHaveExpired => ErrorKind::MayHaveExpired,
+            StopReason::Lost(loss) => ErrorKind::Lost(loss),
+        };
+        self.add_loss_detail(Error::new(self.recipe_path(), kind).with_outcome(outcome))
     }
 
     /// Returns a stream of changes to the lock's state. See
