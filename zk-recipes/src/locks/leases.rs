@@ -98,13 +98,8 @@ impl LeaseCount {
 }
 
 /// The implementation behind `InterProcessSemaphoreV2` and `InterProcessSemaphoreMutex`.
-#[derive(Clone, Debug)]
-pub(super) struct Semaphore {
-    inner: Arc<Inner>,
-}
-
 #[derive(Debug)]
-struct Inner {
+pub(super) struct Semaphore {
     path: ZPathBuf,
     location: Location,
     /// The wait queue for the internal mutex, which lets only one client acquire leases at a time.
@@ -152,7 +147,7 @@ impl Semaphore {
         path: &str,
         count: LeaseCount,
         options: QueueOptions,
-    ) -> Result<Self, Error> {
+    ) -> Result<Arc<Self>, Error> {
         let bad_path = |error| Error::new(path, ErrorKind::BadPath(error));
         let path = ZPathBuf::new(path).map_err(bad_path)?;
         let child = |name: &str| path.join(name).map_err(bad_path);
@@ -175,39 +170,36 @@ impl Semaphore {
             options,
         )?;
         locks.leases_path = Some(leases.path.clone());
-        Ok(Self {
-            inner: Arc::new(Inner {
-                location: Location::new(client, path.as_path()),
-                path,
-                locks: Arc::new(locks),
-                leases,
-                count,
-            }),
-        })
+        Ok(Arc::new(Self {
+            location: Location::new(client, path.as_path()),
+            path,
+            locks: Arc::new(locks),
+            leases,
+            count,
+        }))
     }
 
     /// Returns the wait queue for the semaphore's internal mutex.
     pub(super) fn queue(&self) -> &WaitQueue {
-        &self.inner.locks
+        &self.locks
     }
 
     pub(super) fn path(&self) -> ZPath<'_> {
-        self.inner.path.as_path()
+        self.path.as_path()
     }
 
     pub(super) fn acquire_many(&self, requested: u32) -> BoxFuture<'_, Result<Guard, Error>> {
         Box::pin(async move {
             self.validate_count(requested)?;
-            let inner = &self.inner;
             let own =
-                reentrancy::count_enclosing(|share| inner.leases.contains(&inner.location, share));
+                reentrancy::count_enclosing(|share| self.leases.contains(&self.location, share));
             // A shared limit proves nothing, because it may be raised.
-            if let Some(limit) = inner.count.fixed()
+            if let Some(limit) = self.count.fixed()
                 && own > (limit - requested) as usize
             {
                 let kind = ErrorKind::Lock(LockError::WouldDeadlock);
                 let hint = "leases are not reentrant; release the enclosing lease first";
-                return Err(Error::new(inner.path.as_str(), kind).with_hint(hint));
+                return Err(Error::new(self.path.as_str(), kind).with_hint(hint));
             }
             let timeout = WaitTimeout::default();
             let guard = self.acquire_with_retry(requested, &timeout).await?;
@@ -217,8 +209,8 @@ impl Semaphore {
 
     /// Waits for the deletes of the nodes that this client has dropped.
     async fn flush_deletes(&self) {
-        self.inner.leases.flush_deletes().await;
-        self.inner.locks.flush_deletes().await;
+        self.leases.flush_deletes().await;
+        self.locks.flush_deletes().await;
     }
 
     pub(super) fn acquire_many_timeout(
@@ -228,21 +220,19 @@ impl Semaphore {
     ) -> BoxFuture<'_, Result<Guard, Error>> {
         Box::pin(async move {
             self.validate_count(requested)?;
-            let client = &self.inner.locks.client;
+            let client = &self.locks.client;
             let wait_timeout = WaitTimeout::new(timeout);
             let acquire = async {
                 self.flush_deletes().await;
                 self.acquire_with_retry(requested, &wait_timeout).await
             };
-            wait_timeout
-                .wait(client, self.inner.path.as_str(), acquire)
-                .await
+            wait_timeout.wait(client, self.path.as_str(), acquire).await
         })
     }
 
     /// Returns an error if `requested` is zero or exceeds the semaphore's fixed limit.
     fn validate_count(&self, requested: u32) -> Result<(), Error> {
-        let max_leases = self.inner.count.fixed().unwrap_or(u32::MAX);
+        let max_leases = self.count.fixed().unwrap_or(u32::MAX);
         if (1..=max_leases).contains(&requested) {
             return Ok(());
         }
@@ -268,7 +258,7 @@ impl Semaphore {
         let holds = tokio::select! {
             biased;
             holds = info.wait(wait) => holds?,
-            never = self.inner.location.warn_of_self_wait(0, timeout.is_unlimited()) => never,
+            never = self.location.warn_of_self_wait(0, timeout.is_unlimited()) => never,
         };
         holds.iter().flatten().for_each(|hold| hold.report_as(info));
         Ok(holds.map(|holds| Guard::from_holds(self.path(), holds)))
@@ -279,7 +269,7 @@ impl Semaphore {
         requested: u32,
         timeout: &WaitTimeout,
     ) -> Result<Option<Vec<Hold>>, Error> {
-        let locks = &self.inner.locks;
+        let locks = &self.locks;
         loop {
             let failure = match self.acquire_once(requested, timeout).await {
                 Ok(holds) => return Ok(holds),
@@ -299,16 +289,16 @@ impl Semaphore {
         timeout: &WaitTimeout,
     ) -> Result<Option<Vec<Hold>>, AcquireError> {
         loop {
-            let mut lock = Contender::enqueue(&self.inner.locks).await?;
+            let mut lock = Contender::enqueue(&self.locks).await?;
             if !self.wait_for_mutex(&mut lock, requested, timeout).await? {
                 lock.leave().await?;
                 return Ok(None);
             }
-            let usage = lock.lease_nodes().zip(self.inner.count.fixed());
+            let usage = lock.lease_nodes().zip(self.count.fixed());
             let is_free = requested == 1 && usage.is_some_and(|(taken, limit)| taken < limit);
             // Keep the watch until the delete triggers it, because removing it takes a request.
             let (lock, _watch, connection) = lock.into_parts();
-            let client = self.inner.leases.client.with_session(lock.session());
+            let client = self.leases.client.with_session(lock.session());
             let unlock = async {
                 match lock.delete(&connection).await {
                     // It does not matter if the mutex node was deleted, as it is no longer needed.
@@ -371,8 +361,8 @@ impl Semaphore {
     }
 
     async fn has_free_leases(&self, requested: u32) -> Result<bool, AcquireError> {
-        let taken = self.inner.leases.fetch_count().await?;
-        Ok(i64::from(taken) + i64::from(requested) <= self.inner.count.get().await?)
+        let taken = self.leases.fetch_count().await?;
+        Ok(i64::from(taken) + i64::from(requested) <= self.count.get().await?)
     }
 
     /// Acquires `requested` leases. `client` must be bound to the session of the internal mutex.
@@ -384,7 +374,7 @@ impl Semaphore {
         requested: u32,
         timeout: &WaitTimeout,
     ) -> Result<Option<Vec<Hold>>, AcquireError> {
-        let leases = &self.inner.leases;
+        let leases = &self.leases;
         let mut holds: Vec<Hold> = Vec::new();
         while holds.len() < usize::try_from(requested).unwrap_or(usize::MAX) {
             let connection = ConnectionMonitor::new(client);
@@ -419,7 +409,7 @@ impl Semaphore {
     /// Lists the leases and looks for other recipes, in one request.
     async fn list(&self, client: &Client) -> Result<LeaseListing, zk_client::Error> {
         let mut reads = client.multi_read();
-        let leases = reads.get_children(self.inner.leases.path());
+        let leases = reads.get_children(self.leases.path());
         let siblings = reads.get_children(self.path());
         let results = reads.commit().await?;
         let siblings = match results.get(siblings) {
@@ -465,8 +455,8 @@ impl Semaphore {
                 return Err(conflict(other).into());
             }
             // Read the limit last, in case it was lowered before a lease was returned.
-            let limit = self.inner.count.get().await?;
-            if i64::from(self.inner.leases.count(&listing.leases)) <= limit {
+            let limit = self.count.get().await?;
+            if i64::from(self.leases.count(&listing.leases)) <= limit {
                 let confirmed = connection.confirm_session(node.session()).await;
                 if confirmed.map_err(AttemptError::from)? {
                     return Ok(true);
@@ -479,7 +469,7 @@ impl Semaphore {
             tokio::select! {
                 biased;
                 changed = self.wait_leases_changed(client, node, limit) => changed?,
-                changed = self.inner.count.changed(limit) => { changed?; }
+                changed = self.count.changed(limit) => { changed?; }
                 () = timeout.expired() => return Ok(false),
             }
         }
@@ -492,7 +482,7 @@ impl Semaphore {
         node: &OwnedNode,
         limit: i64,
     ) -> Result<(), zk_client::Error> {
-        let leases = &self.inner.leases;
+        let leases = &self.leases;
         let (children, changed) = match client.get_children(leases.path()).watch().send().await {
             Err(error) if error.is_no_node() => return Ok(()),
             listed => listed?,
@@ -505,14 +495,14 @@ impl Semaphore {
 
     /// Returns a report that lists the lease holders followed by the waiters.
     pub(super) fn explain(&self) -> Operation<'_, Explanation> {
-        let client = &self.inner.leases.user_client;
-        Operation::read(client, self.inner.path.as_str(), self.read_explanation())
+        let client = &self.leases.user_client;
+        Operation::read(client, self.path.as_str(), self.read_explanation())
     }
 
     async fn read_explanation(&self) -> Result<Explanation, Error> {
-        let count = self.inner.count.get().await?;
-        let mut leases = self.inner.leases.explain().await?;
-        let locks = self.inner.locks.explain().await?;
+        let count = self.count.get().await?;
+        let mut leases = self.leases.explain().await?;
+        let locks = self.locks.explain().await?;
         let count = usize::try_from(count.max(0)).unwrap_or(usize::MAX);
         // When the semaphore is full, the mutex holder already has a lease node. Avoid listing it
         // twice.
@@ -529,7 +519,7 @@ impl Semaphore {
         for (position, participant) in leases.participants.iter_mut().enumerate() {
             participant.position = position;
         }
-        leases.path = self.inner.path.clone();
+        leases.path = self.path.clone();
         leases.foreign_children.extend(locks.foreign_children);
         Ok(leases)
     }
@@ -543,8 +533,8 @@ impl Semaphore {
     }
 
     pub(super) fn try_acquire(&self) -> Operation<'_, Guard> {
-        let (leases, count) = (&self.inner.leases, &self.inner.count);
-        Operation::read(&leases.user_client, self.inner.path.as_str(), async {
+        let (leases, count) = (&self.leases, &self.count);
+        Operation::read(&leases.user_client, self.path.as_str(), async {
             let unavailable = || Error::timed_out(self.path(), Duration::ZERO);
             self.flush_deletes().await;
             // Check availability with a read first, which saves four writes if the semaphore is

@@ -30,7 +30,7 @@ pub struct LockMember(Member);
 #[derive(Clone, Debug)]
 enum Member {
     Queue(QueueLock),
-    Semaphore(Semaphore),
+    Semaphore(Arc<Semaphore>),
 }
 
 macro_rules! member {

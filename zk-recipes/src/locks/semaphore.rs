@@ -2,6 +2,7 @@
 //!
 //! This module contains the public API. The acquisition logic is in [`leases`](super::leases).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use zk_client::{Client, IntoPath};
@@ -60,7 +61,7 @@ use crate::guard::Guard;
 #[derive(Clone, Debug)]
 #[doc(alias = "Semaphore")]
 pub struct InterProcessSemaphoreV2 {
-    pub(super) lock: Semaphore,
+    pub(super) lock: Arc<Semaphore>,
 }
 
 acquiring!(
@@ -185,7 +186,7 @@ impl InterProcessSemaphoreV2 {
 /// ```
 #[derive(Clone, Debug)]
 pub struct InterProcessSemaphoreMutex {
-    pub(super) lock: Semaphore,
+    pub(super) lock: Arc<Semaphore>,
 }
 
 acquiring!(
