@@ -316,7 +316,7 @@ impl QueueLock {
 /// Implements the methods common to all locks and semaphores.
 ///
 /// `$what` and `$who` are inserted into the generated docs. `$what` names the resource being
-/// acquired, such as "a lease". `$who` begins the summary line of the `participants` method.
+/// acquired, such as "a lease". `$who` names its holders, for the `participants` method.
 macro_rules! acquiring {
     ($type:ty, $what:literal, $who:literal) => {
         $crate::locks::section::scoped_locking!($type);
@@ -413,7 +413,7 @@ macro_rules! acquiring {
                 self.lock.try_acquire()
             }
 
-            #[doc = concat!($who, ", in queue order.")]
+            #[doc = concat!("Returns ", $who, " and waiters, in queue order.")]
             ///
             /// The list is a snapshot. It is not updated when participants join or leave.
             ///

@@ -128,11 +128,7 @@ pub struct InterProcessMutex {
     pub(super) lock: QueueLock,
 }
 
-acquiring!(
-    InterProcessMutex,
-    "the lock",
-    "Returns the lock's holders and waiters"
-);
+acquiring!(InterProcessMutex, "the lock", "the lock's holders");
 
 /// A builder for an [`InterProcessMutex`], created by [`InterProcessMutex::builder`].
 ///

@@ -92,16 +92,8 @@ pub struct WriteLock {
     pub(super) lock: QueueLock,
 }
 
-acquiring!(
-    ReadLock,
-    "the lock",
-    "Returns the lock's holders and waiters"
-);
-acquiring!(
-    WriteLock,
-    "the lock",
-    "Returns the lock's holders and waiters"
-);
+acquiring!(ReadLock, "the lock", "the lock's holders");
+acquiring!(WriteLock, "the lock", "the lock's holders");
 
 /// A builder for an [`InterProcessReadWriteLock`].
 ///

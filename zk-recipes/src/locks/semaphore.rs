@@ -64,11 +64,7 @@ pub struct InterProcessSemaphoreV2 {
     pub(super) lock: Arc<Semaphore>,
 }
 
-acquiring!(
-    InterProcessSemaphoreV2,
-    "a lease",
-    "Returns the lease holders and waiters"
-);
+acquiring!(InterProcessSemaphoreV2, "a lease", "the lease holders");
 
 /// A builder for an [`InterProcessSemaphoreV2`].
 ///
@@ -189,11 +185,7 @@ pub struct InterProcessSemaphoreMutex {
     pub(super) lock: Arc<Semaphore>,
 }
 
-acquiring!(
-    InterProcessSemaphoreMutex,
-    "the lock",
-    "Returns the lock's holders and waiters"
-);
+acquiring!(InterProcessSemaphoreMutex, "the lock", "the lock's holders");
 
 impl InterProcessSemaphoreMutex {
     /// Creates a mutex on `path` without contacting the server.
