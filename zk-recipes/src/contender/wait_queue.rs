@@ -22,7 +22,8 @@ use crate::guard::share::Share;
 use crate::operation::Operation;
 use crate::session::{AttemptError, with_unlimited_retry};
 use crate::znode::{
-    MAX_DATA_BYTES, check_limit, child_names, child_path, is_unreadable, wait_until,
+    MAX_DATA_BYTES, check_limit, child_names, child_path, is_unreadable, join_path, validate_path,
+    wait_until,
 };
 
 /// The maximum number of pipelined node reads.
@@ -78,15 +79,12 @@ impl WaitQueue {
         rules: QueueRules,
         options: QueueOptions,
     ) -> Result<Self, Error> {
-        let bad_path = |error| Error::new(path, ErrorKind::BadPath(error));
-        let parent = ZPathBuf::new(path).map_err(bad_path)?;
+        let parent = validate_path(path)?;
         let marker = rules.marker();
         if !rules.has_valid_marker() {
             return Err(Error::new(path, ErrorKind::BadName(marker.to_owned())));
         }
-        parent
-            .join(&format!("{marker}0000000000"))
-            .map_err(bad_path)?;
+        join_path(&parent, &format!("{marker}0000000000"))?;
         let bytes = options.data.as_ref().map_or(0, Bytes::len);
         check_limit(path, bytes, MAX_DATA_BYTES)?;
         Ok(Self {

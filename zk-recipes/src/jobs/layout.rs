@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use zk_client::ZPathBuf;
 
 use crate::error::{Error, ErrorKind};
+use crate::znode::{join_path, validate_path};
 
 /// The nodes of a job. The module documentation describes them.
 #[derive(Clone, Debug)]
@@ -19,9 +20,8 @@ pub(super) struct Paths {
 
 impl Paths {
     pub(super) fn new(path: &str) -> Result<Self, Error> {
-        let bad_path = |error| Error::new(path, ErrorKind::BadPath(error));
-        let root = ZPathBuf::new(path).map_err(bad_path)?;
-        let child = |name| root.join(name).map_err(bad_path);
+        let root = validate_path(path)?;
+        let child = |name| join_path(&root, name);
         Ok(Self {
             state: child("state")?,
             control: child("control")?,

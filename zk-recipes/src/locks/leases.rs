@@ -39,6 +39,7 @@ use crate::session::{AttemptError, ConnectionMonitor, REPLY_TIMEOUT, WaitTimeout
 use crate::shared::SharedCount;
 use crate::telemetry::LockInfo;
 use crate::znode::owned_node::OwnedNode;
+use crate::znode::{join_path, validate_path};
 
 /// How long an expired wait continues while leases are free but the internal mutex is not.
 ///
@@ -148,15 +149,13 @@ impl Semaphore {
         count: LeaseCount,
         options: QueueOptions,
     ) -> Result<Arc<Self>, Error> {
-        let bad_path = |error| Error::new(path, ErrorKind::BadPath(error));
-        let path = ZPathBuf::new(path).map_err(bad_path)?;
-        let child = |name: &str| path.join(name).map_err(bad_path);
+        let path = validate_path(path)?;
         let [locks_name, leases_name] = SEMAPHORE_CHILDREN;
         // Custom node data is stored only in the lease nodes. As in Curator, the mutex nodes
         // contain the default data.
         let mut locks = WaitQueue::new(
             client,
-            child(locks_name)?.as_path().as_str(),
+            join_path(&path, locks_name)?.as_str(),
             QueueRules::new(Role::exclusive(LOCK_NAME)),
             QueueOptions {
                 data: None,
@@ -165,7 +164,7 @@ impl Semaphore {
         )?;
         let leases = WaitQueue::new(
             client,
-            child(leases_name)?.as_path().as_str(),
+            join_path(&path, leases_name)?.as_str(),
             QueueRules::new(Role::shared(LEASE_NAME)),
             options,
         )?;

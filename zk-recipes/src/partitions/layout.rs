@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
-use zk_client::{ZPath, ZPathBuf};
+use zk_client::ZPathBuf;
 
 use super::balance::Names;
 use crate::error::{Error, ErrorKind};
 use crate::locks::keyed::MAX_KEY_BYTES;
 use crate::telemetry::PARTITION_LOCKS;
-use crate::znode::{MAX_DATA_BYTES, check_limit, validate_path};
+use crate::znode::{MAX_DATA_BYTES, check_limit, join_path, validate_path};
 
 /// The suffix of the node name of a member with an explicit id.
 pub(super) const STATIC: &str = "static";
@@ -31,7 +31,7 @@ pub(super) struct Paths {
 impl Paths {
     pub(super) fn new(path: &str) -> Result<Self, Error> {
         let root = validate_path(path)?;
-        let child = |name| child(root.as_path(), name);
+        let child = |name| join_path(&root, name);
         Ok(Self {
             members: child("members")?,
             assignments: child("assignments")?,
@@ -41,11 +41,6 @@ impl Paths {
             root,
         })
     }
-}
-
-pub(super) fn child(parent: ZPath<'_>, name: &str) -> Result<ZPathBuf, Error> {
-    let path = parent.join(name);
-    path.map_err(|error| Error::new(parent.as_str(), ErrorKind::BadPath(error)))
 }
 
 /// Returns the id in a member's node name, or `None` for a foreign node.

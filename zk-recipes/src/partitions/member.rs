@@ -17,7 +17,7 @@ use zk_client::__private::ClientExt as _;
 use zk_client::{Client, ZPathBuf};
 
 use super::health::{Failing, Health};
-use super::layout::{Assignment, Paths, Report, STATIC, child, decode, member_id};
+use super::layout::{Assignment, Paths, Report, STATIC, decode, member_id};
 use super::leader::lead;
 use super::partition::Partition;
 use crate::cache::{CacheChange, CuratorCache};
@@ -31,7 +31,7 @@ use crate::nodes::PersistentNode;
 use crate::session::with_unlimited_retry;
 use crate::sync::Mutex;
 use crate::telemetry;
-use crate::znode::{child_names, child_path, read_readable_children};
+use crate::znode::{child_names, child_path, join_path, read_readable_children};
 
 /// The delay before restarting a selector that has stopped, for example because of a conflict.
 const RESTART_DELAY: Duration = Duration::from_secs(10);
@@ -197,13 +197,10 @@ impl Member {
     /// Removes earlier incarnations from the election, because a dead leader would stall the group
     /// until its session expires. This is safe for a live one too, whose writes are fenced.
     async fn evict_predecessors(&self) -> Result<(), Error> {
-        let (client, election) = (
-            with_unlimited_retry(&self.client),
-            self.paths.leader.as_path(),
-        );
-        for (name, node) in read_readable_children(&client, election).await? {
+        let (client, election) = (with_unlimited_retry(&self.client), &self.paths.leader);
+        for (name, node) in read_readable_children(&client, election.as_path()).await? {
             if node.data == self.name && node.stat.ephemeral_owner != client.session_id() {
-                client.delete_unique_in_background(child(election, &name)?.as_path());
+                client.delete_unique_in_background(join_path(election, &name)?.as_path());
             }
         }
         Ok(())

@@ -10,7 +10,7 @@ use zk_client::{Client, IntoPath, local_address};
 
 use super::balance::Names;
 use super::health::Failing;
-use super::layout::{Paths, Report, STATIC, child, encode_list};
+use super::layout::{Paths, Report, STATIC, encode_list};
 use super::member::Member;
 use super::partition::Partition;
 use super::status::GroupStatus;
@@ -22,7 +22,7 @@ use crate::operation::Operation;
 use crate::operation::recipe_task::RecipeTask;
 use crate::session::with_unlimited_retry;
 use crate::sync::Mutex;
-use crate::znode::check_limit;
+use crate::znode::{check_limit, join_path};
 
 const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 const MAX_ID_BYTES: usize = 256;
@@ -272,8 +272,8 @@ impl PartitionerBuilder {
     fn start_task(self, task: Job<Partition>) -> Result<Partitioner, Error> {
         let member = Arc::new(self.into_member()?);
         let client = &member.client;
-        let node = child(member.paths.members.as_path(), &member.name)?;
-        let share = child(member.paths.assignments.as_path(), &member.name)?;
+        let node = join_path(&member.paths.members, &member.name)?;
+        let share = join_path(&member.paths.assignments, &member.name)?;
         let data = member.report.encode(&BTreeMap::new(), &member.list);
         let node = PersistentNode::builder(client, &node)
             .data(data)

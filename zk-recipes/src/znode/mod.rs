@@ -28,6 +28,12 @@ pub(crate) fn validate_path(path: &str) -> Result<ZPathBuf, Error> {
     ZPathBuf::new(path).map_err(|error| Error::new(path, ErrorKind::BadPath(error)))
 }
 
+/// Appends `name` to `parent`. Returns an error for `parent` if the result is not a valid path.
+pub(crate) fn join_path(parent: &ZPathBuf, name: &str) -> Result<ZPathBuf, Error> {
+    let path = parent.join(name);
+    path.map_err(|error| Error::new(parent.as_str(), ErrorKind::BadPath(error)))
+}
+
 /// Returns an error if `data` exceeds the node size limit.
 ///
 /// Sending oversized data would cause the server to drop the connection on every retry.
