@@ -204,28 +204,22 @@ impl<T> Delivery<T> {
 
     /// Returns the item's id, if it came from a [`DistributedIdQueue`](super::DistributedIdQueue).
     pub fn id(&self) -> Option<&str> {
-        self.receipt
-            .claim
-            .key
-            .id(self.receipt.claim.claimer.store.kind)
+        let claim = &self.receipt.claim;
+        claim.key.id(claim.claimer.store.kind)
     }
 
     /// Returns the item's priority, if it came from a
     /// [`DistributedPriorityQueue`](super::DistributedPriorityQueue).
     pub fn priority(&self) -> Option<i32> {
-        self.receipt
-            .claim
-            .key
-            .priority(self.receipt.claim.claimer.store.kind)
+        let claim = &self.receipt.claim;
+        claim.key.priority(claim.claimer.store.kind)
     }
 
     /// Returns the item's due time, if it came from a
     /// [`DistributedDelayQueue`](super::DistributedDelayQueue).
     pub fn due(&self) -> Option<SystemTime> {
-        self.receipt
-            .claim
-            .key
-            .due(self.receipt.claim.claimer.store.kind)
+        let claim = &self.receipt.claim;
+        claim.key.due(claim.claimer.store.kind)
     }
 
     /// Runs `work` while the claim on this item is held.
@@ -438,16 +432,15 @@ impl Receipt {
     fn ack_in_background(mut self) {
         self.report(Action::Ack);
         let store = Arc::clone(&self.claim.claimer.store);
-        let Self {
-            claim, index, data, ..
-        } = self;
+        let written = WriteFlag::default();
+        let ack = apply(self.claim, self.index, self.data, Action::Ack, written);
         // The first poll queues for the permit, so that a later `flush` waits for this ack.
         let permit = coop::unconstrained(Arc::clone(&store.acks).acquire_owned());
         let mut permit = Box::pin(maybe_done(permit));
         permit.as_mut().now_or_never();
         tokio::spawn(async move {
             permit.as_mut().await;
-            if let Err(error) = apply(claim, index, data, Action::Ack, WriteFlag::default()).await {
+            if let Err(error) = ack.await {
                 let context = "background ack failed; the queue item may be redelivered";
                 store.failures.record(&store.client, context, error);
             }
@@ -460,10 +453,7 @@ impl Receipt {
         let store = Arc::clone(&self.claim.claimer.store);
         let path = store.item_path(&self.claim.key).to_string();
         let is_only_copy = !self.claim.is_at_least_once() && action != Action::Ack;
-        let Self {
-            claim, index, data, ..
-        } = self;
-        let work = |written| apply(claim, index, data, action, written);
+        let work = |written| apply(self.claim, self.index, self.data, action, written);
         if !is_only_copy {
             return Operation::staged_write(&store.user_client, path, work);
         }
