@@ -2,10 +2,11 @@
 
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
-use zk_client::{Client, ZPathBuf};
+use zk_client::{Client, Outcome, ZPathBuf};
 
 use super::{Operation, task_result};
 use crate::error::{Error, ErrorKind, LossReason};
+use crate::job::panic_message;
 
 /// A handle to a recipe's task. Dropping it starts a shutdown.
 #[derive(Debug)]
@@ -28,9 +29,11 @@ impl RecipeTask {
         let task_path = path.clone();
         tokio::spawn(async move {
             sender.send_replace(match task.await {
-                Err(panic) if panic.is_panic() => {
-                    let kind = ErrorKind::TaskPanicked(panic.to_string().into());
-                    Some(Err(Error::new(task_path, kind)))
+                Err(error) if error.is_panic() => {
+                    let kind = ErrorKind::TaskPanicked(panic_message(&*error.into_panic()).into());
+                    Some(Err(
+                        Error::new(task_path, kind).with_outcome(Outcome::Unknown)
+                    ))
                 }
                 result => result.ok(),
             });
