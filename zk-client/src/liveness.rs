@@ -37,7 +37,7 @@ pub(crate) struct Liveness {
     holders: AtomicUsize,
     /// Notified when `safety_deadline_ms` changes while a `QuorumHeartbeat` guard exists.
     extended: Notify,
-    /// See [`Client::deadline_jumps`](crate::Client::deadline_jumps).
+    /// See [`deadline_jumps`](crate::__private::ClientExt::deadline_jumps).
     pub(crate) jumps: watch::Sender<()>,
     /// How many times pending requests have been lost because of a failure, such as connection loss
     /// or session expiry.
