@@ -389,7 +389,7 @@ impl Guard {
             })
         }));
         let results = coop::unconstrained(join_all(deletes)).await;
-        let released = held.and(results.into_iter().collect());
+        let released = held.and_then(|()| results.into_iter().collect());
         released.map_err(|error| watcher.add_loss_detail(error))
     }
 }

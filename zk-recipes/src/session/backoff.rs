@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use tokio::time::Instant;
 use zk_client::Client;
-use zk_client::retry::{BoundedExponentialBackoff, RetryPolicy as _};
 
 use super::{ConnectionMonitor, ConnectionState};
 
@@ -18,8 +18,9 @@ const MAX_CONFLICT_FACTOR: u32 = 32;
 /// Exponential backoff with jitter. The delay grows with each consecutive failure.
 #[derive(Debug)]
 pub(crate) struct Backoff {
-    policy: BoundedExponentialBackoff,
-    failures: u32,
+    base: Duration,
+    max: Duration,
+    delays: ExponentialBackoff,
 }
 
 impl Backoff {
@@ -28,21 +29,22 @@ impl Backoff {
     }
 
     pub(crate) fn with_limits(base: Duration, max: Duration) -> Self {
-        Self {
-            policy: BoundedExponentialBackoff::new(base, max, u32::MAX),
-            failures: 0,
-        }
+        // The jitter adds up to 100%, so the first delay is at most `base`.
+        let delays = ExponentialBuilder::new()
+            .with_min_delay(base / 2)
+            .with_max_delay(max);
+        let delays = delays.with_jitter().without_max_times().build();
+        Self { base, max, delays }
     }
 
     /// Records a failure and returns the delay before the next attempt.
     pub(crate) fn next_delay(&mut self) -> Duration {
-        let delay = self.policy.delay(self.failures, Duration::ZERO);
-        self.failures = self.failures.saturating_add(1);
-        delay.unwrap_or(MAX_DELAY)
+        let delay = self.delays.next().unwrap_or(self.max);
+        delay.max(self.base).min(self.max)
     }
 
     pub(crate) fn reset(&mut self) {
-        self.failures = 0;
+        *self = Self::with_limits(self.base, self.max);
     }
 }
 
