@@ -511,9 +511,8 @@ impl StdError for Error {}
 pub fn describe_chain(error: &dyn StdError) -> String {
     let mut message = error.to_string();
     for cause in std::iter::successors(error.source(), |&cause| cause.source()) {
-        let cause = cause.to_string();
         // Some errors include their source in their own message.
-        if !message.contains(&cause) {
+        if !format!(": {message}: ").contains(&format!(": {cause}: ")) {
             message = format!("{message}: {cause}");
         }
     }

@@ -63,6 +63,14 @@ impl Format<u32> for Broken {
 }
 
 #[tokio::test(start_paused = true)]
+async fn cause_is_reported_although_its_text_occurs_in_the_message() {
+    let (client, _proxy) = proxied(&simulated_server(), SESSION_TIMEOUT).await;
+    let selector = LeaderSelector::new(&client, "/a").unwrap();
+    let handle = selector.spawn(async |_| Err(chain(&["failed to set lock_timeout", "timeout"])));
+    assert_message(&fails(handle.stopped()).await, "lock_timeout: timeout");
+}
+
+#[tokio::test(start_paused = true)]
 async fn selector_reports_each_cause_once() {
     let (client, _proxy) = proxied(&simulated_server(), SESSION_TIMEOUT).await;
     let selector = LeaderSelector::new(&client, "/a").unwrap();
