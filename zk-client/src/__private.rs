@@ -146,7 +146,7 @@ impl ClientExt for Client {
         context: &'static str,
         error: impl StdError + Send + Sync + 'static,
     ) {
-        tracing::warn!(%error, "{context}");
+        tracing::warn!(target: "zk_client::background", %error, "{context}");
         let error = Arc::new(error);
         self.listeners().notify(&BackgroundError { context, error });
     }
