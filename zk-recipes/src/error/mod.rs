@@ -404,11 +404,12 @@ impl From<zk_client::ConfigError> for Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let path = &self.path;
-        let loss_detail = self
-            .loss_detail
-            .as_ref()
-            .map(|loss_detail| format!(" ({loss_detail})"));
-        let loss_detail = loss_detail.unwrap_or_default();
+        let loss_detail = match (&self.loss_detail, self.outcome) {
+            (Some(detail), Outcome::Unknown) => format!(" ({detail}; outcome unknown)"),
+            (Some(detail), _) => format!(" ({detail})"),
+            (None, Outcome::Unknown) => " (outcome unknown)".to_owned(),
+            (None, _) => String::new(),
+        };
         match &self.kind {
             ErrorKind::Lost(loss) => {
                 let default_hint = match loss {
@@ -455,7 +456,10 @@ impl fmt::Display for Error {
             ),
             // A converted client error may have no path.
             ErrorKind::Request(error) if path == "/" => write!(f, "{error}"),
-            ErrorKind::Request(error) => write!(f, "{path}: {error}"),
+            ErrorKind::Request(error) => match self.hint {
+                Some(hint) => write!(f, "{path}: {error}; {hint}"),
+                None => write!(f, "{path}: {error}"),
+            },
             ErrorKind::Deserialize(reason) => {
                 write!(f, "{path}: failed to deserialize the value: {reason}")
             }

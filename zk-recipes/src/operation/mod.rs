@@ -255,7 +255,8 @@ impl<'a> Limits<'a> {
             ..
         } = self;
         // No reply could arrive in time, so sending the write would only make its outcome unknown.
-        if timeout == Some(Duration::ZERO) && matches!(effect, Effect::Write(_)) {
+        let is_unsent = timeout == Some(Duration::ZERO) && matches!(effect, Effect::Write(_));
+        if is_unsent {
             (effect, work) = (Effect::Read, Box::pin(std::future::pending()));
         }
         Box::pin(async move {
@@ -281,7 +282,14 @@ impl<'a> Limits<'a> {
                 effect if effect.may_have_written() => error.outcome(),
                 _ => Outcome::NotDone,
             };
-            Err(Error::new(path, ErrorKind::Request(error)).with_outcome(outcome))
+            let error = Error::new(path, ErrorKind::Request(error)).with_outcome(outcome);
+            let hint = "a zero timeout leaves no time to write; allow for a round trip, and use \
+                        fail_if_full for a put that must not wait for room";
+            Err(if is_unsent {
+                error.with_hint(hint)
+            } else {
+                error
+            })
         })
     }
 }

@@ -414,6 +414,7 @@ async fn put_with_zero_timeout_always_fails_and_adds_nothing() {
     for item in numbers(50) {
         let error = fails(queue.put(item).timeout(Duration::ZERO)).await;
         assert_unreachable(&error, Outcome::NotDone);
+        assert!(error.to_string().contains("use fail_if_full"), "{error}");
     }
     assert_eq!(queue.len().await.unwrap(), 1);
 }
