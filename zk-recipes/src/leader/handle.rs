@@ -6,6 +6,7 @@ use tokio::sync::watch;
 use tokio::task::coop;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use zk_client::__private::BoxFuture;
+use zk_client::ZPathBuf;
 
 use super::candidate::RunWatcher;
 use super::{LeaderSelector, LeaderState};
@@ -51,11 +52,11 @@ pub struct LeaderSelectorHandle {
     watcher: RunWatcher,
     shutdown: Arc<DropGuard>,
     /// The task's result, once it has left the election.
-    result: watch::Receiver<Option<Result<Released, Error>>>,
+    result: watch::Receiver<Option<Result<Unreleased, Error>>>,
 }
 
-/// An error if the server refused to delete the node of a selector's last term.
-pub(super) type Released = Result<(), Error>;
+/// The node of a selector's last term, if the server has not confirmed its delete.
+pub(super) type Unreleased = Option<ZPathBuf>;
 
 impl LeaderSelectorHandle {
     /// Spawns `run`, which must finish once `shutdown` is canceled.
@@ -63,7 +64,7 @@ impl LeaderSelectorHandle {
         selector: LeaderSelector,
         watcher: RunWatcher,
         shutdown: CancellationToken,
-        run: impl Future<Output = Result<Released, Error>> + Send + 'static,
+        run: impl Future<Output = Result<Unreleased, Error>> + Send + 'static,
     ) -> Self {
         let (result_tx, result) = watch::channel(None);
         tokio::spawn(async move { drop(result_tx.send_replace(Some(run.await))) });
@@ -127,9 +128,18 @@ impl LeaderSelectorHandle {
     pub fn shutdown(&self) -> Operation<'_, ()> {
         self.with_shutdown_timeout(async {
             self.shutdown.token().cancel();
-            self.result().await??;
-            self.selector.candidate.queue.flush_deletes().await;
-            Ok(())
+            let Some(node) = self.result().await? else {
+                return Ok(());
+            };
+            let queue = &self.selector.candidate.queue;
+            queue.flush_deletes().await;
+            // If the background delete was refused, so is this one.
+            match queue.client.delete(&node).unique_name().idempotent().await {
+                Err(error) if error.code().is_some() && !error.is_no_node() => {
+                    Err(Error::from_write(queue.path(), error))
+                }
+                _ => Ok(()),
+            }
         })
     }
 
@@ -184,7 +194,7 @@ impl LeaderSelectorHandle {
         })
     }
 
-    async fn result(&self) -> Result<Released, Error> {
+    async fn result(&self) -> Result<Unreleased, Error> {
         let path = self.selector.path();
         let lost = || Err(Error::lost(path, LossReason::RuntimeShutdown));
         task_result(self.result.clone()).await.unwrap_or_else(lost)

@@ -18,7 +18,7 @@ use zk_client::{Client, IntoPath};
 use super::LeaderState;
 use super::active_term::ActiveTerm;
 use super::candidate::{Candidate, Recipe, RunWatcher, candidate, release};
-use super::handle::{LeaderSelectorHandle, Released};
+use super::handle::{LeaderSelectorHandle, Unreleased};
 use super::job::{JobRunner, LeaderTerm, Panic, is_job_failure};
 use super::requeue::RequeueDelay;
 use super::state::CandidateState;
@@ -322,12 +322,12 @@ impl LeaderSelector {
         let selector = self.clone();
         let task = async move {
             let error = match run.terms(move |term| job.call(term)).await {
-                Ok(Ok(())) => return Ok(run.released.clone()),
+                Ok(Ok(())) => return Ok(run.unreleased.take()),
                 Ok(Err(message)) => selector.job_failed(message),
                 Err(error) => error,
             };
             match error.kind() {
-                ErrorKind::Election(ElectionError::Closed) => return Ok(run.released.clone()),
+                ErrorKind::Election(ElectionError::Closed) => return Ok(run.unreleased.take()),
                 // The application asked for these, so they are not worth a warning.
                 ErrorKind::Closed
                 | ErrorKind::Election(ElectionError::Interrupted)
@@ -471,7 +471,7 @@ impl LeaderSelector {
             is_spawned: false,
             has_started: watch::Sender::new(false),
             participation: None,
-            released: Ok(()),
+            unreleased: None,
         }
     }
 
@@ -529,8 +529,7 @@ struct Run {
     has_started: watch::Sender<bool>,
     /// `None` until concurrent calls on the same selector have finished.
     participation: Option<Participation>,
-    /// The result of the release after the last term.
-    released: Released,
+    unreleased: Unreleased,
 }
 
 /// What remains to be done after a term's job has been dropped.
@@ -609,7 +608,7 @@ impl Run {
     /// Releases leadership after the last term, and then resumes the job's panic.
     fn finish(&mut self, term: EndedTerm) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            self.released = self.release(term.guard).await;
+            self.release(term.guard).await;
             if let Some(panic) = term.panic.filter(|_| !self.is_spawned) {
                 resume_unwind(panic);
             }
@@ -618,7 +617,7 @@ impl Run {
 
     /// Reports a failed job, releases leadership, and waits until it is time to rejoin.
     fn requeue(
-        &self,
+        &mut self,
         term: EndedTerm,
         result: Result<Result<(), String>, Error>,
     ) -> BoxFuture<'_, ()> {
@@ -629,7 +628,7 @@ impl Run {
         }
         Box::pin(async move {
             // If the delete was refused, the next node queues behind the old one.
-            drop(self.release(term.guard).await);
+            self.release(term.guard).await;
             if !term.delay.is_zero() {
                 let pause = backoff::pause(&self.selector.candidate.queue.client, term.delay);
                 self.shutdown.run_until_cancelled(pause).await;
@@ -638,16 +637,21 @@ impl Run {
     }
 
     /// Releases leadership as `with_lock` releases a lock: the client's background worker takes
-    /// over after a short wait. Reports and returns the server's refusal.
-    async fn release(&self, guard: Option<Guard>) -> Result<(), Error> {
+    /// over after a short wait. Reports the server's refusal.
+    async fn release(&mut self, guard: Option<Guard>) {
+        let guard = guard.filter(|guard| !guard.state().is_final());
+        self.unreleased = guard.as_ref().map(|guard| guard.path().to_owned());
         let Some(guard) = guard.filter(Guard::is_held) else {
-            return Ok(());
+            return;
         };
-        let released = timeout(RELEASE_WAIT, release(guard)).await;
-        released.unwrap_or(Ok(())).inspect_err(|error| {
-            let context = "failed to release leadership; retrying in the background";
-            self.selector.report(context, error.clone());
-        })
+        match timeout(RELEASE_WAIT, release(guard)).await {
+            Ok(Ok(())) => self.unreleased = None,
+            Ok(Err(error)) => {
+                let context = "failed to release leadership; retrying in the background";
+                self.selector.report(context, error);
+            }
+            Err(_) => {}
+        }
     }
 
     /// Attributes a dropped job to the shutdown, if there is one.
