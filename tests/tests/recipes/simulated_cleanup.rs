@@ -135,6 +135,49 @@ async fn spawned_selector_returns_job_result_despite_failed_release() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn selector_shutdown_reports_a_slow_or_earlier_refusal() {
+    for requeues in [false, true] {
+        let (client, proxy) = proxied(&simulated_server(), SESSION_TIMEOUT).await;
+        let mut selector = LeaderSelector::builder(&client, PATH);
+        if requeues {
+            selector = selector.auto_requeue();
+            selector = selector.requeue_delay(SESSION_TIMEOUT, SESSION_TIMEOUT);
+        }
+        let mut errors = client.background_errors();
+        let handle = selector.build().unwrap().spawn(async |term| {
+            term.cancelled().await;
+            Ok::<_, String>(())
+        });
+        wait_for("the selector leads", async || handle.is_leading()).await;
+        set_perms(&client, PATH, Perms::READ | Perms::ADMIN).await;
+        if requeues {
+            assert!(handle.selector().interrupt_leadership());
+            with_timeout(errors.next()).await.unwrap();
+        } else {
+            proxy.latency(Duration::from_millis(1500));
+        }
+        let error = fails(handle.shutdown().timeout(SESSION_TIMEOUT)).await;
+        assert!(error.is_no_auth(), "{error}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn releasing_a_selectors_guard_interrupts_the_term_but_dropping_it_does_not() {
+    let (client, _proxy) = proxied(&simulated_server(), SESSION_TIMEOUT).await;
+    let selector = LeaderSelector::new(&client, PATH).unwrap();
+    let run = selector.run(async |term| {
+        drop(term.guard());
+        sleep(SESSION_TIMEOUT).await;
+        assert!(!term.is_cancelled());
+        term.guard().unwrap().release().await?;
+        with_timeout(term.cancelled()).await;
+        Ok::<_, zk_recipes::Error>(7)
+    });
+    assert_eq!(run.await.unwrap().unwrap(), 7);
+    assert!(child_names(&client, PATH).await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
 async fn partitioner_shutdown_returns_task_failure_despite_failed_cleanup() {
     let server = simulated_server();
     let (client, proxy) = proxied(&server, SESSION_TIMEOUT).await;

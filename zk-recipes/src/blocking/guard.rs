@@ -205,10 +205,9 @@ impl Guard {
     /// The errors of the async [`release`](crate::Guard::release). After an error, including that
     /// for a call from async code, the release completes in the background.
     pub fn release(self) -> Result<(), Error> {
-        let guard = &self.held.guard;
-        let lost = guard.state_to_result(guard.state()).err();
+        let safe = self.ensure_safe_for(Duration::ZERO);
         let Some(mut held) = Arc::into_inner(self.held) else {
-            return lost.filter(Error::is_lost).map_or(Ok(()), Err);
+            return safe;
         };
         let path = held.guard.recipe_path().to_owned();
         let result = block_on(&held.cleanup.client, path, held.guard.release());

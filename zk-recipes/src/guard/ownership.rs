@@ -12,7 +12,6 @@ use zk_proto::{SessionId, ZPath};
 use super::fencing_token::FencingToken;
 use super::hold::Hold;
 use super::hold_set::HoldSet;
-use super::hold_watcher::HoldWatcher;
 use super::revocations;
 use super::share::Share;
 use super::state::LockState;
@@ -332,10 +331,11 @@ impl Guard {
     /// released in reverse order.
     ///
     /// The lock stays held if other guards or [spawned](Self::spawn) tasks remain. This call does
-    /// not wait for them, but still reports a loss that the client knows of.
+    /// not wait for them, but fails as [`run`](Self::run) does if the lock is or may be lost.
     ///
-    /// Releasing a guard from a [`LeaderLatch`](crate::LeaderLatch::leadership) also
-    /// [resigns](crate::LeaderLatch::resign) its term.
+    /// Releasing a leader's guard also ends its term, as [`resign`](crate::LeaderLatch::resign) or
+    /// [`interrupt_leadership`](crate::LeaderSelector::interrupt_leadership) does. Dropping it does
+    /// not.
     ///
     /// # Errors
     ///
@@ -355,9 +355,9 @@ impl Guard {
     ///
     /// Cancel safe. If the future is dropped, the background worker completes the release.
     pub fn release(self) -> Operation<'static, ()> {
-        let latch = self.shares()[0].grant.latch.as_ref();
-        if let Some(latch) = latch.and_then(Weak::upgrade) {
-            latch.resign(self.fencing_token());
+        let leader = self.shares()[0].grant.leader.as_ref();
+        if let Some(leader) = leader.and_then(Weak::upgrade) {
+            leader.resign(self.fencing_token());
         }
         let (client, path) = (self.client().clone(), self.recipe_path().to_owned());
         Operation::shutdown(&client, path, self.release_nodes())
@@ -370,26 +370,31 @@ impl Guard {
         let path = watcher.recipe_path();
         // Resigning does not count as a loss here. The node still blocks the successor, so it must
         // be deleted.
-        let check_not_lost = |hold: &HoldWatcher| match hold.state() {
-            LockState::Lost(loss) if loss != LossReason::Resigned => Err(Error::lost(path, loss)),
-            _ => Ok(()),
+        let ignore_resignation = |error: Error| match error.kind() {
+            ErrorKind::Lost(LossReason::Resigned) => Ok(()),
+            _ => Err(error),
         };
-        // This also covers the nodes that other guards keep.
-        let held = watcher.hold_set.holds().iter().try_for_each(check_not_lost);
         // If several guards are released concurrently, `into_inner` succeeds for exactly one of
         // them.
         let shares = Arc::into_inner(self.inner).map_or_else(Vec::new, |inner| inner.shares);
         let holds = shares.into_iter().rev().filter_map(Share::into_hold);
         // The deletes are pipelined, so that any number of them fits in the default timeout.
         let deletes = Vec::from_iter(holds.map(|hold| async move {
-            check_not_lost(hold.watcher())?;
+            if let LockState::Lost(loss) = hold.watcher().state() {
+                ignore_resignation(Error::lost(path, loss))?;
+            }
             hold.release().await.map_err(|error| match error {
                 AttemptError::Closed => Error::lost(path, LossReason::ClientClosed),
                 error => Error::from_attempt(path, error),
             })
         }));
+        let kept = match deletes.len() < watcher.hold_set.holds().len() {
+            // No delete will confirm the nodes that other guards keep.
+            true => watcher.check_safe().or_else(ignore_resignation),
+            false => Ok(()),
+        };
         let results = coop::unconstrained(join_all(deletes)).await;
-        let released = held.and_then(|()| results.into_iter().collect());
+        let released = kept.and_then(|()| results.into_iter().collect());
         released.map_err(|error| watcher.add_loss_detail(error))
     }
 }

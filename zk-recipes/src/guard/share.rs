@@ -22,13 +22,13 @@ pub(crate) struct Grant {
     pub(crate) location: Location,
     /// The lock that acquired the node, or `None` if the recipe is not reentrant.
     pub(crate) lock: Option<Arc<Lock>>,
-    /// The latch that the node elected, which has a share of its own.
-    pub(crate) latch: Option<Weak<dyn Latch>>,
+    /// The latch or selector that the node elected, which has a share of its own.
+    pub(crate) leader: Option<Weak<dyn Leader>>,
 }
 
 /// A leader that keeps its node until it resigns.
-pub(crate) trait Latch: Send + Sync {
-    /// Ends the term with this token, if it is the current one, and drops the latch's share.
+pub(crate) trait Leader: Send + Sync {
+    /// Ends the term with this token, if it is the current one.
     fn resign(&self, term: FencingToken);
 }
 
@@ -45,12 +45,12 @@ pub(crate) struct Share {
 
 impl Share {
     /// Creates the first share of a node that cannot be reentered.
-    pub(crate) fn new(path: ZPath<'_>, hold: Hold, latch: Option<Weak<dyn Latch>>) -> Arc<Self> {
+    pub(crate) fn new(path: ZPath<'_>, hold: Hold, leader: Option<Weak<dyn Leader>>) -> Arc<Self> {
         let grant = Grant {
             location: Location::new(hold.user_client(), path),
             hold,
             lock: None,
-            latch,
+            leader,
         };
         Self::acquired(Arc::new(grant), Arc::default(), None)
     }

@@ -140,11 +140,10 @@ impl GuardWatcher {
             let Some(_close_guards) = close_guards else {
                 return Err(Error::lost(self.recipe_path(), LossReason::ClientClosed));
             };
-            let check = || self.hold_set.time_until_stop(StopWhen::default());
-            check().map_err(|stop| self.stop_error(stop, Outcome::NotDone))?;
+            self.check_safe()?;
             let output = work();
             let is_session_safe = !self.session_client().safe_for().is_zero();
-            match check() {
+            match self.hold_set.time_until_stop(StopWhen::default()) {
                 Ok(_) => Ok(output),
                 // The successor has waited for the work.
                 Err(StopReason::Lost(LossReason::Resigned)) if is_session_safe => Ok(output),

@@ -9,7 +9,7 @@ use zk_proto::{SessionId, ZPath, ZPathBuf};
 use super::fencing_token::FencingToken;
 use super::hold_set::HoldSet;
 use super::hold_watcher::HoldWatcher;
-use super::state::{LockState, StopReason};
+use super::state::{LockState, StopReason, StopWhen};
 use crate::error::{Error, ErrorKind};
 use crate::stream::Changes;
 use crate::znode::ANY_VERSION;
@@ -115,6 +115,14 @@ impl GuardWatcher {
 
     pub(crate) fn recipe_path(&self) -> &str {
         &self.path
+    }
+
+    /// Fails as `run` would if it were called now.
+    pub(crate) fn check_safe(&self) -> Result<(), Error> {
+        let remaining = self.hold_set.time_until_stop(StopWhen::default());
+        remaining
+            .map(drop)
+            .map_err(|stop| self.stop_error(stop, Outcome::NotDone))
     }
 
     pub(super) fn stop_error(&self, stop: StopReason, outcome: Outcome) -> Error {

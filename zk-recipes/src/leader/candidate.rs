@@ -17,7 +17,7 @@ use super::term_end::TermEnd;
 use crate::contender::wait_queue::WaitQueue;
 use crate::contender::{Acquisition, Contender};
 use crate::error::{ElectionError, Error, ErrorKind};
-use crate::guard::share::{Latch, Share};
+use crate::guard::share::{Leader, Share};
 use crate::guard::{FencingToken, Guard, GuardWatcher, LockState};
 use crate::operation::Operation;
 use crate::session::backoff::{Backoff, pause};
@@ -204,9 +204,9 @@ impl Candidate {
             drop(self.apply(CandidateState::Queued(contender.path().as_str().to_owned())));
         }
         let acquired = acquisition.acquire_once(timeout).await?;
-        let latch = (self.recipe == Recipe::Latch).then(|| Arc::downgrade(self) as Weak<dyn Latch>);
+        let leader = Some(Arc::downgrade(self) as Weak<dyn Leader>);
         let path = self.queue.path();
-        Ok(acquired.map(|hold| Guard::from_shares(path, vec![Share::new(path, hold, latch)])))
+        Ok(acquired.map(|hold| Guard::from_shares(path, vec![Share::new(path, hold, leader)])))
     }
 
     /// Leaves the queue, and waits until the candidate's node is deleted or its session ends.
@@ -302,7 +302,7 @@ impl Candidate {
     }
 }
 
-impl Latch for Candidate {
+impl Leader for Candidate {
     fn resign(&self, term: FencingToken) {
         let mut own = None;
         // Under the state's lock, so that subscribers see why the term ended, and the latch's task
@@ -312,8 +312,11 @@ impl Latch for Candidate {
                 && guard.fencing_token() == term
             {
                 self.step_down.send_replace(Some((term, TermEnd::Resigned)));
-                guard.resign();
-                own = state.apply(CandidateState::Enqueuing);
+                // A selector first gives its job the grace period.
+                if self.recipe == Recipe::Latch {
+                    guard.resign();
+                    own = state.apply(CandidateState::Enqueuing);
+                }
             }
             own.is_some()
         });

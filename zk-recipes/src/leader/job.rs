@@ -100,7 +100,8 @@ impl LeaderTerm {
     ///
     /// Use it to call [`safe_for`](Guard::safe_for), or to protect work on a thread of your own.
     /// Such a thread also needs [`Client::defer_close`](zk_client::Client::defer_close).
-    /// When the term ends, the guard reports [`Resigned`](LossReason::Resigned).
+    /// When the term ends, the guard reports [`Resigned`](LossReason::Resigned). Its
+    /// [`release`](Guard::release) interrupts the term.
     pub fn guard(&self) -> Option<Guard> {
         self.guard
             .upgrade()

@@ -55,9 +55,10 @@ use crate::operation::Operation;
 ///   `with_lock`. Use one to stop the code if the lock may be lost. Otherwise it continues, as in
 ///   Java.
 /// * Code that has the mutex but not the handle reenters through [`guard`](Self::guard) and
-///   [`Guard::run`].
-/// * Dropping the handle releases all its counts in the background. Clones of its guard, and their
-///   tasks, keep the lock until they are gone.
+///   [`Guard::run`]. Any other acquisition waits for the handle, even in the same `with_lock`.
+/// * Dropping the handle releases all its counts in the background, including those of a helper
+///   that failed or was canceled before its release. Clones of its guard, and their tasks, keep the
+///   lock until they are gone.
 #[derive(Debug)]
 #[must_use = "dropping the handle releases the lock"]
 #[doc(alias("reentrant", "thread"))]
@@ -99,8 +100,8 @@ impl LockHandle {
     /// # Errors
     ///
     /// The errors of [`InterProcessMutex::acquire`](crate::InterProcessMutex::acquire). If this
-    /// handle has lost the lock, the call fails with [`Lost`](crate::error::ErrorKind::Lost) until
-    /// every count has been released. An error leaves the count unchanged.
+    /// handle's lock is or may be lost, the call fails as [`Guard::run`] does. An error leaves the
+    /// count unchanged.
     ///
     /// # Cancellation
     ///
@@ -147,7 +148,7 @@ impl LockHandle {
             coop::consume_budget().await;
             let Side { lock, guard, count } = &mut self.side;
             if let Some(guard) = guard {
-                lock.check_not_lost(&guard.shares()[0])?;
+                lock.check_reentry(&guard.shares()[0])?;
             } else {
                 let own = self.other.as_ref().and_then(|other| other.guard.as_ref());
                 *guard = Some(lock.acquire_with(own, mode).await?);

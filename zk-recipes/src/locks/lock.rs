@@ -19,14 +19,14 @@ use zk_proto::ZPath;
 use crate::contender;
 use crate::contender::participant::Explanation;
 use crate::contender::wait_queue::WaitQueue;
-use crate::error::{Error, ErrorKind, LockError, LossReason};
+use crate::error::{Error, ErrorKind, LockError};
+use crate::guard::Guard;
 use crate::guard::hold::Hold;
 use crate::guard::level::Level;
 use crate::guard::local_turn::LocalTurn;
 use crate::guard::location::Location;
 use crate::guard::reentrancy::{self, Nesting};
 use crate::guard::share::{Grant, Lock, LockKind, Share, deepest};
-use crate::guard::{Guard, LockState};
 use crate::operation::Operation;
 use crate::session::{AttemptError, WaitTimeout};
 use crate::telemetry::LockInfo;
@@ -258,12 +258,13 @@ impl QueueLock {
             level = tokio::select! {
                 biased;
                 inner = level.enter() => inner,
-                loss = outer.lost() => return Err(self.reentered_lost(&share, loss)),
+                // The error is returned below.
+                _ = outer.lost() => Arc::default(),
                 () = timeout.expired() => return Ok(None),
                 never = self.location.warn_of_self_wait(depth, is_untimed) => never,
             };
         }
-        self.check_not_lost(&share)?;
+        self.check_reentry(&share)?;
         if self.held_kind(&share) != Some(self.lock.kind)
             && let Some(reader) = Box::pin(self.downgrade(&share)).await?
         {
@@ -274,21 +275,16 @@ impl QueueLock {
         Ok(Some(Guard::from_shares(self.path(), vec![share])))
     }
 
-    /// Checks that `share` can be reentered.
+    /// Checks that no other client can have acquired the lock that `share` holds.
     ///
-    /// A suspended lock can be. Its node may still exist, and would block a new one.
-    pub(super) fn check_not_lost(&self, share: &Share) -> Result<(), Error> {
-        match share.hold().watcher().state() {
-            LockState::Lost(loss) => Err(self.reentered_lost(share, loss)),
-            _ => Ok(()),
-        }
-    }
-
-    fn reentered_lost(&self, share: &Share, loss: LossReason) -> Error {
-        let watcher = share.hold().watcher();
-        Error::lost(self.path(), loss)
-            .with_loss_detail(&watcher.client, watcher.session)
-            .with_hint("release every earlier acquisition, then acquire it again")
+    /// A suspended lock can be reentered until its safety deadline.
+    pub(super) fn check_reentry(&self, share: &Arc<Share>) -> Result<(), Error> {
+        let guard = Guard::from_shares(self.path(), vec![Arc::clone(share)]);
+        let hint = "release every earlier acquisition, then acquire it again";
+        guard
+            .watcher()
+            .check_safe()
+            .map_err(|error| error.with_hint(hint))
     }
 
     /// Acquires this read lock at the queue position of `writer`. Returns `None` if the position
@@ -307,7 +303,7 @@ impl QueueLock {
             hold,
             location: self.location.clone(),
             lock: Some(Arc::clone(&self.lock)),
-            latch: None,
+            leader: None,
         });
         Guard::from_shares(self.path(), vec![Share::acquired(grant, level, None)])
     }
@@ -343,8 +339,8 @@ macro_rules! acquiring {
             ///   session ends or the queue node is deleted during the wait.
             /// * [`RecipeConflict`](crate::error::ErrorKind::RecipeConflict) if an incompatible
             ///   recipe is already using the path.
-            /// * [`Lost`](crate::error::ErrorKind::Lost) if the call would
-            ///   [reenter](crate::InterProcessMutex#reentrancy) a lock that has been lost.
+            /// * The errors of [`Guard::run`](crate::Guard::run) if the call would
+            ///   [reenter](crate::InterProcessMutex#reentrancy) a lock that is or may be lost.
             /// * [`UpgradeWouldDeadlock`](crate::error::LockError::UpgradeWouldDeadlock) if the
             ///   call is for a write lock and the caller holds only the read lock.
             /// * [`WouldDeadlock`](crate::error::LockError::WouldDeadlock) if the caller is the

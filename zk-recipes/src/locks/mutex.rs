@@ -80,7 +80,7 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 /// * The rule also applies to the nested guard, so concurrent nested acquisitions, as in `join!`,
 ///   exclude each other. They cannot exclude the holder's own code, if that runs beside them.
 /// * The lock is released when its last guard is released or dropped, in any order.
-/// * Reentering a lost lock fails with [`Lost`](crate::error::ErrorKind::Lost).
+/// * Reentering a lock that is or may be lost fails as [`Guard::run`](crate::Guard::run) does.
 ///
 /// Merely owning a guard is not enough, because two calls in a row look the same as two branches of
 /// a `join!`. The second call waits forever, as with tokio's mutex, and logs a warning after five

@@ -126,6 +126,27 @@ async fn helpers_with_their_own_handles_lose_no_update_however_they_are_staggere
 }
 
 #[tokio::test(start_paused = true)]
+async fn handle_neither_reenters_nor_releases_quietly_after_the_safety_deadline() {
+    let (server, session) = (simulated_server(), Duration::from_secs(2));
+    let (client, proxy) = proxied(&server, session).await;
+    let mut lock = new_mutex(&client).handle();
+    ok(lock.acquire()).await;
+    ok(lock.acquire()).await;
+    proxy.blackhole(true);
+    let stopped = fails(lock.guard().unwrap().run(pending::<()>())).await;
+    assert_message(&stopped, "outcome unknown");
+    let clone = lock.guard().unwrap().clone();
+    for error in [
+        fails(lock.acquire()).await,
+        fails(lock.release()).await,
+        fails(clone.release()).await,
+    ] {
+        assert!(error.is_in_doubt(), "{error}");
+    }
+    assert_eq!(lock.count(), 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn batch_can_name_a_key_twice() {
     let (client, _) = setup().await;
     let (keyed, counter) = (KeyedMutex::new(&client, "/keyed").unwrap(), Cell::new(0));
