@@ -77,7 +77,9 @@ mod counted {
             append(lock, "body").await
         }
         .await;
-        result.and(lock.release().await)
+        let released = lock.release().await;
+        result?;
+        released
     }
 
     async fn append(lock: &mut LockHandle, line: &str) -> Result<(), Error> {
