@@ -31,8 +31,8 @@ type CheckResult<T> = Result<Option<Duration>, T>;
 
 impl HoldSet {
     /// Creates a set from `holds`, which must not be empty.
-    pub(crate) fn new(holds: impl Iterator<Item = HoldWatcher>) -> Self {
-        Self(holds.collect())
+    pub(crate) fn new(holds: Vec<HoldWatcher>) -> Self {
+        Self(holds.into())
     }
 
     pub(crate) fn holds(&self) -> &[HoldWatcher] {

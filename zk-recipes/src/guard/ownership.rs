@@ -11,7 +11,6 @@ use zk_proto::{SessionId, ZPath};
 
 use super::fencing_token::FencingToken;
 use super::hold::Hold;
-use super::hold_set::HoldSet;
 use super::revocations;
 use super::share::Share;
 use super::state::LockState;
@@ -20,6 +19,7 @@ use crate::error::{Error, ErrorKind, LossReason};
 use crate::operation::Operation;
 use crate::session::AttemptError;
 use crate::stream::Changes;
+use crate::znode::ANY_VERSION;
 
 /// An RAII guard that represents ownership of a lock, semaphore leases or leadership.
 ///
@@ -101,16 +101,11 @@ struct GuardInner {
 }
 
 impl Guard {
-    /// Creates a guard for the recipe at `path`. `holds` must not be empty.
-    pub(crate) fn from_holds(path: ZPath<'_>, holds: Vec<Hold>) -> Self {
-        let shares = holds.into_iter().map(|hold| Share::new(path, hold, None));
-        Self::from_shares(path, shares.collect())
-    }
-
-    /// Like [`from_holds`](Self::from_holds), for nodes that other guards may hold too.
+    /// Creates a guard for the recipe at `path`. `shares` must not be empty.
     pub(crate) fn from_shares(path: impl AsRef<str>, shares: Vec<Arc<Share>>) -> Self {
-        let hold_set = HoldSet::new(shares.iter().map(|share| share.watcher()));
-        let watcher = GuardWatcher::new(path.as_ref(), hold_set);
+        let holds = Vec::from_iter(shares.iter().map(|share| share.watcher()));
+        let checks = Vec::from_iter(holds.iter().map(|hold| (hold.path.clone(), ANY_VERSION)));
+        let watcher = GuardWatcher::new(path.as_ref(), holds, checks);
         Self {
             inner: Arc::new(GuardInner { shares, watcher }),
         }

@@ -12,7 +12,6 @@ use super::hold_watcher::HoldWatcher;
 use super::state::{LockState, StopReason, StopWhen};
 use crate::error::{Error, ErrorKind};
 use crate::stream::Changes;
-use crate::znode::ANY_VERSION;
 
 /// A handle that observes a [`Guard`](crate::Guard) without keeping the lock held.
 ///
@@ -53,34 +52,17 @@ struct Fence {
     checks: Vec<(ZPathBuf, i32)>,
 }
 
-impl Fence {
-    fn new(hold: &HoldWatcher, checks: Vec<(ZPathBuf, i32)>) -> Arc<Self> {
-        let client = hold.client.with_session(hold.session);
-        Arc::new(Self { client, checks })
-    }
-}
-
 impl GuardWatcher {
-    /// Creates a watcher for the recipe at `path`. `hold_set` must not be empty.
-    pub(super) fn new(path: &str, hold_set: HoldSet) -> Self {
-        let holds = hold_set.holds();
-        let last = holds.last().expect("a guard holds at least one node");
-        let checks = holds.iter().map(|hold| (hold.path.clone(), ANY_VERSION));
-        Self {
-            path: path.into(),
-            fence: Fence::new(last, checks.collect()),
-            hold_set,
-        }
-    }
-
-    /// Creates a watcher for an owned resource that has no guard, such as a claimed queue item.
+    /// Creates a watcher for the recipe or queue item at `path`. `holds` must not be empty.
     ///
     /// `checks` lists the nodes and versions that [`fenced_multi`](Self::fenced_multi) verifies.
-    pub(crate) fn from_hold(hold: HoldWatcher, checks: Vec<(ZPathBuf, i32)>) -> Self {
+    pub(crate) fn new(path: &str, holds: Vec<HoldWatcher>, checks: Vec<(ZPathBuf, i32)>) -> Self {
+        let last = holds.last().expect("a guard holds at least one node");
+        let client = last.client.with_session(last.session);
         Self {
-            path: hold.path.as_str().into(),
-            fence: Fence::new(&hold, checks),
-            hold_set: HoldSet::new(std::iter::once(hold)),
+            path: path.into(),
+            fence: Arc::new(Fence { client, checks }),
+            hold_set: HoldSet::new(holds),
         }
     }
 

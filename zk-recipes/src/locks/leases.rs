@@ -34,6 +34,7 @@ use crate::guard::hold::Hold;
 use crate::guard::hold_task::LastRead;
 use crate::guard::location::Location;
 use crate::guard::reentrancy;
+use crate::guard::share::Share;
 use crate::operation::Operation;
 use crate::session::{AttemptError, ConnectionMonitor, REPLY_TIMEOUT, WaitTimeout};
 use crate::shared::SharedCount;
@@ -260,7 +261,9 @@ impl Semaphore {
             never = self.location.warn_of_self_wait(0, timeout.is_unlimited()) => never,
         };
         holds.iter().flatten().for_each(|hold| hold.report_as(info));
-        Ok(holds.map(|holds| Guard::from_holds(self.path(), holds)))
+        let share = |hold| Share::new(self.path(), hold, None);
+        let shares = holds.map(|holds| holds.into_iter().map(share).collect());
+        Ok(shares.map(|shares| Guard::from_shares(self.path(), shares)))
     }
 
     async fn wait_for_leases(

@@ -490,8 +490,9 @@ impl Claim {
     pub(super) fn watcher(&self) -> Option<GuardWatcher> {
         let (lease, monitor) = self.lease.as_ref()?;
         monitor.start.notify_one();
-        let hold = monitor.hold.watcher().clone();
-        Some(GuardWatcher::from_hold(hold, lease.nodes.fence_checks()))
+        let (hold, checks) = (monitor.hold.watcher(), lease.nodes.fence_checks());
+        let path = hold.path.as_str();
+        Some(GuardWatcher::new(path, vec![hold.clone()], checks))
     }
 }
 
@@ -550,6 +551,7 @@ impl Lease {
         }
         match error.into() {
             AttemptError::Closed => Error::lost(path, LossReason::ClientClosed),
+            cause @ AttemptError::Request(_) => return Error::from_attempt(path, cause),
             cause => Error::from_attempt(path, cause),
         }
         .with_loss_detail(&self.client, self.session)
