@@ -83,8 +83,8 @@ impl fmt::Debug for GuardRegistry {
 
 /// A guard that keeps the client from closing its session when the runtime shuts down.
 ///
-/// Created by [`session_guard`](crate::__private::ClientExt::session_guard). If the runtime has shut
-/// down, the session is closed when the last guard is dropped.
+/// Created by [`session_guard`](crate::__private::ClientExt::session_guard). If the runtime has
+/// shut down, the session is closed when the last guard is dropped.
 #[derive(Debug)]
 #[must_use = "the guard only protects the session until it is dropped"]
 pub struct SessionGuard(Arc<GuardRegistry>);

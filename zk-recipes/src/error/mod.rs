@@ -217,10 +217,9 @@ impl Error {
         self
     }
 
-    /// Replaces the default "acquire it again" advice, or what a timeout was waiting for.
+    /// Sets the advice in the message, or what a timeout was waiting for.
     ///
-    /// Use this when that advice does not apply, for example when the caller has lost a claimed
-    /// queue item rather than a lock.
+    /// A loss advises to "acquire it again" by default, which does not apply to a queue item.
     pub(crate) fn with_hint(mut self, hint: &'static str) -> Self {
         self.hint = Some(hint);
         self

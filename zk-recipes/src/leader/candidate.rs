@@ -238,8 +238,7 @@ impl Candidate {
         inactive.as_ref().unwrap_or(&*current).state()
     }
 
-    /// Returns a stream of states. That of a latch, or of one `run` of a selector, ends after
-    /// yielding `Closed`.
+    /// Returns a stream of states. For a latch or one `run` of a selector, it ends at `Closed`.
     pub(super) fn state_changes(&self, run: Option<RunWatcher>) -> Changes<LeaderState> {
         let ends_when_closed = self.recipe == Recipe::Latch || run.is_some();
         let source = Source {
