@@ -192,7 +192,7 @@ async fn failed_multi_changes_nothing_and_reports_which_operation_failed() {
             assert_eq!((error.failed_index(), error.code()), (Some(1), Some(code)));
             let codes = [ErrorCode::OK, code, ErrorCode::RUNTIME_INCONSISTENCY];
             assert_eq!(error.codes(), codes);
-            assert!(std::error::Error::source(&error).unwrap().is::<Error>());
+            assert!(std::error::Error::source(&error).is_none());
             assert!(client.get_children("/f").await.unwrap().names.is_empty());
         }
     }
