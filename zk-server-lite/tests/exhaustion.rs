@@ -444,6 +444,8 @@ fn mass_session_expiry_does_not_block_other_clients(mode: Mode) {
         // Each reply carries the last applied zxid. If all sessions expired in one step, the
         // bystander would see at most two distinct zxids.
         let mut seen_zxids = std::collections::BTreeSet::new();
+        // On a slow machine, the first sessions expire while the last ones are being created.
+        let remaining = server.sessions().len();
         wait_until("all abandoned sessions expire", || {
             for _ in 0..100 {
                 let reply = bystander.call(OpCode::EXISTS, &path).unwrap();
@@ -456,7 +458,7 @@ fn mass_session_expiry_does_not_block_other_clients(mode: Mode) {
             "saw {} distinct zxids during session expiry",
             seen_zxids.len()
         );
-        assert!(seen_zxids.len() > 20, "{seen_zxids:?}");
+        assert!(seen_zxids.len() > remaining / 150, "{seen_zxids:?}");
         assert_eq!(mntr(address, "ephemerals_count"), 0);
     }
 }
