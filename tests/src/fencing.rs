@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 
 use bytes::{Bytes, BytesMut};
 use testkit::raw::{self, RawConnection};
-use testkit::wait::{WAIT_TIMEOUT, blocking, eventually};
+use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, wait_until};
 use zk_proto::session::{ConnectRequest, ConnectResponse, ReplyHeader, SetDataRequest};
 use zk_proto::{ErrorCode, OpCode, Xid, Zxid};
 
@@ -33,6 +33,11 @@ async fn attach(addr: SocketAddr, session: &ConnectResponse) -> RawConnection {
         })
     })
     .await
+}
+
+/// Reads `path` until it exists. [`attach`] sends no `lastZxidSeen`, so the member may lag.
+fn wait_for_node(connection: &mut RawConnection, path: &str) {
+    wait_until("the node is visible", || connection.get(path).is_some());
 }
 
 fn set_data<'a>(path: &'a str, data: &[u8]) -> SetDataRequest<'a> {
@@ -237,7 +242,7 @@ pub async fn delayed_handshake_after_newer_read(ensemble: &MixedEnsemble, to: us
             let mut connection = open_and_send(first, &bytes);
             (finish_request(&mut connection, &[]), connection)
         };
-        assert_eq!(new.get(&path).as_deref(), Some(&b""[..]));
+        wait_for_node(&mut new, &path);
 
         let (rejected, mut stale) = reconnect(seen, b"old");
         assert_eq!(rejected.err, ErrorCode::CONNECTION_LOSS);
@@ -263,7 +268,7 @@ pub async fn delayed_handshake_on_closed_connection(ensemble: &MixedEnsemble, si
     let (first, second) = (addr(ensemble, 0), addr(ensemble, 1));
     let (session, seen) = session_with_node(first, "/closed").await;
     let mut new = attach(second, &session).await;
-    blocking(move || assert_eq!(new.get("/closed").as_deref(), Some(&b""[..]))).await;
+    blocking(move || wait_for_node(&mut new, "/closed")).await;
     ensemble.set_paused(2, true);
     let bytes = handshake_with_write(&session, seen, "/closed", &vec![b'o'; size]);
     let mut stale = open_and_send(first, &bytes);
