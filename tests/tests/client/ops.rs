@@ -5,7 +5,7 @@ use std::time::Duration;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use tests::server::{Kind, TestServer};
 use zk_client::{
-    Acl, Client, CreateMode, Error, ErrorCode, EventKind, Outcome, SessionId, WatcherType, zpath,
+    Acl, Client, CreateMode, ErrorCode, EventKind, Outcome, SessionId, WatcherType, zpath,
 };
 
 use crate::support::{assert_code, assert_fires, assert_next, create_all, create_ephemeral};
