@@ -63,9 +63,15 @@ async fn blocking_step_keeps_the_lock_when_with_lock_is_canceled_at_any_await_po
             is_spawned = true;
             guard.spawn_blocking(|_| work())
         });
-        assert!(!completes_within(polls, locked).await);
+        // Once the step runs, nothing wakes the future to use up any remaining polls.
+        tokio::select! {
+            completed = completes_within(polls, locked) => assert!(!completed),
+            Ok(()) = &mut step.started => {}
+        }
         if is_spawned {
-            ok(&mut step.started).await;
+            if !step.started.is_terminated() {
+                ok(&mut step.started).await;
+            }
             return assert_held_until_end(step, &other, &fixture.path).await;
         }
         fixture.wait_clean(&other).await;
