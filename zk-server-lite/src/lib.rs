@@ -15,7 +15,8 @@
 //! ```
 //!
 //! The server implements the client protocol of Apache ZooKeeper 3.9, so it works with any client.
-//! [`ZkEnsemble`] runs a multi-server ensemble in a single process.
+//! [`ZkEnsemble`] runs a multi-server ensemble in a single process. Both follow tokio's
+//! [paused time](ZkServer#paused-time), where a failover test takes milliseconds.
 //!
 //! The [testing guide] has complete examples covering session expiry, connection loss, lost
 //! replies, an unresponsive server and tokio's paused time. The test API is [stable][stability],
@@ -49,7 +50,9 @@
 //! | Client is partitioned for longer than its session timeout | [`ZkServer::network`] |
 //! | Server crash | [`ZkServer::crash`] |
 //! | Leader crash | [`ZkEnsemble::kill`] |
-//! | Network partition between servers | [`ZkEnsemble::partition`] |
+//! | Network partition between servers | [`ZkEnsemble::partition`], [`ZkEnsemble::partition_one_way`] |
+//! | Client is partitioned from some members | [`ZkEnsemble::network`] |
+//! | Network latency | [`ZkEnsemble::set_latency`], [`Network::set_latency`] |
 //!
 //! Use [`Operation`] to select the requests that a fault applies to. Use the [`Fault`] handle to
 //! check whether the fault has been triggered.
@@ -131,8 +134,8 @@ pub use storage::format::{Corruption, RestoreError, StorageError};
 pub use testing::TestCertificates;
 #[cfg(feature = "testing")]
 pub use testing::{
-    AfterDrop, Connecting, Fault, MembershipError, Network, NetworkStream, Operation,
-    RequestFilter, ZkEnsemble, ZkEnsembleBuilder, block_on,
+    AfterDrop, Connecting, Fault, MembershipError, Network, Operation, RequestFilter, ZkEnsemble,
+    ZkEnsembleBuilder, block_on,
 };
 
 pub use zk_auth::Secret;

@@ -38,15 +38,21 @@ pub(crate) fn start(shared: &Arc<Shared>, runtime: &Runtime) -> WordHandler {
         if matches!(word, Stat | Cons | Crst | Dirs | Dump | Wchc | Wchp | Mntr) {
             return (slow_tx.send((Arc::clone(conn), word))).map_err(|_| ShuttingDown);
         }
-        send_and_close(conn, &execute(shared, word, argument)?);
-        Ok(())
+        respond(shared, conn, word, argument)
     })
 }
 
-fn send_and_close(conn: &ConnHandle, response: &str) {
-    conn.push(BytesMut::from(response.as_bytes()));
+/// Executes a command on the calling thread, sends its response and closes the connection.
+pub(crate) fn respond(
+    shared: &Shared,
+    conn: &Arc<ConnHandle>,
+    word: Word,
+    argument: Option<i64>,
+) -> Result<(), ShuttingDown> {
+    conn.push(BytesMut::from(execute(shared, word, argument)?.as_bytes()));
     conn.close();
     conn.flush();
+    Ok(())
 }
 
 /// Runs queued slow commands one at a time on the blocking thread pool, until shutdown.
@@ -54,9 +60,7 @@ async fn run_slow_commands(shared: Arc<Shared>, mut queue: mpsc::UnboundedReceiv
     let _guard = shared.shutdown.panic_guard("four-letter word task");
     while let Some((conn, word)) = queue.recv().await {
         let (task_shared, task_conn) = (Arc::clone(&shared), Arc::clone(&conn));
-        let job = move || {
-            execute(&task_shared, word, None).map(|response| send_and_close(&task_conn, &response))
-        };
+        let job = move || respond(&task_shared, &task_conn, word, None);
         // Use a separate task, because `spawn_blocking` panics if the OS cannot create a thread.
         let result = tokio::spawn(async move { tokio::task::spawn_blocking(job).await }).await;
         match result {

@@ -8,7 +8,6 @@ use zk_proto::{OpCode, Zxid};
 use super::VERSION;
 use super::status::Status;
 use crate::engine::ConnectionInfo;
-use crate::server::runtime::clock::wall_ms;
 use crate::server::runtime::conn_handle::ConnHandle;
 use crate::server::runtime::rows::ROWS_PER_BATCH;
 use crate::server::runtime::shared::Shared;
@@ -83,7 +82,7 @@ pub(super) fn reset_connections(shared: &Shared) -> Result<(), ShuttingDown> {
 
 /// Returns a function that converts a past time to milliseconds since the Unix epoch.
 pub(super) fn wall_clock(shared: &Shared) -> impl Fn(Time) -> i64 {
-    let (now, wall) = (shared.clock.now(), wall_ms());
+    let (now, wall) = (shared.clock.now(), shared.clock.wall_ms());
     move |time| wall - i64::try_from(now.since(time).as_millis()).unwrap_or(0)
 }
 

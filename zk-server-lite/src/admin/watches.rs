@@ -7,7 +7,6 @@ use zk_proto::SessionId;
 
 use super::stats::connections;
 use crate::engine::ConnId;
-use crate::server::runtime::clock::wall_ms;
 use crate::server::runtime::shared::Shared;
 use crate::server::runtime::shutdown::ShuttingDown;
 use crate::state::Time;
@@ -113,7 +112,7 @@ pub(super) fn wchc(shared: &Shared) -> Result<String, ShuttingDown> {
 }
 
 pub(super) fn dump(shared: &Shared) -> Result<String, ShuttingDown> {
-    let (now, wall) = (shared.clock.now(), wall_ms());
+    let (now, wall) = (shared.clock.now(), shared.clock.wall_ms());
     let date = |deadline: Time| {
         let remaining_ms =
             deadline.since(now).as_millis() as i64 - now.since(deadline).as_millis() as i64;

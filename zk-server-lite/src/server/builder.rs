@@ -12,6 +12,7 @@ use crate::Secret;
 use crate::config::{ServerConfig, Whitelist};
 use crate::net::client::accept;
 use crate::net::client::auth::Authenticator;
+use crate::server::runtime::clock::TimeSource;
 use crate::server::runtime::quorum_peer::QuorumPeer;
 use crate::storage::format::{DataDir, Disk, RealDisk};
 use crate::storage::store::check_not_member;
@@ -252,11 +253,13 @@ impl ZkServerBuilder {
         peer: QuorumPeer,
         disk: Arc<dyn Disk>,
         port: Option<TcpListener>,
+        time: TimeSource,
     ) -> Result<ZkServer, StartError> {
         let ports = Vec::from_iter(self.config.client_address.zip(port));
         let launch = Launch::new(self.config, disk, Some(peer));
         Launch {
             ports,
+            time,
             credentials: self.credentials,
             ..launch
         }
@@ -305,7 +308,7 @@ impl ZkServerBuilder {
     /// # Errors
     ///
     /// Fails if the address cannot be bound, or if the data directory, a store or a keytab cannot
-    /// be used.
+    /// be used. On [paused time](ZkServer#paused-time), also fails if a setting needs real time.
     ///
     /// # Cancellation
     ///

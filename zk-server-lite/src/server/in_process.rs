@@ -9,6 +9,7 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 
+use crate::server::runtime::clock::TimeSource;
 use crate::server::runtime::shared::Shared;
 use crate::sync::Mutex;
 
@@ -17,13 +18,13 @@ const DUPLEX_BUFFER_BYTES: usize = 64 << 10;
 
 /// The client side of an in-process connection.
 ///
-/// Returned by [`ZkServer::connect_duplex`](crate::ZkServer::connect_duplex).
+/// Returned by [`ZkServer::connect_duplex`](crate::ZkServer::connect_duplex) and by connectors.
 ///
-/// The stream also works while tokio's time is paused. In that case, each write blocks until the
-/// server has replied, so that a timeout cannot fire before the reply arrives.
+/// A write fails with [`io::ErrorKind::Unsupported`] if the caller and the server use
+/// [different clocks](crate::ZkServer#paused-time).
 pub struct InProcessStream {
     stream: DuplexStream,
-    server: Weak<Shared>,
+    time: TimeSource,
 }
 
 /// The `Debug` output omits the buffered bytes, because they may contain credentials.
@@ -35,24 +36,20 @@ impl std::fmt::Debug for InProcessStream {
 
 impl InProcessStream {
     /// Connects to a server. If the server has stopped or refuses the connection, reads return EOF.
-    pub(super) fn open(server: &Weak<Shared>) -> Self {
+    pub(super) fn open(shared: &Shared) -> Self {
         let (stream, server_end) = tokio::io::duplex(DUPLEX_BUFFER_BYTES);
-        if let Some(shared) = server.upgrade()
-            && !shared.hooks.should_refuse_connection()
-            && !shared.shutdown.token().is_cancelled()
-        {
+        if !shared.hooks.should_refuse_connection() && !shared.shutdown.token().is_cancelled() {
             shared.poll_waker.add_pipe(server_end);
         }
-        Self {
-            stream,
-            server: Weak::clone(server),
-        }
+        let time = shared.clock.source.clone();
+        Self { stream, time }
     }
 
-    fn quiesce(&self) {
-        if let Some(server) = self.server.upgrade() {
-            server.quiesce();
-        }
+    /// Cuts the connection in two, and returns the streams to the client and to the server. The
+    /// caller must relay the data between them.
+    pub(crate) fn intercept(&mut self) -> (DuplexStream, DuplexStream) {
+        let (stream, to_client) = tokio::io::duplex(DUPLEX_BUFFER_BYTES);
+        (to_client, std::mem::replace(&mut self.stream, stream))
     }
 }
 
@@ -72,14 +69,8 @@ impl AsyncWrite for InProcessStream {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if let Some(server) = self.server.upgrade() {
-            server.sync_clock();
-        }
-        let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        if written.is_ready() {
-            self.quiesce();
-        }
-        written
+        self.time.check_caller()?;
+        Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -87,9 +78,7 @@ impl AsyncWrite for InProcessStream {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let result = Pin::new(&mut self.stream).poll_shutdown(cx);
-        self.quiesce();
-        result
+        Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }
 
@@ -109,12 +98,12 @@ impl CurrentServer {
     ///
     /// # Errors
     ///
-    /// Returns `ConnectionRefused` if no server is running.
+    /// Returns `ConnectionRefused` if no server is running, and `Unsupported` if the caller uses
+    /// another clock.
     pub(crate) fn connect(&self) -> io::Result<InProcessStream> {
-        let server = self.0.lock();
-        if server.strong_count() == 0 {
-            return Err(io::ErrorKind::ConnectionRefused.into());
-        }
+        let server = self.0.lock().upgrade();
+        let server = server.ok_or(io::ErrorKind::ConnectionRefused)?;
+        server.clock.source.check_caller()?;
         Ok(InProcessStream::open(&server))
     }
 }

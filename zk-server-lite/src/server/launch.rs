@@ -1,41 +1,32 @@
-//! Startup and shutdown of the server's threads.
+//! Server startup: binding the ports, loading the data and choosing a driver.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
-use std::sync::mpsc::Receiver;
-use std::thread::JoinHandle;
 
-use tokio::runtime::Runtime;
-use tokio::sync::oneshot;
+use tokio::runtime::{Handle, Runtime};
 
 use super::in_process::CurrentServer;
-use super::runtime::log_thread::{run_log_thread, run_snapshot_thread};
-use super::runtime::peer_thread::run_peer_thread;
-use super::{StartError, ZkServer};
+use super::prepared::{MemoryState, Prepared};
+use super::tasks::{self, ServerTasks};
+use super::threads::ServerThreads;
+use super::{Driver, StartError, ZkServer};
 use crate::Secret;
-use crate::admin::{self, http::HttpServer};
+use crate::admin::http::HttpServer;
 use crate::config::suspicious::absolute;
 use crate::config::{ServerConfig, TlsMode};
 use crate::engine::{Database, Engine, EngineConfig};
 use crate::net::client::accept::{self, Listener};
-use crate::net::client::auth::{AuthWorker, Authenticator};
-use crate::net::client::connection::Handlers;
+use crate::net::client::auth::Authenticator;
 use crate::net::client::poller::PreparedPoller;
-use crate::server::runtime::clock::Clock;
+use crate::server::runtime::clock::{Clock, TimeSource};
 use crate::server::runtime::log_writer::{JobQueue, LogWriter, Worker};
-use crate::server::runtime::paused_time::inhibit_auto_advance;
 use crate::server::runtime::quorum_peer::QuorumPeer;
 use crate::server::runtime::shared::Shared;
-use crate::server::runtime::shutdown::ShuttingDown;
-use crate::server::runtime::{backlog, maintenance, ticker};
 use crate::state::Time;
 use crate::storage::format::{Disk, random_session_secret};
-use crate::storage::store::{Files, SnapshotJob, Store};
+use crate::storage::store::Store;
 use crate::sync::Mutex;
-
-/// The database and session secret of an in-memory server, which it keeps across restarts.
-pub(super) type MemoryState = (Database, Secret);
 
 /// The credentials that `testing` has created for a server's clients.
 #[derive(Debug, Clone, Default)]
@@ -50,6 +41,7 @@ pub(crate) struct ClientCredentials {
 /// Everything that a server starts or restarts from.
 pub(super) struct Launch {
     pub(super) config: ServerConfig,
+    pub(super) time: TimeSource,
     /// The ports that are already reserved, by their configured addresses.
     pub(super) ports: Vec<(SocketAddr, TcpListener)>,
     pub(super) disk: Arc<dyn Disk>,
@@ -61,24 +53,11 @@ pub(super) struct Launch {
     pub(super) credentials: ClientCredentials,
 }
 
-/// A server that has loaded its data but is not serving yet.
-struct Prepared {
-    runtime: Runtime,
-    peer_runtime: Option<Runtime>,
-    shared: Arc<Shared>,
-    address: Option<SocketAddr>,
-    poller: PreparedPoller,
-    http: Option<HttpServer>,
-    auth: (Authenticator, Option<AuthWorker>),
-    files: Option<Arc<Files>>,
-    log_worker: Option<Worker>,
-    snapshots: Option<Receiver<SnapshotJob>>,
-}
-
 impl Launch {
     pub(super) fn new(config: ServerConfig, disk: Arc<dyn Disk>, peer: Option<QuorumPeer>) -> Self {
         Self {
             config,
+            time: TimeSource::current(),
             ports: Vec::new(),
             disk,
             memory_state: None,
@@ -88,7 +67,7 @@ impl Launch {
         }
     }
 
-    /// Spawns the server thread and waits until the server accepts connections.
+    /// Starts the server and waits until the server accepts connections.
     pub(super) async fn start(self) -> Result<ZkServer, StartError> {
         let (disk, peer, current) = (
             Arc::clone(&self.disk),
@@ -96,43 +75,34 @@ impl Launch {
             self.current.clone(),
         );
         let credentials = self.credentials.clone();
-        let (ready_tx, ready_rx) = oneshot::channel();
-        let (exit_tx, exit_rx) = oneshot::channel::<()>();
-        let run = move || {
-            let _exit_tx = exit_tx;
-            let mut ready_tx = Some(ready_tx);
-            // Sending fails if the future was dropped, which stops the server.
-            let mut report = |result| ready_tx.take().is_some_and(|tx| tx.send(result).is_ok());
-            let result = self
-                .prepare()
-                .and_then(|prepared| prepared.run(|ready| report(Ok(ready))));
-            result.map_err(|error| report(Err(error))).ok().flatten()
+        let (driver, shared, address) = match self.time.clone() {
+            TimeSource::System => {
+                let (threads, shared, address) =
+                    ServerThreads::spawn(|runtime| self.prepare(runtime)).await?;
+                (Driver::Threads(threads), shared, address)
+            }
+            TimeSource::Paused { runtime, .. } => {
+                tasks::check(&self.config)?;
+                let prepared = self.prepare(&runtime)?;
+                let shared = Arc::clone(&prepared.shared);
+                let tasks = ServerTasks::spawn(prepared, &runtime);
+                (Driver::Tasks(tasks), shared, None)
+            }
         };
-        let thread = std::thread::Builder::new().name("zk-server".to_owned());
-        let thread = thread
-            .spawn(run)
-            .map_err(StartError::system("spawn the server thread"))?;
-        let (shared, address) = inhibit_auto_advance(ready_rx).await.map_err(|_| {
-            StartError::system("start the server")(io::Error::other("the server thread panicked"))
-        })??;
         current.set(&shared);
         Ok(ZkServer {
             shared: Some(shared),
             address,
             disk,
-            thread: Some(thread),
-            exit_rx: Some(exit_rx),
+            driver: Some(driver),
             peer,
             current,
             credentials,
         })
     }
 
-    fn prepare(mut self) -> Result<Prepared, StartError> {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_time()
-            .build();
-        let runtime = runtime.map_err(StartError::system("create the tokio runtime"))?;
+    fn prepare(mut self, runtime: &Handle) -> Result<Prepared, StartError> {
+        let has_threads = !self.time.is_paused();
         let security = &mut self.config.security;
         let auth = Authenticator::load(security).map_err(StartError::Security)?;
         // Bind the ports first, so that a second server on the same port fails before it touches
@@ -153,6 +123,7 @@ impl Launch {
             bound.map_err(StartError::listen(address))
         };
         let address = (self.config.client_address)
+            .filter(|_| has_threads)
             .map(|address| listen(address, security.client_tls))
             .transpose()?;
         security.secure_address = (security.secure_address)
@@ -160,22 +131,27 @@ impl Launch {
             .transpose()?;
         let http = HttpServer::bind(&mut self.config, take_reserved)?;
         let opens_files = self.config.data_dir.is_some() && self.disk.is_shared();
-        let (poller, poll_waker) = PreparedPoller::new(listeners, opens_files)
-            .map_err(StartError::system("create the socket poller"))?;
+        let (poller, poll_waker) = match has_threads {
+            true => PreparedPoller::new(listeners, opens_files)
+                .map_err(StartError::system("create the socket poller"))?,
+            false => Default::default(),
+        };
 
-        let clock = Clock::new();
+        let clock = Clock::new(self.time.clone());
         let (engine, store) = self.load(&clock)?;
         engine.audit_start();
         let mut shared = Shared::new(engine, poll_waker, clock, self.config);
-        shared.hooks.runtime = runtime.handle().clone().into();
+        shared.hooks.runtime = runtime.clone().into();
         if let Some(address) = address {
             shared.metrics.set_port(address.port());
         }
-        let quorum = self.peer.map(|peer| peer.join()).transpose();
-        let peer_runtime;
-        (shared.quorum, peer_runtime) = quorum
-            .map_err(StartError::system("create the peer runtime"))?
-            .unzip();
+        let peer_runtime = (self.peer.as_deref())
+            .filter(|_| has_threads)
+            .map(QuorumPeer::build_runtime)
+            .transpose()
+            .map_err(StartError::system("create the peer runtime"))?;
+        let peer_handle = peer_runtime.as_ref().map_or(runtime, Runtime::handle);
+        shared.quorum = self.peer.map(|peer| peer.join(peer_handle, has_threads));
 
         let files = store.as_ref().map(|store| Arc::clone(&store.files));
         let (mut log_worker, snapshots) = store.map(Worker::new).unzip();
@@ -183,14 +159,13 @@ impl Launch {
             shared.metrics.store = Arc::clone(&files.metrics);
             shared.files = Arc::downgrade(files);
             // A member also reads and reloads its files, which must not happen under the engine
-            // lock.
-            shared.log = match shared.config.force_sync || shared.quorum.is_some() {
+            // lock. Without threads, the log task is also what writes the snapshots.
+            shared.log = match shared.config.force_sync || shared.quorum.is_some() || !has_threads {
                 true => LogWriter::Thread(JobQueue::default()),
                 false => LogWriter::Inline(Box::new(Mutex::new(log_worker.take()))),
             };
         }
         Ok(Prepared {
-            runtime,
             peer_runtime,
             shared: Arc::new(shared),
             address,
@@ -262,112 +237,4 @@ impl Launch {
             Some(store),
         ))
     }
-}
-
-impl Prepared {
-    /// Runs the server until shutdown, and returns its state if it has no data directory.
-    ///
-    /// The server stops at once if `on_ready` returns `false`.
-    fn run(
-        self,
-        on_ready: impl FnOnce((Arc<Shared>, Option<SocketAddr>)) -> bool,
-    ) -> Result<Option<MemoryState>, StartError> {
-        let Self {
-            runtime,
-            peer_runtime,
-            shared,
-            address,
-            poller,
-            http,
-            auth,
-            files,
-            log_worker,
-            snapshots,
-        } = self;
-        let mut threads = Vec::new();
-        let spawn_all = || {
-            if let Some(worker) = log_worker {
-                threads.push(spawn(&shared, "zk-log", |shared| {
-                    run_log_thread(shared, worker)
-                })?);
-            }
-            if let Some(jobs) = snapshots {
-                threads.push(spawn(&shared, "zk-snapshot", |shared| {
-                    run_snapshot_thread(shared, jobs)
-                })?);
-            }
-            if let Some(runtime) = peer_runtime {
-                threads.push(spawn(&shared, "zk-peers", |shared| {
-                    run_peer_thread(shared, runtime)
-                })?);
-            }
-            if let Some(http) = http {
-                threads.push(spawn(&shared, "zk-http", |shared| {
-                    http.run(shared);
-                    Ok(())
-                })?);
-            }
-            let (auth, worker) = auth;
-            if let Some(worker) = worker {
-                threads.push(spawn(&shared, "zk-auth", |_| {
-                    worker.run();
-                    Ok(())
-                })?);
-            }
-            let on_word = admin::start(&shared, &runtime);
-            let handlers = Handlers { on_word, auth };
-            spawn(&shared, "zk-net", |shared| poller.run(shared, handlers))
-        };
-        let poller_thread = spawn_all();
-        runtime.block_on(async {
-            tokio::spawn(ticker::run(Arc::clone(&shared)));
-            tokio::spawn(backlog::run(Arc::clone(&shared)));
-            if let Some(files) = &files {
-                tokio::spawn(maintenance::scrub(Arc::clone(&shared), Arc::clone(files)));
-                if files.watermark().is_some() {
-                    tokio::spawn(maintenance::sync_watermark(Arc::clone(files)));
-                }
-                if shared.config.purge_interval_hours > 0 {
-                    tokio::spawn(maintenance::purge(Arc::clone(&shared), Arc::clone(files)));
-                }
-            }
-            if poller_thread.is_err() || !on_ready((Arc::clone(&shared), address)) {
-                shared.shutdown.trigger();
-            }
-            shared.shutdown.token().cancelled().await;
-        });
-
-        // Stop reading requests, then persist pending writes and send their replies while the
-        // sockets are still open. A thread's panic guard has already reported any panic.
-        shared.poll_waker.wake();
-        let started = poller_thread.map(|thread| drop(thread.join()));
-        if let Some(quorum) = &shared.quorum {
-            quorum.leave();
-        }
-        shared.log.close(&shared.hooks);
-        threads.into_iter().for_each(|thread| drop(thread.join()));
-        shared.finish_pending();
-        drop(runtime);
-        shared.drop_all_connections();
-        started?;
-        let shared = Arc::into_inner(shared).filter(|_| files.is_none());
-        Ok(shared
-            .and_then(Shared::into_engine)
-            .and_then(Engine::into_state))
-    }
-}
-
-/// Spawns a thread that shuts the server down if it panics.
-fn spawn(
-    shared: &Arc<Shared>,
-    name: &'static str,
-    run: impl FnOnce(&Arc<Shared>) -> Result<(), ShuttingDown> + Send + 'static,
-) -> Result<JoinHandle<()>, StartError> {
-    let shared = Arc::clone(shared);
-    let thread = std::thread::Builder::new().name(name.to_owned());
-    let thread = thread.spawn(move || {
-        let _guard = shared.shutdown.panic_guard(name);
-        let (Ok(()) | Err(ShuttingDown)) = run(&shared);
-    });
-    thread.map_err(StartError::system("spawn a server thread"))
 }

@@ -1,6 +1,7 @@
 //! The embedded server: startup, inspection and shutdown.
 //!
-//! The server runs on dedicated threads, so it works with any async runtime.
+//! The server runs on dedicated threads, so it works with any async runtime. On tokio's
+//! paused time, it runs as [`tasks`] instead.
 //!
 //! [`runtime`] holds what those threads share. It is a layer of its own: `net` and `admin` build on
 //! it, and the rest of this module assembles all three.
@@ -9,8 +10,11 @@ mod builder;
 mod in_process;
 mod launch;
 mod member;
+mod prepared;
 pub(crate) mod runtime;
 mod stopped;
+mod tasks;
+mod threads;
 
 pub use crate::server::runtime::start_error::StartError;
 pub use builder::ZkServerBuilder;
@@ -22,22 +26,22 @@ use std::future::{Ready, ready};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::thread::JoinHandle;
 
-use tokio::sync::oneshot;
 use zk_proto::{SessionId, Zxid};
 
-use crate::config::ServerConfig;
 use crate::net::client::accept::{connectable, listen};
 use crate::net::client::closed_port::ClosedPort;
-use crate::server::runtime::paused_time::inhibit_auto_advance;
 use crate::server::runtime::quorum_peer::QuorumPeer;
 use crate::server::runtime::shared::Shared;
 use crate::server::runtime::shutdown::Failure;
 use crate::storage::format::Disk;
 pub(crate) use in_process::CurrentServer;
 pub(crate) use launch::ClientCredentials;
-use launch::{Launch, MemoryState};
+use launch::Launch;
+use prepared::MemoryState;
+use tasks::ServerTasks;
+pub(crate) use tasks::placeholder_address;
+use threads::ServerThreads;
 
 /// A running ZooKeeper server.
 ///
@@ -52,6 +56,15 @@ use launch::{Launch, MemoryState};
 /// # })?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
+///
+/// # Paused time
+///
+/// A server that starts while tokio's time is paused, as in `#[tokio::test(start_paused = true)]`,
+/// runs as tasks on that runtime. All of its timeouts and timestamps follow the runtime's clock, and
+/// its work takes no time on that clock, so results do not depend on the speed of the machine.
+///
+/// Such a server has no port: clients use [`connector`](Self::connector), on the same runtime. TLS,
+/// Kerberos, HTTP and fixed ports fail with [`StartError::NeedsRealTime`].
 #[doc(alias = "TestingServer")]
 #[doc(alias = "ZooKeeperServerMain")]
 #[doc(alias = "KazooTestHarness")]
@@ -59,12 +72,27 @@ pub struct ZkServer {
     shared: Option<Arc<Shared>>,
     address: Option<SocketAddr>,
     disk: Arc<dyn Disk>,
-    thread: Option<JoinHandle<Option<MemoryState>>>,
-    exit_rx: Option<oneshot::Receiver<()>>,
+    driver: Option<Driver>,
     /// This server's configuration as an ensemble member, or `None` for a standalone server.
     peer: Option<Box<QuorumPeer>>,
     current: CurrentServer,
     pub(crate) credentials: ClientCredentials,
+}
+
+/// What runs a server's loops.
+enum Driver {
+    Threads(ServerThreads),
+    Tasks(ServerTasks),
+}
+
+impl Driver {
+    /// Completes a shutdown that has been triggered.
+    fn stop(self) -> Option<MemoryState> {
+        match self {
+            Self::Threads(threads) => threads.join(),
+            Self::Tasks(tasks) => tasks.stop(),
+        }
+    }
 }
 
 /// The `Debug` output omits the data tree and connection buffers, because they contain credentials
@@ -96,7 +124,8 @@ impl ZkServer {
         Self::builder().start().await
     }
 
-    /// Returns the address that clients connect to, or `None` if the client port is disabled.
+    /// Returns the address that clients connect to, or `None` if the client port is disabled or
+    /// the server runs on [paused time](Self#paused-time).
     ///
     /// This and the other addresses have the IP 127.0.0.1 if the server listens on a wildcard.
     #[must_use]
@@ -134,9 +163,15 @@ impl ZkServer {
 
     /// Returns the `host:port` connect string for clients, or an empty string if the client port is
     /// disabled.
+    ///
+    /// On [paused time](Self#paused-time), the host is a placeholder that only a connector reaches.
     #[must_use]
     #[doc(alias = "getConnectString")]
     pub fn connect_string(&self) -> String {
+        if !self.shared().has_threads() && self.shared().config.client_address.is_some() {
+            let (host, port) = placeholder_address(self.peer.as_ref().map(|peer| peer.id));
+            return format!("{host}:{port}");
+        }
         self.addr()
             .map(|address| address.to_string())
             .unwrap_or_default()
@@ -148,14 +183,15 @@ impl ZkServer {
     /// connection, reads return EOF.
     #[must_use]
     pub fn connect_duplex(&self) -> InProcessStream {
-        InProcessStream::open(&Arc::downgrade(self.shared()))
+        InProcessStream::open(self.shared())
     }
 
     /// Returns a connector that opens in-process connections to this server.
     ///
     /// In-process connections need no port and are the only way to connect while tokio's time is
     /// paused. The connector stays valid when the server is stopped and
-    /// [restarted](StoppedServer::restart).
+    /// [restarted](StoppedServer::restart). Connecting fails if the client and the server would use
+    /// different clocks, so pause time before you start the server.
     ///
     /// Pass it to `ClientBuilder::connector` in `zk-client`:
     ///
@@ -174,12 +210,10 @@ impl ZkServer {
 
     /// Returns the ids of all live sessions in ascending order.
     ///
-    /// [Local sessions](ServerConfig::local_sessions) are not included.
+    /// [Local sessions](crate::ServerConfig::local_sessions) are not included.
     #[must_use]
     pub fn sessions(&self) -> Vec<SessionId> {
-        let shared = self.shared();
-        shared.quiesce();
-        let sessions = shared.sessions();
+        let sessions = self.shared().sessions();
         let ids = sessions.into_iter().flatten().map(|(id, _)| id);
         ids.collect()
     }
@@ -200,10 +234,15 @@ impl ZkServer {
     /// A standalone server does so from the start. An ensemble member must first lead a quorum or
     /// sync with a leader; read-only mode does not count.
     ///
+    /// # Panics
+    ///
+    /// Panics if the caller and the server use [different clocks](Self#paused-time).
+    ///
     /// # Cancellation
     ///
     /// Cancel safe. Dropping the future has no effect on the server.
     pub async fn wait_serving(&self) {
+        self.shared().clock.source.assert_caller();
         if let Some(quorum) = &self.shared().quorum {
             // The server owns the sender, so the channel cannot close.
             let _ = quorum
@@ -257,32 +296,28 @@ impl ZkServer {
     }
 
     async fn shut_down(&mut self, crash: bool) -> StoppedServer {
-        let mut config = ServerConfig::default();
-        let mut failure = None;
-        if let Some(shared) = self.shared.take() {
-            config = shared.config.clone();
-            config.client_address = self.address;
-            if crash {
-                shared.hooks.set_crashed();
-            }
-            failure = shared.shutdown.failure();
-            let shutdown_token = shared.shutdown.token().clone();
-            // Drop this reference before signaling shutdown. The server thread must hold the last
-            // reference in order to take ownership of the engine.
-            drop(shared);
-            shutdown_token.cancel();
+        let shared = self.shared.take().expect("a server shuts down only once");
+        let (mut config, time) = (shared.config.clone(), shared.clock.source.clone());
+        config.client_address = self.address.or(config.client_address);
+        if crash {
+            shared.hooks.set_crashed();
         }
-        if let Some(exit_rx) = self.exit_rx.take() {
-            // The sender is dropped when the thread exits, even on a panic.
-            let _ = inhibit_auto_advance(exit_rx).await;
+        let failure = shared.shutdown.failure();
+        let shutdown_token = shared.shutdown.token().clone();
+        // Drop this reference before signaling shutdown. The driver must hold the last reference in
+        // order to take ownership of the engine.
+        drop(shared);
+        shutdown_token.cancel();
+        if let Some(Driver::Threads(threads)) = &mut self.driver {
+            threads.exited().await;
         }
-        let memory_state = self
-            .thread
-            .take()
-            .and_then(|thread| thread.join().ok().flatten())
-            .filter(|_| !crash);
+        let memory_state = self.driver.take().and_then(Driver::stop).filter(|_| !crash);
+        if time.is_paused() {
+            // Let clients see their connections close, as they do while threads exit.
+            tokio::task::yield_now().await;
+        }
         let addresses = [
-            config.client_address,
+            self.address,
             config.security.secure_address,
             config.http.admin_address,
             config.http.metrics_address,
@@ -295,6 +330,7 @@ impl ZkServer {
         let ports = addresses.into_iter().flatten().filter_map(close).collect();
         let launch = Launch {
             config,
+            time,
             ports: Vec::new(),
             disk: Arc::clone(&self.disk),
             memory_state,
@@ -322,8 +358,8 @@ impl Drop for ZkServer {
         if let Some(shared) = self.shared.take() {
             shared.shutdown.trigger();
         }
-        if let Some(thread) = self.thread.take() {
-            let _ = thread.join();
+        if let Some(driver) = self.driver.take() {
+            driver.stop();
         }
     }
 }

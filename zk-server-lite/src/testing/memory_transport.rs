@@ -1,31 +1,28 @@
-//! In-memory network for an in-process ensemble, with support for partitions.
+//! In-memory network for an in-process ensemble, with support for partitions and latency.
 //!
-//! It replaces both the election and quorum ports. Messages are delivered in order. If a message is
-//! lost, its connection is eventually closed.
+//! It replaces both the election and quorum ports. Everything that a member learns about a peer
+//! crosses the [`Link`] from that peer, even a refused or closed connection.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tokio::runtime::Runtime;
+use tokio::runtime::Handle;
 use tokio::sync::Notify;
+use tokio::task::AbortHandle;
 use zk_proto::quorum::ServerId;
 use zk_zab::{Membership, QuorumConnId, Role};
 
+use super::link::Link;
 use crate::engine::{Command, PeerEvent};
+use crate::server::runtime::clock::{Clock, TimeSource};
 use crate::server::runtime::inbox::{AcceptId, Inbox, Incoming};
 use crate::server::runtime::transport::PeerTransport;
+use crate::state::Time;
 use crate::sync::Mutex;
 
-/// One end of a quorum connection.
-///
-/// An endpoint consists of the member's index, its incarnation number (how many times it has
-/// started) and its local id for the connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Endpoint {
-    index: usize,
-    incarnation: u64,
-    conn_id: QuorumConnId,
-}
+/// One end of a quorum connection: a member's index, and its id for the connection once it has
+/// accepted it.
+type Endpoint = (usize, Option<QuorumConnId>);
 
 /// The in-memory network shared by all members of an ensemble.
 #[derive(Debug)]
@@ -37,26 +34,30 @@ pub(crate) struct MemoryTransport {
 
 #[derive(Debug)]
 struct NetworkState {
+    clock: Clock,
     members: Vec<MemberSlot>,
-    /// The open quorum connections, each stored as a pair of endpoints.
-    conns: Vec<[Endpoint; 2]>,
-    /// Connections that are waiting to be accepted. Each value is the endpoint that initiated the
-    /// connection.
-    pending_accepts: BTreeMap<AcceptId, Endpoint>,
+    /// The quorum connections that neither side has closed. The initiator's end comes first.
+    conns: BTreeMap<AcceptId, [Endpoint; 2]>,
     last_accept_id: u64,
-    /// The blocked network links, as `(from, to)` member indices. Messages sent over these links
-    /// are dropped.
-    blocked_pairs: BTreeSet<(usize, usize)>,
 }
 
 #[derive(Debug)]
 struct MemberSlot {
-    id: ServerId,
-    /// Incremented each time the member starts.
-    incarnation: u64,
-    inbox: Option<Arc<Inbox>>,
+    /// `None` while the member is stopped.
+    receiver: Option<Receiver>,
+    /// The links to this member, by the sender's index.
+    links: Vec<Link>,
     role: Role,
     membership: Option<Membership>,
+}
+
+/// The inbox of a running member, and the task that delivers its delayed messages.
+#[derive(Debug)]
+struct Receiver {
+    inbox: Arc<Inbox>,
+    task: AbortHandle,
+    /// Notified when the time of the next arrival may have changed.
+    links_changed: Arc<Notify>,
 }
 
 /// Returns the server id of the member at `index`.
@@ -69,14 +70,13 @@ pub(super) fn server_id(index: usize) -> ServerId {
 }
 
 impl MemoryTransport {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(time: TimeSource) -> Self {
         Self {
             state: Mutex::new(NetworkState {
+                clock: Clock::new(time),
                 members: Vec::new(),
-                conns: Vec::new(),
-                pending_accepts: BTreeMap::new(),
+                conns: BTreeMap::new(),
                 last_accept_id: 0,
-                blocked_pairs: BTreeSet::new(),
             }),
             role_changed: Notify::new(),
         }
@@ -85,14 +85,14 @@ impl MemoryTransport {
     /// Makes room for the member at `index`, unless an earlier attempt to start it has done so.
     pub(crate) fn add_member(&self, index: usize) {
         let mut network = self.state.lock();
-        if index == network.members.len() {
-            network.members.push(MemberSlot {
-                id: server_id(index),
-                incarnation: 0,
-                inbox: None,
-                role: Role::Looking,
-                membership: None,
-            });
+        network.members.resize_with(index + 1, || MemberSlot {
+            receiver: None,
+            links: Vec::new(),
+            role: Role::Looking,
+            membership: None,
+        });
+        for member in &mut network.members {
+            member.links.resize_with(index + 1, Link::default);
         }
     }
 
@@ -110,6 +110,7 @@ impl MemoryTransport {
     /// Waits until `condition` returns `Some`, and returns the value. The condition is checked
     /// immediately and after every role or membership change.
     pub(crate) async fn wait_for<T>(&self, condition: impl Fn(&[Role]) -> Option<T>) -> T {
+        self.state.lock().clock.source.assert_caller();
         loop {
             let role_changed = self.role_changed.notified();
             if let Some(value) = condition(&self.roles()) {
@@ -119,99 +120,57 @@ impl MemoryTransport {
         }
     }
 
-    /// Adds a member to the network at startup and returns the member's inbox.
-    fn join(&self, index: usize) -> Arc<Inbox> {
-        let inbox = Arc::new(Inbox::default());
+    /// Calls `update` with the `(from, to)` indices of each link.
+    pub(super) fn update_links(&self, update: impl Fn((usize, usize), &mut Link)) {
         let mut network = self.state.lock();
-        network.members[index].incarnation += 1;
-        network.members[index].inbox = Some(Arc::clone(&inbox));
-        for other in 0..network.members.len() {
-            network.connect_election_ports(index, other);
-        }
-        inbox
-    }
-
-    /// Removes a member from the network and closes all of its connections.
-    fn leave(&self, index: usize) {
-        let mut network = self.state.lock();
-        network.close_conns(|endpoints| endpoints.iter().any(|endpoint| endpoint.index == index));
-        network.members[index].inbox = None;
-        network.members[index].role = Role::Looking;
-        let id = network.members[index].id;
-        for other in 0..network.members.len() {
-            network.notify(other, PeerEvent::ElectionConnectionChanged(id, false));
-        }
-    }
-
-    /// Blocks all traffic between different groups. Any member that is not listed in a group is
-    /// isolated.
-    pub(crate) fn partition(&self, groups: &[&[usize]]) {
-        let mut network = self.state.lock();
-        let group = |index: usize| groups.iter().position(|group| group.contains(&index));
-        let indices = 0..network.members.len();
-        let pairs = indices.flat_map(|a| (0..network.members.len()).map(move |b| (a, b)));
-        let is_blocked =
-            |(a, b): &(usize, usize)| a != b && (group(*a).is_none() || group(*a) != group(*b));
-        network.blocked_pairs = pairs.filter(is_blocked).collect();
-    }
-
-    /// Removes the partition.
-    ///
-    /// Connections that crossed the partition are closed, because they may have lost messages.
-    pub(crate) fn heal(&self) {
-        let mut network = self.state.lock();
-        let blocked_pairs = std::mem::take(&mut network.blocked_pairs);
-        network.close_conns(|[a, b]| blocked_pairs.contains(&(a.index, b.index)));
-        for (a, b) in blocked_pairs.into_iter().filter(|(a, b)| a < b) {
-            for (to, from) in [(a, b), (b, a)] {
-                let id = network.members[from].id;
-                network.notify(to, PeerEvent::ElectionConnectionChanged(id, false));
+        let now = network.clock.now();
+        for (to, member) in network.members.iter_mut().enumerate() {
+            for from in (0..member.links.len()).filter(|from| *from != to) {
+                update((from, to), &mut member.links[from]);
+                member.on_link_changed(from, now);
             }
-            network.connect_election_ports(a, b);
         }
     }
 
-    /// Executes a member's commands in order.
-    fn execute(&self, index: usize, commands: impl IntoIterator<Item = Command>) {
-        let mut network = self.state.lock();
-        let mut any_role_change = false;
-        for command in commands {
-            any_role_change |=
-                matches!(command, Command::RoleChanged(_) | Command::SetMembership(_));
-            network.execute(index, command);
+    /// Delivers a member's delayed messages as they arrive.
+    async fn deliver_delayed(self: Arc<Self>, index: usize, links_changed: Arc<Notify>) {
+        loop {
+            let wait = {
+                let mut network = self.state.lock();
+                let (now, member) = (network.clock.now(), &mut network.members[index]);
+                let arrivals = (0..member.links.len()).filter_map(|from| member.deliver(from, now));
+                arrivals.min().map(|time| time.since(now))
+            };
+            match wait {
+                Some(wait) => drop(tokio::time::timeout(wait, links_changed.notified()).await),
+                None => links_changed.notified().await,
+            }
         }
-        drop(network);
-        if any_role_change {
-            self.role_changed.notify_waiters();
+    }
+}
+
+impl MemberSlot {
+    /// Delivers the messages that have arrived from a peer, and returns when the next one does.
+    fn deliver(&mut self, from: usize, now: Time) -> Option<Time> {
+        let (link, receiver) = (&mut self.links[from], self.receiver.as_ref()?);
+        while let Some(message) = link.receive(now) {
+            receiver.inbox.push(message);
+        }
+        link.next_arrival()
+    }
+
+    fn on_link_changed(&mut self, from: usize, now: Time) {
+        if self.deliver(from, now).is_some()
+            && let Some(receiver) = &self.receiver
+        {
+            receiver.links_changed.notify_one();
         }
     }
 
-    /// Acknowledges a snapshot chunk so that the leader can send the next one.
-    fn ack_snapshot_chunk(&self, index: usize, conn_id: QuorumConnId) {
-        let network = self.state.lock();
-        if let Some(from) = network.remote_endpoint(index, conn_id) {
-            network.notify(from.index, PeerEvent::SnapshotProgress(from.conn_id));
-        }
-    }
-
-    /// Accepts the pending connection `accept_id` and assigns it the local id `conn_id`.
-    fn accept(&self, index: usize, conn_id: QuorumConnId, accept_id: AcceptId) {
-        let mut network = self.state.lock();
-        let Some(remote) = network.pending_accepts.remove(&accept_id) else {
-            return;
-        };
-        let incarnation = network.members[index].incarnation;
-        let is_running = network.members[remote.index].incarnation == remote.incarnation
-            && network.members[remote.index].inbox.is_some();
-        let local = Endpoint {
-            index,
-            incarnation,
-            conn_id,
-        };
-        if is_running {
-            network.conns.push([local, remote]);
-            network.notify(index, PeerEvent::QuorumConnected(conn_id));
-            network.notify(remote.index, PeerEvent::QuorumConnected(remote.conn_id));
+    /// Delivers an event that does not cross the network.
+    fn notify(&self, incoming: Incoming) {
+        if let Some(receiver) = &self.receiver {
+            receiver.inbox.push(incoming);
         }
     }
 }
@@ -228,24 +187,70 @@ impl PeerTransport for MemberTransport {
         false
     }
 
-    fn join(&self, _runtime: &Runtime) -> Arc<Inbox> {
-        self.transport.join(self.index)
+    fn join(&self, runtime: &Handle) -> Arc<Inbox> {
+        let (inbox, links_changed) = (Arc::default(), Arc::default());
+        let task =
+            Arc::clone(&self.transport).deliver_delayed(self.index, Arc::clone(&links_changed));
+        let mut network = self.transport.state.lock();
+        network.members[self.index].receiver = Some(Receiver {
+            inbox: Arc::clone(&inbox),
+            task: runtime.spawn(task).abort_handle(),
+            links_changed,
+        });
+        for peer in network.running_peers(self.index) {
+            network.set_election_connection(peer, self.index, true);
+            network.set_election_connection(self.index, peer, true);
+        }
+        inbox
     }
 
     fn execute(&self, commands: &mut dyn Iterator<Item = Command>) {
-        self.transport.execute(self.index, commands);
+        let mut network = self.transport.state.lock();
+        // A member that is shutting down may still finish its writes.
+        if network.members[self.index].receiver.is_none() {
+            return;
+        }
+        let mut any_role_change = false;
+        for command in commands {
+            any_role_change |=
+                matches!(command, Command::RoleChanged(_) | Command::SetMembership(_));
+            network.execute(self.index, command);
+        }
+        drop(network);
+        if any_role_change {
+            self.transport.role_changed.notify_waiters();
+        }
     }
 
     fn accept(&self, conn_id: QuorumConnId, accept_id: AcceptId) {
-        self.transport.accept(self.index, conn_id, accept_id);
+        let mut network = self.transport.state.lock();
+        // The initiator may have given up.
+        if let Some([_, local]) = network.conns.get_mut(&accept_id) {
+            local.1 = Some(conn_id);
+            let connected = |id| Incoming::Event(PeerEvent::QuorumConnected(id));
+            network.members[self.index].notify(connected(conn_id));
+            network.send_on(self.index, conn_id, connected);
+        }
     }
 
     fn ack_snapshot_chunk(&self, conn_id: QuorumConnId) {
-        self.transport.ack_snapshot_chunk(self.index, conn_id);
+        let progress = |id| Incoming::Event(PeerEvent::SnapshotProgress(id));
+        (self.transport.state.lock()).send_on(self.index, conn_id, progress);
     }
 
     fn leave(&self) {
-        self.transport.leave(self.index);
+        let mut network = self.transport.state.lock();
+        let member = &mut network.members[self.index];
+        let Some(receiver) = member.receiver.take() else {
+            return;
+        };
+        receiver.task.abort();
+        member.links.iter_mut().for_each(Link::clear);
+        member.role = Role::Looking;
+        network.close_conns(|(index, _)| index == self.index);
+        for peer in network.running_peers(self.index) {
+            network.set_election_connection(self.index, peer, false);
+        }
     }
 }
 
@@ -253,52 +258,29 @@ impl NetworkState {
     fn execute(&mut self, index: usize, command: Command) {
         match command {
             Command::SendVote(to, notification) => {
-                if let Some(to) = self.index_of(to)
-                    && !self.blocked_pairs.contains(&(index, to))
-                {
-                    self.notify(to, PeerEvent::Vote(self.members[index].id, notification));
+                if let Some(to) = self.index_of(to) {
+                    let vote = PeerEvent::Vote(server_id(index), notification);
+                    self.send(index, (to, None), Incoming::Event(vote));
                 }
             }
-            Command::Connect(conn_id, to) => {
-                let incarnation = self.members[index].incarnation;
-                let endpoint = Endpoint {
-                    index,
-                    incarnation,
-                    conn_id,
-                };
-                let to = self.index_of(to);
-                let to = to.filter(|to| !self.blocked_pairs.contains(&(index, *to)));
-                match to.and_then(|to| self.members[to].inbox.as_ref()) {
-                    Some(inbox) => {
-                        self.last_accept_id += 1;
-                        let accept_id = AcceptId(self.last_accept_id);
-                        self.pending_accepts.insert(accept_id, endpoint);
-                        inbox.push(Incoming::ConnectRequest(accept_id));
-                    }
-                    None => self.notify(index, PeerEvent::QuorumDisconnected(conn_id)),
-                }
-            }
-            Command::Send(conn_id, message) => {
-                if let Some(to) = self.remote_endpoint(index, conn_id) {
-                    self.notify(to.index, PeerEvent::Message(to.conn_id, message));
-                }
-            }
-            Command::SendSnapshotChunk(conn_id, chunk) => {
-                if let Some(to) = self.remote_endpoint(index, conn_id)
-                    && let Some(inbox) = &self.members[to.index].inbox
-                {
-                    inbox.push(Incoming::SnapshotChunk(to.conn_id, chunk));
-                }
-            }
-            Command::Close(conn_id) => self.close_conns(|endpoints| {
-                let mut endpoints = endpoints.iter();
-                endpoints.any(|endpoint| (endpoint.index, endpoint.conn_id) == (index, conn_id))
+            Command::Connect(conn_id, to) => self.connect(index, conn_id, to),
+            Command::Send(conn_id, message) => self.send_on(index, conn_id, |id| {
+                Incoming::Event(PeerEvent::Message(id, message))
             }),
+            Command::SendSnapshotChunk(conn_id, chunk) => {
+                self.send_on(index, conn_id, |id| Incoming::SnapshotChunk(id, chunk));
+            }
+            Command::Close(conn_id) => {
+                self.close_conns(|end| end == (index, Some(conn_id)));
+                let (now, member) = (self.clock.now(), &mut self.members[index]);
+                for from in 0..member.links.len() {
+                    member.links[from].discard(conn_id);
+                    member.on_link_changed(from, now);
+                }
+            }
             // Sends complete immediately, so the next part of the log can be read right away.
             Command::ReadLog(conn_id, last_zxid, allow_snapshot) => {
-                if let Some(inbox) = &self.members[index].inbox {
-                    inbox.push(Incoming::ReadLog(conn_id, last_zxid, allow_snapshot));
-                }
+                self.members[index].notify(Incoming::ReadLog(conn_id, last_zxid, allow_snapshot));
             }
             Command::RoleChanged(role) => self.members[index].role = role,
             Command::SetMembership(membership) => self.members[index].membership = Some(membership),
@@ -311,50 +293,73 @@ impl NetworkState {
     }
 
     fn index_of(&self, id: ServerId) -> Option<usize> {
-        self.members.iter().position(|slot| slot.id == id)
+        (0..self.members.len()).find(|index| server_id(*index) == id)
     }
 
-    fn notify(&self, to: usize, event: PeerEvent) {
-        if let Some(inbox) = &self.members[to].inbox {
-            inbox.push(Incoming::Event(event));
+    fn running_peers(&self, index: usize) -> Vec<usize> {
+        let is_running_peer = |it: &usize| *it != index && self.members[*it].receiver.is_some();
+        (0..self.members.len()).filter(is_running_peer).collect()
+    }
+
+    /// Sends `message`, unless its receiver is stopped.
+    fn send(&mut self, from: usize, (to, conn_id): Endpoint, message: Incoming) {
+        let (now, member) = (self.clock.now(), &mut self.members[to]);
+        if member.receiver.is_some() {
+            member.links[from].send(now, conn_id, message);
+            member.on_link_changed(from, now);
         }
     }
 
-    /// Connects the election ports of two members if both are running and not partitioned.
-    fn connect_election_ports(&self, a: usize, b: usize) {
-        let is_running = |index: usize| self.members[index].inbox.is_some();
-        if a == b || !is_running(a) || !is_running(b) || self.blocked_pairs.contains(&(a, b)) {
-            return;
-        }
-        for (to, from) in [(a, b), (b, a)] {
-            self.notify(
-                to,
-                PeerEvent::ElectionConnectionChanged(self.members[from].id, true),
-            );
+    /// Sends a message if the connection is open. `message` gets the receiver's id for it.
+    fn send_on(
+        &mut self,
+        from: usize,
+        conn_id: QuorumConnId,
+        message: impl FnOnce(QuorumConnId) -> Incoming,
+    ) {
+        let is_local = |end| end == (from, Some(conn_id));
+        let ends = self.conns.values().find_map(|it| orient(*it, is_local));
+        if let Some([_, remote @ (_, Some(id))]) = ends {
+            self.send(from, remote, message(id));
         }
     }
 
-    /// Returns the remote endpoint of a connection, or `None` if the connection is closed or
-    /// blocked by a partition.
-    fn remote_endpoint(&self, index: usize, conn_id: QuorumConnId) -> Option<Endpoint> {
-        let is_local = |endpoint: &Endpoint| (endpoint.index, endpoint.conn_id) == (index, conn_id);
-        let conn = self
-            .conns
-            .iter()
-            .find(|endpoints| endpoints.iter().any(is_local))?;
-        let remote = conn.iter().find(|endpoint| !is_local(endpoint))?;
-        (!self.blocked_pairs.contains(&(index, remote.index))).then_some(*remote)
+    fn set_election_connection(&mut self, from: usize, to: usize, is_up: bool) {
+        let event = PeerEvent::ElectionConnectionChanged(server_id(from), is_up);
+        self.send(from, (to, None), Incoming::Event(event));
     }
 
-    fn close_conns(&mut self, should_close: impl Fn(&[Endpoint; 2]) -> bool) {
-        let conns = std::mem::take(&mut self.conns);
-        let (closed, open): (Vec<_>, _) = conns.into_iter().partition(should_close);
-        self.conns = open;
-        for endpoint in closed.into_iter().flatten() {
-            self.notify(
-                endpoint.index,
-                PeerEvent::QuorumDisconnected(endpoint.conn_id),
-            );
+    fn connect(&mut self, from: usize, conn_id: QuorumConnId, to: ServerId) {
+        let local = (from, Some(conn_id));
+        let refusal = Incoming::Event(PeerEvent::QuorumDisconnected(conn_id));
+        match self.index_of(to) {
+            Some(to) if self.members[to].receiver.is_some() => {
+                self.last_accept_id += 1;
+                let accept_id = AcceptId(self.last_accept_id);
+                self.conns.insert(accept_id, [local, (to, None)]);
+                self.send(from, (to, None), Incoming::ConnectRequest(accept_id));
+            }
+            Some(to) => self.send(to, local, refusal),
+            None => self.members[from].notify(refusal),
         }
     }
+
+    /// Closes each connection that has an end for which `is_local` holds, and notifies the other.
+    fn close_conns(&mut self, is_local: impl Fn(Endpoint) -> bool) {
+        for (accept_id, ends) in std::mem::take(&mut self.conns) {
+            match orient(ends, &is_local) {
+                Some([(from, _), remote @ (_, Some(id))]) => {
+                    let closed = Incoming::Event(PeerEvent::QuorumDisconnected(id));
+                    self.send(from, remote, closed);
+                }
+                Some(_) => {}
+                None => drop(self.conns.insert(accept_id, ends)),
+            }
+        }
+    }
+}
+
+/// Returns a connection's local and remote end, if it has a local one.
+fn orient([a, b]: [Endpoint; 2], is_local: impl Fn(Endpoint) -> bool) -> Option<[Endpoint; 2]> {
+    [[a, b], [b, a]].into_iter().find(|ends| is_local(ends[0]))
 }

@@ -1,21 +1,32 @@
-//! A simulated network for partitioning clients from the server in tests.
+//! A simulated network that partitions or delays clients in tests.
 
+use std::collections::BTreeSet;
+use std::fmt::{self, Display};
 use std::io;
+use std::marker::PhantomData;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll};
+use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, ReadHalf, WriteHalf};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep};
 
-use crate::server::{CurrentServer, InProcessStream};
+use super::ZkEnsemble;
+use crate::server::{CurrentServer, InProcessStream, ZkServer};
 use crate::sync::Mutex;
 
-/// A simulated network between the server and one or more clients.
+/// Together, these limit the data in flight in each direction to 4 MiB, as a TCP window does.
+const MAX_CHUNKS_IN_FLIGHT: usize = 256;
+const MAX_CHUNK_BYTES: usize = 16 << 10;
+
+/// A simulated network between one or more clients and a [`ZkServer`] or a [`ZkEnsemble`].
 ///
-/// Tests can partition the network and later heal it. Created by
-/// [`ZkServer::network`](crate::ZkServer::network).
+/// Tests can add latency, or partition the network and later heal it. Created by
+/// [`ZkServer::network`] and [`ZkEnsemble::network`]. Clones control the same network.
 ///
-/// Unlike [`pause_session`](crate::ZkServer::pause_session), which affects a single session, a
+/// Unlike [`pause_session`](ZkServer::pause_session), which affects a single session, a
 /// partition also blocks a client that reconnects with a new session.
 ///
 /// ```
@@ -27,43 +38,57 @@ use crate::sync::Mutex;
 /// let connect = network.connector(); // pass this to zk-client's `ClientBuilder::connector`
 ///
 /// network.disconnect();
-/// assert!(timeout(Duration::from_millis(10), connect(())).await.is_err());
+/// assert!(timeout(Duration::from_millis(10), connect("host")).await.is_err());
 ///
 /// network.reconnect();
-/// let stream = connect(()).await?;
+/// let stream = connect("host").await?;
 /// # drop(stream);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// # })?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Debug, Clone)]
-pub struct Network {
-    current: CurrentServer,
-    state: Arc<Mutex<NetworkState>>,
+#[derive(Debug)]
+pub struct Network<To = ZkServer> {
+    servers: Servers,
+    conditions: watch::Sender<Conditions>,
+    to: PhantomData<fn() -> To>,
+}
+
+impl<To> Clone for Network<To> {
+    fn clone(&self) -> Self {
+        Self {
+            servers: self.servers.clone(),
+            conditions: self.conditions.clone(),
+            to: PhantomData,
+        }
+    }
 }
 
 #[derive(Debug, Default)]
-struct NetworkState {
+struct Conditions {
     is_disconnected: bool,
-    /// The tasks waiting for the partition to heal.
-    wakers: Vec<Waker>,
+    unreachable_members: BTreeSet<usize>,
+    latency: Duration,
 }
 
-impl Network {
-    pub(super) fn new(current: CurrentServer) -> Self {
+impl<To> Network<To> {
+    pub(super) fn new(servers: Servers) -> Self {
         Self {
-            current,
-            state: Arc::default(),
+            servers,
+            conditions: watch::Sender::default(),
+            to: PhantomData,
         }
     }
 
     /// Returns a connector that opens in-process connections over this network.
     ///
-    /// Like [`ZkServer::connector`](crate::ZkServer::connector), it works while tokio's time is
-    /// paused and stays valid across server restarts.
-    pub fn connector<H: 'static>(&self) -> impl Fn(H) -> Connecting + Clone + Send + Sync + use<H> {
-        let network = self.clone();
-        move |_host| Connecting(network.clone())
+    /// Like [`ZkServer::connector`], it works while tokio's time is paused and stays valid across
+    /// server restarts.
+    pub fn connector<H: Display + 'static>(
+        &self,
+    ) -> impl Fn(H) -> Connecting + Clone + Send + Sync + use<H, To> {
+        let (servers, conditions) = (self.servers.clone(), self.conditions.clone());
+        move |host| Connecting::new(&servers, &host, conditions.clone())
     }
 
     /// Partitions the network until [`reconnect`](Self::reconnect) is called.
@@ -72,91 +97,182 @@ impl Network {
     /// are not closed, so neither side is notified. The server expires a client's session once its
     /// timeout elapses.
     pub fn disconnect(&self) {
-        self.state.lock().is_disconnected = true;
+        self.conditions.send_modify(|it| it.is_disconnected = true);
     }
 
-    /// Heals the partition.
+    /// Heals all partitions of this network. Its latency stays.
     ///
-    /// Data that was sent during the partition is now delivered, unless either side has closed the
-    /// connection.
+    /// As with TCP, data that was sent during the partition is now delivered, even if its sender has
+    /// since closed the connection.
     pub fn reconnect(&self) {
-        let mut state = self.state.lock();
-        state.is_disconnected = false;
-        let wakers = std::mem::take(&mut state.wakers);
-        drop(state);
-        wakers.into_iter().for_each(Waker::wake);
+        self.conditions.send_modify(|conditions| {
+            conditions.is_disconnected = false;
+            conditions.unreachable_members.clear();
+        });
     }
 
-    /// Returns `Ready` if the network is connected. Otherwise, registers the task to be woken when
-    /// the partition heals.
-    fn poll_connected(&self, cx: &Context<'_>) -> Poll<()> {
-        let mut state = self.state.lock();
-        if !state.is_disconnected {
-            return Poll::Ready(());
+    /// Delays all later traffic by `latency`, in both directions. The default is zero.
+    ///
+    /// A round trip takes twice as long, and so does opening a connection. Data stays in order.
+    pub fn set_latency(&self, latency: Duration) {
+        self.conditions.send_modify(|it| it.latency = latency);
+    }
+}
+
+impl Network<ZkEnsemble> {
+    /// Like [`disconnect`](Self::disconnect), but only from `members`. This adds to any earlier
+    /// partition.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let ensemble = zk_server_lite::ZkEnsemble::start(3).await?;
+    /// let network = ensemble.network();
+    ///
+    /// // Leave the network's clients on the minority side of a partition.
+    /// ensemble.partition(&[&[0], &[1, 2]]);
+    /// network.disconnect_from(&[1, 2]);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Panics
+    ///
+    /// Panics if any member index is out of range.
+    pub fn disconnect_from(&self, members: &[usize]) {
+        for member in members {
+            assert_in_range(*member, self.servers.count());
         }
-        let mut wakers = state.wakers.iter();
-        if !wakers.any(|waker| waker.will_wake(cx.waker())) {
-            state.wakers.push(cx.waker().clone());
+        (self.conditions).send_modify(|it| it.unreachable_members.extend(members));
+    }
+}
+
+/// Panics unless `member` is the index of one of `count` members.
+///
+/// This catches tests that mistakenly use 1-based indices. Without the check, they would silently
+/// test the wrong scenario.
+pub(super) fn assert_in_range(member: usize, count: usize) {
+    assert!(
+        member < count,
+        "member index {member} is out of range; valid indices are 0 to {}",
+        count - 1
+    );
+}
+
+/// The address and server of each member. Connectors share it, so they reach later members too.
+pub(super) type MemberList = Arc<Mutex<Vec<(String, CurrentServer)>>>;
+
+/// The servers that a connector reaches.
+#[derive(Debug, Clone)]
+pub(super) enum Servers {
+    /// A server that stands for every host.
+    One(CurrentServer),
+    Members(MemberList),
+}
+
+impl Servers {
+    /// Returns the server at `host`, and its index.
+    pub(super) fn find(&self, host: &dyn Display) -> io::Result<(usize, CurrentServer)> {
+        let (host, members) = match self {
+            Self::One(server) => return Ok((0, server.clone())),
+            Self::Members(members) => (host.to_string(), members.lock()),
+        };
+        let Some(index) = members.iter().rposition(|(address, _)| *address == host) else {
+            let reason = format!("{host} is not a member; use the ensemble's `connect_string()`");
+            return Err(io::Error::new(io::ErrorKind::AddrNotAvailable, reason));
+        };
+        Ok((index, members[index].1.clone()))
+    }
+
+    fn count(&self) -> usize {
+        match self {
+            Self::One(_) => 1,
+            Self::Members(members) => members.lock().len(),
         }
-        Poll::Pending
     }
 }
 
 /// A future that opens a connection over a [`Network`].
 ///
 /// It stays pending while the network is partitioned.
-#[derive(Debug)]
-pub struct Connecting(Network);
+pub struct Connecting(Pin<Box<dyn Future<Output = io::Result<InProcessStream>> + Send>>);
+
+impl Connecting {
+    fn new(servers: &Servers, host: &dyn Display, conditions: watch::Sender<Conditions>) -> Self {
+        let found = servers.find(host);
+        Self(Box::pin(async move {
+            let (member, server) = found?;
+            let route = Route { conditions, member };
+            route.arrival(route.latency().saturating_mul(2)).await;
+            let mut stream = server.connect()?;
+            let (client, server) = stream.intercept();
+            let (client, server) = (tokio::io::split(client), tokio::io::split(server));
+            tokio::spawn(route.clone().relay(client.0, server.1));
+            tokio::spawn(route.relay(server.0, client.1));
+            Ok(stream)
+        }))
+    }
+}
+
+impl fmt::Debug for Connecting {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Connecting").finish_non_exhaustive()
+    }
+}
 
 impl Future for Connecting {
-    type Output = io::Result<NetworkStream>;
+    type Output = io::Result<InProcessStream>;
 
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self(network) = &*self;
-        network.poll_connected(cx).map(|()| {
-            Ok(NetworkStream {
-                stream: network.current.connect()?,
-                network: network.clone(),
-            })
-        })
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        self.0.as_mut().poll(cx)
     }
 }
 
-/// The client side of a connection over a [`Network`].
-#[derive(Debug)]
-pub struct NetworkStream {
-    stream: InProcessStream,
-    network: Network,
+/// The path between a network's clients and one server.
+#[derive(Clone)]
+struct Route {
+    conditions: watch::Sender<Conditions>,
+    member: usize,
 }
 
-impl AsyncRead for NetworkStream {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        std::task::ready!(self.network.poll_connected(cx));
-        Pin::new(&mut self.stream).poll_read(cx, buf)
-    }
-}
-
-impl AsyncWrite for NetworkStream {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        std::task::ready!(self.network.poll_connected(cx));
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
+impl Route {
+    fn latency(&self) -> Duration {
+        self.conditions.borrow().latency
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        std::task::ready!(self.network.poll_connected(cx));
-        Pin::new(&mut self.stream).poll_flush(cx)
+    /// Waits for `delay`, and then until the route is not partitioned.
+    async fn arrival(&self, delay: Duration) {
+        // Even a sleep of zero can last until the timer's next millisecond.
+        if !delay.is_zero() {
+            sleep(delay).await;
+        }
+        let is_open =
+            |it: &Conditions| !it.is_disconnected && !it.unreachable_members.contains(&self.member);
+        // Cannot fail, because `self` keeps the sender alive.
+        let _ = self.conditions.subscribe().wait_for(is_open).await;
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        std::task::ready!(self.network.poll_connected(cx));
-        Pin::new(&mut self.stream).poll_shutdown(cx)
+    /// Carries one direction of a connection, including its EOF.
+    async fn relay(self, mut from: ReadHalf<DuplexStream>, mut to: WriteHalf<DuplexStream>) {
+        let (route, (chunk_tx, mut chunk_rx)) = (&self, mpsc::channel(MAX_CHUNKS_IN_FLIGHT));
+        let send = async move {
+            let mut buffer = vec![0; MAX_CHUNK_BYTES];
+            while let Ok(len) = from.read(&mut buffer).await {
+                let chunk = (Instant::now(), route.latency(), buffer[..len].to_vec());
+                if chunk_tx.send(chunk).await.is_err() || len == 0 {
+                    break;
+                }
+            }
+        };
+        let deliver = async move {
+            while let Some((sent_at, latency, bytes)) = chunk_rx.recv().await {
+                let remaining = latency.saturating_sub(sent_at.elapsed());
+                route.arrival(remaining).await;
+                to.write_all(&bytes).await?;
+            }
+            to.shutdown().await
+        };
+        // Delivery fails if the receiver has closed, which the other direction reports as EOF.
+        let _ = tokio::join!(biased; send, deliver);
     }
 }

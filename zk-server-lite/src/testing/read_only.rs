@@ -2,7 +2,6 @@
 
 use super::ZkEnsembleBuilder;
 use crate::server::ZkServer;
-use crate::server::runtime::paused_time::inhibit_auto_advance;
 
 impl ZkEnsembleBuilder {
     /// Lets a member that has had no leader for two seconds serve read-only clients.
@@ -37,16 +36,20 @@ impl ZkServer {
     /// Never completes unless [read-only mode](ZkEnsembleBuilder::read_only_mode) is enabled and
     /// the member loses its quorum.
     ///
+    /// # Panics
+    ///
+    /// Panics if the caller and the server use [different clocks](Self#paused-time).
+    ///
     /// # Cancellation
     ///
     /// Cancel safe. Dropping the future has no effect on the server.
     pub async fn wait_read_only(&self) {
+        self.shared().clock.source.assert_caller();
         let Some(quorum) = &self.shared().quorum else {
             return std::future::pending().await;
         };
         let mut changes = quorum.is_read_only.subscribe();
         // The server owns the sender, so the channel cannot close.
-        let wait = async { drop(changes.wait_for(|is_read_only| *is_read_only).await) };
-        inhibit_auto_advance(wait).await;
+        let _ = changes.wait_for(|is_read_only| *is_read_only).await;
     }
 }

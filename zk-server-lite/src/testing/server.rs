@@ -5,8 +5,8 @@ use std::time::Duration;
 use zk_proto::SessionId;
 
 use super::Network;
+use super::network::Servers;
 use crate::server::ZkServer;
-use crate::server::runtime::clock::wall_ms;
 use crate::testing::faults::{AfterDrop, Fault, RequestFilter};
 
 impl ZkServer {
@@ -16,7 +16,7 @@ impl ZkServer {
     /// [`Network::connector`].
     #[must_use]
     pub fn network(&self) -> Network {
-        Network::new(self.current())
+        Network::new(Servers::One(self.current()))
     }
 
     /// Expires a session as if it had timed out.
@@ -28,9 +28,9 @@ impl ZkServer {
     /// original holder learns that its session has expired. To test mutual exclusion, use
     /// [`pause_session`](Self::pause_session) and let the session time out instead.
     pub fn expire_session(&self, session: SessionId) -> bool {
-        let expired = (self.shared())
-            .with_engine(|engine, now| engine.expire_session(session, wall_ms(), now));
-        self.shared().quiesce();
+        let shared = self.shared();
+        let expired = shared
+            .with_engine(|engine, now| engine.expire_session(session, shared.clock.wall_ms(), now));
         expired.unwrap_or(false)
     }
 
@@ -45,7 +45,6 @@ impl ZkServer {
             conn.abort();
             Some(())
         });
-        shared.quiesce();
         dropped.is_some()
     }
 

@@ -75,16 +75,21 @@ async fn update_hosts_moves_session_without_failing_writes() {
     assert_eq!(all.names.len(), written);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn follow_ensemble_discovers_all_members() {
     let ensemble = ZkEnsemble::builder().members(3).observers(1);
     let mut ensemble = ensemble.start().await.unwrap();
     let hosts = address(&ensemble, 0);
-    let admin = Client::connect(&hosts).await.unwrap();
+    let builder = |hosts: &str| {
+        Client::builder(hosts)
+            .unwrap()
+            .connector(ensemble.connector())
+    };
+    let admin = builder(&hosts).connect().await.unwrap();
     admin.create("/app", "").await.unwrap();
     // The config node is outside the chroot. The client must be able to read that node anyway, and
     // must keep the chroot when it updates its server list.
-    let builder = Client::builder(format!("{hosts}/app")).unwrap();
+    let builder = builder(&format!("{hosts}/app"));
     let client = builder.follow_ensemble().connect().await.unwrap();
     until("all members are discovered", || client.hosts().len() == 4).await;
     let known: Vec<_> = client.hosts().iter().map(ToString::to_string).collect();

@@ -75,7 +75,9 @@ async fn silent_session_expires_within_one_tick_of_its_timeout() {
             assert!(server.sessions().contains(&session));
             sleep(step).await;
         }
-        sleep((TIMEOUT + tick).saturating_sub(started.elapsed())).await;
+        // The server's timer may be due in the very millisecond that the tick ends.
+        let latest = TIMEOUT + tick + Duration::from_millis(1);
+        sleep(latest.saturating_sub(started.elapsed())).await;
         assert!(!server.sessions().contains(&session), "{step:?}");
         assert!(server.sessions().contains(&other.session_id()));
     }
@@ -110,8 +112,6 @@ async fn tcp_connect_error_suggests_in_process_connector() {
         text.contains("time is paused") && text.contains("ZkServer::connector"),
         "{text}"
     );
-    tokio::time::resume();
-    Client::connect(server.connect_string()).await.unwrap();
 }
 
 /// The barrier treats a read-only connection the same as a disconnection. `enter` and `leave` must

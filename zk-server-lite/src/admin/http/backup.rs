@@ -24,7 +24,6 @@ use super::response::{self, Response};
 use crate::engine::Database;
 use crate::engine::audit::{self, Operation};
 use crate::engine::backup::{Backup, BackupError, Replacement};
-use crate::server::runtime::clock::wall_ms;
 use crate::server::runtime::disk_watchdog::MAX_WRITE_TIME;
 use crate::server::runtime::shared::Shared;
 use crate::server::runtime::shutdown::ShuttingDown;
@@ -463,7 +462,7 @@ fn restore(shared: &Shared, upload: Upload, min_zxid: Zxid) -> Result<Response, 
         std::thread::park_timeout(LOCAL_SESSION_DELAY.saturating_sub(uploaded_at.elapsed()));
     }
     let zxid = shared.with_engine(|engine, now| {
-        let zxid = engine.restore(replacement, now, wall_ms());
+        let zxid = engine.restore(replacement, now, shared.clock.wall_ms());
         zxid.inspect(|_| shared.log.push(staged.map(Job::StageSnapshot)))
     });
     // The server may have failed while writing the new state.

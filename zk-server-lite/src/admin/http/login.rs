@@ -6,10 +6,10 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
 
 use hyper::StatusCode;
 use hyper::header::HeaderValue;
+use tokio::time::Instant;
 use zk_proto::Id;
 
 use super::peer::Peer;

@@ -296,18 +296,6 @@ impl Engine {
         }
     }
 
-    /// Returns whether any client is waiting for a response from the leader.
-    ///
-    /// This includes clients that are waiting for their session to be revalidated, even if their
-    /// requests have not been read yet.
-    #[must_use]
-    pub fn is_waiting_for_leader(&self) -> bool {
-        let serving = self.quorum().and_then(|quorum| quorum.serving.as_ref());
-        let mut conns = self.replica.clients.conns.values();
-        serving.is_some_and(|serving| !serving.revalidations.is_empty())
-            || conns.any(|state| state.queue.front_leader_request().is_some())
-    }
-
     /// Returns the time at which [`tick_quorum`](Self::tick_quorum) should next be called, or
     /// `None` on a standalone server.
     #[must_use]

@@ -6,10 +6,11 @@
 
 use std::net::IpAddr;
 use std::sync::{Arc, mpsc};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 use zk_auth::sasl::{Acceptor, Port, SaslError, ServerExchange, ServerStep};
 use zk_proto::OpCode;
 use zk_proto::jute::{Decode, Reader};
@@ -17,7 +18,6 @@ use zk_proto::session::{AuthPacket, RequestHeader, SaslRequest};
 
 use super::principals::PrincipalMapper;
 use crate::config::{JAAS_KEY, SecurityConfig};
-use crate::server::runtime::clock::wall_ms;
 use crate::server::runtime::conn_handle::ConnHandle;
 use crate::server::runtime::disconnect_reason::DisconnectReason;
 use crate::server::runtime::handshake::{HandshakeStep, Progress};
@@ -308,7 +308,7 @@ impl AuthState {
                     _ => self.exchange = Some(exchange),
                 }
                 shared.with_engine(|engine, now| {
-                    engine.on_sasl_step(handle.id, step, now, wall_ms())
+                    engine.on_sasl_step(handle.id, step, now, shared.clock.wall_ms())
                 })?;
             }
         }

@@ -20,7 +20,6 @@ use super::auth::{AuthProgress, AuthState, Authenticator};
 use crate::config::TlsMode;
 use crate::config::Word;
 use crate::net::{TLS_ALERT, TLS_HANDSHAKE_RECORD};
-use crate::server::runtime::clock::wall_ms;
 use crate::server::runtime::conn_handle::ConnHandle;
 use crate::server::runtime::disconnect_reason::DisconnectReason;
 use crate::server::runtime::shared::{Scratch, Shared};
@@ -456,7 +455,8 @@ impl Connection {
             // other connection could have added its own.
             if self.handle.is_blocked() {
                 shared.pull_output(&self.handle)?;
-                shared.with_engine(|engine, now| engine.run_pending(now, wall_ms()))?;
+                shared
+                    .with_engine(|engine, now| engine.run_pending(now, shared.clock.wall_ms()))?;
             }
         }
         if !scratch.frames.is_empty() {

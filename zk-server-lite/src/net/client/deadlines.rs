@@ -5,7 +5,9 @@
 //! front of the queue.
 
 use std::collections::VecDeque;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use crate::engine::ConnId;
 use crate::server::runtime::poll_waker::PollerIndex;

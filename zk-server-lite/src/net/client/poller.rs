@@ -10,11 +10,12 @@ use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Token, Waker};
 use tokio::io::DuplexStream;
+use tokio::time::Instant;
 use zk_proto::SessionId;
 
 use super::accept::{Listener, is_connection_error, listen};
@@ -47,10 +48,11 @@ const WAKER: Token = Token(usize::MAX - 1);
 
 /// A poller that has been initialized but is not running yet.
 ///
-/// All setup that can fail has already been done.
-#[derive(Debug)]
+/// All setup that can fail has already been done. The default has no sockets, and must
+/// [run as a task](Self::run_as_task).
+#[derive(Debug, Default)]
 pub(crate) struct PreparedPoller {
-    poll: Poll,
+    poll: Option<Poll>,
     listeners: Vec<(Listener, TlsMode)>,
     reserves_fds: bool,
 }
@@ -72,7 +74,7 @@ impl PreparedPoller {
         }
         Ok((
             Self {
-                poll,
+                poll: Some(poll),
                 listeners,
                 reserves_fds,
             },
@@ -82,7 +84,32 @@ impl PreparedPoller {
 
     /// Runs the event loop until the server shuts down.
     pub(crate) fn run(self, shared: &Arc<Shared>, handlers: Handlers) -> Result<(), ShuttingDown> {
-        let mut poller = Poller {
+        // On shutdown, dropping the poller closes its sockets.
+        self.into_poller(shared, handlers).serve()
+    }
+
+    /// Serves in-process connections until the server shuts down, without blocking the thread.
+    pub(crate) async fn run_as_task(
+        self,
+        shared: Arc<Shared>,
+        handlers: Handlers,
+    ) -> Result<(), ShuttingDown> {
+        let mut poller = self.into_poller(&shared, handlers);
+        loop {
+            let woken = shared.poll_waker.task.notified();
+            match poller.poll_timeout() {
+                // Clients cannot send more while this task runs, so it need not yield.
+                Some(Duration::ZERO) => {}
+                Some(timeout) => drop(tokio::time::timeout(timeout, woken).await),
+                None => woken.await,
+            }
+            shared.hooks.wait_while_paused(&shared.shutdown).await;
+            poller.run_once(None)?;
+        }
+    }
+
+    fn into_poller(self, shared: &Arc<Shared>, handlers: Handlers) -> Poller<'_> {
+        Poller {
             shared,
             handlers,
             poll: self.poll,
@@ -105,16 +132,14 @@ impl PreparedPoller {
                 read_buf: vec![0; READ_BUFFER_BYTES].into(),
                 scratch: Scratch::default(),
             },
-        };
-        // On shutdown, dropping the poller closes its sockets.
-        poller.serve()
+        }
     }
 }
 
 struct Poller<'a> {
     shared: &'a Arc<Shared>,
     handlers: Handlers,
-    poll: Poll,
+    poll: Option<Poll>,
     listeners: Vec<(Listener, TlsMode)>,
     reserves_fds: bool,
     /// Whether a listener may have a pending connection.
@@ -144,7 +169,7 @@ impl Poller<'_> {
         let mut events = Events::with_capacity(MAX_EVENTS_PER_POLL);
         loop {
             let timeout = self.poll_timeout();
-            match self.poll.poll(&mut events, timeout) {
+            match self.socket_poll().poll(&mut events, timeout) {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) => {
@@ -154,23 +179,32 @@ impl Poller<'_> {
                     return Err(ShuttingDown);
                 }
             }
-            self.shared
-                .poll_waker
-                .take_pending(&mut self.woken, &mut self.pipes);
-            park_while_paused(self.shared)?;
-            if self.shared.shutdown.token().is_cancelled() {
-                return Err(ShuttingDown);
-            }
-            // A notification produces no `WAKER` event if the poller was awake.
-            self.move_client_port();
-            self.enqueue_ready(&events);
-            self.process_ready()?;
-            for pipe in std::mem::take(&mut self.pipes) {
-                self.admit_pipe(pipe)?;
-            }
-            self.accept()?;
-            self.close_timed_out()?;
+            self.run_once(Some(&events))?;
         }
+    }
+
+    fn socket_poll(&mut self) -> &mut Poll {
+        self.poll.as_mut().expect("a poller task has no sockets")
+    }
+
+    /// Runs one iteration of the event loop.
+    fn run_once(&mut self, events: Option<&Events>) -> Result<(), ShuttingDown> {
+        self.shared
+            .poll_waker
+            .take_pending(&mut self.woken, &mut self.pipes);
+        park_while_paused(self.shared)?;
+        if self.shared.shutdown.token().is_cancelled() {
+            return Err(ShuttingDown);
+        }
+        // A notification produces no `WAKER` event if the poller was awake.
+        self.move_client_port();
+        self.enqueue_ready(events);
+        self.process_ready()?;
+        for pipe in std::mem::take(&mut self.pipes) {
+            self.admit_pipe(pipe)?;
+        }
+        self.accept()?;
+        self.close_timed_out()
     }
 
     /// Listens on the client address of a new configuration. Open connections are not affected.
@@ -195,7 +229,11 @@ impl Poller<'_> {
         for address in [address, old] {
             let listener = listen(address, self.shared.config.backlog).and_then(|socket| {
                 let mut listener = Listener::new(socket);
-                (self.poll.registry()).register(&mut listener.0, LISTENER, Interest::READABLE)?;
+                (self.socket_poll().registry()).register(
+                    &mut listener.0,
+                    LISTENER,
+                    Interest::READABLE,
+                )?;
                 Ok(listener)
             });
             match listener {
@@ -247,8 +285,8 @@ impl Poller<'_> {
     }
 
     /// Queues the connections that have a readiness event or were woken by another thread.
-    fn enqueue_ready(&mut self, events: &Events) {
-        for event in events {
+    fn enqueue_ready(&mut self, events: Option<&Events>) {
+        for event in events.into_iter().flatten() {
             match event.token() {
                 WAKER => {}
                 LISTENER => self.accept_ready = true,
@@ -501,7 +539,7 @@ impl Poller<'_> {
         }
         let index = self.allocate_index();
         let registered = stream.set_nodelay(true).and_then(|()| {
-            self.poll.registry().register(
+            self.socket_poll().registry().register(
                 &mut stream,
                 Token(index.0 as usize),
                 Interest::READABLE | Interest::WRITABLE,
@@ -572,7 +610,7 @@ fn park_while_paused(shared: &Shared) -> Result<(), ShuttingDown> {
         // The checkpoint would block on a pause that starts now, without reporting it.
         return Ok(());
     }
-    shared.hooks.checkpoint(&shared.shutdown)
+    shared.checkpoint()
 }
 
 fn get_connection(connections: &[Option<Connection>], index: PollerIndex) -> Option<&Connection> {

@@ -35,7 +35,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use tokio::net::TcpStream;
-use tokio::runtime::Runtime;
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -180,7 +180,7 @@ impl PeerTransport for TcpTransport {
         true
     }
 
-    fn join(&self, runtime: &Runtime) -> Arc<Inbox> {
+    fn join(&self, runtime: &Handle) -> Arc<Inbox> {
         let inbox = Arc::new(Inbox::default());
         let (request_tx, request_rx) = mpsc::unbounded_channel();
         let task = runtime.spawn(EventLoop::new(&self.config, Arc::clone(&inbox)).run(request_rx));

@@ -9,7 +9,6 @@
 
 use std::sync::Arc;
 
-use super::clock::wall_ms;
 use super::shared::Shared;
 use super::shutdown::ShuttingDown;
 
@@ -34,7 +33,7 @@ pub(crate) async fn run(shared: Arc<Shared>) {
 fn run_batch(shared: &Shared) -> Result<(), ShuttingDown> {
     if let Some(event) = shared.take_persisted() {
         let has_pending = shared.with_engine(|engine, now| {
-            engine.on_peer_event(event, now, wall_ms());
+            engine.on_peer_event(event, now, shared.clock.wall_ms());
             engine.has_pending()
         })?;
         if !has_pending {
@@ -42,5 +41,5 @@ fn run_batch(shared: &Shared) -> Result<(), ShuttingDown> {
         }
         // Fall through, so that a steady stream of durable transactions cannot starve other work.
     }
-    shared.with_engine(|engine, now| engine.run_pending(now, wall_ms()))
+    shared.with_engine(|engine, now| engine.run_pending(now, shared.clock.wall_ms()))
 }

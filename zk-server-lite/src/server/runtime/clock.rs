@@ -1,121 +1,126 @@
 //! The server's monotonic clock and wall clock.
 //!
-//! The monotonic clock is used to expire sessions, and normally follows the system clock. If a
-//! client pauses time in its runtime (`tokio::time::pause`), the server follows that runtime's
-//! clock instead. This lets sessions expire when the client advances time.
+//! Both follow the system's clocks, unless the server was started while tokio's time was paused.
+//! They then follow that runtime's clock for the server's whole life, including restarts.
 
-use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::io;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use tokio::runtime::Handle;
 
 use crate::state::Time;
 
-/// A monotonic clock that can follow either the system clock or tokio's paused time.
+/// The source of a server's time. The members of an in-process ensemble share one.
+#[derive(Debug, Clone)]
+pub(crate) enum TimeSource {
+    System,
+    /// The clock of a runtime with paused time. The server runs as tasks on that runtime.
+    Paused {
+        runtime: Handle,
+        /// An instant, and the wall-clock time at that instant.
+        origin: (Instant, SystemTime),
+    },
+}
+
+impl TimeSource {
+    /// Returns the source that the caller's timers use.
+    pub(crate) fn current() -> Self {
+        if !is_time_paused() {
+            return Self::System;
+        }
+        // Count the time that the test has already skipped, so that a new server's timestamps
+        // continue from those in an earlier server's data directory.
+        let now = tokio::time::Instant::now().into_std();
+        let skipped = now.saturating_duration_since(Instant::now());
+        Self::Paused {
+            runtime: Handle::current(),
+            origin: (now, SystemTime::now() + skipped),
+        }
+    }
+
+    pub(crate) fn is_paused(&self) -> bool {
+        matches!(self, Self::Paused { .. })
+    }
+
+    /// Fails if the caller's timers use another clock. Timeouts on one side would then fire while
+    /// no time passes on the other.
+    pub(crate) fn check_caller(&self) -> io::Result<()> {
+        let is_current =
+            |runtime: &Handle| Handle::try_current().is_ok_and(|it| it.id() == runtime.id());
+        let reason = match self {
+            Self::System if is_time_paused() => {
+                "the server runs on real time, but the caller's time is paused; pause time first, \
+                 as `#[tokio::test(start_paused = true)]` does, and then await the server's `start`"
+            }
+            Self::Paused { runtime, .. } if !is_current(runtime) => {
+                "the server runs on the paused time of another runtime; use it from the runtime \
+                 that started it, or do not pause time"
+            }
+            _ => return Ok(()),
+        };
+        Err(io::Error::new(io::ErrorKind::Unsupported, reason))
+    }
+
+    /// Like [`check_caller`](Self::check_caller), for a wait that cannot return an error.
+    pub(crate) fn assert_caller(&self) {
+        if let Err(error) = self.check_caller() {
+            panic!("{error}");
+        }
+    }
+
+    fn now(&self) -> Instant {
+        match self {
+            Self::System => Instant::now(),
+            Self::Paused { runtime, .. } => {
+                // A test may inject a fault from another thread.
+                let _context = runtime.enter();
+                tokio::time::Instant::now().into_std()
+            }
+        }
+    }
+}
+
+/// The clocks of one run of a server.
 #[derive(Debug)]
 pub(crate) struct Clock {
+    pub(crate) source: TimeSource,
     start: Instant,
-    /// The readings of the external clock and this clock at the first call to `sync_to`.
-    anchor: OnceLock<(Instant, Duration)>,
-    /// Whether the clock is paused. If so, the current time is `paused_nanos`.
-    is_paused: AtomicBool,
-    /// The current time while the clock is paused, in nanoseconds since `start`.
-    paused_nanos: AtomicU64,
-    /// The offset between this clock and the system clock, in nanoseconds. Unused while the clock
-    /// is paused.
-    offset_nanos: AtomicI64,
 }
 
 impl Clock {
-    pub(crate) fn new() -> Self {
-        Self {
-            start: Instant::now(),
-            anchor: OnceLock::new(),
-            is_paused: AtomicBool::new(false),
-            paused_nanos: AtomicU64::new(0),
-            offset_nanos: AtomicI64::new(0),
-        }
+    pub(crate) fn new(source: TimeSource) -> Self {
+        let start = source.now();
+        Self { source, start }
     }
 
     pub(crate) fn now(&self) -> Time {
-        let nanos = if self.is_paused() {
-            self.paused_nanos.load(Ordering::Acquire)
-        } else {
-            self.system_nanos()
-                .saturating_add_signed(self.offset_nanos.load(Ordering::Acquire))
-        };
-        Time::from_duration(Duration::from_nanos(nanos))
+        Time::from_duration(self.source.now() - self.start)
     }
 
-    /// Returns the real time elapsed since `start`, in nanoseconds.
-    fn system_nanos(&self) -> u64 {
-        u64::try_from(self.start.elapsed().as_nanos()).unwrap_or(u64::MAX)
-    }
-
-    /// Returns whether the clock is paused. A paused clock advances only through
-    /// [`sync_to`](Self::sync_to).
-    pub(crate) fn is_paused(&self) -> bool {
-        self.is_paused.load(Ordering::Acquire)
-    }
-
-    /// Synchronizes this clock with an external clock. `other` is the external clock's current
-    /// time.
+    /// Returns the wall-clock time in milliseconds since the Unix epoch.
     ///
-    /// This also pauses the clock, so it does not advance between calls.
-    pub(crate) fn sync_to(&self, other: Instant) {
-        let now = self.now().since(Time::default());
-        let (other_anchor, own_anchor) = *self.anchor.get_or_init(|| (other, now));
-        let advanced = own_anchor + other.saturating_duration_since(other_anchor);
-        let target = advanced.max(now);
-        let nanos = u64::try_from(target.as_nanos()).unwrap_or(u64::MAX);
-        self.paused_nanos.fetch_max(nanos, Ordering::AcqRel);
-        self.is_paused.store(true, Ordering::Release);
-    }
-
-    /// Resumes a paused clock. It continues from its current value and advances in real time.
-    pub(crate) fn resume(&self) {
-        if self.is_paused() {
-            let offset_nanos = self.paused_nanos.load(Ordering::Acquire).cast_signed()
-                - self.system_nanos().cast_signed();
-            self.offset_nanos.store(offset_nanos, Ordering::Release);
-            self.is_paused.store(false, Ordering::Release);
-        }
+    /// Use this only for ctime, mtime and transaction timestamps.
+    pub(crate) fn wall_ms(&self) -> i64 {
+        let now = match self.source {
+            TimeSource::System => SystemTime::now(),
+            TimeSource::Paused { origin, .. } => origin.1 + (self.source.now() - origin.0),
+        };
+        let since_epoch = now.duration_since(UNIX_EPOCH).unwrap_or_default();
+        i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX)
     }
 }
 
-/// Returns the wall-clock time in milliseconds since the Unix epoch.
-///
-/// Use this only for ctime, mtime and transaction timestamps.
-pub(crate) fn wall_ms() -> i64 {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .map_or(0, |since| {
-            i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
-        })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn clock_tracks_paused_time_and_stays_monotonic() {
-        let hour = Duration::from_secs(3600);
-        let clock = Clock::new();
-        let before = clock.now();
-        let other = Instant::now() + Duration::from_secs(500);
-        clock.sync_to(other);
-        let first = clock.now();
-        assert!(first >= before && first.since(before) < hour);
-        assert_eq!(clock.now(), first, "a paused clock should not advance");
-        clock.sync_to(other + hour);
-        assert_eq!(clock.now().since(first), hour);
-        clock.sync_to(other);
-        assert_eq!(clock.now().since(first), hour);
-        clock.resume();
-        let resumed = clock.now();
-        assert!(resumed.since(first) >= hour);
-        while clock.now() == resumed {
-            std::thread::yield_now();
-        }
+/// Returns whether time is paused in the calling runtime.
+fn is_time_paused() -> bool {
+    let tokio_now = || tokio::time::Instant::now();
+    let (before, first) = (Instant::now(), tokio_now());
+    // Fast path: if tokio's clock matches the system clock, time is not paused.
+    if before <= first.into_std() && first.into_std() <= Instant::now() {
+        return false;
     }
+    // The clocks also differ if time was paused earlier and has since been resumed, so check
+    // whether tokio's clock advances.
+    let start = Instant::now();
+    while start.elapsed() < Duration::from_micros(1) {}
+    tokio_now() == first
 }

@@ -7,14 +7,13 @@ use std::any::Any;
 use std::fmt::Debug;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use super::conn_handle::ConnHandle;
-use super::shutdown::{Shutdown, ShuttingDown};
+use super::shutdown::Shutdown;
 use crate::engine::{ConnId, Engine};
 
 /// Sees the traffic between the engine and its clients, and may block, delay or drop it.
@@ -85,17 +84,5 @@ impl Hooks {
             () = shutdown.token().cancelled() => {}
         }
         true
-    }
-
-    /// Blocks the current thread while the server is paused, and fails if it has crashed.
-    pub(crate) fn checkpoint(&self, shutdown: &Shutdown) -> Result<(), ShuttingDown> {
-        while self.is_paused() && !shutdown.token().is_cancelled() {
-            std::thread::park_timeout(Duration::from_millis(5));
-        }
-        if self.is_crashed() {
-            Err(ShuttingDown)
-        } else {
-            Ok(())
-        }
     }
 }

@@ -168,11 +168,6 @@ impl Inbox {
         is_open
     }
 
-    /// Returns whether the peer thread has handled all events and is asleep.
-    pub(crate) fn is_idle(&self) -> bool {
-        self.state.lock().sleeps_until.is_some()
-    }
-
     pub(crate) fn close(&self) {
         self.state.lock().is_closed = true;
         self.wakeup.notify_one();

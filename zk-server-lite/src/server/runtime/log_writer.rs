@@ -9,8 +9,10 @@
 
 use std::collections::VecDeque;
 use std::sync::mpsc::{self, Receiver, Sender};
-use std::time::{Duration, Instant};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
+use tokio::time::Instant;
 use zk_zab::Ticket;
 
 use super::hooks::Hooks;
@@ -43,6 +45,8 @@ struct QueueState {
     jobs: VecDeque<Job>,
     /// Whether the log thread is asleep and has not yet been woken.
     is_sleeping: bool,
+    /// The waker of the task that replaces the log thread on paused time.
+    task: Option<Waker>,
     is_closed: bool,
     /// When the running write started.
     busy_since: Option<Instant>,
@@ -160,6 +164,11 @@ impl LogWriter {
         };
         let mut state = queue.state.lock();
         state.jobs.extend(jobs);
+        if !state.jobs.is_empty()
+            && let Some(task) = state.task.take()
+        {
+            task.wake();
+        }
         // A notification costs a system call even if no thread is waiting.
         let should_wake = !state.jobs.is_empty() && std::mem::take(&mut state.is_sleeping);
         drop(state);
@@ -168,12 +177,11 @@ impl LogWriter {
         }
     }
 
-    /// Returns whether every submitted job has completed.
-    pub(super) fn is_idle(&self) -> bool {
-        match self {
-            Self::Thread(queue) => queue.state.lock().is_sleeping,
-            _ => true,
-        }
+    pub(super) fn queue(&self) -> &JobQueue {
+        let Self::Thread(queue) = self else {
+            unreachable!("only a threaded log writer has a log thread");
+        };
+        queue
     }
 
     /// Returns how long the log thread has been waiting for the disk.
@@ -204,6 +212,16 @@ impl LogWriter {
 }
 
 impl JobQueue {
+    /// Returns `Ready` if a job is queued.
+    pub(super) fn poll_ready(&self, cx: &Context<'_>) -> Poll<()> {
+        let mut state = self.state.lock();
+        if state.jobs.is_empty() {
+            state.task = Some(cx.waker().clone());
+            return Poll::Pending;
+        }
+        Poll::Ready(())
+    }
+
     /// Adds the queued jobs to `jobs`, waiting until there is one. Returns `false` once the queue
     /// is closed and empty.
     pub(super) fn refill(&self, jobs: &mut VecDeque<Job>) -> bool {

@@ -7,7 +7,9 @@
 use std::collections::HashMap;
 use std::hash::BuildHasher;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 /// One failure is allowed per interval, after a burst of [`BURST`].
 const INTERVAL: Duration = Duration::from_millis(100);

@@ -20,6 +20,13 @@ const WATERMARK_INTERVAL: Duration = Duration::from_millis(100);
 /// The watermark of a busy log is fsynced after this many intervals.
 const WATERMARK_BUSY_INTERVALS: u32 = 10;
 
+/// Purges and scrubs the data directory until shutdown.
+pub(crate) async fn run(shared: Arc<Shared>, files: Arc<Files>) {
+    let _guard = shared.shutdown.panic_guard("maintenance task");
+    let both = async { tokio::join!(purge(&shared, Arc::clone(&files)), scrub(&shared, files)) };
+    shared.shutdown.token().run_until_cancelled(both).await;
+}
+
 /// Fsyncs the watermark, rarely enough that the log's own fsyncs do not notice.
 pub(crate) async fn sync_watermark(files: Arc<Files>) {
     let unsynced = || files.watermark().map_or(0, Watermark::unsynced);
@@ -42,21 +49,19 @@ pub(crate) async fn sync_watermark(files: Arc<Files>) {
 }
 
 /// Purges periodically, like Apache ZooKeeper's `DatadirCleanupManager`. Startup has just purged.
-pub(crate) async fn purge(shared: Arc<Shared>, files: Arc<Files>) {
-    let _guard = shared.shutdown.panic_guard("purge task");
+async fn purge(shared: &Shared, files: Arc<Files>) {
     let retain = shared.config.snap_retain_count;
     let interval = Duration::from_secs(shared.config.purge_interval_hours.saturating_mul(3600));
-    let purging = run_periodically("purge", Instant::now() + interval, interval, move || {
-        files.purge(retain)
-    });
-    shared.shutdown.token().run_until_cancelled(purging).await;
+    if !interval.is_zero() {
+        let purge = move || files.purge(retain);
+        run_periodically("purge", interval, shared.has_threads(), purge).await;
+    }
 }
 
 /// Scrubs the files and expires displaced ones periodically. Recovery has just read the newest.
-pub(crate) async fn scrub(shared: Arc<Shared>, files: Arc<Files>) {
-    let _guard = shared.shutdown.panic_guard("scrub task");
+async fn scrub(shared: &Arc<Shared>, files: Arc<Files>) {
     let (interval, reported) = (shared.config.scrub_interval, Mutex::new(BTreeSet::new()));
-    let server = Arc::clone(&shared);
+    let server = Arc::clone(shared);
     let scrub = move || {
         files.maintain_displaced();
         let mut unpaced = 0;
@@ -64,7 +69,9 @@ pub(crate) async fn scrub(shared: Arc<Shared>, files: Arc<Files>) {
             unpaced += bytes;
             while unpaced >= SCRUB_BURST_BYTES && !server.shutdown.token().is_cancelled() {
                 unpaced -= SCRUB_BURST_BYTES;
-                std::thread::park_timeout(SCRUB_PAUSE);
+                if server.has_threads() {
+                    std::thread::park_timeout(SCRUB_PAUSE);
+                }
             }
             unpaced < SCRUB_BURST_BYTES
         };
@@ -72,24 +79,26 @@ pub(crate) async fn scrub(shared: Arc<Shared>, files: Arc<Files>) {
             server.log.push([Job::ForceSnapshot]);
         }
     };
-    let scrubbing = run_periodically("scrub", Instant::now() + interval, interval, scrub);
-    shared.shutdown.token().run_until_cancelled(scrubbing).await;
+    run_periodically("scrub", interval, shared.has_threads(), scrub).await;
 }
 
-/// Runs `work` at `start` and then every `interval`, measured from the start of the previous run.
+/// Runs `work` after every `interval`, measured from the start of the previous run.
 async fn run_periodically(
     name: &str,
-    start: Instant,
     interval: Duration,
+    has_threads: bool,
     work: impl Fn() + Send + Sync + 'static,
 ) {
     let work = Arc::new(work);
-    let mut ticks = tokio::time::interval_at(start, interval);
+    let mut ticks = tokio::time::interval_at(Instant::now() + interval, interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
         ticks.tick().await;
         let work = Arc::clone(&work);
-        run_blocking(name, move || work()).await;
+        match has_threads {
+            true => run_blocking(name, move || work()).await,
+            false => work(),
+        }
     }
 }
 
@@ -120,13 +129,13 @@ mod tests {
             sender.send(start.elapsed()).unwrap();
             panic!("injected purge failure");
         };
-        let purging = run_periodically("purge", start, hours(24), purge);
+        let purging = run_periodically("purge", hours(24), true, purge);
         let purging = tokio::time::timeout(hours(100), purging);
         assert!(
             purging.await.is_err(),
             "the purge loop should survive panics"
         );
         let times: Vec<_> = receiver.try_iter().collect();
-        assert_eq!(times, [0, 24, 48, 72, 96].map(hours));
+        assert_eq!(times, [24, 48, 72, 96].map(hours));
     }
 }

@@ -26,7 +26,6 @@ pub(crate) mod log_writer;
 pub(crate) mod login_throttle;
 pub(crate) mod maintenance;
 pub(crate) mod metrics;
-pub(crate) mod paused_time;
 pub(crate) mod peer_thread;
 pub(crate) mod poll_waker;
 pub(crate) mod quorum_peer;

@@ -11,7 +11,6 @@ use tokio::time::{Instant, sleep};
 use zk_proto::quorum::QuorumMessage;
 use zk_zab::QuorumConnId;
 
-use super::clock::wall_ms;
 use super::disk_watchdog::MAX_WRITE_TIME;
 use super::inbox::Incoming;
 use super::quorum_peer::QuorumIo;
@@ -63,7 +62,7 @@ fn dispatch_incoming(
             };
             if is_expected && let Some((event, file)) = decoded.take() {
                 shared.log.push(file.map(Job::StageSnapshot));
-                engine.on_peer_event(event, now, wall_ms());
+                engine.on_peer_event(event, now, shared.clock.wall_ms());
             }
             let budget = Budget::new(engine.work());
             for _ in 0..MAX_EVENTS_PER_BATCH {
@@ -109,7 +108,7 @@ fn dispatch_incoming(
                         file: None,
                     });
                 }
-                engine.on_peer_event(event, now, wall_ms());
+                engine.on_peer_event(event, now, shared.clock.wall_ms());
             }
         })?;
         drop(replaced);
@@ -120,7 +119,7 @@ fn dispatch_incoming(
     let abandoned = shared.with_engine(|engine, now| {
         let is_due = |deadline| deadline <= now;
         if engine.quorum_deadline().is_some_and(is_due) {
-            engine.tick_quorum(now, wall_ms());
+            engine.tick_quorum(now, shared.clock.wall_ms());
         }
         // Discard a partially received snapshot if either side has closed the connection.
         snapshot.take_if(|it| !engine.expects_snapshot(it.conn_id))
@@ -190,7 +189,8 @@ fn read_snapshot_chunk(
     }))
 }
 
-async fn serve_peers(shared: Arc<Shared>) -> Result<(), ShuttingDown> {
+/// Delivers incoming events and ticks the quorum's timers, until shutdown.
+pub(crate) async fn serve_peers(shared: Arc<Shared>) -> Result<(), ShuttingDown> {
     let quorum = shared
         .quorum
         .as_ref()
@@ -200,7 +200,7 @@ async fn serve_peers(shared: Arc<Shared>) -> Result<(), ShuttingDown> {
     let (mut timer, mut timer_deadline) = (pin!(sleep(Duration::ZERO)), None);
     // Run the engine's startup work now. In a single-member ensemble, no incoming message would
     // ever trigger it.
-    shared.with_engine(|engine, now| engine.run_pending(now, wall_ms()))?;
+    shared.with_engine(|engine, now| engine.run_pending(now, shared.clock.wall_ms()))?;
     loop {
         let deadline = shared.lock()?.engine.quorum_deadline();
         let now = shared.clock.now();
@@ -214,8 +214,11 @@ async fn serve_peers(shared: Arc<Shared>) -> Result<(), ShuttingDown> {
             // Read what has arrived before deciding that a peer is silent.
             tokio::task::yield_now().await;
         }
+        if !shared.has_threads() {
+            shared.hooks.wait_while_paused(&shared.shutdown).await;
+        }
         let is_open = quorum.inbox.drain(&mut incoming);
-        shared.hooks.checkpoint(&shared.shutdown)?;
+        shared.checkpoint()?;
         if !is_open || shared.shutdown.token().is_cancelled() {
             return Ok(());
         }

@@ -3,11 +3,10 @@
 //! Waking the poller requires a system call, so the call is skipped if the poller is already awake.
 //! The poller always checks for notifications before it goes to sleep.
 
-use std::time::Duration;
-
 use tokio::io::DuplexStream;
+use tokio::sync::Notify;
 
-use crate::sync::{Condvar, Mutex};
+use crate::sync::Mutex;
 
 /// The index of a connection in the poller's table. It is also used as the mio token for the
 /// connection's socket.
@@ -18,12 +17,13 @@ use crate::sync::{Condvar, Mutex};
 pub(crate) struct PollerIndex(pub(crate) u32);
 
 /// A handle for waking the poller and telling it which connections need attention.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct PollWaker {
-    waker: mio::Waker,
+    /// Wakes a poller that runs on a thread.
+    thread: Option<mio::Waker>,
+    /// Wakes a poller that runs as a task.
+    pub(crate) task: Notify,
     state: Mutex<WakeState>,
-    /// Notifies threads blocked in `wait_for_sleep` when the poller goes to sleep.
-    sleep_started: Condvar,
 }
 
 /// The poller's sleep state and pending notifications.
@@ -31,23 +31,18 @@ pub(crate) struct PollWaker {
 struct WakeState {
     /// Whether the poller is asleep and has not yet been woken.
     is_asleep: bool,
-    /// The number of times the poller has woken up.
-    wakeups: u64,
     /// Whether a notification has arrived since the poller last checked.
     is_notified: bool,
     /// The connections to process, without duplicates.
     indices: Vec<PollerIndex>,
     pipes: Vec<DuplexStream>,
-    /// The number of threads waiting for the poller to go to sleep.
-    sleep_waiters: usize,
 }
 
 impl PollWaker {
     pub(crate) fn new(waker: mio::Waker) -> Self {
         Self {
-            waker,
-            state: Mutex::default(),
-            sleep_started: Condvar::new(),
+            thread: Some(waker),
+            ..Self::default()
         }
     }
 
@@ -72,8 +67,13 @@ impl PollWaker {
         state.is_notified = true;
         let is_asleep = std::mem::take(&mut state.is_asleep);
         drop(state);
-        if is_asleep && let Err(error) = self.waker.wake() {
-            tracing::error!(%error, "failed to wake the poller thread");
+        if !is_asleep {
+            return;
+        }
+        match self.thread.as_ref().map(mio::Waker::wake) {
+            Some(Ok(())) => {}
+            Some(Err(error)) => tracing::error!(%error, "failed to wake the poller thread"),
+            None => self.task.notify_one(),
         }
     }
 
@@ -81,24 +81,7 @@ impl PollWaker {
     pub(crate) fn try_sleep(&self) -> bool {
         let mut state = self.state.lock();
         state.is_asleep = !state.is_notified;
-        if state.is_asleep && state.sleep_waiters > 0 {
-            self.sleep_started.notify_all();
-        }
         state.is_asleep
-    }
-
-    /// Waits up to `timeout` for the poller to go to sleep.
-    ///
-    /// Returns the number of times the poller has woken up so far, or `None` if it is still awake.
-    /// If two calls return the same count, the poller did not run between them.
-    pub(crate) fn wait_for_sleep(&self, timeout: Duration) -> Option<u64> {
-        let mut state = self.state.lock();
-        if !state.is_asleep {
-            state.sleep_waiters += 1;
-            state = self.sleep_started.wait_timeout(state, timeout);
-            state.sleep_waiters -= 1;
-        }
-        state.is_asleep.then_some(state.wakeups)
     }
 
     /// Marks the poller as awake and drains the pending notifications.
@@ -109,7 +92,6 @@ impl PollWaker {
     ) {
         let mut state = self.state.lock();
         state.is_asleep = false;
-        state.wakeups += 1;
         state.is_notified = false;
         indices.append(&mut state.indices);
         pipes.append(&mut state.pipes);
@@ -122,21 +104,6 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-
-    #[test]
-    fn wakeup_count_changes_only_after_poller_wakes_up() {
-        let poll = mio::Poll::new().unwrap();
-        let poll_waker = PollWaker::new(mio::Waker::new(poll.registry(), mio::Token(0)).unwrap());
-        let sleep = || poll_waker.wait_for_sleep(Duration::ZERO);
-        assert!(poll_waker.try_sleep());
-        let before = sleep();
-        assert!(before.is_some() && sleep() == before);
-        poll_waker.wake();
-        assert_eq!(sleep(), None);
-        poll_waker.take_pending(&mut Vec::new(), &mut Vec::new());
-        assert!(poll_waker.try_sleep());
-        assert!(sleep().is_some() && sleep() != before);
-    }
 
     #[test]
     fn wakeups_are_never_lost() {

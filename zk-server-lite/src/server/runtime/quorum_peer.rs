@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use tokio::runtime::Runtime;
+use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
 use zk_proto::quorum::ServerId;
 use zk_zab::{Member, Membership, RecoveredState, Role, Timeouts};
@@ -35,6 +35,8 @@ pub(crate) struct QuorumPeer {
 pub(crate) struct QuorumIo {
     pub(crate) peer: QuorumPeer,
     pub(super) inbox: Arc<Inbox>,
+    /// `false` on paused time, where the member also has no client port.
+    has_threads: bool,
     pub(crate) is_serving: watch::Sender<bool>,
     pub(crate) membership: Mutex<Membership>,
     pub(crate) is_read_only: watch::Sender<bool>,
@@ -63,22 +65,25 @@ impl QuorumPeer {
         self.id.0.to_le_bytes()[0]
     }
 
-    /// Joins the ensemble's network and returns the member's I/O handle and the runtime for
-    /// the peer thread.
-    pub(crate) fn join(&self) -> std::io::Result<(QuorumIo, Runtime)> {
+    /// Creates the runtime for the peer thread.
+    pub(crate) fn build_runtime(&self) -> std::io::Result<Runtime> {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         if self.transport.uses_sockets() {
             runtime.enable_io();
         }
-        let runtime = runtime.enable_time().build()?;
-        let io = QuorumIo {
-            inbox: self.transport.join(&runtime),
+        runtime.enable_time().build()
+    }
+
+    /// Joins the ensemble's network, whose tasks run on `runtime`.
+    pub(crate) fn join(&self, runtime: &Handle, has_threads: bool) -> QuorumIo {
+        QuorumIo {
+            inbox: self.transport.join(runtime),
+            has_threads,
             peer: self.clone(),
             is_serving: watch::Sender::new(false),
             membership: Mutex::new(self.membership.clone()),
             is_read_only: watch::Sender::new(false),
-        };
-        Ok((io, runtime))
+        }
     }
 }
 
@@ -93,7 +98,9 @@ impl QuorumIo {
     pub(super) fn submit(&self, commands: &mut Vec<Command>, deadline: Option<Time>) {
         for state in commands.extract_if(.., |command| matches!(command, Command::Discard(_))) {
             // If no thread can be started, the state is dropped here.
-            let _ = std::thread::Builder::new().spawn(move || drop(state));
+            if self.has_threads {
+                let _ = std::thread::Builder::new().spawn(move || drop(state));
+            }
         }
         for command in &*commands {
             match command {
@@ -122,9 +129,9 @@ impl QuorumIo {
     fn set_membership(&self, membership: &Membership) {
         let client_address = |it: &Membership| it.member(self.peer.id)?.client_address.clone();
         let previous = std::mem::replace(&mut *self.membership.lock(), membership.clone());
-        let Some((host, port)) =
-            client_address(membership).filter(|it| Some(it) != client_address(&previous).as_ref())
-        else {
+        let moved =
+            client_address(membership).filter(|it| Some(it) != client_address(&previous).as_ref());
+        let Some((host, port)) = moved.filter(|_| self.has_threads) else {
             return;
         };
         let inbox = Arc::clone(&self.inbox);

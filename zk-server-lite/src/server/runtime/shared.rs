@@ -6,21 +6,23 @@ use std::collections::{HashMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, MutexGuard, Weak};
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use tokio::sync::Notify;
 use zk_proto::SessionId;
 use zk_zab::Ticket;
 
-use super::clock::{Clock, wall_ms};
+use super::clock::Clock;
 use super::conn_handle::{ConnHandle, FlushOutcome, Transport};
 use super::disconnect_reason::DisconnectReason;
 use super::log_rate_limiter::LogRateLimiter;
 use super::log_writer::LogWriter;
 use super::poll_waker::{PollWaker, PollerIndex};
 use super::shutdown::{Failure, Shutdown, ShuttingDown};
+use crate::Secret;
 use crate::config::ServerConfig;
-use crate::engine::{Budget, CloseReason, Command, ConnId, Engine, PeerEvent};
+use crate::engine::{Budget, CloseReason, Command, ConnId, Database, Engine, PeerEvent};
 use crate::server::runtime::disk_watchdog::DiskWatchdog;
 use crate::server::runtime::hooks::Hooks;
 use crate::server::runtime::quorum_peer::QuorumIo;
@@ -168,6 +170,33 @@ impl Shared {
         locked
     }
 
+    /// Blocks the current thread while the server is paused, and fails if it has crashed.
+    ///
+    /// On paused time, the thread is the test's. Tasks call [`Hooks::wait_while_paused`] instead.
+    pub(crate) fn checkpoint(&self) -> Result<(), ShuttingDown> {
+        while self.hooks.is_paused() && self.has_threads() && !self.shutdown.token().is_cancelled()
+        {
+            std::thread::park_timeout(Duration::from_millis(5));
+        }
+        match self.hooks.is_crashed() {
+            true => Err(ShuttingDown),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns `false` if the server runs as tasks on a runtime with paused time.
+    pub(crate) fn has_threads(&self) -> bool {
+        !self.clock.source.is_paused()
+    }
+
+    /// Leaves the ensemble and closes the log during shutdown.
+    pub(crate) fn stop_replication(&self) {
+        if let Some(quorum) = &self.quorum {
+            quorum.leave();
+        }
+        self.log.close(&self.hooks);
+    }
+
     /// Finishes the engine's pending work during shutdown. Called once no other thread needs the
     /// engine lock.
     pub(crate) fn finish_pending(&self) {
@@ -177,7 +206,7 @@ impl Shared {
             // transactions from the log.
             let _ = self.with_engine(|engine, now| {
                 if let Some(event) = persisted {
-                    engine.on_peer_event(event, now, wall_ms());
+                    engine.on_peer_event(event, now, self.clock.wall_ms());
                 }
                 engine.drain_committed(now);
                 engine.audit_stop();
@@ -200,8 +229,10 @@ impl Shared {
             .take_pending(&mut Vec::new(), &mut Vec::new());
     }
 
-    pub(crate) fn into_engine(self) -> Option<Engine> {
-        Some(self.locked.into_unpoisoned()?.engine)
+    /// Returns the state of a stopped server that has no data directory.
+    pub(crate) fn into_memory_state(self: Arc<Self>) -> Option<(Database, Secret)> {
+        let shared = Arc::into_inner(self).filter(|it| it.config.data_dir.is_none())?;
+        shared.locked.into_unpoisoned()?.engine.into_state()
     }
 
     fn take_buffer(&self) -> BytesMut {
@@ -282,7 +313,7 @@ impl Shared {
         scratch: &mut Scratch,
         mut admit: impl FnMut(&Bytes) -> bool,
     ) -> Result<(), ShuttingDown> {
-        let (now, wall) = (self.clock.now(), wall_ms());
+        let (now, wall) = (self.clock.now(), self.clock.wall_ms());
         let buffer = self.take_buffer();
         let mut locked = self.lock()?;
         let locked = &mut *locked;
@@ -373,32 +404,10 @@ impl Shared {
 
     /// Advances the engine to the current time, expiring sessions as needed.
     ///
-    /// When tokio's time is paused, the clock can jump forward. The engine would treat such a jump
-    /// as a server stall. To avoid this, this method ticks the engine once for each skipped
-    /// deadline, as if time had passed normally.
+    /// The server may have stalled, so sessions that are long past their deadline get one extra
+    /// tick before they expire.
     pub(crate) fn tick(&self) -> Result<(), ShuttingDown> {
-        let mut last = None;
-        while self.clock.is_paused() {
-            let next = self.with_engine(|engine, now| {
-                let is_due = |deadline: &Time| *deadline < now && Some(*deadline) > last;
-                let deadline = engine.next_deadline().filter(is_due)?;
-                engine.tick(deadline, wall_ms());
-                Some(deadline)
-            })?;
-            if next.is_none() {
-                break;
-            }
-            last = next;
-        }
-        self.tick_once()
-    }
-
-    /// Ticks the engine once at the current time, without replaying missed deadlines.
-    ///
-    /// Use this if the server may have stalled. Sessions that are long past their deadline get one
-    /// extra tick before they expire.
-    pub(crate) fn tick_once(&self) -> Result<(), ShuttingDown> {
-        self.with_engine(|engine, now| engine.tick(now, wall_ms()))?;
+        self.with_engine(|engine, now| engine.tick(now, self.clock.wall_ms()))?;
         let mut last = None;
         loop {
             let locked = self.lock()?;
@@ -441,7 +450,7 @@ impl Shared {
         {
             locked
                 .engine
-                .on_peer_event(PeerEvent::Persisted(ticket), now, wall_ms());
+                .on_peer_event(PeerEvent::Persisted(ticket), now, self.clock.wall_ms());
             locked.engine.take_commands(&mut locked.commands);
         }
         if let Some(quorum) = &self.quorum {
@@ -522,18 +531,16 @@ impl Shared {
 #[cfg(test)]
 pub(crate) mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
-    use std::time::{Duration, Instant};
+    use std::time::Instant;
 
     use super::*;
-    use crate::engine::Database;
+    use crate::server::runtime::clock::TimeSource;
 
     pub(crate) fn shared() -> Shared {
-        let clock = Clock::new();
+        let clock = Clock::new(TimeSource::System);
         let config = ServerConfig::default();
         let engine = Engine::new((&config).into(), Database::empty(false), clock.now());
-        let poll = mio::Poll::new().unwrap();
-        let poll_waker = PollWaker::new(mio::Waker::new(poll.registry(), mio::Token(0)).unwrap());
-        Shared::new(engine, poll_waker, clock, config)
+        Shared::new(engine, PollWaker::default(), clock, config)
     }
 
     #[test]

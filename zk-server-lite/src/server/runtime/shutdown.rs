@@ -74,7 +74,8 @@ pub(crate) struct PanicGuard<'a> {
 
 impl Drop for PanicGuard<'_> {
     fn drop(&mut self) {
-        if std::thread::panicking() {
+        // A test that panics stops its server, and may drop the server's tasks while it unwinds.
+        if std::thread::panicking() && !self.shutdown.token.is_cancelled() {
             self.shutdown.fail(Failure::Panic(self.task));
         }
     }

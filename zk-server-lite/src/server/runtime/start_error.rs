@@ -30,6 +30,15 @@ pub enum StartError {
     /// out. The message names the setting.
     #[error("{0}")]
     Security(String),
+    /// Tokio's time is paused, and a setting needs a socket or another process.
+    #[error(
+        "cannot start the server: {setting} needs real time, but tokio's time is paused; remove \
+         the setting, or run this test without `start_paused`"
+    )]
+    NeedsRealTime {
+        /// The setting, such as "TLS".
+        setting: &'static str,
+    },
     /// Another startup step failed, such as spawning a thread or getting random numbers.
     #[error("cannot {action}: {reason}")]
     System {

@@ -26,11 +26,7 @@ pub(crate) async fn run(shared: Arc<Shared>) {
             () = shared.shutdown.token().cancelled() => return,
             () = tokio::time::sleep(wait) => {}
         }
-        let lag = if shared.clock.is_paused() {
-            Duration::ZERO
-        } else {
-            shared.clock.now().since(now).saturating_sub(wait)
-        };
+        let lag = shared.clock.now().since(now).saturating_sub(wait);
         if shared.hooks.wait_while_paused(&shared.shutdown).await
             || lag > tick / 2 + Duration::from_millis(100)
         {

@@ -6,7 +6,7 @@
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use tokio::runtime::Runtime;
+use tokio::runtime::Handle;
 use zk_zab::QuorumConnId;
 
 use super::inbox::{AcceptId, Inbox};
@@ -18,7 +18,7 @@ pub(crate) trait PeerTransport: Debug + Send + Sync {
     fn uses_sockets(&self) -> bool;
 
     /// Starts the transport on `runtime` and returns the inbox that receives peer events.
-    fn join(&self, runtime: &Runtime) -> Arc<Inbox>;
+    fn join(&self, runtime: &Handle) -> Arc<Inbox>;
 
     /// Executes network commands in order. Other commands, such as disk writes, are ignored.
     fn execute(&self, commands: &mut dyn Iterator<Item = Command>);

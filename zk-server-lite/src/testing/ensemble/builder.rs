@@ -13,8 +13,9 @@ use super::{MemberSlot, MemberState, ZkEnsemble};
 use crate::Secret;
 use crate::config::ServerConfig;
 use crate::net::client::accept::connectable;
+use crate::server::runtime::clock::TimeSource;
 use crate::server::runtime::quorum_peer::QuorumPeer;
-use crate::server::{StartError, ZkServer, ZkServerBuilder};
+use crate::server::{StartError, ZkServer, ZkServerBuilder, placeholder_address};
 use crate::storage::format::memory::MemoryDisk;
 use crate::storage::format::{Disk, RealDisk, random_session_secret};
 use crate::testing::memory_transport::{MemberTransport, MemoryTransport, server_id};
@@ -139,7 +140,8 @@ impl ZkEnsembleBuilder {
     /// # Errors
     ///
     /// Returns an error if a port cannot be bound, a data directory is unusable, or
-    /// [`configure`](Self::configure) was used to set a data directory.
+    /// [`configure`](Self::configure) was used to set a data directory. On
+    /// [paused time](ZkEnsemble#paused-time), also fails if a setting needs real time.
     ///
     /// # Panics
     ///
@@ -175,8 +177,9 @@ impl ZkEnsembleBuilder {
         server.prepare_open_file_limit();
         let secret =
             random_session_secret().map_err(StartError::system("generate the session secret"))?;
+        let time = TimeSource::current();
         let mut ensemble = ZkEnsemble {
-            transport: Arc::new(MemoryTransport::new()),
+            transport: Arc::new(MemoryTransport::new(time.clone())),
             members: Vec::new(),
             servers: Arc::default(),
             credentials: server.prepare_security()?,
@@ -184,6 +187,7 @@ impl ZkEnsembleBuilder {
                 server,
                 dir: self.dir,
                 secret,
+                time,
                 reconfig_enabled,
             }),
         };
@@ -208,6 +212,7 @@ pub(super) struct MemberTemplate {
     server: ZkServerBuilder,
     dir: Option<PathBuf>,
     secret: Secret,
+    time: TimeSource,
     pub(super) reconfig_enabled: bool,
 }
 
@@ -218,12 +223,17 @@ impl ZkEnsemble {
         index: usize,
         is_observer: bool,
     ) -> Result<(MemberConfig, Option<TcpListener>), StartError> {
-        let port = self.template.server.bind_port()?;
-        let address = port.as_ref().map(TcpListener::local_addr).transpose();
-        let address = address.map_err(StartError::system("get a member's client address"))?;
         // In-process members have no quorum or election ports.
         let mut line = MemberConfig::without_ports(server_id(index));
         line.is_observer = is_observer;
+        if self.template.time.is_paused() {
+            let address = self.template.server.config.client_address;
+            line.client_address = address.map(|_| placeholder_address(Some(line.id)));
+            return Ok((line, None));
+        }
+        let port = self.template.server.bind_port()?;
+        let address = port.as_ref().map(TcpListener::local_addr).transpose();
+        let address = address.map_err(StartError::system("get a member's client address"))?;
         line.client_address = address
             .map(connectable)
             .map(|it| (it.ip().to_string(), it.port()));
@@ -260,10 +270,12 @@ impl ZkEnsemble {
                 config.pre_alloc_kb = 0;
             }
         });
-        let server = builder.start_member(peer, storage.new_disk(), port).await?;
-        (self.servers.lock()).extend(server.addr().map(|it| (it.to_string(), server.current())));
+        let server = builder.start_member(peer, storage.new_disk(), port, template.time.clone());
+        let server = server.await?;
+        let address = server.connect_string();
+        (self.servers.lock()).push((address.clone(), server.current()));
         self.members.push(MemberSlot {
-            address: server.addr(),
+            address: Some(address).filter(|it| !it.is_empty()),
             state: MemberState::Running(server),
             storage,
         });

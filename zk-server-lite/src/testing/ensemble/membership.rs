@@ -4,11 +4,8 @@ use zk_proto::quorum::ServerId;
 use zk_proto::session::ReconfigRequest;
 use zk_zab::{MemberConfig, Membership, ReconfigError, Role};
 
-use super::ZkEnsemble;
-use super::find_leader;
+use super::{ZkEnsemble, find_leader, is_led_by};
 use crate::server::StartError;
-use crate::server::runtime::clock::wall_ms;
-use crate::server::runtime::paused_time::inhibit_auto_advance;
 use crate::testing::memory_transport::server_id;
 
 /// The error returned when a member cannot be added to or removed from a [`ZkEnsemble`].
@@ -151,14 +148,15 @@ impl ZkEnsemble {
                 ..ReconfigRequest::default()
             };
             let shared = self.member(leader).ok_or(ReconfigError::NoQuorum)?.shared();
-            let version =
-                shared.with_engine(|engine, now| engine.reconfigure(&request, now, wall_ms()));
+            let version = shared.with_engine(|engine, now| {
+                engine.reconfigure(&request, now, shared.clock.wall_ms())
+            });
             let version = version.unwrap_or(Err(ReconfigError::NoQuorum))?;
             let is_decided = |roles: &[Role]| {
                 let committed = self.transport.membership(leader)?.committed.version();
                 (committed >= version || roles[leader] != role).then_some(())
             };
-            inhibit_auto_advance(self.transport.wait_for(is_decided)).await;
+            self.transport.wait_for(is_decided).await;
         }
     }
 
@@ -171,13 +169,9 @@ impl ZkEnsemble {
         let is_stable = |roles: &[Role]| {
             let leader = find_leader(roles)?;
             let (id, membership) = (server_id(leader), self.transport.membership(leader)?);
-            let Role::Leading(epoch) = roles[leader] else {
-                return None;
-            };
             let agrees = |index: usize| {
-                index == leader
-                    || roles[index] == Role::Following { epoch, leader: id }
-                        && self.transport.membership(index).as_ref() == Some(&membership)
+                is_led_by(roles, index, leader)
+                    && self.transport.membership(index).as_ref() == Some(&membership)
             };
             let mut running = (0..self.len()).filter(|index| self.member(*index).is_some());
             let is_stable = membership.pending.is_none()
@@ -185,6 +179,6 @@ impl ZkEnsemble {
                 && running.all(agrees);
             is_stable.then_some((leader, roles[leader], membership))
         };
-        Ok(inhibit_auto_advance(self.transport.wait_for(is_stable)).await)
+        Ok(self.transport.wait_for(is_stable).await)
     }
 }

@@ -9,18 +9,15 @@ pub use membership::MembershipError;
 use std::fmt::Display;
 use std::future::{Ready, ready};
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use zk_zab::Role;
 
-use super::memory_transport::MemoryTransport;
-use crate::server::runtime::paused_time::inhibit_auto_advance;
-use crate::server::{
-    ClientCredentials, CurrentServer, InProcessStream, StartError, StoppedServer, ZkServer,
-};
+use super::memory_transport::{MemoryTransport, server_id};
+use super::network::{MemberList, Network, Servers, assert_in_range};
+use crate::server::{ClientCredentials, InProcessStream, StartError, StoppedServer, ZkServer};
 use crate::storage::format::Disk;
-use crate::sync::Mutex;
 use builder::{MemberStorage, MemberTemplate};
 
 /// An in-process ensemble for tests. Its members can be killed, paused, partitioned, added and
@@ -48,12 +45,35 @@ use builder::{MemberStorage, MemberTemplate};
 /// # })?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
+///
+/// # Paused time
+///
+/// If the ensemble starts while tokio's time is paused, its elections, timeouts, session expiry and
+/// injected delays all follow that clock. See [`ZkServer`](ZkServer#paused-time) for the limits.
+/// Clients use [`connector`](Self::connector) or a [`network`](Self::network).
+///
+/// ```
+/// # use std::time::Duration;
+/// # use zk_server_lite::ZkEnsemble;
+/// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// // In a `#[tokio::test(start_paused = true)]`:
+/// let ensemble = ZkEnsemble::start(3).await?;
+/// let leader = ensemble.wait_for_leader().await;
+/// ensemble.pause(leader);
+/// tokio::time::sleep(Duration::from_secs(10)).await; // Takes milliseconds.
+/// assert_ne!(ensemble.wait_for_leader().await, leader);
+/// # Ok(())
+/// # }
+/// ```
+///
+/// Clocks are never mixed. If time is paused only after the start, or another runtime uses an
+/// ensemble on paused time, connecting fails and the methods that wait for the members panic.
 #[doc(alias = "TestingCluster")]
 pub struct ZkEnsemble {
     transport: Arc<MemoryTransport>,
     members: Vec<MemberSlot>,
-    /// Each member's client address and server, shared with the connectors.
-    servers: Arc<Mutex<Vec<(String, CurrentServer)>>>,
+    servers: MemberList,
     credentials: ClientCredentials,
     template: Box<MemberTemplate>,
 }
@@ -62,7 +82,7 @@ pub struct ZkEnsemble {
 #[derive(Debug)]
 struct MemberSlot {
     /// `None` if the member has no client port or has been removed.
-    address: Option<SocketAddr>,
+    address: Option<String>,
     state: MemberState,
     /// Where the member's data is stored. Needed to wipe the data.
     storage: MemberStorage,
@@ -116,9 +136,8 @@ impl ZkEnsemble {
     #[must_use]
     #[doc(alias = "getConnectString")]
     pub fn connect_string(&self) -> String {
-        let addresses = self.members.iter().filter_map(|member| member.address);
-        let texts: Vec<String> = addresses.map(|address| address.to_string()).collect();
-        texts.join(",")
+        let addresses = self.members.iter().filter_map(|it| it.address.as_deref());
+        addresses.collect::<Vec<_>>().join(",")
     }
 
     /// Returns the variables with which a client connects. See [`ZkServer::client_env`].
@@ -142,15 +161,18 @@ impl ZkEnsemble {
     pub fn connector<H: Display + 'static>(
         &self,
     ) -> impl Fn(H) -> Ready<io::Result<InProcessStream>> + Clone + Send + Sync + use<H> {
-        let servers = Arc::clone(&self.servers);
-        move |host| {
-            let (host, servers) = (host.to_string(), servers.lock());
-            let member = servers.iter().rfind(|(address, _)| *address == host);
-            ready(match member {
-                Some((_, current)) => current.connect(),
-                None => Err(io::ErrorKind::AddrNotAvailable.into()),
-            })
-        }
+        let servers = Servers::Members(Arc::clone(&self.servers));
+        move |host| ready(servers.find(&host).and_then(|(_, server)| server.connect()))
+    }
+
+    /// Creates a simulated network that can delay a client's traffic, or partition the client from
+    /// some or all members.
+    ///
+    /// Each call returns an independent network. Clients connect through it with
+    /// [`Network::connector`].
+    #[must_use]
+    pub fn network(&self) -> Network<Self> {
+        Network::new(Servers::Members(Arc::clone(&self.servers)))
     }
 
     /// Returns the number of members, including stopped and removed ones.
@@ -213,38 +235,32 @@ impl ZkEnsemble {
     ///
     /// Cancel safe. Dropping the future has no effect on the ensemble.
     pub async fn wait_for_leader(&self) -> usize {
-        inhibit_auto_advance(self.transport.wait_for(find_leader)).await
+        self.transport.wait_for(find_leader).await
     }
 
-    /// Waits until all running members are serving clients.
+    /// Waits until all running members have the same leader and are serving clients.
     ///
-    /// This does not return while a [`partition`](Self::partition) separates a running member from
-    /// the quorum.
+    /// Members take a few ticks to notice a [`partition`](Self::partition) or a
+    /// [`pause`](Self::pause). Once one of them has lost its leader, this waits until it rejoins.
     ///
     /// # Cancellation
     ///
     /// Cancel safe. Dropping the future has no effect on the ensemble.
     pub async fn wait_until_serving(&self) {
-        let all_have_roles = |roles: &[Role]| {
-            let members = self.members.iter().zip(roles);
-            let is_running = |member: &MemberSlot| matches!(member.state, MemberState::Running(_));
-            let mut running = members.filter(|(member, _)| is_running(member));
-            running
-                .all(|(_, role)| *role != Role::Looking)
-                .then_some(())
+        let running = || (0..self.len()).filter_map(|index| Some((index, self.member(index)?)));
+        let all_agree = |roles: &[Role]| {
+            let agrees = |index| find_leader(roles).is_some_and(|it| is_led_by(roles, index, it));
+            running().all(|(index, _)| agrees(index)).then_some(())
         };
-        inhibit_auto_advance(async {
-            self.transport.wait_for(all_have_roles).await;
-            // A member that has taken a role serves only after one more round trip to the leader.
-            for server in (0..self.len()).filter_map(|member| self.member(member)) {
-                // With `leaderServes=no`, whichever member leads never serves.
-                let config = server.shared().config.ensemble.as_ref();
-                if config.is_none_or(|config| config.leader_serves) {
-                    server.wait_serving().await;
-                }
+        self.transport.wait_for(all_agree).await;
+        // A member that has taken a role serves only after one more round trip to the leader.
+        for (_, server) in running() {
+            // With `leaderServes=no`, whichever member leads never serves.
+            let config = server.shared().config.ensemble.as_ref();
+            if config.is_none_or(|config| config.leader_serves) {
+                server.wait_serving().await;
             }
-        })
-        .await;
+        }
     }
 
     /// Kills a member as if by SIGKILL.
@@ -372,8 +388,10 @@ impl ZkEnsemble {
     /// Partitions the members into `groups` until [`heal`](Self::heal) is called.
     ///
     /// Members can communicate only within their group. Any member that is not listed in a group is
-    /// isolated. Clients can still reach every member. Use [`ZkServer::network`] to partition
-    /// clients.
+    /// isolated. Clients can still reach every member. Use [`network`](Self::network) to partition
+    /// clients. This replaces any earlier partition, including one-way ones.
+    ///
+    /// As with TCP, no connection is closed: messages wait, and arrive once the partition heals.
     ///
     /// A member that is cut off from the quorum keeps responding to reads and pings for up to five
     /// ticks. During that time, the leader may expire client sessions without the clients noticing.
@@ -387,25 +405,66 @@ impl ZkEnsemble {
             .copied()
             .flatten()
             .for_each(|member| self.assert_member_exists(*member));
-        self.transport.partition(groups);
+        let group = |index| groups.iter().position(|group| group.contains(&index));
+        self.transport.update_links(|(from, to), link| {
+            link.is_partitioned = group(from).is_none() || group(from) != group(to);
+        });
     }
 
-    /// Restores connectivity between all members after a [`partition`](Self::partition).
-    pub fn heal(&self) {
-        self.transport.heal();
-    }
-
-    /// Panics if `member` is out of range.
+    /// Stops the messages from member `from` to member `to` until [`heal`](Self::heal) is called.
     ///
-    /// This catches tests that mistakenly use 1-based indices. Without the check, they would
-    /// silently test the wrong scenario.
+    /// Messages in the other direction still arrive. This adds to any earlier partition.
+    ///
+    /// # Panics
+    ///
+    /// Panics if an index is out of range, or if both are the same.
+    pub fn partition_one_way(&self, from: usize, to: usize) {
+        self.assert_link_exists(from, to);
+        (self.transport).update_links(|ends, link| link.is_partitioned |= ends == (from, to));
+    }
+
+    /// Removes all partitions between members.
+    ///
+    /// [Latency](Self::set_latency) stays, and so do the partitions of a client's [`Network`].
+    pub fn heal(&self) {
+        (self.transport).update_links(|_, link| link.is_partitioned = false);
+    }
+
+    /// Delays each later message between members `a` and `b` by `latency`, in both directions.
+    ///
+    /// A round trip takes twice as long. Messages stay in order, and the setting survives restarts.
+    /// The default is zero. For a client's connections, use [`Network::set_latency`].
+    ///
+    /// # Panics
+    ///
+    /// Panics if an index is out of range, or if both are the same.
+    pub fn set_latency(&self, a: usize, b: usize, latency: Duration) {
+        self.assert_link_exists(a, b);
+        self.transport.update_links(|ends, link| {
+            if ends == (a, b) || ends == (b, a) {
+                link.latency = latency;
+            }
+        });
+    }
+
+    fn assert_link_exists(&self, a: usize, b: usize) {
+        self.assert_member_exists(a);
+        self.assert_member_exists(b);
+        assert!(a != b, "member {a} has no link to itself");
+    }
+
     fn assert_member_exists(&self, member: usize) {
-        let members = self.members.len();
-        assert!(
-            member < members,
-            "member index {member} is out of range; valid indices are 0 to {}",
-            members - 1
-        );
+        assert_in_range(member, self.len());
+    }
+}
+
+/// Returns whether `member` is `leader`, or follows it in its current epoch.
+fn is_led_by(roles: &[Role], member: usize, leader: usize) -> bool {
+    match roles[member] {
+        Role::Following { epoch, leader: id } => {
+            id == server_id(leader) && roles[leader] == Role::Leading(epoch)
+        }
+        _ => member == leader,
     }
 }
 

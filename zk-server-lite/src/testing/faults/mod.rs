@@ -145,10 +145,10 @@ impl Shared {
     }
 
     pub(crate) fn pause(self: &Arc<Self>, session: Option<SessionId>) -> Fault {
-        // If tokio's time is paused, deliver all pending output to the clients first.
-        self.quiesce();
         let fault = self.inject_fault(Effect::Pause(session));
         match session {
+            // The server's tasks cannot be in the middle of a request while the test runs.
+            None if !self.has_threads() => fault.mark_triggered(),
             // Wake the poller, which marks the fault as triggered once it has stopped reading.
             None => self.poll_waker.wake(),
             Some(session) => {
@@ -186,7 +186,6 @@ impl Shared {
     }
 
     fn clear_faults(&self, should_clear: impl Fn(&Effect, &Fault) -> bool) {
-        let was_paused = self.hooks.is_paused();
         self.faults()
             .update_rules(|rules| rules.remove_if(should_clear));
         // A server that has shut down has no connections to resume.
@@ -208,11 +207,6 @@ impl Shared {
                 conn.stop_blackhole();
             }
             conn.wake_poller();
-        }
-        if was_paused {
-            self.quiesce_after_pause();
-        } else {
-            self.quiesce();
         }
     }
 }
@@ -238,11 +232,14 @@ impl FaultInjector {
         if let Some(runtime) = &self.runtime
             && !conn.hold_output(HoldReason::Delay)
         {
-            let conn = Arc::clone(conn);
+            // The timer can outlive the server, and must not keep the connection open.
+            let conn = Arc::downgrade(conn);
             runtime.spawn(async move {
                 tokio::time::sleep(delay).await;
-                conn.release_output(HoldReason::Delay);
-                conn.flush();
+                if let Some(conn) = conn.upgrade() {
+                    conn.release_output(HoldReason::Delay);
+                    conn.flush();
+                }
             });
         }
     }

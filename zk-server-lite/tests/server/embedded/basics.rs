@@ -21,7 +21,7 @@ in_every_mode! {
     in_memory_server_reuses_port_on_restart_and_loses_data_only_on_crash,
     servers_in_one_process_are_isolated_and_release_their_ports_on_drop,
     duplex_connection_works_without_a_port_while_time_is_paused,
-    duplex_write_waits_for_all_replies_when_time_is_paused #[ignore = "slow"],
+    paused_time_does_not_advance_until_all_replies_are_ready #[ignore = "slow"],
     server_resumes_replying_when_client_drains_full_pipe,
     server_resumes_replying_when_client_drains_full_socket,
     injected_faults_behave_as_documented,
@@ -140,7 +140,6 @@ fn paused_runtime() -> tokio::runtime::Runtime {
 }
 
 fn duplex_connection_works_without_a_port_while_time_is_paused(mode: Mode) {
-    // Pausing tokio's clock in the test runtime does not pause the server's clock.
     let runtime = paused_runtime();
     runtime.block_on(async {
         let servers = Portless::start(mode, None).await;
@@ -154,12 +153,11 @@ fn duplex_connection_works_without_a_port_while_time_is_paused(mode: Mode) {
     });
 }
 
-/// When tokio's clock is paused, a write to the duplex stream must not return until all replies are
-/// ready.
+/// When tokio's clock is paused, it must not advance until all replies are ready.
 ///
 /// The test sends enough requests to fill several fsync batches. The server therefore sends some
 /// replies while it is still persisting later requests.
-fn duplex_write_waits_for_all_replies_when_time_is_paused(mode: Mode) {
+fn paused_time_does_not_advance_until_all_replies_are_ready(mode: Mode) {
     let runtime = paused_runtime();
     let dir = tempfile::tempdir().unwrap();
     runtime.block_on(async {
@@ -182,6 +180,7 @@ fn duplex_write_waits_for_all_replies_when_time_is_paused(mode: Mode) {
             // The batch is sized to fit into the pipe in a single write.
             let written = pipe.write(&frames).await.unwrap();
             assert_eq!(written, frames.len());
+            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
             let read = tokio::time::timeout(std::time::Duration::ZERO, pipe.read(&mut buffer));
             let read = read
                 .await
