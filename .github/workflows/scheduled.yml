@@ -28,6 +28,7 @@ jobs:
           - features
           - full
           - matrix
+          - recipe_chaos
           - soak
           - long_soak
           - platforms

@@ -1,5 +1,5 @@
-//! Checks that locks remain safe during network partitions and leader elections. The checks work
-//! with any server implementation.
+//! Checks that locks remain safe during network partitions and leader elections, on Apache
+//! ZooKeeper. The `ensemble` tests run the same scenarios on our server, on paused time.
 
 use std::time::{Duration, Instant};
 
@@ -39,17 +39,13 @@ async fn hold(client: &Client, path: &str) -> (Guard, GuardTask<()>) {
 ///
 /// # Panics
 /// If another client acquires a lock while its holder is still working.
-pub async fn isolated_holders_stop_in_time(
-    apache: Option<&Distribution>,
-    kind: Kind,
-    tick_ms: u32,
-) {
+pub async fn isolated_holders_stop_in_time(apache: &Distribution, tick_ms: u32) {
     let (init, sync) = (8_000 / tick_ms, 4_000 / tick_ms);
     let settings = format!("tickTime={tick_ms}\ninitLimit={init}\nsyncLimit={sync}\n");
-    let mut ensemble = MixedEnsemble::prepare(&settings, apache, 3, 1);
+    let mut ensemble = MixedEnsemble::prepare(&settings, Some(apache), 3, 1);
     ensemble.route_through_proxies().await;
     for member in 0..4 {
-        ensemble.start_member(member, kind).await;
+        ensemble.start_member(member, Kind::Apache).await;
     }
     let tick = Duration::from_millis(tick_ms.into());
     for role in ["follower", "observer", "leader"] {
@@ -93,18 +89,15 @@ pub async fn isolated_holders_stop_in_time(
 ///
 /// # Panics
 /// If the lock holder's work stops during the restart, or keeps running after the quorum is lost.
-pub async fn work_survives_rolling_restart_but_not_quorum_loss(
-    apache: Option<&Distribution>,
-    kind: Kind,
-) {
-    let mut ensemble = MixedEnsemble::start(apache, &[kind; 3], 0).await;
+pub async fn work_survives_rolling_restart_but_not_quorum_loss(apache: &Distribution) {
+    let mut ensemble = MixedEnsemble::start(Some(apache), &[Kind::Apache; 3], 0).await;
     let client = connect(ensemble.connect_string(), Duration::from_secs(20)).await;
     let (_, work) = hold(&client, "/lock").await;
     outlive_first_deadline(&client).await;
     for member in 0..3 {
         ensemble.kill(member).await;
         ensemble.wait_all_serving().await;
-        ensemble.start_member(member, kind).await;
+        ensemble.start_member(member, Kind::Apache).await;
         ensemble.wait_all_serving().await;
     }
     assert!(

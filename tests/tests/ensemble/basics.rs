@@ -1,16 +1,20 @@
 //! Client-level tests of an in-process `ZkEnsemble`.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use testkit::raw::{RawConnection, four_letter};
 use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
 use tests::recipe_fixture::{SHORT_SESSION, wait_state};
 use tests::session_fixture::retrying;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use zk_client::{Client, CreateMode, ErrorKind};
 use zk_server_lite::{AfterDrop, Operation};
 
-use crate::support::{connect_to, ensemble_builder, start_ensemble, wait_deleted, wait_for, word};
+use crate::support::{
+    builder_for, connect, connect_to, ensemble_builder, start_ensemble, wait_deleted, wait_for,
+    word,
+};
 
 /// Creates or overwrites a node, retrying if a connection loss leaves the outcome unknown.
 async fn write(client: &Client, path: &str, data: impl ToString) {
@@ -30,7 +34,7 @@ async fn write(client: &Client, path: &str, data: impl ToString) {
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn writes_are_visible_on_all_members_after_sync() {
     let ensemble = start_ensemble(3).await;
     let mut clients = Vec::new();
@@ -46,6 +50,7 @@ async fn writes_are_visible_on_all_members_after_sync() {
     }
 }
 
+/// Runs on real time, to cover the members' threads and ports.
 #[tokio::test]
 async fn writes_resume_after_leader_is_killed() {
     let mut ensemble = start_ensemble(3).await;
@@ -60,10 +65,10 @@ async fn writes_resume_after_leader_is_killed() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn paused_leader_is_replaced_and_catches_up_when_resumed() {
     let ensemble = start_ensemble(3).await;
-    let client = Client::connect(ensemble.connect_string()).await.unwrap();
+    let client = connect(&ensemble).await;
     client.create("/before", "").await.unwrap();
     let old = with_timeout(ensemble.wait_for_leader()).await;
     ensemble.pause(old);
@@ -80,7 +85,7 @@ async fn paused_leader_is_replaced_and_catches_up_when_resumed() {
     assert_eq!(old_client.get_data("/before").await.unwrap().data, "after");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn isolated_leader_is_replaced_and_catches_up_when_partition_heals() {
     let ensemble = start_ensemble(3).await;
     let old = with_timeout(ensemble.wait_for_leader()).await;
@@ -99,10 +104,10 @@ async fn isolated_leader_is_replaced_and_catches_up_when_partition_heals() {
     assert!(reader.exists("/meanwhile").await.unwrap().is_some());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn wiped_member_resyncs_all_data() {
     let mut ensemble = ensemble_builder().observers(1).start().await.unwrap();
-    let client = Client::connect(ensemble.connect_string()).await.unwrap();
+    let client = connect(&ensemble).await;
     let client = retrying(&client);
     for member in 0..4 {
         let path = format!("/{member}");
@@ -120,7 +125,7 @@ async fn wiped_member_resyncs_all_data() {
 }
 
 /// Observers accept writes from their clients, but never lead or count toward a quorum.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn observers_serve_clients_but_do_not_vote() {
     let builder = ensemble_builder().observers(2);
     let mut ensemble = with_timeout(builder.start()).await.unwrap();
@@ -136,11 +141,11 @@ async fn observers_serve_clients_but_do_not_vote() {
     write(&client, "/written", "again").await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn session_and_ephemerals_survive_member_failover() {
     let mut ensemble = start_ensemble(3).await;
-    let reader = retrying(&Client::connect(ensemble.connect_string()).await.unwrap());
-    let client = retrying(&Client::connect(ensemble.connect_string()).await.unwrap());
+    let reader = retrying(&connect(&ensemble).await);
+    let client = retrying(&connect(&ensemble).await);
     let session = client.session_id();
     let node = client.create("/mine", "").mode(CreateMode::Ephemeral);
     node.await.unwrap();
@@ -159,7 +164,7 @@ async fn session_and_ephemerals_survive_member_failover() {
 
 /// A session's ephemeral nodes must be deleted on all members when the session is closed or
 /// expires. The test triggers expiry from each member in turn.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn ephemerals_are_deleted_on_all_members_when_session_ends() {
     let ensemble = start_ensemble(3).await;
     let mut readers = Vec::new();
@@ -167,8 +172,7 @@ async fn ephemerals_are_deleted_on_all_members_when_session_ends() {
         readers.push(connect_to(&ensemble, member).await);
     }
     for case in 0..4 {
-        let home = ensemble.member(case % 3).unwrap();
-        let client = Client::connect(home.connect_string()).await.unwrap();
+        let client = connect_to(&ensemble, case % 3).await;
         let session = client.session_id();
         let node = client.create("/mine", "").mode(CreateMode::Ephemeral);
         node.await.unwrap();
@@ -191,7 +195,7 @@ async fn ephemerals_are_deleted_on_all_members_when_session_ends() {
 }
 
 /// Read-your-writes consistency holds on every member, without calling `sync`.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn client_reads_its_own_writes_in_order() {
     let ensemble = start_ensemble(3).await;
     let mut tasks = JoinSet::new();
@@ -229,63 +233,12 @@ async fn on_disk_ensemble_keeps_data_across_restarts() {
     }
 }
 
-/// Members use their own clocks, so elections proceed while the test's clock is paused.
 #[tokio::test(start_paused = true)]
-async fn ensemble_fails_over_while_time_is_paused() {
-    let mut ensemble = start_ensemble(3).await;
-    let client = Client::builder(ensemble.connect_string())
-        .unwrap()
-        .connector(ensemble.connector())
-        .connect()
-        .await
-        .unwrap();
-    let client = retrying(&client);
-    let node = client.create("/mine", "").mode(CreateMode::Ephemeral);
-    node.await.unwrap();
-    let leader = with_timeout(ensemble.wait_for_leader()).await;
-    with_timeout(ensemble.kill(leader)).await;
-    assert_ne!(with_timeout(ensemble.wait_for_leader()).await, leader);
-    write(&client, "/mine", "still").await;
-    ensemble.restart(leader).await.unwrap();
-    with_timeout(ensemble.wait_until_serving()).await;
-    assert_eq!(client.get_data("/mine").await.unwrap().data, "still");
-}
-
-/// Elections take real time. If tokio's paused clock auto-advanced during an election, the session
-/// would expire.
-#[tokio::test(start_paused = true)]
-async fn paused_clock_does_not_advance_during_election() {
-    let mut ensemble = start_ensemble(3).await;
-    for round in 0..10 {
-        let path = format!("/{round}");
-        let leader = with_timeout(ensemble.wait_for_leader()).await;
-        let survivor = ensemble.member((leader + 1) % 3).unwrap();
-        let client = Client::builder(survivor.connect_string()).unwrap();
-        let client = client.connector(survivor.connector());
-        let client = client.connect().await.unwrap();
-        client.create(&path, "").await.unwrap();
-        with_timeout(ensemble.kill(leader)).await;
-        let killed_at = tokio::time::Instant::now();
-        client.set_data(&path, "new").idempotent().await.unwrap();
-        // The client is disconnected, and may back off briefly before reconnecting.
-        let elapsed = killed_at.elapsed();
-        assert!(
-            elapsed < Duration::from_secs(1),
-            "the clock advanced by {elapsed:?}"
-        );
-        client.close().await.unwrap();
-        ensemble.restart(leader).await.unwrap();
-        with_timeout(ensemble.wait_until_serving()).await;
-    }
-}
-
-#[tokio::test]
 async fn members_support_same_fault_injection_as_standalone_server() {
     let ensemble = start_ensemble(3).await;
-    // Members 1 and 2 are a follower and the leader.
-    for member in testkit::scaled(1, 0)..3 {
+    for member in 0..3 {
         let server = ensemble.member(member).unwrap();
-        let client = Client::connect(server.connect_string()).await.unwrap();
+        let client = connect_to(&ensemble, member).await;
         let session = client.session_id();
         let path = format!("/{member}");
 
@@ -304,8 +257,7 @@ async fn members_support_same_fault_injection_as_standalone_server() {
         assert_eq!(client.session_id(), session);
 
         // A session that is paused for longer than its timeout expires on the whole ensemble.
-        let short = Client::builder(server.connect_string())
-            .unwrap()
+        let short = builder_for(&ensemble, &[member])
             .session_timeout(SHORT_SESSION)
             .connect()
             .await
@@ -318,25 +270,23 @@ async fn members_support_same_fault_injection_as_standalone_server() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn faults_on_one_member_do_not_affect_clients_of_other_members() {
     const DELAY: Duration = Duration::from_millis(100);
     let ensemble = start_ensemble(3).await;
-    // Members 1 and 2 are a follower and the leader.
-    for member in testkit::scaled(1, 0)..3 {
+    for member in 0..3 {
         let server = ensemble.member(member).unwrap();
-        let client = retrying(&Client::connect(server.connect_string()).await.unwrap());
+        let client = retrying(&connect_to(&ensemble, member).await);
         let session = client.session_id();
         assert!(server.sessions().contains(&session));
-        let other = ensemble.member((member + 1) % 3).unwrap();
-        let other_client = Client::connect(other.connect_string()).await.unwrap();
+        let other_client = connect_to(&ensemble, (member + 1) % 3).await;
 
         let delay = server.delay_replies(Operation::Exists, DELAY);
         other_client.exists("/").await.unwrap();
         assert!(!delay.triggered());
         let started = Instant::now();
         client.exists("/").await.unwrap();
-        assert!(delay.triggered() && started.elapsed() >= DELAY);
+        assert!(delay.triggered() && started.elapsed() == DELAY);
         delay.clear();
 
         for refuse_all in [false, true] {
@@ -417,15 +367,15 @@ async fn concurrent_reconnects_to_same_session_both_get_replies() {
 }
 
 /// Tests can poll `last_zxid` to wait for a write to reach a particular member.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn last_zxid_tracks_applied_writes() {
     let ensemble = start_ensemble(3).await;
-    let client = Client::connect(ensemble.connect_string()).await.unwrap();
+    let client = connect(&ensemble).await;
     let written = client.create("/a", "").await.unwrap().stat.mzxid;
     for member in 0..3 {
         let server = ensemble.member(member).unwrap();
         wait_for("the write is applied", || server.last_zxid() >= written).await;
-        let reader = Client::connect(server.connect_string()).await.unwrap();
+        let reader = connect_to(&ensemble, member).await;
         assert!(reader.exists("/a").await.unwrap().is_some());
     }
 }
@@ -446,7 +396,7 @@ async fn restart_fails_if_previous_restart_was_canceled() {
     assert!(error.contains("was canceled"), "{error}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn start_fails_if_members_share_data_log_dir() {
     let log = tempfile::tempdir().unwrap();
     let log_dir = log.path().to_owned();
@@ -457,29 +407,24 @@ async fn start_fails_if_members_share_data_log_dir() {
 
 /// `srvr` and `mntr` must report each member's role in the same format as Apache ZooKeeper, because
 /// monitoring scripts parse the output.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn four_letter_words_report_member_roles() {
     let mut ensemble = ensemble_builder().observers(1).start().await.unwrap();
-    // Poll, because leadership can change between queries on a loaded machine.
-    let check_roles = async || {
-        let leader = ensemble.wait_for_leader().await;
-        for member in 0..4 {
-            let mode = match member {
-                3 => "observer",
-                _ if member == leader => "leader",
-                _ => "follower",
-            };
-            let server = ensemble.member(member).unwrap();
-            let (srvr, mntr) = (word(server, "srvr").await, word(server, "mntr").await);
-            let reports_mode = srvr.contains(&format!("Mode: {mode}\n"))
-                && mntr.contains(&format!("zk_server_state\t{mode}\n"));
-            if !reports_mode {
-                return None;
-            }
-        }
-        Some(leader)
-    };
-    let leader = eventually("all members report their roles", WAIT_TIMEOUT, check_roles).await;
+    let leader = ensemble.wait_for_leader().await;
+    for member in 0..4 {
+        let mode = match member {
+            3 => "observer",
+            _ if member == leader => "leader",
+            _ => "follower",
+        };
+        let server = ensemble.member(member).unwrap();
+        let (srvr, mntr) = (word(server, "srvr").await, word(server, "mntr").await);
+        assert!(srvr.contains(&format!("Mode: {mode}\n")), "{srvr}");
+        assert!(
+            mntr.contains(&format!("zk_server_state\t{mode}\n")),
+            "{mntr}"
+        );
+    }
     for member in (0..3).filter(|member| *member != leader) {
         ensemble.kill(member).await;
     }
@@ -490,13 +435,13 @@ async fn four_letter_words_report_member_roles() {
     assert_eq!(word(observer, "ruok").await, "imok");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 #[should_panic(expected = "member index 3 is out of range; valid indices are 0 to 2")]
 async fn pause_panics_on_unknown_member() {
     start_ensemble(3).await.pause(3);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 #[should_panic(expected = "member index 3 is out of range; valid indices are 0 to 2")]
 async fn partition_panics_on_unknown_member() {
     let ensemble = start_ensemble(3).await;

@@ -12,7 +12,7 @@ use tests::mixed::{Kind, MixedEnsemble};
 use zk_client::Client;
 use zk_server_lite::inspect::repair;
 
-use crate::support::start_ensemble;
+use crate::support::{connect, connect_to, start_ensemble};
 
 const STRICT: &str = "zkServerLite.strictBootstrap=true\n";
 
@@ -211,21 +211,21 @@ async fn backup_of_running_member_is_restored_in_strict_mode() {
     assert_all_serve(&ensemble, &["a"]).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn in_process_ensemble_recovers_from_wiped_majority() {
     let mut ensemble = start_ensemble(3).await;
     // With one member stopped, the survivor must log the write before it commits.
     ensemble.wipe(1).await.unwrap();
     with_timeout(ensemble.wait_until_serving()).await;
-    let client = Client::connect(ensemble.connect_string()).await.unwrap();
+    let client = connect(&ensemble).await;
     client.create("/a", "").await.unwrap();
     ensemble.wipe(2).await.unwrap();
     for member in [1, 2] {
         ensemble.restart(member).await.unwrap();
     }
     with_timeout(ensemble.wait_until_serving()).await;
-    let reader = Client::connect(ensemble.member(2).unwrap().connect_string()).await;
-    assert!(reader.unwrap().exists("/a").await.unwrap().is_some());
+    let reader = connect_to(&ensemble, 2).await;
+    assert!(reader.exists("/a").await.unwrap().is_some());
 }
 
 #[test]

@@ -2,12 +2,12 @@
 
 use testkit::http::exchange;
 use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
-use zk_client::{Client, CreateMode, ErrorCode};
+use zk_client::{CreateMode, ErrorCode};
 use zk_recipes::InterProcessMutex;
 use zk_server_lite::state::tree::acl::digest_identity;
 use zk_server_lite::{Whitelist, ZkEnsemble};
 
-use crate::support::{connect_to, ensemble_builder, word};
+use crate::support::{connect, connect_to, ensemble_builder, word};
 
 async fn start(upgrading: bool) -> ZkEnsemble {
     let builder = ensemble_builder().configure(|config| {
@@ -18,11 +18,11 @@ async fn start(upgrading: bool) -> ZkEnsemble {
     builder.start().await.unwrap()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn lock_fails_with_clear_error_without_upgrading() {
     let ensemble = start(false).await;
     let member = ensemble.member(0).unwrap();
-    let client = Client::connect(member.connect_string()).await.unwrap();
+    let client = connect_to(&ensemble, 0).await;
     let mutex = InterProcessMutex::new(&client, "/lock").unwrap();
     let error = with_timeout(async { mutex.acquire().await })
         .await
@@ -51,11 +51,10 @@ async fn lock_fails_with_clear_error_without_upgrading() {
     eventually("the session is lost", WAIT_TIMEOUT, is_lost).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn lock_upgrades_its_session_and_survives_loss_of_its_member() {
     let mut ensemble = start(true).await;
-    let first = ensemble.member(0).unwrap().connect_string();
-    let holder = Client::connect(first).await.unwrap();
+    let holder = connect_to(&ensemble, 0).await;
     let session = holder.session_id();
     let mutex = InterProcessMutex::new(&holder, "/lock").unwrap();
     let guard = mutex.acquire().await.unwrap();
@@ -66,7 +65,7 @@ async fn lock_upgrades_its_session_and_survives_loss_of_its_member() {
     guard.verify().await.unwrap();
     assert_eq!(holder.session_id(), session);
 
-    let rival = Client::connect(ensemble.connect_string()).await.unwrap();
+    let rival = connect(&ensemble).await;
     let rival_mutex = InterProcessMutex::new(&rival, "/lock").unwrap();
     holder.close().await.unwrap();
     let acquired = with_timeout(async { rival_mutex.acquire().await }).await;

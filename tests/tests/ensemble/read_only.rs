@@ -6,14 +6,14 @@ use testkit::wait::with_timeout;
 use zk_client::__private::ClientExt as _;
 use zk_client::{Client, ErrorCode, SessionState};
 use zk_recipes::{InterProcessMutex, LeaderLatch};
-use zk_server_lite::ZkServer;
+use zk_server_lite::ZkEnsemble;
 
-use crate::support::{ensemble_builder, wait_for, word};
+use crate::support::{builder_for, ensemble_builder, wait_for, word};
 
 const SESSION_TIMEOUT: Duration = Duration::from_secs(3);
 
-async fn connect(hosts: String) -> Client {
-    let builder = Client::builder(hosts).unwrap().allow_read_only();
+async fn connect(ensemble: &ZkEnsemble, members: &[usize]) -> Client {
+    let builder = builder_for(ensemble, members).allow_read_only();
     let builder = builder.session_timeout(SESSION_TIMEOUT);
     builder.connect().await.unwrap()
 }
@@ -27,14 +27,14 @@ async fn wait_connected(client: &Client, read_only: bool) {
     wait_for("the client connects", || is_connected(client, read_only)).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn client_reads_from_isolated_leader_until_it_finds_a_writable_member() {
     let builder = ensemble_builder().read_only_mode();
     let ensemble = builder.start().await.unwrap();
     let leader = ensemble.wait_for_leader().await;
     let others = [(leader + 1) % 3, (leader + 2) % 3];
     let [isolated, other] = [leader, others[0]].map(|index| ensemble.member(index).unwrap());
-    let writer = connect(other.connect_string()).await;
+    let writer = connect(&ensemble, &[others[0]]).await;
     let created = writer.create("/a", "old").await.unwrap().stat.czxid;
     wait_for("the leader applies /a", || isolated.last_zxid() >= created).await;
 
@@ -46,8 +46,7 @@ async fn client_reads_from_isolated_leader_until_it_finds_a_writable_member() {
     writer.set_data("/a", "new").await.unwrap();
 
     let refusal = other.refuse_connections();
-    let hosts = [isolated, other].map(ZkServer::connect_string);
-    let client = connect(hosts.join(",")).await;
+    let client = connect(&ensemble, &[leader, others[0]]).await;
     assert!(is_connected(&client, true));
     assert_eq!(client.get_data("/a").await.unwrap().data, "old");
     let error = client.set_data("/a", "").await.unwrap_err();
@@ -58,14 +57,14 @@ async fn client_reads_from_isolated_leader_until_it_finds_a_writable_member() {
     assert_eq!(client.get_data("/a").await.unwrap().data, "new");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn read_only_connection_keeps_no_guard_valid_while_majority_expires_its_session() {
     let builder = ensemble_builder().read_only_mode();
     let ensemble = builder.start().await.unwrap();
     let leader = ensemble.wait_for_leader().await;
     let minority = (leader + 1) % 3;
-    let hosts = |index| ensemble.member(index).unwrap().connect_string();
-    let (holder, rival) = (connect(hosts(minority)).await, connect(hosts(leader)).await);
+    let holder = connect(&ensemble, &[minority]).await;
+    let rival = connect(&ensemble, &[leader]).await;
     let mutex = InterProcessMutex::new(&holder, "/lock").unwrap();
     let latch = LeaderLatch::builder(&holder, "/leader").start().unwrap();
     let (lock, term) = (

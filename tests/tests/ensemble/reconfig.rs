@@ -15,7 +15,9 @@ use zk_client::Client;
 use zk_recipes::InterProcessMutex;
 use zk_server_lite::{MembershipError, ReconfigError};
 
-use crate::support::{connect_to, ensemble_builder, start_ensemble, wait_for};
+use crate::support::{
+    builder_for, connect, connect_to, ensemble_builder, start_ensemble, wait_for,
+};
 
 #[tokio::test]
 async fn ensemble_grows_shrinks_and_changes_roles_and_ports() {
@@ -122,11 +124,11 @@ async fn client_port_moves_and_zoo_cfg_keeps_its_comments_and_mode() {
     assert!(!file.with_extension("cfg.dynamic.next").exists());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn client_follows_configuration_and_keeps_its_lock_while_every_member_is_replaced() {
     let builder = ensemble_builder().reconfig_enabled();
     let mut ensemble = builder.start().await.unwrap();
-    let builder = Client::builder(ensemble.connect_string()).unwrap();
+    let builder = builder_for(&ensemble, &[0, 1, 2]);
     let client = builder.follow_ensemble().connect().await.unwrap();
     let mutex = InterProcessMutex::new(&client, "/lock").unwrap();
     let guard = mutex.acquire().await.unwrap();
@@ -136,7 +138,7 @@ async fn client_follows_configuration_and_keeps_its_lock_while_every_member_is_r
         with_timeout(guard.verify().into_future()).await.unwrap();
     }
     assert_eq!(ensemble.connect_string().split(',').count(), 3);
-    let rival = Client::connect(ensemble.connect_string()).await.unwrap();
+    let rival = connect(&ensemble).await;
     let rival = InterProcessMutex::new(&rival, "/lock").unwrap();
     assert!(rival.try_acquire().await.is_err());
 
@@ -150,7 +152,7 @@ async fn client_follows_configuration_and_keeps_its_lock_while_every_member_is_r
     with_timeout(guard.verify().into_future()).await.unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn test_ensemble_adds_observer_and_rejects_invalid_changes() {
     let mut fixed = start_ensemble(1).await;
     assert!(matches!(

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use zk_client::Client;
 
-use crate::support::{connect_to, ensemble_builder, start_ensemble};
+use crate::support::{connect, connect_to, ensemble_builder, start_ensemble};
 
 fn snapshot_count(dir: &Path, member: usize) -> usize {
     let dir = dir.join((member + 1).to_string()).join("version-2");
@@ -45,7 +45,7 @@ async fn members_take_snapshots_and_recover_from_them() {
 
 /// Transactions replayed at startup count toward `snapCount`. Otherwise the log would keep growing
 /// and each restart would take longer.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn frequently_restarted_member_still_takes_snapshots() {
     let dir = tempfile::tempdir().unwrap();
     let builder = ensemble_builder().members(1).data_dir(dir.path());
@@ -54,7 +54,7 @@ async fn frequently_restarted_member_still_takes_snapshots() {
         config.pre_alloc_kb = 0;
     });
     let mut ensemble = builder.start().await.unwrap();
-    let client = Client::connect(ensemble.connect_string()).await.unwrap();
+    let client = connect(&ensemble).await;
     let mut starts = 0;
     while snapshot_count(dir.path(), 0) < 2 {
         // Write too few transactions to trigger a snapshot on their own. A snapshot requires at
@@ -73,19 +73,19 @@ async fn frequently_restarted_member_still_takes_snapshots() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn single_member_ensemble_elects_itself() {
     let ensemble = start_ensemble(1).await;
-    let client = Client::connect(ensemble.connect_string()).await.unwrap();
+    let client = connect(&ensemble).await;
     client.create("/alone", "").await.unwrap();
     assert_eq!(ensemble.leader(), Some(0));
 }
 
 /// Each member computes quota usage locally, including after log replay or a sync from the leader.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn quota_usage_matches_on_all_members_after_restarts() {
     let mut ensemble = start_ensemble(3).await;
-    let client = Client::connect(ensemble.connect_string()).await.unwrap();
+    let client = connect(&ensemble).await;
     let quota = "/zookeeper/quota/q";
     let stats = format!("{quota}/zookeeper_stats");
     client.create("/q", "").await.unwrap();
@@ -102,12 +102,12 @@ async fn quota_usage_matches_on_all_members_after_restarts() {
         }
         // Use a new client, because an existing client might be connected to the member that was
         // stopped.
-        let client = Client::connect(ensemble.connect_string()).await.unwrap();
+        let client = connect(&ensemble).await;
         client.create(format!("/q/{member}"), "abc").await.unwrap();
         ensemble.restart(member).await.unwrap();
         ensemble.wait_until_serving().await;
     }
-    let client = Client::connect(ensemble.connect_string()).await.unwrap();
+    let client = connect(&ensemble).await;
     client.create("/q/last", "abc").await.unwrap();
     for member in 0..3 {
         let reader = connect_to(&ensemble, member).await;

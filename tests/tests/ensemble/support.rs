@@ -1,8 +1,8 @@
 //! Helpers for tests of an in-process `ZkEnsemble`.
 
-use testkit::raw::four_letter;
-use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
-use zk_client::Client;
+use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use zk_client::{Client, ClientBuilder};
 use zk_server_lite::{ZkEnsemble, ZkEnsembleBuilder, ZkServer};
 
 pub(crate) fn ensemble_builder() -> ZkEnsembleBuilder {
@@ -15,16 +15,34 @@ pub(crate) async fn start_ensemble(members: usize) -> ZkEnsemble {
     started.await.unwrap()
 }
 
+/// Returns the builder of an in-process client that knows only `members`.
+pub(crate) fn builder_for(ensemble: &ZkEnsemble, members: &[usize]) -> ClientBuilder {
+    let host = |member: &usize| ensemble.member(*member).unwrap().connect_string();
+    let hosts: Vec<_> = members.iter().map(host).collect();
+    let builder = Client::builder(hosts.join(",")).unwrap();
+    builder.connector(ensemble.connector())
+}
+
+/// Connects a client that knows every member.
+pub(crate) async fn connect(ensemble: &ZkEnsemble) -> Client {
+    let builder = Client::builder(ensemble.connect_string()).unwrap();
+    let builder = builder.connector(ensemble.connector());
+    builder.connect().await.unwrap()
+}
+
 /// Connects a client that knows only `member`.
 pub(crate) async fn connect_to(ensemble: &ZkEnsemble, member: usize) -> Client {
-    let server = ensemble.member(member).unwrap();
-    Client::connect(server.connect_string()).await.unwrap()
+    builder_for(ensemble, &[member]).connect().await.unwrap()
 }
 
 /// Sends a four-letter word and returns the reply.
-pub(crate) async fn word(member: &ZkServer, word: &'static str) -> String {
-    let addr = member.addr().unwrap();
-    blocking(move || four_letter(addr, word).unwrap()).await
+pub(crate) async fn word(member: &ZkServer, word: &str) -> String {
+    let (mut stream, mut reply) = (member.connect_duplex(), String::new());
+    stream.write_all(word.as_bytes()).await.unwrap();
+    with_timeout(stream.read_to_string(&mut reply))
+        .await
+        .unwrap();
+    reply
 }
 
 pub(crate) async fn wait_for(what: &str, condition: impl Fn() -> bool) {

@@ -532,7 +532,7 @@ async fn stale_connections_are_fenced_after_session_moves_to_apache_follower() {
 async fn lock_holders_stop_work_before_session_expiry_when_apache_server_is_partitioned() {
     let apache = Distribution::from_env().unwrap();
     for tick_ms in [400, 1000] {
-        partitions::isolated_holders_stop_in_time(Some(&apache), Apache, tick_ms).await;
+        partitions::isolated_holders_stop_in_time(&apache, tick_ms).await;
     }
 }
 
@@ -540,7 +540,7 @@ async fn lock_holders_stop_work_before_session_expiry_when_apache_server_is_part
 #[ignore = "needs Apache ZooKeeper"]
 async fn work_survives_apache_rolling_restart_but_not_quorum_loss() {
     let apache = Distribution::from_env().unwrap();
-    partitions::work_survives_rolling_restart_but_not_quorum_loss(Some(&apache), Apache).await;
+    partitions::work_survives_rolling_restart_but_not_quorum_loss(&apache).await;
 }
 
 /// The ensemble id travels in trailing bytes of notifications and handshakes, which the Apache

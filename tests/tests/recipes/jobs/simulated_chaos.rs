@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 use zk_client::Client;
-use zk_recipes::jobs::{Guarantee, ScheduledJob};
+use zk_recipes::jobs::{Clock, Guarantee, ScheduledJob, Timestamp};
 use zk_server_lite::ZkEnsemble;
 
 use super::helpers::{Call, History, MINUTE, PATH, SECOND, Service, crash, every};
@@ -86,15 +86,18 @@ fn assert_none_skipped(calls: &[Call], period: Duration) {
     }
 }
 
-/// An ensemble's elections use real time.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn job_continues_when_the_ensembles_leader_fails() {
     let mut ensemble = ZkEnsemble::start(3).await.unwrap();
     let (history, period, mut jobs) = (History::default(), SECOND / 10, Vec::new());
+    let clock = Clock::simulated(Timestamp::now());
     for _ in 0..2 {
-        let client = Client::connect(ensemble.connect_string()).await.unwrap();
+        let client = Client::builder(ensemble.connect_string())
+            .unwrap()
+            .connector(ensemble.connector());
+        let client = client.connect().await.unwrap();
         let builder = ScheduledJob::builder(&client, PATH, every(period), Guarantee::AtLeastOnce);
-        jobs.push(history.start_sleeper(builder, period / 2));
+        jobs.push(history.start_sleeper(builder.clock(clock.clone()), period / 2));
     }
     history.wait(2).await;
     let leader = ensemble.wait_for_leader().await;

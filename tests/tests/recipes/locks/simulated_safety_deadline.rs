@@ -6,8 +6,6 @@
 use std::time::Duration;
 
 use testkit::proxy::{HEARTBEAT, Proxy};
-use tests::mixed::Kind::Ours;
-use tests::partitions;
 use tests::server::Connect as _;
 use tokio::time::sleep;
 use zk_recipes::locks::InterProcessSemaphoreV2;
@@ -20,24 +18,6 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 fn heartbeats(proxy: &Proxy) -> usize {
     proxy.request_count(HEARTBEAT)
-}
-
-#[tokio::test]
-#[ignore = "slow: waits for real timeouts"]
-async fn partitioned_lock_holders_stop_work_before_session_expiry() {
-    partitions::isolated_holders_stop_in_time(None, Ours, 200).await;
-}
-
-#[tokio::test]
-#[ignore = "slow: waits for real timeouts"]
-async fn partitioned_lock_holders_stop_work_before_session_expiry_with_long_tick_time() {
-    partitions::isolated_holders_stop_in_time(None, Ours, 1000).await;
-}
-
-#[tokio::test]
-#[ignore = "slow: waits for real timeouts"]
-async fn work_survives_rolling_restart_but_not_quorum_loss() {
-    partitions::work_survives_rolling_restart_but_not_quorum_loss(None, Ours).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -275,12 +275,12 @@ async fn partitions_never_have_two_owners_under_chaos() {
     println!("{starts} tasks");
 }
 
-/// An ensemble's elections use real time.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn group_rebalances_while_the_ensembles_leader_fails() {
     let mut ensemble = ZkEnsemble::start(3).await.unwrap();
-    let (owners, hosts) = (Owners::default(), ensemble.connect_string());
-    let join = async |id| owners.join(id, builder(&Client::connect(&hosts).await.unwrap(), 9));
+    let client = Client::builder(ensemble.connect_string()).unwrap();
+    let (owners, client) = (Owners::default(), client.connector(ensemble.connector()));
+    let join = async |id| owners.join(id, builder(&client.clone().connect().await.unwrap(), 9));
     let _members = [join(0).await, join(1).await];
     owners.settle(9, 0..2).await;
     let leader = ensemble.wait_for_leader().await;

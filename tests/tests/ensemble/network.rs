@@ -1,0 +1,129 @@
+//! Tests of latency and partitions, between members and between a client and the members.
+
+use std::time::Duration;
+
+use testkit::wait::with_timeout;
+use tokio::time::{Instant, sleep, timeout};
+use zk_client::Client;
+use zk_server_lite::{Network, ZkEnsemble};
+
+use crate::support::{connect_to, start_ensemble, wait_for, word};
+
+const MS: Duration = Duration::from_millis(1);
+
+async fn connect_over(network: &Network<ZkEnsemble>, hosts: String) -> Client {
+    let builder = Client::builder(hosts)
+        .unwrap()
+        .connector(network.connector());
+    builder.connect().await.unwrap()
+}
+
+/// Starts three members, and returns their indices with the leader's first.
+async fn start() -> (ZkEnsemble, [usize; 3]) {
+    let ensemble = start_ensemble(3).await;
+    let leader = ensemble.wait_for_leader().await;
+    (ensemble, [0, 1, 2].map(|offset| (leader + offset) % 3))
+}
+
+/// Returns how long pipelined writes take with a round trip of 6 ms to the leader, and of 20 ms from
+/// there to the nearest follower.
+async fn write_time() -> Duration {
+    let (ensemble, [leader, near, far]) = start().await;
+    let (network, host) = (ensemble.network(), ensemble.member(leader).unwrap());
+    let client = connect_over(&network, host.connect_string()).await;
+    network.set_latency(MS * 3);
+    ensemble.set_latency(leader, near, MS * 10);
+    ensemble.set_latency(far, leader, MS * 50);
+    let started = Instant::now();
+    tokio::try_join!(
+        client.create("/a", ""),
+        client.create("/b", vec![0; 500_000])
+    )
+    .unwrap();
+    started.elapsed()
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_takes_a_round_trip_to_the_leader_and_one_to_a_quorum() {
+    assert_eq!(write_time().await, MS * 26);
+}
+
+#[tokio::test]
+async fn latency_also_applies_on_real_time() {
+    assert!(write_time().await >= MS * 26);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lowering_latency_or_replacing_a_partition_loses_no_message() {
+    let (ensemble, [leader, slow, other]) = start().await;
+    let (writer, reader) = (
+        connect_to(&ensemble, leader).await,
+        connect_to(&ensemble, slow).await,
+    );
+    ensemble.set_latency(leader, slow, MS * 100);
+    writer.set_data("/", "").await.unwrap();
+    ensemble.set_latency(leader, slow, Duration::ZERO);
+    writer.set_data("/", "").await.unwrap();
+    ensemble.partition(&[&[leader, other]]);
+    writer.set_data("/", "").await.unwrap();
+    ensemble.partition(&[&[leader, slow]]);
+    // A gap would make the follower resync, and close this connection.
+    assert_eq!(reader.set_data("/", "").await.unwrap().version, 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_way_partition_stops_only_one_direction() {
+    let (ensemble, [leader, follower, _]) = start().await;
+    let (writer, reader) = (
+        connect_to(&ensemble, leader).await,
+        connect_to(&ensemble, follower).await,
+    );
+    ensemble.partition_one_way(follower, leader);
+    let (_, created) = reader.exists("/a").watch().await.unwrap();
+    writer.create("/a", "").await.unwrap();
+    timeout(MS, created).await.unwrap();
+    let mut write = reader.create("/b", "");
+    assert!(timeout(MS * 500, &mut write).await.is_err());
+    ensemble.heal();
+    write.await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn crash_is_not_noticed_across_a_partition() {
+    let (mut ensemble, [leader, a, b]) = start().await;
+    ensemble.partition(&[&[a, b]]);
+    ensemble.kill(leader).await;
+    sleep(MS * 800).await;
+    assert_eq!(ensemble.leader(), None);
+    with_timeout(ensemble.wait_for_leader()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_moves_to_the_only_reachable_member_and_expires_without_one() {
+    let ensemble = start_ensemble(3).await;
+    let network = ensemble.network();
+    let client = connect_over(&network, ensemble.connect_string()).await;
+    let session = client.session_id();
+    for member in 0..3 {
+        network.reconnect();
+        network.disconnect_from(&[(member + 1) % 3, (member + 2) % 3]);
+        sleep(client.session_timeout() * 2).await;
+        let cons = word(ensemble.member(member).unwrap(), "cons").await;
+        assert!(
+            cons.contains(&format!("sid=0x{:x},", client.session_id().0)),
+            "{cons}"
+        );
+    }
+    network.disconnect_from(&[2]);
+    let server = ensemble.member(2).unwrap();
+    wait_for("the session expires", || server.sessions().is_empty()).await;
+    network.reconnect();
+    client.exists("/").await.unwrap();
+    assert_ne!(client.session_id(), session);
+}
+
+#[tokio::test(start_paused = true)]
+#[should_panic(expected = "member index 3 is out of range; valid indices are 0 to 2")]
+async fn disconnect_from_panics_on_unknown_member() {
+    start_ensemble(3).await.network().disconnect_from(&[3]);
+}
