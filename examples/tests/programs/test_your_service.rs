@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use tokio::time::Instant;
 use zk_client::{Client, Outcome};
-use zk_recipes::InterProcessMutex;
 use zk_recipes::error::ErrorKind;
+use zk_recipes::{InterProcessMutex, LeaderLatch};
 use zk_server_lite::{AfterDrop, Operation, ZkEnsemble, ZkServer};
 
 #[tokio::test]
@@ -143,10 +144,13 @@ async fn lock_survives_server_restart() -> Result<(), Box<dyn std::error::Error>
     Ok(())
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn lock_survives_leader_failure() -> Result<(), Box<dyn std::error::Error>> {
     let mut ensemble = ZkEnsemble::start(3).await?;
-    let client = Client::connect(ensemble.connect_string()).await?;
+    let client = Client::builder(ensemble.connect_string())?
+        .connector(ensemble.connector())
+        .connect()
+        .await?;
     let guard = InterProcessMutex::new(&client, "/locks/report")?
         .acquire()
         .await?;
@@ -160,10 +164,35 @@ async fn lock_survives_leader_failure() -> Result<(), Box<dyn std::error::Error>
     Ok(())
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
+async fn minority_leader_stops_before_successor() -> Result<(), Box<dyn std::error::Error>> {
+    let tick = Duration::from_secs(2); // As in production, which allows sessions of 40 s.
+    let ensemble = ZkEnsemble::builder().tick_time(tick).start().await?;
+    let (minority, majority) = (ensemble.network(), ensemble.network());
+    minority.disconnect_from(&[1, 2]);
+    majority.disconnect_from(&[0]);
+    let builder = Client::builder(ensemble.connect_string())?;
+    let one = builder.clone().connector(minority.connector()).start()?;
+    let two = builder.connector(majority.connector()).start()?;
+    let leader = LeaderLatch::builder(&one, "/leader").start()?;
+    let term = leader.leadership().await?;
+    let standby = LeaderLatch::builder(&two, "/leader").start()?;
+
+    ensemble.partition(&[&[0], &[1, 2]]);
+
+    let ((work, stopped_at), (next, started_at)) = tokio::join!(
+        async { (term.run(std::future::pending::<()>()).await, Instant::now()) },
+        async { (standby.leadership().await, Instant::now()) },
+    );
+    assert!(work.is_err() && stopped_at < started_at);
+    assert!(next?.fencing_token() > term.fencing_token());
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
 async fn lock_survives_replacing_every_member() -> Result<(), Box<dyn std::error::Error>> {
     let mut ensemble = ZkEnsemble::builder().reconfig_enabled().start().await?;
-    let builder = Client::builder(ensemble.connect_string())?;
+    let builder = Client::builder(ensemble.connect_string())?.connector(ensemble.connector());
     let client = builder.follow_ensemble().connect().await?;
     let guard = InterProcessMutex::new(&client, "/locks/report")?
         .acquire()
@@ -233,7 +262,7 @@ fn guide_excerpts_match_this_file() {
         .skip(1)
         .filter_map(|block| block.split("```").next())
         .collect();
-    assert_eq!(shown.len(), 8, "the imports and seven tests");
+    assert_eq!(shown.len(), 9, "the imports and eight tests");
     for block in shown {
         assert!(source.contains(block), "{block}");
     }
