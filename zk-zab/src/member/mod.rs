@@ -180,6 +180,7 @@ impl Member {
                 pauses_until: Duration::ZERO,
                 next_probe: now,
                 quorum_failures: 0,
+                leader_info_timeouts: 0,
                 log_start: recovered.log_start,
                 last_applied: history.last_zxid(),
                 history,
@@ -490,6 +491,7 @@ impl Member {
             Role::Leading(epoch) | Role::Following { epoch, .. } => {
                 self.election.on_epoch_established(epoch);
                 self.core.quorum_failures = 0;
+                self.core.leader_info_timeouts = 0;
             }
             Role::Looking => {}
         }

@@ -57,11 +57,12 @@ impl Timeouts {
         self.init().max(self.sync())
     }
 
-    /// Returns how long a new leader waits for a quorum after `failures` failed attempts (P11).
+    /// Returns how long a new leader waits for a quorum, or a learner for its first reply, after
+    /// `failures` failed attempts (P11).
     ///
     /// Learners normally connect at once, and a partial partition can spoil a few elections, so the
     /// first four waits are short. Later ones back off, or learners that are slow to connect
-    /// (because of DNS, for example) would never get a leader.
+    /// (because of DNS or latency, for example) would never get a leader.
     pub(super) fn quorum_wait(&self, failures: u32) -> Duration {
         let factor = 2u32.saturating_pow(failures.saturating_sub(3));
         let wait = self.silence().saturating_mul(factor);

@@ -138,7 +138,8 @@ impl Learner {
         // P11: an Apache leader sends no heartbeats, but it replies to probes.
         if self.is_before_leader_info() {
             let last_recv = self.leader_activity.last_recv;
-            return deadline.min(core.deadline(last_recv, core.timeouts.silence()));
+            let wait = core.timeouts.quorum_wait(core.leader_info_timeouts);
+            return deadline.min(core.deadline(last_recv, wait));
         }
         deadline
     }
@@ -283,6 +284,9 @@ impl Learner {
     ) -> Result<(), EndReason> {
         core.check_disk(now)?;
         if now >= self.leader_deadline(core) {
+            if self.is_before_leader_info() {
+                core.leader_info_timeouts = core.leader_info_timeouts.saturating_add(1);
+            }
             // B7: abandon an unresponsive leader.
             return Err(self.timed_out());
         }
