@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep, timeout};
 use zk_client::Client;
 use zk_server_lite::{Network, ZkEnsemble};
 
-use crate::support::{connect_to, start_ensemble, wait_for, word};
+use crate::support::{connect_to, ensemble_builder, start_ensemble, wait_for, word};
 
 const MS: Duration = Duration::from_millis(1);
 
@@ -126,4 +126,75 @@ async fn client_moves_to_the_only_reachable_member_and_expires_without_one() {
 #[should_panic(expected = "member index 3 is out of range; valid indices are 0 to 2")]
 async fn disconnect_from_panics_on_unknown_member() {
     start_ensemble(3).await.network().disconnect_from(&[3]);
+}
+
+#[tokio::test(start_paused = true)]
+#[should_panic(expected = "member 1 is in two groups")]
+async fn partition_panics_on_overlapping_groups() {
+    start_ensemble(3).await.partition(&[&[0, 1], &[1, 2]]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn zero_latency_delivers_messages_in_flight() {
+    let (ensemble, [leader, follower, _]) = start().await;
+    let (network, host) = (ensemble.network(), ensemble.member(follower).unwrap());
+    let client = connect_over(&network, host.connect_string()).await;
+    network.set_latency(Duration::MAX);
+    ensemble.set_latency(leader, follower, Duration::MAX);
+    let mut write = client.create("/a", "");
+    assert!(timeout(MS, &mut write).await.is_err());
+    network.set_latency(Duration::ZERO);
+    assert!(timeout(MS, &mut write).await.is_err());
+    ensemble.set_latency(leader, follower, Duration::ZERO);
+    timeout(MS, write).await.unwrap().unwrap();
+}
+
+/// A learner's first reply takes longer than the peer timeout, but far less than `initLimit`.
+#[tokio::test(start_paused = true)]
+async fn members_elect_and_rejoin_over_links_with_high_latency() {
+    for latency in [450, 500, 600, 700, 1000] {
+        let builder = ensemble_builder().tick_time(MS * 2000);
+        let mut ensemble = builder.start().await.unwrap();
+        (0..3).for_each(|it| ensemble.set_latency(it, (it + 1) % 3, MS * latency));
+        let (leader, started) = (ensemble.wait_for_leader().await, Instant::now());
+        ensemble.kill(leader).await;
+        for step in ["election", "rejoin"] {
+            let result = timeout(MS * 90_000, ensemble.wait_until_serving()).await;
+            println!("{step} at {latency} ms: {:?}", started.elapsed());
+            result.unwrap();
+            ensemble.restart(leader).await.unwrap();
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn added_members_do_not_bypass_a_partition() {
+    let mut ensemble = ensemble_builder().reconfig_enabled().start().await.unwrap();
+    ensemble.kill(0).await;
+    ensemble.partition(&[&[1, 2]]);
+    for old in [1, 2] {
+        with_timeout(ensemble.add_member()).await.unwrap();
+        with_timeout(ensemble.remove_member(old)).await.unwrap();
+    }
+    ensemble.restart(0).await.unwrap();
+    assert!(
+        timeout(MS * 20_000, ensemble.wait_until_serving())
+            .await
+            .is_err()
+    );
+    ensemble.heal();
+    with_timeout(ensemble.wait_until_serving()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn paused_or_partitioned_member_can_be_removed() {
+    for (member, is_paused) in (0..3).flat_map(|it| [(it, true), (it, false)]) {
+        let mut ensemble = ensemble_builder().reconfig_enabled().start().await.unwrap();
+        match is_paused {
+            true => ensemble.pause(member),
+            false => ensemble.partition(&[&[(member + 1) % 3, (member + 2) % 3]]),
+        }
+        with_timeout(ensemble.remove_member(member)).await.unwrap();
+        assert_eq!(ensemble.connect_string().split(',').count(), 2);
+    }
 }

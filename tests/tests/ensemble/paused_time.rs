@@ -144,3 +144,20 @@ async fn ensemble_keeps_following_a_resumed_clock() {
     let client = connect_to(&ensemble, 0).await;
     client.create("/a", "").await.unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn ensembles_share_a_wall_clock_however_long_they_take_to_start() {
+    let mut times = Vec::new();
+    for ensemble in [start_ensemble(3).await, start_ensemble(3).await] {
+        let client = connect(&ensemble).await;
+        times.push(client.set_data("/", "").await.unwrap().mtime);
+    }
+    assert_eq!(times[0], times[1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn restart_on_another_runtime_fails() {
+    let stopped = ZkServer::start().await.unwrap().stop().await;
+    let error = block_on(stopped.restart()).unwrap_err().to_string();
+    assert!(error.contains("paused time of another runtime"), "{error}");
+}

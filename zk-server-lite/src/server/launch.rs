@@ -69,6 +69,7 @@ impl Launch {
 
     /// Starts the server and waits until the server accepts connections.
     pub(super) async fn start(self) -> Result<ZkServer, StartError> {
+        (self.time.check_caller()).map_err(StartError::system("start the server"))?;
         let (disk, peer, current) = (
             Arc::clone(&self.disk),
             self.peer.clone(),

@@ -18,7 +18,7 @@ pub(super) struct Link {
 
 #[derive(Debug)]
 struct Packet {
-    arrives_at: Time,
+    sent_at: Time,
     /// The receiver's id for the quorum connection that carries the message, if any.
     conn_id: Option<QuorumConnId>,
     message: Incoming,
@@ -27,7 +27,7 @@ struct Packet {
 impl Link {
     pub(super) fn send(&mut self, now: Time, conn_id: Option<QuorumConnId>, message: Incoming) {
         self.in_flight.push_back(Packet {
-            arrives_at: now + self.latency,
+            sent_at: now,
             conn_id,
             message,
         });
@@ -36,7 +36,7 @@ impl Link {
     /// Returns when the next message arrives, unless a partition holds it back.
     pub(super) fn next_arrival(&self) -> Option<Time> {
         let next = self.in_flight.front().filter(|_| !self.is_partitioned)?;
-        Some(next.arrives_at)
+        Some(next.sent_at + self.latency)
     }
 
     /// Removes the next message if it has arrived by `now`.

@@ -96,6 +96,18 @@ impl MemoryTransport {
         }
     }
 
+    /// Puts a new member on the same side of every partition as `neighbor`.
+    pub(super) fn place_beside(&self, index: usize, neighbor: usize) {
+        self.add_member(index);
+        let members = &mut self.state.lock().members;
+        for peer in 0..index {
+            members[index].links[peer].is_partitioned =
+                members[neighbor].links[peer].is_partitioned;
+            members[peer].links[index].is_partitioned =
+                members[peer].links[neighbor].is_partitioned;
+        }
+    }
+
     /// Returns the membership that a member has reported last.
     pub(crate) fn membership(&self, index: usize) -> Option<Membership> {
         self.state.lock().members[index].membership.clone()

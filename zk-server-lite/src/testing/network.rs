@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, ReadHalf, WriteHalf};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, timeout};
 
 use super::ZkEnsemble;
 use crate::server::{CurrentServer, InProcessStream, ZkServer};
@@ -71,6 +71,14 @@ struct Conditions {
     latency: Duration,
 }
 
+impl Conditions {
+    /// Returns `None` if `member` is unreachable.
+    fn latency_to(&self, member: usize) -> Option<Duration> {
+        let is_partitioned = self.is_disconnected || self.unreachable_members.contains(&member);
+        (!is_partitioned).then_some(self.latency)
+    }
+}
+
 impl<To> Network<To> {
     pub(super) fn new(servers: Servers) -> Self {
         Self {
@@ -111,7 +119,8 @@ impl<To> Network<To> {
         });
     }
 
-    /// Delays all later traffic by `latency`, in both directions. The default is zero.
+    /// Delays all traffic by `latency` in both directions, including data in flight. The default is
+    /// zero.
     ///
     /// A round trip takes twice as long, and so does opening a connection. Data stays in order.
     pub fn set_latency(&self, latency: Duration) {
@@ -203,7 +212,9 @@ impl Connecting {
         Self(Box::pin(async move {
             let (member, server) = found?;
             let route = Route { conditions, member };
-            route.arrival(route.latency().saturating_mul(2)).await;
+            // TCP's handshake takes a round trip.
+            route.arrival(Instant::now()).await;
+            route.arrival(Instant::now()).await;
             let mut stream = server.connect()?;
             let (client, server) = stream.intercept();
             let (client, server) = (tokio::io::split(client), tokio::io::split(server));
@@ -236,20 +247,18 @@ struct Route {
 }
 
 impl Route {
-    fn latency(&self) -> Duration {
-        self.conditions.borrow().latency
-    }
-
-    /// Waits for `delay`, and then until the route is not partitioned.
-    async fn arrival(&self, delay: Duration) {
-        // Even a sleep of zero can last until the timer's next millisecond.
-        if !delay.is_zero() {
-            sleep(delay).await;
+    /// Waits until data that was sent at `sent_at` has arrived.
+    async fn arrival(&self, sent_at: Instant) {
+        let mut changes = self.conditions.subscribe();
+        loop {
+            let latency = changes.borrow_and_update().latency_to(self.member);
+            // `changed` cannot fail, because `self` keeps the sender alive.
+            match latency.map(|it| it.saturating_sub(sent_at.elapsed())) {
+                Some(Duration::ZERO) => return,
+                Some(remaining) => drop(timeout(remaining, changes.changed()).await),
+                None => drop(changes.changed().await),
+            }
         }
-        let is_open =
-            |it: &Conditions| !it.is_disconnected && !it.unreachable_members.contains(&self.member);
-        // Cannot fail, because `self` keeps the sender alive.
-        let _ = self.conditions.subscribe().wait_for(is_open).await;
     }
 
     /// Carries one direction of a connection, including its EOF.
@@ -258,16 +267,15 @@ impl Route {
         let send = async move {
             let mut buffer = vec![0; MAX_CHUNK_BYTES];
             while let Ok(len) = from.read(&mut buffer).await {
-                let chunk = (Instant::now(), route.latency(), buffer[..len].to_vec());
+                let chunk = (Instant::now(), buffer[..len].to_vec());
                 if chunk_tx.send(chunk).await.is_err() || len == 0 {
                     break;
                 }
             }
         };
         let deliver = async move {
-            while let Some((sent_at, latency, bytes)) = chunk_rx.recv().await {
-                let remaining = latency.saturating_sub(sent_at.elapsed());
-                route.arrival(remaining).await;
+            while let Some((sent_at, bytes)) = chunk_rx.recv().await {
+                route.arrival(sent_at).await;
                 to.write_all(&bytes).await?;
             }
             to.shutdown().await

@@ -4,6 +4,7 @@
 //! They then follow that runtime's clock for the server's whole life, including restarts.
 
 use std::io;
+use std::sync::LazyLock;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tokio::runtime::Handle;
@@ -28,13 +29,16 @@ impl TimeSource {
         if !is_time_paused() {
             return Self::System;
         }
-        // Count the time that the test has already skipped, so that a new server's timestamps
-        // continue from those in an earlier server's data directory.
+        // Tokio's clock starts at the system's. Using that origin gives all servers on a runtime the
+        // same wall clock, whenever they start.
+        static ORIGIN: LazyLock<(Instant, SystemTime)> =
+            LazyLock::new(|| (Instant::now(), SystemTime::now()));
         let now = tokio::time::Instant::now().into_std();
-        let skipped = now.saturating_duration_since(Instant::now());
+        // One of these two durations saturates at zero.
+        let wall = ORIGIN.1 + (now - ORIGIN.0) - (ORIGIN.0 - now);
         Self::Paused {
             runtime: Handle::current(),
-            origin: (now, SystemTime::now() + skipped),
+            origin: (now, wall),
         }
     }
 

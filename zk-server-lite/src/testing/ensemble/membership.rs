@@ -40,7 +40,7 @@ impl ZkEnsemble {
     /// Starts a new member, adds it as a voter with a reconfiguration, and returns its index.
     ///
     /// Like [`wait_until_serving`](Self::wait_until_serving), this waits for every running member,
-    /// both before and after the change.
+    /// both before and after the change. The new member is on the leader's side of any partition.
     ///
     /// ```
     /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
@@ -88,8 +88,8 @@ impl ZkEnsemble {
 
     /// Removes a member with a reconfiguration, and then [kills](Self::kill) it.
     ///
-    /// The member may be the leader, or already stopped. The other members keep their indices. Like
-    /// [`add_member`](Self::add_member), this waits for every running member.
+    /// The member may be the leader, and may be stopped, paused or partitioned. This waits for every
+    /// other running member. They keep their indices.
     ///
     /// # Errors
     ///
@@ -112,9 +112,10 @@ impl ZkEnsemble {
     }
 
     async fn add(&mut self, is_observer: bool) -> Result<usize, MembershipError> {
-        let (_, _, membership) = self.wait_until_stable().await?;
+        let (leader, _, membership) = self.wait_until_stable(None).await?;
         let index = self.members.len();
         let (line, port) = self.reserve(index, is_observer)?;
+        self.transport.place_beside(index, leader);
         self.start_next(membership, port).await?;
         if let Err(error) = self.set_line(line.id, Some(&line)).await {
             self.members[index].address = None;
@@ -130,8 +131,10 @@ impl ZkEnsemble {
         id: ServerId,
         line: Option<&MemberConfig>,
     ) -> Result<(), MembershipError> {
+        let leaving = line.is_none().then_some(id);
         loop {
-            let (leader, role, Membership { committed, .. }) = self.wait_until_stable().await?;
+            let (leader, role, Membership { committed, .. }) =
+                self.wait_until_stable(leaving).await?;
             if committed.member(id) == line {
                 return Ok(());
             }
@@ -154,15 +157,19 @@ impl ZkEnsemble {
             let version = version.unwrap_or(Err(ReconfigError::NoQuorum))?;
             let is_decided = |roles: &[Role]| {
                 let committed = self.transport.membership(leader)?.committed.version();
-                (committed >= version || roles[leader] != role).then_some(())
+                let is_deposed = roles[leader] != role || find_leader(roles) != Some(leader);
+                (committed >= version || is_deposed).then_some(())
             };
             self.transport.wait_for(is_decided).await;
         }
     }
 
-    /// Waits until all running members have the same leader and configuration. Returns the leader's
-    /// index, role and membership.
-    async fn wait_until_stable(&self) -> Result<(usize, Role, Membership), MembershipError> {
+    /// Waits until all running members but `leaving` have the same leader and configuration.
+    /// Returns the leader's index, role and membership.
+    async fn wait_until_stable(
+        &self,
+        leaving: Option<ServerId>,
+    ) -> Result<(usize, Role, Membership), MembershipError> {
         if !self.template.reconfig_enabled {
             return Err(MembershipError::Disabled);
         }
@@ -173,7 +180,9 @@ impl ZkEnsemble {
                 is_led_by(roles, index, leader)
                     && self.transport.membership(index).as_ref() == Some(&membership)
             };
-            let mut running = (0..self.len()).filter(|index| self.member(*index).is_some());
+            let mut running = (0..self.len()).filter(|index| {
+                self.member(*index).is_some() && Some(server_id(*index)) != leaving
+            });
             let is_stable = membership.pending.is_none()
                 && membership.committed.can_lead(id)
                 && running.all(agrees);

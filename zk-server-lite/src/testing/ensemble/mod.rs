@@ -278,6 +278,7 @@ impl ZkEnsemble {
     /// cannot be restarted.
     #[doc(alias = "killServer")]
     pub async fn kill(&mut self, member: usize) {
+        self.assert_member_exists(member);
         let state = &mut self.members[member].state;
         *state = match std::mem::replace(state, MemberState::Transitioning) {
             MemberState::Running(server) => MemberState::Stopped(Box::new(server.crash().await)),
@@ -306,6 +307,7 @@ impl ZkEnsemble {
     /// cannot be restarted.
     #[doc(alias = "restartServer")]
     pub async fn restart(&mut self, member: usize) -> Result<(), StartError> {
+        self.assert_member_exists(member);
         let state = &mut self.members[member].state;
         match std::mem::replace(state, MemberState::Transitioning) {
             MemberState::Stopped(stopped) => {
@@ -398,14 +400,18 @@ impl ZkEnsemble {
     ///
     /// # Panics
     ///
-    /// Panics if any member index is out of range.
+    /// Panics if any member index is out of range, or is in more than one group.
     pub fn partition(&self, groups: &[&[usize]]) {
-        groups
-            .iter()
-            .copied()
-            .flatten()
-            .for_each(|member| self.assert_member_exists(*member));
         let group = |index| groups.iter().position(|group| group.contains(&index));
+        for (number, members) in groups.iter().enumerate() {
+            for &member in *members {
+                self.assert_member_exists(member);
+                assert!(
+                    group(member) == Some(number),
+                    "member {member} is in two groups; use `partition_one_way` for single links"
+                );
+            }
+        }
         self.transport.update_links(|(from, to), link| {
             link.is_partitioned = group(from).is_none() || group(from) != group(to);
         });
@@ -430,10 +436,10 @@ impl ZkEnsemble {
         (self.transport).update_links(|_, link| link.is_partitioned = false);
     }
 
-    /// Delays each later message between members `a` and `b` by `latency`, in both directions.
+    /// Delays each message between members `a` and `b` by `latency`, in both directions.
     ///
-    /// A round trip takes twice as long. Messages stay in order, and the setting survives restarts.
-    /// The default is zero. For a client's connections, use [`Network::set_latency`].
+    /// A round trip takes twice as long. The setting applies to messages in flight too, and
+    /// survives restarts. The default is zero. For clients, use [`Network::set_latency`].
     ///
     /// # Panics
     ///
