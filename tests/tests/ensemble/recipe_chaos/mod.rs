@@ -49,7 +49,8 @@ fn work_overlaps_without_quorum_heartbeat() {
         let result = run(seed, ClientBuilder::without_quorum_heartbeat);
         matches!(result, Err((Violation::Overlap(_), _)))
     };
-    assert!((testkit::seed()..).take(100).any(overlaps));
+    // About one seed in six finds an overlap, and seed 30 does so quickly.
+    assert!((30..130).any(overlaps));
 }
 
 /// Runs one seed. A failure comes with the trace that led to it.
