@@ -112,10 +112,10 @@ async fn leader_that_cannot_receive_over_tcp_is_replaced() {
 
 /// `initLimit` is so long that the test times out if any member waits for it.
 #[tokio::test]
-#[ignore = "starts 1,000 processes"]
+#[ignore = "slow: starts hundreds of processes"]
 async fn five_processes_that_start_at_once_all_serve() {
     // Alternate between new ensembles and restarts.
-    for _ in 0..100 {
+    for _ in 0..scaled(20, 100) {
         let mut ensemble = MixedEnsemble::prepare("initLimit=10000", None, 5, 0);
         for _ in 0..2 {
             for member in 0..5 {
