@@ -14,7 +14,8 @@ use crate::background_delete::queue::Job;
 pub use crate::builder::open_address;
 #[cfg(feature = "config")]
 pub use crate::config::parse_duration;
-pub use crate::driver::guards::SessionGuard;
+use crate::core::Time;
+pub use crate::driver::guards::{SessionGuard, WorkGuard};
 pub use crate::error::describe_chain;
 use crate::liveness::Liveness;
 use crate::ops::delete::NodeIdentity;
@@ -23,7 +24,7 @@ use crate::retry::RetryMode;
 pub use crate::retry::tracker::RetryTracker;
 use crate::sync::Mutex;
 use crate::view::View;
-use crate::{BackgroundError, Client, Error, EventKind, Outcome, WatchedEvent};
+use crate::{BackgroundError, Client, Error, EventKind, Host, Outcome, WatchedEvent};
 
 /// State that recipes share through a client: at most one value of each type.
 pub(crate) type Extensions = Mutex<BTreeMap<TypeId, Arc<dyn Any + Send + Sync>>>;
@@ -59,6 +60,24 @@ pub trait ClientExt {
         context: &'static str,
         error: impl StdError + Send + Sync + 'static,
     );
+
+    /// Like [`report_background_error`](Self::report_background_error), for an error whose cause
+    /// has had its own warning.
+    fn report_logged_error(
+        &self,
+        context: &'static str,
+        error: impl StdError + Send + Sync + 'static,
+    );
+
+    /// Returns the server of the current or last connection.
+    fn last_server(&self) -> Option<Host>;
+
+    /// Like [`loss_reason`](Client::loss_reason), but also explains why a session that is still
+    /// alive has missed its safety deadline.
+    fn explain_loss(&self, session: SessionId) -> Option<Arc<str>>;
+
+    /// Returns a guard that makes [`close`](Client::close) wait for work that it cancels.
+    fn work_guard(&self) -> WorkGuard;
 
     /// Like [`delete_in_background`](Client::delete_in_background), but only deletes the node with
     /// this `czxid`, if one is given, and this `version`.
@@ -149,6 +168,35 @@ impl ClientExt for Client {
         tracing::warn!(target: "zk_client::background", %error, "{context}");
         let error = Arc::new(error);
         self.listeners().notify(&BackgroundError { context, error });
+    }
+
+    fn report_logged_error(
+        &self,
+        context: &'static str,
+        error: impl StdError + Send + Sync + 'static,
+    ) {
+        tracing::info!(target: "zk_client::background", %error, "{context}");
+        let error = Arc::new(error);
+        self.listeners().notify(&BackgroundError { context, error });
+    }
+
+    fn last_server(&self) -> Option<Host> {
+        self.shared().monitor.last_server()
+    }
+
+    fn explain_loss(&self, session: SessionId) -> Option<Arc<str>> {
+        self.loss_reason(session).or_else(|| {
+            let (liveness, monitor) = (&self.shared().liveness, &self.shared().monitor);
+            let now = Time(u64::try_from(liveness.clock.elapsed().as_millis()).ok()?);
+            let commits = *liveness.commits.lock();
+            let disconnect = monitor.last_disconnect().unwrap_or_default();
+            let reason = commits.explain(now, liveness.timeout(), &disconnect)?;
+            (self.session_id() == session).then(|| reason.into())
+        })
+    }
+
+    fn work_guard(&self) -> WorkGuard {
+        self.shared().guards.work_guard()
     }
 
     fn delete_node_in_background(&self, path: ZPath<'_>, czxid: Option<Zxid>, version: i32) {

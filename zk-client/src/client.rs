@@ -71,7 +71,8 @@ use crate::view::View;
 ///   profile, every panic aborts.
 /// * The runtime is never dropped (for example, because it is in a `static`), or is [shut down in
 ///   the background](tokio::runtime::Runtime::shutdown_background) just before the process exits.
-/// * The client is disconnected when the runtime shuts down, or its socket's send buffer is full.
+/// * The client is disconnected when the runtime shuts down, its server is frozen, or its socket's
+///   send buffer is full.
 /// * The client uses TLS or a custom connector, and a thread that holds a lock outlives the
 ///   runtime without a [`defer_close`](Self::defer_close) guard.
 ///
@@ -376,8 +377,12 @@ impl Client {
     /// disconnected, it first tries to reconnect. The call takes at most three seconds, or a third
     /// of the session timeout if that is shorter. Calling `close` again returns the same result.
     ///
-    /// If work under a lock is blocking a thread, the close request and that time limit wait until
-    /// the work has returned. See [`defer_close`](Self::defer_close).
+    /// If the server stays silent for a second, the client closes the session through another one.
+    /// Requests that are still in flight then fail with an unknown outcome.
+    ///
+    /// The close request and that time limit wait until work under a lock has been canceled and
+    /// dropped, and until blocking work has returned. See [`defer_close`](Self::defer_close). They
+    /// wait only a second for a future that nothing polls, so drop such a future first.
     ///
     /// # Errors
     ///
@@ -401,7 +406,7 @@ impl Client {
                 guards,
                 ..
             } = &*self.shared;
-            guards.close(control).await;
+            guards.close(control, &self.shared.runtime).await;
             let (close_waiter, closed) = oneshot::channel();
             if control.send(Control::Close(close_waiter)).is_ok() {
                 // No value is ever sent; the session task drops the sender when it finishes.

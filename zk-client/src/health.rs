@@ -106,6 +106,8 @@ pub(crate) struct SessionMonitor {
 struct History {
     /// The server of the current connection or connection attempt.
     server: Option<Host>,
+    /// The server of the current or last connection.
+    last_server: Option<Host>,
     reconnects: u64,
     sessions_lost: u64,
     last_disconnect: Option<Arc<str>>,
@@ -143,6 +145,10 @@ impl SessionMonitor {
 
     pub(crate) fn on_io_error(&self, error: io::Error) {
         self.history.lock().io_error = Some(Arc::new(error));
+    }
+
+    pub(crate) fn last_server(&self) -> Option<Host> {
+        self.history.lock().last_server.clone()
     }
 
     pub(crate) fn last_disconnect(&self) -> Option<Arc<str>> {
@@ -204,6 +210,7 @@ impl History {
             SessionState::Connected { .. } => {
                 self.reconnects += u64::from(matches!(previous, Connection::Down { .. }));
                 self.io_error = None;
+                self.last_server.clone_from(&self.server);
             }
             SessionState::Suspended { .. } | SessionState::AuthFailed => {
                 self.last_disconnect = reason.cloned()

@@ -10,7 +10,9 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::clock::Clock;
+use crate::core::Commits;
 use crate::session::SessionState;
+use crate::sync::Mutex;
 
 /// How late the session task may run before it is reported as stalled. This allows for scheduling
 /// delays on a busy machine.
@@ -56,6 +58,8 @@ pub(crate) struct Liveness {
     /// The duration of the session task's last stall, or 0 if no stall has put the session at risk
     /// of expiring.
     stall_ms: AtomicU64,
+    /// Read only to explain a missed safety deadline.
+    pub(crate) commits: Mutex<Commits>,
 }
 
 impl Liveness {
@@ -75,6 +79,7 @@ impl Liveness {
             timeout_ms: AtomicU64::new(0),
             next_wake_ms: AtomicU64::new(0),
             stall_ms: AtomicU64::new(0),
+            commits: Mutex::default(),
         }
     }
 

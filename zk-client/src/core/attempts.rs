@@ -14,6 +14,8 @@ pub(crate) struct ConnectAttempts {
     /// The host names, in the order they appear in the connect string.
     hosts: Vec<String>,
     last_failure: Vec<Option<FailureReason>>,
+    /// The last server that completed a handshake, or an empty string.
+    last_server: String,
     /// The open file limit, if the process had almost reached it during the last attempt.
     pub(super) exhausted_fd_limit: Option<u64>,
 }
@@ -24,6 +26,7 @@ impl ConnectAttempts {
         Self {
             hosts,
             last_failure,
+            last_server: String::new(),
             exhausted_fd_limit: None,
         }
     }
@@ -55,21 +58,45 @@ impl ConnectAttempts {
         }
     }
 
+    /// Records a completed handshake, after which the server may still ignore the credentials.
+    pub(crate) fn on_attached(&mut self, host: usize) {
+        self.last_server = self.host_name(Some(host)).to_owned();
+        let reason =
+            "session established, but the server did not reply to the authentication request";
+        self.on_failure(host, reason.into());
+    }
+
+    pub(crate) fn last_server(&self) -> &str {
+        &self.last_server
+    }
+
+    /// Returns the name of `host`. Only a connected host can have been removed from the list.
+    pub(crate) fn host_name(&self, host: Option<usize>) -> &str {
+        host.and_then(|host| self.hosts.get(host))
+            .unwrap_or(&self.last_server)
+    }
+
     /// Clears all recorded failures after a successful connection.
     pub(crate) fn on_success(&mut self) {
         self.last_failure.fill(None);
     }
 
-    /// Returns a one-line summary of the last attempt for each host.
+    /// Returns a one-line summary of the last attempt for each host, with each result listed once.
     pub(crate) fn summary(&self) -> String {
-        let mut text = String::new();
-        for (index, (host, last)) in self.hosts.iter().zip(&self.last_failure).enumerate() {
-            let separator = if index == 0 { "" } else { "; " };
+        let mut groups: Vec<(Vec<&str>, &str)> = Vec::new();
+        for (host, last) in self.hosts.iter().zip(&self.last_failure) {
             let failure = last.as_deref().unwrap_or("not tried");
-            // Writing to a `String` cannot fail.
-            let _ = write!(text, "{separator}{host}: {failure}");
+            match groups.iter_mut().find(|(_, other)| *other == failure) {
+                Some((hosts, _)) => hosts.push(host),
+                None => groups.push((vec![host], failure)),
+            }
         }
+        let groups = groups
+            .iter()
+            .map(|(hosts, failure)| format!("{}: {failure}", hosts.join(", ")));
+        let mut text = Vec::from_iter(groups).join("; ");
         if let Some(limit) = self.exhausted_fd_limit {
+            // Writing to a `String` cannot fail.
             let _ = write!(
                 text,
                 "; this process is at or near its open file limit of {limit} (ulimit -n)"
@@ -110,8 +137,7 @@ mod tests {
         attempts.on_failure(9, "no such host".into());
         assert_eq!(
             &*attempts.unreachable_reason(15_000),
-            "failed to connect to any server within 15s: a:1: not tried; b:2: not tried; c:3: not \
-             tried"
+            "failed to connect to any server within 15s: a:1, b:2, c:3: not tried"
         );
     }
 }

@@ -21,12 +21,12 @@ impl<S: ReplyTo> SessionCore<S> {
     ///
     /// Failing only the oldest request would break write ordering: a later write could take effect
     /// even though an earlier write did not (fs C18).
-    pub(super) fn on_connection_timeout(&mut self) {
+    pub(super) fn on_connection_timeout(&mut self, now: Time) {
         self.waiting_since = None;
         let reason = self
             .attempts
             .unreachable_reason(self.config.connection_timeout_ms);
-        tracing::warn!(%reason, "timed out waiting for a connection; failing queued requests");
+        self.warn_of_outage(now, "failing the queued requests");
         self.unreachable_reason = Some(reason.clone());
         self.outputs.push_back(Output::ConnectionTimedOut);
         self.fail_unsent(|_| true, || ErrorKind::Unreachable(reason.clone()));

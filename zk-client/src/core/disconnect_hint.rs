@@ -12,6 +12,24 @@ use crate::error::MethodName;
 const LARGE_REQUEST_BYTES: usize = 64 * 1024;
 
 impl<S: ReplyTo> SessionCore<S> {
+    pub(super) fn tls_close_reason(&self) -> String {
+        let causes = self.refusal_causes("may not accept TLS on this port");
+        format!("the server closed the connection during the TLS handshake; {causes}")
+    }
+
+    /// Lists the possible causes of a refused handshake. Once a server has accepted this client's
+    /// settings, `tls_cause` is no longer one of them.
+    fn refusal_causes(&self, tls_cause: &str) -> String {
+        let other = if self.attempts.last_server().is_empty() {
+            format!(", {tls_cause},")
+        } else if self.last_zxid.0 > 0 && matches!(self.phase, Phase::Handshaking { .. }) {
+            format!(", may be lagging behind zxid {},", self.last_zxid)
+        } else {
+            String::new()
+        };
+        format!("it may be starting or without a quorum{other} or may be at maxClientCnxns")
+    }
+
     /// Returns a hint about why the server may have closed the connection. The hint depends on
     /// whether the handshake had completed.
     pub(super) fn disconnect_hint(&self) -> Option<String> {
@@ -20,18 +38,7 @@ impl<S: ReplyTo> SessionCore<S> {
                 Some("the SASL login was in progress; check the server's log".to_owned())
             }
             Phase::Handshaking { .. } => {
-                let reasons = "the server may be stopped or not serving yet, may require TLS or a \
-                    client certificate, or may have too many connections from this address \
-                    (maxClientCnxns)";
-                Some(if self.last_zxid.0 > 0 {
-                    let last_zxid = self.last_zxid;
-                    format!(
-                        "{reasons}; it may also be lagging behind zxid {last_zxid}, which this \
-                         session has seen"
-                    )
-                } else {
-                    reasons.to_owned()
-                })
+                Some(self.refusal_causes("may require TLS or a client certificate"))
             }
             Phase::Connected { .. } => {
                 let (op, bytes) = self.requests.largest()?;

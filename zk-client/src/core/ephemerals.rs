@@ -7,7 +7,7 @@
 //! Lost replies and other clients' deletes leave it too high, so the client lists its nodes before
 //! it refuses a create.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use zk_proto::jute::{Reader, Ustring};
@@ -25,6 +25,9 @@ const LENGTH_PREFIX_BYTES: usize = 4;
 const SEQUENCE_BYTES: usize = 11;
 /// A session that stays full spends about one part in this many of its time on listings.
 const MAX_BACKOFF_FACTOR: u64 = 64;
+/// How many listings in a row may be lost with their connection before the next one is delayed. The
+/// listing itself may be what closes the connection.
+const MAX_LOST_LISTINGS: u64 = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct Ephemerals {
@@ -33,6 +36,7 @@ pub(super) struct Ephemerals {
     pub(super) bytes: usize,
     next_listing: Time,
     backoff_factor: u64,
+    lost_listings: u64,
 }
 
 impl Ephemerals {
@@ -74,6 +78,19 @@ impl Ephemerals {
 
     pub(super) fn on_send(&mut self, changes: &[Change]) {
         self.bytes += reserved(changes);
+    }
+
+    /// Allows another listing at once if one is among the `lost` requests.
+    pub(super) fn on_connection_lost<S>(&mut self, lost: &VecDeque<SentRequest<S>>) {
+        if lost
+            .iter()
+            .any(|sent| matches!(sent.purpose, Purpose::ListEphemerals))
+        {
+            self.lost_listings += 1;
+            if self.lost_listings < MAX_LOST_LISTINGS {
+                self.next_listing = Time(0);
+            }
+        }
     }
 
     pub(super) fn on_reply<S>(
@@ -163,7 +180,7 @@ impl<S: ReplyTo> SessionCore<S> {
     /// Returns whether replies may yet lower the count, after requesting a listing if one is due.
     /// If so, the caller must send nothing until they have arrived.
     pub(super) fn recount_ephemerals(&mut self, now: Time) -> bool {
-        if self.close_deadline.is_some() {
+        if self.closing.is_some() {
             return false;
         }
         if now >= self.ephemerals.next_listing

@@ -159,7 +159,9 @@ pub(crate) enum Input<'a, S> {
     Received(&'a mut BytesMut),
     /// The transport failed to open or was closed, for the given reason.
     Disconnected(String),
-    /// The server closed the transport with an explicit reason, such as a TLS alert.
+    /// The server closed the transport during the TLS handshake, without an alert.
+    TlsHandshakeClosed,
+    /// Either side rejected the transport with an explicit reason, such as a TLS alert.
     Refused(String),
     /// The result of an [`Output::Probe`].
     Probed { host: usize, writable: bool },

@@ -32,6 +32,8 @@ const EARLY_REJECTIONS: [ErrorCode; 4] = [
     ErrorCode::INVALID_ACL,
 ];
 
+const READ_ONLY_REFUSAL: &str = "the server is read-only and does not recognize the session";
+
 impl<S: ReplyTo> SessionCore<S> {
     /// Processes all complete frames in `bytes`. Stops early if the connection is dropped.
     pub(super) fn on_received(&mut self, now: Time, bytes: &mut BytesMut) {
@@ -68,11 +70,16 @@ impl<S: ReplyTo> SessionCore<S> {
                 _ => return bytes.clear(),
             };
             if let Err(reason) = result {
-                tracing::warn!(
-                    session_id = %self.session_id(),
-                    reason,
-                    "unexpected response from the server; dropping the connection"
-                );
+                if matches!(self.phase, Phase::Connected { .. }) {
+                    tracing::warn!(
+                        session_id = %self.session_id(),
+                        server = %self.attempts.last_server(),
+                        %reason,
+                        "unexpected response from the server; dropping the connection"
+                    );
+                } else {
+                    self.warn_of_rejection(now, reason);
+                }
                 self.on_connection_broken(now, reason.into());
             }
         }
@@ -100,7 +107,7 @@ impl<S: ReplyTo> SessionCore<S> {
                         None => self.on_attached(now, attached),
                     }
                 } else if read_only {
-                    return Err("the server is read-only and does not recognize the session");
+                    self.on_not_serving(now, READ_ONLY_REFUSAL);
                 } else {
                     // Some servers start a new session instead of reporting the expiry. That
                     // session is empty, so it is left to time out.
@@ -110,7 +117,7 @@ impl<S: ReplyTo> SessionCore<S> {
                 }
             }
             HandshakeResult::Expired { read_only: true } if self.seen_writable => {
-                return Err("the server is read-only and does not recognize the session");
+                self.on_not_serving(now, READ_ONLY_REFUSAL);
             }
             HandshakeResult::Expired { .. } if self.session.is_some() && self.seen_writable => {
                 self.on_session_lost(now, "the server no longer recognizes the session".into());
@@ -119,10 +126,22 @@ impl<S: ReplyTo> SessionCore<S> {
                 return Err("the server refused to create a session");
             }
             HandshakeResult::KeeperRefused => {
-                return Err("ClickHouse Keeper refused the session, because it has no quorum");
+                let reason = "ClickHouse Keeper refused the session, because it has no quorum";
+                self.on_not_serving(now, reason);
+            }
+            HandshakeResult::NoLocalSessions => {
+                let reason = "the server is read-only because it has no quorum, and cannot create \
+                    a session unless its localSessionsEnabled is true";
+                self.on_not_serving(now, reason);
             }
         }
         Ok(())
+    }
+
+    /// Moves on from a server that refused the handshake only because it has no quorum.
+    fn on_not_serving(&mut self, now: Time, reason: &'static str) {
+        self.on_host_responded();
+        self.drop_connection(now, reason.into());
     }
 
     /// Returns whether the client is connected to a read-only server, but its session was
@@ -241,11 +260,6 @@ impl<S: ReplyTo> SessionCore<S> {
             .on_reply()
             .ok_or("received an auth reply without a matching auth request")?;
         if code != ErrorCode::OK {
-            tracing::warn!(
-                scheme,
-                error = %code,
-                "server rejected the credentials; closing the client"
-            );
             self.loss_reason = Some(format!("the rejected auth scheme is {scheme:?}").into());
             // This is fatal, because any other server would reject the credentials too (fs C15).
             // Publish `AuthFailed` first, since callers may check the state when their request
@@ -336,9 +350,11 @@ impl<S: ReplyTo> SessionCore<S> {
             && matches!(&body, Body::Complete(body) if proves_commit(sent.op, header.err, body));
         if committed {
             self.evidence.on_commit(sent.stamp);
+            self.commits
+                .on_commit(now, sent.sent_at, self.keepalive.timeout_ms());
         }
         // A closing client sends creates behind a listing, which would then undercount.
-        if self.close_deadline.is_none() {
+        if self.closing.is_none() {
             self.ephemerals.on_reply(now, &sent, header.err, &body);
         }
         let slot = match sent.purpose {
@@ -353,7 +369,7 @@ impl<S: ReplyTo> SessionCore<S> {
                 if rejected && is_set_watches {
                     // The watches would never fire on this connection, so reconnect and try to
                     // restore them again.
-                    tracing::warn!(
+                    tracing::info!(
                         op = %sent.op,
                         error = %header.err,
                         "server refused to restore watches; reconnecting"

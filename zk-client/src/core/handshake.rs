@@ -3,8 +3,8 @@
 use bytes::{Bytes, BytesMut};
 use zk_proto::frame::{FrameDecoder, begin_frame, end_frame};
 use zk_proto::jute::{Decode, Encode, Reader};
-use zk_proto::session::{ConnectRequest, ConnectResponse, SessionPassword};
-use zk_proto::{DecodeError, SessionId, Zxid};
+use zk_proto::session::{ConnectRequest, ConnectResponse, ReplyHeader, SessionPassword};
+use zk_proto::{DecodeError, ErrorCode, SessionId, Zxid};
 
 /// A session's id and password.
 ///
@@ -41,6 +41,8 @@ pub(crate) enum HandshakeResult {
     Expired { read_only: bool },
     /// ClickHouse Keeper is not serving. The other fields of its response are meaningless.
     KeeperRefused,
+    /// A read-only server cannot create a session (client-protocol, 2.6).
+    NoLocalSessions,
 }
 
 /// Keeper's `KEEPER_PROTOCOL_VERSION_CONNECTION_REJECT`.
@@ -91,6 +93,13 @@ pub(crate) fn write_request(
 }
 
 pub(crate) fn read_response(frame: &Bytes) -> Result<HandshakeResult, DecodeError> {
+    // No connect response is as short as a reply header.
+    let mut reader = Reader::new(frame, "ReplyHeader");
+    if ReplyHeader::decode(&mut reader)?.err == ErrorCode::NOT_READ_ONLY
+        && reader.position() == frame.len()
+    {
+        return Ok(HandshakeResult::NoLocalSessions);
+    }
     let response = ConnectResponse::decode(&mut Reader::new(frame, "ConnectResponse"))?;
     if response.protocol_version == KEEPER_REFUSAL {
         return Ok(HandshakeResult::KeeperRefused);

@@ -30,7 +30,7 @@ impl<S: ReplyTo> SessionCore<S> {
             "requests are waiting for a connection, but the connection timeout is not running"
         );
         assert!(
-            self.close_deadline.is_none() || self.state == SessionState::Closed,
+            self.closing.is_none() || self.state == SessionState::Closed,
             "the session is closing but its published state is not Closed"
         );
         assert!(

@@ -18,6 +18,7 @@
 //! | `window` | limiting the bytes in flight ahead of a heartbeat |
 //! | `watches` | dispatching events, and restoring and removing watches |
 //! | `reconnect` | host selection and backoff |
+//! | `failover` | how long to wait for a silent server |
 //! | `rebalance` | moving to another server after the server list changes |
 //! | `attempts` | the last connection failure per host, for diagnostics |
 //! | `auth` | credentials to replay on each connection |
@@ -32,6 +33,8 @@
 //! | `teardown` | ending a connection, a session or the client |
 //! | `connection_timeout` | timing out requests that wait for a connection |
 //! | `stall` | detecting that the session task ran late |
+//! | `commits` | explaining a missed safety deadline |
+//! | `logging` | the log lines for state changes and outages |
 //! | `invariants` | consistency checks between inputs |
 //!
 //! # Invariants
@@ -47,17 +50,20 @@
 mod attempts;
 mod auth;
 mod capabilities;
+mod commits;
 mod connection_timeout;
 mod disconnect_hint;
 mod encode;
 mod ephemerals;
 mod event;
+mod failover;
 mod frame_limits;
 mod frames;
 mod handshake;
 mod inflight;
 mod invariants;
 mod keepalive;
+mod logging;
 mod login;
 mod quorum;
 mod rebalance;
@@ -89,6 +95,7 @@ pub(crate) use self::login::{LoginError, SaslLogin};
 use attempts::{ConnectAttempts, FailureReason};
 use auth::Credentials;
 use capabilities::Capabilities;
+pub(crate) use commits::Commits;
 pub(crate) use encode::RawBody;
 use ephemerals::Ephemerals;
 pub(crate) use event::{
@@ -99,6 +106,7 @@ pub(crate) use frame_limits::check_credentials;
 use handshake::{Attached, Session};
 use inflight::InFlight;
 use keepalive::Keepalive;
+use logging::Outage;
 use quorum::Evidence;
 use reconnect::HostRotation;
 use size_probe::SizeProbe;
@@ -159,6 +167,27 @@ enum Phase {
     Terminated,
 }
 
+impl Phase {
+    /// Returns the host of the connection or connection attempt.
+    fn host(&self) -> Option<usize> {
+        match *self {
+            Self::Connecting { host, .. }
+            | Self::Handshaking { host, .. }
+            | Self::Connected { host, .. } => Some(host),
+            Self::Backoff { .. } | Self::Terminated => None,
+        }
+    }
+}
+
+/// A close that no server has confirmed yet.
+#[derive(Clone, Copy, Debug)]
+struct Closing {
+    started: Time,
+    deadline: Time,
+    /// How long one server may stay silent.
+    failover_ms: u64,
+}
+
 /// Tracks when to probe for a read-write server next.
 ///
 /// This is only used while the client is connected to a read-only server.
@@ -186,9 +215,11 @@ pub(crate) struct SessionCore<S> {
     /// Whether any `QuorumHeartbeat` guard exists. If one does, a caller is relying on the safety
     /// deadline.
     holding: bool,
-    /// The host that timed out most recently, and the time until which it should be avoided. The
-    /// client skips this host when reconnecting, but only while `holding` is set.
-    silent_host: Option<(usize, Time)>,
+    commits: Commits,
+    outage: Outage,
+    attempt_started: Time,
+    /// How long the last successful connection attempt took.
+    handshake_ms: u64,
     /// The number of connection attempts in a row that have timed out.
     connect_timeouts: u32,
     rotation: HostRotation,
@@ -218,7 +249,7 @@ pub(crate) struct SessionCore<S> {
     bytes_to_skip: usize,
     /// Whether the data received so far ends with a partial frame.
     mid_frame: bool,
-    close_deadline: Option<Time>,
+    closing: Option<Closing>,
     /// When to stop sending requests in order to switch servers.
     pending_move: Option<Time>,
     /// Whether the driver is shutting down.
@@ -247,7 +278,10 @@ impl<S: ReplyTo> SessionCore<S> {
             keepalive: Keepalive::new(timeout_ms),
             evidence: Evidence::default(),
             holding: false,
-            silent_host: None,
+            commits: Commits::default(),
+            outage: Outage::new(now),
+            attempt_started: now,
+            handshake_ms: 0,
             connect_timeouts: 0,
             rotation: HostRotation::new(hosts.len(), config.jitter_ms, config.seed),
             attempts: ConnectAttempts::new(hosts),
@@ -267,7 +301,7 @@ impl<S: ReplyTo> SessionCore<S> {
             decoder: FrameDecoder::new(config.max_reply_bytes),
             bytes_to_skip: 0,
             mid_frame: false,
-            close_deadline: None,
+            closing: None,
             pending_move: None,
             shutting_down: false,
             state: SessionState::Connecting,
@@ -298,15 +332,25 @@ impl<S: ReplyTo> SessionCore<S> {
             Input::LoginFailed(error) => self.on_login_failed(now, error),
             Input::Received(bytes) => self.on_received(now, bytes),
             Input::Disconnected(reason) => {
-                // A peer has responded in time, so the hosts that timed out are frozen, not slow.
-                self.connect_timeouts = 0;
+                self.on_host_responded();
                 let reason = match self.disconnect_hint() {
                     Some(hint) => format!("{reason}; {hint}"),
                     None => reason,
                 };
                 self.on_disconnected(now, reason.into());
             }
-            Input::Refused(reason) => self.on_disconnected(now, reason.into()),
+            Input::TlsHandshakeClosed => {
+                self.on_host_responded();
+                let reason = self.tls_close_reason();
+                self.on_disconnected(now, reason.into());
+            }
+            Input::Refused(reason) => {
+                if !matches!(self.phase, Phase::Connected { .. }) {
+                    self.warn_of_rejection(now, &reason);
+                }
+                self.on_host_responded();
+                self.on_disconnected(now, reason.into());
+            }
             Input::Probed { host, writable } => self.on_probe_result(now, host, writable),
             Input::UpdateHosts(hosts) => self.replace_hosts(now, hosts),
             Input::Holding(holding) => self.holding = holding,
@@ -350,6 +394,7 @@ impl<S: ReplyTo> SessionCore<S> {
                     self.next_move_deadline(),
                     self.heartbeat_at(),
                     self.failover_at(),
+                    self.close_failover_at(),
                 ];
                 others
                     .into_iter()
@@ -357,15 +402,13 @@ impl<S: ReplyTo> SessionCore<S> {
                     .fold(keepalive_deadline, Time::min)
             }
         };
-        let expiry = self.session_expiry().unwrap_or(phase);
-        let close_deadline = self.close_deadline.unwrap_or(phase);
-        let connection_deadline = self.connection_deadline().unwrap_or(phase);
-        Some(
-            phase
-                .min(expiry)
-                .min(close_deadline)
-                .min(connection_deadline),
-        )
+        let others = [
+            self.session_expiry(),
+            self.closing.map(|closing| closing.deadline),
+            self.connection_deadline(),
+            self.outage_warning_at(),
+        ];
+        Some(others.into_iter().flatten().fold(phase, Time::min))
     }
 
     /// Returns the time at which the client will consider the session expired. A reply that arrives
@@ -380,9 +423,7 @@ impl<S: ReplyTo> SessionCore<S> {
     /// Returns `None` if there is no session or the session is closing. A closing session can end
     /// at any moment, as soon as a server receives the close request.
     pub(crate) fn safety_deadline(&self) -> Option<Time> {
-        self.session
-            .as_ref()
-            .filter(|_| self.close_deadline.is_none())?;
+        self.session.as_ref().filter(|_| self.closing.is_none())?;
         match self.config.quorum_heartbeat {
             true => Some(self.evidence.deadline()),
             false => self.keepalive.safe_until(),
@@ -419,6 +460,10 @@ impl<S: ReplyTo> SessionCore<S> {
             .connect_timeout_ms(hosts, self.connect_timeouts)
     }
 
+    pub(crate) fn commits(&self) -> Commits {
+        self.commits
+    }
+
     /// Returns the number of requests that are awaiting a reply.
     pub(crate) fn in_flight(&self) -> usize {
         self.requests.in_flight()
@@ -436,7 +481,12 @@ impl<S: ReplyTo> SessionCore<S> {
 
     /// Handles every deadline that has passed, starting with the most severe.
     fn check_deadlines(&mut self, now: Time) {
-        if self.close_deadline.is_some_and(|deadline| now >= deadline) {
+        if self.closing.is_some_and(|closing| now >= closing.deadline) {
+            tracing::warn!(
+                session_id = %self.session_id(),
+                reason = %self.attempts.summary(),
+                "no server confirmed the close; the session's locks may remain until it expires"
+            );
             self.terminate(EndReason::Closed { confirmed: false });
         }
         if self.session_expiry().is_some_and(|expiry| now >= expiry) {
@@ -446,7 +496,13 @@ impl<S: ReplyTo> SessionCore<S> {
             .connection_deadline()
             .is_some_and(|deadline| now >= deadline)
         {
-            self.on_connection_timeout();
+            self.on_connection_timeout(now);
+        }
+        if self.outage_warning_at().is_some_and(|at| now >= at) {
+            self.warn_of_outage(now, "retrying");
+        }
+        if self.close_failover_at().is_some_and(|at| now >= at) {
+            self.time_out(now, "timed out waiting for the reply to the close request");
         }
         if self.failover_at().is_some_and(|at| now >= at) {
             self.time_out(now, "timed out waiting for a quorum heartbeat");
@@ -460,7 +516,7 @@ impl<S: ReplyTo> SessionCore<S> {
                 self.time_out(now, "connected, but the handshake timed out");
             }
             Phase::Connected { .. } if now >= self.keepalive.read_deadline() => {
-                self.drop_connection(now, "timed out waiting for data from the server".into());
+                self.time_out(now, "timed out waiting for data from the server");
             }
             Phase::Connected { host, probing } => {
                 if let Some(probing) = probing
@@ -496,7 +552,7 @@ impl<S: ReplyTo> SessionCore<S> {
         // `Closed` is final, so if the client reconnects just to close the session, the state does
         // not change.
         if self.state != state && self.state != SessionState::Closed {
-            tracing::info!(?state, "session state changed");
+            self.log_state(state);
             self.state = state;
             self.outputs.push_back(Output::State(state));
         }
@@ -516,6 +572,7 @@ impl<S: ReplyTo> SessionCore<S> {
             host,
             deadline: now.plus(timeout_ms),
         };
+        self.attempt_started = now;
         self.attempts.on_start(host);
         self.outputs.push_back(Output::Connect { host, timeout_ms });
     }
@@ -543,7 +600,9 @@ impl<S: ReplyTo> SessionCore<S> {
     /// Sends the credentials, restores the watches, and then sends the queued requests
     /// (client-protocol, 15.4).
     fn on_attached(&mut self, now: Time, attached: Attached) {
-        (self.window, self.connect_timeouts) = (Window::default(), 0);
+        self.window = Window::default();
+        self.handshake_ms = now.0.saturating_sub(self.attempt_started.0);
+        self.on_host_responded();
         let Attached {
             session,
             timeout_ms,
@@ -560,9 +619,8 @@ impl<S: ReplyTo> SessionCore<S> {
         }
         self.keepalive.on_attached(now, timeout_ms, read_only);
         self.rotation.on_attached(now);
-        let reason =
-            "session established, but the server did not reply to the authentication request";
-        self.attempts.on_failure(host, reason.into());
+        self.outage.on_attached(now);
+        self.attempts.on_attached(host);
         if !self.credentials.has_waiters() {
             // Queued requests are about to be sent, so stop the connection timeout. If an
             // `add_auth` call is pending, the timeout instead keeps running across reconnects until
@@ -588,7 +646,7 @@ impl<S: ReplyTo> SessionCore<S> {
         }
         self.restore_watches(now);
         self.send_unsent(now);
-        if self.close_deadline.is_some() {
+        if self.closing.is_some() {
             self.send_close(now);
         }
     }
@@ -616,10 +674,7 @@ impl<S: ReplyTo> SessionCore<S> {
 
     /// Handles a report from the driver that the connection was lost.
     fn on_disconnected(&mut self, now: Time, reason: FailureReason) {
-        if matches!(
-            self.phase,
-            Phase::Connecting { .. } | Phase::Handshaking { .. } | Phase::Connected { .. }
-        ) {
+        if self.phase.host().is_some() {
             self.on_connection_broken(now, reason);
         }
     }

@@ -206,10 +206,7 @@ impl<S: ReplyTo> SessionCore<S> {
     }
 
     fn wants_heartbeats(&self) -> bool {
-        self.holding
-            && self.config.quorum_heartbeat
-            && self.is_writable()
-            && self.close_deadline.is_none()
+        self.holding && self.config.quorum_heartbeat && self.is_writable() && self.closing.is_none()
     }
 
     /// Returns when the next heartbeat is due, or `None` if no heartbeat should be sent.
@@ -225,49 +222,6 @@ impl<S: ReplyTo> SessionCore<S> {
         at.filter(|_| self.wants_heartbeats())
     }
 
-    /// Returns the next host to try and the timeout for that attempt.
-    ///
-    /// The timeout is shortened while the application relies on the safety deadline. Otherwise, a
-    /// single attempt on a frozen server, which accepts connections but never replies, could use up
-    /// all the remaining time. It doubles after each timeout, because the network may just be slow.
-    pub(super) fn next_attempt(&mut self, now: Time) -> (usize, u64) {
-        let hosts = self.rotation.host_count();
-        let (host, default_timeout_ms) = (self.rotation.next_host(), self.connect_timeout_ms());
-        let deadline_applies = self.holding && self.safety_deadline().is_some_and(|at| now < at);
-        if !deadline_applies || hosts == 1 {
-            return (host, default_timeout_ms);
-        }
-        let host = match self.silent_host {
-            Some((silent, until)) if silent == host && now < until => self.rotation.next_host(),
-            _ => host,
-        };
-        let timeout_ms = self.timeout_ms().div_ceil(10) << self.connect_timeouts.min(4);
-        (host, default_timeout_ms.min(timeout_ms))
-    }
-
-    /// Drops a connection that has timed out, and marks its host as temporarily unresponsive so
-    /// that reconnect attempts can skip it.
-    pub(super) fn time_out(&mut self, now: Time, reason: &'static str) {
-        if let Phase::Connecting { host, .. }
-        | Phase::Handshaking { host, .. }
-        | Phase::Connected { host, .. } = self.phase
-        {
-            self.silent_host = Some((host, now.plus(self.timeout_ms() / 4)));
-        }
-        if !matches!(self.phase, Phase::Connected { .. }) {
-            self.connect_timeouts = self.connect_timeouts.saturating_add(1);
-        }
-        self.drop_connection(now, reason.into());
-    }
-
-    /// Caps the reconnect backoff while the application relies on the safety deadline.
-    pub(super) fn limit_backoff(&self, now: Time, until: Time) -> Time {
-        match self.holding && self.session.is_some() {
-            true => until.min(now.plus(self.timeout_ms().div_ceil(32))),
-            false => until,
-        }
-    }
-
     /// Sends a heartbeat if one is due.
     pub(super) fn send_heartbeat(&mut self, now: Time) {
         if self.heartbeat_at().is_none_or(|at| now < at) {
@@ -279,6 +233,7 @@ impl<S: ReplyTo> SessionCore<S> {
         self.requests
             .stamp_last(self.evidence.stamp(now), Vec::new());
         self.evidence.heartbeat_sent = Some(now);
+        self.commits.pending_since.get_or_insert(now);
         self.keepalive.on_send(now);
     }
 
@@ -287,7 +242,7 @@ impl<S: ReplyTo> SessionCore<S> {
         self.evidence.heartbeat_sent = None;
         if !committed {
             let session_id = self.session_id();
-            tracing::warn!(
+            tracing::info!(
                 %session_id,
                 error = %err,
                 "quorum heartbeat rejected; the safety deadline was not extended"

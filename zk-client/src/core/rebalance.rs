@@ -46,7 +46,7 @@ impl<S: ReplyTo> SessionCore<S> {
             // Restart probing, since a probe in flight would report an index into the old list.
             probing.next = Some(now);
         }
-        if !should_move || self.close_deadline.is_some() {
+        if !should_move || self.closing.is_some() {
             self.cancel_move(now);
         } else if is_connected {
             let drain_at = now.plus(self.rotation.random_jitter_ms());
@@ -70,7 +70,7 @@ impl<S: ReplyTo> SessionCore<S> {
         let Some(drain_at) = self.pending_move else {
             return;
         };
-        if !matches!(self.phase, Phase::Connected { .. }) || self.close_deadline.is_some() {
+        if !matches!(self.phase, Phase::Connected { .. }) || self.closing.is_some() {
             // The connection is already lost or closing.
             return self.cancel_move(now);
         }

@@ -3,7 +3,7 @@
 //! The host list is shuffled once and then tried round-robin, with no delay within a round. After
 //! each failed round the backoff doubles, from [`MIN_BACKOFF_MS`] up to [`MAX_BACKOFF_MS`]. Half of
 //! the backoff is random jitter, so that clients that lost the same server do not reconnect
-//! together (fs C13).
+//! together (fs C13). Hosts that have recently timed out come last in a round.
 //!
 //! A successful handshake alone does not reset the backoff. The connection must also serve a
 //! request or a ping, or stay up for [`MAX_BACKOFF_MS`].
@@ -17,6 +17,8 @@ const MAX_BACKOFF_MS: u64 = 5_000;
 pub(crate) struct HostRotation {
     order: Vec<usize>,
     next: usize,
+    /// When each host last timed out, unless it has responded since.
+    silent_at: Vec<Option<Time>>,
     /// Failed attempts since the last success.
     failed_attempts: usize,
     /// Failed rounds since the last success.
@@ -35,6 +37,7 @@ impl HostRotation {
         let mut order: Vec<_> = (0..hosts.max(1)).collect();
         rng.shuffle(&mut order);
         Self {
+            silent_at: vec![None; order.len()],
             order,
             next: 0,
             failed_attempts: 0,
@@ -56,6 +59,34 @@ impl HostRotation {
         host
     }
 
+    /// Records when `host` timed out, or `None` if it has responded.
+    pub(crate) fn set_silent(&mut self, host: usize, at: Option<Time>) {
+        if let Some(silent_at) = self.silent_at.get_mut(host) {
+            *silent_at = at;
+        }
+    }
+
+    pub(crate) fn is_silent(&self, host: usize) -> bool {
+        self.silent_at[host].is_some()
+    }
+
+    /// Returns the host that timed out last, if that was after `since`.
+    pub(crate) fn last_silent_since(&self, since: Time) -> Option<usize> {
+        let host = (0..self.host_count()).max_by_key(|host| self.silent_at[*host]);
+        host.filter(|host| self.silent_at[*host] > Some(since))
+    }
+
+    /// At the start of a round, moves the hosts that have timed out `since` then to its end.
+    pub(crate) fn put_silent_last(&mut self, since: Time) {
+        if self.failed_attempts.is_multiple_of(self.order.len()) {
+            for silent_at in &mut self.silent_at {
+                silent_at.take_if(|at| *at < since);
+            }
+            self.order.rotate_left(std::mem::take(&mut self.next));
+            self.order.sort_by_key(|host| self.silent_at[*host]);
+        }
+    }
+
     /// Returns the next host other than `exclude`, if any, without advancing the rotation.
     pub(crate) fn peek_other(&self, exclude: usize) -> Option<usize> {
         (0..self.order.len())
@@ -66,7 +97,7 @@ impl HostRotation {
     /// Makes `host` the next host to try.
     pub(crate) fn prefer(&mut self, host: usize) {
         if let Some(position) = self.order.iter().position(|other| *other == host) {
-            self.next = position;
+            (self.next, self.silent_at[host]) = (position, None);
         }
     }
 
@@ -113,6 +144,8 @@ impl HostRotation {
         if !should_move {
             self.rng.shuffle(&mut self.order);
         }
+        let silent_at = old_indices.iter().map(|old| self.silent_at[(*old)?]);
+        self.silent_at = silent_at.collect();
         (self.next, self.failed_attempts, self.failed_rounds) = (0, 0, 0);
         should_move
     }
@@ -159,10 +192,9 @@ impl HostRotation {
         self.rng.u64(0..=self.max_jitter_ms)
     }
 
-    /// Returns how many full passes over the host list have failed since the backoff was last
-    /// reset.
-    pub(crate) fn failed_rounds(&self) -> u32 {
-        self.failed_rounds
+    /// Returns whether an attempt has failed since the backoff was last reset.
+    pub(crate) fn is_failing(&self) -> bool {
+        self.failed_attempts > 0
     }
 
     /// Records a failed attempt and returns when to try again.

@@ -74,7 +74,6 @@ impl<S: ReplyTo> SessionCore<S> {
             LoginError::Unavailable(reason) => self.on_disconnected(now, reason.into()),
             // This is fatal, because any other server would reject the credentials too (fs C15).
             LoginError::Rejected(reason) if !self.is_terminated() => {
-                tracing::warn!(reason, "authentication failed; closing the client");
                 self.loss_reason = Some(reason.into());
                 self.set_state(SessionState::AuthFailed);
                 self.terminate(EndReason::AuthFailed);

@@ -41,7 +41,7 @@ impl<S: ReplyTo> SessionCore<S> {
             {
                 self.fail_submission(submission, slot, ErrorKind::SessionExpired);
             }
-            _ if self.close_deadline.is_some() => {
+            _ if self.closing.is_some() => {
                 self.fail_submission(submission, slot, ErrorKind::Closed);
             }
             Phase::Connected { .. } if !self.requests.has_unsent() && self.can_send(now) => {
@@ -95,7 +95,7 @@ impl<S: ReplyTo> SessionCore<S> {
         }
         let is_risky = probe.is_some() || self.capabilities.is_unconfirmed(submission.op);
         // A closing client has no time to wait.
-        if !is_risky || self.close_deadline.is_some() {
+        if !is_risky || self.closing.is_some() {
             self.send(now, submission, changes, slot);
             return true;
         }
@@ -175,7 +175,7 @@ impl<S: ReplyTo> SessionCore<S> {
     pub(super) fn send_unsent(&mut self, now: Time) {
         // When closing, ignore the in-flight limit so that all queued requests are sent before
         // `closeSession`.
-        while (self.can_send(now) || self.close_deadline.is_some())
+        while (self.can_send(now) || self.closing.is_some())
             && let Some((submission, slot)) = self.requests.next_unsent()
         {
             if !slot.is_abandoned() && !self.admit(now, submission, slot) {
@@ -185,7 +185,7 @@ impl<S: ReplyTo> SessionCore<S> {
     }
 
     pub(super) fn add_auth(&mut self, now: Time, scheme: String, auth: Secret, slot: S) {
-        if self.is_terminated() || self.close_deadline.is_some() {
+        if self.is_terminated() || self.closing.is_some() {
             let kind = match self.state {
                 SessionState::AuthFailed => ErrorKind::AuthFailed,
                 _ => ErrorKind::Closed,
@@ -237,7 +237,7 @@ impl<S: ReplyTo> SessionCore<S> {
     }
 
     pub(super) fn remove_stale_watches(&mut self, now: Time, path: &str) {
-        if !matches!(self.phase, Phase::Connected { .. }) || self.close_deadline.is_some() {
+        if !matches!(self.phase, Phase::Connected { .. }) || self.closing.is_some() {
             return;
         }
         let mut removal = self.watches.take_removal(path);

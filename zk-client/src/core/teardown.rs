@@ -16,12 +16,14 @@ use super::event::{EndReason, Output, ReplyTo, Submission, Time, is_write};
 use super::inflight::{Purpose, SentRequest};
 use super::quorum::Evidence;
 use super::stall::stall_reason;
-use super::{Phase, SessionCore};
+use super::{Closing, Commits, Phase, SessionCore};
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::session::SessionState;
 
 /// How long to wait for the session to close after the last client handle is dropped.
 pub(super) const CLOSE_ON_DROP_TIMEOUT_MS: u64 = 1_000;
+/// How long a closing client waits for one silent server, or half of its timeout if that is less.
+const CLOSE_FAILOVER_MS: u64 = 1_000;
 
 impl<S: ReplyTo> SessionCore<S> {
     /// Closes the session with a short timeout after the last handle is dropped.
@@ -37,10 +39,15 @@ impl<S: ReplyTo> SessionCore<S> {
     }
 
     pub(super) fn close(&mut self, now: Time, timeout_ms: u64) {
-        if self.is_terminated() || self.close_deadline.is_some() {
+        if self.is_terminated() || self.closing.is_some() {
             return;
         }
-        self.close_deadline = Some(now.plus(timeout_ms));
+        self.closing = Some(Closing {
+            started: now,
+            deadline: now.plus(timeout_ms),
+            failover_ms: CLOSE_FAILOVER_MS.min(timeout_ms.div_ceil(2)),
+        });
+        let failover_at = now.plus(self.max_wait_ms(now));
         // Publish `Closed` first. Ephemeral nodes disappear as soon as a server receives the close
         // request, and their owners must be notified before then.
         self.set_state(SessionState::Closed);
@@ -52,7 +59,11 @@ impl<S: ReplyTo> SessionCore<S> {
             // Reconnect immediately to close the session, since the backoff may outlast the close
             // timeout.
             Phase::Backoff { until } if self.session.is_some() => *until = now,
-            _ if self.session.is_some() => {}
+            Phase::Connecting { deadline, .. } | Phase::Handshaking { deadline, .. }
+                if self.session.is_some() =>
+            {
+                *deadline = failover_at.min(*deadline)
+            }
             _ => self.terminate(EndReason::Closed { confirmed: true }),
         }
     }
@@ -67,13 +78,10 @@ impl<S: ReplyTo> SessionCore<S> {
     /// attempt.
     pub(super) fn drop_connection(&mut self, now: Time, reason: FailureReason) {
         let was_connected = matches!(self.phase, Phase::Connected { .. });
-        if let Phase::Connecting { host, .. }
-        | Phase::Handshaking { host, .. }
-        | Phase::Connected { host, .. } = self.phase
-        {
+        if let Some(host) = self.phase.host() {
             tracing::debug!(
                 session_id = %self.session_id(),
-                host,
+                server = %self.attempts.host_name(Some(host)),
                 %reason,
                 "dropping the connection"
             );
@@ -89,17 +97,23 @@ impl<S: ReplyTo> SessionCore<S> {
         self.capabilities.on_connection_lost();
         self.size_probe.take_if(|_| was_connected);
         let sent = self.requests.take_sent();
+        self.ephemerals.on_connection_lost(&sent);
+        self.commits.was_disconnected |= was_connected;
         let writes_lost = has_writes(&sent);
         self.outputs.push_back(Output::Disconnect { writes_lost });
         if was_connected && let Some(session) = &self.session {
             let session = session.id;
             self.set_state(SessionState::Suspended { session });
         }
-        self.fail_sent(sent, || ErrorKind::ConnectionLost);
+        // A closing client accepts no retry.
+        let kind = self
+            .closing
+            .map_or(ErrorKind::ConnectionLost, |_| ErrorKind::Closed);
+        self.fail_sent(sent, || kind.clone());
         if writes_lost {
             // Fail queued writes too, since they must not take effect if an earlier write did not
             // (fs C18). Queued reads wait for the next connection.
-            self.fail_unsent(|unsent| is_write(unsent.op), || ErrorKind::ConnectionLost);
+            self.fail_unsent(|unsent| is_write(unsent.op), || kind.clone());
         }
         if was_connected {
             self.waiting_since = if self.credentials.has_waiters() {
@@ -110,27 +124,18 @@ impl<S: ReplyTo> SessionCore<S> {
         }
         // If the client was closing, it keeps trying. Either the next handshake reports that the
         // session is gone, or the client sends `closeSession` again.
-        let rounds = self.rotation.failed_rounds();
         let until = if was_connected {
-            self.rotation.retry_at_after_loss(now)
+            let until = self.rotation.retry_at_after_loss(now);
+            self.outage
+                .on_connection_lost(now, !self.rotation.is_failing());
+            until
         } else {
             self.rotation.retry_at_after_failure(now)
         };
         let until = self.limit_backoff(now, until);
-        self.report_failed_rounds(rounds);
         self.phase = Phase::Backoff { until };
         if now >= until {
             self.connect(now);
-        }
-    }
-
-    /// Logs a warning that no server is reachable. To limit noise, this only logs after 2, 4, 8,
-    /// ... failed rounds.
-    fn report_failed_rounds(&self, previous_rounds: u32) {
-        let rounds = self.rotation.failed_rounds();
-        if rounds > previous_rounds.max(1) && rounds.is_power_of_two() {
-            let (attempts, session_id) = (self.attempts.summary(), self.session_id());
-            tracing::warn!(%attempts, %session_id, "no server can be reached; retrying");
         }
     }
 
@@ -155,13 +160,17 @@ impl<S: ReplyTo> SessionCore<S> {
             .map_or(reason, |ms| stall_reason(ms).into());
         self.loss_reason = Some(Arc::from(&*reason));
         let end = EndReason::Expired(session.id);
-        if self.close_deadline.is_some() {
+        if self.closing.is_some() {
             return self.terminate(EndReason::Closed { confirmed: true });
         }
         if !self.config.renew_session {
             return self.terminate(end);
         }
         self.end_session(end);
+        if matches!(self.phase, Phase::Connected { .. }) {
+            self.outage.on_connection_lost(now, true);
+        }
+        self.outage.on_warning(now);
         let since = self.waiting_since.unwrap_or(now);
         let has_waiters = self.credentials.has_waiters() || self.requests.has_unsent();
         self.waiting_since = has_waiters.then_some(since);
@@ -202,6 +211,7 @@ impl<S: ReplyTo> SessionCore<S> {
         let timeout_ms = u64::try_from(self.config.timeout_ms).unwrap_or(1);
         self.keepalive.on_session_ended(timeout_ms);
         self.evidence = Evidence::default();
+        self.commits = Commits::default();
         self.ephemerals = Ephemerals::default();
     }
 
@@ -214,7 +224,7 @@ impl<S: ReplyTo> SessionCore<S> {
             self.fail(OpCode::AUTH, None, slot, end.error_kind(), Outcome::NotDone);
         }
         self.phase = Phase::Terminated;
-        self.close_deadline = None;
+        self.closing = None;
         let confirmed = matches!(
             end,
             EndReason::Closed { confirmed: true } | EndReason::Expired(_)

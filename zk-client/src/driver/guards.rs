@@ -1,15 +1,20 @@
 //! The guards that keep a session open while work depends on it.
 //!
-//! An explicit close waits for every [`CloseGuard`]. A runtime shutdown leaves the session open
-//! until every [`SessionGuard`] has been dropped too.
+//! An explicit close waits for every [`CloseGuard`] and [`WorkGuard`]. A runtime shutdown leaves
+//! the session open until every [`SessionGuard`] has been dropped too.
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
+use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use super::mailbox::Control;
 use crate::sync::Mutex;
+
+/// How long `close` waits for canceled work that nothing polls. The caller of `close` may own it.
+const UNPOLLED_WORK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The guard counts of a client.
 #[derive(Default)]
@@ -17,12 +22,17 @@ pub(crate) struct GuardRegistry {
     state: Mutex<RegistryState>,
     /// Notified when the last `CloseGuard` of a closing client is dropped.
     drained: Notify,
+    /// Notified when a `WorkGuard` of a closing client is dropped.
+    work_dropped: Notify,
 }
 
 #[derive(Default)]
 struct RegistryState {
     session_guards: usize,
     close_guards: usize,
+    work_guards: usize,
+    /// How many of the work guards belong to work that is being dropped.
+    stopping: usize,
     /// The channel through which the last `CloseGuard` closes the client, once `close` is called.
     closing: Option<mpsc::UnboundedSender<Control>>,
     /// The actions to run once no guard of either kind remains.
@@ -43,18 +53,64 @@ impl GuardRegistry {
         })
     }
 
+    pub(crate) fn work_guard(self: &Arc<Self>) -> WorkGuard {
+        self.state.lock().work_guards += 1;
+        WorkGuard {
+            registry: Arc::clone(self),
+            is_stopping: false,
+        }
+    }
+
     pub(crate) fn has_close_guards(&self) -> bool {
         self.state.lock().close_guards > 0
     }
 
-    /// Refuses new close guards. If any exist, stops the client and waits until they are dropped.
-    pub(crate) async fn close(&self, control: &mpsc::UnboundedSender<Control>) {
+    /// Refuses new close guards. If any guards must be waited for, stops the client and waits.
+    pub(crate) async fn close(
+        self: &Arc<Self>,
+        control: &mpsc::UnboundedSender<Control>,
+        runtime: &Handle,
+    ) {
         let drained = self.drained.notified();
-        self.state.lock().closing = Some(control.clone());
+        let for_work = {
+            let mut state = self.state.lock();
+            let is_first = state.closing.replace(control.clone()).is_none();
+            (is_first && state.work_guards > 0).then(|| {
+                state.close_guards += 1;
+                CloseGuard(Arc::clone(self))
+            })
+        };
+        if let Some(guard) = for_work {
+            // Spawned, because the client must close even if this call is canceled.
+            runtime.spawn(async move { guard.0.wait_for_work().await });
+        }
         if self.has_close_guards() {
             // This fails only if the client is already closed.
             drop(control.send(Control::Stop));
             drained.await;
+        }
+    }
+
+    /// Waits until the work that the close cancels has been dropped. The caller has a close guard.
+    async fn wait_for_work(&self) {
+        loop {
+            let dropped = self.work_dropped.notified();
+            if self.state.lock().work_guards == 0 {
+                return;
+            }
+            let is_idle = || {
+                let state = self.state.lock();
+                state.stopping == 0 && state.close_guards == 1
+            };
+            // Work that blocks a thread may be what keeps other work from being polled.
+            let was_idle = is_idle();
+            let waited = tokio::time::timeout(UNPOLLED_WORK_TIMEOUT, dropped).await;
+            if waited.is_err() && was_idle && is_idle() {
+                return tracing::warn!(
+                    "closing the session although canceled work under a lock has not been dropped; \
+                     drop or poll its future before awaiting close"
+                );
+            }
         }
     }
 
@@ -92,6 +148,36 @@ pub struct SessionGuard(Arc<GuardRegistry>);
 impl Drop for SessionGuard {
     fn drop(&mut self) {
         self.0.update(|state| state.session_guards -= 1);
+    }
+}
+
+/// A guard for work that `close` cancels. It keeps the session open until the work's destructors
+/// have run, so it must be dropped after the work.
+#[derive(Debug)]
+#[must_use = "`close` waits only until the guard is dropped"]
+pub struct WorkGuard {
+    registry: Arc<GuardRegistry>,
+    is_stopping: bool,
+}
+
+impl WorkGuard {
+    /// Records that the work is about to be dropped, so that `close` waits without a time limit.
+    pub fn on_stopping(&mut self) {
+        if !std::mem::replace(&mut self.is_stopping, true) {
+            self.registry.state.lock().stopping += 1;
+        }
+    }
+}
+
+impl Drop for WorkGuard {
+    fn drop(&mut self) {
+        let mut state = self.registry.state.lock();
+        state.work_guards -= 1;
+        state.stopping -= usize::from(self.is_stopping);
+        if state.closing.is_some() {
+            drop(state);
+            self.registry.work_dropped.notify_waiters();
+        }
     }
 }
 

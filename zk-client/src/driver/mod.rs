@@ -432,12 +432,16 @@ impl Driver {
                 self.connection = Connection::None;
                 self.handle(Input::LoginFailed(error));
             }
-            Err(ConnectError::Io(error)) => {
+            // Of the built-in transports, only TLS reads while it connects.
+            Err(ConnectError::Io(error))
+                if error.kind() == std::io::ErrorKind::UnexpectedEof
+                    && !matches!(self.connector, Connector::Custom(_)) =>
+            {
                 self.connection = Connection::None;
-                let input = Input::Disconnected(describe_chain(&error));
                 self.publisher.monitor.on_io_error(error);
-                self.handle(input);
+                self.handle(Input::TlsHandshakeClosed);
             }
+            Err(ConnectError::Io(error)) => self.on_disconnected(Err(error)),
         }
         true
     }
@@ -542,6 +546,7 @@ impl Driver {
         }
         let stall_ms = self.core.stall_ms();
         self.publisher.liveness.set_stall(stall_ms);
+        *self.publisher.liveness.commits.lock() = self.core.commits();
         self.publisher.liveness.set_deadlines(
             deadline_ms(self.core.health_deadline()),
             deadline_ms(self.core.safety_deadline()),

@@ -78,19 +78,14 @@ impl AsyncWrite for TlsTransport {
 /// Converts a TLS failure into an error with a descriptive message.
 ///
 /// The new error has kind [`PermissionDenied`](io::ErrorKind::PermissionDenied). This tells the
-/// driver that the cause is already known, so it does not add a hint. Other I/O errors are returned
+/// driver that the cause is known, and that waiting will not fix it. Other I/O errors are returned
 /// unchanged.
 fn explain_tls_error(error: io::Error) -> io::Error {
-    let reason = match error.get_ref().and_then(|error| error.downcast_ref()) {
-        Some(error) => explain(error, Side::Client),
-        // A server without TLS misreads the start of the ClientHello as an oversized frame length
-        // and disconnects.
-        None if error.kind() == io::ErrorKind::UnexpectedEof => {
-            "the server does not accept TLS on this port, is not serving requests yet, or has too \
-             many connections from this address (maxClientCnxns)"
-                .to_owned()
-        }
-        None => return error,
-    };
-    io::Error::new(io::ErrorKind::PermissionDenied, reason)
+    match error.get_ref().and_then(|error| error.downcast_ref()) {
+        Some(cause) => io::Error::new(
+            io::ErrorKind::PermissionDenied,
+            explain(cause, Side::Client),
+        ),
+        None => error,
+    }
 }

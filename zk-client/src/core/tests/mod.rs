@@ -9,6 +9,7 @@ mod connection;
 mod connection_timeout;
 mod credentials;
 mod expiry;
+mod failover;
 mod frame_limits;
 mod malformed_input;
 mod quorum;

@@ -40,7 +40,7 @@ impl Script {
     ///
     /// Returns the number of heartbeats received and the minimum time remaining until the safety
     /// deadline during that period.
-    fn serve(&mut self, ms: u64, result: ErrorCode) -> (usize, u64) {
+    pub(super) fn serve(&mut self, ms: u64, result: ErrorCode) -> (usize, u64) {
         let (mut heartbeats, mut min_safe_ms) = (0, u64::MAX);
         for _ in 0..ms / 10 {
             self.advance(10);
