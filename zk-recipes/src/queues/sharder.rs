@@ -370,7 +370,9 @@ impl<Q: Queue> QueueSharderBuilder<Q> {
     ///
     /// # Errors
     ///
-    /// Returns [`BadPath`](ErrorKind::BadPath) if one of the paths is malformed.
+    /// * [`BadPath`](ErrorKind::BadPath) if one of the paths is malformed.
+    /// * [`InvalidArgument`](ErrorKind::InvalidArgument) if the threshold, the maximum number of
+    ///   shards or the interval is zero.
     ///
     /// # Panics
     ///
@@ -386,6 +388,10 @@ impl<Q: Queue> QueueSharderBuilder<Q> {
 impl Options {
     fn start(self) -> Result<Sharder, Error> {
         let (path, lock_path) = (validate_path(&self.path)?, validate_path(&self.lock_path)?);
+        if self.threshold == 0 || self.max_queues == 0 || self.interval.is_zero() {
+            let reason = "a sharder's threshold, max_queues and interval must be positive";
+            return Err(Error::new(self.path, ErrorKind::InvalidArgument(reason)));
+        }
         let (list, error) = (Vec::new(), None);
         let (shards_tx, shards) = watch::channel(Shards { list, error });
         let sharder = Sharder {

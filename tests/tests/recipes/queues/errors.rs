@@ -177,6 +177,19 @@ async fn retried_ack_fails_if_claim_was_deleted() {
 }
 
 #[tokio::test]
+async fn sharder_rejects_limits_of_zero() {
+    let (fixture, client) = setup("work-zero").await;
+    let builder = || QueueSharder::<DistributedQueue>::builder(&client, &fixture.path);
+    for builder in [
+        builder().interval(Duration::ZERO),
+        builder().threshold(0),
+        builder().max_queues(0),
+    ] {
+        assert_kind!(builder.start().unwrap_err(), InvalidArgument(_));
+    }
+}
+
+#[tokio::test]
 async fn sharder_does_not_treat_leader_or_lock_nodes_as_shards() {
     let (fixture, client) = setup("work-own-nodes").await;
     let child = |name: &str| format!("{}/{name}", fixture.path);
