@@ -58,6 +58,7 @@ const RECIPE_LAYERS: &[&str] = &[
     "guard::hold",
     "guard::hold_task",
     "guard::hold_watcher",
+    "guard::hold_log",
     "guard::local_turn",
     "guard::revocations",
     "guard::state",

@@ -143,6 +143,12 @@ impl Guard {
         self.held.guard.watcher()
     }
 
+    /// Returns a new span with the lock's `path` and `token`. After
+    /// `let _span = guard.span().entered();`, the thread's log events carry both.
+    pub fn span(&self) -> tracing::Span {
+        self.held.guard.span()
+    }
+
     /// Returns how much longer the lock is guaranteed to be held. See the async
     /// [`safe_for`](crate::Guard::safe_for).
     pub fn safe_for(&self) -> Duration {
@@ -169,7 +175,7 @@ impl Guard {
         Err(lost.unwrap_or_else(|| {
             let error = Error::new(guard.recipe_path(), ErrorKind::MayHaveExpired);
             match safe_for {
-                Duration::ZERO => error,
+                Duration::ZERO => guard.watcher().check_safe().err().unwrap_or(error),
                 _ => error.with_hint(
                     "the deadline has not passed, but is too close for this step; check again \
                      later, and keep steps shorter than a third of the session timeout",

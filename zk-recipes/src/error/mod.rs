@@ -7,6 +7,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use zk_client::__private::ClientExt as _;
 use zk_client::{Client, ErrorCode, Outcome};
 use zk_proto::{PathError, SessionId};
 
@@ -233,9 +234,26 @@ impl Error {
             self.kind,
             ErrorKind::Lost(LossReason::SessionEnded) | ErrorKind::MayHaveExpired
         ) {
-            self.loss_detail = client.loss_reason(session);
+            self.loss_detail = client.explain_loss(session);
         }
         self
+    }
+
+    /// Returns whether this is an involuntary loss, for which the hold or the session logs a warning.
+    pub(crate) fn is_logged_loss(&self) -> bool {
+        use LossReason::{NodeDeleted, SessionEnded};
+        matches!(
+            self.kind,
+            ErrorKind::Lost(SessionEnded | NodeDeleted) | ErrorKind::MayHaveExpired
+        )
+    }
+
+    /// Reports this as a background error of a holder, without a second warning for a loss.
+    pub(crate) fn report(self, client: &Client, context: &'static str) {
+        match self.is_logged_loss() {
+            true => client.report_logged_error(context, self),
+            false => client.report_background_error(context, self),
+        }
     }
 
     /// Returns the recipe's path. For a multi-lock, the string contains the paths of all its locks.

@@ -11,6 +11,7 @@ use zk_client::{Client, Error};
 use zk_proto::{ZPath, Zxid};
 
 use super::fencing_token::FencingToken;
+use super::hold_log::{HoldLog, Subject};
 use super::hold_task::{HoldTask, LastRead, Shared};
 use super::hold_watcher::HoldWatcher;
 use super::local_turn::LocalTurn;
@@ -50,6 +51,7 @@ impl Hold {
             client: client.clone(),
             path: node.path().to_owned(),
             stat: *node.stat(),
+            log: Arc::new(HoldLog::new(client, node.session())),
             state: watch::Sender::new(LockState::Held),
             data: watch::Sender::new(last_read.data.unwrap_or_default()),
             activity: Mutex::new(None),
@@ -64,6 +66,7 @@ impl Hold {
             state: shared.state.subscribe(),
             data: shared.data.subscribe(),
             connection,
+            log: Arc::clone(&shared.log),
         };
         let hold = Self {
             shared,
@@ -94,8 +97,19 @@ impl Hold {
         self
     }
 
-    /// Reports this as a hold of `lock` in spans and metrics.
+    /// Starts logging the loss of this hold, which the application knows as `name` at `path`.
+    pub(crate) fn log_as(&self, name: &'static str, path: ZPath<'_>, id: Option<&str>) {
+        self.shared.log.start(Subject {
+            name,
+            path: path.as_str().to_owned(),
+            id: id.map(str::to_owned),
+            token: FencingToken::new(self.token()),
+        });
+    }
+
+    /// Reports this as a hold of `lock` in logs, spans and metrics.
     pub(crate) fn report_as(&self, lock: LockInfo<'_>) {
+        self.log_as("the lock", lock.path, None);
         let mut activity = self.shared.activity.lock();
         if !self.shared.state.borrow().is_final() {
             *activity = Some(lock.hold(FencingToken::new(self.token()).get()));
@@ -178,7 +192,11 @@ impl Hold {
         // Mark the lock as released first, so that no work relies on it while the delete is in
         // flight.
         self.mark_released();
-        self.node.delete(&self.watcher.connection).await
+        let deleted = self.node.delete(&self.watcher.connection).await;
+        if matches!(deleted, Err(AttemptError::NodeGone)) {
+            self.shared.log.on_lost(LossReason::NodeDeleted);
+        }
+        deleted
     }
 
     /// Sets the state to `Released`, or to `Lost` if the session has already ended.

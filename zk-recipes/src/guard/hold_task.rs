@@ -16,6 +16,7 @@ use zk_client::__private::{BoxFuture, ClientExt as _};
 use zk_client::{Client, Error, ErrorKind, EventKind, NodeData, OneshotWatch, QuorumHeartbeat};
 use zk_proto::{ErrorCode, Stat, ZPathBuf};
 
+use super::hold_log::HoldLog;
 use super::local_turn::LocalTurn;
 use super::state::{HoldEvent, LockState};
 use crate::session::{ConnectionMonitor, ConnectionState};
@@ -32,6 +33,7 @@ pub(super) struct Shared {
     pub(super) client: Client,
     pub(super) path: ZPathBuf,
     pub(super) stat: Stat,
+    pub(super) log: Arc<HoldLog>,
     pub(super) state: watch::Sender<LockState>,
     /// The node's version and data as of the last read.
     pub(super) data: watch::Sender<(i32, Bytes)>,
@@ -61,6 +63,9 @@ impl Shared {
             }
             changed
         });
+        if let LockState::Lost(loss) = next {
+            self.log.on_lost(loss);
+        }
         drop(self.local_turn.lock().take_if(|_| next.is_final()));
         if let Some(activity) = self.activity.lock().take_if(|_| next.is_final()) {
             activity.finish(if next == LockState::Released {
@@ -135,6 +140,7 @@ impl HoldTask {
     pub(crate) async fn run(mut self) {
         let session = self.shared.stat.ephemeral_owner;
         let mut pending_read: Option<ReadFuture> = self.watch.is_none().then(|| self.read_node());
+        let mut deadline_jumps = self.shared.client.deadline_jumps();
         while !self.is_finished(pending_read.is_some()) {
             let (own_watch, read) = (self.watch.as_mut(), pending_read.as_mut());
             tokio::select! {
@@ -169,6 +175,10 @@ impl HoldTask {
                     }
                     pending_read = self.is_unreadable.then(|| self.read_node_later());
                 }
+                Ok(()) = deadline_jumps.changed() => {}
+            }
+            if *self.shared.state.borrow() == LockState::Held && !self.connection.is_in_doubt() {
+                self.shared.log.on_confirmed();
             }
         }
     }

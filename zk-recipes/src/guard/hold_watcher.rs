@@ -1,10 +1,13 @@
 //! Observing the state of one held node.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use tokio::sync::watch;
 use zk_client::Client;
 use zk_proto::{SessionId, ZPathBuf, Zxid};
 
+use super::hold_log::HoldLog;
 use super::state::{HoldEvent, LockState};
 use crate::session::ConnectionMonitor;
 
@@ -20,6 +23,7 @@ pub(crate) struct HoldWatcher {
     pub(crate) state: watch::Receiver<LockState>,
     pub(crate) data: watch::Receiver<(i32, Bytes)>,
     pub(crate) connection: ConnectionMonitor,
+    pub(crate) log: Arc<HoldLog>,
 }
 
 impl HoldWatcher {

@@ -14,7 +14,8 @@ use zk_proto::{ZPath, ZPathBuf};
 use super::state::LockState;
 use crate::sync::Mutex;
 
-const WARNING_DELAY: Duration = Duration::from_secs(5);
+/// How long a lock may seem to be stuck before a warning is logged.
+pub(crate) const WARNING_DELAY: Duration = Duration::from_secs(5);
 
 /// A client and a server-side path. All views of a client agree on it, whatever their namespace.
 #[derive(Clone, Debug)]

@@ -12,6 +12,7 @@
 // | `state` | A hold's states, and when its work must stop; performs no I/O |
 // | `revocations` | Requests to release a lock |
 // | `local_turn` | Queueing the tasks of one client for a keyed lock |
+// | `hold_log` | Logging each loss once |
 // | `hold_watcher`, `hold_task`, `hold` | Observing, monitoring and owning one node |
 // | `hold_set` | Waiting for the state and the deadline of several nodes |
 // | `watcher` | `GuardWatcher` |
@@ -24,6 +25,7 @@
 // | `task`, `spawn` | Spawning the user's work |
 mod fencing_token;
 pub(crate) mod hold;
+pub(crate) mod hold_log;
 mod hold_set;
 pub(crate) mod hold_task;
 mod hold_watcher;
@@ -40,6 +42,9 @@ mod state;
 pub(crate) mod supervisor;
 pub(crate) mod task;
 mod watcher;
+
+#[doc(no_inline)]
+pub use tracing::Span;
 
 pub use self::fencing_token::FencingToken;
 pub use self::ownership::Guard;

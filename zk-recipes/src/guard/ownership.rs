@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::task::coop;
+use tracing::{Span, info_span};
 use zk_client::__private::BoxFuture;
 use zk_client::{Client, Multi};
 use zk_proto::{SessionId, ZPath};
@@ -311,6 +312,20 @@ impl Guard {
     pub fn revocations(&self) -> Changes<()> {
         let hold = self.inner.watcher.last_hold();
         revocations::revocations(hold.data.clone(), hold.state.clone())
+    }
+
+    /// Returns a new `zk_guard` span with the lock's `path` and `token`.
+    ///
+    /// [`run`](Self::run), [`spawn`](Self::spawn), [`spawn_blocking`](Self::spawn_blocking) and
+    /// `with_lock` enter such a span for you. Use this for work that runs outside them.
+    pub fn span(&self) -> Span {
+        info_span!("zk_guard", path = %self.recipe_path(), token = %self.fencing_token())
+    }
+
+    /// Like [`span`](Self::span), but without a parent, because tasks can spawn each other forever.
+    pub(super) fn task_span(&self) -> Span {
+        let (path, token) = (self.recipe_path(), self.fencing_token());
+        info_span!(parent: None, "zk_guard", %path, %token)
     }
 
     /// Returns the client that acquired the lock.

@@ -82,3 +82,13 @@ pub(crate) fn count_enclosing(filter: impl Fn(&Share) -> bool) -> usize {
     let shares = enclosing(filter);
     BTreeSet::from_iter(shares.iter().map(|(share, _)| Arc::as_ptr(&share.grant))).len()
 }
+
+/// Returns whether the caller runs directly under the same acquisition as `guard`.
+pub(super) fn is_innermost(guard: &Guard) -> bool {
+    FRAMES.with_borrow(|frames| {
+        frames.last().is_some_and(|Frame { guard: other, .. }| {
+            other.fencing_token() == guard.fencing_token()
+                && other.recipe_path() == guard.recipe_path()
+        })
+    })
+}

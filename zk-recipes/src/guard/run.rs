@@ -4,14 +4,16 @@
 //!
 //! * The clock is checked before each poll of the work and after it completes. A missed deadline is
 //!   therefore always detected, even after a process pause or a blocking call.
-//! * Closing the client does not end the session during a poll of the work, which may block.
+//! * Closing the client does not end the session while the work is being polled or dropped, either
+//!   of which may block.
 //! * The work is dropped before its supervisor, which may be what keeps the lock held.
 
 use std::pin::pin;
 use std::task::{Context, Poll, ready};
 
 use tokio::task::coop;
-use zk_client::__private::BoxFuture;
+use tracing::Span;
+use zk_client::__private::{BoxFuture, ClientExt as _, WorkGuard};
 #[cfg(doc)]
 use zk_client::Client;
 use zk_client::Outcome;
@@ -149,7 +151,9 @@ pub(crate) struct Runner {
     /// The guard that the work is nested in.
     guard: Option<Guard>,
     nesting: Nesting,
-    has_started: bool,
+    /// The span that the work runs in, from its first poll.
+    span: Option<Span>,
+    work_guards: Vec<WorkGuard>,
     /// `NotDone` until the work has been polled.
     outcome: Outcome,
 }
@@ -169,13 +173,15 @@ impl Runner {
 
     /// Without a `guard`, the caller must keep the node alive.
     pub(crate) fn with(watcher: GuardWatcher, guard: Option<Guard>, when: StopWhen) -> Self {
+        let holds = watcher.hold_set.holds().iter();
         Self {
+            work_guards: holds.map(|hold| hold.client.work_guard()).collect(),
             stopped: Box::pin(watcher.hold_set.clone().stopped(when)),
             watcher,
             when,
             guard,
             nesting: Nesting::Called,
-            has_started: false,
+            span: None,
             outcome: Outcome::NotDone,
         }
     }
@@ -197,6 +203,7 @@ impl Runner {
         };
         self.outcome = Outcome::Unknown;
         {
+            let _span = self.span.as_ref().map(Span::enter);
             let _entered = (self.guard.as_ref()).map(|it| reentrancy::enter(it, self.nesting));
             ready!(work(cx));
         }
@@ -206,11 +213,20 @@ impl Runner {
 
 impl Supervisor for Runner {
     fn poll(&mut self, cx: &mut Context<'_>, work: PollWork<'_>) -> Poll<Result<(), Error>> {
-        if !self.has_started {
+        if self.span.is_none() {
             ready!(coop::poll_proceed(cx)).made_progress();
-            self.has_started = true;
+            self.span = Some(match &self.guard {
+                Some(guard) if self.nesting == Nesting::Spawned => guard.task_span(),
+                Some(guard) if !reentrancy::is_innermost(guard) => guard.span(),
+                _ => Span::none(),
+            });
         }
         let result = ready!(self.poll_work(cx, work));
+        self.on_stopping();
         Poll::Ready(result.map_err(|stop| self.watcher.stop_error(stop, self.outcome)))
+    }
+
+    fn on_stopping(&mut self) {
+        self.work_guards.iter_mut().for_each(WorkGuard::on_stopping);
     }
 }

@@ -11,6 +11,7 @@ use zk_proto::{ZPath, ZPathBuf};
 
 use super::fencing_token::FencingToken;
 use super::hold::Hold;
+use super::hold_log::CallSite;
 use super::hold_watcher::HoldWatcher;
 use super::level::Level;
 use super::location::{Location, Registration};
@@ -41,6 +42,7 @@ pub(crate) struct Share {
     /// the client that acquired the node.
     view: Option<Arc<Lock>>,
     _registrations: Vec<Registration>,
+    _spawned_at: Option<CallSite>,
 }
 
 impl Share {
@@ -67,6 +69,7 @@ impl Share {
         let registrations = depths.map(|depth| grant.location.register(depth, Some(state.clone())));
         Arc::new(Self {
             _registrations: registrations.collect(),
+            _spawned_at: None,
             grant,
             level,
             view,
@@ -75,12 +78,13 @@ impl Share {
 
     /// Creates a share of the same node for a spawned task. The task that spawns it is not
     /// registered as a holder, because it can wait for the lock without a deadlock.
-    pub(super) fn for_task(&self, level: Arc<Level>) -> Arc<Self> {
+    pub(super) fn for_task(&self, level: Arc<Level>, spawned_at: CallSite) -> Arc<Self> {
         Arc::new(Self {
             grant: Arc::clone(&self.grant),
             level,
             view: self.view.clone(),
             _registrations: Vec::new(),
+            _spawned_at: Some(spawned_at),
         })
     }
 

@@ -47,6 +47,7 @@ impl Guard {
     /// # Panics
     ///
     /// Panics if called outside a tokio runtime.
+    #[track_caller]
     pub fn spawn<F>(&self, work: F) -> GuardTask<F::Output>
     where
         F: Future<Output: Send> + Send + 'static,
@@ -54,6 +55,7 @@ impl Guard {
         self.spawn_erased(erase(work)).typed()
     }
 
+    #[track_caller]
     fn spawn_erased(&self, work: BoxFuture<'static, AnyValue>) -> Task {
         Task::spawn(self.recipe_path(), Runner::spawned(&self.for_task()), work)
     }
@@ -97,6 +99,7 @@ impl Guard {
     /// # Panics
     ///
     /// Panics if called outside a tokio runtime.
+    #[track_caller]
     pub fn spawn_blocking<R: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> R + Send + 'static,
@@ -105,27 +108,34 @@ impl Guard {
         self.spawn_blocking_erased(work).typed()
     }
 
+    #[track_caller]
     fn spawn_blocking_erased(&self, work: Box<dyn FnOnce(&Self) -> AnyValue + Send>) -> Task {
         let task = (work, self.for_task());
+        let span = self.task_span();
         let work = move || {
             // Captures the whole tuple, which drops the work first if the task never starts.
             let task = task;
             let _entered = reentrancy::enter(&task.1, Nesting::Spawned);
-            task.0(&task.1)
+            span.in_scope(|| task.0(&task.1))
         };
         (self.watcher()).spawn_blocking(self.recipe_path(), Box::new(work))
     }
 
     /// Returns the guard that a new task keeps. It excludes what the caller excludes, even if the
     /// caller is nested more deeply than this guard.
+    #[track_caller]
     fn for_task(&self) -> Self {
+        let caller = std::panic::Location::caller();
         let shares = self.shares().iter().map(|share| {
             let related = reentrancy::enclosing(|other: &Share| {
                 other.grant.location == share.grant.location
                     && other.hold().token() == share.hold().token()
             });
             let level = deepest(related.iter().map(|(other, _)| other).chain([share]));
-            share.for_task(Arc::clone(level))
+            share.for_task(
+                Arc::clone(level),
+                share.hold().watcher().log.on_spawn(caller),
+            )
         });
         Self::from_shares(self.recipe_path(), shares.collect())
     }

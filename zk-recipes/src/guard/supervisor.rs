@@ -15,10 +15,19 @@ pub(crate) type PollWork<'a> = &'a mut dyn FnMut(&mut Context<'_>) -> Poll<()>;
 pub(crate) trait Supervisor {
     /// Polls `work` unless it must stop. Returns `Ok` only if `work` has just completed.
     fn poll(&mut self, cx: &mut Context<'_>, work: PollWork<'_>) -> Poll<Result<(), Error>>;
+
+    /// Called just before the work is dropped.
+    fn on_stopping(&mut self);
 }
 
 /// Work and its supervisor. It is `Send` if both are.
-pub(crate) struct Supervised<'a, S, F>(pub(crate) &'a mut S, pub(crate) Pin<&'a mut F>);
+pub(crate) struct Supervised<'a, S: Supervisor, F>(pub(crate) &'a mut S, pub(crate) Pin<&'a mut F>);
+
+impl<S: Supervisor, F> Drop for Supervised<'_, S, F> {
+    fn drop(&mut self) {
+        self.0.on_stopping();
+    }
+}
 
 impl<S: Supervisor, F: Future> Future for Supervised<'_, S, F> {
     type Output = Result<F::Output, Error>;

@@ -69,6 +69,18 @@ impl<T> Future for GuardTask<T> {
     }
 }
 
+struct SpawnedWork<S: Supervisor> {
+    /// Dropped first, even if the task is aborted.
+    work: BoxFuture<'static, AnyValue>,
+    supervisor: S,
+}
+
+impl<S: Supervisor> Drop for SpawnedWork<S> {
+    fn drop(&mut self) {
+        self.supervisor.on_stopping();
+    }
+}
+
 /// A [`GuardTask`] without its output type.
 #[derive(Debug)]
 pub(crate) struct Task {
@@ -89,11 +101,9 @@ impl Task {
         supervisor: impl Supervisor + Send + 'static,
         work: BoxFuture<'static, AnyValue>,
     ) -> Self {
-        let mut task = (work, supervisor);
+        let mut task = SpawnedWork { work, supervisor };
         let task = std::future::poll_fn(move |cx| {
-            // Captures the whole tuple, which drops the work first even if the task is aborted.
-            let task = &mut task;
-            poll_supervised(&mut task.1, cx, task.0.as_mut())
+            poll_supervised(&mut task.supervisor, cx, task.work.as_mut())
         });
         Self::new(path, tokio::spawn(task))
     }

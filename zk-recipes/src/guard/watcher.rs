@@ -67,7 +67,7 @@ impl GuardWatcher {
     }
 
     /// Returns the watcher for the node that stands for the whole guard.
-    pub(super) fn last_hold(&self) -> &HoldWatcher {
+    pub(crate) fn last_hold(&self) -> &HoldWatcher {
         let holds = self.hold_set.holds();
         holds.last().expect("a guard holds at least one node")
     }
@@ -110,7 +110,14 @@ impl GuardWatcher {
     pub(super) fn stop_error(&self, stop: StopReason, outcome: Outcome) -> Error {
         let kind = match stop {
             StopReason::Suspended => ErrorKind::Suspended,
-            StopReason::MayHaveExpired => ErrorKind::MayHaveExpired,
+            StopReason::MayHaveExpired => {
+                for hold in self.hold_set.holds() {
+                    if hold.client.safe_for().is_zero() && !hold.state().is_final() {
+                        hold.log.on_deadline();
+                    }
+                }
+                ErrorKind::MayHaveExpired
+            }
             StopReason::Lost(loss) => ErrorKind::Lost(loss),
         };
         self.add_loss_detail(Error::new(self.recipe_path(), kind).with_outcome(outcome))

@@ -13,7 +13,7 @@ use jiff::Timestamp;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
-use zk_client::__private::{ClientExt as _, protected};
+use zk_client::__private::protected;
 use zk_client::{Client, Outcome};
 
 use super::clock::{Clock, add, between, sub};
@@ -477,7 +477,7 @@ impl Replica {
             ),
         };
         if !is_closed {
-            self.client.report_background_error(context, error);
+            error.report(&self.client, context);
         }
     }
 

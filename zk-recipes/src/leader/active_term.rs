@@ -1,4 +1,4 @@
-//! The only place that reports gaining and losing leadership.
+//! Reporting the start and the end of a term.
 
 use std::sync::Arc;
 
@@ -66,6 +66,15 @@ impl Drop for ActiveTerm {
     fn drop(&mut self) {
         let reason = self.reason();
         self.activity.set_result(reason.label());
+        let log = &self.watcher.last_hold().log;
+        match reason {
+            TermEnd::Lost(loss) => log.on_lost(loss),
+            TermEnd::MayHaveExpired => log.on_abandoned(),
+            _ => {}
+        }
+        if log.has_logged_loss() {
+            return;
+        }
         tracing::info!(
             path = %self.candidate.queue.path,
             id = self.candidate.id,

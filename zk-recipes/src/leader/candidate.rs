@@ -206,6 +206,7 @@ impl Candidate {
         let acquired = acquisition.acquire_once(timeout).await?;
         let leader = Some(Arc::downgrade(self) as Weak<dyn Leader>);
         let path = self.queue.path();
+        let acquired = acquired.inspect(|hold| hold.log_as("leadership", path, Some(&self.id)));
         Ok(acquired.map(|hold| Guard::from_shares(path, vec![Share::new(path, hold, leader)])))
     }
 

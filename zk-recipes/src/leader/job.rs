@@ -276,6 +276,10 @@ impl Supervisor for JobRunner {
         let error = ElectionError::JobPanicked { message };
         Poll::Ready(Err(self.term.candidate.error(error)))
     }
+
+    fn on_stopping(&mut self) {
+        self.runner.on_stopping();
+    }
 }
 
 /// Returns whether the job itself failed, as opposed to being stopped.
@@ -306,6 +310,10 @@ async fn signal_job(
         () = deadline_within(client, watcher, warning) => TermEnd::MayHaveExpired,
     };
     signaled.get_or_init(|| reason);
+    if reason == TermEnd::MayHaveExpired {
+        // The cause may be gone by the time the job has stopped.
+        watcher.last_hold().log.on_abandoned();
+    }
     cancellation.cancel();
     sleep(grace_period).await;
     let error = match reason {

@@ -12,7 +12,7 @@ use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::task::coop;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use zk_client::__private::{BoxFuture, ClientExt as _};
+use zk_client::__private::BoxFuture;
 use zk_client::{Client, IntoPath};
 
 use super::LeaderState;
@@ -480,10 +480,7 @@ impl LeaderSelector {
     }
 
     fn report(&self, context: &'static str, error: Error) {
-        self.candidate
-            .queue
-            .client
-            .report_background_error(context, error);
+        error.report(&self.candidate.queue.client, context);
     }
 
     /// Makes the selector rejoin the election when its current leadership term ends.

@@ -1,14 +1,20 @@
 //! `with_lock`, which acquires a lock, runs a critical section and releases the lock.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::time::timeout;
 use zk_client::__private::BoxFuture;
 
 use crate::error::Error;
+use crate::guard::hold_log::HoldLog;
+use crate::guard::location::WARNING_DELAY;
 use crate::guard::run::Runner;
 use crate::guard::supervisor::{PollWork, Supervisor, poll_supervised};
-use crate::guard::{Guard, reentrancy};
+use crate::guard::{Guard, LockState, reentrancy};
 use crate::operation::RELEASE_WAIT;
 
 /// Runs `work` in `section`.
@@ -32,6 +38,12 @@ struct WithLock<'a, F, T> {
     /// Dropped first, because the section holds the lock.
     work: Option<Pin<Box<F>>>,
     pending: Pending<'a, T>,
+}
+
+impl<F, T> Drop for WithLock<'_, F, T> {
+    fn drop(&mut self) {
+        self.pending.section.on_stopping();
+    }
 }
 
 impl<F, T> Unpin for WithLock<'_, F, T> {}
@@ -74,7 +86,7 @@ impl<T> Pending<'_, T> {
 /// The progress of a critical section.
 pub(super) enum Section<'a> {
     Acquiring(BoxFuture<'a, Result<Guard, Error>>),
-    Running(Guard, Runner),
+    Running(Guard, Runner, LeakCheck),
     Releasing(BoxFuture<'static, ()>),
     Done,
 }
@@ -83,25 +95,31 @@ impl Supervisor for Section<'_> {
     fn poll(&mut self, cx: &mut Context<'_>, work: PollWork<'_>) -> Poll<Result<(), Error>> {
         if let Self::Acquiring(acquire) = self {
             let guard = ready!(acquire.as_mut().poll(cx))?;
-            let runner = Runner::new(&guard);
-            *self = Self::Running(guard, runner);
+            let (runner, check) = (Runner::new(&guard), LeakCheck::new(&guard));
+            *self = Self::Running(guard, runner, check);
         }
         // Moved out during the poll, so that a panic in the work releases the lock.
-        let Self::Running(guard, mut runner) = std::mem::replace(self, Self::Done) else {
+        let Self::Running(guard, mut runner, check) = std::mem::replace(self, Self::Done) else {
             panic!("`with_lock` polled after a panic");
         };
         let poll = runner.poll(cx, work);
-        *self = Self::Running(guard, runner);
+        *self = Self::Running(guard, runner, check);
         poll
+    }
+
+    fn on_stopping(&mut self) {
+        if let Self::Running(_, runner, _) = self {
+            runner.on_stopping();
+        }
     }
 }
 
 impl Section<'_> {
     fn poll_release(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if let Self::Running(guard, _) = self
+        if let Self::Running(guard, _, check) = self
             && guard.is_held()
         {
-            *self = Self::Releasing(Box::pin(release(guard.clone())));
+            *self = Self::Releasing(Box::pin(release(guard.clone(), std::mem::take(check))));
         }
         if let Self::Releasing(release) = self {
             ready!(release.as_mut().poll(cx));
@@ -111,12 +129,49 @@ impl Section<'_> {
     }
 }
 
-async fn release(guard: Guard) {
+/// Warns of the nodes that a section has acquired and that are still held well after it has ended.
+///
+/// It must be dropped after the section's guards. The delay lets an aborted task stop, and lets
+/// work that was spawned to survive a cancellation finish.
+#[derive(Default)]
+pub(super) struct LeakCheck(Vec<(Arc<HoldLog>, watch::Receiver<LockState>)>);
+
+impl LeakCheck {
+    fn new(guard: &Guard) -> Self {
+        // A node that was reentered belongs to the outer guard.
+        let acquired = guard.shares().iter().filter(|share| share.is_last());
+        let holds = acquired.map(|share| share.hold().watcher());
+        Self(
+            holds
+                .map(|hold| (Arc::clone(&hold.log), hold.state.clone()))
+                .collect(),
+        )
+    }
+}
+
+impl Drop for LeakCheck {
+    fn drop(&mut self) {
+        for (log, mut state) in self.0.drain(..) {
+            if !state.borrow().is_final()
+                && let Ok(runtime) = Handle::try_current()
+            {
+                runtime.spawn(async move {
+                    let ended = timeout(WARNING_DELAY, state.wait_for(|state| state.is_final()));
+                    if ended.await.is_err() {
+                        log.on_outlived();
+                    }
+                });
+            }
+        }
+    }
+}
+
+async fn release(guard: Guard, _check: LeakCheck) {
     if let Err(error) = guard.release().timeout(RELEASE_WAIT).await {
         let path = error.path();
         if error.is_unreachable() {
             tracing::debug!(path, %error, "releasing the lock in the background");
-        } else {
+        } else if !error.is_logged_loss() {
             tracing::warn!(path, %error, "failed to release the lock after its work ended");
         }
     }
@@ -131,7 +186,8 @@ macro_rules! scoped_locking {
             ///
             /// `work` receives a clone of the guard, so releasing that early has no effect. Use it
             /// to [spawn](crate::Guard::spawn) tasks or to run
-            /// [blocking code](crate::Guard::spawn_blocking).
+            /// [blocking code](crate::Guard::spawn_blocking). Such work keeps the lock after `work`
+            /// has returned. Five seconds later, a warning says where it was spawned.
             ///
             /// Once `work` has finished, its output is returned even if the release fails. The call
             /// waits up to a second for the release, which then continues in the background.

@@ -363,6 +363,23 @@ impl Claim {
         (Arc::new(claim), items)
     }
 
+    /// Records that the application has received one of the items.
+    pub(super) fn on_delivered(&self) {
+        self.unfinished.fetch_add(1, Ordering::Relaxed);
+        if let Some((lease, monitor)) = &self.lease {
+            monitor
+                .hold
+                .log_as("the queue claim", lease.item_path.as_path(), None);
+        }
+    }
+
+    /// Logs the loss that a failed write reveals, if any. The claim may not be watched yet.
+    pub(super) fn log_loss(&self, error: &Error) {
+        if let (Some((_, monitor)), ErrorKind::Lost(loss)) = (&self.lease, error.kind()) {
+            monitor.hold.watcher().log.on_lost(*loss);
+        }
+    }
+
     pub(super) fn log_exhausted(&self) {
         let path = self.claimer.store.item_path(&self.key);
         tracing::warn!(

@@ -140,10 +140,7 @@ impl Delivery<AnyValue> {
     pub(super) fn mark_delivered(&mut self) {
         let queue = self.receipt.claim.claimer.store.path();
         self.receipt.activity = Some(Activity::delivery(queue, self.node(), self.attempt()).into());
-        self.receipt
-            .claim
-            .unfinished
-            .fetch_add(1, Ordering::Relaxed);
+        self.receipt.claim.on_delivered();
     }
 
     /// Returns `true` if the item has already been deleted from the queue.
@@ -442,7 +439,8 @@ impl Receipt {
             permit.as_mut().await;
             if let Err(error) = ack.await {
                 let context = "background ack failed; the queue item may be redelivered";
-                store.failures.record(&store.client, context, error);
+                error.clone().report(&store.client, context);
+                store.failures.record(error);
             }
             drop(permit);
         });
@@ -521,6 +519,10 @@ impl Supervisor for ClaimRunner {
             }
         }
     }
+
+    fn on_stopping(&mut self) {
+        self.runner.iter_mut().for_each(Runner::on_stopping);
+    }
 }
 
 /// Applies `action` to the item at `index` in the claimed node.
@@ -542,7 +544,8 @@ async fn apply(
         _ => Some((&store.dead_letter_path, History::default())),
     };
     let target = target.map(|(path, history)| (path.clone(), store.encode(&item, history)));
-    claim.finish(index, target, &written).await?;
+    let finished = claim.finish(index, target, &written).await;
+    finished.inspect_err(|error| claim.log_loss(error))?;
     claim.unfinished.fetch_sub(1, Ordering::Relaxed);
     if is_exhausted || action == Action::DeadLetter {
         telemetry::count_dead_letter(store.path());

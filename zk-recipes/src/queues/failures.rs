@@ -7,9 +7,6 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use zk_client::__private::ClientExt as _;
-use zk_client::Client;
-
 use crate::error::Error;
 use crate::sync::Mutex;
 
@@ -27,9 +24,8 @@ struct State {
 }
 
 impl Failures {
-    /// Records a failure for `flush`, and reports it as a background error.
-    pub(super) fn record(&self, client: &Client, context: &'static str, error: Error) {
-        client.report_background_error(context, error.clone());
+    /// Records a failure for `flush`.
+    pub(super) fn record(&self, error: Error) {
         let mut state = self.0.lock();
         state.count += 1;
         state.latest = Some(error);

@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use zk_client::__private::BoxFuture;
+use zk_client::__private::ClientExt as _;
 use zk_client::Outcome;
 
 use super::capacity::no_room;
@@ -449,7 +450,8 @@ async fn run_background_puts(
         };
         if let Err(error) = put.await {
             let context = "failed to add queue items in the background; the items may be lost";
-            store.failures.record(&store.client, context, error);
+            store.client.report_background_error(context, error.clone());
+            store.failures.record(error);
         }
         drop(permits);
     }

@@ -11,7 +11,8 @@ pub(crate) use self::recorder::{count_moves, group_levels};
 /// Starts the task of the partition `name`.
 pub(crate) fn task(path: ZPath<'_>, name: &str, token: u64) -> Activity {
     Activity {
-        span: info_span!("zk_partition", %path, name, %token, result = Empty),
+        // The selector's span would only repeat these fields.
+        span: info_span!(parent: None, "zk_partition", %path, name, %token, result = Empty),
         timer: recorder::start(path),
         result: "dropped",
     }
