@@ -158,7 +158,7 @@ impl Curator {
     /// Same as [`connect`](Self::connect).
     pub async fn connect_with_timeout(
         &'static self,
-        addr: SocketAddr,
+        hosts: impl std::fmt::Display,
         timeout: Duration,
     ) -> CuratorClient {
         let name = format!("curator-{}", self.next_id.fetch_add(1, Ordering::Relaxed));
@@ -179,7 +179,7 @@ impl Curator {
             wakeups,
         };
         self.wait_ready().await;
-        let command = format!("connect {addr} {}", timeout.as_millis());
+        let command = format!("connect {hosts} {}", timeout.as_millis());
         client.call(&command, "connected").await;
         client
     }

@@ -111,3 +111,16 @@ async fn count_survives_lost_replies_foreign_deletes_and_expiry() {
     .await;
     assert_eq!(fill(&client, 200).await, 10);
 }
+
+#[tokio::test]
+async fn recount_that_is_lost_with_its_connection_is_repeated() {
+    let (server, proxy, client) = setup().await;
+    let other = server.client(LONG_SESSION).await;
+    for number in 0..10 {
+        create(&client, number).await.unwrap();
+        other.delete(format!("/app{}", path(number))).await.unwrap();
+    }
+    proxy.disconnect_at_request(OpCode::GET_EPHEMERALS, 1, RequestFate::Withheld);
+    assert_eq!(fill(&client, 100).await, 10);
+    assert!(proxy.accepted() > 1);
+}

@@ -8,6 +8,7 @@ mod disk_loss;
 mod fencing;
 mod liveness;
 mod local_sessions;
+mod logs;
 mod mistakes;
 mod network;
 mod paused_time;

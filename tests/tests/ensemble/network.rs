@@ -5,6 +5,7 @@ use std::time::Duration;
 use testkit::wait::with_timeout;
 use tokio::time::{Instant, sleep, timeout};
 use zk_client::Client;
+use zk_recipes::InterProcessMutex;
 use zk_server_lite::{Network, ZkEnsemble};
 
 use crate::support::{connect_to, ensemble_builder, start_ensemble, wait_for, word};
@@ -196,5 +197,30 @@ async fn paused_or_partitioned_member_can_be_removed() {
         }
         with_timeout(ensemble.remove_member(member)).await.unwrap();
         assert_eq!(ensemble.connect_string().split(',').count(), 2);
+    }
+}
+
+/// The follower tells the leader that it owns the session, which has since resumed elsewhere.
+#[tokio::test(start_paused = true)]
+async fn holder_keeps_working_after_a_frozen_follower_reads_an_old_handshake() {
+    for is_on_leader in [true, false] {
+        let (ensemble, [leader, frozen, other]) = start().await;
+        let own = if is_on_leader { leader } else { other };
+        let client = connect_to(&ensemble, own).await;
+        let mutex = InterProcessMutex::new(&client, "/lock").unwrap();
+        let work = mutex.with_lock(async |_| {
+            ensemble.pause(frozen);
+            for member in [frozen, own] {
+                client
+                    .update_hosts(ensemble.member(member).unwrap().connect_string())
+                    .unwrap();
+                sleep(MS * 200).await;
+            }
+            assert_eq!(client.health().reconnects, 1);
+            ensemble.resume(frozen);
+            sleep(client.session_timeout() * 2).await;
+            assert_eq!(client.health().reconnects, 2);
+        });
+        work.await.unwrap();
     }
 }

@@ -27,6 +27,7 @@ mod deviations;
 mod differential;
 mod disk;
 mod four_letter_words;
+mod frozen_servers;
 mod kazoo;
 mod kazoo_partitioner;
 mod local_sessions;

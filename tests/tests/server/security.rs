@@ -88,7 +88,7 @@ async fn failed_connections_are_explained_on_both_sides() {
         ),
         (
             client(server.addr(), &ours, Some(&ours)),
-            "does not accept TLS on this port",
+            "not accept TLS on this port",
             "TLS handshake on a plaintext port; connect to secureClientPort",
         ),
         (

@@ -106,7 +106,7 @@ fn tls_connection_to_plaintext_port_fails_with_hint() {
     let (_dir, file) = write_config(&certificates, "zookeeper.ssl.protocol=TLSv1.2\n");
     let file = file.to_str().unwrap();
     let output = fixture.zk(&["--client-configuration", file, "get", "/a"]);
-    output.assert_error(69, "does not accept TLS on this port");
+    output.assert_error(69, "not accept TLS on this port");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -6,7 +6,6 @@ use testkit::log::{Level, LogCapture};
 use testkit::proxy::Proxy;
 use tests::server::{Connect as _, TestServer};
 use tests::session_fixture::{subscribe_state, wait_for_change};
-use tokio::time::Instant;
 use zk_client::{Client, ErrorCode, ErrorKind, OpCode, SessionState, zpath};
 
 use super::{embedded, lose_reply, start, start_outage};
@@ -98,30 +97,6 @@ async fn metrics_report_requests_and_sessions_without_path_labels() {
     assert_eq!(value("connected"), 0.0);
 }
 
-#[tokio::test(start_paused = true)]
-async fn unreachable_hosts_are_logged_before_connection_timeout() {
-    let (log, _guard) = LogCapture::start(Level::INFO);
-    let builder = Client::builder("zk1:2181,zk2:2181").unwrap();
-    let builder = builder.connector(|host| async move {
-        Err::<tokio::io::DuplexStream, _>(std::io::Error::other(format!("{host} is off")))
-    });
-    let (client, started) = (builder.start().unwrap(), Instant::now());
-    let warnings = || log.lines_with("no server can be reached");
-    let wait_for_warning = async {
-        until("the client warns", || !warnings().is_empty()).await;
-        started.elapsed()
-    };
-    let (read, warned_after) = tokio::join!(client.exists("/"), wait_for_warning);
-    let error = read.unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::Unreachable(_)), "{error}");
-    assert!(warned_after < Duration::from_secs(1) && started.elapsed() >= Duration::from_secs(15));
-    let warnings = warnings();
-    for part in ["WARN", "zk1:2181", "zk2:2181"] {
-        assert!(warnings[0].contains(part), "{warnings:?}");
-    }
-    assert!(warnings.len() < 6, "too frequent: {warnings:?}");
-}
-
 #[tokio::test]
 async fn fs_c15_request_logs_do_not_contain_secrets() {
     let server = embedded();
@@ -156,7 +131,7 @@ async fn fs_c15_request_logs_do_not_contain_secrets() {
     for field in ["path=\"/followed\"", &session, "xid=", "zxid="] {
         assert!(created.unwrap().contains(field), "no {field}: {created:?}");
     }
-    for event in ["Suspended", "connection lost"] {
+    for event in ["session suspended", "connection lost"] {
         assert!(text.contains(event), "{text}");
     }
     for secret in ["hunter", "content", "bob"] {

@@ -521,7 +521,6 @@ fn assert_terms_logged(log: &LogCapture, id: &str, reasons: &[&str]) {
     let lines = log.lines_with(&format!("leadership path={PATH} id={id:?}"));
     assert_eq!(lines.len(), reasons.len() * 2, "{}", log.text());
     for (term, reason) in lines.chunks(2).zip(reasons) {
-        assert!(term.iter().all(|line| line.contains("INFO")), "{term:?}");
         assert!(term[0].contains("gained leadership"), "{term:?}");
         assert!(term[1].contains("lost leadership"), "{term:?}");
         assert!(term[1].ends_with(&format!("reason={reason}")), "{term:?}");
@@ -529,7 +528,7 @@ fn assert_terms_logged(log: &LogCapture, id: &str, reasons: &[&str]) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_term_is_logged_once_with_reason_and_without_warnings() {
+async fn each_term_is_logged_once_with_reason_and_warns_only_of_a_loss() {
     const LEFT: &str = "the participant left the election";
     let (log, _guard) = LogCapture::start(Level::INFO);
     let (client, _proxy) = connect(&simulated_server()).await;
@@ -579,7 +578,10 @@ async fn each_term_is_logged_once_with_reason_and_without_warnings() {
     client.close().await.unwrap();
     settle().await;
     assert_terms_logged(&log, "d", &["the client was closed"]);
-    assert_eq!(log.lines_with("WARN"), [""; 0]);
+    assert_eq!(
+        log.lines_with("WARN"),
+        log.lines_with("its node was deleted")
+    );
 }
 
 /// Counts the requests that `action` and its consequences cause.

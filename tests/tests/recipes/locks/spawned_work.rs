@@ -5,12 +5,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use futures_util::future::{FutureExt as _, join_all};
 use testkit::cancel::is_pending;
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
-use zk_client::{Client, Outcome, SessionState};
+use zk_client::{Client, CreateMode, Outcome, SessionState};
 use zk_recipes::leader::LeaderTerm;
 use zk_recipes::{DistributedQueue, Guard, InterProcessMutex, LeaderLatch, LeaderSelector};
 
@@ -103,6 +104,77 @@ async fn close_waits_for_async_work_that_blocks_its_thread() {
     task.abort();
     assert!(is_pending(std::pin::pin!(client.close())).await);
     assert_held_until_end(step, &other, &fixture.path).await;
+}
+
+/// Work that never ends, and whose destructor runs `step`.
+async fn with_destructor(started: oneshot::Sender<()>, step: impl FnOnce()) {
+    struct OnDrop<F: FnOnce()>(Option<F>);
+    impl<F: FnOnce()> Drop for OnDrop<F> {
+        fn drop(&mut self) {
+            tokio::task::block_in_place(self.0.take().unwrap());
+        }
+    }
+    let _destructor = OnDrop(Some(step));
+    started.send(()).unwrap();
+    std::future::pending().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn close_waits_for_the_destructors_of_canceled_work() {
+    let fixture = RecipeFixture::real("spawned-destructors").await;
+    let other = fixture.client().await;
+    let check = async |(kind, is_aborted): (&'static str, bool)| {
+        let (client, path) = (
+            fixture.client().await,
+            format!("{}/{kind}-{is_aborted}", fixture.path),
+        );
+        let witness = format!("{path}-session");
+        let create = client.create(format!("{witness}/alive"), "");
+        ok(create.mode(CreateMode::Ephemeral).with_parents()).await;
+        let ((mut step, destructor), (start, started)) = (blocking_step(), oneshot::channel());
+        let (work, own) = (with_destructor(start, destructor), client.clone());
+        let task = tokio::spawn(async move {
+            let mutex = InterProcessMutex::new(&own, &path)?;
+            match kind {
+                "run" => mutex.acquire().await?.run(work).await,
+                "spawn" => mutex.acquire().await?.spawn(work).await,
+                "with_lock" => mutex.with_lock(|_| work).await,
+                "selector" => {
+                    let work = std::sync::Mutex::new(Some(work.map(Ok)));
+                    let job = |_| work.lock().unwrap().take().unwrap();
+                    LeaderSelector::new(&own, &path)?.run(job).await?
+                }
+                _ => {
+                    let queue = DistributedQueue::new(&own, &path)?;
+                    queue.put("item").await?;
+                    queue.consume().next().await.unwrap()?.run(work).await
+                }
+            }
+        });
+        ok(started).await;
+        if is_aborted {
+            task.abort();
+            ok(&mut step.started).await;
+        }
+        // Longer than `close` waits for work that nothing polls.
+        let close = tokio::time::timeout(Duration::from_millis(1_200), client.close());
+        assert!(close.await.is_err(), "{kind}, aborted: {is_aborted}");
+        assert_held_until_end(step, &other, &witness).await;
+    };
+    let kinds = ["run", "with_lock", "selector", "delivery"].into_iter();
+    let cases = kinds.flat_map(|kind| [(kind, false), (kind, true)]);
+    join_all(cases.chain([("spawn", false)]).map(|case| check(case))).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn close_does_not_deadlock_on_work_that_its_caller_has_stopped_polling() {
+    let server = simulated_server();
+    let (client, _proxy) = proxied(&server, LONG_SESSION).await;
+    let guard = ok(InterProcessMutex::new(&client, "/lock").unwrap().acquire()).await;
+    let mut work = std::pin::pin!(guard.run(std::future::pending::<()>()));
+    assert!(is_pending(work.as_mut()).await);
+    ok(client.close()).await;
+    assert!(fails(work).await.is_lost());
 }
 
 #[tokio::test]
