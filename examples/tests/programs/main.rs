@@ -8,6 +8,7 @@ mod migration;
 #[cfg(unix)]
 mod service;
 mod test_your_service;
+mod watchdog;
 #[cfg(unix)]
 mod web_service;
 
