@@ -238,7 +238,7 @@ impl ClientBuilder {
     /// times its `tickTime`.
     ///
     /// A crashed process keeps its locks and leadership for this long. Choose no more than the
-    /// failover delay you can accept, and at least twice the longest pause that a holder must
+    /// failover delay you can accept, and at least four times the longest pause that a holder must
     /// survive, such as a ZooKeeper leader election.
     #[doc(alias = "sessionTimeoutMs")]
     pub fn session_timeout(mut self, timeout: Duration) -> Self {

@@ -377,8 +377,8 @@ impl Client {
     /// disconnected, it first tries to reconnect. The call takes at most three seconds, or a third
     /// of the session timeout if that is shorter. Calling `close` again returns the same result.
     ///
-    /// If the server stays silent for a second, the client closes the session through another one.
-    /// Requests that are still in flight then fail with an unknown outcome.
+    /// If the server stays silent for half of that time, the client closes the session through
+    /// another one. A request in flight gets two thirds, and then fails with an unknown outcome.
     ///
     /// The close request and that time limit wait until work under a lock has been canceled and
     /// dropped, and until blocking work has returned. See [`defer_close`](Self::defer_close). They

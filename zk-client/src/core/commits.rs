@@ -11,21 +11,26 @@ const COMMITS_PER_TIMEOUT: u64 = 10;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Commits {
-    /// The latency of the slowest recent commit, and when it stops being recent.
-    slowest: (u64, Time),
+    /// The highest latencies in the previous and the current window, of one session timeout each.
+    slowest_ms: [u64; 2],
+    window: u64,
     /// When the first heartbeat since the last commit was sent, on any connection.
     pub(super) pending_since: Option<Time>,
-    /// Whether a connection has been lost since the last commit.
-    pub(super) was_disconnected: bool,
+    /// When a connection was last lost, if that was after the last commit.
+    pub(super) disconnected_at: Option<Time>,
 }
 
 impl Commits {
     pub(super) fn on_commit(&mut self, now: Time, sent: Time, timeout_ms: u64) {
-        let latency_ms = now.0.saturating_sub(sent.0);
-        if latency_ms >= self.slowest.0 || now >= self.slowest.1 {
-            self.slowest = (latency_ms, now.plus(timeout_ms));
-        }
-        (self.pending_since, self.was_disconnected) = (None, false);
+        let window = now.0 / timeout_ms;
+        let [previous, current] =
+            match window.wrapping_sub(std::mem::replace(&mut self.window, window)) {
+                0 => self.slowest_ms,
+                1 => [self.slowest_ms[1], 0],
+                _ => [0, 0],
+            };
+        self.slowest_ms = [previous, current.max(now.0.saturating_sub(sent.0))];
+        (self.pending_since, self.disconnected_at) = (None, None);
     }
 
     /// Describes what has kept a quorum from confirming the session, if anything has.
@@ -39,7 +44,7 @@ impl Commits {
         };
         let pending_ms = self.pending_since.map(|at| now.0.saturating_sub(at.0));
         let mut facts = Vec::new();
-        if let Some((latency, needed)) = too_slow(self.slowest.0) {
+        if let Some((latency, needed)) = too_slow(self.slowest_ms[0].max(self.slowest_ms[1])) {
             facts.push(format!(
                 "commits took up to {latency:.1?}, which needs a session timeout of at least \
                  {needed}s instead of {timeout:?}"
@@ -50,9 +55,32 @@ impl Commits {
                 "a heartbeat has waited {waited:.1?} for its commit"
             ));
         }
-        if self.was_disconnected {
-            facts.push(format!("the connection was lost: {disconnect}"));
+        if let Some(at) = self.disconnected_at {
+            let age = Duration::from_millis(now.0.saturating_sub(at.0));
+            facts.push(format!(
+                "the connection was lost {age:.1?} ago: {disconnect}"
+            ));
         }
         (!facts.is_empty()).then(|| facts.join(", and "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_commit_is_reported_for_one_to_two_session_timeouts() {
+        let mut commits = Commits::default();
+        for (now, latency_ms, is_reported) in [
+            (2_000, 1_700, true),
+            (11_000, 1_600, true),
+            (20_500, 800, true),
+            (31_000, 800, false),
+        ] {
+            commits.on_commit(Time(now), Time(now - latency_ms), 10_000);
+            let reason = commits.explain(Time(now), Duration::from_secs(10), "");
+            assert_eq!(reason.is_some(), is_reported, "{now}: {reason:?}");
+        }
     }
 }

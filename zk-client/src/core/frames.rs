@@ -140,7 +140,7 @@ impl<S: ReplyTo> SessionCore<S> {
 
     /// Moves on from a server that refused the handshake only because it has no quorum.
     fn on_not_serving(&mut self, now: Time, reason: &'static str) {
-        self.on_host_responded();
+        self.on_host_responded(now);
         self.drop_connection(now, reason.into());
     }
 
@@ -190,6 +190,7 @@ impl<S: ReplyTo> SessionCore<S> {
                 self.size_probe.take_if(|probe| probe.is_in_flight);
                 if let Some(sent) = self.keepalive.oldest_ping().filter(|_| self.is_writable()) {
                     self.evidence.on_reply(now, sent);
+                    self.latency.on_response(now, sent);
                 }
                 if self.keepalive.on_ping_reply() {
                     self.rotation.on_success();
@@ -337,6 +338,7 @@ impl<S: ReplyTo> SessionCore<S> {
             ErrorCode::SESSION_EXPIRED | ErrorCode::SESSION_MOVED
         ) {
             self.keepalive.record_renewal(sent.sent_at);
+            self.latency.on_response(now, sent.sent_at);
             // An early rejection does not prove that the session was renewed, because the server
             // runs the eager ACL check before it renews the session.
             if self.is_writable() && !EARLY_REJECTIONS.contains(&header.err) {

@@ -47,8 +47,6 @@ pub(crate) struct Keepalive {
     timeout_ms: u64,
     last_recv: Time,
     last_send: Time,
-    /// How long the latest reply took.
-    latency_ms: u64,
     renewal: Option<Renewal>,
     /// Whether the server is read-only, which means that it is partitioned from the quorum. Replies
     /// from a read-only server do not renew the session, because the quorum may still expire the
@@ -64,7 +62,6 @@ impl Keepalive {
             timeout_ms: timeout_ms.max(1),
             last_recv: Time::default(),
             last_send: Time::default(),
-            latency_ms: 0,
             renewal: None,
             read_only: false,
             pings: VecDeque::new(),
@@ -117,7 +114,6 @@ impl Keepalive {
 
     /// Records that the request sent at `sent_at` renewed the session.
     pub(crate) fn record_renewal(&mut self, sent_at: Time) {
-        self.latency_ms = self.last_recv.0.saturating_sub(sent_at.0);
         if !self.read_only
             && self
                 .renewal
@@ -137,10 +133,6 @@ impl Keepalive {
 
     pub(crate) fn last_recv(&self) -> Time {
         self.last_recv
-    }
-
-    pub(crate) fn latency_ms(&self) -> u64 {
-        self.latency_ms
     }
 
     pub(crate) fn pings_in_flight(&self) -> usize {

@@ -102,6 +102,7 @@ pub(crate) use event::{
     Input, Output, ReplyTo, ServerReply, SessionEvent, Submission, Time, WatchKind, Watcher,
     WatcherId,
 };
+use failover::Latency;
 pub(crate) use frame_limits::check_credentials;
 use handshake::{Attached, Session};
 use inflight::InFlight;
@@ -183,9 +184,13 @@ impl Phase {
 #[derive(Clone, Copy, Debug)]
 struct Closing {
     started: Time,
-    deadline: Time,
-    /// How long one server may stay silent.
-    failover_ms: u64,
+    timeout_ms: u64,
+}
+
+impl Closing {
+    fn deadline(self) -> Time {
+        self.started.plus(self.timeout_ms)
+    }
 }
 
 /// Tracks when to probe for a read-write server next.
@@ -218,8 +223,7 @@ pub(crate) struct SessionCore<S> {
     commits: Commits,
     outage: Outage,
     attempt_started: Time,
-    /// How long the last successful connection attempt took.
-    handshake_ms: u64,
+    latency: Latency,
     /// The number of connection attempts in a row that have timed out.
     connect_timeouts: u32,
     rotation: HostRotation,
@@ -281,7 +285,7 @@ impl<S: ReplyTo> SessionCore<S> {
             commits: Commits::default(),
             outage: Outage::new(now),
             attempt_started: now,
-            handshake_ms: 0,
+            latency: Latency::default(),
             connect_timeouts: 0,
             rotation: HostRotation::new(hosts.len(), config.jitter_ms, config.seed),
             attempts: ConnectAttempts::new(hosts),
@@ -332,7 +336,7 @@ impl<S: ReplyTo> SessionCore<S> {
             Input::LoginFailed(error) => self.on_login_failed(now, error),
             Input::Received(bytes) => self.on_received(now, bytes),
             Input::Disconnected(reason) => {
-                self.on_host_responded();
+                self.on_host_responded(now);
                 let reason = match self.disconnect_hint() {
                     Some(hint) => format!("{reason}; {hint}"),
                     None => reason,
@@ -340,7 +344,7 @@ impl<S: ReplyTo> SessionCore<S> {
                 self.on_disconnected(now, reason.into());
             }
             Input::TlsHandshakeClosed => {
-                self.on_host_responded();
+                self.on_host_responded(now);
                 let reason = self.tls_close_reason();
                 self.on_disconnected(now, reason.into());
             }
@@ -348,7 +352,7 @@ impl<S: ReplyTo> SessionCore<S> {
                 if !matches!(self.phase, Phase::Connected { .. }) {
                     self.warn_of_rejection(now, &reason);
                 }
-                self.on_host_responded();
+                self.on_host_responded(now);
                 self.on_disconnected(now, reason.into());
             }
             Input::Probed { host, writable } => self.on_probe_result(now, host, writable),
@@ -404,7 +408,7 @@ impl<S: ReplyTo> SessionCore<S> {
         };
         let others = [
             self.session_expiry(),
-            self.closing.map(|closing| closing.deadline),
+            self.closing.map(Closing::deadline),
             self.connection_deadline(),
             self.outage_warning_at(),
         ];
@@ -481,7 +485,14 @@ impl<S: ReplyTo> SessionCore<S> {
 
     /// Handles every deadline that has passed, starting with the most severe.
     fn check_deadlines(&mut self, now: Time) {
-        if self.closing.is_some_and(|closing| now >= closing.deadline) {
+        if self
+            .closing
+            .is_some_and(|closing| now >= closing.deadline())
+        {
+            if let Phase::Connected { host, .. } = self.phase {
+                self.attempts
+                    .on_failure(host, "no reply to the close request".into());
+            }
             tracing::warn!(
                 session_id = %self.session_id(),
                 reason = %self.attempts.summary(),
@@ -502,7 +513,9 @@ impl<S: ReplyTo> SessionCore<S> {
             self.warn_of_outage(now, "retrying");
         }
         if self.close_failover_at().is_some_and(|at| now >= at) {
-            self.time_out(now, "timed out waiting for the reply to the close request");
+            let (session_id, server) = (self.session_id(), self.attempts.last_server());
+            tracing::info!(%session_id, %server, "the server is silent; reconnecting to close");
+            self.time_out(now, "no reply to the close request");
         }
         if self.failover_at().is_some_and(|at| now >= at) {
             self.time_out(now, "timed out waiting for a quorum heartbeat");
@@ -567,12 +580,13 @@ impl<S: ReplyTo> SessionCore<S> {
     }
 
     fn connect(&mut self, now: Time) {
-        let (host, timeout_ms) = self.next_attempt(now);
+        self.attempt_started = now;
+        let host = self.next_host(now);
+        let timeout_ms = self.attempt_timeout_ms(host);
         self.phase = Phase::Connecting {
             host,
             deadline: now.plus(timeout_ms),
         };
-        self.attempt_started = now;
         self.attempts.on_start(host);
         self.outputs.push_back(Output::Connect { host, timeout_ms });
     }
@@ -591,6 +605,9 @@ impl<S: ReplyTo> SessionCore<S> {
             self.config.timeout_ms,
             self.config.allow_read_only,
         );
+        // The network may have become slower than the attempt's timeout assumed.
+        self.latency.open_ms = now.0.saturating_sub(self.attempt_started.0);
+        let deadline = deadline.max(self.attempt_started.plus(self.attempt_timeout_ms(host)));
         self.phase = Phase::Handshaking { host, deadline };
         self.keepalive.on_ping_sent(now);
     }
@@ -601,8 +618,8 @@ impl<S: ReplyTo> SessionCore<S> {
     /// (client-protocol, 15.4).
     fn on_attached(&mut self, now: Time, attached: Attached) {
         self.window = Window::default();
-        self.handshake_ms = now.0.saturating_sub(self.attempt_started.0);
-        self.on_host_responded();
+        self.latency.handshake_ms = now.0.saturating_sub(self.attempt_started.0);
+        self.on_host_responded(now);
         let Attached {
             session,
             timeout_ms,

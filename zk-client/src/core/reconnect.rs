@@ -67,7 +67,7 @@ impl HostRotation {
     }
 
     pub(crate) fn is_silent(&self, host: usize) -> bool {
-        self.silent_at[host].is_some()
+        self.silent_at.get(host).is_some_and(Option::is_some)
     }
 
     /// Returns the host that timed out last, if that was after `since`.

@@ -22,8 +22,6 @@ use crate::session::SessionState;
 
 /// How long to wait for the session to close after the last client handle is dropped.
 pub(super) const CLOSE_ON_DROP_TIMEOUT_MS: u64 = 1_000;
-/// How long a closing client waits for one silent server, or half of its timeout if that is less.
-const CLOSE_FAILOVER_MS: u64 = 1_000;
 
 impl<S: ReplyTo> SessionCore<S> {
     /// Closes the session with a short timeout after the last handle is dropped.
@@ -44,8 +42,7 @@ impl<S: ReplyTo> SessionCore<S> {
         }
         self.closing = Some(Closing {
             started: now,
-            deadline: now.plus(timeout_ms),
-            failover_ms: CLOSE_FAILOVER_MS.min(timeout_ms.div_ceil(2)),
+            timeout_ms,
         });
         let failover_at = now.plus(self.max_wait_ms(now));
         // Publish `Closed` first. Ephemeral nodes disappear as soon as a server receives the close
@@ -98,11 +95,11 @@ impl<S: ReplyTo> SessionCore<S> {
         self.size_probe.take_if(|_| was_connected);
         let sent = self.requests.take_sent();
         self.ephemerals.on_connection_lost(&sent);
-        self.commits.was_disconnected |= was_connected;
         let writes_lost = has_writes(&sent);
         self.outputs.push_back(Output::Disconnect { writes_lost });
         if was_connected && let Some(session) = &self.session {
             let session = session.id;
+            self.commits.disconnected_at = Some(now);
             self.set_state(SessionState::Suspended { session });
         }
         // A closing client accepts no retry.

@@ -5,6 +5,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::thread::{self, ThreadId};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
@@ -30,13 +31,20 @@ pub(crate) struct GuardRegistry {
 struct RegistryState {
     session_guards: usize,
     close_guards: usize,
-    work_guards: usize,
-    /// How many of the work guards belong to work that is being dropped.
-    stopping: usize,
+    /// The work guards whose work has not begun to stop.
+    running: usize,
+    /// For each of the others, the thread that is dropping its work.
+    stopping: Vec<ThreadId>,
     /// The channel through which the last `CloseGuard` closes the client, once `close` is called.
     closing: Option<mpsc::UnboundedSender<Control>>,
     /// The actions to run once no guard of either kind remains.
     deferred: Vec<Box<dyn FnOnce() + Send>>,
+}
+
+impl RegistryState {
+    fn has_work(&self) -> bool {
+        self.running + self.stopping.len() > 0
+    }
 }
 
 impl GuardRegistry {
@@ -54,10 +62,10 @@ impl GuardRegistry {
     }
 
     pub(crate) fn work_guard(self: &Arc<Self>) -> WorkGuard {
-        self.state.lock().work_guards += 1;
+        self.state.lock().running += 1;
         WorkGuard {
             registry: Arc::clone(self),
-            is_stopping: false,
+            stopping_on: None,
         }
     }
 
@@ -74,12 +82,15 @@ impl GuardRegistry {
         let drained = self.drained.notified();
         let for_work = {
             let mut state = self.state.lock();
+            // A destructor that calls `close` must not wait for itself.
+            state.stopping.retain(|it| *it != thread::current().id());
             let is_first = state.closing.replace(control.clone()).is_none();
-            (is_first && state.work_guards > 0).then(|| {
+            (is_first && state.has_work()).then(|| {
                 state.close_guards += 1;
                 CloseGuard(Arc::clone(self))
             })
         };
+        self.work_dropped.notify_waiters();
         if let Some(guard) = for_work {
             // Spawned, because the client must close even if this call is canceled.
             runtime.spawn(async move { guard.0.wait_for_work().await });
@@ -95,12 +106,12 @@ impl GuardRegistry {
     async fn wait_for_work(&self) {
         loop {
             let dropped = self.work_dropped.notified();
-            if self.state.lock().work_guards == 0 {
+            if !self.state.lock().has_work() {
                 return;
             }
             let is_idle = || {
                 let state = self.state.lock();
-                state.stopping == 0 && state.close_guards == 1
+                state.stopping.is_empty() && state.close_guards == 1
             };
             // Work that blocks a thread may be what keeps other work from being polled.
             let was_idle = is_idle();
@@ -157,14 +168,19 @@ impl Drop for SessionGuard {
 #[must_use = "`close` waits only until the guard is dropped"]
 pub struct WorkGuard {
     registry: Arc<GuardRegistry>,
-    is_stopping: bool,
+    stopping_on: Option<ThreadId>,
 }
 
 impl WorkGuard {
-    /// Records that the work is about to be dropped, so that `close` waits without a time limit.
+    /// Records that the work is about to be dropped on this thread. `close` waits for that without
+    /// a time limit.
     pub fn on_stopping(&mut self) {
-        if !std::mem::replace(&mut self.is_stopping, true) {
-            self.registry.state.lock().stopping += 1;
+        if self.stopping_on.is_none() {
+            let mut state = self.registry.state.lock();
+            state.running -= 1;
+            state
+                .stopping
+                .push(*self.stopping_on.insert(thread::current().id()));
         }
     }
 }
@@ -172,8 +188,14 @@ impl WorkGuard {
 impl Drop for WorkGuard {
     fn drop(&mut self) {
         let mut state = self.registry.state.lock();
-        state.work_guards -= 1;
-        state.stopping -= usize::from(self.is_stopping);
+        state.running -= usize::from(self.stopping_on.is_none());
+        if let Some(index) = state
+            .stopping
+            .iter()
+            .position(|it| Some(*it) == self.stopping_on)
+        {
+            state.stopping.swap_remove(index);
+        }
         if state.closing.is_some() {
             drop(state);
             self.registry.work_dropped.notify_waiters();

@@ -139,10 +139,49 @@ fn slow_handshakes_need_one_attempt() {
 }
 
 #[test]
+fn last_round_allows_for_a_network_that_has_become_slow() {
+    for (seed, handshake_ms) in (0..100).zip([400, 800, 1_600].into_iter().cycle()) {
+        let mut script = Script::connected(Config { seed, ..config(3) });
+        script.input(Input::Holding(true));
+        let elected = script.core.session_expiry().unwrap().0 - handshake_ms - T / 30;
+        script.disconnect();
+        let has_resumed = script.reconnect(|_, now, age| match now < elected {
+            _ if age < handshake_ms => Server::Silent,
+            true => Server::Refuses,
+            false => Server::Accepts,
+        });
+        assert!(has_resumed, "seed {seed}");
+    }
+}
+
+#[test]
+fn timeout_of_a_holders_short_attempt_does_not_shorten_later_ones() {
+    let mut script = Script::connected(config(2));
+    script.input(Input::Holding(true));
+    script.serve(T / 2, ErrorCode::OK);
+    script.disconnect();
+    // One host is dead, and connecting to the other takes a fifth of the session timeout.
+    let dead = script.advance_until_connect();
+    while script.advance_until_connect() == dead
+        || script.now < script.core.attempt_started.0 + T / 5
+    {
+        match script.host() == dead {
+            true => script.disconnect(),
+            false => script.advance(10),
+        }
+    }
+    assert_eq!(script.core.session_id(), SESSION);
+}
+
+#[test]
 fn close_reaches_a_healthy_server_past_a_frozen_minority() {
     for seed in 0..100 {
         let is_dropped = seed % 2 == 0;
         let mut script = Script::connected(Config { seed, ..config(5) });
+        // One slow reply does not excuse a server's silence.
+        script.submit(OpCode::SET_DATA, "/a", None);
+        script.advance(1_600);
+        script.receive(&reply(1, 9, ErrorCode::OK));
         if seed % 3 == 0 {
             script.disconnect();
             script.advance_until_connect();
@@ -166,14 +205,15 @@ fn close_reaches_a_healthy_server_past_a_frozen_minority() {
 }
 
 #[test]
-fn close_stays_with_a_server_that_is_known_to_be_slow() {
+fn close_waits_for_a_write_on_a_slow_server() {
     let mut script = Script::connected(config(3));
-    script.submit(OpCode::SET_DATA, "/a", None);
-    script.advance(1_400);
-    script.receive(&reply(1, 9, ErrorCode::OK));
+    let write = script.submit(OpCode::SET_DATA, "/a", None);
     script.input(Input::Close);
-    script.advance(2_500);
+    script.advance(1_900);
+    script.receive(&reply(1, 9, ErrorCode::OK));
+    script.advance(1_000);
     script.receive(&reply(2, 10, ErrorCode::OK));
+    assert!(script.result(write).unwrap().is_ok());
     assert!(matches!(
         script.log.last(),
         Some(Output::Terminated { confirmed: true })
