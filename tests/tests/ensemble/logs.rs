@@ -24,6 +24,7 @@ const SUSPENDED: &str = "INFO session suspended session_id=0x* server=member-* r
 const RESUMED: &str = "INFO session resumed session_id=0x* server=member-*";
 const EXPIRED: &str = "WARN session lost session_id=0x* server=member-* reason=*no longer recog*";
 const CLOSING: &str = "INFO closing the client session_id=*";
+const SILENT: &str = "INFO the server is silent; reconnecting to close * server=member-*";
 const GAINED: &str = "INFO gained leadership path=/leader id=\"a\" token=*";
 const LEFT: &str = "INFO lost leadership path=/leader * reason=the participant left the election";
 
@@ -44,8 +45,8 @@ const TABLE: &[Row] = table! {
     clean_shutdown => [GAINED, LEFT, CLOSING],
     ensemble_election => [GAINED, SUSPENDED, RESUMED],
     frozen_follower => [GAINED, SUSPENDED, RESUMED],
-    close_on_frozen_follower => [CLOSING],
-    close_in_outage => [CLOSING, "WARN no server confirmed the close*reason=member-*"],
+    close_on_frozen_follower => [CLOSING, SILENT],
+    close_in_outage => [CLOSING, SILENT, "WARN no server confirmed the close*reason=member-*"],
     session_expiry => [
         GAINED,
         SUSPENDED,
@@ -69,11 +70,16 @@ const TABLE: &[Row] = table! {
     ],
     partition_of_lock_holder => [
         SUSPENDED,
-        "WARN may have lost the lock; stopping its work path=/lock token=* server=member-* \
-         reason=no quorum confirmed the session in time: *the connection was lost: timed out*",
+        "WARN may have lost the lock path=/lock token=* server=member-* \
+         reason=no quorum confirmed the session in time: *the connection was lost * ago: timed out*",
         "WARN no connection to any server for 3.3s; retrying *: timed out connecting*",
         "WARN session lost * reason=no server responded within the session timeout: *",
         "INFO lost the lock path=/lock *",
+    ],
+    partition_of_idle_latch => [
+        GAINED,
+        SUSPENDED,
+        "WARN may have lost leadership path=/leader * reason=no quorum confirmed the session*",
     ],
     quorum_lost_for_ten_minutes => [
         SUSPENDED,
@@ -105,7 +111,7 @@ const TABLE: &[Row] = table! {
     commits_as_slow_as_the_advice_allows => [GAINED],
     slow_commits_then_deleted_node => [
         GAINED,
-        "WARN may have lost leadership; stopping its work path=/leader *commits took up to 1.6s*",
+        "WARN may have lost leadership path=/leader *commits took up to 1.6s*",
         "INFO the session is confirmed again, and has kept leadership path=/leader *",
         "WARN lost leadership path=/leader * reason=its node was deleted",
     ],
@@ -316,6 +322,16 @@ impl Scene {
         let (run, task) = tokio::join!(guard.run(pending::<()>()), guard.spawn(pending::<()>()));
         assert!(run.unwrap_err().is_in_doubt() && task.unwrap_err().is_in_doubt());
         guard.lost().await;
+    }
+
+    async fn partition_of_idle_latch(&mut self) {
+        let latch = LeaderLatch::builder(&self.client, "/leader")
+            .id("a")
+            .start();
+        self.kept.push(Box::new(latch.unwrap()));
+        sleep(SESSION).await;
+        self.network.disconnect();
+        sleep(self.client.safe_for()).await;
     }
 
     async fn quorum_lost_for_ten_minutes(&mut self) {

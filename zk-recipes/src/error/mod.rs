@@ -245,7 +245,9 @@ impl Error {
         matches!(
             self.kind,
             ErrorKind::Lost(SessionEnded | NodeDeleted) | ErrorKind::MayHaveExpired
-        )
+        ) || self
+            .client_error()
+            .is_some_and(|it| matches!(it.kind(), zk_client::ErrorKind::SessionExpired))
     }
 
     /// Reports this as a background error of a holder, without a second warning for a loss.

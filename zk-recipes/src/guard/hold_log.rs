@@ -80,7 +80,7 @@ impl HoldLog {
         *self.reported.lock() == Reported::Lost
     }
 
-    /// Logs that work has stopped at the safety deadline. The hold may still recover.
+    /// Logs that the safety deadline has passed. The hold may still recover.
     pub(crate) fn on_deadline(&self) {
         self.log(Reported::MayBeLost, &self.explain(UNCONFIRMED));
     }
@@ -131,7 +131,7 @@ impl HoldLog {
         drop(reported);
         let message = match event {
             Reported::Lost => format!("lost {name}"),
-            _ => format!("may have lost {name}; stopping its work"),
+            _ => format!("may have lost {name}"),
         };
         let session_id = self.session;
         let server = self.client.last_server().map(tracing::field::display);

@@ -142,6 +142,7 @@ impl HoldTask {
         let mut pending_read: Option<ReadFuture> = self.watch.is_none().then(|| self.read_node());
         let mut deadline_jumps = self.shared.client.deadline_jumps();
         while !self.is_finished(pending_read.is_some()) {
+            let deadline = self.check_deadline().map(tokio::time::sleep);
             let (own_watch, read) = (self.watch.as_mut(), pending_read.as_mut());
             tokio::select! {
                 biased;
@@ -176,11 +177,28 @@ impl HoldTask {
                     pending_read = self.is_unreadable.then(|| self.read_node_later());
                 }
                 Ok(()) = deadline_jumps.changed() => {}
-            }
-            if *self.shared.state.borrow() == LockState::Held && !self.connection.is_in_doubt() {
-                self.shared.log.on_confirmed();
+                Some(()) = OptionFuture::from(deadline) => {}
             }
         }
+    }
+
+    /// Logs that the safety deadline has passed or recovered, and returns the time until it passes.
+    ///
+    /// Not every holder runs its work through the guard. Some only check the state.
+    fn check_deadline(&self) -> Option<Duration> {
+        let (safe_for, shared) = (self.shared.client.safe_for(), &self.shared);
+        let connection = HoldEvent::Connection(self.connection.state());
+        let state = shared
+            .state
+            .borrow()
+            .transition(shared.stat.ephemeral_owner, connection);
+        match state {
+            LockState::Lost(_) | LockState::Released => return None,
+            _ if safe_for.is_zero() => shared.log.on_deadline(),
+            LockState::Held => shared.log.on_confirmed(),
+            LockState::Suspended => {}
+        }
+        (!safe_for.is_zero()).then_some(safe_for)
     }
 
     /// Returns whether the task can exit. After a release, the task keeps running until the node is

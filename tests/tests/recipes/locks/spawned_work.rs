@@ -166,6 +166,18 @@ async fn close_waits_for_the_destructors_of_canceled_work() {
     join_all(cases.chain([("spawn", false)]).map(|case| check(case))).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn destructor_of_canceled_work_can_close_the_client() {
+    let (fixture, client, _) = setup("close-in-destructor").await;
+    let guard = ok(fixture.mutex(&client).acquire()).await;
+    let ((start, started), own) = (oneshot::channel(), client.clone());
+    let close = move || tokio::runtime::Handle::current().block_on(ok(own.close()));
+    let task = guard.spawn(with_destructor(start, close));
+    ok(started).await;
+    ok(client.close()).await;
+    assert!(fails(task).await.is_lost());
+}
+
 #[tokio::test(start_paused = true)]
 async fn close_does_not_deadlock_on_work_that_its_caller_has_stopped_polling() {
     let server = simulated_server();
