@@ -37,7 +37,7 @@ struct Settings {
     /// Session timeout, in seconds
     ///
     /// The timeout should not exceed the failover delay that you can tolerate. It should also be at
-    /// least twice as long as any pause that the leader must survive, such as a network stall or a
+    /// least four times any pause that the leader must work through, such as a network stall or a
     /// ZooKeeper election. Servers clamp the timeout to between 2 and 20 ticks (4 to 40 seconds if
     /// `tickTime` is 2000).
     #[arg(long, env = "SESSION_TIMEOUT", value_name = "SECONDS", default_value_t = 15, value_parser = clap::value_parser!(u64).range(1..=3600))]
