@@ -71,7 +71,7 @@ const TABLE: &[Row] = table! {
     partition_of_lock_holder => [
         SUSPENDED,
         "WARN may have lost the lock path=/lock token=* server=member-* \
-         reason=no quorum confirmed the session in time: *the connection was lost * ago: timed out*",
+         reason=no quorum confirmed the session in time: *connection was lost * ago: timed out*",
         "WARN no connection to any server for 3.3s; retrying *: timed out connecting*",
         "WARN session lost * reason=no server responded within the session timeout: *",
         "INFO lost the lock path=/lock *",
@@ -112,7 +112,7 @@ const TABLE: &[Row] = table! {
     slow_commits_then_deleted_node => [
         GAINED,
         "WARN may have lost leadership path=/leader *commits took up to 1.6s*",
-        "INFO the session is confirmed again, and has kept leadership path=/leader *",
+        "INFO the session has recovered and kept leadership path=/leader *",
         "WARN lost leadership path=/leader * reason=its node was deleted",
     ],
     work_logs => [

@@ -239,7 +239,7 @@ impl Error {
         self
     }
 
-    /// Returns whether this is an involuntary loss, for which the hold or the session logs a warning.
+    /// Returns whether this is an involuntary loss, which the hold or the session has logged.
     pub(crate) fn is_logged_loss(&self) -> bool {
         use LossReason::{NodeDeleted, SessionEnded};
         matches!(

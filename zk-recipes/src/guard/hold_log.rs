@@ -102,7 +102,7 @@ impl HoldLog {
                 id,
                 token,
             } = subject;
-            tracing::info!(%path, id, %token, "the session is confirmed again, and has kept {name}");
+            tracing::info!(%path, id, %token, "the session has recovered and kept {name}");
         }
     }
 

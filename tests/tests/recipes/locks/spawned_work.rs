@@ -163,7 +163,7 @@ async fn close_waits_for_the_destructors_of_canceled_work() {
     };
     let kinds = ["run", "with_lock", "selector", "delivery"].into_iter();
     let cases = kinds.flat_map(|kind| [(kind, false), (kind, true)]);
-    join_all(cases.chain([("spawn", false)]).map(|case| check(case))).await;
+    join_all(cases.chain([("spawn", false)]).map(check)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
