@@ -167,3 +167,12 @@ async fn credentials_are_resent_on_every_connection_and_hidden_in_debug_output()
     assert_eq!(other.state(), SessionState::AuthFailed);
     assert!(other.get_data("/").await.is_err());
 }
+
+#[tokio::test]
+async fn read_that_is_pipelined_between_a_write_and_the_close_succeeds() {
+    let fixture = SessionFixture::start(LONG_SESSION).await;
+    let client = &fixture.client;
+    let (write, read) = (client.create("/last", "x"), client.get_data("/last"));
+    let (_, node, ()) = tokio::try_join!(write, read, client.close()).unwrap();
+    assert_eq!(node.data, "x");
+}

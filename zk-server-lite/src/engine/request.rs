@@ -167,11 +167,18 @@ impl Engine {
             (_, mode) if state.queue.is_empty() => {
                 replica.handle_read(conn, frame, mode.prep(), at.now, at.now)
             }
-            _ => {
+            (_, mode) => {
+                let was_alive = mode
+                    .prep()
+                    .is_some_and(|prep| prep.tracker.is_alive(session));
                 let reserved = self.estimate_read_reply_len(conn, header, &mut reader);
                 if let Some(state) = self.replica.clients.conns.get_mut(&conn) {
                     // Copy the frame, so that it does not pin a much larger receive buffer.
-                    let item = QueueItem::Read(Bytes::copy_from_slice(frame), at.now);
+                    let item = QueueItem::Read {
+                        frame: Bytes::copy_from_slice(frame),
+                        received: at.now,
+                        was_alive,
+                    };
                     state.queue.push_back(item, reserved);
                 }
             }

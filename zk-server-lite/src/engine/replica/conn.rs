@@ -79,9 +79,13 @@ pub(crate) enum SessionScope {
 pub(crate) enum QueueItem {
     /// A write, which completes when the transaction with this zxid is applied.
     Write(Zxid),
-    /// A read request that is waiting for earlier requests to complete. Holds the request frame and
-    /// the time at which it was received.
-    Read(Bytes, Time),
+    /// A read request that is waiting for earlier requests to complete.
+    Read {
+        frame: Bytes,
+        received: Time,
+        /// Whether the session was known to be alive when the request was received.
+        was_alive: bool,
+    },
     /// A precomputed reply that will be sent once all earlier requests have completed.
     Reply(ImmediateReply),
     /// A partly processed `setWatches` request. It is always at the front of the queue.
@@ -147,7 +151,7 @@ impl QueueItem {
 
     fn bytes(&self) -> usize {
         match self {
-            Self::Read(frame, _) => frame.len(),
+            Self::Read { frame, .. } => frame.len(),
             Self::SetWatches(set_watches) => set_watches.bytes(),
             Self::Leader(request) => request.kind.bytes(),
             Self::Write(_) | Self::Reply(_) => 0,
@@ -252,7 +256,7 @@ impl RequestQueue {
     pub(crate) fn has_ready_request(&self) -> bool {
         matches!(
             self.front(),
-            Some(QueueItem::Read(..) | QueueItem::Reply(_))
+            Some(QueueItem::Read { .. } | QueueItem::Reply(_))
         )
     }
 

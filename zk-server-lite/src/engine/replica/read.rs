@@ -35,7 +35,13 @@ impl Replica {
             .and_then(RequestQueue::pop_front);
         self.work.add(next.is_some().into(), 0);
         match next {
-            Some(QueueItem::Read(frame, received)) => {
+            Some(QueueItem::Read {
+                frame,
+                received,
+                was_alive,
+            }) => {
+                // As in Apache ZooKeeper, a closeSession that arrived later does not fail the read.
+                let prep = prep.filter(|_| !was_alive);
                 self.handle_read(conn, &frame, prep, received, now)
             }
             Some(QueueItem::Reply(reply)) => self.send_immediate_reply(conn, reply),
