@@ -378,8 +378,12 @@ impl<S: ReplyTo> SessionCore<S> {
                     );
                     return Err("the server refused to restore the session's watches");
                 }
-                // `NoWatcher` is harmless. The watch may have fired just before its removal.
-                if rejected && header.err != ErrorCode::NO_WATCHER {
+                // The watch may have fired just before its removal, or ended with the session.
+                let is_gone = matches!(
+                    header.err,
+                    ErrorCode::NO_WATCHER | ErrorCode::SESSION_EXPIRED
+                );
+                if rejected && !is_gone {
                     tracing::warn!(
                         op = %sent.op,
                         error = %header.err,
