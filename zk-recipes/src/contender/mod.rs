@@ -205,6 +205,8 @@ impl WaitQueue {
         last_read: LastRead,
         connection: ConnectionMonitor,
     ) -> Hold {
+        // Without timers, panic here. A panic in the task would look like a lost lock.
+        drop(tokio::time::sleep(std::time::Duration::ZERO));
         let (hold, task) = Hold::new(&self.client, node, last_read, connection);
         tokio::spawn(task.run());
         hold.with_user_client(&self.user_client)

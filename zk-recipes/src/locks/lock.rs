@@ -349,7 +349,7 @@ macro_rules! acquiring {
             ///
             /// # Panics
             ///
-            /// Panics if polled outside a tokio runtime, because the guard is monitored by a
+            /// Panics unless polled in a tokio runtime with timers, because the guard is monitored by a
             /// background task. If the runtime shuts down before the guard is dropped, the guard is
             /// marked as lost with the reason
             /// [`RuntimeShutdown`](crate::guard::LossReason::RuntimeShutdown).

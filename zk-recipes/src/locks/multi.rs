@@ -248,7 +248,7 @@ impl InterProcessMultiLock {
     ///
     /// # Panics
     ///
-    /// Panics if polled outside a tokio runtime.
+    /// Panics unless polled in a tokio runtime with timers.
     ///
     /// # Cancellation
     ///

@@ -403,3 +403,16 @@ async fn with_lock_timeout_bounds_only_the_wait() {
     assert!(refused.is_timed_out() && refused.outcome() == Outcome::NotDone);
     ok(mutex.with_lock_timeout(second * 2, |_| sleep(second))).await;
 }
+
+#[tokio::test]
+async fn acquire_without_timers_panics_and_leaves_no_node() {
+    let (fixture, client, other) = setup("no-timers").await;
+    let mutex = fixture.mutex(&client);
+    let acquire = tokio::task::spawn_blocking(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().build();
+        runtime.unwrap().block_on(mutex.acquire())
+    });
+    let panic = with_timeout(acquire).await.unwrap_err().to_string();
+    assert!(panic.contains("timers are disabled"), "{panic}");
+    drop(ok(fixture.mutex(&other).acquire()).await);
+}
