@@ -206,7 +206,7 @@ impl WaitQueue {
         connection: ConnectionMonitor,
     ) -> Hold {
         // Without timers, panic here. A panic in the task would look like a lost lock.
-        drop(tokio::time::sleep(std::time::Duration::ZERO));
+        drop(tokio::time::sleep(Duration::ZERO));
         let (hold, task) = Hold::new(&self.client, node, last_read, connection);
         tokio::spawn(task.run());
         hold.with_user_client(&self.user_client)
