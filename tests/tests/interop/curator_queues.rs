@@ -316,9 +316,18 @@ fn server_restarts_after_large_bursts_of_puts_and_ephemeral_nodes() {
         let creates = (0..3_000).map(|_| producer.create(&path, "").mode(mode).send());
         let results = with_timeout(futures_util::future::join_all(creates)).await;
         assert!((700..1_100).contains(&results.iter().flatten().count()));
-        producer.close().await.unwrap();
+        // A busy server can take longer to delete these nodes than `close` waits.
+        if let Err(error) = producer.close().await {
+            assert_eq!(error.outcome(), zk_client::Outcome::Unknown, "{error}");
+        }
+        let (observer, node) = (
+            client(&target).await,
+            results.iter().flatten().next().unwrap(),
+        );
+        let is_deleted = async || observer.exists(&node.path).await.unwrap().is_none();
+        until("the session has ended", is_deleted).await;
         // A damaged last record would be ignored.
-        client(&target).await.create("/later", "").await.unwrap();
+        observer.create("/later", "").await.unwrap();
         tokio::task::block_in_place(|| target.restart());
         let stat = client(&target).await.exists(&path).await.unwrap();
         assert_eq!(stat.unwrap().num_children, 3_000);
