@@ -284,6 +284,22 @@ tests:
             exp_annotations:
               summary: A job is more than 10 minutes behind its schedule; run `zk explain` on its path.
 
+  - name: ScheduledJobFailing
+    interval: 1m
+    input_series:
+      - {series: 'zk_recipes_job_failed_periods{instance="a", path="/bad"}', values: 1x10 2x9}
+      - {series: 'zk_recipes_job_failed_periods{instance="a", path="/failed-once"}', values: 1x20}
+      - {series: 'zk_recipes_job_failed_periods{instance="a", path="/recovered"}', values: 5x18 0 0}
+      - {series: 'zk_recipes_job_failed_periods{instance="cut-off", path="/recovered"}', values: 5x20}
+      - {series: 'zk_client_connected{instance="cut-off"}', values: 0x20}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: ScheduledJobFailing
+        exp_alerts:
+          - exp_labels: {path: /bad, severity: warning}
+            exp_annotations:
+              summary: A job has given up on several periods in a row; run `zk explain` on its path.
+
   - name: PartitionUnowned
     interval: 1m
     input_series:

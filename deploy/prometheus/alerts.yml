@@ -138,6 +138,17 @@ groups:
         annotations:
           summary: A job is more than 10 minutes behind its schedule; run `zk explain` on its path.
 
+      - alert: ScheduledJobFailing
+        # A job that gives up on its periods stays on schedule.
+        expr: |
+          max by (job, path) (
+            zk_recipes_job_failed_periods unless on (job, instance) zk_client_connected == 0
+          ) > 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: A job has given up on several periods in a row; run `zk explain` on its path.
+
       - alert: PartitionUnowned
         expr: |
           sum by (job, path) (zk_recipes_partitions_expected) > 0

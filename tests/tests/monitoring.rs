@@ -258,6 +258,30 @@ async fn job_reports_runs_delays_and_skips() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn job_reports_the_periods_that_it_gives_up_on_until_one_succeeds() {
+    let metrics = MetricsCapture::default();
+    let _recorder = metrics.install();
+    let (_server, client) = start().await;
+    let schedule = Schedule::every(30 * SECOND).unwrap();
+    let _job = ScheduledJob::builder(&client, "/job", schedule, Guarantee::AtLeastOnce)
+        .retry(zk_client::retry::RetryNTimes::new(2, SECOND))
+        .clock(Clock::simulated(Timestamp::UNIX_EPOCH))
+        .start(async |run| {
+            (run.scheduled_time().as_second() > 60)
+                .then_some(())
+                .ok_or("no")
+        });
+    sleep(15 * SECOND).await;
+    for periods in [0.0, 1.0, 2.0, 0.0] {
+        assert_eq!(
+            metrics.value("zk_recipes_job_failed_periods{path=/job}"),
+            periods
+        );
+        sleep(30 * SECOND).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn partitions_report_their_tasks_without_a_series_each() {
     let metrics = MetricsCapture::default();
     let (_recorder, (log, _subscriber)) = (metrics.install(), LogCapture::start(Level::INFO));

@@ -49,7 +49,7 @@ async fn main() -> Result<(), BoxError> {
     }
     let status = replica.status().await?.ok_or("no status")?;
     println!("last run: {:?}", status.last_run());
-    println!("next run: {}", status.next_run);
+    println!("next run: {}", status.next_run.ok_or("not started")?);
     replica.shutdown().await?;
 
     let reports = reports.borrow();

@@ -24,14 +24,14 @@ use zk_recipes::config::{Configuration, TypedNode};
 use zk_recipes::discovery::{ServiceDiscovery, ServiceInstance};
 use zk_recipes::guard::{LockState, LossReason, StopWhen};
 use zk_recipes::inspect::{Contenders, RecipeKind};
-use zk_recipes::jobs::{Guarantee, JobControl, JobStatus, Schedule, ScheduledJob};
+use zk_recipes::jobs::{Backlog, Guarantee, JobControl, JobStatus, Schedule, ScheduledJob};
 use zk_recipes::leader::{LeaderObserver, LeaderSelectorHandle, LeaderTerm};
 use zk_recipes::locks::{
     InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreMutex,
     InterProcessSemaphoreV2, KeyedMutex, LockMember, Revoker,
 };
 use zk_recipes::nodes::{Group, GroupMember, PersistentNode, PersistentTtlNode};
-use zk_recipes::partitions::{GroupStatus, Partitioner};
+use zk_recipes::partitions::{GroupStatus, PartitionSet, Partitioner};
 use zk_recipes::queues::{
     Delivery, DistributedDelayQueue, DistributedIdQueue, QueueConsumer, QueueSharder,
     SimpleDistributedQueue,
@@ -600,9 +600,11 @@ fn table() -> Vec<Case> {
         }
         "jobs/job": handle c, r = scheduled_job(c)? => r { status() => Read, }
         "jobs/job": held c, r = scheduled_job(c)? => r { shutdown() => Shutdown, }
-        "jobs/control": cold c, r = JobControl::new(c, PATH)? => r { pause() => Read, resume() => Read, trigger() => Read, skip_backlog() => Read, }
+        "jobs/control": cold c, r = JobControl::new(c, PATH)? => r { pause() => Read, create_paused() => Read, resume(Backlog::RunAll) => Read, trigger() => Read, skip_backlog() => Read, }
         "jobs/status": handle c, r = Statuses(c.clone()) => r { read() => Read, }
-        "partitions/partitioner": handle c, r = partitioner(c)? => r { status() => Read, set_partitions(["b"]) => Write, reset_partitions() => Write, }
+        "partitions/partitioner": handle c, r = partitioner(c)? => r { status() => Read, }
+        "partitions/partitioner": cold c, r = partitioner(c)? => r { wait_joined() => Waits, }
+        "partitions/set": cold c, r = PartitionSet::new(c, PATH)? => r { names() => Read, add(["a"]) => Read, create_or_add(["a"]) => Read, remove(["a"]) => Read, }
         "partitions/partitioner": held c, r = partitioner(c)? => r { shutdown() => Shutdown, }
         "partitions/status": handle c, r = GroupStatuses(c.clone()) => r { read() => Read, }
         "discovery/provider": cold c, r = ServiceDiscovery::new(c, PATH)?.provider("web").start()? => r {

@@ -10,7 +10,7 @@ use crate::command::admin::{data_files, four_letter_word, info, quota, reconfig,
 use crate::command::nodes::{acl, diff, du, edit, find, grep, list, node, transfer, watch};
 use crate::command::recipes::{
     barrier, cache, count, discover, double_barrier, election, group, job, leader, lock,
-    participants, persistent_node, work_queue,
+    participants, partitions, persistent_node, work_queue,
 };
 use crate::failure::Failure;
 use crate::output::Output;
@@ -90,6 +90,7 @@ pub(crate) enum Command {
     PersistentNode(persistent_node::PersistentNodeCommand),
     Discover(discover::Discover),
     Job(job::Job),
+    Partitions(partitions::Partitions),
     Barrier(barrier::Barrier),
     DoubleBarrier(double_barrier::DoubleBarrier),
     Queue(work_queue::Queue),
@@ -232,6 +233,7 @@ impl Command {
             Self::Group(group) => return group.run(session, output).await,
             Self::PersistentNode(node) => return node.run(session, output).await,
             Self::Discover(discover) => return discover.run(session, output).await,
+            Self::Partitions(group) => group.run(session, output).await,
             Self::Job(job) => job.run(session, output).await,
             Self::Barrier(barrier) => barrier.run(session).await,
             Self::DoubleBarrier(barrier) => return barrier.run(session, output).await,

@@ -1,5 +1,7 @@
 //! Recognition and reading of scheduled jobs and partitioned groups.
 
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use serde::de::IgnoredAny;
 use serde_json::Value;
 use zk_client::{Client, Error};
 use zk_recipes::jobs::JobStatus;
@@ -11,10 +13,11 @@ use super::{child_path, if_readable};
 use crate::failure::Failure;
 
 /// The children by which a job and a group are recognized.
-pub(crate) const MARKERS: [&str; 2] = ["control", "assignments"];
+pub(crate) const MARKERS: [&str; 3] = ["control", "assignments", "partition-set"];
 /// Nodes that exceed these limits belong to something else, and are not read.
 const MAX_CONTROL_BYTES: i32 = 4 << 10;
 const MAX_SHARES: i32 = 10_000;
+const MAX_CONCURRENT_READS: usize = 16;
 
 /// The status of a recipe that is built from several locks and nodes.
 #[derive(Debug)]
@@ -39,12 +42,12 @@ impl Status {
 
 /// Returns the layout of `path` if it is a job or a group.
 pub(crate) async fn recognize(client: &Client, path: &str) -> Result<Option<Layout>, Error> {
-    let [control, shares] = MARKERS.map(|name| child_path(path, name));
+    let [control, shares, set] = MARKERS.map(|name| child_path(path, name));
     if let Some(Some(stat)) = if_readable(client.exists(&control).await)?
         && stat.data_length <= MAX_CONTROL_BYTES
         && let Some(node) = if_readable(client.get_data(&control).await)?
         && let Ok(data) = serde_json::from_slice::<Value>(&node.data)
-        && ["is_paused", "trigger", "skip"]
+        && ["paused_since", "requests"]
             .iter()
             .all(|key| data.get(key).is_some())
     {
@@ -58,5 +61,34 @@ pub(crate) async fn recognize(client: &Client, path: &str) -> Result<Option<Layo
     {
         return Ok(Some(Layout::Partitions));
     }
+    if let Some(Some(stat)) = if_readable(client.exists(&set).await)?
+        && stat.num_children == 0
+        && let Some(node) = if_readable(client.get_data(&set).await)?
+        && serde_json::from_slice::<Vec<IgnoredAny>>(&node.data).is_ok()
+    {
+        return Ok(Some(Layout::Partitions));
+    }
     Ok(None)
+}
+
+/// Reads the jobs and groups among the children `names` of `path`, and removes them from `names`.
+pub(crate) async fn read_children(
+    client: &Client,
+    path: &str,
+    names: &mut Vec<String>,
+) -> Result<Vec<(String, Result<Status, Failure>)>, Error> {
+    let layouts =
+        stream::iter(&*names).map(async |name| recognize(client, &child_path(path, name)).await);
+    let layouts: Vec<_> = layouts.buffered(MAX_CONCURRENT_READS).try_collect().await?;
+    let mut recipes = Vec::new();
+    for (name, layout) in std::mem::take(names).into_iter().zip(layouts) {
+        let child = child_path(path, &name);
+        match layout {
+            Some(layout) => {
+                recipes.push((child.clone(), Status::read(client, &child, layout).await))
+            }
+            None => names.push(name),
+        }
+    }
+    Ok(recipes)
 }

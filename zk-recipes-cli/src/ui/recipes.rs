@@ -171,7 +171,7 @@ impl Discovery {
 async fn sample(client: &Client, listing: &Listing) -> Result<(Option<Layout>, Cost), Error> {
     let (Listing { path, names }, mut cost) = (listing, Cost::default());
     if status::MARKERS.iter().any(|name| names.contains(name)) {
-        cost.add_requests(3);
+        cost.add_requests(4);
         if let Some(layout) = status::recognize(client, path).await? {
             return Ok((Some(layout), cost));
         }

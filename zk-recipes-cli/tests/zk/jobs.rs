@@ -1,4 +1,4 @@
-//! Tests for `zk job`, and for `zk explain` on jobs and partitioned groups.
+//! Tests for `zk job` and `zk partitions`, and for `zk explain` on jobs and partitioned groups.
 
 use std::future::pending;
 
@@ -49,7 +49,8 @@ async fn hung_job_and_unowned_partition_are_explained() {
     fixture.run_ok("job /job pause");
     let text = fixture.run_ok("explain /job") + &fixture.run_ok("explain /group");
     for part in [
-        "/job: scheduled job, paused\n  schedule: 0 0 29 2 * (UTC)\n  next run: ",
+        "/job: scheduled job, paused\n  schedule: 0 0 29 2 * (UTC)\n  paused since: ",
+        "next run: not until resumed\n",
         "running      web-1",
         "triggered: disk\\u{1b} full\n",
         "/group: partitioned group, 1 unowned\n  partitions: 200\n",
@@ -57,18 +58,30 @@ async fn hung_job_and_unowned_partition_are_explained() {
     ] {
         assert_contains(&text, part);
     }
-    fixture.run_ok("job /job skip");
+    assert_contains(
+        &fixture.run_ok("explain /"),
+        "/group: partitioned group, 1 unowned\n/job: scheduled job, paused\n",
+    );
+    assert_contains(
+        &fixture.run_ok("job /job skip"),
+        "because an operator asked",
+    );
     fixture.run_ok("job /job resume");
     let job: Value = serde_json::from_str(&fixture.run_ok("explain /job -o json")).unwrap();
-    assert!(job["status"]["is_paused"] == false && job["status"]["pending"].is_null());
+    assert!(job["status"]["paused_since"].is_null() && job["status"]["pending"].is_null());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_with_similar_names_are_neither_recognized_nor_changed() {
     let fixture = Fixture::start();
     let client = fixture.client().await;
-    for name in ["state", "control", "assignments/ada@example.com"] {
-        let create = client.create(format!("/app/{name}"), r#"{"is_paused":false}"#);
+    for name in [
+        "state",
+        "control",
+        "partition-set",
+        "assignments/ada@example.com",
+    ] {
+        let create = client.create(format!("/app/{name}"), r#"{"requests":[]}"#);
         create.with_parents().await.unwrap();
     }
     assert_contains(&fixture.run_ok("explain /app"), "no participants");
@@ -99,4 +112,87 @@ async fn replica_that_waits_for_a_job_is_not_deadlocked() {
         fixture.wait_for_participants(&format!("{path}/lock"), count);
     }
     assert_contains(&fixture.run_ok("explain /a/lock"), "no deadlock");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn resume_needs_a_choice_if_several_periods_are_due() {
+    let fixture = Fixture::start();
+    fixture.run("job /jobs/a pause").assert_error(1, "--create");
+    assert_contains(
+        &fixture.run_ok("job /jobs/a pause --create"),
+        "paused, no replicas",
+    );
+    let schedule = Schedule::every(std::time::Duration::from_millis(1)).unwrap();
+    let job = ScheduledJob::builder(
+        &fixture.client().await,
+        "/jobs/a",
+        schedule,
+        Guarantee::AtMostOnce,
+    );
+    let _job = job.start(|_| pending::<Result<(), String>>());
+    wait_until("a backlog", || {
+        fixture.run_ok("job /jobs/a").contains("due since")
+    });
+    fixture
+        .run("job /jobs/a resume")
+        .assert_error(1, "periods are due; add --backlog");
+    let text = fixture.run_ok("job /jobs/a resume --backlog latest");
+    assert_contains(
+        &text,
+        "periods due, running the latest\n/jobs/a: scheduled job",
+    );
+    fixture.run_ok("job /jobs/a resume");
+    fixture
+        .run("job /jobs/a resume --backlog none")
+        .assert_error(1, "not paused");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stored_set_is_changed_without_joining_the_group() {
+    let fixture = Fixture::start();
+    fixture
+        .run("partitions /group")
+        .assert_error(1, "no partitioned group");
+    fixture
+        .run("partitions /group add a")
+        .assert_error(1, "--create");
+    fixture.assert_prints("partitions /group add --create a b", "added 2 of 2\n");
+    fixture.assert_prints("partitions /group add b c", "added 1 of 2\n");
+    fixture.assert_prints("partitions /group remove a x", "removed 1 of 2\n");
+    fixture.assert_prints("partitions /group list", "b\nc\n");
+    assert_contains(
+        &fixture.run_ok("partitions /group"),
+        "no members, 2 unowned",
+    );
+
+    let member = Partitioner::builder(&fixture.client().await, "/group", ["a"]).id("web");
+    let member = member.start(|_| pending::<Result<(), String>>()).unwrap();
+    member.wait_joined().await.unwrap_err();
+    assert_contains(
+        &fixture.run_ok("explain /group"),
+        "not using the stored set: web\n",
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn duplicate_ids_and_a_stopped_group_are_explained() {
+    let (fixture, mut members) = (Fixture::start(), Vec::new());
+    for _ in 0..3 {
+        let builder = Partitioner::builder(&fixture.client().await, "/group", ["a", "b"]);
+        let builder = builder.id("web").grace_period(std::time::Duration::ZERO);
+        let member = builder.start(|_| pending::<Result<(), String>>()).unwrap();
+        member.wait_joined().await.unwrap();
+        members.push(member);
+    }
+    let explain = || fixture.run_ok("explain /group");
+    wait_until("both duplicates", || {
+        explain().contains("duplicate    web  2 assigned, 2 more with this id")
+    });
+    assert_contains(&explain(), &format!(" pid {})", std::process::id()));
+    for member in members {
+        member.shutdown().await.unwrap();
+    }
+    wait_until("no members", || {
+        explain().starts_with("/group: partitioned group, no members, 2 unowned\n")
+    });
 }

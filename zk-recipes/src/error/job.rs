@@ -23,8 +23,17 @@ pub enum JobError {
         /// The [run timeout](crate::jobs::JobBuilder::run_timeout).
         limit: Duration,
     },
-    /// No replica has ever started a job at the path.
+    /// There is no job at the path.
     NotFound,
+    /// The job cannot be triggered, because no replica has started it yet.
+    NotStarted,
+    /// The job cannot be resumed, because it is not paused.
+    NotPaused,
+    /// The job was not resumed, because of [`FailIfSeveral`](crate::jobs::Backlog::FailIfSeveral).
+    Backlog {
+        /// The number of periods that are due, counting up to 10,000.
+        periods: usize,
+    },
     /// This replica's clock is too far from the ensemble's, so it does not run the job.
     ClockSkew {
         /// The difference between the clocks.
@@ -55,6 +64,15 @@ impl fmt::Display for JobError {
             Self::NotFound => f.write_str(
                 "there is no scheduled job here, so nothing was changed; check the path, or start \
                  a replica first",
+            ),
+            Self::NotStarted => f.write_str(
+                "the job was not triggered, because no replica has started it yet; start one first",
+            ),
+            Self::NotPaused => f.write_str("the job is not paused, so nothing was changed"),
+            Self::Backlog { periods } => write!(
+                f,
+                "the job is still paused, because at least {periods} periods are due; choose \
+                 whether to run none, the latest or all"
             ),
             Self::ClockSkew { skew, limit } => write!(
                 f,

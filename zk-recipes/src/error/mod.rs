@@ -18,6 +18,8 @@ mod election;
 mod job;
 mod lock;
 pub(crate) mod loss;
+#[cfg(feature = "partitions")]
+mod partition;
 mod queue;
 pub(crate) mod recipe_kind;
 #[cfg(feature = "two-phase-commit")]
@@ -31,6 +33,8 @@ pub use election::ElectionError;
 pub use job::JobError;
 pub use lock::LockError;
 pub(crate) use loss::LossReason;
+#[cfg(feature = "partitions")]
+pub use partition::PartitionError;
 pub use queue::QueueError;
 pub(crate) use recipe_kind::RecipeKind;
 #[cfg(feature = "two-phase-commit")]
@@ -188,6 +192,9 @@ pub enum ErrorKind {
     /// A failure that is specific to scheduled jobs.
     #[cfg(feature = "jobs")]
     Job(JobError),
+    /// A failure that is specific to partitioned groups.
+    #[cfg(feature = "partitions")]
+    Partition(PartitionError),
 }
 
 impl Error {
@@ -532,6 +539,8 @@ impl fmt::Display for Error {
             ErrorKind::Queue(error) => write!(f, "{path}: {error}"),
             #[cfg(feature = "jobs")]
             ErrorKind::Job(error) => write!(f, "{path}: {error}"),
+            #[cfg(feature = "partitions")]
+            ErrorKind::Partition(error) => write!(f, "{path}: {error}"),
             ErrorKind::BadName(name) => write!(
                 f,
                 "{path}: invalid node name {name:?}: a name must not be empty or contain a slash, \

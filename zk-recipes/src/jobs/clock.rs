@@ -30,6 +30,7 @@ impl Clock {
     /// Creates a clock for tests, which starts at `start` and follows tokio's clock.
     ///
     /// A job with this clock ignores the ensemble's clock, so give all replicas clones of it.
+    /// [`JobControl::resume`](super::JobControl::resume) still counts periods by the ensemble's.
     pub fn simulated(start: Timestamp) -> Self {
         let started = Instant::now();
         Self {

@@ -3,7 +3,8 @@
 use jiff::Timestamp;
 use zk_client::{Client, IntoPath};
 
-use super::layout::{Paths, Request, Requests, decode, encode};
+use super::layout::{Backlog, Control, Paths, Request, RequestKind, decode, encode};
+use super::rules::accept;
 use crate::error::{Error, ErrorKind, JobError};
 use crate::operation::{Operation, WriteFlag};
 use crate::session::backoff::ConflictBackoff;
@@ -25,12 +26,13 @@ use crate::znode::commit_marker::CommitMarkers;
 /// # let replica = ScheduledJob::builder(&client, "/jobs/report", daily, AtLeastOnce);
 /// # let replica = replica.start(async |_| Ok::<_, String>(()))?;
 /// # while replica.status().await?.is_none() {}
-/// let job = zk_recipes::jobs::JobControl::new(&client, "/jobs/report")?;
+/// use zk_recipes::jobs::{Backlog, JobControl};
+///
+/// let job = JobControl::new(&client, "/jobs/report")?;
 /// job.pause().await?;
 /// // After the maintenance, run once instead of catching up.
-/// job.skip_backlog().await?;
-/// job.trigger().await?;
-/// job.resume().await?;
+/// let due = job.resume(Backlog::RunLatest).await?;
+/// println!("{due} periods were due");
 /// # Ok(()) }
 /// ```
 ///
@@ -38,7 +40,7 @@ use crate::znode::commit_marker::CommitMarkers;
 ///
 /// Every request can fail with:
 ///
-/// * [`NotFound`](JobError::NotFound) if no replica has ever started the job.
+/// * [`NotFound`](JobError::NotFound) if there is no job at the path.
 /// * [`Deserialize`](ErrorKind::Deserialize) if the path contains other data.
 /// * [`Request`](ErrorKind::Request) if the server rejects a request, or the [`Operation`] gives
 ///   up. The [outcome](Error::outcome) shows whether it may have taken effect.
@@ -48,8 +50,6 @@ pub struct JobControl {
     client: Client,
     paths: Paths,
 }
-
-type Change = fn(&mut Requests, Request);
 
 impl JobControl {
     /// Creates a handle for the job at `path` without contacting the server.
@@ -75,13 +75,11 @@ impl JobControl {
     /// If the operation is dropped, it may still take effect.
     #[doc(alias = "suspend")]
     pub fn pause(&self) -> Operation<'_, ()> {
-        self.request(|requests, _| requests.is_paused = true)
+        self.request(RequestKind::Pause).and_then(|_| Ok(()))
     }
 
-    /// Ends a pause.
-    ///
-    /// Periods that were due meanwhile count as [missed](super::MissedPeriods), so by default they
-    /// all run. Call [`skip_backlog`](Self::skip_backlog) first to prevent that.
+    /// Like [`pause`](Self::pause), but also accepts a path where there is no job yet. Its first
+    /// replica then starts paused.
     ///
     /// # Errors
     ///
@@ -90,27 +88,48 @@ impl JobControl {
     /// # Cancellation
     ///
     /// If the operation is dropped, it may still take effect.
+    pub fn create_paused(&self) -> Operation<'_, ()> {
+        Operation::staged_write(&self.client, self.paths.root.as_str(), async |flag| {
+            create_control(&with_unlimited_retry(&self.client), &self.paths).await?;
+            self.update(RequestKind::Pause, flag).await.map(drop)
+        })
+    }
+
+    /// Ends a pause. Returns how many periods are due and have not started, counting up to 10,000.
+    ///
+    /// `backlog` decides which of them run. It does not affect a waiting retry or trigger.
+    ///
+    /// # Errors
+    ///
+    /// * [`NotPaused`](JobError::NotPaused) if the job is not paused.
+    /// * [`Backlog`](JobError::Backlog), with [`Backlog::FailIfSeveral`].
+    /// * The errors of [`JobControl`](Self#errors).
+    ///
+    /// # Cancellation
+    ///
+    /// If the operation is dropped, it may still take effect.
     #[doc(alias = "unpause")]
-    pub fn resume(&self) -> Operation<'_, ()> {
-        self.request(|requests, _| requests.is_paused = false)
+    pub fn resume(&self, backlog: Backlog) -> Operation<'_, usize> {
+        self.request(RequestKind::Resume(backlog))
     }
 
     /// Requests one [extra run](super::Run::is_triggered), even if the job is paused.
     ///
     /// The run waits for one in progress and, unless the job is paused, for periods that were
-    /// already due. Triggers that wait together cause one run. If a failed run is waiting for its
-    /// retry, that retry starts instead.
+    /// already due. Triggers that wait together cause one run. A waiting retry starts at once, and
+    /// the extra run follows when that period is over.
     ///
     /// # Errors
     ///
-    /// See [`JobControl`](Self#errors).
+    /// * [`NotStarted`](JobError::NotStarted) if no replica has started the job yet.
+    /// * The errors of [`JobControl`](Self#errors).
     ///
     /// # Cancellation
     ///
     /// If the operation is dropped, it may still take effect.
     #[doc(alias = "run_now")]
     pub fn trigger(&self) -> Operation<'_, ()> {
-        self.request(|requests, request| requests.trigger = Some(request))
+        self.request(RequestKind::Trigger).and_then(|_| Ok(()))
     }
 
     /// Gives up on all periods that are due by now, and on a waiting retry or trigger. A run in
@@ -124,15 +143,16 @@ impl JobControl {
     ///
     /// If the operation is dropped, it may still take effect.
     pub fn skip_backlog(&self) -> Operation<'_, ()> {
-        self.request(|requests, request| (requests.skip, requests.trigger) = (Some(request), None))
+        self.request(RequestKind::Skip).and_then(|_| Ok(()))
     }
 
-    fn request(&self, change: Change) -> Operation<'_, ()> {
+    fn request(&self, kind: RequestKind) -> Operation<'_, usize> {
         let path = self.paths.root.as_str();
-        Operation::staged_write(&self.client, path, |flag| self.update(change, flag))
+        Operation::staged_write(&self.client, path, |flag| self.update(kind, flag))
     }
 
-    async fn update(&self, change: Change, flag: WriteFlag) -> Result<(), Error> {
+    async fn update(&self, kind: RequestKind, flag: WriteFlag) -> Result<usize, Error> {
+        let refusal = |error| Error::new(self.paths.root.as_str(), ErrorKind::Job(error));
         let (client, path) = (with_unlimited_retry(&self.client), &self.paths.control);
         // Resending a trigger after a lost reply could cause a second run.
         let markers = CommitMarkers::new(client.clone(), self.paths.root.clone());
@@ -140,33 +160,46 @@ impl JobControl {
         loop {
             client.sync(path).await?;
             let node = match client.get_data(path).await {
-                Err(error) if error.is_no_node() => {
-                    let kind = ErrorKind::Job(JobError::NotFound);
-                    return Err(Error::new(self.paths.root.as_str(), kind));
-                }
+                Err(error) if error.is_no_node() => return Err(refusal(JobError::NotFound)),
                 node => node?,
             };
-            let mut requests = decode(path, &node.data)?;
+            let mut control = decode(path, &node.data)?;
             let write = async {
                 // Only a write reveals the ensemble's time.
                 let touch = client.set_data(path, node.data).version(node.stat.version);
                 let stat = touch.idempotent().await?;
                 let time = Timestamp::from_millisecond(stat.mtime).unwrap_or(Timestamp::MAX);
+                let status = match kind {
+                    RequestKind::Pause | RequestKind::Skip => None,
+                    _ => match client.get_data(&self.paths.state).await {
+                        Err(error) if error.is_no_node() => None,
+                        node => Some(decode(&self.paths.state, &node?.data)?),
+                    },
+                };
                 let zxid = stat.mzxid.0;
-                change(&mut requests, Request { zxid, time });
+                let request = Request { kind, zxid, time };
+                let due = accept(&mut control, status, request).map_err(refusal)?;
                 flag.set();
                 let commit = markers.commit(|multi| {
-                    multi
-                        .set_data(path, encode(&requests))
-                        .version(stat.version);
+                    multi.set_data(path, encode(&control)).version(stat.version);
                 });
-                commit.await
+                commit.await?;
+                Ok::<_, Error>(due)
             };
             match write.await {
                 Err(error) if error.is_bad_version() => flag.clear(),
-                result => return Ok(result?),
+                result => return result,
             }
             backoff.wait().await;
         }
+    }
+}
+
+/// Creates the `control` node, unless it exists.
+pub(super) async fn create_control(client: &Client, paths: &Paths) -> Result<(), Error> {
+    let create = client.create(&paths.control, encode(&Control::default()));
+    match create.with_container_parents().idempotent().await {
+        Err(error) if !error.is_node_exists() => Err(error.into()),
+        _ => Ok(()),
     }
 }

@@ -165,9 +165,10 @@ impl JobBuilder {
     /// Sets the delays between the attempts of an [at-least-once](Guarantee::AtLeastOnce) job.
     ///
     /// By default, the delay grows from one second to five minutes, and a period is retried
-    /// forever. If `policy` gives up, the job moves on to the next period. Every attempt counts,
-    /// even an [interrupted](super::RunOutcome::Interrupted) one, so a run that crashes its process
-    /// is not repeated without end. The policy's elapsed time counts from the scheduled time.
+    /// forever. If `policy` gives up, the job moves on to the next period. Failures, timeouts and
+    /// [crashes](super::RunOutcome::Crashed) count toward its limit. An
+    /// [interrupted](super::RunOutcome::Interrupted) run does not, and is repeated after a second.
+    /// The policy's elapsed time counts from the scheduled time.
     pub fn retry(mut self, policy: impl RetryPolicy + 'static) -> Self {
         self.retry = Some(Arc::new(policy));
         self

@@ -36,22 +36,50 @@ impl Paths {
 ///
 /// It is separate from the status, because a job that is catching up rewrites that too often for a
 /// distant client's versioned write to succeed.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Requests {
-    pub(super) is_paused: bool,
-    // Requiring these fields keeps a request from overwriting another application's JSON.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Control {
+    // Requiring this field keeps a request from overwriting another application's JSON.
     #[serde(deserialize_with = "Option::deserialize")]
-    pub(super) trigger: Option<Request>,
-    #[serde(deserialize_with = "Option::deserialize")]
-    pub(super) skip: Option<Request>,
+    pub(super) paused_since: Option<Timestamp>,
+    /// The last request of each kind, oldest first. It subsumes the earlier ones of its kind.
+    pub(super) requests: Vec<Request>,
 }
 
 /// A request that takes effect once.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct Request {
+    pub(super) kind: RequestKind,
     /// Identifies the request.
     pub(super) zxid: i64,
     pub(super) time: Timestamp,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum RequestKind {
+    Pause,
+    Resume(Backlog),
+    Trigger,
+    Skip,
+}
+
+/// Which of the periods that are due should run when a job is [resumed](super::JobControl::resume).
+///
+/// For these periods, the choice overrides the job's
+/// [`MissedPeriods`](super::MissedPeriods).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Backlog {
+    /// Skips them.
+    RunNone,
+    /// Runs only the latest, which [covers](super::Run::covers_from) the earlier ones.
+    RunLatest,
+    /// Runs each of them, oldest first.
+    RunAll,
+    /// Leaves the job paused and [returns an error](crate::error::JobError::Backlog) if more than
+    /// one is due. A single one runs.
+    FailIfSeveral,
 }
 
 /// The content of a live replica's node.

@@ -17,10 +17,11 @@ use zk_client::__private::protected;
 use zk_client::{Client, Outcome};
 
 use super::clock::{Clock, add, between, sub};
-use super::layout::{Paths, Requests, decode, encode};
+use super::control::create_control;
+use super::layout::{Control, Paths, decode, encode};
 use super::rules::{Period, Rules, Step, Stored};
 use super::run::Run;
-use super::status::{JobStatus, RunOutcome};
+use super::status::{JobStatus, RunOutcome, Skip};
 use crate::cache::CuratorCache;
 use crate::error::{Error, ErrorKind, JobError};
 use crate::guard::{Guard, LossReason};
@@ -34,7 +35,7 @@ use crate::znode::child_path;
 /// The longest time between turns. It bounds the delay after a clock step or a machine suspend,
 /// which tokio's timers do not notice.
 const MAX_WAIT: Duration = Duration::from_secs(300);
-const OVERDUE_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
+const GAUGE_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 const RESEND_DELAY: Duration = Duration::from_millis(20);
 /// How long a shutdown waits for the outcome to be recorded, after the grace period.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
@@ -84,7 +85,7 @@ impl Replica {
         tokio::select! {
             biased;
             result = self.take_turns(job, started) => result,
-            never = self.measure_overdue(), if cfg!(feature = "metrics") => match never {},
+            never = self.update_gauges(), if cfg!(feature = "metrics") => match never {},
         }
     }
 
@@ -142,17 +143,19 @@ impl Replica {
         }
     }
 
-    /// Keeps the metric current, even while a hung run prevents all turns.
-    async fn measure_overdue(&self) -> Infallible {
-        let mut overdue = telemetry::jobs::overdue(self.paths.root.as_path());
+    /// Keeps the gauges current, even while a hung run prevents all turns.
+    async fn update_gauges(&self) -> Infallible {
+        let [mut overdue, mut failed] = telemetry::jobs::levels(self.paths.root.as_path());
         loop {
-            sleep(OVERDUE_UPDATE_INTERVAL).await;
+            sleep(GAUGE_UPDATE_INTERVAL).await;
             let now = self.clock.now();
-            let due = self.cached().and_then(|stored| {
+            let status = self.cached().and_then(|stored| {
                 let mut status = stored.status?;
-                status.apply(stored.requests, now);
-                status.due()
+                status.apply(&stored.control, now);
+                status.paused_since.is_none().then_some(status)
             });
+            let due = status.as_ref().and_then(JobStatus::due);
+            failed.set(status.map_or(0, |it| it.failed_periods.into()));
             overdue.set(between(due.unwrap_or(now), now).as_secs());
         }
     }
@@ -180,7 +183,7 @@ impl Replica {
         let result = tokio::select! {
             biased;
             result = self.advance(&guard, turns, job) => result,
-            // The next holder records the run as interrupted.
+            // The next holder records the end of the run.
             () = self.after_shutdown(limit) => Ok(None),
         };
         let released = guard.release().await;
@@ -249,19 +252,17 @@ impl Replica {
 
     /// Logs the periods that a change of the status, other than a start, has given up on.
     fn log_skips(&self, old: &JobStatus, new: &JobStatus) {
-        let (path, next) = (self.paths.root.as_path(), new.next_run);
+        let path = self.paths.root.as_path();
         for (schedule, cursor) in &old.progress.cursors {
             if !new.progress.cursors.contains_key(schedule) {
                 tracing::warn!(%path, schedule, from = %cursor.next, "retiring a schedule that no replica uses");
             }
         }
-        let has_failed = new
-            .last_run()
-            .is_some_and(|it| it.outcome != RunOutcome::Succeeded);
-        let abandoned = old.pending.filter(|_| has_failed && new.pending.is_none());
-        let missed = Some(old.next_run).filter(|time| *time < next.min(new.updated));
-        if let Some(from) = abandoned.or(missed) {
-            tracing::warn!(%path, %from, %next, "skipping missed or failed periods");
+        if let Some(Skip { from, reason, .. }) = new.last_skip
+            && new.last_skip != old.last_skip
+        {
+            let next = new.next_run.map(tracing::field::display);
+            tracing::warn!(%path, %from, next, %reason, "skipping missed or failed periods");
             telemetry::jobs::count_skip(path);
         }
     }
@@ -301,8 +302,7 @@ impl Replica {
         };
         let node = match requests {
             Err(error) if error.is_no_node() => {
-                let create = self.client.create(control, encode(&Requests::default()));
-                create.idempotent().await?;
+                create_control(&self.client, &self.paths).await?;
                 read(control).await?
             }
             node => node?,
@@ -319,9 +319,9 @@ impl Replica {
         Some(self.stored(Some(status), requests))
     }
 
-    fn stored(&self, status: Option<JobStatus>, mut requests: Requests) -> Stored {
+    fn stored(&self, status: Option<JobStatus>, mut control: Control) -> Stored {
         if self.clock.is_simulated {
-            for request in requests.trigger.iter_mut().chain(&mut requests.skip) {
+            for request in &mut control.requests {
                 request.time = self.clock.now();
             }
         }
@@ -329,7 +329,7 @@ impl Replica {
         let nodes = self.replicas.children(path);
         Stored {
             status,
-            requests,
+            control,
             // Foreign nodes are ignored.
             replicas: nodes
                 .iter()

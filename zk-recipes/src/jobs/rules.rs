@@ -8,9 +8,10 @@
 //!   replicas with other schedules are live, which inherit only times that are in both.
 //! * Under at-least-once, a period stays pending until it succeeds, a later run covers it, the
 //!   retry policy gives up, or the backlog is skipped.
+//! * An accepted request takes effect, or the status says why not: it shows what a trigger waits
+//!   for, and records every skip.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
-use std::iter::successors;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,9 +19,10 @@ use jiff::Timestamp;
 use zk_client::retry::RetryPolicy;
 
 use super::clock::{add, between, sub};
-use super::layout::{Registration, Requests};
+use super::layout::{Backlog, Control, Registration, Request, RequestKind};
 use super::schedule::Schedule;
-use super::status::{JobStatus, RunOutcome, RunRecord};
+use super::status::{JobStatus, MAX_SCANNED_PERIODS, RunOutcome, RunRecord, SkipReason};
+use crate::error::JobError;
 use crate::guard::FencingToken;
 
 pub(super) const MAX_HISTORY_RUNS: usize = 10;
@@ -32,6 +34,8 @@ const MAX_STATUS_AHEAD: Duration = Duration::from_secs(300);
 /// `SkipAfter`.
 const HEAD_START: Duration = Duration::from_millis(250);
 const RETRY_HEAD_START: Duration = Duration::from_secs(1);
+/// Keeps a run that always loses its lock from being repeated in a tight loop.
+const INTERRUPTED_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// What happens to a period whose run fails or is interrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -50,7 +54,7 @@ pub enum Guarantee {
 }
 
 /// What happens to periods that cannot start on time, because no replica is running, the ensemble
-/// is unreachable, the job is paused, or an earlier period has not finished.
+/// is unreachable, or an earlier period has not finished. After a pause, [`Backlog`] decides.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum MissedPeriods {
@@ -92,8 +96,39 @@ pub(super) struct Period {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Stored {
     pub(super) status: Option<JobStatus>,
-    pub(super) requests: Requests,
+    pub(super) control: Control,
     pub(super) replicas: Vec<Registration>,
+}
+
+/// Adds an operator's `request` to `control`, unless it could not take effect. For a resume, returns
+/// the number of periods that are due.
+pub(super) fn accept(
+    control: &mut Control,
+    status: Option<JobStatus>,
+    request: Request,
+) -> Result<usize, JobError> {
+    let mut periods = 0;
+    match request.kind {
+        RequestKind::Pause => _ = control.paused_since.get_or_insert(request.time),
+        RequestKind::Resume(_) if control.paused_since.is_none() => {
+            return Err(JobError::NotPaused);
+        }
+        RequestKind::Resume(backlog) => {
+            if let Some(mut status) = status {
+                status.apply(control, request.time);
+                periods = status.backlog(request.time);
+            }
+            if backlog == Backlog::FailIfSeveral && periods > 1 {
+                return Err(JobError::Backlog { periods });
+            }
+            control.paused_since = None;
+        }
+        RequestKind::Trigger if status.is_none() => return Err(JobError::NotStarted),
+        RequestKind::Trigger | RequestKind::Skip => {}
+    }
+    control.requests.retain(|it| it.kind != request.kind);
+    control.requests.push(request);
+    Ok(periods)
 }
 
 /// One replica's settings.
@@ -111,65 +146,46 @@ impl Rules {
     ///
     /// If this replica's schedule is not stored, it applies from `since`, or from the watermark.
     pub(super) fn step(&self, stored: &Stored, now: Timestamp, since: Timestamp) -> Step {
-        let skip = stored.requests.skip.map(|it| it.zxid);
         let mut status = stored.status.clone().unwrap_or_else(|| {
-            let mut status = JobStatus::default();
-            // The status may have been deleted after earlier periods or the trigger have run.
+            let mut status = JobStatus::new(&stored.control, now);
+            // The status may have been deleted after earlier periods have run.
             let may_repeat = self.guarantee == Guarantee::AtLeastOnce;
             status.progress.watermark = if may_repeat { since } else { now };
-            status.progress.trigger = stored.requests.trigger.map(|it| it.zxid);
-            status.updated = now;
             status
         });
         let ahead = between(now, status.updated);
         if ahead > MAX_STATUS_AHEAD {
-            if skip.is_none() || skip == status.progress.skip {
+            let (mut requests, progress) = (stored.control.requests.iter(), &mut status.progress);
+            if !requests
+                .any(|it| it.kind == RequestKind::Skip && !progress.applied.contains(&it.zxid))
+            {
                 return Step::InFuture(ahead);
             }
-            status.progress.watermark = now;
-            status.progress.cursors.clear();
-            status.progress.inherited.clear();
+            (progress.watermark, progress.run_all_until) = (now, None);
+            progress.cursors.clear();
+            progress.inherited.clear();
         }
-        if status.running().is_some() {
-            status = self.finish(status, RunOutcome::Interrupted, now);
+        if let Some(outcome) = status.unrecorded_outcome(&stored.replicas) {
+            status = self.finish(status, outcome, now);
         }
-        status.apply(stored.requests, now);
+        status.apply(&stored.control, now);
+        self.retire_schedules(&mut status, stored, now);
 
-        let live = || stored.replicas.iter().chain([&self.replica]);
-        let cursors = &mut status.progress.cursors;
-        let inherited = &mut status.progress.inherited;
-        let active_until = stored
-            .status
-            .as_ref()
-            .map(|it| it.retry_at.unwrap_or(it.updated));
-        cursors.retain(|schedule, cursor| {
-            let is_live = live().any(|it| it.schedule == *schedule);
-            if !is_live && let Some(schedule) = Schedule::parse(schedule) {
-                let periods = successors(Some(cursor.next), |time| schedule.next_after(*time));
-                let due = periods.take_while(|time| *time <= now);
-                let due = due.take(MAX_INHERITED_PERIODS.saturating_sub(inherited.len()));
-                let (common, other): (Vec<_>, Vec<_>) =
-                    due.partition(|it| self.schedule.contains(*it));
-                // Otherwise, this may be a canary that was withdrawn while the job was down.
-                if other.is_empty() || Some(cursor.next) <= active_until {
-                    inherited.extend(common);
-                }
-            }
-            is_live
-        });
-        let mut watermark = status.progress.watermark;
-        let own = cursors.entry(self.replica.schedule.clone());
+        let watermark = status.progress.watermark;
+        let own = status.progress.cursors.entry(self.replica.schedule.clone());
         let own = own.or_insert_with(|| self.schedule.cursor_after(since.max(watermark)));
-        if let MissedPeriods::SkipAfter(limit) = self.missed
-            && between(own.next.min(*inherited.first().unwrap_or(&now)), now) > limit
-            && !status.is_paused
-        {
-            watermark = watermark.max(sub(now, limit));
-        }
         if own.next <= watermark {
             *own = self.schedule.advance(*own, watermark);
         }
         status.advance_to(watermark);
+        if let MissedPeriods::SkipAfter(limit) = self.missed(&status)
+            && status.progress.next(&self.replica.schedule) < Some(sub(now, limit))
+            && status.paused_since.is_none()
+            && status.progress.merged_from.is_none()
+        {
+            let from = status.skip_to(sub(now, limit));
+            status.record_skip(from, now, SkipReason::TooLate);
+        }
         if stored.status.as_ref() != Some(&status) {
             status.updated = now;
             return Step::Save(status);
@@ -177,6 +193,47 @@ impl Rules {
         match self.next_run(&status, &stored.replicas, now) {
             Ok(period) => Step::Start(status, period),
             Err(until) => Step::Wait(until),
+        }
+    }
+
+    /// Removes the schedules that no replica uses, and inherits their periods that are in this one.
+    fn retire_schedules(&self, status: &mut JobStatus, stored: &Stored, now: Timestamp) {
+        // A backlog that began later may be that of a canary, withdrawn while the job was down.
+        let wanted_until = match status.paused_since {
+            Some(_) => Some(now),
+            None => stored
+                .status
+                .as_ref()
+                .map(|it| it.retry_at.unwrap_or(it.updated)),
+        };
+        let wanted_until = wanted_until.max(status.progress.run_all_until);
+        let (inherited, mut skipped) = (&mut status.progress.inherited, Vec::new());
+        status.progress.cursors.retain(|schedule, cursor| {
+            let mut live = stored.replicas.iter().chain([&self.replica]);
+            if live.any(|it| it.schedule == *schedule) {
+                return true;
+            }
+            if let Some(schedule) = Schedule::approximate(schedule, *cursor) {
+                let due = || schedule.due(cursor.next, now);
+                let scanned = due().take(MAX_SCANNED_PERIODS);
+                let (common, other): (Vec<_>, Vec<_>) =
+                    scanned.partition(|it| self.schedule.contains(*it));
+                if other.is_empty() || Some(cursor.next) <= wanted_until {
+                    let room = MAX_INHERITED_PERIODS.saturating_sub(inherited.len());
+                    inherited.extend(common.into_iter().take(room));
+                }
+                skipped.extend(due().find(|time| !inherited.contains(time)));
+            }
+            false
+        });
+        status.record_skip(skipped.into_iter().min(), now, SkipReason::ScheduleChanged);
+    }
+
+    /// Returns the policy for the next period.
+    fn missed(&self, status: &JobStatus) -> MissedPeriods {
+        match status.next_run <= status.progress.run_all_until {
+            true => MissedPeriods::RunAll,
+            false => self.missed,
         }
     }
 
@@ -188,22 +245,24 @@ impl Rules {
         now: Timestamp,
     ) -> Result<Period, Timestamp> {
         let next_of = |it: &Registration| status.progress.next(&it.schedule);
-        let unless_paused =
-            |time: Option<_>| time.filter(|_| !status.is_paused).unwrap_or(Timestamp::MAX);
+        let unless_paused = |time: Option<_>| {
+            time.filter(|_| status.paused_since.is_none())
+                .unwrap_or(Timestamp::MAX)
+        };
         let next = unless_paused(next_of(&self.replica));
-        let earliest = match self.missed {
-            MissedPeriods::RunAll => unless_paused(Some(status.next_run)),
+        let earliest = match self.missed(status) {
+            MissedPeriods::RunAll => unless_paused(status.next_run),
             _ => next,
         };
         // Under at-most-once, it was left by a replica with the other guarantee.
         let pending = status
             .pending
             .filter(|_| self.guarantee == Guarantee::AtLeastOnce);
-        let runs_latest = self.missed == MissedPeriods::RunLatest;
+        let runs_latest = self.missed(status) == MissedPeriods::RunLatest;
         let superseded_at = if runs_latest { next } else { Timestamp::MAX };
         let mut period = Period {
             scheduled: next,
-            covers_from: next,
+            covers_from: status.progress.merged_from.unwrap_or(next),
             attempt: 1,
             is_triggered: false,
         };
@@ -213,9 +272,8 @@ impl Rules {
             (period.scheduled, period.is_triggered) = (last.scheduled, last.is_triggered);
             period.covers_from = last.scheduled;
             period.attempt = last.attempt.saturating_add(1);
-            let due = status
-                .triggered
-                .unwrap_or_else(|| unless_paused(status.retry_at));
+            let due = status.retry_at.filter(|_| status.progress.overrides_pause);
+            let due = due.unwrap_or_else(|| unless_paused(status.retry_at));
             let start = self.start_time(status, replicas.iter(), due, RETRY_HEAD_START);
             start.min(superseded_at)
         } else if let Some(time) = status.triggered
@@ -278,10 +336,14 @@ impl Rules {
         now: Timestamp,
         token: FencingToken,
     ) -> JobStatus {
-        if period.is_triggered || period.attempt > 1 {
-            status.triggered = None;
-        } else {
-            status.advance_to(period.scheduled);
+        if period.attempt == 1 {
+            status.progress.failures = 0;
+            if period.is_triggered {
+                (status.triggered, status.progress.overrides_pause) = (None, true);
+            } else {
+                status.progress.merged_from = None;
+                status.advance_to(period.scheduled);
+            }
         }
         status.pending = (self.guarantee == Guarantee::AtLeastOnce).then_some(period.covers_from);
         (status.retry_at, status.updated) = (None, now);
@@ -312,17 +374,29 @@ impl Rules {
         let Some(run) = status.history.first_mut() else {
             return status;
         };
-        let (retries, elapsed) = (run.attempt.saturating_sub(1), between(run.scheduled, now));
-        let delay = match outcome {
-            RunOutcome::Succeeded if run.is_triggered => None,
-            RunOutcome::Succeeded => {
-                status.last_success = Some(run.scheduled);
-                None
-            }
-            _ => self.retry.delay(retries, elapsed),
-        };
         (run.outcome, run.finished) = (outcome, Some(now));
+        let (progress, is_period) = (&mut status.progress, !run.is_triggered);
+        progress.overrides_pause &= run.outcome == RunOutcome::Interrupted;
+        let delay = match run.outcome {
+            RunOutcome::Succeeded => {
+                if is_period {
+                    status.last_success = Some(run.scheduled);
+                }
+                (status.pending, status.failed_periods) = (None, 0);
+                return status;
+            }
+            RunOutcome::Interrupted => Some(INTERRUPTED_RETRY_DELAY),
+            _ => {
+                progress.failures = progress.failures.saturating_add(1);
+                self.retry
+                    .delay(progress.failures - 1, between(run.scheduled, now))
+            }
+        };
         status.retry_at = status.pending.and(delay).map(|delay| add(now, delay));
+        if status.retry_at.is_none() {
+            status.failed_periods = status.failed_periods.saturating_add(is_period.into());
+            status.record_skip(status.pending, now, SkipReason::RetryLimit);
+        }
         status.pending = status.retry_at.and(status.pending);
         status
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use croner::Cron;
 use croner::parser::{CronParser, FixedTimeRule, Year};
-use jiff::tz::TimeZone;
+use jiff::tz::{Offset, TimeZone};
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -74,19 +74,14 @@ impl Schedule {
     /// Fails if the expression is malformed or never matches, or if the time zone is not in the
     /// system's database.
     pub fn cron(expression: &str, time_zone: &str) -> Result<Self, ScheduleError> {
-        let parser = CronParser::builder()
-            .year(Year::Disallowed)
-            .fixed_time_rule(FixedTimeRule::NoWildcard);
-        let cron = parser.build().parse(expression).map_err(|error| {
-            ScheduleError(format!("invalid cron expression {expression:?}: {error}"))
-        })?;
+        let cron = parse_cron(expression)?;
         let zone = TimeZone::get(time_zone).map_err(|error| {
             ScheduleError(format!(
                 "{error}; check the name, and install tzdata or enable jiff's \
                  `tzdb-bundle-always` feature"
             ))
         })?;
-        Self::new(Kind::Cron(Arc::new(cron), zone))
+        Self::new(Kind::Cron(cron, zone))
     }
 
     fn new(kind: Kind) -> Result<Self, ScheduleError> {
@@ -124,6 +119,21 @@ impl Schedule {
         }
         let (expression, zone) = text.strip_suffix(')')?.rsplit_once(" (")?;
         Self::cron(expression, zone).ok()
+    }
+
+    /// Like [`parse`](Self::parse), but uses the offset at `cursor` if the zone is unknown here.
+    pub(super) fn approximate(text: &str, cursor: Cursor) -> Option<Self> {
+        Self::parse(text).or_else(|| {
+            let cron = parse_cron(text.rsplit_once(" (")?.0).ok()?;
+            let zone = TimeZone::fixed(Offset::from_seconds(cursor.utc_offset).ok()?);
+            Some(Self(Kind::Cron(cron, zone)))
+        })
+    }
+
+    /// Returns `first` and the scheduled times after it, as far as they are due at `now`.
+    pub(super) fn due(&self, first: Timestamp, now: Timestamp) -> impl Iterator<Item = Timestamp> {
+        let times = std::iter::successors(Some(first), |time| self.next_after(*time));
+        times.take_while(move |time| *time <= now)
     }
 
     pub(super) fn cursor_after(&self, time: Timestamp) -> Cursor {
@@ -170,6 +180,14 @@ impl Schedule {
         }
         latest
     }
+}
+
+fn parse_cron(expression: &str) -> Result<Arc<Cron>, ScheduleError> {
+    let parser = CronParser::builder()
+        .year(Year::Disallowed)
+        .fixed_time_rule(FixedTimeRule::NoWildcard);
+    let cron = parser.build().parse(expression).map(Arc::new);
+    cron.map_err(|error| ScheduleError(format!("invalid cron expression {expression:?}: {error}")))
 }
 
 /// Formats the schedule as in [`JobStatus::schedule`](super::JobStatus::schedule): `every 1h`, or
@@ -292,6 +310,19 @@ mod tests {
             let parsed = Schedule::parse(&schedule.to_string()).unwrap();
             assert_eq!(parsed.after(now), schedule.after(now), "{schedule}");
         }
+    }
+
+    #[test]
+    fn periods_can_be_counted_without_the_time_zone() {
+        let berlin = Schedule::cron("30 2 * * *", "Europe/Berlin").unwrap();
+        let cursor = berlin.cursor_after(time("2027-01-01T00:00:00Z"));
+        let schedule = Schedule::approximate("30 2 * * * (Mars/Tharsis)", cursor).unwrap();
+        assert_eq!(
+            schedule
+                .due(cursor.next, time("2027-01-03T01:30:00Z"))
+                .count(),
+            3
+        );
     }
 
     #[test]

@@ -1,12 +1,15 @@
 //! The state of a job, which is stored as JSON.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::time::Duration;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use zk_client::{Client, IntoPath};
 
-use super::layout::{Paths, Registration, Requests, decode};
+use super::clock::sub;
+use super::layout::{Backlog, Control, Paths, Registration, RequestKind, decode};
 use super::schedule::{Cursor, Schedule};
 use crate::contender::order::first_contender;
 use crate::error::Error;
@@ -16,6 +19,9 @@ use crate::guard::FencingToken;
 use crate::operation::Operation;
 use crate::session::with_unlimited_retry;
 use crate::znode::read_readable_children;
+
+/// Bounds the time that it takes to go through a backlog.
+pub(super) const MAX_SCANNED_PERIODS: usize = 10_000;
 
 /// The schedule of a job, its recent runs, and its next run.
 ///
@@ -27,7 +33,7 @@ use crate::znode::read_readable_children;
 /// use zk_recipes::jobs::JobStatus;
 ///
 /// match JobStatus::read(&client, "/jobs/report").await? {
-///     Some(status) => println!("last: {:?}, next: {}", status.last_run(), status.next_run),
+///     Some(status) => println!("last: {:?}, next: {:?}", status.last_run(), status.next_run),
 ///     None => println!("no replica has started the job yet"),
 /// }
 /// # Ok(()) }
@@ -36,20 +42,25 @@ use crate::znode::read_readable_children;
 #[non_exhaustive]
 pub struct JobStatus {
     /// The schedule that `next_run` comes from.
-    pub schedule: String,
+    pub schedule: Option<String>,
     /// The scheduled time of the first period that has not started. It is in the past if the job is
-    /// behind its schedule.
-    pub next_run: Timestamp,
-    /// Whether the job is [paused](super::JobControl::pause).
-    pub is_paused: bool,
-    /// The time of a [trigger](super::JobControl::trigger) whose run has not started.
+    /// behind its schedule, and `None` if no replica has started the job yet.
+    pub next_run: Option<Timestamp>,
+    /// Since when the job is [paused](super::JobControl::pause), if it is.
+    pub paused_since: Option<Timestamp>,
+    /// The time of a [trigger](super::JobControl::trigger) whose run has not started. It waits while
+    /// a period is `pending`.
     pub triggered: Option<Timestamp>,
     /// The scheduled time of the last period that succeeded.
     pub last_success: Option<Timestamp>,
     /// The earliest period of an at-least-once job that has started, but not yet succeeded.
     pub pending: Option<Timestamp>,
-    /// When the pending period will be retried.
+    /// When the pending period will be retried, unless the job is paused.
     pub retry_at: Option<Timestamp>,
+    /// The number of periods that have run and ended without success, since any run last succeeded.
+    pub failed_periods: u32,
+    /// The last time that the job gave up on periods, a retry or a trigger.
+    pub last_skip: Option<Skip>,
     /// When this status was written.
     pub updated: Timestamp,
     /// The ids of the replicas, sorted. One that has crashed is listed until its session expires.
@@ -70,11 +81,18 @@ pub(super) struct Progress {
     pub(super) watermark: Timestamp,
     /// The next period of each schedule. There are several while replicas disagree.
     pub(super) cursors: BTreeMap<String, Cursor>,
-    /// Periods of retired schedules that have yet to start.
+    /// Periods that any replica can run: those of retired schedules, and the latest of a backlog.
     pub(super) inherited: BTreeSet<Timestamp>,
-    /// The zxids of the last requests that have been applied.
-    pub(super) trigger: Option<i64>,
-    pub(super) skip: Option<i64>,
+    /// The zxids of the stored requests that have been applied.
+    pub(super) applied: Vec<i64>,
+    /// A resume has asked for every period up to this time.
+    pub(super) run_all_until: Option<Timestamp>,
+    /// The first of the periods that a resume has merged into the next one.
+    pub(super) merged_from: Option<Timestamp>,
+    /// Whether a trigger lets the next attempt start during a pause.
+    pub(super) overrides_pause: bool,
+    /// The attempts at the pending period that count toward the retry limit.
+    pub(super) failures: u32,
 }
 
 impl Progress {
@@ -82,6 +100,44 @@ impl Progress {
     pub(super) fn next(&self, schedule: &str) -> Option<Timestamp> {
         let next = self.cursors.get(schedule)?.next;
         Some(self.inherited.first().map_or(next, |it| next.min(*it)))
+    }
+}
+
+/// Runs that a job has given up on. See [`JobStatus::last_skip`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Skip {
+    /// The scheduled time of the first of them.
+    pub from: Timestamp,
+    /// When the job gave up.
+    pub time: Timestamp,
+    /// Why it did.
+    pub reason: SkipReason,
+}
+
+/// The reason for a [`Skip`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum SkipReason {
+    /// [`skip_backlog`](super::JobControl::skip_backlog) or [`Backlog::RunNone`] asked for it.
+    Requested,
+    /// The periods belong to a schedule that no replica uses anymore.
+    ScheduleChanged,
+    /// The periods were later than [`SkipAfter`](super::MissedPeriods::SkipAfter) allows.
+    TooLate,
+    /// The [retry policy](super::JobBuilder::retry) gave up.
+    RetryLimit,
+}
+
+impl fmt::Display for SkipReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Requested => "an operator asked for it",
+            Self::ScheduleChanged => "the schedule changed",
+            Self::TooLate => "it was too late to start",
+            Self::RetryLimit => "the retry policy gave up",
+        })
     }
 }
 
@@ -122,14 +178,16 @@ pub enum RunOutcome {
     Failed(String),
     /// The run was stopped after the [run timeout](super::JobBuilder::run_timeout).
     TimedOut,
-    /// The replica shut down, crashed or lost the lock before it recorded a result. The job may
-    /// have done none, some or all of its work.
+    /// The replica shut down or lost the lock. The job may have done none, some or all of its work.
     Interrupted,
+    /// The replica disappeared without recording a result. Besides a crash, the cause can be a
+    /// closed client, or an expired session that the replica had not yet replaced.
+    Crashed,
 }
 
 impl JobStatus {
     /// Reads the status of the job at `path`, from any process. Returns `None` if no replica has
-    /// started the job yet.
+    /// started the job yet, unless it was [created paused](super::JobControl::create_paused).
     ///
     /// # Errors
     ///
@@ -157,15 +215,17 @@ impl JobStatus {
         let control = batch.get_data(&paths.control);
         let contenders = batch.get_children(&paths.lock);
         let results = batch.commit().await?;
-        let mut status: Self = match results.get(state) {
-            Err(error) if error.is_no_node() => return Ok(None),
-            node => decode(&paths.state, &node?.data)?,
+        let control = match results.get(control) {
+            Err(error) if error.is_no_node() => Control::default(),
+            node => decode(&paths.control, &node?.data)?,
+        };
+        let mut status = match (results.get(state), control.paused_since) {
+            (Err(error), None) if error.is_no_node() => return Ok(None),
+            (Err(error), Some(time)) if error.is_no_node() => Self::new(&control, time),
+            (node, _) => decode(&paths.state, &node?.data)?,
         };
         // Replicas apply requests only between runs.
-        match results.get(control) {
-            Err(error) if error.is_no_node() => {}
-            node => status.apply(decode(&paths.control, &node?.data)?, Timestamp::MAX),
-        }
+        status.apply(&control, Timestamp::MAX);
         let holder = match results.get(contenders) {
             Err(error) if error.is_no_node() => None,
             names => first_contender(names?),
@@ -175,17 +235,18 @@ impl JobStatus {
         {
             status.last_run_holds_lock = FencingToken::new(node.czxid) == run.fencing_token;
         }
-        // No replica is left to record the interruption.
-        if holder.is_none()
-            && let Some(run) = status.running()
-        {
-            run.outcome = RunOutcome::Interrupted;
-        }
         let nodes = read_readable_children(client, paths.replicas.as_path()).await?;
         let replicas = nodes
             .values()
             .flat_map(|it| decode(&paths.replicas, &it.data));
-        status.replicas = replicas.map(|it: Registration| it.id).collect();
+        let replicas: Vec<Registration> = replicas.collect();
+        // No replica has recorded the outcome yet.
+        if holder.is_none()
+            && let Some(outcome) = status.unrecorded_outcome(&replicas)
+        {
+            status.history[0].outcome = outcome;
+        }
+        status.replicas = replicas.into_iter().map(|it| it.id).collect();
         status.replicas.sort();
         Ok(Some(status))
     }
@@ -207,32 +268,121 @@ impl JobStatus {
         let retried = self
             .pending
             .filter(|_| !self.last_run().is_some_and(is_first_attempt));
-        let times = [retried, self.triggered, Some(self.next_run)];
+        let times = [retried, self.triggered, self.next_run];
         times
             .into_iter()
             .flatten()
             .min()
-            .filter(|_| !self.is_paused)
+            .filter(|_| self.paused_since.is_none())
     }
 
-    pub(super) fn running(&mut self) -> Option<&mut RunRecord> {
-        let last = self.history.first_mut();
-        last.filter(|run| run.outcome == RunOutcome::Running)
+    /// Returns the status of a job that has none stored.
+    pub(super) fn new(control: &Control, now: Timestamp) -> Self {
+        // A trigger needs a status, so that has been deleted, possibly after the run.
+        let triggers = control
+            .requests
+            .iter()
+            .filter(|it| it.kind == RequestKind::Trigger);
+        let mut status = Self::default();
+        (status.progress.applied, status.updated) = (triggers.map(|it| it.zxid).collect(), now);
+        status
+    }
+
+    /// Returns how the last run has ended, given that it no longer holds the lock, unless that is
+    /// recorded.
+    pub(super) fn unrecorded_outcome(&self, live: &[Registration]) -> Option<RunOutcome> {
+        let run = self
+            .last_run()
+            .filter(|run| run.outcome == RunOutcome::Running)?;
+        // A crash removes the registration together with the lock.
+        Some(match live.iter().any(|it| it.instance == run.instance) {
+            true => RunOutcome::Interrupted,
+            false => RunOutcome::Crashed,
+        })
+    }
+
+    /// Counts the periods that are due at `now` and have not started.
+    pub(super) fn backlog(&self, now: Timestamp) -> usize {
+        let mut periods = self.progress.inherited.clone();
+        for (schedule, &cursor) in &self.progress.cursors {
+            if let Some(schedule) = Schedule::approximate(schedule, cursor) {
+                periods.extend(schedule.due(cursor.next, now).take(MAX_SCANNED_PERIODS));
+            }
+        }
+        periods.len().min(MAX_SCANNED_PERIODS)
     }
 
     /// Applies new requests. Their times are limited to `now`, in case a server's clock was wrong.
-    pub(super) fn apply(&mut self, requests: Requests, now: Timestamp) {
-        self.is_paused = requests.is_paused;
-        if let Some(skip) = requests.skip
-            && self.progress.skip.replace(skip.zxid) != Some(skip.zxid)
+    pub(super) fn apply(&mut self, control: &Control, now: Timestamp) {
+        self.paused_since = control.paused_since;
+        let zxids = control.requests.iter().map(|it| it.zxid);
+        let applied = std::mem::replace(&mut self.progress.applied, zxids.collect());
+        for request in control
+            .requests
+            .iter()
+            .filter(|it| !applied.contains(&it.zxid))
         {
-            (self.pending, self.retry_at, self.triggered) = (None, None, None);
-            self.advance_to(skip.time.min(now));
+            let time = request.time.min(now);
+            match request.kind {
+                RequestKind::Pause => self.progress.overrides_pause = false,
+                RequestKind::Trigger => {
+                    (self.triggered, self.progress.overrides_pause) = (Some(time), true);
+                    self.retry_at = self.retry_at.map(|it| it.min(time));
+                }
+                RequestKind::Skip => {
+                    let runs = [
+                        self.pending.take(),
+                        self.triggered.take(),
+                        self.skip_to(time),
+                    ];
+                    self.retry_at = None;
+                    self.record_skip(
+                        runs.into_iter().flatten().min(),
+                        time,
+                        SkipReason::Requested,
+                    );
+                }
+                RequestKind::Resume(Backlog::RunNone) => {
+                    let from = self.skip_to(time);
+                    self.record_skip(from, time, SkipReason::Requested);
+                }
+                RequestKind::Resume(Backlog::RunLatest | Backlog::FailIfSeveral) => {
+                    self.merge_backlog(time);
+                }
+                RequestKind::Resume(Backlog::RunAll) => self.progress.run_all_until = Some(time),
+            }
         }
-        if let Some(trigger) = requests.trigger
-            && self.progress.trigger.replace(trigger.zxid) != Some(trigger.zxid)
-        {
-            self.triggered = Some(trigger.time.min(now));
+    }
+
+    /// Replaces the periods that are due at `time` with the latest.
+    fn merge_backlog(&mut self, time: Timestamp) {
+        let latest = self.progress.cursors.keys().filter_map(|schedule| {
+            let first = self.progress.next(schedule).filter(|it| *it <= time)?;
+            Some(Schedule::parse(schedule)?.latest(first, time))
+        });
+        let inherited = self.progress.inherited.range(..=time).next_back();
+        if let Some(latest) = latest.max().max(inherited.copied()) {
+            self.progress.merged_from = self.progress.merged_from.or(self.next_run);
+            self.progress.inherited.insert(latest);
+            self.advance_to(sub(latest, Duration::from_nanos(1)));
+        }
+    }
+
+    /// Drops the periods up to `time`, and returns the first of them.
+    pub(super) fn skip_to(&mut self, time: Timestamp) -> Option<Timestamp> {
+        let first = self.next_run.filter(|it| *it <= time);
+        self.advance_to(time);
+        self.progress.merged_from.take().or(first)
+    }
+
+    pub(super) fn record_skip(
+        &mut self,
+        from: Option<Timestamp>,
+        time: Timestamp,
+        reason: SkipReason,
+    ) {
+        if let Some(from) = from {
+            self.last_skip = Some(Skip { from, time, reason });
         }
     }
 
@@ -250,9 +400,8 @@ impl JobStatus {
             }
         }
         let schedules = self.progress.cursors.keys();
-        if let Some((Some(next), schedule)) = schedules.map(|it| (self.progress.next(it), it)).min()
-        {
-            (self.schedule, self.next_run) = (schedule.clone(), next);
+        if let Some((next, schedule)) = schedules.map(|it| (self.progress.next(it), it)).min() {
+            (self.schedule, self.next_run) = (Some(schedule.clone()), next);
         }
     }
 }

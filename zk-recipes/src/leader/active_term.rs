@@ -33,7 +33,8 @@ impl ActiveTerm {
             path = %candidate.queue.path,
             id = candidate.id,
             token = %watcher.fencing_token(),
-            "gained leadership"
+            "gained {}",
+            candidate.wording.role
         );
         Self {
             activity: Activity::leadership(
@@ -79,8 +80,9 @@ impl Drop for ActiveTerm {
             path = %self.candidate.queue.path,
             id = self.candidate.id,
             token = %self.watcher.fencing_token(),
-            %reason,
-            "lost leadership"
+            reason = %self.candidate.wording.reason(reason),
+            "{}",
+            self.candidate.wording.ended
         );
     }
 }

@@ -14,6 +14,7 @@ use zk_client::__private::ClientExt as _;
 use super::active_term::ActiveTerm;
 use super::state::{CandidateState, LeaderState, ReportedState, Term};
 use super::term_end::TermEnd;
+use super::wording::Wording;
 use crate::contender::wait_queue::WaitQueue;
 use crate::contender::{Acquisition, Contender};
 use crate::error::{ElectionError, Error, ErrorKind};
@@ -35,6 +36,7 @@ pub(super) enum Recipe {
 #[derive(Debug)]
 pub(super) struct Candidate {
     recipe: Recipe,
+    pub(super) wording: &'static Wording,
     pub(super) id: String,
     pub(super) queue: Arc<WaitQueue>,
     pub(super) state: watch::Sender<CandidateState<Guard>>,
@@ -90,6 +92,7 @@ impl Term for GuardWatcher {
 impl Candidate {
     pub(super) fn new(
         recipe: Recipe,
+        wording: &'static Wording,
         id: String,
         queue: WaitQueue,
         retries_refusals: bool,
@@ -100,6 +103,7 @@ impl Candidate {
         };
         Self {
             recipe,
+            wording,
             id,
             queue: Arc::new(queue),
             state: watch::Sender::new(state),
@@ -173,8 +177,7 @@ impl Candidate {
         let (client, mut refusal) = (&self.queue.client, Some(error));
         while let Some(error) = refusal.take() {
             let error = Error::from_client(self.queue.path(), error);
-            let context = "failed to take part in an election; retrying after a delay";
-            client.report_background_error(context, error.clone());
+            client.report_background_error(self.wording.join_failed, error.clone());
             if !self.has_joined.load(Ordering::Relaxed) {
                 *self.join_error.lock() = Some(error);
             }
@@ -206,7 +209,8 @@ impl Candidate {
         let acquired = acquisition.acquire_once(timeout).await?;
         let leader = Some(Arc::downgrade(self) as Weak<dyn Leader>);
         let path = self.queue.path();
-        let acquired = acquired.inspect(|hold| hold.log_as("leadership", path, Some(&self.id)));
+        let acquired =
+            acquired.inspect(|hold| hold.log_as(self.wording.role, path, Some(&self.id)));
         Ok(acquired.map(|hold| Guard::from_shares(path, vec![Share::new(path, hold, leader)])))
     }
 

@@ -18,6 +18,7 @@ use super::active_term::ActiveTerm;
 use super::candidate::{Candidate, Recipe, candidate, release};
 use super::state::CandidateState;
 use super::term_end::TermEnd;
+use super::wording::Wording;
 use crate::contender::Acquisition;
 use crate::contender::order::{LATCH_NAME, QueueRules, Role};
 use crate::contender::wait_queue::{QueueOptions, WaitQueue};
@@ -148,7 +149,13 @@ impl LeaderLatchBuilder {
         };
         let rules = QueueRules::new(Role::exclusive(LATCH_NAME)).reject_other_recipes();
         let queue = WaitQueue::new(&self.client, &self.path, rules, options)?;
-        let candidate = Arc::new(Candidate::new(Recipe::Latch, self.id, queue, true));
+        let candidate = Arc::new(Candidate::new(
+            Recipe::Latch,
+            &Wording::ELECTION,
+            self.id,
+            queue,
+            true,
+        ));
         let (left_tx, left) = watch::channel(None);
         let closer = Arc::new(Closer {
             candidate: Arc::clone(&candidate),

@@ -13,6 +13,7 @@
 // | `participants` | Reading the front of the queue |
 // | `job` | Running, signaling and dropping a selector's job |
 // | `requeue` | The delay between a selector's terms; performs no I/O |
+// | `wording` | The words of the log lines |
 // | `handle` | Controlling a spawned selector |
 
 mod active_term;
@@ -26,6 +27,7 @@ mod requeue;
 mod selector;
 mod state;
 mod term_end;
+pub(crate) mod wording;
 
 pub use handle::LeaderSelectorHandle;
 pub use job::LeaderTerm;

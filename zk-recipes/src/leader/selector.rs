@@ -23,6 +23,7 @@ use super::job::{JobRunner, LeaderTerm, Panic, is_job_failure};
 use super::requeue::RequeueDelay;
 use super::state::CandidateState;
 use super::term_end::TermEnd;
+use super::wording::Wording;
 use crate::contender::Acquisition;
 use crate::contender::order::{LOCK_NAME, QueueRules, Role};
 use crate::contender::wait_queue::{QueueOptions, WaitQueue};
@@ -113,10 +114,17 @@ pub struct LeaderSelectorBuilder {
     client: Client,
     path: String,
     id: String,
+    wording: &'static Wording,
     options: Options,
 }
 
 impl LeaderSelectorBuilder {
+    #[cfg(feature = "partitions")]
+    pub(crate) fn wording(mut self, wording: &'static Wording) -> Self {
+        self.wording = wording;
+        self
+    }
+
     /// Sets the id that other participants see for this selector, such as the host name.
     ///
     /// If no id is set, other participants see the client's [default data](Client::default_data),
@@ -207,6 +215,7 @@ impl LeaderSelectorBuilder {
         Ok(LeaderSelector {
             candidate: Arc::new(Candidate::new(
                 Recipe::Selector,
+                self.wording,
                 self.id,
                 queue,
                 self.options.auto_requeue,
@@ -241,6 +250,7 @@ impl LeaderSelector {
             client: client.clone(),
             path: path.into_path().into_owned(),
             id: String::new(),
+            wording: &Wording::ELECTION,
             options: Options {
                 auto_requeue: false,
                 min_requeue_delay: DEFAULT_MIN_REQUEUE_DELAY,
@@ -332,7 +342,7 @@ impl LeaderSelector {
                 ErrorKind::Closed
                 | ErrorKind::Election(ElectionError::Interrupted)
                 | ErrorKind::Lost(LossReason::ClientClosed) => {}
-                _ => selector.report("leader selector stopped", error.clone()),
+                _ => selector.report(selector.candidate.wording.stopped, error.clone()),
             }
             Err(error)
         };
@@ -480,6 +490,7 @@ impl LeaderSelector {
     }
 
     fn report(&self, context: &'static str, error: Error) {
+        let error = (self.candidate.wording.map_error)(error);
         error.report(&self.candidate.queue.client, context);
     }
 
@@ -620,7 +631,7 @@ impl Run {
     ) -> BoxFuture<'_, ()> {
         let result = result.and_then(|result| result.map_err(|it| self.selector.job_failed(it)));
         if let Some(failure) = result.err().filter(is_job_failure) {
-            let context = "the job failed; requeueing after a delay";
+            let context = self.selector.candidate.wording.job_failed;
             self.selector.report(context, failure);
         }
         Box::pin(async move {
@@ -644,7 +655,7 @@ impl Run {
         match timeout(RELEASE_WAIT, release(guard)).await {
             Ok(Ok(())) => self.unreleased = None,
             Ok(Err(error)) => {
-                let context = "failed to release leadership; retrying in the background";
+                let context = self.selector.candidate.wording.release_failed;
                 self.selector.report(context, error);
             }
             Err(_) => {}

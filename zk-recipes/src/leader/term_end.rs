@@ -1,7 +1,5 @@
 //! The reasons for which a term ends.
 
-use std::fmt;
-
 use crate::error::LossReason;
 
 /// The reason why a term ended.
@@ -29,19 +27,5 @@ impl TermEnd {
             Self::JobFailed => "failed",
             Self::MayHaveExpired | Self::Lost(_) => "lost",
         }
-    }
-}
-
-impl fmt::Display for TermEnd {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Closed => "the participant left the election",
-            Self::Resigned => "the leader resigned",
-            Self::Interrupted => "the job was interrupted",
-            Self::JobCompleted => "the job completed",
-            Self::JobFailed => "the job failed",
-            Self::MayHaveExpired => "no quorum confirmed the session in time",
-            Self::Lost(loss) => return loss.fmt(f),
-        })
     }
 }

@@ -15,6 +15,8 @@ use crate::znode::{MAX_DATA_BYTES, check_limit, join_path, validate_path};
 
 /// The suffix of the node name of a member with an explicit id.
 pub(super) const STATIC: &str = "static";
+/// Separates the id from the incarnation in the node name of a duplicate.
+const DUPLICATE: &str = "@duplicate-";
 const MAX_MESSAGES: usize = 100;
 
 /// The parents of a group's nodes. The module documentation describes them.
@@ -35,7 +37,7 @@ impl Paths {
         Ok(Self {
             members: child("members")?,
             assignments: child("assignments")?,
-            set: child("partitions")?,
+            set: child("partition-set")?,
             leader: child("leader")?,
             locks: child(PARTITION_LOCKS)?,
             root,
@@ -49,6 +51,22 @@ pub(super) fn member_id(node_name: &str) -> Option<&str> {
     (suffix == STATIC || Uuid::try_parse(suffix).is_ok()).then_some(id)
 }
 
+/// Returns whether a node name belongs to a member without an id, which never restarts.
+pub(super) fn is_anonymous(node_name: &str) -> bool {
+    member_id(node_name).is_some() && !node_name.ends_with(STATIC)
+}
+
+pub(super) fn duplicate_name(id: &str, incarnation: &str) -> String {
+    format!("{id}{DUPLICATE}{incarnation}")
+}
+
+/// Returns the member's node name and the incarnation, if this is the node name of a duplicate.
+pub(super) fn parse_duplicate(node_name: &str) -> Option<(String, &str)> {
+    let (id, incarnation) = node_name.rsplit_once(DUPLICATE)?;
+    Uuid::try_parse(incarnation).ok()?;
+    Some((format!("{id}@{STATIC}"), incarnation))
+}
+
 /// The first line of a member's node. The second is its list of partitions, which is usually the
 /// same for all members, and is then parsed only once.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -56,6 +74,9 @@ pub(super) struct Report {
     /// Unique to one start of the member.
     pub(super) incarnation: String,
     pub(super) rebalance_delay_ms: u64,
+    /// How long the member must be seen alive to count as having stayed up.
+    pub(super) min_uptime_ms: u64,
+    pub(super) uses_stored_set: bool,
     pub(super) failing: BTreeMap<String, String>,
 }
 
@@ -79,6 +100,22 @@ pub(super) fn split_member(data: &[u8]) -> (&[u8], &[u8]) {
     data.split_at(data.iter().position(|byte| *byte == b'\n').unwrap_or(0))
 }
 
+/// What the leader reads from a live member's nodes.
+#[derive(Debug)]
+pub(super) struct Live<'a> {
+    pub(super) report: Report,
+    /// The partitions that it can run.
+    pub(super) offered: &'a Names,
+    /// The bytes that its share's node has left for loans.
+    pub(super) room: usize,
+    /// The incarnations of the other processes that use its id.
+    pub(super) duplicates: Vec<&'a str>,
+}
+
+/// Both maps are keyed by the members' node names.
+pub(super) type Members<'a> = BTreeMap<&'a str, Live<'a>>;
+pub(super) type Shares = BTreeMap<String, Assignment>;
+
 /// The content of a share's node. Times are the ensemble's, in milliseconds.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Assignment {
@@ -86,10 +123,39 @@ pub(super) struct Assignment {
     pub(super) incarnation: String,
     pub(super) rebalance_delay_ms: u64,
     pub(super) left_at: Option<u64>,
-    /// The last times, newest first, at which an incarnation replaced one that had not left.
-    pub(super) crashes: Vec<u64>,
+    /// Set by the member itself, to tell a shutdown from a crash.
+    pub(super) has_shut_down: bool,
+    /// Whether the member and the group disagree about using a stored set.
+    pub(super) has_wrong_source: bool,
+    pub(super) crashes: Crashes,
+    /// The node name of the crashing member whose partitions are on trial here.
+    pub(super) stands_in_for: Option<String>,
     pub(super) partitions: Names,
     pub(super) loans: BTreeMap<String, Loan>,
+}
+
+/// The crashes of a member since it last stayed up. See [`crash_loop`](super::crash_loop).
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Crashes {
+    /// The last incarnations, newest first, that were replaced without having shut down.
+    pub(super) incarnations: Vec<String>,
+    /// When the current incarnation will have stayed up.
+    pub(super) stable_at: u64,
+    /// How often the member has got a share back after a crash loop.
+    pub(super) relapses: u32,
+    pub(super) crash_loop: Option<CrashLoop>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct CrashLoop {
+    /// The node name of the member that ran the last trial. Empty before the first.
+    pub(super) stand_in: String,
+    pub(super) trial: Names,
+    pub(super) trial_ends: u64,
+    /// The partitions that have crashed the stand-in on their own.
+    pub(super) culprits: Names,
+    /// How many of the member's other partitions, from the first, have crashed it together.
+    pub(super) suspects: usize,
 }
 
 /// The record of a partition that has moved because it kept failing.

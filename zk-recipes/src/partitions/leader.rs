@@ -14,8 +14,11 @@ use zk_client::__private::ClientExt as _;
 use zk_client::{Client, CreateMode};
 
 use super::balance::Names;
-use super::layout::{Paths, decode, encode, member_id, split_member};
-use super::plan::{Live, Members, Shares, next_deadline, plan};
+use super::layout::{
+    Assignment, Live, Members, Paths, Report, Shares, decode, encode, member_id, parse_duplicate,
+    split_member,
+};
+use super::plan::{next_deadline, plan};
 use crate::cache::{CachedNode, CuratorCache};
 use crate::error::Error;
 use crate::guard::Guard;
@@ -26,6 +29,7 @@ use crate::znode::{MAX_DATA_BYTES, child_path};
 const MAX_BATCH_BYTES: usize = 512 * 1024;
 /// An allowance for the rest of a write, such as its ACL.
 const WRITE_OVERHEAD_BYTES: usize = 256;
+const MAX_LOGGED_NAMES: usize = 5;
 
 /// A change to a share's node.
 struct Write {
@@ -40,6 +44,8 @@ struct Write {
 /// The nodes that a round starts from.
 struct Nodes {
     members: Vec<CachedNode>,
+    /// The other children of the members' parent.
+    duplicates: Vec<CachedNode>,
     shares: Vec<CachedNode>,
     set: Option<CachedNode>,
 }
@@ -61,14 +67,14 @@ pub(super) async fn lead(client: &Client, paths: &Paths, guard: &Guard) -> Resul
         tokio::try_join!(members.sync(), shares.sync(), set.sync())?;
         // The snapshots below include these changes.
         while let Some(Some(_)) = changes.next().now_or_never() {}
+        let members = members.children(&paths.members).into_iter();
+        let (members, duplicates) = members.partition(|node| member_id(node.name()).is_some());
         let mut nodes = Nodes {
-            members: members.children(&paths.members),
+            members,
+            duplicates,
             shares: shares.children(&paths.assignments),
             set: set.get(&paths.set),
         };
-        nodes
-            .members
-            .retain(|node| member_id(node.name()).is_some());
         nodes.shares.retain(|node| member_id(node.name()).is_some());
         let now = start + started.elapsed().as_millis() as u64;
         let (writes, deadline) = round(client, paths, &nodes, now, &mut levels);
@@ -115,25 +121,40 @@ fn round(
             .entry(list)
             .or_insert_with(|| parse(client, node, list));
     }
+    let duplicates = nodes
+        .duplicates
+        .iter()
+        .filter_map(|it| parse_duplicate(it.name()));
+    let (duplicates, nothing) = (Vec::from_iter(duplicates), Names::new());
     let members = nodes.members.iter().filter_map(|node| {
         let (report, list) = split_member(node.data());
         let list_bytes = nodes.set.as_ref().map_or(list.len(), |it| it.data().len());
+        let report: Report = parse(client, node, report)?;
+        let duplicates = duplicates.iter().filter(|(name, _)| name == node.name());
         let live = Live {
-            offered: set.as_ref().or_else(|| lists[list].as_ref())?,
-            report: parse(client, node, report)?,
+            offered: match (&set, report.uses_stored_set) {
+                (Some(set), true) => set,
+                (None, false) => lists[list].as_ref()?,
+                _ => &nothing,
+            },
+            report,
+            duplicates: duplicates.map(|(_, incarnation)| *incarnation).collect(),
             room: MAX_DATA_BYTES.saturating_sub(list_bytes),
         };
         Some((node.name(), live))
     });
     let members: Members<'_> = members.collect();
     let new = plan(&members, &old, set.as_ref(), now);
-    expected.set(new.values().map(|it| it.partitions.len() as u64).sum());
-    failing.set(
-        members
-            .values()
-            .map(|it| it.report.failing.len() as u64)
-            .sum(),
-    );
+    let assigned = new.values().map(|it| it.partitions.len()).sum();
+    expected.set(set.as_ref().map_or(assigned, Names::len) as u64);
+    let counts = members.values().map(|it| it.report.failing.len());
+    let counts = counts.chain(new.values().map(|it| it.suspects().len()));
+    failing.set(counts.sum::<usize>() as u64);
+    for (name, share) in &new {
+        if let Some(old) = old.get(name) {
+            log_crashes(paths, name, old, share);
+        }
+    }
 
     let versions = nodes.shares.iter().map(|it| (it.name(), it.stat().version));
     let versions: BTreeMap<_, _> = versions.collect();
@@ -151,6 +172,26 @@ fn round(
         }
     });
     (writes.collect(), next_deadline(&new, now))
+}
+
+fn log_crashes(paths: &Paths, name: &str, old: &Assignment, new: &Assignment) {
+    let (path, member) = (&paths.root, member_id(name));
+    let Some(crash_loop) = &new.crashes.crash_loop else {
+        if old.is_crashing() {
+            tracing::info!(%path, member, "a member is no longer in a crash loop");
+        }
+        return;
+    };
+    let (stand_in, suspects) = (member_id(&crash_loop.stand_in), new.suspects());
+    if !old.is_crashing() {
+        tracing::warn!(%path, member, stand_in, "a member is in a crash loop; its share moves until it stays up");
+    } else if !suspects.is_empty() && suspects != old.suspects() {
+        let (count, suspects) = (suspects.len(), suspects.iter().take(MAX_LOGGED_NAMES));
+        tracing::warn!(
+            %path, member, stand_in, count, suspects = ?Vec::from_iter(suspects),
+            "a partition may have crashed two members, so no other gets it; fix its task or remove it"
+        );
+    }
 }
 
 fn parse<T: DeserializeOwned>(client: &Client, node: &CachedNode, data: &[u8]) -> Option<T> {
@@ -184,7 +225,9 @@ async fn commit(
             }
         }
         multi.commit().await?;
-        tracing::info!(path = %paths.root, moves, "reassigned partitions");
+        if moves > 0 {
+            tracing::info!(path = %paths.root, moves, "reassigned partitions");
+        }
         telemetry::partitions::count_moves(paths.root.as_path(), moves);
     }
     Ok(())

@@ -9,37 +9,69 @@ use std::panic::resume_unwind;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 use zk_client::__private::ClientExt as _;
-use zk_client::{Client, ZPathBuf};
+use zk_client::{Client, ZPathBuf, local_address};
 
 use super::health::{Failing, Health};
-use super::layout::{Assignment, Paths, Report, STATIC, decode, member_id};
+use super::layout::{
+    Assignment, Paths, Report, decode, duplicate_name, encode, is_anonymous, member_id,
+};
 use super::leader::lead;
 use super::partition::Partition;
 use crate::cache::{CacheChange, CuratorCache};
-use crate::error::{Error, ErrorKind};
+use crate::error::{ElectionError, Error, ErrorKind, PartitionError};
 use crate::guard::LossReason;
 use crate::job::{BoxError, Job};
 use crate::leader::job::is_job_failure;
+use crate::leader::wording::Wording;
 use crate::leader::{LeaderSelector, LeaderSelectorHandle, LeaderState, LeaderTerm};
 use crate::locks::keyed::escape;
-use crate::nodes::PersistentNode;
+use crate::nodes::{NodeState, PersistentNode};
 use crate::session::with_unlimited_retry;
 use crate::sync::Mutex;
 use crate::telemetry;
-use crate::znode::{child_names, child_path, join_path, read_readable_children};
+use crate::znode::{child_path, join_path, read_readable_children};
 
 /// The delay before restarting a selector that has stopped, for example because of a conflict.
 const RESTART_DELAY: Duration = Duration::from_secs(10);
 /// How long a shutdown waits for a lock to be released, after its task has ended.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
-const CLEANUP_TIMEOUT: Duration = Duration::from_secs(1);
+const RECORD_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The shortest time between two reports of failing partitions.
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
+
+const NO_PARTITIONS: &str = "this member runs no partitions";
+
+const PARTITION: Wording = Wording {
+    role: "the partition",
+    ended: "released the partition",
+    job: "task",
+    closed: "it was reassigned or removed, or the member is shutting down",
+    job_failed: "restarting a partition after a delay",
+    join_failed: "failed to lock a partition; retrying after a delay",
+    release_failed: "failed to release a partition; retrying in the background",
+    stopped: "a partition has stopped",
+    map_error: task_error,
+};
+
+const COORDINATOR: Wording = Wording {
+    role: "the coordinator role",
+    ended: "gave up the coordinator role",
+    closed: "the member is shutting down",
+    job_failed: "failed to assign partitions; retrying after a delay",
+    release_failed: "failed to give up the coordinator role; retrying in the background",
+    join_failed: Wording::ELECTION.join_failed,
+    stopped: "the coordinator has stopped",
+    ..PARTITION
+};
+
+/// Receives the leader's answer to the member, or the reason why the member has stopped.
+pub(super) type Joined = watch::Sender<Option<Result<(), Error>>>;
 
 /// The state that a member's tasks share.
 #[derive(Debug)]
@@ -64,6 +96,7 @@ impl Member {
         self: Arc<Self>,
         node: PersistentNode,
         share: CuratorCache,
+        joined: Joined,
         shutdown: CancellationToken,
         task: Job<Partition>,
     ) -> Result<(), Error> {
@@ -72,9 +105,15 @@ impl Member {
         let result = tokio::select! {
             biased;
             () = shutdown.cancelled() => Ok(()),
-            error = self.follow(&share, &mut selectors, &shutdown, task) => Err(error),
+            error = self.follow(&share, &joined, &mut selectors, &shutdown, task) => Err(error),
             never = self.report_failures(&node) => match never {},
+            never = self.report_duplicate(&node, &joined) => match never {},
         };
+        joined.send_replace(Some(
+            result
+                .clone()
+                .and(Err(self.error(PartitionError::ShutDown))),
+        ));
 
         // Leaving at once lets the next owners queue for the locks during the grace period.
         shutdown.cancel();
@@ -82,24 +121,51 @@ impl Member {
             let mut result = Ok(());
             while let Some(stopped) = selectors.join_next().await {
                 // A task's own failure takes precedence over a failed cleanup.
-                result = match self.joined(stopped) {
+                result = match self.task_result(stopped) {
                     Err(error) if is_job_failure(&error) => Err(error),
                     stopped => result.and(stopped),
                 };
             }
             result
         };
-        let (left, stopped) = tokio::join!(node.close(), stopped);
-        result.and(stopped).and(left)?;
-        // Shares that remain are harmless, and the next leader deletes them.
-        if let Ok(Err(error)) = timeout(CLEANUP_TIMEOUT, self.delete_last_shares()).await {
-            tracing::debug!(%error, "failed to delete the shares of an empty group");
+        let leave = async {
+            // Without the record, this counts as one crash, which moves nothing.
+            if let Ok(Err(error)) =
+                timeout(RECORD_SHUTDOWN_TIMEOUT, self.record_shutdown(&share)).await
+            {
+                tracing::debug!(%error, "failed to record a member's shutdown");
+            }
+            node.close().await
+        };
+        let (left, stopped) = tokio::join!(leave, stopped);
+        result.and(stopped).and(left).map_err(task_error)
+    }
+
+    fn error(&self, error: PartitionError) -> Error {
+        Error::new(self.paths.root.as_str(), ErrorKind::Partition(error))
+    }
+
+    /// Tells the leader that this incarnation has not crashed.
+    async fn record_shutdown(&self, cache: &CuratorCache) -> Result<(), Error> {
+        let path = cache.path();
+        while let Some(node) = cache.get(path) {
+            let mut share: Assignment = decode(path.as_str(), node.data())?;
+            let is_irrelevant = is_anonymous(&self.name) && share.stands_in_for.is_none();
+            if share.incarnation != self.report.incarnation || is_irrelevant {
+                break;
+            }
+            share.has_shut_down = true;
+            let write = self.client.set_data(path, encode(&share));
+            match write.version(node.stat().version).await {
+                Err(error) if error.is_bad_version() => cache.sync().await?,
+                result => return Ok(result.map(drop)?),
+            }
         }
         Ok(())
     }
 
     /// Returns the result of one of the member's tasks, or resumes its panic.
-    fn joined(&self, task: Result<Result<(), Error>, JoinError>) -> Result<(), Error> {
+    fn task_result(&self, task: Result<Result<(), Error>, JoinError>) -> Result<(), Error> {
         task.unwrap_or_else(|error| match error.try_into_panic() {
             Ok(panic) => resume_unwind(panic),
             Err(_) => Err(Error::lost(&self.paths.root, LossReason::RuntimeShutdown)),
@@ -111,6 +177,7 @@ impl Member {
     async fn follow(
         self: &Arc<Self>,
         share: &CuratorCache,
+        joined: &Joined,
         selectors: &mut JoinSet<Result<(), Error>>,
         shutdown: &CancellationToken,
         task: Job<Partition>,
@@ -124,7 +191,7 @@ impl Member {
                 change = changes.next() => change,
                 Some(stopped) = selectors.join_next() => {
                     // A selector reports its own errors.
-                    drop(self.joined(stopped));
+                    drop(self.task_result(stopped));
                     continue;
                 }
             };
@@ -136,7 +203,10 @@ impl Member {
             }
             let node = share.get(share.path());
             let share = match node.map(|it| decode::<Assignment>(it.path().as_str(), it.data())) {
-                Some(Ok(share)) if share.incarnation == self.report.incarnation => share,
+                Some(Ok(share)) if share.incarnation == self.report.incarnation => {
+                    self.on_assigned(&share, joined);
+                    share
+                }
                 // The leader reports and rewrites an invalid share.
                 Some(Err(_)) => continue,
                 _ => Assignment::default(),
@@ -153,11 +223,48 @@ impl Member {
                     let (member, task, stop) =
                         (Arc::clone(self), task.clone(), shutdown.child_token());
                     let own = move |term| member.own(health, term, task);
-                    selectors.spawn(Arc::clone(self).contend(lock, stop.clone(), own));
+                    selectors.spawn(Arc::clone(self).contend(lock, &PARTITION, stop.clone(), own));
                     stop.drop_guard()
                 });
             }
         }
+    }
+
+    fn on_assigned(&self, share: &Assignment, joined: &Joined) {
+        let result = match (share.has_wrong_source, self.report.uses_stored_set) {
+            (false, _) => Ok(()),
+            (true, true) => Err(self.error(PartitionError::NoStoredSet)),
+            (true, false) => Err(self.error(PartitionError::HasStoredSet)),
+        };
+        let previous = joined.send_replace(Some(result.clone()));
+        if let (Err(error), None | Some(Ok(()))) = (result, previous) {
+            error.report(&self.client, NO_PARTITIONS);
+        }
+    }
+
+    /// Registers this process as a duplicate while another one has the member's `node`.
+    ///
+    /// Only this process can tell a duplicate from a restart, by being alive.
+    async fn report_duplicate(&self, node: &PersistentNode, joined: &Joined) -> Infallible {
+        let (mut states, mut duplicate) = (node.state_changes(), None);
+        let id = member_id(&self.name).unwrap_or_default();
+        let name = duplicate_name(id, &self.report.incarnation);
+        let path = child_path(self.paths.members.as_path(), &name);
+        while let Some(state) = states.next().await {
+            match state {
+                NodeState::TakenOver if duplicate.is_none() => {
+                    let process = format!("{} pid {}", local_address(), std::process::id());
+                    let node = PersistentNode::start(&self.client, &path, process);
+                    duplicate = Some(node.expect("the id is valid in a node name"));
+                    let error = self.error(PartitionError::DuplicateId { id: id.to_owned() });
+                    joined.send_replace(Some(Err(error.clone())));
+                    error.report(&self.client, NO_PARTITIONS);
+                }
+                NodeState::Present(_) => duplicate = None,
+                _ => {}
+            }
+        }
+        std::future::pending().await
     }
 
     /// Keeps the failing partitions in the member's `node` up to date.
@@ -182,7 +289,7 @@ impl Member {
     }
 
     async fn run_for_leader(self: Arc<Self>, stop: CancellationToken) -> Result<(), Error> {
-        if self.name.ends_with(STATIC)
+        if !is_anonymous(&self.name)
             && let Some(Err(error)) = stop.run_until_cancelled(self.evict_predecessors()).await
             && !error.is_closed()
         {
@@ -190,8 +297,10 @@ impl Member {
             self.client.report_background_error(context, error);
         }
         let (member, election) = (Arc::clone(&self), self.paths.leader.clone());
-        self.contend(election, stop, move |term| member.rebalance(term))
-            .await
+        self.contend(election, &COORDINATOR, stop, move |term| {
+            member.rebalance(term)
+        })
+        .await
     }
 
     /// Removes earlier incarnations from the election, because a dead leader would stall the group
@@ -206,33 +315,11 @@ impl Member {
         Ok(())
     }
 
-    /// Does the leader's cleanup if this member was the last one.
-    async fn delete_last_shares(&self) -> Result<(), zk_client::Error> {
-        let (client, parent) = (&self.client, self.paths.assignments.as_path());
-        let members = || child_names(client, self.paths.members.as_path());
-        if !members().await?.is_empty() {
-            return Ok(());
-        }
-        let mut multi = client.multi();
-        for (name, node) in read_readable_children(client, parent).await? {
-            let share = decode::<Assignment>(&name, &node.data);
-            if member_id(&name).is_some() && share.is_ok_and(|it| it.rebalance_delay_ms == 0) {
-                multi
-                    .delete(child_path(parent, &name))
-                    .version(node.stat.version);
-            }
-        }
-        // A member that has joined meanwhile may already have a share.
-        if members().await?.is_empty() {
-            multi.commit().await?;
-        }
-        Ok(())
-    }
-
     /// Runs `job` whenever this member holds the lock at `path`, until `stop` is canceled.
     async fn contend<F, E>(
         self: Arc<Self>,
         path: ZPathBuf,
+        wording: &'static Wording,
         stop: CancellationToken,
         job: impl FnOnce(LeaderTerm) -> F + Clone + Send + 'static,
     ) -> Result<(), Error>
@@ -242,6 +329,7 @@ impl Member {
     {
         let selector = LeaderSelector::builder(&self.client, &path)
             .id(&self.name)
+            .wording(wording)
             .auto_requeue()
             .grace_period(self.grace_period)
             .shutdown_token(stop.clone())
@@ -310,6 +398,19 @@ impl Member {
         activity.finish(if result.is_ok() { "released" } else { "failed" });
         result.map_err(|error| format!("partition {name:?}: {error}"))
     }
+}
+
+/// Converts the failure of a selector's job.
+fn task_error(error: Error) -> Error {
+    let message = match error.kind() {
+        ErrorKind::Election(ElectionError::JobFailed { message }) => message.clone(),
+        ErrorKind::Election(ElectionError::JobPanicked { message }) => {
+            format!("panicked: {message}")
+        }
+        _ => return error,
+    };
+    let kind = ErrorKind::Partition(PartitionError::TaskFailed { message });
+    Error::new(error.path(), kind).with_outcome(error.outcome())
 }
 
 /// Once `stop` is canceled and the job has ended, waits briefly for the release. By itself, a

@@ -5,12 +5,15 @@
 //! Every process starts a [`Partitioner`] with the same path, and runs a task for each
 //! [`Partition`] that it owns. Any process can read the [`GroupStatus`].
 //!
+//! Either the members list the partitions, or the group has a stored [`PartitionSet`].
+//!
 //! | Node | Content |
 //! |---|---|
 //! | `<path>/members/<member>` | A live member's failing partitions, and those that it can run |
-//! | `<path>/assignments/<member>` | The partitions that it should run |
-//! | `<path>/partitions` | The stored set, if any, which overrides the members' lists |
-//! | `<path>/leader` | The election of the member that writes the assignments |
+//! | `<path>/members/<id>@duplicate-<uuid>` | A live process whose id a newer one has taken |
+//! | `<path>/assignments/<member>` | The partitions that a member should run, and its recent crashes |
+//! | `<path>/partition-set` | The stored set, if the group has one |
+//! | `<path>/leader` | The election of the *coordinator*, the member that writes the assignments |
 //! | `<path>/partition-locks/<name>` | The lock that a partition's task holds |
 //!
 //! A member is named `<id>@static`, or `<address>@<uuid>` if it has no id.
@@ -19,6 +22,7 @@
 //! also holds while members have different views of the assignment.
 
 mod balance;
+mod crash_loop;
 mod health;
 mod layout;
 mod leader;
@@ -28,8 +32,10 @@ mod model;
 mod partition;
 mod partitioner;
 mod plan;
+mod set;
 mod status;
 
 pub use self::partition::Partition;
 pub use self::partitioner::{Partitioner, PartitionerBuilder};
-pub use self::status::{GroupStatus, Share};
+pub use self::set::PartitionSet;
+pub use self::status::{GroupStatus, MemberState, Share};

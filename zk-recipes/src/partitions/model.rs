@@ -1,13 +1,17 @@
-//! Drives [`plan`] through random joins, restarts, bad deploys, set changes and deleted shares.
+//! Drives [`plan`] through random joins, crashes, bad deploys, set changes and deleted shares.
+//!
+//! After every round, exactly the partitions of the stored set are assigned, each to a member that
+//! is live or whose share says why it is not.
 
 use std::collections::BTreeMap;
 
 use super::balance::Names;
-use super::layout::{Report, encode};
-use super::plan::{Live, MIN_STAY_MS, Members, Shares, next_deadline, plan};
+use super::layout::{Crashes, Live, Members, Report, Shares, encode};
+use super::plan::{MIN_STAY_MS, next_deadline, plan};
 
 const HOUR_MS: u64 = 3_600_000;
 const DELAY_MS: u64 = 60_000;
+const SESSION_MS: u64 = 30_000;
 
 #[derive(Default)]
 struct Model {
@@ -35,6 +39,8 @@ impl Model {
         let report = Report {
             incarnation: self.now.to_string(),
             rebalance_delay_ms,
+            min_uptime_ms: 60_000 + 2 * SESSION_MS,
+            uses_stored_set: true,
             ..Report::default()
         };
         self.members.insert(id.to_owned(), (report, is_broken));
@@ -69,6 +75,7 @@ impl Model {
                     report,
                     offered,
                     room,
+                    duplicates: Vec::new(),
                 },
             )
         });
@@ -80,11 +87,19 @@ impl Model {
         let mut homes: BTreeMap<_, _> = members.keys().map(|id| (*id, 0)).collect();
         for (name, id) in &after {
             let share = &self.shares[id];
-            assert!(members.contains_key(&**id) || share.left_at.unwrap() + DELAY_MS > self.now);
+            assert!(
+                members.contains_key(&**id)
+                    || share.is_crashing()
+                    || share.left_at.unwrap() + DELAY_MS > self.now
+            );
             let home = share.loans.get(name).map_or(id, |loan| &loan.home);
+            let lender = share.stands_in_for.as_ref();
+            let home = lender
+                .filter(|it| self.shares[*it].on_trial().any(|it| it == name))
+                .unwrap_or(home);
             homes.entry(home).and_modify(|count| *count += 1);
         }
-        homes.retain(|id, _| self.shares[*id].crashes.len() < 2);
+        homes.retain(|id, _| !self.shares[*id].is_crashing());
         let smallest = homes.values().min().unwrap_or(&0);
         assert!(homes.values().all(|it| it - smallest <= 1), "{homes:?}");
         after.retain(|name, id| before.get(name) != Some(id));
@@ -108,19 +123,56 @@ impl Model {
         panic!("the leader never stops writing");
     }
 
+    /// Crashes each member whose partitions `is_fatal` accepts, and restarts it after `downtime_ms`,
+    /// which is given its number of crashes. Returns those numbers, and the number of moves.
+    fn run_with_crashes(
+        &mut self,
+        ms: u64,
+        downtime_ms: impl Fn(u32) -> u64,
+        is_fatal: impl Fn(&str, &Names) -> bool,
+    ) -> (BTreeMap<String, u32>, usize) {
+        let (mut crashes, mut moves) = (BTreeMap::<String, u32>::new(), 0);
+        let (end, mut down) = (self.now + ms, BTreeMap::new());
+        while self.now < end || !down.is_empty() {
+            moves += self.run_for(SESSION_MS / 3).len();
+            for id in self.members.keys().filter(|_| self.now < end) {
+                if !down.contains_key(id) && is_fatal(id, &self.shares[id].partitions) {
+                    *crashes.entry(id.clone()).or_default() += 1;
+                    down.insert(id.clone(), self.now);
+                }
+            }
+            for (id, since) in down.clone() {
+                if self.now >= since + downtime_ms(crashes[&id]) {
+                    self.start(&id, 0, false);
+                    down.remove(&id);
+                } else if self.now >= since + SESSION_MS {
+                    self.members.remove(&id);
+                }
+            }
+        }
+        self.round();
+        (crashes, moves)
+    }
+
     fn is_healthy(&self) -> bool {
         let mut shares = self.shares.values();
         self.poison.is_empty()
             && self.members.values().all(|(_, is_broken)| !is_broken)
-            && shares.all(|it| it.loans.is_empty() && it.left_at.is_none() && it.crashes.len() < 2)
+            && shares.all(|it| {
+                it.loans.is_empty() && it.left_at.is_none() && it.crashes == Crashes::default()
+            })
     }
 
     fn random_event(&mut self, rng: &mut fastrand::Rng, has_failures: bool) {
         let (id, name) = (rng.u8(..5).to_string(), rng.u8(..30).to_string());
         let was_healthy = self.is_healthy() && !self.members.is_empty();
         let share = self.shares.get(&id).map(|it| it.partitions.len());
+        let event = rng.u8(..10);
+        if let Some(share) = self.shares.get_mut(&id).filter(|_| event < 5) {
+            share.has_shut_down = !has_failures || rng.bool();
+        }
         // The fewest moves that keep the shares of a healthy group even.
-        let limit = match rng.u8(..10) {
+        let limit = match event {
             0..3 => {
                 self.start(
                     &id,
@@ -157,6 +209,12 @@ fn shares_stay_exclusive_and_even_and_recover_from_any_history() {
         // One working member is enough for every partition that can work.
         model.poison.clear();
         model.start("0", 0, false);
+        // Suspects wait for their member.
+        for (id, share) in model.shares.clone() {
+            if !share.suspects().is_empty() {
+                model.start(&id, 0, false);
+            }
+        }
         model.run_for(3 * HOUR_MS);
         // One that has just tried its home again may have to wait for its turn.
         let mut idle = model.set.clone();
@@ -204,5 +262,86 @@ fn failing_partition_tries_every_member_including_its_home() {
             visited.extend(model.owners().remove("0"));
         }
         assert_eq!(visited.len(), 4);
+    }
+}
+
+/// Like Kubernetes.
+fn backoff_ms(crashes: u32) -> u64 {
+    (5_000 << crashes.min(6)).min(300_000)
+}
+
+#[test]
+fn shares_of_crashing_members_move_without_bouncing_and_return() {
+    for downtime in [|_| 0, |_| 2 * SESSION_MS, backoff_ms] {
+        for broken in [&["0"][..], &["0", "1"]] {
+            let mut model = Model::new(4, 12);
+            let is_fatal = |id: &str, _: &Names| broken.contains(&id);
+            // The second one starts to crash while it stands in for the first.
+            model.run_with_crashes(SESSION_MS, downtime, |id, _| id == "0");
+            model.run_with_crashes(HOUR_MS / 6, downtime, is_fatal);
+            assert!(model.owners().values().all(|id| !broken.contains(&&**id)));
+            assert_eq!(model.run_with_crashes(HOUR_MS, downtime, is_fatal).1, 0);
+            model.run_for(HOUR_MS / 10);
+            assert!(model.is_healthy());
+        }
+    }
+}
+
+#[test]
+fn member_that_crashes_only_with_partitions_gets_them_ever_more_rarely() {
+    let mut model = Model::new(4, 12);
+    let is_fatal = |id: &str, names: &Names| id == "0" && !names.is_empty();
+    model.run_with_crashes(HOUR_MS, |_| 0, is_fatal);
+    assert_eq!(model.run_with_crashes(HOUR_MS, |_| 0, is_fatal).0["0"], 2);
+}
+
+#[test]
+fn partitions_that_crash_their_process_are_isolated_on_two_members() {
+    let mut rng = fastrand::Rng::with_seed(testkit::seed());
+    for downtime in [|_| 0, backoff_ms].repeat(4) {
+        let mut model = Model::new(rng.usize(2..6), rng.usize(5..40));
+        let count = rng.usize(1..3);
+        let fatal =
+            Names::from_iter(rng.choose_multiple(model.shares["1"].partitions.clone(), count));
+        let is_fatal = |_: &str, names: &Names| !names.is_disjoint(&fatal);
+        assert_eq!(
+            model
+                .run_with_crashes(2 * HOUR_MS, downtime, is_fatal)
+                .0
+                .len(),
+            2
+        );
+        assert_eq!(model.shares["1"].suspects(), fatal);
+        assert_eq!(model.shares["1"].partitions, fatal);
+
+        // They stay there if another member joins, or if their own is not restarted.
+        model.start("new", 0, false);
+        model.members.remove("1");
+        assert!(
+            model
+                .run_with_crashes(HOUR_MS / 2, downtime, is_fatal)
+                .0
+                .is_empty()
+        );
+        match rng.u8(..3) {
+            0 => model.start("1", 0, false),
+            1 => model.set = &model.set - &fatal,
+            _ => model.members.retain(|id, _| id == "new"),
+        }
+        model.run_for(HOUR_MS);
+        assert!(model.is_healthy());
+    }
+}
+
+#[test]
+fn unrelated_crash_of_the_stand_in_blames_no_partition() {
+    for partitions in [4, 20] {
+        let mut model = Model::new(4, partitions);
+        model.run_with_crashes(SESSION_MS, |_| 0, |id, _| id == "0");
+        model.start("1", 0, false);
+        model.round();
+        assert_eq!(model.shares["0"].suspects().len(), partitions / 4);
+        model.run_with_crashes(HOUR_MS / 2, |_| 0, |id, _| id == "0");
+        assert!(model.shares["0"].partitions.is_empty() && model.shares["0"].suspects().is_empty());
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use zk_client::__private::protected;
 use zk_client::{Client, IntoPath, local_address};
@@ -15,16 +16,19 @@ use super::member::Member;
 use super::partition::Partition;
 use super::status::GroupStatus;
 use crate::cache::CuratorCache;
-use crate::error::{Error, ErrorKind};
+#[cfg(doc)]
+use crate::error::PartitionError;
+use crate::error::{Error, ErrorKind, LossReason};
 use crate::job::Job;
 use crate::nodes::PersistentNode;
-use crate::operation::Operation;
 use crate::operation::recipe_task::RecipeTask;
-use crate::session::with_unlimited_retry;
+use crate::operation::{Operation, task_result};
 use crate::sync::Mutex;
 use crate::znode::{check_limit, join_path};
 
 const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// How long a member must run its tasks to count as having stayed up.
+const MIN_UPTIME: Duration = Duration::from_secs(60);
 const MAX_ID_BYTES: usize = 256;
 
 /// One member of a group that divides named partitions among itself.
@@ -46,6 +50,7 @@ const MAX_ID_BYTES: usize = 256;
 ///         partition.cancellation_token().cancelled().await;
 ///         Ok::<_, std::io::Error>(())
 ///     })?;
+/// member.wait_joined().await?;
 /// // On SIGTERM:
 /// member.shutdown().await?;
 /// # Ok(()) }
@@ -56,6 +61,7 @@ const MAX_ID_BYTES: usize = 256;
 /// * Shares differ by at most one. A join or leave moves as few partitions as that allows, and does
 ///   not interrupt the others.
 /// * A partition whose task keeps failing moves to another member, on top of that member's share.
+///   The share of a member in a [crash loop](super::MemberState::CrashLoop) moves too.
 ///
 /// The member continues until it is shut down or its client is closed, and rejoins after a session
 /// expiry. It reports failed tasks and refused requests to [`Client::background_errors`]. Dropping
@@ -66,6 +72,7 @@ const MAX_ID_BYTES: usize = 256;
 #[doc(alias("SetPartitioner", "sharding"))]
 pub struct Partitioner {
     member: Arc<Member>,
+    joined: watch::Receiver<Option<Result<(), Error>>>,
     task: RecipeTask,
 }
 
@@ -75,21 +82,56 @@ impl Partitioner {
     /// A name can be any string of up to 256 bytes. Repeated names count once.
     ///
     /// Members may list different partitions, for example during a deploy. Each partition then goes
-    /// to a member that lists it, so shares can differ by more than one. A [stored
-    /// set](Self::set_partitions) overrides all lists.
+    /// to a member that lists it, so shares can differ by more than one. If the group has a
+    /// [stored set](Self::builder_with_stored_set), the member [fails to join](Self::wait_joined).
     pub fn builder<'p>(
         client: &Client,
         path: impl IntoPath<'p>,
         partitions: impl IntoIterator<Item = impl Into<String>>,
     ) -> PartitionerBuilder {
         PartitionerBuilder {
+            partitions: Some(partitions.into_iter().map(Into::into).collect()),
+            ..Self::builder_with_stored_set(client, path)
+        }
+    }
+
+    /// Returns a builder for a member of the group at `path`, whose partitions are those in its
+    /// [`PartitionSet`](super::PartitionSet).
+    ///
+    /// If that set has not been created, the member [fails to join](Self::wait_joined).
+    pub fn builder_with_stored_set<'p>(
+        client: &Client,
+        path: impl IntoPath<'p>,
+    ) -> PartitionerBuilder {
+        PartitionerBuilder {
             client: client.clone(),
             path: path.into_path().into_owned(),
-            partitions: partitions.into_iter().map(Into::into).collect(),
+            partitions: None,
             id: None,
             rebalance_delay: Duration::ZERO,
             grace_period: DEFAULT_GRACE_PERIOD,
         }
+    }
+
+    /// Waits until the group has assigned this member a share, which may be empty.
+    ///
+    /// Call this at startup, so that a misconfigured deploy fails on its first process.
+    ///
+    /// # Errors
+    ///
+    /// * [`HasStoredSet`](PartitionError::HasStoredSet) or
+    ///   [`NoStoredSet`](PartitionError::NoStoredSet) if the group has the other source of
+    ///   partitions, or [`DuplicateId`](PartitionError::DuplicateId). The member runs no partitions
+    ///   until the cause is gone, and also reports it as a background error and in the status.
+    /// * [`ShutDown`](PartitionError::ShutDown) or [`Closed`](ErrorKind::Closed) if the member has
+    ///   stopped, or [`Request`](ErrorKind::Request) if the server is unsupported.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    pub async fn wait_joined(&self) -> Result<(), Error> {
+        let lost = || Err(Error::lost(&self.task.path, LossReason::RuntimeShutdown));
+        task_result(self.joined.clone()).await.unwrap_or_else(lost)
     }
 
     /// Returns the partitions whose tasks are running on this member, sorted by name.
@@ -112,61 +154,6 @@ impl Partitioner {
         GroupStatus::read(&self.member.client, &self.member.paths.root)
     }
 
-    /// Replaces the partitions of the whole group. One call, on any member, is enough.
-    ///
-    /// New partitions go to the smallest shares, and removed ones are canceled. Others move only if
-    /// a removal has left the shares uneven. This returns once the set is stored in ZooKeeper. It
-    /// then overrides the list of every member, even after all of them have restarted, until
-    /// [`reset_partitions`](Self::reset_partitions) is called.
-    ///
-    /// # Errors
-    ///
-    /// * [`TooLarge`](ErrorKind::TooLarge) if a name is longer than 256 bytes, or the names do not
-    ///   fit in one node.
-    /// * [`Request`](ErrorKind::Request) if the server rejects the write, or the [`Operation`]
-    ///   gives up.
-    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
-    ///
-    /// # Cancellation
-    ///
-    /// If the operation is dropped, it may still take effect.
-    pub fn set_partitions(
-        &self,
-        partitions: impl IntoIterator<Item = impl Into<String>>,
-    ) -> Operation<'_, ()> {
-        self.store_set(Some(partitions.into_iter().map(Into::into).collect()))
-    }
-
-    /// Removes the [stored set](Self::set_partitions), if any, so that the members' lists apply.
-    ///
-    /// # Errors
-    ///
-    /// [`Request`](ErrorKind::Request) or [`Closed`](ErrorKind::Closed), as for `set_partitions`.
-    ///
-    /// # Cancellation
-    ///
-    /// If the operation is dropped, it may still take effect.
-    pub fn reset_partitions(&self) -> Operation<'_, ()> {
-        self.store_set(None)
-    }
-
-    fn store_set(&self, names: Option<Names>) -> Operation<'_, ()> {
-        let Member { client, paths, .. } = &*self.member;
-        Operation::write(client, paths.root.as_str(), async move {
-            let client = with_unlimited_retry(client);
-            let Some(names) = names else {
-                return Ok(client.delete(&paths.set).idempotent().quietly().await?);
-            };
-            let create = client.create(&paths.set, encode_list(paths.root.as_str(), &names)?);
-            create
-                .with_container_parents()
-                .or_set_data()
-                .idempotent()
-                .await?;
-            Ok(())
-        })
-    }
-
     /// Leaves the group, and hands this member's partitions to the others after its [rebalance
     /// delay](PartitionerBuilder::rebalance_delay).
     ///
@@ -178,8 +165,7 @@ impl Partitioner {
     ///
     /// The member stops in any case, and no cleanup is needed.
     ///
-    /// * [`JobFailed`](crate::error::ElectionError::JobFailed) or
-    ///   [`JobPanicked`](crate::error::ElectionError::JobPanicked) if a task fails while it stops.
+    /// * [`TaskFailed`](PartitionError::TaskFailed) if a task fails while it stops.
     /// * [`Request`](ErrorKind::Request) if the server rejects a delete, or does not confirm it in
     ///   time.
     /// * [`Lost`](ErrorKind::Lost) if the session ends during the shutdown.
@@ -201,7 +187,8 @@ impl Partitioner {
 pub struct PartitionerBuilder {
     client: Client,
     path: String,
-    partitions: Names,
+    /// `None` for the stored set.
+    partitions: Option<Names>,
     id: Option<String>,
     rebalance_delay: Duration,
     grace_period: Duration,
@@ -212,7 +199,8 @@ impl PartitionerBuilder {
     /// restart.
     ///
     /// An id has one share, which the most recently started member with that id inherits. An older
-    /// one that is still running logs a warning, and stands by until the newer one has left.
+    /// one that is still running reports itself as a [duplicate](super::Share::duplicates), and
+    /// stands by until the newer one has left.
     ///
     /// Without an id, every start is a new member that is labeled with this host's address. In a
     /// crash loop, each of them keeps a share until its session expires.
@@ -281,9 +269,14 @@ impl PartitionerBuilder {
             .start()?;
         let share = CuratorCache::builder(client, &share).single_node();
         let shutdown = CancellationToken::new();
-        let run = Arc::clone(&member).run(node, share.start()?, shutdown.clone(), task);
+        let (sender, joined) = watch::channel(None);
+        let run = Arc::clone(&member).run(node, share.start()?, sender, shutdown.clone(), task);
         let task = RecipeTask::spawn(client.clone(), member.paths.root.clone(), shutdown, run);
-        Ok(Partitioner { member, task })
+        Ok(Partitioner {
+            member,
+            joined,
+            task,
+        })
     }
 
     fn into_member(self) -> Result<Member, Error> {
@@ -304,16 +297,21 @@ impl PartitionerBuilder {
                 return Err(Error::new(self.path, ErrorKind::InvalidArgument(reason)));
             }
         };
-        let delay = self.rebalance_delay.as_millis();
+        let millis = |it: Duration| it.as_millis().try_into().unwrap_or(u64::MAX);
+        // It can take a session timeout to get a predecessor's locks, and another to see a crash.
+        let min_uptime = MIN_UPTIME + self.client.session_timeout() * 2;
+        let uses_stored_set = self.partitions.is_none();
         Ok(Member {
-            list: encode_list(&self.path, &self.partitions)?,
+            list: encode_list(&self.path, &self.partitions.unwrap_or_default())?,
             client: self.client,
             paths,
             name,
             grace_period: self.grace_period,
             report: Report {
                 incarnation,
-                rebalance_delay_ms: delay.try_into().unwrap_or(u64::MAX),
+                rebalance_delay_ms: millis(self.rebalance_delay),
+                min_uptime_ms: millis(min_uptime),
+                uses_stored_set,
                 ..Report::default()
             },
             failing: Failing::default(),

@@ -7,7 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::balance::{Member, Names, balance};
-use super::layout::{Assignment, Loan, Report, encode};
+use super::crash_loop::{review, run_trials};
+use super::layout::{Assignment, Crashes, Live, Loan, Members, Shares, encode, is_anonymous};
 
 /// How long a failing partition stays after its first move. This doubles with each move.
 pub(super) const MIN_STAY_MS: u64 = 30_000;
@@ -16,32 +17,26 @@ const MAX_DOUBLINGS: u32 = 5;
 const RETURN_FACTOR: u64 = 4;
 /// How long a partition must then work at home until its moves are forgotten.
 const FORGET_AFTER_MS: u64 = 20 * 60_000;
-/// A member that has crashed twice within this time gains no partitions, whose locks it would take
-/// with it in its next crash.
-const CRASH_LOOP_MS: u64 = 60_000;
-
-/// A live member.
-#[derive(Debug)]
-pub(super) struct Live<'a> {
-    pub(super) report: Report,
-    /// The partitions that it can run.
-    pub(super) offered: &'a Names,
-    /// The bytes that its share's node has left for loans.
-    pub(super) room: usize,
-}
-
-/// Both maps are keyed by the members' node names.
-pub(super) type Members<'a> = BTreeMap<&'a str, Live<'a>>;
-pub(super) type Shares = BTreeMap<String, Assignment>;
 
 /// Returns the shares that should replace `old`. `set` has the group's stored partitions, and
 /// `now` is the ensemble's time in milliseconds.
 pub(super) fn plan(members: &Members<'_>, old: &Shares, set: Option<&Names>, now: u64) -> Shares {
-    let mut shares = empty_shares(members, old, now);
+    let mut shares = empty_shares(members, old, set.is_some(), now);
+    let old = &review(members, old, &mut shares, now);
+    // The remaining shares only record that their members have crashed.
+    let (mut shares, departed): (Shares, Shares) = shares
+        .into_iter()
+        .partition(|(_, it)| it.is_crashing() || it.expires_at().is_none_or(|time| time > now));
     let (mut placed, mut homes) = (BTreeMap::new(), BTreeMap::<&str, Names>::new());
     for (owner, share) in old {
+        let is_crashing = shares.get(owner).is_some_and(Assignment::is_crashing);
         for name in &share.partitions {
-            let loan = share.loans.get(name);
+            // A crashing member's share has no deadline, so it must not keep a retired partition.
+            if is_crashing && !members.values().any(|it| it.offered.contains(name)) {
+                continue;
+            }
+            // A borrowed partition may be what crashes the member.
+            let loan = share.loans.get(name).filter(|_| !is_crashing);
             let loan = loan.filter(|loan| shares.contains_key(&loan.home));
             let home = loan.map_or(owner, |loan| &loan.home);
             if shares.contains_key(home)
@@ -59,7 +54,7 @@ pub(super) fn plan(members: &Members<'_>, old: &Shares, set: Option<&Names>, now
     let live = members.iter().map(|(id, member)| Member {
         offered: member.offered,
         assigned: homes.get(id).unwrap_or(&nothing),
-        is_last_resort: shares[*id].crash_loop_ends().is_some(),
+        is_frozen: shares[*id].is_crashing(),
     });
     let reserved = absent.clone().flat_map(|(_, names)| names).collect();
     let balanced = members.keys().zip(balance(&Vec::from_iter(live), reserved));
@@ -91,46 +86,57 @@ pub(super) fn plan(members: &Members<'_>, old: &Shares, set: Option<&Names>, now
         }
     }
     move_failing(members, &mut shares, now);
+    run_trials(members, &mut shares, now);
+    shares.extend(departed);
     shares
 }
 
 /// Returns the next time at which `shares` may have to change, even if no node does.
 pub(super) fn next_deadline(shares: &Shares, now: u64) -> Option<u64> {
     let loans = shares.values().flat_map(|share| share.loans.values());
-    let members = shares
-        .values()
-        .flat_map(|it| [it.expires_at(), it.crash_loop_ends()]);
+    let members = shares.values().flat_map(|it| {
+        let trial_ends = it.crashes.crash_loop.as_ref().map(|it| it.trial_ends);
+        [
+            it.expires_at(),
+            it.forgotten_at(),
+            Some(it.crashes.stable_at),
+            trial_ends,
+        ]
+    });
     let deadlines = loans.flat_map(Loan::deadlines).chain(members.flatten());
     deadlines.filter(|deadline| *deadline > now).min()
 }
 
-/// Returns a share for each member that is live or within its rebalance delay.
-fn empty_shares(members: &Members<'_>, old: &Shares, now: u64) -> Shares {
+/// Returns a share for each member that is live, within its rebalance delay, or may have crashed.
+fn empty_shares(members: &Members<'_>, old: &Shares, has_set: bool, now: u64) -> Shares {
     let mut shares = Shares::new();
     for (id, old) in old {
         let share = Assignment {
             incarnation: old.incarnation.clone(),
             rebalance_delay_ms: old.rebalance_delay_ms,
             left_at: Some(old.left_at.unwrap_or(now).min(now)),
+            has_shut_down: old.has_shut_down,
+            crashes: old.crashes.clone(),
             ..Assignment::default()
         };
-        if share.expires_at() > Some(now) {
+        let may_have_crashed = old.is_crashing() || !(old.has_shut_down || is_anonymous(id));
+        let has_partitions = old.on_trial().chain(&old.partitions).next().is_some();
+        if share.expires_at() > Some(now)
+            || (may_have_crashed && share.forgotten_at() > Some(now))
+            || (old.is_crashing() && has_partitions)
+        {
             shares.insert(id.clone(), share);
         }
     }
-    for (&id, Live { report, .. }) in members {
-        let old = old.get(id).filter(|it| it.left_at.is_none());
-        let crash = old
-            .filter(|it| it.incarnation != report.incarnation)
-            .map(|_| &now);
-        let crashes = crash
-            .into_iter()
-            .chain(old.into_iter().flat_map(|it| &it.crashes));
-        let crashes = crashes
-            .take(2)
-            .filter(|it| it.abs_diff(now) < CRASH_LOOP_MS);
+    for (&id, member @ Live { report, .. }) in members {
+        let old = old.get(id);
         let share = Assignment {
-            crashes: crashes.copied().collect(),
+            has_shut_down: old
+                .is_some_and(|it| it.has_shut_down && it.incarnation == report.incarnation),
+            has_wrong_source: report.uses_stored_set != has_set,
+            crashes: old
+                .map(|it| Crashes::update(it, member, now))
+                .unwrap_or_default(),
             incarnation: report.incarnation.clone(),
             rebalance_delay_ms: report.rebalance_delay_ms,
             ..Assignment::default()
@@ -147,7 +153,6 @@ fn move_failing(members: &Members<'_>, shares: &mut Shares, now: u64) {
         let loans = others.flat_map(|(_, share)| share.loans.values());
         let lent = loans.filter(|loan| loan.home == *id).count();
         (lent + members[id].report.failing.len()) * 2 > lent + shares[*id].partitions.len()
-            || shares[*id].crash_loop_ends().is_some()
     };
     let broken: BTreeSet<_> = members.keys().copied().filter(is_broken).collect();
     // If a dependency is down, the last member to notice looks healthy. It therefore takes at most
@@ -164,6 +169,7 @@ fn move_failing(members: &Members<'_>, shares: &mut Shares, now: u64) {
         for name in member.report.failing.keys() {
             let old = shares[owner].loans.get(name);
             if !shares[owner].partitions.contains(name)
+                || shares[owner].is_crashing()
                 || old.is_some_and(|loan| now < loan.deadlines()[1])
             {
                 continue;
@@ -175,7 +181,10 @@ fn move_failing(members: &Members<'_>, shares: &mut Shares, now: u64) {
             };
             let bytes = encode(&(name, &loan)).len();
             let able = members.iter().filter(|&(&id, it)| {
-                id != owner && it.offered.contains(name) && used[id] + bytes <= it.room
+                id != owner
+                    && !shares[id].is_crashing()
+                    && it.offered.contains(name)
+                    && used[id] + bytes <= it.room
             });
             // It tries the best member first, and then each in turn.
             let is_new = old.is_none_or(|it| owner == it.home && now >= it.deadlines()[2]);
@@ -211,10 +220,6 @@ impl Live<'_> {
 }
 
 impl Assignment {
-    fn crash_loop_ends(&self) -> Option<u64> {
-        Some(self.crashes.get(1)? + CRASH_LOOP_MS)
-    }
-
     fn expires_at(&self) -> Option<u64> {
         Some(self.left_at?.saturating_add(self.rebalance_delay_ms))
     }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use zk_client::{Client, IntoPath};
 
 use super::balance::Names;
-use super::layout::{Assignment, Paths, Report, decode, member_id, split_member};
+use super::layout::{Assignment, Paths, Report, decode, member_id, parse_duplicate, split_member};
 use crate::contender::order::first_contender;
 use crate::error::Error;
 use crate::locks::keyed::escape;
@@ -38,7 +38,7 @@ const MAX_BATCH_LOCKS: usize = 256;
 pub struct GroupStatus {
     /// The number of partitions.
     pub partitions: usize,
-    /// Whether a [stored set](super::Partitioner::set_partitions) overrides the members' lists.
+    /// Whether they come from a [stored set](super::PartitionSet), and not from the members' lists.
     pub has_stored_set: bool,
     /// The share of each member, sorted by member.
     pub shares: Vec<Share>,
@@ -53,15 +53,38 @@ pub struct GroupStatus {
 pub struct Share {
     /// The member's [id](super::PartitionerBuilder::id).
     pub member: String,
-    /// Whether the member is in the group. One that has crashed counts until its session expires or
-    /// its next incarnation starts.
-    pub is_live: bool,
+    /// Whether the member can run partitions.
+    pub state: MemberState,
+    /// The address and process id of each older process that uses the same id, and stands by.
+    pub duplicates: Vec<String>,
     /// The names of its partitions, sorted.
     pub partitions: Vec<String>,
     /// Those whose tasks keep failing, with an error message for the first 100.
     pub failing: BTreeMap<String, String>,
-    /// Those that it has taken over because they kept failing, with the member that they belong to.
+    /// Those that it has taken over because they kept failing or their member kept crashing, with
+    /// that member.
     pub borrowed: BTreeMap<String, String>,
+    /// The partitions that may have crashed both this member and the one that took them over,
+    /// sorted. No third member gets them. The list shrinks as they are tried separately.
+    pub suspects: Vec<String>,
+}
+
+/// The state of a member. See [`Share`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum MemberState {
+    /// It is in the group. One that has crashed counts until its session expires.
+    Live,
+    /// It has left, and its share is waiting for its rebalance delay or for another member.
+    #[default]
+    Absent,
+    /// It has twice restarted without a [shutdown](super::Partitioner::shutdown), and has not stayed
+    /// up for a minute plus two session timeouts. Its share moves until it does.
+    CrashLoop,
+    /// It runs nothing, because it lists its partitions while the group has a stored set, or the
+    /// other way around.
+    WrongSource,
 }
 
 impl GroupStatus {
@@ -92,12 +115,26 @@ impl GroupStatus {
     async fn fetch(client: &Client, paths: &Paths) -> Result<Self, Error> {
         client.sync(&paths.root).await?;
         let (mut names, mut sessions) = (Names::new(), BTreeSet::new());
-        let mut shares = BTreeMap::<_, Share>::new();
+        let (mut shares, mut on_trial) = (BTreeMap::<_, Share>::new(), BTreeMap::new());
+        let set: Option<Names> = match client.get_data(&paths.set).await {
+            Err(error) if error.is_no_node() => None,
+            node => Some(decode(paths.set.as_str(), &node?.data)?),
+        };
+        let has_stored_set = set.is_some();
         for (name, node) in read_readable_children(client, paths.assignments.as_path()).await? {
             let Some(id) = member_id(&name) else { continue };
             let stored: Assignment = decode(&format!("{}/{name}", paths.assignments), &node.data)?;
+            // An empty share outlives its member only to count its crashes.
+            if stored.partitions.is_empty() && !stored.is_crashing() {
+                continue;
+            }
+            on_trial.extend(stored.on_trial().map(|name| (name.clone(), id.to_owned())));
             names.extend(stored.partitions.iter().cloned());
             let share = shares.entry((id.to_owned(), name.clone())).or_default();
+            if stored.is_crashing() {
+                share.state = MemberState::CrashLoop;
+                share.suspects.extend(stored.suspects());
+            }
             share.partitions.extend(stored.partitions);
             for (partition, loan) in stored.loans {
                 let home = member_id(&loan.home).filter(|_| loan.home != name);
@@ -105,6 +142,13 @@ impl GroupStatus {
             }
         }
         for (name, node) in read_readable_children(client, paths.members.as_path()).await? {
+            if let Some((name, _)) = parse_duplicate(&name) {
+                let id = member_id(&name).unwrap_or_default().to_owned();
+                let share = shares.entry((id, name)).or_default();
+                share
+                    .duplicates
+                    .push(String::from_utf8_lossy(&node.data).into_owned());
+            }
             let Some(id) = member_id(&name) else { continue };
             let (path, (report, list)) = (
                 format!("{}/{name}", paths.members),
@@ -113,16 +157,24 @@ impl GroupStatus {
             names.extend(decode::<Names>(&path, list)?);
             sessions.insert(node.stat.ephemeral_owner);
             let share = shares.entry((id.to_owned(), name)).or_default();
-            (share.is_live, share.failing) = (true, decode::<Report>(&path, report)?.failing);
+            let report: Report = decode(&path, report)?;
+            if report.uses_stored_set != has_stored_set {
+                share.state = MemberState::WrongSource;
+            } else if share.state == MemberState::Absent {
+                share.state = MemberState::Live;
+            }
+            share.failing = report.failing;
             share
                 .failing
                 .retain(|name, _| share.partitions.binary_search(name).is_ok());
         }
-        let set: Option<Names> = match client.get_data(&paths.set).await {
-            Err(error) if error.is_no_node() => None,
-            node => Some(decode(paths.set.as_str(), &node?.data)?),
-        };
-        let has_stored_set = set.is_some();
+        for share in shares.values_mut() {
+            let names = share
+                .partitions
+                .iter()
+                .filter_map(|name| on_trial.remove_entry(name));
+            share.borrowed.extend(names);
+        }
         let mut unowned = set.unwrap_or(names);
         let (names, locks) = (Vec::from_iter(unowned.clone()), paths.locks.as_path());
         for names in names.chunks(MAX_BATCH_LOCKS) {

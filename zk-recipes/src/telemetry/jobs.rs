@@ -9,7 +9,7 @@ use zk_proto::ZPath;
 
 use super::{Activity, Level};
 
-pub(crate) use self::recorder::{count_skip, overdue};
+pub(crate) use self::recorder::{count_skip, levels};
 
 /// Starts a run that is `delay` behind its `scheduled` time.
 pub(crate) fn run(
@@ -39,6 +39,7 @@ mod recorder {
     const RUN: &str = "zk_recipes_job_run_seconds";
     const DELAY: &str = "zk_recipes_job_delay_seconds";
     const OVERDUE: &str = "zk_recipes_job_overdue_seconds";
+    const FAILED: &str = "zk_recipes_job_failed_periods";
     const SKIPS: &str = "zk_recipes_job_skips_total";
 
     static PATHS: PathLabels = PathLabels::new(|| {
@@ -46,6 +47,7 @@ mod recorder {
         describe_histogram!(RUN, Unit::Seconds, "Duration of a run");
         describe_histogram!(DELAY, Unit::Seconds, "How late a run started");
         describe_gauge!(OVERDUE, Unit::Seconds, "How far the job is behind");
+        describe_gauge!(FAILED, Unit::Count, "Failed periods since the last success");
         describe_counter!(SKIPS, Unit::Count, "Times that missed periods did not run");
     });
 
@@ -55,8 +57,9 @@ mod recorder {
         Timer::start(RUNNING, RUN, labels)
     }
 
-    pub(crate) fn overdue(path: ZPath<'_>) -> Level {
-        Level((gauge!(OVERDUE, vec![PATHS.label(path)]), 0.0))
+    /// Returns the gauges of how overdue the job is, and of its failed periods.
+    pub(crate) fn levels(path: ZPath<'_>) -> [Level; 2] {
+        [OVERDUE, FAILED].map(|name| Level((gauge!(name, vec![PATHS.label(path)]), 0.0)))
     }
 
     pub(crate) fn count_skip(path: ZPath<'_>) {
@@ -73,8 +76,8 @@ mod recorder {
         Timer
     }
 
-    pub(crate) fn overdue(_path: ZPath<'_>) -> Level {
-        Level()
+    pub(crate) fn levels(_path: ZPath<'_>) -> [Level; 2] {
+        [Level(), Level()]
     }
 
     pub(crate) fn count_skip(_path: ZPath<'_>) {}

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use testkit::wait::with_timeout;
-use zk_client::retry::RetryForever;
+use zk_client::retry::{RetryForever, RetryNTimes};
 use zk_client::{Client, OpCode};
 use zk_recipes::jobs::Guarantee::{AtLeastOnce, AtMostOnce};
 use zk_recipes::jobs::{
-    Clock, Guarantee, JobBuilder, JobControl, JobStatus, MissedPeriods, RunOutcome, ScheduledJob,
-    Timestamp,
+    Backlog, Clock, Guarantee, JobBuilder, JobControl, JobStatus, MissedPeriods, RunOutcome,
+    ScheduledJob, Timestamp,
 };
 
 use super::helpers::{History, SECOND, assert_consecutive, every};
@@ -53,7 +53,7 @@ async fn replicas_run_each_period_once_and_anyone_can_read_the_status() {
     let (run, last) = (status.last_run().unwrap(), calls.last().unwrap().scheduled);
     assert_eq!((run.scheduled, &*run.replica), (last, "web"));
     assert_eq!(run.outcome, RunOutcome::Succeeded);
-    assert_eq!(status.next_run, last + PERIOD);
+    assert_eq!(status.next_run.unwrap(), last + PERIOD);
     assert_eq!((status.last_success, status.pending), (Some(last), None));
     let stored = observer.get_data(format!("{path}/state")).await.unwrap();
     let stored = String::from_utf8_lossy(&stored.data);
@@ -143,12 +143,75 @@ async fn another_process_pauses_triggers_skips_and_resumes() {
     wait_for("the triggered run, and a backlog", async || {
         let status = status().await;
         let run = status.last_run().unwrap();
-        run.is_triggered && run.finished.is_some() && status.next_run < clock.now()
+        run.is_triggered && run.finished.is_some() && status.next_run.unwrap() < clock.now()
     })
     .await;
     let (paused, calls) = (status().await, history.calls().len());
     ok(control.skip_backlog()).await;
-    ok(control.resume()).await;
-    assert!(with_timeout(history.wait(calls + 1)).await[calls].scheduled > paused.next_run);
+    ok(control.resume(Backlog::RunAll)).await;
+    assert_message(&fails(control.resume(Backlog::RunNone)).await, "not paused");
+    assert!(
+        with_timeout(history.wait(calls + 1)).await[calls].scheduled > paused.next_run.unwrap()
+    );
     ok(replica.shutdown()).await;
+}
+
+#[tokio::test]
+async fn job_that_was_created_paused_starts_paused() {
+    let (fixture, client) = setup("job-created-paused").await;
+    let (path, history) = (&format!("{}/new", fixture.path), History::default());
+    let control = JobControl::new(&client, path).unwrap();
+    let status = async || ok(JobStatus::read(&client, path)).await.unwrap();
+    ok(control.create_paused()).await;
+    let created = status().await;
+    assert!(created.paused_since.is_some() && created.next_run.is_none());
+    assert_message(&fails(control.trigger()).await, "no replica has started");
+
+    let clock = server_clock(&client, path).await;
+    let replica = history.start_sleeper(job(&client, path, &clock, AtMostOnce), Duration::ZERO);
+    let is_old = |time| time + PERIOD * 2 < clock.now();
+    wait_for("a backlog", async || {
+        status().await.next_run.is_some_and(is_old)
+    })
+    .await;
+    ok(control.create_paused()).await;
+    assert_message(
+        &fails(control.resume(Backlog::FailIfSeveral)).await,
+        "still paused",
+    );
+    assert_eq!(status().await.paused_since, created.paused_since);
+    assert!(history.calls().is_empty());
+    let due = ok(control.resume(Backlog::RunLatest)).await;
+    let first = &with_timeout(history.wait(1)).await[0];
+    assert_eq!(
+        first.covers_from + PERIOD * u32::try_from(due - 1).unwrap(),
+        first.scheduled
+    );
+    ok(replica.shutdown()).await;
+}
+
+#[tokio::test]
+async fn rolling_deploy_loses_neither_a_period_nor_a_trigger() {
+    let (fixture, client) = setup("job-deploy").await;
+    let (path, history) = (&fixture.path, History::default());
+    let builder = job(
+        &client,
+        path,
+        &server_clock(&client, path).await,
+        AtLeastOnce,
+    );
+    let builder = builder
+        .retry(RetryNTimes::new(0, SECOND))
+        .grace_period(Duration::ZERO);
+    let old = history.start(builder.clone(), |_| std::future::pending());
+    with_timeout(history.wait(1)).await;
+    ok(JobControl::new(&client, path).unwrap().trigger()).await;
+    ok(old.shutdown()).await;
+    let new = history.start_sleeper(builder, Duration::ZERO);
+    assert_eq!(with_timeout(history.wait(2)).await[1].attempt, 2);
+    wait_for("the extra run", async || {
+        history.calls().iter().any(|it| it.is_triggered)
+    })
+    .await;
+    ok(new.shutdown()).await;
 }

@@ -46,7 +46,7 @@ async fn hourly_job_runs_once_during_a_rolling_deploy() {
         replicas.push(start().await);
         service.until("23:10:00").await;
         assert_eq!(service.history.times(), ["23:00"]);
-        assert_eq!(minutes(service.status().await.next_run), "00:00");
+        assert_eq!(minutes(service.status().await.next_run.unwrap()), "00:00");
     }
 }
 
@@ -117,7 +117,7 @@ async fn policy_decides_which_periods_run_after_downtime() {
         let _job = service.history.start_sleeper(builder, SECOND);
         service.until("22:17:59").await;
         assert_eq!(service.history.times(), expected, "{missed:?}");
-        assert_eq!(minutes(service.status().await.next_run), "22:18");
+        assert_eq!(minutes(service.status().await.next_run.unwrap()), "22:18");
     }
 }
 
@@ -158,7 +158,7 @@ async fn crashed_run_is_repeated_only_under_at_least_once() {
         assert_eq!(outcome().await, RunOutcome::Running);
         crash(&client, &proxy).await;
         service.until("22:14:20").await;
-        assert_eq!(outcome().await, RunOutcome::Interrupted);
+        assert_eq!(outcome().await, RunOutcome::Crashed);
         let builder = service.minutely(guarantee);
         let _job = service.history.start_sleeper(builder, SECOND);
         service.until("22:15:30").await;
@@ -184,7 +184,7 @@ async fn shutdown_signals_the_run_and_drops_it_after_the_grace_period() {
     for (cleanup, is_outage, seconds, outcome) in [
         (SECOND * 2, false, 2, RunOutcome::Succeeded),
         (HOUR, false, 3, RunOutcome::Interrupted),
-        (HOUR, true, 8, RunOutcome::Interrupted),
+        (HOUR, true, 8, RunOutcome::Crashed),
     ] {
         let service = Service::new().await;
         let (client, proxy) = service.connect().await;
@@ -263,7 +263,7 @@ async fn new_schedule_applies_from_the_deploy_on() {
     service.until("22:18:30").await;
     let new = start(MINUTE * 2);
     sleep(SECOND).await;
-    assert_eq!(service.status().await.schedule, "every 2m");
+    assert_eq!(service.status().await.schedule.unwrap(), "every 2m");
     service.until("22:26:30").await;
     old.shutdown().await.unwrap();
     service.until("22:28:30").await;

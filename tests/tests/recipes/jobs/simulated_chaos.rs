@@ -77,6 +77,33 @@ async fn at_least_once_never_skips_a_period_under_chaos() {
     assert_none_skipped(&chaos(Guarantee::AtLeastOnce).await, PERIOD);
 }
 
+#[tokio::test(start_paused = true)]
+async fn each_trigger_causes_one_extra_run_under_chaos() {
+    let (seed, service) = (testkit::seed(), Service::new().await);
+    let guarantee = Guarantee::AtLeastOnce;
+    let replica =
+        |index: u64| restart_replica_repeatedly(&service, guarantee, seed ^ (index << 32));
+    let mut triggers = 0;
+    let operator = async {
+        service.history.wait(1).await;
+        let (mut rng, started) = (fastrand::Rng::with_seed(seed), Instant::now());
+        while started.elapsed() < run_time() {
+            sleep(random_millis(&mut rng, 10_000)).await;
+            if service.status().await.triggered.is_none() {
+                service.control().trigger().await.unwrap();
+                triggers += 1;
+            }
+        }
+    };
+    let _clients = tokio::join!(join_all((0..3).map(replica)), operator);
+    let _job = service.start(PERIOD, guarantee);
+    sleep(MINUTE * 6).await;
+    let mut calls = service.history.calls();
+    calls.retain(|call| call.is_triggered && call.succeeded);
+    calls.dedup_by_key(|call| call.scheduled);
+    assert_eq!(calls.len(), triggers);
+}
+
 fn assert_none_skipped(calls: &[Call], period: Duration) {
     for pair in calls.windows(2) {
         let (a, b) = (&pair[0], &pair[1]);

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 use zk_client::OpCode;
-use zk_client::retry::RetryForever;
+use zk_client::retry::{RetryForever, RetryNTimes};
 use zk_recipes::jobs::Guarantee::{AtLeastOnce, AtMostOnce};
-use zk_recipes::jobs::{Clock, JobControl, RunOutcome};
+use zk_recipes::jobs::{Backlog, Clock, JobControl, MissedPeriods, RunOutcome, SkipReason};
 
 use super::helpers::{HOUR, MINUTE, PATH, SECOND, Service, minutes};
 use crate::support::FATES;
@@ -31,7 +31,7 @@ async fn pause_survives_a_restart_and_its_periods_run_unless_they_are_skipped() 
         if skips {
             control.skip_backlog().await.unwrap();
         }
-        control.resume().await.unwrap();
+        control.resume(Backlog::RunAll).await.unwrap();
         service.until("22:16:01").await;
         assert_eq!(service.history.times(), expected);
     }
@@ -110,7 +110,12 @@ async fn trigger_hastens_a_retry_and_skip_gives_up_on_it() {
     assert_eq!(service.status().await.due().map(minutes).unwrap(), "22:14");
     service.control().trigger().await.unwrap();
     sleep(SECOND).await;
+    assert!(service.status().await.triggered.is_some());
     service.control().skip_backlog().await.unwrap();
+    assert_eq!(
+        service.status().await.last_skip.unwrap().reason,
+        SkipReason::Requested
+    );
     service.until("22:16:01").await;
     assert_eq!(service.history.times(), ["22:14", "22:14", "22:16"]);
 }
@@ -124,7 +129,7 @@ async fn skip_during_a_hung_run_covers_only_the_periods_until_then() {
     service.until("22:30:30").await;
     assert_eq!(service.status().await.due().map(minutes).unwrap(), "22:15");
     service.control().skip_backlog().await.unwrap();
-    assert_eq!(minutes(service.status().await.next_run), "22:31");
+    assert_eq!(minutes(service.status().await.next_run.unwrap()), "22:31");
     hung.shutdown().await.unwrap();
     service.until("22:32:30").await;
     let _job = service.start(MINUTE, AtLeastOnce);
@@ -170,4 +175,108 @@ async fn history_keeps_the_last_ten_runs() {
         Vec::from_iter(runs.map(|it| minutes(it.scheduled))),
         service.history.times()[7..]
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn resume_runs_the_chosen_periods_whatever_the_jobs_policy() {
+    use MissedPeriods::{RunAll, RunLatest, SkipAfter};
+    for (missed, backlog, due, runs) in [
+        (RunAll, Backlog::RunNone, 480, 0),
+        (RunAll, Backlog::RunLatest, 480, 1),
+        (RunAll, Backlog::RunAll, 20, 20),
+        (RunLatest, Backlog::RunAll, 20, 20),
+        (SkipAfter(SECOND), Backlog::RunAll, 20, 20),
+        (SkipAfter(SECOND), Backlog::RunLatest, 20, 1),
+        (SkipAfter(SECOND), Backlog::FailIfSeveral, 1, 1),
+    ] {
+        let service = Service::new().await;
+        let builder = service.job(&service.client, SECOND * 4, AtMostOnce);
+        let _job = service
+            .history
+            .start_sleeper(builder.missed_periods(missed), Duration::ZERO);
+        sleep(SECOND * 2).await;
+        service.control().pause().await.unwrap();
+        sleep(SECOND * 4 * due).await;
+        assert_eq!(
+            service.control().resume(backlog).await.unwrap(),
+            due as usize
+        );
+        sleep(SECOND).await;
+        assert_eq!(
+            service.history.calls().len(),
+            runs,
+            "{missed:?} {backlog:?}"
+        );
+        sleep(SECOND * 2).await;
+        assert_eq!(service.history.calls().len(), runs + 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_of_a_pause_survives_a_change_of_schedule() {
+    for resumes_first in [false, true] {
+        let service = Service::new().await;
+        let (old, control) = (service.start(MINUTE, AtLeastOnce), service.control());
+        sleep(SECOND).await;
+        control.pause().await.unwrap();
+        service.until("22:19:10").await;
+        old.shutdown().await.unwrap();
+        if resumes_first {
+            assert_eq!(control.resume(Backlog::RunAll).await.unwrap(), 6);
+        }
+        let _new = service.start(MINUTE * 2, AtLeastOnce);
+        sleep(SECOND).await;
+        if !resumes_first {
+            assert_eq!(control.resume(Backlog::RunAll).await.unwrap(), 3);
+        }
+        sleep(SECOND).await;
+        assert_eq!(service.history.times(), ["22:14", "22:16", "22:18"]);
+        let skip = service.status().await.last_skip.unwrap();
+        assert_eq!(
+            (&*minutes(skip.from), skip.reason),
+            ("22:15", SkipReason::ScheduleChanged)
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn shutdowns_and_lost_sessions_do_not_use_up_the_retries() {
+    let service = Service::new().await;
+    let builder = service.job(&service.client, MINUTE * 15, AtLeastOnce);
+    let builder = builder.retry(RetryNTimes::new(2, SECOND));
+    for calls in [1, 3, 5] {
+        let job = service.history.start_sleeper(builder.clone(), HOUR);
+        service.history.wait(calls).await;
+        service.server.kill_session(&service.client).await;
+        service.history.wait(calls + 1).await;
+        job.shutdown().await.unwrap();
+    }
+    let _job = service.history.start(builder, async |_| Err("no".into()));
+    sleep(MINUTE).await;
+    assert_eq!(service.history.times(), ["22:15"; 6 + 3]);
+    let status = service.status().await;
+    assert_eq!(
+        (status.failed_periods, status.last_skip.unwrap().reason),
+        (1, SkipReason::RetryLimit)
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn triggered_run_survives_a_deploy_during_a_pause_but_is_not_retried() {
+    let service = Service::new().await;
+    let old = service
+        .history
+        .start_sleeper(service.minutely(AtLeastOnce), HOUR);
+    sleep(SECOND).await;
+    service.control().pause().await.unwrap();
+    service.control().trigger().await.unwrap();
+    service.history.wait(1).await;
+    old.shutdown().await.unwrap();
+    let _new = service
+        .history
+        .start(service.minutely(AtLeastOnce), async |_| Err("no".into()));
+    sleep(MINUTE * 2).await;
+    assert_eq!(service.history.times(), ["22:13"; 2]);
+    service.control().resume(Backlog::RunNone).await.unwrap();
+    assert!(service.history.wait(3).await[2].is_triggered);
 }

@@ -1,11 +1,14 @@
 //! Tests of partition assignment that run on every server.
 
+use futures_util::future::join_all;
 use testkit::wait::with_timeout;
 use tests::partition_owners::{Owners, names};
-use zk_recipes::partitions::{GroupStatus, Partitioner};
+use zk_client::OpCode;
+use zk_recipes::partitions::{GroupStatus, MemberState, PartitionSet, Partitioner};
 
 use crate::support::{
-    assert_kind, child_names, create, fails, ok, replace_session, setup, setup_pair, wait_for,
+    FATES, assert_kind, assert_message, child_names, create, fails, ok, replace_session, setup,
+    setup_pair, setup_proxied, wait_for,
 };
 
 #[tokio::test]
@@ -32,7 +35,8 @@ async fn join_and_leave_move_only_the_members_own_share() {
     assert_eq!(owners.settle(13, 1..3).await - before - 4, moves);
     ok(second.shutdown()).await;
     ok(third.shutdown()).await;
-    for parent in ["members", "assignments", "leader", "partition-locks/p000"] {
+    assert_eq!(ok(third.status()).await.unowned, names(13));
+    for parent in ["members", "leader", "partition-locks/p000"] {
         let nodes = child_names(&observer, &format!("{path}/{parent}")).await;
         assert!(nodes.is_empty(), "{parent}: {nodes:?}");
     }
@@ -126,26 +130,103 @@ async fn oversized_or_malformed_arguments_are_rejected() {
 }
 
 #[tokio::test]
-async fn set_changes_at_run_time_and_outlives_the_member_that_changed_it() {
-    let (fixture, client) = setup("partitions-set").await;
+async fn another_process_changes_the_stored_set_and_no_update_is_lost() {
+    let (fixture, client, tool) = setup_pair("partitions-set").await;
     let (path, owners) = (&fixture.path, Owners::default());
-    let join = |id| owners.join(id, Partitioner::builder(&client, path, names(100)));
-    let [first, second, third] = [0, 1, 2].map(join);
-    let before = owners.settle(100, 0..3).await;
-    for member in [&first, &second, &third] {
-        ok(member.set_partitions(names(101))).await;
-        assert_eq!(owners.settle(101, 0..3).await - before, 1);
+    let sets = [&client, &tool].map(|client| PartitionSet::new(client, path).unwrap());
+    assert_message(&fails(sets[0].add(["a"])).await, "no stored set");
+    let creates = names(9).into_iter().zip(sets.iter().cycle());
+    join_all(creates.map(|(name, set)| ok(set.create_or_add([name])))).await;
+    let join = |id| owners.join(id, Partitioner::builder_with_stored_set(&client, path));
+    let members = [0, 1, 2].map(join);
+    let before = owners.settle(9, 0..3).await;
+
+    let added = tokio::join!(ok(sets[0].add(["a", "b"])), ok(sets[1].add(["b", "c"])));
+    assert_eq!(added.0 + added.1, 3);
+    assert_eq!(owners.settle(12, 0..3).await - before, 3);
+    assert_kind!(fails(sets[1].add(["x".repeat(257)])).await, TooLarge { .. });
+    assert_eq!(ok(sets[1].remove(names(20))).await, 9);
+    assert_eq!(ok(sets[0].names()).await, ["a", "b", "c"]);
+    owners.settle(3, 0..3).await;
+    assert!(ok(members[0].status()).await.has_stored_set);
+}
+
+#[tokio::test]
+async fn change_of_the_stored_set_survives_a_lost_reply() {
+    for fate in FATES {
+        let (fixture, client, proxy) = setup_proxied(&format!("partitions-set-{fate:?}")).await;
+        let set = PartitionSet::new(&client, &fixture.path).unwrap();
+        ok(set.create_or_add(["a"])).await;
+        proxy.disconnect_at_request(OpCode::MULTI, 1, fate);
+        assert_eq!(ok(set.add(["b"])).await, 1);
+        assert_eq!(proxy.accepted(), 2);
+        assert_eq!(ok(set.names()).await, ["a", "b"]);
     }
-    ok(third.shutdown()).await;
-    let _restarted = join(2);
-    owners.settle(101, 0..3).await;
-    assert!(ok(first.status()).await.has_stored_set);
-    assert_kind!(
-        fails(first.set_partitions(["x".repeat(257)])).await,
-        TooLarge { .. }
+}
+
+#[tokio::test]
+async fn member_with_the_other_source_gets_an_error_and_no_partitions() {
+    let (fixture, client) = setup("partitions-source").await;
+    let (path, owners) = (&fixture.path, Owners::default());
+    let (set, mut errors) = (
+        PartitionSet::new(&client, path).unwrap(),
+        client.background_errors(),
     );
-    ok(first.reset_partitions()).await;
-    owners.settle(100, 0..3).await;
+    let listed = owners.join(0, Partitioner::builder(&client, path, names(12)).id("a"));
+    ok(listed.wait_joined()).await;
+    assert_message(
+        &fails(set.create_or_add(names(9))).await,
+        "every member lists",
+    );
+    let stored = owners.join(
+        1,
+        Partitioner::builder_with_stored_set(&client, path).id("b"),
+    );
+    let mut assert_rejects = async |index: usize, member: &Partitioner, message| {
+        let error = with_timeout(errors.next()).await.unwrap().to_string();
+        assert!(error.contains(message), "{error}");
+        assert_message(&fails(member.wait_joined()).await, message);
+        assert_eq!(
+            ok(member.status()).await.shares[index].state,
+            MemberState::WrongSource
+        );
+    };
+    assert_rejects(1, &stored, "no stored set").await;
+    owners.settle(12, [0]).await;
+
+    ok(set.create_or_add(names(9))).await;
+    assert_rejects(0, &listed, "has a stored set").await;
+    owners.settle(9, [1]).await;
+    ok(stored.wait_joined()).await;
+    wait_for("the other tasks stop", async || listed.owned().is_empty()).await;
+}
+
+#[tokio::test]
+async fn processes_with_one_id_are_duplicates_and_not_a_crash_loop() {
+    let (fixture, observer) = setup("partitions-duplicates").await;
+    let (path, owners, mut members) = (&fixture.path, Owners::default(), Vec::new());
+    let wait_duplicates = async |count| {
+        wait_for("the duplicates", async || {
+            let share = &ok(GroupStatus::read(&observer, path)).await.shares[0];
+            share.duplicates.len() == count && share.state == MemberState::Live
+        })
+        .await;
+    };
+    for index in 0..3 {
+        let builder = Partitioner::builder(&fixture.client().await, path, names(4));
+        members.push(owners.join(index, builder.id("web")));
+        owners.settle(4, [index]).await;
+    }
+    wait_duplicates(2).await;
+    assert_message(
+        &fails(members[0].wait_joined()).await,
+        "duplicate id \"web\"",
+    );
+    for count in [1, 0] {
+        ok(members.pop().unwrap().shutdown()).await;
+        wait_duplicates(count).await;
+    }
+    owners.settle(4, [0]).await;
 }
 
 #[tokio::test]

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use testkit::log::LogCapture;
 use testkit::proxy::Proxy;
 use tests::partition_owners::{Owners, names};
 use tests::server::{Connect as _, TestServer};
@@ -70,10 +71,11 @@ async fn shutdown_during_an_outage_does_not_wait_out_the_grace_period() {
 
 #[tokio::test(start_paused = true)]
 async fn task_that_fails_panics_or_returns_is_reported_and_restarted_alone() {
-    let (_server, _proxy, client) = simulate(TICK, TIMEOUT).await;
+    let (log, _subscriber) = LogCapture::start(tracing::Level::INFO);
+    let (server, _proxy, client) = simulate(TICK, TIMEOUT).await;
     let (owners, mut errors) = (Owners::default(), client.background_errors());
     let calls = Arc::new(AtomicU32::new(0));
-    let _member = owners.join_with(0, builder(&client, 3), async move |partition| {
+    let member = owners.join_with(0, builder(&client, 3), async move |partition| {
         if partition.name() != "p001" {
             return pending().await;
         }
@@ -89,6 +91,23 @@ async fn task_that_fails_panics_or_returns_is_reported_and_restarted_alone() {
         assert!(error.contains(message) && error.contains("p001"), "{error}");
     }
     assert_eq!(owners.settle(3, [0]).await, 6);
+
+    server.kill_session(&client).await;
+    wait_for("a restart", async || owners.starts() == 9).await;
+    member.shutdown().await.unwrap();
+    for event in ["gained", "released", "lost"] {
+        assert!(
+            log.text().contains(&format!("{event} the partition")),
+            "{}",
+            log.text()
+        );
+    }
+    // The capture also records the ends of spans.
+    let text = log.text().replace("zk_leadership", "");
+    assert!(
+        !text.contains("job") && !text.contains("leadership"),
+        "{text}"
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -2,12 +2,17 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
+use testkit::log::LogCapture;
 use tests::partition_owners::{Owners, names};
 use tests::server::TestServer;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use zk_client::Client;
-use zk_recipes::partitions::{Partition, Partitioner, PartitionerBuilder};
+use zk_recipes::leader::CancellationToken;
+use zk_recipes::partitions::{
+    GroupStatus, MemberState, Partition, PartitionSet, Partitioner, PartitionerBuilder,
+};
 
 use crate::locks::helpers::proxied;
 
@@ -76,23 +81,111 @@ impl Group {
 }
 
 #[tokio::test(start_paused = true)]
-async fn crash_loop_idles_only_the_members_own_share() {
-    let group = Group::new(120);
-    let _members = [
-        group.join(0).await,
-        group.join(1).await,
-        group.join(2).await,
-    ];
-    let before = group.owners.settle(120, 0..3).await;
-    for _ in 0..12 {
-        group.join_and_crash(3).await;
-        sleep(SECOND * 3).await;
-        assert_eq!(group.unowned().len(), 30);
+async fn share_of_a_member_in_a_crash_loop_moves_until_it_stays_up() {
+    for (downtime, crashes) in [(SECOND * 3, 100), (MINUTE * 2, 8)] {
+        let group = Group::new(12);
+        let members = [
+            group.join(0).await,
+            group.join(1).await,
+            group.join(2).await,
+        ];
+        let before = group.owners.settle(12, 0..3).await;
+        let started = Instant::now();
+        for _ in 0..crashes {
+            group.join_and_crash(3).await;
+            if started.elapsed() > downtime * 2 + SESSION + SECOND * 10 {
+                let status = members[0].status().await.unwrap();
+                assert_eq!(status.shares[3].state, MemberState::CrashLoop);
+                assert!(status.shares[3].suspects.is_empty() && group.unowned().is_empty());
+            }
+            sleep(downtime).await;
+        }
+        let moved = group.owners.settle(12, 0..3).await;
+        assert!(moved - before <= 4 * 3, "{}", moved - before);
+        let fixed = group.join(3).await;
+        sleep(MINUTE * 2).await;
+        assert_eq!(group.owners.starts(), moved);
+        assert_eq!(group.owners.settle(12, 0..4).await - moved, 3);
+        assert_eq!(
+            fixed.status().await.unwrap().shares[3].state,
+            MemberState::Live
+        );
     }
-    let fixed = group.join(3).await;
-    sleep(SECOND).await;
-    assert_eq!(fixed.status().await.unwrap().unowned, group.unowned());
-    assert_eq!(group.owners.settle(120, 0..4).await - before, 60);
+}
+
+#[tokio::test(start_paused = true)]
+async fn partition_that_crashes_its_process_takes_down_one_more_member_and_is_reported() {
+    let (log, _subscriber) = LogCapture::start(tracing::Level::WARN);
+    let group = Group::new(12);
+    let (is_fatal, crashes) = (watch::Sender::new(false), watch::Sender::new([0; 4]));
+    let supervise = async |id: usize| {
+        loop {
+            let (client, proxy) = proxied(&group.server, SESSION).await;
+            let (mut is_fatal, crash) = (is_fatal.subscribe(), CancellationToken::new());
+            let crashed = crash.clone().cancelled_owned();
+            let builder = group.builder_on(&client, id).grace_period(Duration::ZERO);
+            let member = group.owners.join_with(id, builder, async move |partition| {
+                drop(
+                    is_fatal
+                        .wait_for(|it| *it && partition.name() == "p005")
+                        .await,
+                );
+                crash.cancel();
+                std::future::pending().await
+            });
+            crashed.await;
+            proxy.blackhole(true);
+            drop(member);
+            crashes.send_modify(|it| it[id] += 1);
+            sleep(SECOND * 3).await;
+        }
+    };
+    let scenario = async {
+        group.owners.settle(12, 0..4).await;
+        let home = group.owners.owner("p005").unwrap();
+        is_fatal.send_replace(true);
+        sleep(MINUTE * 20).await;
+        let mut counts = *crashes.borrow();
+        counts.sort_unstable();
+        assert_eq!(counts[..3], [0, 0, 2]);
+        assert_eq!(group.unowned(), ["p005"]);
+        let status = GroupStatus::read(&group.server.client(SESSION).await, PATH).await;
+        assert_eq!(status.unwrap().shares[home].suspects, ["p005"]);
+        assert!(
+            !log.lines_with(r#"suspects=["p005"]"#).is_empty(),
+            "{}",
+            log.text()
+        );
+
+        is_fatal.send_replace(false);
+        sleep(MINUTE).await;
+        assert!(group.unowned().is_empty());
+        group.owners.settle(12, 0..4).await;
+    };
+    tokio::select! {
+        biased;
+        () = scenario => {}
+        _ = join_all((0..4).map(supervise)) => unreachable!(),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn quick_restarts_and_expired_sessions_are_not_a_crash_loop() {
+    // Alone, the member is the coordinator, so nobody sees it leave.
+    let group = Group::new(4);
+    for _ in 0..4 {
+        let (client, proxy) = proxied(&group.server, SESSION).await;
+        proxy.latency(SECOND / 10);
+        let member = group.owners.join(0, group.builder_on(&client, 0));
+        group.owners.settle(4, [0]).await;
+        group.server.kill_session(&client).await;
+        sleep(SECOND * 10).await;
+        assert_eq!(
+            member.status().await.unwrap().shares[0].state,
+            MemberState::Live
+        );
+        member.shutdown().await.unwrap();
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -217,7 +310,7 @@ async fn rolling_restart_within_the_rebalance_delay_moves_nothing() {
         members.remove(0).shutdown().await.unwrap();
         sleep(SECOND * 59).await;
         let status = members[0].status().await.unwrap();
-        assert!(!status.shares[id].is_live && status.unowned == share);
+        assert!(status.shares[id].state == MemberState::Absent && status.unowned == share);
         members.push(join(id).await);
         group.owners.settle(10, 0..3).await;
         assert_eq!(members[2].owned(), share);
@@ -237,8 +330,18 @@ async fn rolling_restart_within_the_rebalance_delay_moves_nothing() {
 #[tokio::test(start_paused = true)]
 async fn group_recovers_from_deleted_nodes_and_keeps_running_with_an_invalid_set() {
     let group = Group::new(6);
-    let _members = [group.join(0).await, group.join(1).await];
     let client = group.server.client(SESSION).await;
+    PartitionSet::new(&client, PATH)
+        .unwrap()
+        .create_or_add(&group.names)
+        .await
+        .unwrap();
+    let join = |id| {
+        group
+            .owners
+            .join(id, Partitioner::builder_with_stored_set(&client, PATH))
+    };
+    let _members = [0, 1].map(join);
     for parent in ["members", "assignments", "leader"] {
         group.owners.settle(6, 0..2).await;
         let (path, mut multi) = (format!("{PATH}/{parent}"), client.multi());
@@ -249,8 +352,11 @@ async fn group_recovers_from_deleted_nodes_and_keeps_running_with_an_invalid_set
         multi.commit().await.unwrap();
         sleep(SECOND * 5).await;
     }
-    client.create("/group/partitions", "oops").await.unwrap();
-    let _third = group.join(2).await;
+    client
+        .set_data("/group/partition-set", "oops")
+        .await
+        .unwrap();
+    let _third = join(2);
     group.owners.settle(6, 0..3).await;
 }
 

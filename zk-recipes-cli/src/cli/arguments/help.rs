@@ -20,7 +20,7 @@ const GROUPS: &[(&str, &str)] = &[
     ("Leader election", "latch elect leader"),
     (
         "Other recipes",
-        "barrier double-barrier queue job count atomic-long group persistent-node discover",
+        "barrier double-barrier queue job partitions count atomic-long group persistent-node discover",
     ),
     (
         "ACLs and quotas",

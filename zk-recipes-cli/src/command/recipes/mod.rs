@@ -11,5 +11,6 @@ pub(crate) mod job;
 pub(crate) mod leader;
 pub(crate) mod lock;
 pub(crate) mod participants;
+pub(crate) mod partitions;
 pub(crate) mod persistent_node;
 pub(crate) mod work_queue;

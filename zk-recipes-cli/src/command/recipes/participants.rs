@@ -8,7 +8,7 @@ use clap::Args;
 use zk_recipes::inspect::Contenders;
 
 use crate::failure::Failure;
-use crate::inspect::status::{Status, recognize};
+use crate::inspect::status::{Status, read_children, recognize};
 use crate::inspect::{self, DeadlockCheck, DeadlockSearch, LockRead, MAX_LOCK_BYTES};
 use crate::output::progress::Progress;
 use crate::output::{Output, view};
@@ -47,7 +47,7 @@ impl Participants {
 /// Explain the state of a lock, a scheduled job or a partitioned group
 ///
 /// For a job, shows its schedule, next run and recent runs. For a group, shows its members, their
-/// shares, and unowned or failing partitions.
+/// shares, and unowned or failing partitions. For their parent, shows one line for each.
 ///
 /// For a lock, shows who holds it and what each waiter is blocked on.
 /// Also lists child nodes that are not part of the lock. Works with Curator's locks and latches,
@@ -105,10 +105,23 @@ impl Explain {
             foreign_children,
             ..
         } = &mut explanation.contenders;
-        for (_, queue) in by_recipe {
+        for (_, queue) in &mut *by_recipe {
             explanation.omitted += truncate(queue);
         }
         explanation.omitted += truncate(foreign_children);
+        if by_recipe.is_empty() {
+            let recipes = read_children(client, &self.path, foreign_children).await?;
+            if !recipes.is_empty() {
+                let (paths, statuses): (Vec<_>, Vec<_>) = recipes.into_iter().unzip();
+                let recipes = paths.iter().zip(statuses);
+                let recipes = recipes.map(|(path, it)| Ok(view::RecipeStatus(path, it?)));
+                return Ok(output.print(&view::RecipeList {
+                    path: &self.path,
+                    recipes: recipes.collect(),
+                    others: foreign_children.len() + explanation.omitted,
+                })?);
+            }
+        }
         // Show the holder at once, because the scan can take a while.
         if !output.is_json() {
             output.print(&explanation)?;

@@ -53,7 +53,7 @@ pub(crate) use quota::Quota;
 pub(crate) use search::{Match, Subtree};
 pub(crate) use shell::{History, Note, SessionEvent};
 pub(crate) use status::{MemberStatus, Status, Verdict};
-pub(crate) use summary::RecipeStatus;
+pub(crate) use summary::{RecipeList, RecipeStatus, Resumed, SetChange, StoredSet};
 pub(crate) use transfer::CopySummary;
 pub(crate) use version::Version;
 pub(crate) use work_queue::{Item, Put};

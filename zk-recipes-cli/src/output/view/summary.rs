@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use serde::Serialize;
 use serde_json::{Value, json};
-use zk_recipes::jobs::{JobStatus, RunOutcome, RunRecord, Timestamp};
-use zk_recipes::partitions::{GroupStatus, Share};
+use zk_recipes::jobs::{JobStatus, RunOutcome, RunRecord, Skip, Timestamp};
+use zk_recipes::partitions::{GroupStatus, MemberState, Share};
 
-use super::{View, escape_line};
+use super::{View, escape_line, with_optional};
+use crate::failure::Failure;
 use crate::inspect::label;
 use crate::inspect::status::Status;
 
@@ -36,6 +37,13 @@ pub(crate) struct Row {
     detail: String,
 }
 
+impl Summary {
+    fn title(&self, path: &str) -> String {
+        let parts = [&[self.kind.to_owned()], &*self.warnings].concat();
+        format!("{path}: {}", parts.join(", "))
+    }
+}
+
 impl RecipeStatus<'_> {
     pub(crate) fn summary(&self) -> Summary {
         match &self.1 {
@@ -48,8 +56,7 @@ impl RecipeStatus<'_> {
 impl View for RecipeStatus<'_> {
     fn text(&self) -> Vec<u8> {
         let summary = self.summary();
-        let title = [&[summary.kind.to_owned()], &*summary.warnings].concat();
-        let mut lines = vec![format!("{}: {}", self.0, title.join(", "))];
+        let mut lines = vec![summary.title(self.0)];
         let facts = summary.facts.iter();
         lines.extend(facts.map(|(name, value)| format!("  {name}: {value}")));
         let widths = summary.rows.iter().map(|row| row.label.len().min(24));
@@ -60,8 +67,7 @@ impl View for RecipeStatus<'_> {
                 row.state, row.label, row.detail
             ));
         }
-        let lines = lines.iter().map(|line| escape_line(line.as_bytes()) + "\n");
-        lines.collect::<String>().into_bytes()
+        escape_lines(&lines)
     }
 
     fn json(&self) -> Value {
@@ -73,24 +79,111 @@ impl View for RecipeStatus<'_> {
     }
 }
 
+/// The jobs and groups among the children of a node.
+#[derive(Debug)]
+pub(crate) struct RecipeList<'a> {
+    pub(crate) path: &'a str,
+    pub(crate) recipes: Vec<Result<RecipeStatus<'a>, Failure>>,
+    /// The number of other children.
+    pub(crate) others: usize,
+}
+
+impl View for RecipeList<'_> {
+    fn text(&self) -> Vec<u8> {
+        let lines = self.recipes.iter().map(|recipe| match recipe {
+            Ok(recipe) => recipe.summary().title(recipe.0),
+            Err(failure) => failure.message().to_owned(),
+        });
+        let others =
+            (self.others > 0).then(|| format!("and {} more; use `ls` to list them", self.others));
+        escape_lines(&Vec::from_iter(lines.chain(others)))
+    }
+
+    fn json(&self) -> Value {
+        let recipes = self.recipes.iter().map(|recipe| match recipe {
+            Ok(recipe) => recipe.json(),
+            Err(failure) => json!({ "error": failure.message() }),
+        });
+        json!({ "path": self.path, "recipes": Value::from_iter(recipes), "omitted": self.others })
+    }
+}
+
+/// The status of a job that had `due` periods when it was resumed.
+#[derive(Debug)]
+pub(crate) struct Resumed<'a> {
+    pub(crate) due: usize,
+    pub(crate) text: String,
+    pub(crate) status: RecipeStatus<'a>,
+}
+
+impl View for Resumed<'_> {
+    fn text(&self) -> Vec<u8> {
+        [self.text.as_bytes(), &self.status.text()].join(&b'\n')
+    }
+
+    fn json(&self) -> Value {
+        with_optional(self.status.json(), "due", Some(self.due.into()))
+    }
+}
+
+/// The path of a group, and the names in its stored set.
+#[derive(Debug)]
+pub(crate) struct StoredSet<'a>(pub(crate) &'a str, pub(crate) Vec<String>);
+
+impl View for StoredSet<'_> {
+    fn text(&self) -> Vec<u8> {
+        escape_lines(&self.1)
+    }
+
+    fn json(&self) -> Value {
+        json!({ "path": self.0, "partitions": self.1 })
+    }
+}
+
+/// How many of the requested names were added to a stored set, or removed from it.
+#[derive(Debug)]
+pub(crate) struct SetChange<'a> {
+    pub(crate) path: &'a str,
+    pub(crate) verb: &'static str,
+    pub(crate) changed: usize,
+    pub(crate) requested: usize,
+}
+
+impl View for SetChange<'_> {
+    fn text(&self) -> Vec<u8> {
+        format!("{} {} of {}\n", self.verb, self.changed, self.requested).into_bytes()
+    }
+
+    fn json(&self) -> Value {
+        json!({ "path": self.path, self.verb: self.changed })
+    }
+}
+
+fn escape_lines(lines: &[String]) -> Vec<u8> {
+    let lines = lines.iter().map(|line| escape_line(line.as_bytes()) + "\n");
+    lines.collect::<String>().into_bytes()
+}
+
 fn job_summary(job: &JobStatus, now: Timestamp) -> Summary {
     let is_overdue = |due: &Timestamp| due.duration_until(now).as_secs() >= OVERDUE_AFTER_SECONDS;
     let ended = job.history.iter().filter(|run| run.finished.is_some());
     let failures = ended
         .take_while(|it| it.outcome != RunOutcome::Succeeded)
+        .filter(|it| it.outcome != RunOutcome::Interrupted)
         .count();
     let stuck = job
         .last_run()
         .filter(|it| job.last_run_holds_lock && it.finished.iter().any(is_overdue));
     let warnings = [
         (failures > 1).then(|| format!("last {failures} runs failed")),
+        (job.failed_periods > 1).then(|| format!("gave up on {} periods", job.failed_periods)),
         stuck.map(|it| {
             format!(
                 "blocked by unfinished work on {}",
                 label(it.replica.as_bytes())
             )
         }),
-        job.is_paused.then(|| "paused".to_owned()),
+        job.paused_since.map(|_| "paused".to_owned()),
         job.due()
             .filter(is_overdue)
             .map(|due| format!("overdue by {}", span(due, now))),
@@ -100,18 +193,40 @@ fn job_summary(job: &JobStatus, now: Timestamp) -> Summary {
         true => format!("{time:.0}, in {}", span(now, time)),
         false => format!("{time:.0}, {} ago", span(time, now)),
     };
-    let times = [
-        ("next run", Some(job.next_run)),
-        ("next retry", job.retry_at),
-        ("trigger waiting since", job.triggered),
-        ("last success", job.last_success),
+    let start = |time: Timestamp| match job.paused_since {
+        None => relative(time),
+        Some(_) if time > now => "not until resumed".to_owned(),
+        Some(_) => format!("not until resumed; due since {time:.0}"),
+    };
+    let waiting = |time| match job.pending {
+        Some(pending) => format!(
+            "{}, behind the unfinished run for {pending:.0}",
+            relative(time)
+        ),
+        None => relative(time),
+    };
+    let skip = |it: Skip| {
+        format!(
+            "{}, from the run for {:.0}, because {}",
+            relative(it.time),
+            it.from,
+            it.reason
+        )
+    };
+    let schedule = job
+        .schedule
+        .as_deref()
+        .unwrap_or("unknown until a replica starts");
+    let facts = [
+        ("schedule", Some(label(schedule.as_bytes()))),
+        ("paused since", job.paused_since.map(relative)),
+        ("next run", job.next_run.map(start)),
+        ("next retry", job.retry_at.map(start)),
+        ("trigger waiting since", job.triggered.map(waiting)),
+        ("last success", job.last_success.map(relative)),
+        ("last skip", job.last_skip.map(skip)),
     ];
-    let mut facts = vec![("schedule", label(job.schedule.as_bytes()))];
-    facts.extend(
-        times
-            .iter()
-            .filter_map(|&(name, time)| Some((name, relative(time?)))),
-    );
+    let mut facts = Vec::from_iter(facts.into_iter().filter_map(|(name, it)| Some((name, it?))));
     facts.push(("replicas", list(&job.replicas)));
     facts.push(("recent runs", job.history.len().to_string()));
     Summary {
@@ -129,6 +244,7 @@ fn run_row(run: &RunRecord, now: Timestamp) -> Row {
         RunOutcome::Succeeded => ("succeeded", format!(", took {time}")),
         RunOutcome::Failed(error) => ("failed", format!(": {}", label(error.as_bytes()))),
         RunOutcome::TimedOut => ("timed out", format!(", after {time}")),
+        RunOutcome::Crashed => ("crashed", ", or lost its session".to_owned()),
         _ => ("interrupted", String::new()),
     };
     let cause = if run.is_triggered { ", triggered" } else { "" };
@@ -147,27 +263,43 @@ fn run_row(run: &RunRecord, now: Timestamp) -> Row {
 }
 
 fn group_summary(group: &GroupStatus) -> Summary {
-    let (mut failing, mut moved) = (Vec::new(), Vec::new());
+    let [mut failing, mut moved, mut suspects, mut duplicates] = [const { Vec::new() }; 4];
     for share in &group.shares {
         let (id, errors, homes) = (&share.member, share.failing.iter(), share.borrowed.iter());
         failing.extend(errors.map(|(name, error)| format!("{name} on {id} ({error})")));
         moved.extend(homes.map(|(name, home)| format!("{name} ({home} to {id})")));
+        suspects.extend(share.suspects.iter().map(|name| format!("{name} on {id}")));
+        duplicates.extend(share.duplicates.iter().map(|it| format!("{id} ({it})")));
     }
-    let source = if group.has_stored_set {
-        " (stored set)"
-    } else {
-        ""
+    let members = |state| {
+        let shares = group.shares.iter().filter(|it| it.state == state);
+        Vec::from_iter(shares.map(|it| it.member.clone()))
     };
+    let (partitions, wrong_source) = match group.has_stored_set {
+        true => (
+            format!("{} (stored set)", group.partitions),
+            "not using the stored set",
+        ),
+        false => (group.partitions.to_string(), "waiting for a stored set"),
+    };
+    let is_stopped = group
+        .shares
+        .iter()
+        .all(|it| it.state == MemberState::Absent);
     let mut summary = Summary {
         kind: "partitioned group",
-        warnings: Vec::new(),
-        facts: vec![("partitions", format!("{}{source}", group.partitions))],
+        warnings: Vec::from_iter(is_stopped.then(|| "no members".to_owned())),
+        facts: vec![("partitions", partitions)],
         rows: group.shares.iter().map(|it| share_row(group, it)).collect(),
     };
     for (problem, names) in [
         ("unowned", &group.unowned),
         ("failing", &failing),
         ("moved after failing", &moved),
+        ("in a crash loop", &members(MemberState::CrashLoop)),
+        ("suspected of crashing members", &suspects),
+        ("with a duplicate id", &duplicates),
+        (wrong_source, &members(MemberState::WrongSource)),
     ] {
         if !names.is_empty() {
             summary.warnings.push(format!("{} {problem}", names.len()));
@@ -195,13 +327,17 @@ fn share_row(group: &GroupStatus, share: &Share) -> Row {
         ),
         (share.failing.len(), "failing"),
         (lent, "moved away after failing"),
+        (share.duplicates.len(), "more with this id"),
     ] {
         detail.extend((count > 0).then(|| format!(", {count} {what}")));
     }
-    let state = match share.is_live {
-        true if lent + share.failing.len() > 0 => "degraded",
-        true => "live",
-        false => "absent",
+    let state = match share.state {
+        MemberState::CrashLoop => "crash loop",
+        MemberState::WrongSource => "rejected",
+        _ if !share.duplicates.is_empty() => "duplicate",
+        MemberState::Live if lent + share.failing.len() > 0 => "degraded",
+        MemberState::Live => "live",
+        _ => "absent",
     };
     let label = label(share.member.as_bytes());
     Row {
