@@ -122,6 +122,12 @@ async fn resume_needs_a_choice_if_several_periods_are_due() {
         &fixture.run_ok("job /jobs/a pause --create"),
         "paused, no replicas",
     );
+    for command in [
+        "job /jobs pause --create",
+        "partitions /jobs/a add --create",
+    ] {
+        fixture.run(command).assert_error(1, "has other children");
+    }
     let schedule = Schedule::every(std::time::Duration::from_millis(1)).unwrap();
     let job = ScheduledJob::builder(
         &fixture.client().await,
@@ -188,7 +194,10 @@ async fn duplicate_ids_and_a_stopped_group_are_explained() {
     wait_until("both duplicates", || {
         explain().contains("duplicate    web  2 assigned, 2 more with this id")
     });
-    assert_contains(&explain(), &format!(" pid {})", std::process::id()));
+    assert_contains(
+        &explain(),
+        &format!(" pid {} stands by)", std::process::id()),
+    );
     for member in members {
         member.shutdown().await.unwrap();
     }

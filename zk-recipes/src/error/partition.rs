@@ -23,10 +23,9 @@ pub enum PartitionError {
          Partitioner::builder_with_stored_set, or delete the group's `partition-set` node"
     )]
     HasStoredSet,
-    /// No stored set was created, because no live member would use it.
+    /// No stored set was created, because a live member lists its partitions.
     #[error(
-        "no stored set was created, because every member lists its own partitions and would stop; \
-         first start one with Partitioner::builder_with_stored_set"
+        "no stored set was created, because live members list their own partitions; stop them first"
     )]
     MembersListPartitions,
     /// Another process has joined with this member's id, and has its share until it leaves.

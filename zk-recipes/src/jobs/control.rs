@@ -9,6 +9,7 @@ use crate::error::{Error, ErrorKind, JobError};
 use crate::operation::{Operation, WriteFlag};
 use crate::session::backoff::ConflictBackoff;
 use crate::session::with_unlimited_retry;
+use crate::znode::check_unused;
 use crate::znode::commit_marker::CommitMarkers;
 
 /// Pauses, resumes and triggers a job, or skips its backlog, from any process.
@@ -83,14 +84,22 @@ impl JobControl {
     ///
     /// # Errors
     ///
-    /// See [`JobControl`](Self#errors).
+    /// * [`InvalidArgument`](ErrorKind::InvalidArgument) if the path has children, but no job.
+    /// * The errors of [`JobControl`](Self#errors).
     ///
     /// # Cancellation
     ///
     /// If the operation is dropped, it may still take effect.
     pub fn create_paused(&self) -> Operation<'_, ()> {
         Operation::staged_write(&self.client, self.paths.root.as_str(), async |flag| {
-            create_control(&with_unlimited_retry(&self.client), &self.paths).await?;
+            let (client, paths) = (with_unlimited_retry(&self.client), &self.paths);
+            check_unused(
+                &client,
+                paths.root.as_path(),
+                &[&paths.control, &paths.state, &paths.replicas],
+            )
+            .await?;
+            create_control(&client, paths).await?;
             self.update(RequestKind::Pause, flag).await.map(drop)
         })
     }

@@ -31,6 +31,8 @@ struct Model {
     replicas: Vec<Rules>,
     /// Since when each schedule has been in use.
     deployed: BTreeMap<String, Timestamp>,
+    /// The same for those that have been retired during this pause.
+    retired: BTreeMap<String, Timestamp>,
     /// Due periods of retired schedules, which may run if the next schedule has them too.
     optional: BTreeSet<Timestamp>,
     /// The time of the last skip or deletion.
@@ -114,6 +116,7 @@ impl Model {
             }
             RequestKind::Resume(backlog) => {
                 self.is_paused = false;
+                self.retired.clear();
                 let optional = self.optional.iter().filter(|it| **it > self.done()).count();
                 let certain = due.len() + usize::from(self.merged.is_some());
                 assert!(
@@ -153,6 +156,7 @@ impl Model {
             (self.is_triggered, self.last) = (false, None);
             self.forget();
             self.deployed.clear();
+            self.retired.clear();
         }
         let live = &self.stored.replicas;
         self.deployed.retain(|name, since| {
@@ -166,11 +170,14 @@ impl Model {
                     self.kept.insert(time);
                 }
             }
+            if !is_live && self.is_paused {
+                self.retired.insert(name.clone(), *since);
+            }
             is_live
         });
         self.deployed
             .entry(rules.replica.schedule.clone())
-            .or_insert(now);
+            .or_insert_with_key(|name| self.retired.remove(name).unwrap_or(now));
         if let Step::Save(status) = rules.step(&self.stored, now, now) {
             self.stored.status = serde_json::from_slice(&encode(&status)).unwrap();
             let skip = status.last_skip.filter(|it| it.time == now);
@@ -340,6 +347,7 @@ fn commands_take_effect_and_periods_are_neither_repeated_nor_lost_nor_taken_from
             stored: Stored::default(),
             replicas: Vec::new(),
             deployed: BTreeMap::new(),
+            retired: BTreeMap::new(),
             forgotten: Timestamp::UNIX_EPOCH,
             started: BTreeSet::new(),
             optional: BTreeSet::new(),

@@ -163,6 +163,7 @@ impl Rules {
             }
             (progress.watermark, progress.run_all_until) = (now, None);
             progress.cursors.clear();
+            progress.retired.clear();
             progress.inherited.clear();
         }
         if let Some(outcome) = status.unrecorded_outcome(&stored.replicas) {
@@ -198,6 +199,14 @@ impl Rules {
 
     /// Removes the schedules that no replica uses, and inherits their periods that are in this one.
     fn retire_schedules(&self, status: &mut JobStatus, stored: &Stored, now: Timestamp) {
+        if let Some((schedule, cursor)) =
+            status.progress.retired.remove_entry(&self.replica.schedule)
+        {
+            status.progress.cursors.insert(schedule, cursor);
+            status
+                .last_skip
+                .take_if(|it| it.reason == SkipReason::ScheduleChanged && it.from >= cursor.next);
+        }
         // A backlog that began later may be that of a canary, withdrawn while the job was down.
         let wanted_until = match status.paused_since {
             Some(_) => Some(now),
@@ -212,6 +221,9 @@ impl Rules {
             let mut live = stored.replicas.iter().chain([&self.replica]);
             if live.any(|it| it.schedule == *schedule) {
                 return true;
+            }
+            if status.paused_since.is_some() {
+                status.progress.retired.insert(schedule.clone(), *cursor);
             }
             if let Some(schedule) = Schedule::approximate(schedule, *cursor) {
                 let due = || schedule.due(cursor.next, now);

@@ -81,6 +81,8 @@ pub(super) struct Progress {
     pub(super) watermark: Timestamp,
     /// The next period of each schedule. There are several while replicas disagree.
     pub(super) cursors: BTreeMap<String, Cursor>,
+    /// The cursors that have been retired during this pause. A rollback restores them.
+    pub(super) retired: BTreeMap<String, Cursor>,
     /// Periods that any replica can run: those of retired schedules, and the latest of a backlog.
     pub(super) inherited: BTreeSet<Timestamp>,
     /// The zxids of the stored requests that have been applied.
@@ -314,7 +316,9 @@ impl JobStatus {
 
     /// Applies new requests. Their times are limited to `now`, in case a server's clock was wrong.
     pub(super) fn apply(&mut self, control: &Control, now: Timestamp) {
-        self.paused_since = control.paused_since;
+        if std::mem::replace(&mut self.paused_since, control.paused_since) != self.paused_since {
+            self.progress.retired.clear();
+        }
         let zxids = control.requests.iter().map(|it| it.zxid);
         let applied = std::mem::replace(&mut self.progress.applied, zxids.collect());
         for request in control
@@ -326,7 +330,9 @@ impl JobStatus {
             match request.kind {
                 RequestKind::Pause => self.progress.overrides_pause = false,
                 RequestKind::Trigger => {
-                    (self.triggered, self.progress.overrides_pause) = (Some(time), true);
+                    // A later time would put a waiting trigger behind more periods.
+                    self.triggered.get_or_insert(time);
+                    self.progress.overrides_pause = true;
                     self.retry_at = self.retry_at.map(|it| it.min(time));
                 }
                 RequestKind::Skip => {

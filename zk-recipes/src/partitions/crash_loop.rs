@@ -10,45 +10,93 @@
 //!   always assigned, so a wrong suspicion never stops a partition that the member can run.
 //! * A trial starts only on a member that has stayed up since its last crash. One that crashes
 //!   without a trial therefore enters a crash loop of its own, and proves nothing.
+//! * A stand-in that has gone down in a trial is replaced only then, or if it does not come back.
 
 use super::balance::Names;
 use super::layout::{Assignment, CrashLoop, Crashes, Live, Members, Shares};
 
 /// A member is in a crash loop after this many crashes, unless it has stayed up in between.
 const MIN_CRASHES: usize = 2;
+/// How long a replaced process has to register as a duplicate, before its share moves.
+const DUPLICATE_WAIT_MS: u64 = 2_000;
 const MAX_DOUBLINGS: u32 = 4;
 /// How long a crashed member is remembered. Kubernetes delays a restart by up to five minutes.
-const REMEMBER_MS: u64 = 15 * 60_000;
+const REMEMBER_MS: u64 = 10 * 60_000;
+/// How long a stand-in that has shut down has to restart, after its rebalance delay.
+const RESTART_MS: u64 = 60_000;
+
+/// What has become of a trial in one round.
+#[derive(Clone, Copy, PartialEq)]
+enum Trial {
+    /// It continues, or there is none.
+    Unchanged,
+    Passed,
+    /// The partitions go back to their own member.
+    Returned,
+}
 
 impl Crashes {
+    /// Returns the record of an absent member whose share was `old`.
+    pub(super) fn of_absent(old: &Assignment) -> Self {
+        let mut crashes = old.crashes.clone();
+        if old.left_at.is_none() && !old.has_shut_down() {
+            crashes.incarnations.insert(0, old.incarnation.clone());
+            // Waiting for its restart would spread the share first.
+            if crashes.incarnations.len() >= MIN_CRASHES {
+                crashes.loop_starts = None;
+                crashes.crash_loop.get_or_insert_default();
+            }
+        }
+        crashes
+    }
+
     /// Returns the record of a live `member` whose share was `old`.
-    pub(super) fn update(old: &Assignment, member: &Live<'_>, now: u64) -> Self {
+    pub(super) fn of_live(old: &Assignment, member: &Live<'_>, now: u64) -> Self {
         let (mut crashes, incarnation) = (old.crashes.clone(), &member.report.incarnation);
         let has_restarted = old.incarnation != *incarnation;
-        let has_crashed =
-            has_restarted && !old.has_shut_down && !member.duplicates.contains(&&*old.incarnation);
+        let has_crashed = has_restarted && old.left_at.is_none() && !old.has_shut_down();
         if has_crashed {
             crashes.incarnations.insert(0, old.incarnation.clone());
-        } else if has_restarted {
+        } else if has_restarted && old.has_shut_down() {
             // A deploy may have the fix.
             crashes.relapses = 0;
         }
-        // A replaced process can turn out to be alive.
-        let is_alive = |it: &str| it == incarnation || member.duplicates.contains(&it);
-        crashes.incarnations.retain(|it| !is_alive(it));
-        crashes.incarnations.truncate(MIN_CRASHES);
+        // A process that was replaced or lost its session can turn out not to have crashed.
+        crashes.incarnations.retain(|it| {
+            it != incarnation && !member.duplicates.contains(&&**it) && !old.shut_down.contains(it)
+        });
+        crashes.incarnations.truncate(MIN_CRASHES + 1);
         match crashes.incarnations.len() {
             0 => return Self::default(),
-            1..MIN_CRASHES => crashes.crash_loop = None,
-            _ if has_crashed => _ = crashes.crash_loop.get_or_insert_default(),
+            1..MIN_CRASHES => (crashes.loop_starts, crashes.crash_loop) = (None, None),
+            _ if has_crashed && !old.is_crashing() => {
+                _ = crashes.loop_starts.get_or_insert(now + DUPLICATE_WAIT_MS)
+            }
             _ => {}
+        }
+        let is_starting = crashes.loop_starts.take_if(|it| *it <= now).is_some();
+        if is_starting {
+            crashes.crash_loop.get_or_insert_default();
         }
         let stable_at = crashes.stable_from(member, now);
         // The last case covers a clock that has stepped back.
-        if has_restarted || old.left_at.is_some() || stable_at < crashes.stable_at {
+        if has_restarted || is_starting || old.left_at.is_some() || stable_at < crashes.stable_at {
             crashes.stable_at = stable_at;
         }
         crashes
+    }
+
+    /// Ends the crash loop of a `member` that has stayed up, or else forgets its crashes.
+    fn on_stable(&mut self, member: &Live<'_>, now: u64) {
+        match &self.crash_loop {
+            None => *self = Self::default(),
+            // Until it has also stayed up with a share, one more crash is a relapse.
+            Some(crash_loop) if crash_loop.trial.is_empty() => {
+                (self.crash_loop, self.relapses) = (None, self.relapses.saturating_add(1));
+                self.stable_at = self.stable_from(member, now);
+            }
+            Some(_) => {}
+        }
     }
 
     /// Returns until when `member` must stay up from `now`.
@@ -64,22 +112,63 @@ impl Crashes {
 
 impl CrashLoop {
     fn has_crashed_stand_in(&self) -> bool {
-        self.suspects > 0 || !self.culprits.is_empty()
+        self.suspects.is_some() || !self.culprits.is_empty()
+    }
+
+    fn is_suspect(&self, name: &String) -> bool {
+        self.culprits.contains(name) || self.suspects.as_ref().is_some_and(|it| it.contains(name))
+    }
+
+    /// Judges the trial by the stand-in's `old` and `new` share.
+    fn review(&mut self, old: Option<&Assignment>, new: Option<&Assignment>, now: u64) -> Trial {
+        let present = new.filter(|it| it.left_at.is_none());
+        let is_up = present.is_some_and(|it| it.crashes.incarnations.is_empty());
+        let shut_down = old.filter(|it| it.has_shut_down());
+        if new.is_some_and(Assignment::is_crashing) || self.replace_at.is_some_and(|it| it <= now) {
+            *self = Self::default();
+        } else if is_up && shut_down.is_none() && old.is_some_and(|it| it.left_at.is_some()) {
+            // It had only lost its session.
+            self.suspects = None;
+        }
+        let result = if self.trial.is_empty() {
+            Trial::Unchanged
+        } else if old.is_none() || shut_down.is_some() {
+            self.trial.clear();
+            Trial::Returned
+        } else if !is_up {
+            self.fail_trial();
+            Trial::Returned
+        } else if now >= self.trial_ends {
+            self.trial.clear();
+            Trial::Passed
+        } else {
+            Trial::Unchanged
+        };
+        let wait = shut_down.map_or(REMEMBER_MS, |it| {
+            it.rebalance_delay_ms.saturating_add(RESTART_MS)
+        });
+        let replace_at = self.replace_at.unwrap_or_else(|| now.saturating_add(wait));
+        self.replace_at = (self.has_crashed_stand_in() && present.is_none()).then_some(replace_at);
+        result
     }
 
     fn fail_trial(&mut self) {
         let trial = std::mem::take(&mut self.trial);
         // A single crash can be a coincidence.
-        if trial.len() == 1 && self.suspects > 0 {
+        if trial.len() == 1 && self.suspects.is_some() {
             self.culprits.extend(trial);
-            self.suspects = 0;
-        } else {
-            self.suspects = trial.len();
+            self.suspects = None;
+        } else if let (Some(first), Some(last)) = (trial.first(), trial.last()) {
+            self.suspects = Some(first.clone()..=last.clone());
         }
     }
 }
 
 impl Assignment {
+    pub(super) fn has_shut_down(&self) -> bool {
+        self.shut_down.contains(&self.incarnation)
+    }
+
     pub(super) fn is_crashing(&self) -> bool {
         self.crashes.crash_loop.is_some()
     }
@@ -100,10 +189,8 @@ impl Assignment {
             return Names::new();
         };
         let names = self.partitions.union(&crash_loop.trial);
-        let names = names.filter(|name| !crash_loop.culprits.contains(*name));
         names
-            .take(crash_loop.suspects)
-            .chain(&crash_loop.culprits)
+            .filter(|name| crash_loop.is_suspect(name))
             .cloned()
             .collect()
     }
@@ -116,62 +203,33 @@ impl Assignment {
 pub(super) fn review(members: &Members<'_>, old: &Shares, shares: &mut Shares, now: u64) -> Shares {
     let mut placed = old.clone();
     for (id, before) in old {
-        let crash_loop = before.crashes.crash_loop.as_ref();
-        let stand_in = crash_loop.map_or("", |it| &it.stand_in);
-        let its_share = shares.get(stand_in);
-        let is_up =
-            its_share.is_some_and(|it| it.left_at.is_none() && it.crashes.incarnations.is_empty());
-        let is_broken = its_share.is_some_and(Assignment::is_crashing);
-        // A deploy has replaced both ids.
-        let are_both_gone =
-            its_share.is_none() && before.forgotten_at().is_some_and(|it| it <= now);
-        let Some(Assignment { crashes, .. }) = shares.get_mut(id) else {
+        let Some(mut share) = shares.remove(id) else {
             continue;
         };
-
-        let mut returned: Names = before.on_trial().cloned().collect();
-        if let Some(share) = placed.get_mut(stand_in) {
-            share.partitions.retain(|name| !returned.contains(name));
-        }
-        let stable_at = members.get(&**id).map(|it| crashes.stable_from(it, now));
-        match &mut crashes.crash_loop {
-            Some(it) if is_broken || are_both_gone => *it = CrashLoop::default(),
-            Some(it) if !it.trial.is_empty() => {
-                let is_canceled = old.get(stand_in).is_none_or(|it| it.has_shut_down);
-                if is_canceled {
-                    it.trial.clear();
-                } else if !is_up {
-                    it.fail_trial();
-                } else if now >= it.trial_ends {
-                    it.suspects = it
-                        .suspects
-                        .saturating_sub(std::mem::take(&mut it.trial).len());
-                    returned.clear();
-                }
+        let crashes = &mut share.crashes;
+        let result = crashes
+            .crash_loop
+            .as_mut()
+            .map(|it| it.review(old.get(&it.stand_in), shares.get(&it.stand_in), now));
+        if let Some(member) = members.get(&**id) {
+            if result == Some(Trial::Returned) {
                 // Staying up without these partitions has proved nothing.
-                if let Some(time) = stable_at.filter(|_| is_canceled || !is_up) {
-                    crashes.stable_at = time;
-                }
-            }
-            _ => {}
-        }
-        placed
-            .entry(id.clone())
-            .or_default()
-            .partitions
-            .extend(returned);
-
-        if let Some(member) = members.get(&**id).filter(|_| now >= crashes.stable_at) {
-            if crashes.crash_loop.is_none() {
-                *crashes = Crashes::default();
-            } else if crashes
-                .crash_loop
-                .take_if(|it| it.trial.is_empty())
-                .is_some()
-            {
-                // Until it has also stayed up with a share, one more crash is a relapse.
-                crashes.relapses = crashes.relapses.saturating_add(1);
                 crashes.stable_at = crashes.stable_from(member, now);
+            } else if now >= crashes.stable_at {
+                crashes.on_stable(member, now);
+            }
+        }
+        shares.insert(id.clone(), share);
+
+        if let Some(CrashLoop {
+            stand_in, trial, ..
+        }) = &before.crashes.crash_loop
+        {
+            if let Some(share) = placed.get_mut(stand_in) {
+                share.partitions.retain(|name| !trial.contains(name));
+            }
+            if let Some(share) = placed.get_mut(id).filter(|_| result != Some(Trial::Passed)) {
+                share.partitions.extend(trial.iter().cloned());
             }
         }
     }
@@ -188,8 +246,11 @@ pub(super) fn run_trials(members: &Members<'_>, shares: &mut Shares, now: u64) {
     for (id, mut it) in loops {
         let names = &shares[&id].partitions;
         it.culprits.retain(|name| names.contains(name));
-        let untested = names - &it.culprits;
-        it.suspects = it.suspects.min(untested.len());
+        let mut untested = names - &it.culprits;
+        match untested.iter().any(|name| it.is_suspect(name)) {
+            true => untested.retain(|name| it.is_suspect(name)),
+            false => it.suspects = None,
+        }
         let stand_in = members.get(&*it.stand_in);
         it.trial.retain(|name| {
             names.contains(name) && stand_in.is_some_and(|it| it.offered.contains(name))
@@ -199,16 +260,17 @@ pub(super) fn run_trials(members: &Members<'_>, shares: &mut Shares, now: u64) {
             (other == it.stand_in || !it.has_crashed_stand_in())
                 && share.crashes.incarnations.is_empty()
                 && share.stands_in_for.is_none()
-                && !share.has_shut_down
+                && !share.has_shut_down()
                 && !member.offered.is_disjoint(&untested)
         });
         // Taking the next member in order gives a relapse the same stand-in.
         if it.trial.is_empty()
-            && let Some((&other, member)) = able.min_by_key(|(other, _)| ***other < *id)
+            && let Some((&other, member)) =
+                able.min_by_key(|(other, _)| (**other != it.stand_in, ***other < *id))
         {
             let count = match it.suspects {
-                0 => usize::MAX,
-                suspects => (suspects / 2).max(1),
+                None => untested.len(),
+                Some(_) => (untested.len() / 2).max(1),
             };
             it.trial = untested
                 .intersection(member.offered)

@@ -1,6 +1,7 @@
 //! The nodes of a partitioned group, and their encoding.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -123,8 +124,8 @@ pub(super) struct Assignment {
     pub(super) incarnation: String,
     pub(super) rebalance_delay_ms: u64,
     pub(super) left_at: Option<u64>,
-    /// Set by the member itself, to tell a shutdown from a crash.
-    pub(super) has_shut_down: bool,
+    /// The last incarnations that have shut down. Each adds itself, so as not to count as crashed.
+    pub(super) shut_down: Vec<String>,
     /// Whether the member and the group disagree about using a stored set.
     pub(super) has_wrong_source: bool,
     pub(super) crashes: Crashes,
@@ -137,12 +138,14 @@ pub(super) struct Assignment {
 /// The crashes of a member since it last stayed up. See [`crash_loop`](super::crash_loop).
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Crashes {
-    /// The last incarnations, newest first, that were replaced without having shut down.
+    /// The last incarnations, newest first, that have left without having shut down.
     pub(super) incarnations: Vec<String>,
     /// When the current incarnation will have stayed up.
     pub(super) stable_at: u64,
     /// How often the member has got a share back after a crash loop.
     pub(super) relapses: u32,
+    /// When the crash loop starts, unless a replaced incarnation turns out to be alive.
+    pub(super) loop_starts: Option<u64>,
     pub(super) crash_loop: Option<CrashLoop>,
 }
 
@@ -150,12 +153,14 @@ pub(super) struct Crashes {
 pub(super) struct CrashLoop {
     /// The node name of the member that ran the last trial. Empty before the first.
     pub(super) stand_in: String,
+    /// When another member takes the place of the stand-in, if that is absent.
+    pub(super) replace_at: Option<u64>,
     pub(super) trial: Names,
     pub(super) trial_ends: u64,
     /// The partitions that have crashed the stand-in on their own.
     pub(super) culprits: Names,
-    /// How many of the member's other partitions, from the first, have crashed it together.
-    pub(super) suspects: usize,
+    /// The range of the partitions that have last crashed it together. A list might not fit.
+    pub(super) suspects: Option<RangeInclusive<String>>,
 }
 
 /// The record of a partition that has moved because it kept failing.

@@ -29,7 +29,6 @@ use crate::znode::{MAX_DATA_BYTES, child_path};
 const MAX_BATCH_BYTES: usize = 512 * 1024;
 /// An allowance for the rest of a write, such as its ACL.
 const WRITE_OVERHEAD_BYTES: usize = 256;
-const MAX_LOGGED_NAMES: usize = 5;
 
 /// A change to a share's node.
 struct Write {
@@ -182,14 +181,24 @@ fn log_crashes(paths: &Paths, name: &str, old: &Assignment, new: &Assignment) {
         }
         return;
     };
-    let (stand_in, suspects) = (member_id(&crash_loop.stand_in), new.suspects());
-    if !old.is_crashing() {
-        tracing::warn!(%path, member, stand_in, "a member is in a crash loop; its share moves until it stays up");
-    } else if !suspects.is_empty() && suspects != old.suspects() {
-        let (count, suspects) = (suspects.len(), suspects.iter().take(MAX_LOGGED_NAMES));
+    let stand_in = member_id(&crash_loop.stand_in);
+    let Some(before) = &old.crashes.crash_loop else {
+        return tracing::warn!(
+            %path, member, stand_in,
+            "a member is in a crash loop; its share moves until it stays up"
+        );
+    };
+    if crash_loop.suspects.is_some() && crash_loop.suspects != before.suspects {
         tracing::warn!(
-            %path, member, stand_in, count, suspects = ?Vec::from_iter(suspects),
-            "a partition may have crashed two members, so no other gets it; fix its task or remove it"
+            %path, member, stand_in, partitions = before.trial.len(),
+            "the stand-in for a crashing member went down too; once it stays up, it tries the \
+             partitions separately"
+        );
+    }
+    for partition in crash_loop.culprits.difference(&before.culprits) {
+        tracing::warn!(
+            %path, member, stand_in, partition,
+            "a partition has crashed two members, so no other gets it; fix its task or remove it"
         );
     }
 }

@@ -148,13 +148,17 @@ impl Member {
     /// Tells the leader that this incarnation has not crashed.
     async fn record_shutdown(&self, cache: &CuratorCache) -> Result<(), Error> {
         let path = cache.path();
+        if cache.get(path).is_none() {
+            cache.sync().await?;
+        }
         while let Some(node) = cache.get(path) {
             let mut share: Assignment = decode(path.as_str(), node.data())?;
-            let is_irrelevant = is_anonymous(&self.name) && share.stands_in_for.is_none();
-            if share.incarnation != self.report.incarnation || is_irrelevant {
+            if is_anonymous(&self.name) && share.stands_in_for.is_none() {
                 break;
             }
-            share.has_shut_down = true;
+            // The leader may have yet to see this incarnation replace the previous one.
+            share.shut_down.retain(|it| *it == share.incarnation);
+            share.shut_down.push(self.report.incarnation.clone());
             let write = self.client.set_data(path, encode(&share));
             match write.version(node.stat().version).await {
                 Err(error) if error.is_bad_version() => cache.sync().await?,
@@ -184,7 +188,7 @@ impl Member {
     ) -> Error {
         // Dropping an entry stops its partition.
         let mut running = BTreeMap::new();
-        let mut changes = share.changes();
+        let (mut changes, mut was_crashing) = (share.changes(), false);
         loop {
             let change = tokio::select! {
                 biased;
@@ -211,6 +215,13 @@ impl Member {
                 Some(Err(_)) => continue,
                 _ => Assignment::default(),
             };
+            if !std::mem::replace(&mut was_crashing, share.is_crashing()) && was_crashing {
+                tracing::warn!(
+                    path = %self.paths.root, id = member_id(&self.name),
+                    "this member keeps restarting without a shutdown, so its share moves until it \
+                     stays up"
+                );
+            }
             running.retain(|name, _| share.partitions.contains(name));
             self.tasks.lock().retain(|_, task| task.strong_count() > 0);
             for name in share.partitions {

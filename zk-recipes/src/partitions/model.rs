@@ -169,7 +169,8 @@ impl Model {
         let share = self.shares.get(&id).map(|it| it.partitions.len());
         let event = rng.u8(..10);
         if let Some(share) = self.shares.get_mut(&id).filter(|_| event < 5) {
-            share.has_shut_down = !has_failures || rng.bool();
+            share.shut_down =
+                Vec::from_iter((!has_failures || rng.bool()).then(|| share.incarnation.clone()));
         }
         // The fewest moves that keep the shares of a healthy group even.
         let limit = match event {
@@ -298,7 +299,7 @@ fn member_that_crashes_only_with_partitions_gets_them_ever_more_rarely() {
 #[test]
 fn partitions_that_crash_their_process_are_isolated_on_two_members() {
     let mut rng = fastrand::Rng::with_seed(testkit::seed());
-    for downtime in [|_| 0, backoff_ms].repeat(4) {
+    for downtime in [|_| 0, backoff_ms, |n| u64::from(n > 1) * 2 * SESSION_MS] {
         let mut model = Model::new(rng.usize(2..6), rng.usize(5..40));
         let count = rng.usize(1..3);
         let fatal =
@@ -343,5 +344,27 @@ fn unrelated_crash_of_the_stand_in_blames_no_partition() {
         assert_eq!(model.shares["0"].suspects().len(), partitions / 4);
         model.run_with_crashes(HOUR_MS / 2, |_| 0, |id, _| id == "0");
         assert!(model.shares["0"].partitions.is_empty() && model.shares["0"].suspects().is_empty());
+    }
+}
+
+#[test]
+fn suspects_move_on_if_the_stand_in_had_not_crashed_or_is_gone_for_good() {
+    for (fate, minutes) in [("session expiry", 1), ("new id", 2), ("dead host", 11)] {
+        let mut model = Model::new(4, 12);
+        model.run_with_crashes(SESSION_MS, |_| 0, |id, _| id == "0");
+        if fate == "new id" {
+            model.start("1", 0, false);
+            model.round();
+            let share = model.shares.get_mut("1").unwrap();
+            share.shut_down.push(share.incarnation.clone());
+        }
+        let stand_in = model.members.remove_entry("1");
+        model.run_for(SESSION_MS);
+        assert_eq!(model.shares["0"].suspects().len(), 3);
+        model
+            .members
+            .extend(stand_in.filter(|_| fate == "session expiry"));
+        model.run_with_crashes(minutes * 60_000, |_| 0, |id, _| id == "0");
+        assert!(model.shares["0"].partitions.is_empty(), "{fate}");
     }
 }

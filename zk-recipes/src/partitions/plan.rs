@@ -32,7 +32,8 @@ pub(super) fn plan(members: &Members<'_>, old: &Shares, set: Option<&Names>, now
         let is_crashing = shares.get(owner).is_some_and(Assignment::is_crashing);
         for name in &share.partitions {
             // A crashing member's share has no deadline, so it must not keep a retired partition.
-            if is_crashing && !members.values().any(|it| it.offered.contains(name)) {
+            let is_listed = || members.values().any(|it| it.offered.contains(name));
+            if is_crashing && set.is_none() && !members.is_empty() && !is_listed() {
                 continue;
             }
             // A borrowed partition may be what crashes the member.
@@ -95,12 +96,14 @@ pub(super) fn plan(members: &Members<'_>, old: &Shares, set: Option<&Names>, now
 pub(super) fn next_deadline(shares: &Shares, now: u64) -> Option<u64> {
     let loans = shares.values().flat_map(|share| share.loans.values());
     let members = shares.values().flat_map(|it| {
-        let trial_ends = it.crashes.crash_loop.as_ref().map(|it| it.trial_ends);
+        let crash_loop = it.crashes.crash_loop.as_ref();
         [
             it.expires_at(),
             it.forgotten_at(),
             Some(it.crashes.stable_at),
-            trial_ends,
+            it.crashes.loop_starts,
+            crash_loop.map(|it| it.trial_ends),
+            crash_loop.and_then(|it| it.replace_at),
         ]
     });
     let deadlines = loans.flat_map(Loan::deadlines).chain(members.flatten());
@@ -115,11 +118,11 @@ fn empty_shares(members: &Members<'_>, old: &Shares, has_set: bool, now: u64) ->
             incarnation: old.incarnation.clone(),
             rebalance_delay_ms: old.rebalance_delay_ms,
             left_at: Some(old.left_at.unwrap_or(now).min(now)),
-            has_shut_down: old.has_shut_down,
-            crashes: old.crashes.clone(),
+            shut_down: old.shut_down.clone(),
+            crashes: Crashes::of_absent(old),
             ..Assignment::default()
         };
-        let may_have_crashed = old.is_crashing() || !(old.has_shut_down || is_anonymous(id));
+        let may_have_crashed = old.is_crashing() || !(old.has_shut_down() || is_anonymous(id));
         let has_partitions = old.on_trial().chain(&old.partitions).next().is_some();
         if share.expires_at() > Some(now)
             || (may_have_crashed && share.forgotten_at() > Some(now))
@@ -131,11 +134,10 @@ fn empty_shares(members: &Members<'_>, old: &Shares, has_set: bool, now: u64) ->
     for (&id, member @ Live { report, .. }) in members {
         let old = old.get(id);
         let share = Assignment {
-            has_shut_down: old
-                .is_some_and(|it| it.has_shut_down && it.incarnation == report.incarnation),
+            shut_down: old.map(|it| it.shut_down.clone()).unwrap_or_default(),
             has_wrong_source: report.uses_stored_set != has_set,
             crashes: old
-                .map(|it| Crashes::update(it, member, now))
+                .map(|it| Crashes::of_live(it, member, now))
                 .unwrap_or_default(),
             incarnation: report.incarnation.clone(),
             rebalance_delay_ms: report.rebalance_delay_ms,

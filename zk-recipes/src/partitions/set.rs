@@ -9,7 +9,7 @@ use crate::operation::{Operation, WriteFlag};
 use crate::session::backoff::ConflictBackoff;
 use crate::session::with_unlimited_retry;
 use crate::znode::commit_marker::CommitMarkers;
-use crate::znode::read_readable_children;
+use crate::znode::{check_unused, read_readable_children};
 
 /// The partitions of a group that [stores](super::Partitioner::builder_with_stored_set) them in
 /// ZooKeeper.
@@ -104,8 +104,9 @@ impl PartitionSet {
     ///
     /// # Errors
     ///
-    /// * [`MembersListPartitions`](PartitionError::MembersListPartitions) if that would stop every
-    ///   member of a running group.
+    /// * [`MembersListPartitions`](PartitionError::MembersListPartitions) if that would stop a
+    ///   live member.
+    /// * [`InvalidArgument`](ErrorKind::InvalidArgument) if the path has children, but no group.
     /// * The errors of [`PartitionSet`](Self#errors).
     ///
     /// # Cancellation
@@ -154,6 +155,8 @@ impl PartitionSet {
             let (old, version) = match self.read(&client).await? {
                 Some((old, version)) => (old, Some(version)),
                 None if change == Change::CreateOrAdd => {
+                    let own = [set, &self.paths.members, &self.paths.assignments];
+                    check_unused(&client, root.as_path(), &own).await?;
                     self.check_members(&client).await?;
                     (Names::new(), None)
                 }
@@ -203,12 +206,12 @@ impl PartitionSet {
         }
     }
 
-    /// Fails if the group has members, and none of them would use a stored set.
+    /// Fails if a live member lists its partitions.
     async fn check_members(&self, client: &Client) -> Result<(), Error> {
         let nodes = read_readable_children(client, self.paths.members.as_path()).await?;
         let nodes = nodes.iter().filter(|(name, _)| member_id(name).is_some());
         let reports = nodes.flat_map(|(name, node)| decode(name, split_member(&node.data).0));
-        match reports.map(|it: Report| it.uses_stored_set).max() {
+        match reports.map(|it: Report| it.uses_stored_set).min() {
             Some(false) => Err(self.error(PartitionError::MembersListPartitions)),
             _ => Ok(()),
         }

@@ -55,6 +55,8 @@ pub struct Share {
     pub member: String,
     /// Whether the member can run partitions.
     pub state: MemberState,
+    /// Whether it is in the group. One that has crashed counts until its session expires.
+    pub is_present: bool,
     /// The address and process id of each older process that uses the same id, and stands by.
     pub duplicates: Vec<String>,
     /// The names of its partitions, sorted.
@@ -74,12 +76,14 @@ pub struct Share {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum MemberState {
-    /// It is in the group. One that has crashed counts until its session expires.
+    /// It is [in the group](Share::is_present), and gets a share.
     Live,
+    /// The coordinator has not seen it yet. This lasts if every coordinator crashes.
+    Joining,
     /// It has left, and its share is waiting for its rebalance delay or for another member.
     #[default]
     Absent,
-    /// It has twice restarted without a [shutdown](super::Partitioner::shutdown), and has not stayed
+    /// It has twice ended without a [shutdown](super::Partitioner::shutdown), and has not stayed
     /// up for a minute plus two session timeouts. Its share moves until it does.
     CrashLoop,
     /// It runs nothing, because it lists its partitions while the group has a stored set, or the
@@ -116,6 +120,7 @@ impl GroupStatus {
         client.sync(&paths.root).await?;
         let (mut names, mut sessions) = (Names::new(), BTreeSet::new());
         let (mut shares, mut on_trial) = (BTreeMap::<_, Share>::new(), BTreeMap::new());
+        let mut incarnations = BTreeSet::new();
         let set: Option<Names> = match client.get_data(&paths.set).await {
             Err(error) if error.is_no_node() => None,
             node => Some(decode(paths.set.as_str(), &node?.data)?),
@@ -124,6 +129,7 @@ impl GroupStatus {
         for (name, node) in read_readable_children(client, paths.assignments.as_path()).await? {
             let Some(id) = member_id(&name) else { continue };
             let stored: Assignment = decode(&format!("{}/{name}", paths.assignments), &node.data)?;
+            incarnations.insert(stored.incarnation.clone());
             // An empty share outlives its member only to count its crashes.
             if stored.partitions.is_empty() && !stored.is_crashing() {
                 continue;
@@ -161,9 +167,12 @@ impl GroupStatus {
             if report.uses_stored_set != has_stored_set {
                 share.state = MemberState::WrongSource;
             } else if share.state == MemberState::Absent {
-                share.state = MemberState::Live;
+                share.state = match incarnations.contains(&report.incarnation) {
+                    true => MemberState::Live,
+                    false => MemberState::Joining,
+                };
             }
-            share.failing = report.failing;
+            (share.is_present, share.failing) = (true, report.failing);
             share
                 .failing
                 .retain(|name, _| share.partitions.binary_search(name).is_ok());

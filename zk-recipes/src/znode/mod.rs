@@ -172,3 +172,24 @@ pub(crate) fn child_path(parent: ZPath<'_>, name: &str) -> String {
     };
     format!("{parent}/{name}")
 }
+
+/// Fails if `root` has children, but none of `own`, so that a recipe is not created by mistake on
+/// the path of another one, or on its parent.
+#[cfg(any(feature = "jobs", feature = "partitions"))]
+pub(crate) async fn check_unused(
+    client: &Client,
+    root: ZPath<'_>,
+    own: &[&ZPathBuf],
+) -> Result<(), Error> {
+    let mut names = child_names(client, root).await?;
+    names.retain(|name| !commit_marker::is_commit_marker(name));
+    let is_own = |name: &String| own.iter().any(|it| it.name() == Some(name));
+    if names.is_empty() || names.iter().any(is_own) {
+        return Ok(());
+    }
+    let reason = "nothing was created, because the path has other children; check the path";
+    Err(Error::new(
+        root.as_str(),
+        ErrorKind::InvalidArgument(reason),
+    ))
+}

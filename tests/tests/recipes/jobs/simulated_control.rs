@@ -240,6 +240,32 @@ async fn backlog_of_a_pause_survives_a_change_of_schedule() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn rollback_during_a_pause_restores_the_backlog() {
+    let service = Service::new().await;
+    service.control().create_paused().await.unwrap();
+    for period in [MINUTE, HOUR, MINUTE] {
+        let job = service.start(period, AtLeastOnce);
+        sleep(MINUTE * 2).await;
+        job.shutdown().await.unwrap();
+    }
+    assert_eq!(service.control().resume(Backlog::RunAll).await.unwrap(), 6);
+    assert_eq!(service.status().await.last_skip, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn repeating_a_trigger_does_not_postpone_it() {
+    let service = Service::new().await;
+    let builder = service.job(&service.client, SECOND, AtMostOnce);
+    let _job = service.history.start_sleeper(builder, SECOND * 2);
+    sleep(SECOND * 10).await;
+    for _ in 0..8 {
+        service.control().trigger().await.unwrap();
+        sleep(SECOND * 3).await;
+    }
+    assert!(service.history.calls().iter().any(|it| it.is_triggered));
+}
+
+#[tokio::test(start_paused = true)]
 async fn shutdowns_and_lost_sessions_do_not_use_up_the_retries() {
     let service = Service::new().await;
     let builder = service.job(&service.client, MINUTE * 15, AtLeastOnce);

@@ -176,7 +176,7 @@ async fn member_with_the_other_source_gets_an_error_and_no_partitions() {
     ok(listed.wait_joined()).await;
     assert_message(
         &fails(set.create_or_add(names(9))).await,
-        "every member lists",
+        "live members list",
     );
     let stored = owners.join(
         1,
@@ -194,11 +194,13 @@ async fn member_with_the_other_source_gets_an_error_and_no_partitions() {
     assert_rejects(1, &stored, "no stored set").await;
     owners.settle(12, [0]).await;
 
+    ok(listed.shutdown()).await;
     ok(set.create_or_add(names(9))).await;
+    let listed = owners.join(0, Partitioner::builder(&client, path, names(12)).id("a"));
     assert_rejects(0, &listed, "has a stored set").await;
     owners.settle(9, [1]).await;
     ok(stored.wait_joined()).await;
-    wait_for("the other tasks stop", async || listed.owned().is_empty()).await;
+    assert!(listed.owned().is_empty());
 }
 
 #[tokio::test]

@@ -101,7 +101,8 @@ async fn share_of_a_member_in_a_crash_loop_moves_until_it_stays_up() {
             sleep(downtime).await;
         }
         let moved = group.owners.settle(12, 0..3).await;
-        assert!(moved - before <= 4 * 3, "{}", moved - before);
+        // To the member and away from it twice, and once more after the trial.
+        assert!(moved - before <= 5 * 3, "{}", moved - before);
         let fixed = group.join(3).await;
         sleep(MINUTE * 2).await;
         assert_eq!(group.owners.starts(), moved);
@@ -152,7 +153,7 @@ async fn partition_that_crashes_its_process_takes_down_one_more_member_and_is_re
         let status = GroupStatus::read(&group.server.client(SESSION).await, PATH).await;
         assert_eq!(status.unwrap().shares[home].suspects, ["p005"]);
         assert!(
-            !log.lines_with(r#"suspects=["p005"]"#).is_empty(),
+            !log.lines_with(r#"partition="p005""#).is_empty(),
             "{}",
             log.text()
         );
@@ -167,6 +168,38 @@ async fn partition_that_crashes_its_process_takes_down_one_more_member_and_is_re
         () = scenario => {}
         _ = join_all((0..4).map(supervise)) => unreachable!(),
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn shutdown_at_any_point_of_a_join_is_not_a_crash() {
+    let group = Group::new(4);
+    let (log, _subscriber) = LogCapture::start(tracing::Level::WARN);
+    let _coordinator = group.join(0).await;
+    for millis in 0..80 {
+        let (client, proxy) = proxied(&group.server, SESSION).await;
+        proxy.latency(Duration::from_millis(10));
+        let member = group.owners.join(1, group.builder_on(&client, 1));
+        sleep(Duration::from_millis(millis)).await;
+        member.shutdown().await.unwrap();
+    }
+    assert!(log.lines_with("crash loop").is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn member_is_not_live_until_a_coordinator_has_seen_it() {
+    let group = Group::new(4);
+    group.join_and_crash(0).await;
+    let member = group.join(1).await;
+    sleep(SECOND).await;
+    assert_eq!(
+        member.status().await.unwrap().shares[1].state,
+        MemberState::Joining
+    );
+    member.wait_joined().await.unwrap();
+    assert_eq!(
+        member.status().await.unwrap().shares[0].state,
+        MemberState::Live
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -121,6 +121,7 @@ async fn resume(
         _ => format!("{due} periods"),
     };
     match job.resume(backlog).await {
+        Ok(0) => Ok(Some((0, "resumed with no periods due".to_owned()))),
         Ok(due) => Ok(Some((
             due,
             format!("resumed with {} due{effect}", count(due)),

@@ -1,5 +1,6 @@
 //! The `partitions` command, which shows a partitioned group and changes its stored set.
 
+use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use zk_recipes::partitions::PartitionSet;
 
@@ -39,7 +40,7 @@ enum Action {
         #[arg(long)]
         create: bool,
         /// Names of the partitions
-        #[arg(required_unless_present = "create")]
+        #[arg(required_unless_present = "create", value_parser = NonEmptyStringValueParser::new())]
         names: Vec<String>,
     },
     /// Remove names from the stored set, and print how many were in it

@@ -63,7 +63,7 @@ impl View for RecipeStatus<'_> {
         let width = widths.max().unwrap_or(0);
         for row in summary.rows {
             lines.push(format!(
-                "    {:11}  {:width$}  {}",
+                "    {:12} {:width$}  {}",
                 row.state, row.label, row.detail
             ));
         }
@@ -95,7 +95,7 @@ impl View for RecipeList<'_> {
             Err(failure) => failure.message().to_owned(),
         });
         let others =
-            (self.others > 0).then(|| format!("and {} more; use `ls` to list them", self.others));
+            (self.others > 0).then(|| format!("other children, not searched: {}", self.others));
         escape_lines(&Vec::from_iter(lines.chain(others)))
     }
 
@@ -268,8 +268,18 @@ fn group_summary(group: &GroupStatus) -> Summary {
         let (id, errors, homes) = (&share.member, share.failing.iter(), share.borrowed.iter());
         failing.extend(errors.map(|(name, error)| format!("{name} on {id} ({error})")));
         moved.extend(homes.map(|(name, home)| format!("{name} ({home} to {id})")));
-        suspects.extend(share.suspects.iter().map(|name| format!("{name} on {id}")));
-        duplicates.extend(share.duplicates.iter().map(|it| format!("{id} ({it})")));
+        suspects.extend(
+            share
+                .suspects
+                .iter()
+                .map(|name| format!("{name} (from {id})")),
+        );
+        duplicates.extend(
+            share
+                .duplicates
+                .iter()
+                .map(|it| format!("{id} ({it} stands by)")),
+        );
     }
     let members = |state| {
         let shares = group.shares.iter().filter(|it| it.state == state);
@@ -282,13 +292,10 @@ fn group_summary(group: &GroupStatus) -> Summary {
         ),
         false => (group.partitions.to_string(), "waiting for a stored set"),
     };
-    let is_stopped = group
-        .shares
-        .iter()
-        .all(|it| it.state == MemberState::Absent);
+    let present = group.shares.iter().filter(|it| it.is_present).count();
     let mut summary = Summary {
         kind: "partitioned group",
-        warnings: Vec::from_iter(is_stopped.then(|| "no members".to_owned())),
+        warnings: Vec::from_iter((present == 0).then(|| "no members".to_owned())),
         facts: vec![("partitions", partitions)],
         rows: group.shares.iter().map(|it| share_row(group, it)).collect(),
     };
@@ -306,9 +313,13 @@ fn group_summary(group: &GroupStatus) -> Summary {
             summary.facts.push((problem, list(names)));
         }
     }
-    summary
-        .facts
-        .push(("members", group.shares.len().to_string()));
+    if !suspects.is_empty() {
+        let remedy = "keep their member up, or delete its node under `assignments`";
+        summary
+            .facts
+            .push(("to release the suspects", remedy.to_owned()));
+    }
+    summary.facts.push(("members", present.to_string()));
     // The console shows only the first rows.
     summary.rows.sort_by_key(|row| row.state == "live");
     summary
@@ -331,12 +342,20 @@ fn share_row(group: &GroupStatus, share: &Share) -> Row {
     ] {
         detail.extend((count > 0).then(|| format!(", {count} {what}")));
     }
+    if share.state == MemberState::CrashLoop {
+        detail += if share.is_present {
+            "; must stay up to get a share"
+        } else {
+            "; down"
+        };
+    }
     let state = match share.state {
         MemberState::CrashLoop => "crash loop",
-        MemberState::WrongSource => "rejected",
+        MemberState::WrongSource => "wrong source",
         _ if !share.duplicates.is_empty() => "duplicate",
         MemberState::Live if lent + share.failing.len() > 0 => "degraded",
         MemberState::Live => "live",
+        MemberState::Joining => "joining",
         _ => "absent",
     };
     let label = label(share.member.as_bytes());
