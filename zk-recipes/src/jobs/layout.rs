@@ -41,7 +41,7 @@ pub(super) struct Control {
     // Requiring this field keeps a request from overwriting another application's JSON.
     #[serde(deserialize_with = "Option::deserialize")]
     pub(super) paused_since: Option<Timestamp>,
-    /// The last request of each kind, oldest first. It subsumes the earlier ones of its kind.
+    /// The last request of each kind, oldest first. It covers the earlier ones of its kind.
     pub(super) requests: Vec<Request>,
 }
 

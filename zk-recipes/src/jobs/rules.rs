@@ -100,8 +100,8 @@ pub(super) struct Stored {
     pub(super) replicas: Vec<Registration>,
 }
 
-/// Adds an operator's `request` to `control`, unless it could not take effect. For a resume, returns
-/// the number of periods that are due.
+/// Adds an operator's `request` to `control`, unless it could not take effect. For a resume,
+/// returns the number of periods that are due.
 pub(super) fn accept(
     control: &mut Control,
     status: Option<JobStatus>,
@@ -199,6 +199,7 @@ impl Rules {
 
     /// Removes the schedules that no replica uses, and inherits their periods that are in this one.
     fn retire_schedules(&self, status: &mut JobStatus, stored: &Stored, now: Timestamp) {
+        // A rollback during a pause gets its backlog back.
         if let Some((schedule, cursor)) =
             status.progress.retired.remove_entry(&self.replica.schedule)
         {
@@ -207,7 +208,7 @@ impl Rules {
                 .last_skip
                 .take_if(|it| it.reason == SkipReason::ScheduleChanged && it.from >= cursor.next);
         }
-        // A backlog that began later may be that of a canary, withdrawn while the job was down.
+        // A backlog that began later may belong to a canary, withdrawn while the job was down.
         let wanted_until = match status.paused_since {
             Some(_) => Some(now),
             None => stored

@@ -48,8 +48,8 @@ pub struct JobStatus {
     pub next_run: Option<Timestamp>,
     /// Since when the job is [paused](super::JobControl::pause), if it is.
     pub paused_since: Option<Timestamp>,
-    /// The time of a [trigger](super::JobControl::trigger) whose run has not started. It waits while
-    /// a period is `pending`.
+    /// The time of a [trigger](super::JobControl::trigger) whose run has not started. It waits
+    /// while a period is `pending`.
     pub triggered: Option<Timestamp>,
     /// The scheduled time of the last period that succeeded.
     pub last_success: Option<Timestamp>,

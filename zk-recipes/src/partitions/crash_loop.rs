@@ -1,7 +1,7 @@
 //! Moves the share of a member in a crash loop. This module performs no I/O and reads no clock.
 //!
-//! One of the partitions may be the cause, so spreading them could crash the whole group. They go to
-//! a single *stand-in* for a *trial* instead, and are spread only if it stays up. If it does not,
+//! One of the partitions may be the cause, so spreading them could crash the whole group. They go
+//! to a single *stand-in* for a *trial* instead, and are spread only if it stays up. If it does not,
 //! they return, and further trials bisect them.
 //!
 //! Invariants:

@@ -70,7 +70,7 @@ const COORDINATOR: Wording = Wording {
     ..PARTITION
 };
 
-/// Receives the leader's answer to the member, or the reason why the member has stopped.
+/// Publishes the result of `wait_joined`.
 pub(super) type Joined = watch::Sender<Option<Result<(), Error>>>;
 
 /// The state that a member's tasks share.
@@ -107,13 +107,10 @@ impl Member {
             () = shutdown.cancelled() => Ok(()),
             error = self.follow(&share, &joined, &mut selectors, &shutdown, task) => Err(error),
             never = self.report_failures(&node) => match never {},
-            never = self.report_duplicate(&node, &joined) => match never {},
+            never = self.watch_node(&node, &joined) => match never {},
         };
-        joined.send_replace(Some(
-            result
-                .clone()
-                .and(Err(self.error(PartitionError::ShutDown))),
-        ));
+        let shut_down = Err(self.error(PartitionError::ShutDown));
+        joined.send_replace(Some(result.clone().and(shut_down)));
 
         // Leaving at once lets the next owners queue for the locks during the grace period.
         shutdown.cancel();
@@ -253,10 +250,11 @@ impl Member {
         }
     }
 
-    /// Registers this process as a duplicate while another one has the member's `node`.
+    /// Fails the join if the member's `node` is refused, and registers this process as a duplicate
+    /// while another one has that node.
     ///
     /// Only this process can tell a duplicate from a restart, by being alive.
-    async fn report_duplicate(&self, node: &PersistentNode, joined: &Joined) -> Infallible {
+    async fn watch_node(&self, node: &PersistentNode, joined: &Joined) -> Infallible {
         let (mut states, mut duplicate) = (node.state_changes(), None);
         let id = member_id(&self.name).unwrap_or_default();
         let name = duplicate_name(id, &self.report.incarnation);
@@ -270,6 +268,9 @@ impl Member {
                     let error = self.error(PartitionError::DuplicateId { id: id.to_owned() });
                     joined.send_replace(Some(Err(error.clone())));
                     error.report(&self.client, NO_PARTITIONS);
+                }
+                NodeState::Refused(error) if joined.borrow().is_none() => {
+                    joined.send_replace(Some(Err(error)));
                 }
                 NodeState::Present(_) => duplicate = None,
                 _ => {}

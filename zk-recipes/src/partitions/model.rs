@@ -123,8 +123,8 @@ impl Model {
         panic!("the leader never stops writing");
     }
 
-    /// Crashes each member whose partitions `is_fatal` accepts, and restarts it after `downtime_ms`,
-    /// which is given its number of crashes. Returns those numbers, and the number of moves.
+    /// Crashes each member whose partitions `is_fatal` accepts, and restarts it after
+    /// `downtime_ms(crashes)`. Returns the crashes of each member, and the number of moves.
     fn run_with_crashes(
         &mut self,
         ms: u64,

@@ -124,7 +124,8 @@ impl Partitioner {
     ///   partitions, or [`DuplicateId`](PartitionError::DuplicateId). The member runs no partitions
     ///   until the cause is gone, and also reports it as a background error and in the status.
     /// * [`ShutDown`](PartitionError::ShutDown) or [`Closed`](ErrorKind::Closed) if the member has
-    ///   stopped, or [`Request`](ErrorKind::Request) if the server is unsupported.
+    ///   stopped.
+    /// * [`Request`](ErrorKind::Request) if the server rejects the member's node or is unsupported.
     ///
     /// # Cancellation
     ///

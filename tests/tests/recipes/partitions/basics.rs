@@ -3,12 +3,12 @@
 use futures_util::future::join_all;
 use testkit::wait::with_timeout;
 use tests::partition_owners::{Owners, names};
-use zk_client::OpCode;
+use zk_client::{OpCode, Perms};
 use zk_recipes::partitions::{GroupStatus, MemberState, PartitionSet, Partitioner};
 
 use crate::support::{
-    FATES, assert_kind, assert_message, child_names, create, fails, ok, replace_session, setup,
-    setup_pair, setup_proxied, wait_for,
+    FATES, anyone, assert_kind, assert_message, child_names, create, fails, ok, replace_session,
+    setup, setup_pair, setup_proxied, wait_for,
 };
 
 #[tokio::test]
@@ -201,6 +201,18 @@ async fn member_with_the_other_source_gets_an_error_and_no_partitions() {
     owners.settle(9, [1]).await;
     ok(stored.wait_joined()).await;
     assert!(listed.owned().is_empty());
+}
+
+#[tokio::test]
+async fn join_fails_without_permission() {
+    let (fixture, client) = setup("partitions-acl").await;
+    create(&client, &fixture.path, "").await;
+    client
+        .set_acl(&fixture.path, [anyone(Perms::READ)])
+        .await
+        .unwrap();
+    let member = Owners::default().join(0, Partitioner::builder(&client, &fixture.path, ["a"]));
+    assert!(fails(member.wait_joined()).await.is_no_auth());
 }
 
 #[tokio::test]

@@ -74,13 +74,7 @@ impl Job {
         match action {
             Action::Status => {}
             Action::Pause { create: true } => job.create_paused().await?,
-            Action::Pause { create: false } => job.pause().await.map_err(|error| match error.kind() {
-                ErrorKind::Job(JobError::NotFound) => Failure::new(format!(
-                    "{path}: there is no scheduled job here; check the path, or use --create to \
-                     pause a job before its first replica starts"
-                )),
-                _ => error.into(),
-            })?,
+            Action::Pause { create: false } => pause(&job).await?,
             Action::Resume { backlog } => resumed = resume(&job, backlog).await?,
             Action::Trigger => job.trigger().await?,
             Action::Skip => job.skip_backlog().await?,
@@ -102,6 +96,17 @@ impl Job {
             )),
         }
     }
+}
+
+async fn pause(job: &JobControl) -> Result<(), Failure> {
+    job.pause().await.map_err(|error| match error.kind() {
+        ErrorKind::Job(JobError::NotFound) => Failure::new(format!(
+            "{}: there is no scheduled job here; check the path, or use --create to pause a job \
+             before its first replica starts",
+            error.path()
+        )),
+        _ => error.into(),
+    })
 }
 
 /// Returns the number of due periods and what happens to them, or `None` if there was no pause.
