@@ -307,6 +307,15 @@ impl MixedEnsemble {
         mode.map(str::to_owned)
     }
 
+    /// Waits until `member` is serving.
+    ///
+    /// # Panics
+    /// On timeout.
+    pub async fn wait_serving(&self, member: usize) {
+        let mode = async || self.mode(member).await.filter(|mode| mode != "read-only");
+        eventually(&format!("member {member} is serving"), START_TIMEOUT, mode).await;
+    }
+
     /// Waits until all running members are serving, and returns the leader's index.
     ///
     /// # Panics
@@ -328,5 +337,16 @@ impl MixedEnsemble {
             leader
         })
         .await
+    }
+}
+
+impl Drop for MixedEnsemble {
+    /// Shows a failed test the logs that are about to be deleted.
+    fn drop(&mut self) {
+        for (member, server) in self.cluster.members.iter().enumerate() {
+            if std::thread::panicking() && server.pid().is_some() {
+                eprintln!("log of member {member}:\n{}", server.log_tail());
+            }
+        }
     }
 }

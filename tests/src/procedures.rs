@@ -61,7 +61,7 @@ impl Procedure {
         observers: &[usize],
         order: LeaderOrder,
     ) {
-        self.step(affected, voters, observers).await;
+        self.step(affected, voters, observers, &[]).await;
         let leader = self.ensemble.wait_all_serving().await;
         let mut others: Vec<_> = self
             .running
@@ -70,8 +70,13 @@ impl Procedure {
             .filter(|member| *member != affected)
             .collect();
         others.sort_by_key(|member| (*member == leader) == (order == LeaderOrder::Last));
+        // An Apache member that still counts four voters cannot join a quorum of two, so it may
+        // serve again only after its own restart.
+        let mut stale = others.clone();
+        stale.retain(|it| self.kinds[*it] == Kind::Apache && !voters.contains(&affected));
         for member in others {
-            self.step(member, voters, observers).await;
+            stale.retain(|it| *it != member);
+            self.step(member, voters, observers, &stale).await;
         }
     }
 
@@ -95,7 +100,15 @@ impl Procedure {
     }
 
     /// Stops `member`, and starts it again if it is among the new voters or observers.
-    async fn step(&mut self, member: usize, voters: &[usize], observers: &[usize]) {
+    ///
+    /// The `stale` members need not serve afterward.
+    async fn step(
+        &mut self,
+        member: usize,
+        voters: &[usize],
+        observers: &[usize],
+        stale: &[usize],
+    ) {
         let Self {
             ensemble,
             kinds,
@@ -111,7 +124,11 @@ impl Procedure {
                 ensemble.start_member(member, kinds[member]).await;
                 running.insert(member);
             }
-            ensemble.wait_all_serving().await;
+            if stale.is_empty() {
+                ensemble.wait_all_serving().await;
+            } else {
+                ensemble.wait_serving(member).await;
+            }
         };
         let write = async {
             loop {
@@ -127,7 +144,7 @@ impl Procedure {
             () = restart => {}
             () = write => {}
         }
-        for member in &*running {
+        for member in running.iter().filter(|it| !stale.contains(it)) {
             let addr = ensemble.addr(*member);
             // A member that has just lost its leader may still have reported a mode.
             let (name, names) =
