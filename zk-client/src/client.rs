@@ -49,8 +49,8 @@ use crate::view::View;
 /// # Ok(()) }
 /// ```
 ///
-/// Dropping the last clone closes the session in the background, with a one-second timeout.
-/// [`close`](Self::close) waits longer and reports whether the session was closed.
+/// Dropping the last clone closes the session in the background. [`close`](Self::close) waits for
+/// that, and reports whether the session was closed.
 ///
 /// # Exiting without `close`
 ///

@@ -172,8 +172,6 @@ pub(crate) enum Input<'a, S> {
     Holding(bool),
     /// Closes the session after sending all previously submitted requests.
     Close,
-    /// The last client handle was dropped.
-    HandlesDropped,
     /// The driver is shutting down. The core stops checking deadlines.
     ShuttingDown,
     /// The driver was dropped and performs no more I/O.

@@ -358,8 +358,7 @@ impl<S: ReplyTo> SessionCore<S> {
             Input::Probed { host, writable } => self.on_probe_result(now, host, writable),
             Input::UpdateHosts(hosts) => self.replace_hosts(now, hosts),
             Input::Holding(holding) => self.holding = holding,
-            Input::Close => self.close(now, self.keepalive.close_timeout_ms()),
-            Input::HandlesDropped => self.on_handles_dropped(now),
+            Input::Close => self.close(now),
             Input::DriverDropped => self.terminate(EndReason::Closed { confirmed: false }),
             Input::Tick | Input::ShuttingDown => {}
         }

@@ -20,29 +20,19 @@ use super::{Closing, Commits, Phase, SessionCore};
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::session::SessionState;
 
-/// How long to wait for the session to close after the last client handle is dropped.
-pub(super) const CLOSE_ON_DROP_TIMEOUT_MS: u64 = 1_000;
-
 impl<S: ReplyTo> SessionCore<S> {
-    /// Closes the session with a short timeout after the last handle is dropped.
+    /// Closes the session.
     ///
     /// If the client is disconnected, it reconnects to send the close request. Otherwise, its
     /// ephemeral nodes would remain for a full session timeout. For example, a lock node left by a
     /// canceled `acquire` would block other clients for that long.
-    pub(super) fn on_handles_dropped(&mut self, now: Time) {
-        self.close(
-            now,
-            CLOSE_ON_DROP_TIMEOUT_MS.min(self.keepalive.close_timeout_ms()),
-        );
-    }
-
-    pub(super) fn close(&mut self, now: Time, timeout_ms: u64) {
+    pub(super) fn close(&mut self, now: Time) {
         if self.is_terminated() || self.closing.is_some() {
             return;
         }
         self.closing = Some(Closing {
             started: now,
-            timeout_ms,
+            timeout_ms: self.keepalive.close_timeout_ms(),
         });
         let failover_at = now.plus(self.max_wait_ms(now));
         // Publish `Closed` first. Ephemeral nodes disappear as soon as a server receives the close

@@ -228,7 +228,7 @@ impl Driver {
         self.publisher.liveness.set_runtime_shut_down();
         self.handle(Input::ShuttingDown);
         self.close_and_drain_requests();
-        self.handle(Input::HandlesDropped);
+        self.handle(Input::Close);
         if let Connection::Open(stream) = std::mem::replace(&mut self.connection, Connection::None)
         {
             // The `closeSession` request is always outstanding, so check whether there are others.
@@ -393,7 +393,7 @@ impl Driver {
             } else {
                 // The last handle was dropped, or the client is closing.
                 self.accepting_requests = false;
-                self.core.handle(now, Input::HandlesDropped);
+                self.core.handle(now, Input::Close);
             }
             self.dispatch();
         }

@@ -1,7 +1,6 @@
 //! Tests for closing or dropping the client.
 
 use super::*;
-use crate::core::teardown::CLOSE_ON_DROP_TIMEOUT_MS;
 
 #[test]
 fn fs_c16_close_request_is_sent_after_earlier_requests() {
@@ -85,24 +84,22 @@ fn fs_c17_close_is_resent_if_read_only_server_replies() {
 
 #[test]
 fn fs_c16_closing_client_reconnects_without_backoff() {
-    for input in [Input::Close, Input::HandlesDropped] {
-        let mut script = Script::connected(Config {
-            jitter_ms: 0,
-            ..config(1)
-        });
+    let mut script = Script::connected(Config {
+        jitter_ms: 0,
+        ..config(1)
+    });
+    script.disconnect();
+    for _ in 0..3 {
+        script.advance_until_connect();
         script.disconnect();
-        for _ in 0..3 {
-            script.advance_until_connect();
-            script.disconnect();
-        }
-        let remaining = script.core.next_deadline().unwrap().0 - script.now;
-        assert!(remaining >= 400, "{remaining}");
-        script.input(input);
-        let closed_at = script.now;
-        script.attach(SESSION);
-        assert_eq!(script.now, closed_at);
-        assert_eq!(script.ops(), [OpCode::CLOSE_SESSION]);
     }
+    let remaining = script.core.next_deadline().unwrap().0 - script.now;
+    assert!(remaining >= 400, "{remaining}");
+    script.input(Input::Close);
+    let closed_at = script.now;
+    script.attach(SESSION);
+    assert_eq!(script.now, closed_at);
+    assert_eq!(script.ops(), [OpCode::CLOSE_SESSION]);
 }
 
 #[test]
@@ -148,22 +145,24 @@ fn fs_c16_client_can_be_closed_in_every_connection_phase() {
 }
 
 #[test]
-fn fs_c16_dropped_client_briefly_reconnects_to_close_session() {
+fn fs_c16_disconnected_client_briefly_reconnects_to_close_session() {
     let mut script = Script::connected(config(1));
     script.disconnect();
-    script.input(Input::HandlesDropped);
+    script.input(Input::Close);
+    // The server is busy.
+    script.advance(500);
     script.attach(SESSION);
     assert_eq!(script.ops(), [OpCode::CLOSE_SESSION]);
     let mut script = Script::connected(config(1));
     script.disconnect();
-    script.input(Input::HandlesDropped);
-    script.advance(CLOSE_ON_DROP_TIMEOUT_MS);
+    script.input(Input::Close);
+    script.advance(script.core.keepalive.close_timeout_ms());
     assert!(matches!(
         script.log.last(),
         Some(Output::Terminated { confirmed: false })
     ));
     // Without a session, the client terminates immediately.
     let mut script = Script::new(config(1));
-    script.input(Input::HandlesDropped);
+    script.input(Input::Close);
     assert!(matches!(script.log.last(), Some(Output::Terminated { .. })));
 }

@@ -232,12 +232,10 @@ fn fs_k3_replies_from_read_only_server_do_not_extend_safety_deadline() {
 
 #[test]
 fn fs_c16_session_has_no_safety_deadline_while_closing() {
-    for input in [Input::Close, Input::HandlesDropped] {
-        let mut script = Script::connected(config(1));
-        script.input(input);
-        assert_eq!(script.ops(), [OpCode::CLOSE_SESSION]);
-        assert_eq!(safety_deadline(&script), None);
-    }
+    let mut script = Script::connected(config(1));
+    script.input(Input::Close);
+    assert_eq!(script.ops(), [OpCode::CLOSE_SESSION]);
+    assert_eq!(safety_deadline(&script), None);
 }
 
 #[test]

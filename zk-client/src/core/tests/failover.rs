@@ -176,7 +176,6 @@ fn timeout_of_a_holders_short_attempt_does_not_shorten_later_ones() {
 #[test]
 fn close_reaches_a_healthy_server_past_a_frozen_minority() {
     for seed in 0..100 {
-        let is_dropped = seed % 2 == 0;
         let mut script = Script::connected(Config { seed, ..config(5) });
         // One slow reply does not excuse a server's silence.
         script.submit(OpCode::SET_DATA, "/a", None);
@@ -186,15 +185,8 @@ fn close_reaches_a_healthy_server_past_a_frozen_minority() {
             script.disconnect();
             script.advance_until_connect();
         }
-        let frozen = [
-            script.host(),
-            (script.host() + usize::from(!is_dropped)) % 5,
-        ];
-        script.input(if is_dropped {
-            Input::HandlesDropped
-        } else {
-            Input::Close
-        });
+        let frozen = [script.host(), (script.host() + 1) % 5];
+        script.input(Input::Close);
         let has_resumed = script.reconnect(|host, _, _| match frozen.contains(&host) {
             true => Server::Silent,
             false => Server::Accepts,
