@@ -33,6 +33,7 @@ jobs:
           - long_soak
           - platforms
           - slow_networks
+          - procedures
           - other_clients
           - grpc
           - postgres

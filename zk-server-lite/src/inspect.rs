@@ -37,9 +37,9 @@ pub use crate::storage::store::Repair;
 /// Reports what is given up if a server's files are accepted as they are.
 ///
 /// With `apply`, this creates a file in `data_dir` that makes the next start accept them. The server
-/// then moves any damaged part to a `displaced-*` directory and skips far past the old zxids. It
-/// ignores the file if the history has changed by then. `data_log_dir` is needed if the server has a
-/// separate one.
+/// then moves any damaged part to a `displaced-*` directory. If it serves this history, it skips far
+/// past the old zxids and lets no earlier session resume. It ignores the file if the history has
+/// changed by then. `data_log_dir` is needed if the server has a separate one.
 ///
 /// # Errors
 ///
@@ -375,9 +375,14 @@ fn scan_log(
     loop {
         let last = order.last;
         let Some(entry) = reader.next_entry()? else {
-            let end = reader.end().expect("there are no more entries");
-            let is_torn = order.manifest.is_torn(first, last.unwrap_or_default());
-            if let (Err(error), false) = (end.check(path), is_torn) {
+            let mut end = reader.end().expect("there are no more entries");
+            (order.manifest).classify(
+                &RealDisk,
+                (first, path),
+                last.unwrap_or_default(),
+                &mut end,
+            )?;
+            if let Err(error) = end.check(path) {
                 damage.push(Damage::from_error(&error, last));
             } else if end.data_end > end.offset && damage.is_empty() {
                 let reason = "the log ends with an incomplete write".to_owned();

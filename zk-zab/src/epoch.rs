@@ -12,6 +12,18 @@ impl Epoch {
     /// The highest valid epoch. Later epochs would make zxids negative.
     pub const MAX: Self = Self(i32::MAX.cast_unsigned());
 
+    /// How many epochs are skipped when the history may have gone back (L6).
+    ///
+    /// The lost history may have had more elections than the files show. Its zxids live on as
+    /// fencing tokens, and as the last zxid that each client has seen.
+    pub const ROLLBACK_SKIP: u32 = 1000;
+
+    /// Returns the first epoch in which a history can continue if it was rolled back to this one.
+    #[must_use]
+    pub fn after_rollback(self) -> Self {
+        Self(self.0.saturating_add(Self::ROLLBACK_SKIP))
+    }
+
     /// Returns the epoch of `zxid`.
     #[must_use]
     pub fn of(zxid: Zxid) -> Self {

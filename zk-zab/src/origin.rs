@@ -118,6 +118,10 @@ pub(crate) struct Extension {
     pub(crate) may_have_lost_log: bool,
     /// The highest zxid that a sender that may have lost its log is known to have logged, or 0.
     pub(crate) last_known_zxid: Zxid,
+    /// Whether the vote is cast, or was decided, by a member that may have lost its log (L6).
+    pub(crate) is_forced: bool,
+    /// The epoch that a forced election must exceed, or 0.
+    pub(crate) min_epoch: Epoch,
 }
 
 impl Extension {
@@ -144,6 +148,12 @@ impl Extension {
             if self.last_known_zxid != Zxid(0) {
                 let _ = write!(text, " logged={:x}", self.last_known_zxid.0);
             }
+        }
+        if self.is_forced {
+            text.push_str(" forced");
+        }
+        if self.min_epoch > Epoch(0) {
+            let _ = write!(text, " min-epoch={}", self.min_epoch);
         }
         text.into()
     }
@@ -184,7 +194,7 @@ impl Extension {
         let text = String::from_utf8_lossy(bytes.strip_prefix(b"zk-zab ")?);
         let has_flag = |name| text.split(' ').any(|field| field == name);
         let value = |key| text.split(' ').find_map(|field| field.strip_prefix(key));
-        let epoch = value("epoch=").and_then(|epoch| epoch.parse().ok());
+        let epoch = |key| value(key)?.parse().ok().map(Epoch);
         let zxid = |key| i64::from_str_radix(value(key)?, 16).ok().map(Zxid);
         Some(Self {
             origin: match value("id=").and_then(|id| id.parse().ok()) {
@@ -192,9 +202,11 @@ impl Extension {
                 None if has_flag("standalone") => Origin::Standalone,
                 None => Origin::Unknown,
             },
-            position: epoch.map(Epoch).zip(zxid("zxid=")),
+            position: epoch("epoch=").zip(zxid("zxid=")),
             may_have_lost_log: has_flag("lost"),
             last_known_zxid: zxid("logged=").unwrap_or_default(),
+            is_forced: has_flag("forced"),
+            min_epoch: epoch("min-epoch=").unwrap_or_default(),
         })
     }
 }

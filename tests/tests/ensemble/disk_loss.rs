@@ -9,7 +9,7 @@ use tests::disk_loss::{
     self, Damage, create, data_files, foreign_volume, nodes, restore, wait_for_log,
 };
 use tests::mixed::{Kind, MixedEnsemble};
-use zk_client::Client;
+use zk_client::{Client, CreateMode};
 use zk_server_lite::inspect::repair;
 
 use crate::support::{connect, connect_to, start_ensemble};
@@ -226,6 +226,35 @@ async fn in_process_ensemble_recovers_from_wiped_majority() {
     with_timeout(ensemble.wait_until_serving()).await;
     let reader = connect_to(&ensemble, 2).await;
     assert!(reader.exists("/a").await.unwrap().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn l6_session_ends_with_a_lost_majority_but_keeps_its_nodes_until_its_timeout() {
+    let mut ensemble = start_ensemble(3).await;
+    ensemble.wipe(1).await.unwrap();
+    with_timeout(ensemble.wait_until_serving()).await;
+    // This member gets the session from the survivor.
+    let client = connect_to(&ensemble, 2).await;
+    client
+        .create("/lock", "")
+        .mode(CreateMode::Ephemeral)
+        .await
+        .unwrap();
+    let session = client.session_id();
+    ensemble.wipe(2).await.unwrap();
+    for member in [1, 2] {
+        ensemble.restart(member).await.unwrap();
+    }
+    with_timeout(ensemble.wait_until_serving()).await;
+    let lock = async || client.exists("/lock").await.ok();
+    assert!(
+        eventually("the client reconnects", WAIT_TIMEOUT, lock)
+            .await
+            .is_some()
+    );
+    assert_ne!(client.session_id(), session);
+    let is_gone = async || lock().await.filter(Option::is_none);
+    eventually("the old session expires", 2 * WAIT_TIMEOUT, is_gone).await;
 }
 
 #[test]

@@ -17,7 +17,7 @@ use crate::support::stdout_of;
 
 const SUPERUSER: &str = "Authorization: digest super:secret";
 
-fn options() -> Options {
+pub(crate) fn options() -> Options {
     let digest = zk_server_lite::state::tree::acl::digest_identity(b"super:secret").id;
     Options::empty()
         .with_lines("tickTime=500\ninitLimit=20\nsyncLimit=10\n4lw.commands.whitelist=*")
@@ -47,7 +47,7 @@ fn start_ensemble(dir: &Path) -> (Cluster, Vec<SocketAddr>) {
 }
 
 /// Runs the guide's `curl` command that mentions `command`, in `dir`.
-fn run_documented(command: &str, admin: SocketAddr, dir: &Path) {
+pub(crate) fn run_documented(command: &str, admin: SocketAddr, dir: &Path) {
     let guide = include_str!("../../../docs/operations/backup.md").replace("\\\n", "");
     let mut lines = guide.lines();
     let line = lines.find(|line| line.starts_with("curl ") && line.contains(command));

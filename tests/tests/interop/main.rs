@@ -34,6 +34,7 @@ mod local_sessions;
 mod member_security;
 mod members;
 mod migration_guides;
+mod operations_guides;
 mod reconfig;
 mod rollouts;
 mod slow_networks;

@@ -34,7 +34,10 @@ quorum.auth.learnerRequireSasl=true
 quorum.auth.serverRequireSasl=true";
 
 /// Configures three voters with the key store `member.pem`, a JAAS file and `settings`.
-fn prepare(settings: &str, apache: Option<&Distribution>) -> (Credentials, MixedEnsemble) {
+pub(crate) fn prepare(
+    settings: &str,
+    apache: Option<&Distribution>,
+) -> (Credentials, MixedEnsemble) {
     let files = Credentials::new();
     files.issue("member", "ca", "/CN=member", LOOPBACK, 2);
     let settings = format!(
@@ -80,7 +83,7 @@ fn on_localhost(ensemble: &MixedEnsemble, member: usize) -> String {
     format!("server.{sid}=localhost:{quorum}:{election};{clients}")
 }
 
-fn configure(ensemble: &mut MixedEnsemble, member: usize, settings: &str) {
+pub(crate) fn configure(ensemble: &mut MixedEnsemble, member: usize, settings: &str) {
     let options = &mut ensemble.cluster().members[member].options;
     *options = options.clone().with_lines(settings);
 }

@@ -173,7 +173,14 @@ async fn repair_reports_the_loss_and_keeps_the_dropped_transactions() {
     run(dir.path(), command.strip_prefix("zk ").unwrap()).assert_status(0);
     start().await.unwrap().stop().await;
     run(dir.path(), "verify .").assert_status(0);
-    run(dir.path(), "repair .").assert_status(0);
+    let report = run(dir.path(), "repair .");
+    report.assert_status(0);
+    assert_eq!(
+        report.stdout_text(),
+        "nothing needs repair: the history is intact up to zxid 0x3e800000000\n"
+    );
+    let applied = run(dir.path(), "repair --apply .").stdout_text();
+    assert!(applied.starts_with("nothing needs repair") && applied.contains("all sessions end"));
     let names = fs::read_dir(&dir)
         .unwrap()
         .map(|it| it.unwrap().file_name());

@@ -18,7 +18,7 @@ use zk_zab::{Epoch, EpochEnds, Role, Ticket, Write};
 use super::prep::Timestamp;
 use super::snapshot::END_MARKER;
 use super::standalone::Standalone;
-use super::{Budget, Command, Database, Engine, EngineConfig, Mode, SKIPPED_EPOCHS, Work};
+use super::{Budget, Command, Database, Engine, EngineConfig, Mode, Work};
 use crate::state::Time;
 use crate::state::tree::{CopyError, DataTree};
 
@@ -133,10 +133,10 @@ impl Replacement {
         }
         tree.finish_restore(|_| false);
         tree.clear_config_node();
-        database.sessions.clear();
+        database.sessions = Default::default();
         Ok(Self {
             database: Box::new(database),
-            min_epoch: Epoch(zxid.epoch() + SKIPPED_EPOCHS),
+            min_epoch: Epoch::of(zxid).after_rollback(),
         })
     }
 

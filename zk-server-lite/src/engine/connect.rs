@@ -75,7 +75,9 @@ impl Engine {
         // Check the password before closing the session's current connection. Session ids are
         // guessable, so a wrong password must not disconnect the legitimate client, as it does in
         // Apache ZooKeeper.
-        if !password::verify(config.secret.as_ref(), session, request.passwd.as_bytes()) {
+        if !password::verify(config.secret.as_ref(), session, request.passwd.as_bytes())
+            || self.replica.sessions.is_revoked(session)
+        {
             return clients.reject_handshake(conn);
         }
         state.last_zxid_seen = Some(request.last_zxid_seen);

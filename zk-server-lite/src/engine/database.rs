@@ -3,12 +3,14 @@
 //! Recovery loads a snapshot and then replays the transaction log (disk-formats, 5 and 6.1). A
 //! fuzzy snapshot may already contain some of those transactions, so replay is idempotent.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use zk_proto::txn::{NodeEntry, Txn, TxnDigest, TxnHeader};
 use zk_proto::{Acl, SessionId, Zxid};
+use zk_zab::Epoch;
 
 use crate::state::RestoreError;
+use crate::state::session::table::SessionTable;
 use crate::state::tree::DataTree;
 
 /// The data tree and session table that a server starts with.
@@ -18,8 +20,8 @@ use crate::state::tree::DataTree;
 pub struct Database {
     /// The data tree.
     pub tree: DataTree,
-    /// The timeout of each session, in milliseconds.
-    pub sessions: BTreeMap<SessionId, i32>,
+    /// The session table.
+    pub sessions: SessionTable,
     /// Sessions that were closed during replay. Their ids must not be reused.
     pub(super) closed_sessions: BTreeSet<SessionId>,
     extended_types: bool,
@@ -54,7 +56,7 @@ impl Database {
     pub fn for_restore(extended_types: bool) -> Self {
         Self {
             tree: DataTree::for_restore(extended_types),
-            sessions: BTreeMap::new(),
+            sessions: SessionTable::default(),
             closed_sessions: BTreeSet::new(),
             extended_types,
             has_nodes: false,
@@ -73,11 +75,7 @@ impl Database {
 
     /// Restores a session from a snapshot.
     pub fn restore_session(&mut self, id: SessionId, timeout_ms: i32) {
-        // Ignore session 0. Non-ephemeral nodes have 0 as their owner, so closing such a session
-        // could delete them.
-        if id != SessionId(0) {
-            self.sessions.insert(id, timeout_ms);
-        }
+        self.sessions.restore(id, timeout_ms);
     }
 
     /// Restores an ACL from a snapshot.
@@ -127,13 +125,12 @@ impl Database {
     /// Replays a transaction from the log.
     pub fn replay(&mut self, header: &TxnHeader, txn: &Txn<'_>, digest: Option<TxnDigest>) {
         let previous = self.tree.last_zxid();
+        self.sessions.continue_in(Epoch::of(header.zxid), previous);
         self.tree.apply(header, txn, None, &mut Vec::new());
         match txn {
-            Txn::CreateSession { timeout } => {
-                self.restore_session(header.client_id, *timeout);
-            }
+            Txn::CreateSession { timeout } => self.sessions.create(header.client_id, *timeout),
             Txn::CloseSession { .. } => {
-                self.sessions.remove(&header.client_id);
+                self.sessions.remove(header.client_id);
                 self.closed_sessions.insert(header.client_id);
             }
             _ => {}

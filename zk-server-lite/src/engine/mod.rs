@@ -68,7 +68,6 @@ pub use replica::conn::CloseReason;
 pub use snapshot::{InvalidSnapshot, SnapshotDecoder, SnapshotEncoder};
 pub(crate) use timings::Timings;
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -81,6 +80,7 @@ use crate::Secret;
 use crate::config::{AccessPolicy, ServerConfig};
 use crate::state::Time;
 use crate::state::session::ids::SessionIdGenerator;
+use crate::state::session::table::SessionTable;
 use crate::state::session::tracker::SessionTracker;
 use crate::state::tree::DataTree;
 use prep::{Prep, Timestamp};
@@ -88,12 +88,6 @@ use quorum::Quorum;
 use replica::Replica;
 use replica::conn::{Conn, SessionScope};
 use standalone::Standalone;
-
-/// How many epochs a restore or a repair skips.
-///
-/// The lost ensemble may have had more elections than the files show. Its zxids live on as fencing
-/// tokens, and as the last zxid that each client has seen.
-pub(crate) const SKIPPED_EPOCHS: u32 = 1000;
 
 /// Configuration for an [`Engine`].
 ///
@@ -487,7 +481,7 @@ impl Engine {
 
     /// Returns the timeout of each session in milliseconds.
     #[must_use]
-    pub fn session_table(&self) -> &BTreeMap<SessionId, i32> {
+    pub fn session_table(&self) -> &SessionTable {
         &self.replica.sessions
     }
 

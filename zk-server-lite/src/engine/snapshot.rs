@@ -11,7 +11,6 @@
 //! Each chunk consists of whole records, and neither the session table nor the ACL table is split
 //! across chunks.
 
-use std::collections::BTreeMap;
 use std::mem;
 
 use bytes::{Bytes, BytesMut};
@@ -20,6 +19,7 @@ use zk_proto::txn::{AclEntry, NodeEntry, SessionEntry};
 use zk_proto::{DecodeError, SessionId, Zxid};
 
 use crate::engine::{Database, Work, range_after};
+use crate::state::session::table::SessionTable;
 use crate::state::tree::{DataTree, SnapshotCursor};
 
 /// The marker that ends the list of nodes in a snapshot: the encoded path `/`.
@@ -77,7 +77,7 @@ impl SnapshotEncoder {
     pub fn next_chunk(
         &mut self,
         tree: &DataTree,
-        sessions: &BTreeMap<SessionId, i32>,
+        sessions: &SessionTable,
         limit: Work,
         out: &mut BytesMut,
     ) {
@@ -90,9 +90,12 @@ impl SnapshotEncoder {
                         *out = self.finish_table(self.session_count, Section::Acls);
                         break;
                     };
-                    SessionEntry { id, timeout }.encode(&mut self.table);
+                    // A repeated entry marks the session as revoked (disk-formats, 7.3).
+                    for _ in 0..=u8::from(sessions.is_revoked(id)) {
+                        SessionEntry { id, timeout }.encode(&mut self.table);
+                        self.session_count += 1;
+                    }
                     self.last_session = Some(id);
-                    self.session_count += 1;
                 }
             }
             Section::Acls => {

@@ -12,11 +12,13 @@ use crate::origin::{FOREIGN_HISTORY_REMEDY, Origin};
 const HISTORY_LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 impl Election {
-    /// Logs why a member that may have lost its log has started to vote (L2, L3).
+    /// Logs why a member that may have lost its log has started to vote (L2, L3, L5).
     pub(super) fn log_vote_without_log(&self, vote: Vote) {
         let sid = self.my_id.0;
         let absent = (self.reports).absent_voters(&self.membership.committed, self.my_id);
-        if vote.zxid != Zxid(0) || !self.candidate.is_new() {
+        if self.candidate.consent.is_some() {
+            tracing::info!(sid, zxid = %vote.zxid, "voting with the data that this server has");
+        } else if vote.zxid != Zxid(0) || !self.candidate.is_new() {
             tracing::warn!(
                 sid,
                 leader_sid = vote.leader.0,
@@ -38,6 +40,7 @@ impl Election {
     /// Logs periodically what a voter that may have lost its log is waiting for.
     pub(super) fn log_abstention(&mut self, now: Duration) {
         let is_waiting = self.may_have_lost_log()
+            && self.candidate.consent.is_none()
             && self.membership.committed.is_voter(self.my_id)
             && self.looking.initial_vote.is_none()
             && self.looking.bootstrap_at.is_none_or(|at| at <= now);

@@ -38,7 +38,8 @@ const MAX_NOTIFICATION_INTERVAL: Duration = Duration::from_secs(60);
 /// The minimum time between identical replies to a non-voter.
 const MIN_REPEAT_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a quorum of empty members waits for a member with a history before it starts a new
-/// ensemble. This allows for several attempts to connect (C7).
+/// ensemble, and a repaired member for an intact quorum. This allows for several attempts to
+/// connect (C7).
 const BOOTSTRAP_WAIT: Duration = Duration::from_secs(5);
 /// The upper bound on election round numbers. Larger values are invalid and could overflow the
 /// round counter.
@@ -65,9 +66,11 @@ pub struct Candidate {
     pub last_zxid: Zxid,
     /// Whether the member may have lost transactions.
     ///
-    /// This is `true` if the member's log is missing or incomplete and no operator has authorized a
-    /// fresh start. In that case, the member normally abstains from voting (E13).
+    /// This is `true` if the member's log is missing, incomplete or was replaced. In that case, the
+    /// member normally abstains from voting (E13).
     pub may_have_lost_log: bool,
+    /// See [`RecoveredState::consent`](crate::RecoveredState::consent).
+    pub consent: Option<Epoch>,
     /// The highest zxid that the member is known to have logged before it lost its log, or 0.
     pub last_known_zxid: Zxid,
     /// Where the member's history comes from.
@@ -118,7 +121,7 @@ pub struct Election {
     /// The last reply to each connected non-voter: when, to which round, and what was sent.
     non_voter_replies: BTreeMap<ServerId, (Duration, i64, Notification)>,
     /// The voters whose votes ended the last election.
-    supporters: BTreeSet<ServerId>,
+    supporters: BTreeMap<ServerId, Extension>,
     /// The voters that have joined a later round or another candidate since the last election.
     moved_on: BTreeSet<ServerId>,
     /// Whether an election has ended prematurely since this member last had a leader.
@@ -148,8 +151,8 @@ struct LookingState {
     votes: Votes,
     /// The votes of FOLLOWING and LEADING peers, from any round.
     out_of_election: Votes,
-    /// When to start a new ensemble, or zero if the wait is over. Set while a quorum of empty
-    /// members is present.
+    /// When to vote without a complete log, or zero if the wait is over. Set while a quorum for L3
+    /// or L5 is present.
     bootstrap_at: Option<Duration>,
     /// When to end the election if no better vote arrives. Set once a quorum agrees with our vote.
     finalize_at: Option<Duration>,
@@ -178,7 +181,7 @@ impl Election {
             reconfig_peers: BTreeSet::new(),
             peer_configs: PeerConfigs::default(),
             non_voter_replies: BTreeMap::new(),
-            supporters: BTreeSet::new(),
+            supporters: BTreeMap::new(),
             moved_on: BTreeSet::new(),
             was_premature: false,
             suspects: BTreeSet::new(),
@@ -320,7 +323,39 @@ impl Election {
 
     /// Returns whether `voter` voted for the winner of the last election.
     pub(crate) fn has_voted_for_leader(&self, voter: ServerId) -> bool {
-        self.supporters.contains(&voter)
+        self.supporters.contains_key(&voter)
+    }
+
+    /// Returns whether this member's vote, or the result, rests on a log that may be incomplete.
+    fn is_forced(&self) -> bool {
+        match self.state {
+            PeerState::Looking => {
+                self.candidate.may_have_lost_log && self.looking.initial_vote.is_some()
+            }
+            _ => self.supporters.values().any(|it| it.is_forced),
+        }
+    }
+
+    /// Returns the epoch that this member, which has just won, must exceed because its history may
+    /// lack committed transactions (L6).
+    pub(crate) fn rollback_epoch(&self) -> Option<Epoch> {
+        let own = &self.candidate;
+        let vouches = |id| match self.supporters.get(&id) {
+            Some(supporter) => !supporter.may_have_lost_log,
+            None => self.reports.vouches_for(id, self.vote),
+        };
+        // A repaired member may hold another history, whatever its zxids are.
+        let is_complete =
+            own.consent.is_none() && !self.membership.committed.is_quorum(|id| !vouches(id));
+        if !self.is_forced() || is_complete {
+            return None;
+        }
+        let skip = (own.last_zxid > Zxid(0)).then(|| Epoch::of(own.last_zxid).after_rollback());
+        let requested = self.supporters.values().map(|it| it.min_epoch);
+        let epochs = requested
+            .chain(self.reports.min_epochs(own.origin))
+            .chain(skip);
+        epochs.max().filter(|epoch| *epoch > Epoch(0))
     }
 
     /// Records whether a voter still supports the elected leader (E17).
@@ -503,9 +538,11 @@ impl Election {
     /// Returns the vote with which this member starts a round, or `None` if it must abstain.
     fn choose_initial_vote(&mut self, now: Duration) -> Option<Vote> {
         let (quorum, reports, own) = (&self.membership.committed, &self.reports, &self.candidate);
-        let may_bootstrap = own.may_have_lost_log
-            && !self.membership.strict_bootstrap
-            && reports.is_new_ensemble(quorum, self.my_id, own);
+        let is_new = own.may_have_lost_log && reports.is_new_ensemble(quorum, self.my_id, own);
+        let may_bootstrap = match own.consent {
+            Some(_) => reports.is_quorum_present(quorum, self.my_id),
+            None => is_new && !self.membership.strict_bootstrap,
+        };
         let bootstrap_at = self.looking.bootstrap_at;
         let bootstrap_at = bootstrap_at.unwrap_or_else(|| now.saturating_add(BOOTSTRAP_WAIT));
         let has_waited = may_bootstrap && now >= bootstrap_at;
@@ -523,6 +560,13 @@ impl Election {
         }
         if !self.may_have_lost_log() {
             return Some(own.vote(self.my_id));
+        }
+        if own.consent.is_some() {
+            // L5: an intact quorum goes first, because a forced election ends all sessions.
+            let is_needed =
+                has_waited || is_new || !reports.may_have_intact_quorum(quorum, self.my_id);
+            return (is_needed || self.looking.initial_vote.is_some())
+                .then(|| own.vote(self.my_id));
         }
         // E13: abstain, except under L2 and L3. Starting from the newest history ensures that this
         // member never helps to elect an older one. Only the operator gives up what is known lost.
@@ -795,6 +839,8 @@ impl Election {
             position: Some((self.candidate.epoch, self.candidate.last_zxid)),
             may_have_lost_log: self.may_have_lost_log(),
             last_known_zxid: self.candidate.last_known_zxid,
+            is_forced: self.is_forced(),
+            min_epoch: self.candidate.consent.unwrap_or_default(),
         };
         Notification {
             state: self.state,

@@ -7,6 +7,7 @@ use zk_proto::Zxid;
 use zk_proto::quorum::{Notification, PeerState, ServerId, Vote};
 
 use super::{ABSTAIN_ZXID, Candidate};
+use crate::epoch::Epoch;
 use crate::membership::Membership;
 use crate::origin::{Extension, Origin};
 use crate::quorum_config::QuorumConfig;
@@ -20,6 +21,7 @@ struct Report {
     origin: Origin,
     may_have_lost_log: bool,
     last_known_zxid: Zxid,
+    min_epoch: Epoch,
     is_looking: bool,
     round: i64,
     is_connected: bool,
@@ -51,6 +53,7 @@ impl Reports {
             may_have_lost_log: extension.may_have_lost_log
                 || extension.position.is_none() && is_abstention,
             last_known_zxid: extension.last_known_zxid,
+            min_epoch: extension.min_epoch,
             is_looking: notification.state == PeerState::Looking,
             round: notification.round,
             is_connected: true,
@@ -159,9 +162,34 @@ impl Reports {
                 && report.history.zxid == Zxid(0)
                 && report.history.peer_epoch <= own.accepted_epoch.into()
         };
-        own.is_new()
-            && self.0.values().all(is_empty)
-            && quorum.is_quorum(|id| id == my_id || self.present().any(|(voter, _)| voter == id))
+        own.is_new() && self.0.values().all(is_empty) && self.is_quorum_present(quorum, my_id)
+    }
+
+    pub(super) fn is_quorum_present(&self, quorum: &QuorumConfig, my_id: ServerId) -> bool {
+        quorum.is_quorum(|id| id == my_id || self.present().any(|(voter, _)| voter == id))
+    }
+
+    /// Returns whether the other voters, including the absent ones, may be an intact quorum (L5).
+    pub(super) fn may_have_intact_quorum(&self, quorum: &QuorumConfig, my_id: ServerId) -> bool {
+        let has_lost = |id| (self.present()).any(|(voter, it)| voter == id && it.may_have_lost_log);
+        quorum.is_quorum(|id| id != my_id && !has_lost(id))
+    }
+
+    /// Returns whether `voter` is present and intact, and has nothing that `vote` lacks (L6).
+    pub(super) fn vouches_for(&self, voter: ServerId, vote: Vote) -> bool {
+        let order = |vote: Vote| (vote.peer_epoch, vote.zxid);
+        (self.present()).any(|(id, it)| {
+            id == voter && !it.may_have_lost_log && order(it.history) <= order(vote)
+        })
+    }
+
+    /// Returns the epochs that the voters of this ensemble want a forced election to exceed (L6).
+    pub(super) fn min_epochs(&self, own: Origin) -> impl Iterator<Item = Epoch> {
+        let related = self
+            .0
+            .values()
+            .filter(move |it| !own.conflicts_with(it.origin));
+        related.map(|it| it.min_epoch)
     }
 
     /// Returns the highest zxid that a voter has logged and then lost, if `newest` lacks it (L2).

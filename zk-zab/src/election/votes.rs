@@ -4,11 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use zk_proto::quorum::{Notification, PeerState, ServerId, Vote};
 
+use crate::origin::Extension;
+
 #[derive(Debug, Clone, Copy)]
 struct ReceivedVote {
     state: PeerState,
     vote: Vote,
     round: i64,
+    extension: Extension,
 }
 
 /// The latest vote from each member.
@@ -21,6 +24,7 @@ impl Votes {
             state: notification.state,
             vote: notification.vote,
             round: notification.round,
+            extension: Extension::decode(&notification.extension).unwrap_or_default(),
         };
         self.0.insert(from, received);
     }
@@ -38,12 +42,13 @@ impl Votes {
         self.0.get(&member).map(|received| received.vote)
     }
 
-    pub(super) fn voters_for(&self, leader: ServerId) -> BTreeSet<ServerId> {
+    /// Returns the members that voted for `leader`, and what they said about their histories.
+    pub(super) fn voters_for(&self, leader: ServerId) -> BTreeMap<ServerId, Extension> {
         let votes = self
             .0
             .iter()
             .filter(|(_, received)| received.vote.leader == leader);
-        votes.map(|(member, _)| *member).collect()
+        votes.map(|(member, it)| (*member, it.extension)).collect()
     }
 
     /// Returns the members whose vote matches the vote in `other`.

@@ -54,6 +54,8 @@ pub(super) struct Core {
     pub(super) may_have_lost_log: bool,
     /// See [`RecoveredState::last_known_zxid`](super::RecoveredState::last_known_zxid).
     pub(super) last_known_zxid: Zxid,
+    /// See [`RecoveredState::consent`](super::RecoveredState::consent).
+    pub(super) consent: Option<Epoch>,
     pub(super) ensemble_id: Option<EnsembleId>,
     pub(super) ensemble_id_seed: u64,
     /// The highest zxid counter to use within an epoch.
@@ -109,6 +111,7 @@ impl Core {
             last_zxid: durable.last_zxid,
             may_have_lost_log: self.may_have_lost_log,
             last_known_zxid: self.last_known_zxid,
+            consent: self.consent.filter(|_| self.may_have_lost_log),
             origin: self.origin(),
         }
     }

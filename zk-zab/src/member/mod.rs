@@ -159,7 +159,7 @@ impl Member {
         };
         // L1: without the log that follows it, a fuzzy snapshot is not a consistent state.
         let has_partial_history = recovered.may_have_lost_log && durable.last_zxid != Zxid(0);
-        if recovered.may_have_lost_log {
+        if recovered.may_have_lost_log && recovered.consent.is_none() {
             tracing::warn!(
                 sid = my_id.0,
                 zxid = %durable.last_zxid,
@@ -186,6 +186,7 @@ impl Member {
                 history,
                 may_have_lost_log: recovered.may_have_lost_log,
                 last_known_zxid: recovered.last_known_zxid,
+                consent: recovered.consent,
                 ensemble_id: recovered.ensemble_id,
                 ensemble_id_seed: recovered.ensemble_id_seed,
                 max_zxid_counter: u32::MAX - 1,
@@ -510,7 +511,8 @@ impl Member {
         }
         // This member's history is now the ensemble's.
         self.core.needs_snapshot = false;
-        self.phase = Phase::Leading(Leader::new(&self.core, now));
+        let min_epoch = self.election.rollback_epoch().unwrap_or_default();
+        self.phase = Phase::Leading(Leader::new(&self.core, now, min_epoch));
         for (conn_id, first_message) in pending_learners {
             self.on_connect(now, conn_id);
             if let Some(first_message) = first_message {

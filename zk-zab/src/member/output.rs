@@ -200,8 +200,11 @@ pub struct RecoveredState {
     /// Whether the member may have lost transactions that it acknowledged.
     ///
     /// Set this if the disk was empty, part of the log is missing, or the [`Write::MayHaveLostLog`]
-    /// marker is set, unless an operator has authorized the member to vote.
+    /// marker is set.
     pub may_have_lost_log: bool,
+    /// Set if an operator lets the member vote although it may have lost its log (L5). If that vote
+    /// is needed, the new epoch exceeds this one.
+    pub consent: Option<Epoch>,
     /// Whether the replica may differ from the leader's, so that the next sync must be a SNAP.
     pub needs_snapshot: bool,
     /// The highest zxid that a member that may have lost its log is known to have logged, or 0. It

@@ -1,4 +1,4 @@
-//! Tests for the rules about lost histories (L1 to L4) and their origin (O1 to O7).
+//! Tests for the rules about lost histories (L1 to L6) and their origin (O1 to O7).
 
 use std::time::Duration;
 
@@ -161,12 +161,57 @@ fn l2_ensemble_recovers_if_every_member_may_have_lost_its_log() {
             assert_eq!(world.serving(), NONE);
             for index in [0, 2] {
                 world.crash(index);
-                world.servers[index].disk.may_have_lost_log = false;
+                world.servers[index].disk.consent = Some(Epoch(0));
                 world.start(index);
             }
         }
         world.run_until_serving(3);
         assert!(world.servers.iter().all(|it| it.replica.len() == 2));
+    }
+}
+
+/// Each letter is a voter: intact, wiped, repaired or absent. They start in this order.
+#[test]
+fn l5_l6_epochs_are_skipped_only_if_no_intact_voter_of_some_quorum_takes_part() {
+    for (voters, min_epoch) in [
+        ("iir", 0),
+        ("rii", 0),
+        ("iri", 0),
+        ("rriii", 0),
+        ("wi", 0),
+        ("wiwi", 0),
+        ("iww", 1000),
+        ("iiwww", 1000),
+        ("r", 5000),
+        ("ira", 5000),
+        ("ria", 5000),
+        ("rra", 5000),
+        ("rrr", 5000),
+        ("rww", 5000),
+        ("iiraa", 5000),
+        ("iwwwr", 5000),
+    ] {
+        let mut world = World::with_history(voters.len());
+        (0..voters.len()).for_each(|index| world.crash(index));
+        for (index, kind) in voters.char_indices() {
+            let disk = &mut world.servers[index].disk;
+            match kind {
+                'a' => continue,
+                'w' => *disk = empty_disk(),
+                'r' => (disk.may_have_lost_log, disk.consent) = (true, Some(Epoch(5000))),
+                _ => {}
+            }
+            world.start(index);
+            world.run_for(Duration::from_secs(1));
+        }
+        world.run_for(LONG);
+        assert_eq!(
+            world.serving().len(),
+            voters.replace('a', "").len(),
+            "{voters}"
+        );
+        let epoch = world.servers[0].disk.current_epoch.0;
+        assert_eq!(epoch / 1000 * 1000, min_epoch, "{voters}");
     }
 }
 

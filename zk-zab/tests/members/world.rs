@@ -30,6 +30,7 @@ pub(crate) struct Disk {
     pub(crate) accepted_epoch: Epoch,
     pub(crate) current_epoch: Epoch,
     pub(crate) may_have_lost_log: bool,
+    pub(crate) consent: Option<Epoch>,
     pub(crate) ensemble_id: Option<EnsembleId>,
     /// The snapshot's last zxid and its contents.
     pub(crate) snapshot: (Zxid, Vec<Txn>),
@@ -335,6 +336,7 @@ impl World {
             txns: txns.to_vec(),
             log_start: disk.snapshot.0,
             may_have_lost_log: disk.may_have_lost_log,
+            consent: disk.consent,
             ensemble_id: disk.ensemble_id,
             ensemble_id_seed: u64::from(server.incarnation) << 16 | (index as u64 + 1) << 8,
             ..RecoveredState::default()

@@ -92,8 +92,9 @@ impl Verify {
 /// Accept a server's files as they are, after damage or a deliberate change
 ///
 /// Reports which transactions that gives up. With --apply, the next start of the server keeps the
-/// intact history, moves the rest to a displaced-* directory, and skips far past the old zxids. A
-/// member then votes, and a standalone server takes over a member's directory.
+/// intact history, and moves the rest to a displaced-* directory. A standalone server, which also
+/// takes over a member's directory, then skips 1,000 epochs and ends all sessions. An ensemble does
+/// that only if it needs this member's vote.
 ///
 /// If a server with damaged files is still serving, do not stop it: take a snapshot or a backup.
 ///
@@ -116,15 +117,12 @@ impl Repair {
     pub(crate) fn run(self, output: &mut Output) -> Result<(), Failure> {
         let found = inspect::repair(&self.data_dir, self.log_dir.as_deref(), self.apply)
             .map_err(|error| Failure::new(describe(&error)))?;
-        let (damage, loss) = (found.damage.as_ref().map(describe), found.loss);
-        let is_pending = damage.is_some() || loss.last_known_zxid > loss.last_good_zxid;
         output.print(&view::Repair {
-            damage,
-            loss,
-            is_member: found.is_member,
+            damage: found.damage.as_ref().map(describe),
+            found: &found,
             is_applied: self.apply,
         })?;
-        match is_pending && !self.apply {
+        match found.is_needed() && !self.apply {
             true => Err(Failure::new(
                 "nothing was changed. Check that a separate dataLogDir is mounted and passed with \
                  --log-dir. To accept this loss, add --apply",

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use zk_proto::jute::Ustring;
 use zk_proto::txn::{NodeEntry, Txn};
 use zk_proto::{Acl, Zxid};
-use zk_server_lite::inspect::{Damage, DamageKind, FileReport, Loss, Record};
+use zk_server_lite::inspect::{self, Damage, DamageKind, FileReport, Record};
 
 use super::timestamp::Timestamp;
 use super::{View, escape_line, with_bytes};
@@ -244,17 +244,19 @@ impl View for Replay<'_> {
 
 /// The damage that `zk repair` found, if any, and what accepting the files gives up.
 #[derive(Debug)]
-pub(crate) struct Repair {
+pub(crate) struct Repair<'a> {
     pub(crate) damage: Option<String>,
-    pub(crate) loss: Loss,
-    pub(crate) is_member: bool,
+    pub(crate) found: &'a inspect::Repair,
     pub(crate) is_applied: bool,
 }
 
-impl View for Repair {
+impl View for Repair<'_> {
     fn text(&self) -> Vec<u8> {
-        let (good, known) = (self.loss.last_good_zxid, self.loss.last_known_zxid);
-        let lost = match (known > good, self.loss.readable_txns) {
+        let (good, known) = (
+            self.found.loss.last_good_zxid,
+            self.found.loss.last_known_zxid,
+        );
+        let lost = match (known > good, self.found.loss.readable_txns) {
             (false, _) => {
                 "no known transaction, but the files cannot rule out later ones".to_owned()
             }
@@ -268,18 +270,28 @@ impl View for Repair {
             true => "found earlier; whatever was readable is in displaced-*",
             false => "none",
         });
-        let mut text =
-            format!("damage: {damage}\nkept: the history up to zxid {good}\nlost: {lost}\n");
-        if self.is_member {
-            text += "member: it votes with this history, so later writes can be lost on all members; \
-                     without server.N lines, it leaves the ensemble for good\n";
+        let is_intact = !self.found.is_needed() && !self.found.may_have_lost_writes;
+        let mut text = match is_intact {
+            true => format!("nothing needs repair: the history is intact up to zxid {good}\n"),
+            false => {
+                format!("damage: {damage}\nkept: the history up to zxid {good}\nlost: {lost}\n")
+            }
+        };
+        if is_intact && !self.is_applied {
+            return text.into();
         }
-        text += "zxids: they skip 1,000 epochs past those that this server knows of, to keep fencing \
-                 tokens increasing\n";
+        text += match self.found.is_member {
+            true => {
+                "cost: with an intact quorum, this member only resyncs. Otherwise it votes with this \
+                     history: later writes can be lost on all members, zxids skip 1,000 epochs, and \
+                     all sessions end. Without server.N lines, it leaves the ensemble for good\n"
+            }
+            false => "cost: zxids skip 1,000 epochs, and all sessions end\n",
+        };
         if self.is_applied {
-            text += "accepted; stop the clients, which may hold lost locks, and restart the server. It \
-                     ignores this if it has another dataDir or dataLogDir, or writes more first. \
-                     To cancel, delete repair-keep-*\n";
+            text += "accepted for the next start, unless the files change first; to cancel, delete \
+                     repair-keep-*. Clients may hold lost locks, so stop them or keep the service \
+                     down for maxSessionTimeout\n";
         }
         text.into()
     }
@@ -287,10 +299,12 @@ impl View for Repair {
     fn json(&self) -> Value {
         json!({
             "damage": self.damage,
-            "last_good_zxid": self.loss.last_good_zxid.to_string(),
-            "last_known_zxid": self.loss.last_known_zxid.to_string(),
-            "readable_txns": self.loss.readable_txns,
-            "member": self.is_member,
+            "last_good_zxid": self.found.loss.last_good_zxid.to_string(),
+            "last_known_zxid": self.found.loss.last_known_zxid.to_string(),
+            "readable_txns": self.found.loss.readable_txns,
+            "needed": self.found.is_needed(),
+            "may_have_lost_writes": self.found.may_have_lost_writes,
+            "member": self.found.is_member,
             "applied": self.is_applied,
         })
     }

@@ -33,7 +33,8 @@ use zk_proto::quorum::{Notification, QuorumMessage, ServerId};
 use zk_proto::txn::{SnapshotDigest, decode_txn};
 use zk_proto::{OpCode, SessionId, Zxid};
 use zk_zab::{
-    EndReason, Member, Membership, Output, QuorumConfig, QuorumConnId, Role, Ticket, Txn, Write,
+    EndReason, Epoch, Member, Membership, Output, QuorumConfig, QuorumConnId, Role, Ticket, Txn,
+    Write,
 };
 
 use super::in_flight::InFlightRequests;
@@ -141,6 +142,8 @@ pub(crate) struct Quorum {
     serving: Option<Serving>,
     /// The committed configuration as of the last processed output.
     config: Arc<QuorumConfig>,
+    /// The epoch in which this member last had a leader.
+    last_epoch: Option<Epoch>,
     /// The time at which this member started waiting for a leader.
     not_serving_since: Time,
     pub(super) phase_timer: PhaseTimer,
@@ -200,6 +203,7 @@ impl Engine {
             zab,
             leader: None,
             serving: None,
+            last_epoch: None,
             not_serving_since: now,
             phase_timer: PhaseTimer::new(now),
             read_only,
@@ -436,7 +440,7 @@ impl Quorum {
     pub(super) fn restore(
         &mut self,
         mut database: Box<Database>,
-        min_epoch: zk_zab::Epoch,
+        min_epoch: Epoch,
         now: Time,
     ) -> Option<Zxid> {
         let zxid = self.zab.restore(zab_time(now), min_epoch)?;
@@ -604,6 +608,10 @@ impl Quorum {
             Output::Prepare { from, request } => {
                 self.on_request(replica, from, Request::Write(request), at.now)
             }
+            // Only an Apache learner asks about such a session.
+            Output::Revalidate { from, session } if replica.sessions.is_revoked(session.id) => self
+                .zab
+                .reply_to_revalidation(from, session.id, false, None),
             Output::Revalidate { from, session } => {
                 self.on_request(replica, from, Request::Revalidate(session), at.now)
             }
@@ -696,6 +704,7 @@ impl Quorum {
             self.read_only = ReadOnly::scheduled(&replica.config, now);
             return;
         };
+        self.enter_epoch(replica, epoch);
         let mut changes = Vec::new();
         replica
             .tree

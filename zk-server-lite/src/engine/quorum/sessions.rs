@@ -21,6 +21,7 @@
 //!   session's last write stands in for it.
 
 use zk_proto::{SessionId, Xid, Zxid};
+use zk_zab::Epoch;
 
 use super::Quorum;
 use crate::engine::ConnId;
@@ -29,6 +30,26 @@ use crate::engine::replica::{Clients, Replica};
 use crate::state::Time;
 
 impl Quorum {
+    /// Revokes the earlier sessions if `epoch` follows a rollback (L6). Clients can reconnect before
+    /// the epoch's first transaction does that.
+    pub(super) fn enter_epoch(&mut self, replica: &mut Replica, epoch: Epoch) {
+        let zxid = replica.tree.last_zxid();
+        if replica.sessions.continue_in(epoch, zxid) && !replica.sessions.is_empty() {
+            tracing::warn!(
+                %zxid,
+                epoch = epoch.0,
+                sessions = replica.sessions.len(),
+                "writes after this zxid may have been lost, so no earlier session can resume; \
+                 their ephemeral nodes remain until they time out"
+            );
+        }
+        let previous = self.last_epoch.replace(epoch);
+        if previous.is_some_and(|previous| epoch >= previous.after_rollback()) {
+            // The history does not know of local sessions.
+            replica.clients.reset(CloseReason::StateReplaced);
+        }
+    }
+
     /// Handles a handshake for an existing session, whose password the client has presented.
     pub(in crate::engine) fn revalidate(
         &mut self,

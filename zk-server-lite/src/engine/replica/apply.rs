@@ -8,6 +8,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use zk_proto::txn::{Txn, TxnDigest, TxnHeader, decode_txn};
 use zk_proto::{ErrorCode, OpCode, Stat};
+use zk_zab::Epoch;
 
 use super::Replica;
 use super::conn::{CloseReason, LeaderRequestKind};
@@ -127,6 +128,8 @@ impl Replica {
             "transaction {zxid} applied out of order: the last applied zxid is {}",
             self.tree.last_zxid()
         );
+        self.sessions
+            .continue_in(Epoch::of(zxid), self.tree.last_zxid());
         let mut changes = std::mem::take(&mut self.changes_buf);
         let mut stats = std::mem::take(&mut self.stats_buf);
         let mut watched = (!self.clients.watches.is_empty()).then_some(&mut changes);
@@ -136,7 +139,7 @@ impl Replica {
             })),
             TxnBody::Decoded(txn) => {
                 if let Txn::CreateSession { timeout } = txn {
-                    self.sessions.insert(session, *timeout);
+                    self.sessions.create(session, *timeout);
                     // This completes the upgrade if the session was local.
                     self.clients.local_sessions.remove(session);
                 }
@@ -192,7 +195,7 @@ impl Replica {
         }
         clients.complete_detached_write(header);
         if header.op == OpCode::CLOSE_SESSION {
-            self.sessions.remove(&session);
+            self.sessions.remove(session);
             self.last_writes.remove(&session);
             clients.close_session(session, close_reason);
         }

@@ -24,6 +24,7 @@ use std::sync::Arc;
 use zk_proto::{SessionId, Stat, Zxid};
 
 use super::{Database, EngineConfig, Work};
+use crate::state::session::table::SessionTable;
 use crate::state::tree::{Change, DataTree};
 pub(crate) use clients::Clients;
 use conn::CloseReason;
@@ -33,8 +34,7 @@ use conn::CloseReason;
 pub(crate) struct Replica {
     pub(crate) config: Arc<EngineConfig>,
     pub(crate) tree: DataTree,
-    /// The committed sessions and their timeouts in milliseconds.
-    pub(crate) sessions: BTreeMap<SessionId, i32>,
+    pub(crate) sessions: SessionTable,
     /// The zxid of each session's last write after `loaded_zxid`. Only used under an Apache leader,
     /// to recognize a handshake that the client has abandoned.
     pub(crate) last_writes: BTreeMap<SessionId, Zxid>,

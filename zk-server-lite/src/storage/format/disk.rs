@@ -9,7 +9,7 @@ use std::fmt::Debug;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use super::error::StorageError;
 use crate::sys;
@@ -107,7 +107,9 @@ impl Disk for RealDisk {
     }
 
     fn boot_id(&self) -> Option<String> {
-        sys::boot_id()
+        // No reboot separates two servers in one process, which matters to tests on other systems.
+        static PROCESS_ID: LazyLock<Option<u64>> = LazyLock::new(|| getrandom::u64().ok());
+        sys::boot_id().or_else(|| PROCESS_ID.map(|id| format!("{id:x}")))
     }
 
     fn free_space(&self, dir: &Path) -> Option<u64> {

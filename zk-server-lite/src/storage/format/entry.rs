@@ -44,6 +44,11 @@ impl EntryPrefix {
         }
     }
 
+    /// Returns whether this can start an entry of at least `bytes` bytes.
+    pub(crate) fn spans(self, bytes: u64) -> bool {
+        self.checksum <= u32::MAX.into() && u64::from(self.length) + OVERHEAD_BYTES as u64 >= bytes
+    }
+
     pub(crate) fn checksum_matches(self, payload: &[u8]) -> bool {
         self.checksum == u64::from(simd_adler32::adler32(&payload))
     }

@@ -46,28 +46,16 @@ impl EpochFiles {
         on_damage: impl FnOnce() -> Result<(), StorageError>,
     ) -> Result<Self, StorageError> {
         let log_epoch = last_zxid.epoch();
+        let current = read(&*disk, dir, CURRENT_EPOCH_FILE)?;
         let mut epochs = Self {
+            accepted: Self::read_accepted(&*disk, dir, last_zxid)?,
+            current: log_epoch,
             disk,
             dir: dir.to_owned(),
-            accepted: log_epoch,
-            current: log_epoch,
-        };
-        let current = epochs.read(CURRENT_EPOCH_FILE)?;
-        let lowest = log_epoch.max(current.flatten().unwrap_or(0));
-        let lost = |problem| StorageError::AcceptedEpochLost {
-            file: dir.join(ACCEPTED_EPOCH_FILE),
-            problem,
-        };
-        epochs.accepted = match epochs.read(ACCEPTED_EPOCH_FILE)? {
-            Some(Some(accepted)) if accepted >= lowest => accepted,
-            Some(Some(_)) => return Err(lost("is below currentEpoch or the log's epoch")),
-            Some(None) => return Err(lost("does not hold a number")),
-            None if current.flatten() > Some(0) => return Err(lost("is missing")),
-            None => log_epoch,
         };
         // The server may have crashed after saving a new leader's snapshot but before renaming the
         // staged epoch file into place.
-        let staged = epochs.read(&temp_name(CURRENT_EPOCH_FILE))?.flatten();
+        let staged = read(&*epochs.disk, dir, &temp_name(CURRENT_EPOCH_FILE))?.flatten();
         match (current.flatten(), staged) {
             (Some(current), _) if current >= log_epoch => epochs.current = current,
             (Some(_), Some(staged)) if staged == log_epoch => epochs.commit_current(staged)?,
@@ -78,6 +66,26 @@ impl EpochFiles {
         epochs.write(ACCEPTED_EPOCH_FILE, epochs.accepted)?;
         epochs.write(CURRENT_EPOCH_FILE, epochs.current)?;
         Ok(epochs)
+    }
+
+    /// Returns the accepted epoch in `dir`, or an error if it is missing, unreadable or too low.
+    pub(crate) fn read_accepted(
+        disk: &dyn Disk,
+        dir: &Path,
+        last_zxid: Zxid,
+    ) -> Result<u32, StorageError> {
+        let current = read(disk, dir, CURRENT_EPOCH_FILE)?.flatten().unwrap_or(0);
+        let problem = match read(disk, dir, ACCEPTED_EPOCH_FILE)? {
+            Some(Some(accepted)) if accepted >= current.max(last_zxid.epoch()) => {
+                return Ok(accepted);
+            }
+            None if current == 0 => return Ok(last_zxid.epoch()),
+            Some(Some(_)) => "is below currentEpoch or the log's epoch",
+            Some(None) => "does not hold a number",
+            None => "is missing",
+        };
+        let file = dir.join(ACCEPTED_EPOCH_FILE);
+        Err(StorageError::AcceptedEpochLost { file, problem })
     }
 
     /// Returns whether a member has ever been started in `dir`.
@@ -177,16 +185,16 @@ impl EpochFiles {
         Ok(())
     }
 
-    /// Returns `None` if the file is missing, and `Some(None)` if it does not hold a number.
-    fn read(&self, name: &str) -> Result<Option<Option<u32>>, StorageError> {
-        match disk::read_value(&*self.disk, &self.dir.join(name), "an epoch") {
-            Err(StorageError::Malformed { .. }) => Ok(Some(None)),
-            read => Ok(read?.map(Some)),
-        }
-    }
-
     fn write(&self, name: &str, epoch: u32) -> Result<u32, StorageError> {
         disk::write_value(&*self.disk, &self.dir.join(name), epoch).map(|()| epoch)
+    }
+}
+
+/// Returns `None` if the file is missing, and `Some(None)` if it does not hold a number.
+fn read(disk: &dyn Disk, dir: &Path, name: &str) -> Result<Option<Option<u32>>, StorageError> {
+    match disk::read_value(disk, &dir.join(name), "an epoch") {
+        Err(StorageError::Malformed { .. }) => Ok(Some(None)),
+        read => Ok(read?.map(Some)),
     }
 }
 

@@ -58,6 +58,20 @@ pub enum StorageError {
         /// A zxid that the log had reached.
         expected: Zxid,
     },
+    /// The log is consistent, but is not the one that the server wrote.
+    #[error(
+        "the log in {} is consistent, but was replaced: it lacks the transactions that this server \
+         had logged between zxid {previous} and zxid {found}",
+        dir.display()
+    )]
+    ReplacedLog {
+        /// The log directory.
+        dir: PathBuf,
+        /// The last zxid before those transactions.
+        previous: Zxid,
+        /// The zxid that follows it now.
+        found: Zxid,
+    },
     /// The log file that the server was writing is missing.
     #[error("{} is missing", file.display())]
     MissingLog {

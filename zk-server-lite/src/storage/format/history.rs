@@ -45,6 +45,15 @@ impl SeenTxns {
     }
 }
 
+/// A sign that transactions are missing before the first one of an epoch, whose digest can refute it.
+#[derive(Debug)]
+pub(super) struct Doubt {
+    pub(super) damage: StorageError,
+    /// Whether the manifest knows of a transaction in between. Otherwise the previous file ends with
+    /// invalid data, which may be a torn write that Apache ZooKeeper went past.
+    pub(super) contradicts_manifest: bool,
+}
+
 /// A reader of the transactions after a given zxid, across log files.
 #[derive(Debug)]
 pub(crate) struct HistoryReader {
@@ -65,11 +74,11 @@ pub(crate) struct HistoryReader {
     seen: SeenTxns,
     /// Whether an entry was skipped as a repeat, or came from a file that sorts too early.
     pub(super) has_overlap: bool,
-    /// Whether the caller takes and resolves [`doubt`](Self::doubt) after each entry.
-    pub(super) can_doubt: bool,
-    /// Invalid data right before the last entry, which starts a file and an epoch. It may be a torn
-    /// write that Apache ZooKeeper went past.
-    pub(super) doubt: Option<StorageError>,
+    /// The zxid up to which the caller takes and resolves [`doubt`](Self::doubt) after each entry.
+    pub(super) doubt_until: Zxid,
+    /// Whether the operator may have replaced the files that the manifest describes.
+    pub(super) may_be_replaced: bool,
+    pub(super) doubt: Option<Doubt>,
     /// The invalid data since the last entry, unless a crash explains it.
     hole: Option<StorageError>,
     /// The first invalid data that turned out to hide no transaction after `base`.
@@ -107,7 +116,8 @@ impl HistoryReader {
             last_file: base,
             seen: SeenTxns::default(),
             has_overlap: false,
-            can_doubt: false,
+            doubt_until: Zxid(0),
+            may_be_replaced: false,
             doubt: None,
             hole: None,
             harmless: None,
@@ -147,15 +157,16 @@ impl HistoryReader {
                     return Ok(Some(entry));
                 }
             } else if let Some(mut end) = reader.end() {
-                if let (None, Err(error)) = (&self.hole, end.check(reader.path())) {
-                    self.hole = Some(error);
-                }
                 // Only a snapshot or the file's name can vouch for an entry after invalid data.
                 let is_known = |(_, zxid)| zxid <= self.base || zxid == self.first_in_file;
-                if !(end.next_valid.is_some_and(is_known) && reader.skip_damage()) {
-                    if self.manifest.is_torn(self.first_in_file, self.last) {
-                        (self.hole, end.is_damaged) = (None, false);
-                    }
+                let is_end = !end.next_valid.is_some_and(is_known);
+                let file = (self.first_in_file, reader.path());
+                if is_end && self.manifest.classify(disk, file, self.last, &mut end)? {
+                    self.hole = None;
+                } else if let Err(error) = end.check(reader.path()) {
+                    self.hole.get_or_insert(error);
+                }
+                if is_end || !reader.skip_damage() {
                     self.finished.push((reader.path().to_owned(), end));
                     self.reader = None;
                 }
@@ -183,20 +194,28 @@ impl HistoryReader {
             let is_skipped = |known: &Zxid| previous < *known && *known < zxid;
             let known = || manifest.checkpoints.iter().chain([&manifest.last]);
             let is_proven = starts_file && (is_next || known().any(|known| *known == previous));
-            let is_doubtful = starts_file && !is_proven && self.can_doubt;
-            if !is_successor(previous, zxid)
-                || known().any(is_skipped)
-                || self.hole.is_some() && !is_proven && !is_doubtful
-            {
-                return Err(self.hole.take().unwrap_or_else(|| StorageError::ZxidGap {
+            let has_hole = self.hole.is_some() && !is_proven;
+            let contradicts_manifest = known().any(is_skipped);
+            if has_hole || contradicts_manifest || !is_successor(previous, zxid) {
+                let damage = self.hole.take().unwrap_or_else(|| StorageError::ZxidGap {
                     file: file.to_owned(),
                     offset: entry.offset,
                     previous,
                     found: zxid,
-                }));
+                });
+                let is_refutable = is_successor(previous, zxid)
+                    && zxid <= self.doubt_until
+                    && (starts_file || !has_hole)
+                    && (self.may_be_replaced || !contradicts_manifest);
+                if !is_refutable {
+                    return Err(damage);
+                }
+                self.doubt = Some(Doubt {
+                    damage,
+                    contradicts_manifest,
+                });
             }
             if starts_file && !is_next {
-                self.doubt = self.hole.take_if(|_| is_doubtful);
                 self.epoch_ends.insert(previous);
             }
         }

@@ -10,10 +10,12 @@ use std::str::FromStr;
 use std::sync::{Arc, OnceLock};
 
 use zk_proto::Zxid;
-use zk_zab::EpochEnds;
+use zk_zab::{Epoch, EpochEnds};
 
 use super::disk::{Disk, read_value, write_checksummed};
 use super::error::StorageError;
+use super::reader::{LogEnd, written_len};
+use super::txn_log::MAX_UNSYNCED_BYTES;
 use super::watermark::Watermark;
 use crate::sync::Mutex;
 
@@ -28,10 +30,14 @@ pub(crate) struct Manifest {
     /// Set if the server may have lost transactions, to the highest zxid that it is known to have
     /// logged.
     pub(crate) lost: Option<Zxid>,
+    /// Set while the operator lets a member vote despite `lost`, to the epoch to exceed if it does.
+    pub(crate) consent: Option<Epoch>,
     /// A zxid that the history reaches. It is the last one unless a file is open.
     pub(crate) last: Zxid,
     /// The first zxid of the log file that is being written, and its id in the watermark.
     pub(crate) open: Option<(Zxid, u64)>,
+    /// The size of the open file's largest entry, if that exceeds [`MAX_UNSYNCED_BYTES`], or else 0.
+    pub(super) largest_entry: u64,
     /// Set while the log is written without fsyncs, to the boot id or else an empty string.
     pub(crate) unsynced: Option<String>,
     /// Whether `last` includes the watermark, so that nothing after it was acknowledged. Not stored.
@@ -58,9 +64,33 @@ impl Manifest {
         }
     }
 
-    /// Returns whether the bytes after transaction `last` in `log.<file>` are past the watermark.
-    pub(crate) fn is_torn(&self, file: Zxid, last: Zxid) -> bool {
-        self.has_watermark && self.open.is_some_and(|(first, _)| first == file) && last >= self.last
+    /// Decides whether the invalid data at `end`, after transaction `last` in `log.<file>`, is damage
+    /// or a torn write. Returns `true` if it is known to be torn.
+    ///
+    /// A torn write is past the watermark, and no longer than what the writer leaves unsynced.
+    pub(crate) fn classify(
+        &self,
+        disk: &dyn Disk,
+        (file, path): (Zxid, &Path),
+        last: Zxid,
+        end: &mut LogEnd,
+    ) -> Result<bool, StorageError> {
+        if self.unsynced.is_some() || self.open.is_none_or(|(first, _)| first != file) {
+            return Ok(false);
+        }
+        if end.is_damaged {
+            end.data_end = end.data_end.max(written_len(disk, path)?);
+        }
+        let limit = MAX_UNSYNCED_BYTES.max(self.largest_entry);
+        let is_too_long = end.data_end - end.offset > limit && !end.is_partial_entry;
+        let is_torn = self.has_watermark && last >= self.last && !is_too_long;
+        end.is_damaged = is_too_long || end.is_damaged && !is_torn;
+        Ok(is_torn)
+    }
+
+    /// Records that transactions up to `logged` may be lost. No earlier consent covers that.
+    pub(crate) fn mark_lost(&mut self, logged: Zxid) {
+        (self.lost, self.consent) = (self.lost.max(Some(logged)), None);
     }
 
     /// Returns whether a power failure may have taken unsynced parts of the log. A kill cannot.
@@ -71,6 +101,7 @@ impl Manifest {
     /// Records that the history ends at `last`, and that no file is being written.
     pub(crate) fn seal(&mut self, last: Zxid) {
         (self.last, self.open, self.has_watermark) = (last, None, false);
+        self.largest_entry = 0;
         self.ends.truncate(last);
     }
 
@@ -92,6 +123,12 @@ impl fmt::Display for Manifest {
         }
         if let Some((first, id)) = self.open {
             write!(f, " open={:x}:{id}", first.0)?;
+        }
+        if self.largest_entry > 0 {
+            write!(f, " largest={}", self.largest_entry)?;
+        }
+        if let Some(epoch) = self.consent {
+            write!(f, " consent={epoch}")?;
         }
         if let Some(boot_id) = &self.unsynced {
             write!(f, " fsync=no boot={boot_id}")?;
@@ -118,6 +155,8 @@ impl FromStr for Manifest {
                     let (first, id) = open.split_once(':').ok_or("no id")?;
                     manifest.open = Some((zxid(first)?, id.parse()?));
                 }
+                ("largest", bytes) => manifest.largest_entry = bytes.parse()?,
+                ("consent", epoch) => manifest.consent = Some(Epoch(epoch.parse()?)),
                 ("fsync", "no") => manifest.unsynced = Some(String::new()),
                 ("boot", boot_id) => manifest.unsynced = Some(boot_id.to_owned()),
                 ("checkpoint", at) => drop(manifest.checkpoints.insert(zxid(at)?)),

@@ -49,6 +49,7 @@ pub use names::VERSION_DIR;
 pub(crate) use names::list_logs;
 pub use purge::{MIN_RETAIN_COUNT, purge};
 pub use reader::{LogEnd, LogEntry, LogReader, log_bytes_after};
+pub(crate) use recover::Cut;
 pub use recover::{Loss, Recovery, RecoveryReport, RecoveryWarning};
 pub use secret::{open_session_secret, random_session_secret};
 pub use snapshot_write::SnapshotWriter;
@@ -109,9 +110,9 @@ pub trait Restore {
     /// (disk-formats, 6.1).
     fn replay_txn(&mut self, header: &TxnHeader, txn: &Txn<'_>, digest: Option<TxnDigest>) {}
 
-    /// Returns whether the database is known to have `digest`.
-    fn has_digest(&self, digest: TxnDigest) -> bool {
-        false
+    /// Returns the digest of the tree, unless it has already differed from a stored one.
+    fn digest(&self) -> Option<TxnDigest> {
+        None
     }
 }
 

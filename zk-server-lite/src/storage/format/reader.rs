@@ -50,6 +50,8 @@ pub struct LogEnd {
     /// Whether a valid entry follows, or Apache ZooKeeper would reject the file. This decides only
     /// where no watermark does.
     pub is_damaged: bool,
+    /// Whether the invalid data looks like the start of one entry, and nothing else.
+    pub(super) is_partial_entry: bool,
 }
 
 impl LogEnd {
@@ -141,16 +143,25 @@ impl LogReader {
         if self.end.is_some() {
             return Ok(None);
         }
-        let framed = self.peek_framed_entry()?;
-        let length = framed.map_or(0, |prefix| prefix.length as usize);
-        let Some(prefix) =
-            framed.filter(|it| it.checksum_matches(&self.buffer[PREFIX_LEN..][..length]))
-        else {
+        let mut framed = self.peek_framed_entry()?;
+        if !self.is_valid(framed) {
             let mut end = self.scan_tail(self.position)?;
-            end.is_damaged |= framed.is_some();
-            self.end = Some(end);
-            return Ok(None);
-        };
+            if end.data_end > end.offset {
+                // A running server may have written the entry since it was buffered.
+                self.buffer.clear();
+                framed = self.peek_framed_entry()?;
+            }
+            if !self.is_valid(framed) {
+                end.is_damaged |= framed.is_some();
+                let prefix = self.buffer.first_chunk().map(EntryPrefix::parse);
+                end.is_partial_entry = end.next_valid.is_none()
+                    && prefix.is_some_and(|it| it.spans(end.data_end - end.offset));
+                self.end = Some(end);
+                return Ok(None);
+            }
+        }
+        let prefix = framed.expect("the entry is valid");
+        let length = prefix.length as usize;
         let offset = self.position;
         let payload = self.buffer.slice(PREFIX_LEN..PREFIX_LEN + length);
         let Some(zxid) = entry::zxid(&payload) else {
@@ -197,6 +208,11 @@ impl LogReader {
         let is_framed = self.fill(length + OVERHEAD_BYTES)?
             && self.buffer[PREFIX_LEN + length] == entry::END_OF_RECORD;
         Ok(is_framed.then_some(prefix))
+    }
+
+    fn is_valid(&self, framed: Option<EntryPrefix>) -> bool {
+        framed
+            .is_some_and(|it| it.checksum_matches(&self.buffer[PREFIX_LEN..][..it.length as usize]))
     }
 
     fn has_end_marker(&self, offset: u64, prefix: EntryPrefix) -> Result<bool, StorageError> {
@@ -262,6 +278,7 @@ impl LogReader {
             next_valid,
             data_end,
             is_damaged: next_valid.is_some() || scanned > MAX_SCAN_BYTES,
+            is_partial_entry: false,
         })
     }
 

@@ -14,7 +14,7 @@ use super::disk::{Disk, exists, read_full, read_value};
 use super::displace::DisplacedSet;
 use super::entry::OVERHEAD_BYTES;
 use super::error::{Corruption, StorageError};
-use super::history::HistoryReader;
+use super::history::{Doubt, HistoryReader};
 use super::manifest::{Manifest, TOKEN_FILE};
 use super::names;
 use super::read_ahead::read_ahead;
@@ -98,6 +98,26 @@ pub struct Loss {
     pub readable_txns: u64,
 }
 
+/// Where the verified prefix of a damaged history ends.
+#[derive(Debug)]
+pub(crate) struct Cut {
+    pub(crate) last_zxid: Zxid,
+    /// The zxid in the name of the last log file to keep, or one after.
+    pub(crate) last_file: Zxid,
+    pub(crate) corrupt_snapshots: Vec<Zxid>,
+    pub(crate) has_snapshot: bool,
+}
+
+/// What the operator has said about the files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Trust {
+    Nothing,
+    /// `snapshot.trust.empty`: a log without a snapshot is complete.
+    Empty,
+    /// `zk repair`: the files may have been replaced, so our own records alone prove no gap.
+    Files,
+}
+
 /// The result of reading a data directory.
 #[derive(Debug)]
 pub struct Recovery<'a> {
@@ -113,11 +133,15 @@ pub struct Recovery<'a> {
     /// Whether the directories have a manifest or a token, even an unreadable one.
     pub(crate) has_manifest: bool,
     /// Whether the logs belong to another server.
-    pub(crate) is_unrelated: bool,
+    is_unrelated: bool,
     /// The last transactions, and the zxid that precedes them.
     pub(crate) recent: (Zxid, VecDeque<LogEntry>),
     logs: Vec<(Zxid, PathBuf)>,
+    /// The corrupt snapshots after the one that was loaded, newest first.
+    corrupt_snapshots: Vec<Zxid>,
     history: Option<HistoryReader>,
+    /// Whether more than the verified prefix had to be replayed to find its end.
+    has_overshot: bool,
 }
 
 impl<'a> Recovery<'a> {
@@ -136,6 +160,36 @@ impl<'a> Recovery<'a> {
         trust_empty: bool,
         restore: &mut (impl Restore + ?Sized),
     ) -> Result<Self, StorageError> {
+        let trust = if trust_empty {
+            Trust::Empty
+        } else {
+            Trust::Nothing
+        };
+        Self::scan_until(disk, [snap_dir, log_dir], trust, Zxid(i64::MAX), restore)
+    }
+
+    /// Like [`scan`](Self::scan), but keeps everything up to a gap that the files themselves do not
+    /// refute. The result does not depend on any setting.
+    pub(crate) fn scan_accepted(
+        disk: &'a dyn Disk,
+        dirs: [&'a Path; 2],
+        restore: &mut (impl Restore + ?Sized),
+    ) -> Result<Self, StorageError> {
+        let mut recovery = Self::scan_until(disk, dirs, Trust::Files, Zxid(i64::MAX), restore)?;
+        // Another server's log may well continue the snapshot, unless its digests say otherwise.
+        if std::mem::take(&mut recovery.is_unrelated) && restore.digest().is_none() {
+            return Self::scan(disk, dirs[0], dirs[1], false, restore);
+        }
+        Ok(recovery)
+    }
+
+    fn scan_until(
+        disk: &'a dyn Disk,
+        [snap_dir, log_dir]: [&'a Path; 2],
+        mut trust: Trust,
+        doubt_until: Zxid,
+        restore: &mut (impl Restore + ?Sized),
+    ) -> Result<Self, StorageError> {
         let mut recovery = Self {
             disk,
             snap_dir,
@@ -146,14 +200,18 @@ impl<'a> Recovery<'a> {
             has_manifest: false,
             is_unrelated: false,
             recent: Default::default(),
-            logs: names::list_logs(disk, log_dir)?,
+            logs: Vec::new(),
+            corrupt_snapshots: Vec::new(),
             history: None,
+            has_overshot: false,
         };
         let manifest = Manifest::read(disk, snap_dir);
         let token = read_value::<u64>(disk, &log_dir.join(TOKEN_FILE), "a number");
-        // Without its manifest, a log may lack its first epochs.
-        let trust_empty =
-            trust_empty && (matches!(manifest, Ok(Some(_))) || matches!(token, Ok(None)));
+        // Without its original manifest, a log may lack its first epochs.
+        let is_original = matches!(manifest, Ok(Some(Manifest { lost: None, .. })));
+        if trust == Trust::Empty && !is_original && !matches!(token, Ok(None)) {
+            trust = Trust::Nothing;
+        }
         recovery.has_manifest = !matches!((&manifest, &token), (Ok(None), Ok(None)));
         let token = recovery.note_damage(token)?.flatten();
         match recovery.note_damage(manifest)?.flatten() {
@@ -162,8 +220,12 @@ impl<'a> Recovery<'a> {
         }
         recovery.is_unrelated = token.is_some_and(|token| token != recovery.manifest.token);
         recovery.manifest.add_watermark(disk, log_dir);
-        let replayed = recovery.load(trust_empty, restore);
+        let replayed = recovery.load(trust, doubt_until, restore);
         recovery.note_damage(replayed)?;
+        if recovery.has_overshot {
+            let last = recovery.report.last_zxid;
+            return Self::scan_until(disk, [snap_dir, log_dir], trust, last, restore);
+        }
         Ok(recovery)
     }
 
@@ -199,10 +261,13 @@ impl<'a> Recovery<'a> {
 
     fn load(
         &mut self,
-        trust_empty: bool,
+        trust: Trust,
+        doubt_until: Zxid,
         restore: &mut (impl Restore + ?Sized),
     ) -> Result<(), StorageError> {
-        let corrupt = self.load_snapshot(restore)?;
+        self.corrupt_snapshots = self.load_snapshot(restore)?;
+        // List these last, so that a running server's logs have all that its other files refer to.
+        self.logs = names::list_logs(self.disk, self.log_dir)?;
         let base = self.report.snapshot.unwrap_or_default();
         (self.report.last_zxid, self.recent.0) = (base, base);
         // A snapshot that the manifest does not know of may be a restored backup.
@@ -211,31 +276,36 @@ impl<'a> Recovery<'a> {
         if base > self.manifest.last && !is_open {
             self.manifest.ends = Default::default();
         }
-        if self.is_unrelated {
-            let dir = self.log_dir.to_owned();
-            return Err(StorageError::UnrelatedLog { dir });
-        }
-        if self.report.snapshot.is_none() {
-            restore.reset();
-            restore.on_snapshot_loaded(Zxid(0), None);
-            if let Some(log) = self.first_nonempty_log()?.filter(|_| !trust_empty) {
-                self.damage.get_or_insert(StorageError::NoSnapshot { log });
-            }
-            // Only a log that starts with the first transaction is of any use without a snapshot.
-            let is_complete = self
-                .logs
-                .first()
-                .is_some_and(|(first, _)| *first == Zxid(1));
-            if self.damage.is_some() && !is_complete {
-                return Ok(());
-            }
-        }
         // Falling back to an older snapshot is safe only if the log contains the zxids of the
         // corrupt ones (disk-formats, 2).
         let mut manifest = self.manifest.clone();
-        manifest.checkpoints.extend(&corrupt);
+        manifest.checkpoints.extend(&self.corrupt_snapshots);
+        let mut is_usable = true;
+        if self.report.snapshot.is_none() {
+            restore.reset();
+            restore.on_snapshot_loaded(Zxid(0), None);
+            if let Some(log) = self.first_nonempty_log()?.filter(|_| trust != Trust::Empty) {
+                self.damage.get_or_insert(StorageError::NoSnapshot { log });
+            }
+            // Only a log that starts with the first transaction is of any use without a snapshot.
+            // If that is in a later epoch, the checkpoint raises a doubt about it.
+            if self.damage.is_some() {
+                manifest.checkpoints.insert(Zxid(1));
+                is_usable = self.logs.first().is_some_and(|(first, _)| {
+                    *first == Zxid(1) || first.counter() == 1 && trust == Trust::Files
+                });
+            }
+        }
+        if self.is_unrelated {
+            let dir = self.log_dir.to_owned();
+            self.damage = Some(StorageError::UnrelatedLog { dir });
+            is_usable &= trust == Trust::Files;
+        }
+        if !is_usable {
+            return Ok(());
+        }
         let mut history = HistoryReader::new(self.log_dir, self.logs.clone(), base, manifest);
-        history.can_doubt = true;
+        (history.doubt_until, history.may_be_replaced) = (doubt_until, trust == Trust::Files);
         let replayed = self.replay(&mut history, restore);
         let replayed = replayed.and_then(|()| history.check_end());
         for (file, end) in &history.finished {
@@ -250,7 +320,7 @@ impl<'a> Recovery<'a> {
         let harmless = history.harmless.take();
         (self.report.warnings).extend(harmless.map(|error| RecoveryWarning::CorruptLog { error }));
         self.history = Some(history);
-        match (replayed, corrupt.first()) {
+        match (replayed, self.corrupt_snapshots.first()) {
             (Err(error @ StorageError::Io { .. }), _) => Err(error),
             (_, Some(&corrupt)) if corrupt > self.report.last_zxid && self.damage.is_none() => {
                 Err(StorageError::CannotFallBack {
@@ -335,7 +405,7 @@ impl<'a> Recovery<'a> {
     fn apply(
         &mut self,
         batch: Vec<LogEntry>,
-        mut doubt: Option<StorageError>,
+        mut doubt: Option<Doubt>,
         restore: &mut (impl Restore + ?Sized),
     ) -> Result<(), StorageError> {
         for (entry, count) in batch.iter().zip(1..) {
@@ -344,11 +414,13 @@ impl<'a> Recovery<'a> {
                 let file = log.map_or(self.log_dir, |(_, path)| path);
                 StorageError::corrupt(file, entry.offset, error)
             })?;
+            let doubt = doubt.take_if(|_| count == batch.len());
+            // After an earlier mismatch, the digests prove nothing.
+            let expected = digest.filter(|_| doubt.is_some() && restore.digest().is_some());
             restore.replay_txn(&header, &txn, digest);
-            if let Some(damage) = doubt.take_if(|_| count == batch.len())
-                && !digest.is_some_and(|digest| restore.has_digest(digest))
-            {
-                return Err(damage);
+            if let Some(doubt) = doubt {
+                let is_match = expected.map(|expected| Some(expected) == restore.digest());
+                self.resolve(doubt, entry.zxid, is_match)?;
             }
             self.report.last_zxid = entry.zxid;
             self.manifest.ends.push(entry.zxid);
@@ -371,11 +443,43 @@ impl<'a> Recovery<'a> {
         Ok(())
     }
 
+    /// Decides whether transaction `found` continues the history. `is_match` says whether its digest
+    /// matches, if that is known.
+    fn resolve(
+        &mut self,
+        doubt: Doubt,
+        found: Zxid,
+        is_match: Option<bool>,
+    ) -> Result<(), StorageError> {
+        let previous = self.report.last_zxid;
+        let is_skipped = |zxid: &Zxid| previous < *zxid && *zxid < found;
+        // Without a digest, accept only what Apache ZooKeeper logged after this server last ran.
+        let is_foreign = match self.report.snapshot {
+            Some(_) => is_skipped(&self.manifest.last),
+            None => !self.has_manifest,
+        };
+        let is_clean = matches!(doubt.damage, StorageError::ZxidGap { .. })
+            && self.corrupt_snapshots.is_empty();
+        if !is_match.unwrap_or(is_foreign && is_clean) {
+            self.has_overshot = true;
+            return Err(doubt.damage);
+        }
+        if doubt.contradicts_manifest {
+            self.manifest.checkpoints.retain(|zxid| !is_skipped(zxid));
+            let dir = self.log_dir.to_owned();
+            self.damage.get_or_insert(StorageError::ReplacedLog {
+                dir,
+                previous,
+                found,
+            });
+        }
+        Ok(())
+    }
+
     /// Returns what is lost if the history is cut to the verified prefix.
     pub(crate) fn loss(&self) -> Result<Loss, StorageError> {
         let last_good_zxid = self.report.last_zxid;
-        let newest_snapshot = names::list_snapshots(self.disk, self.snap_dir)?;
-        let known = [self.manifest.lost, newest_snapshot.first().map(|it| it.0)];
+        let known = [self.manifest.lost, self.corrupt_snapshots.first().copied()];
         let known = known.into_iter().flatten().chain([self.manifest.last]);
         let (mut last, mut readable_txns) = (known.fold(last_good_zxid, Zxid::max), 0);
         // A whole entry is unreadable, as opposed to preallocated space.
@@ -387,9 +491,11 @@ impl<'a> Recovery<'a> {
             last = last.max(Zxid(last_good_zxid.0.saturating_add(1)));
         }
         let from = (self.logs.iter()).rposition(|(first, _)| *first <= last_good_zxid);
+        // Without damage, any later entries are part of a torn write, or have been logged since.
+        let has_lost_entries = self.damage.is_some() && !self.is_unrelated;
         for (_, path) in self.logs[from.unwrap_or(0)..]
             .iter()
-            .filter(|_| !self.is_unrelated)
+            .filter(|_| has_lost_entries)
         {
             let mut reader = LogReader::open(self.disk, path)?;
             loop {
@@ -410,8 +516,20 @@ impl<'a> Recovery<'a> {
         })
     }
 
+    pub(crate) fn cut(&self) -> Cut {
+        Cut {
+            last_zxid: self.report.last_zxid,
+            last_file: match self.is_unrelated {
+                true => Zxid(0),
+                false => self.last_file(),
+            },
+            corrupt_snapshots: self.corrupt_snapshots.clone(),
+            has_snapshot: self.report.snapshot.is_some(),
+        }
+    }
+
     /// Returns the zxid in the name of the log file in which the verified prefix ends, or one after.
-    pub(crate) fn last_file(&self) -> Zxid {
+    fn last_file(&self) -> Zxid {
         let last = self.report.last_zxid;
         self.history
             .as_ref()
@@ -422,6 +540,13 @@ impl<'a> Recovery<'a> {
     pub(crate) fn has_gap_within_file(&self) -> bool {
         let first_entry = FileHeader::LENGTH as u64;
         matches!(self.damage, Some(StorageError::ZxidGap { offset, .. }) if offset > first_entry)
+    }
+
+    /// Returns whether the damage is a gap that only the manifest shows, and no power failure can
+    /// have left. The log after it may be intact and replace ours.
+    pub(crate) fn has_gap_between_epochs(&self) -> bool {
+        matches!(self.damage, Some(StorageError::ZxidGap { found, .. }) if found.counter() == 1)
+            && !self.manifest.may_have_lost_unsynced(self.disk)
     }
 
     /// Returns whether the only damage is in the log that was written after the manifest.
@@ -447,8 +572,9 @@ impl<'a> Recovery<'a> {
         }
     }
 
-    /// Returns the manifest for the history that was verified, once it is durable.
-    pub(crate) fn sealed_manifest(&self) -> Result<Manifest, StorageError> {
+    /// Returns the manifest for the history that was verified, once it is durable. It keeps the
+    /// evidence of any damage.
+    pub(crate) fn verified_manifest(&self) -> Result<Manifest, StorageError> {
         let snapshots = names::list_snapshots(self.disk, self.snap_dir)?;
         let oldest = snapshots.iter().take(MAX_SNAPSHOT_CANDIDATES).next_back();
         let (oldest, last) = (oldest.map_or(Zxid(0), |it| it.0), self.report.last_zxid);
@@ -457,12 +583,16 @@ impl<'a> Recovery<'a> {
         // The log before the snapshot is not verified, so an older one must not skip this zxid.
         checkpoints.extend(self.report.snapshot);
         checkpoints.extend(self.history.iter().flat_map(|it| &it.epoch_ends));
-        checkpoints.retain(|zxid| (oldest.max(Zxid(1))..=last).contains(zxid));
-        manifest.seal(last);
+        manifest.ends.truncate(last);
+        if self.damage.is_none() {
+            checkpoints.retain(|zxid| (oldest.max(Zxid(1))..=last).contains(zxid));
+            manifest.seal(last);
+        }
         Ok(manifest)
     }
 
-    /// Displaces a torn write, and makes everything that was replayed durable. Needs no free space.
+    /// Makes everything that was replayed durable, and displaces a torn write unless there is damage.
+    /// Needs no free space.
     pub fn clean_up(&self) -> Result<(), StorageError> {
         let disk = self.disk;
         for warning in &self.report.warnings {
@@ -472,7 +602,7 @@ impl<'a> Recovery<'a> {
         let finished = self.history.as_ref().map_or(&[][..], |it| &it.finished);
         for (index, (path, end)) in finished.iter().enumerate() {
             let is_last = index + 1 == finished.len();
-            if is_last && end.data_end == 0 {
+            if is_last && end.data_end == 0 && self.damage.is_none() {
                 (disk.remove(path)).map_err(StorageError::io("remove", path))?;
                 continue;
             }
@@ -484,7 +614,7 @@ impl<'a> Recovery<'a> {
             let recent = self.recent.1.back().map(|entry| entry.offset);
             make_durable(disk, path, is_last, is_open.then_some((end.offset, recent)))
                 .map_err(StorageError::io("fsync", path))?;
-            if is_open && end.data_end > end.offset {
+            if is_open && end.data_end > end.offset && self.damage.is_none() {
                 // If it stays, the next file's first zxid shows that it is not part of the history.
                 let (set, last) = (DisplacedSet::new(disk, both)?, self.report.last_zxid);
                 StorageError::unless_disk_full(set.truncate_log(

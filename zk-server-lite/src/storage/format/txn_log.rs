@@ -11,7 +11,7 @@
 //! * After a write or fsync fails, all further writes are refused. The affected data may or may not
 //!   be on disk, even if a later fsync succeeds.
 //! * At most [`MAX_UNSYNCED_BYTES`] are unsynced at any time, unless a single entry is larger than
-//!   that. This limits the damage from a partially written batch.
+//!   that and the manifest has its size. Recovery takes nothing longer for a torn write.
 //! * The server starts a new file on every startup, as Apache ZooKeeper does. An incomplete entry
 //!   at the end of the previous file is therefore never overwritten.
 
@@ -266,6 +266,12 @@ impl TxnLog {
         }
         match &mut self.segment {
             Some(segment) => {
+                if let Some(manifest) = &self.manifest
+                    && length > MAX_UNSYNCED_BYTES
+                    && self.options.force_sync
+                {
+                    manifest.update(|it| it.largest_entry = it.largest_entry.max(length))?;
+                }
                 segment
                     .file
                     .write_at(&self.batch_buf, segment.position)

@@ -25,13 +25,13 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Instant;
 
 use zk_proto::Zxid;
-use zk_zab::{EpochEnds, Txn, Write};
+use zk_zab::{Epoch, EpochEnds, Txn, Write};
 
 use crate::engine::Database;
 use crate::metrics::Summary;
 use crate::storage::format::manifest::{ManifestFile, TOKEN_FILE};
 use crate::storage::format::{
-    Compression, DataDir, Disk, DisplacedSet, ENSEMBLE_ID_FILE, EpochFiles, HistoryReader,
+    Compression, Cut, DataDir, Disk, DisplacedSet, ENSEMBLE_ID_FILE, EpochFiles, HistoryReader,
     LogEntry, LogOptions, MIN_RETAIN_COUNT, Recovery, Restore, SnapshotWriter, StorageError,
     TxnLog, Watermark, can_displace_all, expire_displaced, file_len, list_logs, log_bytes_after,
     names, purge, remove_files, write_checksummed,
@@ -72,6 +72,8 @@ pub(crate) struct Files {
     /// snapshots while a truncation displaces the newer ones. It counts the rewrites.
     rewrite_lock: Mutex<u64>,
     manifest: Arc<ManifestFile>,
+    /// Set while a damaged member waits for a leader. No data file may be removed until then.
+    pending_cut: Mutex<Option<Cut>>,
     /// The zxid of the last durable transaction.
     last_logged: AtomicI64,
     /// The unfinished file of the running [`SnapshotJob`].
@@ -93,6 +95,7 @@ impl Files {
             dir,
             compression,
             rewrite_lock: Mutex::default(),
+            pending_cut: Mutex::default(),
             snapshot_writer: Mutex::default(),
             is_snapshot_running: AtomicBool::new(false),
             snapshot_bytes: AtomicU64::new(0),
@@ -105,6 +108,9 @@ impl Files {
     /// logged.
     pub(crate) fn purge(&self, retain: usize) {
         let (_guard, retain) = (self.rewrite_lock.lock(), retain.max(MIN_RETAIN_COUNT));
+        if self.has_pending_cut() {
+            return;
+        }
         match purge(&*self.disk, self.dir.snap_dir(), self.dir.log_dir(), retain) {
             Ok(removed) => tracing::info!(files = removed.len(), "purged old snapshots and logs"),
             Err(error) => tracing::warn!(%error, "failed to purge old snapshots and logs"),
@@ -131,6 +137,10 @@ impl Files {
 
     pub(crate) fn watermark(&self) -> Option<&Watermark> {
         self.manifest.watermark.get()
+    }
+
+    fn has_pending_cut(&self) -> bool {
+        self.pending_cut.lock().is_some()
     }
 
     fn write_token(&self) -> Result<(), StorageError> {
@@ -210,9 +220,19 @@ impl Store {
             if !matches!(write, Write::Append(_)) {
                 self.sync_appends()?;
             }
+            // Any other write shows that a quorum has chosen a leader's history.
+            if !matches!(write, Write::AcceptedEpoch(_) | Write::CommittedConfig(_))
+                && self.files.has_pending_cut()
+            {
+                self.rewrite(|store| store.cut_to_prefix())?;
+            }
             match write {
                 Write::Append(txn) => self.pending_appends.push(txn),
-                Write::AcceptedEpoch(epoch) => self.epochs().set_accepted(epoch.0)?,
+                Write::AcceptedEpoch(epoch) => {
+                    let previous = Epoch(self.epochs().accepted());
+                    self.record_skip(previous, epoch)?;
+                    self.epochs().set_accepted(epoch.0)?;
+                }
                 Write::CurrentEpoch(epoch) => self.epochs().set_current(epoch.0)?,
                 Write::Truncate(zxid) => self.rewrite(|store| store.truncate(zxid))?,
                 Write::InstallSnapshot(zxid, ends) => {
@@ -220,6 +240,7 @@ impl Store {
                 }
                 Write::MayHaveLostLog(is_lost) => self.files.manifest.update(|manifest| {
                     manifest.lost = is_lost.then(|| manifest.lost.unwrap_or_default());
+                    manifest.consent.take_if(|_| !is_lost);
                 })?,
                 Write::PendingConfig(config) => self.config_files().set_pending(config)?,
                 Write::CommittedConfig(config) => self.config_files().set_committed(&config)?,
@@ -342,7 +363,7 @@ impl Store {
         self.rewrite(|store| {
             let (started, files) = (Instant::now(), Arc::clone(&store.files));
             let mut database = Database::empty(store.extended_types);
-            let recovery = files.scan(store.trust_empty, &mut database)?;
+            let recovery = files.scan(store.trust_empty, &mut database)?.complete()?;
             store.finish_recovery(recovery, &database, started)?;
             Ok(database)
         })
@@ -357,7 +378,7 @@ impl Store {
         self.log.take().map_or(Ok(()), TxnLog::close)?;
         // Only a standalone server without fsyncs is left unsynced by that.
         let (disk, dir, manifest) = (self.disk(), self.log_dir(), self.files.manifest.get());
-        if manifest.unsynced.is_none() {
+        if manifest.unsynced.is_none() || self.epochs.is_some() {
             return Ok(());
         }
         for (_, path) in list_logs(disk, dir)?
@@ -445,6 +466,7 @@ impl Store {
         if let Some(epochs) = &self.epochs {
             epochs.stage_current(current_epoch(epochs))?;
         }
+        self.record_skip(Epoch::of(self.files.last_logged()), Epoch::of(last_zxid))?;
         let writer = self.staged_snapshot.take().expect("a snapshot is staged");
         self.files
             .snapshot_bytes

@@ -65,11 +65,12 @@ impl Store {
         let was_repaired = database.finish_standalone_recovery() || has_lost;
         let last_zxid = database.tree.last_zxid();
         if last_zxid > report.last_zxid {
+            database.sessions.revoke_all();
             tracing::warn!(
                 zxid = %last_zxid,
                 last_logged_zxid = %report.last_zxid,
                 "transactions may be lost, because the log was repaired or ends before the \
-                 latest snapshot; continuing with higher zxids"
+                 latest snapshot; continuing with higher zxids, and no earlier session can resume"
             );
         }
         if last_zxid > MAX_STARTUP_ZXID {
@@ -87,7 +88,7 @@ impl Store {
             store
                 .files
                 .manifest
-                .update(|manifest| manifest.lost = None)?;
+                .update(|it| (it.lost, it.consent) = (None, None))?;
         }
         store.clear_consents()?;
         store.open_log();
@@ -122,7 +123,7 @@ impl Store {
         if last_zxid == Zxid(0) && !has_run {
             mark_lost()?;
         }
-        if report.snapshot.is_none() {
+        if report.snapshot.is_none() && !store.files.has_pending_cut() {
             // Nothing shows that a log without a snapshot is complete, whatever this member's
             // `snapshot.trust.empty` says.
             if report.replayed > 0 {
@@ -139,19 +140,15 @@ impl Store {
             log_start = last_zxid;
         }
         if has_consent {
-            // No leader admits an observer whose epoch is ahead of its own.
-            let epoch = match &config.ensemble {
-                Some(it) if it.membership.is_observer(it.local.id) => {
-                    EpochFiles::highest(&*disk, store.snap_dir()).max(last_zxid.epoch())
-                }
-                _ => store.skip_epochs()?.0,
-            };
+            // Like a wiped member, this one makes up for a forgotten promise by abstaining, or else
+            // by skipping epochs.
+            let epoch = EpochFiles::highest(&*disk, store.snap_dir()).max(last_zxid.epoch());
             EpochFiles::reset_accepted(&*disk, store.snap_dir(), epoch)?;
         }
         let epochs = EpochFiles::open(Arc::clone(&disk), store.snap_dir(), last_zxid, || {
             on_damage("currentEpoch")
         });
-        let mut epochs = epochs.map_err(|error| match error {
+        let epochs = epochs.map_err(|error| match error {
             StorageError::AcceptedEpochLost { .. } => refusal(store.dirs(), error, MEMBER_ADVICE),
             error => error,
         })?;
@@ -163,9 +160,14 @@ impl Store {
             }
             read => read?,
         };
-        store.allow_voting(&mut epochs, last_zxid, has_consent)?;
+        store.allow_voting(has_consent)?;
         store.clear_consents()?;
-        let Manifest { lost, ends, .. } = manifest.get();
+        let Manifest {
+            lost,
+            consent,
+            ends,
+            ..
+        } = manifest.get();
         store.log_start = log_start;
         let state = RecoveredState {
             accepted_epoch: Epoch(epochs.accepted()),
@@ -175,6 +177,7 @@ impl Store {
             log_start,
             epoch_ends: ends,
             may_have_lost_log: lost.is_some(),
+            consent,
             // Apache ZooKeeper may have left uncommitted transactions between the repeated ones.
             needs_snapshot: report.has_overlap && database.digest_mismatch().is_some(),
             last_known_zxid: lost.unwrap_or_default(),
@@ -239,45 +242,42 @@ impl Store {
 
     /// Lets the member vote with the data that it has, after a repair or if there is an `initialize`
     /// file (disk-formats, 8.3).
-    fn allow_voting(
-        &self,
-        epochs: &mut EpochFiles,
-        last_zxid: Zxid,
-        has_consent: bool,
-    ) -> Result<(), StorageError> {
+    fn allow_voting(&self, has_consent: bool) -> Result<(), StorageError> {
         let (disk, manifest) = (self.disk(), &self.files.manifest);
+        let allow = |epoch| {
+            self.cut_to_prefix()?;
+            // The operator has given up whatever the member is known to have logged.
+            manifest
+                .update(|it| (it.lost, it.consent) = (Some(Zxid(0)), it.consent.max(Some(epoch))))
+        };
+        if has_consent {
+            allow(self.skip_epochs()?)?;
+        }
         for dir in self.dirs().map(parent) {
             let markers = list_files(disk, dir, |name| name == "initialize")?;
-            if (has_consent || !markers.is_empty()) && manifest.get().lost.is_some() {
-                tracing::info!("voting with the data that this server has");
-                // L1: `currentEpoch` may have outlived its history, and must not beat a longer one.
-                epochs.set_current(last_zxid.epoch())?;
-                manifest.update(|manifest| manifest.lost = None)?;
+            if !markers.is_empty() && manifest.get().lost.is_some() {
+                allow(Epoch(0))?;
             }
             remove_files(disk, dir, &markers)?;
         }
         Ok(())
     }
 
-    pub(super) fn assign_token(&self, manifest: &mut Manifest) -> Result<(), StorageError> {
-        if manifest.token == 0 {
-            manifest.token = random(self.snap_dir())?;
-        }
-        Ok(())
-    }
-
     /// Recovers at startup, and also returns whether the operator has accepted the files.
     ///
-    /// Fails if the history is damaged, unless something allows the server to cut it.
+    /// Fails if the history is damaged, unless something allows the server to cut it. A member's
+    /// cut is left pending.
     fn start(
         &mut self,
         is_member: bool,
     ) -> Result<(Database, RecoveryReport, Recent, bool), StorageError> {
         let (started, files) = (Instant::now(), Arc::clone(&self.files));
         let mut database = Database::empty(self.extended_types);
-        let mut recovery = files.scan(self.trust_empty, &mut database)?;
+        let (mut recovery, has_consent) = match files.scan_with_consent(&mut database)? {
+            Some(recovery) => (recovery, true),
+            None => (files.scan(self.trust_empty, &mut database)?, false),
+        };
         let (report, manifest) = (&recovery.report, &recovery.manifest);
-        let has_consent = self.has_consent(report.last_zxid)?;
         if !is_member && !has_consent && !member_files(self.disk(), self.snap_dir())?.is_empty() {
             return Err(member_refusal(self.dirs()));
         }
@@ -301,10 +301,7 @@ impl Store {
             files.purge(retain.max(MIN_RETAIN_COUNT).saturating_add(corrupt));
         }
         files.expire_displaced();
-        if let Some(damage) = &recovery.damage {
-            self.cut_to_prefix(&recovery, damage, is_member)?;
-            recovery = files.scan(self.trust_empty, &mut database)?;
-        }
+        self.plan_cut(&mut recovery, is_member)?;
         if is_unsynced {
             tracing::warn!(
                 "this server ran with forceSync=no, did not stop cleanly, and the machine may have \
@@ -314,39 +311,48 @@ impl Store {
         // An empty directory proves nothing, even with the epoch files of Apache ZooKeeper.
         let is_empty = !recovery.has_manifest && recovery.report.last_zxid == Zxid(0);
         if is_unsynced || is_member && is_empty {
-            recovery.manifest.lost = recovery.manifest.lost.max(Some(recovery.report.last_zxid));
+            recovery.manifest.mark_lost(recovery.report.last_zxid);
         }
         if has_consent {
             // The files may hold another history now.
             recovery.manifest.ends = Default::default();
         }
         // A member's log sets this for each file.
-        recovery.manifest.unsynced = (!is_member && !self.log_options.force_sync)
+        let unsynced = (!is_member && !self.log_options.force_sync)
             .then(|| self.disk().boot_id().unwrap_or_default());
+        // Until the cut, the old value explains the damage.
+        if recovery.damage.is_none() {
+            recovery.manifest.unsynced.clone_from(&unsynced);
+        }
         let (report, recent) = self.finish_recovery(recovery, &database, started)?;
+        if !is_member && files.has_pending_cut() {
+            self.cut_to_prefix()?;
+            files.manifest.update(|it| it.unsynced = unsynced)?;
+        }
         Ok((database, report, recent, has_consent))
     }
 
-    /// Makes a complete history durable, and records where it ends. The log must be closed.
+    /// Makes the verified history durable, and records where it ends. The log must be closed.
     pub(super) fn finish_recovery(
         &mut self,
         recovery: Recovery<'_>,
         database: &Database,
         started: Instant,
     ) -> Result<(RecoveryReport, Recent), StorageError> {
-        let recovery = recovery.complete()?;
         recovery.clean_up()?;
-        let mut manifest = recovery.sealed_manifest()?;
-        self.assign_token(&mut manifest)?;
+        let mut manifest = recovery.verified_manifest()?;
+        if manifest.token == 0 {
+            manifest.token = random(self.snap_dir())?;
+        }
         let (files, report) = (&self.files, recovery.report);
         // The stored manifest stays true until the next change, which writes all of it.
         let stored = files.manifest.update(|stored| *stored = manifest);
-        StorageError::unless_disk_full(stored.and_then(|()| files.write_token()))?;
-        if self.log_options.force_sync {
-            let opened = Watermark::open(self.disk(), self.log_dir());
-            StorageError::unless_disk_full(
-                opened.map(|it| drop(files.manifest.watermark.set(it))),
-            )?;
+        StorageError::unless_disk_full(match recovery.damage {
+            Some(_) => stored,
+            None => stored.and_then(|()| files.write_token()),
+        })?;
+        if recovery.damage.is_none() {
+            self.open_watermark()?;
         }
         (files.last_logged).store(report.last_zxid.0, Ordering::Release);
         files.expire_displaced();
@@ -380,6 +386,14 @@ impl Store {
             "recovered state from the data directory"
         );
         Ok((report, recovery.recent))
+    }
+
+    pub(super) fn open_watermark(&self) -> Result<(), StorageError> {
+        if !self.log_options.force_sync {
+            return Ok(());
+        }
+        let opened = Watermark::open(self.disk(), self.log_dir());
+        StorageError::unless_disk_full(opened.map(|it| drop(self.files.manifest.watermark.set(it))))
     }
 
     pub(super) fn write_snapshot(&self, database: &Database) -> Result<(), StorageError> {

@@ -1,9 +1,9 @@
 //! The response to a damaged or altered history: keep the verified prefix, and displace the rest.
 //!
-//! A member does this by itself, because the others have its history. Wherever writes may be lost
-//! for good, the operator must accept that. `zk repair` only records the consent, as an empty file
-//! that names the last zxid to keep. The next start does the work, because only the server knows
-//! whether it is standalone, and its files keep their owner that way.
+//! A member does this by itself once it has a leader, which has the history. Wherever writes may be
+//! lost for good, the operator must accept that. `zk repair` only records the consent, as an empty
+//! file that is named after the state of the files. The next start does the work, because only the
+//! server knows whether it is standalone, and its files keep their owner that way.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
@@ -11,27 +11,72 @@ use std::sync::atomic::Ordering;
 use zk_proto::Zxid;
 use zk_zab::Epoch;
 
-use super::Store;
-use crate::engine::{Database, SKIPPED_EPOCHS};
+use super::{Files, Store};
+use crate::engine::Database;
 use crate::storage::format::{
     Disk, EpochFiles, Loss, Recovery, StorageError, VERSION_DIR, list_files, member_files,
     read_value, remove_files, write_checksummed,
 };
 
 const CONSENT_PREFIX: &str = "repair-keep-";
-/// The epoch to which the last repair skipped. It is outside `version-2`, which a restore replaces.
+/// The epoch to which the last rollback skipped. It is outside `version-2`, which a restore replaces.
 const SKIPPED_TO_FILE: &str = "repair-epoch";
 
 /// What the operator accepts with a repair.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Repair {
-    /// The damage that was found, if any. A member that is waiting has already displaced it.
+    /// The damage that was found, if any.
     pub damage: Option<StorageError>,
     /// The transactions that are given up.
     pub loss: Loss,
     /// Whether the files are an ensemble member's.
     pub is_member: bool,
+    /// Whether the server may have lost writes that the files do not show, as a wiped member has.
+    pub may_have_lost_writes: bool,
+}
+
+impl Repair {
+    /// Returns whether the files are known to be damaged, or to lack transactions.
+    #[must_use]
+    pub fn is_needed(&self) -> bool {
+        self.damage.is_some() || self.loss.last_known_zxid > self.loss.last_good_zxid
+    }
+
+    /// Reads the `version-2` directories `dirs` as a repair does. Also returns the path of the
+    /// consent for exactly this history and this loss.
+    fn plan<'a>(
+        disk: &'a dyn Disk,
+        dirs: [&'a Path; 2],
+        database: &mut Database,
+    ) -> Result<(Self, Recovery<'a>, PathBuf), StorageError> {
+        let recovery = Recovery::scan_accepted(disk, dirs, database)?;
+        let (loss, manifest) = (recovery.loss()?, &recovery.manifest);
+        let epoch_damage = match EpochFiles::read_accepted(disk, dirs[0], loss.last_good_zxid) {
+            Err(error @ StorageError::Io { .. }) => return Err(error),
+            read => read.err(),
+        };
+        let may_have_lost_writes = manifest.lost.is_some() && manifest.consent.is_none()
+            || manifest.may_have_lost_unsynced(disk);
+        let state = [
+            manifest.token,
+            database.tree.digest(),
+            loss.last_known_zxid.0.cast_unsigned(),
+            loss.readable_txns,
+            recovery.damage.is_some().into(),
+            epoch_damage.is_some().into(),
+            may_have_lost_writes.into(),
+        ];
+        let state = crc32fast::hash(state.map(u64::to_be_bytes).as_flattened());
+        let consent = consent_path(dirs[0], loss.last_good_zxid, &format!("{state:08x}"));
+        let repair = Self {
+            damage: recovery.damage.clone().or(epoch_damage),
+            loss,
+            is_member: !member_files(disk, dirs[0])?.is_empty(),
+            may_have_lost_writes,
+        };
+        Ok((repair, recovery, consent))
+    }
 }
 
 /// Reports what accepting the files as they are gives up. With `apply`, the next start accepts them,
@@ -57,19 +102,12 @@ pub fn repair(
             expected: "a dataDir or dataLogDir with a readable version-2 directory",
         });
     }
-    // Like the server, this may need the tree's digest to tell where the history ends.
-    let recovery = Recovery::scan(disk, &snap_dir, &log_dir, false, &mut Database::empty(true))?;
-    let loss = recovery.loss()?;
+    let (repair, _, path) = Repair::plan(disk, [&snap_dir, &log_dir], &mut Database::empty(true))?;
     if apply {
-        let path = consent_path(&snap_dir, loss.last_good_zxid);
         let created = disk.create(&path).and_then(|_| disk.sync_dir(data_dir));
         created.map_err(StorageError::io("create", &path))?;
     }
-    Ok(Repair {
-        damage: recovery.damage,
-        loss,
-        is_member: !member_files(disk, &snap_dir)?.is_empty(),
-    })
+    Ok(repair)
 }
 
 /// Fails if a standalone server is given a member's directory, and no repair is pending.
@@ -127,8 +165,8 @@ pub(super) fn repair_command(dirs: [&Path; 2]) -> String {
     }
 }
 
-fn consent_path(snap_dir: &Path, last_zxid: Zxid) -> PathBuf {
-    parent(snap_dir).join(format!("{CONSENT_PREFIX}{:x}", last_zxid.0))
+fn consent_path(snap_dir: &Path, last_zxid: Zxid, state: &str) -> PathBuf {
+    parent(snap_dir).join(format!("{CONSENT_PREFIX}{:x}-{state}", last_zxid.0))
 }
 
 fn consents(disk: &dyn Disk, snap_dir: &Path) -> Result<Vec<PathBuf>, StorageError> {
@@ -141,25 +179,39 @@ pub(super) fn parent(dir: &Path) -> &Path {
     dir.parent().unwrap_or(dir)
 }
 
-impl Store {
-    /// Returns whether the operator has accepted the history that ends at `last_zxid`.
-    pub(super) fn has_consent(&self, last_zxid: Zxid) -> Result<bool, StorageError> {
-        let consents = consents(self.disk(), self.snap_dir())?;
-        let has_consent = consents.contains(&consent_path(self.snap_dir(), last_zxid));
-        if has_consent {
+impl Files {
+    /// Recovers the files into `database` if the operator has accepted them in their present state.
+    pub(super) fn scan_with_consent(
+        &self,
+        database: &mut Database,
+    ) -> Result<Option<Recovery<'_>>, StorageError> {
+        let (disk, snap_dir) = (&*self.disk, self.dir.snap_dir());
+        let consents = consents(disk, snap_dir)?;
+        let Some(first) = consents.first() else {
+            return Ok(None);
+        };
+        let (_, recovery, consent) = Repair::plan(disk, [snap_dir, self.dir.log_dir()], database)?;
+        let last_zxid = recovery.report.last_zxid;
+        // The repair itself changes the files, and must continue after a crash.
+        let started = consent_path(snap_dir, last_zxid, "started");
+        if consents.contains(&consent) {
+            let renamed = disk.rename(&consent, &started);
+            let renamed = renamed.and_then(|()| disk.sync_dir(parent(snap_dir)));
+            renamed.map_err(StorageError::io("rename", &consent))?;
+        } else if !consents.contains(&started) {
             tracing::warn!(
-                "accepting the history up to zxid {last_zxid}, as `zk repair` requested"
+                path = %first.display(),
+                "ignoring a repair, because the files have changed since, or `zk repair` was given \
+                 other directories"
             );
-        } else if let Some(path) = consents.first() {
-            tracing::warn!(
-                path = %path.display(),
-                "ignoring a repair, because the history now ends at zxid {last_zxid}; either it has \
-                 changed since, or `zk repair` was given other directories"
-            );
+            return Ok(None);
         }
-        Ok(has_consent)
+        tracing::warn!("accepting the history up to zxid {last_zxid}, as `zk repair` requested");
+        Ok(Some(recovery))
     }
+}
 
+impl Store {
     /// Returns the epoch to continue in after a loss. Clients may have seen the zxids given up.
     pub(super) fn skip_epochs(&self) -> Result<Epoch, StorageError> {
         let (disk, manifest) = (self.disk(), self.files.manifest.get());
@@ -167,8 +219,22 @@ impl Store {
         let known = manifest.last.max(manifest.lost.unwrap_or_default()).epoch();
         let known = known.max(EpochFiles::highest(disk, self.snap_dir()));
         let known = known.max(read_value(disk, &path, "an epoch")?.unwrap_or(0));
-        let epoch = known.saturating_add(SKIPPED_EPOCHS).min(Epoch::MAX.0);
-        write_checksummed(disk, &path, epoch).map(|()| Epoch(epoch))
+        let epoch = Epoch(known).after_rollback().min(Epoch::MAX);
+        write_checksummed(disk, &path, epoch).map(|()| epoch)
+    }
+
+    /// Keeps the recorded epoch within one skip of the server's, whichever member skipped, so that
+    /// a repair of an older backup reuses no zxid.
+    pub(super) fn record_skip(&self, from: Epoch, to: Epoch) -> Result<(), StorageError> {
+        if to.0 / Epoch::ROLLBACK_SKIP <= from.0 / Epoch::ROLLBACK_SKIP {
+            return Ok(());
+        }
+        let path = parent(self.snap_dir()).join(SKIPPED_TO_FILE);
+        let recorded = match read_value(self.disk(), &path, "an epoch") {
+            Err(StorageError::Malformed { .. }) => None,
+            read => read?,
+        };
+        write_checksummed(self.disk(), &path, to.0.max(recorded.unwrap_or(0)))
     }
 
     /// Removes every consent. This is the last step of a start, so that a crash repeats the repair.
@@ -177,41 +243,49 @@ impl Store {
         remove_files(self.disk(), parent(self.snap_dir()), &consents)
     }
 
-    /// Cuts a damaged history to its verified prefix, and records the loss in the manifest.
-    pub(super) fn cut_to_prefix(
+    /// Records any damage in the manifest of `recovery`, for [`cut_to_prefix`](Self::cut_to_prefix).
+    pub(super) fn plan_cut(
         &self,
-        recovery: &Recovery<'_>,
-        damage: &StorageError,
+        recovery: &mut Recovery<'_>,
         is_member: bool,
     ) -> Result<(), StorageError> {
-        let (report, loss) = (&recovery.report, recovery.loss()?);
+        let Some(damage) = &recovery.damage else {
+            return Ok(());
+        };
+        let loss = recovery.loss()?;
         tracing::error!(
             error = %damage,
-            "the data directory is damaged; keeping the history up to zxid {}, and moving any files \
-             after it to displaced-*",
+            "the data directory is damaged or was changed; keeping the history up to zxid {}. Any \
+             files after it move to displaced-* before this server serves",
             loss.last_good_zxid
         );
         self.files.metrics.damage.fetch_add(1, Ordering::Relaxed);
-        // With `forceSync=no`, the operator has accepted in advance that others lack them too.
-        let logged = match self.log_options.force_sync || !is_member {
-            true => loss.last_known_zxid,
-            false => loss.last_good_zxid,
+        // With `forceSync=no`, the operator has accepted in advance that the members may all lose
+        // the ends of their logs.
+        let is_expected =
+            is_member && !self.log_options.force_sync && !recovery.has_gap_between_epochs();
+        recovery.manifest.mark_lost(match is_expected {
+            true => loss.last_good_zxid,
+            false => loss.last_known_zxid,
+        });
+        *self.files.pending_cut.lock() = Some(recovery.cut());
+        Ok(())
+    }
+
+    /// Cuts a damaged history to its verified prefix. The log must be closed.
+    pub(super) fn cut_to_prefix(&self) -> Result<(), StorageError> {
+        let Some(cut) = self.files.pending_cut.lock().take() else {
+            return Ok(());
         };
-        let mut manifest = recovery.manifest.clone();
-        self.assign_token(&mut manifest)?;
-        // Record the loss before removing the evidence.
-        manifest.lost = manifest.lost.max(Some(logged));
-        self.files.manifest.update(|stored| *stored = manifest)?;
-        let last_file = match recovery.is_unrelated {
-            true => Zxid(0),
-            false => recovery.last_file(),
-        };
-        self.displace(report.last_zxid, last_file, |zxid| {
-            Some(zxid) > report.snapshot
+        // This stores the loss in the manifest before it removes the evidence.
+        self.displace(cut.last_zxid, cut.last_file, |zxid| {
+            cut.corrupt_snapshots.contains(&zxid)
         })?;
-        if report.snapshot.is_none() && report.last_zxid > Zxid(0) {
+        if !cut.has_snapshot {
             self.write_snapshot(&Database::empty(self.extended_types))?;
         }
-        self.files.write_token()
+        self.files.manifest.update(|it| it.unsynced = None)?;
+        self.files.write_token()?;
+        self.open_watermark()
     }
 }

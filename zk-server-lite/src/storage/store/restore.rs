@@ -31,8 +31,10 @@ impl Restore for Database {
         self.replay(header, txn, digest);
     }
 
-    fn has_digest(&self, digest: TxnDigest) -> bool {
-        digest.version == TxnDigest::VERSION
-            && digest.tree_digest.cast_unsigned() == self.tree.digest()
+    fn digest(&self) -> Option<TxnDigest> {
+        self.digest_mismatch().is_none().then(|| TxnDigest {
+            version: TxnDigest::VERSION,
+            tree_digest: self.tree.digest().cast_signed(),
+        })
     }
 }

@@ -23,6 +23,9 @@ impl Files {
     /// `reported` holds the damaged logs that earlier passes have found.
     pub(crate) fn scrub(&self, reported: &mut BTreeSet<PathBuf>, pace: Pace<'_>) -> bool {
         let generation = *self.rewrite_lock.lock();
+        if self.has_pending_cut() {
+            return false;
+        }
         let mut damage = Vec::from_iter(self.check_history(pace).err());
         let mut logs = list_logs(&*self.disk, self.dir.log_dir()).unwrap_or_default();
         reported.retain(|path| logs.iter().any(|(_, log)| log == path));

@@ -212,6 +212,10 @@ impl Disk for FailingDisk {
         true
     }
 
+    fn boot_id(&self) -> Option<String> {
+        self.memory.boot_id()
+    }
+
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         self.memory.list(dir)
     }

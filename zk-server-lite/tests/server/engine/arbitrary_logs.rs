@@ -301,7 +301,7 @@ fn serve(database: Database, actions: &[Action], extended_types: bool, enforce_q
         comparable_nodes(&replayed.tree),
         comparable_nodes(harness.engine.tree())
     );
-    assert_eq!(replayed.sessions, harness.engine.sessions().collect());
+    assert_eq!(*replayed.sessions, harness.engine.sessions().collect());
 }
 
 /// Its session expires together with another one that owns a descendant.
@@ -349,7 +349,7 @@ proptest! {
 
         let mut loaded = take_snapshot(&database.tree, &database.sessions).restore(extended_types, &[]);
         prop_assert_eq!(dump_tree(&loaded.tree), dump_tree(&database.tree));
-        prop_assert_eq!(&loaded.sessions, &database.sessions);
+        prop_assert_eq!(&*loaded.sessions, &*database.sessions);
         audit(&loaded.tree, extended_types);
         replay(&mut loaded, &log);
         audit(&loaded.tree, extended_types);

@@ -247,7 +247,7 @@ fn assert_matches_live_tree(
     prop_assert_eq!(restored.tree.data_size(), live.data_size());
     prop_assert_eq!(restored.tree.last_zxid(), live.last_zxid());
     let sessions: BTreeMap<_, _> = harness.engine.sessions().collect();
-    prop_assert_eq!(&restored.sessions, &sessions);
+    prop_assert_eq!(&*restored.sessions, &sessions);
     let ephemerals = |tree: &DataTree| -> Vec<(SessionId, Vec<String>)> {
         tree.all_ephemerals()
             .map(|(id, paths)| (id, paths.iter().map(|path| path.to_string()).collect()))

@@ -114,5 +114,5 @@ fn snapshot_is_sent_in_chunks_while_clients_keep_writing() {
     let (state, served) = (state.unwrap(), harness.engine.tree());
     assert_eq!(dump_tree(&state.tree), dump_tree(served));
     assert_eq!(state.tree.digest(), served.digest());
-    assert!(state.sessions.into_iter().eq(harness.engine.sessions()));
+    assert_eq!(&state.sessions, harness.engine.session_table());
 }

@@ -12,13 +12,15 @@ use zk_server_lite::ServerConfig;
 use zk_server_lite::storage::format::memory::{CrashMode, MemoryDisk};
 use zk_server_lite::storage::format::{Disk, LogReader, Loss, StorageError};
 use zk_server_lite::storage::store::{Store, repair};
-use zk_zab::{RecoveredState, Txn, Write};
+use zk_zab::{Epoch, RecoveredState, Txn, Write};
 
 use super::member_store::{append, begin_epoch, empty_snapshot, log_path, three_epochs};
 use super::support::{create, stage};
 
 pub(super) const LOG: &str = "/version-2/log.1";
 const MANIFEST: &str = "/version-2/txnLogState";
+/// The first write of a damaged member that has found a leader.
+pub(super) const START_SYNC: Write = Write::MayHaveLostLog(true);
 
 pub(super) fn config() -> ServerConfig {
     let mut config = ServerConfig::default();
@@ -64,7 +66,7 @@ pub(super) fn edit(disk: &MemoryDisk, path: impl AsRef<Path>, change: impl FnOnc
     disk.put(path.as_ref(), &bytes);
 }
 
-fn flip_last_entry(log: &mut [u8]) {
+pub(super) fn flip_last_entry(log: &mut [u8]) {
     *log.iter_mut()
         .rev()
         .skip_while(|it| **it == 0)
@@ -74,7 +76,7 @@ fn flip_last_entry(log: &mut [u8]) {
 
 /// Returns the contents of the files in the directories whose names start with `prefix`.
 pub(super) fn files(disk: &MemoryDisk, prefix: &str) -> BTreeMap<PathBuf, Vec<u8>> {
-    let dirs = disk.list(Path::new("/")).unwrap().into_iter();
+    let dirs = disk.list(Path::new("/")).unwrap_or_default().into_iter();
     let dirs = dirs.filter(|name| name.starts_with(prefix));
     let paths = dirs.map(|name| Path::new("/").join(name)).flat_map(|dir| {
         let names = disk.list(&dir).unwrap().into_iter();
@@ -98,7 +100,7 @@ pub(super) fn displaced_txns(disk: &MemoryDisk) -> u64 {
     count
 }
 
-fn accept(disk: &MemoryDisk) -> Loss {
+pub(super) fn accept(disk: &MemoryDisk) -> Loss {
     repair(disk, Path::new("/"), None, true).unwrap().loss
 }
 
@@ -199,7 +201,10 @@ fn changed_histories(is_member: bool) -> Vec<(MemoryDisk, usize)> {
 }
 
 /// Returns the disks that a crash at each step of `start` can leave, and finally the complete one.
-fn interruptions(disk: &MemoryDisk, start: impl Fn(&MemoryDisk) -> bool) -> Vec<MemoryDisk> {
+pub(super) fn interruptions(
+    disk: &MemoryDisk,
+    start: impl Fn(&MemoryDisk) -> bool,
+) -> Vec<MemoryDisk> {
     let mut disks = Vec::new();
     for steps in 0.. {
         let disk = disk.crash(CrashMode::KeepAll);
@@ -247,11 +252,9 @@ fn one_command_accepts_any_change_to_a_member() {
             accept(&disk);
             for disk in interruptions(&disk, |disk| open_member(disk).is_ok()) {
                 let state = open_member(&disk).unwrap().1;
-                assert_eq!(
-                    (last_zxid(&state).0, state.may_have_lost_log),
-                    (kept as i64, false)
-                );
-                assert!(state.accepted_epoch.0 >= 1000);
+                assert_eq!(last_zxid(&state).0, kept as i64);
+                assert!(state.consent >= Some(Epoch(1000)));
+                assert_eq!(state.accepted_epoch, Epoch(0), "it could not join a leader");
             }
         }
     }
@@ -300,7 +303,7 @@ fn l1_initialize_file_does_not_let_an_epoch_outlive_its_history() {
     edit(&disk, log_path(1), |log| log[..100].fill(0));
     disk.put(Path::new("/initialize"), b"");
     let (_, state) = open_member(&disk).unwrap();
-    assert_eq!((state.current_epoch.0, state.may_have_lost_log), (0, false));
+    assert!(state.may_have_lost_log && state.consent.is_some());
 }
 
 #[test]
@@ -312,14 +315,16 @@ fn member_keeps_only_its_verified_prefix_wherever_its_repair_is_interrupted() {
     for steps in 0.. {
         let disk = original.crash(CrashMode::KeepAll);
         disk.power_off_after(steps);
-        let is_done = open_member(&disk).is_ok();
+        let is_done =
+            open_member(&disk).is_ok_and(|(mut store, _)| store.write([START_SYNC]).is_ok());
         for crash in [
             CrashMode::LoseAll,
             CrashMode::KeepAll,
             CrashMode::Tear(steps),
         ] {
             let disk = disk.crash(crash);
-            let (_, state) = open_member(&disk).unwrap();
+            let (mut store, state) = open_member(&disk).unwrap();
+            store.write([START_SYNC]).unwrap();
             let found = (last_zxid(&state), state.last_known_zxid);
             assert_eq!(found, (Zxid::new(2, 1), Zxid::new(3, 2)), "{steps}");
             assert!(state.may_have_lost_log, "{crash:?} after {steps} steps");

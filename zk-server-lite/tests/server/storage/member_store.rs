@@ -17,6 +17,7 @@ use zk_server_lite::storage::format::{Disk, StorageError, log_bytes_after};
 use zk_server_lite::storage::store::Store;
 use zk_zab::{Epoch, RecoveredState, Txn, Write};
 
+use super::damage::{START_SYNC, open_member};
 use super::support::{create, stage};
 
 /// The recovered state: accepted epoch, current epoch, last zxid and `may_have_lost_log` flag.
@@ -360,17 +361,16 @@ fn log_size_excludes_preallocated_zeros() {
     assert_eq!(length(Zxid::new(1, 1)), before);
 }
 
-/// The `initialize` file must clear the `may_have_lost_log` flag even if the member has been
-/// started before. The flag must then stay cleared across restarts until a leader is elected.
+/// The member may have been started before, and may restart again before it has a leader.
 #[test]
-fn initialize_file_clears_lost_log_flag_across_restarts() {
+fn initialize_file_allows_voting_across_restarts() {
     let disk = MemoryDisk::new();
-    let may_have_lost_log = || open(&disk).unwrap().1.3;
-    assert!(may_have_lost_log());
+    let consent = || open_member(&disk).unwrap().1.consent;
+    assert_eq!(consent(), None);
     disk.put(Path::new("/initialize"), b"");
-    assert!(!may_have_lost_log());
+    assert_eq!(consent(), Some(Epoch(0)));
     assert_eq!(disk.content(Path::new("/initialize")), None);
-    assert!(!may_have_lost_log());
+    assert_eq!(consent(), Some(Epoch(0)));
 }
 
 #[test]
@@ -489,7 +489,7 @@ fn log_directory_of_another_member_is_kept_but_not_replayed() {
         disk.put(&path, &other.content(&path).unwrap());
     }
     assert_recovers_despite_crashes(&disk, (Zxid(0), true));
-    open_split(&disk).unwrap();
+    open_split(&disk).unwrap().0.write([START_SYNC]).unwrap();
     let displaced = Path::new("/logs").join(&disk.list(Path::new("/logs")).unwrap()[0]);
     assert_eq!(disk.list(&displaced).unwrap().len(), 2);
 }

@@ -6,6 +6,7 @@ mod damage;
 mod log;
 mod member_store;
 mod outages;
+mod repair;
 mod restart;
 mod samples;
 mod support;

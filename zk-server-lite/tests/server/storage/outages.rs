@@ -108,6 +108,47 @@ fn any_damage_to_an_acknowledged_write_is_detected_after_a_kill() {
     }
 }
 
+#[test]
+fn more_invalid_data_than_can_be_unsynced_is_damage_whatever_the_watermark_says() {
+    for is_member in [false, true] {
+        let original = MemoryDisk::new();
+        let mut store = open_store(&original, is_member);
+        store.write([Write::MayHaveLostLog(false)]).unwrap();
+        log_creates(&mut store, 20, 10);
+        let start = len(&original, LOG);
+        let stale = original.content(Path::new(WATERMARK)).unwrap();
+        store.write(batch(21..=31, &[7; 100_000])).unwrap();
+        original.put(Path::new(WATERMARK), &stale);
+        for damage in ["payload", "length", "garbage"] {
+            let disk = original.crash(CrashMode::KeepAll);
+            edit(&disk, LOG, |log| match damage {
+                "payload" => log[start + 100] ^= 1,
+                "length" => log[start + 8] ^= 1,
+                _ => log[start..].fill(0x55),
+            });
+            assert_eq!(serves(&disk, is_member), None, "{damage}");
+        }
+        // The last ten entries fit in one write.
+        edit(&original, LOG, |log| log[start + 150_000] ^= 1);
+        assert_eq!(serves(&original, is_member), Some(Zxid(21)));
+    }
+}
+
+#[test]
+fn one_large_entry_can_be_torn_even_if_it_loses_its_length_and_imitates_others() {
+    let (template, start) = interrupted_batch(false, b"");
+    let mut data = vec![7; 1_100_000];
+    data.extend(&template.content(Path::new(LOG)).unwrap()[start..]);
+    let disk = MemoryDisk::new();
+    let mut store = open_store(&disk, false);
+    log_creates(&mut store, 20, 10);
+    let watermark = disk.content(Path::new(WATERMARK)).unwrap();
+    store.write(batch(21..=21, &data)).unwrap();
+    disk.put(Path::new(WATERMARK), &watermark);
+    edit(&disk, LOG, |log| log[start..PAGE].fill(0));
+    assert_eq!(serves(&disk, false), Some(Zxid(20)));
+}
+
 /// A directory from before the watermark existed looks the same.
 #[test]
 fn missing_or_damaged_watermark_neither_stops_the_server_nor_hides_damage() {

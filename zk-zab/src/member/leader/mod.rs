@@ -39,6 +39,8 @@ use resync::PendingResync;
 pub(super) struct Leader {
     stage: Stage,
     epoch: Epoch,
+    /// The epoch that the new one must exceed (L6).
+    min_epoch: Epoch,
     /// The leader's `currentEpoch` and last zxid at the time of its election.
     state_summary: (Epoch, Zxid),
     /// The id to assign once a quorum has synced, if this is the ensemble's first leader.
@@ -82,11 +84,12 @@ enum Stage {
 }
 
 impl Leader {
-    pub(super) fn new(core: &Core, now: Duration) -> Self {
+    pub(super) fn new(core: &Core, now: Duration, min_epoch: Epoch) -> Self {
         let candidate = core.candidate();
         Self {
             stage: Stage::AwaitFollowerInfo,
             epoch: Epoch(0),
+            min_epoch,
             state_summary: (candidate.epoch, candidate.last_zxid),
             founding_id: Self::founding_id(core),
             learners: BTreeMap::new(),
@@ -353,7 +356,9 @@ impl Leader {
                     let config_epoch = Epoch::of(core.membership.latest().version());
                     let own = [
                         durable.accepted_epoch,
-                        config_epoch.min(Epoch(Epoch::MAX.0 - 1)),
+                        config_epoch
+                            .max(self.min_epoch)
+                            .min(Epoch(Epoch::MAX.0 - 1)),
                     ];
                     let max_accepted = accepted_epochs.chain(own).max();
                     self.epoch = max_accepted.unwrap_or_default().next();
