@@ -115,6 +115,7 @@ impl<'a> DiskLoss<'a> {
     fn lose_majority(&mut self) -> Result<(), String> {
         let leader = self.start_all()?;
         self.voters.retain(|member| *member != leader);
+        self.scenario.has_lost_majority = true;
         let is_strict = self.scenario.world.strict_bootstrap;
         for member in &self.voters {
             self.scenario.world.lose(*member, Loss::random(self.rng));

@@ -39,6 +39,8 @@ pub(super) struct Scenario {
     checks: Checks,
     leader: Option<usize>,
     pub(super) leader_changes: u64,
+    /// Whether a majority of the voters has lost files (I25).
+    pub(super) has_lost_majority: bool,
 }
 
 impl Scenario {
@@ -49,6 +51,7 @@ impl Scenario {
 
     pub(super) fn with_layout(rng: &mut Rng, layout: Layout, reconfig_enabled: bool) -> Self {
         Self {
+            has_lost_majority: false,
             world: World::with_layout(rng.u64(..), layout, reconfig_enabled),
             clients: (0..3).map(|id| Client::new(id, rng.u64(..))).collect(),
             clients_paused: false,
@@ -173,6 +176,15 @@ impl Scenario {
         }
         self.checks.check_final(&mut self.world)?;
         let history = self.checks.history();
+        let (has_revoked, expected) = (
+            history.revoked_sessions().next().is_some(),
+            self.has_lost_majority,
+        );
+        if has_revoked != expected {
+            return Err(format!(
+                "I25: sessions revoked: {has_revoked}, but majority lost: {expected}"
+            ));
+        }
         for client in &mut self.clients {
             client.check_final(history)?;
         }

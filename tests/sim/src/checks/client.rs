@@ -490,6 +490,8 @@ impl ClientChecker {
         }
         self.check_events(history, history.last_zxid(), false)
             .map_err(|reason| format!("I10: {reason} by the end of the run"))?;
+        self.expired
+            .retain(|id| history.revoked_sessions().all(|it| it != *id));
         if let Some(session) = self.expired.iter().find(|id| history.is_live(**id)) {
             return Err(format!(
                 "I8: session {session} was reported as expired, but is live at the end of the run"

@@ -63,6 +63,7 @@ pub struct Change {
 #[derive(Debug, Default)]
 struct Session {
     closed_at: Option<Zxid>,
+    is_revoked: bool,
     ephemerals: BTreeSet<Box<str>>,
 }
 
@@ -179,6 +180,12 @@ impl History {
         session.is_some_and(|session| session.closed_at.is_none())
     }
 
+    /// Returns the sessions that predate an epoch skip (I25).
+    pub fn revoked_sessions(&self) -> impl Iterator<Item = SessionId> {
+        let sessions = self.sessions.iter();
+        sessions.filter_map(|(id, session)| session.is_revoked.then_some(*id))
+    }
+
     /// Returns the sessions that have not been closed.
     pub fn live_sessions(&self) -> impl Iterator<Item = SessionId> {
         let sessions = self.sessions.keys().copied();
@@ -207,8 +214,18 @@ impl History {
                 header.zxid, self.last_zxid
             ));
         }
+        if zxid.epoch() - self.last_zxid.epoch() >= 1000 {
+            self.sessions
+                .values_mut()
+                .for_each(|it| it.is_revoked = true);
+        }
         self.last_zxid = zxid;
         let session = header.client_id;
+        if header.cxid.0 > 0 && self.sessions.get(&session).is_some_and(|it| it.is_revoked) {
+            return Err(format!(
+                "I25: {zxid} is a request of session {session}, which predates a rollback"
+            ));
+        }
         // Only client requests have a positive cxid, so skip transactions that the leader
         // initiated.
         if header.cxid.0 > 0 && !self.requests.insert((session, header.cxid)) {

@@ -35,6 +35,7 @@
 //! * I22: a stored ensemble id names the stored history ([`mistakes`](super::mistakes)).
 //! * I23: one member's settings delete no node ([`mistakes`](super::mistakes)).
 //! * I24: non-voters cause no elections ([`mistakes`](super::mistakes)).
+//! * I25: the loss of a majority, and nothing less, revokes the sessions ([`History`]).
 //! * I25: if no acknowledged write was damaged, the ensemble serves again without an operator
 //!   ([`LogChecker`], [`liveness`](super::liveness)).
 //!

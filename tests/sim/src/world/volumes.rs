@@ -134,7 +134,7 @@ impl World {
     pub(crate) fn repair(&mut self, member: usize) {
         repair(&self.hosts[member].disk, Path::new(DATA_DIR), None, true)
             .expect("it has no faults");
-        // The member lowers `currentEpoch` to match its history.
+        // The member cuts its history to what it has verified.
         self.recorder.logs.on_partial_loss(member);
     }
 }
