@@ -118,7 +118,7 @@ pub(super) fn find_local_member(
     let file = data_dir.join("myid");
     let myid_error = |problem: String| {
         let text = format!(
-            "{} {problem}; write this server's id to that file",
+            "{} {problem}; check that dataDir is mounted, or write this server's id to that file",
             file.display()
         );
         ConfigError::Invalid(text)

@@ -205,7 +205,7 @@ impl Database {
     }
 
     /// Returns whether replay has reached the end of the fuzzy snapshot.
-    pub(super) fn is_consistent(&self) -> bool {
+    pub(crate) fn is_consistent(&self) -> bool {
         let last_zxid = self.tree.last_zxid();
         self.expected_digest.is_none_or(|(end, _)| end <= last_zxid) && !self.tree.is_ahead_of_log()
     }

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use zk_proto::jute::Ustring;
 use zk_proto::txn::{NodeEntry, Txn};
 use zk_proto::{Acl, Zxid};
+use zk_server_lite::StorageError;
 use zk_server_lite::inspect::{self, Damage, DamageKind, FileReport, Record};
 
 use super::timestamp::Timestamp;
@@ -266,6 +267,19 @@ impl View for Repair<'_> {
                  stay readable with `zk dump`"
             ),
         };
+        let lost = match &self.found.damage {
+            Some(StorageError::ReplacedLog {
+                previous, found, ..
+            }) => {
+                format!(
+                    "what was logged between zxid {previous} and zxid {found}; besides that, {lost}"
+                )
+            }
+            Some(StorageError::NoSnapshot { .. }) if good > Zxid(0) => {
+                format!("anything that preceded the oldest log; besides that, {lost}")
+            }
+            _ => lost,
+        };
         let damage = self.damage.as_deref().unwrap_or(match known > good {
             true => "found earlier; whatever was readable is in displaced-*",
             false => "none",
@@ -277,8 +291,15 @@ impl View for Repair<'_> {
                 format!("damage: {damage}\nkept: the history up to zxid {good}\nlost: {lost}\n")
             }
         };
+        if !self.found.has_logs {
+            text += "logs: none found; if the server has a separate dataLogDir, mount it and \
+                     pass --log-dir\n";
+        }
         if is_intact && !self.is_applied {
             return text.into();
+        }
+        if self.found.is_snapshot_ahead {
+            text += "snapshot: the newest one may keep parts of later transactions\n";
         }
         text += match self.found.is_member {
             true => {
@@ -289,9 +310,9 @@ impl View for Repair<'_> {
             false => "cost: zxids skip 1,000 epochs, and all sessions end\n",
         };
         if self.is_applied {
-            text += "accepted for the next start, unless the files change first; to cancel, delete \
-                     repair-keep-*. Clients may hold lost locks, so stop them or keep the service \
-                     down for maxSessionTimeout\n";
+            text += "accepted for the next start, unless the files change first or the server has \
+                     another dataLogDir; to cancel, delete repair-keep-*. Clients may hold lost \
+                     locks, so stop them or keep the service down for maxSessionTimeout\n";
         }
         text.into()
     }
@@ -304,6 +325,8 @@ impl View for Repair<'_> {
             "readable_txns": self.found.loss.readable_txns,
             "needed": self.found.is_needed(),
             "may_have_lost_writes": self.found.may_have_lost_writes,
+            "snapshot_ahead": self.found.is_snapshot_ahead,
+            "has_logs": self.found.has_logs,
             "member": self.found.is_member,
             "applied": self.is_applied,
         })

@@ -58,11 +58,14 @@ pub enum StorageError {
         /// A zxid that the log had reached.
         expected: Zxid,
     },
-    /// The log is consistent, but is not the one that the server wrote.
+    /// The log is not the one that the server wrote.
     #[error(
-        "the log in {} is consistent, but was replaced: it lacks the transactions that this server \
-         had logged between zxid {previous} and zxid {found}",
-        dir.display()
+        "the log in {} lacks what this server had logged between zxid {previous} and zxid {found}; {}",
+        dir.display(),
+        match is_verified {
+            true => "its digest shows that the later transactions do not build on that",
+            false => "unless you replaced the logs, that is a gap: move the later logs away",
+        }
     )]
     ReplacedLog {
         /// The log directory.
@@ -71,6 +74,8 @@ pub enum StorageError {
         previous: Zxid,
         /// The zxid that follows it now.
         found: Zxid,
+        /// Whether that transaction has a digest, which matches.
+        is_verified: bool,
     },
     /// The log file that the server was writing is missing.
     #[error("{} is missing", file.display())]

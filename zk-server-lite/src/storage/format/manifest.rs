@@ -36,8 +36,11 @@ pub(crate) struct Manifest {
     pub(crate) last: Zxid,
     /// The first zxid of the log file that is being written, and its id in the watermark.
     pub(crate) open: Option<(Zxid, u64)>,
-    /// The size of the open file's largest entry, if that exceeds [`MAX_UNSYNCED_BYTES`], or else 0.
-    pub(super) largest_entry: u64,
+    /// The offset and size of the open file's last entry that exceeds [`MAX_UNSYNCED_BYTES`].
+    pub(super) large_entry: Option<(u64, u64)>,
+    /// The zxid and checksum of the first entry of the last log that this server created. While that
+    /// exists, the history before it has not been replaced.
+    pub(super) anchor: Option<(Zxid, u64)>,
     /// Set while the log is written without fsyncs, to the boot id or else an empty string.
     pub(crate) unsynced: Option<String>,
     /// Whether `last` includes the watermark, so that nothing after it was acknowledged. Not stored.
@@ -81,7 +84,10 @@ impl Manifest {
         if end.is_damaged {
             end.data_end = end.data_end.max(written_len(disk, path)?);
         }
-        let limit = MAX_UNSYNCED_BYTES.max(self.largest_entry);
+        let limit = match self.large_entry {
+            Some((offset, size)) if offset == end.offset => size,
+            _ => MAX_UNSYNCED_BYTES,
+        };
         let is_too_long = end.data_end - end.offset > limit && !end.is_partial_entry;
         let is_torn = self.has_watermark && last >= self.last && !is_too_long;
         end.is_damaged = is_too_long || end.is_damaged && !is_torn;
@@ -101,7 +107,7 @@ impl Manifest {
     /// Records that the history ends at `last`, and that no file is being written.
     pub(crate) fn seal(&mut self, last: Zxid) {
         (self.last, self.open, self.has_watermark) = (last, None, false);
-        self.largest_entry = 0;
+        self.large_entry = None;
         self.ends.truncate(last);
     }
 
@@ -124,8 +130,11 @@ impl fmt::Display for Manifest {
         if let Some((first, id)) = self.open {
             write!(f, " open={:x}:{id}", first.0)?;
         }
-        if self.largest_entry > 0 {
-            write!(f, " largest={}", self.largest_entry)?;
+        if let Some((offset, size)) = self.large_entry {
+            write!(f, " large={offset}:{size}")?;
+        }
+        if let Some((first, checksum)) = self.anchor {
+            write!(f, " anchor={:x}:{checksum}", first.0)?;
         }
         if let Some(epoch) = self.consent {
             write!(f, " consent={epoch}")?;
@@ -155,7 +164,14 @@ impl FromStr for Manifest {
                     let (first, id) = open.split_once(':').ok_or("no id")?;
                     manifest.open = Some((zxid(first)?, id.parse()?));
                 }
-                ("largest", bytes) => manifest.largest_entry = bytes.parse()?,
+                ("large", entry) => {
+                    let (offset, size) = entry.split_once(':').ok_or("no size")?;
+                    manifest.large_entry = Some((offset.parse()?, size.parse()?));
+                }
+                ("anchor", anchor) => {
+                    let (first, checksum) = anchor.split_once(':').ok_or("no checksum")?;
+                    manifest.anchor = Some((zxid(first)?, checksum.parse()?));
+                }
                 ("consent", epoch) => manifest.consent = Some(Epoch(epoch.parse()?)),
                 ("fsync", "no") => manifest.unsynced = Some(String::new()),
                 ("boot", boot_id) => manifest.unsynced = Some(boot_id.to_owned()),
@@ -179,7 +195,7 @@ pub(crate) struct ManifestFile {
 }
 
 impl ManifestFile {
-    /// Returns a handle whose first [`update`](Self::update) must set the whole manifest.
+    /// Returns a handle whose manifest must be [`set`](Self::set) before its first update.
     pub(crate) fn new(disk: Arc<dyn Disk>, snap_dir: &Path) -> Self {
         Self {
             disk,
@@ -191,6 +207,11 @@ impl ManifestFile {
 
     pub(crate) fn get(&self) -> Manifest {
         self.manifest.lock().clone()
+    }
+
+    /// Replaces the manifest, for the next [`update`](Self::update) to store.
+    pub(crate) fn set(&self, manifest: Manifest) {
+        *self.manifest.lock() = manifest;
     }
 
     /// Records logged transactions, for the next [`update`](Self::update) to store.

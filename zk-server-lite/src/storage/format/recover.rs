@@ -460,20 +460,38 @@ impl<'a> Recovery<'a> {
         };
         let is_clean = matches!(doubt.damage, StorageError::ZxidGap { .. })
             && self.corrupt_snapshots.is_empty();
-        if !is_match.unwrap_or(is_foreign && is_clean) {
+        // The digest does not cover sessions or `/zookeeper`, so it cannot overrule a true record.
+        let skips_txn =
+            (self.manifest.checkpoints.iter()).any(|it| is_skipped(it) && it.counter() > 0);
+        if !is_match.unwrap_or(is_foreign && is_clean) || skips_txn && self.is_anchored(found)? {
             self.has_overshot = true;
             return Err(doubt.damage);
         }
         if doubt.contradicts_manifest {
             self.manifest.checkpoints.retain(|zxid| !is_skipped(zxid));
             let dir = self.log_dir.to_owned();
-            self.damage.get_or_insert(StorageError::ReplacedLog {
-                dir,
-                previous,
-                found,
-            });
+            self.damage
+                .get_or_insert_with(|| StorageError::ReplacedLog {
+                    dir,
+                    previous,
+                    found,
+                    is_verified: is_match.is_some(),
+                });
         }
         Ok(())
+    }
+
+    /// Returns whether the history up to `zxid` is known to be the one that the manifest describes.
+    fn is_anchored(&self, zxid: Zxid) -> Result<bool, StorageError> {
+        let Some((first, checksum)) = self.manifest.anchor.filter(|(first, _)| zxid <= *first)
+        else {
+            return Ok(false);
+        };
+        let Some((_, path)) = self.logs.iter().find(|(it, _)| *it == first) else {
+            return Ok(false);
+        };
+        let entry = LogReader::open(self.disk, path)?.next_entry()?;
+        Ok(entry.is_some_and(|it| u64::from(it.checksum) == checksum))
     }
 
     /// Returns what is lost if the history is cut to the verified prefix.
@@ -542,11 +560,20 @@ impl<'a> Recovery<'a> {
         matches!(self.damage, Some(StorageError::ZxidGap { offset, .. }) if offset > first_entry)
     }
 
-    /// Returns whether the damage is a gap that only the manifest shows, and no power failure can
-    /// have left. The log after it may be intact and replace ours.
-    pub(crate) fn has_gap_between_epochs(&self) -> bool {
-        matches!(self.damage, Some(StorageError::ZxidGap { found, .. }) if found.counter() == 1)
-            && !self.manifest.may_have_lost_unsynced(self.disk)
+    /// Returns whether the damage is a gap that only the manifest shows, before a log that this
+    /// server may not have written.
+    pub(crate) fn may_be_replaced(&self) -> Result<bool, StorageError> {
+        let Some(StorageError::ZxidGap { found, .. }) = self.damage else {
+            return Ok(false);
+        };
+        // A power failure can also take the anchor, but leaves no log that the manifest lacks.
+        let is_explained =
+            self.manifest.may_have_lost_unsynced(self.disk) && found <= self.manifest.last;
+        Ok(found.counter() == 1 && !is_explained && !self.is_anchored(found)?)
+    }
+
+    pub(crate) fn has_logs(&self) -> bool {
+        !self.logs.is_empty()
     }
 
     /// Returns whether the only damage is in the log that was written after the manifest.

@@ -270,7 +270,7 @@ impl TxnLog {
                     && length > MAX_UNSYNCED_BYTES
                     && self.options.force_sync
                 {
-                    manifest.update(|it| it.largest_entry = it.largest_entry.max(length))?;
+                    manifest.update(|it| it.large_entry = Some((segment.position, length)))?;
                 }
                 segment
                     .file
@@ -330,6 +330,8 @@ impl TxnLog {
         if let Some(manifest) = &self.manifest {
             manifest.update(|manifest| {
                 manifest.open_log(first_zxid, id);
+                let prefix = self.batch_buf.first_chunk().map(entry::EntryPrefix::parse);
+                manifest.anchor = prefix.map(|it| (first_zxid, it.checksum));
                 manifest.unsynced =
                     (!self.options.force_sync).then(|| self.disk.boot_id().unwrap_or_default());
             })?;

@@ -261,6 +261,7 @@ impl Store {
     pub(crate) fn is_snapshot_due(&self) -> bool {
         self.policy
             .is_due(self.files.snapshot_bytes.load(Ordering::Acquire))
+            && !self.files.has_pending_cut()
     }
 
     /// Rolls over to a new log file and starts a snapshot, unless one is in progress.

@@ -253,14 +253,22 @@ impl Store {
         if has_consent {
             allow(self.skip_epochs()?)?;
         }
-        for dir in self.dirs().map(parent) {
-            let markers = list_files(disk, dir, |name| name == "initialize")?;
-            if !markers.is_empty() && manifest.get().lost.is_some() {
+        // List them again each time, because the two directories may be the same.
+        while let Some(marker) = self.initialize_files()?.pop() {
+            if manifest.get().lost.is_some() {
                 allow(Epoch(0))?;
             }
-            remove_files(disk, dir, &markers)?;
+            remove_files(disk, parent(&marker), std::slice::from_ref(&marker))?;
         }
         Ok(())
+    }
+
+    fn initialize_files(&self) -> Result<Vec<PathBuf>, StorageError> {
+        let mut markers = Vec::new();
+        for dir in self.dirs().map(parent) {
+            markers.extend(list_files(self.disk(), dir, |name| name == "initialize")?);
+        }
+        Ok(markers)
     }
 
     /// Recovers at startup, and also returns whether the operator has accepted the files.
@@ -273,10 +281,19 @@ impl Store {
     ) -> Result<(Database, RecoveryReport, Recent, bool), StorageError> {
         let (started, files) = (Instant::now(), Arc::clone(&self.files));
         let mut database = Database::empty(self.extended_types);
-        let (mut recovery, has_consent) = match files.scan_with_consent(&mut database)? {
-            Some(recovery) => (recovery, true),
-            None => (files.scan(self.trust_empty, &mut database)?, false),
+        let accepted = files.scan_with_consent(&mut database)?;
+        let has_consent = accepted.is_some();
+        let may_be_rolled_back = !has_consent && files.has_consent_without_log(&mut database)?;
+        let mut recovery = match accepted {
+            Some(recovery) => recovery,
+            None => files.scan(self.trust_empty, &mut database)?,
         };
+        // Voting with the data that the member has must not cut an intact log either.
+        let is_initialized = is_member && !self.initialize_files()?.is_empty();
+        if is_initialized && recovery.may_be_replaced()? {
+            let dirs = [files.dir.snap_dir(), files.dir.log_dir()];
+            recovery = Recovery::scan_accepted(&*files.disk, dirs, &mut database)?;
+        }
         let (report, manifest) = (&recovery.report, &recovery.manifest);
         if !is_member && !has_consent && !member_files(self.disk(), self.snap_dir())?.is_empty() {
             return Err(member_refusal(self.dirs()));
@@ -310,17 +327,17 @@ impl Store {
         }
         // An empty directory proves nothing, even with the epoch files of Apache ZooKeeper.
         let is_empty = !recovery.has_manifest && recovery.report.last_zxid == Zxid(0);
-        if is_unsynced || is_member && is_empty {
+        if is_unsynced || may_be_rolled_back || is_member && is_empty {
             recovery.manifest.mark_lost(recovery.report.last_zxid);
         }
-        if has_consent {
+        if has_consent || may_be_rolled_back || is_initialized && recovery.damage.is_some() {
             // The files may hold another history now.
             recovery.manifest.ends = Default::default();
         }
         // A member's log sets this for each file.
         let unsynced = (!is_member && !self.log_options.force_sync)
             .then(|| self.disk().boot_id().unwrap_or_default());
-        // Until the cut, the old value explains the damage.
+        // Until the cut is complete, the old value explains the damage.
         if recovery.damage.is_none() {
             recovery.manifest.unsynced.clone_from(&unsynced);
         }
@@ -345,13 +362,12 @@ impl Store {
             manifest.token = random(self.snap_dir())?;
         }
         let (files, report) = (&self.files, recovery.report);
-        // The stored manifest stays true until the next change, which writes all of it.
-        let stored = files.manifest.update(|stored| *stored = manifest);
-        StorageError::unless_disk_full(match recovery.damage {
-            Some(_) => stored,
-            None => stored.and_then(|()| files.write_token()),
-        })?;
+        files.manifest.set(manifest);
+        // Until the cut, the files show the damage themselves, and a remount can still undo it.
         if recovery.damage.is_none() {
+            // The stored manifest stays true until the next change, which writes all of it.
+            let stored = files.manifest.update(|_| ());
+            StorageError::unless_disk_full(stored.and_then(|()| files.write_token()))?;
             self.open_watermark()?;
         }
         (files.last_logged).store(report.last_zxid.0, Ordering::Release);

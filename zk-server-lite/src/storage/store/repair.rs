@@ -34,6 +34,10 @@ pub struct Repair {
     pub is_member: bool,
     /// Whether the server may have lost writes that the files do not show, as a wiped member has.
     pub may_have_lost_writes: bool,
+    /// Whether the fuzzy snapshot may hold parts of transactions after the end of the log.
+    pub is_snapshot_ahead: bool,
+    /// Whether there is any transaction log. If not, the server may have another `dataLogDir`.
+    pub has_logs: bool,
 }
 
 impl Repair {
@@ -74,6 +78,8 @@ impl Repair {
             loss,
             is_member: !member_files(disk, dirs[0])?.is_empty(),
             may_have_lost_writes,
+            is_snapshot_ahead: !database.is_consistent(),
+            has_logs: recovery.has_logs(),
         };
         Ok((repair, recovery, consent))
     }
@@ -209,6 +215,21 @@ impl Files {
         tracing::warn!("accepting the history up to zxid {last_zxid}, as `zk repair` requested");
         Ok(Some(recovery))
     }
+
+    /// Returns whether the operator has accepted these snapshots, but forgot `--log-dir`. That
+    /// allows no cut, but may be the only sign of a rollback.
+    pub(super) fn has_consent_without_log(
+        &self,
+        database: &mut Database,
+    ) -> Result<bool, StorageError> {
+        let (disk, snap_dir) = (&*self.disk, self.dir.snap_dir());
+        let consents = consents(disk, snap_dir)?;
+        if consents.is_empty() || snap_dir == self.dir.log_dir() {
+            return Ok(false);
+        }
+        let (.., consent) = Repair::plan(disk, [snap_dir; 2], database)?;
+        Ok(consents.contains(&consent))
+    }
 }
 
 impl Store {
@@ -216,9 +237,10 @@ impl Store {
     pub(super) fn skip_epochs(&self) -> Result<Epoch, StorageError> {
         let (disk, manifest) = (self.disk(), self.files.manifest.get());
         let path = parent(self.snap_dir()).join(SKIPPED_TO_FILE);
+        let expected = "a number; write the highest epoch that this server has had to it";
         let known = manifest.last.max(manifest.lost.unwrap_or_default()).epoch();
         let known = known.max(EpochFiles::highest(disk, self.snap_dir()));
-        let known = known.max(read_value(disk, &path, "an epoch")?.unwrap_or(0));
+        let known = known.max(read_value(disk, &path, expected)?.unwrap_or(0));
         let epoch = Epoch(known).after_rollback().min(Epoch::MAX);
         write_checksummed(disk, &path, epoch).map(|()| epoch)
     }
@@ -263,7 +285,7 @@ impl Store {
         // With `forceSync=no`, the operator has accepted in advance that the members may all lose
         // the ends of their logs.
         let is_expected =
-            is_member && !self.log_options.force_sync && !recovery.has_gap_between_epochs();
+            is_member && !self.log_options.force_sync && !recovery.may_be_replaced()?;
         recovery.manifest.mark_lost(match is_expected {
             true => loss.last_good_zxid,
             false => loss.last_known_zxid,

@@ -365,7 +365,8 @@ fn directory_from_before_the_watermark_is_upgraded_in_place() {
         disk.put(Path::new("/version-2/txnLogToken"), b"7");
         disk.remove(Path::new("/version-2/txnLogWatermark"))
             .unwrap();
-        let (_, state) = open_member(&disk).unwrap();
+        let (mut store, state) = open_member(&disk).unwrap();
+        store.write(is_lost.then_some(START_SYNC)).unwrap();
         let found = (last_zxid(&state), state.may_have_lost_log);
         assert_eq!(found, (Zxid::new(3, 2), is_lost), "{fields}");
         // The upgrade recorded where each epoch ends.

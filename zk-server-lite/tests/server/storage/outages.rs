@@ -145,8 +145,16 @@ fn one_large_entry_can_be_torn_even_if_it_loses_its_length_and_imitates_others()
     let watermark = disk.content(Path::new(WATERMARK)).unwrap();
     store.write(batch(21..=21, &data)).unwrap();
     disk.put(Path::new(WATERMARK), &watermark);
-    edit(&disk, LOG, |log| log[start..PAGE].fill(0));
-    assert_eq!(serves(&disk, false), Some(Zxid(20)));
+    let torn = disk.crash(CrashMode::KeepAll);
+    edit(&torn, LOG, |log| log[start..PAGE].fill(0));
+    assert_eq!(serves(&torn, false), Some(Zxid(20)));
+
+    // The entry does not raise the limit for later ones.
+    let next = len(&disk, LOG);
+    store.write(batch(22..=23, &vec![7; 540_000])).unwrap();
+    disk.put(Path::new(WATERMARK), &watermark);
+    edit(&disk, LOG, |log| log[next + 100] ^= 1);
+    assert_eq!(serves(&disk, false), None);
 }
 
 /// A directory from before the watermark existed looks the same.

@@ -19,6 +19,9 @@ use super::damage::{
 use super::member_store::{begin_epoch, log_path};
 use super::support::create;
 
+/// The epoch whose transactions create nodes that the digest does not cover.
+const SYSTEM_EPOCH: u32 = 7;
+
 /// Returns a stopped member with one log per `(epoch, number of transactions)`.
 fn member(epochs: &[(u32, u32)], has_digests: bool) -> MemoryDisk {
     let (disk, mut database) = (MemoryDisk::new(), Database::empty(false));
@@ -27,7 +30,12 @@ fn member(epochs: &[(u32, u32)], has_digests: bool) -> MemoryDisk {
         store.write(begin_epoch(epoch)).unwrap();
         store.write([Write::MayHaveLostLog(false)]).unwrap();
         for zxid in (1..=count).map(|counter| Zxid::new(epoch, counter)) {
-            let plain = create(zxid.0, &format!("/{zxid}"), b"");
+            let parent = if epoch == SYSTEM_EPOCH {
+                "/zookeeper/quota"
+            } else {
+                ""
+            };
+            let plain = create(zxid.0, &format!("{parent}/{zxid}"), b"");
             let (header, txn, _) = decode_txn(&plain).unwrap();
             database.replay(&header, &txn, None);
             let mut bytes = BytesMut::new();
@@ -101,11 +109,43 @@ fn repair_keeps_the_logs_that_replaced_ours() {
 }
 
 #[test]
+fn neither_a_power_failure_without_fsyncs_nor_an_initialize_file_gives_up_a_replaced_log() {
+    let (disk, mut config) = (member(&[(1, 2), (2, 2)], true), config());
+    config.force_sync = false;
+    let open = |disk: &MemoryDisk| {
+        Store::open_member(Arc::new(disk.clone()), Path::new("/"), &config).unwrap()
+    };
+    log_session(&mut open(&disk).0, Zxid::new(2, 3), 1);
+    let (disk, apache) = (
+        disk.crash(CrashMode::LoseAll),
+        member(&[(1, 2), (3, 2)], true),
+    );
+    replace(&disk, "log.", &apache);
+    replace(&disk, "Epoch", &apache);
+    assert_eq!(open(&disk).2.last_known_zxid, Zxid::new(3, 2));
+    disk.put(Path::new("/initialize"), b"");
+    assert_eq!(last_zxid(&open(&disk).2), Zxid::new(3, 2));
+}
+
+#[test]
+fn repair_without_the_log_directory_cuts_nothing_but_revokes_the_sessions() {
+    let (disk, mut config) = (MemoryDisk::new(), config());
+    config.data_log_dir = Some("/logs".into());
+    let open = || Store::open_standalone(Arc::new(disk.clone()), Path::new("/"), &config).unwrap();
+    log_session(&mut open().0, Zxid(1), 1);
+    assert!(!report(&disk).has_logs);
+    accept(&disk);
+    assert_eq!(revoked(&open().1), [true]);
+}
+
+#[test]
 fn repair_replays_nothing_past_a_lost_epoch() {
     for has_digests in [false, true] {
-        let disk = member(&[(1, 2), (2, 2), (3, 2)], has_digests);
-        disk.remove(&log_path(2)).unwrap();
-        assert_repair_keeps(&disk, Zxid::new(1, 2));
+        for lost in [2, SYSTEM_EPOCH] {
+            let disk = member(&[(1, 2), (lost, 2), (8, 2)], has_digests);
+            disk.remove(&log_path(lost)).unwrap();
+            assert_repair_keeps(&disk, Zxid::new(1, 2));
+        }
 
         let disk = member(&[(1, 2), (2, 2)], has_digests);
         disk.remove(&log_path(1)).unwrap();
@@ -135,6 +175,31 @@ fn member_displaces_intact_logs_once_it_has_a_leader() {
     assert_eq!(displaced_txns(&disk), 0);
     store.write([START_SYNC]).unwrap();
     assert_eq!(displaced_txns(&disk), 2);
+}
+
+#[test]
+fn member_is_intact_again_once_its_logs_are_mounted() {
+    let disk = member(&[(1, 2)], true);
+    let original = disk.crash(CrashMode::KeepAll);
+    replace(&disk, "log.", &MemoryDisk::new());
+    open_store(&disk, true).close().unwrap();
+    replace(&disk, "log.", &original);
+    assert!(!open_member(&disk).unwrap().1.may_have_lost_log);
+}
+
+#[test]
+fn repair_reports_a_snapshot_that_has_a_write_from_after_the_cut() {
+    let disk = member(&[(1, 2), (2, 2)], true);
+    assert!(!report(&disk).is_snapshot_ahead);
+    let later = disk.crash(CrashMode::KeepAll);
+    accept(&later);
+    open_standalone(&later).unwrap();
+    let snapshot = later
+        .content(Path::new("/version-2/snapshot.3ea00000000"))
+        .unwrap();
+    disk.put(Path::new("/version-2/snapshot.100000001"), &snapshot);
+    disk.remove(&log_path(2)).unwrap();
+    assert!(report(&disk).is_snapshot_ahead);
 }
 
 #[test]
