@@ -39,7 +39,7 @@ pub(super) struct Scenario {
     checks: Checks,
     leader: Option<usize>,
     pub(super) leader_changes: u64,
-    /// Whether a majority of the voters has lost files (I25).
+    /// Whether a majority of the voters has lost files (I26).
     pub(super) has_lost_majority: bool,
 }
 
@@ -182,7 +182,7 @@ impl Scenario {
         );
         if has_revoked != expected {
             return Err(format!(
-                "I25: sessions revoked: {has_revoked}, but majority lost: {expected}"
+                "I26: sessions revoked: {has_revoked}, but majority lost: {expected}"
             ));
         }
         for client in &mut self.clients {

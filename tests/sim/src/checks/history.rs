@@ -180,7 +180,7 @@ impl History {
         session.is_some_and(|session| session.closed_at.is_none())
     }
 
-    /// Returns the sessions that predate an epoch skip (I25).
+    /// Returns the sessions that predate an epoch skip (I26).
     pub fn revoked_sessions(&self) -> impl Iterator<Item = SessionId> {
         let sessions = self.sessions.iter();
         sessions.filter_map(|(id, session)| session.is_revoked.then_some(*id))
@@ -223,7 +223,7 @@ impl History {
         let session = header.client_id;
         if header.cxid.0 > 0 && self.sessions.get(&session).is_some_and(|it| it.is_revoked) {
             return Err(format!(
-                "I25: {zxid} is a request of session {session}, which predates a rollback"
+                "I26: {zxid} is a request of session {session}, which predates a rollback"
             ));
         }
         // Only client requests have a positive cxid, so skip transactions that the leader

@@ -35,8 +35,8 @@
 //! * I22: a stored ensemble id names the stored history ([`mistakes`](super::mistakes)).
 //! * I23: one member's settings delete no node ([`mistakes`](super::mistakes)).
 //! * I24: non-voters cause no elections ([`mistakes`](super::mistakes)).
-//! * I25: the loss of a majority, and nothing less, revokes the sessions ([`History`]).
-//! * I25: if no acknowledged write was damaged, the ensemble serves again without an operator
+//! * I26: the loss of a majority, and nothing less, revokes the sessions ([`History`]).
+//! * I26: if no acknowledged write was damaged, the ensemble serves again without an operator
 //!   ([`LogChecker`], [`liveness`](super::liveness)).
 //!
 //! Each checker depends only on the events that it receives, so it can be tested with a short,

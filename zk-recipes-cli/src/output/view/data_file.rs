@@ -295,11 +295,11 @@ impl View for Repair<'_> {
             text += "logs: none found; if the server has a separate dataLogDir, mount it and \
                      pass --log-dir\n";
         }
-        if is_intact && !self.is_applied {
-            return text.into();
-        }
         if self.found.is_snapshot_ahead {
             text += "snapshot: the newest one may keep parts of later transactions\n";
+        }
+        if is_intact && !self.is_applied {
+            return text.into();
         }
         text += match self.found.is_member {
             true => {
