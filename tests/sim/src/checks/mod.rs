@@ -35,9 +35,9 @@
 //! * I22: a stored ensemble id names the stored history ([`mistakes`](super::mistakes)).
 //! * I23: one member's settings delete no node ([`mistakes`](super::mistakes)).
 //! * I24: non-voters cause no elections ([`mistakes`](super::mistakes)).
-//! * I26: the loss of a majority, and nothing less, revokes the sessions ([`History`]).
-//! * I26: if no acknowledged write was damaged, the ensemble serves again without an operator
+//! * I25: if no acknowledged write was damaged, the ensemble serves again without an operator
 //!   ([`LogChecker`], [`liveness`](super::liveness)).
+//! * I26: the loss of a majority, and nothing less, revokes the sessions ([`History`]).
 //!
 //! Each checker depends only on the events that it receives, so it can be tested with a short,
 //! scripted sequence of events.
