@@ -17,9 +17,8 @@ use crate::liveness::Liveness;
 /// The heartbeat extends the session's [safety deadline](Client::safe_for), which is the earliest
 /// time at which the ensemble could expire the session.
 ///
-/// The locks, elections and queue deliveries in `zk-recipes`
-/// hold it for you. Use it
-/// directly if you build your own recipe on top of ephemeral nodes:
+/// The locks, elections and queue deliveries in `zk-recipes` hold it for you. Use it directly if
+/// you build your own recipe on top of ephemeral nodes:
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -96,6 +95,10 @@ impl Client {
     /// The client sends a heartbeat only when `safe_for` has dropped to half the session timeout.
     /// Expect at most about a dozen heartbeats per session timeout. No heartbeats are sent while
     /// the application's own writes keep extending the deadline.
+    ///
+    /// Each heartbeat adds about 100 bytes to every server's transaction log, so set
+    /// `autopurge.purgeInterval` on the servers, or
+    /// [disable heartbeats](crate::ClientBuilder::without_quorum_heartbeat).
     pub fn quorum_heartbeat(&self) -> QuorumHeartbeat {
         let shared = self.shared();
         if shared.liveness.add_holder() {

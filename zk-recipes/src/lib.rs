@@ -113,15 +113,18 @@
 //! `shutdown` complete on SIGTERM or SIGINT. If your service already has a `CancellationToken`,
 //! pass it to [`shutdown_token`](leader::LeaderSelectorBuilder::shutdown_token) instead. The
 //! shutdown takes at most five seconds by default, even during an outage. After `serve` returns,
-//! call [`Client::close`](zk_client::Client::close) to close the session, which also releases
-//! leadership. A process that exits without handling these signals blocks the next leader until its
+//! call [`Client::close`](zk_client::Client::close), which releases what is left and takes up to
+//! three more. In an outage both can fail, so log the first error instead of returning early.
+//!
+//! A process that exits without handling these signals blocks the next leader until its
 //! [session times out](zk_client::ClientBuilder::session_timeout). The [service example] is the
 //! full program, which uses tokio's `signal` feature.
 //!
 //! The job must not block its thread. Unlike the Java client, which has its own threads, this
 //! client keeps the session alive from a task on your runtime, and the session expires if that task
 //! is starved. Move long computations to [`spawn_blocking`](leader::LeaderTerm::spawn_blocking),
-//! which keeps leadership until they have stopped.
+//! which keeps leadership until they have stopped, or give the session a
+//! [dedicated thread](zk_client::ClientBuilder::dedicated_thread).
 //!
 //! # Connection loss
 //!
@@ -141,6 +144,10 @@
 //!   or inferred from the client's own clock. The guard never recovers. After an expiry the client
 //!   opens a new session, and a new `acquire` starts at the back of the queue.
 //!
+//! Only a committed write extends the safety deadline, so a session that holds anything sends
+//! [quorum heartbeats](zk_client::Client::quorum_heartbeat), which every server logs. **Enable
+//! autopurge on your servers**, where it is off by default.
+//!
 //! The client cannot stop work in a paused process or on a blocked thread, recall a request that
 //! the work has sent, or detect that its clock runs slow. In those cases only the protected
 //! resource can distinguish the old holder from the new one. Record the [fencing
@@ -159,8 +166,8 @@
 //! [Pin](std::pin::pin) such a future outside the loop, and select on `&mut future`.
 //!
 //! Guards can be dropped anywhere, even outside a runtime. When the client and all its guards are
-//! dropped, the client tries to close its session. If it cannot reach a server within one second,
-//! any remaining nodes are deleted when the session expires.
+//! dropped, the client tries to close its session. If it cannot reach a server within three
+//! seconds, any remaining nodes are deleted when the session expires.
 //!
 //! # Node names and data
 //!

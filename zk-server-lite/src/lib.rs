@@ -41,7 +41,7 @@
 //!
 //! | Failure | API |
 //! |---|---|
-//! | Session expiry | [`ZkServer::expire_session`] |
+//! | Session ends early, so two holders can briefly overlap | [`ZkServer::expire_session`] |
 //! | Connection loss | [`ZkServer::drop_connection`], [`ZkServer::refuse_connections`] |
 //! | Request is applied but its reply is lost | [`ZkServer::drop_next_reply`] |
 //! | Slow server | [`ZkServer::delay_replies`] |

@@ -221,9 +221,13 @@ impl WaitQueue {
     pub(crate) async fn recover(&self, error: AttemptError) -> Result<(), AttemptError> {
         match error {
             AttemptError::SessionEnded | AttemptError::NodeGone if !self.fail_on_session_loss => {
+                let reason = match error {
+                    AttemptError::NodeGone => LossReason::NodeDeleted,
+                    _ => LossReason::SessionEnded,
+                };
                 tracing::info!(
                     path = %self.path,
-                    ?error,
+                    %reason,
                     "contender node lost; rejoining at the back of the queue"
                 );
                 // Wait for a session before rejoining the queue.

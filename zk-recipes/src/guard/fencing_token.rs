@@ -15,7 +15,17 @@ use zk_proto::Zxid;
 /// 2. Make every write conditional on the recorded token, atomically with the write.
 ///
 /// Sending the token only with writes is not enough: a late write would still be accepted between
-/// the new holder's read and its first write. The repository's `examples/postgres` has the SQL.
+/// the new holder's read and its first write. In PostgreSQL, with the token as `$2`:
+///
+/// ```sql
+/// -- 1. Record the token and read. Accept an equal one, because a holder may do this twice.
+/// UPDATE accounts SET token = $2 WHERE id = $1 AND token <= $2 RETURNING balance;
+/// -- 2. Write.
+/// UPDATE accounts SET balance = $3 WHERE id = $1 AND token = $2;
+/// ```
+///
+/// Stop if either statement changes no row. If the token is in a different row than the data, check
+/// it with `SELECT .. FOR SHARE`, as the repository's `examples/postgres` does.
 ///
 /// The token is the creation zxid (`czxid`) of the holder's node. Tokens therefore restart when an
 /// ensemble is wiped, and go backward when it is restored from a backup. When you restore a backup,

@@ -11,7 +11,7 @@ use crate::guard::{GuardWatcher, LockState, WeakGuard};
 use crate::telemetry::Activity;
 
 /// A term in progress. Creating it reports that leadership was gained, and dropping it reports that
-/// leadership was lost, so each is reported exactly once however the term ends.
+/// the term has ended, so each is reported exactly once however the term ends.
 #[derive(Debug)]
 pub(super) struct ActiveTerm {
     pub(super) candidate: Arc<Candidate>,

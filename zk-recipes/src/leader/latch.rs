@@ -60,12 +60,20 @@ use crate::sync::Mutex;
 /// back of the queue and may be elected again with a higher [fencing token](Guard::fencing_token).
 ///
 /// ```no_run
-/// # async fn serve(token: zk_recipes::guard::FencingToken) {}
+/// # async fn serve(token: zk_recipes::guard::FencingToken) -> std::io::Result<()> { Ok(()) }
 /// # async fn f(latch: zk_recipes::LeaderLatch) -> Result<(), zk_recipes::Error> {
 /// loop {
 ///     let term = latch.leadership().await?;
-///     if let Err(stopped) = term.run(serve(term.fencing_token())).await {
-///         eprintln!("{stopped}"); // then wait for the next term
+///     match term.run(serve(term.fencing_token())).await {
+///         Ok(Ok(())) => {}
+///         // The latch still leads after your work has failed. Let another replica try.
+///         Ok(Err(error)) => {
+///             eprintln!("the work failed: {error}");
+///             latch.resign();
+///             drop(term);
+///             tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+///         }
+///         Err(stopped) => eprintln!("{stopped}"), // then wait for the next term
 ///     }
 /// }
 /// # }

@@ -25,10 +25,10 @@ pub(crate) struct Wording {
 impl Wording {
     pub(crate) const ELECTION: Self = Self {
         role: "leadership",
-        ended: "lost leadership",
+        ended: "released leadership",
         job: "job",
         closed: "the participant left the election",
-        job_failed: "requeueing after a delay",
+        job_failed: "a leader's term failed; rejoining the election after a delay",
         join_failed: "failed to take part in an election; retrying after a delay",
         release_failed: "failed to release leadership; retrying in the background",
         stopped: "leader selector stopped",

@@ -218,7 +218,7 @@ macro_rules! scoped_locking {
             ///
             /// The timeout never applies to `work`. In contrast, `tokio::time::timeout` around
             /// `with_lock` can cut the work short. With a zero timeout, `work` runs only if the
-            /// lock is free.
+            /// lock is free. A server that does not respond adds up to five seconds to the wait.
             ///
             /// # Errors
             ///

@@ -522,7 +522,9 @@ fn assert_terms_logged(log: &LogCapture, id: &str, reasons: &[&str]) {
     assert_eq!(lines.len(), reasons.len() * 2, "{}", log.text());
     for (term, reason) in lines.chunks(2).zip(reasons) {
         assert!(term[0].contains("gained leadership"), "{term:?}");
-        assert!(term[1].contains("lost leadership"), "{term:?}");
+        let is_loss = term[1].contains("WARN");
+        assert_eq!(term[1].contains("lost leadership"), is_loss, "{term:?}");
+        assert_ne!(term[1].contains("released leadership"), is_loss, "{term:?}");
         assert!(term[1].ends_with(&format!("reason={reason}")), "{term:?}");
     }
 }

@@ -330,9 +330,10 @@ impl ZkEnsemble {
     /// ZooKeeper server, it does not vote until it has resynced, because it may have lost an
     /// acknowledged write.
     ///
-    /// After a majority is wiped, the newest surviving data wins once all voters are running. If
-    /// the wiped members reach no member with data for five seconds, they start a new, empty
-    /// ensemble instead. A member with the old data then refuses to join until it is wiped too.
+    /// After a majority is wiped, the newest surviving data wins once all voters are running, and
+    /// all earlier sessions end. If the wiped members reach no member with data for five seconds,
+    /// they start a new, empty ensemble instead. A member with the old data then refuses to join
+    /// until it is wiped too.
     ///
     /// # Errors
     ///
