@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use examples::processes::Process;
 use tempfile::TempDir;
+use testkit::jars::Jars;
 use testkit::options::Options;
 use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
 use testkit::{java, python};
@@ -76,8 +77,7 @@ async fn wait_for_participants(lock: &InterProcessMutex, count: usize) {
 
 /// Compiles `Invoices.java` and returns its class path.
 fn compiled(directory: &Path) -> Result<String, String> {
-    let jars = ["curator-recipes.jar", "slf4j-simple.jar"];
-    let mut jars = java::debian_jars(&jars, "libcurator-recipes-java")?;
+    let mut jars = Jars::from_env().curator()?;
     let source = repository().join("examples/migration/Invoices.java");
     java::compile(&source, &jars, directory)?;
     jars.push(directory.to_owned());
@@ -102,10 +102,13 @@ async fn invoice_numbers_are_unique_across_curator_and_rust_programs() -> Result
     let held = mutex.acquire().await?;
 
     let mut original = Command::new(java::runtime()?);
-    original
-        .args(java::FAST_STARTUP_FLAGS)
-        .arg("-Dorg.slf4j.simpleLogger.defaultLogLevel=warn")
-        .args(["-cp", &classes, "Invoices", &hosts, &EACH.to_string()]);
+    original.args(java::FAST_STARTUP_FLAGS).args([
+        "-cp",
+        &classes,
+        "Invoices",
+        &hosts,
+        &EACH.to_string(),
+    ]);
     let mut port = Command::new(env!("CARGO_BIN_EXE_from_curator"));
     port.args([&hosts, &EACH.to_string()]);
     let original = Running::start(original, &directory, "original")?;

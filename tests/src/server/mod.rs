@@ -9,8 +9,7 @@
 //! | `ensemble` | Three in-process `zk-server-lite` members |
 //! | `leader`, `follower` | Like `ensemble`, but all clients connect to a member in that role |
 //! | `secure` | Like `ensemble`, but the members require TLS and SASL |
-//! | `apache` | Apache ZooKeeper 3.8.0, from Debian's package, with `forceSync=no` |
-//! | `apache-3.6`, `apache-3.9` | That release of Apache ZooKeeper, from `ZK_TEST_JARS` |
+//! | `apache` | Apache ZooKeeper, from `ZK_TEST_JARS` or Debian's package, with `forceSync=no` |
 //!
 //! On an ensemble, clients are assigned to members in round-robin order, so one client may not see
 //! another's write immediately. Tests must wait for the write or call `sync`.
@@ -26,7 +25,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tempfile::TempDir;
-use testkit::apache::Distribution;
+use testkit::apache::{self, Distribution};
+use testkit::jars::Jars;
 use testkit::options::{Options, config_path};
 use testkit::process::{self, Program};
 use testkit::proxy::Proxy;
@@ -66,19 +66,30 @@ pub enum Kind {
     Follower,
     /// An ensemble that requires TLS and SASL.
     Secure,
-    /// Apache ZooKeeper 3.8.0, from Debian's package.
+    /// Apache ZooKeeper, from `ZK_TEST_JARS` or Debian's package.
     Apache,
-    /// Apache ZooKeeper 3.6, from the jars under `ZK_TEST_JARS`.
-    Apache36,
-    /// Apache ZooKeeper 3.9, from the jars under `ZK_TEST_JARS`.
-    Apache39,
 }
 
 impl Kind {
     /// Returns whether the server is `zk-server-lite` rather than Apache ZooKeeper.
     #[must_use]
     pub fn is_ours(self) -> bool {
-        !matches!(self, Self::Apache | Self::Apache36 | Self::Apache39)
+        self != Self::Apache
+    }
+
+    /// Returns whether the server is an Apache ZooKeeper older than `version`.
+    #[must_use]
+    pub fn is_apache_before(self, version: [u32; 3]) -> bool {
+        self == Self::Apache && apache::version() < version
+    }
+
+    /// Returns whether watches omit the nodes that the client cannot read (CVE-2024-23944).
+    #[must_use]
+    pub fn filters_events_by_acl(self) -> bool {
+        // Debian's 3.8.0 has a backport of the fix.
+        !self.is_apache_before([3, 9, 2])
+            || ([3, 8, 4]..[3, 9, 0]).contains(&apache::version())
+            || Jars::from_env() == Jars::Debian
     }
 
     /// Returns the kind of real server that [`SERVER_VAR`] selects.
@@ -94,11 +105,9 @@ impl Kind {
             Ok("follower") => Self::Follower,
             Ok("secure") => Self::Secure,
             Ok("apache") => Self::Apache,
-            Ok("apache-3.6") => Self::Apache36,
-            Ok("apache-3.9") => Self::Apache39,
             Ok(other) => panic!(
                 "invalid {SERVER_VAR}={other}: expected embedded, ensemble, leader, follower, \
-                 secure, apache, apache-3.6 or apache-3.9"
+                 secure or apache"
             ),
         }
     }
@@ -243,9 +252,7 @@ impl TestServer {
                 let (ensemble, members) = Ensemble::start(kind, config, temp.is_none())?;
                 (Server::Ensemble(ensemble), members)
             }
-            Kind::Apache => apache(Distribution::debian()?)?,
-            Kind::Apache36 => apache(Distribution::release("3.6")?)?,
-            Kind::Apache39 => apache(Distribution::release("3.9")?)?,
+            Kind::Apache => apache(Distribution::from_env()?)?,
         };
         Ok(Self::new(kind, server, members, temp))
     }

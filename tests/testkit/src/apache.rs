@@ -3,13 +3,26 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::LazyLock;
 
+use crate::jars::{Jars, Logging};
 use crate::java;
 use crate::process::Program;
 
-/// The environment variable that names a directory with the jars of other releases, in
-/// subdirectories such as `3.6` and `3.9`.
-pub const JARS_VAR: &str = "ZK_TEST_JARS";
+/// Returns the major, minor and patch version of [`Distribution::from_env`].
+///
+/// # Panics
+/// If the version cannot be read.
+#[must_use]
+pub fn version() -> [u32; 3] {
+    static VERSION: LazyLock<[u32; 3]> = LazyLock::new(|| {
+        let version = Jars::from_env().version("zookeeper");
+        let version = version.expect("ZooKeeper should be installed");
+        let mut numbers = version.split(['.', '-']).map_while(|it| it.parse().ok());
+        [(); 3].map(|()| numbers.next().expect("a version has three numbers"))
+    });
+    *VERSION
+}
 
 /// An installed version of Apache ZooKeeper.
 #[derive(Debug, Clone)]
@@ -19,57 +32,27 @@ pub struct Distribution {
 }
 
 impl Distribution {
-    /// Locates Debian's ZooKeeper 3.8.0 package.
+    /// Locates the release that [`Jars::from_env`] selects.
     ///
     /// # Errors
-    /// If Java or a jar is missing. The message names the package to install.
-    pub fn debian() -> Result<Self, String> {
-        let java = java::runtime()?;
-        // The manifest of `zookeeper.jar` lists all its dependencies except parts of Netty and an
-        // SLF4J backend.
-        let jars = [
-            "zookeeper.jar",
-            "netty-codec.jar",
-            "netty-resolver.jar",
-            "netty-transport-native-unix-common.jar",
-            "slf4j-simple.jar",
-        ];
-        let jars = java::debian_jars(&jars, "zookeeper")?;
+    /// If Java or a jar is missing.
+    pub fn from_env() -> Result<Self, String> {
         Ok(Self {
-            class_path: java::class_path(&jars),
-            java,
+            java: java::runtime()?,
+            class_path: java::class_path(&Jars::from_env().zookeeper(Logging::On)?),
         })
     }
 
-    /// Locates the ZooKeeper distribution selected by `ZK_TEST_SERVER`.
-    ///
-    /// A value such as `apache-3.9` selects that [release](Self::release). Otherwise, Debian's
-    /// package is used.
-    ///
-    /// # Errors
-    /// If Java or the selected distribution is missing.
-    pub fn from_env() -> Result<Self, String> {
-        let server = std::env::var("ZK_TEST_SERVER").unwrap_or_default();
-        server
-            .strip_prefix("apache-")
-            .map_or_else(Self::debian, Self::release)
-    }
-
-    /// Locates the jars of a release, such as `3.9`, under the directory in [`JARS_VAR`].
-    ///
-    /// # Errors
-    /// If Java or the release is missing.
-    pub fn release(version: &str) -> Result<Self, String> {
-        let java = java::runtime()?;
-        let jars = std::env::var_os(JARS_VAR).map(|root| PathBuf::from(root).join(version));
-        let jars = jars.filter(|jars| jars.is_dir()).ok_or_else(|| {
-            format!(
-                "ZooKeeper {version} not found; set {JARS_VAR} to the absolute path of a directory \
-                 that has its jars in `{version}/`"
-            )
-        })?;
-        let class_path = java::class_path(&[jars.join("*")]);
-        Ok(Self { class_path, java })
+    /// Adds Debian's Jetty and Jackson, without which there is no AdminServer. They come last, so
+    /// a release that has its own does not need them.
+    #[must_use]
+    pub fn with_admin_server(mut self) -> Self {
+        let jars = "servlet-api jetty9-server jetty9-servlet jetty9-security jetty9-util \
+                    jetty9-util-ajax jetty9-http jetty9-io jackson-core jackson-databind \
+                    jackson-annotations";
+        let entry = |jar| format!(":{}/{jar}.jar", java::DEBIAN_JARS);
+        self.class_path.extend(jars.split(' ').map(entry));
+        self
     }
 
     /// Returns the [`Program`] that runs this distribution's server.

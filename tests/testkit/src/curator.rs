@@ -1,4 +1,4 @@
-//! Apache Curator 5.4.0 clients that interoperability tests can control from Rust.
+//! Apache Curator clients that interoperability tests can control from Rust.
 //!
 //! The clients run in a single JVM (`tests/testkit/java/CuratorClients.java`). Each [`CuratorClient`] has
 //! its own session and thread, so one can block on a lock while the others continue. All recipes
@@ -16,6 +16,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use zk_proto::SessionId;
 
+use crate::jars::Jars;
 use crate::java;
 use crate::sync::Mutex;
 use crate::wait::{WAIT_TIMEOUT, with_timeout};
@@ -96,14 +97,10 @@ impl Curator {
     fn start() -> Result<Self, String> {
         // `java` compiles the source file in memory, which requires a JDK.
         java::compiler()?;
-        let jars = ["curator-recipes.jar", "slf4j-simple.jar"];
-        let jars = java::debian_jars(&jars, "libcurator-recipes-java")?;
+        let jars = Jars::from_env().curator()?;
         let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("java/CuratorClients.java");
         let mut child = Command::new(java::runtime()?)
             .args(java::FAST_STARTUP_FLAGS)
-            // Disable logging. Tests restart servers often, so the output would be mostly reconnect
-            // messages.
-            .arg("-Dorg.slf4j.simpleLogger.defaultLogLevel=off")
             .args(["-cp", &java::class_path(&jars)])
             .arg(program)
             .stdin(Stdio::piped())

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// The directory where Debian's Java packages install their jars.
-const DEBIAN_JARS: &str = "/usr/share/java";
+pub(crate) const DEBIAN_JARS: &str = "/usr/share/java";
 
 /// Returns `$JAVA_HOME/bin/java` if it exists, and `java` from `PATH` otherwise.
 ///
@@ -26,13 +26,17 @@ pub fn compiler() -> Result<PathBuf, String> {
     find_tool("javac")
 }
 
-fn find_tool(name: &str) -> Result<PathBuf, String> {
-    let path = match std::env::var_os("JAVA_HOME") {
+pub(crate) fn tool_path(name: &str) -> PathBuf {
+    match std::env::var_os("JAVA_HOME") {
         Some(home) if Path::new(&home).join("bin").join(name).exists() => {
             Path::new(&home).join("bin").join(name)
         }
         _ => PathBuf::from(name),
-    };
+    }
+}
+
+fn find_tool(name: &str) -> Result<PathBuf, String> {
+    let path = tool_path(name);
     let result = Command::new(&path)
         .arg("-version")
         .stdin(Stdio::null())
@@ -93,7 +97,7 @@ pub fn compile(source: &Path, jars: &[PathBuf], out_dir: &Path) -> Result<(), St
     let output = Command::new(compiler()?)
         .arg("-cp")
         .arg(class_path(jars))
-        .args(["-Xlint:all,-path,-classfile,-processing", "-Werror", "-d"])
+        .args(["-proc:none", "-Xlint:all,-path,-classfile", "-Werror", "-d"])
         .arg(out_dir)
         .arg(source)
         .stdin(Stdio::null())
@@ -120,12 +124,12 @@ pub fn compile(source: &Path, jars: &[PathBuf], out_dir: &Path) -> Result<(), St
 pub fn public_api(jars: &[PathBuf]) -> Result<BTreeMap<String, Vec<String>>, String> {
     let mut classes = Vec::new();
     for jar in jars {
-        let files = stdout_of(Command::new("jar").arg("tf").arg(jar))?;
+        let files = stdout_of(Command::new(tool_path("jar")).arg("tf").arg(jar))?;
         let names = files.lines().filter_map(|file| file.strip_suffix(".class"));
         classes.extend(names.map(|name| name.replace('/', ".")));
     }
     let declared = stdout_of(
-        Command::new("javap")
+        Command::new(tool_path("javap"))
             .args(["-public", "-cp", &class_path(jars)])
             .args(&classes),
     )?;
@@ -163,7 +167,7 @@ fn member_name(line: &str) -> Option<String> {
     (!name.contains('.') && !inherited.contains(&name)).then(|| name.to_owned())
 }
 
-fn stdout_of(command: &mut Command) -> Result<String, String> {
+pub(crate) fn stdout_of(command: &mut Command) -> Result<String, String> {
     let program = command.get_program().to_string_lossy().into_owned();
     let output = command.stdin(Stdio::null()).output().map_err(|error| {
         format!("failed to run `{program}`: {error}; install `default-jdk-headless`")

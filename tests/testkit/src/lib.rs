@@ -21,6 +21,7 @@
 //! * [`curator`]: drive Apache Curator recipes, such as locks and leader elections.
 //! * [`dump`]: dump a server's data tree and compare it with another.
 //! * [`line_process`]: control a child process through a line-based protocol.
+//! * [`jars`]: choose the releases of Apache ZooKeeper and Curator.
 //! * [`java`]: locate Java and compile the programs in `tests/testkit/java`.
 //! * [`python`]: locate a Python interpreter with kazoo installed.
 //! * [`sys`]: signal a process and read its state.
@@ -32,6 +33,7 @@ pub mod curator;
 mod descriptors;
 pub mod dump;
 pub mod http;
+pub mod jars;
 pub mod java;
 pub mod line_process;
 pub mod log;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use testkit::options::Options;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, wait_state};
-use tests::server::{Connect as _, Kind, TestServer};
+use tests::server::{Connect as _, TestServer};
 use zk_client::{Acl, Client, CreateMode, Error, Id, Outcome, Perms};
 use zk_recipes::InterProcessMutex;
 
@@ -180,7 +180,7 @@ async fn quota_and_disabled_feature_errors_explain_cause_and_fix() {
     );
 
     // ZooKeeper 3.7 added hard quotas.
-    if server.kind() != Kind::Apache36 {
+    if !server.kind().is_apache_before([3, 7, 0]) {
         client.create("/q", "").await.unwrap();
         let limits = "count=-1,bytes=-1=;byteHardLimit=-1;countHardLimit=2";
         let quota = client.create("/zookeeper/quota/q/zookeeper_limits", limits);

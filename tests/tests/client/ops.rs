@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
-use tests::server::{Kind, TestServer};
+use tests::server::TestServer;
 use zk_client::{
     Acl, Client, CreateMode, ErrorCode, EventKind, Outcome, SessionId, WatcherType, zpath,
 };
@@ -133,7 +133,7 @@ async fn reads_return_written_data() {
 async fn identities_and_configuration_can_be_read() {
     let (server, clients) = clients().await;
     for client in clients {
-        if server.kind() != Kind::Apache36 {
+        if !server.kind().is_apache_before([3, 7, 0]) {
             let identities = client.who_am_i().await.unwrap();
             let has_ip = identities.iter().any(|identity| identity.scheme == "ip");
             assert!(has_ip, "{identities:?}");
@@ -163,7 +163,7 @@ async fn multi_returns_typed_result_for_each_handle() {
         assert_eq!(results.len(), 6);
         assert_eq!(results[plain].path.as_str(), "/m/n-0000000000");
         // Apache ZooKeeper before 3.9 returns no stat for a plain create in a multi.
-        let is_old = matches!(server.kind(), Kind::Apache | Kind::Apache36);
+        let is_old = server.kind().is_apache_before([3, 9, 0]);
         assert_eq!(results[plain].stat.is_none(), is_old);
         assert_eq!(results[container].stat.unwrap().czxid, results.zxid());
         assert!(results[with_ttl].stat.is_some());

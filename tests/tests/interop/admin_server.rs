@@ -121,11 +121,8 @@ fn observe(program: &Program) -> Shapes {
 #[test]
 #[ignore = "needs Java and Apache ZooKeeper"]
 fn commands_match_apache() {
-    let mut apache = Distribution::debian().unwrap().program();
-    if let Program::Apache { options, .. } = &mut apache {
-        // The last option is the class path. Without this jar, there is no AdminServer.
-        (options.last_mut().unwrap()).push(":/usr/share/java/servlet-api.jar");
-    }
+    let apache = Distribution::from_env().unwrap().with_admin_server();
+    let apache = apache.program();
     let (expected, actual) = (observe(&apache), observe(&Program::built().unwrap()));
     assert!(expected.contains_key("leader ruok") && expected.contains_key("follower ruok"));
     let mut differences = Vec::new();

@@ -136,7 +136,7 @@ fn apache_starts_from_a_backup_file() {
     std::fs::create_dir_all(&data).unwrap();
     std::fs::write(data.join(zxid.replace("0x", "snapshot.")), &backup.body).unwrap();
     apache
-        .restart(&Distribution::debian().unwrap().program())
+        .restart(&Distribution::from_env().unwrap().program())
         .unwrap();
     assert_eq!(connect(&apache).get("/ours").unwrap(), "data");
     let log = apache.log();
@@ -146,17 +146,10 @@ fn apache_starts_from_a_backup_file() {
 #[test]
 #[ignore = "needs Java and Apache ZooKeeper 3.9"]
 fn backups_move_both_ways_with_apache_3_9() {
-    let mut apache = Distribution::release("3.9").unwrap().program();
-    if let Program::Apache { options, .. } = &mut apache {
-        // The last option is the class path. The AdminServer needs Jetty and Jackson.
-        for jar in "servlet-api jetty9-server jetty9-servlet jetty9-security jetty9-util \
-                    jetty9-util-ajax jetty9-http jetty9-io jackson-core jackson-databind \
-                    jackson-annotations"
-            .split(' ')
-        {
-            (options.last_mut().unwrap()).push(format!(":/usr/share/java/{jar}.jar"));
-        }
-    }
+    let version = testkit::apache::version();
+    assert!(version >= [3, 9, 0], "set ZK_TEST_JARS to ZooKeeper 3.9");
+    let apache = Distribution::from_env().unwrap().with_admin_server();
+    let apache = apache.program();
     let dir = tempfile::tempdir().unwrap();
     let servers =
         [(apache, "/apache"), (Program::built().unwrap(), "/ours")].map(|(program, path)| {

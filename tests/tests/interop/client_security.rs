@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 
 use tempfile::TempDir;
 use testkit::apache::Distribution;
+use testkit::jars::Jars;
 use testkit::line_process::LineProcess;
 use testkit::options::Options;
 use testkit::ports::reserve_loopback_port;
@@ -191,15 +192,7 @@ fn run_shell(apache: &Distribution, port: u16, flags: &[String]) -> Vec<String> 
 
 /// Starts the program of [`testkit::curator`] with JVM flags, which apply to all of its clients.
 fn start_curator(flags: &[String]) -> LineProcess {
-    let jars = [
-        "curator-recipes.jar",
-        "zookeeper.jar",
-        "netty-codec.jar",
-        "netty-resolver.jar",
-        "netty-transport-native-unix-common.jar",
-        "slf4j-simple.jar",
-    ];
-    let jars = java::debian_jars(&jars, "libcurator-recipes-java").unwrap();
+    let jars = Jars::from_env().curator().unwrap();
     let mut command = Command::new(java::runtime().unwrap());
     command
         .args(java::FAST_STARTUP_FLAGS)

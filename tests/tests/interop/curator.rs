@@ -1,4 +1,4 @@
-//! Mutex interoperability between Curator 5.4.0 and `zk-recipes`, on `zk-server` and Apache
+//! Mutex interoperability between Curator and `zk-recipes`, on `zk-server` and Apache
 //! ZooKeeper 3.8.0.
 //!
 //! To test our server, this module also runs Curator's recipes against each other. The Curator

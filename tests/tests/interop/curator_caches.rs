@@ -1,4 +1,4 @@
-//! Tests that our `CuratorCache` observes writes from Curator 5.4.0, on `zk-server` and Apache
+//! Tests that our `CuratorCache` observes writes from Curator, on `zk-server` and Apache
 //! ZooKeeper 3.8.0.
 
 use testkit::curator::Recipe;

@@ -1,4 +1,4 @@
-//! Contention between Curator 5.4.0 and `zk-recipes` for every lock and election recipe.
+//! Contention between Curator and `zk-recipes` for every lock and election recipe.
 //!
 //! Several clients of each library contend on one path, on `zk-server` and Apache ZooKeeper 3.8.0.
 //! The tests check mutual exclusion, grant order, and recovery after a process is killed.

@@ -1,4 +1,4 @@
-//! Compares how Curator 5.4.0 and `zk-recipes` read service instances.
+//! Compares how Curator and `zk-recipes` read service instances.
 
 use std::process::Command;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Leader selector failover between Curator 5.4.0 and `zk-recipes` on session expiry.
+//! Leader selector failover between Curator and `zk-recipes` on session expiry.
 //!
 //! Runs on `zk-server` and Apache ZooKeeper 3.8.0. See `curator_contention` for failover after a
 //! process is killed.

@@ -1,4 +1,4 @@
-//! Group membership and double barriers shared between Curator 5.4.0 and `zk-recipes`, on
+//! Group membership and double barriers shared between Curator and `zk-recipes`, on
 //! `zk-server` and Apache ZooKeeper 3.8.0.
 
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Queues shared between Curator 5.4.0 and `zk-recipes` producers and consumers, on `zk-server` and
+//! Queues shared between Curator and `zk-recipes` producers and consumers, on `zk-server` and
 //! Apache ZooKeeper 3.8.0.
 
 use std::collections::BTreeSet;

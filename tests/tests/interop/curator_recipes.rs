@@ -1,4 +1,4 @@
-//! Read-write locks, semaphores, counts and elections shared between Curator 5.4.0 and
+//! Read-write locks, semaphores, counts and elections shared between Curator and
 //! `zk-recipes`, on `zk-server` and Apache ZooKeeper 3.8.0.
 
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Values and counters shared between Curator 5.4.0 and `zk-recipes`, on `zk-server` and Apache
+//! Values and counters shared between Curator and `zk-recipes`, on `zk-server` and Apache
 //! ZooKeeper 3.8.0.
 
 use testkit::wait::with_timeout;

@@ -50,7 +50,7 @@ impl Fixture {
 
     /// Returns `true` if the server is an Apache ZooKeeper older than 3.9.
     fn is_before_39(&self) -> bool {
-        matches!(self.target.kind(), Kind::Apache | Kind::Apache36)
+        self.target.kind().is_apache_before([3, 9, 0])
     }
 
     /// Returns `before` on an Apache ZooKeeper older than 3.9, and `since` on other servers.
@@ -186,7 +186,7 @@ fn create2_in_multi_returns_stat_since_3_9() {
 fn bad_create_flags_in_multi_cause_marshalling_error_only_on_apache_3_9() {
     let mut fixture = Fixture::start();
     let reply = fixture.multi(vec![MultiOp::Create(create("/a", Acl::open_unsafe(), 7))]);
-    if fixture.target.kind() == Kind::Apache39 {
+    if !fixture.is_ours() && !fixture.is_before_39() {
         assert_eq!(reply.header.err, ErrorCode::MARSHALLING_ERROR);
     } else {
         assert_eq!(
@@ -209,9 +209,7 @@ fn recursive_watch_skips_events_for_unreadable_nodes() {
     let mut fixture = Fixture::start();
     fixture.create("/a", unreadable());
     fixture.add_watch(AddWatchMode::PERSISTENT_RECURSIVE);
-    // Upstream 3.6.3 and 3.8.0 send the event, but Debian's 3.8.0 backports the ACL filter from
-    // 3.8.4.
-    let expected = usize::from(fixture.target.kind() == Kind::Apache36);
+    let expected = usize::from(!fixture.target.kind().filters_events_by_acl());
     assert_eq!(fixture.set("/a").events.len(), expected);
 }
 
@@ -345,7 +343,7 @@ fn malformed_write_consumes_zxid_only_before_3_9() {
 fn delete_container_from_client_is_rejected() {
     let mut fixture = Fixture::start();
     fixture.create("/a", Acl::open_unsafe());
-    if fixture.target.kind() == Kind::Apache39 {
+    if !fixture.is_ours() && !fixture.is_before_39() {
         return;
     }
     let path = Body(b"\0\0\0\x02/a");

@@ -7,10 +7,9 @@
 //!   is used, so runs are reproducible.
 //! * `ZK_DIFF_OPS`: the number of operations (default 4000).
 //! * `ZK_DIFF_SHRINK_SECS`: how long to spend shrinking a failing history (default 120).
-//! * `ZK_TEST_SERVER=apache-3.9`: use 3.9 as the reference instead of Debian's 3.8.0.
-//!   `ZK_TEST_JARS` must contain its jars.
-//! * `ZK_DIFF_SUBJECT`: test `apache` or `apache-3.9` instead of our server. A failure then
-//!   indicates either a bug in the test or an unlisted difference between Apache versions.
+//! * `ZK_TEST_JARS`: use these jars of 3.9 as the reference instead of Debian's 3.8.0.
+//! * `ZK_DIFF_SUBJECT=apache`: compare the reference with itself. A failure then indicates a bug in
+//!   the test.
 //!
 //! Intentional differences are listed in `tests::differential::DEVIATIONS_38` and `HAZARDS`.
 
@@ -68,40 +67,30 @@ fn run_on_both(
 #[test]
 #[ignore = "requires Apache ZooKeeper"]
 fn random_operations_give_same_results_as_apache_zookeeper() {
-    let (reference, version, discovered) = match Kind::from_env() {
-        Kind::Apache39 => (
-            Kind::Apache39,
-            ApacheVersion::V39,
-            Distribution::release("3.9"),
-        ),
-        _ => (Kind::Apache, ApacheVersion::V38, Distribution::debian()),
+    let version = match Kind::Apache.is_apache_before([3, 9, 0]) {
+        true => ApacheVersion::V38,
+        false => ApacheVersion::V39,
     };
-    let distribution = discovered.unwrap();
+    let distribution = Distribution::from_env().unwrap();
     let seeds = match env_u64("ZK_DIFF_SEED", 0) {
         0 => vec![1, 2, 3],
         seed => vec![seed],
     };
     let subject = match std::env::var("ZK_DIFF_SUBJECT").as_deref() {
         Ok("apache") => Kind::Apache,
-        Ok("apache-3.9") => Kind::Apache39,
-        Ok(other) => panic!("invalid ZK_DIFF_SUBJECT={other}; expected apache or apache-3.9"),
+        Ok(other) => panic!("invalid ZK_DIFF_SUBJECT={other}; expected apache"),
         Err(_) => Kind::Embedded,
     };
     for seed in seeds {
-        compare(seed, (reference, &distribution), subject, Rules { version });
+        compare(seed, &distribution, subject, Rules { version });
     }
 }
 
-fn compare(
-    seed: u64,
-    (reference, distribution): (Kind, &Distribution),
-    subject: Kind,
-    rules: Rules,
-) {
+fn compare(seed: u64, distribution: &Distribution, subject: Kind, rules: Rules) {
     let count = usize::try_from(env_u64("ZK_DIFF_OPS", 4000)).unwrap();
     let steps = history(seed, count, rules);
-    let names = (format!("{reference:?}"), format!("{subject:?}"));
-    let reference = |steps: &[Step]| run_on(reference, rules, steps);
+    let names = ("Apache".to_owned(), format!("{subject:?}"));
+    let reference = |steps: &[Step]| run_on(Kind::Apache, rules, steps);
     let subject = |steps: &[Step]| run_on(subject, rules, steps);
 
     let started = Instant::now();

@@ -103,7 +103,7 @@ impl Responses {
 #[tokio::test]
 #[ignore = "needs Apache ZooKeeper"]
 async fn members_respond_like_apache_in_every_role() {
-    let distribution = Distribution::debian().unwrap();
+    let distribution = Distribution::from_env().unwrap();
     let apache = Responses::of(Kind::Apache, &distribution).await;
     let ours = Responses::of(Kind::Ours, &distribution).await;
     for (case, expected) in &apache.forms {

@@ -10,6 +10,7 @@
 use std::path::Path;
 use std::process::Command;
 
+use testkit::jars::Jars;
 use testkit::{java, python};
 
 use crate::support::stdout_of;
@@ -96,15 +97,11 @@ fn code_spans(text: &str) -> Vec<String> {
 #[test]
 #[ignore = "needs Curator"]
 fn curator_guide_covers_all_classes_and_methods() {
-    let jars = [
-        "curator-client.jar",
-        "curator-framework.jar",
-        "curator-recipes.jar",
-        "curator-x-discovery.jar",
-    ];
-    let api = java::debian_jars(&jars, "libcurator-recipes-java libcurator-discovery-java")
-        .and_then(|jars| java::public_api(&jars));
-    let api = api.unwrap();
+    let artifacts = ["curator-client", "curator-framework", "curator-recipes"];
+    let mut jars = Vec::from(artifacts.map(|name| Jars::from_env().find(name).unwrap()));
+    // Few distributions include service discovery.
+    jars.push(Jars::Debian.find("curator-x-discovery").unwrap());
+    let api = java::public_api(&jars).unwrap();
     assert!(
         api.len() > 300,
         "incomplete Curator API listing: only {} classes",

@@ -109,7 +109,7 @@ fn status_rejects_stale_leader_and_read_only_member() {
 #[test]
 #[ignore = "needs Apache ZooKeeper"]
 fn status_rejects_stale_leader_and_read_only_member_of_apache() {
-    check_quorum_loss(&Distribution::debian().unwrap().program());
+    check_quorum_loss(&Distribution::from_env().unwrap().program());
 }
 
 fn check_leader_without_clients(program: &Program) {
@@ -144,7 +144,7 @@ fn status_identifies_leader_that_serves_no_clients() {
 #[test]
 #[ignore = "needs Apache ZooKeeper"]
 fn status_identifies_leader_that_serves_no_clients_of_apache() {
-    check_leader_without_clients(&Distribution::debian().unwrap().program());
+    check_leader_without_clients(&Distribution::from_env().unwrap().program());
 }
 
 /// Starts a proxy that responds to `srvr` with `reply`, since no server lets that word be disabled.

@@ -6,7 +6,7 @@
 //! use testkit::process::Server;
 //!
 //! let directory = tempfile::tempdir().unwrap();
-//! let apache = Distribution::debian()?.program();
+//! let apache = Distribution::from_env()?.program();
 //! let mut server = Server::start(&apache, &Options::default(), directory.path())?;
 //! server.kill();
 //! server.restart(&apache)?; // same data, same port

@@ -271,8 +271,7 @@ async fn unreadable_nodes_produce_no_events() {
     ok(writer.create(&secret, "").acl([unreadable()])).await;
     writer.delete(&secret).await.unwrap();
     writer.set_data(&fixture.path, "").await.unwrap();
-    if Kind::from_env() == Kind::Apache36 {
-        // This release does not filter events by ACL (CVE-2024-23944).
+    if !Kind::from_env().filters_events_by_acl() {
         let leaked = [(Created, &*secret), (Deleted, &*secret)];
         assert_events(&mut watcher, &leaked).await;
     }
