@@ -53,12 +53,10 @@ jobs:
       - run: go install github.com/rhysd/actionlint/cmd/actionlint@v1.7.12
       - run: PATH="$PATH:$HOME/go/bin" .ci/run workflows
 
-  # `.ci/run` needs Debian, so these run the README's two commands directly.
+  # `.ci/run` needs Debian, so these call Cargo directly.
   platforms:
     name: ${{ matrix.os }}
     runs-on: ${{ matrix.os }}
-    # Neither has run yet, and some tests are expected to fail on Windows.
-    continue-on-error: true
     timeout-minutes: 45
     strategy:
       fail-fast: false
@@ -66,6 +64,19 @@ jobs:
         os: [macos-latest, windows-latest]
     steps:
       - uses: actions/checkout@v5
-      - run: rustup update stable
-      - run: cargo run --locked -p examples --bin lock
-      - run: cargo test --locked --workspace --no-fail-fast
+      - run: rustup toolchain install 1.95 --profile minimal --component clippy
+      - run: rustup default 1.95
+      # `.ci/run platforms` approximates the next two on Linux.
+      - run: cargo clippy --locked --workspace --all-targets -- -D warnings
+      - if: runner.os == 'Windows'
+        shell: bash
+        run: |
+          cargo test --locked --workspace --test windows --test programs
+          target/debug/lock.exe
+          target/debug/ensemble.exe
+      # The README's commands have not run on either yet, and some tests are expected to fail on Windows.
+      - continue-on-error: true
+        shell: bash
+        run: |
+          cargo run --locked -p examples --bin lock
+          cargo test --locked --workspace --no-fail-fast

@@ -40,6 +40,7 @@ mod documentation;
 mod faults;
 mod layers;
 mod packages;
+mod pipeline;
 mod rules;
 mod sources;
 

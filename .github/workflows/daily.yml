@@ -1,6 +1,5 @@
-# Checks that take long, or that can fail without a change: random seeds, fuzzing and new advisories.
-# They gate nothing.
-name: Scheduled
+# Checks that can fail without a change: random seeds, fuzzing and new advisories. They gate nothing.
+name: Daily
 
 on:
   schedule:
@@ -11,7 +10,7 @@ permissions:
   contents: read
 
 jobs:
-  scheduled:
+  daily:
     name: ${{ matrix.step }}
     runs-on: ubuntu-latest
     container:
@@ -22,31 +21,12 @@ jobs:
       fail-fast: false
       matrix:
         step:
-          - bench
-          - build_cost
-          - integrations
-          - features
-          - full
-          - matrix
-          - recipe_chaos
           - soak
-          - long_soak
-          - platforms
-          - slow_networks
-          - procedures
-          - other_clients
-          - grpc
-          - postgres
-          - sim_bugs
-          - dist
-          - fips
+          - recipe_chaos
           - fuzz
           - deny
-          - aws_lc
-          - apache_releases
     steps:
       - uses: actions/checkout@v5
-      - run: rustup component add clippy
       - run: .ci/run ${{ matrix.step }}
       - if: failure() && matrix.step == 'fuzz'
         uses: actions/upload-artifact@v4

@@ -1,0 +1,36 @@
+# Slow checks whose results rarely change. They gate nothing, so also run them before a release.
+name: Weekly
+
+on:
+  schedule:
+    - cron: "43 4 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  weekly:
+    name: ${{ matrix.steps }}
+    runs-on: ubuntu-latest
+    container:
+      image: rust:1.95-bookworm
+      options: --init
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        steps:
+          - apache_releases
+          - full
+          - matrix
+          - long_soak
+          - sim_bugs
+          - procedures slow_networks
+          - integrations other_clients bench
+          - grpc postgres
+          - features aws_lc fips
+    steps:
+      - uses: actions/checkout@v5
+      - run: rustup component add clippy
+      - run: .ci/run ${{ matrix.steps }}

@@ -1,0 +1,27 @@
+//! Checks that no step of `.ci/run` is left out of the workflows by accident.
+
+use super::{assert_no_violations, read};
+
+/// The first two only install, `package` is part of `publish`, and real runners replace `platforms`.
+const NOT_IN_A_WORKFLOW: [&str; 4] = ["tools", "jars", "package", "platforms"];
+
+#[test]
+fn every_step_runs_in_a_workflow() {
+    let workflows = ["ci", "daily", "weekly", "release"];
+    let workflows = workflows.map(|name| read(&format!(".github/workflows/{name}.yml")));
+    let mut covered = NOT_IN_A_WORKFLOW.to_vec();
+    let lines = workflows.iter().flat_map(|workflow| workflow.lines());
+    for item in lines.filter_map(|line| line.trim().strip_prefix("- ")) {
+        // Steps are the arguments of a command, or an entry of a matrix.
+        let steps = item.rsplit(".ci/run ").next().unwrap();
+        covered.extend(steps.split(' ').filter(|_| !steps.contains(':')));
+    }
+    let script = read(".ci/run");
+    let mut steps: Vec<_> = script
+        .lines()
+        .filter_map(|line| Some(line.strip_prefix("step_")?.split_once("()")?.0.to_owned()))
+        .collect();
+    assert!(steps.len() > 20, "found only {steps:?}");
+    steps.retain(|step| !covered.contains(&step.as_str()));
+    assert_no_violations("steps must run in a workflow", &steps);
+}
