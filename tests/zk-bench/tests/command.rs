@@ -8,6 +8,7 @@
 use std::process::Command;
 
 use serde_json::Value;
+use testkit::jars::Jars;
 use testkit::line_process::LineProcess;
 use testkit::raw::four_letter;
 use zk_server_lite::ZkServer;
@@ -110,6 +111,34 @@ fn locks_command_suggests_installing_jdk_when_java_is_missing() {
         stderr.contains("install `default-jdk-headless`"),
         "{stderr}"
     );
+}
+
+#[test]
+fn directory_without_jars_does_not_fall_back_to_debian() {
+    let stderr = failure(&mut zk_bench("heartbeats --jars src"), 1);
+    assert!(stderr.contains("`zookeeper` jar, but has 0"), "{stderr}");
+}
+
+#[test]
+#[ignore = "needs Apache ZooKeeper"]
+fn heartbeats_command_reports_the_version_of_the_jars() {
+    let json = report("heartbeats --holders 3 --session-timeout 10 --rounds 1");
+    let version = Jars::from_env().version("zookeeper").unwrap();
+    for metric in ["transactions/s", "log MB/day per member"] {
+        assert_measured(
+            &json,
+            "3 holding, 10s sessions",
+            metric,
+            &format!("ZooKeeper {version}"),
+        );
+    }
+}
+
+#[test]
+#[ignore = "slow: runs a benchmark for several seconds"]
+fn compare_command_runs_an_ensemble() {
+    let json = report("compare --members 3 --without-apache --workload get-1x1 --rounds 1");
+    assert_measured(&json, "get-1x1, fsync on", "server CPU µs/op", "zk-server");
 }
 
 #[test]

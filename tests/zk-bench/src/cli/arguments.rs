@@ -1,6 +1,7 @@
 //! The subcommands and their options.
 
 use std::net::SocketAddr;
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use clap::{Args, Parser, Subcommand};
 
 use crate::load::workload::{Span, Workload};
 
-/// Benchmark a ZooKeeper server, or compare zk-server with Apache ZooKeeper 3.8.0. Every reply is
+/// Benchmark a ZooKeeper server, or compare zk-server with Apache ZooKeeper. Every reply is
 /// validated.
 #[derive(Parser)]
 #[command(name = "zk-bench", version)]
@@ -30,15 +31,19 @@ pub(super) struct CommonArgs {
     /// Path to the zk-server binary [default: next to this executable]
     #[arg(long, global = true, value_name = "PATH")]
     pub(super) server: Option<PathBuf>,
+    /// Directory with the jars of Apache ZooKeeper, Curator and their dependencies [default:
+    /// `ZK_TEST_JARS`, or Debian's packages]
+    #[arg(long, global = true, value_name = "DIR")]
+    pub(super) jars: Option<PathBuf>,
     /// Keep CPU cores awake with idle-priority busy loops.
     ///
     /// On a lightly loaded machine, cores go to sleep between requests. Without this option, their
     /// wake-up time skews the results of workloads that send one request at a time.
     #[arg(long, global = true)]
     pub(super) awake: bool,
-    /// Number of rounds [default: 3 for publish, otherwise 5]
-    #[arg(long, global = true)]
-    pub(super) rounds: Option<usize>,
+    /// Number of rounds.
+    #[arg(long, global = true, default_value = "5")]
+    pub(super) rounds: NonZeroUsize,
     /// Do not measure on Apache ZooKeeper's server, for machines without it.
     #[arg(long, global = true)]
     pub(super) without_apache: bool,
@@ -63,6 +68,9 @@ pub(super) enum Command {
     },
     /// Compare zk-server with Apache ZooKeeper.
     Compare {
+        /// Size of each ensemble; 1 is a standalone server. The load goes to a follower.
+        #[arg(long, default_value = "1")]
+        members: NonZeroUsize,
         #[command(flatten)]
         workloads: WorkloadArgs,
         #[command(flatten)]
@@ -109,7 +117,18 @@ pub(super) enum Command {
         #[arg(long, default_value_t = 100_000)]
         nodes: usize,
     },
-    /// Run the benchmarks of docs/performance.md, and update its tables and charts.
+    /// Measure the transactions that idle lock holders cause on three Apache members.
+    ///
+    /// A round lasts one session timeout.
+    Heartbeats {
+        /// Numbers of sessions that each hold a lock.
+        #[arg(long, value_delimiter = ',', default_value = "1,100,1000")]
+        holders: Vec<usize>,
+        /// Session timeout to request, in seconds [default: the client's]
+        #[arg(long, value_parser = seconds)]
+        session_timeout: Option<Duration>,
+    },
+    /// Run the benchmarks of docs/performance.md, and update that page and the README.
     ///
     /// Requires an optimized build, an idle machine, Java and the other Rust clients (see
     /// `client`).
@@ -154,7 +173,7 @@ pub(super) struct WorkloadArgs {
         long,
         value_name = "NAME",
         value_delimiter = ',',
-        default_value = "get-4x64,set-4x64"
+        default_value = "get-4x64,set-4x64,set-1x1"
     )]
     pub(super) workload: Vec<Workload>,
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use clap::Parser as _;
 use serde_json::json;
+use testkit::jars::Jars;
 
 use self::arguments::{Cli, Command, CommonArgs};
 use crate::error::{BenchError, BenchResult, Context};
@@ -19,7 +20,7 @@ use crate::report::Figures;
 use crate::server::{Fsync, Programs, ServerKind, current_exe, null};
 use crate::suites::Harness;
 use crate::suites::compare;
-use crate::suites::sdk::{caches, client, curator, recipes};
+use crate::suites::sdk::{caches, client, curator, heartbeats, recipes};
 
 /// Parses the command line and runs the subcommand.
 pub(crate) fn run() -> BenchResult<()> {
@@ -40,16 +41,23 @@ pub(crate) fn run() -> BenchResult<()> {
             pid,
             span,
         } => run_workloads(&connect, pid, &workloads.workload, span.span()),
-        Command::Compare { workloads, span } => {
-            compare::run(&common.harness(5)?, &workloads.workload, span.span())
-        }
+        Command::Compare {
+            members,
+            workloads,
+            span,
+        } => compare::run(
+            &common.harness()?,
+            members.get(),
+            &workloads.workload,
+            span.span(),
+        ),
         Command::Client {
             seconds,
             without_peers,
-        } => client::run(&common.harness(5)?, seconds, !without_peers),
-        Command::Locks { span } => curator::run(&common.harness(5)?, curator::LOCKS, span.span()),
+        } => client::run(&common.harness()?, seconds, !without_peers),
+        Command::Locks { span } => curator::run(&common.harness()?, curator::LOCKS, span.span()),
         Command::Leader { span } => {
-            curator::run(&common.harness(5)?, curator::ELECTIONS, span.span())
+            curator::run(&common.harness()?, curator::ELECTIONS, span.span())
         }
         Command::Queue => {
             // Queue workloads run for a fixed number of items, not a fixed time.
@@ -57,23 +65,28 @@ pub(crate) fn run() -> BenchResult<()> {
                 warm_up: Duration::ZERO,
                 measure: Duration::ZERO,
             };
-            curator::run(&common.harness(5)?, curator::QUEUES, span)
+            curator::run(&common.harness()?, curator::QUEUES, span)
         }
-        Command::Cache { nodes } => caches::run(&common.harness(5)?, nodes),
+        Command::Cache { nodes } => caches::run(&common.harness()?, nodes),
+        Command::Heartbeats {
+            holders,
+            session_timeout,
+        } => heartbeats::run(&common.harness()?, &holders, session_timeout),
     };
     common.print(&figures?)
 }
 
 impl CommonArgs {
-    fn harness(&self, default_rounds: usize) -> BenchResult<Harness> {
+    fn harness(&self) -> BenchResult<Harness> {
         let mut kinds = vec![ServerKind::Ours];
         kinds.extend((!self.without_apache).then_some(ServerKind::Apache));
+        let jars = (self.jars.clone()).map_or_else(Jars::from_env, Jars::Directory);
         Ok(Harness {
-            programs: Programs::find(self.server.clone())?,
+            programs: Programs::find(self.server.clone(), jars)?,
             dir: self.scratch_dir()?,
             kinds,
             fsync_modes: vec![Fsync::On, Fsync::Off],
-            rounds: self.rounds.unwrap_or(default_rounds),
+            rounds: self.rounds.get(),
         })
     }
 
@@ -96,7 +109,7 @@ impl CommonArgs {
                 "publish does not accept --json, --awake or --without-apache".into(),
             ));
         }
-        publish::run(&self.harness(3)?, docs, resume)
+        publish::run(&self.harness()?, docs, resume)
     }
 
     fn print(&self, figures: &Figures) -> BenchResult<()> {
@@ -133,7 +146,7 @@ fn run_workloads(
 ) -> BenchResult<Figures> {
     let target = Target {
         addr: resolve(server)?,
-        pid,
+        pids: pid.as_slice(),
         has_data_tree: true,
     };
     let mut figures = Figures::default();

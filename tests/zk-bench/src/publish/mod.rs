@@ -26,6 +26,7 @@ const RESULTS_FILE: &str = "charts/results.json";
 /// The share of the machine's CPU time that other processes may use.
 const MAX_BUSY_SHARE: f64 = 0.1;
 const IDLE_CHECK_DURATION: Duration = Duration::from_secs(2);
+const MIN_ROUNDS: usize = 5;
 const SPAN: Span = Span {
     warm_up: Duration::from_millis(300),
     measure: Duration::from_secs(1),
@@ -35,11 +36,12 @@ type Suite = fn(&Harness) -> BenchResult<Figures>;
 
 /// Each suite with its key in the results. `client` is first, so that a missing `zk-bench-peers`
 /// fails the run at once.
-const SUITES: [(&str, Suite); 4] = [
+const SUITES: [(&str, Suite); 5] = [
     ("client", measure_clients),
     ("recipes", measure_recipes),
     ("cache", measure_cache),
-    ("compare", measure_servers),
+    ("standalone", |harness| measure_servers(harness, 1)),
+    ("ensemble", |harness| measure_servers(harness, 3)),
 ];
 
 fn measure_clients(harness: &Harness) -> BenchResult<Figures> {
@@ -65,17 +67,23 @@ fn measure_cache(harness: &Harness) -> BenchResult<Figures> {
     caches::run(&harness, 100_000)
 }
 
-fn measure_servers(harness: &Harness) -> BenchResult<Figures> {
-    let workloads = [false, true].map(|is_write| Workload {
+fn measure_servers(harness: &Harness, members: usize) -> BenchResult<Figures> {
+    let workloads = [(false, 4, 64), (true, 4, 64), (true, 1, 1)];
+    let workloads = workloads.map(|(is_write, conns, window)| Workload {
         is_write,
-        conns: 4,
-        window: 64,
+        conns,
+        window,
     });
     let span = Span {
         measure: Duration::from_secs(2),
         ..SPAN
     };
-    compare::run(&with_fsync(harness, &harness.kinds), &workloads, span)
+    compare::run(
+        &with_fsync(harness, &harness.kinds),
+        members,
+        &workloads,
+        span,
+    )
 }
 
 /// Returns a harness that measures `kinds`, and only with fsync.
@@ -96,17 +104,31 @@ pub(crate) fn run(harness: &Harness, docs: &Path, resume: bool) -> BenchResult<(
             "refusing to publish the results of a debug build".into(),
         ));
     }
+    if harness.rounds < MIN_ROUNDS {
+        return Err(BenchError::Setup(format!(
+            "refusing to publish fewer than {MIN_ROUNDS} rounds"
+        )));
+    }
     harness.programs.require(&harness.kinds)?;
-    curator::curator_jars()?;
+    let setup = json!({
+        "machine": procfs::machine(),
+        "version": env!("CARGO_PKG_VERSION"),
+        "server": harness.programs.name(ServerKind::Apache)?,
+        "library": harness.programs.curator_name()?,
+        "rounds": harness.rounds.to_string(),
+    });
     let mut results = if resume {
         read_results(docs)?
     } else {
-        json!({
-            "machine": procfs::machine(),
-            "date": humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
-            "version": env!("CARGO_PKG_VERSION"),
-        })
+        let date = humantime::format_rfc3339_seconds(SystemTime::now());
+        json!({ "date": date.to_string(), "setup": setup })
     };
+    if results["setup"] != setup {
+        return Err(BenchError::Setup(format!(
+            "cannot resume: the saved results are from {}, but this is {setup}",
+            results["setup"]
+        )));
+    }
     require_idle_machine()?;
     for (name, suite) in SUITES {
         if results.get(name).is_some() {

@@ -1,6 +1,6 @@
-//! Turns saved results into the tables and charts of `docs/performance.md`.
+//! Turns saved results into the tables and charts of `docs/performance.md`, and the README's table.
 //!
-//! Both show every case that was measured, whichever competitor won.
+//! The page shows every case that was measured, whichever competitor won.
 
 use std::path::Path;
 
@@ -13,19 +13,20 @@ use crate::report::Figures;
 use crate::report::table::{self, Table};
 
 const PAGE: &str = "performance.md";
+const README: &str = "../README.md";
 
 /// A section of the page, with one table.
 struct Section {
     heading: &'static str,
     /// The key in the results.
     suite: &'static str,
-    /// The table's columns. The first one selects the cases, and has the ratio and the chart.
+    /// The rows of each case. The first one selects the cases, and has the chart.
     metrics: &'static [&'static str],
     /// The file and the title of the chart.
     chart: Option<(&'static str, &'static str)>,
 }
 
-const SECTIONS: [Section; 6] = [
+const SECTIONS: [Section; 7] = [
     Section {
         heading: "### Locks",
         suite: "recipes",
@@ -63,36 +64,54 @@ const SECTIONS: [Section; 6] = [
         )),
     },
     Section {
-        heading: "## Standalone server",
-        suite: "compare",
+        heading: "### Standalone",
+        suite: "standalone",
         metrics: &["ops/s", "p99 µs", "server CPU µs/op"],
         chart: Some((
             "charts/server.svg",
             "Standalone server throughput (higher is better)",
         )),
     },
+    Section {
+        heading: "### Three members",
+        suite: "ensemble",
+        metrics: &["ops/s", "p99 µs", "server CPU µs/op"],
+        chart: None,
+    },
 ];
 
-/// Updates the page and its charts from the results in `docs`.
+/// The label, suite, case and metric of each row in the README.
+#[rustfmt::skip]
+const HEADLINES: [[&str; 4]; 6] = [
+    ["Mutex, 8 contenders", "recipes", "mutex, 8 contenders", "grants/s"],
+    ["Queue, 1 producer", "recipes", "put, 1 producer", "items/s"],
+    ["Queue, 1 consumer", "recipes", "take 500 items, 1 consumer", "items/s"],
+    ["Standalone server, 256 writes in flight", "standalone", "set-4x64, fsync on", "ops/s"],
+    ["Three members, 256 writes in flight", "ensemble", "set-4x64, fsync on", "ops/s"],
+    ["Three members, single writes", "ensemble", "set-1x1, fsync on", "ops/s"],
+];
+
+/// Updates the page, its charts and the README from the results in `docs`.
 pub(crate) fn run(docs: &Path) -> BenchResult<()> {
-    let files = render(&read_results(docs)?, read(&docs.join(PAGE))?)?;
-    files
+    render(docs)?
         .iter()
         .try_for_each(|(name, content)| write(&docs.join(name), content))
 }
 
-/// Returns the name and content of each chart, and of `page` with its tables replaced.
-fn render(results: &Value, mut page: String) -> BenchResult<Vec<(&'static str, String)>> {
-    let invalid = |key: &str| {
-        BenchError::Setup(format!(
-            "the results have no valid `{key}`; create them with `zk-bench publish`"
-        ))
-    };
-    let field = |key| results[key].as_str().ok_or_else(|| invalid(key));
+/// Returns the name and new content of each file.
+fn render(docs: &Path) -> BenchResult<Vec<(&'static str, String)>> {
+    let results = read_results(docs)?;
+    let date = results["date"].as_str().ok_or_else(|| invalid("date"))?;
+    let field = |key| results["setup"][key].as_str().ok_or_else(|| invalid(key));
     let notes = [
         "Bars show medians and whiskers the range. Each group has its own scale, which starts at zero.".to_owned(),
-        format!("Version {}; {}; {}", field("version")?, field("machine")?, field("date")?),
+        format!("Version {}; {}; {date}", field("version")?, field("machine")?),
     ];
+    let keys = ["version", "server", "library", "machine", "rounds"];
+    let mut setup = Table::new(&keys);
+    let cells = keys.into_iter().map(|key| field(key).map(str::to_owned));
+    setup.add_row(cells.collect::<BenchResult<_>>()?);
+    let mut page = replace_table(&read(&docs.join(PAGE))?, "## Method", &setup.text())?;
     let mut files = Vec::new();
     for Section {
         heading,
@@ -101,74 +120,61 @@ fn render(results: &Value, mut page: String) -> BenchResult<Vec<(&'static str, S
         chart,
     } in SECTIONS
     {
-        let figures = Figures::from_json(&results[suite]).ok_or_else(|| invalid(suite))?;
+        let mut figures = Figures::from_json(&results[suite]).ok_or_else(|| invalid(suite))?;
+        figures.retain(metrics);
         if let Some(metric) = metrics
             .iter()
             .find(|metric| figures.cases(metric).is_empty())
         {
             return Err(invalid(metric));
         }
-        let table = match figures.competitors()[..] {
-            [ours, theirs] => table_by_case(&figures, metrics, [ours, theirs]),
-            _ => table_by_competitor(&figures, metrics),
-        };
-        page = replace_table(&page, heading, &table.text())
-            .ok_or_else(|| BenchError::Setup(format!("{PAGE} has no table under `{heading}`")))?;
+        page = replace_table(&page, heading, &figures.text())?;
         if let Some((file, title)) = chart {
             files.push((file, bar_chart(&figures, metrics[0], title).render(&notes)));
         }
     }
-    files.push((PAGE, page));
+    let readme = read(&docs.join(README))?;
+    let readme = replace_table(&readme, "## Performance", &headlines(&results)?.text())?;
+    files.extend([(PAGE, page), (README, readme)]);
     Ok(files)
 }
 
-/// Returns a table with a row for each case, and both competitors in each cell.
-fn table_by_case(figures: &Figures, metrics: &[&str], competitors: [&str; 2]) -> Table {
-    let mut heading = [&["case"], metrics].concat();
-    heading.insert(2, "ratio");
-    let mut rows = Table::new(&heading);
-    for case in figures.cases(metrics[0]) {
-        let medians = |metric: &str| competitors.map(|name| figures.median(case, metric, name));
-        let mut cells = vec![case.to_owned()];
-        cells.extend(metrics.iter().map(|metric| join(medians(metric))));
-        let [ours, theirs] = medians(metrics[0]);
-        cells.insert(2, table::ratio(ours, theirs));
-        rows.add_row(cells);
+fn headlines(results: &Value) -> BenchResult<Table> {
+    let mut rows = Table::new(&["Per second: median [range]", "This project", "Apache"]);
+    for [label, suite, case, metric] in HEADLINES {
+        let figures = Figures::from_json(&results[suite]).ok_or_else(|| invalid(suite))?;
+        let [ours, theirs] = figures.competitors()[..] else {
+            return Err(invalid(suite));
+        };
+        let cell = |name| {
+            let spread = figures.spread(case, metric, name);
+            spread
+                .map(|it| table::spread(Some(it)))
+                .ok_or_else(|| invalid(case))
+        };
+        let theirs = format!("{theirs}: {}", cell(theirs)?);
+        rows.add_row(vec![label.to_owned(), cell(ours)?, theirs]);
     }
-    rows
+    Ok(rows)
 }
 
-/// Returns a table with a row for each competitor, and all cases in each cell.
-fn table_by_competitor(figures: &Figures, metrics: &[&str]) -> Table {
-    let mut rows = Table::new(&[&["library"], metrics].concat());
-    let cases = figures.cases(metrics[0]);
-    for name in figures.competitors() {
-        let mut cells = vec![name.to_owned()];
-        for metric in metrics {
-            cells.push(join(
-                cases.iter().map(|case| figures.median(case, metric, name)),
-            ));
-        }
-        rows.add_row(cells);
-    }
-    rows
-}
-
-fn join(values: impl IntoIterator<Item = Option<f64>>) -> String {
-    let values: Vec<_> = values.into_iter().map(table::optional).collect();
-    values.join(" / ")
+fn invalid(key: &str) -> BenchError {
+    BenchError::Setup(format!(
+        "the results have no valid `{key}`; create them with `zk-bench publish`"
+    ))
 }
 
 /// Replaces the first table after `heading`.
-fn replace_table(page: &str, heading: &str, table: &str) -> Option<String> {
-    let section = page.find(&format!("\n{heading}\n"))?;
-    let start = section + page[section..].find("\n|")? + 1;
+fn replace_table(page: &str, heading: &str, table: &str) -> BenchResult<String> {
+    let missing = || BenchError::Setup(format!("found no table under `{heading}`"));
+    let section = page.find(&format!("\n{heading}\n")).ok_or_else(missing)?;
+    let start = section + page[section..].find("\n|").ok_or_else(missing)? + 1;
     let lines = page[start..].split_inclusive('\n');
     let len: usize = lines
         .take_while(|line| line.starts_with('|'))
         .map(str::len)
         .sum();
-    Some([&page[..start], table, &page[start + len..]].concat())
+    Ok([&page[..start], table, &page[start + len..]].concat())
 }
 
 fn bar_chart(figures: &Figures, metric: &'static str, title: &'static str) -> Chart {
@@ -219,30 +225,24 @@ mod tests {
     }
 
     #[test]
-    fn table_pairs_the_medians_and_has_their_ratio() {
-        let text = table_by_case(&figures(), &["grants/s"], ["zk-recipes", "Curator"]).text();
-        assert!(text.contains("| mutex | 20.0 / 100 |  0.20 |"), "{text}");
-    }
-
-    #[test]
     fn only_the_table_under_the_heading_is_replaced() {
         let page = "\n# A\n|a|\n\n# B\ntext\n|b|\n|b|\n\n|c|\n";
         let replaced = replace_table(page, "# B", "|new|\n").unwrap();
         assert_eq!(replaced, "\n# A\n|a|\n\n# B\ntext\n|new|\n\n|c|\n");
-        assert_eq!(replace_table(page, "# C", ""), None);
+        assert!(replace_table(page, "# C", "").is_err());
     }
 
     #[test]
     fn committed_tables_and_charts_match_committed_results() {
         let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
         let page = read(&docs.join(PAGE)).unwrap();
-        for (name, content) in render(&read_results(&docs).unwrap(), page.clone()).unwrap() {
+        for (name, content) in render(&docs).unwrap() {
             let committed = read(&docs.join(name)).unwrap();
             assert!(
                 committed == content,
                 "{name} is stale; run `zk-bench render`"
             );
-            let is_shown = name == PAGE || page.contains(&format!("]({name})"));
+            let is_shown = [PAGE, README].contains(&name) || page.contains(&format!("]({name})"));
             assert!(is_shown, "{PAGE} lacks {name}");
         }
     }

@@ -61,7 +61,7 @@ impl Figures {
         Spread::of(series.rounds.iter().copied())
     }
 
-    pub(crate) fn median(&self, case: &str, metric: &str, competitor: &str) -> Option<f64> {
+    fn median(&self, case: &str, metric: &str, competitor: &str) -> Option<f64> {
         Some(self.spread(case, metric, competitor)?.median)
     }
 
@@ -69,6 +69,14 @@ impl Figures {
     pub(crate) fn cases(&self, metric: &str) -> Vec<&str> {
         let series = self.0.iter().filter(|series| series.metric == metric);
         distinct(series.map(|series| series.case.as_str()))
+    }
+
+    /// Keeps only `metrics`, and only the cases that have the first of them.
+    pub(crate) fn retain(&mut self, metrics: &[&str]) {
+        let cases = self.cases(metrics[0]).into_iter();
+        let cases: Vec<_> = cases.map(str::to_owned).collect();
+        self.0
+            .retain(|it| cases.contains(&it.case) && metrics.contains(&it.metric.as_str()));
     }
 
     pub(crate) fn competitors(&self) -> Vec<&str> {
@@ -79,11 +87,14 @@ impl Figures {
     /// first one's median to the second one's.
     pub(crate) fn text(&self) -> String {
         let competitors = self.competitors();
-        let mut heading = [&["metric"], &competitors[..]].concat();
+        let mut heading = [&["case", "metric"], &competitors[..]].concat();
         heading.extend((competitors.len() == 2).then_some("ratio"));
         let mut rows = Table::new(&heading);
+        let mut previous = None;
         for (case, metric) in distinct(self.0.iter().map(|series| (&series.case, &series.metric))) {
-            let mut cells = vec![format!("{case}: {metric}")];
+            let is_new = previous.replace(case) != Some(case);
+            let label = if is_new { case.as_str() } else { "" };
+            let mut cells = vec![label.to_owned(), metric.clone()];
             let spreads = competitors
                 .iter()
                 .map(|name| self.spread(case, metric, name));
@@ -146,7 +157,7 @@ mod tests {
             figures.add("get", "p50", "theirs", theirs);
         }
         let text = figures.text();
-        let row = "| 60.0 [10.0-500] | 200 [100-900] |  0.30 |";
+        let row = "| 60.0 [10.0–500] | 200 [100–900] |  0.30 |";
         assert!(text.contains(row), "{text}");
     }
 }

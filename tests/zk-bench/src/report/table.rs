@@ -60,10 +60,13 @@ impl Table {
     }
 }
 
-/// Formats a number with about three significant digits. The integer part is always shown in full.
+/// Formats a number with three significant digits, and at most two decimal places.
 pub(crate) fn number(value: f64) -> String {
     match value.abs() {
-        magnitude if magnitude >= 1_000.0 => with_thousands_separators(value),
+        magnitude if magnitude >= 999.5 => {
+            let unit = 10_f64.powf(magnitude.log10().floor() - 2.0);
+            with_thousands_separators((value / unit).round() * unit)
+        }
         magnitude if magnitude >= 100.0 => format!("{value:.0}"),
         magnitude if magnitude >= 10.0 => format!("{value:.1}"),
         _ => format!("{value:.2}"),
@@ -83,13 +86,13 @@ fn with_thousands_separators(value: f64) -> String {
     out
 }
 
-/// Formats a [`Spread`] as `median [min-max]`. Returns a dash for `None`.
+/// Formats a [`Spread`] as `median [min–max]`. Returns a dash for `None`.
 pub(crate) fn spread(spread: Option<Spread>) -> String {
     spread.map_or_else(
         || "-".to_owned(),
         |spread| {
             format!(
-                "{} [{}-{}]",
+                "{} [{}–{}]",
                 number(spread.median),
                 number(spread.min),
                 number(spread.max)
@@ -98,14 +101,10 @@ pub(crate) fn spread(spread: Option<Spread>) -> String {
     )
 }
 
-/// Formats a value with [`number`]. Returns a dash for `None`.
-pub(crate) fn optional(value: Option<f64>) -> String {
-    value.map_or_else(|| "-".to_owned(), number)
-}
-
 /// Formats `ours / theirs`. Returns a dash if either is missing.
 pub(crate) fn ratio(ours: Option<f64>, theirs: Option<f64>) -> String {
-    optional(ours.zip(theirs).map(|(ours, theirs)| ours / theirs))
+    let both = ours.zip(theirs);
+    both.map_or_else(|| "-".to_owned(), |(ours, theirs)| number(ours / theirs))
 }
 
 #[cfg(test)]
@@ -114,7 +113,7 @@ mod tests {
 
     #[test]
     fn numbers_are_rounded_and_have_thousands_separators() {
-        assert_eq!(number(1_234_567.8), "1,234,568");
+        assert_eq!(number(1_234_567.8), "1,230,000");
         assert_eq!(number(123.4), "123");
         assert_eq!(number(1.234), "1.23");
     }

@@ -1,5 +1,4 @@
-//! The server processes under test: `zk-server`, Apache ZooKeeper (from Debian's jars) and the
-//! built-in null server.
+//! The server processes under test: `zk-server`, Apache ZooKeeper and the built-in null server.
 //!
 //! Each one runs as a [`testkit::process::Server`] with default settings, no connection limit and
 //! TTL nodes enabled. A server is considered ready once a client can open a session and complete a
@@ -9,11 +8,14 @@ pub(crate) mod null;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
+use testkit::jars::{Jars, Logging};
+use testkit::java;
 use testkit::options::Options;
-use testkit::process::{self, Program};
+use testkit::process::{self, Cluster, Program};
+use testkit::raw::four_letter;
 
 use crate::error::{BenchError, BenchResult, Context, ensure};
 use crate::load::conn::BlockingConn;
@@ -30,35 +32,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// Delay between connection attempts while a server is starting.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Debian's directory for Java libraries.
-const JAR_DIR: &str = "/usr/share/java";
-
-/// The jars on Apache ZooKeeper's class path. The manifest of `zookeeper.jar` pulls in its
-/// dependencies except parts of Netty, and `slf4j-nop.jar` disables logging.
-const APACHE_JARS: [&str; 5] = [
-    "zookeeper.jar",
-    "slf4j-nop.jar",
-    "netty-codec.jar",
-    "netty-resolver.jar",
-    "netty-transport-native-unix-common.jar",
-];
-
 /// A server implementation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ServerKind {
     Ours,
     Apache,
     Null,
-}
-
-impl fmt::Display for ServerKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Ours => "zk-server",
-            Self::Apache => "Apache 3.8.0",
-            Self::Null => "null",
-        })
-    }
 }
 
 /// Whether the server fsyncs a transaction before it replies (`forceSync`).
@@ -77,69 +56,74 @@ impl fmt::Display for Fsync {
     }
 }
 
-/// The location of the `zk-server` binary.
+/// The locations of the `zk-server` binary, Apache ZooKeeper and Curator.
 #[derive(Debug, Clone)]
 pub(crate) struct Programs {
     ours: PathBuf,
+    pub(crate) jars: Jars,
 }
 
 impl Programs {
     /// Resolves the path of `zk-server`. By default, the binary is expected next to this
     /// executable.
-    pub(crate) fn find(ours: Option<PathBuf>) -> BenchResult<Self> {
+    pub(crate) fn find(ours: Option<PathBuf>, jars: Jars) -> BenchResult<Self> {
         let exe = current_exe()?;
         let ours = ours.unwrap_or_else(|| exe.with_file_name("zk-server"));
         let ours =
             std::path::absolute(&ours).with_context(|| format!("resolve {}", ours.display()))?;
-        Ok(Self { ours })
+        Ok(Self { ours, jars })
     }
 
     /// Checks that every server in `kinds` is available. If one is missing, the error explains how
     /// to build or install it.
     pub(crate) fn require(&self, kinds: &[ServerKind]) -> BenchResult<()> {
-        for kind in kinds {
-            match kind {
-                ServerKind::Null => {}
-                ServerKind::Ours => require_file(
-                    &self.ours,
-                    "build it with `cargo build -p zk-server-lite` in the same profile, or pass \
-                     its path with --server",
-                )?,
-                ServerKind::Apache => {
-                    for jar in APACHE_JARS {
-                        require_file(
-                            &Path::new(JAR_DIR).join(jar),
-                            "install the Debian package `zookeeper`, or skip Apache ZooKeeper with \
-                             --without-apache",
-                        )?;
-                    }
-                    let java = Command::new("java")
-                        .arg("-version")
-                        .stdout(Stdio::null())
-                        .stderr(Stdio::null())
-                        .status();
-                    if !java.is_ok_and(|status| status.success()) {
-                        return Err(BenchError::Setup(
-                            "failed to run `java`; install `default-jre-headless`, or skip Apache \
-                             ZooKeeper with --without-apache"
-                                .into(),
-                        ));
-                    }
-                }
-            }
-        }
-        Ok(())
+        kinds
+            .iter()
+            .try_for_each(|kind| self.program(*kind).map(drop))
     }
-}
 
-fn require_file(path: &Path, hint: &str) -> BenchResult<()> {
-    if path.is_file() {
-        Ok(())
-    } else {
-        Err(BenchError::Setup(format!(
-            "{} not found; {hint}",
-            path.display()
-        )))
+    /// Returns `None` for the null server, which is this executable.
+    fn program(&self, kind: ServerKind) -> BenchResult<Option<Program>> {
+        let program = match kind {
+            ServerKind::Null => return Ok(None),
+            ServerKind::Ours if self.ours.is_file() => Ok(Program::Ours(self.ours.clone())),
+            ServerKind::Ours => Err(format!(
+                "{} not found; build it with `cargo build -p zk-server-lite` in the same profile, \
+                 or pass its path with --server",
+                self.ours.display()
+            )),
+            ServerKind::Apache => {
+                (self.apache()).map_err(|reason| format!("cannot run Apache ZooKeeper: {reason}"))
+            }
+        };
+        program.map(Some).map_err(BenchError::Setup)
+    }
+
+    /// Unlike the tests, the benchmarks use the JVM's default JIT compiler and garbage collector.
+    fn apache(&self) -> Result<Program, String> {
+        let class_path = java::class_path(&self.jars.zookeeper(Logging::Off)?);
+        Ok(Program::Apache {
+            java: java::runtime()?,
+            options: vec!["-Xmx2g".into(), "-cp".into(), class_path.into()],
+        })
+    }
+
+    /// Returns a server's name in the results.
+    pub(crate) fn name(&self, kind: ServerKind) -> BenchResult<String> {
+        Ok(match kind {
+            ServerKind::Ours => "zk-server".to_owned(),
+            ServerKind::Apache => format!("ZooKeeper {}", self.version("zookeeper")?),
+            ServerKind::Null => "null".to_owned(),
+        })
+    }
+
+    /// Returns Curator's name in the results.
+    pub(crate) fn curator_name(&self) -> BenchResult<String> {
+        Ok(format!("Curator {}", self.version("curator-recipes")?))
+    }
+
+    fn version(&self, artifact: &str) -> BenchResult<String> {
+        self.jars.version(artifact).map_err(BenchError::Setup)
     }
 }
 
@@ -157,96 +141,118 @@ fn options(fsync: Fsync) -> Options {
     }
 }
 
-/// A server under test. Dropping it kills the process.
+/// A standalone server or an ensemble under test. Dropping it kills the processes.
 pub(crate) struct Server {
+    pub(crate) name: String,
+    /// The leader is last.
+    pub(crate) members: Vec<process::Server>,
     kind: ServerKind,
-    process: process::Server,
+    pids: Vec<u32>,
 }
 
 impl Server {
-    /// Starts a standalone server with its data in `dir`, and waits until it is serving.
+    /// Starts `size` members with their data in `dir`, and waits until they are serving. A single
+    /// one is standalone.
     pub(crate) fn start(
         kind: ServerKind,
+        size: usize,
         programs: &Programs,
         dir: &Path,
         fsync: Fsync,
     ) -> BenchResult<Self> {
-        let process = process::Server::new(&options(fsync), dir).map_err(BenchError::Setup)?;
-        let mut server = Self { kind, process };
-        server.launch(programs)?;
-        server.wait_until_serving()?;
-        Ok(server)
-    }
-
-    /// Spawns the server process without waiting for it to start serving.
-    fn launch(&mut self, programs: &Programs) -> BenchResult<()> {
-        let command_for = |program| self.process.command(&program).map_err(BenchError::Setup);
-        let mut command = match self.kind {
-            ServerKind::Ours => command_for(Program::Ours(programs.ours.clone()))?,
-            ServerKind::Apache => {
-                // Unlike the tests, the benchmarks use the JVM's default JIT compiler and garbage
-                // collector settings.
-                let class_path = APACHE_JARS.map(|jar| format!("{JAR_DIR}/{jar}")).join(":");
-                command_for(Program::Apache {
-                    java: "java".into(),
-                    options: vec!["-Xmx2g".into(), "-cp".into(), class_path.into()],
-                })?
-            }
-            ServerKind::Null => {
-                let mut command = Command::new(current_exe()?);
-                command.args(["null", "--listen", &self.process.addr().to_string()]);
-                command
-            }
+        let (name, program) = (programs.name(kind)?, programs.program(kind)?);
+        let members = if size == 1 {
+            process::Server::new(&options(fsync), dir).map(|server| vec![server])
+        } else {
+            let options = options(fsync).set("initLimit", 10).set("syncLimit", 5);
+            Cluster::new(&options, dir, size, 0).map(|cluster| cluster.members)
         };
-        command.env_remove("RUST_LOG");
-        self.process.spawn(command).map_err(BenchError::Setup)
-    }
-
-    /// Waits until a session can be opened and the root can be read.
-    fn wait_until_serving(&mut self) -> BenchResult<()> {
-        let deadline = Instant::now() + STARTUP_TIMEOUT;
-        loop {
-            let served = match BlockingConn::try_open(self.process.addr(), CONNECT_TIMEOUT) {
-                // The read can fail, because a server that is still starting may drop a new
-                // session.
-                Ok(mut conn) => conn.call(wire::get_data("/")).map(|(err, _)| err),
-                Err(error) => Err(BenchError::Io("failed to open a session".into(), error)),
-            };
-            match served {
-                Ok(err) => {
-                    ensure!(
-                        err == 0,
-                        "reading / from {} failed with error code {err}",
-                        self.kind
-                    );
-                    return Ok(());
-                }
-                Err(error) if Instant::now() > deadline => {
-                    return Err(BenchError::TimedOut(format!(
-                        "{} did not start serving ({error}):\n{}",
-                        self.kind,
-                        self.process.log_tail()
-                    )));
-                }
-                Err(_) => {}
-            }
-            if let Some(status) = self.process.exit_status() {
-                return Err(BenchError::Setup(format!(
-                    "{} exited during startup ({status}):\n{}",
-                    self.kind,
-                    self.process.log_tail()
-                )));
-            }
-            sleep_before_retry();
+        let mut members = members.map_err(BenchError::Setup)?;
+        for member in &mut members {
+            launch(program.as_ref(), member)?;
         }
+        for member in &mut members {
+            wait_until_serving(&name, member)?;
+        }
+        for index in 0..size - 1 {
+            if status(&members[index], "Mode")? == "leader" {
+                members.swap(index, size - 1);
+            }
+        }
+        let pids = members.iter().filter_map(process::Server::pid).collect();
+        Ok(Self {
+            name,
+            members,
+            kind,
+            pids,
+        })
     }
 
-    pub(crate) fn target(&self) -> Target {
+    /// In an ensemble, the target is a follower, as it is for most clients.
+    pub(crate) fn target(&self) -> Target<'_> {
         Target {
-            addr: self.process.addr(),
-            pid: self.process.pid(),
+            addr: self.members[0].addr(),
+            pids: &self.pids,
             has_data_tree: self.kind != ServerKind::Null,
         }
+    }
+}
+
+/// Returns a field of a member's `srvr` output.
+pub(crate) fn status(member: &process::Server, field: &str) -> BenchResult<String> {
+    let addr = member.addr();
+    let reply = four_letter(addr, "srvr").with_context(|| format!("send `srvr` to {addr}"))?;
+    let mut lines = reply.lines();
+    let value = lines.find_map(|line| line.strip_prefix(field)?.strip_prefix(": "));
+    let missing = || BenchError::Validation(format!("{addr} reports no {field}: {reply}"));
+    value.map(str::to_owned).ok_or_else(missing)
+}
+
+/// Spawns `program`, or else the null server, without waiting for it to start serving.
+fn launch(program: Option<&Program>, process: &mut process::Server) -> BenchResult<()> {
+    let mut command = if let Some(program) = program {
+        process.command(program).map_err(BenchError::Setup)?
+    } else {
+        let mut command = Command::new(current_exe()?);
+        command.args(["null", "--listen", &process.addr().to_string()]);
+        command
+    };
+    command.env_remove("RUST_LOG");
+    process.spawn(command).map_err(BenchError::Setup)
+}
+
+/// Waits until a session can be opened and the root can be read.
+fn wait_until_serving(name: &str, process: &mut process::Server) -> BenchResult<()> {
+    let deadline = Instant::now() + STARTUP_TIMEOUT;
+    loop {
+        let served = match BlockingConn::try_open(process.addr(), CONNECT_TIMEOUT) {
+            // The read can fail, because a server that is still starting may drop a new session.
+            Ok(mut conn) => conn.call(wire::get_data("/")).map(|(err, _)| err),
+            Err(error) => Err(BenchError::Io("failed to open a session".into(), error)),
+        };
+        match served {
+            Ok(err) => {
+                ensure!(
+                    err == 0,
+                    "reading / from {name} failed with error code {err}"
+                );
+                return Ok(());
+            }
+            Err(error) if Instant::now() > deadline => {
+                return Err(BenchError::TimedOut(format!(
+                    "{name} did not start serving ({error}):\n{}",
+                    process.log_tail()
+                )));
+            }
+            Err(_) => {}
+        }
+        if let Some(status) = process.exit_status() {
+            return Err(BenchError::Setup(format!(
+                "{name} exited during startup ({status}):\n{}",
+                process.log_tail()
+            )));
+        }
+        sleep_before_retry();
     }
 }
 

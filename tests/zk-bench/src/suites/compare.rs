@@ -9,8 +9,13 @@ use crate::report::Figures;
 use crate::server::{Fsync, Server};
 use crate::suites::{Harness, warm_up};
 
-/// Runs the comparison.
-pub(crate) fn run(harness: &Harness, workloads: &[Workload], span: Span) -> BenchResult<Figures> {
+/// Compares ensembles of `members`, or standalone servers if that is one.
+pub(crate) fn run(
+    harness: &Harness,
+    members: usize,
+    workloads: &[Workload],
+    span: Span,
+) -> BenchResult<Figures> {
     harness.programs.require(&harness.kinds)?;
     let mut figures = Figures::default();
     for &fsync in &harness.fsync_modes {
@@ -18,7 +23,13 @@ pub(crate) fn run(harness: &Harness, workloads: &[Workload], span: Span) -> Benc
         let mut servers = Vec::new();
         for (index, kind) in harness.kinds.iter().enumerate() {
             let dir = scratch.path().join(index.to_string());
-            servers.push(Server::start(*kind, &harness.programs, &dir, fsync)?);
+            servers.push(Server::start(
+                *kind,
+                members,
+                &harness.programs,
+                &dir,
+                fsync,
+            )?);
         }
         for workload in workloads {
             if fsync == Fsync::Off && !workload.is_write {
@@ -28,12 +39,12 @@ pub(crate) fn run(harness: &Harness, workloads: &[Workload], span: Span) -> Benc
             let label = format!("{workload}, {fsync}");
             for (index, kind) in harness.kinds.iter().enumerate() {
                 let step = || Ok(measure(index, warm_up::STEP)?.rate);
-                let minimum = warm_up::min_duration(*kind);
-                warm_up::until_stable(format!("{kind}, {label}"), minimum, step)?;
+                let minimum = warm_up::min_duration(*kind, members);
+                warm_up::until_stable(format!("{}, {label}", servers[index].name), minimum, step)?;
             }
             for index in harness.turns(servers.len()) {
                 let sample = measure(index, span)?;
-                figures.add_sample(&label, harness.kinds[index], &sample);
+                figures.add_sample(&label, &servers[index].name, &sample);
             }
         }
     }

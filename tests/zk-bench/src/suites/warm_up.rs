@@ -20,16 +20,18 @@ pub(crate) const STEP: Span = Span {
 ///
 /// A JVM's throughput levels off temporarily between JIT compilation tiers. With a shorter warm-up,
 /// such a plateau could be mistaken for the steady state.
-pub(crate) const JVM_MIN_DURATION: Duration = Duration::from_secs(30);
-const MAX_DURATION: Duration = Duration::from_secs(300);
+pub(crate) const JVM_MIN_DURATION: Duration = Duration::from_secs(60);
+const MAX_DURATION: Duration = Duration::from_secs(600);
 const MIN_STEPS: usize = 6;
 /// The largest increase in throughput that is still considered stable. It is the ratio of the
 /// median rate in the last third of the warm-up to the median rate in the middle third.
 const TOLERANCE: f64 = 1.05;
 
-/// Returns the minimum warm-up duration for a server kind.
-pub(crate) fn min_duration(kind: ServerKind) -> Duration {
+/// Returns the minimum warm-up duration for a server, or an ensemble of `members`.
+pub(crate) fn min_duration(kind: ServerKind, members: usize) -> Duration {
     match kind {
+        // The members compile on the same cores.
+        ServerKind::Apache if members > 1 => 2 * JVM_MIN_DURATION,
         ServerKind::Apache => JVM_MIN_DURATION,
         _ => Duration::ZERO,
     }

@@ -62,10 +62,10 @@ impl FromStr for Workload {
 
 /// The server that a workload runs against.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Target {
+pub(crate) struct Target<'a> {
     pub(crate) addr: SocketAddr,
-    /// The server's PID, if it runs on this machine. Used to measure the server's CPU time.
-    pub(crate) pid: Option<u32>,
+    /// The processes whose CPU time counts as the server's. Empty for a remote server.
+    pub(crate) pids: &'a [u32],
     /// Whether the server stores data. This is `false` for the null server, which sends canned
     /// replies. In that case, the versions and data in replies are not verified.
     pub(crate) has_data_tree: bool,
@@ -73,7 +73,7 @@ pub(crate) struct Target {
 
 impl Workload {
     /// Creates the nodes, runs the workload while verifying every reply, and deletes the nodes.
-    pub(crate) fn run(self, target: Target, span: Span) -> BenchResult<Sample> {
+    pub(crate) fn run(self, target: Target<'_>, span: Span) -> BenchResult<Sample> {
         let root = format!("/zk-bench-{:016x}", fastrand::u64(..));
         // `DataRequests` needs paths of equal length.
         let paths: Vec<_> = (0..DATA_NODE_COUNT)
@@ -97,14 +97,14 @@ impl Workload {
             )
         };
         let mut sources: Vec<_> = (0..self.conns).map(source).collect();
-        let sample = pipelined::drive(target.addr, target.pid, &mut sources, self.window, span)?;
+        let sample = pipelined::drive(target.addr, target.pids, &mut sources, self.window, span)?;
 
         target.change_tree(paths.iter().chain([&root]).map(|path| wire::delete(path)))?;
         Ok(sample)
     }
 }
 
-impl Target {
+impl Target<'_> {
     /// Sends `requests` on a new session. Does nothing for the null server.
     fn change_tree(self, requests: impl IntoIterator<Item = Vec<u8>>) -> BenchResult<()> {
         if !self.has_data_tree {

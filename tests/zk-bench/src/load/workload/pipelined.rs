@@ -43,7 +43,7 @@ struct InFlight {
 /// in flight on each.
 pub(super) fn drive(
     addr: SocketAddr,
-    pid: Option<u32>,
+    pids: &[u32],
     sources: &mut [DataRequests],
     window: usize,
     span: Span,
@@ -71,7 +71,7 @@ pub(super) fn drive(
         pool.flush(slot)?;
     }
 
-    let mut meter = Meter::new(pid);
+    let mut meter = Meter::new(pids);
     let mut stopping = false;
     let mut last_progress = Instant::now();
     loop {
@@ -156,39 +156,40 @@ fn nanos(elapsed: Duration) -> u64 {
 
 /// Records latencies, elapsed time and CPU time for a workload.
 struct Meter {
-    pid: Option<u32>,
+    pids: Vec<u32>,
     histogram: Histogram<u64>,
     /// The most recent latency and its repeat count. Consecutive equal latencies are batched into a
     /// single histogram update.
     pending: (u64, u64),
     running: bool,
-    started: Option<(Instant, Option<Duration>, Duration)>,
+    started: Option<(Instant, Duration, Duration)>,
     elapsed: Duration,
-    server_cpu: Option<Duration>,
+    server_cpu: Duration,
     generator_cpu: Duration,
 }
 
 impl Meter {
-    fn new(pid: Option<u32>) -> Self {
+    fn new(pids: &[u32]) -> Self {
         Self {
-            pid,
+            pids: pids.to_vec(),
             histogram: crate::sample::latency_histogram(),
             pending: (0, 0),
             running: false,
             started: None,
             elapsed: Duration::ZERO,
-            server_cpu: None,
+            server_cpu: Duration::ZERO,
             generator_cpu: Duration::ZERO,
         }
     }
 
+    fn server_cpu_time(&self) -> BenchResult<Duration> {
+        let pids = self.pids.iter().copied();
+        pids.map(procfs::process_cpu_time).sum()
+    }
+
     fn start(&mut self, now: Instant) -> BenchResult<()> {
         self.running = true;
-        self.started = Some((
-            now,
-            self.pid.map(procfs::process_cpu_time).transpose()?,
-            procfs::thread_cpu_time()?,
-        ));
+        self.started = Some((now, self.server_cpu_time()?, procfs::thread_cpu_time()?));
         Ok(())
     }
 
@@ -197,10 +198,7 @@ impl Meter {
         let (started, server_cpu, generator_cpu) =
             self.started.take().expect("the meter was started");
         self.elapsed += now - started;
-        if let (Some(pid), Some(before)) = (self.pid, server_cpu) {
-            let cpu_used = procfs::process_cpu_time(pid)?.saturating_sub(before);
-            self.server_cpu = Some(self.server_cpu.unwrap_or_default() + cpu_used);
-        }
+        self.server_cpu += self.server_cpu_time()?.saturating_sub(server_cpu);
         self.generator_cpu += procfs::thread_cpu_time()?.saturating_sub(generator_cpu);
         self.running = false;
         Ok(())
@@ -247,8 +245,7 @@ impl Meter {
         Ok(Sample {
             rate: ops as f64 / seconds,
             latency: Latency::from_histogram(&self.histogram),
-            cpu_us: self
-                .server_cpu
+            cpu_us: Some(self.server_cpu)
                 .filter(|cpu| !cpu.is_zero())
                 .map(|cpu| cpu.as_secs_f64() * 1e6 / ops as f64),
             generator_cores: self.generator_cpu.as_secs_f64() / seconds,

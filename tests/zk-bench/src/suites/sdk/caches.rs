@@ -1,6 +1,6 @@
 //! The `cache` subcommand, which measures the initial load time and memory use of a large cache.
 //!
-//! It compares `zk-recipes` with Apache Curator 5.4, alternating between them on the same server.
+//! It compares `zk-recipes` with Apache Curator, alternating between them on the same server.
 //! Each library runs in a separate process and warms up by reopening the cache until the load time
 //! is stable. The measurements are taken in [`measure_cache`] and in
 //! `tests/zk-bench/java/CuratorLoad.java`.
@@ -16,7 +16,7 @@ use crate::load::workload::Span;
 use crate::machine::procfs;
 use crate::report::Figures;
 use crate::server::{Fsync, Server};
-use crate::suites::sdk::curator::{LIBRARIES, curator_jars, start_libraries};
+use crate::suites::sdk::curator::start_libraries;
 use crate::suites::sdk::load::{Load, Recipe, connect, runtime};
 use crate::suites::{Harness, warm_up};
 
@@ -82,16 +82,15 @@ pub(crate) fn measure_cache(load: &Load) -> BenchResult<Value> {
 /// Runs the cache benchmark. For each server, creates the test tree and then measures the two
 /// libraries in turn.
 pub(crate) fn run(harness: &Harness, nodes: usize) -> BenchResult<Figures> {
-    let jars = curator_jars()?;
     harness.programs.require(&harness.kinds)?;
     let mut figures = Figures::default();
     for kind in &harness.kinds {
         let scratch = harness.scratch()?;
         // Start new client processes for each server, so that memory retained from the previous run
         // is not counted.
-        let mut clients = start_libraries(&jars, scratch.path())?;
+        let mut clients = start_libraries(&harness.programs, scratch.path())?;
         let data_dir = scratch.path().join("server");
-        let server = Server::start(*kind, &harness.programs, &data_dir, Fsync::Off)?;
+        let server = Server::start(*kind, 1, &harness.programs, &data_dir, Fsync::Off)?;
         let addr = server.target().addr.to_string();
         let load = Load {
             recipe: Recipe::Cache,
@@ -103,9 +102,10 @@ pub(crate) fn run(harness: &Harness, nodes: usize) -> BenchResult<Figures> {
                 measure: Duration::ZERO,
             },
         };
-        let minimums = [warm_up::min_duration(*kind), warm_up::JVM_MIN_DURATION];
-        for ((client, name), minimum) in clients.iter_mut().zip(LIBRARIES).zip(minimums) {
-            warm_up::until_stable(format!("{name} on {kind}"), minimum, || {
+        let minimums = [warm_up::min_duration(*kind, 1), warm_up::JVM_MIN_DURATION];
+        for (client, minimum) in clients.iter_mut().zip(minimums) {
+            let name = client.name.clone();
+            warm_up::until_stable(format!("{name} on {}", server.name), minimum, || {
                 let live_ms = client.run(&load)?["live_ms"].as_f64();
                 let missing = || BenchError::Setup(format!("{name} did not report a load time"));
                 Ok(1e6 / live_ms.ok_or_else(missing)?)
@@ -115,7 +115,7 @@ pub(crate) fn run(harness: &Harness, nodes: usize) -> BenchResult<Figures> {
             let result = clients[index].run(&load)?;
             for (label, field, unit) in METRICS {
                 if let Some(value) = result[field].as_f64() {
-                    figures.add(&kind.to_string(), label, LIBRARIES[index], value / unit);
+                    figures.add(&server.name, label, &clients[index].name, value / unit);
                 }
             }
         }

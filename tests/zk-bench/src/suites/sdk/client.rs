@@ -68,6 +68,7 @@ pub(crate) fn run(harness: &Harness, duration: Duration, with_peers: bool) -> Be
     let scratch = harness.scratch()?;
     let server = Server::start(
         ServerKind::Null,
+        1,
         &harness.programs,
         scratch.path(),
         Fsync::Off,

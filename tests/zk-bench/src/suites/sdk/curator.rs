@@ -1,12 +1,11 @@
-//! The `locks`, `leader` and `queue` subcommands, which compare `zk-recipes` with Apache Curator
-//! 5.4.
+//! The `locks`, `leader` and `queue` subcommands, which compare `zk-recipes` with Apache Curator.
 //!
 //! The two libraries are measured in turn against the same server. Each library runs in its own
 //! long-lived process, so that the JIT has to warm up only once. Both run the same workload, which
 //! is implemented in [`recipes`](super::recipes) and `tests/zk-bench/java/CuratorLoad.java`.
 
 use std::io::{BufRead as _, BufReader, Lines, Write as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
@@ -16,14 +15,9 @@ use testkit::java;
 use crate::error::{BenchError, BenchResult, Context};
 use crate::load::workload::Span;
 use crate::report::Figures;
-use crate::server::{Fsync, Server, ServerKind, current_exe};
+use crate::server::{Fsync, Programs, Server, ServerKind, current_exe};
 use crate::suites::sdk::load::{Load, Recipe, StepDown};
 use crate::suites::{Harness, warm_up};
-
-const OURS: &str = "zk-recipes";
-const CURATOR: &str = "Curator 5.4";
-/// The libraries, in the order of [`start_libraries`].
-pub(crate) const LIBRARIES: [&str; 2] = [OURS, CURATOR];
 
 /// A benchmark scenario: its label, the recipe to run and the number of contenders.
 pub(crate) type Scenario = (&'static str, Recipe, usize);
@@ -80,16 +74,15 @@ pub(crate) const QUEUES: &[Scenario] = &[
 
 /// Runs every scenario with both libraries on each server, in each fsync mode.
 pub(crate) fn run(harness: &Harness, scenarios: &[Scenario], span: Span) -> BenchResult<Figures> {
-    let jars = curator_jars()?;
-    harness.programs.require(&harness.kinds)?;
     let classes = harness.scratch()?;
-    let mut clients = start_libraries(&jars, classes.path())?;
+    let mut clients = start_libraries(&harness.programs, classes.path())?;
+    harness.programs.require(&harness.kinds)?;
     let mut figures = Figures::default();
     let modes = |&kind| harness.fsync_modes.iter().map(move |&fsync| (kind, fsync));
     let setups: Vec<(ServerKind, Fsync)> = harness.kinds.iter().flat_map(modes).collect();
     for &(kind, fsync) in &setups {
         let scratch = harness.scratch()?;
-        let server = Server::start(kind, &harness.programs, scratch.path(), fsync)?;
+        let server = Server::start(kind, 1, &harness.programs, scratch.path(), fsync)?;
         let load = |(_, recipe, contenders): Scenario, span| Load {
             server: server.target().addr.to_string(),
             path: format!("/zk-bench-{:016x}", fastrand::u64(..)),
@@ -97,8 +90,9 @@ pub(crate) fn run(harness: &Harness, scenarios: &[Scenario], span: Span) -> Benc
             contenders,
             span,
         };
-        let warm_client = |process: &mut LoadProcess, name: &str, scenario: Scenario, minimum| {
-            let label = format!("{name} on {kind}, {fsync}, {}", scenario.0);
+        let warm_client = |process: &mut LoadProcess, scenario: Scenario, minimum| {
+            let name = process.name.clone();
+            let label = format!("{name} on {}, {fsync}, {}", server.name, scenario.0);
             warm_up::until_stable(label, minimum, || {
                 let result = process.run(&load(scenario, warm_up::STEP))?;
                 let rate = result["rate"].as_f64();
@@ -107,21 +101,30 @@ pub(crate) fn run(harness: &Harness, scenarios: &[Scenario], span: Span) -> Benc
         };
         // Run the mutex workload first. Elections perform too few operations to warm up the JIT in
         // the Java client and server.
-        let [ours, curator] = &mut clients;
-        let mutex = ("mutex", Recipe::Mutex, 8);
-        warm_client(curator, CURATOR, mutex, warm_up::JVM_MIN_DURATION)?;
+        let [_, curator] = &mut clients;
+        warm_client(
+            curator,
+            ("mutex", Recipe::Mutex, 8),
+            2 * warm_up::JVM_MIN_DURATION,
+        )?;
         for &scenario in scenarios {
-            warm_client(curator, CURATOR, scenario, Duration::ZERO)?;
-            warm_client(ours, OURS, scenario, Duration::ZERO)?;
-        }
-        for &scenario in scenarios {
+            // Another scenario makes the JVMs recompile, so none runs between this and the rounds.
+            let [ours, curator] = &mut clients;
+            warm_client(ours, scenario, Duration::ZERO)?;
+            warm_client(curator, scenario, warm_up::JVM_MIN_DURATION / 4)?;
             let case = match setups.len() {
                 1 => scenario.0.to_owned(),
-                _ => format!("{kind}, {fsync}, {}", scenario.0),
+                _ => format!("{}, {fsync}, {}", server.name, scenario.0),
             };
             for index in harness.turns(clients.len()) {
                 let result = clients[index].run(&load(scenario, span))?;
-                add_result(&mut figures, &case, LIBRARIES[index], scenario.1, &result);
+                add_result(
+                    &mut figures,
+                    &case,
+                    &clients[index].name,
+                    scenario.1,
+                    &result,
+                );
             }
         }
     }
@@ -155,13 +158,15 @@ fn add_result(figures: &mut Figures, case: &str, library: &str, recipe: Recipe, 
 
 /// A child process that reads workloads from stdin and writes their results to stdout.
 pub(crate) struct LoadProcess {
+    /// The library's name in the results.
+    pub(crate) name: String,
     child: Child,
     stdin: ChildStdin,
     lines: Lines<BufReader<ChildStdout>>,
 }
 
 impl LoadProcess {
-    fn start(command: &mut Command) -> BenchResult<Self> {
+    fn start(name: String, command: &mut Command) -> BenchResult<Self> {
         let mut child = command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -171,6 +176,7 @@ impl LoadProcess {
         let (stdin, stdout) = pipes.expect("stdin and stdout are piped");
         let lines = BufReader::new(stdout).lines();
         Ok(Self {
+            name,
             child,
             stdin,
             lines,
@@ -198,26 +204,23 @@ impl Drop for LoadProcess {
     }
 }
 
-/// Returns the jars needed to run Curator. If any are missing, the error says which package to
-/// install.
-pub(crate) fn curator_jars() -> BenchResult<Vec<PathBuf>> {
-    let jars = ["curator-recipes.jar", "slf4j-nop.jar"];
-    java::compiler()
-        .and_then(|_| java::debian_jars(&jars, "libcurator-recipes-java"))
-        .map_err(|reason| BenchError::Setup(format!("cannot run Apache Curator: {reason}")))
-}
-
-/// Starts the load process of each of the [`LIBRARIES`]. Compiles Curator's in `dir`.
-pub(crate) fn start_libraries(jars: &[PathBuf], dir: &Path) -> BenchResult<[LoadProcess; 2]> {
+/// Starts the load processes of `zk-recipes` and Curator. Compiles Curator's in `dir`.
+pub(crate) fn start_libraries(programs: &Programs, dir: &Path) -> BenchResult<[LoadProcess; 2]> {
+    let mut class_path = java::compiler()
+        .and_then(|_| programs.jars.curator())
+        .map_err(|reason| BenchError::Setup(format!("cannot run Apache Curator: {reason}")))?;
     let file = dir.join("CuratorLoad.java");
     std::fs::write(&file, include_str!("../../../java/CuratorLoad.java"))
         .with_context(|| format!("write {}", file.display()))?;
-    java::compile(&file, jars, dir).map_err(BenchError::Setup)?;
-    let class_path = [jars, &[dir.to_owned()]].concat();
+    java::compile(&file, &class_path, dir).map_err(BenchError::Setup)?;
+    class_path.push(dir.to_owned());
     let mut curator = Command::new(java::runtime().map_err(BenchError::Setup)?);
     curator.args(["-cp", &java::class_path(&class_path), "CuratorLoad"]);
     Ok([
-        LoadProcess::start(Command::new(current_exe()?).arg("recipes"))?,
-        LoadProcess::start(&mut curator)?,
+        LoadProcess::start(
+            "zk-recipes".to_owned(),
+            Command::new(current_exe()?).arg("recipes"),
+        )?,
+        LoadProcess::start(programs.curator_name()?, &mut curator)?,
     ])
 }

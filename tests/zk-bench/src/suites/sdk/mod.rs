@@ -3,11 +3,13 @@
 //! * [`client`]: client libraries, against the null server.
 //! * [`recipes`], [`elections`], [`queues`], [`caches`], [`curator`]: workloads for `zk-recipes`,
 //!   and the comparison with Apache Curator.
+//! * [`heartbeats`]: what idle lock holders cost the servers.
 
 pub(crate) mod caches;
 pub(crate) mod client;
 pub(crate) mod curator;
 pub(crate) mod elections;
+pub(crate) mod heartbeats;
 mod load;
 pub(crate) mod queues;
 pub(crate) mod recipes;
