@@ -26,7 +26,7 @@ use step::Step;
 pub enum ApacheVersion {
     /// Apache ZooKeeper 3.8.0. The cases in [`DEVIATIONS_38`] are avoided or normalized.
     V38,
-    /// Apache ZooKeeper 3.9, which needs no version-specific workarounds.
+    /// Apache ZooKeeper 3.9.5, which needs no version-specific workarounds.
     V39,
 }
 
@@ -95,6 +95,10 @@ pub const DEVIATIONS_38: &[(&str, &str)] = &[
         "null-path-in-multi",
         "3.8.0 replies with an end header and consumes no zxid, while 3.9 omits the header and \
          consumes a zxid; null paths are not sent in a multi",
+    ),
+    (
+        "ipv6-acl",
+        "3.8.0 rejects IPv6 addresses in ACLs; valid ones are not sent",
     ),
     (
         "null-acl-in-multi",

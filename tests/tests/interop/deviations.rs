@@ -214,6 +214,21 @@ fn recursive_watch_skips_events_for_unreadable_nodes() {
 }
 
 #[test]
+fn ipv6_acl_is_valid_in_3_9_5_and_admits_no_ipv4_client() {
+    let mut fixture = Fixture::start();
+    let acl = Acl {
+        perms: Perms::ALL,
+        id: Id::new("ip", "::/0"),
+    };
+    let expected = fixture.by_version(
+        [ErrorCode::INVALID_ACL, ErrorCode::NO_NODE],
+        [ErrorCode::OK, ErrorCode::NO_AUTH],
+    );
+    fixture.expect(OpCode::CREATE, &create("/a", acl, 0), expected[0]);
+    fixture.expect(OpCode::GET_DATA, &read("/a", false), expected[1]);
+}
+
+#[test]
 fn notification_carries_zxid_since_3_9() {
     let mut fixture = Fixture::start();
     fixture.create("/a", Acl::open_unsafe());

@@ -182,7 +182,10 @@ impl Generator {
             ("ip", "127.0.0.1"),
             ("ip", "127.0.0.1/8"),
             ("ip", "127.0.0.0/24"),
-            ("ip", "10.1.2.3"),
+            match self.rules.version {
+                ApacheVersion::V38 => ("ip", "10.1.2.3"),
+                ApacheVersion::V39 => ("ip", "::/0"),
+            },
         ];
         let invalid = [
             ("world", "someone"),
@@ -190,7 +193,7 @@ impl Generator {
             ("digest", "a:b:c"),
             ("ip", "300.0.0.1"),
             ("ip", "127.0.0.1/33"),
-            ("ip", "::1"),
+            ("ip", "::1/129"),
             ("nonsense", "x"),
             ("super", ""),
             ("", ""),

@@ -188,30 +188,36 @@ fn matches(client_id: &Id, acl_id: &Id, policy: &AccessPolicy) -> bool {
 }
 
 fn ip_matches(address: &str, pattern: &str) -> bool {
-    let (Ok(address), Some((network, bits))) =
-        (address.parse::<Ipv4Addr>(), parse_ip_pattern(pattern))
-    else {
+    let Some((network, bits)) = parse_ip_pattern(pattern) else {
         return false;
     };
-    let mask = u32::MAX.checked_shl(32 - bits).unwrap_or(0);
-    u32::from(address) & mask == u32::from(network) & mask
+    let common_bits = match (address.parse(), network) {
+        (Ok(IpAddr::V4(a)), IpAddr::V4(b)) => (a.to_bits() ^ b.to_bits()).leading_zeros(),
+        (Ok(IpAddr::V6(a)), IpAddr::V6(b)) => (a.to_bits() ^ b.to_bits()).leading_zeros(),
+        _ => return false,
+    };
+    common_bits >= bits
 }
 
-/// Parses `a.b.c.d` or `a.b.c.d/bits`. IPv6 literals are rejected, as in ZooKeeper 3.8 and 3.9.
-fn parse_ip_pattern(pattern: &str) -> Option<(Ipv4Addr, u32)> {
-    let (address, bits) = match pattern.split_once('/') {
-        Some((address, bits)) => (address, bits.parse().ok().filter(|bits| *bits <= 32)?),
-        None => (pattern, 32),
+/// Parses `address` or `address/bits`. As in ZooKeeper 3.9.5, an IPv6 address has no dotted part.
+fn parse_ip_pattern(pattern: &str) -> Option<(IpAddr, u32)> {
+    let mut parts = pattern.splitn(2, '/');
+    let (address, max_bits) = match parts.next()? {
+        dotted if dotted.contains('.') => (IpAddr::V4(parse_ipv4(dotted)?), 32),
+        other => (IpAddr::V6(other.parse().ok()?), 128),
     };
+    let bits = parts.next().map_or(Ok(max_bits), str::parse).ok()?;
+    (bits <= max_bits).then_some((address, bits))
+}
+
+/// Unlike the standard library, ZooKeeper accepts leading zeros.
+fn parse_ipv4(address: &str) -> Option<Ipv4Addr> {
     let mut octets = [0; 4];
     let mut parts = address.split('.');
     for octet in &mut octets {
         *octet = parts.next()?.parse().ok()?;
     }
-    parts
-        .next()
-        .is_none()
-        .then_some((Ipv4Addr::from(octets), bits))
+    parts.next().is_none().then_some(Ipv4Addr::from(octets))
 }
 
 /// The maximum number of bytes by which an ACL may grow when its `auth` entries are expanded.
@@ -351,11 +357,23 @@ mod tests {
             ("0.0.0.0/0", true, true),
             ("127.0.0.1/33", false, false),
             ("256.0.0.1", false, false),
-            ("::1", false, false),
+            ("::/0", true, false),
+            ("::1/129", false, false),
+            ("::ffff:127.0.0.1", false, false),
             ("1.2.3", false, false),
         ] {
             assert_eq!(parse_ip_pattern(pattern).is_some(), valid, "{pattern}");
             assert_eq!(ip_matches("127.0.0.1", pattern), is_match, "{pattern}");
+        }
+        for (pattern, is_match) in [
+            ("2001:DB8:0:0:0:0:0:1", true),
+            ("2001:db8::", false),
+            ("2001:db8::/127", true),
+            ("2001:db9::/32", false),
+            ("::/0", true),
+            ("0.0.0.0/0", false),
+        ] {
+            assert_eq!(ip_matches("2001:db8::1", pattern), is_match, "{pattern}");
         }
     }
 
