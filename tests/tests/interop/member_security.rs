@@ -129,7 +129,8 @@ fn wait_logged(ensemble: &MixedEnsemble, member: usize, text: &str) {
 async fn secured_mixed_ensemble_syncs_by_snapshot_with_either_leader() {
     let apache = Distribution::from_env().unwrap();
     // Our leader sends a snapshot only after it has purged its log, which it does at startup.
-    let settings = format!("{SECURED}\nsnapCount=10\nautopurge.purgeInterval=1");
+    // Apache 3.9.5 is in FIPS mode by default, which disables DIGEST-MD5.
+    let settings = format!("{SECURED}\nsnapCount=10\nautopurge.purgeInterval=1\nfips-mode=false");
     let (files, mut ensemble) = prepare(&settings, Some(&apache));
     let mut lines = vec![files.create_java_stores("ssl.quorum.")];
     lines.extend((0..3).map(|member| on_localhost(&ensemble, member)));

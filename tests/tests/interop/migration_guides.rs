@@ -101,7 +101,9 @@ fn curator_guide_covers_all_classes_and_methods() {
     let mut jars = Vec::from(artifacts.map(|name| Jars::from_env().find(name).unwrap()));
     // Few distributions include service discovery.
     jars.push(Jars::Debian.find("curator-x-discovery").unwrap());
-    let api = java::public_api(&jars).unwrap();
+    let mut api = java::public_api(&jars).unwrap();
+    // Apache's own jars bundle a copy of Guava.
+    api.retain(|class, _| !class.contains(".shaded."));
     assert!(
         api.len() > 300,
         "incomplete Curator API listing: only {} classes",
