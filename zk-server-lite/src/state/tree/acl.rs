@@ -193,6 +193,8 @@ fn ip_matches(address: &str, pattern: &str) -> bool {
     };
     let common_bits = match (address.parse(), network) {
         (Ok(IpAddr::V4(a)), IpAddr::V4(b)) => (a.to_bits() ^ b.to_bits()).leading_zeros(),
+        // Hosts on different links can share such an address. ZooKeeper never matches it either.
+        (Ok(IpAddr::V6(a)), _) if a.is_unicast_link_local() => return false,
         (Ok(IpAddr::V6(a)), IpAddr::V6(b)) => (a.to_bits() ^ b.to_bits()).leading_zeros(),
         _ => return false,
     };
@@ -375,6 +377,7 @@ mod tests {
         ] {
             assert_eq!(ip_matches("2001:db8::1", pattern), is_match, "{pattern}");
         }
+        assert!(!ip_matches("fe80::1", "::/0"));
     }
 
     #[test]
