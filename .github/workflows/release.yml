@@ -20,7 +20,7 @@ jobs:
         run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - name: Check that the manifests name this repository
         run: grep -Fxi "repository = \"$GITHUB_SERVER_URL/$GITHUB_REPOSITORY\"" Cargo.toml
-      - run: .ci/run build_cost dist
+      - run: .ci/run dist
       - uses: actions/upload-artifact@v4
         with:
           name: archives

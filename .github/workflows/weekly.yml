@@ -11,7 +11,7 @@ permissions:
 
 jobs:
   weekly:
-    name: ${{ matrix.steps }}
+    name: ${{ matrix.step }}
     runs-on: ubuntu-latest
     container:
       image: rust:1.95-bookworm
@@ -20,17 +20,24 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        steps:
+        step:
           - apache_releases
           - full
           - matrix
           - long_soak
           - sim_bugs
-          - procedures slow_networks
-          - integrations other_clients bench
-          - grpc postgres
-          - features aws_lc fips
+          - procedures
+          - slow_networks
+          - integrations
+          - other_clients
+          - bench
+          - grpc
+          - postgres
+          - features
+          - aws_lc
+          - fips
+          - dist
     steps:
       - uses: actions/checkout@v5
       - run: rustup component add clippy
-      - run: .ci/run ${{ matrix.steps }}
+      - run: .ci/run ${{ matrix.step }}

@@ -2,8 +2,9 @@
 
 use super::{assert_no_violations, read};
 
-/// The first two only install, `package` is part of `publish`, and real runners replace `platforms`.
-const NOT_IN_A_WORKFLOW: [&str; 4] = ["tools", "jars", "package", "platforms"];
+/// The first two only install, `package` is part of `publish`, real runners replace `platforms`,
+/// and `build_cost` is a measurement.
+const NOT_IN_A_WORKFLOW: [&str; 5] = ["tools", "jars", "package", "platforms", "build_cost"];
 
 #[test]
 fn every_step_runs_in_a_workflow() {
