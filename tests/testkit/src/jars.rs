@@ -61,6 +61,7 @@ impl Jars {
     /// Same as [`find`](Self::find).
     pub fn zookeeper(&self, logging: Logging) -> Result<Vec<PathBuf>, String> {
         self.find("zookeeper")?;
+        self.find("zookeeper-jute")?;
         let Self::Directory(directory) = self else {
             let backend = match logging {
                 Logging::On => "slf4j-simple.jar",
@@ -79,7 +80,9 @@ impl Jars {
     /// # Errors
     /// Same as [`find`](Self::find).
     pub fn curator(&self) -> Result<Vec<PathBuf>, String> {
-        let mut jars = vec![self.find("curator-recipes")?];
+        let artifacts = ["curator-recipes", "curator-framework", "curator-client"];
+        let jars = artifacts.into_iter().map(|artifact| self.find(artifact));
+        let mut jars = jars.collect::<Result<Vec<_>, _>>()?;
         jars.extend(self.zookeeper(Logging::Off)?);
         Ok(jars)
     }

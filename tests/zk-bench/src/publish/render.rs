@@ -85,8 +85,8 @@ const SECTIONS: [Section; 7] = [
 const HEADLINES: [[&str; 4]; 6] = [
     ["Mutex, 8 contenders", "recipes", "mutex, 8 contenders", "grants/s"],
     ["Queue, 1 producer", "recipes", "put, 1 producer", "items/s"],
-    ["Queue, 1 consumer", "recipes", "take 500 items, 1 consumer", "items/s"],
-    ["Standalone server, 256 writes in flight", "standalone", "set-4x64, fsync on", "ops/s"],
+    ["Queue, 1 at-least-once consumer", "recipes", "take 500 items, 1 consumer", "items/s"],
+    ["Standalone, 256 writes in flight", "standalone", "set-4x64, fsync on", "ops/s"],
     ["Three members, 256 writes in flight", "ensemble", "set-4x64, fsync on", "ops/s"],
     ["Three members, single writes", "ensemble", "set-1x1, fsync on", "ops/s"],
 ];

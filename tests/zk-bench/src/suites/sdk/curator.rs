@@ -111,7 +111,7 @@ pub(crate) fn run(harness: &Harness, scenarios: &[Scenario], span: Span) -> Benc
             // Another scenario makes the JVMs recompile, so none runs between this and the rounds.
             let [ours, curator] = &mut clients;
             warm_client(ours, scenario, Duration::ZERO)?;
-            warm_client(curator, scenario, warm_up::JVM_MIN_DURATION / 4)?;
+            warm_client(curator, scenario, warm_up::JVM_MIN_DURATION / 3)?;
             let case = match setups.len() {
                 1 => scenario.0.to_owned(),
                 _ => format!("{}, {fsync}, {}", server.name, scenario.0),
