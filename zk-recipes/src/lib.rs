@@ -123,8 +123,8 @@
 //! The job must not block its thread. Unlike the Java client, which has its own threads, this
 //! client keeps the session alive from a task on your runtime, and the session expires if that task
 //! is starved. Move long computations to [`spawn_blocking`](leader::LeaderTerm::spawn_blocking),
-//! which keeps leadership until they have stopped, or give the session a
-//! [dedicated thread](zk_client::ClientBuilder::dedicated_thread).
+//! which keeps leadership until they have stopped. If other code may block the runtime, give the
+//! session a [dedicated thread](zk_client::ClientBuilder::dedicated_thread).
 //!
 //! # Connection loss
 //!
