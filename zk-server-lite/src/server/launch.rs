@@ -16,10 +16,11 @@ use crate::admin::http::HttpServer;
 use crate::config::suspicious::absolute;
 use crate::config::{ServerConfig, TlsMode};
 use crate::engine::{Database, Engine, EngineConfig};
-use crate::net::client::accept::{self, Listener};
+use crate::net::client::accept;
 use crate::net::client::auth::Authenticator;
 use crate::net::client::poller::PreparedPoller;
 use crate::server::runtime::clock::{Clock, TimeSource};
+use crate::server::runtime::closed_port::{Listener, PortHandover};
 use crate::server::runtime::log_writer::{JobQueue, LogWriter, Worker};
 use crate::server::runtime::quorum_peer::QuorumPeer;
 use crate::server::runtime::shared::Shared;
@@ -112,13 +113,14 @@ impl Launch {
             let index = self.ports.iter().position(|it| it.0 == address)?;
             Some(self.ports.swap_remove(index).1)
         };
+        let port_handover = PortHandover::default();
         let mut listeners = Vec::new();
         let mut listen = |address, tls_mode| {
             let listener = take_reserved(address)
                 .map_or_else(|| accept::listen(address, self.config.backlog), Ok);
             let bound = listener.and_then(|listener| {
                 let address = listener.local_addr()?;
-                listeners.push((Listener::new(listener), tls_mode));
+                listeners.push((Listener::new(listener, &port_handover), tls_mode));
                 Ok(address)
             });
             bound.map_err(StartError::listen(address))
@@ -142,6 +144,7 @@ impl Launch {
         let (engine, store) = self.load(&clock)?;
         engine.audit_start();
         let mut shared = Shared::new(engine, poll_waker, clock, self.config);
+        shared.port_handover = port_handover;
         shared.hooks.runtime = runtime.clone().into();
         if let Some(address) = address {
             shared.metrics.set_port(address.port());

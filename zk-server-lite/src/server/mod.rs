@@ -29,8 +29,8 @@ use std::sync::Arc;
 
 use zk_proto::{SessionId, Zxid};
 
-use crate::net::client::accept::{connectable, listen};
-use crate::net::client::closed_port::ClosedPort;
+use crate::net::client::accept::{connectable, is_same_address, listen};
+use crate::server::runtime::closed_port::ClosedPort;
 use crate::server::runtime::quorum_peer::QuorumPeer;
 use crate::server::runtime::shared::Shared;
 use crate::server::runtime::shutdown::Failure;
@@ -303,6 +303,7 @@ impl ZkServer {
             shared.hooks.set_crashed();
         }
         let failure = shared.shutdown.failure();
+        let handed_over = shared.port_handover.begin();
         let shutdown_token = shared.shutdown.token().clone();
         // Drop this reference before signaling shutdown. The driver must hold the last reference in
         // order to take ownership of the engine.
@@ -323,11 +324,18 @@ impl ZkServer {
             config.http.metrics_address,
             config.http.metrics_tls_address,
         ];
-        let close = |address| {
-            let port = listen(address, config.backlog).and_then(ClosedPort::new);
-            Some((address, port.ok()?))
-        };
-        let ports = addresses.into_iter().flatten().filter_map(close).collect();
+        let addresses = addresses.into_iter().flatten();
+        let configured = |bound| addresses.clone().find(|&it| is_same_address(it, bound));
+        let mut ports: Vec<_> = (handed_over.try_iter())
+            .filter_map(|(bound, port)| Some((configured(bound)?, port)))
+            .collect();
+        // A failure or a reconfiguration releases ports early. `restart` reports those that are taken.
+        for address in addresses {
+            if ports.iter().all(|(reserved, _)| *reserved != address) {
+                let port = listen(address, config.backlog).and_then(ClosedPort::new);
+                ports.extend(port.map(|port| (address, port)));
+            }
+        }
         let launch = Launch {
             config,
             time,

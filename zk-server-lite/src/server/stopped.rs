@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::launch::Launch;
 use super::{StartError, ZkServer};
-use crate::net::client::closed_port::ClosedPort;
+use crate::server::runtime::closed_port::ClosedPort;
 use crate::server::runtime::shutdown::Failure;
 use crate::storage::format::Disk;
 

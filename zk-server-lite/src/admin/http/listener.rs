@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 use std::convert::Infallible;
-use std::net::{IpAddr, Shutdown, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -10,7 +10,6 @@ use std::time::Duration;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use socket2::SockRef;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use zk_auth::tls::rustls::Error;
@@ -22,6 +21,7 @@ use super::stream::{LastActive, Stream};
 use super::tls::{Https, Io};
 use crate::net::client::accept::is_connection_error;
 use crate::net::descriptors::FdLimit;
+use crate::server::runtime::closed_port::Listener;
 
 /// The maximum number of connections per port.
 const MAX_CONNECTIONS: usize = 64;
@@ -36,23 +36,13 @@ struct Connection {
     task: JoinHandle<()>,
 }
 
-/// Stops listening when dropped, even if a child process holds a copy of the socket.
-struct Listener(TcpListener);
-
-impl Drop for Listener {
-    fn drop(&mut self) {
-        // Where this is not supported, listening stops when the last copy is closed.
-        let _ = SockRef::from(&self.0).shutdown(Shutdown::Both);
-    }
-}
-
 pub(super) async fn run(
-    listener: TcpListener,
+    listener: Listener<TcpListener>,
     port: Port,
     https: Option<Https>,
     router: Arc<Router>,
 ) {
-    let (listener, shared) = (Listener(listener), &router.shared);
+    let shared = &router.shared;
     let _guard = shared.shutdown.panic_guard("HTTP listener");
     let should_log = |kind| shared.log_limiter.should_log(kind, shared.clock.now());
     let mut connections: Vec<Connection> = Vec::new();

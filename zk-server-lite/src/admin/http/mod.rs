@@ -27,6 +27,7 @@ use self::routes::{Port, Router};
 use self::tls::Https;
 use crate::config::ServerConfig;
 use crate::net::client::accept;
+use crate::server::runtime::closed_port::Listener;
 use crate::server::runtime::shared::Shared;
 use crate::server::runtime::start_error::StartError;
 
@@ -100,6 +101,7 @@ impl HttpServer {
     pub(crate) fn run(self, shared: &Arc<Shared>) {
         let router = Arc::new(Router::new(Arc::clone(shared)));
         for (listener, port, https) in self.listeners {
+            let listener = Listener(listener, shared.port_handover.clone());
             (self.runtime).spawn(listener::run(listener, port, https, Arc::clone(&router)));
         }
         self.runtime.block_on(shared.shutdown.token().cancelled());

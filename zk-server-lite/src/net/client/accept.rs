@@ -1,10 +1,9 @@
 //! Binding and listening on the client port.
 
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use mio::net::TcpListener;
-use socket2::{Domain, Protocol, SockRef, Socket, Type};
+use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::sys;
 
@@ -40,6 +39,12 @@ pub(crate) fn connectable(address: SocketAddr) -> SocketAddr {
     }
 }
 
+/// Returns whether [`listen`] treats two addresses alike.
+pub(crate) fn is_same_address(a: SocketAddr, b: SocketAddr) -> bool {
+    let are_wildcards = a.ip().is_unspecified() && b.ip().is_unspecified();
+    a.port() == b.port() && (a.ip() == b.ip() || are_wildcards)
+}
+
 /// Returns whether a bind error means that the port is already in use or that permission was
 /// denied.
 ///
@@ -64,33 +69,6 @@ fn bind_socket(address: SocketAddr) -> io::Result<Socket> {
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
     Ok(socket)
-}
-
-/// The listening socket for client connections.
-#[derive(Debug)]
-pub(crate) struct Listener(pub(super) TcpListener);
-
-impl Listener {
-    pub(crate) fn new(socket: std::net::TcpListener) -> Self {
-        Self(TcpListener::from_std(socket))
-    }
-
-    pub(crate) fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.0.local_addr()
-    }
-}
-
-impl Drop for Listener {
-    /// Shuts down the socket so that it stops listening even if its file descriptor has been
-    /// duplicated.
-    ///
-    /// While a child process is being spawned, it briefly holds a copy of every socket. If that
-    /// copy kept listening, the server could not restart on the same port.
-    fn drop(&mut self) {
-        // Some platforms do not support shutting down a listening socket. On those platforms,
-        // listening stops when the last duplicate is closed.
-        let _ = SockRef::from(&self.0).shutdown(Shutdown::Both);
-    }
 }
 
 /// Returns whether an `accept` error affects only the incoming connection and leaves the listener

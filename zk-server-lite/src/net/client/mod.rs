@@ -5,7 +5,6 @@
 
 pub(crate) mod accept;
 pub(crate) mod auth;
-pub(crate) mod closed_port;
 pub(crate) mod connection;
 mod deadlines;
 pub(crate) mod poller;

@@ -18,13 +18,14 @@ use tokio::io::DuplexStream;
 use tokio::time::Instant;
 use zk_proto::SessionId;
 
-use super::accept::{Listener, is_connection_error, listen};
+use super::accept::{is_connection_error, is_same_address, listen};
 use super::auth::LOGIN_DELAY;
 use super::connection::{Buffers, Connection, Handlers, NextStep, Stage};
 use super::deadlines::DeadlineQueue;
 use crate::config::TlsMode;
 use crate::engine::ConnId;
 use crate::net::descriptors;
+use crate::server::runtime::closed_port::Listener;
 use crate::server::runtime::conn_handle::Transport;
 use crate::server::runtime::disconnect_reason::DisconnectReason;
 use crate::server::runtime::poll_waker::{PollWaker, PollerIndex};
@@ -216,19 +217,18 @@ impl Poller<'_> {
         let Some(index) = listeners.position(|(_, mode)| *mode != TlsMode::Required) else {
             return tracing::warn!(%address, "a plaintext client port opens only on restart");
         };
-        let Ok(old) = self.listeners[index].0.local_addr() else {
+        let (Listener(socket, _), _) = &self.listeners[index];
+        let Ok(old) = socket.local_addr() else {
             return;
         };
-        let is_same_ip =
-            old.ip() == address.ip() || old.ip().is_unspecified() && address.ip().is_unspecified();
-        if is_same_ip && old.port() == address.port() {
+        if is_same_address(old, address) {
             return;
         }
         // Close the old socket first, because only the host may have changed.
         let (_, tls_mode) = self.listeners.remove(index);
         for address in [address, old] {
             let listener = listen(address, self.shared.config.backlog).and_then(|socket| {
-                let mut listener = Listener::new(socket);
+                let mut listener = Listener::new(socket, &self.shared.port_handover);
                 (self.socket_poll().registry()).register(
                     &mut listener.0,
                     LISTENER,

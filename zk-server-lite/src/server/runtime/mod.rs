@@ -14,6 +14,7 @@
 
 pub(crate) mod backlog;
 pub(crate) mod clock;
+pub(crate) mod closed_port;
 pub(crate) mod conn_handle;
 pub(crate) mod disconnect_reason;
 pub(crate) mod disk_watchdog;

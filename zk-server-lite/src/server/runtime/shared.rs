@@ -14,6 +14,7 @@ use zk_proto::SessionId;
 use zk_zab::Ticket;
 
 use super::clock::Clock;
+use super::closed_port::PortHandover;
 use super::conn_handle::{ConnHandle, FlushOutcome, Transport};
 use super::disconnect_reason::DisconnectReason;
 use super::log_rate_limiter::LogRateLimiter;
@@ -98,6 +99,7 @@ pub(crate) struct Shared {
     pub(crate) poll_waker: Arc<PollWaker>,
     /// The address that the poller must move the client port to.
     pub(crate) next_client_address: Mutex<Option<SocketAddr>>,
+    pub(crate) port_handover: PortHandover,
     pub(crate) log: LogWriter,
     /// The data directory, if any. The reference is weak so that it does not keep the lock on it.
     pub(crate) files: Weak<Files>,
@@ -137,6 +139,7 @@ impl Shared {
             deferred_ticket: AtomicU64::new(0),
             poll_waker: Arc::new(poll_waker),
             next_client_address: Mutex::default(),
+            port_handover: PortHandover::default(),
             buffer_pool: Mutex::default(),
             clock,
             config,

@@ -15,12 +15,15 @@ in_every_mode! {
 /// A refusal is not good enough: macOS never sends one from a bound port, and Windows delays it.
 #[track_caller]
 pub(super) fn assert_resets_connections(address: SocketAddr) {
-    let read = TcpStream::connect(address).and_then(|mut stream| {
-        // This fails on macOS if the reset has already arrived.
-        let _ = stream.set_read_timeout(Some(WAIT_TIMEOUT));
-        stream.read(&mut [0])
-    });
-    assert_eq!(read.unwrap_err().kind(), ErrorKind::ConnectionReset);
+    let error = connect_and_read(address).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::ConnectionReset);
+}
+
+fn connect_and_read(address: SocketAddr) -> std::io::Result<usize> {
+    let mut stream = TcpStream::connect(address)?;
+    // This fails on macOS if the reset has already arrived.
+    let _ = stream.set_read_timeout(Some(WAIT_TIMEOUT));
+    stream.read(&mut [0])
 }
 
 fn stopped_server_keeps_port_reserved_until_dropped(mode: Mode) {
@@ -64,6 +67,40 @@ fn stopped_server_keeps_http_ports_reserved() {
     let _server = stopped.restart();
     for address in addresses {
         assert_eq!(testkit::http::get(address, "/health/live").unwrap().0, 200);
+    }
+}
+
+/// Shutdown can take long, and so can the caller's next poll. Neither may leave a port free.
+#[cfg(feature = "http")]
+#[tokio::test]
+async fn ports_stay_reserved_during_shutdown() {
+    use std::task::{Context, Waker};
+
+    for is_cancelled in [false, true] {
+        let any_port = "127.0.0.1:0".parse().unwrap();
+        let builder = zk_server_lite::ZkServer::builder();
+        let builder = builder.admin_server(any_port).metrics_server(any_port);
+        let server = builder.start().await.unwrap();
+        let addresses = [server.addr(), server.admin_addr(), server.metrics_addr()];
+        let addresses = addresses.map(Option::unwrap);
+        let mut stop = Box::pin(server.stop());
+        let poll = stop.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+        for address in addresses {
+            // The server may still accept a connection, which it then closes normally.
+            wait_until("the port resets connections", || {
+                let error = connect_and_read(address).err().map(|error| error.kind());
+                assert_ne!(error, Some(ErrorKind::ConnectionRefused));
+                error == Some(ErrorKind::ConnectionReset)
+            });
+            assert_resets_connections(address);
+        }
+        if poll.is_pending() && !is_cancelled {
+            stop.as_mut().await.restart().await.unwrap();
+        }
+        drop((poll, stop));
+        for address in addresses {
+            wait_until("the port is free", || TcpListener::bind(address).is_ok());
+        }
     }
 }
 

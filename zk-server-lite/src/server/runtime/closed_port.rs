@@ -4,18 +4,73 @@
 //! a refusal only after two seconds, so clients would be slow to move on to the next server.
 
 use std::io;
-use std::net::TcpListener;
+use std::net::{Shutdown, SocketAddr, TcpListener};
+use std::sync::{Arc, OnceLock, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use mio::{Events, Interest, Poll, Token, Waker};
 use socket2::SockRef;
 
-use super::accept::Listener;
-
 const LISTENER: Token = Token(0);
 const STOP: Token = Token(1);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(10);
+
+/// Passes a stopping server's ports to the caller without unbinding them.
+///
+/// If they were closed and bound again, a socket that binds port 0 could take one in between.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct PortHandover(Arc<OnceLock<mpsc::Sender<(SocketAddr, ClosedPort)>>>);
+
+impl PortHandover {
+    /// Returns a channel that receives the port of each [`Listener`] that is dropped from now on.
+    pub(crate) fn begin(&self) -> mpsc::Receiver<(SocketAddr, ClosedPort)> {
+        let (sender, receiver) = mpsc::channel();
+        self.0.set(sender).expect("a server shuts down only once");
+        receiver
+    }
+
+    fn send(&self, socket: &SockRef<'_>) -> Option<()> {
+        let sender = self.0.get()?;
+        let listener = TcpListener::from(socket.try_clone().ok()?);
+        listener.set_nonblocking(true).ok()?;
+        let address = listener.local_addr().ok()?;
+        sender.send((address, ClosedPort::new(listener).ok()?)).ok()
+    }
+}
+
+/// A running server's listening socket. Dropping it releases the port, or hands it over.
+#[derive(Debug)]
+pub(crate) struct Listener<S = mio::net::TcpListener>(pub(crate) S, pub(crate) PortHandover)
+where
+    for<'a> &'a S: Into<SockRef<'a>>;
+
+impl Listener {
+    pub(crate) fn new(socket: TcpListener, handover: &PortHandover) -> Self {
+        Self(mio::net::TcpListener::from_std(socket), handover.clone())
+    }
+}
+
+impl<S> Drop for Listener<S>
+where
+    for<'a> &'a S: Into<SockRef<'a>>,
+{
+    fn drop(&mut self) {
+        let socket = (&self.0).into();
+        if self.1.send(&socket).is_none() {
+            stop_listening(&socket);
+        }
+    }
+}
+
+/// Stops listening even if the socket's file descriptor has been duplicated.
+///
+/// While a child process is being spawned, it briefly holds a copy of every socket. If that copy
+/// kept listening, no server could start on the same port.
+fn stop_listening(socket: &SockRef<'_>) {
+    // Where this is not supported, listening stops when the last copy is closed.
+    let _ = socket.shutdown(Shutdown::Both);
+}
 
 /// A port that resets every connection.
 #[derive(Debug)]
@@ -45,8 +100,9 @@ impl ClosedPort {
 
 impl Drop for ClosedPort {
     fn drop(&mut self) {
-        // `Listener` stops listening even if a child process holds a copy of the socket.
-        drop(self.reopen().map(Listener::new));
+        if let Some(listener) = self.reopen() {
+            stop_listening(&SockRef::from(&listener));
+        }
     }
 }
 
