@@ -73,12 +73,18 @@ async fn console_serves_page_and_nodes() {
         .split_whitespace()
         .find(|word| word.starts_with("http://"));
     let (base, token) = url.unwrap().split_once("#token=").unwrap();
-    for (path, expected) in [("", "<html"), ("api/children?path=/", "zookeeper")] {
-        let request = ureq::get(format!("{base}{path}"));
-        let response = request
+    let get = |path| {
+        let response = ureq::get(format!("{base}{path}"))
             .header("Authorization", format!("Bearer {token}"))
             .call();
-        let body = response.unwrap().body_mut().read_to_string().unwrap();
+        response.unwrap().body_mut().read_to_string().unwrap()
+    };
+    // The console serves before it connects, so that it can show an outage.
+    testkit::wait::wait_until("the console connects", || {
+        get("api/status").contains(r#""state":"connected""#)
+    });
+    for (path, expected) in [("", "<html"), ("api/children?path=/", "zookeeper")] {
+        let body = get(path);
         assert!(body.contains(expected), "{body}");
     }
 }
