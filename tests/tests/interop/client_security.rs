@@ -298,7 +298,11 @@ fn one_secure_configuration_gives_java_and_python_clients_the_same_results_on_bo
             ("release mutex /bob", "released"),
             ("close", "closed"),
         ] {
-            curator.call(&format!("0 {name} {command}"), &format!("0 {reply}"));
+            // The name is also the request id, so that a failure says which server it was.
+            curator.call(
+                &format!("{name} {name} {command}"),
+                &format!("{name} {reply}"),
+            );
         }
         server.kill();
         fs::remove_dir_all(server.data_dir().join("version-2")).unwrap();
