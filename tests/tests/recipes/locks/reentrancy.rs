@@ -21,6 +21,7 @@ use zk_recipes::locks::{
 };
 use zk_recipes::{Error, Guard, InterProcessMutex};
 
+use super::helpers::{new_mutex, simulated_server};
 use crate::support::{assert_kind, assert_times_out, fails, ok};
 
 async fn setup(name: &str) -> (RecipeFixture, Client, InterProcessMutex) {
@@ -359,13 +360,15 @@ fn respawn(mutex: InterProcessMutex, depth: u32, last: Sender<Guard>) -> BoxFutu
     })
 }
 
-#[tokio::test]
+/// The chain takes seconds of CPU time, so a timeout on the real clock would measure the machine.
+#[tokio::test(start_paused = true)]
 async fn long_chain_of_nested_tasks_is_released_without_overflowing_the_stack() {
-    let (fixture, client, mutex) = setup("chain").await;
+    let server = simulated_server();
+    let client = server.client(LONG_SESSION).await;
     let (send, last) = oneshot::channel();
-    respawn(mutex, testkit::scaled(100, 20_000), send).await;
+    respawn(new_mutex(&client), testkit::scaled(100, 20_000), send).await;
     drop(ok(last).await);
-    fixture.wait_clean(&client).await;
+    drop(ok(new_mutex(&client).acquire()).await);
 }
 
 #[tokio::test]
