@@ -81,13 +81,14 @@ async fn oversized_request_fails_without_disconnect() {
 #[tokio::test]
 async fn oversized_reply_does_not_affect_other_requests() {
     let target = TestServer::real(Options::default()).await;
-    // Create 2 MB of child names, split across several transactions.
+    // Create 2 MB of child names. A large transaction could stall a leader past `syncLimit`, which
+    // is one second here.
     let writer = builder(&target).connect().await.unwrap();
     writer.create("/many", "").await.unwrap();
     let name = |number: usize| format!("/many/{number:0>200}");
-    for first in (0..10_000).step_by(2_000) {
+    for first in (0..10_000).step_by(100) {
         let mut multi = writer.multi();
-        for number in first..first + 2_000 {
+        for number in first..first + 100 {
             multi.create(name(number), "");
         }
         multi.commit().await.unwrap();

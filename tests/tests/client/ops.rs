@@ -219,12 +219,14 @@ async fn multi_read_returns_other_results_when_one_read_fails() {
 async fn recursive_delete_removes_more_nodes_than_fit_in_a_batch() {
     let (_server, clients) = clients().await;
     for client in clients {
-        let mut multi = client.multi();
-        multi.create("/big", "");
-        for number in 0..600 {
-            multi.create(format!("/big/{number}"), "");
+        client.create("/big", "").await.unwrap();
+        for first in (0..600).step_by(100) {
+            let mut multi = client.multi();
+            for number in first..first + 100 {
+                multi.create(format!("/big/{number}"), "");
+            }
+            multi.commit().await.unwrap();
         }
-        multi.commit().await.unwrap();
         create_all(&client, &["/big/0/a", "/big/0/a/b"]).await;
         client.delete("/big").with_children().await.unwrap();
         assert_eq!(client.exists("/big").await.unwrap(), None);
