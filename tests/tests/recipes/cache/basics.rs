@@ -159,9 +159,9 @@ async fn curator_690_cache_loads_70000_children_in_batches() {
     let (fixture, writer) = setup("cache-many").await;
     let root = &fixture.path;
     writer.create(root, "").await.unwrap();
-    for first in (0..CHILDREN).step_by(1000) {
+    for first in (0..CHILDREN).step_by(100) {
         let mut multi = writer.multi();
-        for number in first..first + 1000 {
+        for number in first..first + 100 {
             multi.create(format!("{root}/{number}"), number.to_string());
         }
         multi.commit().await.unwrap();
@@ -186,9 +186,9 @@ async fn curator_690_cache_loads_70000_children_in_batches() {
     assert!(reads < CHILDREN / 30, "{reads} requests");
     drop(cache);
     // A recursive delete would list every child first.
-    for first in (0..CHILDREN).step_by(1000) {
+    for first in (0..CHILDREN).step_by(100) {
         let mut multi = writer.multi();
-        for number in first..first + 1000 {
+        for number in first..first + 100 {
             multi.delete(format!("{root}/{number}"));
         }
         multi.commit().await.unwrap();
