@@ -299,11 +299,12 @@ impl ZkServer {
         let shared = self.shared.take().expect("a server shuts down only once");
         let (mut config, time) = (shared.config.clone(), shared.clock.source.clone());
         config.client_address = self.address.or(config.client_address);
+        // This comes first, because the crash flag alone makes the poller drop its listeners.
+        let handed_over = shared.port_handover.begin();
         if crash {
             shared.hooks.set_crashed();
         }
         let failure = shared.shutdown.failure();
-        let handed_over = shared.port_handover.begin();
         let shutdown_token = shared.shutdown.token().clone();
         // Drop this reference before signaling shutdown. The driver must hold the last reference in
         // order to take ownership of the engine.

@@ -97,7 +97,8 @@ impl HttpServer {
         Ok(Some(Self { listeners, runtime }))
     }
 
-    /// Serves until shutdown, then closes the ports and connections and waits for running commands.
+    /// Serves until shutdown, then drops the listeners and connections and waits for running
+    /// commands.
     pub(crate) fn run(self, shared: &Arc<Shared>) {
         let router = Arc::new(Router::new(Arc::clone(shared)));
         for (listener, port, https) in self.listeners {

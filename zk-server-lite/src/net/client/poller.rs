@@ -85,7 +85,7 @@ impl PreparedPoller {
 
     /// Runs the event loop until the server shuts down.
     pub(crate) fn run(self, shared: &Arc<Shared>, handlers: Handlers) -> Result<(), ShuttingDown> {
-        // On shutdown, dropping the poller closes its sockets.
+        // On shutdown, dropping the poller closes its connections and gives up its ports.
         self.into_poller(shared, handlers).serve()
     }
 

@@ -76,14 +76,19 @@ fn stopped_server_keeps_http_ports_reserved() {
 async fn ports_stay_reserved_during_shutdown() {
     use std::task::{Context, Waker};
 
-    for is_cancelled in [false, true] {
+    for (crash, is_cancelled) in [(false, false), (false, true), (true, false), (true, true)] {
         let any_port = "127.0.0.1:0".parse().unwrap();
         let builder = zk_server_lite::ZkServer::builder();
         let builder = builder.admin_server(any_port).metrics_server(any_port);
         let server = builder.start().await.unwrap();
         let addresses = [server.addr(), server.admin_addr(), server.metrics_addr()];
         let addresses = addresses.map(Option::unwrap);
-        let mut stop = Box::pin(server.stop());
+        let mut stop = Box::pin(async {
+            match crash {
+                true => server.crash().await,
+                false => server.stop().await,
+            }
+        });
         let poll = stop.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         for address in addresses {
             // The server may still accept a connection, which it then closes normally.
