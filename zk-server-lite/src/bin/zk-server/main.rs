@@ -294,15 +294,15 @@ async fn serve(arguments: &Arguments, config: ServerConfig) -> Result<ExitCode, 
     };
     let signal = tokio::select! {
         biased;
-        _ = server.failed() => Err("the server stopped unexpectedly"),
-        signal = signal => signal,
+        failure = server.failed() => return Err(match failure {
+            Some(failure) => format!("exiting after a fatal server error: {failure}"),
+            None => "the server stopped unexpectedly".to_owned(),
+        }),
+        signal = signal => signal?,
         never = announce_and_wait => never,
     };
-    if let Ok(signal) = signal {
-        tracing::info!("received {signal}; shutting down");
-    }
-    match server.stop().await.failure() {
-        Some(failure) => Err(format!("exiting after a fatal server error: {failure}")),
-        None => signal.map(|_| ExitCode::SUCCESS).map_err(str::to_owned),
-    }
+    tracing::info!("received {signal}; shutting down");
+    // `stop` would keep the ports bound, so TCP health checks would pass during a slow shutdown.
+    drop(server);
+    Ok(ExitCode::SUCCESS)
 }
