@@ -124,6 +124,33 @@ async fn client_port_moves_and_zoo_cfg_keeps_its_comments_and_mode() {
     assert!(!file.with_extension("cfg.dynamic.next").exists());
 }
 
+#[tokio::test]
+async fn embedded_member_reports_its_moved_client_port_and_restarts_on_it() {
+    let builder = ensemble_builder().members(1).reconfig_enabled();
+    let builder = builder.configure(|config| config.skip_acl = true);
+    let mut ensemble = builder.start().await.unwrap();
+    let old = ensemble.connect_string();
+    let new = reserve_loopback_port().unwrap().to_string();
+    let client = connect(&ensemble).await;
+    let config = client.get_config().await.unwrap().data;
+    let config = String::from_utf8_lossy(&config).replace(&old, &new);
+    let line = config.lines().next().unwrap();
+    client.reconfig().joining(line).await.unwrap();
+    Client::connect(&new).await.unwrap();
+    assert_eq!(ensemble.member(0).unwrap().connect_string(), new);
+
+    ensemble.kill(0).await;
+    assert_eq!(ensemble.connect_string(), new);
+    assert!(std::net::TcpListener::bind(&new).is_err());
+    ensemble.restart(0).await.unwrap();
+    Client::connect(&new).await.unwrap();
+    connect(&ensemble).await;
+    // The connector still accepts the old address, which is all that this client knows.
+    with_timeout(client.exists("/").into_future())
+        .await
+        .unwrap();
+}
+
 #[tokio::test(start_paused = true)]
 async fn client_follows_configuration_and_keeps_its_lock_while_every_member_is_replaced() {
     let builder = ensemble_builder().reconfig_enabled();

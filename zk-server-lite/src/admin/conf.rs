@@ -36,7 +36,7 @@ pub(super) fn conf(shared: &Shared) -> String {
 /// Returns the plaintext and the secure client port, or -1 for a port that is not open.
 pub(super) fn client_ports(shared: &Shared) -> (i32, i32) {
     let security = &shared.config.security;
-    let port = shared.metrics.port().map_or(-1, i32::from);
+    let port = (shared.client_address.lock()).map_or(-1, |address| address.port().into());
     match (security.client_tls, security.secure_address) {
         (TlsMode::Required, _) => (-1, port),
         (_, address) => (port, address.map_or(-1, |address| address.port().into())),

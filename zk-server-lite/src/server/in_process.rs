@@ -3,12 +3,14 @@
 //! These connections do not use a TCP port, and they work while tokio's time is paused.
 
 use std::io;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 
+use crate::net::client::accept::connectable;
 use crate::server::runtime::clock::TimeSource;
 use crate::server::runtime::shared::Shared;
 use crate::sync::Mutex;
@@ -86,12 +88,21 @@ impl AsyncWrite for InProcessStream {
 ///
 /// When the server restarts, the handle is updated to refer to the new instance.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct CurrentServer(Arc<Mutex<Weak<Shared>>>);
+pub(crate) struct CurrentServer {
+    server: Arc<Mutex<Weak<Shared>>>,
+    /// Each instance's [`Shared::client_address`]. It keeps its value while the server is stopped.
+    pub(super) client_address: Arc<Mutex<Option<SocketAddr>>>,
+}
 
 impl CurrentServer {
     /// Directs new connections to `server`.
     pub(super) fn set(&self, server: &Arc<Shared>) {
-        *self.0.lock() = Arc::downgrade(server);
+        *self.server.lock() = Arc::downgrade(server);
+    }
+
+    /// Returns the address that TCP clients connect to, if there is one.
+    pub(crate) fn addr(&self) -> Option<SocketAddr> {
+        self.client_address.lock().map(connectable)
     }
 
     /// Connects to the currently running server.
@@ -101,7 +112,7 @@ impl CurrentServer {
     /// Returns `ConnectionRefused` if no server is running, and `Unsupported` if the caller uses
     /// another clock.
     pub(crate) fn connect(&self) -> io::Result<InProcessStream> {
-        let server = self.0.lock().upgrade();
+        let server = self.server.lock().upgrade();
         let server = server.ok_or(io::ErrorKind::ConnectionRefused)?;
         server.clock.source.check_caller()?;
         Ok(InProcessStream::open(&server))

@@ -77,24 +77,23 @@ impl Launch {
             self.current.clone(),
         );
         let credentials = self.credentials.clone();
-        let (driver, shared, address) = match self.time.clone() {
+        let (driver, shared) = match self.time.clone() {
             TimeSource::System => {
-                let (threads, shared, address) =
+                let (threads, shared) =
                     ServerThreads::spawn(|runtime| self.prepare(runtime)).await?;
-                (Driver::Threads(threads), shared, address)
+                (Driver::Threads(threads), shared)
             }
             TimeSource::Paused { runtime, .. } => {
                 tasks::check(&self.config)?;
                 let prepared = self.prepare(&runtime)?;
                 let shared = Arc::clone(&prepared.shared);
                 let tasks = ServerTasks::spawn(prepared, &runtime);
-                (Driver::Tasks(tasks), shared, None)
+                (Driver::Tasks(tasks), shared)
             }
         };
         current.set(&shared);
         Ok(ZkServer {
             shared: Some(shared),
-            address,
             disk,
             driver: Some(driver),
             peer,
@@ -146,9 +145,8 @@ impl Launch {
         let mut shared = Shared::new(engine, poll_waker, clock, self.config);
         shared.port_handover = port_handover;
         shared.hooks.runtime = runtime.clone().into();
-        if let Some(address) = address {
-            shared.metrics.set_port(address.port());
-        }
+        shared.client_address = self.current.client_address;
+        *shared.client_address.lock() = address;
         let peer_runtime = (self.peer.as_deref())
             .filter(|_| has_threads)
             .map(QuorumPeer::build_runtime)
@@ -172,7 +170,6 @@ impl Launch {
         Ok(Prepared {
             peer_runtime,
             shared: Arc::new(shared),
-            address,
             poller,
             http,
             auth,

@@ -70,7 +70,6 @@ use threads::ServerThreads;
 #[doc(alias = "KazooTestHarness")]
 pub struct ZkServer {
     shared: Option<Arc<Shared>>,
-    address: Option<SocketAddr>,
     disk: Arc<dyn Disk>,
     driver: Option<Driver>,
     /// This server's configuration as an ensemble member, or `None` for a standalone server.
@@ -100,7 +99,7 @@ impl Driver {
 impl fmt::Debug for ZkServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ZkServer")
-            .field("address", &self.address)
+            .field("address", &self.addr())
             .finish_non_exhaustive()
     }
 }
@@ -130,7 +129,7 @@ impl ZkServer {
     /// This and the other addresses have the IP 127.0.0.1 if the server listens on a wildcard.
     #[must_use]
     pub fn addr(&self) -> Option<SocketAddr> {
-        self.address.map(connectable)
+        self.current.addr()
     }
 
     /// Returns the address of the AdminServer, if it is enabled.
@@ -298,7 +297,6 @@ impl ZkServer {
     async fn shut_down(&mut self, crash: bool) -> StoppedServer {
         let shared = self.shared.take().expect("a server shuts down only once");
         let (mut config, time) = (shared.config.clone(), shared.clock.source.clone());
-        config.client_address = self.address.or(config.client_address);
         // This comes first, because the crash flag alone makes the poller drop its listeners.
         let handed_over = shared.port_handover.begin();
         if crash {
@@ -318,8 +316,10 @@ impl ZkServer {
             // Let clients see their connections close, as they do while threads exit.
             tokio::task::yield_now().await;
         }
+        let client_address = *self.current.client_address.lock();
+        config.client_address = client_address.or(config.client_address);
         let addresses = [
-            self.address,
+            client_address,
             config.security.secure_address,
             config.http.admin_address,
             config.http.metrics_address,
@@ -330,7 +330,7 @@ impl ZkServer {
         let mut ports: Vec<_> = (handed_over.try_iter())
             .filter_map(|(bound, port)| Some((configured(bound)?, port)))
             .collect();
-        // A failure or a reconfiguration releases ports early. `restart` reports those that are taken.
+        // A failure releases ports early. `restart` reports those that are taken.
         for address in addresses {
             if ports.iter().all(|(reserved, _)| *reserved != address) {
                 let port = listen(address, config.backlog).and_then(ClosedPort::new);

@@ -1,6 +1,5 @@
 //! A server that has loaded its data, and is ready to run on threads or as tasks.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 
@@ -22,7 +21,6 @@ pub(super) type MemoryState = (Database, Secret);
 pub(super) struct Prepared {
     pub(super) peer_runtime: Option<Runtime>,
     pub(super) shared: Arc<Shared>,
-    pub(super) address: Option<SocketAddr>,
     pub(super) poller: PreparedPoller,
     pub(super) http: Option<HttpServer>,
     pub(super) auth: (Authenticator, Option<AuthWorker>),

@@ -1,7 +1,6 @@
 //! Runs a server on dedicated threads.
 
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
@@ -28,7 +27,7 @@ impl ServerThreads {
     /// Calls `prepare` on a new thread, and waits until the server accepts connections.
     pub(super) async fn spawn(
         prepare: impl FnOnce(&Handle) -> Result<Prepared, StartError> + Send + 'static,
-    ) -> Result<(Self, Arc<Shared>, Option<SocketAddr>), StartError> {
+    ) -> Result<(Self, Arc<Shared>), StartError> {
         let (ready_tx, ready_rx) = oneshot::channel();
         let (exit_tx, exit_rx) = oneshot::channel::<()>();
         let run = move || {
@@ -49,10 +48,10 @@ impl ServerThreads {
         let thread = thread
             .spawn(run)
             .map_err(StartError::system("spawn the server thread"))?;
-        let (shared, address) = ready_rx.await.map_err(|_| {
+        let shared = ready_rx.await.map_err(|_| {
             StartError::system("start the server")(io::Error::other("the server thread panicked"))
         })??;
-        Ok((Self { thread, exit_rx }, shared, address))
+        Ok((Self { thread, exit_rx }, shared))
     }
 
     /// Waits until [`join`](Self::join) would not block.
@@ -74,12 +73,11 @@ impl Prepared {
     fn run(
         self,
         runtime: Runtime,
-        on_ready: impl FnOnce((Arc<Shared>, Option<SocketAddr>)) -> bool,
+        on_ready: impl FnOnce(Arc<Shared>) -> bool,
     ) -> Result<Option<MemoryState>, StartError> {
         let Self {
             peer_runtime,
             shared,
-            address,
             poller,
             http,
             auth,
@@ -131,7 +129,7 @@ impl Prepared {
                     tokio::spawn(maintenance::sync_watermark(Arc::clone(files)));
                 }
             }
-            if poller_thread.is_err() || !on_ready((Arc::clone(&shared), address)) {
+            if poller_thread.is_err() || !on_ready(Arc::clone(&shared)) {
                 shared.shutdown.trigger();
             }
             shared.shutdown.token().cancelled().await;

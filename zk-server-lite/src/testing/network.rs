@@ -168,7 +168,7 @@ pub(super) fn assert_in_range(member: usize, count: usize) {
     );
 }
 
-/// The address and server of each member. Connectors share it, so they reach later members too.
+/// Each member's initial address and server. Connectors share it, so they reach later members too.
 pub(super) type MemberList = Arc<Mutex<Vec<(String, CurrentServer)>>>;
 
 /// The servers that a connector reaches.
@@ -186,7 +186,12 @@ impl Servers {
             Self::One(server) => return Ok((0, server.clone())),
             Self::Members(members) => (host.to_string(), members.lock()),
         };
-        let Some(index) = members.iter().rposition(|(address, _)| *address == host) else {
+        // A member whose client port has moved also stays reachable at its initial address.
+        let is_at_host =
+            |server: &CurrentServer| server.addr().is_some_and(|it| it.to_string() == host);
+        let index = (members.iter().rposition(|(_, server)| is_at_host(server)))
+            .or_else(|| members.iter().rposition(|(initial, _)| *initial == host));
+        let Some(index) = index else {
             let reason = format!("{host} is not a member; use the ensemble's `connect_string()`");
             return Err(io::Error::new(io::ErrorKind::AddrNotAvailable, reason));
         };

@@ -234,12 +234,12 @@ impl Poller<'_> {
                     LISTENER,
                     Interest::READABLE,
                 )?;
-                Ok(listener)
+                Ok((listener.0.local_addr()?, listener))
             });
             match listener {
-                Ok(listener) => {
+                Ok((bound, listener)) => {
                     tracing::info!(%address, "listening for clients after a reconfiguration");
-                    self.shared.metrics.set_port(address.port());
+                    *self.shared.client_address.lock() = Some(bound);
                     return self.listeners.insert(index, (listener, tls_mode));
                 }
                 Err(error) => tracing::error!(%address, %error, "failed to listen for clients"),

@@ -25,7 +25,6 @@ pub(crate) struct Metrics {
     pub(crate) dropped_connections: AtomicU64,
     pub(crate) handshake_timeouts: AtomicU64,
     trace_mask: AtomicI64,
-    port: AtomicI64,
     pub(crate) store: Arc<StoreMetrics>,
     /// Locked before the engine, and held so that a scrape never sees half of a reset.
     pub(crate) carried: Mutex<CarriedTotals>,
@@ -40,7 +39,6 @@ impl Default for Metrics {
             // ZooKeeper's default trace mask, which selects warnings, session traces and client
             // requests.
             trace_mask: AtomicI64::new(306),
-            port: AtomicI64::new(-1),
             store: Arc::default(),
             carried: Mutex::default(),
         }
@@ -86,13 +84,5 @@ impl Metrics {
 
     pub(crate) fn set_trace_mask(&self, mask: i64) {
         self.trace_mask.store(mask, Ordering::Relaxed);
-    }
-
-    pub(crate) fn port(&self) -> Option<u16> {
-        u16::try_from(self.port.load(Ordering::Relaxed)).ok()
-    }
-
-    pub(crate) fn set_port(&self, port: u16) {
-        self.port.store(i64::from(port), Ordering::Relaxed);
     }
 }

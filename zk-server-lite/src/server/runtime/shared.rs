@@ -97,6 +97,8 @@ pub(crate) struct Shared {
     deferred_ticket: AtomicU64,
     buffer_pool: Mutex<Vec<BytesMut>>,
     pub(crate) poll_waker: Arc<PollWaker>,
+    /// The address that the client port is bound to. A reconfiguration can change it.
+    pub(crate) client_address: Arc<Mutex<Option<SocketAddr>>>,
     /// The address that the poller must move the client port to.
     pub(crate) next_client_address: Mutex<Option<SocketAddr>>,
     pub(crate) port_handover: PortHandover,
@@ -138,6 +140,7 @@ impl Shared {
             backlog_ready: Notify::new(),
             deferred_ticket: AtomicU64::new(0),
             poll_waker: Arc::new(poll_waker),
+            client_address: Arc::default(),
             next_client_address: Mutex::default(),
             port_handover: PortHandover::default(),
             buffer_pool: Mutex::default(),

@@ -275,7 +275,7 @@ impl ZkEnsemble {
         let address = server.connect_string();
         (self.servers.lock()).push((address.clone(), server.current()));
         self.members.push(MemberSlot {
-            address: Some(address).filter(|it| !it.is_empty()),
+            is_listed: !address.is_empty(),
             state: MemberState::Running(server),
             storage,
         });

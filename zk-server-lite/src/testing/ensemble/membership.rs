@@ -106,7 +106,7 @@ impl ZkEnsemble {
     pub async fn remove_member(&mut self, member: usize) -> Result<(), MembershipError> {
         self.assert_member_exists(member);
         self.set_line(server_id(member), None).await?;
-        self.members[member].address = None;
+        self.members[member].is_listed = false;
         self.kill(member).await;
         Ok(())
     }
@@ -118,7 +118,7 @@ impl ZkEnsemble {
         self.transport.place_beside(index, leader);
         self.start_next(membership, port).await?;
         if let Err(error) = self.set_line(line.id, Some(&line)).await {
-            self.members[index].address = None;
+            self.members[index].is_listed = false;
             self.kill(index).await;
             return Err(error);
         }

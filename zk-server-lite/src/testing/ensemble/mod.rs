@@ -81,8 +81,8 @@ pub struct ZkEnsemble {
 /// A running or stopped member of the ensemble.
 #[derive(Debug)]
 struct MemberSlot {
-    /// `None` if the member has no client port or has been removed.
-    address: Option<String>,
+    /// Whether the connect string includes the member: it has a client port and was not removed.
+    is_listed: bool,
     state: MemberState,
     /// Where the member's data is stored. Needed to wipe the data.
     storage: MemberStorage,
@@ -136,7 +136,14 @@ impl ZkEnsemble {
     #[must_use]
     #[doc(alias = "getConnectString")]
     pub fn connect_string(&self) -> String {
-        let addresses = self.members.iter().filter_map(|it| it.address.as_deref());
+        let servers = self.servers.lock();
+        let addresses = (self.members.iter().zip(&*servers))
+            .filter(|(member, _)| member.is_listed)
+            .map(|(_, (initial, server))| {
+                server
+                    .addr()
+                    .map_or_else(|| initial.clone(), |it| it.to_string())
+            });
         addresses.collect::<Vec<_>>().join(",")
     }
 
