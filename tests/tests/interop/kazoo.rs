@@ -9,12 +9,14 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use testkit::options::Options;
+use testkit::proxy::Proxy;
 use testkit::python;
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::{LONG_SESSION, connect};
 use tests::server::TestServer;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout};
+use zk_client::OpCode;
 use zk_recipes::atomic::DistributedAtomicInteger;
 use zk_recipes::error::ErrorKind;
 use zk_recipes::{DistributedBarrier, DistributedDoubleBarrier, InterProcessMutex};
@@ -188,5 +190,62 @@ both.leave(); print('left')";
     kazoo.expect_line("inside").await;
     with_timeout(guard.leave()).await.unwrap();
     kazoo.expect_line("left").await;
+    kazoo.wait_exit().await;
+}
+
+/// Starts a double barrier member that sorts first, and pauses once it has created its node.
+async fn start_paused_member(target: &TestServer, then: &str) -> Script {
+    const SCRIPT: &str = "both = zk.DoubleBarrier('/both', 2)
+both.node_name = '0' * 32; both.create_path = '/both/' + both.node_name
+zk.create(both.create_path, ephemeral=True, makepath=True); print('arrived')
+input(); both.enter()";
+    let mut kazoo = Script::start(target, &format!("{SCRIPT}\n{then}"));
+    kazoo.expect_line("arrived").await;
+    kazoo
+}
+
+/// kazoo deletes `ready` when it starts to leave, so a slower member's create succeeds too.
+#[tokio::test]
+#[ignore = "needs kazoo"]
+async fn double_barrier_completes_if_kazoo_starts_to_leave_while_we_open_the_round() {
+    const LEAVE: &str = "exists = zk.exists
+zk.exists = lambda *args, **kwargs: (exists(*args, **kwargs), print('waiting'))[0]
+both.leave()";
+    let target = TestServer::real(Options::default()).await;
+    for (delayed, loses_reply) in [
+        (OpCode::MULTI, false),
+        (OpCode::MULTI, true),
+        (OpCode::GET_CHILDREN2, false),
+    ] {
+        println!("delaying {delayed:?}, loses_reply={loses_reply}");
+        let mut kazoo = start_paused_member(&target, LEAVE).await;
+        let proxy = Proxy::start(target.addr());
+        let client = connect(proxy.addr(), LONG_SESSION).await;
+        let barrier = DistributedDoubleBarrier::new(&client, "/both", 2).unwrap();
+        if loses_reply {
+            proxy.drop_next_reply(delayed, true);
+        }
+        let overtake = proxy.before_request(delayed, 1, async {
+            kazoo.resume().await;
+            kazoo.expect_line("waiting").await;
+        });
+        let ((), guard) = tokio::join!(biased; overtake, with_timeout(barrier.enter()));
+        with_timeout(guard.unwrap().leave()).await.unwrap();
+        kazoo.wait_exit().await;
+        wait_children(&client, "/both", 0).await;
+    }
+}
+
+/// kazoo counts `ready` as a member, so it must remain until kazoo has entered.
+#[tokio::test]
+#[ignore = "needs kazoo"]
+async fn slow_kazoo_member_enters_double_barrier_after_we_have_left() {
+    let target = TestServer::real(Options::default()).await;
+    let mut kazoo = start_paused_member(&target, "both.leave()").await;
+    let client = connect(target.addr(), LONG_SESSION).await;
+    let barrier = DistributedDoubleBarrier::new(&client, "/both", 2).unwrap();
+    let guard = with_timeout(barrier.enter()).await.unwrap();
+    assert_times_out(guard.leave_timeout(Duration::ZERO)).await;
+    kazoo.resume().await;
     kazoo.wait_exit().await;
 }

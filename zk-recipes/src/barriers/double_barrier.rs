@@ -24,6 +24,10 @@
 //!   round. To prevent this, the multi that deletes `ready` also checks the member's own node. If
 //!   the member has already left, the multi checks the version of `<path>` instead. That version is
 //!   incremented whenever a round opens.
+//! * kazoo deletes `ready` as soon as it starts to leave, so a multi that is in flight can open the
+//!   round a second time. A kazoo member that sorts first would then wait forever: it takes `ready`
+//!   for a member, and a write to the last member's node consumes its watch. If there is such a
+//!   member, the multi only checks the last member's node, and a second `ready` is deleted again.
 
 use std::time::Duration;
 
@@ -299,7 +303,7 @@ impl DistributedDoubleBarrier {
             if can_proceed && is_responsible && !ready.has_fired() {
                 let progress = match ready.stat {
                     Some(_) => self.try_enter_open_round(node).await?,
-                    None => self.try_open_round(node).await?,
+                    None => self.try_open_round(node, &mut ready).await?,
                 };
                 match progress {
                     Attempt::Entered => break,
@@ -474,7 +478,11 @@ impl DistributedDoubleBarrier {
     }
 
     /// Attempts to open the barrier by creating the `ready` node.
-    async fn try_open_round(&self, node: &OwnedNode) -> Result<Attempt, AttemptError> {
+    async fn try_open_round(
+        &self,
+        node: &OwnedNode,
+        ready: &mut ReadyWatch,
+    ) -> Result<Attempt, AttemptError> {
         let listing = self.list().await?;
         if !listing.contains(node.name()) {
             return Err(AttemptError::NodeGone);
@@ -499,12 +507,38 @@ impl DistributedDoubleBarrier {
         let mut fences: Vec<_> = names
             .map(|name| (self.child_path(name), members.get(name)))
             .collect();
+        if ready.has_fired() {
+            return Ok(Attempt::Retry);
+        }
+        let is_kazoo_first = is_kazoo_member(&listing.members[0]);
+        if is_kazoo_first && let Some((_, last_member)) = fences.last_mut() {
+            *last_member = None;
+        }
         fences.push((self.path.to_string(), Some(&parent)));
-        self.commit_open_round(&fences).await
+        let attempt = self.commit_open_round(&fences).await?;
+        if is_kazoo_first {
+            self.delete_ready_if_reopened(&parent.stat).await?;
+        }
+        Ok(attempt)
+    }
+
+    /// Deletes `ready` if any child has been deleted since the parent had the `Stat` `before`.
+    ///
+    /// Otherwise, `ready` was created only once, and a slow kazoo member may need it to enter.
+    async fn delete_ready_if_reopened(&self, before: &Stat) -> Result<(), AttemptError> {
+        // A create increments both fields, so only a delete changes their difference.
+        let deletes = |parent: &Stat| parent.cversion.wrapping_sub(parent.num_children);
+        let parent = self.client.exists(self.path()).await?;
+        if parent.is_none_or(|parent| deletes(&parent) == deletes(before)) {
+            return Ok(());
+        }
+        let delete = self.client.delete(self.child_path(READY_NODE));
+        delete.idempotent().await?;
+        Ok(())
     }
 
     /// Creates `ready` in a multi that also rewrites each node in `fences`, or checks that the node
-    /// exists if it could not be read. The last of these nodes is the parent.
+    /// exists if it comes without data. The last of these nodes is the parent.
     ///
     /// Curator writes to none of these nodes, so an ACL or schema may forbid it. The multi is then
     /// retried without that node. Such a member still counts, as it does in Curator.
@@ -586,6 +620,11 @@ impl Listing {
 /// UUIDs.
 fn is_member(name: &str) -> bool {
     Uuid::try_parse(name).is_ok()
+}
+
+/// Returns `true` if kazoo created the member `name`. Only its UUIDs have no hyphens.
+fn is_kazoo_member(name: &str) -> bool {
+    !name.contains('-')
 }
 
 /// Returns the name of any member that has entered the barrier.
