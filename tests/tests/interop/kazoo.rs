@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use testkit::options::Options;
-use testkit::proxy::Proxy;
+use testkit::proxy::{Direction, Proxy};
 use testkit::python;
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::{LONG_SESSION, connect};
@@ -193,6 +193,11 @@ both.leave(); print('left')";
     kazoo.wait_exit().await;
 }
 
+/// Leaves the double barrier, and prints a line once it watches another node.
+const LEAVE: &str = "exists = zk.exists
+zk.exists = lambda *args, **kwargs: (exists(*args, **kwargs), print('waiting'))[0]
+both.leave()";
+
 /// Starts a double barrier member that sorts first, and pauses once it has created its node.
 async fn start_paused_member(target: &TestServer, then: &str) -> Script {
     const SCRIPT: &str = "both = zk.DoubleBarrier('/both', 2)
@@ -208,9 +213,6 @@ input(); both.enter()";
 #[tokio::test]
 #[ignore = "needs kazoo"]
 async fn double_barrier_completes_if_kazoo_starts_to_leave_while_we_open_the_round() {
-    const LEAVE: &str = "exists = zk.exists
-zk.exists = lambda *args, **kwargs: (exists(*args, **kwargs), print('waiting'))[0]
-both.leave()";
     let target = TestServer::real(Options::default()).await;
     for (delayed, loses_reply) in [
         (OpCode::MULTI, false),
@@ -236,16 +238,52 @@ both.leave()";
     }
 }
 
+#[tokio::test]
+#[ignore = "needs kazoo"]
+async fn double_barrier_completes_if_kazoo_starts_to_leave_while_the_opener_is_disconnected() {
+    let target = TestServer::real(Options::default()).await;
+    let mut kazoo = start_paused_member(&target, LEAVE).await;
+    let proxy = Proxy::start(target.addr());
+    let client = connect(proxy.addr(), LONG_SESSION).await;
+    let observer = connect(target.addr(), LONG_SESSION).await;
+    let barrier = DistributedDoubleBarrier::new(&client, "/both", 2).unwrap();
+    let lose_event_and_reply = async {
+        let stall = async { proxy.stall(Direction::ToClient, true) };
+        proxy.before_request(OpCode::MULTI, 1, stall).await;
+        wait_children(&observer, "/both", 3).await;
+        kazoo.resume().await;
+        kazoo.expect_line("waiting").await;
+        proxy.disconnect_all();
+        proxy.stall(Direction::ToClient, false);
+    };
+    let ((), guard) = tokio::join!(biased; lose_event_and_reply, with_timeout(barrier.enter()));
+    with_timeout(guard.unwrap().leave()).await.unwrap();
+    kazoo.wait_exit().await;
+}
+
 /// kazoo counts `ready` as a member, so it must remain until kazoo has entered.
 #[tokio::test]
 #[ignore = "needs kazoo"]
 async fn slow_kazoo_member_enters_double_barrier_after_we_have_left() {
     let target = TestServer::real(Options::default()).await;
     let mut kazoo = start_paused_member(&target, "both.leave()").await;
-    let client = connect(target.addr(), LONG_SESSION).await;
+    let address = target.addr();
+    let proxy = Proxy::start(address);
+    let client = connect(proxy.addr(), LONG_SESSION).await;
     let barrier = DistributedDoubleBarrier::new(&client, "/both", 2).unwrap();
-    let guard = with_timeout(barrier.enter()).await.unwrap();
-    assert_times_out(guard.leave_timeout(Duration::ZERO)).await;
+    // A member that leaves at once must not be mistaken for a deletion of `ready`.
+    let fast = connect(address, LONG_SESSION).await;
+    let node = "/both/11111111-1111-4111-8111-111111111111";
+    fast.create(node, "").await.unwrap();
+    let leave_at_once = async {
+        let stall = async { proxy.stall(Direction::ToClient, true) };
+        proxy.before_request(OpCode::MULTI, 1, stall).await;
+        wait_children(&fast, "/both", 4).await;
+        fast.delete(node).await.unwrap();
+        proxy.stall(Direction::ToClient, false);
+    };
+    let ((), guard) = tokio::join!(biased; leave_at_once, with_timeout(barrier.enter()));
+    assert_times_out(guard.unwrap().leave_timeout(Duration::ZERO)).await;
     kazoo.resume().await;
     kazoo.wait_exit().await;
 }

@@ -28,6 +28,7 @@
 //!   round a second time. A kazoo member that sorts first would then wait forever: it takes `ready`
 //!   for a member, and a write to the last member's node consumes its watch. If there is such a
 //!   member, the multi only checks the last member's node, and a second `ready` is deleted again.
+//!   The last member then has no record of its admission, as in a round that kazoo or Curator opens.
 
 use std::time::Duration;
 
@@ -293,6 +294,7 @@ impl DistributedDoubleBarrier {
         let takeover = takeover_time(self.members);
         // Whether this member opens or joins the round itself, instead of relying on a later one.
         let mut is_responsible = false;
+        let mut first_listing = None;
         while ready.stat.is_none_or(|ready| ready.mzxid <= czxid) {
             let parent = self.client.exists(self.path()).await?;
             let parent = parent.ok_or(AttemptError::NodeGone)?;
@@ -303,12 +305,15 @@ impl DistributedDoubleBarrier {
             if can_proceed && is_responsible && !ready.has_fired() {
                 let progress = match ready.stat {
                     Some(_) => self.try_enter_open_round(node).await?,
-                    None => self.try_open_round(node, &mut ready).await?,
+                    None => {
+                        self.try_open_round(node, &mut ready, &mut first_listing)
+                            .await?
+                    }
                 };
                 match progress {
                     Attempt::Entered => break,
                     Attempt::Retry => continue,
-                    Attempt::TooFewMembers => {}
+                    Attempt::TooFewMembers => first_listing = None,
                 }
             }
             // Most waits end before the takeover time, and do not need to watch the member's node.
@@ -385,9 +390,9 @@ impl DistributedDoubleBarrier {
     }
 
     async fn list(&self) -> Result<Listing, zk_client::Error> {
-        let (mut members, round) = match self.client.get_children(self.path()).send().await {
-            Ok(children) => (children.names, children.stat.version),
-            Err(error) if error.is_no_node() => (Vec::new(), 0),
+        let (mut members, parent) = match self.client.get_children(self.path()).send().await {
+            Ok(children) => (children.names, children.stat),
+            Err(error) if error.is_no_node() => (Vec::new(), Stat::default()),
             Err(error) => return Err(error),
         };
         let has_ready = members.iter().any(|name| name == READY_NODE);
@@ -396,7 +401,7 @@ impl DistributedDoubleBarrier {
         Ok(Listing {
             members,
             has_ready,
-            round,
+            parent,
         })
     }
 
@@ -478,10 +483,14 @@ impl DistributedDoubleBarrier {
     }
 
     /// Attempts to open the barrier by creating the `ready` node.
+    ///
+    /// `first_listing` is kept across retries, because a multi whose reply was lost may have
+    /// opened the round.
     async fn try_open_round(
         &self,
         node: &OwnedNode,
         ready: &mut ReadyWatch,
+        first_listing: &mut Option<Listing>,
     ) -> Result<Attempt, AttemptError> {
         let listing = self.list().await?;
         if !listing.contains(node.name()) {
@@ -517,19 +526,19 @@ impl DistributedDoubleBarrier {
         fences.push((self.path.to_string(), Some(&parent)));
         let attempt = self.commit_open_round(&fences).await?;
         if is_kazoo_first {
-            self.delete_ready_if_reopened(&parent.stat).await?;
+            let before = first_listing.get_or_insert(listing);
+            self.delete_ready_if_reopened(before).await?;
         }
         Ok(attempt)
     }
 
-    /// Deletes `ready` if any child has been deleted since the parent had the `Stat` `before`.
+    /// Deletes `ready` if a child other than the members of `before` has been deleted since then.
     ///
     /// Otherwise, `ready` was created only once, and a slow kazoo member may need it to enter.
-    async fn delete_ready_if_reopened(&self, before: &Stat) -> Result<(), AttemptError> {
-        // A create increments both fields, so only a delete changes their difference.
-        let deletes = |parent: &Stat| parent.cversion.wrapping_sub(parent.num_children);
-        let parent = self.client.exists(self.path()).await?;
-        if parent.is_none_or(|parent| deletes(&parent) == deletes(before)) {
+    async fn delete_ready_if_reopened(&self, before: &Listing) -> Result<(), AttemptError> {
+        let now = self.list().await?;
+        let departed = before.members.iter().filter(|name| !now.contains(name));
+        if !now.has_ready || now.deletes_since(before) <= departed.count() {
             return Ok(());
         }
         let delete = self.client.delete(self.child_path(READY_NODE));
@@ -603,11 +612,19 @@ struct Listing {
     /// The member names, in sorted order.
     members: Vec<String>,
     has_ready: bool,
-    /// The data version of the barrier's node, which increases when a round opens.
-    round: i32,
+    /// The `Stat` of the barrier's node, whose data version increases when a round opens.
+    parent: Stat,
 }
 
 impl Listing {
+    /// Returns how many children have been deleted since `before` was listed.
+    fn deletes_since(&self, before: &Self) -> usize {
+        // A create leaves this difference unchanged, and a delete adds two.
+        let difference = |parent: &Stat| parent.cversion.wrapping_sub(parent.num_children);
+        let change = difference(&self.parent).wrapping_sub(difference(&before.parent));
+        change.cast_unsigned() as usize / 2
+    }
+
     fn contains(&self, member: &str) -> bool {
         let found = self
             .members
@@ -837,7 +854,9 @@ impl DoubleBarrierGuard {
                 Err(error) if error.is_no_node() => None,
                 Err(error) => return Err(error.into()),
             };
-            let Listing { members, round, .. } = self.barrier.list().await?;
+            let Listing {
+                members, parent, ..
+            } = self.barrier.list().await?;
             let is_last = members.iter().all(|name| name == self.node.name());
             let (Some(version), true) = (version, is_last) else {
                 break;
@@ -845,7 +864,7 @@ impl DoubleBarrierGuard {
             let mut multi = client.multi();
             let _ = multi.delete(&ready).version(version);
             if members.is_empty() {
-                multi.check(self.barrier.path()).version(round);
+                multi.check(self.barrier.path()).version(parent.version);
             } else {
                 multi.delete(self.node.path());
             }
