@@ -1,6 +1,7 @@
 //! Dynamic reconfiguration, compared with and mixed with Apache ZooKeeper.
 
 use testkit::apache::Distribution;
+use testkit::dump::SUPER_PASSWORD;
 use tests::mixed::Kind::{self, Apache, Process};
 use tests::reconfig::DynamicEnsemble;
 use zk_client::{Client, ErrorCode};
@@ -36,7 +37,10 @@ async fn check_validation(kind: Kind) {
     let apache = Distribution::from_env().unwrap();
     let mut ensemble = DynamicEnsemble::start("", Some(&apache), &[kind; 2], 1).await;
     let absent = ensemble.ensemble.cluster().server_line(1, "participant");
-    let admin = &ensemble.client;
+    // The fixture's client follows the configuration, so it may move to the made-up members below.
+    let admin = Client::builder(ensemble.ensemble.addr(0)).unwrap();
+    let admin = admin.auth("digest", format!("super:{SUPER_PASSWORD}"));
+    let admin = admin.connect().await.unwrap();
     let before = admin.get_config().await.unwrap();
     let anonymous = Client::connect(ensemble.ensemble.addr(0)).await.unwrap();
     let duplicate = "server.2=192.0.2.1:1:2:observer;3,server.3=192.0.2.1:2:4:observer;5";
@@ -71,7 +75,6 @@ async fn check_validation(kind: Kind) {
     assert_eq!(admin.get_config().await.unwrap(), before);
 
     let own = ensemble.ensemble.cluster().server_line(0, "participant");
-    let admin = &ensemble.client;
     let whole = format!("{own},{duplicate},server.4=127.0.0.1:6:7:observer;");
     admin.reconfig().members(whole).await.unwrap();
     for lines in [
