@@ -16,7 +16,8 @@ jobs:
     container:
       image: rust:1.95-bookworm
       options: --init
-    timeout-minutes: 90
+    # `long_soak` takes two hours when it has to confirm growth.
+    timeout-minutes: 150
     strategy:
       fail-fast: false
       matrix:

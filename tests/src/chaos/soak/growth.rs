@@ -47,7 +47,24 @@ mod tests {
     use super::*;
 
     fn is_growing(slack: u64, sample: impl Fn(u64) -> u64) -> bool {
-        Trend::of(&(0..240).map(sample).collect::<Vec<_>>(), slack).is_growing()
+        is_growing_after(240, slack, sample)
+    }
+
+    fn is_growing_after(cycles: u64, slack: u64, sample: impl Fn(u64) -> u64) -> bool {
+        Trend::of(&(0..cycles).map(sample).collect::<Vec<_>>(), slack).is_growing()
+    }
+
+    #[test]
+    fn doubled_run_tells_a_single_step_from_a_leak() {
+        // These are all the positions at which a step counts as growth.
+        for at in 106..=210 {
+            let step = |cycle| if cycle < at { 2_000 } else { 4_000 };
+            let hash_table = |cycle: u64| (cycle / at + 1).next_power_of_two() * 2_000;
+            assert!((0..2 * at).all(|cycle| step(cycle) == hash_table(cycle)));
+            assert!(is_growing(1_024, step), "step at {at}");
+            assert!(!is_growing_after(480, 1_024, step), "step at {at}");
+            assert!(is_growing_after(480, 1_024, hash_table), "step at {at}");
+        }
     }
 
     #[test]

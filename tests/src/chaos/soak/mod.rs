@@ -45,7 +45,8 @@ const MIN_DURATION: Duration = Duration::from_secs(300);
 pub struct Options {
     /// The seed of the fault plans.
     pub seed: u64,
-    /// How long to run. The run is extended until there are enough samples for a verdict.
+    /// How long to run. The run is extended until there are enough samples for a verdict, and
+    /// doubled if a resource has grown by then.
     pub duration: Duration,
     /// The pause of each workload between its rounds.
     pub round_interval: Duration,
@@ -129,24 +130,42 @@ struct Soak {
 impl Soak {
     async fn run_cycles(&mut self, workloads: &Workloads, options: &Options) -> Result<(), String> {
         let (start, mut rng) = (Instant::now(), fastrand::Rng::with_seed(options.seed));
-        let mut cycle = 0_u64;
         while start.elapsed() < options.duration || self.samples.len() < growth::MIN_SAMPLES {
-            if cycle.is_multiple_of(CYCLES_PER_EXPIRY) {
-                self.expire_session().await;
+            self.run_cycle(workloads, start, rng.u64(..)).await?;
+        }
+        // An allocator keeps the memory of a peak, and that step looks like one of a leaking hash
+        // table. Only the leak grows again in a run that is twice as long.
+        let (_, growing) = self.samples.report();
+        if !growing.is_empty() && workloads.violations.get() == 0 {
+            let names = growing.join(", ");
+            eprintln!("{names} grew; doubling the run to tell a leak from a single step");
+            for _ in 0..self.samples.len() {
+                self.run_cycle(workloads, start, rng.u64(..)).await?;
             }
-            self.inject(&fault_plan(rng.u64(..))).await?;
-            self.set_survivor_role(cycle.is_multiple_of(2)).await?;
-            let calm_until = Instant::now() + CALM_DURATION;
-            workloads.wait_for_progress().await?;
-            sleep_until(calm_until).await;
-            self.purge().await?;
-            self.proxies.iter().for_each(Proxy::clear_requests);
-            self.samples
-                .take(start.elapsed(), self.members.servers())
-                .await?;
-            cycle += 1;
         }
         Ok(())
+    }
+
+    async fn run_cycle(
+        &mut self,
+        workloads: &Workloads,
+        start: Instant,
+        seed: u64,
+    ) -> Result<(), String> {
+        let cycle = self.samples.len() as u64;
+        if cycle.is_multiple_of(CYCLES_PER_EXPIRY) {
+            self.expire_session().await;
+        }
+        self.inject(&fault_plan(seed)).await?;
+        self.set_survivor_role(cycle.is_multiple_of(2)).await?;
+        let calm_until = Instant::now() + CALM_DURATION;
+        workloads.wait_for_progress().await?;
+        sleep_until(calm_until).await;
+        self.purge().await?;
+        self.proxies.iter().for_each(Proxy::clear_requests);
+        self.samples
+            .take(start.elapsed(), self.members.servers())
+            .await
     }
 
     async fn inject(&mut self, steps: &[Step]) -> Result<(), String> {
