@@ -306,8 +306,10 @@ fn server_restarts_after_large_bursts_of_puts_and_ephemeral_nodes() {
     on_both_servers(async |_, target| {
         let (proxy, path) = (target.proxy(), format!("/{}", "q".repeat(1_000)));
         let producer = proxy.client(LONG_SESSION).await;
-        // Otherwise each put of the first burst fails, creates the parent and starts over.
-        producer.create(&path, "").await.unwrap();
+        // Otherwise each put of the first burst fails, creates a parent and starts over.
+        for parent in [&path, &format!("{path}-commits")] {
+            producer.create(parent, "").await.unwrap();
+        }
         proxy.latency(Duration::from_millis(50));
         let queue = DistributedQueue::new(&producer, &path).unwrap();
         for _ in 0..3 {
