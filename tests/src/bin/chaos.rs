@@ -30,8 +30,8 @@ struct Args {
     #[arg(long, conflicts_with_all = ["seconds", "seed"])]
     no_fsync: bool,
     /// Run every recipe under faults, write resource samples to this CSV file, and fail if the use
-    /// of a resource grows. Confirming growth doubles the run. Requires Linux and at least five
-    /// minutes
+    /// of a resource grows. Confirming memory growth doubles the run. Requires Linux and at least
+    /// five minutes
     #[arg(
         long,
         value_name = "FILE",

@@ -31,6 +31,19 @@ impl Trend {
         }
     }
 
+    /// Checks that growth has continued, given the `samples` of the same run at twice the
+    /// length. The tolerance stays the same, because a step would inflate the measured noise.
+    pub(super) fn confirm(self, samples: &[u64]) -> Self {
+        if !self.is_growing() {
+            return self;
+        }
+        Self {
+            early: self.late,
+            late: Self::of(samples, 0).late,
+            limit: self.late + (self.limit - self.early),
+        }
+    }
+
     pub(super) fn is_growing(self) -> bool {
         self.late > self.limit
     }
@@ -47,23 +60,33 @@ mod tests {
     use super::*;
 
     fn is_growing(slack: u64, sample: impl Fn(u64) -> u64) -> bool {
-        is_growing_after(240, slack, sample)
+        Trend::of(&(0..240).map(sample).collect::<Vec<_>>(), slack).is_growing()
     }
 
-    fn is_growing_after(cycles: u64, slack: u64, sample: impl Fn(u64) -> u64) -> bool {
-        Trend::of(&(0..cycles).map(sample).collect::<Vec<_>>(), slack).is_growing()
+    fn is_confirmed(sample: impl Fn(u64) -> u64) -> bool {
+        let samples: Vec<_> = (0..480).map(sample).collect();
+        Trend::of(&samples[..240], 1_024)
+            .confirm(&samples)
+            .is_growing()
     }
 
     #[test]
-    fn doubled_run_tells_a_single_step_from_a_leak() {
-        // These are all the positions at which a step counts as growth.
-        for at in 106..=210 {
+    fn single_step_is_never_confirmed() {
+        for at in 0..480 {
             let step = |cycle| if cycle < at { 2_000 } else { 4_000 };
-            let hash_table = |cycle: u64| (cycle / at + 1).next_power_of_two() * 2_000;
-            assert!((0..2 * at).all(|cycle| step(cycle) == hash_table(cycle)));
-            assert!(is_growing(1_024, step), "step at {at}");
-            assert!(!is_growing_after(480, 1_024, step), "step at {at}");
-            assert!(is_growing_after(480, 1_024, hash_table), "step at {at}");
+            assert_eq!(is_growing(1_024, step), (106..=210).contains(&at));
+            assert!(!is_confirmed(step), "step at {at}");
+        }
+    }
+
+    #[test]
+    fn leaks_are_confirmed() {
+        assert!(is_confirmed(|cycle| cycle * 12));
+        for period in 106..=210 {
+            let stairs = |cycle| cycle / period * 2_000;
+            let hash_table = |cycle: u64| (cycle / period + 1).next_power_of_two() * 2_000;
+            assert!(is_confirmed(stairs), "period {period}");
+            assert!(is_confirmed(hash_table), "period {period}");
         }
     }
 

@@ -46,7 +46,7 @@ pub struct Options {
     /// The seed of the fault plans.
     pub seed: u64,
     /// How long to run. The run is extended until there are enough samples for a verdict, and
-    /// doubled if a resource has grown by then.
+    /// doubled if only memory use has grown by then.
     pub duration: Duration,
     /// The pause of each workload between its rounds.
     pub round_interval: Duration,
@@ -135,10 +135,9 @@ impl Soak {
         }
         // An allocator keeps the memory of a peak, and that step looks like one of a leaking hash
         // table. Only the leak grows again in a run that is twice as long.
-        let (_, growing) = self.samples.report();
-        if !growing.is_empty() && workloads.violations.get() == 0 {
-            let names = growing.join(", ");
-            eprintln!("{names} grew; doubling the run to tell a leak from a single step");
+        if workloads.violations.get() == 0 && self.samples.only_memory_grows() {
+            eprintln!("memory use grew; doubling the run to tell a leak from a single step");
+            self.samples.keep_memory_trends();
             for _ in 0..self.samples.len() {
                 self.run_cycle(workloads, start, rng.u64(..)).await?;
             }

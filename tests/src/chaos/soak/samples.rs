@@ -14,7 +14,7 @@ use super::SURVIVOR;
 use super::growth::Trend;
 
 /// A measured quantity.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq)]
 struct Resource {
     name: &'static str,
     /// The growth that is tolerated in addition to the measured noise.
@@ -37,8 +37,19 @@ const SESSIONS: Resource = resource("sessions", 2);
 #[derive(Debug)]
 struct Series {
     name: String,
-    slack: u64,
+    resource: Resource,
     values: Vec<u64>,
+    /// The trend before the run was doubled, if the later samples serve only to confirm it.
+    first_trend: Option<Trend>,
+}
+
+impl Series {
+    fn trend(&self) -> Trend {
+        match self.first_trend {
+            Some(first) => first.confirm(&self.values),
+            None => Trend::of(&self.values, self.resource.slack),
+        }
+    }
 }
 
 /// The samples of a run. They add about 200 bytes per cycle to the measured process.
@@ -80,8 +91,9 @@ impl Samples {
                 text.push_str(&format!(",{name}"));
                 self.series.push(Series {
                     name,
-                    slack: resource.slack,
+                    resource: *resource,
                     values: Vec::new(),
+                    first_trend: None,
                 });
             }
             text.push('\n');
@@ -95,6 +107,19 @@ impl Samples {
             .map_err(|error| format!("failed to write {}: {error}", self.path.display()))
     }
 
+    /// Returns whether memory use grows, and no other resource does.
+    pub(super) fn only_memory_grows(&self) -> bool {
+        let growing = || self.series.iter().filter(|it| it.trend().is_growing());
+        growing().next().is_some() && growing().all(|it| it.resource == MEMORY)
+    }
+
+    /// Keeps the current trends of memory use, for later samples to [confirm](Trend::confirm).
+    pub(super) fn keep_memory_trends(&mut self) {
+        for series in self.series.iter_mut().filter(|it| it.resource == MEMORY) {
+            series.first_trend = Some(series.trend());
+        }
+    }
+
     /// Returns a table of the trends, and the names of the series that grow.
     pub(super) fn report(&self) -> (String, Vec<&str>) {
         let mut table = format!(
@@ -102,13 +127,8 @@ impl Samples {
             "resource", "early", "late", "limit"
         );
         let mut growing = Vec::new();
-        for Series {
-            name,
-            slack,
-            values,
-        } in &self.series
-        {
-            let trend @ Trend { early, late, limit } = Trend::of(values, *slack);
+        for series @ Series { name, .. } in &self.series {
+            let trend @ Trend { early, late, limit } = series.trend();
             let verdict = if trend.is_growing() { "GROWS" } else { "flat" };
             table.push_str(&format!(
                 "{name:<20}{early:>10}{late:>10}{limit:>10}  {verdict}\n"
