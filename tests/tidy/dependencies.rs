@@ -263,7 +263,7 @@ fn lockfile_has_no_banned_crates() {
 /// Runs `cargo tree` and returns one line per compiled package, with its name, version and features.
 fn cargo_tree(options: &[&str]) -> String {
     let output = Command::new(env!("CARGO"))
-        .args(["tree", "--locked", "--offline", "--prefix", "none"])
+        .args(["tree", "--locked", "--prefix", "none"])
         .args(["--format", "{p} {f}"])
         .args(options)
         .current_dir(workspace_root())

@@ -1,6 +1,7 @@
 //! Lints that enforce the repository's conventions.
 //!
-//! The checks read the sources as text and need neither a server nor a network.
+//! Run them with `cargo test -p tidy`. Most read the sources as text. A few run `cargo tree`, which
+//! downloads the dependencies of every member, so this package must not be a default member.
 //!
 //! * The sans-I/O cores must be deterministic. They use no I/O, clocks, tasks or locks, and never
 //!   iterate over a hash table.
@@ -46,7 +47,8 @@ mod sources;
 
 fn workspace_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
-        .parent()
+        .ancestors()
+        .nth(2)
         .unwrap()
         .to_owned()
 }
