@@ -145,7 +145,10 @@ fn declared_dependencies_are_used() {
                 "rustls-webpki" => "webpki".to_owned(),
                 _ if name == member => continue,
                 // These only unify features.
-                "axum" | "clap_complete" | "nix" | "regex" if member == "tests" => continue,
+                "axum" | "clap_complete" | "hashbrown" | "nix" | "regex" if member == "tests" => {
+                    continue;
+                }
+                "examples" if member == "tests/system" => continue,
                 _ => name.replace('-', "_"),
             };
             let (path, import) = (format!("{name}::"), format!("use {name} "));
@@ -305,6 +308,9 @@ fn workspace_build_reuses_default_build() {
     // Cargo also rebuilds a build dependency that becomes a runtime dependency.
     let build_only = &default - &packages(runtime, &[]);
     rebuilt.extend(&build_only & &packages(runtime, &["--workspace"]));
+    // It gains `full`. Only its small library is built twice, because the default build has none of
+    // its programs.
+    rebuilt.retain(|package| !package.starts_with("examples "));
     assert_no_violations(
         "`--workspace` would rebuild these crates; use them the same way in tests/Cargo.toml",
         &rebuilt,
