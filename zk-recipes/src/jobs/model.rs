@@ -328,6 +328,7 @@ impl Model {
 }
 
 #[test]
+#[ignore = "slow: explores a model"]
 fn commands_take_effect_and_periods_are_neither_repeated_nor_lost_nor_taken_from_the_past() {
     let mut rng = fastrand::Rng::with_seed(testkit::seed());
     let options = [

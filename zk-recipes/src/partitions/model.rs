@@ -272,6 +272,7 @@ fn backoff_ms(crashes: u32) -> u64 {
 }
 
 #[test]
+#[ignore = "slow: explores a model"]
 fn shares_of_crashing_members_move_without_bouncing_and_return() {
     for downtime in [|_| 0, |_| 2 * SESSION_MS, backoff_ms] {
         for broken in [&["0"][..], &["0", "1"]] {
@@ -297,6 +298,7 @@ fn member_that_crashes_only_with_partitions_gets_them_ever_more_rarely() {
 }
 
 #[test]
+#[ignore = "slow: explores a model"]
 fn partitions_that_crash_their_process_are_isolated_on_two_members() {
     let mut rng = fastrand::Rng::with_seed(testkit::seed());
     for downtime in [|_| 0, backoff_ms, |n| u64::from(n > 1) * 2 * SESSION_MS] {

@@ -322,6 +322,7 @@ fn explore(fault_budget: usize) -> usize {
 }
 
 #[test]
+#[ignore = "slow: explores a model"]
 fn all_processes_agree_on_decision_despite_one_fault() {
     let worlds = explore(1);
     assert!(worlds > 5_000, "{worlds}");

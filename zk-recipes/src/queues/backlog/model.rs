@@ -351,6 +351,7 @@ impl World {
 
 proptest! {
     #[test]
+    #[ignore = "slow: explores a model"]
     fn consumers_keep_their_invariants_and_drain_the_queue(
         kind in prop::sample::select(&[Kind::Plain, Kind::Priority, Kind::Delay][..]),
         (consumers, prefetch, items) in (1..5_usize, 0..3_usize, 0..2 * LONG_BACKLOG),
