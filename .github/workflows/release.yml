@@ -27,9 +27,20 @@ jobs:
           path: target/release-archives
           if-no-files-found: error
 
+  # The README's two commands must work for a new user.
+  fresh:
+    runs-on: ubuntu-latest
+    container:
+      image: rust:1.95-bookworm
+      options: --init
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+      - run: .ci/run fresh
+
   # A separate job, so that no build script runs with a token that can write.
   draft:
-    needs: build
+    needs: [build, fresh]
     runs-on: ubuntu-latest
     timeout-minutes: 10
     permissions:

@@ -22,6 +22,7 @@ jobs:
       fail-fast: false
       matrix:
         step:
+          - fresh
           - apache_releases
           - full
           - matrix
