@@ -9,17 +9,16 @@ use futures_util::{StreamExt as _, stream};
 use testkit::cancel::drop_after;
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
+use tests::recipe_support::{
+    TICK, anyone, assert_message, create, next_ok, ok, setup_proxied, simulate, wait_for,
+    wait_request,
+};
 use tests::server::{Connect as _, TestServer};
 use zk_client::{Client, OpCode, Perms};
 use zk_recipes::atomic::DistributedAtomicLong;
 use zk_recipes::cache::CuratorCache;
 use zk_recipes::locks::KeyedMutex;
 use zk_recipes::{DistributedQueue, InterProcessMutex};
-
-use crate::support::{
-    TICK, anyone, assert_message, create, next_ok, ok, setup_proxied, simulate, wait_for,
-    wait_request,
-};
 
 const POOLED_MARKERS: usize = 128;
 const BURST: usize = 300;

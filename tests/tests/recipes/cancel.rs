@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use testkit::cancel::{DropPoint, drop_after, drop_at};
 use testkit::wait::{WAIT_TIMEOUT, wait_stable, with_timeout};
+use tests::recipe_support::{
+    assert_times_out, ok, setup, setup_pair, wait_data, wait_for, wait_watches,
+};
 use zk_recipes::leader::LeaderObserver;
 use zk_recipes::nodes::{Group, GroupMember, PersistentNode, PersistentTtlNode};
 use zk_recipes::{DistributedBarrier, DistributedDoubleBarrier, LeaderLatch, LeaderSelector};
-
-use crate::support::{assert_times_out, ok, setup, setup_pair, wait_data, wait_for, wait_watches};
 
 /// How long to wait before assuming that a call is blocked waiting for another client.
 const SHORT_WAIT: Duration = Duration::from_millis(50);

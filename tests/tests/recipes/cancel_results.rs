@@ -9,17 +9,16 @@ use testkit::proxy::{Direction, Proxy};
 use testkit::wait::with_timeout;
 use tests::queue_workload::item_text;
 use tests::recipe_fixture::stable_request_count;
+use tests::recipe_support::queues::{drain, next_delivery, queue_at};
+use tests::recipe_support::{
+    anyone, assert_kind, fails, ok, setup, setup_proxied, start_node, wait_request,
+};
 use tokio::time::timeout;
 use zk_client::{Client, ErrorCode, OpCode, Perms};
 use zk_recipes::DistributedQueue;
 use zk_recipes::error::QueueError::TakeOutcomeUnknown;
 use zk_recipes::queues::{DistributedIdQueue, SimpleDistributedQueue};
 use zk_recipes::two_phase_commit::TransactionCoordinator;
-
-use crate::queues::basics::{drain, next_delivery, queue_at};
-use crate::support::{
-    anyone, assert_kind, fails, ok, setup, setup_proxied, start_node, wait_request,
-};
 
 const SHORT_WAIT: Duration = Duration::from_millis(100);
 /// An item id that is not valid in a path, so any `put` that uses it fails.

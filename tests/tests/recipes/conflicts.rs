@@ -4,14 +4,13 @@
 //! with `RecipeConflict`, and the first one is unaffected.
 
 use tests::recipe::spawn_queued;
+use tests::recipe_support::{
+    assert_kind, assert_message, fails, ok, setup, setup_pair, setup_proxied_pair,
+};
 use zk_client::{Client, CreateMode, OpCode};
 use zk_proto::ZPathBuf;
 use zk_recipes::locks::{InterProcessReadWriteLock, InterProcessSemaphoreV2};
 use zk_recipes::{Error, InterProcessMutex, LeaderLatch, LeaderSelector};
-
-use crate::support::{
-    assert_kind, assert_message, fails, ok, setup, setup_pair, setup_proxied_pair,
-};
 
 /// Pairs of a node name marker used by Curator or kazoo, and the recipe description expected in the
 /// error message.

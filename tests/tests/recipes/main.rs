@@ -31,7 +31,6 @@ mod simulated_request_counts;
 mod simulated_transitions;
 mod simulated_update_costs;
 mod simulated_wakeups;
-mod support;
 mod two_phase_commit;
 mod typed;
 mod values;

@@ -7,6 +7,12 @@ use std::time::Duration;
 use testkit::proxy::{Direction, Proxy, RequestFate};
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::{LONG_SESSION, stable_request_count, synced_stat};
+use tests::recipe_support::queues::{drain, next_delivery, queue_at, wait_remaining};
+use tests::recipe_support::two_phase_commit::next_vote_request;
+use tests::recipe_support::{
+    anyone, child_names, create, fails, ok, replace_session, setup, setup_pair, setup_proxied,
+    setup_proxied_pair, start_node, start_outage, take_over, wait_deleted, wait_request,
+};
 use zk_client::{Client, CreateMode, OpCode, Perms, ZPath};
 use zk_recipes::atomic::DistributedAtomicLong;
 use zk_recipes::config::Configuration;
@@ -15,13 +21,6 @@ use zk_recipes::queues::Delivery;
 use zk_recipes::shared::{SharedCount, SharedValue};
 use zk_recipes::two_phase_commit::{TransactionCoordinator, TransactionParticipant};
 use zk_recipes::{DistributedBarrier, DistributedDoubleBarrier};
-
-use crate::queues::basics::{drain, next_delivery, queue_at, wait_remaining};
-use crate::support::{
-    anyone, child_names, create, fails, ok, replace_session, setup, setup_pair, setup_proxied,
-    setup_proxied_pair, start_node, start_outage, take_over, wait_deleted, wait_request,
-};
-use crate::two_phase_commit::basics::next_vote_request;
 
 /// Runs `interference` in the middle of `call`, and returns both results.
 ///

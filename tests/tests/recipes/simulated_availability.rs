@@ -8,6 +8,9 @@ use std::time::Duration;
 use futures_util::future::{join_all, try_join_all};
 use testkit::cancel::drop_after;
 use testkit::proxy::Direction;
+use tests::recipe_support::{
+    TICK, anyone, child_names, create, next_err, next_ok, ok, simulate, start_node,
+};
 use tests::server::TestServer;
 use tokio::time::{Instant, sleep, timeout};
 use zk_client::__private::ClientExt as _;
@@ -15,10 +18,6 @@ use zk_client::{Acl, Client, Outcome, Perms};
 use zk_recipes::cache::CuratorCache;
 use zk_recipes::nodes::PersistentNode;
 use zk_recipes::{DistributedQueue, InterProcessMutex, LeaderLatch, LeaderSelector};
-
-use crate::support::{
-    TICK, anyone, child_names, create, next_err, next_ok, ok, simulate, start_node,
-};
 
 const SECOND: Duration = Duration::from_secs(1);
 

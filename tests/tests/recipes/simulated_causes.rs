@@ -6,6 +6,9 @@ use std::{fmt, io};
 
 use testkit::log::{Level, LogCapture};
 use testkit::wait::with_timeout;
+use tests::recipe_support::jobs::Service;
+use tests::recipe_support::locks::{proxied, simulated_server};
+use tests::recipe_support::{assert_message, create, fails, next_err, ok};
 use tokio::io::DuplexStream;
 use tokio::time::sleep;
 use zk_client::Client;
@@ -15,10 +18,6 @@ use zk_recipes::jobs::Guarantee::AtMostOnce;
 use zk_recipes::jobs::RunOutcome;
 use zk_recipes::partitions::Partitioner;
 use zk_recipes::{DistributedQueue, LeaderSelector};
-
-use crate::jobs::helpers::Service;
-use crate::locks::helpers::{proxied, simulated_server};
-use crate::support::{assert_message, create, fails, next_err, ok};
 
 const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 const CHAIN: &str = "db error: query failed: disk full";

@@ -5,16 +5,15 @@ use std::time::Duration;
 
 use testkit::proxy::Proxy;
 use testkit::wait::with_timeout;
+use tests::recipe_support::locks::{proxied, simulated_server};
+use tests::recipe_support::{
+    anyone, assert_message, child_names, create, fails, ok, start_outage, wait_for,
+};
 use tokio::time::{Instant, sleep};
 use zk_client::{Client, Perms};
 use zk_recipes::leader::CancellationToken;
 use zk_recipes::partitions::Partitioner;
 use zk_recipes::{InterProcessMutex, LeaderSelector};
-
-use crate::locks::helpers::{proxied, simulated_server};
-use crate::support::{
-    anyone, assert_message, child_names, create, fails, ok, start_outage, wait_for,
-};
 
 const PATH: &str = "/migration";
 const SESSION_TIMEOUT: Duration = Duration::from_secs(30);

@@ -14,6 +14,8 @@ use futures_util::future::LocalBoxFuture;
 use futures_util::{Stream, StreamExt as _};
 use testkit::proxy::Proxy;
 use tests::recipe_fixture::wait_state;
+use tests::recipe_support::queues::queue_at;
+use tests::recipe_support::{assert_unreachable, start_outage};
 use tests::server::{Connect as _, TestServer};
 use tokio::time::{Instant, sleep, timeout};
 use zk_client::retry::{Retry, RetryForever, RetryOneTime};
@@ -45,9 +47,6 @@ use zk_recipes::{
     DistributedBarrier, DistributedDoubleBarrier, DistributedQueue, Error, InterProcessMutex,
     LeaderLatch, LeaderSelector,
 };
-
-use crate::queues::basics::queue_at;
-use crate::support::{assert_unreachable, start_outage};
 
 const PATH: &str = "/recipe";
 const SECOND: Duration = Duration::from_secs(1);

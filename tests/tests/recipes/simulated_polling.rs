@@ -7,6 +7,8 @@ use std::time::Duration;
 use futures_util::future::LocalBoxFuture;
 use futures_util::{FutureExt as _, StreamExt};
 use testkit::proxy::Proxy;
+use tests::recipe_support::queues::{next_delivery, queue_at};
+use tests::recipe_support::{assert_times_out, create, ok, simulate};
 use tests::server::TestServer;
 use tokio::time::{sleep, timeout};
 use zk_client::Client;
@@ -28,9 +30,6 @@ use zk_recipes::{
     DistributedBarrier, DistributedDoubleBarrier, DistributedQueue, Error, Guard,
     InterProcessMutex, LeaderLatch, LeaderSelector,
 };
-
-use crate::queues::basics::{next_delivery, queue_at};
-use crate::support::{assert_times_out, create, ok, simulate};
 
 const PATH: &str = "/recipe";
 const SECOND: Duration = Duration::from_secs(1);
@@ -294,7 +293,7 @@ async fn reply_to_a_canceled_call_is_not_trusted_once_it_is_out_of_date() {
             sleep(SECOND).await;
         }
         if is_reset {
-            crate::support::start_outage(&client, &proxy).await;
+            tests::recipe_support::start_outage(&client, &proxy).await;
             create(&other, PATH, "").await;
             proxy.heal();
         } else {

@@ -11,6 +11,7 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use serde_json::{Value, json};
 use testkit::proxy::Proxy;
 use tests::recipe_fixture::wait_state;
+use tests::recipe_support::{TICK, anyone, child_names, create, simulate, unreadable};
 use tests::server::{Connect as _, TestServer};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
@@ -33,8 +34,6 @@ use zk_recipes::two_phase_commit::{
     TransactionCoordinator, TransactionParticipant, TransactionTask,
 };
 use zk_recipes::{DistributedQueue, Error, InterProcessMutex, LeaderLatch, LeaderSelector};
-
-use crate::support::{TICK, anyone, child_names, create, simulate, unreadable};
 
 const SECOND: Duration = Duration::from_secs(1);
 const SESSION: Duration = Duration::from_secs(40);

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use tests::recipe_support::simulate;
 use tests::server::{Connect as _, TestServer};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -15,8 +16,6 @@ use zk_recipes::locks::{InterProcessReadWriteLock, InterProcessSemaphoreV2};
 use zk_recipes::nodes::{PersistentNode, PersistentTtlNode};
 use zk_recipes::queues::SimpleDistributedQueue;
 use zk_recipes::{DistributedBarrier, DistributedDoubleBarrier, Error, Guard, InterProcessMutex};
-
-use crate::support::simulate;
 
 const PATH: &str = "/recipe";
 const LATENCY: Duration = Duration::from_millis(1);

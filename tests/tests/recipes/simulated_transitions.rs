@@ -5,6 +5,7 @@ use std::pin::pin;
 
 use futures_util::{Stream, StreamExt as _};
 use tests::recipe_fixture::LONG_SESSION;
+use tests::recipe_support::{TICK, create, next_ok, ok, simulate, start_node, start_outage};
 use tokio::time::{sleep, timeout};
 use zk_client::Client;
 use zk_recipes::cache::{CacheChange, CuratorCache};
@@ -14,8 +15,6 @@ use zk_recipes::leader::{LeaderObserver, LeaderState};
 use zk_recipes::nodes::Group;
 use zk_recipes::shared::{SharedCount, SharedValue};
 use zk_recipes::{DistributedBarrier, LeaderLatch};
-
-use crate::support::{TICK, create, next_ok, ok, simulate, start_node, start_outage};
 
 /// Returns the items that `stream` yields until it is idle. Simulated time passes only then.
 async fn drain<T>(stream: &mut (impl Stream<Item = T> + Unpin)) -> Vec<T> {

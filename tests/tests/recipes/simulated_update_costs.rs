@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tests::recipe_fixture::{LONG_SESSION, stable_request_count};
+use tests::recipe_support::{assert_kind, ok, simulate};
 use tests::server::{Connect as _, TestServer};
 use tokio::task::JoinSet;
 use zk_proto::OpCode;
@@ -14,8 +15,6 @@ use zk_recipes::shared::{SharedCount, SharedValue};
 use zk_recipes::two_phase_commit::{
     TransactionCoordinator, TransactionParticipant, TransactionTask,
 };
-
-use crate::support::{assert_kind, ok, simulate};
 
 const TICK: Duration = Duration::from_secs(2);
 const CONTENDERS: usize = 60;

@@ -10,17 +10,16 @@ use testkit::cancel::{drop_at, drop_points};
 use testkit::proxy::RequestFate;
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat};
+use tests::recipe_support::{
+    assert_kind, assert_message, create, fails, ok, setup, setup_pair, setup_proxied,
+    setup_proxied_pair, wait_deleted, wait_disconnected, wait_watches,
+};
 use tokio::task::JoinSet;
 use zk_client::{Acl, Client, CreateMode, ErrorCode, OpCode, Outcome, Perms, digest_id};
 use zk_recipes::Error;
 use zk_recipes::config::{Configuration, TypedNode};
 use zk_recipes::error::ConfigurationError::{Deleted, Rejected};
 use zk_recipes::stream::Changes;
-
-use crate::support::{
-    assert_kind, assert_message, create, fails, ok, setup, setup_pair, setup_proxied,
-    setup_proxied_pair, wait_deleted, wait_disconnected, wait_watches,
-};
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct Range {

@@ -11,6 +11,10 @@ use testkit::proxy::{Direction, RequestFate};
 use testkit::wait::{blocking, with_timeout};
 use tests::counter_overflow::set_version;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, connect};
+use tests::recipe_support::{
+    FATES, assert_kind, fails, next_ok, ok, setup, setup_proxied, setup_proxied_pair,
+    wait_disconnected, wait_for,
+};
 use tests::server::{Kind, TestServer};
 use tokio::task::JoinSet;
 use zk_client::{Client, OpCode, Outcome};
@@ -21,11 +25,6 @@ use zk_recipes::atomic::{
 use zk_recipes::error::ValueError::{InvalidCounter, OutOfRange, VersionWrapped};
 use zk_recipes::shared::{SharedCount, SharedValue};
 use zk_recipes::{Error, InterProcessMutex};
-
-use crate::support::{
-    FATES, assert_kind, fails, next_ok, ok, setup, setup_proxied, setup_proxied_pair,
-    wait_disconnected, wait_for,
-};
 
 fn atomic_long(fixture: &RecipeFixture, client: &Client) -> DistributedAtomicLong {
     DistributedAtomicLong::new(client, &fixture.path).unwrap()

@@ -5,50 +5,17 @@ use std::time::Duration;
 
 use testkit::cancel::{drop_at, drop_points};
 use testkit::proxy::Direction;
-use testkit::wait::with_timeout;
 use tests::recipe_fixture::wait_state;
-use tokio::task::{JoinHandle, JoinSet};
-use zk_client::{Client, CreateMode, OpCode, Perms};
-use zk_recipes::barriers::DoubleBarrierGuard;
-use zk_recipes::inspect::Participant;
-use zk_recipes::{DistributedBarrier, DistributedDoubleBarrier};
-
-use crate::support::{
+use tests::recipe_support::barriers::{double_barrier, enter, leave, spawn_enter};
+use tests::recipe_support::{
     anyone, assert_kind, assert_times_out, create, fails, ok, setup, setup_pair,
     setup_proxied_pair, wait_for, wait_request, wait_watches,
 };
+use zk_client::{CreateMode, OpCode, Perms};
+use zk_recipes::inspect::Participant;
+use zk_recipes::{DistributedBarrier, DistributedDoubleBarrier};
 
 const SHORT_WAIT: Duration = Duration::from_millis(50);
-
-pub(super) fn double_barrier(path: &str, client: &Client, size: u32) -> DistributedDoubleBarrier {
-    DistributedDoubleBarrier::new(client, path, size).unwrap()
-}
-
-/// Spawns a task that enters the barrier.
-pub(super) fn spawn_enter(barrier: &DistributedDoubleBarrier) -> JoinHandle<DoubleBarrierGuard> {
-    let barrier = barrier.clone();
-    tokio::spawn(async move { barrier.enter().await.unwrap() })
-}
-
-/// Spawns `members` tasks that enter the barrier concurrently, and returns their guards.
-pub(super) async fn enter(
-    barrier: &DistributedDoubleBarrier,
-    members: usize,
-) -> Vec<DoubleBarrierGuard> {
-    let mut entering = JoinSet::new();
-    for _ in 0..members {
-        let barrier = barrier.clone();
-        entering.spawn(async move { barrier.enter().await.unwrap() });
-    }
-    with_timeout(entering.join_all()).await
-}
-
-/// Makes all of `inside` leave concurrently.
-pub(super) async fn leave(inside: impl IntoIterator<Item = DoubleBarrierGuard>) {
-    let leave = |member: DoubleBarrierGuard| async { member.leave().await.unwrap() };
-    let leaving: JoinSet<_> = inside.into_iter().map(leave).collect();
-    with_timeout(leaving.join_all()).await;
-}
 
 #[tokio::test]
 async fn barrier_blocks_until_removed() {

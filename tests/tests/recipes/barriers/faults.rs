@@ -6,14 +6,13 @@ use testkit::proxy::Direction;
 use testkit::wait::{wait_stable, with_timeout};
 use tests::recipe::unless_timed_out;
 use tests::recipe_fixture::{synced_stat, wait_state};
-use zk_client::OpCode;
-use zk_recipes::DistributedBarrier;
-
-use super::basics::{double_barrier, enter, leave, spawn_enter};
-use crate::support::{
+use tests::recipe_support::barriers::{double_barrier, enter, leave, spawn_enter};
+use tests::recipe_support::{
     FATES, assert_times_out, ok, request_count, setup, setup_pair, setup_proxied,
     setup_proxied_pair, start_outage, wait_for, wait_watches,
 };
+use zk_client::OpCode;
+use zk_recipes::DistributedBarrier;
 
 /// `set` and `remove` must not return before their change has taken effect (fs R3).
 #[tokio::test]

@@ -11,6 +11,7 @@ use testkit::cancel::drop_after;
 use testkit::proxy::{Direction, Proxy, RequestFate};
 use testkit::wait::eventually;
 use testkit::{scaled, seed};
+use tests::recipe_support::{TICK, assert_times_out, assert_unreachable, child_names, fails};
 use tests::server::{Connect as _, TestServer};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -18,7 +19,6 @@ use zk_client::{Client, CreateMode, OpCode, Outcome};
 use zk_recipes::{DistributedBarrier, DistributedDoubleBarrier, Error};
 
 use crate::locks::simulated_chaos::{network_faults, random_millis, run_time};
-use crate::support::{TICK, assert_times_out, assert_unreachable, child_names, fails};
 
 const PATH: &str = "/barriers/a";
 const TIMEOUT: Duration = Duration::from_secs(9);
@@ -152,7 +152,7 @@ async fn waiting_double_barrier_member_ignores_write_and_replaces_deleted_node()
     let server = TestServer::simulated(TICK);
     let (client, _proxy) = connect(&server).await;
     let barrier = DistributedDoubleBarrier::new(&client, PATH, 2).unwrap();
-    let waiting = super::basics::spawn_enter(&barrier);
+    let waiting = tests::recipe_support::barriers::spawn_enter(&barrier);
     sleep(SETTLE).await;
     let node = barrier.participants().await.unwrap().remove(0).path;
     client.set_data(&node, "edited").await.unwrap();

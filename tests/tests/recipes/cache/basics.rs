@@ -3,20 +3,13 @@
 use testkit::wait::with_timeout;
 use tests::cache_checker::{ChangeReplayer, server_nodes, snapshot_nodes};
 use tests::recipe_fixture::LONG_SESSION;
-use zk_client::{Acl, Client, ErrorCode};
-use zk_recipes::cache::{CacheState, CuratorCache};
-use zk_recipes::nodes::Group;
-
-use crate::support::{
+use tests::recipe_support::cache::live_cache;
+use tests::recipe_support::{
     assert_kind, create, fails, ok, request_count, setup, setup_pair, unreadable, wait_for,
 };
-
-/// Starts a cache and waits until it has loaded.
-pub(super) async fn live_cache(client: &Client, root: &str) -> CuratorCache {
-    let cache = CuratorCache::start(client, root).unwrap();
-    ok(cache.wait_live()).await;
-    cache
-}
+use zk_client::{Acl, ErrorCode};
+use zk_recipes::cache::{CacheState, CuratorCache};
+use zk_recipes::nodes::Group;
 
 fn cached_paths(cache: &CuratorCache) -> Vec<String> {
     Vec::from_iter(cache.snapshot().iter().map(|node| node.path().to_string()))

@@ -4,14 +4,13 @@
 use testkit::cancel::{drop_at, drop_points};
 use tests::cache_checker::{ChangeReplayer, server_nodes, snapshot_nodes};
 use tests::recipe_fixture::LONG_SESSION;
-use zk_client::Outcome;
-use zk_recipes::cache::{CacheState, CuratorCache, PersistentWatcher};
-
-use super::basics::live_cache;
-use crate::support::{
+use tests::recipe_support::cache::live_cache;
+use tests::recipe_support::{
     assert_unreachable, create, fails, next_ok, ok, setup, setup_pair, setup_proxied,
     setup_proxied_pair, start_outage, wait_for,
 };
+use zk_client::Outcome;
+use zk_recipes::cache::{CacheState, CuratorCache, PersistentWatcher};
 
 /// Regression test for CURATOR-391. The cache must detect that a node was deleted and recreated,
 /// even if its version and child count are the same as before.

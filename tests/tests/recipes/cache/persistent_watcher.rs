@@ -7,16 +7,15 @@ use std::time::Duration;
 use testkit::cancel::{drop_at, drop_points};
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::RecipeFixture;
+use tests::recipe_support::{
+    assert_kind, assert_message, fails, next_err, next_ok, ok, setup, setup_pair, setup_proxied,
+    setup_proxied_pair, start_outage, unreadable, wait_for,
+};
 use tests::server::Kind;
 use tokio::time::Instant;
 use zk_client::EventKind::{ChildrenChanged, Created, DataChanged, Deleted, Gap};
 use zk_client::{Client, ErrorCode, EventKind, OpCode, WatchedEvent};
 use zk_recipes::cache::PersistentWatcher;
-
-use crate::support::{
-    assert_kind, assert_message, fails, next_err, next_ok, ok, setup, setup_pair, setup_proxied,
-    setup_proxied_pair, start_outage, unreadable, wait_for,
-};
 
 /// Returns a fixture whose path exists, a client that has seen the path and a client for writes.
 async fn setup_with_root(name: &str) -> (RecipeFixture, Client, Client) {

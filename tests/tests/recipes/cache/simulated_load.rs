@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use testkit::proxy::Proxy;
 use tests::recipe_fixture::LONG_SESSION;
+use tests::recipe_support::{TICK, create, next_ok, simulate};
 use tests::server::TestServer;
 use tokio::time::{sleep, timeout};
 use zk_client::{Client, Multi};
@@ -12,8 +13,6 @@ use zk_recipes::cache::CuratorCache;
 use zk_recipes::config::Configuration;
 use zk_recipes::discovery::ServiceDiscovery;
 use zk_recipes::nodes::Group;
-
-use crate::support::{TICK, create, next_ok, simulate};
 
 const ROUND_TRIP: Duration = Duration::from_millis(40);
 const MILLISECOND: Duration = Duration::from_millis(1);

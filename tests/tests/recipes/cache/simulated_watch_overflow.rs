@@ -3,13 +3,12 @@
 //! These tests always use an in-process server, whatever `ZK_TEST_SERVER` selects.
 
 use tests::cache_checker::{ChangeReplayer, server_nodes, snapshot_nodes};
+use tests::recipe_support::{ok, wait_for};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::yield_now;
 use zk_client::{Client, EventKind, PersistentWatch};
 use zk_recipes::cache::CuratorCache;
 use zk_server_lite::ZkServer;
-
-use crate::support::{ok, wait_for};
 
 /// Triggers enough events to fill a watch's buffer, then creates `/top/last`.
 async fn overflow(client: &Client) {

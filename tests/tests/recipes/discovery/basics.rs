@@ -7,6 +7,10 @@ use std::time::{Duration, SystemTime};
 
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat};
+use tests::recipe_support::{
+    assert_kind, assert_message, create, fails, next_err, next_ok, ok, setup, setup_pair,
+    start_outage, unreadable, wait_disconnected, wait_for,
+};
 use tower::balance::p2c::Balance;
 use tower::load::Constant;
 use tower::{Service as _, ServiceExt as _, service_fn};
@@ -14,11 +18,6 @@ use zk_client::{Client, CreateMode};
 use zk_recipes::discovery::{
     DownInstancePolicy, RandomStrategy, ServiceDiscovery, ServiceInstance, ServiceRegistration,
     ServiceType, StickyStrategy,
-};
-
-use crate::support::{
-    assert_kind, assert_message, create, fails, next_err, next_ok, ok, setup, setup_pair,
-    start_outage, unreadable, wait_disconnected, wait_for,
 };
 
 type Instance = ServiceInstance<String>;

@@ -7,13 +7,12 @@ use testkit::cancel::{drop_at, drop_points};
 use testkit::proxy::{Direction, Proxy};
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat, wait_state};
+use tests::recipe_support::{
+    FATES, next_ok, ok, setup, setup_pair, setup_proxied_pair, start_outage, wait_for,
+};
 use zk_client::{Client, EventKind, OpCode};
 use zk_recipes::cache::CacheState;
 use zk_recipes::discovery::{ServiceDiscovery, ServiceInstance, ServiceRegistration};
-
-use crate::support::{
-    FATES, next_ok, ok, setup, setup_pair, setup_proxied_pair, start_outage, wait_for,
-};
 
 fn discovery(fixture: &RecipeFixture, client: &Client) -> ServiceDiscovery {
     ServiceDiscovery::new(client, &fixture.path).unwrap()

@@ -9,6 +9,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use serde_json::json;
+use tests::recipe_support::{create, fails, ok, unreadable};
 use tests::server::TestServer;
 use tokio::time::{Instant, sleep, timeout};
 use tower::balance::p2c::Balance;
@@ -17,8 +18,6 @@ use tower::{BoxError, Service, ServiceExt as _};
 use zk_client::{Acl, Client, ErrorCode};
 use zk_recipes::Error;
 use zk_recipes::discovery::{ServiceCache, ServiceDiscovery, ServiceInstance};
-
-use crate::support::{create, fails, ok, unreadable};
 
 const SECOND: Duration = Duration::from_secs(1);
 

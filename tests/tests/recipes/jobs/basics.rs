@@ -3,18 +3,17 @@
 use std::time::Duration;
 
 use testkit::wait::with_timeout;
+use tests::recipe_support::jobs::{History, SECOND, assert_consecutive, every};
+use tests::recipe_support::{
+    FATES, assert_kind, assert_message, create, fails, ok, setup, setup_pair, setup_proxied,
+    wait_for,
+};
 use zk_client::retry::{RetryForever, RetryNTimes};
 use zk_client::{Client, OpCode};
 use zk_recipes::jobs::Guarantee::{AtLeastOnce, AtMostOnce};
 use zk_recipes::jobs::{
     Backlog, Clock, Guarantee, JobBuilder, JobControl, JobStatus, MissedPeriods, RunOutcome,
     ScheduledJob, Timestamp,
-};
-
-use super::helpers::{History, SECOND, assert_consecutive, every};
-use crate::support::{
-    FATES, assert_kind, assert_message, create, fails, ok, setup, setup_pair, setup_proxied,
-    wait_for,
 };
 
 const PERIOD: Duration = Duration::from_millis(100);

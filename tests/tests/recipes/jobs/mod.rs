@@ -1,7 +1,6 @@
 //! Tests of scheduled jobs.
 
 mod basics;
-pub(crate) mod helpers;
 mod simulated;
 mod simulated_chaos;
 mod simulated_control;

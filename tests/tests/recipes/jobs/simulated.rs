@@ -3,6 +3,7 @@
 use std::future::pending;
 
 use futures_util::FutureExt as _;
+use tests::recipe_support::jobs::{HOUR, History, MINUTE, PATH, SECOND, Service, crash, minutes};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use zk_client::retry::{RetryForever, RetryNTimes};
@@ -11,8 +12,6 @@ use zk_recipes::jobs::Guarantee::{AtLeastOnce, AtMostOnce};
 use zk_recipes::jobs::MissedPeriods::{RunAll, RunLatest, SkipAfter};
 use zk_recipes::jobs::{Clock, Run, RunOutcome, Schedule, ScheduledJob};
 use zk_server_lite::ZkServer;
-
-use super::helpers::{HOUR, History, MINUTE, PATH, SECOND, Service, crash, minutes};
 
 const YEAR_SECONDS: i64 = 365 * 24 * 3600;
 

@@ -5,12 +5,12 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tests::recipe_support::jobs::{Call, History, MINUTE, PATH, SECOND, Service, crash, every};
 use tokio::time::{Instant, sleep};
 use zk_client::Client;
 use zk_recipes::jobs::{Clock, Guarantee, ScheduledJob, Timestamp};
 use zk_server_lite::ZkEnsemble;
 
-use super::helpers::{Call, History, MINUTE, PATH, SECOND, Service, crash, every};
 use crate::locks::simulated_chaos::{network_faults, random_millis, run_time};
 
 const PERIOD: Duration = Duration::from_secs(5);

@@ -3,14 +3,13 @@
 use std::future::pending;
 use std::time::Duration;
 
+use tests::recipe_support::FATES;
+use tests::recipe_support::jobs::{HOUR, MINUTE, PATH, SECOND, Service, minutes};
 use tokio::time::sleep;
 use zk_client::OpCode;
 use zk_client::retry::{RetryForever, RetryNTimes};
 use zk_recipes::jobs::Guarantee::{AtLeastOnce, AtMostOnce};
 use zk_recipes::jobs::{Backlog, Clock, JobControl, MissedPeriods, RunOutcome, SkipReason};
-
-use super::helpers::{HOUR, MINUTE, PATH, SECOND, Service, minutes};
-use crate::support::FATES;
 
 #[tokio::test(start_paused = true)]
 async fn pause_survives_a_restart_and_its_periods_run_unless_they_are_skipped() {

@@ -3,14 +3,15 @@
 use std::future::pending;
 use std::time::Duration;
 
+use tests::recipe_support::jobs::{
+    HOUR, MINUTE, PATH, SECOND, Service, assert_consecutive, crash, every,
+};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use zk_client::retry::RetryNTimes;
 use zk_recipes::jobs::Guarantee::{AtLeastOnce, AtMostOnce};
 use zk_recipes::jobs::MissedPeriods::SkipAfter;
 use zk_recipes::jobs::ScheduledJob;
-
-use super::helpers::{HOUR, MINUTE, PATH, SECOND, Service, assert_consecutive, crash, every};
 
 #[tokio::test(start_paused = true)]
 async fn deleting_the_state_repeats_no_period() {

@@ -6,15 +6,14 @@
 use testkit::proxy::{Direction, Proxy, RequestFate};
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, wait_state};
+use tests::recipe_support::leader::{REPLY_DELAY, join_at, start_latch, wait_position};
+use tests::recipe_support::{ended, ok, setup, start_outage};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use zk_client::OpCode;
 use zk_recipes::LeaderSelector;
 use zk_recipes::guard::GuardWatcher;
 use zk_recipes::leader::{LeaderState, LeaderTerm};
-
-use super::helpers::{REPLY_DELAY, join_at, start_latch, wait_position};
-use crate::support::{ended, ok, setup, start_outage};
 
 /// Returns the number of requests the proxy has seen, excluding pings.
 fn request_count(proxy: &Proxy) -> usize {

@@ -7,6 +7,11 @@ use std::time::Duration;
 use testkit::proxy::Direction;
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, SHORT_SESSION, wait_state};
+use tests::recipe_support::leader::{
+    ids, join_at, leading_token, new_selector, start_latch, wait_position,
+};
+use tests::recipe_support::locks::{count_op, world_acl};
+use tests::recipe_support::{assert_kind, assert_times_out, fails, ok, setup, start_outage};
 use zk_client::SessionState;
 use zk_proto::{CreateMode, OpCode, Perms};
 use zk_recipes::error::LockError;
@@ -15,10 +20,6 @@ use zk_recipes::leader::{LeaderObserver, LeaderState};
 use zk_recipes::locks::{InterProcessReadWriteLock, Revoker};
 use zk_recipes::stream::Changes;
 use zk_recipes::{InterProcessMutex, LeaderLatch};
-
-use super::helpers::{ids, join_at, leading_token, new_selector, start_latch, wait_position};
-use crate::locks::helpers::{count_op, world_acl};
-use crate::support::{assert_kind, assert_times_out, fails, ok, setup, start_outage};
 
 async fn wait_leader_state(
     changes: &mut Changes<LeaderState>,

@@ -1,7 +1,6 @@
 //! Leader election.
 
 mod faults;
-mod helpers;
 mod latch;
 mod observer;
 mod selector;

@@ -3,12 +3,11 @@
 use testkit::proxy::{Direction, Proxy};
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
+use tests::recipe_support::leader::{REPLY_DELAY, ids, join_at, new_selector, start_latch};
+use tests::recipe_support::locks::assert_pending_for;
+use tests::recipe_support::{ok, setup, start_outage, wait_for};
 use zk_client::OpCode;
 use zk_recipes::leader::LeaderObserver;
-
-use super::helpers::{REPLY_DELAY, ids, join_at, new_selector, start_latch};
-use crate::locks::helpers::assert_pending_for;
-use crate::support::{ok, setup, start_outage, wait_for};
 
 async fn wait_listing(proxy: &Proxy, count_before: usize) {
     wait_for("a getChildren request is sent", async || {

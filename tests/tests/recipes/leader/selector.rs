@@ -9,6 +9,8 @@ use testkit::cancel::drop_after;
 use testkit::proxy::Direction;
 use testkit::wait::{WAIT_TIMEOUT, with_timeout};
 use tests::recipe_fixture::{RecipeFixture, SHORT_SESSION};
+use tests::recipe_support::leader::new_selector;
+use tests::recipe_support::{assert_kind, ended, fails, ok, setup, wait_for};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 use zk_client::__private::BoxFuture;
@@ -17,9 +19,6 @@ use zk_recipes::error::ElectionError;
 use zk_recipes::guard::{GuardWatcher, LockState, LossReason};
 use zk_recipes::leader::{LeaderState, LeaderTerm};
 use zk_recipes::{Error, LeaderSelector};
-
-use super::helpers::new_selector;
-use crate::support::{assert_kind, ended, fails, ok, setup, wait_for};
 
 fn requeuing_selector(client: &Client, fixture: &RecipeFixture) -> LeaderSelector {
     let builder = LeaderSelector::builder(client, &fixture.path).auto_requeue();

@@ -8,6 +8,8 @@ use std::time::Duration;
 use testkit::log::{Level, LogCapture};
 use testkit::proxy::{HEARTBEAT, Proxy};
 use testkit::wait::with_timeout;
+use tests::recipe_support::locks::{proxied, simulated_server};
+use tests::recipe_support::{assert_kind, fails};
 use tests::server::TestServer;
 use tokio::sync::mpsc;
 use tokio::task::coop;
@@ -22,9 +24,6 @@ use zk_recipes::leader::{
     LeaderTerm,
 };
 use zk_recipes::{Error, LeaderLatch, LeaderSelector};
-
-use crate::locks::helpers::{proxied, simulated_server};
-use crate::support::{assert_kind, fails};
 
 const PATH: &str = "/election";
 const SESSION_TIMEOUT: Duration = Duration::from_secs(30);

@@ -10,6 +10,7 @@ use std::time::Duration;
 use testkit::scaled;
 use testkit::sync::Mutex;
 use testkit::wait::eventually;
+use tests::recipe_support::locks::simulated_server;
 use tests::server::Connect as _;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -18,7 +19,6 @@ use zk_recipes::error::ErrorKind;
 use zk_recipes::guard::LossReason;
 use zk_recipes::{Guard, LeaderLatch};
 
-use crate::locks::helpers::simulated_server;
 use crate::locks::simulated_chaos::{
     CriticalSection, History, PATH, STEP_TIMEOUT, TIMEOUT, network_faults, random_millis, run_time,
 };

@@ -13,14 +13,13 @@ use testkit::proxy::{Direction, Proxy};
 use testkit::wait::{WAIT_TIMEOUT, wait_stable, with_timeout};
 use tests::recipe::LockKind;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, holder, participant_paths};
+use tests::recipe_support::locks::{
+    acquire_and_release, alive_tasks, cancel_at_each_poll, completes_within, setup_for,
+};
+use tests::recipe_support::{assert_times_out, ok, start_outage, wait_for, wait_watches};
 use zk_client::Client;
 use zk_recipes::InterProcessMutex;
 use zk_recipes::locks::Revoker;
-
-use super::helpers::{
-    acquire_and_release, alive_tasks, cancel_at_each_poll, completes_within, setup_for,
-};
-use crate::support::{assert_times_out, ok, start_outage, wait_for, wait_watches};
 
 /// A fixture with two clients. The operations to be canceled run on `client`, which connects
 /// through a slow proxy. `watcher` connects directly and is used to check for leaks.

@@ -11,6 +11,11 @@ use tests::counter_overflow::set_cversion;
 use tests::recipe_fixture::{
     LONG_SESSION, RecipeFixture, SHORT_SESSION, connect, holder, participant_paths, wait_state,
 };
+use tests::recipe_support::locks::{
+    Exclusion, acquire_and_release, assert_no_auth, assert_pending_for, join_contenders,
+    release_or_drop, release_when_granted, spawn_acquire, spawn_visitors, spawn_waiter, world_acl,
+};
+use tests::recipe_support::{assert_times_out, fails, ok, setup, wait_for, wait_watches};
 use tests::server::{Kind, TestServer};
 use tokio::task::JoinSet;
 use zk_client::{Client, Perms, SessionState};
@@ -18,12 +23,6 @@ use zk_proto::{Acl, OpCode};
 use zk_recipes::guard::{LockState, LossReason};
 use zk_recipes::locks::{REVOKE_MESSAGE, Revoker};
 use zk_recipes::{Error, InterProcessMutex};
-
-use super::helpers::{
-    Exclusion, acquire_and_release, assert_no_auth, assert_pending_for, join_contenders,
-    release_or_drop, release_when_granted, spawn_acquire, spawn_visitors, spawn_waiter, world_acl,
-};
-use crate::support::{assert_times_out, fails, ok, setup, wait_for, wait_watches};
 
 // --- Namespaces and chroots
 

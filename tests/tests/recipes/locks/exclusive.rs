@@ -12,6 +12,10 @@ use testkit::proxy::Direction;
 use testkit::wait::{WAIT_TIMEOUT, eventually, wait_stable, with_timeout};
 use tests::recipe::{LockKind, assert_node_exists, spawn_hold};
 use tests::recipe_fixture::{LONG_SESSION, SHORT_SESSION, wait_state};
+use tests::recipe_support::locks::{
+    Exclusion, count_op, join_contenders, release_or_drop, release_when_granted, setup_for,
+};
+use tests::recipe_support::{assert_kind, fails, ok, start_outage, wait_for, wait_watches};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -20,11 +24,7 @@ use zk_recipes::error::ErrorKind;
 use zk_recipes::guard::LossReason;
 use zk_recipes::inspect::Participant;
 
-use super::helpers::{
-    Exclusion, count_op, join_contenders, release_or_drop, release_when_granted, setup_for,
-    shared_tests,
-};
-use crate::support::{assert_kind, fails, ok, start_outage, wait_for, wait_watches};
+use super::shared::shared_tests;
 
 shared_tests! {
     recipes: [

@@ -7,17 +7,16 @@ use tests::recipe::assert_node_exists;
 use tests::recipe_fixture::{
     LONG_SESSION, RecipeFixture, SHORT_SESSION, participant_paths, wait_state,
 };
+use tests::recipe_support::locks::{
+    acquire_and_release, assert_pending_for, count_op, is_read_only, spawn_acquire, spawn_waiter,
+};
+use tests::recipe_support::{assert_kind, fails, ok, setup, start_outage, wait_watches};
 use tests::server::Connect as _;
 use tokio::time::Instant;
 use zk_client::{ExpiryPolicy, SessionState};
 use zk_proto::OpCode;
 use zk_recipes::InterProcessMutex;
 use zk_recipes::guard::{LockState, LossReason};
-
-use super::helpers::{
-    acquire_and_release, assert_pending_for, count_op, is_read_only, spawn_acquire, spawn_waiter,
-};
-use crate::support::{assert_kind, fails, ok, setup, start_outage, wait_watches};
 
 /// The opcode used to create a lock node.
 const CREATE: OpCode = OpCode::CREATE2;

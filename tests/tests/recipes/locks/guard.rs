@@ -7,13 +7,12 @@ use std::rc::Rc;
 use futures_util::FutureExt as _;
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::{LONG_SESSION, wait_state};
+use tests::recipe_support::locks::world_acl;
+use tests::recipe_support::{ended, ok, setup};
 use zk_client::Perms;
 use zk_recipes::InterProcessMutex;
 use zk_recipes::guard::{LockState, LossReason};
 use zk_recipes::locks::{InterProcessReadWriteLock, Revoker};
-
-use super::helpers::world_acl;
-use crate::support::{ended, ok, setup};
 
 #[tokio::test]
 async fn guard_watcher_tracks_state_without_holding_lock() {

@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use tests::recipe::spawn_queued;
 use tests::recipe_fixture::LONG_SESSION;
+use tests::recipe_support::locks::{
+    Exclusion, completes_within, join_contenders, simulated_server,
+};
+use tests::recipe_support::{assert_kind, assert_times_out, child_names, create, ok, setup};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use zk_recipes::InterProcessMutex;
 use zk_recipes::locks::KeyedMutex;
-
-use super::helpers::{Exclusion, completes_within, join_contenders, simulated_server};
-use crate::support::{assert_kind, assert_times_out, child_names, create, ok, setup};
 
 #[tokio::test]
 async fn arbitrary_keys_have_separate_locks() {

@@ -5,6 +5,8 @@
 use std::time::Duration;
 
 use tests::recipe_fixture::RecipeFixture;
+use tests::recipe_support::locks::{acquire_and_release, spawn_acquire};
+use tests::recipe_support::{assert_kind, assert_times_out, ok, setup, wait_for};
 use tests::server::Kind;
 use tokio::time::Instant;
 use zk_client::Client;
@@ -12,9 +14,6 @@ use zk_recipes::InterProcessMutex;
 use zk_recipes::locks::{
     InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreV2,
 };
-
-use super::helpers::{acquire_and_release, spawn_acquire};
-use crate::support::{assert_kind, assert_times_out, ok, setup, wait_for};
 
 fn mutex(fixture: &RecipeFixture, client: &Client, name: &str) -> InterProcessMutex {
     InterProcessMutex::new(client, format!("{}/{name}", fixture.path)).unwrap()

@@ -6,17 +6,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe::spawn_queued;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, participant_paths};
+use tests::recipe_support::locks::{
+    acquire_and_release, assert_no_auth, assert_pending_for, count_op, create_contender,
+    release_when_granted, spawn_acquire, spawn_waiter, world_acl,
+};
+use tests::recipe_support::{assert_kind, assert_times_out, fails, ok, setup, wait_for};
 use zk_client::{CreateMode, Perms};
 use zk_proto::{ErrorCode, OpCode};
 use zk_recipes::InterProcessMutex;
 use zk_recipes::guard::{LockState, LossReason};
 use zk_recipes::locks::{REVOKE_MESSAGE, Revoker};
-
-use super::helpers::{
-    acquire_and_release, assert_no_auth, assert_pending_for, count_op, create_contender,
-    release_when_granted, spawn_acquire, spawn_waiter, world_acl,
-};
-use crate::support::{assert_kind, assert_times_out, fails, ok, setup, wait_for};
 
 #[tokio::test]
 async fn lock_node_matches_curator_format() {

@@ -11,15 +11,16 @@ use testkit::proxy::RequestFate;
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe::spawn_queued;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
+use tests::recipe_support::locks::{
+    acquire_and_release, completes_within, join_contenders, release_or_drop,
+};
+use tests::recipe_support::{assert_kind, assert_times_out, fails, ok, setup, wait_watches};
 use tokio::task::{JoinHandle, JoinSet};
 use zk_client::{Client, OpCode};
 use zk_recipes::error::LockError;
 use zk_recipes::inspect::Participant;
 use zk_recipes::locks::{InterProcessMultiLock, InterProcessReadWriteLock};
 use zk_recipes::{Error, Guard, InterProcessMutex};
-
-use super::helpers::{acquire_and_release, completes_within, join_contenders, release_or_drop};
-use crate::support::{assert_kind, assert_times_out, fails, ok, setup, wait_watches};
 
 fn lock(fixture: &RecipeFixture, client: &Client) -> InterProcessReadWriteLock {
     InterProcessReadWriteLock::new(client, &fixture.path).unwrap()

@@ -9,6 +9,8 @@ use testkit::cancel::{drop_after, is_pending};
 use testkit::wait::{WAIT_TIMEOUT, with_timeout};
 use tests::recipe::spawn_queued;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat};
+use tests::recipe_support::locks::{new_mutex, simulated_server};
+use tests::recipe_support::{assert_kind, assert_times_out, fails, ok};
 use tokio::runtime::Handle;
 use tokio::sync::Barrier;
 use tokio::sync::oneshot::{self, Sender};
@@ -20,9 +22,6 @@ use zk_recipes::locks::{
     InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreMutex, LockHandle,
 };
 use zk_recipes::{Error, Guard, InterProcessMutex};
-
-use super::helpers::{new_mutex, simulated_server};
-use crate::support::{assert_kind, assert_times_out, fails, ok};
 
 async fn setup(name: &str) -> (RecipeFixture, Client, InterProcessMutex) {
     let fixture = RecipeFixture::new(&format!("reentrant-{name}")).await;

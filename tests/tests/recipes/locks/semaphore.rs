@@ -13,6 +13,11 @@ use testkit::proxy::{Direction, RequestFate};
 use testkit::wait::with_timeout;
 use tests::recipe::{LockKind, unless_timed_out};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
+use tests::recipe_support::locks::{
+    acquire_and_release, cancel_at_each_poll, join_contenders, release_or_drop,
+    release_when_granted, spawn_acquire,
+};
+use tests::recipe_support::{assert_times_out, ok, setup, wait_for};
 use tokio::task::JoinSet;
 use zk_client::{Client, OpCode};
 use zk_recipes::Guard;
@@ -21,12 +26,6 @@ use zk_recipes::guard::LossReason;
 use zk_recipes::inspect::Participant;
 use zk_recipes::locks::{InterProcessSemaphoreMutex, InterProcessSemaphoreV2};
 use zk_recipes::shared::SharedCount;
-
-use super::helpers::{
-    acquire_and_release, cancel_at_each_poll, join_contenders, release_or_drop,
-    release_when_granted, spawn_acquire,
-};
-use crate::support::{assert_times_out, ok, setup, wait_for};
 
 fn semaphore(fixture: &RecipeFixture, client: &Client, leases: u32) -> InterProcessSemaphoreV2 {
     InterProcessSemaphoreV2::new(client, &fixture.path, leases).unwrap()

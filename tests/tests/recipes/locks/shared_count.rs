@@ -2,11 +2,10 @@
 
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
+use tests::recipe_support::{assert_kind, fails, setup, wait_watches};
 use zk_client::{OpCode, Outcome};
 use zk_recipes::error::ValueError;
 use zk_recipes::shared::SharedCount;
-
-use crate::support::{assert_kind, fails, setup, wait_watches};
 
 /// Checks the encoding against examples from Curator: 42 is stored as `0000002a` and -5 as
 /// `fffffffb`.

@@ -16,6 +16,7 @@ use testkit::sync::Mutex;
 use testkit::wait::eventually;
 use tests::recipe::LockKind::{self, MultiLock, ReadLock, Semaphore, SemaphoreMutex, WriteLock};
 use tests::recipe::LockRecipe;
+use tests::recipe_support::locks::{alive_tasks, simulated_server};
 use tests::server::Connect as _;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -23,8 +24,6 @@ use zk_client::Client;
 use zk_recipes::error::ErrorKind;
 use zk_recipes::locks::{InterProcessReadWriteLock, InterProcessSemaphoreV2, Revoker};
 use zk_recipes::{Error, Guard};
-
-use super::helpers::{alive_tasks, simulated_server};
 
 pub(crate) const PATH: &str = "/locks/a";
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(9);

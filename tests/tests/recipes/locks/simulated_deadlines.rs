@@ -9,15 +9,14 @@ use testkit::cancel::is_pending;
 use testkit::proxy::Proxy;
 use testkit::wait::eventually;
 use tests::recipe_fixture::{holder, wait_state};
+use tests::recipe_support::locks::{TOLERANCE, is_read_only, new_mutex, simulated_server};
+use tests::recipe_support::{assert_kind, ok};
 use tests::server::Connect as _;
 use tokio::time::Instant;
 use zk_client::__private::ClientExt as _;
 use zk_client::{Client, SessionState};
 use zk_recipes::guard::StopWhen;
 use zk_recipes::{Error, Guard, InterProcessMutex};
-
-use super::helpers::{TOLERANCE, is_read_only, new_mutex, simulated_server};
-use crate::support::{assert_kind, ok};
 
 const SESSION_TIMEOUT: Duration = Duration::from_secs(9);
 

@@ -10,6 +10,8 @@ use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, stream};
 use testkit::log::{Level, LogCapture};
 use tests::recipe_fixture::LONG_SESSION;
+use tests::recipe_support::locks::{LOCK_PATH, new_mutex, proxied, simulated_server};
+use tests::recipe_support::{assert_message, assert_times_out, fails, ok};
 use tokio::time::{Instant, sleep, timeout};
 use zk_client::{Client, Outcome};
 use zk_recipes::locks::{
@@ -18,9 +20,6 @@ use zk_recipes::locks::{
 };
 use zk_recipes::shared::SharedCount;
 use zk_recipes::{Error, InterProcessMutex, LeaderSelector};
-
-use super::helpers::{LOCK_PATH, new_mutex, proxied, simulated_server};
-use crate::support::{assert_message, assert_times_out, fails, ok};
 
 const FAST: Duration = Duration::from_millis(20);
 const SLOW: Duration = Duration::from_secs(7);

@@ -6,14 +6,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use testkit::cancel::{DropPoint, drop_at};
+use tests::recipe_support::locks::{LOCK_PATH, new_mutex, proxied, simulated_server};
+use tests::recipe_support::{next_ok, ok};
 use tokio::runtime::Handle;
 use tokio::time::{advance, sleep};
 use zk_client::Client;
 use zk_recipes::leader::LeaderTerm;
 use zk_recipes::{DistributedQueue, Error, Guard, LeaderLatch, LeaderSelector};
-
-use super::helpers::{LOCK_PATH, new_mutex, proxied, simulated_server};
-use crate::support::{next_ok, ok};
 
 const SESSION: Duration = Duration::from_secs(2);
 const STEP: Duration = Duration::from_millis(400);

@@ -6,13 +6,12 @@
 use std::time::Duration;
 
 use testkit::proxy::{HEARTBEAT, Proxy};
+use tests::recipe_support::locks::{proxied, simulated_server};
+use tests::recipe_support::ok;
 use tests::server::Connect as _;
 use tokio::time::sleep;
 use zk_recipes::locks::InterProcessSemaphoreV2;
 use zk_recipes::{DistributedQueue, InterProcessMutex, LeaderLatch};
-
-use super::helpers::{proxied, simulated_server};
-use crate::support::ok;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 

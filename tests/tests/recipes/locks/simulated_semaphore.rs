@@ -3,15 +3,14 @@
 use std::time::Duration;
 
 use testkit::proxy::{Proxy, RequestFate};
+use tests::recipe_support::assert_kind;
+use tests::recipe_support::locks::{create_contender, simulated_server};
 use tests::server::{Connect as _, TestServer};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use zk_client::{Client, OpCode};
 use zk_recipes::locks::InterProcessSemaphoreV2;
 use zk_recipes::{Error, InterProcessMutex};
-
-use super::helpers::{create_contender, simulated_server};
-use crate::support::assert_kind;
 
 const PATH: &str = "/semaphore";
 const LATENCY: Duration = Duration::from_millis(5);

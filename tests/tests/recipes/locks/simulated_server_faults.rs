@@ -12,17 +12,16 @@ use testkit::wait::{WAIT_TIMEOUT, with_timeout};
 use tests::recipe_fixture::{
     LONG_SESSION, SHORT_SESSION, connect, stable_request_count, wait_state,
 };
+use tests::recipe_support::locks::{
+    LOCK_PATH, acquire_and_release, count_op, new_mutex, proxied, simulated_server,
+};
+use tests::recipe_support::{ok, wait_for};
 use tokio::task::JoinHandle;
 use zk_client::{Client, SessionState};
 use zk_proto::{OpCode, SessionId};
 use zk_recipes::error::ErrorKind;
 use zk_recipes::guard::{LockState, LossReason};
 use zk_server_lite::{AfterDrop, Operation, ZkServer};
-
-use super::helpers::{
-    LOCK_PATH, acquire_and_release, count_op, new_mutex, proxied, simulated_server,
-};
-use crate::support::{ok, wait_for};
 
 async fn server() -> ZkServer {
     ZkServer::builder()

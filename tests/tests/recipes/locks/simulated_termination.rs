@@ -11,18 +11,17 @@ use std::time::Duration;
 use testkit::proxy::Proxy;
 use testkit::wait::eventually;
 use tests::recipe_fixture::{participant_paths, wait_state};
+use tests::recipe_support::locks::{
+    LOCK_PATH, TOLERANCE, acquire_and_release, alive_tasks, new_mutex, proxied, simulated_server,
+    spawn_acquire,
+};
+use tests::recipe_support::{ok, wait_for};
 use tests::server::Connect as _;
 use tokio::time::Instant;
 use zk_client::{Client, SessionState};
 use zk_recipes::error::ErrorKind;
 use zk_recipes::guard::{FencingToken, StopWhen};
 use zk_recipes::{Error, Guard, InterProcessMutex};
-
-use super::helpers::{
-    LOCK_PATH, TOLERANCE, acquire_and_release, alive_tasks, new_mutex, proxied, simulated_server,
-    spawn_acquire,
-};
-use crate::support::{ok, wait_for};
 
 const SESSION_TIMEOUT: Duration = Duration::from_secs(9);
 

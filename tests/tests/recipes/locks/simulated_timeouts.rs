@@ -6,15 +6,14 @@
 use std::time::Duration;
 
 use tests::recipe_fixture::{participant_paths, wait_state};
+use tests::recipe_support::locks::{TOLERANCE, new_mutex, proxied, simulated_server, world_acl};
+use tests::recipe_support::start_outage;
 use tests::server::Connect as _;
 use tokio::time::Instant;
 use zk_client::{ErrorKind, OpCode, Outcome, Perms};
 use zk_recipes::guard::{LockState, LossReason};
 use zk_recipes::locks::Revoker;
 use zk_recipes::{Error, InterProcessMutex};
-
-use super::helpers::{TOLERANCE, new_mutex, proxied, simulated_server, world_acl};
-use crate::support::start_outage;
 
 const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 const LATENCY: Duration = Duration::from_millis(150);

@@ -9,14 +9,13 @@ use futures_util::future::{FutureExt as _, join_all};
 use testkit::cancel::is_pending;
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
+use tests::recipe_support::locks::{completes_within, new_mutex, proxied, simulated_server};
+use tests::recipe_support::{assert_times_out, child_names, fails, next_ok, ok, wait_for};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 use zk_client::{Client, CreateMode, Outcome, SessionState};
 use zk_recipes::leader::LeaderTerm;
 use zk_recipes::{DistributedQueue, Guard, InterProcessMutex, LeaderLatch, LeaderSelector};
-
-use super::helpers::{completes_within, new_mutex, proxied, simulated_server};
-use crate::support::{assert_times_out, child_names, fails, next_ok, ok, wait_for};
 
 /// Paused time does not advance while blocking work runs, so these tests use a real clock.
 async fn setup(name: &str) -> (RecipeFixture, Client, Client) {

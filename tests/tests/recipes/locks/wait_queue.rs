@@ -12,6 +12,11 @@ use testkit::proxy::{Direction, RequestFate};
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe::{Held, LockKind, assert_node_exists, contender_sessions, spawn_hold};
 use tests::recipe_fixture::{LONG_SESSION, SHORT_SESSION, wait_state};
+use tests::recipe_support::locks::{
+    acquire_and_release, assert_pending_for, cancel_at_each_poll, completes_within,
+    release_or_drop, setup_for,
+};
+use tests::recipe_support::{ok, start_outage, wait_for, wait_watches};
 use tests::server::TestServer;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -19,11 +24,7 @@ use zk_client::{ErrorCode, OpCode, SessionState};
 use zk_recipes::guard::LockState;
 
 use super::cancel::Scenario;
-use super::helpers::{
-    acquire_and_release, assert_pending_for, cancel_at_each_poll, completes_within,
-    release_or_drop, setup_for, shared_tests,
-};
-use crate::support::{ok, start_outage, wait_for, wait_watches};
+use super::shared::shared_tests;
 
 shared_tests! {
     recipes: [

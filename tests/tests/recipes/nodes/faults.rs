@@ -8,14 +8,13 @@ use testkit::options::Options;
 use testkit::proxy::{Direction, Proxy};
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, synced_stat};
-use tests::server::{Connect as _, TestServer};
-use zk_client::{Client, OpCode};
-use zk_recipes::nodes::{Group, GroupMember, NodeState, PersistentNode, PersistentTtlNode};
-
-use crate::support::{
+use tests::recipe_support::{
     next_ok, ok, request_count, setup, setup_pair, setup_proxied_pair, start_node, start_outage,
     take_over, wait_deleted, wait_disconnected, wait_exists, wait_for, wait_request,
 };
+use tests::server::{Connect as _, TestServer};
+use zk_client::{Client, OpCode};
+use zk_recipes::nodes::{Group, GroupMember, NodeState, PersistentNode, PersistentTtlNode};
 
 /// How long the proxy delays replies, so that a test can act while a request is in flight.
 const REPLY_DELAY: Duration = Duration::from_millis(20);

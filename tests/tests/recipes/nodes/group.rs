@@ -5,16 +5,15 @@ use std::collections::BTreeMap;
 
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::RecipeFixture;
+use tests::recipe_support::{
+    next_err, next_ok, ok, request_count, setup, setup_pair, setup_proxied_pair, start_outage,
+    wait_for,
+};
 use zk_client::{Acl, Client, CreateMode, ErrorCode, OpCode, Perms, digest_id};
 use zk_recipes::Error;
 use zk_recipes::error::ErrorKind;
 use zk_recipes::nodes::{Group, GroupChange, GroupMember, Member, NodeState};
 use zk_recipes::stream::Changes;
-
-use crate::support::{
-    next_err, next_ok, ok, request_count, setup, setup_pair, setup_proxied_pair, start_outage,
-    wait_for,
-};
 
 async fn join(fixture: &RecipeFixture, client: &Client, id: &str) -> GroupMember {
     let member = GroupMember::join(client, &fixture.path, id, "data").unwrap();

@@ -7,14 +7,13 @@ use testkit::cancel::{drop_after, drop_at, drop_points};
 use testkit::options::Options;
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, SHORT_SESSION, synced_stat, wait_state};
-use tests::server::TestServer;
-use zk_client::{Acl, Client, CreateMode, ErrorCode, EventKind, OpCode, SessionId, Stat};
-use zk_recipes::nodes::{NodeState, PersistentNode, PersistentTtlNode};
-
-use crate::support::{
+use tests::recipe_support::{
     FATES, assert_kind, assert_message, create, fails, ok, replace_session, setup, setup_pair,
     setup_proxied_pair, start_node, start_outage, take_over, wait_data, wait_exists, wait_for,
 };
+use tests::server::TestServer;
+use zk_client::{Acl, Client, CreateMode, ErrorCode, EventKind, OpCode, SessionId, Stat};
+use zk_recipes::nodes::{NodeState, PersistentNode, PersistentTtlNode};
 
 async fn stat(client: &Client, path: &str) -> Stat {
     synced_stat(client, path).await.unwrap()

@@ -7,15 +7,14 @@ use serde::{Deserialize, Deserializer};
 use testkit::proxy::Proxy;
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::stable_request_count;
+use tests::recipe_support::{
+    TICK, assert_unreachable, next_ok, ok, start_node, start_outage, wait_data, wait_deleted,
+};
 use tests::server::{Connect as _, TestServer};
 use tokio::time::Instant;
 use zk_client::{Client, Outcome};
 use zk_recipes::discovery::{ServiceDiscovery, ServiceInstance, ServiceType};
 use zk_recipes::nodes::{Group, GroupMember, PersistentNode};
-
-use crate::support::{
-    TICK, assert_unreachable, next_ok, ok, start_node, start_outage, wait_data, wait_deleted,
-};
 
 const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 const PATH: &str = "/services/web";

@@ -3,13 +3,12 @@
 use futures_util::future::join_all;
 use testkit::wait::with_timeout;
 use tests::partition_owners::{Owners, names};
-use zk_client::{OpCode, Perms};
-use zk_recipes::partitions::{GroupStatus, MemberState, PartitionSet, Partitioner};
-
-use crate::support::{
+use tests::recipe_support::{
     FATES, anyone, assert_kind, assert_message, child_names, create, fails, ok, replace_session,
     setup, setup_pair, setup_proxied, wait_for,
 };
+use zk_client::{OpCode, Perms};
+use zk_recipes::partitions::{GroupStatus, MemberState, PartitionSet, Partitioner};
 
 #[tokio::test]
 async fn join_and_leave_move_only_the_members_own_share() {

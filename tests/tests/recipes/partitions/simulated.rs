@@ -9,6 +9,8 @@ use futures_util::future::join_all;
 use testkit::log::LogCapture;
 use testkit::proxy::Proxy;
 use tests::partition_owners::{Owners, names};
+use tests::recipe_support::locks::{alive_tasks, proxied, simulated_server};
+use tests::recipe_support::{FATES, TICK, request_count, simulate, start_outage, wait_for};
 use tests::server::{Connect as _, TestServer};
 use tokio::time::{Instant, sleep};
 use zk_client::{Client, ErrorCode, OpCode};
@@ -16,9 +18,7 @@ use zk_recipes::InterProcessMutex;
 use zk_recipes::partitions::{Partition, Partitioner, PartitionerBuilder};
 use zk_server_lite::ZkEnsemble;
 
-use crate::locks::helpers::{alive_tasks, proxied, simulated_server};
 use crate::locks::simulated_chaos::{TIMEOUT, network_faults, random_millis, run_time};
-use crate::support::{FATES, TICK, request_count, simulate, start_outage, wait_for};
 
 const PATH: &str = "/group";
 const SECOND: Duration = Duration::from_secs(1);

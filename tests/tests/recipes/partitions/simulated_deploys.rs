@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use testkit::log::LogCapture;
 use tests::partition_owners::{Owners, names};
+use tests::recipe_support::locks::proxied;
 use tests::server::TestServer;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -13,8 +14,6 @@ use zk_recipes::leader::CancellationToken;
 use zk_recipes::partitions::{
     GroupStatus, MemberState, Partition, PartitionSet, Partitioner, PartitionerBuilder,
 };
-
-use crate::locks::helpers::proxied;
 
 const PATH: &str = "/group";
 const SECOND: Duration = Duration::from_secs(1);

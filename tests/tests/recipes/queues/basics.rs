@@ -7,74 +7,25 @@ use std::time::{Duration, SystemTime};
 use testkit::wait::{wait_stable, with_timeout};
 use tests::queue_workload::item_text;
 use tests::recipe_fixture::{RecipeFixture, stable_request_count};
+use tests::recipe_support::queues::{
+    CONSUME_MODES, drain, next_delivery, queue_at, wait_claims_released, wait_remaining,
+};
+use tests::recipe_support::{
+    assert_kind, child_names, create, fails, next_err, ok, setup, setup_pair, setup_proxied_pair,
+    wait_for,
+};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use zk_client::Client;
 use zk_recipes::DistributedQueue;
 use zk_recipes::error::QueueError::{InvalidItem, TooManyItems};
 use zk_recipes::queues::{
-    Delivery, DistributedDelayQueue, DistributedIdQueue, DistributedPriorityQueue, QueueConsumer,
-};
-
-use crate::support::{
-    assert_kind, child_names, create, fails, next_err, next_ok, ok, setup, setup_pair,
-    setup_proxied_pair, wait_for,
+    DistributedDelayQueue, DistributedIdQueue, DistributedPriorityQueue, QueueConsumer,
 };
 
 /// How long to wait before concluding that no item will arrive.
 const SHORT_WAIT: Duration = Duration::from_millis(100);
-/// The at-least-once and the at-most-once way to consume a queue.
-pub(super) const CONSUME_MODES: [fn(&DistributedQueue) -> QueueConsumer; 2] = [
-    DistributedQueue::consume,
-    DistributedQueue::consume_at_most_once,
-];
 /// How long a consumer can be idle before it releases the items that it has prefetched.
 const PREFETCH_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-
-pub(crate) fn queue_at(client: &Client, path: &str) -> DistributedQueue {
-    DistributedQueue::new(client, path).unwrap()
-}
-
-pub(crate) async fn next_delivery<T: Send + 'static>(from: &mut QueueConsumer<T>) -> Delivery<T> {
-    next_ok(from.next()).await
-}
-
-/// Receives and acknowledges `count` items, and returns their text.
-pub(crate) async fn drain(consumer: &mut QueueConsumer, count: usize) -> Vec<String> {
-    let mut taken = Vec::new();
-    for _ in 0..count {
-        let delivery = next_delivery(consumer).await;
-        taken.push(item_text(&delivery));
-        ok(delivery.ack()).await;
-    }
-    taken
-}
-
-/// Waits until the queue holds exactly `items` items, and all claims, commit markers and watches
-/// are gone.
-pub(crate) async fn wait_remaining(fixture: &RecipeFixture, client: &Client, items: usize) {
-    let locks = format!("{}-locks", fixture.path);
-    wait_for(&format!("{items} items and nothing else"), async || {
-        for name in child_names(client, &locks).await {
-            // An expired session leaves an empty node, which a later consumer deletes.
-            let node = format!("{locks}/{name}");
-            if !name.starts_with("owner-") || !child_names(client, &node).await.is_empty() {
-                return false;
-            }
-        }
-        fixture.watches().await == 0 && fixture.children(client).await.len() == items
-    })
-    .await;
-}
-
-/// Waits until nothing remains under the lock path of the queue at `path`.
-pub(super) async fn wait_claims_released(client: &Client, path: &str) {
-    wait_for("release of all claims", async || {
-        let names = child_names(client, &format!("{path}-locks")).await;
-        names.is_empty()
-    })
-    .await;
-}
 
 /// This test uses a multi-threaded runtime so that the replies to a consumer's claim requests can
 /// be processed in any order.

@@ -7,18 +7,17 @@ use testkit::proxy::RequestFate;
 use testkit::wait::with_timeout;
 use tests::queue_workload::item_text;
 use tests::recipe_fixture::LONG_SESSION;
+use tests::recipe_support::queues::{CONSUME_MODES, drain, next_delivery, queue_at};
+use tests::recipe_support::{
+    anyone, assert_kind, assert_message, child_names, create, fails, next_err, next_ok, ok, setup,
+    setup_proxied, setup_proxied_pair, wait_disconnected,
+};
 use zk_client::ErrorKind::ReplyTooLarge;
 use zk_client::{ErrorCode, OpCode, Perms};
 use zk_recipes::DistributedQueue;
 use zk_recipes::error::ErrorKind;
 use zk_recipes::error::QueueError::TakeOutcomeUnknown;
 use zk_recipes::queues::{DistributedIdQueue, QueueSharder, SimpleDistributedQueue};
-
-use super::basics::{CONSUME_MODES, drain, next_delivery, queue_at};
-use crate::support::{
-    anyone, assert_kind, assert_message, child_names, create, fails, next_err, next_ok, ok, setup,
-    setup_proxied, setup_proxied_pair, wait_disconnected,
-};
 
 /// Consuming and peeking fail if the child list exceeds the reply size limit. Operations that do
 /// not list the items, such as `put_all` and `len`, must keep working.

@@ -11,18 +11,20 @@ use testkit::proxy::{Direction, RequestFate};
 use testkit::wait::{WAIT_TIMEOUT, with_timeout};
 use tests::queue_workload::{SharedLedger, item_text, run_consumer};
 use tests::recipe_fixture::SHORT_SESSION;
+use tests::recipe_support::queues::{
+    drain, next_delivery, queue_at, wait_claims_released, wait_remaining,
+};
+use tests::recipe_support::{
+    FATES, child_names, fails, ok, setup, setup_pair, setup_proxied, setup_proxied_pair,
+    start_outage, wait_request,
+};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use zk_client::{Client, OpCode};
 use zk_recipes::DistributedQueue;
 use zk_recipes::queues::DistributedIdQueue;
 
-use super::basics::{drain, next_delivery, queue_at, wait_claims_released, wait_remaining};
 use crate::cancel::sweep;
-use crate::support::{
-    FATES, child_names, fails, ok, setup, setup_pair, setup_proxied, setup_proxied_pair,
-    start_outage, wait_request,
-};
 
 /// Returns a queue that redelivers items without a backoff.
 fn eager_queue(client: &Client, path: &str) -> DistributedIdQueue {

@@ -1,6 +1,6 @@
 //! Work queues.
 
-pub(crate) mod basics;
+mod basics;
 mod errors;
 mod faults;
 mod simple;

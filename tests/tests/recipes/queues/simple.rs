@@ -6,15 +6,14 @@ use std::time::Duration;
 use testkit::proxy::RequestFate;
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::RecipeFixture;
+use tests::recipe_support::{
+    FATES, assert_kind, next_ok, ok, setup, setup_pair, setup_proxied, setup_proxied_pair, wait_for,
+};
 use tokio::task::JoinSet;
 use zk_client::{Client, OpCode};
 use zk_recipes::DistributedQueue;
 use zk_recipes::error::QueueError::TakeOutcomeUnknown;
 use zk_recipes::queues::{QueueSharder, SimpleDistributedQueue};
-
-use crate::support::{
-    FATES, assert_kind, next_ok, ok, setup, setup_pair, setup_proxied, setup_proxied_pair, wait_for,
-};
 
 fn simple_queue(fixture: &RecipeFixture, client: &Client) -> SimpleDistributedQueue {
     SimpleDistributedQueue::new(client, &fixture.path).unwrap()

@@ -12,6 +12,10 @@ use testkit::proxy::Proxy;
 use testkit::wait::{eventually, with_timeout};
 use testkit::{scaled, seed};
 use tests::queue_workload::{SharedLedger, run_consumer};
+use tests::recipe_support::queues::queue_at;
+use tests::recipe_support::{
+    TICK, anyone, child_names, create, fails, next_err, next_ok, ok, simulate,
+};
 use tests::server::{Connect as _, TestServer};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
@@ -21,11 +25,9 @@ use zk_recipes::DistributedQueue;
 use zk_recipes::error::ErrorKind;
 use zk_recipes::queues::QueueSharder;
 
-use super::basics::queue_at;
 use crate::locks::simulated_chaos::{
     STEP_TIMEOUT, TIMEOUT, network_faults, random_millis, run_time,
 };
-use crate::support::{TICK, anyone, child_names, create, fails, next_err, next_ok, ok, simulate};
 
 const PATH: &str = "/queues/a";
 const CLIENTS: u64 = 3;

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use testkit::scaled;
+use tests::recipe_support::queues::next_delivery;
+use tests::recipe_support::{TICK, next_ok, request_count, simulate};
 use tests::server::Connect as _;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -13,10 +15,8 @@ use zk_recipes::queues::{
     SimpleDistributedQueue,
 };
 
-use super::basics::next_delivery;
 use super::simulated_delivery::{PATH, SECOND, queue};
 use crate::locks::simulated_chaos::TIMEOUT;
-use crate::support::{TICK, next_ok, request_count, simulate};
 
 const CONSUMERS: usize = 50;
 

@@ -9,6 +9,11 @@ use testkit::cancel::drop_after;
 use testkit::proxy::RequestFate;
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::wait_state;
+use tests::recipe_support::queues::{CONSUME_MODES, next_delivery, queue_at};
+use tests::recipe_support::{
+    TICK, anyone, assert_kind, assert_unreachable, child_names, fails, next_err, next_ok, ok,
+    simulate,
+};
 use tests::server::Connect as _;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -23,13 +28,8 @@ use zk_recipes::queues::{
 };
 use zk_recipes::{DistributedQueue, Error};
 
-use super::basics::{CONSUME_MODES, next_delivery, queue_at};
 use super::simulated_chaos::is_read_only;
 use crate::locks::simulated_chaos::TIMEOUT;
-use crate::support::{
-    TICK, anyone, assert_kind, assert_unreachable, child_names, fails, next_err, next_ok, ok,
-    simulate,
-};
 
 pub(super) const PATH: &str = "/jobs";
 pub(super) const LOCKS: &str = "/jobs-locks";
@@ -494,7 +494,7 @@ async fn put_is_exactly_once_again_as_soon_as_markers_are_allowed() {
     allow(Perms::READ | Perms::ADMIN).await.unwrap();
     queue.put("unmarked").await.unwrap();
     allow(Perms::ALL).await.unwrap();
-    for fate in crate::support::FATES {
+    for fate in tests::recipe_support::FATES {
         proxy.disconnect_at_request(OpCode::MULTI, 1, fate);
         queue.put("marked").await.unwrap();
     }

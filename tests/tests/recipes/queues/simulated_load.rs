@@ -8,6 +8,11 @@ use futures_util::future::join_all;
 use testkit::scaled;
 use testkit::wait::with_timeout;
 use tests::queue_workload::item_text;
+use tests::recipe_support::queues::{CONSUME_MODES, drain, next_delivery};
+use tests::recipe_support::{
+    TICK, anyone, assert_kind, assert_message, assert_times_out, assert_unreachable, child_names,
+    fails, next_err, ok, request_count, simulate, start_outage,
+};
 use tests::server::Connect as _;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -17,13 +22,8 @@ use zk_recipes::error::QueueError::InvalidItem;
 use zk_recipes::format::Format;
 use zk_recipes::queues::{DistributedIdQueue, DistributedPriorityQueue, SimpleDistributedQueue};
 
-use super::basics::{CONSUME_MODES, drain, next_delivery};
 use super::simulated_delivery::{LOCKS, PATH, SECOND, claims, dead_letters, queue};
 use crate::locks::simulated_chaos::TIMEOUT;
-use crate::support::{
-    TICK, anyone, assert_kind, assert_message, assert_times_out, assert_unreachable, child_names,
-    fails, next_err, ok, request_count, simulate, start_outage,
-};
 
 fn numbers(count: usize) -> impl Iterator<Item = String> {
     (0..count).map(|number| number.to_string())

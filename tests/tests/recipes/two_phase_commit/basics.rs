@@ -9,18 +9,18 @@ use testkit::cancel::{drop_at, drop_points};
 use testkit::proxy::{Direction, RequestFate};
 use testkit::wait::{WAIT_TIMEOUT, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, stable_request_count};
+use tests::recipe_support::two_phase_commit::next_vote_request;
+use tests::recipe_support::{
+    FATES, assert_kind, child_names, fails, next_ok, ok, setup, setup_pair, setup_proxied_pair,
+    wait_for, wait_watches,
+};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use zk_client::{Client, CreateMode, OpCode};
 use zk_recipes::error::TransactionError;
 use zk_recipes::two_phase_commit::{
     AbortReason, DecidedTransaction, Transaction, TransactionBuilder, TransactionCoordinator,
-    TransactionDecision, TransactionParticipant, TransactionTask, VoteRequest,
-};
-
-use crate::support::{
-    FATES, assert_kind, child_names, fails, next_ok, ok, setup, setup_pair, setup_proxied_pair,
-    wait_for, wait_watches,
+    TransactionDecision, TransactionParticipant, TransactionTask,
 };
 
 const SHORT_WAIT: Duration = Duration::from_millis(100);
@@ -39,13 +39,6 @@ fn begin_order(coordinator: &TransactionCoordinator, id: &str) -> TransactionBui
 
 fn participant(fixture: &RecipeFixture, client: &Client, name: &str) -> TransactionParticipant {
     TransactionParticipant::start(client, &fixture.path, name).unwrap()
-}
-
-pub(crate) async fn next_vote_request(participant: &mut TransactionParticipant) -> VoteRequest {
-    match next_ok(participant.next()).await {
-        TransactionTask::Vote(vote) => vote,
-        TransactionTask::Apply(decided) => panic!("expected a vote request, got {decided:?}"),
-    }
 }
 
 async fn next_decision(participant: &mut TransactionParticipant) -> DecidedTransaction {

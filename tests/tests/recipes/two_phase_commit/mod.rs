@@ -1,4 +1,4 @@
 //! Two-phase commit.
 
-pub(crate) mod basics;
+mod basics;
 mod simulated;

@@ -13,6 +13,8 @@ use testkit::proxy::{Proxy, RequestFate};
 use testkit::wait::eventually;
 use testkit::{scaled, seed};
 use tests::recipe_fixture::stable_request_count;
+use tests::recipe_support::two_phase_commit::next_vote_request;
+use tests::recipe_support::{TICK, assert_unreachable, child_names, next_ok, ok, simulate};
 use tests::server::{Connect as _, TestServer};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -23,9 +25,7 @@ use zk_recipes::two_phase_commit::{
     TransactionCoordinator, TransactionDecision, TransactionParticipant, TransactionTask,
 };
 
-use super::basics::next_vote_request;
 use crate::locks::simulated_chaos::{network_faults, random_millis, run_time};
-use crate::support::{TICK, assert_unreachable, child_names, next_ok, ok, simulate};
 
 const PATH: &str = "/shop";
 const NAMES: [&str; 3] = ["bank", "orders", "stock"];

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use testkit::proxy::Proxy;
-use tests::server::{Connect as _, TestServer};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 use zk_client::Client;
@@ -12,30 +11,31 @@ use zk_recipes::jobs::{
     Clock, Guarantee, JobBuilder, JobControl, JobStatus, Run, Schedule, ScheduledJob, Timestamp,
 };
 
-use crate::support::TICK;
+use super::TICK;
+use crate::server::{Connect as _, TestServer};
 
-pub(super) const PATH: &str = "/job";
-pub(super) const SECOND: Duration = Duration::from_secs(1);
-pub(super) const MINUTE: Duration = Duration::from_secs(60);
-pub(super) const HOUR: Duration = Duration::from_secs(3600);
-pub(super) const SESSION_TIMEOUT: Duration = Duration::from_secs(9);
+pub const PATH: &str = "/job";
+pub const SECOND: Duration = Duration::from_secs(1);
+pub const MINUTE: Duration = Duration::from_secs(60);
+pub const HOUR: Duration = Duration::from_secs(3600);
+pub const SESSION_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// One call of the job.
 #[derive(Clone, Debug)]
-pub(super) struct Call {
-    pub(super) scheduled: Timestamp,
-    pub(super) covers_from: Timestamp,
-    pub(super) attempt: u32,
-    pub(super) is_triggered: bool,
-    pub(super) started: Timestamp,
-    pub(super) succeeded: bool,
+pub struct Call {
+    pub scheduled: Timestamp,
+    pub covers_from: Timestamp,
+    pub attempt: u32,
+    pub is_triggered: bool,
+    pub started: Timestamp,
+    pub succeeded: bool,
     token: u64,
     overlapped: bool,
 }
 
 /// The calls of a job on all replicas.
 #[derive(Clone, Default)]
-pub(super) struct History {
+pub struct History {
     clock: Clock,
     calls: watch::Sender<Vec<Call>>,
     running: Arc<Mutex<()>>,
@@ -43,7 +43,7 @@ pub(super) struct History {
 
 impl History {
     /// Starts a replica that records each call of `work`.
-    pub(super) fn start<F>(
+    pub fn start<F>(
         &self,
         builder: JobBuilder,
         work: impl FnOnce(Run) -> F + Clone + Send + 'static,
@@ -74,7 +74,7 @@ impl History {
     }
 
     /// Starts a replica whose runs succeed after `duration`.
-    pub(super) fn start_sleeper(&self, builder: JobBuilder, duration: Duration) -> ScheduledJob {
+    pub fn start_sleeper(&self, builder: JobBuilder, duration: Duration) -> ScheduledJob {
         self.start(builder, async move |_run| {
             sleep(duration).await;
             Ok(())
@@ -82,7 +82,7 @@ impl History {
     }
 
     /// Returns the calls so far, after checking that they did not overlap and had rising tokens.
-    pub(super) fn calls(&self) -> Vec<Call> {
+    pub fn calls(&self) -> Vec<Call> {
         let calls = self.calls.borrow().clone();
         assert!(calls.iter().all(|call| !call.overlapped), "{calls:#?}");
         assert!(calls.is_sorted_by(|a, b| a.token < b.token), "{calls:#?}");
@@ -90,7 +90,7 @@ impl History {
     }
 
     /// Waits until `count` calls have started.
-    pub(super) async fn wait(&self, count: usize) -> Vec<Call> {
+    pub async fn wait(&self, count: usize) -> Vec<Call> {
         let mut calls = self.calls.subscribe();
         let started = timeout(MINUTE * 10, calls.wait_for(|calls| calls.len() >= count));
         assert!(started.await.is_ok(), "{:#?}", self.calls());
@@ -98,37 +98,37 @@ impl History {
     }
 
     /// Returns the scheduled time of each call, as `HH:MM`.
-    pub(super) fn times(&self) -> Vec<String> {
+    pub fn times(&self) -> Vec<String> {
         let calls = self.calls().into_iter();
         calls.map(|call| minutes(call.scheduled)).collect()
     }
 }
 
-pub(super) fn minutes(time: Timestamp) -> String {
+pub fn minutes(time: Timestamp) -> String {
     time.strftime("%H:%M").to_string()
 }
 
-pub(super) fn every(interval: Duration) -> Schedule {
+pub fn every(interval: Duration) -> Schedule {
     Schedule::every(interval).unwrap()
 }
 
 /// Asserts that `calls` are for consecutive periods.
 #[track_caller]
-pub(super) fn assert_consecutive(calls: &[Call], interval: Duration) {
+pub fn assert_consecutive(calls: &[Call], interval: Duration) {
     let is_next = |a: &Call, b: &Call| a.scheduled + interval == b.scheduled;
     assert!(calls.is_sorted_by(is_next), "{calls:#?}");
 }
 
 /// A simulated server, whose clock starts at 22:13:20 UTC.
-pub(crate) struct Service {
-    pub(super) server: TestServer,
-    pub(super) clock: Clock,
-    pub(super) history: History,
-    pub(crate) client: Client,
+pub struct Service {
+    pub server: TestServer,
+    pub clock: Clock,
+    pub history: History,
+    pub client: Client,
 }
 
 impl Service {
-    pub(crate) async fn new() -> Self {
+    pub async fn new() -> Self {
         let server = TestServer::simulated(TICK * 10);
         let clock = Clock::simulated("2023-11-14T22:13:20Z".parse().unwrap());
         Self {
@@ -142,52 +142,52 @@ impl Service {
         }
     }
 
-    pub(super) async fn connect(&self) -> (Client, Proxy) {
+    pub async fn connect(&self) -> (Client, Proxy) {
         let proxy = self.server.proxy();
         proxy.latency(Duration::from_millis(2));
         (proxy.client(SESSION_TIMEOUT).await, proxy)
     }
 
     /// Returns a clock that is `seconds` ahead of the server's.
-    pub(super) fn skewed(&self, seconds: i64) -> Clock {
+    pub fn skewed(&self, seconds: i64) -> Clock {
         let clock = self.clock.clone();
         Clock::from_fn(move || {
             Timestamp::from_millisecond(clock.now().as_millisecond() + seconds * 1000).unwrap()
         })
     }
 
-    pub(super) fn job(&self, client: &Client, period: Duration, mode: Guarantee) -> JobBuilder {
+    pub fn job(&self, client: &Client, period: Duration, mode: Guarantee) -> JobBuilder {
         ScheduledJob::builder(client, PATH, every(period), mode).clock(self.skewed(0))
     }
 
     /// Returns a builder for a job that is due every minute.
-    pub(crate) fn minutely(&self, guarantee: Guarantee) -> JobBuilder {
+    pub fn minutely(&self, guarantee: Guarantee) -> JobBuilder {
         self.job(&self.client, MINUTE, guarantee)
     }
 
     /// Starts a replica whose runs succeed at once.
-    pub(super) fn start(&self, period: Duration, guarantee: Guarantee) -> ScheduledJob {
+    pub fn start(&self, period: Duration, guarantee: Guarantee) -> ScheduledJob {
         let builder = self.job(&self.client, period, guarantee);
         self.history.start_sleeper(builder, Duration::ZERO)
     }
 
     /// Sleeps until the server's clock shows `time`, given as `HH:MM:SS`.
-    pub(crate) async fn until(&self, time: &str) {
+    pub async fn until(&self, time: &str) {
         let time: Timestamp = format!("2023-11-14T{time}Z").parse().unwrap();
         sleep(self.clock.now().duration_until(time).try_into().unwrap()).await;
     }
 
-    pub(super) fn control(&self) -> JobControl {
+    pub fn control(&self) -> JobControl {
         JobControl::new(&self.client, PATH).unwrap()
     }
 
-    pub(crate) async fn status(&self) -> JobStatus {
+    pub async fn status(&self) -> JobStatus {
         JobStatus::read(&self.client, PATH).await.unwrap().unwrap()
     }
 }
 
 /// Stops a replica's work without letting it tell the server.
-pub(super) async fn crash(client: &Client, proxy: &Proxy) {
+pub async fn crash(client: &Client, proxy: &Proxy) {
     proxy.refuse(true);
     proxy.disconnect_all();
     drop(client.close().await);

@@ -1,4 +1,17 @@
-//! Setup, waits and assertions that several recipe families share.
+//! Setup, waits and assertions for the `recipes` and `recipe_faults` targets.
+//!
+//! This module has what several recipe families share. Each submodule belongs to one family.
+
+#![expect(clippy::unwrap_used, reason = "a failed unwrap is a test failure")]
+#![expect(missing_docs, reason = "a comment would repeat most helpers' names")]
+
+pub mod barriers;
+pub mod cache;
+pub mod jobs;
+pub mod leader;
+pub mod locks;
+pub mod queues;
+pub mod two_phase_commit;
 
 use std::fmt::Debug;
 use std::panic::Location;
@@ -6,48 +19,49 @@ use std::time::Duration;
 
 use testkit::proxy::{Proxy, RequestFate};
 use testkit::wait::{WAIT_TIMEOUT, eventually};
-use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat, wait_state};
-use tests::server::{Connect as _, TestServer};
 use zk_client::{Acl, Client, Id, IntoData, OpCode, Outcome, Perms};
 use zk_recipes::Error;
 use zk_recipes::guard::{GuardWatcher, LockState};
 use zk_recipes::nodes::PersistentNode;
 
+use crate::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat, wait_state};
+use crate::server::{Connect as _, TestServer};
+
 /// The `tickTime` of most simulated servers.
-pub(crate) const TICK: Duration = Duration::from_millis(100);
+pub const TICK: Duration = Duration::from_millis(100);
 /// The two ways to lose a connection at a request: before or after the server receives it.
-pub(crate) const FATES: [RequestFate; 2] = [RequestFate::Withheld, RequestFate::Delivered];
+pub const FATES: [RequestFate; 2] = [RequestFate::Withheld, RequestFate::Delivered];
 
 /// Returns a fixture and a client. Each test must pass a unique `name`.
-pub(crate) async fn setup(name: &str) -> (RecipeFixture, Client) {
+pub async fn setup(name: &str) -> (RecipeFixture, Client) {
     let fixture = RecipeFixture::new(name).await;
     let client = fixture.client().await;
     (fixture, client)
 }
 
 /// Like [`setup`], with a second client.
-pub(crate) async fn setup_pair(name: &str) -> (RecipeFixture, Client, Client) {
+pub async fn setup_pair(name: &str) -> (RecipeFixture, Client, Client) {
     let (fixture, client) = setup(name).await;
     let other = fixture.client().await;
     (fixture, client, other)
 }
 
 /// Like [`setup`], but the client connects through the returned proxy.
-pub(crate) async fn setup_proxied(name: &str) -> (RecipeFixture, Client, Proxy) {
+pub async fn setup_proxied(name: &str) -> (RecipeFixture, Client, Proxy) {
     let fixture = RecipeFixture::new(name).await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     (fixture, client, proxy)
 }
 
 /// Like [`setup_proxied`], with a second client that bypasses the proxy.
-pub(crate) async fn setup_proxied_pair(name: &str) -> (RecipeFixture, Client, Proxy, Client) {
+pub async fn setup_proxied_pair(name: &str) -> (RecipeFixture, Client, Proxy, Client) {
     let (fixture, other) = setup(name).await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     (fixture, client, proxy, other)
 }
 
 /// Starts a simulated server, and connects a client through the returned proxy.
-pub(crate) async fn simulate(tick: Duration, session: Duration) -> (TestServer, Proxy, Client) {
+pub async fn simulate(tick: Duration, session: Duration) -> (TestServer, Proxy, Client) {
     let server = TestServer::simulated(tick);
     let proxy = server.proxy();
     let client = proxy.client(session).await;
@@ -73,19 +87,19 @@ fn expect<F: Future, T>(
 
 /// Awaits a call that must succeed within [`WAIT_TIMEOUT`], and returns its value.
 #[track_caller]
-pub(crate) fn ok<T, E: Debug>(call: impl Future<Output = Result<T, E>>) -> impl Future<Output = T> {
+pub fn ok<T, E: Debug>(call: impl Future<Output = Result<T, E>>) -> impl Future<Output = T> {
     expect(call, |result| result.map_err(|error| format!("{error:?}")))
 }
 
 /// Awaits a call that must fail within [`WAIT_TIMEOUT`], and returns its error.
 #[track_caller]
-pub(crate) fn fails<T, E>(call: impl Future<Output = Result<T, E>>) -> impl Future<Output = E> {
+pub fn fails<T, E>(call: impl Future<Output = Result<T, E>>) -> impl Future<Output = E> {
     expect(call, |result| result.err().ok_or_else(|| "success".into()))
 }
 
 /// Like [`ok`], for the next item of a stream, which must not end.
 #[track_caller]
-pub(crate) fn next_ok<T, E: Debug>(
+pub fn next_ok<T, E: Debug>(
     next: impl Future<Output = Option<Result<T, E>>>,
 ) -> impl Future<Output = T> {
     expect(next, |item| {
@@ -96,9 +110,7 @@ pub(crate) fn next_ok<T, E: Debug>(
 
 /// Like [`fails`], for the next item of a stream, which must not end.
 #[track_caller]
-pub(crate) fn next_err<T, E>(
-    next: impl Future<Output = Option<Result<T, E>>>,
-) -> impl Future<Output = E> {
+pub fn next_err<T, E>(next: impl Future<Output = Option<Result<T, E>>>) -> impl Future<Output = E> {
     expect(next, |item| {
         let item = item.ok_or("end of the stream")?;
         item.err().ok_or_else(|| "item".into())
@@ -107,7 +119,7 @@ pub(crate) fn next_err<T, E>(
 
 /// Asserts that a call with a timeout of its own reports that this timeout has expired.
 #[track_caller]
-pub(crate) fn assert_times_out<T>(
+pub fn assert_times_out<T>(
     call: impl Future<Output = Result<T, Error>>,
 ) -> impl Future<Output = ()> {
     expect(call, |result| match result {
@@ -117,51 +129,52 @@ pub(crate) fn assert_times_out<T>(
 }
 
 /// Asserts that an error's kind matches a pattern, which is written without `ErrorKind::`.
+#[macro_export]
 macro_rules! assert_kind {
     ($error:expr, $($pattern:tt)+) => {{
         let error = &$error;
         assert!(matches!(error.kind(), zk_recipes::error::ErrorKind::$($pattern)+), "{error}");
     }};
 }
-pub(crate) use assert_kind;
+pub use assert_kind;
 
 #[track_caller]
-pub(crate) fn assert_message(error: &Error, part: &str) {
+pub fn assert_message(error: &Error, part: &str) {
     assert!(error.to_string().contains(part), "{error}");
 }
 
 #[track_caller]
-pub(crate) fn assert_unreachable(error: &Error, outcome: Outcome) {
+pub fn assert_unreachable(error: &Error, outcome: Outcome) {
     assert!(error.is_unreachable(), "{error}");
     assert_eq!(error.outcome(), outcome, "{error}");
 }
 
 /// Returns an ACL entry that grants `perms` to everyone.
-pub(crate) fn anyone(perms: Perms) -> Acl {
+pub fn anyone(perms: Perms) -> Acl {
     let id = Id::anyone();
     Acl { perms, id }
 }
 
 /// Returns an ACL entry that allows everything except reading.
-pub(crate) fn unreadable() -> Acl {
+pub fn unreadable() -> Acl {
     anyone(Perms(Perms::ALL.0 & !Perms::READ.0))
 }
 
 /// Creates a persistent node and its missing parents.
-pub(crate) async fn create(client: &Client, path: impl AsRef<str>, data: impl IntoData) {
+pub async fn create(client: &Client, path: impl AsRef<str>, data: impl IntoData) {
     let create = client.create(path.as_ref(), data);
     create.with_parents().await.unwrap();
 }
 
 /// Starts a `PersistentNode` and waits until its node exists.
-pub(crate) async fn start_node(client: &Client, path: &str, data: &'static str) -> PersistentNode {
+pub async fn start_node(client: &Client, path: &str, data: &'static str) -> PersistentNode {
     let node = PersistentNode::start(client, path, data).unwrap();
     ok(node.wait_created()).await;
     node
 }
 
 /// Like [`start_node`], but replaces another session's node.
-pub(crate) async fn take_over(client: &Client, path: &str, data: &'static str) -> PersistentNode {
+pub async fn take_over(client: &Client, path: &str, data: &'static str) -> PersistentNode {
     let builder = PersistentNode::builder(client, path).data(data);
     let node = builder.take_over().start().unwrap();
     ok(node.wait_created()).await;
@@ -170,7 +183,7 @@ pub(crate) async fn take_over(client: &Client, path: &str, data: &'static str) -
 
 /// Lists the children of `path` after a sync, so that writes made through other servers are
 /// visible. A missing node has no children.
-pub(crate) async fn child_names(client: &Client, path: &str) -> Vec<String> {
+pub async fn child_names(client: &Client, path: &str) -> Vec<String> {
     client.sync(path).await.unwrap();
     match client.get_children(path).await {
         Ok(children) => children.names,
@@ -180,20 +193,20 @@ pub(crate) async fn child_names(client: &Client, path: &str) -> Vec<String> {
 }
 
 /// Returns the number of requests that the proxy has seen, excluding pings.
-pub(crate) fn request_count(proxy: &Proxy) -> usize {
+pub fn request_count(proxy: &Proxy) -> usize {
     let requests = proxy.requests();
     requests.iter().filter(|op| **op != OpCode::PING).count()
 }
 
 /// Disconnects the client until the proxy accepts connections again, and waits until it notices.
-pub(crate) async fn start_outage(client: &Client, proxy: &Proxy) {
+pub async fn start_outage(client: &Client, proxy: &Proxy) {
     proxy.refuse(true);
     proxy.disconnect_all();
     wait_state(client, |state| !state.is_connected()).await;
 }
 
 /// Kills the client's session, and waits until the client has a new one.
-pub(crate) async fn replace_session(fixture: &RecipeFixture, client: &Client) {
+pub async fn replace_session(fixture: &RecipeFixture, client: &Client) {
     let old = client.session_id();
     fixture.kill_session(client).await;
     wait_state(client, |state| {
@@ -203,10 +216,7 @@ pub(crate) async fn replace_session(fixture: &RecipeFixture, client: &Client) {
 }
 
 /// Polls `condition` until it holds, for up to [`WAIT_TIMEOUT`].
-pub(crate) async fn wait_for<F: Future<Output = bool>>(
-    what: &str,
-    mut condition: impl FnMut() -> F,
-) {
+pub async fn wait_for<F: Future<Output = bool>>(what: &str, mut condition: impl FnMut() -> F) {
     let holds = || {
         let holds = condition();
         async move { holds.await.then_some(()) }
@@ -215,39 +225,39 @@ pub(crate) async fn wait_for<F: Future<Output = bool>>(
 }
 
 /// Waits until there are exactly `count` watches below the fixture's path.
-pub(crate) async fn wait_watches(fixture: &RecipeFixture, count: usize) {
+pub async fn wait_watches(fixture: &RecipeFixture, count: usize) {
     let is_set = async || fixture.watches().await == count;
     wait_for(&format!("{count} watches"), is_set).await;
 }
 
 /// Waits until the proxy has no open connections.
-pub(crate) async fn wait_disconnected(proxy: &Proxy) {
+pub async fn wait_disconnected(proxy: &Proxy) {
     wait_for("the connection is closed", async || proxy.open() == 0).await;
 }
 
 /// Waits until the proxy has seen one of `ops`, not counting its first `skip` requests.
-pub(crate) async fn wait_request(proxy: &Proxy, skip: usize, ops: &[OpCode]) {
+pub async fn wait_request(proxy: &Proxy, skip: usize, ops: &[OpCode]) {
     let is_sent = async || proxy.requests()[skip..].iter().any(|op| ops.contains(op));
     wait_for(&format!("a request in {ops:?}"), is_sent).await;
 }
 
-pub(crate) async fn wait_exists(client: &Client, path: &str) {
+pub async fn wait_exists(client: &Client, path: &str) {
     let exists = async || client.exists(path).await.unwrap().is_some();
     wait_for(&format!("{path} exists"), exists).await;
 }
 
-pub(crate) async fn wait_deleted(client: &Client, path: &str) {
+pub async fn wait_deleted(client: &Client, path: &str) {
     let is_deleted = async || synced_stat(client, path).await.is_none();
     wait_for(&format!("{path} is deleted"), is_deleted).await;
 }
 
-pub(crate) async fn wait_data(client: &Client, path: &str, data: &str) {
+pub async fn wait_data(client: &Client, path: &str, data: &str) {
     let has_data = async || client.get_data(path).await.unwrap().data == data;
     wait_for(&format!("{path} contains {data}"), has_data).await;
 }
 
 /// Waits until a lock is released or lost, and returns that state.
-pub(crate) async fn ended(watcher: &GuardWatcher) -> LockState {
+pub async fn ended(watcher: &GuardWatcher) -> LockState {
     let mut states = watcher.state_changes();
     testkit::wait::with_timeout(states.wait_for(|state| state.is_final()))
         .await

@@ -3,90 +3,55 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::LocalBoxFuture;
 use testkit::cancel::drop_after;
 use testkit::proxy::Proxy;
 use testkit::sync::Mutex;
 use testkit::wait::{WAIT_TIMEOUT, with_timeout};
-use tests::recipe::{Held, LockKind, LockRecipe};
-use tests::recipe_fixture::RecipeFixture;
-use tests::server::{Connect as _, TestServer};
-use tokio::runtime::Builder;
 use tokio::task::{JoinHandle, JoinSet};
 use zk_client::{Acl, Client, CreateMode, ErrorCode, OpCode, Perms, SessionState};
 use zk_proto::ZPathBuf;
 use zk_recipes::guard::FencingToken;
 use zk_recipes::{Error, Guard, InterProcessMutex};
 
-use crate::support::{ok, setup, wait_for};
+use super::{ok, setup, wait_for};
+use crate::recipe::{Held, LockKind, LockRecipe};
+use crate::recipe_fixture::RecipeFixture;
+use crate::server::{Connect as _, TestServer};
 
 /// The lock path of tests that have a server to themselves.
-pub(crate) const LOCK_PATH: &str = "/locks/a";
+pub const LOCK_PATH: &str = "/locks/a";
 /// The timing tolerance in simulated time: timers and the client have millisecond resolution.
-pub(crate) const TOLERANCE: Duration = Duration::from_millis(2);
-
-/// Defines a module per recipe, with a test for each listed function of a [`LockKind`].
-///
-/// The functions are grouped by the [`Builder`] of their runtime. The selector always gets a
-/// module, without the `guarded` tests.
-macro_rules! shared_tests {
-    (recipes: [$($module:ident: $kind:ident)*] all: $all:tt guarded: $guarded:tt) => {
-        $(mod $module {
-            super::shared_tests!($kind $all);
-            super::shared_tests!($kind $guarded);
-        })*
-        mod selector {
-            super::shared_tests!(Selector $all);
-        }
-    };
-    ($kind:ident { $($builder:ident [$($test:ident)*])* }) => {$($(
-        #[test]
-        fn $test() {
-            let (builder, kind) = (tokio::runtime::Builder::$builder(), super::LockKind::$kind);
-            $crate::locks::helpers::run(builder, kind, |kind| Box::pin(super::$test(kind)));
-        }
-    )*)*};
-}
-pub(super) use shared_tests;
-
-/// Runs a shared test. Unlike `#[tokio::test]`, this is compiled once rather than for each test.
-pub(super) fn run(
-    mut builder: Builder,
-    kind: LockKind,
-    test: fn(LockKind) -> LocalBoxFuture<'static, ()>,
-) {
-    builder.enable_all().build().unwrap().block_on(test(kind));
-}
+pub const TOLERANCE: Duration = Duration::from_millis(2);
 
 /// Like [`setup`], with a path that is unique to the recipe.
-pub(crate) async fn setup_for(kind: LockKind, name: &str) -> (RecipeFixture, Client) {
+pub async fn setup_for(kind: LockKind, name: &str) -> (RecipeFixture, Client) {
     setup(&format!("{kind:?}-{name}")).await
 }
 
-pub(crate) fn simulated_server() -> TestServer {
+pub fn simulated_server() -> TestServer {
     TestServer::simulated(Duration::from_millis(100))
 }
 
 /// Connects a client through a dedicated proxy.
-pub(crate) async fn proxied(server: &TestServer, session_timeout: Duration) -> (Client, Proxy) {
+pub async fn proxied(server: &TestServer, session_timeout: Duration) -> (Client, Proxy) {
     let proxy = server.proxy();
     (proxy.client(session_timeout).await, proxy)
 }
 
 /// Returns a new, independent mutex at [`LOCK_PATH`].
-pub(crate) fn new_mutex(client: &Client) -> InterProcessMutex {
+pub fn new_mutex(client: &Client) -> InterProcessMutex {
     InterProcessMutex::new(client, LOCK_PATH).unwrap()
 }
 
 /// Creates an ephemeral sequential node, as another library's contender would.
-pub(crate) async fn create_contender(client: &Client, prefix: &str) -> ZPathBuf {
+pub async fn create_contender(client: &Client, prefix: &str) -> ZPathBuf {
     let create = client.create(prefix, "").with_parents();
     let create = create.mode(CreateMode::EphemeralSequential);
     create.await.unwrap().path
 }
 
 /// Returns an ACL that grants `perms` to everyone.
-pub(crate) fn world_acl(perms: Perms) -> Vec<Acl> {
+pub fn world_acl(perms: Perms) -> Vec<Acl> {
     let mut acl = Acl::open_unsafe();
     acl.perms = perms;
     vec![acl]
@@ -94,43 +59,41 @@ pub(crate) fn world_acl(perms: Perms) -> Vec<Acl> {
 
 /// Asserts that the server rejected a request of type `op` with `NoAuth`.
 #[track_caller]
-pub(crate) fn assert_no_auth(error: &Error, op: OpCode) {
+pub fn assert_no_auth(error: &Error, op: OpCode) {
     let source = error.client_error().unwrap();
     assert_eq!((source.code(), source.op()), (Some(ErrorCode::NO_AUTH), op));
 }
 
 /// Asserts that `future` does not complete within `millis` milliseconds.
-pub(crate) async fn assert_pending_for(millis: u64, future: impl Future) {
+pub async fn assert_pending_for(millis: u64, future: impl Future) {
     let waited = tokio::time::timeout(Duration::from_millis(millis), future);
     assert!(waited.await.is_err(), "completed within {millis} ms");
 }
 
-pub(crate) fn is_read_only(state: &SessionState) -> bool {
+pub fn is_read_only(state: &SessionState) -> bool {
     matches!(state, SessionState::Connected { read_only, .. } if *read_only)
 }
 
-pub(crate) fn count_op(requests: &[OpCode], op: OpCode) -> usize {
+pub fn count_op(requests: &[OpCode], op: OpCode) -> usize {
     requests.iter().filter(|sent| **sent == op).count()
 }
 
-pub(crate) fn alive_tasks() -> usize {
+pub fn alive_tasks() -> usize {
     let runtime = tokio::runtime::Handle::current();
     runtime.metrics().num_alive_tasks()
 }
 
-pub(crate) async fn acquire_and_release(recipe: &dyn LockRecipe) {
+pub async fn acquire_and_release(recipe: &dyn LockRecipe) {
     ok(recipe.hold()).await.release().await.unwrap();
 }
 
-pub(crate) fn spawn_acquire(
-    recipe: &(impl LockRecipe + Clone),
-) -> JoinHandle<Result<Guard, Error>> {
+pub fn spawn_acquire(recipe: &(impl LockRecipe + Clone)) -> JoinHandle<Result<Guard, Error>> {
     let recipe = recipe.clone();
     tokio::spawn(async move { recipe.acquire().await })
 }
 
 /// Spawns a task that acquires the mutex, and waits until the task is queued and watching.
-pub(crate) async fn spawn_waiter(
+pub async fn spawn_waiter(
     fixture: &RecipeFixture,
     watcher: &Client,
     mutex: &InterProcessMutex,
@@ -145,32 +108,32 @@ pub(crate) async fn spawn_waiter(
 }
 
 /// Waits until a spawned contender has acquired the lock, then releases it.
-pub(crate) async fn release_when_granted(waiter: JoinHandle<Result<impl Into<Held>, Error>>) {
+pub async fn release_when_granted(waiter: JoinHandle<Result<impl Into<Held>, Error>>) {
     release_or_drop(ok(waiter).await.unwrap(), true).await;
 }
 
 /// Releases a lock explicitly, or by dropping its guard.
-pub(crate) async fn release_or_drop(held: impl Into<Held>, release: bool) {
+pub async fn release_or_drop(held: impl Into<Held>, release: bool) {
     if release {
         held.into().release().await.unwrap();
     }
 }
 
 /// Returns the outputs of tasks that contend for a lock many times.
-pub(crate) async fn join_contenders<T: 'static>(tasks: JoinSet<T>) -> Vec<T> {
+pub async fn join_contenders<T: 'static>(tasks: JoinSet<T>) -> Vec<T> {
     let outputs = tokio::time::timeout(WAIT_TIMEOUT * 4, tasks.join_all()).await;
     outputs.expect("contenders should not deadlock")
 }
 
 /// Drops `future` after `polls` polls, or its output if it completes. Returns whether it did.
-pub(crate) async fn completes_within(polls: usize, future: impl Future) -> bool {
+pub async fn completes_within(polls: usize, future: impl Future) -> bool {
     let output = with_timeout(drop_after(Box::pin(future), polls)).await;
     output.is_some()
 }
 
 /// Runs `op` repeatedly, canceling it one poll later each time, until it completes. Calls `check`
 /// after each run, and returns the number of polls that the last run needed.
-pub(crate) async fn cancel_at_each_poll<T>(
+pub async fn cancel_at_each_poll<T>(
     mut op: impl AsyncFnMut() -> T,
     mut check: impl AsyncFnMut(),
 ) -> usize {
@@ -187,14 +150,14 @@ pub(crate) async fn cancel_at_each_poll<T>(
 
 /// Checks that holders never overlap and that their tokens increase. Clones share their state.
 #[derive(Clone, Default)]
-pub(crate) struct Exclusion {
+pub struct Exclusion {
     section: Arc<tokio::sync::Mutex<()>>,
     last_token: Arc<Mutex<Option<FencingToken>>>,
 }
 
 impl Exclusion {
     /// Stays in the critical section while yielding `yields` times.
-    pub(crate) async fn visit(&self, token: FencingToken, yields: u8) {
+    pub async fn visit(&self, token: FencingToken, yields: u8) {
         let seed = testkit::seed();
         let section = self.section.try_lock();
         assert!(section.is_ok(), "two holders at once; seed {seed}");
@@ -207,7 +170,7 @@ impl Exclusion {
 }
 
 /// Spawns a task per mutex that acquires it once, checks for exclusion and returns its node's path.
-pub(crate) fn spawn_visitors<'a>(
+pub fn spawn_visitors<'a>(
     mutexes: impl IntoIterator<Item = &'a InterProcessMutex>,
 ) -> JoinSet<ZPathBuf> {
     let (exclusion, mut tasks) = (Exclusion::default(), JoinSet::new());
