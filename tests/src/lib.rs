@@ -1,7 +1,7 @@
 //! Integration test helpers that depend on the client, recipes or server crates.
 //!
 //! Helpers without those dependencies live in [`testkit`]. The SDK's integration tests are in
-//! `tests/tests`, and the tests of whole ensembles and other programs in `tests/system`.
+//! `tests/tests`, and the long ones in `tests/system`.
 //!
 //! * [`server`]: the fixture that starts a server, which is simulated by default.
 //! * [`counter_overflow`]: helpers that fast-forward a node's version counters.

@@ -1,6 +1,7 @@
 //! Scenarios for the system tests, which run whole ensembles, server processes and other programs.
 //!
-//! The tests are in `tests/system/tests`. A plain `cargo test` does not build them.
+//! The tests are in `tests/system/tests`, beside those of the recipes under faults. A plain
+//! `cargo test` builds none of them.
 //!
 //! * [`mixed`]: an ensemble of `zk-server-lite` and Apache ZooKeeper members on real sockets.
 //! * [`guarantees`]: checks of the extra guarantees that a `zk-server-lite` leader provides.

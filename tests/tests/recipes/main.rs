@@ -1,36 +1,21 @@
-//! Tests of `zk-recipes`, by recipe family.
+//! Tests of what each recipe does, by recipe family.
 //!
-//! Modules named `simulated*` depend on virtual time, so they ignore `ZK_TEST_SERVER`. The others
-//! must pass on every server, including Apache ZooKeeper.
+//! Those that use a `RecipeFixture` must pass on every server, including Apache ZooKeeper. A plain
+//! `cargo test` runs them all, so keep them quick: fault sweeps and load tests belong in
+//! `tests/system/tests/recipe_faults`.
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a test failure")]
 
 mod barriers;
 mod blocking;
-mod bounds;
 mod cache;
-mod cancel;
-mod cancel_results;
-mod conflicts;
 mod discovery;
 mod jobs;
 mod leader;
 mod locks;
-mod name_reuse;
 mod nodes;
 mod partitions;
 mod queues;
-mod runtime_shutdown;
-mod simulated_availability;
-mod simulated_causes;
-mod simulated_cleanup;
-mod simulated_outage;
-mod simulated_polling;
-mod simulated_refusals;
-mod simulated_request_counts;
-mod simulated_transitions;
-mod simulated_update_costs;
-mod simulated_wakeups;
 mod two_phase_commit;
 mod typed;
 mod values;

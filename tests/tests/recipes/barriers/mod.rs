@@ -1,5 +1,3 @@
 //! Barriers.
 
 mod basics;
-mod faults;
-mod simulated;

@@ -1,7 +1,4 @@
 //! `CuratorCache` and `PersistentWatcher`.
 
 mod basics;
-mod faults;
 mod persistent_watcher;
-mod simulated_load;
-mod simulated_watch_overflow;

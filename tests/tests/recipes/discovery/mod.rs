@@ -1,5 +1,3 @@
 //! Service discovery.
 
 mod basics;
-mod faults;
-mod simulated_tower;

@@ -1,8 +1,5 @@
 //! Leader election.
 
-mod faults;
 mod latch;
 mod observer;
 mod selector;
-mod simulated;
-mod simulated_chaos;

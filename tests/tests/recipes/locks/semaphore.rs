@@ -229,11 +229,6 @@ async fn fs_r12_leases_pass_to_waiters_after_session_expiry() {
     wait_clean(&fixture, &other).await;
 }
 
-#[tokio::test]
-async fn fs_r7_release_wakes_one_of_200_waiters() {
-    super::exclusive::fs_r7_each_release_wakes_one_of_200_waiters(LockKind::Semaphore).await;
-}
-
 /// The session expires after the semaphore's internal lock is acquired, but before the lease node
 /// is created. The client must reacquire the internal lock in its new session before creating the
 /// lease.

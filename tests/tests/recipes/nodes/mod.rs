@@ -1,6 +1,4 @@
 //! Persistent nodes and groups.
 
-mod faults;
 mod group;
 mod persistent;
-mod simulated;

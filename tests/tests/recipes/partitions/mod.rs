@@ -1,5 +1,3 @@
 //! Tests of partition assignment.
 
 mod basics;
-mod simulated;
-mod simulated_deploys;

@@ -1,4 +1,3 @@
 //! Two-phase commit.
 
 mod basics;
-mod simulated;

@@ -340,8 +340,14 @@ async fn waiter_keeps_position_across_reconnects(kind: LockKind) {
     release_when_granted(next_waiter).await;
 }
 
+/// A semaphore is not exclusive, but it must avoid the herd effect too.
+#[tokio::test]
+async fn fs_r7_semaphore_release_wakes_one_of_200_waiters() {
+    fs_r7_each_release_wakes_one_of_200_waiters(LockKind::Semaphore).await;
+}
+
 /// Checks that releasing the lock does not wake all waiters at once (the herd effect, fs R7).
-pub(super) async fn fs_r7_each_release_wakes_one_of_200_waiters(kind: LockKind) {
+async fn fs_r7_each_release_wakes_one_of_200_waiters(kind: LockKind) {
     for use_timeout in [false, true] {
         one_release_wakes_one(kind, use_timeout).await;
     }

@@ -699,7 +699,7 @@ async fn job_and_partitioner_stop_on_clickhouse_keeper() {
 fn outage_table_covers_every_async_method() {
     let table = table();
     let covered = BTreeSet::from_iter(table.iter().map(|case| (case.source, case.method)));
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../zk-recipes/src");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../zk-recipes/src");
     let (mut paths, mut missing, mut found) = (vec![root.clone()], Vec::new(), 0);
     while let Some(path) = paths.pop() {
         if let Ok(entries) = path.read_dir() {

@@ -1,0 +1,4 @@
+//! Barriers.
+
+mod faults;
+mod simulated;

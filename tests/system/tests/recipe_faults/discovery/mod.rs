@@ -1,0 +1,4 @@
+//! Service discovery.
+
+mod faults;
+mod simulated_tower;

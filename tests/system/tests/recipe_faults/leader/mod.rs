@@ -1,0 +1,5 @@
+//! Leader election.
+
+mod faults;
+mod simulated;
+mod simulated_chaos;

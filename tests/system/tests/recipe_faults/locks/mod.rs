@@ -1,0 +1,19 @@
+//! Mutexes, read-write locks and semaphores.
+
+mod cancel;
+mod edge_cases;
+mod exclusive;
+mod faults;
+mod shared;
+pub(crate) mod simulated_chaos;
+mod simulated_deadlines;
+mod simulated_deadlock;
+mod simulated_overlap;
+mod simulated_programs;
+mod simulated_safety_deadline;
+mod simulated_semaphore;
+mod simulated_server_faults;
+mod simulated_termination;
+mod simulated_timeouts;
+mod spawned_work;
+mod wait_queue;

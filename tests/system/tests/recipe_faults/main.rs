@@ -1,0 +1,35 @@
+//! Tests of the recipes under faults, cancellation and load, and of rules that span several recipes.
+//!
+//! Each recipe's basic behavior is tested in `tests/tests/recipes`.
+//!
+//! Modules named `simulated*` depend on virtual time, so they ignore `ZK_TEST_SERVER`. The others
+//! must pass on every server, including Apache ZooKeeper.
+
+#![allow(clippy::unwrap_used, reason = "a failed unwrap is a test failure")]
+
+mod barriers;
+mod bounds;
+mod cache;
+mod cancel;
+mod cancel_results;
+mod conflicts;
+mod discovery;
+mod jobs;
+mod leader;
+mod locks;
+mod name_reuse;
+mod nodes;
+mod partitions;
+mod queues;
+mod runtime_shutdown;
+mod simulated_availability;
+mod simulated_causes;
+mod simulated_cleanup;
+mod simulated_outage;
+mod simulated_polling;
+mod simulated_refusals;
+mod simulated_request_counts;
+mod simulated_transitions;
+mod simulated_update_costs;
+mod simulated_wakeups;
+mod two_phase_commit;

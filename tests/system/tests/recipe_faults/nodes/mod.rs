@@ -1,0 +1,4 @@
+//! Persistent nodes and groups.
+
+mod faults;
+mod simulated;

@@ -1,0 +1,4 @@
+//! Tests of partition assignment.
+
+mod simulated;
+mod simulated_deploys;

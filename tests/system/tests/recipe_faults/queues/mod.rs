@@ -1,0 +1,8 @@
+//! Work queues.
+
+mod errors;
+mod faults;
+mod simulated_chaos;
+mod simulated_cost;
+mod simulated_delivery;
+mod simulated_load;
