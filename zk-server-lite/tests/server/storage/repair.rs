@@ -93,7 +93,7 @@ fn assert_repair_keeps(disk: &MemoryDisk, kept: Zxid) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow: repairs several data directories"]
 fn repair_keeps_the_logs_that_replaced_ours() {
     for (ours, theirs, has_digests) in [
         (&[(1, 2), (2, 2)][..], &[(1, 2), (3, 2)][..], true),
@@ -140,7 +140,7 @@ fn repair_without_the_log_directory_cuts_nothing_but_revokes_the_sessions() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow: repairs several data directories"]
 fn repair_replays_nothing_past_a_lost_epoch() {
     for has_digests in [false, true] {
         for lost in [2, SYSTEM_EPOCH] {
