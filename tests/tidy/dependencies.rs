@@ -308,8 +308,8 @@ fn workspace_build_reuses_default_build() {
     // Cargo also rebuilds a build dependency that becomes a runtime dependency.
     let build_only = &default - &packages(runtime, &[]);
     rebuilt.extend(&build_only & &packages(runtime, &["--workspace"]));
-    // It gains `full`. Only its small library is built twice, because the default build has none of
-    // its programs.
+    // `--workspace` enables the `full` feature of `examples`. That rebuilds only its small library,
+    // because the default build has none of its programs.
     rebuilt.retain(|package| !package.starts_with("examples "));
     assert_no_violations(
         "`--workspace` would rebuild these crates; use them the same way in tests/Cargo.toml",
