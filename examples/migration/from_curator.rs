@@ -1,7 +1,7 @@
 //! Issues unique invoice numbers from any number of processes. A port of `Invoices.java`.
 
-use zk_client::Client;
 use zk_recipes::InterProcessMutex;
+use zk_recipes::zk_client::Client;
 
 const LAST: &str = "/shop/last-invoice";
 

@@ -1,9 +1,9 @@
 //! Applies each new configuration, one worker at a time. A port of `rolling_restart.py`.
 
-use zk_client::Client;
 use zk_recipes::InterProcessMutex;
 use zk_recipes::cache::{CacheChange, CuratorCache};
 use zk_recipes::nodes::GroupMember;
+use zk_recipes::zk_client::Client;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -1,7 +1,7 @@
 //! Registers as a worker and prints each configuration value until it is `stop`.
 
-use zk_client::Client;
 use zk_recipes::nodes::PersistentNode;
+use zk_recipes::zk_client::Client;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::watch;
-use zk_client::retry::RetryForever;
-use zk_client::{Client, Error};
 use zk_recipes::nodes::Group;
+use zk_recipes::zk_client::retry::RetryForever;
+use zk_recipes::zk_client::{Client, Error};
 
 /// Returns a client handle that retries failed requests indefinitely, until the client is closed.
 fn retry_forever(client: &Client) -> Client {

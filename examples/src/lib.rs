@@ -18,8 +18,6 @@ pub mod sys;
 mod guide {
     #[doc = include_str!("../../README.md")]
     mod readme {}
-    #[doc = include_str!("../../zk-client/README.md")]
-    mod client_readme {}
     #[doc = include_str!("../../zk-recipes/README.md")]
     mod recipes_readme {}
     #[doc = include_str!("../../zk-server-lite/README.md")]

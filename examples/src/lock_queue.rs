@@ -1,7 +1,7 @@
 //! Joining a lock's queue in a known order, so that an example can check that the lock is fair.
 
 use tokio::task::JoinHandle;
-use zk_client::Client;
+use zk_recipes::zk_client::Client;
 use zk_recipes::{Error, Guard, InterProcessMutex};
 
 /// Spawns a task that acquires `mutex` and calls `on_grant`. Returns once `client`'s session is in

@@ -5,7 +5,7 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use tokio::process::{Child, ChildStdin, Command};
-use zk_client::Client;
+use zk_recipes::zk_client::Client;
 
 use crate::sys::{self, Signal};
 

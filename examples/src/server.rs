@@ -3,7 +3,7 @@
 //! An example starts an embedded server unless `--connect` specifies an existing ensemble.
 
 use clap::Parser;
-use zk_client::{Client, Error};
+use zk_recipes::zk_client::{Client, Error};
 use zk_server_lite::{StartError, ZkServer};
 
 /// Run a ZooKeeper recipe example.

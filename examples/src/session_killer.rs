@@ -8,12 +8,12 @@ use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
-use zk_client::__private::ClientExt as _;
-use zk_client::{Client, DEFAULT_PORT};
 use zk_proto::frame::{DEFAULT_MAX_FRAME_BYTES, FrameDecoder, begin_frame, end_frame};
 use zk_proto::jute::{Decode as _, Encode, Reader};
 use zk_proto::session::{ConnectRequest, ConnectResponse, ReplyHeader, RequestHeader};
 use zk_proto::{ErrorCode, OpCode, Xid, Zxid};
+use zk_recipes::zk_client::__private::ClientExt as _;
+use zk_recipes::zk_client::{Client, DEFAULT_PORT};
 
 /// How long to spend trying to kill the session on one server before moving on to the next.
 const TIMEOUT: Duration = Duration::from_secs(10);

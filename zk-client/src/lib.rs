@@ -172,3 +172,8 @@ pub use zk_proto::{
     Acl, CreateMode, DecodeError, DecodeErrorKind, ErrorCode, Id, OpCode, ParseError, PathError,
     PathErrorKind, Perms, SessionId, Stat, ZPath, ZPathBuf, Zxid, zpath,
 };
+
+/// Compiles the README's sample as a doctest.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+mod readme {}

@@ -23,8 +23,8 @@ use tower::buffer::Buffer;
 use tower::load::{CompleteOnResponse, PendingRequests};
 use tower::util::BoxCloneService;
 use tower::{BoxError, ServiceExt as _};
-use zk_client::Client;
 use zk_recipes::discovery::{ServiceCache, ServiceDiscovery, ServiceInstance, ServiceRegistration};
+use zk_recipes::zk_client::Client;
 use zk_server_lite::ZkServer;
 
 /// How long an unregistered instance keeps serving, so that callers can learn that it is gone. In

@@ -24,11 +24,11 @@ use axum::http::StatusCode;
 use axum::routing::post;
 use tokio::net::TcpListener;
 use tokio_postgres::NoTls;
-use zk_client::Client;
 use zk_recipes::LeaderSelector;
 use zk_recipes::guard::FencingToken;
 use zk_recipes::leader::{LeaderSelectorHandle, LeaderTerm};
 use zk_recipes::locks::KeyedMutex;
+use zk_recipes::zk_client::Client;
 
 const ROUTE: &str = "/accounts/{id}/deposits/{amount}";
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);

@@ -5,9 +5,9 @@
 
 use examples::server::Server;
 use tokio::task::JoinSet;
-use zk_client::Client;
 use zk_recipes::Error;
 use zk_recipes::atomic::DistributedAtomicLong;
+use zk_recipes::zk_client::Client;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use examples::server::Server;
 use tokio::task::JoinSet;
-use zk_client::Client;
 use zk_recipes::DistributedBarrier;
+use zk_recipes::zk_client::Client;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 

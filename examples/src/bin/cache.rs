@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use examples::server::Server;
 use examples::session_killer;
-use zk_client::Client;
 use zk_recipes::cache::{CacheChange, CuratorCache};
+use zk_recipes::zk_client::Client;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 

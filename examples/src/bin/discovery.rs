@@ -16,11 +16,11 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
-use zk_client::Client;
 use zk_recipes::discovery::{
     ServiceDiscovery, ServiceInstance, ServiceProvider, ServiceRegistration,
 };
 use zk_recipes::nodes::NodeState;
+use zk_recipes::zk_client::Client;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::time::Duration;
 
 use examples::server::Server;
-use zk_client::Client;
 use zk_recipes::DistributedDoubleBarrier;
 use zk_recipes::Error;
+use zk_recipes::zk_client::Client;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 

@@ -16,9 +16,9 @@ use examples::lock_queue::enqueue;
 use examples::lock_recorder::Recorder;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
-use zk_client::Client;
-use zk_client::retry::RetryForever;
 use zk_recipes::InterProcessMutex;
+use zk_recipes::zk_client::Client;
+use zk_recipes::zk_client::retry::RetryForever;
 use zk_server_lite::ZkEnsemble;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;

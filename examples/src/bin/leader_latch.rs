@@ -3,16 +3,16 @@
 //! Three replicas join an election. Each runs a job when it becomes the leader and then closes its
 //! latch, which passes leadership to the next replica.
 //!
-//! To use this file as your `main.rs`, add `zk-client`, `zk-recipes`, `zk-server-lite` and `tokio`
-//! (feature `full`) to your `[dependencies]`.
+//! To use this file as your `main.rs`, add `zk-recipes`, `zk-server-lite` and `tokio` (feature
+//! `full`) to your `[dependencies]`.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
-use zk_client::Client;
 use zk_recipes::guard::FencingToken;
+use zk_recipes::zk_client::Client;
 use zk_recipes::{Error, LeaderLatch};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;

@@ -3,15 +3,15 @@
 //! A replica holds leadership only while its job runs, and then rejoins the election at the back of
 //! the queue. Three replicas take turns until each has been the leader at least twice.
 //!
-//! To use this file as your `main.rs`, add `zk-client`, `zk-recipes`, `zk-server-lite` and `tokio`
-//! (feature `full`) to your `[dependencies]`.
+//! To use this file as your `main.rs`, add `zk-recipes`, `zk-server-lite` and `tokio` (feature
+//! `full`) to your `[dependencies]`.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{Mutex, watch};
-use zk_client::Client;
 use zk_recipes::leader::LeaderSelectorHandle;
+use zk_recipes::zk_client::Client;
 use zk_recipes::{Error, LeaderSelector};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;

@@ -1,13 +1,13 @@
 //! Five clients take turns with an `InterProcessMutex`. See `lock_failures` for what can go wrong.
 //!
-//! To use this file as your `main.rs`, add `zk-client`, `zk-recipes`, `zk-server-lite` and `tokio`
-//! (feature `full`) to your `[dependencies]`.
+//! To use this file as your `main.rs`, add `zk-recipes`, `zk-server-lite` and `tokio` (feature
+//! `full`) to your `[dependencies]`.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use tokio::task::JoinSet;
-use zk_client::Client;
+use zk_recipes::zk_client::Client;
 use zk_recipes::{Error, InterProcessMutex};
 
 /// Stands in for a shared resource, such as a file or a database row.

@@ -16,7 +16,7 @@ use examples::lock_queue::enqueue;
 use examples::lock_recorder::Recorder;
 use examples::session_killer;
 use tokio::task::JoinHandle;
-use zk_client::Client;
+use zk_recipes::zk_client::Client;
 use zk_recipes::{Error, Guard, InterProcessMutex};
 use zk_server_lite::ZkServer;
 

@@ -4,9 +4,9 @@
 //! transfer. All clients acquire the locks in the same order, which prevents deadlock.
 
 use examples::server::Server;
-use zk_client::Client;
 use zk_recipes::InterProcessMutex;
 use zk_recipes::locks::InterProcessMultiLock;
+use zk_recipes::zk_client::Client;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 

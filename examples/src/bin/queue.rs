@@ -9,7 +9,7 @@ use bytes::Bytes;
 use examples::server::Server;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use zk_client::Client;
+use zk_recipes::zk_client::Client;
 use zk_recipes::{DistributedQueue, Error};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;

@@ -4,8 +4,8 @@
 //! readers read both. The lock ensures that no reader sees a partial update.
 
 use examples::server::Server;
-use zk_client::{Client, Error};
 use zk_recipes::locks::InterProcessReadWriteLock;
+use zk_recipes::zk_client::{Client, Error};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 

@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use examples::server::Server;
-use zk_client::Client;
 use zk_recipes::locks::InterProcessSemaphoreV2;
 use zk_recipes::shared::SharedCount;
+use zk_recipes::zk_client::Client;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 

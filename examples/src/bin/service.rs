@@ -18,8 +18,8 @@ use clap::Parser;
 use examples::sys::shutdown_signal;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
-use zk_client::Client;
 use zk_recipes::leader::{LeaderState, LeaderTerm};
+use zk_recipes::zk_client::{self, Client};
 use zk_recipes::{Error, LeaderSelector};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;

@@ -29,11 +29,11 @@ use examples::sys::shutdown_signal;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
-use zk_client::retry::{Retry, RetryForever};
-use zk_client::{Client, ClientConfig, Health, Outcome};
 use zk_recipes::leader::{CancellationToken, LeaderSelectorHandle, LeaderTerm};
 use zk_recipes::locks::KeyedMutex;
 use zk_recipes::queues::Delivery;
+use zk_recipes::zk_client::retry::{Retry, RetryForever};
+use zk_recipes::zk_client::{self, Client, ClientConfig, Health, Outcome};
 use zk_recipes::{DistributedQueue, Error, LeaderSelector};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;

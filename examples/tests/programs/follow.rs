@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use examples::follow;
 use tokio::sync::watch;
-use zk_client::{Client, CreateMode};
 use zk_recipes::nodes::{GroupMember, NodeState};
+use zk_recipes::zk_client::{Client, CreateMode};
 use zk_server_lite::ZkServer;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;

@@ -14,8 +14,8 @@ use testkit::options::Options;
 use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
 use testkit::{java, python};
 use tests::server::TestServer;
-use zk_client::Client;
 use zk_recipes::InterProcessMutex;
+use zk_recipes::zk_client::Client;
 
 use crate::BoxError;
 

@@ -10,8 +10,8 @@ use tempfile::TempDir;
 use testkit::options::Options;
 use testkit::wait::{WAIT_TIMEOUT, eventually};
 use tests::server::TestServer;
-use zk_client::Client;
 use zk_recipes::LeaderSelector;
+use zk_recipes::zk_client::Client;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 

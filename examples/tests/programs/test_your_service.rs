@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use zk_client::{Client, Outcome};
 use zk_recipes::error::ErrorKind;
+use zk_recipes::zk_client::{Client, Outcome};
 use zk_recipes::{InterProcessMutex, LeaderLatch};
 use zk_server_lite::{AfterDrop, Operation, ZkEnsemble, ZkServer};
 
@@ -241,8 +241,8 @@ async fn expired_session_loses_lock() -> Result<(), Box<dyn std::error::Error>> 
 }
 
 #[test]
-fn readme_excerpt_matches_this_file() {
-    let readme = include_str!("../../../README.md");
+fn server_readme_excerpt_matches_this_file() {
+    let readme = include_str!("../../../zk-server-lite/README.md");
     let start = readme.find("#[tokio::test]").unwrap();
     let test = readme[start..].split("```").next().unwrap();
     assert!(

@@ -24,7 +24,7 @@ async fn hung_leader_is_replaced_and_a_slow_one_is_not() -> Result<(), super::Bo
     let server = zk_server_lite::ZkServer::start().await?;
     let mut replicas = Vec::new();
     for round_time in [Duration::MAX, Duration::from_secs(59)] {
-        let builder = zk_client::Client::builder(server.connect_string())?;
+        let builder = zk_recipes::zk_client::Client::builder(server.connect_string())?;
         let client = builder.connector(server.connector()).connect().await?;
         let selector = zk_recipes::LeaderSelector::builder(&client, "/leader");
         let round = move || async move {

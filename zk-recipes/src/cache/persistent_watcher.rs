@@ -27,7 +27,7 @@ use crate::znode::validate_path;
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// use zk_client::EventKind;
+/// use zk_recipes::zk_client::EventKind;
 /// use zk_recipes::cache::PersistentWatcher;
 ///
 /// let mut changes = PersistentWatcher::builder(&client, "/config").recursive().start().await?;

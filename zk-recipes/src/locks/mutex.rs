@@ -54,7 +54,7 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// use zk_client::Client;
+/// use zk_recipes::zk_client::Client;
 /// use zk_recipes::{Error, InterProcessMutex};
 ///
 /// async fn append(client: &Client, line: &str) -> Result<(), Error> {

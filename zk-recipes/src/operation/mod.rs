@@ -48,7 +48,7 @@ pub(crate) async fn task_result<T: Clone>(mut receiver: watch::Receiver<Option<T
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
 /// use std::time::Duration;
-/// use zk_client::Outcome;
+/// use zk_recipes::zk_client::Outcome;
 ///
 /// let barrier = zk_recipes::DistributedBarrier::new(&client, "/maintenance")?;
 /// match barrier.set().timeout(Duration::from_secs(2)).await {

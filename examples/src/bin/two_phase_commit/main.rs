@@ -17,7 +17,7 @@ use examples::server::Server;
 use examples::sys::Signal;
 use store::Store;
 use tempfile::TempDir;
-use zk_client::Client;
+use zk_recipes::zk_client::Client;
 
 mod orders;
 mod stock;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use zk_client::Client;
 use zk_recipes::two_phase_commit::{
     TransactionCoordinator, TransactionDecision, TransactionParticipant, TransactionTask,
 };
+use zk_recipes::zk_client::Client;
 
 use super::store::Store;
 use super::{BoxError, PATH, crash_point};

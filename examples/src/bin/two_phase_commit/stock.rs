@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use zk_client::Client;
 use zk_recipes::two_phase_commit::{TransactionParticipant, TransactionTask};
+use zk_recipes::zk_client::Client;
 
 use super::store::Store;
 use super::{BoxError, PATH, crash_point};
