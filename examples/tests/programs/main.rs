@@ -6,6 +6,7 @@
 mod follow;
 mod migration;
 #[cfg(unix)]
+mod readme;
 mod service;
 mod test_your_service;
 mod watchdog;
