@@ -5,8 +5,8 @@
 
 mod follow;
 mod migration;
-#[cfg(unix)]
 mod readme;
+#[cfg(unix)]
 mod service;
 mod test_your_service;
 mod watchdog;
