@@ -2,34 +2,40 @@
 
 use std::error::Error;
 
-use zk_recipes::LeaderLatch;
+use tokio::sync::mpsc;
+use zk_recipes::LeaderSelector;
 use zk_recipes::zk_client::Client;
 use zk_server_lite::ZkEnsemble;
 
 #[tokio::test(start_paused = true)]
 async fn partitioned_leader_stops_before_successor_starts() -> Result<(), Box<dyn Error>> {
     let ensemble = ZkEnsemble::start(3).await?;
-    let network = ensemble.network();
-    let builder = Client::builder(ensemble.connect_string())?;
-    let first = builder.clone().connector(network.connector()).start()?;
-    let second = builder.connector(ensemble.connector()).start()?;
+    let (log, mut events) = mpsc::unbounded_channel();
 
-    let leader = LeaderLatch::start(&first, "/leader")?;
-    let term = leader.leadership().await?;
-    let standby = LeaderLatch::start(&second, "/leader")?;
+    // Each replica reaches the servers through an in-memory network of its own.
+    let start_replica = async |name: &'static str| {
+        let network = ensemble.network();
+        let builder = Client::builder(ensemble.connect_string())?;
+        let client = builder.connector(network.connector()).connect().await?;
+        let selector = LeaderSelector::builder(&client, "/leader").build()?;
+        let log = log.clone();
+        let election = selector.spawn(async move |term| {
+            log.send(format!("{name} started"))?;
+            term.cancelled().await; // Your job goes here.
+            log.send(format!("{name} stopped"))
+        });
+        Ok::<_, zk_recipes::Error>((network, election))
+    };
 
-    // Cut off the leader. No server can tell it that its session expires.
+    let (network, _leader) = start_replica("first").await?;
+    assert_eq!(events.recv().await.unwrap(), "first started");
+    let _standby = start_replica("second").await?;
+
+    // From now on, no server can tell the leader that its session has expired.
     network.disconnect();
 
-    let endless_work = std::future::pending::<()>();
-    tokio::select! {
-        biased;
-        _ = standby.leadership() => panic!("the standby started while the leader was working"),
-        result = term.run(endless_work) => assert!(result.is_err()),
-    }
-
-    let next_term = standby.leadership().await?;
-    assert!(next_term.fencing_token() > term.fencing_token());
+    assert_eq!(events.recv().await.unwrap(), "first stopped");
+    assert_eq!(events.recv().await.unwrap(), "second started");
     Ok(())
 }
 
