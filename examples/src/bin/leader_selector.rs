@@ -72,8 +72,10 @@ async fn main() -> Result<(), BoxError> {
             _ = terms.wait_for(|terms| terms.iter().all(|&count| count >= 2)) => {}
         }
         // Let a running job finish, and then release leadership.
-        handle.shutdown().await?;
-        Ok(client.close().await?)
+        let result = handle.shutdown().await;
+        // Even after an error, `close` hands over whatever is left.
+        client.close().await?;
+        Ok(result?)
     };
     tokio::try_join!(replica(0), replica(1), replica(2))?;
 
