@@ -69,22 +69,18 @@ mod counted {
     use zk_recipes::locks::LockHandle;
 
     pub(super) async fn report(lock: &mut LockHandle) -> Result<(), Error> {
-        lock.acquire().await?;
-        // The block is Java's `try`: an error inside it still reaches the release. Joining these
-        // two calls would not compile.
-        let result = async {
-            append(lock, "header").await?;
-            append(lock, "body").await
-        }
-        .await;
-        let released = lock.release().await;
-        result?;
-        released
+        // If `?` returns early, dropping `held` releases the lock, as Java's `finally` does.
+        let mut held = lock.acquire().await?;
+        // Joining these two calls would not compile.
+        append(&mut held, "header").await?;
+        append(&mut held, "body").await?;
+        held.release().await
     }
 
+    /// Takes the lock, whether or not the caller holds it.
     async fn append(lock: &mut LockHandle, line: &str) -> Result<(), Error> {
-        lock.acquire().await?;
-        println!("{line}, count {}", lock.count());
-        lock.release().await
+        let held = lock.acquire().await?;
+        println!("{line}, count {}", held.count());
+        held.release().await
     }
 }

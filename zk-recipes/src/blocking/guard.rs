@@ -52,7 +52,8 @@ use crate::guard::{FencingToken, GuardWatcher, LockState};
 /// }
 /// ```
 #[derive(Debug)]
-#[must_use = "dropping the guard releases the lock immediately"]
+#[must_use = "dropping the guard releases a lock immediately; a latch keeps leading, but its work \
+              needs the guard to stop in time"]
 pub struct Guard {
     held: Arc<Held>,
     /// Makes the guard `Sync` but not `Send`.

@@ -77,7 +77,8 @@ use crate::znode::ANY_VERSION;
 /// [`release`](Self::release) and [`verify`](Self::verify) panic unless they run in a tokio runtime
 /// that has timers enabled. Dropping a guard does not require a runtime.
 #[derive(Clone, Debug)]
-#[must_use = "dropping the guard releases the lock immediately"]
+#[must_use = "dropping the guard releases a lock immediately; a latch keeps leading, but its work \
+              needs the guard to stop in time"]
 #[doc(alias = "MutexGuard")]
 #[doc(alias = "Lease")]
 pub struct Guard {

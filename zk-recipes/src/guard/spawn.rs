@@ -25,8 +25,9 @@ impl Guard {
     /// The task runs beside its parent, so it does not
     /// [reenter](crate::InterProcessMutex#reentrancy) a mutex or write lock that it keeps.
     /// Acquiring that lock fails at once with
-    /// [`WouldDeadlock`](crate::error::LockError::WouldDeadlock). Pass the guard to the code that
-    /// needs it, or opt in by calling [`run`](Self::run) on a clone inside the task.
+    /// [`WouldDeadlock`](crate::error::LockError::WouldDeadlock). Await such work in `run` instead
+    /// of spawning it. The lock excludes other clients, but not the task from its parent or from
+    /// the guard's other tasks, so they must not update the same data.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

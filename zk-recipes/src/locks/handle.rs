@@ -1,21 +1,25 @@
-//! Handles that count their acquisitions of a lock, as a Java thread does.
+//! A handle that counts its acquisitions of a mutex, as a Java thread does.
+//!
+//! There is no mutable counter. Each acquisition owns a clone of the guard and a handle whose count
+//! is one higher, so dropping it in any way undoes exactly that acquisition.
 
-use std::sync::Arc;
+use std::marker::PhantomData;
+use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
 use tokio::task::coop;
 use zk_client::__private::BoxFuture;
 
 use super::lock::{QueueLock, WaitMode};
-use crate::error::{Error, LockError};
+use crate::error::Error;
 use crate::guard::Guard;
-use crate::guard::share::LockKind;
 use crate::operation::Operation;
 
-/// A counted claim to a lock, which stands for one Java thread.
+/// A handle that can acquire a mutex again while it holds it. It stands for one Java thread.
 ///
-/// A handle can acquire its lock again while it holds it, and the matching number of releases frees
-/// the lock. Pass it down as `&mut`, and code that is written for Curator ports line by line:
+/// Each call to [`acquire`](Self::acquire) returns a [`LockAcquisition`], which dereferences to the
+/// handle. A function that takes `&mut LockHandle` can therefore be called with or without the lock
+/// held. The lock is released with the outermost acquisition.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -26,22 +30,24 @@ use crate::operation::Operation;
 /// use zk_recipes::{Error, InterProcessMutex};
 ///
 /// async fn append(lock: &mut LockHandle, line: &str) -> Result<(), Error> {
-///     lock.acquire().await?; // reenters without a request
+///     let held = lock.acquire().await?;
 ///     println!("{line}");
-///     lock.release().await // still held
+///     held.release().await
 /// }
 ///
 /// let mutex = InterProcessMutex::new(&client, "/locks/report")?;
 /// let mut lock = mutex.handle();
-/// lock.acquire().await?;
-/// append(&mut lock, "header").await?;
-/// append(&mut lock, "body").await?;
-/// lock.release().await?;
+/// append(&mut lock, "title").await?; // acquires and releases the lock
+///
+/// let mut held = lock.acquire().await?;
+/// append(&mut held, "header").await?; // reenters without a request
+/// append(&mut held, "body").await?;
+/// held.release().await?;
 /// # Ok(()) }
 /// ```
 ///
-/// Two futures cannot use one handle at the same time. Give each its own, and they exclude each
-/// other as two threads would.
+/// Two futures cannot use one handle at the same time. Give each a new handle, and they exclude
+/// each other as two threads would.
 ///
 /// ```compile_fail,E0499
 /// # use zk_recipes::{Error, locks::LockHandle};
@@ -51,63 +57,50 @@ use crate::operation::Operation;
 /// # }
 /// ```
 ///
-/// * The first acquisition [reenters](crate::InterProcessMutex#reentrancy) an enclosing
-///   `with_lock`. Use one to stop the code if the lock may be lost. Otherwise it continues, as in
-///   Java.
-/// * Code that has the mutex but not the handle reenters through [`guard`](Self::guard) and
-///   [`Guard::run`]. Any other acquisition waits for the handle, even in the same `with_lock`.
-/// * Dropping the handle releases all its counts in the background, including those of a helper
-///   that failed or was canceled before its release. Clones of its guard, and their tasks, keep the
-///   lock until they are gone.
+/// * As in Java, the code between `acquire` and `release` keeps running if the lock is lost. To
+///   stop it in time, call it inside [`with_lock`](crate::InterProcessMutex::with_lock), which the
+///   outermost acquisition [reenters](crate::InterProcessMutex#reentrancy).
+/// * Code that has the mutex but not the handle reenters through [`LockAcquisition::guard`] and
+///   [`Guard::run`]. Any other call waits for the acquisition, even in the same `with_lock`.
+/// * An acquisition borrows its handle. Methods that share a lock in a field should use nested
+///   `with_lock` calls instead. To acquire in one method and release in another, keep a [`Guard`].
 #[derive(Debug)]
-#[must_use = "dropping the handle releases the lock"]
+#[must_use = "a handle does not hold the lock until `acquire` is called"]
 #[doc(alias("reentrant", "thread"))]
 pub struct LockHandle {
-    side: Side,
-    /// The other side of a read-write lock.
-    other: Option<Side>,
-}
-
-/// A lock, and one handle's acquisitions of it.
-#[derive(Debug)]
-struct Side {
     lock: QueueLock,
-    /// Set while the count is not zero.
+    /// Set in the handle that an acquisition dereferences to.
     guard: Option<Guard>,
     count: u64,
 }
 
-impl Side {
-    fn new(lock: &QueueLock) -> Self {
+impl LockHandle {
+    pub(super) fn new(lock: &QueueLock) -> Self {
         Self {
             lock: lock.clone(),
             guard: None,
             count: 0,
         }
     }
-}
 
-impl LockHandle {
-    pub(super) fn new(lock: &QueueLock) -> Self {
-        Self {
-            side: Side::new(lock),
-            other: None,
-        }
-    }
-
-    /// Acquires the lock, or increments the count without a request if this handle holds it.
+    /// Acquires the lock, or reenters it without a request if this handle holds it.
     ///
     /// # Errors
     ///
     /// The errors of [`InterProcessMutex::acquire`](crate::InterProcessMutex::acquire). If this
-    /// handle's lock is or may be lost, the call fails as [`Guard::run`] does. An error leaves the
-    /// count unchanged.
+    /// handle's lock is or may be lost, the call fails as [`Guard::run`] does. Release the outer
+    /// acquisitions before acquiring the lock again.
+    ///
+    /// # Panics
+    ///
+    /// Same as [`InterProcessMutex::acquire`](crate::InterProcessMutex::acquire).
     ///
     /// # Cancellation
     ///
-    /// Cancel safe. The count changes only when the call completes.
-    pub async fn acquire(&mut self) -> Result<(), Error> {
-        self.increment(WaitMode::Forever).await
+    /// Cancel safe. If the future is dropped, the caller loses its place in the queue. Outer
+    /// acquisitions are not affected.
+    pub async fn acquire(&mut self) -> Result<LockAcquisition<'_>, Error> {
+        self.acquire_with(WaitMode::Forever).await
     }
 
     /// Like [`acquire`](Self::acquire), but leaves the queue and fails after `timeout`.
@@ -120,8 +113,11 @@ impl LockHandle {
     /// # Cancellation
     ///
     /// Same as [`acquire`](Self::acquire).
-    pub async fn acquire_timeout(&mut self, timeout: Duration) -> Result<(), Error> {
-        self.increment(WaitMode::Timeout(timeout)).await
+    pub async fn acquire_timeout(
+        &mut self,
+        timeout: Duration,
+    ) -> Result<LockAcquisition<'_>, Error> {
+        self.acquire_with(WaitMode::Timeout(timeout)).await
     }
 
     /// Like [`acquire`](Self::acquire), but never waits for other contenders.
@@ -134,56 +130,94 @@ impl LockHandle {
     /// # Cancellation
     ///
     /// Same as [`acquire`](Self::acquire).
-    pub fn try_acquire(&mut self) -> Operation<'_, ()> {
-        let queue = Arc::clone(&self.side.lock.queue);
-        Operation::read(
-            &queue.user_client,
-            queue.path.to_string(),
-            self.increment(WaitMode::NoWait),
-        )
+    pub fn try_acquire(&mut self) -> Operation<'_, LockAcquisition<'_>> {
+        let queue = &self.lock.queue;
+        let attempt = self.acquire_with(WaitMode::NoWait);
+        Operation::read(&queue.user_client, queue.path.as_str(), attempt)
     }
 
-    fn increment(&mut self, mode: WaitMode) -> BoxFuture<'_, Result<(), Error>> {
+    /// Returns the number of acquisitions that this handle is nested in, which is zero if it does
+    /// not hold the lock. The lock may have been lost since.
+    #[doc(alias("getHoldCount", "isOwnedByCurrentThread"))]
+    pub fn count(&self) -> u64 {
+        self.count
+    }
+
+    /// The caller must tie the result to a mutable borrow of the handle.
+    fn acquire_with(&self, mode: WaitMode) -> BoxFuture<'_, Result<LockAcquisition<'_>, Error>> {
         Box::pin(async move {
             coop::consume_budget().await;
-            let Side { lock, guard, count } = &mut self.side;
-            if let Some(guard) = guard {
-                lock.check_reentry(&guard.shares()[0])?;
-            } else {
-                let own = self.other.as_ref().and_then(|other| other.guard.as_ref());
-                *guard = Some(lock.acquire_with(own, mode).await?);
-            }
-            *count += 1;
-            Ok(())
+            let guard = match &self.guard {
+                Some(guard) => {
+                    self.lock.check_reentry(&guard.shares()[0])?;
+                    guard.clone()
+                }
+                None => self.lock.acquire_with(mode).await?,
+            };
+            let handle = Self {
+                lock: self.lock.clone(),
+                guard: Some(guard.clone()),
+                count: self.count + 1,
+            };
+            Ok(LockAcquisition {
+                guard,
+                handle,
+                outer: PhantomData,
+            })
         })
     }
+}
 
-    /// Decrements the count. At zero, this releases the handle's guard as [`Guard::release`] does.
-    ///
-    /// # Errors
-    ///
-    /// * [`NotHeld`](LockError::NotHeld) if the count is already zero.
-    /// * The errors of [`Guard::release`], including the loss of the lock at any count. The count
-    ///   is decremented even then.
-    ///
-    /// # Cancellation
-    ///
-    /// Cancel safe. The call decrements the count, and if the future is dropped, the background
-    /// worker completes the release.
-    pub fn release(&mut self) -> Operation<'_, ()> {
-        let Side { lock, guard, count } = &mut self.side;
-        *count = count.saturating_sub(1);
-        match guard.take_if(|_| *count == 0).or_else(|| guard.clone()) {
-            Some(guard) => guard.release(),
-            None => {
-                let not_held = std::future::ready(Err(lock.error(LockError::NotHeld)));
-                Operation::read(&lock.queue.user_client, lock.queue.path.as_str(), not_held)
-            }
-        }
-    }
+/// One acquisition of a mutex through a [`LockHandle`].
+///
+/// It borrows the handle mutably and dereferences to it, so acquire the lock again through this
+/// value. [`release`](Self::release) undoes the acquisition and reports the result. Dropping it
+/// does the same in the background, which takes the place of Java's `finally`: an early return, a
+/// panic or a canceled future cannot leave the lock held.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let server = zk_server_lite::ZkServer::start().await?;
+/// # let client = zk_client::Client::connect(server.connect_string()).await?;
+/// # let mutex = zk_recipes::InterProcessMutex::new(&client, "/locks/report")?;
+/// let mut lock = mutex.handle();
+/// let mut outer = lock.acquire().await?;
+/// let inner = outer.acquire().await?;
+/// assert_eq!(inner.count(), 2);
+///
+/// drop(inner); // still held
+/// assert_eq!(outer.count(), 1);
+/// outer.release().await?;
+/// assert_eq!(lock.count(), 0);
+/// # Ok(()) }
+/// ```
+///
+/// The handle must outlive the acquisition, so bind it first:
+///
+/// ```compile_fail,E0716
+/// # async fn f(mutex: zk_recipes::InterProcessMutex) -> Result<(), zk_recipes::Error> {
+/// let _held = mutex.handle().acquire().await?;
+/// # Ok(()) }
+/// ```
+///
+/// As with any Rust guard, `let _ = ...` drops the acquisition at once, and
+/// [`mem::forget`](std::mem::forget) keeps the lock held until the session ends.
+#[derive(Debug)]
+#[must_use = "dropping the acquisition releases it immediately"]
+pub struct LockAcquisition<'a> {
+    /// Not read from `handle`, which the caller can replace through `DerefMut`.
+    guard: Guard,
+    handle: LockHandle,
+    outer: PhantomData<&'a mut LockHandle>,
+}
 
-    /// Returns the guard with which this handle holds the lock, for its fencing token and state,
-    /// and to run helpers that acquire the mutex themselves.
+impl<'a> LockAcquisition<'a> {
+    /// Returns the guard that holds the lock, for its fencing token and state, and to run helpers
+    /// that acquire the mutex themselves.
+    ///
+    /// Clones of the guard, and the tasks that it [spawns](Guard::spawn), keep the lock held after
+    /// the outermost acquisition is released. The handle's next `acquire` waits for them.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -192,79 +226,124 @@ impl LockHandle {
     /// # let client = zk_client::Client::connect(server.connect_string()).await?;
     /// # let mutex = zk_recipes::InterProcessMutex::new(&client, "/locks/report")?;
     /// let mut lock = mutex.handle();
-    /// lock.acquire().await?;
+    /// let held = lock.acquire().await?;
     /// let helper = mutex.with_lock(async |_| println!("reentered"));
-    /// lock.guard()?.run(helper).await??;
-    /// lock.release().await?;
+    /// held.guard().run(helper).await??;
+    /// held.release().await?;
     /// # Ok(()) }
     /// ```
+    pub fn guard(&self) -> &Guard {
+        &self.guard
+    }
+
+    /// Undoes this acquisition. If it is the outermost one, this releases the lock as
+    /// [`Guard::release`] does. Otherwise no request is sent.
     ///
     /// # Errors
     ///
-    /// Returns [`NotHeld`](LockError::NotHeld) if the count is zero.
-    pub fn guard(&self) -> Result<&Guard, Error> {
-        let not_held = || self.side.lock.error(LockError::NotHeld);
-        self.side.guard.as_ref().ok_or_else(not_held)
-    }
-
-    /// Returns the number of acquisitions that have not been released. The lock may have been lost
-    /// since.
-    #[doc(alias("getHoldCount", "isOwnedByCurrentThread"))]
-    pub fn count(&self) -> u64 {
-        self.side.count
+    /// The errors of [`Guard::release`], including the loss of the lock at any depth. The
+    /// acquisition is undone even then.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe. If the future is dropped, the background worker completes the release.
+    pub fn release(self) -> Operation<'a, ()> {
+        let guard = self.guard.clone();
+        drop(self);
+        guard.release()
     }
 }
 
-/// A [`LockHandle`] for both sides of an
-/// [`InterProcessReadWriteLock`](crate::locks::InterProcessReadWriteLock).
+impl Deref for LockAcquisition<'_> {
+    type Target = LockHandle;
+
+    fn deref(&self) -> &LockHandle {
+        &self.handle
+    }
+}
+
+impl DerefMut for LockAcquisition<'_> {
+    fn deref_mut(&mut self) -> &mut LockHandle {
+        &mut self.handle
+    }
+}
+
+/// Keeps the outer handle borrowed until the acquisition is dropped, instead of until its last use.
+/// Otherwise a second `acquire` on the outer handle would compile, and wait for this one forever.
+impl Drop for LockAcquisition<'_> {
+    fn drop(&mut self) {}
+}
+
+/// Misuse must not compile. The first example shows that the others fail for no other reason.
 ///
-/// Each side has its own count. As in Curator, a writer can acquire the read lock, and downgrades
-/// by then releasing the write lock. A reader [cannot upgrade](LockError::UpgradeWouldDeadlock).
-///
+/// ```no_run
+/// #![deny(unused_must_use)]
+/// # async fn f(mutex: zk_recipes::InterProcessMutex) -> Result<(), zk_recipes::Error> {
+/// let mut lock = mutex.handle();
+/// let mut first = lock.acquire().await?;
+/// let mut second = first.acquire_timeout(std::time::Duration::ZERO).await?;
+/// let third = second.try_acquire().await?;
+/// third.release().await
+/// # }
 /// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let server = zk_server_lite::ZkServer::start().await?;
-/// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// use zk_recipes::locks::InterProcessReadWriteLock;
 ///
-/// let mut lock = InterProcessReadWriteLock::new(&client, "/locks/catalog")?.handle();
-/// lock.write_lock().acquire().await?;
-/// lock.read_lock().acquire().await?;
-/// lock.write_lock().release().await?; // other readers may enter now
-/// lock.read_lock().release().await?;
+/// Discarding any form of acquisition:
+///
+/// ```compile_fail
+/// #![deny(unused_must_use)]
+/// # async fn f(mutex: zk_recipes::InterProcessMutex) -> Result<(), zk_recipes::Error> {
+/// mutex.handle().acquire().await?;
 /// # Ok(()) }
 /// ```
-#[derive(Debug)]
-#[must_use = "dropping the handle releases the lock"]
-pub struct ReadWriteHandle(LockHandle);
-
-impl ReadWriteHandle {
-    pub(super) fn new(read: &QueueLock, write: &QueueLock) -> Self {
-        Self(LockHandle {
-            side: Side::new(read),
-            other: Some(Side::new(write)),
-        })
-    }
-
-    /// Returns the handle's read side.
-    #[doc(alias = "readLock")]
-    pub fn read_lock(&mut self) -> &mut LockHandle {
-        self.select(LockKind::Read)
-    }
-
-    /// Returns the handle's write side.
-    #[doc(alias = "writeLock")]
-    pub fn write_lock(&mut self) -> &mut LockHandle {
-        self.select(LockKind::Write)
-    }
-
-    /// Brings one side to the front. The borrow keeps it there for as long as it is in use.
-    fn select(&mut self, kind: LockKind) -> &mut LockHandle {
-        let LockHandle { side, other } = &mut self.0;
-        if let Some(other) = other.as_mut().filter(|other| other.lock.kind() == kind) {
-            std::mem::swap(side, other);
-        }
-        &mut self.0
-    }
-}
+///
+/// ```compile_fail
+/// #![deny(unused_must_use)]
+/// # async fn f(mutex: zk_recipes::InterProcessMutex) -> Result<(), zk_recipes::Error> {
+/// mutex.handle().acquire_timeout(std::time::Duration::ZERO).await?;
+/// # Ok(()) }
+/// ```
+///
+/// ```compile_fail
+/// #![deny(unused_must_use)]
+/// # async fn f(mutex: zk_recipes::InterProcessMutex) -> Result<(), zk_recipes::Error> {
+/// mutex.handle().try_acquire().await?;
+/// # Ok(()) }
+/// ```
+///
+/// Acquiring beside an acquisition, even one that is never used again:
+///
+/// ```compile_fail,E0499
+/// # async fn f(mut lock: zk_recipes::locks::LockHandle) -> Result<(), zk_recipes::Error> {
+/// let _first = lock.acquire().await?;
+/// let _second = lock.try_acquire().await?;
+/// # Ok(()) }
+/// ```
+///
+/// Acquiring before an earlier release has been awaited or dropped:
+///
+/// ```compile_fail,E0499
+/// # async fn f(mut lock: zk_recipes::locks::LockHandle) -> Result<(), zk_recipes::Error> {
+/// let _release = lock.acquire().await?.release();
+/// let _second = lock.acquire().await?;
+/// # Ok(()) }
+/// ```
+///
+/// Releasing twice, or out of order:
+///
+/// ```compile_fail,E0382
+/// # async fn f(mut lock: zk_recipes::locks::LockHandle) -> Result<(), zk_recipes::Error> {
+/// let held = lock.acquire().await?;
+/// held.release().await?;
+/// held.release().await
+/// # }
+/// ```
+///
+/// ```compile_fail,E0505
+/// # async fn f(mut lock: zk_recipes::locks::LockHandle) -> Result<(), zk_recipes::Error> {
+/// let mut outer = lock.acquire().await?;
+/// let _inner = outer.acquire().await?;
+/// outer.release().await
+/// # }
+/// ```
+#[cfg(doctest)]
+struct Misuse;

@@ -31,6 +31,12 @@ use crate::operation::Operation;
 use crate::session::{AttemptError, WaitTimeout};
 use crate::telemetry::LockInfo;
 
+/// The advice for a spawned task that acquires a lock that it keeps. Reentering through
+/// `Guard::run` is not advised, because that does not exclude the parent's own code.
+const SPAWNED_TASK_HINT: &str = "a task from Guard::spawn or spawn_blocking keeps this lock, but \
+    runs beside its parent and does not reenter it; await this work inside the parent's with_lock \
+    instead of spawning it, or start it with tokio::spawn and await it after the lock is released";
+
 /// A mutex, or the read or write half of a read-write lock.
 #[derive(Clone, Debug)]
 pub(super) struct QueueLock {
@@ -54,9 +60,18 @@ pub(super) enum WaitMode {
 pub(super) struct Reentry {
     /// The caller's share of the lock's node.
     share: Arc<Share>,
+    /// The innermost level that the caller is in.
     level: Arc<Level>,
-    /// Whether the new guard waits for a level inside `level`, instead of sharing it.
-    is_nested: bool,
+    siblings: Siblings,
+}
+
+/// How a nested acquisition treats the other acquisitions that are nested in the same guard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Siblings {
+    /// They enter one at a time, each in a new level.
+    Excluded,
+    /// They share the caller's level.
+    Admitted,
 }
 
 impl QueueLock {
@@ -79,10 +94,6 @@ impl QueueLock {
         self.queue.path()
     }
 
-    pub(super) fn kind(&self) -> LockKind {
-        self.lock.kind
-    }
-
     fn info(&self) -> LockInfo<'_> {
         LockInfo {
             kind: match self.lock.kind {
@@ -100,47 +111,41 @@ impl QueueLock {
     }
 
     pub(super) fn acquire(&self) -> BoxFuture<'_, Result<Guard, Error>> {
-        self.acquire_with(None, WaitMode::Forever)
+        self.acquire_with(WaitMode::Forever)
     }
 
     pub(super) fn acquire_timeout(&self, timeout: Duration) -> BoxFuture<'_, Result<Guard, Error>> {
-        self.acquire_with(None, WaitMode::Timeout(timeout))
+        self.acquire_with(WaitMode::Timeout(timeout))
     }
 
     pub(super) fn try_acquire(&self) -> Operation<'_, Guard> {
-        let attempt = self.acquire_with(None, WaitMode::NoWait);
+        let attempt = self.acquire_with(WaitMode::NoWait);
         Operation::read(&self.queue.user_client, self.queue.path.as_str(), attempt)
     }
 
-    /// Acquires the lock. `own` is the guard that the calling handle has for the other side of a
-    /// read-write lock.
-    pub(super) fn acquire_with<'a>(
-        &'a self,
-        own: Option<&'a Guard>,
-        mode: WaitMode,
-    ) -> BoxFuture<'a, Result<Guard, Error>> {
+    pub(super) fn acquire_with(&self, mode: WaitMode) -> BoxFuture<'_, Result<Guard, Error>> {
         let queue = &self.queue;
         match mode {
             WaitMode::Forever => Box::pin(async move {
                 if reentrancy::count_enclosing(|share| self.waits_for(share)) > 0
-                    && self.reentry(own)?.is_none()
+                    && self.reentry()?.is_none()
                 {
                     let hint = "a leader's job or a mutex with other lock names cannot be \
                                 reentered; make this call outside it";
                     return Err(self.error(LockError::WouldDeadlock).with_hint(hint));
                 }
                 let timeout = WaitTimeout::default();
-                let guard = self.attempt(own, &timeout, || contender::acquire(queue, &timeout));
+                let guard = self.attempt(&timeout, || contender::acquire(queue, &timeout));
                 Ok(guard.await?.expect("an untimed wait does not time out"))
             }),
             WaitMode::Timeout(timeout) => Box::pin(async move {
                 let timeout = WaitTimeout::new(timeout);
-                let attempt = self.attempt(own, &timeout, || contender::acquire(queue, &timeout));
+                let attempt = self.attempt(&timeout, || contender::acquire(queue, &timeout));
                 (timeout.wait(&queue.client, queue.path.as_str(), attempt)).await
             }),
             WaitMode::NoWait => Box::pin(async move {
                 let timeout = WaitTimeout::new(Duration::ZERO);
-                let guard = self.attempt(own, &timeout, || contender::try_acquire(queue));
+                let guard = self.attempt(&timeout, || contender::try_acquire(queue));
                 let timed_out = || Error::timed_out(self.path(), Duration::ZERO);
                 guard.await?.ok_or_else(timed_out)
             }),
@@ -156,7 +161,6 @@ impl QueueLock {
     /// timeout.
     async fn attempt<F>(
         &self,
-        own: Option<&Guard>,
         timeout: &WaitTimeout,
         join_queue: impl FnOnce() -> F,
     ) -> Result<Option<Guard>, Error>
@@ -164,7 +168,7 @@ impl QueueLock {
         F: Future<Output = Result<Option<Hold>, AttemptError>>,
     {
         coop::consume_budget().await;
-        if let Some(reentry) = self.reentry(own)? {
+        if let Some(reentry) = self.reentry()? {
             return Box::pin(self.reenter(reentry, timeout)).await;
         }
         // The wait is large. Boxing it keeps deeply nested calls from overflowing the stack.
@@ -192,7 +196,7 @@ impl QueueLock {
         Ok(hold.map(|hold| self.first_guard(hold, Arc::default())))
     }
 
-    pub(super) fn error(&self, error: LockError) -> Error {
+    fn error(&self, error: LockError) -> Error {
         Error::new(self.queue.path.as_str(), ErrorKind::Lock(error))
     }
 
@@ -209,38 +213,39 @@ impl QueueLock {
     }
 
     /// Decides how the caller reenters the lock. Returns `None` if it must join the queue.
-    pub(super) fn reentry(&self, own: Option<&Guard>) -> Result<Option<Reentry>, Error> {
-        let own = own.map(|guard| &guard.shares()[0]);
+    pub(super) fn reentry(&self) -> Result<Option<Reentry>, Error> {
         let enclosing = reentrancy::enclosing(|share| self.held_kind(share).is_some());
-        if own.is_none() && enclosing.is_empty() {
+        if enclosing.is_empty() {
             return Ok(None);
         }
-        let granted = (enclosing.iter())
-            .filter(|(share, nesting)| *nesting == Nesting::Called || !share.is_exclusive());
-        let held = Vec::from_iter(own.into_iter().chain(granted.map(|(share, _)| share)));
-        if held.is_empty() {
-            let hint = "a task from Guard::spawn or spawn_blocking keeps this lock, but runs \
-                        beside its parent and does not reenter it; pass the guard down instead of \
-                        acquiring again, or opt in with guard.run inside the task";
-            return Err(self.error(LockError::WouldDeadlock).with_hint(hint));
-        }
-        let is_same_side = |share: &Share| self.held_kind(share) == Some(self.lock.kind);
-        let same_side = held.iter().find(|share| is_same_side(share));
-        let exclusive = held.iter().find(|share| share.is_exclusive());
-        let Some(share) = same_side.or(exclusive) else {
-            return Err(self.error(LockError::UpgradeWouldDeadlock));
+        // A spawned task runs beside its parent, so it cannot use an exclusive lock that it keeps.
+        let exclusive = enclosing
+            .iter()
+            .find(|(share, nesting)| share.is_exclusive() && *nesting == Nesting::Called);
+        let read = enclosing.iter().find(|(share, _)| !share.is_exclusive());
+
+        // The lock that the caller wants, and the locks that it can use.
+        let ((share, _), siblings) = match (self.lock.kind, exclusive, read) {
+            (LockKind::Mutex | LockKind::Write, Some(exclusive), _) => {
+                (exclusive, Siblings::Excluded)
+            }
+            (LockKind::Mutex | LockKind::Write, None, Some(_)) => {
+                return Err(self.error(LockError::UpgradeWouldDeadlock));
+            }
+            // Readers exclude each other only while they are nested in the write lock.
+            (LockKind::Read, Some(_), Some(read)) => (read, Siblings::Excluded),
+            (LockKind::Read, Some(write), None) => (write, Siblings::Excluded),
+            (LockKind::Read, None, Some(read)) => (read, Siblings::Admitted),
+            (_, None, None) => {
+                let error = self.error(LockError::WouldDeadlock);
+                return Err(error.with_hint(SPAWNED_TASK_HINT));
+            }
         };
-        let mut enclosing = enclosing.iter().map(|(share, _)| share);
-        let level = deepest(enclosing.clone().chain(own));
-        // Both sides of a handle share one level, unless its read guard excludes nothing here.
-        let shared_level = own.filter(|own| {
-            own.is_exclusive() || enclosing.all(|share| share.level.depth < own.level.depth)
-        });
+        let level = deepest(enclosing.iter().map(|(share, _)| share));
         Ok(Some(Reentry {
             share: Arc::clone(share),
-            level: Arc::clone(shared_level.map_or(level, |own| &own.level)),
-            // Readers exclude each other only while they are nested in the write lock.
-            is_nested: exclusive.is_some() && shared_level.is_none(),
+            level: Arc::clone(level),
+            siblings,
         }))
     }
 
@@ -252,7 +257,7 @@ impl QueueLock {
         timeout: &WaitTimeout,
     ) -> Result<Option<Guard>, Error> {
         let (share, mut level) = (reentry.share, reentry.level);
-        if reentry.is_nested {
+        if reentry.siblings == Siblings::Excluded {
             let outer = Guard::from_shares(self.path(), vec![Arc::clone(&share)]);
             let (depth, is_untimed) = (level.depth + 1, timeout.is_unlimited());
             level = tokio::select! {

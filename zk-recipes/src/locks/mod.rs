@@ -3,7 +3,7 @@
 //! * [`InterProcessMutex`] is a fair, reentrant mutex. Code inside
 //!   [`with_lock`](InterProcessMutex::with_lock) or [`Guard::run`](crate::Guard::run) can acquire
 //!   the same lock again, at any depth. A [`LockHandle`] lets code that is ported from Curator
-//!   call `acquire` twice in a row. See [Reentrancy](InterProcessMutex#reentrancy).
+//!   nest its `acquire` and `release` calls. See [Reentrancy](InterProcessMutex#reentrancy).
 //! * [`KeyedMutex`] provides one mutex for each account, file name or other key.
 //! * [`InterProcessReadWriteLock`] admits many readers or one writer.
 //! * [`InterProcessSemaphoreV2`] limits the number of concurrent holders.
@@ -26,7 +26,7 @@ mod revocation;
 mod section;
 mod semaphore;
 
-pub use handle::{LockHandle, ReadWriteHandle};
+pub use handle::{LockAcquisition, LockHandle};
 pub use keyed::KeyedMutex;
 pub use leases::LeaseCount;
 pub use multi::{InterProcessMultiLock, LockMember, MultiLockBuilder};

@@ -309,7 +309,7 @@ impl InterProcessMultiLock {
             // Do not wait for one member if another is certain to be refused.
             for member in &*self.members {
                 if let Member::Queue(lock) = &member.0 {
-                    lock.reentry(None)?;
+                    lock.reentry()?;
                 }
             }
             loop {

@@ -84,7 +84,7 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 ///
 /// Merely owning a guard is not enough, because two calls in a row look the same as two branches of
 /// a `join!`. The second call waits forever, as with tokio's mutex, and logs a warning after five
-/// seconds. To call `acquire` twice in a row, as Java code does, use a [`handle`](Self::handle).
+/// seconds. To nest `acquire` and `release`, as Java code does, use a [`handle`](Self::handle).
 ///
 /// # Other recipes on the same path
 ///

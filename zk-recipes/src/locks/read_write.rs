@@ -8,7 +8,6 @@ use std::sync::Arc;
 use zk_client::{Client, IntoPath};
 use zk_proto::ZPath;
 
-use super::handle::ReadWriteHandle;
 use super::lock::{QueueLock, acquiring, queueing_options};
 use crate::contender::order::{QueueRules, READER_NAME, Role, WRITER_NAME};
 use crate::contender::wait_queue::{QueueOptions, WaitQueue};
@@ -49,15 +48,16 @@ use crate::operation::Operation;
 /// # Reentrancy, downgrading and upgrading
 ///
 /// Both locks are [reentrant](crate::InterProcessMutex#reentrancy), and a writer can also acquire
-/// the read lock. A reader reenters even if a writer is waiting. To call `acquire` twice in a row,
-/// as Java code does, use a [`handle`](Self::handle).
+/// the read lock. A reader reenters even if a writer is waiting. There is no
+/// [`LockHandle`](super::LockHandle) for this lock, so nest `with_lock` calls to reenter it.
 ///
 /// A writer can become a reader by calling [`downgrade`](Self::downgrade), or by acquiring the read
 /// lock reentrantly and keeping that guard. Either way, the read lock gets its own node and keeps
 /// the writer's [fencing token](Guard::fencing_token).
 ///
 /// A reader cannot upgrade to a writer, because two readers that tried to upgrade at the same time
-/// would deadlock. Release the read lock first. Wherever the read lock could be reentered, an
+/// would deadlock. Release the read lock, acquire the write lock, and read the data again, because
+/// another writer may have changed it in between. Wherever the read lock could be reentered, an
 /// attempt to upgrade fails at once with
 /// [`UpgradeWouldDeadlock`](crate::error::LockError::UpgradeWouldDeadlock). Elsewhere, it waits
 /// like any other writer.
@@ -168,11 +168,6 @@ impl InterProcessReadWriteLock {
     #[doc(alias = "writeLock")]
     pub fn write_lock(&self) -> &WriteLock {
         &self.write
-    }
-
-    /// Returns a new handle, which counts its acquisitions of both locks as one Java thread does.
-    pub fn handle(&self) -> ReadWriteHandle {
-        ReadWriteHandle::new(&self.read.lock, &self.write.lock)
     }
 
     /// Atomically downgrades a write lock to a read lock.

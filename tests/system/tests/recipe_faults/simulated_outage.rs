@@ -458,9 +458,9 @@ fn table() -> Vec<Case> {
             acquire() => Waits, acquire_timeout(SECOND) => Timed, try_acquire() => Read,
         }
         "locks/handle": held c, mut r = {
-            let mut lock = InterProcessMutex::new(c, PATH)?.handle();
-            lock.acquire().await?;
-            lock
+            // The row needs a value that does not borrow from this block.
+            let lock = Box::leak(Box::new(InterProcessMutex::new(c, PATH)?.handle()));
+            lock.acquire().await?
         } => r { acquire() => Returns, release() => Shutdown, }
         "inspect/contenders": handle c, r = Calls(c.clone()) => r { detect() => Read, read() => Read, }
         "locks/revocation": handle c, r = Calls(c.clone()) => r { attempt_revoke() => Write, }

@@ -1,6 +1,7 @@
 //! Mutexes, read-write locks and semaphores.
 
 mod guard;
+mod handle;
 mod keyed_mutex;
 mod multi_lock;
 mod mutex;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use testkit::cancel::{drop_after, is_pending};
+use testkit::cancel::drop_after;
 use testkit::proxy::RequestFate;
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe::spawn_queued;
@@ -293,35 +293,21 @@ async fn downgrade_fails_after_session_expiry() {
 #[tokio::test]
 async fn writer_can_acquire_read_lock_but_reader_cannot_upgrade() {
     let (fixture, client) = setup("read-write-owner").await;
-    let other = lock(&fixture, &client);
-    let mut lock = other.handle();
-    ok(lock.write_lock().acquire()).await;
-    let token = lock.write_lock().guard().unwrap().fencing_token();
-    assert!(is_pending(std::pin::pin!(lock.read_lock().acquire())).await);
-    assert_eq!(lock.read_lock().count(), 0);
-    ok(lock.read_lock().try_acquire()).await;
-    ok(lock.read_lock().acquire()).await;
-    ok(lock.write_lock().acquire()).await;
-    assert_eq!(lock.read_lock().guard().unwrap().fencing_token(), token);
-    // The read side does not block the writer's helpers.
-    let helper = other.write_lock().with_lock(async |_| ());
-    ok(lock.write_lock().guard().unwrap().run(ok(helper))).await;
-    for _ in 0..2 {
-        assert_times_out(other.read_lock().try_acquire()).await;
-        lock.write_lock().release().await.unwrap();
-    }
-    let reader = ok(other.read_lock().try_acquire()).await;
-    reader.release().await.unwrap();
-    let error = fails(lock.write_lock().release()).await;
-    assert_kind!(error, Lock(LockError::NotHeld));
-    for _ in 0..2 {
-        let error = fails(lock.write_lock().acquire()).await;
-        assert_kind!(error, Lock(LockError::UpgradeWouldDeadlock));
-        assert_times_out(other.write_lock().try_acquire()).await;
-        lock.read_lock().release().await.unwrap();
-    }
-    ok(lock.write_lock().acquire()).await;
-    lock.write_lock().release().await.unwrap();
+    let lock = lock(&fixture, &client);
+    let writer = ok(lock.write_lock().acquire()).await;
+    let reader = ok(writer.run(ok(lock.read_lock().acquire()))).await;
+    assert_eq!(reader.fencing_token(), writer.fencing_token());
+    assert_times_out(lock.read_lock().try_acquire()).await;
+
+    ok(writer.release()).await;
+    let other_reader = ok(lock.read_lock().try_acquire()).await;
+    ok(other_reader.release()).await;
+    let error = ok(reader.run(fails(lock.write_lock().acquire()))).await;
+    assert_kind!(error, Lock(LockError::UpgradeWouldDeadlock));
+    assert_times_out(lock.write_lock().try_acquire()).await;
+
+    ok(reader.release()).await;
+    ok(lock.write_lock().with_lock(async |_| ())).await;
     fixture.wait_clean(&client).await;
 }
 

@@ -1,4 +1,4 @@
-//! Tests for reentrancy through guards and handles, and for `with_lock`.
+//! Tests for reentrancy through guards, and for `with_lock`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -19,18 +19,18 @@ use zk_client::__private::BoxFuture;
 use zk_client::{Client, OpCode, Outcome};
 use zk_recipes::error::LockError;
 use zk_recipes::locks::{
-    InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreMutex, LockHandle,
+    InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreMutex,
 };
 use zk_recipes::{Error, Guard, InterProcessMutex};
 
-async fn setup(name: &str) -> (RecipeFixture, Client, InterProcessMutex) {
+pub(super) async fn setup(name: &str) -> (RecipeFixture, Client, InterProcessMutex) {
     let fixture = RecipeFixture::new(&format!("reentrant-{name}")).await;
     let client = fixture.client().await;
     let mutex = fixture.mutex(&client);
     (fixture, client, mutex)
 }
 
-async fn is_blocked(mutex: &InterProcessMutex) -> bool {
+pub(super) async fn is_blocked(mutex: &InterProcessMutex) -> bool {
     match mutex.try_acquire().await {
         Ok(guard) => guard.release().await.map(|()| false).unwrap(),
         Err(error) => {
@@ -288,12 +288,12 @@ async fn concurrent_nested_acquisitions_exclude_each_other() {
     ok(mutex.with_lock(|_| ok(visit_all()))).await;
     let with_handle = async |_| {
         let mut lock = mutex.handle();
-        lock.acquire().await?;
-        lock.acquire().await?;
+        let mut outer = lock.acquire().await?;
+        let inner = outer.acquire().await?;
         section.visit().await;
-        lock.release().await?;
+        inner.release().await?;
         section.visit().await;
-        lock.release().await
+        outer.release().await
     };
     let with_handles = || try_join_all((0..10).map(&with_handle));
     ok(with_handles()).await;
@@ -489,86 +489,23 @@ async fn semaphore_is_not_reentered() {
     assert!(ok(work).await.unwrap_err().is_timed_out());
 }
 
-/// Acquires the lock once per level, as recursive Java code does.
-async fn recurse(lock: &mut LockHandle, depth: u32) -> Result<(), Error> {
-    lock.acquire().await?;
-    if depth > 0 {
-        Box::pin(recurse(lock, depth - 1)).await?;
-    }
-    lock.release().await
-}
-
 #[tokio::test]
-async fn handle_counts_acquisitions_like_a_java_thread() {
-    let (fixture, client, mutex) = setup("counted").await;
-    let work = async || {
-        let mut lock = mutex.handle();
-        lock.acquire().await.unwrap();
-        let first = lock.guard().unwrap().clone();
-        lock.acquire_timeout(Duration::ZERO).await.unwrap();
-        lock.try_acquire().await.unwrap();
-        recurse(&mut lock, 5).await.unwrap();
-        assert_eq!(lock.guard().unwrap().path(), first.path());
-        // Helpers reenter through the guard at any count, and so does another handle.
-        ok(first.run(ok(mutex.with_lock(async |_| ())))).await;
-        ok(first.run(ok(recurse(&mut mutex.handle(), 2)))).await;
-        drop(first);
-        for count in [3, 2, 1] {
-            assert_eq!(lock.count(), count);
-            assert_times_out(mutex.handle().try_acquire()).await;
-            lock.release().await.unwrap();
-        }
-        assert!(!is_blocked(&mutex).await);
-        for error in [fails(lock.release()).await, lock.guard().unwrap_err()] {
-            assert_kind!(error, Lock(LockError::NotHeld));
-            assert_eq!(error.outcome(), Outcome::NotDone);
-        }
-        // The extra release left no debt.
-        recurse(&mut lock, 0).await.unwrap();
+async fn nested_readers_of_a_writer_exclude_their_siblings() {
+    let (fixture, client, _) = setup("nested-readers").await;
+    let lock = InterProcessReadWriteLock::new(&client, &fixture.path).unwrap();
+    let section = Section::default();
+    let read = || ok(lock.read_lock().with_lock(|_| section.visit()));
+    let write = || ok(lock.write_lock().with_lock(|_| section.visit()));
+    let siblings = async || {
+        tokio::join!(read(), write(), read());
     };
-    with_timeout(work()).await;
-    ok(mutex.with_lock(|_| work())).await;
-    let mut lock = mutex.handle();
-    ok(tokio::spawn(async move { ok(recurse(&mut lock, 3)).await })).await;
-    fixture.wait_clean(&client).await;
-}
-
-#[tokio::test]
-async fn dropped_handle_releases_its_counts_but_not_its_tasks() {
-    let (fixture, client, mutex) = setup("dropped").await;
-    let (mut lock, (finish, finished)) = (mutex.handle(), oneshot::channel());
-    ok(lock.acquire()).await;
-    ok(lock.acquire()).await;
-    let task = lock.guard().unwrap().spawn(finished);
-    drop(lock);
-    assert!(is_blocked(&mutex).await);
-    finish.send(()).unwrap();
-    ok(task).await.unwrap();
-    fixture.wait_clean(&client).await;
-}
-
-#[tokio::test]
-async fn read_write_handle_reenters_an_enclosing_writer_in_either_order() {
-    let (fixture, client, _) = setup("enclosed-handle").await;
-    let shared = InterProcessReadWriteLock::new(&client, &fixture.path).unwrap();
-    let (write, section) = (shared.write_lock(), Section::default());
-    let visit = async |reads_first| {
-        let mut lock = shared.handle();
-        if reads_first {
-            lock.read_lock().acquire().await?;
-        }
-        lock.write_lock().acquire().await?;
-        lock.read_lock().acquire().await?;
-        let helper = || ok(write.with_lock(|_| section.visit()));
-        lock.write_lock().guard()?.run(helper()).await?;
-        lock.read_lock().guard()?.run(helper()).await?;
-        // The read side alone keeps the siblings out.
-        lock.write_lock().release().await?;
-        section.visit().await;
-        Ok::<_, Error>(())
+    let work = async |_| {
+        siblings().await;
+        // The caller now holds both locks.
+        ok(lock.read_lock().with_lock(|_| siblings())).await;
     };
-    ok(write.with_lock(|_| ok(try_join_all([true, false, true, false].map(&visit))))).await;
-    assert_eq!(section.visits(), 4 * 3);
+    ok(lock.write_lock().with_lock(work)).await;
+    assert_eq!(section.visits(), 2 * 3);
     fixture.wait_clean(&client).await;
 }
 

@@ -19,6 +19,7 @@ use tests::recipe_support::locks::{
 use tests::recipe_support::{assert_times_out, ok, start_outage, wait_for, wait_watches};
 use zk_client::Client;
 use zk_recipes::InterProcessMutex;
+use zk_recipes::locks::LockHandle;
 use zk_recipes::locks::Revoker;
 
 /// A fixture with two clients. The operations to be canceled run on `client`, which connects
@@ -114,19 +115,27 @@ async fn acquire_timeout_leaks_nothing_if_cancelled_or_timed_out() {
 }
 
 #[tokio::test]
-async fn canceled_acquire_leaves_a_handles_count_unchanged() {
+async fn handle_keeps_nothing_if_nested_calls_are_canceled_at_any_await() {
+    async fn nest(lock: &mut LockHandle) -> Result<(), zk_recipes::Error> {
+        let mut outer = lock.acquire().await?;
+        let inner = outer.try_acquire().await?;
+        tokio::task::yield_now().await;
+        inner.release().await?;
+        tokio::task::yield_now().await;
+        outer.release().await
+    }
+
     let scenario = Scenario::new("handle").await;
     let mut lock = scenario.mutex().handle();
     for polls in 1.. {
-        let is_acquired = completes_within(polls, lock.acquire()).await;
-        assert_eq!(lock.count(), u64::from(is_acquired));
-        if is_acquired {
+        let has_completed = completes_within(polls, nest(&mut lock)).await;
+        assert_eq!(lock.count(), 0);
+        scenario.wait_no_leaks().await;
+        if has_completed {
             break;
         }
-        scenario.wait_no_leaks().await;
     }
-    drop(lock.release());
-    assert_eq!(lock.count(), 0);
+    drop(ok(lock.acquire()).await.release());
     scenario.wait_no_leaks().await;
 }
 

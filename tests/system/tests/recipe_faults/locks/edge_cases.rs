@@ -85,11 +85,11 @@ async fn curator_376_lock_is_always_released_when_tasks_share_an_instance() {
         let (mut lock, exclusion) = (mutex.handle(), exclusion.clone());
         tasks.spawn(async move {
             for round in 0..10 {
-                lock.acquire().await.unwrap();
-                lock.acquire().await.unwrap();
-                let guard = lock.guard().unwrap().clone();
-                lock.release().await.unwrap();
-                lock.release().await.unwrap();
+                let mut outer = lock.acquire().await.unwrap();
+                let inner = outer.acquire().await.unwrap();
+                let guard = inner.guard().clone();
+                inner.release().await.unwrap();
+                outer.release().await.unwrap();
                 exclusion.visit(guard.fencing_token(), 1).await;
                 release_or_drop(guard, round % 2 == 1).await;
             }

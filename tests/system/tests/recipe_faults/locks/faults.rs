@@ -151,24 +151,23 @@ async fn handle_reenters_suspended_lock_but_not_lost_lock() {
     let (fixture, watcher) = setup("owner-doubt").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let mut lock = fixture.mutex(&client).handle();
-    ok(lock.acquire()).await;
-    let watched = lock.guard().unwrap().clone();
+    let mut outer = ok(lock.acquire()).await;
+    let watched = outer.guard().clone();
     start_outage(&client, &proxy).await;
-    ok(lock.acquire()).await;
-    assert_eq!(lock.guard().unwrap().path(), watched.path());
+    let mut inner = ok(outer.acquire()).await;
+    assert_eq!(inner.guard().path(), watched.path());
     assert_eq!(watched.state(), LockState::Suspended);
     proxy.refuse(false);
     ok(watched.verify()).await;
     // A new node would hide the loss from code that expects to hold the lock without a gap.
     watcher.delete(watched.path()).await.unwrap();
     with_timeout(watched.lost()).await;
-    for count in [2, 1] {
-        assert!(lock.acquire().await.unwrap_err().is_lost());
-        assert_eq!(lock.count(), count);
-        assert!(lock.release().await.unwrap_err().is_lost());
-    }
-    ok(lock.acquire()).await;
-    lock.release().await.unwrap();
+    assert!(inner.acquire().await.unwrap_err().is_lost());
+    assert!(inner.release().await.unwrap_err().is_lost());
+    assert!(outer.acquire().await.unwrap_err().is_lost());
+    assert!(outer.release().await.unwrap_err().is_lost());
+    let held = ok(lock.acquire()).await;
+    held.release().await.unwrap();
     fixture.wait_clean(&watcher).await;
 }
 

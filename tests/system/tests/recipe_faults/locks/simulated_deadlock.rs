@@ -4,6 +4,8 @@
 use std::cell::Cell;
 use std::future::pending;
 use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
@@ -25,7 +27,7 @@ const FAST: Duration = Duration::from_millis(20);
 const SLOW: Duration = Duration::from_secs(7);
 
 const DEADLOCK: &str = "would deadlock";
-const SPAWNED: &str = "pass the guard down instead of acquiring again, or opt in with guard.run";
+const SPAWNED: &str = "await this work inside the parent's with_lock instead of spawning it";
 const WARNING: &str = "may be waiting for itself";
 
 async fn setup() -> (Client, InterProcessMutex) {
@@ -110,11 +112,11 @@ async fn helpers_with_their_own_handles_lose_no_update_however_they_are_staggere
     let helper = async |delay| {
         sleep(delay).await;
         let mut lock = mutex.handle();
-        lock.acquire().await?;
+        let held = lock.acquire().await?;
         let value = counter.get();
         sleep(FAST * 20).await;
         counter.set(value + 1);
-        lock.release().await
+        held.release().await
     };
     for delay in [Duration::ZERO, FAST * 10, SLOW] {
         let both = || ok(try_join_all([Duration::ZERO, delay].map(&helper)));
@@ -129,20 +131,18 @@ async fn handle_neither_reenters_nor_releases_quietly_after_the_safety_deadline(
     let (server, session) = (simulated_server(), Duration::from_secs(2));
     let (client, proxy) = proxied(&server, session).await;
     let mut lock = new_mutex(&client).handle();
-    ok(lock.acquire()).await;
-    ok(lock.acquire()).await;
+    let mut outer = ok(lock.acquire()).await;
+    let mut inner = ok(outer.acquire()).await;
     proxy.blackhole(true);
-    let stopped = fails(lock.guard().unwrap().run(pending::<()>())).await;
+    let stopped = fails(inner.guard().run(pending::<()>())).await;
     assert_message(&stopped, "outcome unknown");
-    let clone = lock.guard().unwrap().clone();
-    for error in [
-        fails(lock.acquire()).await,
-        fails(lock.release()).await,
-        fails(clone.release()).await,
-    ] {
+    let clone = inner.guard().clone();
+    let reentered = fails(inner.acquire()).await;
+    let released = fails(inner.release()).await;
+    for error in [reentered, released, fails(clone.release()).await] {
         assert!(error.is_in_doubt(), "{error}");
     }
-    assert_eq!(lock.count(), 1);
+    assert_eq!(outer.count(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -151,9 +151,9 @@ async fn batch_can_name_a_key_twice() {
     let (keyed, counter) = (KeyedMutex::new(&client, "/keyed").unwrap(), Cell::new(0));
     let update = async |key| {
         let mut lock = keyed.key(key)?.handle();
-        lock.acquire().await?;
+        let held = lock.acquire().await?;
         counter.set(counter.get() + 1);
-        lock.release().await
+        held.release().await
     };
     ok(try_join_all(["a", "b", "a"].map(&update))).await;
     ok(keyed.key("a").unwrap().with_lock(|_| ok(update("a")))).await;
@@ -190,6 +190,37 @@ async fn spawned_task_is_refused_an_exclusive_lock_that_it_keeps() {
         })
     });
     ok(work).await.unwrap();
+}
+
+/// The parent keeps updating the counter, which is when reentry from a task would lose an update.
+#[tokio::test(start_paused = true)]
+async fn following_the_advice_for_a_spawned_task_loses_no_update() {
+    async fn increment(counter: &AtomicU32) {
+        let value = counter.load(Ordering::SeqCst);
+        sleep(FAST).await;
+        counter.store(value + 1, Ordering::SeqCst);
+    }
+
+    let (_client, mutex) = setup().await;
+    let counter = Arc::new(AtomicU32::new(0));
+    let work = || {
+        let mutex = mutex.clone();
+        let counter = Arc::clone(&counter);
+        async move { ok(mutex.with_lock(|_| increment(&counter))).await }
+    };
+    let awaits_the_work = async |_| {
+        work().await;
+        increment(&counter).await;
+    };
+    ok(mutex.with_lock(awaits_the_work)).await;
+    assert_eq!(counter.load(Ordering::SeqCst), 2);
+
+    let guard = ok(mutex.acquire()).await;
+    let task = tokio::spawn(work());
+    ok(guard.run(increment(&counter))).await;
+    ok(guard.release()).await;
+    ok(task).await;
+    assert_eq!(counter.load(Ordering::SeqCst), 4);
 }
 
 #[tokio::test(start_paused = true)]
@@ -301,7 +332,8 @@ async fn task_that_seems_to_wait_for_itself_warns_once_and_keeps_waiting() {
     warns(behind_unpolled_future).await;
     let behind_handle = async {
         let mut lock = mutex.handle();
-        (lock.acquire().await, mutex.with_lock(async |_| ()).await)
+        let _held = lock.acquire().await?;
+        mutex.with_lock(async |_| ()).await
     };
     warns(behind_handle).await;
 }

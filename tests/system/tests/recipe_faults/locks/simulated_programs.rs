@@ -23,8 +23,9 @@ use zk_recipes::{Error, InterProcessMutex};
 const LOCKS: usize = 5;
 /// The lock that is not reentrant.
 const SEMAPHORE: usize = 2;
-/// The lock that has no handle.
-const PAIR: usize = 1;
+/// The two locks that have a handle.
+const MUTEX: usize = 0;
+const KEYED: usize = 4;
 
 #[derive(Clone, Debug)]
 enum Program {
@@ -60,7 +61,7 @@ fn generate(rng: &mut Rng, depth: u32, first: usize) -> Program {
     let parts = (0..rng.u32(1..=3)).map(|_| {
         let lock = rng.usize(first..LOCKS).min(rng.usize(first..LOCKS));
         let style = match [WithLock, Run, Spawn, SpawnAndRun, Counted, Hold, Move][rng.usize(..7)] {
-            Counted if lock == SEMAPHORE || lock == PAIR => WithLock,
+            Counted if lock != MUTEX && lock != KEYED => WithLock,
             style => style,
         };
         let can_reenter = matches!(style, WithLock | Run | SpawnAndRun | Counted);
@@ -85,7 +86,6 @@ impl Program {
 struct Interpreter {
     locks: [InterProcessMultiLock; LOCKS],
     mutex: InterProcessMutex,
-    read_write: InterProcessReadWriteLock,
     keyed: InterProcessMutex,
     counters: Mutex<[u32; LOCKS]>,
     work: Duration,
@@ -117,11 +117,10 @@ impl Interpreter {
 
     async fn lock(self: Arc<Self>, index: usize, style: Style, body: Program) -> Result<(), Error> {
         let lock = self.locks[index].clone();
-        let mut handles = (
-            self.mutex.handle(),
-            self.read_write.handle(),
-            self.keyed.handle(),
-        );
+        let mut handle = match index {
+            MUTEX => self.mutex.handle(),
+            _ => self.keyed.handle(),
+        };
         let section = async move {
             let value = self.counters.lock()[index];
             sleep(self.work).await;
@@ -140,16 +139,11 @@ impl Interpreter {
                     .await?
             }
             Style::Counted => {
-                let handle = match index {
-                    0 => &mut handles.0,
-                    3 => handles.1.write_lock(),
-                    _ => &mut handles.2,
-                };
-                handle.acquire().await?;
-                handle.acquire().await?;
-                handle.guard()?.run(section).await??;
-                handle.release().await?;
-                handle.release().await
+                let mut outer = handle.acquire().await?;
+                let inner = outer.acquire().await?;
+                inner.guard().run(section).await??;
+                inner.release().await?;
+                outer.release().await
             }
             Style::Hold | Style::Move => {
                 let guard = lock.acquire().await?;
@@ -182,7 +176,6 @@ async fn execute(program: Program, work: Duration) -> Result<Option<[u32; LOCKS]
     let interpreter = Arc::new(Interpreter {
         locks: locks.map(|lock| lock.build().unwrap()),
         mutex: mutex("/mutex")?,
-        read_write,
         keyed,
         counters: Mutex::default(),
         work,
