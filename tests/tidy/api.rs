@@ -18,6 +18,14 @@ const CLOSED_TYPES: [&str; 8] = [
     "Whitelist",
 ];
 
+/// The SDK's variants that will never gain a field. Users can construct them to compare states.
+const CLOSED_VARIANTS: [&str; 4] = [
+    "CacheChange::Changed",
+    "LeaderState::Lost",
+    "SessionState::Lost",
+    "SessionState::Suspended",
+];
+
 /// The starts of the foreign paths that need no re-export under their own name.
 const EXEMPT_PATHS: [&str; 9] = [
     "tokio::",
@@ -104,6 +112,26 @@ fn open_types_are_non_exhaustive() {
     }
     assert_no_violations(
         "a type must be `non_exhaustive` or in CLOSED_TYPES",
+        &violations,
+    );
+}
+
+#[test]
+fn open_variants_are_non_exhaustive() {
+    let mut violations = Vec::new();
+    for listing in ["zk-client", "zk-recipes"].map(listing) {
+        // A variant's named fields follow it directly. They do not repeat its attributes, so this
+        // finds only variants that have none.
+        for (line, next) in listing.lines().zip(listing.lines().skip(1)) {
+            let has_named_fields = next.starts_with(&format!("{line}::"));
+            let is_closed = CLOSED_VARIANTS.iter().any(|name| line.ends_with(name));
+            if has_named_fields && !is_closed {
+                violations.push(line.to_owned());
+            }
+        }
+    }
+    assert_no_violations(
+        "a variant with named fields must be `non_exhaustive` or in CLOSED_VARIANTS",
         &violations,
     );
 }

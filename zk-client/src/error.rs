@@ -83,6 +83,7 @@ pub enum ErrorKind {
     /// The request exceeds [`max_request_bytes`](crate::ClientBuilder::max_request_bytes).
     ///
     /// It was not sent, because a server would have closed the connection.
+    #[non_exhaustive]
     RequestTooLarge {
         /// The request size in bytes.
         ///
@@ -98,6 +99,7 @@ pub enum ErrorKind {
     /// The usual cause is a server whose `jute.maxbuffer` is lower than
     /// [`max_request_bytes`](crate::ClientBuilder::max_request_bytes). The client tests the size
     /// again after a reconnect, or after a delay of 30 seconds to eight minutes.
+    #[non_exhaustive]
     RequestClosesConnection {
         /// The request size in bytes.
         bytes: usize,
@@ -105,6 +107,7 @@ pub enum ErrorKind {
     /// The reply exceeds [`max_reply_bytes`](crate::ClientBuilder::max_reply_bytes).
     ///
     /// It was discarded, and the connection remains usable.
+    #[non_exhaustive]
     ReplyTooLarge {
         /// The reply size in bytes.
         bytes: usize,
@@ -113,6 +116,7 @@ pub enum ErrorKind {
     },
     /// The create would take the session's ephemeral nodes over
     /// [`max_ephemeral_bytes`](crate::ClientBuilder::max_ephemeral_bytes). It was not sent.
+    #[non_exhaustive]
     TooManyEphemerals {
         /// The size of the existing nodes' paths, in bytes.
         bytes: usize,

@@ -48,9 +48,11 @@
 //! # Operations are futures
 //!
 //! An operation such as [`GetData`] is both a builder and a [`Future`], so it works with `select!`,
-//! `tokio::time::timeout`, `try_join_all` and `instrument`. It starts when it is first polled, and
-//! options set after that have no effect. Polling it allocates once; its `send` method returns an
-//! equivalent future that is not boxed.
+//! `tokio::time::timeout`, `try_join_all` and `instrument`. It starts when it is first polled.
+//! Polling it allocates once; its `send` method returns an equivalent future that is not boxed.
+//!
+//! To poll an operation by reference, as in a `select!` loop, [pin](std::pin::pin) it first. A
+//! pinned operation cannot be moved, so setting an option after the first poll does not compile.
 //!
 //! # Logging
 //!

@@ -38,6 +38,7 @@ pub enum SessionState {
     Connecting,
     /// The client is connected to a server, which has accepted its credentials.
     #[doc(alias("SyncConnected", "RECONNECTED"))]
+    #[non_exhaustive]
     Connected {
         /// The session id.
         session: SessionId,

@@ -375,7 +375,13 @@ async fn update_fails_when_key_is_unreadable_or_ephemeral() {
 
     ok(other.create(&names, "1").mode(CreateMode::Ephemeral)).await;
     let error = fails(config.update(add)).await;
-    assert_kind!(error, NodeKindConflict { ephemeral: true });
+    assert_kind!(
+        error,
+        NodeKindConflict {
+            ephemeral: true,
+            ..
+        }
+    );
     assert_eq!(error.path(), names);
 }
 
@@ -474,7 +480,7 @@ async fn validator_rejects_stored_values_and_writes() {
     let config = Configuration::builder(&client, &fixture.path).validator(is_ordered);
     let config = config.start().unwrap();
     let assert_rejected = |error: Error| {
-        assert_kind!(error, Configuration(Rejected { reason }) if reason == "reversed");
+        assert_kind!(error, Configuration(Rejected { reason, .. }) if reason == "reversed");
         assert_eq!(error.outcome(), Outcome::NotDone);
     };
     assert_rejected(config.initialize(&range(2, 1)).await.unwrap_err());

@@ -87,7 +87,8 @@ async fn atomic_number_encoding_matches_curator() {
         error,
         Value(InvalidCounter {
             bytes: 4,
-            needed: 8
+            needed: 8,
+            ..
         })
     );
     ok(client.set_data(&fixture.path, [0, 0, 0, 1, 9])).await;

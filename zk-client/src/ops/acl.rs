@@ -4,13 +4,14 @@
 
 use std::borrow::Cow;
 
+use pin_project_lite::pin_project;
 use zk_proto::session::{AclResponse, SetAclRequest, StatResponse};
 use zk_proto::{Acl, OpCode, Stat};
 
 use super::call::{ANY_VERSION, Call, ViewPath};
 use super::create_options::CreateOptionsError;
 use super::error_hints::await_reply;
-use super::future::{InFlight, impl_future, read_builder, resume};
+use super::future::{InFlight, impl_future, read_builder};
 use crate::client::Client;
 use crate::error::Error;
 
@@ -42,8 +43,7 @@ impl<'a> GetAcl<'a> {
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub async fn send(mut self) -> Result<AclList, Error> {
-        resume!(self);
+    pub async fn send(self) -> Result<AclList, Error> {
         let path = ViewPath::new(self.client, OpCode::GET_ACL, self.path)?;
         let call = Call::read(self.client, OpCode::GET_ACL, Some(&path));
         let reply = await_reply!(self.client, call.send(&path.request()));
@@ -55,30 +55,33 @@ impl<'a> GetAcl<'a> {
     }
 }
 
-/// Builder for replacing a node's ACL, created by [`Client::set_acl`].
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let server = zk_server_lite::ZkServer::start().await?;
-/// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// # client.create("/config", "on").await?;
-/// use zk_client::Acl;
-///
-/// client.add_auth("digest", "bob:secret").await?;
-/// let current = client.get_acl("/config").await?;
-/// client.set_acl("/config", Acl::creator_all()).version(current.stat.aversion).await?;
-/// # Ok(()) }
-/// ```
-#[derive(Debug)]
-#[must_use = "a write does nothing until it is awaited"]
-#[doc(alias = "SetACLBuilder")]
-pub struct SetAcl<'a> {
-    client: &'a Client,
-    path: Cow<'a, str>,
-    acl: Vec<Acl>,
-    version: i32,
-    in_flight: InFlight<'a, Stat>,
+pin_project! {
+    /// Builder for replacing a node's ACL, created by [`Client::set_acl`].
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = zk_server_lite::ZkServer::start().await?;
+    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
+    /// # client.create("/config", "on").await?;
+    /// use zk_client::Acl;
+    ///
+    /// client.add_auth("digest", "bob:secret").await?;
+    /// let current = client.get_acl("/config").await?;
+    /// client.set_acl("/config", Acl::creator_all()).version(current.stat.aversion).await?;
+    /// # Ok(()) }
+    /// ```
+    #[derive(Debug)]
+    #[must_use = "a write does nothing until it is awaited"]
+    #[doc(alias = "SetACLBuilder")]
+    #[project(!Unpin)]
+    pub struct SetAcl<'a> {
+        client: &'a Client,
+        path: Cow<'a, str>,
+        acl: Vec<Acl>,
+        version: i32,
+        in_flight: InFlight<'a, Stat>,
+    }
 }
 
 impl<'a> SetAcl<'a> {
@@ -116,8 +119,7 @@ impl<'a> SetAcl<'a> {
     ///
     /// If the future is dropped, the ACL may or may not have been replaced. Read the ACL again to
     /// find out.
-    pub async fn send(mut self) -> Result<Stat, Error> {
-        resume!(self);
+    pub async fn send(self) -> Result<Stat, Error> {
         let path = ViewPath::new(self.client, OpCode::SET_ACL, self.path)?;
         if self.acl.is_empty() {
             return Err(Error::invalid_request(
@@ -137,4 +139,4 @@ impl<'a> SetAcl<'a> {
     }
 }
 
-impl_future!(SetAcl { path, acl } => Stat);
+impl_future!(SetAcl { path, acl, version } => Stat);

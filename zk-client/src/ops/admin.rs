@@ -2,6 +2,7 @@
 //!
 //! Each operation is a single request. The ensemble configuration is treated as opaque text.
 
+use pin_project_lite::pin_project;
 use zk_proto::session::{
     EphemeralsResponse, ReconfigRequest, TotalResponse, WatcherTypeRequest, WhoAmIResponse,
 };
@@ -10,7 +11,7 @@ use zk_proto::{ErrorCode, OpCode, ZPathBuf, session};
 use super::call::{Call, ViewPath};
 use super::data::NodeData;
 use super::error_hints::await_reply;
-use super::future::{InFlight, impl_future, resume};
+use super::future::{InFlight, impl_future};
 use super::path::IntoPath;
 use crate::client::Client;
 use crate::core::RawBody;
@@ -250,21 +251,24 @@ impl Client {
     }
 }
 
-/// Builder for an ensemble membership change, created by [`Client::reconfig`].
-///
-/// A change either adds and removes individual servers or replaces the whole membership. Servers
-/// are given as a comma-separated list in ZooKeeper's syntax, such as
-/// `server.4=host:2888:3888;2181`. Servers to remove are given by id only.
-#[derive(Debug)]
-#[must_use = "a reconfig does nothing until it is awaited"]
-#[doc(alias = "ReconfigBuilder")]
-pub struct Reconfig<'a> {
-    client: &'a Client,
-    joining: Option<String>,
-    leaving: Option<String>,
-    members: Option<String>,
-    from_config: i64,
-    in_flight: InFlight<'a, NodeData>,
+pin_project! {
+    /// Builder for an ensemble membership change, created by [`Client::reconfig`].
+    ///
+    /// A change either adds and removes individual servers or replaces the whole membership. Servers
+    /// are given as a comma-separated list in ZooKeeper's syntax, such as
+    /// `server.4=host:2888:3888;2181`. Servers to remove are given by id only.
+    #[derive(Debug)]
+    #[must_use = "a reconfig does nothing until it is awaited"]
+    #[doc(alias = "ReconfigBuilder")]
+    #[project(!Unpin)]
+    pub struct Reconfig<'a> {
+        client: &'a Client,
+        joining: Option<String>,
+        leaving: Option<String>,
+        members: Option<String>,
+        from_config: i64,
+        in_flight: InFlight<'a, NodeData>,
+    }
 }
 
 impl<'a> Reconfig<'a> {
@@ -310,8 +314,7 @@ impl<'a> Reconfig<'a> {
     ///
     /// If the future is dropped, the change may or may not be applied. Use
     /// [`get_config`](Client::get_config) to find out.
-    pub async fn send(mut self) -> Result<NodeData, Error> {
-        resume!(self);
+    pub async fn send(self) -> Result<NodeData, Error> {
         let text =
             |text: Option<String>| text.map_or_else(zk_proto::jute::Ustring::null, Into::into);
         let request = ReconfigRequest {
@@ -329,4 +332,4 @@ impl<'a> Reconfig<'a> {
     }
 }
 
-impl_future!(Reconfig { joining, leaving, members } => NodeData);
+impl_future!(Reconfig { joining, leaving, members, from_config } => NodeData);

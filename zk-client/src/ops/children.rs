@@ -10,7 +10,7 @@ use zk_proto::{OpCode, Stat};
 
 use super::call::{Call, Reply, ViewPath};
 use super::error_hints::await_reply;
-use super::future::{InFlight, impl_future, read_builder, resume};
+use super::future::{InFlight, impl_future, read_builder};
 use super::watch::WatchedGetChildren;
 use crate::client::Client;
 use crate::error::Error;
@@ -86,8 +86,7 @@ impl<'a> GetChildren<'a> {
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub async fn send(mut self) -> Result<Children, Error> {
-        resume!(self);
+    pub async fn send(self) -> Result<Children, Error> {
         let path = ViewPath::new(self.client, OpCode::GET_CHILDREN2, self.path)?;
         let call = Call::read(self.client, OpCode::GET_CHILDREN2, Some(&path));
         let reply = await_reply!(self.client, call.send(&path.unwatched_request()));

@@ -11,6 +11,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use bytes::Bytes;
+use pin_project_lite::pin_project;
 use uuid::Uuid;
 use zk_proto::session::{CreateResponse, GetDataResponse, StatResponse};
 use zk_proto::{Acl, CreateMode, ErrorCode, OpCode, SessionId, Stat, ZPathBuf, Zxid};
@@ -18,7 +19,7 @@ use zk_proto::{Acl, CreateMode, ErrorCode, OpCode, SessionId, Stat, ZPathBuf, Zx
 use super::call::{ANY_VERSION, Call, ViewPath};
 use super::children::decode_names;
 use super::create_options::{CheckedOptions, CreateOptions};
-use super::future::{InFlight, impl_future, resume};
+use super::future::{InFlight, impl_future};
 use super::{join, parents, protected};
 use crate::background_delete::queue::{CleanupGuard, Job};
 use crate::client::Client;
@@ -76,41 +77,44 @@ pub(super) fn appended_sequence(requested: &str, created: &str) -> Option<i32> {
     created.strip_prefix(requested)?.parse().ok()
 }
 
-/// Builder for creating a node, returned by [`Client::create`].
-///
-/// Await it directly or call [`send`](Self::send).
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let server = zk_server_lite::ZkServer::start().await?;
-/// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// use zk_client::CreateMode;
-///
-/// client.create("/config", "v1").await?;
-/// let lock = client
-///     .create("/locks/a/lock-", client.default_data())
-///     .mode(CreateMode::EphemeralSequential)
-///     .with_container_parents()
-///     .protected()
-///     .await?;
-/// assert!(lock.path.as_str().ends_with("-lock-0000000000"));
-/// # Ok(()) }
-/// ```
-#[derive(Debug)]
-#[must_use = "a create does nothing until it is awaited"]
-#[doc(alias = "CreateBuilder")]
-pub struct Create<'a> {
-    client: &'a Client,
-    path: Cow<'a, str>,
-    data: Bytes,
-    options: CreateOptions,
-    parents: Option<CreateMode>,
-    parents_acl: Option<Vec<Acl>>,
-    protection: Option<Uuid>,
-    idempotent: bool,
-    or_set_data: bool,
-    in_flight: InFlight<'a, Created>,
+pin_project! {
+    /// Builder for creating a node, returned by [`Client::create`].
+    ///
+    /// Await it directly or call [`send`](Self::send).
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = zk_server_lite::ZkServer::start().await?;
+    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
+    /// use zk_client::CreateMode;
+    ///
+    /// client.create("/config", "v1").await?;
+    /// let lock = client
+    ///     .create("/locks/a/lock-", client.default_data())
+    ///     .mode(CreateMode::EphemeralSequential)
+    ///     .with_container_parents()
+    ///     .protected()
+    ///     .await?;
+    /// assert!(lock.path.as_str().ends_with("-lock-0000000000"));
+    /// # Ok(()) }
+    /// ```
+    #[derive(Debug)]
+    #[must_use = "a create does nothing until it is awaited"]
+    #[doc(alias = "CreateBuilder")]
+    #[project(!Unpin)]
+    pub struct Create<'a> {
+        client: &'a Client,
+        path: Cow<'a, str>,
+        data: Bytes,
+        options: CreateOptions,
+        parents: Option<CreateMode>,
+        parents_acl: Option<Vec<Acl>>,
+        protection: Option<Uuid>,
+        idempotent: bool,
+        or_set_data: bool,
+        in_flight: InFlight<'a, Created>,
+    }
 }
 
 impl<'a> Create<'a> {
@@ -252,8 +256,7 @@ impl<'a> Create<'a> {
     /// background. Otherwise, the node may or may not be created. A non-sequential node can be
     /// looked up by its path, but a sequential one cannot be distinguished from its siblings.
     #[doc(alias = "forPath")]
-    pub async fn send(mut self) -> Result<Created, Error> {
-        resume!(self);
+    pub async fn send(self) -> Result<Created, Error> {
         if self.or_set_data {
             self.create_or_set().await
         } else {
@@ -358,7 +361,7 @@ impl<'a> Create<'a> {
     }
 }
 
-impl_future!(Create { path, data, options, parents_acl } => Created);
+impl_future!(Create { path, data, options, parents, parents_acl, protection, idempotent, or_set_data } => Created);
 
 /// An invalid combination of create options.
 #[derive(Clone, Copy, Debug, thiserror::Error)]

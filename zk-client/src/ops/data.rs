@@ -5,12 +5,13 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
+use pin_project_lite::pin_project;
 use zk_proto::session::{GetDataResponse, SetDataRequest, StatResponse};
 use zk_proto::{OpCode, Stat};
 
 use super::call::{ANY_VERSION, Call, Reply, ViewPath};
 use super::error_hints::await_reply;
-use super::future::{InFlight, impl_future, read_builder, resume};
+use super::future::{InFlight, impl_future, read_builder};
 use super::watch::{WatchedExists, WatchedGetData};
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Outcome};
@@ -92,8 +93,7 @@ impl<'a> Exists<'a> {
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub async fn send(mut self) -> Result<Option<Stat>, Error> {
-        resume!(self);
+    pub async fn send(self) -> Result<Option<Stat>, Error> {
         let path = ViewPath::new(self.client, OpCode::EXISTS, self.path)?;
         match Call::read(self.client, OpCode::EXISTS, Some(&path))
             .send(&path.unwatched_request())
@@ -146,8 +146,7 @@ impl<'a> GetData<'a> {
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub async fn send(mut self) -> Result<NodeData, Error> {
-        resume!(self);
+    pub async fn send(self) -> Result<NodeData, Error> {
         let path = ViewPath::new(self.client, OpCode::GET_DATA, self.path)?;
         let call = Call::read(self.client, OpCode::GET_DATA, Some(&path));
         let node = NodeData::from_reply(&await_reply!(
@@ -158,30 +157,33 @@ impl<'a> GetData<'a> {
     }
 }
 
-/// Builder for replacing a node's data, created by [`Client::set_data`].
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let server = zk_server_lite::ZkServer::start().await?;
-/// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// # client.create("/counter", "7").await?;
-/// let node = client.get_data("/counter").await?;
-/// // Fails with `BAD_VERSION` if another client has written to the node since the read.
-/// let stat = client.set_data("/counter", "8").version(node.stat.version).await?;
-/// assert_eq!(stat.version, node.stat.version + 1);
-/// # Ok(()) }
-/// ```
-#[derive(Debug)]
-#[must_use = "a write does nothing until it is awaited"]
-#[doc(alias = "SetDataBuilder")]
-pub struct SetData<'a> {
-    client: &'a Client,
-    path: Cow<'a, str>,
-    data: Bytes,
-    version: i32,
-    idempotent: bool,
-    in_flight: InFlight<'a, Stat>,
+pin_project! {
+    /// Builder for replacing a node's data, created by [`Client::set_data`].
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = zk_server_lite::ZkServer::start().await?;
+    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
+    /// # client.create("/counter", "7").await?;
+    /// let node = client.get_data("/counter").await?;
+    /// // Fails with `BAD_VERSION` if another client has written to the node since the read.
+    /// let stat = client.set_data("/counter", "8").version(node.stat.version).await?;
+    /// assert_eq!(stat.version, node.stat.version + 1);
+    /// # Ok(()) }
+    /// ```
+    #[derive(Debug)]
+    #[must_use = "a write does nothing until it is awaited"]
+    #[doc(alias = "SetDataBuilder")]
+    #[project(!Unpin)]
+    pub struct SetData<'a> {
+        client: &'a Client,
+        path: Cow<'a, str>,
+        data: Bytes,
+        version: i32,
+        idempotent: bool,
+        in_flight: InFlight<'a, Stat>,
+    }
 }
 
 impl<'a> SetData<'a> {
@@ -228,8 +230,7 @@ impl<'a> SetData<'a> {
     ///
     /// If the future is dropped, the write may or may not be applied. If there are no other
     /// writers, you can check the node's version to find out.
-    pub async fn send(mut self) -> Result<Stat, Error> {
-        resume!(self);
+    pub async fn send(self) -> Result<Stat, Error> {
         let path = ViewPath::new(self.client, OpCode::SET_DATA, Cow::Borrowed(&*self.path))?;
         let mut budget = self.client.retry_budget();
         let retry_when = RetryWhen::for_write(self.idempotent);
@@ -289,4 +290,4 @@ impl<'a> SetData<'a> {
     }
 }
 
-impl_future!(SetData { path, data } => Stat);
+impl_future!(SetData { path, data, version, idempotent } => Stat);

@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
 
+use pin_project_lite::pin_project;
 use zk_proto::session::{
     DeleteRequest, MultiOp, MultiRequest, MultiResponse, MultiResult, StatResponse,
 };
@@ -13,7 +14,7 @@ use zk_proto::{ErrorCode, OpCode, Zxid};
 
 use super::call::{ANY_VERSION, Call, ViewPath};
 use super::children::decode_names;
-use super::future::{InFlight, impl_future, resume};
+use super::future::{InFlight, impl_future};
 use super::join;
 use crate::background_delete::queue::{Job, is_retryable};
 use crate::client::Client;
@@ -31,37 +32,40 @@ const MAX_RECURSIVE_PASSES: u32 = 16;
 const DEFAULT_BATCH_NODES: usize = 256;
 const MAX_BATCH_BYTES: usize = 128 * 1024;
 
-/// Builder for deleting a node, created by [`Client::delete`].
-///
-/// Await it directly or call [`send`](Self::send).
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let server = zk_server_lite::ZkServer::start().await?;
-/// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// # client.create("/config", "on").await?;
-/// # client.create("/old/a/b", "").with_parents().await?;
-/// client.delete("/config").version(0).await?;
-/// client.delete("/old").with_children().await?;
-/// assert!(client.exists("/old").await?.is_none());
-/// # Ok(()) }
-/// ```
-#[derive(Debug)]
-#[must_use = "a delete does nothing until it is awaited"]
-#[doc(alias = "DeleteBuilder")]
-pub struct Delete<'a> {
-    client: &'a Client,
-    path: Cow<'a, str>,
-    version: i32,
-    quietly: bool,
-    idempotent: bool,
-    guaranteed: bool,
-    with_children: bool,
-    batch: usize,
-    identity: NodeIdentity,
-    unique_name: bool,
-    in_flight: InFlight<'a, ()>,
+pin_project! {
+    /// Builder for deleting a node, created by [`Client::delete`].
+    ///
+    /// Await it directly or call [`send`](Self::send).
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = zk_server_lite::ZkServer::start().await?;
+    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
+    /// # client.create("/config", "on").await?;
+    /// # client.create("/old/a/b", "").with_parents().await?;
+    /// client.delete("/config").version(0).await?;
+    /// client.delete("/old").with_children().await?;
+    /// assert!(client.exists("/old").await?.is_none());
+    /// # Ok(()) }
+    /// ```
+    #[derive(Debug)]
+    #[must_use = "a delete does nothing until it is awaited"]
+    #[doc(alias = "DeleteBuilder")]
+    #[project(!Unpin)]
+    pub struct Delete<'a> {
+        client: &'a Client,
+        path: Cow<'a, str>,
+        version: i32,
+        quietly: bool,
+        idempotent: bool,
+        guaranteed: bool,
+        with_children: bool,
+        batch: usize,
+        identity: NodeIdentity,
+        unique_name: bool,
+        in_flight: InFlight<'a, ()>,
+    }
 }
 
 /// The czxid of the node to delete, once it is known.
@@ -210,8 +214,7 @@ impl<'a> Delete<'a> {
     /// If the future is dropped, a [guaranteed](Self::guaranteed) delete is completed in the
     /// background, even if it is recursive. Otherwise, the node may or may not be deleted, and a
     /// recursive delete may leave the subtree partially deleted. Read the node to find out.
-    pub async fn send(mut self) -> Result<(), Error> {
-        resume!(self);
+    pub async fn send(self) -> Result<(), Error> {
         let path = ViewPath::new(self.client, OpCode::DELETE, Cow::Borrowed(&*self.path))?;
         let invalid =
             |cause: InvalidDelete| Error::invalid_request(OpCode::DELETE, &self.path, cause);
@@ -392,7 +395,7 @@ impl<'a> Delete<'a> {
     }
 }
 
-impl_future!(Delete { path, identity } => ());
+impl_future!(Delete { path, version, quietly, idempotent, guaranteed, with_children, batch, identity, unique_name } => ());
 
 async fn delete(
     client: &Client,

@@ -4,6 +4,9 @@
 //! `Future`. The type of the future that `send` returns cannot be named, so the first poll moves
 //! the builder's options into a boxed future, which the builder then holds. Calling `send` directly
 //! avoids that allocation.
+//!
+//! Every builder is `!Unpin`. Polling one therefore pins it, and its options and `send`, which take
+//! it by value, can no longer be called.
 
 use std::fmt;
 use std::task::{Context, Poll, ready};
@@ -62,7 +65,7 @@ impl<T> fmt::Debug for InFlight<'_, T> {
     }
 }
 
-/// Implements `Future` for a builder. The braces list its fields that are not `Copy`.
+/// Implements `Future` for a builder. The braces list its fields, except `client` and `in_flight`.
 macro_rules! impl_future {
     ($builder:ident { $($field:ident),* } => $output:ty) => {
         impl Future for $builder<'_> {
@@ -72,14 +75,14 @@ macro_rules! impl_future {
                 self: std::pin::Pin<&mut Self>,
                 cx: &mut std::task::Context<'_>,
             ) -> std::task::Poll<Self::Output> {
-                let this = self.get_mut();
+                let this = self.project();
                 if this.in_flight.is_idle() {
                     let builder = Self {
-                        $($field: std::mem::take(&mut this.$field),)*
+                        client: *this.client,
+                        $($field: std::mem::take(this.$field),)*
                         in_flight: InFlight::Idle,
-                        ..*this
                     };
-                    this.in_flight = InFlight::start(move || builder.send());
+                    *this.in_flight = InFlight::start(move || builder.send());
                 }
                 this.in_flight.poll(cx)
             }
@@ -91,13 +94,16 @@ pub(super) use impl_future;
 /// Declares a builder for a read whose only argument is the path, and implements `Future` for it.
 macro_rules! read_builder {
     ($(#[$doc:meta])* $name:ident => $output:ty) => {
-        $(#[$doc])*
-        #[derive(Debug)]
-        #[must_use = "a read does nothing until it is awaited"]
-        pub struct $name<'a> {
-            client: &'a Client,
-            path: Cow<'a, str>,
-            in_flight: InFlight<'a, $output>,
+        pin_project_lite::pin_project! {
+            $(#[$doc])*
+            #[derive(Debug)]
+            #[must_use = "a read does nothing until it is awaited"]
+            #[project(!Unpin)]
+            pub struct $name<'a> {
+                client: &'a Client,
+                path: Cow<'a, str>,
+                in_flight: InFlight<'a, $output>,
+            }
         }
 
         impl<'a> $name<'a> {
@@ -111,13 +117,28 @@ macro_rules! read_builder {
 }
 pub(super) use read_builder;
 
-/// Makes `send` finish the operation if the builder was already polled, instead of sending it
-/// again.
-macro_rules! resume {
-    ($builder:ident) => {
-        if !$builder.in_flight.is_idle() {
-            return std::future::poll_fn(|cx| $builder.in_flight.poll(cx)).await;
-        }
-    };
-}
-pub(super) use resume;
+/// An option cannot be set after the first poll. The first example shows that the others fail for
+/// no other reason.
+///
+/// ```no_run
+/// # async fn f(client: zk_client::Client) {
+/// let mut write = std::pin::pin!(client.set_data("/a", "").version(1));
+/// let _ = (&mut write).await;
+/// # }
+/// ```
+///
+/// ```compile_fail,E0277
+/// # async fn f(client: zk_client::Client) {
+/// let mut write = client.set_data("/a", "").version(1);
+/// let _ = (&mut write).await;
+/// # }
+/// ```
+///
+/// ```compile_fail,E0507
+/// # async fn f(client: zk_client::Client) {
+/// let write = std::pin::pin!(client.set_data("/a", ""));
+/// let _ = write.version(1).await;
+/// # }
+/// ```
+#[cfg(doctest)]
+struct LateOptions;

@@ -8,6 +8,7 @@
 
 use std::borrow::Cow;
 
+use pin_project_lite::pin_project;
 use zk_proto::session::{AddWatchMode, AddWatchRequest, PathWatchRequest, StatResponse};
 use zk_proto::{ErrorCode, OpCode, Stat};
 
@@ -15,7 +16,7 @@ use super::call::{Call, Reply, ViewPath};
 use super::children::Children;
 use super::data::NodeData;
 use super::error_hints::await_reply;
-use super::future::{InFlight, impl_future, read_builder, resume};
+use super::future::{InFlight, impl_future, read_builder};
 use super::path::IntoPath;
 use crate::client::Client;
 use crate::core::WatchKind;
@@ -71,8 +72,7 @@ impl WatchedExists<'_> {
     /// # Cancellation
     ///
     /// Cancel safe. Dropping the future leaves no watch behind.
-    pub async fn send(mut self) -> Result<(Option<Stat>, OneshotWatch), Error> {
-        resume!(self);
+    pub async fn send(self) -> Result<(Option<Stat>, OneshotWatch), Error> {
         let (op, kind) = (OpCode::EXISTS, WatchKind::Exists);
         read_and_watch(self.client, op, kind, self.path, |reply, _| {
             match reply.code() {
@@ -94,8 +94,7 @@ impl WatchedGetData<'_> {
     /// # Cancellation
     ///
     /// Cancel safe. Dropping the future leaves no watch behind.
-    pub async fn send(mut self) -> Result<(NodeData, OneshotWatch), Error> {
-        resume!(self);
+    pub async fn send(self) -> Result<(NodeData, OneshotWatch), Error> {
         let (op, kind) = (OpCode::GET_DATA, WatchKind::Data);
         read_and_watch(self.client, op, kind, self.path, |reply, path| {
             NodeData::from_reply(reply)?.decoded_for(self.client, path)
@@ -114,8 +113,7 @@ impl WatchedGetChildren<'_> {
     /// # Cancellation
     ///
     /// Cancel safe. Dropping the future leaves no watch behind.
-    pub async fn send(mut self) -> Result<(Children, OneshotWatch), Error> {
-        resume!(self);
+    pub async fn send(self) -> Result<(Children, OneshotWatch), Error> {
         let (op, kind) = (OpCode::GET_CHILDREN2, WatchKind::Child);
         read_and_watch(self.client, op, kind, self.path, |reply, _| {
             Children::from_reply(reply)
@@ -124,39 +122,42 @@ impl WatchedGetChildren<'_> {
     }
 }
 
-/// Builder for a persistent watch, created by [`Client::watch`].
-///
-/// Await it directly or call [`send`](Self::send).
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let server = zk_server_lite::ZkServer::start().await?;
-/// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// # client.create("/app", "").await?;
-/// use zk_client::EventKind;
-///
-/// let mut changes = client.watch("/app").recursive().await?;
-/// client.create("/app/config", "on").await?;
-/// while let Some(event) = changes.next().await {
-///     match event.kind {
-///         EventKind::Gap => { /* events may have been missed, so reread the subtree */ }
-///         EventKind::Closed => println!("session ended"),
-///         kind => println!("{kind:?} {}", event.path),
-///     }
-/// #   break;
-/// }
-/// # Ok(()) }
-/// ```
-#[derive(Debug)]
-#[must_use = "a watch is not set until it is awaited"]
-#[doc(alias("AddWatchMode", "AddWatchBuilder"))]
-pub struct Watch<'a> {
-    client: &'a Client,
-    path: Cow<'a, str>,
-    recursive: bool,
-    buffer: Option<usize>,
-    in_flight: InFlight<'a, PersistentWatch>,
+pin_project! {
+    /// Builder for a persistent watch, created by [`Client::watch`].
+    ///
+    /// Await it directly or call [`send`](Self::send).
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = zk_server_lite::ZkServer::start().await?;
+    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
+    /// # client.create("/app", "").await?;
+    /// use zk_client::EventKind;
+    ///
+    /// let mut changes = client.watch("/app").recursive().await?;
+    /// client.create("/app/config", "on").await?;
+    /// while let Some(event) = changes.next().await {
+    ///     match event.kind {
+    ///         EventKind::Gap => { /* events may have been missed, so reread the subtree */ }
+    ///         EventKind::Closed => println!("session ended"),
+    ///         kind => println!("{kind:?} {}", event.path),
+    ///     }
+    /// #   break;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    #[derive(Debug)]
+    #[must_use = "a watch is not set until it is awaited"]
+    #[doc(alias("AddWatchMode", "AddWatchBuilder"))]
+    #[project(!Unpin)]
+    pub struct Watch<'a> {
+        client: &'a Client,
+        path: Cow<'a, str>,
+        recursive: bool,
+        buffer: Option<usize>,
+        in_flight: InFlight<'a, PersistentWatch>,
+    }
 }
 
 impl Watch<'_> {
@@ -191,8 +192,7 @@ impl Watch<'_> {
     /// # Cancellation
     ///
     /// Cancel safe. Dropping the future leaves no watch behind.
-    pub async fn send(mut self) -> Result<PersistentWatch, Error> {
-        resume!(self);
+    pub async fn send(self) -> Result<PersistentWatch, Error> {
         let path = ViewPath::new(self.client, OpCode::ADD_WATCH, self.path)?;
         path.check_schema(self.client, OpCode::ADD_WATCH, SchemaAction::Watch)?;
         let (mode, kind) = if self.recursive {
@@ -217,7 +217,7 @@ impl Watch<'_> {
     }
 }
 
-impl_future!(Watch { path } => PersistentWatch);
+impl_future!(Watch { path, recursive, buffer } => PersistentWatch);
 
 impl Client {
     /// Sets a persistent watch on a path, whether or not the node exists.

@@ -8,6 +8,7 @@ pub enum ConfigurationError {
     /// The validator rejected a stored value, or a value that was about to be written. Nothing was
     /// written.
     #[error("the validator rejected the configuration: {reason}; write a valid value")]
+    #[non_exhaustive]
     Rejected {
         /// The validator's error message.
         reason: String,

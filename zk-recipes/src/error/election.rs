@@ -12,14 +12,17 @@ pub enum ElectionError {
     /// The latch was closed, or the selector was shut down. The client may still be open.
     #[error("this participant was closed and has left the election; start a new one to rejoin")]
     Closed,
-    /// A [`LeaderSelector`](crate::LeaderSelector) job returned an error.
+    /// A [`LeaderSelector`](crate::LeaderSelector) job returned an error, which
+    /// [`job_error`](crate::Error::job_error) returns.
     #[error("the job failed: {message}")]
+    #[non_exhaustive]
     JobFailed {
         /// The message of the job's error.
         message: String,
     },
     /// A [`LeaderSelector`](crate::LeaderSelector) job panicked.
     #[error("the job panicked: {message}")]
+    #[non_exhaustive]
     JobPanicked {
         /// The panic message.
         message: String,

@@ -9,7 +9,9 @@ use jiff::Timestamp;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum JobError {
-    /// The job returned an error or panicked.
+    /// The job returned an error or panicked. [`job_error`](crate::Error::job_error) returns the
+    /// error.
+    #[non_exhaustive]
     Failed {
         /// The scheduled time of the period.
         scheduled: Timestamp,
@@ -17,6 +19,7 @@ pub enum JobError {
         message: String,
     },
     /// The run was canceled because it took too long.
+    #[non_exhaustive]
     TimedOut {
         /// The scheduled time of the period.
         scheduled: Timestamp,
@@ -30,11 +33,13 @@ pub enum JobError {
     /// The job cannot be resumed, because it is not paused.
     NotPaused,
     /// The job was not resumed, because of [`FailIfSeveral`](crate::jobs::Backlog::FailIfSeveral).
+    #[non_exhaustive]
     Backlog {
         /// The number of periods that are due, counting up to 10,000.
         periods: usize,
     },
     /// This replica's clock is too far from the ensemble's, so it does not run the job.
+    #[non_exhaustive]
     ClockSkew {
         /// The difference between the clocks.
         skew: Duration,
@@ -42,6 +47,7 @@ pub enum JobError {
         limit: Duration,
     },
     /// The job's status was written at a time that has not come yet, so the job does not run.
+    #[non_exhaustive]
     StatusInFuture {
         /// How far in the future that time is.
         ahead: Duration,

@@ -8,6 +8,7 @@ pub enum LockError {
     /// The number of leases requested is zero or exceeds the semaphore's limit. No request was
     /// sent.
     #[error("invalid lease count {requested}; request between 1 and {max_leases} leases")]
+    #[non_exhaustive]
     InvalidLeaseCount {
         /// The number of leases requested.
         requested: u32,
@@ -16,11 +17,12 @@ pub enum LockError {
     },
     /// The caller requested the write lock while holding only the read lock, which would deadlock.
     ///
-    /// No request was sent. Release the read lock first.
+    /// No request was sent. Release the read lock first, and read the data again under the write
+    /// lock, because another writer may get in between.
     #[doc(alias = "upgrade")]
     #[error(
         "acquiring the write lock would deadlock because the caller holds the read lock; release \
-         the read lock first"
+         the read lock first, and read the data again under the write lock"
     )]
     UpgradeWouldDeadlock,
     /// The call would wait for a guard that it cannot reenter, and that cannot be released before
@@ -30,11 +32,6 @@ pub enum LockError {
     /// No request was sent, and the earlier guard is not affected.
     #[error("the caller would deadlock waiting for its own guard")]
     WouldDeadlock,
-    /// A [`LockHandle`](crate::locks::LockHandle) does not hold the lock, as when it is released
-    /// more often than it was acquired. No request was sent.
-    #[doc(alias = "IllegalMonitorStateException")]
-    #[error("this handle does not hold the lock; match each release with one successful acquire")]
-    NotHeld,
     /// The given guard was not acquired from the write lock of this read-write lock. No request was
     /// sent.
     #[error("the guard was not acquired from this lock's write_lock()")]

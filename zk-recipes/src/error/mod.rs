@@ -70,6 +70,8 @@ pub struct Error {
     loss_detail: Option<Arc<str>>,
     /// A recovery hint to display instead of the default hint, "acquire it again".
     hint: Option<&'static str>,
+    /// The error that the user's job returned.
+    job_error: Option<Arc<dyn std::error::Error + Send + Sync>>,
 }
 
 /// Uses the `Display` format, so that the message is readable when the error is unwrapped or
@@ -137,6 +139,7 @@ pub enum ErrorKind {
     ///
     /// The existing node is left untouched, because it may contain data that another client needs.
     /// Delete it or choose another path.
+    #[non_exhaustive]
     NodeKindConflict {
         /// Whether the existing node is ephemeral.
         ephemeral: bool,
@@ -147,6 +150,7 @@ pub enum ErrorKind {
     /// each other, so both could hold the lock at once. To prevent this, the caller's node has been
     /// removed from the queue, because it was created later. See
     /// [`InterProcessMutex`](crate::InterProcessMutex#other-recipes-on-the-same-path).
+    #[non_exhaustive]
     RecipeConflict {
         /// The path of the other recipe's node, relative to the lock path. This is a child name, or
         /// `leases/<name>` for a semaphore.
@@ -165,6 +169,7 @@ pub enum ErrorKind {
     ///
     /// A server closes the connection when it receives an oversized request, so sending the data
     /// would make the recipe retry forever.
+    #[non_exhaustive]
     TooLarge {
         /// The size of the data, in bytes.
         bytes: usize,
@@ -213,6 +218,7 @@ impl Error {
             outcome,
             loss_detail: None,
             hint: None,
+            job_error: None,
         }
     }
 
@@ -230,6 +236,21 @@ impl Error {
     /// A loss advises to "acquire it again" by default, which does not apply to a queue item.
     pub(crate) fn with_hint(mut self, hint: &'static str) -> Self {
         self.hint = Some(hint);
+        self
+    }
+
+    pub(crate) fn with_job_error(
+        mut self,
+        job_error: Option<Arc<dyn std::error::Error + Send + Sync>>,
+    ) -> Self {
+        self.job_error = job_error;
+        self
+    }
+
+    /// Replaces the kind, and keeps everything else.
+    #[cfg(feature = "partitions")]
+    pub(crate) fn with_kind(mut self, kind: ErrorKind) -> Self {
+        self.kind = kind;
         self
     }
 
@@ -283,6 +304,38 @@ impl Error {
             ErrorKind::Request(error) => Some(error),
             _ => None,
         }
+    }
+
+    /// Returns the error that the user's job returned, so that it can be downcast.
+    ///
+    /// This covers the job of a [spawned](crate::LeaderSelector::spawn) or requeuing selector, a
+    /// scheduled job and a partition's task. It is `None` if the job panicked, and for every other
+    /// error.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = zk_server_lite::ZkServer::start().await?;
+    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
+    /// use std::io;
+    /// use zk_recipes::LeaderSelector;
+    ///
+    /// let selector = LeaderSelector::new(&client, "/app/leader")?;
+    /// let handle = selector.spawn(async |_| Err(io::Error::from(io::ErrorKind::StorageFull)));
+    /// let error = handle.stopped().await.unwrap_err();
+    /// let cause = error.job_error().and_then(|cause| cause.downcast_ref::<io::Error>());
+    /// assert_eq!(cause.map(io::Error::kind), Some(io::ErrorKind::StorageFull));
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// The job's error was converted with `Into<Box<dyn Error>>`. That conversion hides the type
+    /// inside an `anyhow::Error`, so a job that uses anyhow should return
+    /// `error.reallocate_into_boxed_dyn_error_without_backtrace()`.
+    ///
+    /// The job's error lives as long as any clone of this error, and a selector's handle keeps one.
+    /// If it owns a [`Guard`](crate::Guard), the lock stays held for that long.
+    pub fn job_error(&self) -> Option<&(dyn std::error::Error + Send + Sync + 'static)> {
+        self.job_error.as_deref()
     }
 
     /// Returns the ZooKeeper error code if the server rejected a request.
@@ -554,8 +607,8 @@ impl fmt::Display for Error {
     }
 }
 
-/// The message includes every cause, so there is no source. Use [`kind`](Error::kind) and
-/// [`client_error`](Error::client_error) to inspect them.
+/// The message includes every cause, so there is no source. Use [`kind`](Error::kind),
+/// [`client_error`](Error::client_error) and [`job_error`](Error::job_error) to inspect them.
 impl std::error::Error for Error {}
 
 #[cfg(test)]

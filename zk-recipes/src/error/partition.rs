@@ -6,7 +6,9 @@
 #[non_exhaustive]
 pub enum PartitionError {
     /// A task returned an error, panicked, or returned before it was canceled.
+    /// [`job_error`](crate::Error::job_error) returns the error.
     #[error("the task failed: {message}")]
+    #[non_exhaustive]
     TaskFailed {
         /// The message of the error or panic.
         message: String,
@@ -32,6 +34,7 @@ pub enum PartitionError {
     #[error(
         "duplicate id {id:?}: a newer process has taken over its share; give each process its own id"
     )]
+    #[non_exhaustive]
     DuplicateId {
         /// The [id](crate::partitions::PartitionerBuilder::id).
         id: String,

@@ -8,6 +8,7 @@ use bytes::Bytes;
 pub enum QueueError {
     /// The batch has more items than the queue's capacity. No request was sent.
     #[error("cannot put {items} items at once: the queue's capacity is {limit}")]
+    #[non_exhaustive]
     TooManyItems {
         /// The number of items in the batch.
         items: usize,
@@ -21,6 +22,7 @@ pub enum QueueError {
         "invalid queue item {node}: {reason}; the item was moved to the dead-letter path for \
          inspection"
     )]
+    #[non_exhaustive]
     InvalidItem {
         /// The name of the node.
         node: String,
@@ -35,6 +37,7 @@ pub enum QueueError {
         "item {node} belongs to a {found} and was left in the queue; use the same kind of queue \
          as the producer"
     )]
+    #[non_exhaustive]
     WrongKind {
         /// The name of the item's node.
         node: String,
@@ -52,6 +55,7 @@ pub enum QueueError {
          still in the queue",
         .data.len()
     )]
+    #[non_exhaustive]
     TakeOutcomeUnknown {
         /// The item's data.
         data: Bytes,

@@ -12,6 +12,7 @@ pub enum ValueError {
         "invalid counter: expected {needed} bytes, found {bytes}; overwrite it with set(), or \
          choose another path"
     )]
+    #[non_exhaustive]
     InvalidCounter {
         /// The length of the node's data, in bytes.
         bytes: usize,
@@ -31,7 +32,7 @@ pub enum ValueError {
     /// clears this error.
     #[error(
         "conditional write not sent: the node's version has wrapped to -1, which matches any \
-         version; call set() once, then read the value again"
+         version; call set() once while no other client writes, then read the value again"
     )]
     VersionWrapped,
 }

@@ -30,7 +30,7 @@ use crate::contender::wait_queue::{QueueOptions, WaitQueue};
 use crate::error::{ElectionError, Error, ErrorKind, LossReason};
 use crate::guard::supervisor::Supervised;
 use crate::guard::{FencingToken, Guard};
-use crate::job::{Job, describe};
+use crate::job::{Job, JobFailure};
 use crate::operation::{RELEASE_WAIT, SHUTDOWN_TIMEOUT};
 use crate::session::{WaitTimeout, backoff};
 use crate::stream::Changes;
@@ -333,7 +333,7 @@ impl LeaderSelector {
         let task = async move {
             let error = match run.terms(move |term| job.call(term)).await {
                 Ok(Ok(())) => return Ok(run.unreleased.take()),
-                Ok(Err(message)) => selector.job_failed(message),
+                Ok(Err(failure)) => selector.job_failed(failure),
                 Err(error) => error,
             };
             match error.kind() {
@@ -485,8 +485,11 @@ impl LeaderSelector {
         }
     }
 
-    fn job_failed(&self, message: String) -> Error {
-        self.candidate.error(ElectionError::JobFailed { message })
+    fn job_failed(&self, failure: JobFailure) -> Error {
+        let JobFailure { message, error } = failure;
+        self.candidate
+            .error(ElectionError::JobFailed { message })
+            .with_job_error(error)
     }
 
     fn report(&self, context: &'static str, error: Error) {
@@ -574,7 +577,7 @@ impl Run {
                 self.finish(term).await;
                 return result.map_err(|error| self.stop_error(error));
             }
-            let result = result.map(|result| result.map(drop).map_err(describe));
+            let result = result.map(|result| result.map(drop).map_err(JobFailure::new));
             self.requeue(term, result).await;
         }
     }
@@ -627,9 +630,10 @@ impl Run {
     fn requeue(
         &mut self,
         term: EndedTerm,
-        result: Result<Result<(), String>, Error>,
+        result: Result<Result<(), JobFailure>, Error>,
     ) -> BoxFuture<'_, ()> {
-        let result = result.and_then(|result| result.map_err(|it| self.selector.job_failed(it)));
+        let result =
+            result.and_then(|result| result.map_err(|failure| self.selector.job_failed(failure)));
         if let Some(failure) = result.err().filter(is_job_failure) {
             let context = self.selector.candidate.wording.job_failed;
             self.selector.report(context, failure);

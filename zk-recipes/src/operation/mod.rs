@@ -12,8 +12,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use pin_project_lite::pin_project;
 use tokio::sync::watch;
 use tokio::task::coop;
+use tokio::time::Instant;
 use zk_client::__private::{BoxFuture, RetryTracker};
 use zk_client::{Client, Outcome};
 
@@ -34,43 +36,49 @@ pub(crate) async fn task_result<T: Clone>(mut receiver: watch::Receiver<Option<T
     result.clone()
 }
 
-/// A one-shot recipe operation, such as adding to a counter or putting an item in a queue.
-///
-/// The operation recovers from connection loss until the client's [retry
-/// policy](zk_client::retry) gives up. With the default policy, that is after the [connection
-/// timeout](zk_client::ClientBuilder::connection_timeout) of 15 seconds without a server. Use
-/// [`timeout`](Self::timeout) for a tighter bound. Unlike `tokio::time::timeout`, it reports
-/// whether the operation took effect.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let server = zk_server_lite::ZkServer::start().await?;
-/// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// use std::time::Duration;
-/// use zk_recipes::zk_client::Outcome;
-///
-/// let barrier = zk_recipes::DistributedBarrier::new(&client, "/maintenance")?;
-/// match barrier.set().timeout(Duration::from_secs(2)).await {
-///     Ok(()) => println!("set"),
-///     Err(error) if error.outcome() == Outcome::NotDone => println!("not set: {error}"),
-///     Err(error) => println!("may have been set: {error}"),
-/// }
-/// # Ok(()) }
-/// ```
-///
-/// # Shutdown
-///
-/// Operations that shut a recipe down, such as `close`, `leave` and `unregister`, have a default
-/// timeout of three seconds. The timeout bounds only the caller's wait: cleanup continues in the
-/// background until the server confirms it or the session ends. The `shutdown` methods wait longer,
-/// because a job gets a grace period.
-#[must_use = "an operation does nothing unless awaited"]
-pub struct Operation<'a, T> {
-    work: Option<BoxFuture<'a, Result<T, Error>>>,
-    limits: Limits<'a>,
-    /// Whether `work` already enforces the limits.
-    is_bounded: bool,
+pin_project! {
+    /// A one-shot recipe operation, such as adding to a counter or putting an item in a queue.
+    ///
+    /// The operation recovers from connection loss until the client's [retry
+    /// policy](zk_client::retry) gives up. With the default policy, that is after the [connection
+    /// timeout](zk_client::ClientBuilder::connection_timeout) of 15 seconds without a server. Use
+    /// [`timeout`](Self::timeout) for a tighter bound. Unlike `tokio::time::timeout`, it reports
+    /// whether the operation took effect.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = zk_server_lite::ZkServer::start().await?;
+    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
+    /// use std::time::Duration;
+    /// use zk_recipes::zk_client::Outcome;
+    ///
+    /// let barrier = zk_recipes::DistributedBarrier::new(&client, "/maintenance")?;
+    /// match barrier.set().timeout(Duration::from_secs(2)).await {
+    ///     Ok(()) => println!("set"),
+    ///     Err(error) if error.outcome() == Outcome::NotDone => println!("not set: {error}"),
+    ///     Err(error) => println!("may have been set: {error}"),
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// To poll an operation by reference, as in a `select!` loop, [pin](std::pin::pin) it first. A
+    /// pinned operation cannot be moved, so setting a timeout after the first poll does not compile.
+    ///
+    /// # Shutdown
+    ///
+    /// Operations that shut a recipe down, such as `close`, `leave` and `unregister`, have a default
+    /// timeout of three seconds. The timeout bounds only the caller's wait: cleanup continues in the
+    /// background until the server confirms it or the session ends. The `shutdown` methods wait longer,
+    /// because a job gets a grace period.
+    #[must_use = "an operation does nothing unless awaited"]
+    #[project(!Unpin)]
+    pub struct Operation<'a, T> {
+        work: Option<BoxFuture<'a, Result<T, Error>>>,
+        limits: Limits<'a>,
+        // Whether `work` already enforces the limits.
+        is_bounded: bool,
+    }
 }
 
 /// The part of an [`Operation`] that does not depend on its output, and is compiled only once.
@@ -79,7 +87,25 @@ struct Limits<'a> {
     client: Client,
     path: Cow<'a, str>,
     effect: Effect,
-    timeout: Option<Duration>,
+    time_limit: Option<TimeLimit>,
+}
+
+/// The caller's limit on the duration of an operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TimeLimit {
+    /// Counts from the first poll.
+    Timeout(Duration),
+    Deadline(Instant),
+}
+
+impl TimeLimit {
+    /// Returns the timeout of an operation that starts now.
+    pub(crate) fn timeout_from_now(self) -> Duration {
+        match self {
+            Self::Timeout(timeout) => timeout,
+            Self::Deadline(deadline) => deadline.saturating_duration_since(Instant::now()),
+        }
+    }
 }
 
 /// What an abandoned operation may have changed.
@@ -184,7 +210,7 @@ impl<'a, T: Send + 'a> Operation<'a, T> {
                 client: client.clone(),
                 path: path.into(),
                 effect,
-                timeout: None,
+                time_limit: None,
             },
             is_bounded: false,
         }
@@ -213,22 +239,23 @@ impl<'a, T: Send + 'a> Operation<'a, T> {
     /// [`outcome`](Error::outcome) shows whether the operation may have taken effect. With a zero
     /// timeout, a write is not sent, but a shutdown still starts.
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        if std::mem::take(&mut self.is_bounded) && matches!(self.limits.effect, Effect::Write(_)) {
-            // The operation was already polled, so it may have sent a write.
-            self.limits.effect = Effect::Detached;
-        }
-        self.limits.timeout = Some(timeout);
+        self.limits.time_limit = Some(TimeLimit::Timeout(timeout));
         self
     }
 
     /// Like [`timeout`](Self::timeout), but for an absolute deadline that several operations share.
-    /// Await the result immediately.
-    pub fn deadline(self, deadline: tokio::time::Instant) -> Self {
-        self.timeout(deadline.saturating_duration_since(tokio::time::Instant::now()))
+    ///
+    /// The deadline holds however late the operation is awaited. If it has passed by then, the
+    /// operation behaves as with a zero timeout. The last call to either method applies.
+    pub fn deadline(mut self, deadline: Instant) -> Self {
+        self.limits.time_limit = Some(TimeLimit::Deadline(deadline));
+        self
     }
 
-    fn bound(&self, work: BoxFuture<'a, Result<T, Error>>) -> BoxFuture<'a, Result<T, Error>> {
-        let limits = self.limits.clone();
+    fn bound(
+        work: BoxFuture<'a, Result<T, Error>>,
+        limits: Limits<'a>,
+    ) -> BoxFuture<'a, Result<T, Error>> {
         Box::pin(async move {
             let mut output = None;
             let work = Box::pin(async {
@@ -251,9 +278,10 @@ impl<'a> Limits<'a> {
         let Self {
             path,
             mut effect,
-            timeout,
+            time_limit,
             ..
         } = self;
+        let timeout = time_limit.map(TimeLimit::timeout_from_now);
         // No reply could arrive in time, so sending the write would only make its outcome unknown.
         let is_unsent = timeout == Some(Duration::ZERO) && matches!(effect, Effect::Write(_));
         if is_unsent {
@@ -283,8 +311,7 @@ impl<'a> Limits<'a> {
                 _ => Outcome::NotDone,
             };
             let error = Error::new(path, ErrorKind::Request(error)).with_outcome(outcome);
-            let hint = "a zero timeout leaves no time to write; allow for a round trip, and use \
-                        fail_if_full for a put that must not wait for room";
+            let hint = "no time was left, so nothing was sent; allow for a round trip";
             Err(if is_unsent {
                 error.with_hint(hint)
             } else {
@@ -297,17 +324,19 @@ impl<'a> Limits<'a> {
 impl<'a, T: Send + 'a> Future for Operation<'a, T> {
     type Output = Result<T, Error>;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         // An operation that fails locally is ready at once, and must not starve the runtime.
         let budget = ready!(coop::poll_proceed(cx));
-        let mut work = self.work.take().expect("operation polled after completion");
-        if !std::mem::replace(&mut self.is_bounded, true) {
-            work = self.bound(work);
+        let this = self.project();
+        let mut work = this.work.take().expect("operation polled after completion");
+        if !*this.is_bounded {
+            *this.is_bounded = true;
+            work = Self::bound(work, this.limits.clone());
         }
         let result = work.as_mut().poll(cx);
         match result {
             Poll::Ready(_) => budget.made_progress(),
-            Poll::Pending => self.work = Some(work),
+            Poll::Pending => *this.work = Some(work),
         }
         result
     }
@@ -317,7 +346,7 @@ impl<T> fmt::Debug for Operation<'_, T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Operation")
             .field("path", &self.limits.path)
-            .field("timeout", &self.limits.timeout)
+            .field("time_limit", &self.limits.time_limit)
             .finish_non_exhaustive()
     }
 }

@@ -26,7 +26,7 @@ use super::partition::Partition;
 use crate::cache::{CacheChange, CuratorCache};
 use crate::error::{ElectionError, Error, ErrorKind, PartitionError};
 use crate::guard::LossReason;
-use crate::job::{BoxError, Job};
+use crate::job::{BoxError, Job, JobFailure};
 use crate::leader::job::is_job_failure;
 use crate::leader::wording::Wording;
 use crate::leader::{LeaderSelector, LeaderSelectorHandle, LeaderState, LeaderTerm};
@@ -383,7 +383,7 @@ impl Member {
         health: Arc<Health>,
         term: LeaderTerm,
         task: Job<Partition>,
-    ) -> Result<(), String> {
+    ) -> Result<(), JobFailure> {
         let cancellation = term.cancellation_token();
         let Some(guard) = term.guard().filter(|_| !cancellation.is_cancelled()) else {
             return Ok(());
@@ -401,14 +401,19 @@ impl Member {
         };
         let task = async {
             task.call(partition).instrument(activity.span()).await?;
-            match cancellation.is_cancelled() {
-                true => Ok(()),
-                false => Err("the task returned before it was canceled".to_owned()),
+            if cancellation.is_cancelled() {
+                return Ok(());
             }
+            Err(JobFailure::from_message(
+                "the task returned before it was canceled",
+            ))
         };
         let result = health.observe(task, cancellation).await;
         activity.finish(if result.is_ok() { "released" } else { "failed" });
-        result.map_err(|error| format!("partition {name:?}: {error}"))
+        result.map_err(|failure| JobFailure {
+            message: format!("partition {name:?}: {}", failure.message),
+            error: failure.error,
+        })
     }
 }
 
@@ -421,8 +426,7 @@ fn task_error(error: Error) -> Error {
         }
         _ => return error,
     };
-    let kind = ErrorKind::Partition(PartitionError::TaskFailed { message });
-    Error::new(error.path(), kind).with_outcome(error.outcome())
+    error.with_kind(ErrorKind::Partition(PartitionError::TaskFailed { message }))
 }
 
 /// Once `stop` is canceled and the job has ended, waits briefly for the release. By itself, a

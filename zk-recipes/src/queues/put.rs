@@ -6,10 +6,11 @@
 use std::fmt;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use pin_project_lite::pin_project;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use zk_client::__private::BoxFuture;
 use zk_client::__private::ClientExt as _;
@@ -20,7 +21,7 @@ use super::failures::FailureCursor;
 use super::serializer::{IntoItem, Serializer};
 use super::store::{ItemStore, MAX_BACKGROUND_ACKS, NewItem, QueuedItem};
 use crate::error::{Error, ErrorKind};
-use crate::operation::{Operation, WriteFlag};
+use crate::operation::{Operation, TimeLimit, WriteFlag};
 use crate::session::{ConnectionMonitor, ConnectionState};
 use crate::znode::MAX_DATA_BYTES;
 
@@ -29,43 +30,48 @@ const MAX_BUFFERED_BYTES: u32 = 8 << 20;
 /// The maximum number of items in one batch of background puts.
 const MAX_BATCH_ITEMS: usize = 256;
 
-/// A request to add items to a queue, returned by the `put` methods.
-///
-/// A put is not fenced by a lock or an election. If consumers must ignore a former leader's items,
-/// include the [fencing token](crate::guard::FencingToken) in each item.
-///
-/// Awaiting a put adds the items atomically and completes once the server has committed them:
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let server = zk_server_lite::ZkServer::start().await?;
-/// # let client = zk_client::Client::connect(server.connect_string()).await?;
-/// use std::time::Duration;
-/// use zk_recipes::DistributedQueue;
-///
-/// let jobs = DistributedQueue::new(&client, "/jobs")?;
-/// jobs.put("resize 17.png").await?;
-/// // Add both items in one transaction.
-/// jobs.put_all(["resize 18.png", "resize 19.png"]).timeout(Duration::from_secs(10)).await?;
-///
-/// // Background puts return early and are batched into transactions.
-/// for number in 20..100 {
-///     jobs.put(format!("resize {number}.png")).buffered().await?;
-/// }
-/// jobs.flush().await?;
-/// assert_eq!(jobs.len().await?, 83);
-/// # Ok(()) }
-/// ```
-#[must_use = "a put does nothing unless awaited"]
-pub struct Put<'q> {
-    queue: &'q Shared,
-    /// The items, or the reason why one of them could not be serialized.
-    items: Result<Vec<NewItem>, Error>,
-    timeout: Option<Duration>,
-    fail_if_full: bool,
-    /// Set by the first poll, which moves the items into it.
-    started: Option<Operation<'q, ()>>,
+pin_project! {
+    /// A request to add items to a queue, returned by the `put` methods.
+    ///
+    /// A put is not fenced by a lock or an election. If consumers must ignore a former leader's items,
+    /// include the [fencing token](crate::guard::FencingToken) in each item.
+    ///
+    /// Awaiting a put adds the items atomically and completes once the server has committed them:
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = zk_server_lite::ZkServer::start().await?;
+    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
+    /// use std::time::Duration;
+    /// use zk_recipes::DistributedQueue;
+    ///
+    /// let jobs = DistributedQueue::new(&client, "/jobs")?;
+    /// jobs.put("resize 17.png").await?;
+    /// // Add both items in one transaction.
+    /// jobs.put_all(["resize 18.png", "resize 19.png"]).timeout(Duration::from_secs(10)).await?;
+    ///
+    /// // Background puts return early and are batched into transactions.
+    /// for number in 20..100 {
+    ///     jobs.put(format!("resize {number}.png")).buffered().await?;
+    /// }
+    /// jobs.flush().await?;
+    /// assert_eq!(jobs.len().await?, 83);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// As with an [`Operation`], setting an option after the first poll does not compile.
+    #[must_use = "a put does nothing unless awaited"]
+    #[project(!Unpin)]
+    pub struct Put<'q> {
+        queue: &'q Shared,
+        // The items, or the reason why one of them could not be serialized.
+        items: Result<Vec<NewItem>, Error>,
+        time_limit: Option<TimeLimit>,
+        fail_if_full: bool,
+        // Set by the first poll, which moves the items into it.
+        started: Option<BoxFuture<'q, Result<(), Error>>>,
+    }
 }
 
 impl<'q> Put<'q> {
@@ -89,7 +95,7 @@ impl<'q> Put<'q> {
         Self {
             queue,
             items: Ok(Vec::new()),
-            timeout: None,
+            time_limit: None,
             fail_if_full: false,
             started: None,
         }
@@ -113,13 +119,8 @@ impl<'q> Put<'q> {
     /// The put still waits for the server, so set a [`timeout`](Self::timeout) too. It does not
     /// overtake an earlier put that is waiting for room. A [background put](Self::buffered)
     /// needs room only in the buffer.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the put has already been polled.
     #[doc(alias("try_put", "try_send", "put_nowait"))]
     pub fn fail_if_full(mut self) -> Self {
-        assert!(self.started.is_none(), "the put has already started");
         self.fail_if_full = true;
         self
     }
@@ -132,14 +133,15 @@ impl<'q> Put<'q> {
     /// The client's retry policy can still give up earlier. For a [background
     /// put](Self::buffered), the timeout limits only the wait for room in the buffer.
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = Some(timeout);
-        self.started = self.started.map(|put| put.timeout(timeout));
+        self.time_limit = Some(TimeLimit::Timeout(timeout));
         self
     }
 
-    /// Like [`timeout`](Self::timeout), but for an absolute deadline. Await the result immediately.
-    pub fn deadline(self, deadline: tokio::time::Instant) -> Self {
-        self.timeout(deadline.saturating_duration_since(tokio::time::Instant::now()))
+    /// Like [`timeout`](Self::timeout), but for an absolute deadline, which holds however late the
+    /// put is awaited. The last call to either method applies.
+    pub fn deadline(mut self, deadline: tokio::time::Instant) -> Self {
+        self.time_limit = Some(TimeLimit::Deadline(deadline));
+        self
     }
 
     /// Adds the items to the queue and waits for the server to commit them.
@@ -190,16 +192,13 @@ impl<'q> Put<'q> {
     ///
     /// # Cancellation
     ///
-    /// Cancel safe. If the future is dropped, no items are added. The exception is a put that was
-    /// already polled, for which this method behaves like [`send`](Self::send).
+    /// Cancel safe. If the future is dropped, no items are added.
     #[doc(alias("in_background", "putInBackground", "setPutInBackground"))]
     pub async fn buffered(self) -> Result<(), Error> {
-        if self.started.is_some() {
-            return self.await;
-        }
         tokio::task::coop::consume_budget().await;
+        let timeout = self.time_limit.map(TimeLimit::timeout_from_now);
         self.queue
-            .put_in_background(self.items?, self.timeout, self.fail_if_full)
+            .put_in_background(self.items?, timeout, self.fail_if_full)
             .await
     }
 }
@@ -228,29 +227,50 @@ fn blocked_error(error: Error, timeout: Option<Duration>) -> Error {
     }
 }
 
-impl<'q> Future for Put<'q> {
+/// Adds `items` in one transaction, and waits for the server.
+async fn put_and_wait(
+    store: &ItemStore,
+    items: Result<Vec<NewItem>, Error>,
+    time_limit: Option<TimeLimit>,
+    fail_if_full: bool,
+) -> Result<(), Error> {
+    let timeout = time_limit.map(TimeLimit::timeout_from_now);
+    let put = Operation::staged_write(
+        &store.user_client,
+        store.path.as_str(),
+        |written| async move { store.put(&items?, fail_if_full, &written).await },
+    );
+    let Err(error) = with_timeout(put, timeout).await else {
+        return Ok(());
+    };
+    if time_limit == Some(TimeLimit::Timeout(Duration::ZERO)) {
+        let hint = "a zero timeout leaves no time to write; allow for a round trip, and use \
+                    fail_if_full for a put that must not wait for room";
+        return Err(error.with_hint(hint));
+    }
+    let may_have_waited = !fail_if_full && timeout != Some(Duration::ZERO);
+    if may_have_waited && store.capacity.is_full() {
+        return Err(blocked_error(error, timeout));
+    }
+    Err(error)
+}
+
+impl Future for Put<'_> {
     type Output = Result<(), Error>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let this = self.get_mut();
-        let (queue, timeout, fail_if_full) = (this.queue, this.timeout, this.fail_if_full);
-        let store: &'q ItemStore = &queue.store;
+        let this = self.project();
         let put = this.started.get_or_insert_with(|| {
-            let items = std::mem::replace(&mut this.items, Ok(Vec::new()));
-            let put = Operation::staged_write(
-                &store.user_client,
-                store.path.as_str(),
-                |written| async move { store.put(&items?, fail_if_full, &written).await },
-            );
-            with_timeout(put, timeout)
+            let store = &this.queue.store;
+            let items = std::mem::replace(this.items, Ok(Vec::new()));
+            Box::pin(put_and_wait(
+                store,
+                items,
+                *this.time_limit,
+                *this.fail_if_full,
+            ))
         });
-        let may_have_waited = !fail_if_full && timeout != Some(Duration::ZERO);
-        Poll::Ready(match ready!(Pin::new(put).poll(cx)) {
-            Err(error) if may_have_waited && store.capacity.is_full() => {
-                Err(blocked_error(error, timeout))
-            }
-            result => result,
-        })
+        put.as_mut().poll(cx)
     }
 }
 
@@ -259,7 +279,7 @@ impl fmt::Debug for Put<'_> {
         f.debug_struct("Put")
             .field("path", &self.queue.store.path)
             .field("items", &self.items.as_ref().map(Vec::len))
-            .field("timeout", &self.timeout)
+            .field("time_limit", &self.time_limit)
             .field("fail_if_full", &self.fail_if_full)
             .finish()
     }

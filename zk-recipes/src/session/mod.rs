@@ -48,6 +48,7 @@ impl From<SessionState> for ConnectionState {
             SessionState::Connected {
                 session,
                 read_only: false,
+                ..
             } => Self::Connected(session),
             // A read-only server is partitioned from the quorum. Its data is stale, and the session
             // may have expired long ago.
@@ -515,13 +516,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn session_state_maps_to_connection_state() {
+    fn disconnected_session_state_maps_to_connection_state() {
         let session = SessionId(7);
-        let connected = |read_only| SessionState::Connected { session, read_only };
         for (client, connection) in [
             (SessionState::Connecting, ConnectionState::NoSession),
-            (connected(false), ConnectionState::Connected(session)),
-            (connected(true), ConnectionState::Suspended(session)),
             (
                 SessionState::Suspended { session },
                 ConnectionState::Suspended(session),

@@ -53,6 +53,7 @@ pub enum TransactionDecision {
 #[non_exhaustive]
 pub enum AbortReason {
     /// A participant voted no.
+    #[non_exhaustive]
     VotedNo {
         /// The name of the participant that voted no.
         participant: String,
@@ -60,6 +61,7 @@ pub enum AbortReason {
         reason: String,
     },
     /// The timeout expired before all participants had voted.
+    #[non_exhaustive]
     TimedOut {
         /// The names of the participants that had not voted.
         participants: Vec<String>,

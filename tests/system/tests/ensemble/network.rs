@@ -1,5 +1,6 @@
 //! Tests of latency and partitions, between members and between a client and the members.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use testkit::wait::with_timeout;
@@ -83,7 +84,7 @@ async fn one_way_partition_stops_only_one_direction() {
     let (_, created) = reader.exists("/a").watch().await.unwrap();
     writer.create("/a", "").await.unwrap();
     timeout(MS, created).await.unwrap();
-    let mut write = reader.create("/b", "");
+    let mut write = pin!(reader.create("/b", ""));
     assert!(timeout(MS * 500, &mut write).await.is_err());
     ensemble.heal();
     write.await.unwrap();
@@ -142,7 +143,7 @@ async fn zero_latency_delivers_messages_in_flight() {
     let client = connect_over(&network, host.connect_string()).await;
     network.set_latency(Duration::MAX);
     ensemble.set_latency(leader, follower, Duration::MAX);
-    let mut write = client.create("/a", "");
+    let mut write = pin!(client.create("/a", ""));
     assert!(timeout(MS, &mut write).await.is_err());
     network.set_latency(Duration::ZERO);
     assert!(timeout(MS, &mut write).await.is_err());

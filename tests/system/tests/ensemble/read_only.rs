@@ -19,8 +19,7 @@ async fn connect(ensemble: &ZkEnsemble, members: &[usize]) -> Client {
 }
 
 fn is_connected(client: &Client, read_only: bool) -> bool {
-    let session = client.session_id();
-    client.state() == SessionState::Connected { session, read_only }
+    matches!(client.state(), SessionState::Connected { read_only: actual, .. } if actual == read_only)
 }
 
 async fn wait_connected(client: &Client, read_only: bool) {

@@ -169,7 +169,7 @@ async fn close_error_contains_item_if_removal_outcome_is_unknown() {
     let [Err(error)] = &left[..] else {
         panic!("{left:?}");
     };
-    assert_kind!(error, Queue(TakeOutcomeUnknown { data }) if data == "1");
+    assert_kind!(error, Queue(TakeOutcomeUnknown { data, .. }) if data == "1");
 }
 
 #[tokio::test]

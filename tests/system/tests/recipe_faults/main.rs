@@ -25,6 +25,8 @@ mod runtime_shutdown;
 mod simulated_availability;
 mod simulated_causes;
 mod simulated_cleanup;
+mod simulated_deadlines;
+mod simulated_job_errors;
 mod simulated_outage;
 mod simulated_polling;
 mod simulated_refusals;

@@ -246,7 +246,7 @@ fn table() -> Vec<(&'static str, Row)> {
         "selector run": { let s = LeaderSelector::new(c, PATH)?; let mut r = pin!(s.run(async |_| Ok::<_, Error>(()))); } (&mut r) => Ok(_),
         "double barrier": { let b = DistributedDoubleBarrier::new(c, PATH, 1)?; let mut r = pin!(async { b.enter().await?.leave().await }); }
             (&mut r) => Ok(()),
-        "operation": { let q = queue_at(c, PATH); let mut r = q.put("x"); } (&mut r) => Ok(()),
+        "operation": { let q = queue_at(c, PATH); let mut r = pin!(q.put("x")); } (&mut r) => Ok(()),
     }
 }
 

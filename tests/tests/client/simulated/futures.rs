@@ -1,5 +1,6 @@
 //! Tests that operations work wherever a future is expected, without calling `send`.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -38,14 +39,15 @@ async fn try_join_all_sends_operations_in_order_with_their_options() {
 async fn operation_that_loses_a_select_continues_without_being_sent_again() {
     let (_server, proxy, client) = start().await;
     client.create("/a", "").await.unwrap();
-    let (mut first, mut second) = (client.set_data("/a", "1"), client.set_data("/a", "2"));
+    let mut first = pin!(client.set_data("/a", "1"));
+    let mut second = pin!(client.set_data("/a", "2"));
     tokio::select! {
         biased;
         _ = &mut first => unreachable!("the server has not run yet"),
         _ = &mut second => unreachable!("the server has not run yet"),
         () = std::future::ready(()) => {}
     }
-    assert_eq!(second.send().await.unwrap().version, 2);
+    assert_eq!(second.await.unwrap().version, 2);
     assert_eq!(first.await.unwrap().version, 1);
     assert_eq!(proxy.request_count(OpCode::SET_DATA), 2);
 }

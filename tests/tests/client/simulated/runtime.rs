@@ -6,6 +6,7 @@
 
 use std::io;
 use std::pin::Pin;
+use std::pin::pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -79,7 +80,7 @@ fn fs_c16_pending_requests_are_sent_before_runtime_shutdown_closes_session() {
         let client = runtime.block_on(background.builder().connect()).unwrap();
         runtime.block_on(create_ephemeral(&client, "/mine"));
         // Submit requests from outside the runtime, so that they are pending when it shuts down.
-        let mut pending = ["/a", "/a/b"].map(|path| client.create(path, ""));
+        let mut pending = ["/a", "/a/b"].map(|path| Box::pin(client.create(path, "")));
         for create in &mut pending {
             assert!(poll_once(create).is_none());
         }
@@ -282,7 +283,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 fn call_from_another_thread_waits_until_runtime_is_driven() {
     let background = Background::start();
     let (runtime, client) = connect_on_idle_runtime(background.builder());
-    let mut create = client.create("/a", "");
+    let mut create = pin!(client.create("/a", ""));
     assert!(poll_once(&mut create).is_none());
     runtime.block_on(client.sync("/")).unwrap();
     block_on(create).unwrap();

@@ -1,5 +1,6 @@
 //! Tests of session state through expiry, read-only mode and process pauses.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use testkit::cancel::drop_after;
@@ -32,7 +33,7 @@ async fn locally_expired_session_is_replaced() {
     // pinned and waits for the next session.
     assert_expired(client.with_session(session).exists("/").await);
     assert_eq!(client.state(), SessionState::Lost { session });
-    let mut waiting = client.exists("/");
+    let mut waiting = pin!(client.exists("/"));
     assert!(poll_once(&mut waiting).is_none());
     proxy.heal();
     waiting.await.unwrap();
@@ -58,7 +59,7 @@ async fn requests_pinned_to_session_fail_after_it_expires() {
     view.create("/a", "").await.unwrap();
     // The session expires while a request is waiting for a connection.
     start_outage(&proxy, &client).await;
-    let mut waiting = view.create("/late", "");
+    let mut waiting = pin!(view.create("/late", ""));
     assert!(poll_once(&mut waiting).is_none());
     server.kill_session(&client).await;
     proxy.heal();

@@ -285,7 +285,7 @@ async fn oversized_node_data_is_rejected_locally() {
     let max_len = zk_proto::frame::DEFAULT_MAX_FRAME_BYTES - (64 << 10);
     let error = with_data_len(max_len + 1).unwrap_err();
     let expected = (max_len + 1, max_len);
-    assert_kind!(error, TooLarge { bytes, limit } if (*bytes, *limit) == expected);
+    assert_kind!(error, TooLarge { bytes, limit, .. } if (*bytes, *limit) == expected);
     let guard = ok(with_data_len(max_len).unwrap().acquire()).await;
     let node = client.get_data(guard.path()).await.unwrap();
     assert_eq!(node.data.len(), max_len);

@@ -17,11 +17,11 @@ use tests::recipe_support::locks::{
     acquire_and_release, cancel_at_each_poll, join_contenders, release_or_drop,
     release_when_granted, spawn_acquire,
 };
-use tests::recipe_support::{assert_times_out, ok, setup, wait_for};
+use tests::recipe_support::{assert_kind, assert_times_out, ok, setup, wait_for};
 use tokio::task::JoinSet;
 use zk_client::{Client, OpCode};
 use zk_recipes::Guard;
-use zk_recipes::error::{ErrorKind, LockError};
+use zk_recipes::error::LockError;
 use zk_recipes::guard::LossReason;
 use zk_recipes::inspect::Participant;
 use zk_recipes::locks::{InterProcessSemaphoreMutex, InterProcessSemaphoreV2};
@@ -104,11 +104,11 @@ async fn acquire_many_rejects_out_of_range_lease_count() {
     let semaphore = semaphore(&fixture, &client, 2);
     for requested in [0, 3] {
         let error = semaphore.acquire_many(requested).await.unwrap_err();
-        let expected = ErrorKind::Lock(LockError::InvalidLeaseCount {
-            requested,
-            max_leases: 2,
-        });
-        assert_eq!(format!("{:?}", error.kind()), format!("{expected:?}"));
+        assert_kind!(
+            error,
+            Lock(LockError::InvalidLeaseCount { requested: actual, max_leases: 2, .. })
+                if *actual == requested
+        );
     }
 }
 

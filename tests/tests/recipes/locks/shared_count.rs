@@ -24,7 +24,8 @@ async fn shared_count_encoding_matches_curator() {
         error,
         Value(ValueError::InvalidCounter {
             bytes: 2,
-            needed: 4
+            needed: 4,
+            ..
         })
     );
 }

@@ -236,7 +236,13 @@ async fn wait_created_fails_on_node_kind_conflict_or_no_auth() {
     create(&client, path, "precious").await;
     let node = PersistentNode::start(&client, path, "").unwrap();
     let error = fails(node.wait_created()).await;
-    assert_kind!(error, NodeKindConflict { ephemeral: false });
+    assert_kind!(
+        error,
+        NodeKindConflict {
+            ephemeral: false,
+            ..
+        }
+    );
     // Every `set_data` call reports the conflict too.
     for data in ["one", "two"] {
         assert_kind!(fails(node.set_data(data)).await, NodeKindConflict { .. });

@@ -399,7 +399,14 @@ async fn full_queue_applies_backpressure_to_producers() {
     let small = DistributedQueue::builder(&client, &fixture.path).max_items(1);
     let small = small.build().unwrap();
     let error = small.put_all(["1", "2"]).await.unwrap_err();
-    assert_kind!(error, Queue(TooManyItems { items: 2, limit: 1 }));
+    assert_kind!(
+        error,
+        Queue(TooManyItems {
+            items: 2,
+            limit: 1,
+            ..
+        })
+    );
 }
 
 /// When only part of a batch of background puts fits in the queue, that part must be written. There

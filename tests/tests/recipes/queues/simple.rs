@@ -130,7 +130,7 @@ async fn take_error_contains_item_data_if_session_expires() {
     fixture.kill_session(&client).await;
     proxy.heal();
     let error = ok(taking).await.unwrap_err();
-    assert_kind!(error, Queue(TakeOutcomeUnknown { data }) if data == "precious");
+    assert_kind!(error, Queue(TakeOutcomeUnknown { data, .. }) if data == "precious");
 }
 
 fn sharder(fixture: &RecipeFixture, client: &Client) -> QueueSharder<DistributedQueue> {

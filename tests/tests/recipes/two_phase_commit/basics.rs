@@ -138,10 +138,17 @@ async fn transaction_commits_only_if_all_participants_vote_yes() {
     let second = ok(begin_order(&coordinator, "2").start()).await;
     let reason = "2 apples\nare left";
     ok(next_vote_request(&mut stock).await.no(reason)).await;
-    let aborted = TransactionDecision::Aborted(AbortReason::VotedNo {
-        participant: "stock".to_owned(),
-        reason: "2 apples are left".to_owned(),
-    });
+    let aborted = ok(second.decision()).await;
+    let TransactionDecision::Aborted(AbortReason::VotedNo {
+        participant: voter,
+        reason,
+        ..
+    }) = &aborted
+    else {
+        panic!("{aborted:?}");
+    };
+    assert_eq!(voter, "stock");
+    assert_eq!(reason, "2 apples are left");
     // A participant that has not voted still receives the decision, because it may have prepared
     // its change before crashing.
     for participant in [&mut orders, &mut stock] {
@@ -166,9 +173,13 @@ async fn transaction_commits_only_if_all_participants_vote_yes() {
 async fn transaction_aborts_after_timeout_if_vote_is_missing() {
     let (fixture, client) = setup("transactions-late").await;
     let coordinator = coordinator(&fixture, &client);
-    let timed_out = TransactionDecision::Aborted(AbortReason::TimedOut {
-        participants: vec!["stock".to_owned()],
-    });
+    let assert_timed_out = |decision: &TransactionDecision| {
+        let TransactionDecision::Aborted(AbortReason::TimedOut { participants, .. }) = decision
+        else {
+            panic!("{decision:?}");
+        };
+        assert_eq!(*participants, ["stock"]);
+    };
     let mut orders = participant(&fixture, &client, "orders");
     for (id, coordinator_waits) in [("1", true), ("2", false)] {
         let builder = begin_order(&coordinator, id).timeout(SHORT_WAIT);
@@ -176,19 +187,20 @@ async fn transaction_aborts_after_timeout_if_vote_is_missing() {
         // A participant checks the timeout only while it is waiting for its next task.
         next_vote_request(&mut orders).await.yes().await.unwrap();
         if coordinator_waits {
-            assert_eq!(ok(transaction.decision()).await, timed_out);
+            assert_timed_out(&ok(transaction.decision()).await);
         }
-        assert_eq!(apply_next(&mut orders).await, timed_out);
+        assert_timed_out(&apply_next(&mut orders).await);
     }
     // A participant that starts late receives both decisions and no vote requests.
     let mut stock = participant(&fixture, &client, "stock");
     for id in ["1", "2"] {
         let decided = next_decision(&mut stock).await;
-        assert_eq!((decided.id(), decided.decision()), (id, &timed_out));
+        assert_eq!(decided.id(), id);
+        assert_timed_out(decided.decision());
         decided.mark_applied().await.unwrap();
     }
     for transaction in coordinator.unfinished().await.unwrap() {
-        assert_eq!(run_to_completion(&transaction).await, timed_out);
+        assert_timed_out(&run_to_completion(&transaction).await);
     }
     drop((orders, stock));
     wait_clean(&fixture, &client).await;

@@ -134,7 +134,7 @@ async fn resume(
         Err(error) => match error.kind() {
             // Without a choice that would be ignored, the command is safe to repeat.
             ErrorKind::Job(JobError::NotPaused) if choice.is_none() => Ok(None),
-            ErrorKind::Job(JobError::Backlog { periods }) => Err(Failure::new(format!(
+            ErrorKind::Job(JobError::Backlog { periods, .. }) => Err(Failure::new(format!(
                 "{}: still paused, because {} are due; add --backlog none, latest or all",
                 error.path(),
                 count(*periods)

@@ -120,15 +120,13 @@ async fn failed_job_is_reported_and_requeued_with_backoff() {
             Err("no disk")
         });
         let error = with_timeout(errors.next()).await.unwrap().error;
-        let message = "no disk".to_owned();
-        let expected = match panics {
-            true => ElectionError::JobPanicked { message },
-            false => ElectionError::JobFailed { message },
+        let error: &Error = error.downcast_ref().unwrap();
+        let message = match election_error(error) {
+            Some(ElectionError::JobPanicked { message, .. }) if panics => message,
+            Some(ElectionError::JobFailed { message, .. }) if !panics => message,
+            _ => panic!("{error}"),
         };
-        assert_eq!(
-            election_error(error.downcast_ref().unwrap()),
-            Some(&expected)
-        );
+        assert_eq!(message, "no disk");
 
         // Leadership is released during the backoff.
         settle().await;

@@ -145,7 +145,7 @@ async fn take_reports_unknown_outcome_if_session_expires() {
     fixture.kill_session(&client).await;
     proxy.heal();
     let (error, mut consumer) = ok(waiting).await;
-    assert_kind!(error, Queue(TakeOutcomeUnknown { data }) if data == "precious");
+    assert_kind!(error, Queue(TakeOutcomeUnknown { data, .. }) if data == "precious");
     ok(other_queue.put("next")).await;
     assert_eq!(drain(&mut consumer, 1).await, ["next"]);
 }

@@ -1,5 +1,6 @@
 //! Tests for the number of requests that work queues send with many consumers or many items.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use testkit::scaled;
@@ -117,10 +118,11 @@ async fn long_queue_is_listed_once_and_costs_constant_requests_per_item() {
     assert!(listings < 30, "{listings} listings");
 
     // Sorting the names must give other tasks a turn.
-    let (mut peek, mut polls) = (priority.peek(), 0);
+    let mut peek = pin!(priority.peek());
+    let mut polls = 0;
     let counted = std::future::poll_fn(|cx| {
         polls += 1;
-        std::pin::Pin::new(&mut peek).poll(cx)
+        peek.as_mut().poll(cx)
     });
     counted.await.unwrap().unwrap();
     assert!(polls >= 3 + (items - TAKEN) / 1024, "{polls} polls");

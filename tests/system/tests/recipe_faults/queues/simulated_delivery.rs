@@ -1,6 +1,7 @@
 //! Tests for how work queues share, limit and redeliver items, and for their behavior in an outage.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::time::Duration;
 
 use futures_core::Stream;
@@ -432,10 +433,9 @@ async fn put_works_with_future_combinators_and_is_sent_once() {
     queue.put("1").instrument(span).await.unwrap();
     let puts = ["2", "3"].map(|item| queue.put(item));
     try_join_all(puts).await.unwrap();
-    let mut polled = queue.put("4");
+    let mut polled = pin!(queue.put("4"));
     assert!(drop_after(&mut polled, 1).await.is_none());
-    polled.timeout(SECOND).buffered().await.unwrap();
-    queue.flush().await.unwrap();
+    polled.await.unwrap();
     assert_eq!(queue.len().await.unwrap(), 4);
 }
 
