@@ -254,8 +254,8 @@ impl Client {
 pin_project! {
     /// Builder for an ensemble membership change, created by [`Client::reconfig`].
     ///
-    /// A change either adds and removes individual servers or replaces the whole membership. Servers
-    /// are given as a comma-separated list in ZooKeeper's syntax, such as
+    /// A change either adds and removes individual servers or replaces the whole membership.
+    /// Servers are given as a comma-separated list in ZooKeeper's syntax, such as
     /// `server.4=host:2888:3888;2181`. Servers to remove are given by id only.
     #[derive(Debug)]
     #[must_use = "a reconfig does nothing until it is awaited"]

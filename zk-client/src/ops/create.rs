@@ -361,7 +361,11 @@ impl<'a> Create<'a> {
     }
 }
 
-impl_future!(Create { path, data, options, parents, parents_acl, protection, idempotent, or_set_data } => Created);
+impl_future! {
+    Create {
+        path, data, options, parents, parents_acl, protection, idempotent, or_set_data
+    } => Created
+}
 
 /// An invalid combination of create options.
 #[derive(Clone, Copy, Debug, thiserror::Error)]

@@ -395,7 +395,11 @@ impl<'a> Delete<'a> {
     }
 }
 
-impl_future!(Delete { path, version, quietly, idempotent, guaranteed, with_children, batch, identity, unique_name } => ());
+impl_future! {
+    Delete {
+        path, version, quietly, idempotent, guaranteed, with_children, batch, identity, unique_name
+    } => ()
+}
 
 async fn delete(
     client: &Client,

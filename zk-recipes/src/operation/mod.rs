@@ -63,14 +63,15 @@ pin_project! {
     /// ```
     ///
     /// To poll an operation by reference, as in a `select!` loop, [pin](std::pin::pin) it first. A
-    /// pinned operation cannot be moved, so setting a timeout after the first poll does not compile.
+    /// pinned operation cannot be moved, so setting a timeout after the first poll does not
+    /// compile.
     ///
     /// # Shutdown
     ///
-    /// Operations that shut a recipe down, such as `close`, `leave` and `unregister`, have a default
-    /// timeout of three seconds. The timeout bounds only the caller's wait: cleanup continues in the
-    /// background until the server confirms it or the session ends. The `shutdown` methods wait longer,
-    /// because a job gets a grace period.
+    /// Operations that shut a recipe down, such as `close`, `leave` and `unregister`, have a
+    /// default timeout of three seconds. The timeout bounds only the caller's wait: cleanup
+    /// continues in the background until the server confirms it or the session ends. The `shutdown`
+    /// methods wait longer, because a job gets a grace period.
     #[must_use = "an operation does nothing unless awaited"]
     #[project(!Unpin)]
     pub struct Operation<'a, T> {

@@ -33,8 +33,8 @@ const MAX_BATCH_ITEMS: usize = 256;
 pin_project! {
     /// A request to add items to a queue, returned by the `put` methods.
     ///
-    /// A put is not fenced by a lock or an election. If consumers must ignore a former leader's items,
-    /// include the [fencing token](crate::guard::FencingToken) in each item.
+    /// A put is not fenced by a lock or an election. If consumers must ignore a former leader's
+    /// items, include the [fencing token](crate::guard::FencingToken) in each item.
     ///
     /// Awaiting a put adds the items atomically and completes once the server has committed them:
     ///

@@ -19,7 +19,8 @@ async fn connect(ensemble: &ZkEnsemble, members: &[usize]) -> Client {
 }
 
 fn is_connected(client: &Client, read_only: bool) -> bool {
-    matches!(client.state(), SessionState::Connected { read_only: actual, .. } if actual == read_only)
+    let state = client.state();
+    matches!(state, SessionState::Connected { read_only: actual, .. } if actual == read_only)
 }
 
 async fn wait_connected(client: &Client, read_only: bool) {
