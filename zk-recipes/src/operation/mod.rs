@@ -74,7 +74,7 @@ pin_project! {
     /// methods wait longer, because a job gets a grace period.
     #[must_use = "an operation does nothing unless awaited"]
     #[project(!Unpin)]
-    pub struct Operation<'a, T> {
+    pub struct Operation<'a, T: 'a> {
         work: Option<BoxFuture<'a, Result<T, Error>>>,
         limits: Limits<'a>,
         // Whether `work` already enforces the limits.
@@ -235,8 +235,8 @@ impl<'a, T: Send + 'a> Operation<'a, T> {
     /// Fails the operation if it has not completed `timeout` after it is first polled.
     ///
     /// This replaces the default timeout of a [shutdown operation](Self#shutdown). The client's
-    /// retry policy can still give up earlier. The error is
-    /// [unreachable](Error::is_unreachable) if the client is disconnected, and its
+    /// retry policy can still give up earlier. The error is [unreachable](Error::is_unreachable),
+    /// whether the client was disconnected or just got no reply in time. Its
     /// [`outcome`](Error::outcome) shows whether the operation may have taken effect. With a zero
     /// timeout, a write is not sent, but a shutdown still starts.
     pub fn timeout(mut self, timeout: Duration) -> Self {
@@ -322,7 +322,9 @@ impl<'a> Limits<'a> {
     }
 }
 
-impl<'a, T: Send + 'a> Future for Operation<'a, T> {
+// The struct implies `T: 'a`. If this impl repeated the bound, rustc could not prove that a `join!`
+// of operations with borrowed outputs is `Send`.
+impl<T: Send> Future for Operation<'_, T> {
     type Output = Result<T, Error>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {

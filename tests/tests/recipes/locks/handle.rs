@@ -149,6 +149,21 @@ async fn handle_recurses_in_a_spawned_task() {
     fixture.wait_clean(&client).await;
 }
 
+/// The output of `try_acquire` borrows, which can keep rustc from proving that a task is `Send`.
+#[tokio::test]
+async fn try_acquire_works_in_combinators_in_a_spawned_task() {
+    let (fixture, client, mutex) = setup("spawned-join").await;
+    let task = tokio::spawn(async move {
+        let mut lock = mutex.handle();
+        let (held, ()) = tokio::join!(lock.try_acquire(), async {});
+        held?.release().await?;
+        let held = mutex.with_lock(|_| lock.try_acquire()).await??;
+        held.release().await
+    });
+    ok(task).await.unwrap();
+    fixture.wait_clean(&client).await;
+}
+
 #[tokio::test]
 async fn task_keeps_the_lock_after_its_acquisition_is_dropped() {
     let (fixture, client, mutex) = setup("dropped").await;
