@@ -63,7 +63,8 @@ pub use value::ValueError;
 /// ```
 #[derive(Clone)]
 pub struct Error {
-    path: String,
+    /// Not a `String`, to keep the error below the size at which Clippy warns in users' code.
+    path: Box<str>,
     kind: ErrorKind,
     outcome: Outcome,
     /// The reason that the session expired or could not be confirmed, as reported by the client.
@@ -213,7 +214,7 @@ impl Error {
             _ => Outcome::NotDone,
         };
         Self {
-            path: path.into(),
+            path: path.into().into_boxed_str(),
             kind,
             outcome,
             loss_detail: None,
@@ -328,12 +329,14 @@ impl Error {
     /// # Ok(()) }
     /// ```
     ///
-    /// The job's error was converted with `Into<Box<dyn Error>>`. That conversion hides the type
-    /// inside an `anyhow::Error`, so a job that uses anyhow should return
-    /// `error.reallocate_into_boxed_dyn_error_without_backtrace()`.
+    /// The job's error was converted with `Into<Box<dyn Error>>`, which hides the type inside an
+    /// `anyhow::Error`. A job that uses anyhow should return
+    /// `error.reallocate_into_boxed_dyn_error_without_backtrace()`. If it adds context, search the
+    /// [`source`](std::error::Error::source) chain for the type.
     ///
-    /// The job's error lives as long as any clone of this error, and a selector's handle keeps one.
-    /// If it owns a [`Guard`](crate::Guard), the lock stays held for that long.
+    /// Do not return an error that owns a [`Guard`](crate::Guard). The guard would keep its lock
+    /// for as long as the error exists, which includes the time that it spends in a selector's
+    /// handle or unread in a stream of [background errors](Client::background_errors).
     pub fn job_error(&self) -> Option<&(dyn std::error::Error + Send + Sync + 'static)> {
         self.job_error.as_deref()
     }
@@ -482,7 +485,7 @@ impl From<zk_client::ConfigError> for Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let path = &self.path;
+        let path = self.path();
         let loss_detail = match (&self.loss_detail, self.outcome) {
             (Some(detail), Outcome::Unknown) => format!(" ({detail}; outcome unknown)"),
             (Some(detail), _) => format!(" ({detail})"),

@@ -201,7 +201,7 @@ impl LockHandle {
 /// # Ok(()) }
 /// ```
 ///
-/// As with any Rust guard, `let _ = ...` drops the acquisition at once, and
+/// As with any Rust guard, `let _ = ...` and `is_ok()` drop the acquisition at once, and
 /// [`mem::forget`](std::mem::forget) keeps the lock held until the session ends.
 #[derive(Debug)]
 #[must_use = "dropping the acquisition releases it immediately"]

@@ -31,11 +31,12 @@ use crate::operation::Operation;
 use crate::session::{AttemptError, WaitTimeout};
 use crate::telemetry::LockInfo;
 
-/// The advice for a spawned task that acquires a lock that it keeps. Reentering through
-/// `Guard::run` is not advised, because that does not exclude the parent's own code.
+/// The advice for a spawned task that acquires a lock that it keeps. Calling `Guard::run` in the
+/// task is not advised, because that does not exclude the parent's own code.
 const SPAWNED_TASK_HINT: &str = "a task from Guard::spawn or spawn_blocking keeps this lock, but \
-    runs beside its parent and does not reenter it; await this work inside the parent's with_lock \
-    instead of spawning it, or start it with tokio::spawn and await it after the lock is released";
+    runs beside its parent and does not reenter it; instead of spawning this work, await it by \
+    itself in the parent's with_lock or guard.run, or start it with tokio::spawn and await it \
+    after the lock is released";
 
 /// A mutex, or the read or write half of a read-write lock.
 #[derive(Clone, Debug)]

@@ -243,7 +243,7 @@ async fn put_and_wait(
     let Err(error) = with_timeout(put, timeout).await else {
         return Ok(());
     };
-    if time_limit == Some(TimeLimit::Timeout(Duration::ZERO)) {
+    if !fail_if_full && time_limit == Some(TimeLimit::Timeout(Duration::ZERO)) {
         let hint = "a zero timeout leaves no time to write; allow for a round trip, and use \
                     fail_if_full for a put that must not wait for room";
         return Err(error.with_hint(hint));

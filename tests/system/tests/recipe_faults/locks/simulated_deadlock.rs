@@ -27,7 +27,7 @@ const FAST: Duration = Duration::from_millis(20);
 const SLOW: Duration = Duration::from_secs(7);
 
 const DEADLOCK: &str = "would deadlock";
-const SPAWNED: &str = "await this work inside the parent's with_lock instead of spawning it";
+const SPAWNED: &str = "await it by itself in the parent's with_lock or guard.run";
 const WARNING: &str = "may be waiting for itself";
 
 async fn setup() -> (Client, InterProcessMutex) {
@@ -216,11 +216,12 @@ async fn following_the_advice_for_a_spawned_task_loses_no_update() {
     assert_eq!(counter.load(Ordering::SeqCst), 2);
 
     let guard = ok(mutex.acquire()).await;
+    ok(guard.run(work())).await;
     let task = tokio::spawn(work());
     ok(guard.run(increment(&counter))).await;
     ok(guard.release()).await;
     ok(task).await;
-    assert_eq!(counter.load(Ordering::SeqCst), 4);
+    assert_eq!(counter.load(Ordering::SeqCst), 5);
 }
 
 #[tokio::test(start_paused = true)]
