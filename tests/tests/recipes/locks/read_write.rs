@@ -2,11 +2,12 @@
 //!
 //! Behavior that the write lock shares with other locks is tested in `exclusive`.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use testkit::cancel::drop_after;
+use testkit::cancel::{drop_after, is_pending};
 use testkit::proxy::RequestFate;
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe::spawn_queued;
@@ -295,6 +296,8 @@ async fn writer_can_acquire_read_lock_but_reader_cannot_upgrade() {
     let (fixture, client) = setup("read-write-owner").await;
     let lock = lock(&fixture, &client);
     let writer = ok(lock.write_lock().acquire()).await;
+    // A canceled attempt must not block the next one, or leave a node behind.
+    assert!(is_pending(pin!(writer.run(lock.read_lock().acquire()))).await);
     let reader = ok(writer.run(ok(lock.read_lock().acquire()))).await;
     assert_eq!(reader.fencing_token(), writer.fencing_token());
     assert_times_out(lock.read_lock().try_acquire()).await;
