@@ -422,7 +422,8 @@ async fn delete(
 
 /// Lists all paths below `root`, parents before children.
 ///
-/// A descendant that is deleted concurrently is treated as having no children.
+/// A missing node is treated as having no children. That includes `root`, because a lagging server
+/// may not have it yet. Only the delete can show that it is missing.
 async fn descendants(
     client: &Client,
     root: &str,
@@ -438,7 +439,7 @@ async fn descendants(
             .await
         {
             Ok(reply) => found.extend(decode_names(&reply)?.iter().map(|name| join(&parent, name))),
-            Err(error) if error.is_no_node() && next > 0 => {}
+            Err(error) if error.is_no_node() => {}
             Err(error) => return Err(error),
         }
         let Some(path) = found.get(next) else {

@@ -126,5 +126,6 @@ async fn recursive_delete_removes_concurrently_created_children() {
     assert!(children(&server, "/").await.is_empty());
     assert_code(delete("/t").await, ErrorCode::NO_NODE, Outcome::NotDone);
     assert_eq!(delete("/").await.unwrap_err().outcome(), Outcome::NotDone);
-    assert_eq!(proxy.request_count(DELETE), 2);
+    // Two for the subtree, one for the missing node, and none for the root.
+    assert_eq!(proxy.request_count(DELETE), 3);
 }
