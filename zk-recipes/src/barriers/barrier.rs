@@ -114,7 +114,11 @@ impl DistributedBarrier {
         })
     }
 
-    /// Waits until the barrier is removed, or returns immediately if it is not set.
+    /// Waits until the barrier is removed, or returns if it is not set.
+    ///
+    /// The call starts with a sync, so it sees every [`set`](Self::set) that has returned, on any
+    /// client. On Apache ZooKeeper, that does not hold while this client's server follows a leader
+    /// that has just been replaced. See [Stale reads](crate#stale-reads).
     ///
     /// The wait ends even if the barrier is set again right away. It continues across connection
     /// loss and session expiry.
@@ -127,8 +131,8 @@ impl DistributedBarrier {
     ///
     /// Cancel safe. Repeated calls on one handle make progress however briefly each is polled, for
     /// which the handle may keep a watch. They miss a removal that is undone between two calls.
-    /// After a canceled call, the next one can succeed without a request, if the barrier was absent
-    /// and no event has reported it since. For a fresh check, wait on a clone.
+    /// A call that resumes a canceled one counts as starting when that one did, so it can miss a
+    /// `set` that returned in between. For a fresh check, wait on a clone.
     #[doc(alias = "waitOnBarrier")]
     pub async fn wait(&self) -> Result<(), Error> {
         self.wait_with(&WaitTimeout::default()).await
@@ -164,6 +168,14 @@ impl DistributedBarrier {
                     .start(wait_absent(client.clone(), self.path.clone()))
             };
             let mut absent = resumed.unwrap_or_else(start);
+            let removed = async {
+                // Sync even if the node exists. A lagging server can show a barrier that has since
+                // been removed and set again, and would then report that old removal.
+                ConnectionMonitor::new(&client)
+                    .sync(&client, self.path())
+                    .await?;
+                wait_deleted(&client, self.path(), || is_set.notify_one()).await
+            };
             let timed_out = async {
                 is_set.notified().await;
                 deadline.expired().await;
@@ -172,7 +184,7 @@ impl DistributedBarrier {
                 let removed = tokio::select! {
                     biased;
                     removed = &mut absent, if is_resumed => removed,
-                    removed = wait_deleted(&client, self.path(), || is_set.notify_one()) => removed,
+                    removed = removed => removed,
                     () = timed_out => return Ok(None),
                 };
                 removed
@@ -186,8 +198,12 @@ impl DistributedBarrier {
     }
 }
 
-/// Waits until there is no node at `path`. The result reflects every event received so far.
+/// Waits until there is no node at `path`. The result reflects every write that finished before the
+/// first poll, and every event received so far.
 async fn wait_absent(client: Client, path: ZPathBuf) -> Result<(), AttemptError> {
+    ConnectionMonitor::new(&client)
+        .sync(&client, path.as_path())
+        .await?;
     loop {
         let mut connection = ConnectionMonitor::new(&client);
         let session = connection.wait_connected().await.session();

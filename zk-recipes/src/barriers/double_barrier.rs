@@ -43,8 +43,7 @@ use zk_client::{
 use zk_proto::Stat;
 
 use super::{
-    NO_MEMBERS_MESSAGE, check_committed, is_unreadable, read_readable, should_retry, takeover_time,
-    wait_deleted,
+    NO_MEMBERS_MESSAGE, check_committed, is_unreadable, read_readable, takeover_time, wait_deleted,
 };
 use crate::contender::participant::Participant;
 use crate::error::{Error, ErrorKind};
@@ -59,6 +58,15 @@ use crate::znode::{ChildMap, MAX_BATCH_NODES, child_path, validate_path, wait_un
 const MAX_DENIED_MEMBERS: usize = 8;
 
 const READY_NODE: &str = "ready";
+
+/// The advice for a member that may have been counted. If it entered again, it could wait for a
+/// round that has ended, or take part in the next one.
+const ENTER_HINT: &str = "the other members may have counted this one and continued without it; \
+    restart all members on a new path";
+/// The advice for a member that was lost during a round, which may still be open.
+const LEAVE_HINT: &str = "the other members did not wait for this one; do not enter this path \
+    again: continue with the next step if it has its own path, or else restart all members on a \
+    new path";
 
 /// A barrier that makes a group of members start and finish a computation together.
 ///
@@ -82,9 +90,11 @@ const READY_NODE: &str = "ready";
 /// ```
 ///
 /// All members must use the same member count. Additional members are admitted while a round is in
-/// progress, and the path can be reused once all members have left. Each call to
-/// [`enter`](Self::enter) counts as a separate member, even within one process. Children whose
-/// names are not UUIDs are ignored. Clones refer to the same barrier.
+/// progress. Each call to [`enter`](Self::enter) counts as a separate member, even within one
+/// process. Children whose names are not UUIDs are ignored. Clones refer to the same barrier.
+///
+/// To work in steps, use one path for each step. Rounds have no numbers, so members that share one
+/// path stay in step only until one of them gets an error or cancels a call.
 ///
 /// The last member to [`leave`](DoubleBarrierGuard::leave) deletes the persistent node
 /// `<path>/ready`. If that member crashes, times out or is dropped instead, the node remains, as it
@@ -138,7 +148,7 @@ impl DistributedDoubleBarrier {
     ///
     /// [`Participant::is_holder`] is `true` for members that have entered the barrier or are about
     /// to enter it. The others are waiting for the `ready` node. Members whose nodes are unreadable
-    /// are omitted.
+    /// are omitted. The result [may be stale](crate#stale-reads).
     ///
     /// # Errors
     ///
@@ -176,17 +186,23 @@ impl DistributedDoubleBarrier {
 
     /// Enters the barrier, waiting until all members have arrived.
     ///
-    /// If the session expires, this creates a new member node and keeps waiting.
+    /// The wait continues across connection loss.
     ///
     /// # Errors
     ///
-    /// [`Closed`](ErrorKind::Closed) if the client is closed, or [`Request`](ErrorKind::Request) if
-    /// a request fails.
+    /// * [`Lost`](ErrorKind::Lost) if this member's node is deleted, or if the session ends after
+    ///   the request to create that node was sent. The others may have counted this member and
+    ///   finished the round without it, so the [`outcome`](Error::outcome) is unknown. Restart all
+    ///   members on a new path.
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](ErrorKind::Request) if a request fails.
+    ///
+    /// Call `enter` again only if the outcome is `NotDone`.
     ///
     /// # Cancellation
     ///
-    /// Cancel safe. Dropping the future removes this member from the barrier. If the barrier has
-    /// just opened, the other members continue without this member. In a `select!` loop,
+    /// Dropping the future removes this member from the barrier. If the barrier has just opened,
+    /// the other members continue without this member. In a `select!` loop,
     /// [pin the future](crate#cancellation) outside the loop.
     pub async fn enter(&self) -> Result<DoubleBarrierGuard, Error> {
         self.enter_with(&WaitTimeout::default()).await
@@ -198,13 +214,15 @@ impl DistributedDoubleBarrier {
     ///
     /// # Errors
     ///
-    /// [`TimedOut`](ErrorKind::TimedOut) if some members have not arrived when the timeout expires,
-    /// or an [unreachable](Error::is_unreachable) error if no server responds by then. See
-    /// [`enter`](Self::enter) for the other errors.
+    /// * [`TimedOut`](ErrorKind::TimedOut) if some members have not arrived when the timeout
+    ///   expires. This member was not counted, and can enter again.
+    /// * An [unreachable](Error::is_unreachable) error if no server responds by then. If its
+    ///   outcome is unknown, this member may have been counted, as with `Lost`.
+    /// * The errors of [`enter`](Self::enter).
     ///
     /// # Cancellation
     ///
-    /// Cancel safe, like [`enter`](Self::enter).
+    /// See [`enter`](Self::enter).
     pub async fn enter_timeout(&self, timeout: Duration) -> Result<DoubleBarrierGuard, Error> {
         self.enter_with(&WaitTimeout::new(timeout)).await
     }
@@ -215,47 +233,79 @@ impl DistributedDoubleBarrier {
     ) -> BoxFuture<'a, Result<DoubleBarrierGuard, Error>> {
         Box::pin(async move {
             coop::consume_budget().await;
+            let mut may_be_counted = false;
             let entering = async {
-                loop {
-                    // Boxed to keep this large future off the caller's stack.
-                    match Box::pin(self.try_enter(deadline)).await {
-                        // The member node expired or was deleted. Retry with a new one.
-                        Err(AttemptError::SessionEnded | AttemptError::NodeGone) => {}
-                        Err(error) if should_retry(&self.client, &error).await => {}
-                        entered => {
-                            return entered
-                                .map_err(|error| Error::from_attempt(self.path(), error));
-                        }
-                    }
-                }
+                // Boxed to keep this large future off the caller's stack.
+                let entered = Box::pin(self.try_enter(deadline, &mut may_be_counted)).await;
+                entered.map_err(|error| Error::from_attempt(self.path(), error))
             };
-            deadline
+            let entered = deadline
                 .wait(&self.client, self.path.as_str(), entering)
-                .await
+                .await;
+            entered.map_err(|error| {
+                if may_be_counted {
+                    error.with_outcome(Outcome::Unknown).with_hint(ENTER_HINT)
+                } else {
+                    error.with_outcome(Outcome::NotDone)
+                }
+            })
         })
     }
 
-    /// Creates a member node and makes one attempt to enter the barrier. Fails if the node is
-    /// deleted or its session ends.
+    /// Creates a member node and waits to be admitted. Returns `None` if `deadline` expires first.
+    ///
+    /// A lost node is never replaced. It may have been counted, and a second node would then count
+    /// toward the next round. If the call fails or is dropped, `may_be_counted` shows whether the
+    /// other members may have counted the node.
     async fn try_enter(
         &self,
         deadline: &WaitTimeout,
+        may_be_counted: &mut bool,
     ) -> Result<Option<DoubleBarrierGuard>, AttemptError> {
-        let connection = ConnectionMonitor::new(&self.client);
+        let mut connection = ConnectionMonitor::new(&self.client);
         // Watch first, so that `ready` cannot be created and deleted unnoticed once this member is
         // visible to the others.
-        let ready = self.watch_ready().await?;
-        let node = OwnedNode::create_unique(&self.client, self.path()).await?;
-        let in_session = Self {
-            client: self.client.with_session(node.session()),
-            ..self.clone()
-        };
-        let admitted = in_session.wait_admitted(&node, ready, &connection, deadline);
-        Ok(admitted.await?.then(|| DoubleBarrierGuard {
+        let (in_session, ready) = self.watch_ready_in_session(&mut connection).await?;
+
+        *may_be_counted = true;
+        let created = OwnedNode::create_unique(&in_session.client, self.path()).await;
+        let node = created.map_err(AttemptError::from).inspect_err(|error| {
+            *may_be_counted = !is_refused_create(error);
+        })?;
+        if !in_session
+            .wait_admitted(&node, ready, &connection, deadline)
+            .await?
+        {
+            *may_be_counted = false;
+            return Ok(None);
+        }
+        Ok(Some(DoubleBarrierGuard {
             barrier: self.clone(),
             node,
             connection,
         }))
+    }
+
+    /// Watches `ready`, and returns a handle that is pinned to the session of that watch.
+    async fn watch_ready_in_session(
+        &self,
+        connection: &mut ConnectionMonitor,
+    ) -> Result<(Self, ReadyWatch), AttemptError> {
+        loop {
+            let session = connection.wait_connected().await.session();
+            let in_session = Self {
+                client: self
+                    .client
+                    .with_session(session.ok_or(AttemptError::Closed)?),
+                ..self.clone()
+            };
+            match in_session.watch_ready().await {
+                Ok(ready) => return Ok((in_session, ready)),
+                // This member has no node yet, so it can arrive in the next session.
+                Err(AttemptError::SessionEnded) => {}
+                Err(error) => return Err(error),
+            }
+        }
     }
 
     /// Waits until the member that owns `node` may enter. If `deadline` expires first, deletes the
@@ -541,8 +591,11 @@ impl DistributedDoubleBarrier {
         if !now.has_ready || now.deletes_since(before) <= departed.count() {
             return Ok(());
         }
-        let delete = self.client.delete(self.child_path(READY_NODE));
-        delete.idempotent().await?;
+        let ready = self.child_path(READY_NODE);
+        let delete = || self.client.delete(&ready).idempotent().send();
+        ConnectionMonitor::new(&self.client)
+            .retry_on_read_only(delete)
+            .await?;
         Ok(())
     }
 
@@ -633,6 +686,14 @@ impl Listing {
     }
 }
 
+/// Returns `true` if the create that failed with `error` never made a node.
+fn is_refused_create(error: &AttemptError) -> bool {
+    let AttemptError::Request(error) = error else {
+        return false;
+    };
+    error.outcome() == Outcome::NotDone && !error.is_node_exists()
+}
+
 /// Returns `true` if `name` is a member node name. Curator and kazoo also name their members with
 /// UUIDs.
 fn is_member(name: &str) -> bool {
@@ -706,12 +767,14 @@ pub struct DoubleBarrierGuard {
 impl DoubleBarrierGuard {
     /// Leaves the barrier, waiting until all other current members have left too.
     ///
-    /// A crashed member stops blocking the others when its session expires.
+    /// A crashed member stops blocking the others when its session expires. An extra member that
+    /// joined the open round is waited for only if this client's server has already seen it.
     ///
     /// # Errors
     ///
     /// * [`Lost`](ErrorKind::Lost) if the session ended or this member's node was deleted before
-    ///   the member could leave. In that case, the other members did not wait for this member.
+    ///   the member could leave. In that case, the other members did not wait for this member. Do
+    ///   not enter the same path again, because that can join the round that is still open.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     /// * [`Request`](ErrorKind::Request) if a request fails.
     ///
@@ -753,6 +816,7 @@ impl DoubleBarrierGuard {
                 ErrorKind::TimedOut(_) => error.with_outcome(Outcome::Done),
                 // Dropping the guard deletes the node in the background.
                 ErrorKind::Request(_) => error.with_outcome(Outcome::Unknown),
+                ErrorKind::Lost(_) => error.with_hint(LEAVE_HINT),
                 _ => error,
             })
         })

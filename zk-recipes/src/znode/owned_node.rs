@@ -70,11 +70,17 @@ impl OwnedNode {
             stat: Stat::default(),
             gone: AtomicBool::new(false),
         };
-        let create = client.create(node.path(), client.default_data());
-        let create = create.mode(CreateMode::Ephemeral).with_container_parents();
+        let create = || {
+            let create = client.create(node.path(), client.default_data());
+            let create = create.mode(CreateMode::Ephemeral).with_container_parents();
+            create.idempotent().send()
+        };
         // If this future is canceled after this point, dropping `node` deletes the path. That is
         // safe because the name is unique.
-        node.stat = match create.idempotent().send().await {
+        let created = ConnectionMonitor::new(client)
+            .retry_on_read_only(create)
+            .await;
+        node.stat = match created {
             Ok(created) => created.stat,
             // The reply was lost, and another client wrote to the node before the retry found it.
             Err(error) if error.is_node_exists() => {

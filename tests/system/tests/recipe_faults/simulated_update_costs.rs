@@ -44,12 +44,12 @@ async fn value_streams_send_one_request_per_change() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiting_for_an_absent_barrier_takes_one_request() {
+async fn waiting_for_an_absent_barrier_takes_two_requests() {
     let (_server, proxy, client) = simulate(TICK, LONG_SESSION).await;
     let before = stable_request_count(&client, &proxy).await;
     let barrier = DistributedBarrier::new(&client, "/gate").unwrap();
     barrier.wait().await.unwrap();
-    assert_eq!(stable_request_count(&client, &proxy).await - before, 1);
+    assert_eq!(stable_request_count(&client, &proxy).await - before, 2);
 }
 
 #[tokio::test(start_paused = true)]

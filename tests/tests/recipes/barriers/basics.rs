@@ -57,7 +57,7 @@ async fn members_enter_and_leave_together_repeatedly() {
     fixture.wait_clean(&client).await;
 }
 
-/// A waiter that reconnects or starts a new session must not count as an additional member.
+/// A waiter that reconnects must not count as an additional member.
 #[tokio::test]
 async fn enter_blocks_until_all_members_arrive() {
     let (fixture, client, proxy, observer) = setup_proxied_pair("barrier-early").await;
@@ -70,12 +70,22 @@ async fn enter_blocks_until_all_members_arrive() {
     proxy.disconnect_all();
     wait_state(&client, |state| state.is_connected()).await;
     let late = double_barrier(&fixture.path, &observer, 3);
-    fixture.kill_session(&client).await;
     fixture.wait_children(&observer, 2).await;
     assert!(!waiting.is_finished());
     let mut inside = enter(&late, 1).await;
     inside.extend(ok(waiting).await);
     leave(inside).await;
+    fixture.wait_clean(&observer).await;
+}
+
+#[tokio::test]
+async fn enter_fails_if_session_expires_after_member_has_arrived() {
+    let (fixture, client, observer) = setup_pair("barrier-expired").await;
+    let barrier = double_barrier(&fixture.path, &client, 2);
+    let waiting = tokio::spawn(async move { barrier.enter().await });
+    fixture.wait_children(&observer, 1).await;
+    fixture.kill_session(&client).await;
+    assert_kind!(ok(waiting).await.unwrap_err(), Lost(_));
     fixture.wait_clean(&observer).await;
 }
 

@@ -4,6 +4,7 @@
 //! sessions, and are canceled at arbitrary points. No member may pass the barrier before all have
 //! arrived, no member may hang, and no nodes or watches may leak.
 
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -11,11 +12,16 @@ use testkit::cancel::drop_after;
 use testkit::proxy::{Direction, Proxy, RequestFate};
 use testkit::wait::eventually;
 use testkit::{scaled, seed};
-use tests::recipe_support::{TICK, assert_times_out, assert_unreachable, child_names, fails};
+use tests::recipe_support::barriers::{double_barrier, leave};
+use tests::recipe_support::{
+    TICK, anyone, assert_kind, assert_message, assert_times_out, assert_unreachable, child_names,
+    create, fails, ok, simulate, start_outage,
+};
 use tests::server::{Connect as _, TestServer};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
-use zk_client::{Client, CreateMode, OpCode, Outcome};
+use zk_client::{Client, CreateMode, OpCode, Outcome, Perms};
+use zk_recipes::guard::LossReason;
 use zk_recipes::{DistributedBarrier, DistributedDoubleBarrier, Error};
 
 use crate::locks::simulated_chaos::{network_faults, random_millis, run_time};
@@ -148,20 +154,103 @@ async fn double_barrier_opens_if_last_arrival_does_not_open_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiting_double_barrier_member_ignores_write_and_replaces_deleted_node() {
+async fn waiting_double_barrier_member_ignores_write_and_fails_if_node_is_deleted() {
     let server = TestServer::simulated(TICK);
     let (client, _proxy) = connect(&server).await;
     let barrier = DistributedDoubleBarrier::new(&client, PATH, 2).unwrap();
-    let waiting = tests::recipe_support::barriers::spawn_enter(&barrier);
-    sleep(SETTLE).await;
+    let mut waiting = pin!(barrier.enter());
+    assert!(timeout(SETTLE, &mut waiting).await.is_err());
     let node = barrier.participants().await.unwrap().remove(0).path;
     client.set_data(&node, "edited").await.unwrap();
-    sleep(TIMEOUT).await;
-    assert!(!waiting.is_finished());
+    assert!(timeout(TIMEOUT, &mut waiting).await.is_err());
     client.delete(&node).await.unwrap();
-    sleep(SETTLE).await;
-    let _second = barrier.enter_timeout(Duration::ZERO).await.unwrap();
-    drop(waiting.await.unwrap());
+    assert_kind!(fails(waiting).await, Lost(LossReason::NodeDeleted));
+}
+
+/// B is cut off, either while it waits or before it has the reply to its create. A counts B's node,
+/// and runs the step without it.
+#[tokio::test(start_paused = true)]
+async fn double_barrier_member_that_was_counted_does_not_enter_next_round() {
+    for is_create_reply_lost in [false, true] {
+        let (server, proxy, b) = simulate(TICK, TIMEOUT).await;
+        let (a, _) = connect(&server).await;
+        create(&a, PATH, "").await;
+        let barrier_a = double_barrier(PATH, &a, 2);
+        let barrier_b = double_barrier(PATH, &b, 2);
+        if is_create_reply_lost {
+            proxy.disconnect_at_request(OpCode::CREATE2, 1, RequestFate::Delivered);
+        }
+        proxy.refuse(true);
+        let b_step_1 = tokio::spawn(async move { barrier_b.enter().await });
+        sleep(SETTLE).await;
+        proxy.disconnect_all();
+
+        let a_step_1 = ok(barrier_a.enter()).await;
+        ok(a_step_1.leave()).await;
+        proxy.heal();
+        assert_times_out(barrier_a.enter_timeout(TIMEOUT)).await;
+
+        let error = ok(b_step_1).await.unwrap_err();
+        assert_kind!(error, Lost(LossReason::SessionEnded));
+        assert_eq!(error.outcome(), Outcome::Unknown);
+        assert_message(&error, "restart all members on a new path");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn double_barrier_member_without_node_outlasts_its_session() {
+    let (_server, proxy, client) = simulate(TICK, TIMEOUT).await;
+    let barrier = double_barrier(PATH, &client, 1);
+    proxy.blackhole(true);
+    let mut entering = pin!(barrier.enter());
+    assert!(timeout(2 * TIMEOUT, &mut entering).await.is_err());
+    proxy.heal();
+    drop(ok(entering).await);
+}
+
+/// A caller that retries every error whose outcome is `NotDone` must stay in step.
+#[tokio::test(start_paused = true)]
+async fn timed_enter_has_unknown_outcome_only_if_member_may_have_been_counted() {
+    let server = TestServer::simulated(TICK);
+    let (client, proxy) = connect(&server).await;
+    let barrier = double_barrier(PATH, &client, 2);
+    let timed_out = fails(barrier.enter_timeout(SETTLE)).await;
+    assert_kind!(timed_out, TimedOut(_));
+    assert_eq!(timed_out.outcome(), Outcome::NotDone);
+
+    let read_only = client.create("/read-only", "").acl([anyone(Perms::READ)]);
+    read_only.await.unwrap();
+    let refused = fails(double_barrier("/read-only", &client, 2).enter()).await;
+    assert!(refused.is_no_auth(), "{refused}");
+    assert_eq!(refused.outcome(), Outcome::NotDone);
+
+    let mut entering = pin!(barrier.enter_timeout(TIMEOUT));
+    assert!(timeout(SETTLE, &mut entering).await.is_err());
+    start_outage(&client, &proxy).await;
+    assert_unreachable(&fails(entering).await, Outcome::Unknown);
+}
+
+/// B loses its session during step 1, and follows the advice in the error from `leave`.
+#[tokio::test(start_paused = true)]
+async fn member_that_was_lost_in_a_step_continues_on_next_path() {
+    let server = TestServer::simulated(TICK);
+    let (a, _) = connect(&server).await;
+    let (b, _) = connect(&server).await;
+    let enter = async |client, step: u32| {
+        ok(double_barrier(&format!("{PATH}/{step}"), client, 2).enter()).await
+    };
+    let (a_step_1, b_step_1) = tokio::join!(enter(&a, 1), enter(&b, 1));
+    server.kill_session(&b).await;
+    let error = fails(b_step_1.leave()).await;
+    assert_kind!(error, Lost(_));
+    assert_message(&error, "continue with the next step if it has its own path");
+
+    // A is still in step 1, so B must not start step 2.
+    let mut b_step_2 = pin!(enter(&b, 2));
+    assert!(timeout(TIMEOUT, &mut b_step_2).await.is_err());
+    ok(a_step_1.leave()).await;
+    let (a_step_2, b_step_2) = tokio::join!(enter(&a, 2), b_step_2);
+    leave([a_step_2, b_step_2]).await;
 }
 
 /// The round opens while the member is disconnected, and ends before its create is retried.

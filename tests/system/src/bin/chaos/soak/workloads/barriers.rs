@@ -10,7 +10,7 @@ use zk_recipes::two_phase_commit::{
 };
 use zk_recipes::{DistributedBarrier, DistributedDoubleBarrier};
 
-use super::{Checked, Failure, Scope, check, item, parse_round};
+use super::{Checked, Scope, check, item, parse_round};
 
 /// How much later the second member arrives, which gives the first one time to pass too early.
 const ARRIVAL_DELAY: Duration = Duration::from_millis(20);
@@ -21,8 +21,6 @@ pub(super) async fn barrier(scope: &Scope<'_>) -> Checked {
     scope
         .repeat(async |_| {
             owner.set().await?;
-            // The waiter's server may not have applied the write yet.
-            scope.expiring.sync(&scope.path).await?;
             let is_removing = Cell::new(false);
             let wait = async {
                 waiter.wait().await?;
@@ -60,17 +58,7 @@ pub(super) async fn double_barrier(scope: &Scope<'_>) -> Checked {
                 has_arrived.set(true);
                 Ok(pair[1].enter().await?.leave().await?)
             };
-            // A member that was counted but expired before it noticed waits for the next round.
-            let session = scope.expiring.session_id();
-            let expired = async {
-                while scope.expiring.session_id() == session {
-                    sleep(ARRIVAL_DELAY).await;
-                }
-            };
-            tokio::select! {
-                result = async { try_join!(first, second) } => result?,
-                () = expired => return Err(Failure::Interrupted("the session expired".to_owned())),
-            };
+            try_join!(first, second)?;
             barriers = Some(pair);
             Ok(())
         })
